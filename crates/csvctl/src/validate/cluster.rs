@@ -123,8 +123,15 @@ fn versions(nodes: &[&NodeFacts]) -> Verdict {
 }
 
 fn samba(nodes: &[&NodeFacts]) -> Verdict {
-    let without: Vec<&str> =
-        nodes.iter().filter(|node| node.samba.is_none()).map(|node| node.name.as_str()).collect();
+    // Where it does not answer in time there is a warning already.
+    let is_silent = |node: &NodeFacts| {
+        node.host.as_ref().is_some_and(|host| host.silent.iter().any(|program| program.starts_with("smbd")))
+    };
+    let without: Vec<&str> = nodes
+        .iter()
+        .filter(|node| node.samba.is_none() && !is_silent(node))
+        .map(|node| node.name.as_str())
+        .collect();
     if !without.is_empty() {
         return failed(
             format!("smbd cannot be run on {}", without.join(", ")),
@@ -292,6 +299,9 @@ mod tests {
         two.cut_off = Some("no quorum".into());
         assert_eq!(versions(&[&one, &two]).outcome, Outcome::Warning);
         assert_eq!(samba(&[&one, &two]).outcome, Outcome::Failed);
+        let silent = vec!["smbd --version".to_owned()];
+        two.host = Some(csvd::host::HostFacts { silent, ..Default::default() });
+        assert_eq!(samba(&[&one, &two]).outcome, Outcome::Passed, "nobody knows");
         assert_eq!(part(&two).outcome, Outcome::Failed);
         let db = ClusterDb { feature_level: 2, ..ClusterDb::default() };
         assert_eq!(level(&db, &one).outcome, Outcome::Failed);

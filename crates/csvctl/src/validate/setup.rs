@@ -6,7 +6,7 @@ use csvd::host::{HostFacts, IscsiTarget, Lun, LunPath, MultipathFacts, Unit};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// About how many checks there are.
-pub(super) const COUNT: u64 = 5;
+pub(super) const COUNT: u64 = 6;
 /// For so long programs may stand still when a way to a LUN is gone; a call is given up after a minute.
 const PAUSE_GOOD_S: i64 = 30;
 const MULTIPATHD: &str = "multipathd.service";
@@ -18,6 +18,7 @@ const NAMED_MAX: usize = 3;
 /// Adds the results for a host. Of another host only what is wrong is told.
 pub(super) fn run(run: &mut Run, area: &str, host: &HostFacts, all: bool) {
     let results = [
+        ("programs", silent(host)),
         ("storage services", services(host)),
         ("packages", packages(host)),
         ("kernel modules", modules(host.missing_modules.as_deref())),
@@ -38,6 +39,18 @@ fn unless_wrong(mut wrong: Vec<Verdict>, good: impl Into<String>) -> Vec<Verdict
         wrong.push(passed(good));
     }
     wrong
+}
+
+fn silent(host: &HostFacts) -> Vec<Verdict> {
+    let programs: Vec<String> = host.silent.iter().map(|program| format!("`{program}`")).collect();
+    let wrong = warning(
+        format!("no answer in time from {}: what depends on it was not checked", programs.join(", ")),
+        "run it by hand; if it answers, run this check again when the host has less to do",
+    );
+    unless_wrong(
+        if programs.is_empty() { Vec::new() } else { vec![wrong] },
+        "all that were asked have answered",
+    )
 }
 
 fn services(host: &HostFacts) -> Vec<Verdict> {
@@ -494,7 +507,7 @@ pub(super) mod tests {
         assert_eq!(wrong(|host| *host = HostFacts::default()), []);
         let mut results = Run::new(9);
         run(&mut results, "host", &good(), true);
-        assert_eq!(results.finish().len(), 6);
+        assert_eq!(results.finish().len(), 7);
     }
 
     #[test]
@@ -513,6 +526,11 @@ pub(super) mod tests {
             host.units[2].is_installed = false;
         });
         names(Outcome::Warning, &["does not come back"], |host| host.units[0].is_enabled = false);
+    }
+
+    #[test]
+    fn programs_that_do_not_answer_are_named() {
+        names(Outcome::Warning, &["`lsblk`", "not checked"], |host| host.silent = vec!["lsblk".into()]);
     }
 
     #[test]

@@ -172,11 +172,19 @@ impl Engine {
                 (name, id, device)
             })
             .collect();
-        let read = move || (volumes.into_iter().map(volume_facts).collect::<Vec<_>>(), samba());
+        let read = move || {
+            let asker = host::Asker::default();
+            let volumes: Vec<VolumeFacts> = volumes.into_iter().map(volume_facts).collect();
+            (volumes, samba(&asker), asker.silent())
+        };
         // A LUN without a path may take long; the caller's limit ends the wait.
-        let (volumes, samba) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+        let (volumes, samba, silent) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
         let mut peers = pinged.join_all().await;
         peers.sort_by_key(|peer| peer.node);
+        let mut host = host.await.ok();
+        if let Some(host) = &mut host {
+            host.silent.extend(silent);
+        }
         NodeFacts {
             node: self.me(),
             name: self.identity.name.clone(),
@@ -191,7 +199,7 @@ impl Engine {
             applied: self.raft().metrics().applied.unwrap_or(0),
             volumes,
             peers,
-            host: host.await.ok(),
+            host,
         }
     }
 
@@ -266,8 +274,8 @@ pub(crate) fn to_bytes(request: &impl Serialize) -> Result<Bytes, String> {
     serde_json::to_vec(request).map(Bytes::from).map_err(|error| error.to_string())
 }
 
-fn samba() -> Option<String> {
-    let said = host::run_within("smbd", &["--version"], SAMBA_LIMIT).and_then(host::Said::ok);
+fn samba(asker: &host::Asker) -> Option<String> {
+    let said = asker.ask_within("smbd", &["--version"], SAMBA_LIMIT).and_then(host::Said::ok);
     said.ok().map(|version| version.trim().to_owned())
 }
 

@@ -1,9 +1,11 @@
 //! Programs that are asked for facts, each within a time limit: one that waits for a dead disk or a dead
 //! daemon must hold nobody.
 
+use super::ASK_LIMIT;
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -62,6 +64,40 @@ pub fn run_within(program: &str, args: &[&str], limit: Duration) -> Result<Said,
     Err(format!("{program} {} does not answer within {} s", args.join(" "), limit.as_secs()))
 }
 
+/// Asks programs of the host, and notes those that do not answer.
+#[derive(Debug, Default)]
+pub struct Asker(Mutex<Vec<String>>);
+
+impl Asker {
+    /// As [`run_within`], with the time that every program has.
+    ///
+    /// # Errors
+    /// Those of [`run_within`].
+    pub fn ask(&self, program: &str, args: &[&str]) -> Result<Said, String> {
+        self.ask_within(program, args, ASK_LIMIT)
+    }
+
+    /// As [`run_within`].
+    ///
+    /// # Errors
+    /// Those of [`run_within`].
+    pub fn ask_within(&self, program: &str, args: &[&str], limit: Duration) -> Result<Said, String> {
+        let began = Instant::now();
+        let said = run_within(program, args, limit);
+        if said.is_err() && began.elapsed() >= limit {
+            let name = [&[program], args].concat().join(" ");
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).push(name);
+        }
+        said
+    }
+
+    /// Those that have not answered, in no order.
+    #[must_use]
+    pub fn silent(self) -> Vec<String> {
+        self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 fn read_all(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
     let (tell, told) = channel();
     thread::spawn(move || {
@@ -96,6 +132,11 @@ mod tests {
         assert!(sh("sleep 60", Duration::from_millis(50)).unwrap_err().contains("does not answer"));
         assert!(sh("exec >&- 2>&-; sleep 60", Duration::from_millis(50)).is_err());
         assert!(began.elapsed() < LONG);
+        let asker = Asker::default();
+        let short = Duration::from_millis(10);
+        assert!(asker.ask("/nonexistent/program", &[]).is_err() && asker.ask("false", &[]).is_ok());
+        assert!(asker.ask_within("sleep", &["600"], short).is_err());
+        assert_eq!(asker.silent(), ["sleep 600"]);
         assert!(run_within("/nonexistent/program", &[], LONG).unwrap_err().contains("cannot be run"));
     }
 }

@@ -5,8 +5,8 @@
 //! it. Only what may be shared counts: a disk without an identity is left out, and so are those inside a
 //! machine (SATA, USB).
 
-use super::command::run_within;
-use super::{ASK_LIMIT, Lun, LunPath, Registrations, Said};
+use super::command::Asker;
+use super::{Lun, LunPath, Registrations, Said};
 use csv_lun::reservation::Reservations;
 use csv_lun::{Lun as Device, LunOptions, read_label};
 use serde_json::Value;
@@ -43,9 +43,9 @@ struct Identity {
 }
 
 /// All LUNs, with what could be read from them in time.
-pub(super) fn luns() -> Vec<Lun> {
-    let said = run_within("lsblk", &LSBLK, ASK_LIMIT).and_then(Said::ok).unwrap_or_default();
-    let maps = run_within("multipathd", &["show", "maps", "json"], ASK_LIMIT).and_then(Said::ok);
+pub(super) fn luns(asker: &Asker) -> Vec<Lun> {
+    let said = asker.ask("lsblk", &LSBLK).and_then(Said::ok).unwrap_or_default();
+    let maps = asker.ask("multipathd", &["show", "maps", "json"]).and_then(Said::ok);
     let mut luns = parse(&said, &failed_paths(&maps.unwrap_or_default()), identity);
     for lun in luns.iter_mut().filter(|lun| lun.transport == NVME) {
         let ways = nvme_ways(Path::new("/sys/block"), &lun.paths[0].disk);

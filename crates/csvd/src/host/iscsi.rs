@@ -1,17 +1,17 @@
 //! How the host's iSCSI initiator is set up, and by which names the storage knows the host.
 
-use super::command::run_within;
-use super::{ASK_LIMIT, Initiator, InitiatorKind, IscsiTarget, Said};
+use super::command::Asker;
+use super::{Initiator, InitiatorKind, IscsiTarget, Said};
 use std::fs;
 use std::path::Path;
 
 const DEFAULTS: &str = "/etc/iscsi/iscsid.conf";
 
 /// Targets that the host knows. The first is none: it has what `iscsid.conf` gives to new targets.
-pub(super) fn targets() -> Vec<IscsiTarget> {
+pub(super) fn targets(asker: &Asker) -> Vec<IscsiTarget> {
     let defaults = fs::read_to_string(DEFAULTS).ok().map(|text| target(&text));
     // Without any record it fails, and says so.
-    let known = run_within("iscsiadm", &["-m", "node", "-o", "show"], ASK_LIMIT).and_then(Said::ok);
+    let known = asker.ask("iscsiadm", &["-m", "node", "-o", "show"]).and_then(Said::ok);
     defaults.into_iter().chain(records(&known.unwrap_or_default())).collect()
 }
 

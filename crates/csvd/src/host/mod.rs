@@ -13,14 +13,14 @@ mod iscsi;
 mod multipath;
 mod software;
 
-pub use command::{Said, run_within};
+pub use command::{Asker, Said, run_within};
 
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::time::Duration;
 
 /// A program that has not answered after this time counts as absent, since it may wait for a dead disk.
-const ASK_LIMIT: Duration = Duration::from_secs(4);
+const ASK_LIMIT: Duration = Duration::from_secs(8);
 /// The lowest priority that Linux has.
 const NICE_MOST: i32 = 19;
 
@@ -45,6 +45,8 @@ pub struct HostFacts {
     pub iscsi_targets: Vec<IscsiTarget>,
     /// LUNs.
     pub luns: Vec<Lun>,
+    /// Programs that did not answer in time: what they would have told is missing in the rest.
+    pub silent: Vec<String>,
 }
 
 /// A service as systemd sees it.
@@ -207,25 +209,28 @@ pub fn facts() -> HostFacts {
 /// The LUNs that the host sees, each with all ways to it. Blocks as [`facts`] does.
 #[must_use]
 pub fn luns() -> Vec<Lun> {
-    disks::luns()
+    disks::luns(&Asker::default())
 }
 
 fn collect() -> HostFacts {
-    std::thread::scope(|scope| {
-        let luns = scope.spawn(disks::luns);
-        let targets = scope.spawn(iscsi::targets);
-        let multipath = scope.spawn(multipath::facts);
+    let asker = Asker::default();
+    let facts = std::thread::scope(|scope| {
+        let luns = scope.spawn(|| disks::luns(&asker));
+        let targets = scope.spawn(|| iscsi::targets(&asker));
+        let multipath = scope.spawn(|| multipath::facts(&asker));
         HostFacts {
             boot_id: boot_id(),
-            units: software::units(),
-            packages: software::packages(),
+            units: software::units(&asker),
+            packages: software::packages(&asker),
             missing_modules: software::missing_modules(),
             initiators: iscsi::initiators(),
             multipath: multipath.join().unwrap_or_default(),
             iscsi_targets: targets.join().unwrap_or_default(),
             luns: luns.join().unwrap_or_default(),
+            silent: Vec::new(),
         }
-    })
+    });
+    HostFacts { silent: asker.silent(), ..facts }
 }
 
 fn boot_id() -> String {

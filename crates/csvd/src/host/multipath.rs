@@ -1,7 +1,7 @@
 //! How multipath is set up, from the configuration that is in force.
 
-use super::command::run_within;
-use super::{ASK_LIMIT, MultipathFacts, MultipathSetting, Said};
+use super::command::Asker;
+use super::{MultipathFacts, MultipathSetting, Said};
 use std::fs;
 use std::path::Path;
 
@@ -12,12 +12,12 @@ const KEYS: [&str; 3] = ["find_multipaths", "reservation_key", "fast_io_fail_tmo
 
 /// Asks multipathd, which knows what it works with; where it does not run, `multipath`, which reads the files
 /// as multipathd would; else the files are read here.
-pub(super) fn facts() -> MultipathFacts {
+pub(super) fn facts(asker: &Asker) -> MultipathFacts {
     // Without a daemon the first one answers with an error or, in some releases, with nothing.
     let sources: [(&str, &[&str]); 2] =
         [("multipathd", &["show", "config", "local"]), ("multipath", &["-T"])];
     for (program, args) in sources {
-        let Ok(text) = run_within(program, args, ASK_LIMIT).and_then(Said::ok) else { continue };
+        let Ok(text) = asker.ask(program, args).and_then(Said::ok) else { continue };
         if text.contains("defaults {") {
             let settings = with_late_key(settings(&text), &snippets(Path::new(DIR)));
             return MultipathFacts { source: program.to_owned(), settings };

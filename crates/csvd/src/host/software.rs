@@ -1,7 +1,7 @@
 //! Services, packages and kernel modules that shared storage needs.
 
-use super::command::run_within;
-use super::{ASK_LIMIT, Package, Said, Unit};
+use super::command::Asker;
+use super::{Package, Said, Unit};
 use chrono::{Local, NaiveDateTime, TimeZone as _};
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,11 +14,11 @@ const PACKAGES: [&str; 4] = ["csvfs", "multipath-tools", "open-iscsi", "samba"];
 const MODULES: [&str; 5] = ["fuse", "ext4", "xfs", "dm_multipath", "iscsi_tcp"];
 
 /// What systemd says of the services; empty where there is no systemd.
-pub(super) fn units() -> Vec<Unit> {
+pub(super) fn units(asker: &Asker) -> Vec<Unit> {
     let properties = "--property=Id,LoadState,ActiveState,UnitFileState,ExecMainStartTimestamp";
     let mut args = vec!["show", "--timestamp=unix", properties];
     args.extend(UNITS);
-    let said = run_within("systemctl", &args, ASK_LIMIT).and_then(Said::ok);
+    let said = asker.ask("systemctl", &args).and_then(Said::ok);
     said.map(|text| parse_units(&text)).unwrap_or_default()
 }
 
@@ -45,11 +45,11 @@ fn parse_units(text: &str) -> Vec<Unit> {
 }
 
 /// What dpkg says of the packages; empty on machines without it.
-pub(super) fn packages() -> Vec<Package> {
+pub(super) fn packages(asker: &Asker) -> Vec<Package> {
     let mut args = vec!["-W", "-f=${Package} ${db:Status-Status}\\n"];
     args.extend(PACKAGES);
     // It fails when one of them is unknown, and prints the others all the same.
-    let Ok(said) = run_within("dpkg-query", &args, ASK_LIMIT) else { return Vec::new() };
+    let Ok(said) = asker.ask("dpkg-query", &args) else { return Vec::new() };
     let log = fs::read_to_string("/var/log/dpkg.log").unwrap_or_default();
     parse_packages(&said.stdout, &log)
 }
