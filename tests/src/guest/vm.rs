@@ -23,6 +23,10 @@ const SCRIPT_LIMIT: Duration = Duration::from_secs(120);
 /// So much of each log is printed after a failure, in lines.
 const LOG_TAIL: usize = 60;
 
+/// Words for the kernel of an emulated machine. QEMU translates code once for each address at which it runs: at random addresses
+/// every start of a program would translate it and its libraries anew. And an emulated processor does not speculate.
+const EMULATED: &str = "norandmaps mitigations=off init_on_alloc=0";
+
 /// What a guest is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
@@ -164,10 +168,11 @@ impl Vm {
     }
 
     fn qemu(&self, common: &Common, socket: &Path) -> Vec<String> {
-        let memory = match self.role {
-            Role::Storage => "384",
-            Role::Node => "512",
-            Role::Host => "1536",
+        // When its room for translated code is full, QEMU forgets all of it, and the whole machine crawls for seconds.
+        let (memory, accel) = match self.role {
+            Role::Storage => ("384", "tcg,thread=multi,tb-size=128"),
+            Role::Node => ("512", "tcg,thread=multi,tb-size=128"),
+            Role::Host => ("1536", "tcg,thread=multi,tb-size=1536"),
         };
         let share = |tag: &str, path: &Path, options: &str| {
             let path = path.display();
@@ -180,13 +185,13 @@ impl Vm {
             _ => (common.kernel.join("vmlinux"), common.kernel.join("initrd.gz"), ""),
         };
         let append = format!(
-            "console=ttyS0 loglevel=5 panic=-1 net.ifnames=0 csv.role={} {root} {}",
+            "console=ttyS0 loglevel=5 panic=-1 net.ifnames=0 {EMULATED} csv.role={} {root} {}",
             self.role.word(),
             common.kernel_args
         );
-        let mut args: Vec<String> = ["qemu-system-x86_64", "-accel", "tcg,thread=multi,tb-size=128"]
+        let mut args: Vec<String> = ["qemu-system-x86_64", "-accel", accel]
             .into_iter()
-            .chain(["-cpu", "max", "-smp", "1", "-m", memory, "-nodefaults", "-display", "none"])
+            .chain(["-cpu", "max,la57=off", "-smp", "1", "-m", memory, "-nodefaults", "-display", "none"])
             .map(str::to_owned)
             .collect();
         // A node's root is in memory: it has nothing to come back to.
