@@ -30,11 +30,9 @@ impl VolumeClient {
     ///
     /// # Errors
     /// EPROTO when the attributes name no file.
-    pub(crate) fn enter(&self, attr: &proto::Attr) -> Result<(Arc<Inode>, proto::Attr), Errno> {
+    pub(crate) fn enter(&self, attr: &proto::Attr) -> Result<Arc<Inode>, Errno> {
         let file = proto::file_id(attr.file).map_err(|_| Errno::PROTO)?;
-        let inode = self.inodes.reference(file);
-        let attr = self.note(&inode, attr);
-        Ok((inode, attr))
+        Ok(self.inodes.reference(file))
     }
 
     /// Remembers what attributes say about a file, and puts what this node knows better over them.
@@ -51,9 +49,10 @@ impl VolumeClient {
                 Some(eof) => shown.size = eof.size,
                 None => io.known_size = attr.size,
             }
-            if io.wrote_at.is_some() {
-                shown.mtime = later(shown.mtime, io.wrote_at);
-                shown.ctime = later(shown.ctime, io.wrote_at);
+            let last_write = io.last_write();
+            if last_write.is_some() {
+                shown.mtime = later(shown.mtime, last_write);
+                shown.ctime = later(shown.ctime, last_write);
             }
         }
         shown
@@ -61,10 +60,10 @@ impl VolumeClient {
 
     /// Attributes that this node may show without asking.
     pub(crate) fn known_attr(&self, inode: &Inode) -> Option<proto::Attr> {
-        if holds_something(inode) || !self.session_live() {
+        if knows_better(inode) || !self.session_live() {
             return None;
         }
-        self.meta.attr(inode.file).map(|attr| self.note(inode, &attr))
+        self.meta.attr(inode.file)
     }
 
     /// The question for a file's attributes.
@@ -86,10 +85,10 @@ impl VolumeClient {
             Err(Errno::STALE) => return removed_directory(inode).ok_or(Errno::STALE),
             other => other?,
         };
-        if reply.lease && !holds_something(inode) {
+        if reply.lease && !knows_better(inode) {
             self.meta.learn_attr(asked, inode.file, &attr);
         }
-        Ok(self.note(inode, &attr))
+        Ok(attr)
     }
 }
 
@@ -98,10 +97,9 @@ fn removed_directory(inode: &Inode) -> Option<proto::Attr> {
     inode.last_shown.lock().as_deref().map(|last| proto::Attr { nlink: 0, ..*last })
 }
 
-/// May this node know something about the file that the coordinator does not?
-pub(crate) fn holds_something(inode: &Inode) -> bool {
-    let io = inode.io.lock();
-    !io.cache.is_empty() || io.wrote_at.is_some()
+/// Does this node know a size or a time of the file that the coordinator was not told?
+pub(crate) fn knows_better(inode: &Inode) -> bool {
+    inode.io.lock().has_uncommitted()
 }
 
 fn later(a: Option<proto::Time>, b: Option<proto::Time>) -> Option<proto::Time> {

@@ -39,6 +39,8 @@ pub(crate) struct Inode {
     pub(crate) last_shown: Mutex<Option<Box<proto::Attr>>>,
     /// Layout and what belongs to it.
     pub(crate) io: Mutex<FileIo>,
+    /// Held by whoever tells the coordinator size and time.
+    pub(crate) commits: Mutex<()>,
     /// Appends of this node: the kernel sends a large one in pieces, all at once, and each belongs behind the
     /// one before. And pages of mappings that need a layout first, of which many come at once: side by side
     /// they would take it from each other.
@@ -58,6 +60,8 @@ pub(crate) struct FileIo {
     pub(crate) known_size: u64,
     /// When this node last wrote under a grant, if the coordinator was not told yet.
     pub(crate) wrote_at: Option<proto::Time>,
+    /// The time that the coordinator is being told.
+    pub(crate) telling: Option<proto::Time>,
     /// Bytes written by small writes through the coordinator since the last grant.
     pub(crate) small_written: u64,
     /// Reads answered by the coordinator since the last grant.
@@ -98,7 +102,7 @@ impl FileIo {
     pub(crate) fn note(&mut self, book: &Book, file: FileId) {
         let eof = self.cache.eof_until_returned();
         let flags =
-            if eof.is_some() { HOLDS_END } else { 0 } | if self.wrote_at.is_some() { WROTE } else { 0 };
+            if eof.is_some() { HOLDS_END } else { 0 } | if self.last_write().is_some() { WROTE } else { 0 };
         let (seq, size, alloc_end) = eof.map_or((0, 0, 0), |(seq, eof)| (seq, eof.size, eof.alloc_end));
         let now = value([flags, seq, size, alloc_end, self.appended]);
         if now == self.noted {
@@ -107,6 +111,21 @@ impl FileIo {
         self.noted = now;
         let key = Key(Kind::End, [file.ino, file.generation.into(), 0, 0]);
         if now == Value::default() { book.remove(key) } else { book.put(key, now) }
+    }
+
+    /// Is there something that the coordinator was not told?
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        self.last_write().is_some() || self.has_new_size()
+    }
+
+    /// When this node last wrote under a grant, if the coordinator may not know it yet.
+    pub(crate) fn last_write(&self) -> Option<proto::Time> {
+        self.wrote_at.or(self.telling)
+    }
+
+    /// Is there a size that the coordinator was not told?
+    pub(crate) fn has_new_size(&self) -> bool {
+        self.cache.eof().is_some_and(|eof| eof.dirty)
     }
 
     /// Was this append done before csvfs could answer it?
@@ -342,6 +361,7 @@ impl Inode {
             setid: AtomicBool::new(false),
             locked: AtomicBool::new(false),
             io: Mutex::new(FileIo::default()),
+            commits: Mutex::default(),
             in_order: InOrder::default(),
             may_be_mapped: AtomicBool::new(false),
             mapped: Mutex::default(),

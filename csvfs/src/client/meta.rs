@@ -25,12 +25,22 @@ const ATTRS_MAX: usize = 65_536;
 const NAMES_MAX: usize = 65_536;
 /// Lookups without a lease that are remembered: some for each program that removes files now.
 const SEEN_MAX: usize = 64;
+/// Extended attributes that a file does not have and somebody has asked for. Programs ask for the same few of every file.
+const ABSENT_MAX: usize = 8;
 
 type Names = HashMap<bytes::Bytes, Option<FileId>>;
 
+/// What is known of a file.
+#[derive(Debug)]
+struct OfFile {
+    attr: proto::Attr,
+    /// Names of extended attributes that it does not have. Whoever sets one takes this lease back.
+    absent: Vec<bytes::Bytes>,
+}
+
 #[derive(Debug, Default)]
 struct Tables {
-    attrs: HashMap<FileId, proto::Attr>,
+    attrs: HashMap<FileId, OfFile>,
     names: HashMap<FileId, Names>,
     names_len: usize,
     /// Directory, name, file; the newest last.
@@ -65,15 +75,31 @@ impl MetaCache {
 
     /// Attributes of a file.
     pub(crate) fn attr(&self, file: FileId) -> Option<proto::Attr> {
-        self.tables.lock().attrs.get(&file).copied()
+        self.tables.lock().attrs.get(&file).map(|known| known.attr)
     }
 
     /// A name in a directory.
     pub(crate) fn name(&self, dir: FileId, name: &[u8]) -> Option<Known> {
         let tables = self.tables.lock();
         match tables.names.get(&dir)?.get(name)? {
-            Some(file) => tables.attrs.get(file).copied().map(Known::File),
+            Some(file) => tables.attrs.get(file).map(|known| Known::File(known.attr)),
             None => Some(Known::Absent),
+        }
+    }
+
+    /// Is it known that a file has no such extended attribute?
+    pub(crate) fn lacks(&self, file: FileId, name: &[u8]) -> bool {
+        self.tables.lock().attrs.get(&file).is_some_and(|known| known.absent.iter().any(|one| one == name))
+    }
+
+    /// A file was found to have no such extended attribute.
+    pub(crate) fn learn_lack(&self, asked: Asked, file: FileId, name: &[u8]) {
+        let mut tables = self.tables.lock();
+        if asked.0 == self.changes.load(Ordering::Acquire)
+            && let Some(known) = tables.attrs.get_mut(&file)
+            && known.absent.len() < ABSENT_MAX
+        {
+            known.absent.push(bytes::Bytes::copy_from_slice(name));
         }
     }
 
@@ -211,7 +237,9 @@ impl Tables {
         if self.attrs.len() >= ATTRS_MAX {
             self.attrs.clear();
         }
-        self.attrs.insert(file, attr);
+        // Where there are some, the lease has lasted, so what else is known of the file is so still.
+        let known = self.attrs.entry(file).or_insert(OfFile { attr, absent: Vec::new() });
+        known.attr = attr;
     }
 
     fn put_name(&mut self, dir: FileId, name: bytes::Bytes, file: Option<FileId>) {
@@ -259,6 +287,21 @@ mod tests {
         assert!(cache.attr(file(5)).is_some());
         cache.invalidate(file(5), true, false);
         assert!(cache.attr(file(5)).is_none());
+    }
+
+    #[test]
+    fn what_a_file_lacks_is_known_for_as_long_as_the_lease_lasts() {
+        let cache = MetaCache::default();
+        cache.learn_lack(cache.ask(), file(5), b"user.a");
+        assert!(!cache.lacks(file(5), b"user.a"), "there is no lease");
+        cache.learn_attr(cache.ask(), file(5), &attr(5));
+        let asked = cache.ask();
+        cache.learn_lack(asked, file(5), b"user.a");
+        assert!(cache.lacks(file(5), b"user.a") && !cache.lacks(file(5), b"user.b"));
+        cache.invalidate(file(5), true, false);
+        cache.learn_attr(cache.ask(), file(5), &attr(5));
+        cache.learn_lack(asked, file(5), b"user.a");
+        assert!(!cache.lacks(file(5), b"user.a"), "asked before somebody set it");
     }
 
     #[test]

@@ -288,8 +288,10 @@ impl VolumeClient {
             let mut io = inode.io.lock();
             answer.size = io.cache.eof().map(|eof| eof.size);
             answer.seen_seq = io.cache.seen_seq();
-            answer.mtime = io.wrote_at.take();
+            answer.mtime = io.last_write();
+            io.wrote_at = None;
             io.note(&self.book, inode.file);
+            self.meta.changed(&[file], &[]);
         }
         self.chan.post(Out::CommitAnswer(answer));
     }

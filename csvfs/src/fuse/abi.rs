@@ -21,7 +21,10 @@ pub(crate) const OPEN: u32 = 14;
 pub(crate) const READ: u32 = 15;
 pub(crate) const WRITE: u32 = 16;
 pub(crate) const RELEASE: u32 = 18;
+pub(crate) const FSYNC: u32 = 20;
 pub(crate) const SETXATTR: u32 = 21;
+pub(crate) const GETXATTR: u32 = 22;
+pub(crate) const LISTXATTR: u32 = 23;
 pub(crate) const FLUSH: u32 = 25;
 pub(crate) const INIT: u32 = 26;
 pub(crate) const GETLK: u32 = 31;
@@ -215,6 +218,50 @@ impl SetXattrIn<'_> {
             name: &named[name_at..],
             value,
         })
+    }
+}
+
+/// `fuse_getxattr_in`, and the name where there is one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct GetXattrIn<'a> {
+    /// Room for the answer, in bytes. Without any, only its length is asked for.
+    pub(crate) room: u32,
+    pub(crate) name: &'a [u8],
+}
+
+impl GetXattrIn<'_> {
+    /// From the bytes behind the header.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<GetXattrIn<'_>> {
+        const FIXED_BYTES: usize = 8;
+        Some(GetXattrIn {
+            room: u32_at(bytes, 0)?,
+            name: name(bytes.get(FIXED_BYTES..)?).unwrap_or_default(),
+        })
+    }
+
+    /// The answer: `value`, or its length. `None` where there is not enough room.
+    pub(crate) fn answer(&self, value: &[u8]) -> Option<Vec<u8>> {
+        let len = u32::try_from(value.len()).ok()?;
+        match self.room {
+            0 => Some([len, 0].map(u32::to_ne_bytes).concat()),
+            room => (len <= room).then(|| value.to_vec()),
+        }
+    }
+}
+
+/// `fuse_fsync_in`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FsyncIn {
+    pub(crate) handle: u64,
+    /// As fdatasync(2).
+    pub(crate) data_only: bool,
+}
+
+impl FsyncIn {
+    /// From the bytes behind the header.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<FsyncIn> {
+        const FSYNC_FDATASYNC: u32 = 1;
+        Some(FsyncIn { handle: u64_at(bytes, 0)?, data_only: u32_at(bytes, 8)? & FSYNC_FDATASYNC != 0 })
     }
 }
 
@@ -437,6 +484,17 @@ mod tests {
             let io = IoIn { handle: 1, offset, size, io_flags: 0, open_flags };
             assert_eq!(io.is_less_than_a_sector(), refused, "{io:?}");
         }
+    }
+
+    #[test]
+    fn an_attribute_is_told_if_there_is_room() {
+        let get = |room| GetXattrIn { room, name: b"user.a" };
+        let asked = [&5_u32.to_ne_bytes()[..], &[0; 4], b"user.a\0"].concat();
+        assert_eq!(GetXattrIn::parse(&asked), Some(get(5)));
+        assert_eq!(get(5).answer(b"value"), Some(b"value".to_vec()));
+        assert_eq!(get(4).answer(b"value"), None);
+        assert_eq!(get(0).answer(b"value"), Some([5_u32, 0].map(u32::to_ne_bytes).concat()));
+        assert_eq!(get(4).answer(b""), Some(Vec::new()));
     }
 
     #[test]

@@ -10,14 +10,13 @@ use crate::client::VolumeClient;
 use crate::client::attrs::attr_of;
 use crate::client::channel::{Caller, check};
 use crate::client::inode::{Inode, ROOT};
-use crate::pool::Pool;
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileAttr, FileHandle, FileType,
     Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, RenameFlags, ReplyAttr, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, ReplyXattr,
-    Request, TimeOrNow,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, Request,
+    TimeOrNow,
 };
 use parking_lot::Mutex;
 use proto::call::Op;
@@ -27,7 +26,6 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// No caching in the kernel.
@@ -41,17 +39,11 @@ const READDIR_BYTES: u32 = 64 << 10;
 /// How long the coordinator is waited for when somebody asks for the volume's space, which is known from before.
 const SPACE_LIMIT: Duration = Duration::from_millis(500);
 
-/// So many fsyncs at once are done in fuser's threads, at most. They wait for the LUN, which may stand still,
-/// and metadata needs the other threads; one more goes to a pool, which costs a change of thread.
-const SYNCS_HERE_MAX: usize = super::META_THREADS / 4;
-
 /// The file system as fuser sees it.
 #[derive(Debug)]
 pub(crate) struct CsvFs {
     client: Arc<VolumeClient>,
     hidden: Arc<Hidden>,
-    syncs_here: AtomicUsize,
-    sync_pool: Pool,
     last_space: Mutex<Option<proto::StatFsReply>>,
 }
 
@@ -91,13 +83,7 @@ macro_rules! answer {
 
 impl CsvFs {
     pub(crate) fn new(client: Arc<VolumeClient>, hidden: Arc<Hidden>) -> CsvFs {
-        CsvFs {
-            client,
-            hidden,
-            syncs_here: AtomicUsize::new(0),
-            sync_pool: Pool::new("csvfs-sync", 1024),
-            last_space: Mutex::default(),
-        }
+        CsvFs { client, hidden, last_space: Mutex::default() }
     }
 
     fn inode(&self, ino: INodeNo) -> Res<Arc<Inode>> {
@@ -148,7 +134,9 @@ impl CsvFs {
         let found = outcome.as_ref().ok().and_then(|reply| attr_of(reply).ok());
         let file = found.as_ref().and_then(|attr| Some((proto::file_id(attr.file).ok()?, attr)));
         self.client.meta.named(asked, at.dir, at.name, outcome.as_ref().ok(), file);
-        self.client.enter(&attr_of(&outcome?)?).map(|(_, attr)| file_attr(&attr))
+        let attr = attr_of(&outcome?)?;
+        let inode = self.client.enter(&attr)?;
+        Ok(file_attr(&self.client.note(&inode, &attr)))
     }
 
     fn list(
@@ -174,17 +162,6 @@ impl CsvFs {
             }
         }
         Ok(())
-    }
-
-    fn xattr_reply(reply: ReplyXattr, size: u32, value: &[u8]) {
-        let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
-        if size == 0 {
-            reply.size(len);
-        } else if size < len {
-            reply.error(FuseErrno::ERANGE);
-        } else {
-            reply.data(value);
-        }
     }
 }
 
@@ -448,23 +425,6 @@ impl Filesystem for CsvFs {
         answer!(reply, outcome, attr => reply.entry(&TTL, &attr, self.generation(&attr)));
     }
 
-    fn fsync(&self, request: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        if Hidden::owns(ino.0) {
-            return answer!(reply, self.hidden.fsync(ino.0), () => reply.ok());
-        }
-        let (client, who) = (self.client.clone(), Caller { handle: fh.0, ..caller(request, 0) });
-        let sync = match self.inode(ino) {
-            Ok(inode) => move || answer!(reply, client.fsync(who, &inode, datasync), () => reply.ok()),
-            Err(errno) => return reply.error(fuse_errno(errno)),
-        };
-        if self.syncs_here.fetch_add(1, Ordering::Relaxed) < SYNCS_HERE_MAX {
-            sync();
-        } else {
-            self.sync_pool.run(sync);
-        }
-        self.syncs_here.fetch_sub(1, Ordering::Relaxed);
-    }
-
     fn readdir(
         &self,
         request: &Request,
@@ -494,33 +454,6 @@ impl Filesystem for CsvFs {
         answer!(reply, self.space(caller(request, 0)), s => reply.statfs(
             s.blocks, s.bfree, s.bavail, s.files, s.ffree, s.bsize, s.namelen, s.frsize,
         ));
-    }
-
-    fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if Hidden::owns(ino.0) {
-            return reply.error(FuseErrno::from_i32(Errno::NODATA.raw_os_error()));
-        }
-        let outcome = self.file(ino).and_then(|file| {
-            let op = proto::GetXattr { file: Some(file.into()), name: name_bytes(name)? };
-            match self.call(request, Op::Getxattr(op))? {
-                Some(Body::Data(data)) => Ok(data.data),
-                Some(_) | None => Err(Errno::PROTO),
-            }
-        });
-        answer!(reply, outcome, value => CsvFs::xattr_reply(reply, size, &value));
-    }
-
-    fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        if Hidden::owns(ino.0) {
-            return CsvFs::xattr_reply(reply, size, &[]);
-        }
-        let outcome = self.file(ino).and_then(|file| {
-            match self.call(request, Op::Listxattr(proto::ListXattr { file: Some(file.into()) }))? {
-                Some(Body::Data(data)) => Ok(data.data),
-                Some(_) | None => Err(Errno::PROTO),
-            }
-        });
-        answer!(reply, outcome, names => CsvFs::xattr_reply(reply, size, &names));
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {

@@ -1,5 +1,5 @@
-//! The metadata requests that programs make most, started by the pump itself: LOOKUP, GETATTR, OPEN, CREATE, FLUSH,
-//! RELEASE and UNLINK. SETXATTR too, whose newer form fuser cannot read.
+//! The metadata requests that programs make most, started by the pump itself: LOOKUP, GETATTR, OPEN, CREATE, FLUSH, FSYNC,
+//! RELEASE, UNLINK and those for extended attributes.
 //!
 //! What is known under a lease is answered at once. Everything else becomes a call whose end answers the kernel in the
 //! thread that received the reply: so a request costs the switches that the network needs, and none between threads
@@ -15,11 +15,11 @@
 //! asks for the lock after the close, on this node, comes second. Another node is asked whether it has taken all requests
 //! before it stands in somebody's way (`CommitQuery.after_closes`).
 
-use super::abi::{self, AttrOut, CloseIn, CreateIn, InHeader, OpenIn, SetXattrIn};
+use super::abi::{self, AttrOut, CloseIn, CreateIn, FsyncIn, GetXattrIn, InHeader, OpenIn, SetXattrIn};
 use super::device::Device;
 use super::hidden::{self, Hidden, HiddenAttr};
 use super::locks;
-use crate::client::attrs::{attr_of, holds_something};
+use crate::client::attrs::{attr_of, knows_better};
 use crate::client::channel::{Caller, NotStarted, OnDone, check};
 use crate::client::inode::{Inode, ROOT};
 use crate::client::meta::Known;
@@ -43,6 +43,8 @@ pub(crate) struct Meta {
     hidden: Arc<Hidden>,
     pool: Pool,
     hidden_pool: Pool,
+    /// For what waits for the LUN, which may stand still; metadata goes on meanwhile.
+    sync_pool: Pool,
 }
 
 impl Meta {
@@ -53,7 +55,7 @@ impl Meta {
         pool: Pool,
         hidden_pool: Pool,
     ) -> Meta {
-        Meta { device, client, hidden, pool, hidden_pool }
+        Meta { device, client, hidden, pool, hidden_pool, sync_pool: Pool::new("csvfs-sync", 1024) }
     }
 
     /// Is this one of the requests that [`Meta::take`] takes?
@@ -67,7 +69,10 @@ impl Meta {
                 | abi::FLUSH
                 | abi::RELEASE
                 | abi::UNLINK
+                | abi::FSYNC
                 | abi::SETXATTR
+                | abi::GETXATTR
+                | abi::LISTXATTR
         )
     }
 
@@ -88,7 +93,10 @@ impl Meta {
             abi::FLUSH => self.flush(header, body),
             abi::RELEASE => self.release(header, body),
             abi::UNLINK => self.unlink(header, body),
+            abi::FSYNC => self.fsync(header, body),
             abi::SETXATTR => self.setxattr(header, body),
+            abi::GETXATTR => self.getxattr(header, body),
+            abi::LISTXATTR => self.listxattr(header, body),
             _ => Err(Errno::NOSYS),
         };
         if let Err(errno) = done {
@@ -159,11 +167,10 @@ impl Meta {
         Ok((self.inode(header.nodeid)?.file, name))
     }
 
-    /// Takes a kernel reference to a file and shows it.
-    fn enter(&self, attr: &proto::Attr) -> Result<(Arc<Inode>, AttrOut), Errno> {
-        let (inode, attr) = self.client.enter(attr)?;
-        let shown = shown(&inode, attr);
-        Ok((inode, shown))
+    /// What the kernel is told of a file.
+    fn shown(&self, inode: &Inode, attr: &proto::Attr) -> AttrOut {
+        let FileId { ino, generation } = inode.file;
+        AttrOut { ino, generation, attr: self.client.note(inode, attr) }
     }
 
     fn lookup(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
@@ -185,8 +192,8 @@ impl Meta {
         if self.client.session_live() {
             match known.name(dir, name) {
                 Some(Known::File(attr)) => {
-                    let (_, shown) = self.enter(&attr)?;
-                    self.device.reply(header.unique, &abi::entry_out(&shown));
+                    let inode = self.client.enter(&attr)?;
+                    self.device.reply(header.unique, &abi::entry_out(&self.shown(&inode, &attr)));
                     return Ok(());
                 }
                 Some(Known::Absent) => return Err(Errno::NOENT),
@@ -207,13 +214,13 @@ impl Meta {
                 Err(Errno::STALE) => return Err(Errno::NOENT),
                 other => other?,
             };
-            let (inode, shown) = meta.enter(&attr)?;
-            if reply.lease && !holds_something(&inode) {
+            let inode = meta.client.enter(&attr)?;
+            if reply.lease && !knows_better(&inode) {
                 known.learn_name(asked, dir, &name, Some((inode.file, &attr)));
             } else {
                 known.saw(dir, &name, inode.file);
             }
-            Ok(abi::entry_out(&shown))
+            Ok(abi::entry_out(&meta.shown(&inode, &attr)))
         });
         Ok(())
     }
@@ -228,22 +235,21 @@ impl Meta {
         }
         let inode = self.inode(nodeid)?;
         if let Some(attr) = self.client.known_attr(&inode) {
-            self.device.reply(header.unique, &abi::attr_out(&shown(&inode, attr)));
+            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr)));
             return Ok(());
         }
         // df(1), and what watches storage, look at the root before they ask for the space. They learn it while nobody coordinates.
-        if nodeid == ROOT
-            && !self.client.chan.is_open()
-            && let Some(last) = inode.last_shown.lock().clone()
-        {
-            self.device.reply(header.unique, &abi::attr_out(&shown(&inode, *last)));
+        let is_alone = nodeid == ROOT && !self.client.chan.is_open();
+        let last = if is_alone { inode.last_shown.lock().clone() } else { None };
+        if let Some(last) = last {
+            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &last)));
             return Ok(());
         }
         let asked = self.client.meta.ask();
         let op = VolumeClient::getattr_op(&inode);
         self.call(caller(header, 0), op, move |meta, outcome| {
             let attr = meta.client.got_attr(&inode, asked, &outcome?)?;
-            Ok(abi::attr_out(&shown(&inode, attr)))
+            Ok(abi::attr_out(&meta.shown(&inode, &attr)))
         });
         Ok(())
     }
@@ -297,11 +303,13 @@ impl Meta {
             // What is held of a file that was there before is newer than any attributes.
             let held = file
                 .and_then(|(file, _)| meta.client.inodes.by_file(file))
-                .is_some_and(|inode| holds_something(&inode));
+                .is_some_and(|inode| knows_better(&inode));
             let kept = reply.filter(|_| !held);
             meta.client.meta.named(asked, dir, &name, kept, file.as_ref().map(|(file, attr)| (*file, attr)));
-            let (inode, shown) = meta.enter(&attr_of(&outcome?)?)?;
+            let attr = attr_of(&outcome?)?;
+            let inode = meta.client.enter(&attr)?;
             meta.opened(&inode, handle, flags, pid);
+            let shown = meta.shown(&inode, &attr);
             Ok([&abi::entry_out(&shown)[..], &abi::open_out(handle, flags)].concat())
         });
         Ok(())
@@ -333,6 +341,64 @@ impl Meta {
         self.call(caller(header, 0), Op::Setxattr(op), move |meta, outcome| {
             meta.client.meta.changed(&[file], &[]);
             check(outcome?).map(|_| Vec::new())
+        });
+        Ok(())
+    }
+
+    fn getxattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
+        let get = GetXattrIn::parse(body).ok_or(Errno::INVAL)?;
+        if Hidden::owns(header.nodeid) {
+            return Err(Errno::NODATA);
+        }
+        let file = self.inode(header.nodeid)?.file;
+        if self.client.session_live() && self.client.meta.lacks(file, get.name) {
+            return Err(Errno::NODATA);
+        }
+        let asked = self.client.meta.ask();
+        let name = bytes::Bytes::copy_from_slice(get.name);
+        let room = get.room;
+        let op = proto::GetXattr { file: Some(file.into()), name: name.clone() };
+        self.call(caller(header, 0), Op::Getxattr(op), move |meta, outcome| {
+            let reply = outcome?;
+            if reply.errno == Errno::NODATA.raw_os_error() {
+                meta.client.meta.learn_lack(asked, file, &name);
+            }
+            xattr_out(room, reply)
+        });
+        Ok(())
+    }
+
+    fn listxattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
+        let room = GetXattrIn::parse(body).ok_or(Errno::INVAL)?.room;
+        if Hidden::owns(header.nodeid) {
+            let nothing = GetXattrIn { room, name: b"" }.answer(&[]).unwrap_or_default();
+            self.device.reply(header.unique, &nothing);
+            return Ok(());
+        }
+        let file = self.inode(header.nodeid)?.file;
+        let op = Op::Listxattr(proto::ListXattr { file: Some(file.into()) });
+        self.call(caller(header, 0), op, move |_, outcome| xattr_out(room, outcome?));
+        Ok(())
+    }
+
+    /// fsync(2) and fdatasync(2) wait for the LUN, which may stand still. When there is nothing to make durable they wait for nobody.
+    fn fsync(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
+        let FsyncIn { handle, data_only } = FsyncIn::parse(body).ok_or(Errno::INVAL)?;
+        let nodeid = header.nodeid;
+        if Hidden::owns(nodeid) {
+            self.in_pool(&self.hidden_pool, header.unique, move |meta| {
+                meta.hidden.fsync(nodeid).map(|()| Vec::new())
+            });
+            return Ok(());
+        }
+        let inode = self.inode(nodeid)?;
+        let who = Caller { handle, ..caller(header, 0) };
+        if data_only && self.client.has_durable_data(who, &inode) {
+            self.device.reply(header.unique, &[]);
+            return Ok(());
+        }
+        self.in_pool(&self.sync_pool, header.unique, move |meta| {
+            meta.client.fsync(who, &inode, data_only).map(|()| Vec::new())
         });
         Ok(())
     }
@@ -406,12 +472,14 @@ impl Meta {
     }
 }
 
-fn caller(header: &InHeader, umask: u32) -> Caller {
-    Caller { umask, ..super::hot::caller(header) }
+/// The answer to a question for an extended attribute, or for their names.
+fn xattr_out(room: u32, reply: proto::Reply) -> Result<Vec<u8>, Errno> {
+    let Some(Body::Data(data)) = check(reply)?.body else { return Err(Errno::PROTO) };
+    GetXattrIn { room, name: b"" }.answer(&data.data).ok_or(Errno::RANGE)
 }
 
-fn shown(inode: &Inode, attr: proto::Attr) -> AttrOut {
-    AttrOut { ino: inode.file.ino, generation: inode.file.generation, attr }
+fn caller(header: &InHeader, umask: u32) -> Caller {
+    Caller { umask, ..super::hot::caller(header) }
 }
 
 fn hidden_out(hidden: HiddenAttr) -> AttrOut {

@@ -8,17 +8,25 @@ use crate::client::{OpenHandle, VolumeClient};
 use csv_layout::Access;
 use csv_proto as proto;
 use csv_types::{ByteRange, Epoch, FileId};
+use parking_lot::MutexGuard;
 use proto::call::Op;
 use rustix::io::Errno;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often somebody who waits for another one's commit looks whether he was killed.
+const KILLED_LOOK: Duration = Duration::from_millis(100);
 
 impl VolumeClient {
     /// Tells the coordinator the size and the time of what was written under a grant.
     pub(crate) fn commit(&self, caller: Caller, inode: &Inode) -> Result<(), Errno> {
+        // What somebody else is telling must have arrived too: a time that is set next would be overtaken by it.
+        let _turn = self.turn_to_commit(caller, inode)?;
         let (size, mtime, seen_seq) = {
             let mut io = inode.io.lock();
             let size = io.cache.eof().filter(|eof| eof.dirty).map(|eof| eof.size);
-            (size, io.wrote_at.take(), io.cache.seen_seq())
+            io.telling = io.wrote_at.take();
+            (size, io.telling, io.cache.seen_seq())
         };
         if size.is_none() && mtime.is_none() {
             return Ok(());
@@ -34,6 +42,7 @@ impl VolumeClient {
         let outcome = self.chan.call(caller, op);
         self.meta.changed(&[inode.file], &[]);
         let mut io = inode.io.lock();
+        io.telling = None;
         match outcome {
             Ok(_) => {
                 if let Some(size) = size {
@@ -55,10 +64,24 @@ impl VolumeClient {
         }
     }
 
+    fn turn_to_commit<'a>(&self, caller: Caller, inode: &'a Inode) -> Result<MutexGuard<'a, ()>, Errno> {
+        let deadline = Instant::now() + self.op_timeout;
+        loop {
+            if let Some(turn) = inode.commits.try_lock_for(KILLED_LOOK) {
+                return Ok(turn);
+            }
+            if self.chan.is_killed(caller) {
+                return Err(Errno::INTR);
+            }
+            if Instant::now() >= deadline {
+                return Err(Errno::IO);
+            }
+        }
+    }
+
     /// Is there something that the coordinator was not told of this file?
     pub(crate) fn has_uncommitted(&self, inode: &Inode) -> bool {
-        let io = inode.io.lock();
-        io.wrote_at.is_some() || io.cache.eof().is_some_and(|eof| eof.dirty)
+        inode.io.lock().has_uncommitted()
     }
 
     /// Has [`VolumeClient::flush`] anything to do?
@@ -140,15 +163,17 @@ impl VolumeClient {
     /// fsync(2), fdatasync(2). What this node wrote to the LUN is flushed by this node; size and times, and
     /// whatever went through the coordinator, are made durable there.
     pub(crate) fn fsync(&self, caller: Caller, inode: &Arc<Inode>, datasync: bool) -> Result<(), Errno> {
-        self.commit(caller, inode)?;
+        // A time is no data; the coordinator is told within a second, or when somebody asks.
+        if !datasync || inode.io.lock().has_new_size() {
+            self.commit(caller, inode)?;
+        }
         self.tell_lost(caller, inode)?;
         // Asked once: who has the file system mounted may change meanwhile, and one of the two must be done.
         let by_device = self.reach.is_device();
         let (on_device, at_coordinator, ask_coordinator) = {
             let io = inode.io.lock();
-            let held = io.cache.covers(ByteRange::new(0, io.known_size), Access::Write);
             // Where the file system is mounted only its own sync reaches the disk.
-            let ask = !datasync || io.at_coordinator.any() || !held || !self.lease_alive() || !by_device;
+            let ask = !datasync || !by_device || self.has_data_elsewhere(&io);
             (io.on_device.any().then(|| io.on_device.begin()), io.at_coordinator.begin(), ask)
         };
         if on_device.is_some() && by_device {
@@ -163,6 +188,23 @@ impl VolumeClient {
         // The coordinator may have changed meanwhile, and the next one has nothing to write of what the
         // former lost.
         self.tell_lost(caller, inode)
+    }
+
+    /// May there be data of the file that a flush of the LUN by this node does not make durable?
+    fn has_data_elsewhere(&self, io: &FileIo) -> bool {
+        let held = io.cache.covers(ByteRange::new(0, io.known_size), Access::Write);
+        io.at_coordinator.any() || !held || !self.lease_alive()
+    }
+
+    /// Has fdatasync(2) nothing to do?
+    pub(crate) fn has_durable_data(&self, caller: Caller, inode: &Inode) -> bool {
+        let io = inode.io.lock();
+        !io.on_device.any()
+            && !io.has_new_size()
+            && !io.losses.concern(caller.handle)
+            && !self.has_data_elsewhere(&io)
+            && self.reach.is_device()
+            && self.modes.is_direct()
     }
 
     /// syncfs(2) and sync(2): whatever was written on this node is made durable, and whatever else the
