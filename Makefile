@@ -53,7 +53,7 @@ install:
 		$(PERLDIR)/PVE/Storage/Custom)
 	install -m 755 $(addprefix target/release/,$(PROGRAMS)) $(DESTDIR)$(LIBEXECDIR)
 	ln -sf $(LIBEXECDIR)/csvctl $(DESTDIR)$(PREFIX)/bin/csvctl
-	install -m 644 packaging/csvd.service packaging/csv-volumes.service $(DESTDIR)$(UNITDIR)
+	install -m 644 packaging/*.service $(DESTDIR)$(UNITDIR)
 	install -m 644 packaging/ClusterStorage-.mount.d/csvfs.conf $(DESTDIR)$(UNITDIR)/ClusterStorage-.mount.d
 	install -m 644 packaging/60-csvfs.rules $(DESTDIR)$(PREFIX)/lib/udev/rules.d
 	install -m 644 packaging/multipath.conf $(DESTDIR)/etc/multipath/conf.d/csvfs.conf

@@ -26,6 +26,7 @@ rm -r %{buildroot}/usr/share/perl5
 /usr/libexec/csvfs
 /usr/lib/systemd/system/csvd.service
 /usr/lib/systemd/system/csv-volumes.service
+/usr/lib/systemd/system/csv-groups.service
 /usr/lib/systemd/system/ClusterStorage-.mount.d
 /usr/lib/udev/rules.d/60-csvfs.rules
 /usr/share/bash-completion/completions/csvctl
@@ -50,6 +51,8 @@ else
         systemctl start csvd.service || :
     fi
 fi
+# An update may bring this unit for the first time.
+systemctl enable --now --no-block csv-groups.service >/dev/null 2>&1 || :
 
 %preun
 if [ $1 -eq 0 ] && grep -q -E ' fuse(blk)?\.csvfs ' /proc/self/mounts; then
@@ -57,5 +60,5 @@ if [ $1 -eq 0 ] && grep -q -E ' fuse(blk)?\.csvfs ' /proc/self/mounts; then
     exit 1
 fi
 if [ $1 -eq 0 ]; then
-    systemctl disable --now csv-volumes.service csvd.service >/dev/null 2>&1 || :
+    systemctl disable --now csv-groups.service csv-volumes.service csvd.service >/dev/null 2>&1 || :
 fi

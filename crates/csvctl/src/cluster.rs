@@ -126,7 +126,14 @@ pub(crate) enum NodeCommand {
     },
     /// Stop this node's csvd in good order: its groups and volumes move to other nodes, then its csvfs processes end. The node stays in
     /// the cluster, and is back when csvd is started again. Not while programs beside the cluster have files open on volumes.
-    Stop(open_files::Args),
+    Stop {
+        #[command(flatten)]
+        open_files: open_files::Args,
+        /// Only begin: groups move away or go offline, and volumes stay mounted. A shutdown does this before libvirt ends. The node
+        /// runs no group until csvd has been stopped and started.
+        #[arg(long)]
+        groups_only: bool,
+    },
     /// Let a node in again that failed too often.
     ClearQuarantine {
         /// Name of the node.
@@ -271,10 +278,15 @@ pub(crate) fn run_node(command: NodeCommand, target: &Target, json: bool) -> any
     let find = |name: &str| node_id(&admin::database(&config)?, name);
     match command {
         NodeCommand::List => print_nodes(&status(&config)?, json),
-        NodeCommand::Stop(args) => {
-            open_files::wait(&config, &args)?;
-            let bar = waiting("moving volumes away");
-            let stopped = admin::ask_socket(&config.run_dir.join("csvd.sock"), &Request::Stop, STOP_LIMIT);
+        NodeCommand::Stop { open_files, groups_only } => {
+            let request = if groups_only {
+                Request::Cluster { what: ClusterRequest::StopGroups }
+            } else {
+                open_files::wait(&config, &open_files)?;
+                Request::Stop
+            };
+            let bar = waiting("moving groups and volumes away");
+            let stopped = admin::ask_socket(&config.run_dir.join("csvd.sock"), &request, STOP_LIMIT);
             bar.finish_and_clear();
             stopped.map(drop)
         }

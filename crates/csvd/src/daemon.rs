@@ -316,18 +316,29 @@ impl Daemon {
         others_have.map_or(Ok(()), |cluster| identity::wipe(&self.config.state_dir, cluster))
     }
 
-    /// A clean stop: groups and volumes move to other nodes, what is left goes offline, csvfs ends, the others know.
+    /// The first half of a clean stop: groups and volumes move to other nodes, and groups that are left go offline. At a shutdown
+    /// it comes before libvirt ends, and the second half after that.
+    ///
+    /// # Errors
+    /// This node is in no cluster.
+    pub(crate) fn stop_groups(&self) -> Result<()> {
+        let engine = self.engine()?;
+        if has_others(&engine) {
+            self.runtime.block_on(engine.give_away(GOODBYE_LIMIT));
+        }
+        self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
+        Ok(())
+    }
+
+    /// A clean stop: after [`Daemon::stop_groups`] csvfs ends, and the others are told.
     pub(crate) fn stop(&self) {
         if let Some(witness) = self.witness.lock().unwrap_or_else(PoisonError::into_inner).take() {
             self.runtime.block_on(witness.shutdown());
         }
         let Ok(engine) = self.engine() else { return };
-        let others = engine.is_up() && crate::engine::local::up_nodes(&engine.db.read()) > 1;
-        if others {
-            self.runtime.block_on(engine.give_away(GOODBYE_LIMIT));
-        }
+        let others = has_others(&engine);
         // What runs from a volume ends before it.
-        self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
+        let _in_a_cluster = self.stop_groups();
         for agent in engine.volumes.all() {
             agent.volume.collect_events(&self.events);
         }
@@ -337,4 +348,9 @@ impl Daemon {
         }
         self.runtime.block_on(engine.shutdown());
     }
+}
+
+/// Is this node up, and another one too?
+fn has_others(engine: &Engine) -> bool {
+    engine.is_up() && crate::engine::local::up_nodes(&engine.db.read()) > 1
 }

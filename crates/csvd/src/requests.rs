@@ -33,6 +33,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         }
         ClusterRequest::Join { token } => daemon.join(&token).map(|()| Value::Null),
         ClusterRequest::Leave => daemon.leave().map(|()| Value::Null),
+        ClusterRequest::StopGroups => daemon.stop_groups().map(|()| Value::Null),
         ClusterRequest::Destroy => daemon.destroy().map(|()| Value::Null),
         ClusterRequest::Rejoin { token, discard } => daemon.rejoin(&token, discard).map(|()| Value::Null),
         ClusterRequest::Token { valid_s, uses } => {

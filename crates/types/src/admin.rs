@@ -139,6 +139,8 @@ pub enum ClusterRequest {
     },
     /// Leave the cluster for good.
     Leave,
+    /// Begin this node's stop: its groups move away or go offline, and its volumes stay mounted until [`Request::Stop`].
+    StopGroups,
     /// End a cluster of one node.
     Destroy,
     /// Put a damaged database aside and join again.

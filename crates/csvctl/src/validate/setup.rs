@@ -89,7 +89,7 @@ fn services(host: &HostFacts) -> Vec<Verdict> {
     if let Some(csvd) = unit(&["csvd.service"]).filter(|csvd| csvd.is_installed && !csvd.is_enabled) {
         wrong.push(warning(
             format!("{} is not started at boot: the node does not come back", csvd.name),
-            "run `systemctl enable csvd csv-volumes`",
+            "run `systemctl enable csvd csv-volumes csv-groups`",
         ));
     }
     unless_wrong(wrong, "multipath and iSCSI are started at boot where they are needed")
