@@ -14,6 +14,8 @@
 mod faults;
 #[path = "hosts/libvirt.rs"]
 mod libvirt;
+#[path = "hosts/linux_guest.rs"]
+mod linux_guest;
 #[path = "hosts/power.rs"]
 mod power;
 #[path = "hosts/replace.rs"]

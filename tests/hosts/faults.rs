@@ -2,8 +2,9 @@
 //! the same, writes records on the volume, of which none may fail or be lost.
 
 use super::libvirt::Guest;
+use super::linux_guest::LinuxGuest;
 use super::{give_package, start_typed, type_page};
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use csv_tests::guest::channel::Running;
 use csv_tests::guest::net::Network;
 use csv_tests::guest::rig::LUN_BYTES;
@@ -59,6 +60,16 @@ impl<'a> Writer<'a> {
         let pause = self.host.sh("od -An -t u8 -j 8 -N 8 /run/stamps")?;
         Ok(Duration::from_millis(pause.trim().parse()?))
     }
+}
+
+/// Ends writers, and tells their longest pauses in words.
+fn finish_all(writers: Vec<Writer<'_>>) -> anyhow::Result<String> {
+    let mut pauses = Vec::new();
+    for writer in writers {
+        let host = writer.host;
+        pauses.push(format!("{:.1} s on {}", writer.finish()?.as_secs_f64(), host.name));
+    }
+    Ok(format!("longest pause {}", pauses.join(", ")))
 }
 
 /// Waits until a host reaches the data in that way, as it says itself.
@@ -127,10 +138,7 @@ pub(crate) fn grow(rig: &Rig) -> anyhow::Result<()> {
     let writers: Vec<_> = rig.nodes.iter().map(Writer::start).collect::<Result<_, _>>()?;
     rig.storage.grow(2 * LUN_BYTES)?;
     let said = host.sh("csvctl volume grow Volume1")?;
-    for writer in writers {
-        let name = writer.host.name.clone();
-        println!("hosts: {}; longest pause on {name} {:.1} s", said.trim(), writer.finish()?.as_secs_f64());
-    }
+    println!("hosts: {}; {}", said.trim(), finish_all(writers)?);
     for host in &rig.nodes {
         let now = size(host)?;
         ensure!(now > before * 9 / 5, "{} sees {now} MiB after {before}", host.name);
@@ -145,6 +153,10 @@ pub(crate) fn pull_fabrics(rig: &Rig) -> anyhow::Result<()> {
     let host = rig.nodes.iter().find(|host| host.name != coordinator.trim()).context("no other host")?;
     await_mode(host, "direct")?;
     let guest = Guest::start(rig, host)?;
+    // At full speed it would take the host's one processor for itself.
+    let job = format!("exec fio {} --rate_iops=20 --filename={MOUNT}/fio.img", csv_tests::fio::JOB);
+    host.sh(&format!("dd if=/dev/zero of={MOUNT}/fio.img bs=1M count=64 conv=fsync"))?;
+    let fio = host.start(&job, WRITER_LIMIT)?;
     let writer = Writer::start(host)?;
     for _ in 0..if csv_tests::full() { 10 } else { PULLS } {
         let [_, fabrics @ ..] = Network::taps(&host.name);
@@ -166,6 +178,13 @@ pub(crate) fn pull_fabrics(rig: &Rig) -> anyhow::Result<()> {
         ended.lines().for_each(|line| println!("hosts: {line}"));
     }
     println!("hosts: longest pause of the writer {:.1} s", writer.finish()?.as_secs_f64());
+    if let Some(said) = fio.ended() {
+        bail!("fio ended before its time: {said}");
+    }
+    host.sh("pkill -INT -o -x fio")?;
+    let said = fio.wait()?;
+    ensure!(said.stdout.contains("err= 0"), "fio saw errors:\n{}{}", said.stdout, said.stderr);
+    host.sh(&format!("rm {MOUNT}/fio.img"))?;
     guest.finish()
 }
 
@@ -192,29 +211,30 @@ pub(crate) fn update(rig: &Rig) -> anyhow::Result<()> {
     }
     let steps = page::steps(include_str!("../../docs/updating.md"));
     type_page(rig, &steps.iter().filter(|step| step.on == On::First).cloned().collect::<Vec<_>>())?;
-    let each: Vec<_> = steps.into_iter().filter(|step| step.on == On::Each).collect();
+    let each = steps.into_iter().filter(|step| step.on == On::Each).map(|step| step.command);
+    let (renew, install): (Vec<_>, Vec<_>) = each.partition(|command| command.contains("renew"));
     for host in &rig.nodes {
         let guest = Guest::start(rig, host)?;
-        let writers: Vec<_> = rig.nodes.iter().map(Writer::start).collect::<Result<_, _>>()?;
         let before = pids(host)?;
-        for Step { command, .. } in &each {
-            let is_renewal = command.contains("renew");
-            if is_renewal {
-                let (csvd, csvfs) = pids(host)?;
-                ensure!(csvd != before.0, "{}: the old csvd runs on", host.name);
-                ensure!(csvfs == before.1, "{}: csvfs was started anew", host.name);
-            }
-            // It is the same version.
-            start_typed(host, &command.replace("apt install", "apt install --reinstall"))?.ok()?;
-            ensure!(!is_renewal || pids(host)?.1 != before.1, "{}: the old csvfs runs on", host.name);
-        }
-        for writer in writers {
-            let name = writer.host.name.clone();
-            let pause = writer.finish()?.as_secs_f64();
-            println!("hosts: {} was updated; longest pause on {name} {pause:.1} s", host.name);
-        }
+        type_while_all_write(rig, host, &install)?;
+        let (csvd, csvfs) = pids(host)?;
+        ensure!(csvd != before.0, "{}: the old csvd runs on", host.name);
+        ensure!(csvfs == before.1, "{}: csvfs was started anew", host.name);
+        type_while_all_write(rig, host, &renew)?;
+        ensure!(pids(host)?.1 != before.1, "{}: the old csvfs runs on", host.name);
         guest.finish()?;
     }
+    Ok(())
+}
+
+/// Types commands on a host, and prints for how long the writer of each host stood still meanwhile.
+fn type_while_all_write(rig: &Rig, host: &Vm, commands: &[String]) -> anyhow::Result<()> {
+    let writers: Vec<_> = rig.nodes.iter().map(Writer::start).collect::<Result<_, _>>()?;
+    for command in commands {
+        // Both packages have one version number.
+        start_typed(host, &command.replace("apt install", "apt install --reinstall"))?.ok()?;
+    }
+    println!("hosts: {}: {}: {}", host.name, commands.join("; "), finish_all(writers)?);
     Ok(())
 }
 
@@ -224,20 +244,19 @@ const SLEEPING_GUESTS: &str = "printf 'ON_BOOT=start\\nON_SHUTDOWN=suspend\\n' >
 
 /// Each host reboots in turn, without a word to the cluster before, with a guest of libvirt on it, while the others write.
 pub(crate) fn reboot(rig: &Rig) -> anyhow::Result<()> {
+    let mut guest = LinuxGuest::start(rig)?;
     for host in &rig.nodes {
+        guest.move_to(host)?;
         let others: Vec<_> = rig.nodes.iter().filter(|other| other.name != host.name).collect();
         let writers: Vec<_> = others.iter().map(|other| Writer::start(other)).collect::<Result<_, _>>()?;
         host.sh(SLEEPING_GUESTS)?;
-        let guest = Guest::start(rig, host)?;
         let began = Instant::now();
         host.reboot()?;
         host.sh(&format!("csvctl volume wait; systemctl is-active csv-volumes; mountpoint {MOUNT}"))?;
         println!("hosts: {} has rebooted in {:.0} s", host.name, began.elapsed().as_secs_f64());
-        guest.wakes_up()?;
-        for writer in writers {
-            let name = writer.host.name.clone();
-            println!("hosts: longest pause on {name} {:.1} s", writer.finish()?.as_secs_f64());
-        }
+        println!("hosts: {}", finish_all(writers)?);
+        guest.writes_on()?;
     }
+    println!("hosts: the guest's file system is clean, and has all {} lines that it synced", guest.finish()?);
     Ok(())
 }

@@ -112,14 +112,6 @@ impl<'a> Guest<'a> {
         Ok(())
     }
 
-    /// After a boot of its host: libvirt had put it to sleep and woke it up, and it goes on where it was.
-    pub(crate) fn wakes_up(self) -> anyhow::Result<()> {
-        let name = &self.name;
-        self.host.sh(&format!("until virsh domstate {name} | grep -q running; do sleep 0.5; done"))?;
-        let process = self.host.sh(&format!("pgrep -f '[g]uest={name},'"))?;
-        Guest { process, ..self }.finish()
-    }
-
     /// It is the same process that still writes, and nothing of what it wrote is lost.
     pub(crate) fn finish(self) -> anyhow::Result<()> {
         let before = written(&self.rig.nodes[0], &self.image, 0)?;
@@ -138,11 +130,15 @@ fn set_up(rig: &Rig) -> anyhow::Result<Vec<Step>> {
     Ok(rest)
 }
 
+/// Sets libvirt up, and returns the page's command that moves `web1` to `h2`.
+pub(crate) fn move_command(rig: &Rig) -> anyhow::Result<String> {
+    Ok(set_up(rig)?.into_iter().next().context("the page moves no guest")?.command)
+}
+
 /// Has the guest go round.
 pub(crate) fn migrate(rig: &Rig) -> anyhow::Result<()> {
     start(rig, &rig.nodes[0], WEB)?;
-    let moves = set_up(rig)?;
-    let command = &moves.first().context("the page moves no guest")?.command;
+    let command = move_command(rig)?;
     let mut sectors = written(&rig.nodes[0], &image(WEB), 0)?;
     let count = if csv_tests::full() { 20 } else { MOVES };
     for (from, to) in (0..count).map(|at| (at % rig.nodes.len(), (at + 1) % rig.nodes.len())) {
@@ -190,9 +186,27 @@ pub(crate) fn join_cluster(rig: &Rig) -> anyhow::Result<()> {
     host.sh("before=$(pgrep -f '[g]uest=web1,') && kill -KILL $before
          until now=$(pgrep -f '[g]uest=web1,') && [ $now != $before ]; do sleep 0.5; done
          until virsh domstate web1 | grep -q running; do sleep 0.5; done")?;
+    leave_with_a_reboot(rig, host)?;
     first.sh("csvctl vm export web1")?;
     home(rig)?.sh("virsh list --persistent --name | grep -x web1")?;
     end(home(rig)?, WEB, &image(WEB), sectors)
+}
+
+/// The host of the cluster's guest reboots without a drain. The guest moves away first, and is not started anew.
+fn leave_with_a_reboot(rig: &Rig, host: &Vm) -> anyhow::Result<()> {
+    host.sh("until csvctl vm list | grep '^web1 ' | grep -q running; do sleep 0.5; done")?;
+    let began = Instant::now();
+    host.reboot()?;
+    host.sh("until csvctl node list >/dev/null 2>&1; do sleep 1; done; csvctl volume wait")?;
+    let next = home(rig)?;
+    ensure!(next.name != host.name, "the guest has stayed on {}", host.name);
+    next.sh("pgrep -f '[g]uest=web1,.* -incoming '").context("the guest was started anew")?;
+    let took = began.elapsed().as_secs_f64();
+    println!(
+        "hosts: {} has rebooted in {took:.0} s; the cluster's guest went to {} live",
+        host.name, next.name
+    );
+    Ok(())
 }
 
 /// The host whose libvirt has the guest. No other one may know of it.

@@ -6,6 +6,11 @@ use anyhow::{Context as _, ensure};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
+/// The arguments of fio besides its file: it reads and writes at random, and checks every block soon after it has written it.
+pub const JOB: &str = "--name=fio --ioengine=libaio --direct=1 --rw=randrw --iodepth=4 --bsrange=4k-64k --size=64m \
+    --fallocate=none --time_based --runtime=1200 --verify=crc32c --verify_fatal=1 --verify_state_save=0 \
+    --verify_backlog=256 --fsync=64";
+
 /// A run that goes on until it is stopped.
 #[derive(Debug)]
 pub struct Fio {
@@ -22,10 +27,8 @@ impl Fio {
         let log = tempfile::NamedTempFile::new()?;
         let mut command = lab.command(node);
         command
-            .args(["fio", "--name=fio", "--ioengine=libaio", "--direct=1", "--rw=randrw", "--iodepth=4"])
-            .args(["--bsrange=4k-64k", "--size=64m", "--fallocate=none", "--time_based", "--runtime=1200"])
-            .args(["--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0", "--verify_backlog=256"])
-            .arg("--fsync=64")
+            .arg("fio")
+            .args(JOB.split_whitespace())
             .arg(format!("--filename={MOUNT}/{name}-{node}.img"))
             .stdin(Stdio::null())
             .stdout(log.reopen()?)

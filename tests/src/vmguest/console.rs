@@ -169,11 +169,15 @@ fn follow(mut file: File, mut notify: File, log: &Mutex<Log>, over: &AtomicBool)
     }
 }
 
+/// What the guest's counter says in a line of the console, if that is whole. The kernel may have said something before it.
+#[must_use]
+pub fn said(line: &str) -> Option<&str> {
+    line.trim_end().split_once("csv-counter: ")?.1.strip_suffix(" ok")
+}
+
 impl Log {
     fn take(&mut self, at: Instant, line: &str) {
-        // The kernel may have said something on the same line before.
-        let Some((_, said)) = line.trim_end().split_once("csv-counter: ") else { return };
-        let Some(said) = said.strip_suffix(" ok") else { return };
+        let Some(said) = said(line) else { return };
         if let Some(line) = Line::parse(said) {
             self.seen.push(Seen { at, line });
         } else if said == "unmounted" {

@@ -32,8 +32,10 @@ const DISK: &str = "48M";
 /// Kernel and initial RAM disk of all guests.
 #[derive(Debug, Clone)]
 pub struct Guest {
-    kernel: PathBuf,
-    initrd: PathBuf,
+    /// An ELF file, which QEMU starts without a boot loader.
+    pub kernel: PathBuf,
+    /// The archive with the guest's programs.
+    pub initrd: PathBuf,
 }
 
 /// Behind the archive of scripts/guest-kernel.sh, so that this /init is the one that counts.
