@@ -9,7 +9,7 @@ use csv_tests::guest::channel::Running;
 use csv_tests::guest::net::Network;
 use csv_tests::guest::rig::LUN_BYTES;
 use csv_tests::guest::{Rig, Vm};
-use csv_tests::page::{self, On, Step};
+use csv_tests::page::{self, On};
 use csv_types::admin::Event;
 use std::time::{Duration, Instant};
 

@@ -23,8 +23,7 @@ const SCRIPT_LIMIT: Duration = Duration::from_secs(120);
 /// So much of each log is printed after a failure, in lines.
 const LOG_TAIL: usize = 60;
 
-/// Words for the kernel of an emulated machine. QEMU translates code once for each address at which it runs: at random addresses
-/// every start of a program would translate it and its libraries anew. And an emulated processor does not speculate.
+/// Words that save the kernel of an emulated machine work: its processor does not speculate, and it has no secrets.
 const EMULATED: &str = "norandmaps mitigations=off init_on_alloc=0";
 
 /// What a guest is for.
@@ -168,7 +167,7 @@ impl Vm {
     }
 
     fn qemu(&self, common: &Common, socket: &Path) -> Vec<String> {
-        // When its room for translated code is full, QEMU forgets all of it, and the whole machine crawls for seconds.
+        // When its room for translated code is full, QEMU forgets all of it; a whole system has much code.
         let (memory, accel) = match self.role {
             Role::Storage => ("384", "tcg,thread=multi,tb-size=128"),
             Role::Node => ("512", "tcg,thread=multi,tb-size=128"),
