@@ -7,9 +7,11 @@
 
 use crate::coordinator::Coordinator;
 use crate::lending::block_io::NOBODY;
+use crate::lending::questions::Wait;
 use crate::state::{Core, FileState, Lease};
 use csv_proto::{Invalidate, server_message};
 use csv_types::{FileId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// When there is no room for leases, this part of them is taken back at once.
 const ROOM_SHARE: usize = 16;
@@ -83,7 +85,8 @@ impl Coordinator {
         file: FileId,
         subject: Subject,
     ) -> Option<Note> {
-        if subject == Subject::Attr && core.written_by_others(file, node) {
+        // During grace it is not known yet who writes, and a reclaim takes no lease back.
+        if subject == Subject::Attr && (core.grace.is_some() || core.written_by_others(file, node)) {
             return None;
         }
         if !core.files.contains_key(&file) && core.files.len() >= self.options.limits.leased_files_max {
@@ -120,7 +123,7 @@ impl Coordinator {
         let waits = {
             let core = &mut *self.core.lock();
             core.changes += 1;
-            let mut waits = Vec::new();
+            let mut waits = self.ask_again(core, by, &changes.iter().map(|change| change.file).collect());
             for change in changes {
                 for (node, body) in taken(core, by, *change) {
                     let wait = self.push(core, node, |id| invalidate(id, change.file, body));
@@ -139,13 +142,29 @@ impl Coordinator {
         let waits: Vec<_> = {
             let core = &mut *self.core.lock();
             core.changes += 1;
-            let others = without(&mut core.file(file).attr_leases, |holder| holder != node);
-            others
-                .into_iter()
-                .filter_map(|holder| self.push(core, holder, |id| invalidate(id, file, (true, false))))
-                .collect()
+            let mut waits = self.ask_again(core, node, &BTreeSet::from([file]));
+            for holder in without(&mut core.file(file).attr_leases, |holder| holder != node) {
+                waits.extend(self.push(core, holder, |id| invalidate(id, file, (true, false))));
+            }
+            waits
         };
         self.answered(waits, "did not drop cached attributes").await;
+    }
+
+    /// A lease that an earlier change has taken is in use until its node has answered, so a later change waits for that node
+    /// too. Nodes answer in order: one more question to each is enough.
+    fn ask_again(&self, core: &mut Core, by: NodeId, files: &BTreeSet<FileId>) -> Vec<Wait> {
+        let mut behind = BTreeMap::new();
+        for push in core.pushes.values().filter(|push| push.node != by) {
+            if let server_message::Body::Invalidate(open) = &push.body
+                && let Ok(file) = csv_proto::file_id(open.file)
+                && files.contains(&file)
+            {
+                behind.insert(push.node, file);
+            }
+        }
+        let ask = |(node, file)| self.push(core, node, |id| invalidate(id, file, (true, false)));
+        behind.into_iter().filter_map(ask).collect()
     }
 }
 

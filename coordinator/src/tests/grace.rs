@@ -28,6 +28,15 @@ fn crashed(rig: &mut Rig) -> (Arc<Node>, FileId, Op) {
 }
 
 #[test]
+fn attributes_are_not_leased_before_their_writer_has_reclaimed() {
+    on(crate::FsKind::Ext4, |rig| {
+        let (_writer, ..) = crashed(rig);
+        let a = rig.node(N1);
+        assert!(!a.ok(a.lookup("f")).lease);
+    });
+}
+
+#[test]
 fn a_node_that_goes_on_reclaiming_is_waited_for() {
     on(crate::FsKind::Ext4, |rig| {
         let (b, file, reclaim) = crashed(rig);

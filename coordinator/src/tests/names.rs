@@ -184,6 +184,20 @@ fn attributes_under_anothers_write_grant_are_not_leased() {
 }
 
 #[test]
+fn a_second_change_waits_for_the_lease_that_the_first_one_has_taken() {
+    on(crate::FsKind::Ext4, |rig| {
+        let (a, b) = (rig.node(N1), rig.node(N2));
+        let file = a.create("f", 1);
+        assert!(b.ok(b.lookup("f")).lease);
+        b.answers.store(false, Ordering::SeqCst);
+        a.start(chmod(file, 0o600));
+        b.wait_invalidated(file);
+        a.ok(chmod(file, 0o400));
+        assert!(!rig.co().core.lock().sessions.contains_key(&N2), "it may show the mode from before both");
+    });
+}
+
+#[test]
 fn a_node_that_drops_no_lease_is_given_up() {
     on(crate::FsKind::Ext4, |rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
