@@ -156,6 +156,7 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
         events,
         book: device.book.clone(),
     }));
+    client.meta.lend_to(Box::new(Arc::downgrade(&device)), &client.inodes.all());
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(net_threads())
         .enable_all()

@@ -147,6 +147,7 @@ fn attr_from(stat: &Statx, file: FileId) -> Result<Attr> {
         ctime: time(&stat.stx_ctime),
         btime: time(&stat.stx_btime),
         blksize: stat.stx_blksize,
+        xattr_bits: None,
     })
 }
 

@@ -21,9 +21,14 @@ impl Coordinator {
     ) -> Result<Answer, Errno> {
         let mut notes = others;
         notes.push(self.lease(node, file, Subject::Attr));
-        let attr = self.attr_for(node, file).await?;
+        let attr = self.with_xattrs(file, self.attr_for(node, file).await?);
         let leases = notes.into_iter().collect::<Option<Vec<Note>>>().unwrap_or_default();
         Ok(Answer { body: Some(reply::Body::Attr(attr)), leases, ..Answer::default() })
+    }
+
+    /// Adds which extended attributes the file has. Where they cannot be listed, the node asks for each.
+    pub(crate) fn with_xattrs(&self, file: FileId, attr: Attr) -> Attr {
+        self.fs.listxattr(file, true).map_or(attr, |names| attr.with_xattrs(&names))
     }
 
     /// Attributes as of now. During grace the size of a file whose end somebody was moving is not known.

@@ -117,7 +117,7 @@ impl Coordinator {
     fn dir_told(&self, node: NodeId, dir: FileId) -> (Vec<Option<Note>>, Option<Attr>) {
         let notes = vec![self.lease(node, dir, Subject::Names), self.lease(node, dir, Subject::Attr)];
         match self.fs.attr(dir) {
-            Ok(attr) => (notes, Some(attr)),
+            Ok(attr) => (notes, Some(self.with_xattrs(dir, attr))),
             Err(_) => (vec![None], None),
         }
     }

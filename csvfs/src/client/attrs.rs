@@ -66,6 +66,11 @@ impl VolumeClient {
         self.meta.attr(inode.file)
     }
 
+    /// As [`VolumeClient::known_attr`], for an answer that the kernel may keep.
+    pub(crate) fn lend_attr(&self, inode: &Inode) -> Option<proto::Attr> {
+        self.known_attr(inode).and_then(|_| self.meta.lend_attr(inode.file, inode.nodeid))
+    }
+
     /// The question for a file's attributes.
     pub(crate) fn getattr_op(inode: &Inode) -> Op {
         Op::Getattr(proto::GetAttr { file: Some(inode.file.into()) })

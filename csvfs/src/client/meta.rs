@@ -2,8 +2,11 @@
 //!
 //! A reply with `lease` may be cached; `Invalidate` must have removed it before it is acknowledged, and whatever was
 //! asked before an invalidation arrived must not be cached after it. That is what the change number is for: a
-//! caller notes it before it asks, and what it learned is stored only when the number is still the same. The node's
-//! own changes drop what they touch in the same way, when their reply has arrived (whatever it says).
+//! caller notes it before it asks, and what it learned of a file is stored only when no change of that file has a greater one.
+//! The node's own changes drop what they touch in the same way, when their reply has arrived (whatever it says).
+//!
+//! What is here is lent on to the kernel (decision 051). Attributes are taken back from it as they are dropped here, under the same
+//! lock; names run out ([`super::kernel_names`]).
 //!
 //! Nothing is served from here when the session is not open or the lease is over: a node that may have been
 //! given up by the coordinator has not been told of changes.
@@ -13,11 +16,13 @@
 //! Besides, without any lease, the last names that were looked up: the kernel looks up what it is going to remove or rename, and
 //! the call for that tells the coordinator which file is meant.
 
+use super::inode::Inode;
+use super::kernel_names::{FORGOTTEN, KernelNames};
 use csv_proto as proto;
 use csv_types::FileId;
 use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::time::{Duration, Instant};
 
 /// Files with attributes, at most.
 const ATTRS_MAX: usize = 65_536;
@@ -25,33 +30,86 @@ const ATTRS_MAX: usize = 65_536;
 const NAMES_MAX: usize = 65_536;
 /// Lookups without a lease that are remembered: some for each program that removes files now.
 const SEEN_MAX: usize = 64;
-/// Extended attributes that a file does not have and somebody has asked for. Programs ask for the same few of every file.
-const ABSENT_MAX: usize = 8;
+/// After so many questions in vain a directory is listed: the kernel looks up every name before it creates it.
+const IN_VAIN_MAX: u32 = 3;
+/// Files whose last change is remembered, at most; then all files count as changed.
+const CHANGED_MAX: usize = 4096;
 
-type Names = HashMap<bytes::Bytes, Option<FileId>>;
+/// The kernel's cache of attributes and ACLs.
+pub(crate) trait Kernel: Send + std::fmt::Debug {
+    /// Makes it drop those of an inode, also those of an answer that is on its way. Waits for no request.
+    fn drop_attr(&self, nodeid: u64);
+}
 
-/// What is known of a file.
+/// What is known of the names in a directory.
+#[derive(Debug, Default)]
+struct Names {
+    /// `None` stands for a name that does not exist.
+    known: HashMap<bytes::Bytes, Option<FileId>>,
+    /// Of a directory that was listed whole: no name exists but some of these.
+    may_exist: Option<HashSet<bytes::Bytes>>,
+    /// So often the coordinator was asked for a name that does not exist.
+    asked_in_vain: u32,
+    is_listing_asked: bool,
+}
+
+impl Names {
+    fn len(&self) -> usize {
+        self.known.len() + self.may_exist.as_ref().map_or(0, HashSet::len)
+    }
+}
+
 #[derive(Debug)]
-struct OfFile {
+struct Leased {
     attr: proto::Attr,
-    /// Names of extended attributes that it does not have. Whoever sets one takes this lease back.
-    absent: Vec<bytes::Bytes>,
+    /// Under which number the kernel was lent them last, and when.
+    lent: Option<(u64, Instant)>,
+}
+
+/// When files have changed, by a number that grows.
+#[derive(Debug, Default)]
+struct Changes {
+    now: u64,
+    of_file: HashMap<FileId, u64>,
+    of_all: u64,
+}
+
+impl Changes {
+    fn note(&mut self, file: FileId) {
+        if self.of_file.len() >= CHANGED_MAX {
+            return self.note_all();
+        }
+        self.now += 1;
+        self.of_file.insert(file, self.now);
+    }
+
+    fn note_all(&mut self) {
+        self.now += 1;
+        self.of_all = self.now;
+        self.of_file.clear();
+    }
+
+    fn none_since(&self, asked: Asked, file: FileId) -> bool {
+        *self.of_file.get(&file).unwrap_or(&self.of_all) <= asked.0
+    }
 }
 
 #[derive(Debug, Default)]
 struct Tables {
-    attrs: HashMap<FileId, OfFile>,
+    attrs: HashMap<FileId, Leased>,
     names: HashMap<FileId, Names>,
     names_len: usize,
     /// Directory, name, file; the newest last.
     seen: VecDeque<(FileId, bytes::Bytes, FileId)>,
+    changes: Changes,
+    kernel: Option<Box<dyn Kernel>>,
+    kernel_names: KernelNames,
 }
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct MetaCache {
     tables: Mutex<Tables>,
-    changes: AtomicU64,
 }
 
 /// Change number at the time of asking.
@@ -67,69 +125,86 @@ pub(crate) enum Known {
     Absent,
 }
 
+/// A name in a directory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InDir<'a> {
+    pub(crate) dir: FileId,
+    pub(crate) name: &'a [u8],
+}
+
 impl MetaCache {
+    /// Begins to lend to the kernel. `inherited` are the inodes of which a former csvfs may have lent it something.
+    pub(crate) fn lend_to(&self, kernel: Box<dyn Kernel>, inherited: &[std::sync::Arc<Inode>]) {
+        let mut tables = self.tables.lock();
+        if !inherited.is_empty() {
+            tables.kernel_names.inherit(Instant::now());
+        }
+        inherited.iter().for_each(|inode| kernel.drop_attr(inode.nodeid));
+        tables.kernel = Some(kernel);
+    }
+
     /// To be called before asking the coordinator.
     pub(crate) fn ask(&self) -> Asked {
-        Asked(self.changes.load(Ordering::Acquire))
+        Asked(self.tables.lock().changes.now)
     }
 
     /// Attributes of a file.
     pub(crate) fn attr(&self, file: FileId) -> Option<proto::Attr> {
-        self.tables.lock().attrs.get(&file).map(|known| known.attr)
+        self.tables.lock().attrs.get(&file).map(|leased| leased.attr)
+    }
+
+    /// Attributes that the kernel may keep for its inode `nodeid`. They are only for answers about an inode that it has already: one
+    /// that is made of an answer could not be found if they had to be taken back just then.
+    pub(crate) fn lend_attr(&self, file: FileId, nodeid: u64) -> Option<proto::Attr> {
+        let (mut tables, now) = (self.tables.lock(), Instant::now());
+        if tables.kernel_names.stale_for(now, file).is_some() {
+            return None;
+        }
+        let leased = tables.attrs.get_mut(&file)?;
+        leased.lent = Some((nodeid, now));
+        Some(leased.attr)
     }
 
     /// A name in a directory.
     pub(crate) fn name(&self, dir: FileId, name: &[u8]) -> Option<Known> {
         let tables = self.tables.lock();
-        match tables.names.get(&dir)?.get(name)? {
-            Some(file) => tables.attrs.get(file).map(|known| Known::File(known.attr)),
+        match tables.name(dir, name)? {
+            Some(file) => tables.attrs.get(&file).map(|leased| Known::File(leased.attr)),
             None => Some(Known::Absent),
         }
     }
 
-    /// Is it known that a file has no such extended attribute?
-    pub(crate) fn lacks(&self, file: FileId, name: &[u8]) -> bool {
-        self.tables.lock().attrs.get(&file).is_some_and(|known| known.absent.iter().any(|one| one == name))
+    /// May the kernel keep that a name stands for this file? `thread` has asked for it.
+    pub(crate) fn lend_name(&self, at: InDir<'_>, file: FileId, thread: u32) -> bool {
+        let mut tables = self.tables.lock();
+        tables.name(at.dir, at.name) == Some(Some(file))
+            && tables.kernel_names.lend(Instant::now(), at.dir, thread)
     }
 
-    /// A file was found to have no such extended attribute.
-    pub(crate) fn learn_lack(&self, asked: Asked, file: FileId, name: &[u8]) {
-        let mut tables = self.tables.lock();
-        if asked.0 == self.changes.load(Ordering::Acquire)
-            && let Some(known) = tables.attrs.get_mut(&file)
-            && known.absent.len() < ABSENT_MAX
-        {
-            known.absent.push(bytes::Bytes::copy_from_slice(name));
-        }
+    /// As [`KernelNames::heard`].
+    pub(crate) fn heard(&self, thread: u32) {
+        self.tables.lock().kernel_names.heard(Instant::now(), thread);
+    }
+
+    /// For how long, at most, programs have to be kept out of a directory, since the kernel may have wrong names in it.
+    pub(crate) fn stale_for(&self, dir: FileId) -> Option<Duration> {
+        self.tables.lock().kernel_names.stale_for(Instant::now(), dir)
     }
 
     /// The file that a program means by a name, as it was looked up last; another node may have changed that since.
     pub(crate) fn meant(&self, dir: FileId, name: &[u8]) -> Option<FileId> {
-        let tables = self.tables.lock();
-        if let Some(known) = tables.names.get(&dir).and_then(|names| names.get(name)) {
-            return *known;
-        }
-        tables
-            .seen
-            .iter()
-            .rev()
-            .find(|(in_dir, seen, _)| *in_dir == dir && seen == name)
-            .map(|(.., file)| *file)
+        self.tables.lock().meant(InDir { dir, name })
     }
 
     /// A name was looked up, and there is no lease on it.
     pub(crate) fn saw(&self, dir: FileId, name: &bytes::Bytes, file: FileId) {
-        let seen = &mut self.tables.lock().seen;
-        if seen.len() >= SEEN_MAX {
-            seen.pop_front();
-        }
-        seen.push_back((dir, name.clone(), file));
+        self.tables.lock().saw(dir, name.clone(), file);
     }
 
     /// Attributes arrived under a lease.
     pub(crate) fn learn_attr(&self, asked: Asked, file: FileId, attr: &proto::Attr) {
         let mut tables = self.tables.lock();
-        if asked.0 == self.changes.load(Ordering::Acquire) {
+        if tables.changes.none_since(asked, file) {
             tables.put_attr(file, *attr);
         }
     }
@@ -143,43 +218,57 @@ impl MetaCache {
         found: Option<(FileId, &proto::Attr)>,
     ) {
         let mut tables = self.tables.lock();
-        if asked.0 != self.changes.load(Ordering::Acquire) {
-            return;
-        }
-        if let Some((file, attr)) = found {
+        if let Some((file, attr)) = found.filter(|(file, _)| tables.changes.none_since(asked, *file)) {
             tables.put_attr(file, *attr);
         }
-        tables.put_name(dir, name.clone(), found.map(|(file, _)| file));
-    }
-
-    /// The coordinator takes leases back.
-    pub(crate) fn invalidate(&self, file: FileId, attr: bool, names: bool) {
-        let mut tables = self.tables.lock();
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        if attr {
-            tables.attrs.remove(&file);
-        }
-        if names && let Some(gone) = tables.names.remove(&file) {
-            tables.names_len -= gone.len();
+        if tables.changes.none_since(asked, dir) {
+            tables.put_name(dir, name.clone(), found.map(|(file, _)| file));
+            tables.names.entry(dir).or_default().asked_in_vain += u32::from(found.is_none());
+        } else if let Some((file, _)) = found {
+            tables.saw(dir, name.clone(), file);
         }
     }
 
-    /// This node changed (or may have changed) files and a name.
-    pub(crate) fn changed(&self, files: &[FileId], names: &[(FileId, &[u8])]) {
+    /// Should a directory be listed before a name in it is asked for? True once under each lease.
+    pub(crate) fn wants_listing(&self, dir: FileId) -> bool {
         let mut tables = self.tables.lock();
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        for file in files {
-            tables.attrs.remove(file);
+        let names = tables.names.get_mut(&dir).filter(|names| names.asked_in_vain >= IN_VAIN_MAX);
+        names.is_some_and(|names| !std::mem::replace(&mut names.is_listing_asked, true))
+    }
+
+    /// The first page of a directory arrived under a lease.
+    pub(crate) fn learn_listing(&self, asked: Asked, dir: FileId, page: &proto::DirPage) {
+        let tables = &mut *self.tables.lock();
+        let is_whole = page.end && tables.changes.none_since(asked, dir);
+        if let Some(names) = tables.names.get_mut(&dir).filter(|_| is_whole) {
+            tables.names_len -= names.len();
+            // Copies, since each name would keep its whole message alive.
+            names.may_exist =
+                Some(page.entries.iter().map(|entry| bytes::Bytes::copy_from_slice(&entry.name)).collect());
+            tables.names_len += names.len();
         }
-        for (dir, name) in names {
-            if let Some(Some(file)) = tables.remove_name(*dir, name) {
-                tables.attrs.remove(&file);
+    }
+
+    /// The coordinator takes the lease on a file's attributes back, or with `names` that on a directory's names. Attributes go
+    /// in both cases: by asking for them programs come to wait for the names in the kernel.
+    pub(crate) fn invalidate(&self, file: FileId, names: bool) {
+        let mut tables = self.tables.lock();
+        if names {
+            for stale in tables.kernel_names.changed(Instant::now(), file) {
+                tables.drop_attr(stale);
             }
+            tables.names_len -= tables.names.remove(&file).map_or(0, |gone| gone.len());
         }
+        tables.drop_attr(file);
+    }
+
+    /// This node changed a file, or may have.
+    pub(crate) fn changed(&self, file: FileId) {
+        self.tables.lock().drop_attr(file);
     }
 
     /// The reply to a call of this node that made or removed a name (it may have failed, too). Everything that the
-    /// call may have changed is dropped; then what the reply says under a lease is kept, unless something else changed
+    /// call may have changed is dropped; then what the reply says under a lease is kept, unless that has changed
     /// while the call was under way. `file` is what the name stands for now.
     pub(crate) fn named(
         &self,
@@ -190,18 +279,16 @@ impl MetaCache {
         file: Option<(FileId, &proto::Attr)>,
     ) {
         let mut tables = self.tables.lock();
-        let changes = self.changes.fetch_add(1, Ordering::AcqRel);
-        tables.attrs.remove(&dir);
-        match tables.remove_name(dir, name) {
-            Some(Some(old)) => drop(tables.attrs.remove(&old)),
-            Some(None) => {}
+        let is_fresh = |file| tables.changes.none_since(asked, file);
+        let is_fresh = is_fresh(dir) && file.is_none_or(|(file, _)| is_fresh(file));
+        let was_known = tables.drop_name(InDir { dir, name });
+        match file {
+            Some((file, _)) => tables.drop_attr(file),
             // A file whose link count is another now may be known by another name.
-            None if file.is_none() => tables.attrs.clear(),
+            None if !was_known => tables.drop_attrs(),
             None => {}
         }
-        let Some(reply) = reply.filter(|reply| reply.errno == 0 && reply.lease && asked.0 == changes) else {
-            return;
-        };
+        let Some(reply) = reply.filter(|reply| reply.errno == 0 && reply.lease && is_fresh) else { return };
         if let Some(attr) = reply.dir_attr {
             tables.put_attr(dir, attr);
         }
@@ -211,52 +298,118 @@ impl MetaCache {
         tables.put_name(dir, bytes::Bytes::copy_from_slice(name), file.map(|(file, _)| file));
     }
 
-    /// This node removed a name, or renamed something away from it or over it: the file's link count or change time
-    /// is another now. Which file that is may not be known here; then no attributes are kept.
-    pub(crate) fn removed(&self, dir: FileId, name: &[u8]) {
-        let mut tables = self.tables.lock();
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        tables.attrs.remove(&dir);
-        match tables.remove_name(dir, name) {
-            Some(Some(file)) => drop(tables.attrs.remove(&file)),
-            Some(None) => {}
-            None => tables.attrs.clear(),
+    /// This node has tried a rename. Link counts or change times of both files are others now; where it is not known which files
+    /// those are, no attributes are kept.
+    ///
+    /// `moves` has the names that the kernel is about to move, from and to: none after a failure, two for an exchange.
+    pub(crate) fn renamed(&self, names: [InDir<'_>; 2], moves: &[[InDir<'_>; 2]]) {
+        let (tables, now) = (&mut *self.tables.lock(), Instant::now());
+        let files: Vec<Option<FileId>> = moves.iter().map(|[from, _]| tables.meant(*from)).collect();
+        for ([from, to], file) in moves.iter().zip(files) {
+            let is_leased =
+                tables.names.contains_key(&to.dir) && !tables.kernel_names.is_restless(now, to.dir);
+            tables.kernel_names.moved(now, from.dir, to.dir, is_leased);
+            // The kernel may use the new name without asking for it.
+            if let Some(file) = file {
+                tables.saw(to.dir, bytes::Bytes::copy_from_slice(to.name), file);
+            }
+        }
+        if names.map(|at| tables.drop_name(at)).contains(&false) {
+            tables.drop_attrs();
         }
     }
 
     /// The session is a new one: nothing is leased any more.
     pub(crate) fn clear(&self) {
         let mut tables = self.tables.lock();
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        *tables = Tables::default();
+        tables.kernel_names.all_stale();
+        tables.drop_attrs();
+        tables.drop_names();
+        tables.seen.clear();
     }
 }
 
 impl Tables {
+    /// `Some(None)` says that there is no such name.
+    fn name(&self, dir: FileId, name: &[u8]) -> Option<Option<FileId>> {
+        let names = self.names.get(&dir)?;
+        let unlisted = || names.may_exist.as_ref().filter(|listed| !listed.contains(name)).map(|_| None);
+        names.known.get(name).copied().or_else(unlisted)
+    }
+
+    fn meant(&self, at: InDir<'_>) -> Option<FileId> {
+        self.name(at.dir, at.name).unwrap_or_else(|| {
+            let last = self.seen.iter().rev().find(|(dir, name, _)| *dir == at.dir && name == at.name);
+            last.map(|(.., file)| *file)
+        })
+    }
+
+    fn saw(&mut self, dir: FileId, name: bytes::Bytes, file: FileId) {
+        if self.seen.len() >= SEEN_MAX {
+            self.seen.pop_front();
+        }
+        self.seen.push_back((dir, name, file));
+    }
+
     fn put_attr(&mut self, file: FileId, attr: proto::Attr) {
         if self.attrs.len() >= ATTRS_MAX {
-            self.attrs.clear();
+            self.drop_attrs();
         }
-        // Where there are some, the lease has lasted, so what else is known of the file is so still.
-        let known = self.attrs.entry(file).or_insert(OfFile { attr, absent: Vec::new() });
-        known.attr = attr;
+        self.attrs.entry(file).or_insert(Leased { attr, lent: None }).attr = attr;
+    }
+
+    fn drop_attr(&mut self, file: FileId) {
+        self.changes.note(file);
+        if let (Some(Leased { lent: Some((nodeid, _)), .. }), Some(kernel)) =
+            (self.attrs.remove(&file), &self.kernel)
+        {
+            kernel.drop_attr(nodeid);
+        }
+    }
+
+    fn drop_attrs(&mut self) {
+        self.changes.note_all();
+        let lent = std::mem::take(&mut self.attrs).into_values().filter_map(|leased| leased.lent);
+        if let Some(kernel) = &self.kernel {
+            lent.filter(|(_, at)| at.elapsed() < FORGOTTEN).for_each(|(nodeid, _)| kernel.drop_attr(nodeid));
+        }
     }
 
     fn put_name(&mut self, dir: FileId, name: bytes::Bytes, file: Option<FileId>) {
-        if self.names_len >= NAMES_MAX {
-            self.names.clear();
-            self.names_len = 0;
-        }
-        if self.names.entry(dir).or_default().insert(name, file).is_none() {
+        self.make_room_for_names();
+        if self.names.entry(dir).or_default().known.insert(name, file).is_none() {
             self.names_len += 1;
         }
     }
 
-    /// What was known of the name.
-    fn remove_name(&mut self, dir: FileId, name: &[u8]) -> Option<Option<FileId>> {
-        let removed = self.names.get_mut(&dir)?.remove(name)?;
-        self.names_len -= 1;
-        Some(removed)
+    /// Drops a name, with the attributes of its directory and of its file. Was it known what it stood for?
+    fn drop_name(&mut self, at: InDir<'_>) -> bool {
+        self.drop_attr(at.dir);
+        let known = self.name(at.dir, at.name);
+        if let Some(Some(file)) = known {
+            self.drop_attr(file);
+        }
+        self.make_room_for_names();
+        if let Some(names) = self.names.get_mut(&at.dir) {
+            self.names_len -= names.len();
+            names.known.remove(at.name);
+            if let Some(listed) = &mut names.may_exist {
+                listed.insert(bytes::Bytes::copy_from_slice(at.name));
+            }
+            self.names_len += names.len();
+        }
+        known.is_some()
+    }
+
+    fn make_room_for_names(&mut self) {
+        if self.names_len.max(self.names.len()) >= NAMES_MAX {
+            self.drop_names();
+        }
+    }
+
+    fn drop_names(&mut self) {
+        self.names.clear();
+        self.names_len = 0;
     }
 }
 
@@ -280,28 +433,78 @@ mod tests {
     fn what_was_asked_before_an_invalidation_is_not_kept() {
         let cache = MetaCache::default();
         let asked = cache.ask();
-        cache.invalidate(file(5), true, false);
+        cache.invalidate(file(5), false);
         cache.learn_attr(asked, file(5), &attr(5));
         assert!(cache.attr(file(5)).is_none());
         cache.learn_attr(cache.ask(), file(5), &attr(5));
         assert!(cache.attr(file(5)).is_some());
-        cache.invalidate(file(5), true, false);
+        cache.invalidate(file(5), false);
         assert!(cache.attr(file(5)).is_none());
     }
 
     #[test]
-    fn what_a_file_lacks_is_known_for_as_long_as_the_lease_lasts() {
+    fn changes_of_other_files_keep_nothing_from_being_learned() {
         let cache = MetaCache::default();
-        cache.learn_lack(cache.ask(), file(5), b"user.a");
-        assert!(!cache.lacks(file(5), b"user.a"), "there is no lease");
-        cache.learn_attr(cache.ask(), file(5), &attr(5));
         let asked = cache.ask();
-        cache.learn_lack(asked, file(5), b"user.a");
-        assert!(cache.lacks(file(5), b"user.a") && !cache.lacks(file(5), b"user.b"));
-        cache.invalidate(file(5), true, false);
-        cache.learn_attr(cache.ask(), file(5), &attr(5));
-        cache.learn_lack(asked, file(5), b"user.a");
-        assert!(!cache.lacks(file(5), b"user.a"), "asked before somebody set it");
+        cache.changed(file(6));
+        cache.learn_attr(asked, file(5), &attr(5));
+        assert!(cache.attr(file(5)).is_some());
+        (100..200 + CHANGED_MAX as u64).for_each(|ino| cache.changed(file(ino)));
+        cache.learn_attr(asked, file(6), &attr(6));
+        assert!(cache.attr(file(6)).is_none(), "its change was forgotten");
+    }
+
+    #[test]
+    fn a_listed_directory_has_no_other_names_than_those_that_this_node_may_have_made() {
+        let (cache, dir) = (MetaCache::default(), file(2));
+        let is_absent = |text: &[u8]| matches!(cache.name(dir, text), Some(Known::Absent));
+        for text in ["x", "y", "z"] {
+            assert!(!cache.wants_listing(dir));
+            cache.learn_name(cache.ask(), dir, &name(text), None);
+        }
+        assert!(cache.wants_listing(dir) && !cache.wants_listing(dir));
+        let page = |end| proto::DirPage {
+            entries: vec![proto::DirEntry { name: name("a"), ..Default::default() }],
+            end,
+        };
+        let asked = cache.ask();
+        cache.learn_listing(asked, dir, &page(false));
+        cache.changed(dir);
+        cache.learn_listing(asked, dir, &page(true));
+        assert!(!is_absent(b"b"), "one listing was not whole, and the other one late");
+        cache.learn_listing(cache.ask(), dir, &page(true));
+        assert!(is_absent(b"b") && !is_absent(b"a"));
+        cache.named(cache.ask(), dir, b"b", None, None);
+        assert!(!is_absent(b"b") && is_absent(b"c"));
+        cache.invalidate(dir, true);
+        assert!(!is_absent(b"c"));
+        assert_eq!(cache.tables.lock().names_len, 0);
+    }
+
+    impl Kernel for std::sync::mpsc::Sender<u64> {
+        fn drop_attr(&self, nodeid: u64) {
+            self.send(nodeid).unwrap();
+        }
+    }
+
+    #[test]
+    fn attributes_leave_the_kernel_in_every_way_in_which_they_are_dropped() {
+        let ways: [fn(&MetaCache); 6] = [
+            |cache| cache.invalidate(file(7), false),
+            |cache| cache.changed(file(7)),
+            |cache| cache.named(cache.ask(), file(2), b"a", None, None),
+            |cache| cache.named(cache.ask(), file(2), b"another link", None, None),
+            |cache| cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[]),
+            MetaCache::clear,
+        ];
+        for (number, way) in ways.into_iter().enumerate() {
+            let (cache, (kernel, dropped)) = (MetaCache::default(), std::sync::mpsc::channel());
+            cache.lend_to(Box::new(kernel), &[]);
+            cache.learn_name(cache.ask(), file(2), &name("a"), Some((file(7), &attr(7))));
+            cache.lend_attr(file(7), 70).unwrap();
+            way(&cache);
+            assert_eq!(dropped.try_iter().collect::<Vec<_>>(), [70], "way {number}");
+        }
     }
 
     #[test]
@@ -312,7 +515,7 @@ mod tests {
         cache.learn_name(cache.ask(), file(2), &name("b"), None);
         assert!(matches!(cache.name(file(2), b"a"), Some(Known::File(_))));
         assert!(matches!(cache.name(file(2), b"b"), Some(Known::Absent)));
-        cache.changed(&[file(2)], &[(file(2), b"a"), (file(2), b"b")]);
+        cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[]);
         assert!(cache.name(file(2), b"a").is_none());
         assert!(cache.name(file(2), b"b").is_none());
         assert!(cache.attr(file(7)).is_none());
@@ -344,9 +547,9 @@ mod tests {
     fn a_name_without_its_attributes_is_asked_again() {
         let cache = MetaCache::default();
         cache.learn_name(cache.ask(), file(2), &name("a"), Some((file(7), &attr(7))));
-        cache.invalidate(file(7), true, false);
+        cache.invalidate(file(7), false);
         assert!(cache.name(file(2), b"a").is_none());
-        cache.invalidate(file(2), false, true);
+        cache.invalidate(file(2), true);
         assert_eq!(cache.tables.lock().names_len, 0);
     }
 }

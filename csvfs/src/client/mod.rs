@@ -1,6 +1,6 @@
 //! The volume client: what this node knows and holds of a volume, and how its data moves.
 //!
-//! * [`attrs`], [`meta`]: attributes and names, and what of them may be kept.
+//! * [`attrs`], [`meta`]: attributes and names, and what of them may be kept; [`kernel_names`]: names that the kernel keeps.
 //! * [`channel`]: calls to the coordinator, across reconnects.
 //! * [`claim`]: what keeps other programs of this node off the LUN.
 //! * [`reach`]: the device, or the owner's files.
@@ -29,6 +29,7 @@ mod flushes;
 pub(crate) mod former;
 pub(crate) mod held_locks;
 pub(crate) mod inode;
+pub(crate) mod kernel_names;
 mod lock_rows;
 pub(crate) mod losses;
 pub(crate) mod lost_locks;
@@ -464,16 +465,25 @@ impl VolumeClient {
 
     fn send_return(&self, file: FileId, back: &csv_layout::cache::Return, mtime: Option<proto::Time>) {
         count(&self.counts.layouts_recalled, 1);
-        self.meta.changed(&[file], &[]);
-        self.chan.post(Out::LayoutReturn(proto::LayoutReturn {
-            file: Some(file.into()),
-            offset: back.range.start,
-            end: back.range.end,
-            up_to_seq: back.up_to_seq,
-            recall_id: back.recall_id,
-            size: back.size,
-            mtime,
-        }));
+        self.tell_change(
+            file,
+            Out::LayoutReturn(proto::LayoutReturn {
+                file: Some(file.into()),
+                offset: back.range.start,
+                end: back.range.end,
+                up_to_seq: back.up_to_seq,
+                recall_id: back.recall_id,
+                size: back.size,
+                mtime,
+            }),
+        );
+    }
+
+    /// Tells a file's size or time without a call, under the inode's lock. What is cached goes afterwards: a question for
+    /// attributes that is asked in between would overtake the message, and its answer be kept.
+    fn tell_change(&self, file: FileId, message: Out) {
+        self.chan.post(message);
+        self.meta.changed(file);
     }
 
     /// As [`Channel::interrupt`].

@@ -233,7 +233,7 @@ impl VolumeClient {
             }
             In::Invalidate(invalidate) => {
                 if let Ok(file) = proto::file_id(invalidate.file) {
-                    self.meta.invalidate(file, invalidate.attr, invalidate.names);
+                    self.meta.invalidate(file, invalidate.names);
                     if let Some(inode) = self.inodes.by_file(file).filter(|_| invalidate.attr) {
                         self.size_stale(&inode);
                     }
@@ -282,18 +282,16 @@ impl VolumeClient {
     fn answer_query(&self, query: &proto::CommitQuery) {
         let mut answer =
             proto::CommitAnswer { query_id: query.query_id, file: query.file, ..Default::default() };
-        if let Ok(file) = proto::file_id(query.file)
-            && let Some(inode) = self.inodes.by_file(file)
-        {
-            let mut io = inode.io.lock();
-            answer.size = io.cache.eof().map(|eof| eof.size);
-            answer.seen_seq = io.cache.seen_seq();
-            answer.mtime = io.last_write();
-            io.wrote_at = None;
-            io.note(&self.book, inode.file);
-            self.meta.changed(&[file], &[]);
-        }
-        self.chan.post(Out::CommitAnswer(answer));
+        let Some(inode) = proto::file_id(query.file).ok().and_then(|file| self.inodes.by_file(file)) else {
+            return self.chan.post(Out::CommitAnswer(answer));
+        };
+        let mut io = inode.io.lock();
+        answer.size = io.cache.eof().map(|eof| eof.size);
+        answer.seen_seq = io.cache.seen_seq();
+        answer.mtime = io.last_write();
+        io.wrote_at = None;
+        io.note(&self.book, inode.file);
+        self.tell_change(inode.file, Out::CommitAnswer(answer));
     }
 
     /// Tells the coordinator how this node is, and asks for a longer lease.

@@ -5,6 +5,7 @@
 //! requests that programs make most (see [`super::meta`]).
 
 use csv_types::ByteRange;
+use std::time::Duration;
 
 /// Bytes of `fuse_in_header`.
 pub(crate) const IN_HEADER_BYTES: usize = 40;
@@ -27,6 +28,7 @@ pub(crate) const GETXATTR: u32 = 22;
 pub(crate) const LISTXATTR: u32 = 23;
 pub(crate) const FLUSH: u32 = 25;
 pub(crate) const INIT: u32 = 26;
+pub(crate) const RELEASEDIR: u32 = 29;
 pub(crate) const GETLK: u32 = 31;
 pub(crate) const SETLK: u32 = 32;
 pub(crate) const SETLKW: u32 = 33;
@@ -334,6 +336,11 @@ pub(crate) fn is_answered(opcode: u32) -> bool {
     !matches!(opcode, FORGET | BATCH_FORGET | INTERRUPT)
 }
 
+/// Does the thread that such a request names wait for its answer? Others may have been queued in the background for a while.
+pub(crate) fn is_awaited(opcode: u32) -> bool {
+    is_answered(opcode) && !matches!(opcode, READ | WRITE | RELEASE | RELEASEDIR)
+}
+
 /// Number of the request that a reply answers.
 pub(crate) fn answers(reply: &[u8]) -> u64 {
     u64_at(reply, 8).unwrap_or(0)
@@ -351,6 +358,11 @@ pub(crate) fn inval_inode(nodeid: u64, range: ByteRange) -> [u8; OUT_HEADER_BYTE
         place.copy_from_slice(&field.to_ne_bytes());
     }
     bytes
+}
+
+/// `FUSE_NOTIFY_INVAL_INODE` for attributes and ACLs alone, which a negative offset says.
+pub(crate) fn inval_attr(nodeid: u64) -> [u8; OUT_HEADER_BYTES + 24] {
+    inval_inode(nodeid, ByteRange::new(u64::MAX, u64::MAX))
 }
 
 /// `fuse_write_out`.
@@ -405,24 +417,25 @@ fn put_attr(out: &mut Vec<u8>, of: &AttrOut) {
     }
 }
 
-/// `fuse_entry_out`; name and attributes are not to be kept by the kernel.
-pub(crate) fn entry_out(of: &AttrOut) -> Vec<u8> {
+/// `fuse_entry_out`; the kernel may keep the name for `keep`, and the attributes not at all.
+pub(crate) fn entry_out(of: &AttrOut, keep: Duration) -> Vec<u8> {
     let mut out = Vec::with_capacity(128 + 16);
     let mut fields = Fields(&mut out);
     fields.u64(of.ino);
     fields.u64(of.generation.into());
-    // Both time-outs, seconds and nanoseconds.
-    [0, 0, 0].into_iter().for_each(|zero| fields.u64(zero));
+    [keep.as_secs(), 0].into_iter().for_each(|seconds| fields.u64(seconds));
+    [keep.subsec_nanos(), 0].into_iter().for_each(|nanos| fields.u32(nanos));
     put_attr(&mut out, of);
     out
 }
 
-/// `fuse_attr_out`; not to be kept by the kernel.
-pub(crate) fn attr_out(of: &AttrOut) -> Vec<u8> {
+/// `fuse_attr_out`; the kernel may keep it for `keep`.
+pub(crate) fn attr_out(of: &AttrOut, keep: Duration) -> Vec<u8> {
     let mut out = Vec::with_capacity(104);
     let mut fields = Fields(&mut out);
-    fields.u64(0);
-    fields.u64(0);
+    fields.u64(keep.as_secs());
+    fields.u32(keep.subsec_nanos());
+    fields.u32(0);
     put_attr(&mut out, of);
     out
 }
@@ -450,7 +463,10 @@ mod tests {
     #[test]
     fn replies_have_the_sizes_of_the_kernel() {
         let of = AttrOut { ino: 7, generation: 3, attr: csv_proto::Attr::default() };
-        assert_eq!((entry_out(&of).len(), attr_out(&of).len(), open_out(9, 0).len()), (128, 104, 16));
+        assert_eq!(
+            (entry_out(&of, Duration::ZERO).len(), attr_out(&of, Duration::ZERO).len(), open_out(9, 0).len()),
+            (128, 104, 16)
+        );
     }
 
     #[test]
@@ -462,7 +478,7 @@ mod tests {
             nlink: 2,
             ..csv_proto::Attr::default()
         };
-        let entry = entry_out(&AttrOut { ino: 7, generation: 3, attr });
+        let entry = entry_out(&AttrOut { ino: 7, generation: 3, attr }, Duration::ZERO);
         assert_eq!((u64_at(&entry, 0), u64_at(&entry, 8)), (Some(7), Some(3)));
         // `fuse_attr` begins at 40: ino, size, blocks, atime, mtime, ctime, three times nsec, mode, nlink.
         assert_eq!((u64_at(&entry, 40), u64_at(&entry, 48)), (Some(7), Some(0x1122)));

@@ -12,6 +12,7 @@ use super::handshake;
 use crate::book::Book;
 use crate::client::VolumeClient;
 use crate::client::lost_locks::BARRED;
+use crate::client::meta::Kernel;
 use crate::events::Events;
 use anyhow::{Context, Result, anyhow, bail};
 use csv_types::config::LocalConfig;
@@ -24,7 +25,7 @@ use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// Largest read or write that the kernel sends, in bytes.
@@ -239,11 +240,15 @@ impl Device {
         self.send(abi::answers(message), &[IoSlice::new(message)]);
     }
 
-    fn send(&self, request: u64, parts: &[IoSlice<'_>]) {
+    fn write(&self, parts: &[IoSlice<'_>]) {
         match rustix::io::writev(&self.file, parts) {
             Ok(_) | Err(Errno::NOENT | Errno::NODEV) => {}
             Err(error) => tracing::error!(%error, "a FUSE reply was refused by the kernel"),
         }
+    }
+
+    fn send(&self, request: u64, parts: &[IoSlice<'_>]) {
+        self.write(parts);
         if request != 0 {
             self.unanswered.fetch_sub(1, Ordering::Release);
         }
@@ -260,6 +265,14 @@ impl Device {
         self.book.end();
         if let Err(error) = nix::mount::umount2(&self.mount_point, MntFlags::MNT_DETACH) {
             tracing::debug!(%error, "unmount");
+        }
+    }
+}
+
+impl Kernel for Weak<Device> {
+    fn drop_attr(&self, nodeid: u64) {
+        if let Some(device) = self.upgrade() {
+            device.write(&[IoSlice::new(&abi::inval_attr(nodeid))]);
         }
     }
 }

@@ -1,8 +1,7 @@
 //! Every FUSE operation but those that the pump takes itself ([`super::meta`], reads, writes, locks): each is a call to
 //! the coordinator.
 //!
-//! Kernel caching is off: attributes and names have time-out zero and files are opened for direct I/O, so what a
-//! call returned on one node, any other node sees. Handlers run in fuser's threads and may block; their number
+//! The kernel keeps nothing of these answers. Handlers run in fuser's threads and may block; their number
 //! bounds how many metadata operations wait at once, and none of them is needed for direct I/O.
 
 use super::hidden::{Hidden, HiddenAttr};
@@ -10,6 +9,7 @@ use crate::client::VolumeClient;
 use crate::client::attrs::attr_of;
 use crate::client::channel::{Caller, check};
 use crate::client::inode::{Inode, ROOT};
+use crate::client::meta::InDir;
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use fuser::{
@@ -34,7 +34,7 @@ const TTL: Duration = Duration::ZERO;
 /// others of the mount.
 const BACKGROUND_MAX: u16 = 1024;
 /// Bytes of directory entries asked for at once.
-const READDIR_BYTES: u32 = 64 << 10;
+pub(super) const READDIR_BYTES: u32 = 64 << 10;
 
 /// How long the coordinator is waited for when somebody asks for the volume's space, which is known from before.
 const SPACE_LIMIT: Duration = Duration::from_millis(500);
@@ -166,13 +166,6 @@ impl CsvFs {
 }
 
 const S_IFMT: u32 = 0o170_000;
-
-/// A name in a directory.
-#[derive(Debug, Clone, Copy)]
-struct InDir<'a> {
-    dir: FileId,
-    name: &'a [u8],
-}
 
 impl InDir<'_> {
     fn wire(&self) -> (Option<proto::FileId>, bytes::Bytes) {
@@ -406,8 +399,12 @@ impl Filesystem for CsvFs {
             let expect = self.named(request, from)?;
             let op = proto::Rename { parent, name, new_parent, new_name, flags, expect };
             let outcome = self.call(request, Op::Rename(op));
-            self.client.meta.removed(from.dir, from.name);
-            self.client.meta.removed(to.dir, to.name);
+            let moves: &[_] = match outcome {
+                Ok(_) if flags & libc::RENAME_EXCHANGE != 0 => &[[from, to], [to, from]],
+                Ok(_) => &[[from, to]],
+                Err(_) => &[],
+            };
+            self.client.meta.renamed([from, to], moves);
             outcome
         });
         answer!(reply, outcome, _ => reply.ok());
@@ -419,7 +416,7 @@ impl Filesystem for CsvFs {
             let (new_parent, new_name) = at.wire();
             let op = proto::Link { file: Some(file.into()), new_parent, new_name };
             let made = self.make(request, 0, Op::Link(op), at);
-            self.client.meta.changed(&[file], &[]);
+            self.client.meta.changed(file);
             made
         });
         answer!(reply, outcome, attr => reply.entry(&TTL, &attr, self.generation(&attr)));
@@ -622,7 +619,7 @@ impl CsvFs {
     /// A call that changes a file's attributes.
     fn change(&self, request: &Request, file: FileId, op: Op) -> Res<Option<Body>> {
         let outcome = self.call(request, op);
-        self.client.meta.changed(&[file], &[]);
+        self.client.meta.changed(file);
         outcome
     }
 
@@ -645,7 +642,7 @@ impl CsvFs {
         self.client.commit(who, &inode)?;
         let op = Op::Setattr(proto::SetAttr { file: Some(inode.file.into()), ..change });
         let attr = self.call_attr(who, op);
-        self.client.meta.changed(&[inode.file], &[]);
+        self.client.meta.changed(inode.file);
         Ok(file_attr(&self.client.note(&inode, &attr?)))
     }
 

@@ -17,12 +17,14 @@
 
 use super::abi::{self, AttrOut, CloseIn, CreateIn, FsyncIn, GetXattrIn, InHeader, OpenIn, SetXattrIn};
 use super::device::Device;
+use super::fs::READDIR_BYTES;
 use super::hidden::{self, Hidden, HiddenAttr};
 use super::locks;
 use crate::client::attrs::{attr_of, knows_better};
 use crate::client::channel::{Caller, NotStarted, OnDone, check};
 use crate::client::inode::{Inode, ROOT};
-use crate::client::meta::Known;
+use crate::client::kernel_names::{KEEP, KEPT_MAX};
+use crate::client::meta::{InDir, Known};
 use crate::client::{OpenHandle, VolumeClient};
 use crate::pool::Pool;
 use csv_proto as proto;
@@ -32,7 +34,10 @@ use proto::reply::Body;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+/// The kernel is to ask again the next time.
+const NOT_KEPT: Duration = Duration::ZERO;
 const O_TRUNC: u32 = libc::O_TRUNC.cast_unsigned();
 
 /// See the module.
@@ -173,30 +178,41 @@ impl Meta {
         AttrOut { ino, generation, attr: self.client.note(inode, attr) }
     }
 
+    /// The answer to a lookup by `thread`.
+    fn entry(&self, at: InDir<'_>, inode: &Inode, attr: &proto::Attr, thread: u32) -> Vec<u8> {
+        let is_lent = self.client.session_live() && self.client.meta.lend_name(at, inode.file, thread);
+        abi::entry_out(&self.shown(inode, attr), if is_lent { KEEP } else { NOT_KEPT })
+    }
+
     fn lookup(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let name = abi::name(body).ok_or(Errno::INVAL)?;
         if header.nodeid == ROOT && name == hidden::DIR_NAME {
-            let out = self.hidden.directory().map(|attr| abi::entry_out(&hidden_out(attr)));
+            let out = self.hidden.directory().map(|attr| abi::entry_out(&hidden_out(attr), NOT_KEPT));
             self.reply(header.unique, out);
             return Ok(());
         }
         if header.nodeid == hidden::DIR {
             let name = name.to_vec();
             self.in_pool(&self.hidden_pool, header.unique, move |meta| {
-                meta.hidden.lookup(&name).map(|attr| abi::entry_out(&hidden_out(attr)))
+                meta.hidden.lookup(&name).map(|attr| abi::entry_out(&hidden_out(attr), NOT_KEPT))
             });
             return Ok(());
         }
         let (dir, name) = self.place(header, Some(name))?;
-        let known = &self.client.meta;
+        let (known, thread) = (&self.client.meta, header.pid);
         if self.client.session_live() {
             match known.name(dir, name) {
                 Some(Known::File(attr)) => {
                     let inode = self.client.enter(&attr)?;
-                    self.device.reply(header.unique, &abi::entry_out(&self.shown(&inode, &attr)));
+                    self.device.reply(header.unique, &self.entry(InDir { dir, name }, &inode, &attr, thread));
                     return Ok(());
                 }
                 Some(Known::Absent) => return Err(Errno::NOENT),
+                // A call that was given up may still make a name behind the listing's back.
+                None if !self.client.chan.has_doubts() && known.wants_listing(dir) => {
+                    self.list_first(dir, *header, body.to_vec());
+                    return Ok(());
+                }
                 None => {}
             }
         }
@@ -220,38 +236,77 @@ impl Meta {
             } else {
                 known.saw(dir, &name, inode.file);
             }
-            Ok(abi::entry_out(&meta.shown(&inode, &attr)))
+            Ok(meta.entry(InDir { dir, name: &name }, &inode, &attr, thread))
         });
         Ok(())
+    }
+
+    /// Learns which names a directory has, and then takes the request again.
+    fn list_first(&self, dir: FileId, header: InHeader, body: Vec<u8>) {
+        let (meta, asked) = (self.clone(), self.client.meta.ask());
+        let op = proto::ReadDir { dir: Some(dir.into()), cookie: 0, max_bytes: READDIR_BYTES, plus: false };
+        let done = move |outcome: Result<proto::Reply, Errno>| match outcome {
+            Ok(reply) => {
+                if let (true, Some(Body::Dir(page))) = (reply.lease, &reply.body) {
+                    meta.client.meta.learn_listing(asked, dir, page);
+                }
+                meta.take(&header, &body);
+            }
+            Err(errno) => meta.device.error(header.unique, errno),
+        };
+        self.start(caller(&header, 0), Op::Readdir(op), Box::new(done));
     }
 
     fn getattr(&self, header: &InHeader) -> Result<(), Errno> {
         let nodeid = header.nodeid;
         if Hidden::owns(nodeid) {
             self.in_pool(&self.hidden_pool, header.unique, move |meta| {
-                meta.hidden.attr(nodeid).map(|attr| abi::attr_out(&hidden_out(attr)))
+                meta.hidden.attr(nodeid).map(|attr| abi::attr_out(&hidden_out(attr), NOT_KEPT))
             });
             return Ok(());
         }
         let inode = self.inode(nodeid)?;
-        if let Some(attr) = self.client.known_attr(&inode) {
-            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr)));
+        if let Some(attr) = self.client.lend_attr(&inode) {
+            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr), KEEP));
+            return Ok(());
+        }
+        if self.hold_back(*header, &inode) {
             return Ok(());
         }
         // df(1), and what watches storage, look at the root before they ask for the space. They learn it while nobody coordinates.
         let is_alone = nodeid == ROOT && !self.client.chan.is_open();
         let last = if is_alone { inode.last_shown.lock().clone() } else { None };
         if let Some(last) = last {
-            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &last)));
+            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &last), NOT_KEPT));
             return Ok(());
         }
         let asked = self.client.meta.ask();
         let op = VolumeClient::getattr_op(&inode);
-        self.call(caller(header, 0), op, move |meta, outcome| {
-            let attr = meta.client.got_attr(&inode, asked, &outcome?)?;
-            Ok(abi::attr_out(&meta.shown(&inode, &attr)))
-        });
+        let (meta, header) = (self.clone(), *header);
+        let done = move |outcome: Result<proto::Reply, Errno>| {
+            let attr = outcome.and_then(|reply| meta.client.got_attr(&inode, asked, &reply));
+            // News is not lent. If it were taken back on its way, the kernel would discard it and go on with what it had before.
+            if attr.is_err() || !meta.hold_back(header, &inode) {
+                meta.reply(
+                    header.unique,
+                    attr.map(|attr| abi::attr_out(&meta.shown(&inode, &attr), NOT_KEPT)),
+                );
+            }
+        };
+        self.start(caller(&header, 0), op, Box::new(done));
         Ok(())
+    }
+
+    /// Takes a GETATTR again later if it is about a directory in which the kernel may have wrong names: it asks this before it
+    /// uses one. Nothing tells when a name has run out, so this sleeps.
+    fn hold_back(&self, header: InHeader, inode: &Inode) -> bool {
+        let Some(left) = self.client.meta.stale_for(inode.file) else { return false };
+        let meta = self.clone();
+        self.pool.run(move || {
+            std::thread::sleep(left.min(KEPT_MAX));
+            meta.take(&header, &[]);
+        });
+        true
     }
 
     fn open(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
@@ -269,7 +324,7 @@ impl Meta {
         let op = proto::Open { file: Some(inode.file.into()), flags, handle, reclaim: false, kill_suidgid };
         self.call(who, Op::Open(op), move |meta, outcome| {
             if flags & O_TRUNC != 0 {
-                meta.client.meta.changed(&[inode.file], &[]);
+                meta.client.meta.changed(inode.file);
             }
             if let Some(Body::Attr(attr)) = check(outcome?)?.body {
                 meta.client.note(&inode, &attr);
@@ -310,7 +365,7 @@ impl Meta {
             let inode = meta.client.enter(&attr)?;
             meta.opened(&inode, handle, flags, pid);
             let shown = meta.shown(&inode, &attr);
-            Ok([&abi::entry_out(&shown)[..], &abi::open_out(handle, flags)].concat())
+            Ok([&abi::entry_out(&shown, NOT_KEPT)[..], &abi::open_out(handle, flags)].concat())
         });
         Ok(())
     }
@@ -339,7 +394,7 @@ impl Meta {
             acl_kill_sgid,
         };
         self.call(caller(header, 0), Op::Setxattr(op), move |meta, outcome| {
-            meta.client.meta.changed(&[file], &[]);
+            meta.client.meta.changed(file);
             check(outcome?).map(|_| Vec::new())
         });
         Ok(())
@@ -350,27 +405,23 @@ impl Meta {
         if Hidden::owns(header.nodeid) {
             return Err(Errno::NODATA);
         }
-        let file = self.inode(header.nodeid)?.file;
-        if self.client.session_live() && self.client.meta.lacks(file, get.name) {
+        let inode = self.inode(header.nodeid)?;
+        // The kernel keeps ACLs, so they count as lent whatever the answer is.
+        if self.client.lend_attr(&inode).is_some_and(|attr| attr.lacks_xattr(get.name)) {
             return Err(Errno::NODATA);
         }
-        let asked = self.client.meta.ask();
-        let name = bytes::Bytes::copy_from_slice(get.name);
         let room = get.room;
-        let op = proto::GetXattr { file: Some(file.into()), name: name.clone() };
-        self.call(caller(header, 0), Op::Getxattr(op), move |meta, outcome| {
-            let reply = outcome?;
-            if reply.errno == Errno::NODATA.raw_os_error() {
-                meta.client.meta.learn_lack(asked, file, &name);
-            }
-            xattr_out(room, reply)
-        });
+        let op =
+            proto::GetXattr { file: Some(inode.file.into()), name: bytes::Bytes::copy_from_slice(get.name) };
+        self.call(caller(header, 0), Op::Getxattr(op), move |_, outcome| xattr_out(room, outcome?));
         Ok(())
     }
 
     fn listxattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let room = GetXattrIn::parse(body).ok_or(Errno::INVAL)?.room;
-        if Hidden::owns(header.nodeid) {
+        let has_none =
+            |inode: Arc<Inode>| self.client.known_attr(&inode).is_some_and(|attr| attr.xattr_bits == Some(0));
+        if Hidden::owns(header.nodeid) || has_none(self.inode(header.nodeid)?) {
             let nothing = GetXattrIn { room, name: b"" }.answer(&[]).unwrap_or_default();
             self.device.reply(header.unique, &nothing);
             return Ok(());

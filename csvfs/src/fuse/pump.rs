@@ -104,7 +104,7 @@ pub(crate) struct Pump {
     signals: Signals,
     /// A former csvfs has left requests.
     goes_on: bool,
-    /// An I/O of this node has just ended: the next request is near. When one has just been sent elsewhere, or was done
+    /// A request of this node has just been answered: the next request is near. When one has just been sent elsewhere, or was done
     /// for another node, it is other processes that have to run first.
     spins: bool,
 }
@@ -351,6 +351,9 @@ impl Pump {
         let Some(header) = InHeader::parse(head) else { return };
         let body = &head[abi::IN_HEADER_BYTES..];
         self.client.chan.unanswered.came(header.unique);
+        if abi::is_awaited(header.opcode) {
+            self.client.meta.heard(header.pid);
+        }
         match header.opcode {
             abi::READ => match IoIn::parse(body) {
                 Some(io) => self.read(&header, io),
@@ -394,7 +397,9 @@ impl Pump {
                 let in_head = len.min(body.len());
                 whole[..in_head].copy_from_slice(&body[..in_head]);
                 whole[in_head..len].copy_from_slice(&payload[..len - in_head]);
+                let calls = self.client.chan.calls.load(Ordering::Relaxed);
                 self.meta.take(&header, &whole[..len]);
+                self.spins = calls == self.client.chan.calls.load(Ordering::Relaxed);
             }
             _ => self.hand_on(&header, head, payload, size),
         }

@@ -180,7 +180,7 @@ impl VolumeClient {
         self.dirty_at_coordinator(&mut io);
         io.known_size = io.known_size.max(end);
         drop(io);
-        self.meta.changed(&[inode.file], &[]);
+        self.meta.changed(inode.file);
     }
 
     pub(super) fn smb_retry(

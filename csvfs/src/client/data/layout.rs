@@ -45,7 +45,7 @@ impl VolumeClient {
             Ok(_) => {
                 count(&self.counts.layouts_granted, 1);
                 if access != Access::Read {
-                    self.meta.changed(&[inode.file], &[]);
+                    self.meta.changed(inode.file);
                 }
                 Ok(())
             }
@@ -137,7 +137,7 @@ impl VolumeClient {
             }
             if outcome.is_ok_and(|reply| reply.errno == 0) {
                 count(&client.counts.layouts_granted, 1);
-                client.meta.changed(&[receiver.file], &[]);
+                client.meta.changed(receiver.file);
             }
             client.asked(&receiver);
             client.closed(&receiver);

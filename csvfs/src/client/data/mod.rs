@@ -308,7 +308,10 @@ impl VolumeClient {
         let mut io = inode.io.lock();
         io.cache.end(token, wrote, &mut returns);
         if wrote {
-            io.wrote_at = Some(proto_now());
+            // The kernel does not know of every write: some are done for other nodes, and others end after it has asked again.
+            if io.wrote_at.replace(proto_now()).is_none() {
+                self.meta.changed(inode.file);
+            }
             io.on_device.made(csv_types::Epoch::default());
             io.appended = append.map_or(io.appended, |request| request & !SENT_AGAIN);
             io.note(&self.book, inode.file);

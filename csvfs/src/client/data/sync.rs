@@ -40,7 +40,7 @@ impl VolumeClient {
         });
         let told_here = self.chan.remote_epoch().is_none();
         let outcome = self.chan.call(caller, op);
-        self.meta.changed(&[inode.file], &[]);
+        self.meta.changed(inode.file);
         let mut io = inode.io.lock();
         io.telling = None;
         match outcome {

@@ -20,6 +20,9 @@ use std::time::Instant;
 
 /// After so many small bytes written, a layout is asked for.
 const SMALL_WRITTEN_MAX: u64 = 256 << 10;
+/// A small write to another node's coordinator counts as so many bytes, however short it is: it costs a commit of the journal
+/// (decision 014), and a layout as much as some of them.
+const COMMIT_AS_BYTES: u64 = SMALL_WRITTEN_MAX / 4;
 
 impl VolumeClient {
     /// Writes all of the data.
@@ -123,7 +126,8 @@ impl VolumeClient {
                 && io.small_written < SMALL_WRITTEN_MAX
                 && (extend || io.cache.is_empty() && !whole);
             if small {
-                io.small_written += write.data.len() as u64;
+                io.small_written +=
+                    if self.is_coordinator() { write.data.len() as u64 } else { COMMIT_AS_BYTES };
             }
             io.goes_on(range);
             (small, extend)
@@ -262,7 +266,7 @@ impl VolumeClient {
                 sync: false,
             });
             let reply = self.chan.call(caller, op)?;
-            self.meta.changed(&[inode.file], &[]);
+            self.meta.changed(inode.file);
             done += piece.len() as u64;
             count(&self.counts.control_writes, 1);
             let mut io = inode.io.lock();
@@ -339,7 +343,7 @@ impl VolumeClient {
         inode.setid.store(false, Ordering::Relaxed);
         let done = self.chan.call(caller, op);
         inode.setid.fetch_or(done.is_err(), Ordering::Relaxed);
-        self.meta.changed(&[inode.file], &[]);
+        self.meta.changed(inode.file);
         done.map(|_| ())
     }
 }
