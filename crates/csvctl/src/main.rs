@@ -105,6 +105,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    output::end_with_the_reader();
     match run(Cli::parse()) {
         Ok(code) => code,
         Err(error) => {

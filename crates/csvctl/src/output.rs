@@ -3,6 +3,21 @@
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
 
+/// Ends the program without a word when nobody reads its output any more, as in `csvctl events | head`; `println!` panics then.
+/// SIGPIPE would also end it when a socket to csvd breaks, of which the user has to be told.
+pub(crate) fn end_with_the_reader() {
+    /// Shells report this status of a program that SIGPIPE has ended.
+    const STATUS: i32 = 141;
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let text = panic.payload().downcast_ref::<String>();
+        if text.is_some_and(|text| text.starts_with("failed printing to stdout: Broken pipe")) {
+            std::process::exit(STATUS);
+        }
+        report(panic);
+    }));
+}
+
 /// Lets a progress bar move by itself.
 pub(crate) fn tick(bar: &ProgressBar) {
     bar.enable_steady_tick(Duration::from_millis(100));
