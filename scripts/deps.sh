@@ -3,8 +3,9 @@
 # too old, the Rust toolchain. Does nothing, quickly, when all is there. The package lists are fetched once, and only
 # when something is missing.
 #
-#   scripts/deps.sh [guests] [hosts] [deb] [rpm]
-#                                 with what `make test-vm`, `make test-hosts`, `make deb` or `make rpm` needs besides
+#   scripts/deps.sh [guests] [hosts] [deb] [rpm] [peers]
+#                                 with what `make test-vm`, `make test-hosts`, `make deb`, `make rpm` or
+#                                 `make bench-peers` needs besides
 set -euo pipefail
 
 PACKAGES=(
@@ -27,6 +28,7 @@ for more in "$@"; do
         guests) PACKAGES+=(qemu-block-extra dmsetup) ;;
         hosts) PACKAGES+=(mmdebstrap openssh-client) ;;
         deb) PACKAGES+=(debhelper dpkg-dev fakeroot lintian bash-completion) ;;
+        peers) PACKAGES+=(glusterfs-server glusterfs-client) ;;
         rpm) PACKAGES+=(rpm) ;;
     esac
 done

@@ -2,6 +2,7 @@
 
 use crate::jobs::{Job, ModeName};
 use crate::report::{Outcome, Row, memory, number};
+use clap::ValueEnum as _;
 use std::fmt::Write as _;
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;margin:2rem auto;max-width:64rem;color:#222;background:#fff}\
@@ -50,9 +51,11 @@ fn facts(outcome: &Outcome, html: &mut String) {
 fn chart(job: Job, rows: &[&Row], html: &mut String) {
     let most = rows.iter().map(|row| row.iops).fold(0.0, f64::max);
     let height = rows.len() * BAR_HEIGHT;
+    let what = job.to_possible_value().and_then(|value| value.get_help().map(ToString::to_string));
+    let what = escape(&what.unwrap_or_default().replace('`', ""));
     let _ = write!(
         html,
-        "<h2>{job}</h2><svg role=\"img\" aria-label=\"{job}\" width=\"860\" height=\"{height}\" viewBox=\"0 0 860 {height}\">"
+        "<h2>{job}</h2><p>{what}. A longer bar is faster.</p><svg role=\"img\" aria-label=\"{job}\" width=\"860\" height=\"{height}\" viewBox=\"0 0 860 {height}\">"
     );
     for (at, row) in rows.iter().enumerate() {
         let top = at * BAR_HEIGHT;
@@ -63,6 +66,7 @@ fn chart(job: Job, rows: &[&Row], html: &mut String) {
                 format!("{:.0} MiB/s", bw / 1_048_576.0)
             }
             Some(_) => format!("{:.0} IOPS", row.iops),
+            None if job.is_program() => format!("{:.2} s", row.p50_us / 1e6),
             None => format!("{:.0} ops/s", row.iops),
         };
         let ratio = row.ratio_to_raw.map_or(String::new(), |ratio| format!(", {:.0}% of raw", ratio * 100.0));
@@ -127,6 +131,7 @@ fn colour(mode: ModeName) -> &'static str {
         ModeName::FsRedirected => "#c0504d",
         ModeName::SmbLibrary => "#bfa36b",
         ModeName::ControlBySmb => "#4f9d8b",
+        ModeName::Glusterfs => "#444444",
     }
 }
 

@@ -21,6 +21,8 @@ pub(crate) enum ModeName {
     SmbLibrary,
     /// Metadata through the volume on the direct node while the control protocol goes by SMB.
     ControlBySmb,
+    /// A peer: GlusterFS by its FUSE client, with one brick on a disk like the LUN.
+    Glusterfs,
 }
 
 /// A load.
@@ -57,10 +59,22 @@ pub(crate) enum Job {
     AllocSeqwrite1m,
     /// Create and close empty files in one directory.
     Create,
-    /// stat of known files.
+    /// stat of each of those files, once.
     Stat,
+    /// stat of those files in turn, for a second.
+    StatAgain,
     /// Unlink of known files.
     Unlink,
+    /// Create and close empty files in 16 threads, each in a directory of its own.
+    #[value(name = "create-16")]
+    #[serde(rename = "create-16")]
+    Create16,
+    /// New files of 300 KiB, written in pieces of 4 KiB.
+    SmallFile,
+    /// `ls -l` of a large directory, for the second time.
+    LsAgain,
+    /// `git clone` of a repository.
+    GitClone,
 }
 
 /// What fio is told about a job.
@@ -74,7 +88,7 @@ pub(crate) struct Shape {
 
 impl Job {
     /// Every job, in the order of the report.
-    pub(crate) const ALL: [Job; 10] = [
+    pub(crate) const ALL: [Job; 15] = [
         Job::RandreadQd1,
         Job::RandwriteQd1,
         Job::RandreadQd32,
@@ -84,8 +98,21 @@ impl Job {
         Job::AllocSeqwrite1m,
         Job::Create,
         Job::Stat,
+        Job::StatAgain,
         Job::Unlink,
+        Job::Create16,
+        Job::SmallFile,
+        Job::LsAgain,
+        Job::GitClone,
     ];
+
+    /// These work on the same files, in this order.
+    pub(crate) const ON_FILES: [Job; 4] = [Job::Create, Job::Stat, Job::StatAgain, Job::Unlink];
+
+    /// Is it one run of a program, of which people want to know the time and not a rate?
+    pub(crate) fn is_program(self) -> bool {
+        matches!(self, Job::LsAgain | Job::GitClone)
+    }
 
     /// The fio side of the job; `None` for the metadata jobs.
     pub(crate) fn shape(self) -> Option<Shape> {
@@ -97,7 +124,14 @@ impl Job {
             Job::RandwriteQd32 => shape("randwrite", 4096, 32, true),
             Job::Seqread1m => shape("read", 1 << 20, 8, false),
             Job::Seqwrite1m | Job::AllocSeqwrite1m => shape("write", 1 << 20, 8, true),
-            Job::Create | Job::Stat | Job::Unlink => None,
+            Job::Create
+            | Job::Stat
+            | Job::StatAgain
+            | Job::Unlink
+            | Job::Create16
+            | Job::SmallFile
+            | Job::LsAgain
+            | Job::GitClone => None,
         }
     }
 }

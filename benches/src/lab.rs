@@ -16,6 +16,9 @@ const MODE_POLL: Duration = Duration::from_millis(100);
 /// Name of a lab that is brought up for the benchmark alone.
 const OWN_NAME: &str = "bench";
 
+/// Stands for this machine itself where a node is named: peers run there.
+pub(crate) const OUTSIDE: &str = "-";
+
 /// A row of `csvctl volume state --json`, as far as it is needed here.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct StateRow {
@@ -105,6 +108,9 @@ impl BenchLab {
 
     /// Runs a program as on a node and gives its standard output.
     pub(crate) fn exec(&self, node: &str, argv: &[impl AsRef<std::ffi::OsStr>]) -> anyhow::Result<String> {
+        if let (OUTSIDE, [program, args @ ..]) = (node, argv) {
+            return run(Command::new(program).args(args));
+        }
         let mut command = Command::new(&self.program);
         command.args(["lab", "exec", "--name", &self.name, node, "--"]).args(argv);
         run(&mut command)

@@ -51,6 +51,12 @@ struct Args {
     /// Only these jobs.
     #[arg(long, value_enum, value_delimiter = ',')]
     jobs: Vec<Job>,
+    /// The repository for the job git-clone, which is left out without one.
+    #[arg(long, value_name = "DIR")]
+    repository: Option<PathBuf>,
+    /// A mount of GlusterFS on which the same jobs run; `make bench-peers` makes one.
+    #[arg(long, value_name = "DIR")]
+    glusterfs: Option<String>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -67,7 +73,7 @@ struct Args {
 /// Parts of the benchmark that run inside a node.
 #[derive(Debug, clap::Subcommand)]
 enum Helper {
-    /// Creates, stats or unlinks numbered files in a directory and prints the rate as JSON.
+    /// Runs a metadata job in a directory and prints the rate as JSON.
     #[command(hide = true)]
     Meta(meta::MetaArgs),
     /// Opens files and prints how much the node's csvfs grew, as JSON.
@@ -83,12 +89,14 @@ pub(crate) struct Plan {
     pub(crate) file_bytes: u64,
     pub(crate) alloc_bytes: u64,
     pub(crate) meta_files: u32,
+    pub(crate) repository: Option<PathBuf>,
+    pub(crate) glusterfs: Option<String>,
     pub(crate) modes: Vec<ModeName>,
     pub(crate) jobs: Vec<Job>,
 }
 
 impl Plan {
-    fn new(args: &Args) -> Plan {
+    fn new(args: &Args) -> anyhow::Result<Plan> {
         let all_modes = [
             ModeName::Coordinator,
             ModeName::Direct,
@@ -98,15 +106,35 @@ impl Plan {
             ModeName::ControlBySmb,
         ];
         let picked = |mode: &ModeName| args.modes.is_empty() || args.modes.contains(mode);
-        Plan {
+        let peer = args.glusterfs.as_ref().map(|_| ModeName::Glusterfs);
+        let is_wanted = |job: &Job| match args.jobs.is_empty() {
+            true => *job != Job::GitClone || args.repository.is_some(),
+            false => args.jobs.contains(job),
+        };
+        Ok(Plan {
             rounds: args.rounds.unwrap_or(if args.quick { 1 } else { 3 }),
             runtime_s: args.runtime.unwrap_or(if args.quick { 1 } else { 3 }),
             file_bytes: if args.quick { 512 << 20 } else { 1 << 30 },
             alloc_bytes: if args.quick { 128 << 20 } else { 256 << 20 },
             meta_files: if args.quick { 200 } else { 1000 },
-            modes: all_modes.into_iter().filter(picked).collect(),
-            jobs: if args.jobs.is_empty() { Job::ALL.to_vec() } else { args.jobs.clone() },
-        }
+            repository: args.repository.as_ref().map(std::path::absolute).transpose()?,
+            glusterfs: args.glusterfs.clone(),
+            modes: all_modes.into_iter().chain(peer).filter(picked).collect(),
+            jobs: Job::ALL.into_iter().filter(is_wanted).collect(),
+        })
+    }
+
+    /// The metadata jobs that run: those that are asked for, and those whose files they need.
+    pub(crate) fn meta_jobs(&self) -> Vec<Job> {
+        let on_files = Job::ON_FILES.iter().any(|job| self.jobs.contains(job));
+        let runs = |job: &Job| self.jobs.contains(job) || on_files && Job::ON_FILES.contains(job);
+        Job::ALL.into_iter().filter(|job| job.shape().is_none()).filter(runs).collect()
+    }
+
+    /// With how many files a metadata job works.
+    pub(crate) fn files(&self, job: Job) -> u32 {
+        const PERCENT: [(Job, u32); 3] = [(Job::Create16, 400), (Job::SmallFile, 5), (Job::LsAgain, 2000)];
+        self.meta_files * PERCENT.iter().find(|(of, _)| *of == job).map_or(100, |(_, percent)| *percent) / 100
     }
 }
 
@@ -130,7 +158,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Some(Helper::Memory(memory)) => return memory::run(memory),
         None => {}
     }
-    let plan = Plan::new(args);
+    let plan = Plan::new(args)?;
     fio::check_installed()?;
     let lab = lab::BenchLab::open(args.lab.as_deref())?;
     let result = rounds::measure(&lab, &plan);

@@ -1,34 +1,34 @@
-//! The metadata load: create, stat or unlink numbered files in one directory, one after the other, and time each.
-//! It runs inside a node (`csv-bench meta DIR OP N`), so that starting a program is not part of what is timed.
+//! The metadata jobs. They run inside a node (`csv-bench meta DIR JOB N`), so that entering it is not part of what is timed.
 
-use anyhow::Context as _;
+use crate::cpu::Busy;
+use crate::jobs::Job;
+use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
-use std::io::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+const THREADS: u32 = 16;
+const STAT_AGAIN_FOR: Duration = Duration::from_secs(1);
+/// A small file is written in so many pieces of so many bytes.
+const PIECES: u32 = 75;
+const PIECE_BYTES: usize = 4096;
 
 /// Arguments of the helper.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MetaArgs {
     /// Directory; made when it is missing.
     dir: PathBuf,
-    /// What to do with each file.
+    /// What to do there.
     #[arg(value_enum)]
-    op: MetaOp,
-    /// How many files.
+    job: Job,
+    /// With how many files.
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     files: u32,
-}
-
-/// A metadata operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum MetaOp {
-    /// Create and close an empty file that must not exist.
-    Create,
-    /// stat an existing file.
-    Stat,
-    /// Remove an existing file.
-    Unlink,
+    /// The repository that is cloned.
+    repository: Option<PathBuf>,
 }
 
 /// What the helper prints.
@@ -49,35 +49,103 @@ pub(crate) struct MetaResult {
 /// # Errors
 /// The first operation that failed, with the file's name.
 pub(crate) fn run(args: &MetaArgs) -> anyhow::Result<()> {
-    std::fs::create_dir_all(&args.dir).with_context(|| format!("making {}", args.dir.display()))?;
-    let result = measure(&args.dir, args.op, args.files)?;
+    fs::create_dir_all(&args.dir).with_context(|| format!("making {}", args.dir.display()))?;
+    let result = measure(args)?;
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&result)?).context("printing the result")
 }
 
-fn measure(dir: &Path, op: MetaOp, files: u32) -> anyhow::Result<MetaResult> {
-    let mut times_us = Vec::with_capacity(files as usize);
-    let begun = Instant::now();
-    for number in 0..files {
-        let path = dir.join(format!("f{number:07}"));
-        let at = Instant::now();
-        match op {
-            MetaOp::Create => std::fs::File::create_new(&path).map(drop),
-            MetaOp::Stat => std::fs::symlink_metadata(&path).map(drop),
-            MetaOp::Unlink => std::fs::remove_file(&path),
+fn measure(MetaArgs { dir, job, files, repository }: &MetaArgs) -> anyhow::Result<MetaResult> {
+    let stat = || each(dir, *files, |path| fs::symlink_metadata(path).map(drop));
+    match job {
+        Job::Create => timed(|| each(dir, *files, create)),
+        Job::Stat => timed(stat),
+        Job::StatAgain => timed(|| {
+            let (begun, mut times_us) = (Instant::now(), Vec::new());
+            while begun.elapsed() < STAT_AGAIN_FOR {
+                times_us.extend(stat()?);
+            }
+            Ok(times_us)
+        }),
+        Job::Unlink => timed(|| each(dir, *files, |path| fs::remove_file(path))),
+        Job::Create16 => timed(|| create_side_by_side(dir, *files)),
+        Job::SmallFile => timed(|| each(dir, *files, write_in_pieces)),
+        Job::LsAgain => {
+            let ls = || once(Command::new("ls").arg("-l").arg(dir));
+            ls().and_then(|_| timed(ls))
         }
-        .with_context(|| format!("{op:?} of {}", path.display()))?;
-        times_us.push(at.elapsed().as_secs_f64() * 1e6);
+        Job::GitClone => {
+            let repository = repository.as_ref().context("no repository is named")?;
+            timed(|| once(Command::new("git").args(["clone", "--quiet"]).args([repository, dir])))
+        }
+        Job::RandreadQd1
+        | Job::RandwriteQd1
+        | Job::RandreadQd32
+        | Job::RandwriteQd32
+        | Job::Seqread1m
+        | Job::Seqwrite1m
+        | Job::AllocSeqwrite1m => bail!("{job} is a job for fio"),
     }
+}
+
+/// Sums up work that returns the time of each of its operations, in microseconds.
+fn timed(work: impl FnOnce() -> anyhow::Result<Vec<f64>>) -> anyhow::Result<MetaResult> {
+    let (busy, begun) = (Busy::now()?, Instant::now());
+    let mut times_us = work()?;
     let seconds = begun.elapsed().as_secs_f64();
+    let busy_us = Some(Busy::now()?.since_us(busy));
     times_us.sort_by(f64::total_cmp);
+    let ops = u32::try_from(times_us.len())?;
     Ok(MetaResult {
-        ops: u64::from(files),
-        ops_per_s: f64::from(files) / seconds,
+        ops: ops.into(),
+        ops_per_s: f64::from(ops) / seconds,
         p50_us: percentile(&times_us, 50),
         p99_us: percentile(&times_us, 99),
         seconds,
-        busy_us: None,
+        busy_us,
     })
+}
+
+/// Does something with numbered files, one after the other.
+fn each(dir: &Path, files: u32, op: fn(&Path) -> io::Result<()>) -> anyhow::Result<Vec<f64>> {
+    let one = |number| {
+        let (path, at) = (dir.join(format!("f{number:07}")), Instant::now());
+        op(&path).with_context(|| path.display().to_string())?;
+        Ok(at.elapsed().as_secs_f64() * 1e6)
+    };
+    (0..files).map(one).collect()
+}
+
+fn create(path: &Path) -> io::Result<()> {
+    File::create_new(path).map(drop)
+}
+
+fn write_in_pieces(path: &Path) -> io::Result<()> {
+    let mut file = File::create_new(path)?;
+    (0..PIECES).try_for_each(|_| file.write_all(&[1; PIECE_BYTES]))
+}
+
+/// Each thread has a directory of its own, since the kernel lets one at a time create in each.
+fn create_side_by_side(dir: &Path, files: u32) -> anyhow::Result<Vec<f64>> {
+    let work = |thread: u32| {
+        let own = dir.join(thread.to_string());
+        fs::create_dir(&own).with_context(|| own.display().to_string())?;
+        each(&own, files.div_ceil(THREADS), create)
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..THREADS).map(|thread| scope.spawn(move || work(thread))).collect();
+        let mut times_us = Vec::new();
+        for thread in threads {
+            times_us.extend(thread.join().ok().context("a thread panicked")??);
+        }
+        Ok(times_us)
+    })
+}
+
+fn once(command: &mut Command) -> anyhow::Result<Vec<f64>> {
+    let at = Instant::now();
+    let status = command.stdout(Stdio::null()).status().with_context(|| format!("running {command:?}"))?;
+    ensure!(status.success(), "{command:?}: {status}");
+    Ok(vec![at.elapsed().as_secs_f64() * 1e6])
 }
 
 /// Nearest rank of sorted values.
@@ -93,14 +161,18 @@ mod tests {
     #[test]
     fn create_stat_unlink_in_turn() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(measure(dir.path(), MetaOp::Stat, 1).is_err());
-        assert_eq!(measure(dir.path(), MetaOp::Create, 20).unwrap().ops, 20);
+        let run = |job, files| measure(&MetaArgs { dir: dir.path().into(), job, files, repository: None });
+        assert!(run(Job::Stat, 1).is_err());
+        assert_eq!(run(Job::Create, 20).unwrap().ops, 20);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 20);
-        assert!(measure(dir.path(), MetaOp::Create, 1).is_err(), "created a file twice");
-        let stat = measure(dir.path(), MetaOp::Stat, 20).unwrap();
+        assert!(run(Job::Create, 1).is_err(), "created a file twice");
+        let stat = run(Job::Stat, 20).unwrap();
         assert!(stat.ops_per_s > 0.0 && stat.p50_us <= stat.p99_us);
-        measure(dir.path(), MetaOp::Unlink, 20).unwrap();
+        run(Job::Unlink, 20).unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        assert_eq!(run(Job::Create16, 32).unwrap().ops, 32);
+        run(Job::SmallFile, 1).unwrap();
+        assert_eq!(fs::metadata(dir.path().join("f0000000")).unwrap().len(), 300 << 10);
     }
 
     #[test]

@@ -69,6 +69,7 @@ fn measure_in(lab: &BenchLab, plan: &Plan, dir: &str) -> anyhow::Result<Outcome>
         smb_reference,
     };
     stage.start_us = stage.start_cost_us()?;
+    stage.prepare()?;
     let mut measured = Vec::new();
     let bar = progress_bar(&stage);
     for job in plan.jobs.iter().copied().filter(|job| job.shape().is_some()) {
@@ -87,6 +88,32 @@ fn measure_in(lab: &BenchLab, plan: &Plan, dir: &str) -> anyhow::Result<Outcome>
 }
 
 impl Stage<'_> {
+    /// The directory in which a mode's jobs run.
+    fn dir(&self, mode: ModeName) -> String {
+        let peer = self.plan.glusterfs.clone().filter(|_| mode == ModeName::Glusterfs);
+        peer.unwrap_or_else(|| format!("{}/{DIR}", self.lab.mount_point()))
+    }
+
+    /// Makes the files that all rounds share, besides the volume's bench file.
+    fn prepare(&self) -> anyhow::Result<()> {
+        for (mode, node) in &self.ways {
+            for job in self.plan.meta_jobs() {
+                self.lab
+                    .exec(node, &["mkdir", "-p", &format!("{}/{}", self.dir(*mode), meta_dir(job, *mode))])?;
+            }
+        }
+        let mut makers = vec![(self.lab.coordinator.as_str(), self.dir(ModeName::Coordinator))];
+        if let Some(dir) = &self.plan.glusterfs {
+            write_file(self.lab, lab::OUTSIDE, dir, self.region.file_offset + self.region.len)?;
+            makers.push((lab::OUTSIDE, dir.clone()));
+        }
+        for (node, dir) in makers.iter().filter(|_| self.plan.jobs.contains(&Job::LsAgain)) {
+            let (dir, files) = (format!("{dir}/{}", Job::LsAgain), self.plan.files(Job::LsAgain).to_string());
+            self.lab.helper(node, &["meta", &dir, "create", &files])?;
+        }
+        Ok(())
+    }
+
     /// One round of one fio job: the raw LUN, then every mode.
     fn data_round(
         &self,
@@ -105,6 +132,7 @@ impl Stage<'_> {
                 | ModeName::Coordinator
                 | ModeName::Direct
                 | ModeName::BlockRedirected
+                | ModeName::Glusterfs
                 | ModeName::FsRedirected => self.fio(job, *mode, node).map(Some),
             };
             let sample = self.in_mode(*mode, node, run).with_context(|| format!("{job} {mode} on {node}"))?;
@@ -149,6 +177,7 @@ impl Stage<'_> {
             | ModeName::Coordinator
             | ModeName::Direct
             | ModeName::BlockRedirected
+            | ModeName::Glusterfs
             | ModeName::SmbLibrary => return run(),
         };
         let value = result?;
@@ -160,7 +189,7 @@ impl Stage<'_> {
         let shape = job.shape().context("not a fio job")?;
         let alloc = job == Job::AllocSeqwrite1m;
         let alloc_len = self.plan.alloc_bytes.min(self.region.len);
-        let dir = format!("{}/{DIR}", self.lab.mount_point());
+        let dir = self.dir(mode);
         let (target, extent) = match (mode == ModeName::Raw, alloc) {
             (true, false) => (self.raw_target(self.region.len), Extent::Seconds(self.plan.runtime_s)),
             (true, true) => (self.raw_target(alloc_len), Extent::Once),
@@ -218,6 +247,9 @@ impl Stage<'_> {
 
     /// The metadata jobs by libsmbclient alone; `dir` is below the volume's root.
     fn smb_library_meta(&self, job: Job, node: &str, dir: &str) -> anyhow::Result<Option<(Sample, f64)>> {
+        if !matches!(job, Job::Create | Job::Stat | Job::Unlink) {
+            return Ok(None);
+        }
         let files = self.plan.meta_files.to_string();
         let words = [("--path", dir.to_owned()), ("--op", job.to_string()), ("--files", files)];
         self.smb_reference(node, &words, 0)
@@ -234,20 +266,14 @@ impl Stage<'_> {
             vec![program.to_string_lossy().into_owned(), "--volume".into(), self.lab.volume.clone()];
         argv.extend(["--coordinator".into(), self.lab.coordinator.clone()]);
         argv.extend(words.iter().flat_map(|(name, value)| [(*name).to_owned(), value.clone()]));
-        let text = self.lab.exec(node, &argv)?;
-        let result = parse_result(&text)?;
-        let busy_us =
-            result.busy_us.context("csv-smb-ref says no processor time; install the same version")?;
-        Ok(Some((sample_of(&result, block_bytes), per_io(busy_us, result.ops))))
+        parse_result(&self.lab.exec(node, &argv)?, block_bytes).map(Some)
     }
 
-    /// One round of the metadata jobs. They need each other's files, so all run; those asked for are kept.
+    /// One round of the metadata jobs. Only those that were asked for are kept.
     fn meta_round(&self, round: u32, bar: &ProgressBar, measured: &mut Vec<Measured>) -> anyhow::Result<()> {
-        let dir = format!("{}/{DIR}/files", self.lab.mount_point());
-        self.lab.exec(&self.lab.coordinator, &["mkdir", "-p", &dir])?;
         for (mode, node) in &self.ways {
             self.in_mode(*mode, node, || {
-                for job in [Job::Create, Job::Stat, Job::Unlink] {
+                for job in self.plan.meta_jobs() {
                     bar.set_message(format!("{job} {mode} on {node}"));
                     let sample =
                         self.meta(job, *mode, node).with_context(|| format!("{job} {mode} on {node}"))?;
@@ -267,28 +293,43 @@ impl Stage<'_> {
     }
 
     fn meta(&self, job: Job, mode: ModeName, node: &str) -> anyhow::Result<Option<(Sample, f64)>> {
+        let name = meta_dir(job, mode);
+        let dir = format!("{}/{name}", self.dir(mode));
         if mode == ModeName::SmbLibrary {
-            return self.smb_library_meta(job, node, &format!("{DIR}/files"));
+            return self.smb_library_meta(job, node, &format!("{DIR}/{name}"));
         }
-        let dir = format!("{}/{DIR}/files", self.lab.mount_point());
-        let files = self.plan.meta_files.to_string();
-        let before = Busy::now()?;
-        let text = self.lab.helper(node, &["meta", &dir, &job.to_string(), &files])?;
-        let busy_us = Busy::now()?.since_us(before);
-        let sample = sample_of(&parse_result(&text)?, 0);
-        Ok(Some((sample, per_io(busy_us, sample.ios))))
+        let (word, files) = (job.to_string(), self.plan.files(job).to_string());
+        let mut args = vec!["meta", &dir, &word, &files];
+        args.extend(self.plan.repository.as_ref().and_then(|path| path.to_str()));
+        let result = parse_result(&self.lab.helper(node, &args)?, 0)?;
+        if !Job::ON_FILES.contains(&job) && job != Job::LsAgain {
+            self.lab.exec(node, &["find", &dir, "-mindepth", "1", "-delete"])?;
+        }
+        Ok(Some(result))
     }
+}
+
+/// The directory of a metadata job. Each mode has its own, since one that another node has changed lately is slower for that.
+fn meta_dir(job: Job, mode: ModeName) -> String {
+    match Job::ON_FILES.contains(&job) {
+        true => format!("files-{mode}"),
+        false if job == Job::LsAgain => job.to_string(),
+        false => format!("{job}-{mode}"),
+    }
+}
+
+/// Writes the file `data` from end to end.
+fn write_file(lab: &BenchLab, node: &str, dir: &str, bytes: u64) -> anyhow::Result<()> {
+    let (of, count) = (format!("of={dir}/data"), format!("count={}", bytes.div_ceil(1 << 20)));
+    let dd = ["dd", "if=/dev/zero", &of, "bs=1M", &count, "oflag=direct", "conv=fsync", "status=none"];
+    lab.exec(node, &dd).map(drop).context("writing the bench file")
 }
 
 /// Writes the bench file from end to end and finds its largest piece; a larger file gets a second chance.
 fn lay_out(lab: &BenchLab, plan: &Plan, dir: &str) -> anyhow::Result<Region> {
-    let path = format!("{dir}/data");
     let mut best: Option<Region> = None;
     for grow in 1..=u64::from(GROW_MAX) {
-        let mib = (plan.file_bytes * grow) >> 20;
-        let (of, count) = (format!("of={path}"), format!("count={mib}"));
-        let dd = ["dd", "if=/dev/zero", &of, "bs=1M", &count, "oflag=direct", "conv=fsync", "status=none"];
-        lab.exec(&lab.coordinator, &dd).context("writing the bench file")?;
+        write_file(lab, &lab.coordinator, dir, plan.file_bytes * grow)?;
         let region = region::largest(&lab.map(&format!("{DIR}/data"))?)?;
         if best.is_none_or(|best| region.len > best.len) {
             best = Some(region);
@@ -307,6 +348,7 @@ fn lay_out(lab: &BenchLab, plan: &Plan, dir: &str) -> anyhow::Result<Region> {
 fn ways(lab: &BenchLab, plan: &Plan, smb_reference: bool) -> Vec<(ModeName, String)> {
     let node = |mode: ModeName| match mode {
         ModeName::Raw => None,
+        ModeName::Glusterfs => Some(lab::OUTSIDE.to_owned()),
         ModeName::Coordinator => Some(lab.coordinator.clone()),
         ModeName::Direct | ModeName::FsRedirected | ModeName::ControlBySmb => lab.direct.clone(),
         ModeName::BlockRedirected => lab.block_redirected.clone(),
@@ -322,8 +364,12 @@ fn ways(lab: &BenchLab, plan: &Plan, smb_reference: bool) -> Vec<(ModeName, Stri
     ways
 }
 
-fn parse_result(text: &str) -> anyhow::Result<MetaResult> {
-    serde_json::from_str(text.trim()).with_context(|| format!("reading {text:?}"))
+/// What a helper has printed: its sample, and the processor time of each operation in microseconds.
+fn parse_result(text: &str, block_bytes: u64) -> anyhow::Result<(Sample, f64)> {
+    let result: MetaResult =
+        serde_json::from_str(text.trim()).with_context(|| format!("reading {text:?}"))?;
+    let busy_us = result.busy_us.context("a helper says no processor time; build all programs anew")?;
+    Ok((sample_of(&result, block_bytes), per_io(busy_us, result.ops)))
 }
 
 fn sample_of(result: &MetaResult, block_bytes: u64) -> Sample {
@@ -347,8 +393,7 @@ fn per_io(busy_us: u64, ios: u64) -> f64 {
 fn progress_bar(stage: &Stage<'_>) -> ProgressBar {
     let data_jobs = stage.plan.jobs.iter().filter(|job| job.shape().is_some()).count();
     let data = data_jobs * (stage.data_ways().count() + 1);
-    let with_meta = stage.plan.jobs.iter().any(|job| job.shape().is_none());
-    let meta = if with_meta { 3 * stage.ways.len() } else { 0 };
+    let meta = stage.plan.meta_jobs().len() * stage.ways.len();
     let bar = ProgressBar::new((data + meta) as u64 * u64::from(stage.plan.rounds));
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {elapsed_precise} eta {eta} {msg}");
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
