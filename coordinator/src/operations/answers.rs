@@ -31,19 +31,11 @@ impl Coordinator {
         self.fs.listxattr(file, true).map_or(attr, |names| attr.with_xattrs(&names))
     }
 
-    /// Attributes as of now. During grace the size of a file whose end somebody was moving is not known.
+    /// Attributes as of now. Size and time of a regular file are known only after grace, when its writers have reclaimed.
     async fn attr_for(&self, node: NodeId, file: FileId) -> Result<Attr, Errno> {
-        let attr = self.fresh_attr(file, Some(node)).await?;
-        let mine =
-            || self.core.lock().files.get(&file).is_some_and(|s| s.eof.is_some_and(|eof| eof.node == node));
-        if *self.grace.borrow()
-            && attr.mode & S_IFMT == S_IFREG
-            && self.fs.logical_size(file)?.is_some()
-            && !mine()
-        {
+        if self.is_in_grace() && self.fs.attr(file)?.mode & S_IFMT == S_IFREG {
             self.grace_over().await;
-            return self.fresh_attr(file, Some(node)).await;
         }
-        Ok(attr)
+        self.fresh_attr(file, Some(node)).await
     }
 }

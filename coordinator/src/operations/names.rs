@@ -172,7 +172,7 @@ impl Coordinator {
         let file = file_id(open.file)?;
         self.open_file(call, open.handle, file, open.flags, open.kill_suidgid).await?;
         if open.reclaim {
-            // The size of a file whose end somebody was moving is known only after grace, which waits for this.
+            // Size and time of a file are known only after grace, which waits for this.
             return Ok(Done::nothing());
         }
         Ok(self.attr_answer(call.at.node, file, Vec::new()).await?.into())

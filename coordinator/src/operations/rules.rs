@@ -30,6 +30,8 @@ pub(crate) fn rules(op: &Op) -> Rules {
     let again = |when| Rules { when, kept: false, changes: Changes::default() };
     let once = |when, changes| Rules { when, kept: true, changes };
     match op {
+        // Sizes and times are known when the writers have reclaimed.
+        Op::Readdir(op) if op.plus => again(When::NoGrace),
         Op::Lookup(_)
         | Op::Getattr(_)
         | Op::Readlink(_)

@@ -28,11 +28,17 @@ fn crashed(rig: &mut Rig) -> (Arc<Node>, FileId, Op) {
 }
 
 #[test]
-fn attributes_are_not_leased_before_their_writer_has_reclaimed() {
+fn attributes_are_not_told_before_their_writer_has_reclaimed() {
     on(crate::FsKind::Ext4, |rig| {
-        let (_writer, ..) = crashed(rig);
+        let (writer, _, reclaim) = crashed(rig);
         let a = rig.node(N1);
-        assert!(!a.ok(a.lookup("f")).lease);
+        let lookup = a.start(a.lookup("f"));
+        a.ok(Op::Statfs(StatFs {}));
+        writer.ok(reclaim);
+        assert!(!a.answered(lookup));
+        writer.send(client_message::Body::ReclaimDone(ReclaimDone {}));
+        assert!(!a.finish(lookup).lease);
+        assert_eq!(writer.queries(), 1, "it may have written since it last told the time");
     });
 }
 
