@@ -187,3 +187,23 @@ fn ext4() -> anyhow::Result<()> {
 fn xfs() -> anyhow::Result<()> {
     run("xfs")
 }
+
+/// A node that was cut off comes back only when its virtual machines have ended, and their I/O waits until it is back.
+#[test]
+fn a_killed_program_ends_while_its_asynchronous_io_is_paused() -> anyhow::Result<()> {
+    let lab = Lab::up("aio")?;
+    lab.sh("n1", &format!("dd if=/dev/zero of={MOUNT}/image bs=1M count=16"))?;
+    let job = format!(
+        "fio --name=guest --filename={MOUNT}/image --thread --ioengine=libaio --direct=1 --iodepth=16 --rw=randrw \
+         --time_based --runtime=600 --output=/dev/null"
+    );
+    let mut killed = lab.command("n1").args(job.split_whitespace()).spawn()?;
+    wait::until("fio to read", DEADLINE, || Ok((lab.state("n1")?.io.direct_reads > 0).then_some(())))?;
+    lab.ctl("n1", &["volume", "maintenance", "on"])?;
+    lab.wait_mode("n1", "paused")?;
+    lab.sh("n1", "pkill -KILL -x fio")?;
+    let ended = wait::exit_within(&mut killed, BACK_DEADLINE);
+    lab.ctl("n1", &["volume", "maintenance", "off"])?;
+    ensure!(ended?.is_some(), "fio was killed, and waits for its I/O");
+    lab.finish()
+}

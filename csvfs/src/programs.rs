@@ -1,6 +1,7 @@
 //! Programs of this node and the files that they have open, by /proc. Nothing here asks the mounted volume, which may be
 //! waiting for whoever asks: links and `fdinfo` are answered without it.
 
+use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,6 +53,30 @@ pub(crate) fn with_starters(thread: u32) -> impl Iterator<Item = u32> {
     .take(STARTERS_MAX)
 }
 
+/// Are all threads of a process being killed?
+pub(crate) fn is_ending(pid: u32) -> bool {
+    let threads: Vec<u32> =
+        entries(Path::new(&format!("/proc/{pid}/task"))).filter_map(|name| name.parse().ok()).collect();
+    !threads.is_empty() && threads.into_iter().all(is_dying)
+}
+
+/// Is this thread, named as csvfs sees it, being killed? All threads of a process that ends have SIGKILL pending, whatever the signal was
+/// that ended it, and take it before they close their files.
+pub(crate) fn is_dying(thread: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{thread}/stat")).is_ok_and(|stat| ends(&stat))
+}
+
+/// `stat` is that of proc_pid_stat(5).
+fn ends(stat: &str) -> bool {
+    /// `PF_EXITING` in include/linux/sched.h.
+    const EXITING: u64 = 4;
+    const KILL: u64 = 1 << (Signal::KILL.as_raw() - 1);
+    // The name may have spaces and brackets in it; fields 9 and 31 are meant.
+    let Some((_, fields)) = stat.rsplit_once(") ") else { return false };
+    let field = |number: usize| fields.split(' ').nth(number - 3).and_then(|field| field.parse::<u64>().ok());
+    field(9).is_some_and(|flags| flags & EXITING != 0) || field(31).is_some_and(|pending| pending & KILL != 0)
+}
+
 fn entries(dir: &Path) -> impl Iterator<Item = String> {
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
 }
@@ -84,5 +109,19 @@ mod tests {
             scope.spawn(tid).join().unwrap()
         });
         assert_eq!(of_thread, Some(me));
+    }
+
+    #[test]
+    fn only_death_counts() {
+        let stat = |flags: u32, pending: u32| {
+            format!(
+                "7 (a) b) S 1 7 7 0 -1 {flags} 9 0 0 0 0 0 0 0 20 0 1 0 5 9 9 99 1 1 1 1 1 {pending} 0 0 0 0\n"
+            )
+        };
+        assert!(ends(&stat(4_194_304, 0x2102)), "SIGKILL beside others");
+        assert!(ends(&stat(4_194_308, 0)), "it is closing its files");
+        assert!(!ends(&stat(4_194_304, 0x2000)), "SIGALRM");
+        assert!(!ends(""), "a thread that is gone, or out of sight");
+        assert!(!is_dying(std::process::id()) && !is_ending(std::process::id()));
     }
 }

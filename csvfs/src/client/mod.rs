@@ -487,8 +487,8 @@ impl VolumeClient {
     }
 
     /// As [`Channel::interrupt`].
-    pub(crate) fn interrupt(&self, request: u64) -> bool {
-        let is_seen_to = self.chan.interrupt(request);
+    pub(crate) fn interrupt(&self, request: u64, signal: channel::Signal) -> bool {
+        let is_seen_to = self.chan.interrupt(request, signal);
         self.modes.wake();
         is_seen_to
     }

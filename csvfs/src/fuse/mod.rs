@@ -24,6 +24,7 @@ mod signals;
 mod sizes;
 mod slow;
 mod standby;
+mod waiting;
 
 use crate::app::LAST_EVENTS_WAIT;
 use crate::client::VolumeClient;

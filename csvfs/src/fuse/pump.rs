@@ -28,7 +28,7 @@ use super::signals::Signals;
 use super::slow::{Slow, Sync, WriteWhat};
 use super::standby::Standby;
 use crate::client::VolumeClient;
-use crate::client::channel::Caller;
+use crate::client::channel::{Caller, Signal};
 use crate::client::inode::Inode;
 use crate::client::reach::Spot;
 use crate::client::turns::Turn;
@@ -130,7 +130,7 @@ impl Pump {
             Meta::new(device.clone(), client.clone(), hidden.clone(), meta_pool.clone(), hidden_pool.clone());
         // Many, since all of those that wait for a LUN that stands still do so in a thread.
         let pool = Pool::new("csvfs-io", 1024);
-        let slow = Slow { device: device.clone(), client: client.clone(), pool };
+        let slow = Slow { device: device.clone(), client: client.clone(), pool, waiting: Arc::default() };
         let goes_on = device.goes_on();
         Pump {
             lun: client.modes.lun(),
@@ -368,7 +368,7 @@ impl Pump {
                 None => self.device.error(header.unique, Errno::INVAL),
             },
             abi::INTERRUPT => {
-                if abi::interrupted(body).is_some_and(|victim| !self.client.interrupt(victim)) {
+                if abi::interrupted(body).is_some_and(|victim| !self.client.interrupt(victim, Signal::Any)) {
                     self.signals.add(header.unique);
                 }
             }

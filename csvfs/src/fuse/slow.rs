@@ -3,8 +3,9 @@
 
 use super::abi::IoIn;
 use super::device::Device;
+use super::waiting::Waiting;
 use crate::client::VolumeClient;
-use crate::client::channel::Caller;
+use crate::client::channel::{Caller, Signal};
 use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
 use crate::pool::Pool;
@@ -18,6 +19,7 @@ pub(super) struct Slow {
     pub(super) device: Arc<Device>,
     pub(super) client: Arc<VolumeClient>,
     pub(super) pool: Pool,
+    pub(super) waiting: Arc<Waiting>,
 }
 
 /// A write as the kernel asks for it, without its data.
@@ -67,11 +69,26 @@ impl Sync {
 
 impl Slow {
     pub(super) fn read(&self, caller: Caller, inode: Arc<Inode>, offset: u64, len: usize) {
-        let (client, device) = (self.client.clone(), self.device.clone());
-        self.pool.run(move || match client.read(caller, &inode, offset, len) {
-            Ok(data) => device.reply(caller.request, &data),
-            Err(errno) => device.error(caller.request, errno),
+        let slow = self.clone();
+        self.pool.run(move || match slow.watched(caller, || slow.client.read(caller, &inode, offset, len)) {
+            Ok(data) => slow.device.reply(caller.request, &data),
+            Err(errno) => slow.device.error(caller.request, errno),
         });
+    }
+
+    /// Does the work for a request, and interrupts it when its program is ending.
+    fn watched<T>(&self, caller: Caller, work: impl FnOnce() -> T) -> T {
+        if self.waiting.add(caller.request, caller.pid) {
+            let Slow { client, waiting, .. } = self.clone();
+            self.pool.run(move || {
+                waiting.watch(client.op_timeout, |request| {
+                    client.interrupt(request, Signal::Fatal);
+                });
+            });
+        }
+        let outcome = work();
+        self.waiting.remove(caller.request, caller.pid);
+        outcome
     }
 
     pub(super) fn syncfs(&self, caller: Caller) {
@@ -147,10 +164,10 @@ impl Slow {
             kill_setid: what.kill_setid,
             for_other: false,
         };
-        let mut outcome = client.write(caller, inode, write);
+        let mut outcome = self.watched(caller, || client.write(caller, inode, write));
         client.bufs.put(buf);
         if outcome.is_ok() && what.sync != Sync::No {
-            outcome = client.fsync(caller, inode, what.sync == Sync::Data);
+            outcome = self.watched(caller, || client.fsync(caller, inode, what.sync == Sync::Data));
         }
         match outcome {
             Ok(()) => device.wrote(caller.request, what.len),

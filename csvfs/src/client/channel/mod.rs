@@ -22,6 +22,8 @@ mod doubts;
 mod offline;
 mod signals;
 
+pub(crate) use signals::Signal;
+
 use super::unanswered::Unanswered;
 use csv_proto as proto;
 use csv_types::{Epoch, FileId};
@@ -29,7 +31,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use proto::{call::Op, client_message::Body as Out};
 use rustix::io::Errno;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -146,7 +148,7 @@ struct State {
     calls: BTreeMap<u64, Pending>,
     /// FUSE request number to call id, for interrupts.
     by_request: HashMap<u64, u64>,
-    early_interrupts: HashSet<u64>,
+    early_interrupts: HashMap<u64, Signal>,
     /// Blocking locks among the calls, by user; they do not count as calls under way.
     lock_waits: HashMap<u32, usize>,
     /// Abandoned ones among the calls.
@@ -319,7 +321,7 @@ impl Channel {
             unanswered,
             op_timeout,
             calls: AtomicU64::new(0),
-            is_dying: signals::is_dying,
+            is_dying: crate::programs::is_dying,
         }
     }
 
@@ -628,7 +630,7 @@ impl Channel {
     }
 
     /// The program of a FUSE request got a signal. False when it has to be told of again, since the program may be killed later.
-    pub(crate) fn interrupt(&self, request: u64) -> bool {
+    pub(crate) fn interrupt(&self, request: u64, signal: Signal) -> bool {
         let mut state = self.state.lock();
         let found = state.by_request.get(&request).copied().filter(|id| state.calls.contains_key(id));
         let Some(id) = found else {
@@ -636,7 +638,7 @@ impl Channel {
             if state.early_interrupts.len() >= EARLY_INTERRUPTS_MAX {
                 state.early_interrupts.clear();
             }
-            state.early_interrupts.insert(request);
+            state.early_interrupts.insert(request, signal);
             if self.has_doubts() {
                 self.settled.notify_all();
             }
@@ -644,7 +646,7 @@ impl Channel {
         };
         let call = &state.calls[&id].call;
         let thread = call.cred.map_or(0, |cred| cred.pid);
-        if !call.op.as_ref().is_some_and(is_lock_wait) && !(self.is_dying)(thread) {
+        if !self.ends(signal, call.op.as_ref(), thread) {
             return false;
         }
         let waiter = match &state.calls[&id].end {

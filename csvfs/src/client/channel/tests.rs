@@ -77,14 +77,14 @@ fn unreachable_coordinator_ends_with_eio_and_interrupt_with_eintr() {
         std::thread::spawn(move || channel.call(who, stat_op()))
     };
     until(|| !channel.state.lock().calls.is_empty());
-    channel.interrupt(77);
+    channel.interrupt(77, Signal::Any);
     assert_eq!(caller.join().unwrap().unwrap_err(), Errno::INTR);
 }
 
 #[test]
 fn an_interrupt_that_comes_first_is_not_lost() {
     let channel = Channel::new(Duration::from_secs(60));
-    channel.interrupt(5);
+    channel.interrupt(5, Signal::Any);
     let who = Caller { request: 5, ..Caller::default() };
     assert_eq!(channel.call(who, stat_op()).unwrap_err(), Errno::INTR);
 }
@@ -93,11 +93,11 @@ fn an_interrupt_that_comes_first_is_not_lost() {
 fn a_signal_that_does_not_kill_ends_no_call_but_a_wait_for_a_lock() {
     let (channel, link) = opened(Duration::from_secs(60));
     let who = |request| Caller { request, pid: SURVIVOR, ..Caller::default() };
-    assert!(!channel.interrupt(1), "it came first, and the kernel has to tell of the next one");
+    assert!(!channel.interrupt(1, Signal::Any), "it came first, and the kernel has to tell of the next one");
     let ((early, early_outcome), (late, late_outcome)) = (told(), told());
     assert!(channel.start(who(1), stat_op(), early).is_ok());
     assert!(channel.start(who(2), stat_op(), late).is_ok());
-    assert!(!channel.interrupt(2) && !channel.is_killed(who(3)));
+    assert!(!channel.interrupt(2, Signal::Any) && !channel.is_killed(who(3)));
     assert!(!link.sent.lock().iter().any(|message| matches!(message.body, Some(Out::Cancel(_)))));
     for call in calls(&link) {
         channel.replied(proto::Reply { id: call.id, ..proto::Reply::default() });
@@ -106,7 +106,7 @@ fn a_signal_that_does_not_kill_ends_no_call_but_a_wait_for_a_lock() {
 
     let (done, _outcome) = told();
     assert!(channel.start(who(4), wait_for_lock(0, 7).1, done).is_ok());
-    assert!(channel.interrupt(4));
+    assert!(channel.interrupt(4, Signal::Any));
     assert!(link.sent.lock().iter().any(|message| matches!(message.body, Some(Out::Cancel(_)))));
     channel.close();
 }
@@ -123,7 +123,7 @@ fn an_interrupted_call_that_is_out_is_cancelled_at_the_coordinator() {
         std::thread::spawn(move || channel.call(who, stat_op()))
     };
     until(|| calls(&link).len() == 1);
-    channel.interrupt(9);
+    channel.interrupt(9, Signal::Any);
     until(|| link.sent.lock().iter().any(|m| matches!(m.body, Some(Out::Cancel(_)))));
     let id = calls(&link)[0].id;
     channel.replied(proto::Reply { id, errno: 4, ..Default::default() });
@@ -160,7 +160,7 @@ fn a_sent_call_is_not_answered_by_guess_at_once() {
     };
     until(|| calls(&first).len() == 1);
     channel.unlinked();
-    channel.interrupt(4);
+    channel.interrupt(4, Signal::Any);
     let id = calls(&first)[0].id;
     until(|| channel.state.lock().calls.get(&id).is_some_and(|pending| pending.cancelled));
     let second = Arc::new(FakeLink::default());
@@ -220,11 +220,11 @@ fn a_started_call_ends_at_its_time_and_when_interrupted() {
     let who = Caller { request: 77, ..Caller::default() };
     let (done, outcome) = told();
     assert!(channel.start(who, stat_op(), done).is_ok());
-    channel.interrupt(77);
+    channel.interrupt(77, Signal::Any);
     assert_eq!(outcome.try_recv().unwrap().unwrap_err(), Errno::INTR);
 
     let (done, outcome) = told();
-    channel.interrupt(78);
+    channel.interrupt(78, Signal::Any);
     assert!(channel.start(Caller { request: 78, ..who }, stat_op(), done).is_ok());
     assert_eq!(outcome.try_recv().unwrap().unwrap_err(), Errno::INTR);
 }
@@ -236,7 +236,7 @@ fn a_started_call_that_was_sent_is_cancelled_and_what_it_took_is_given_back() {
     let who = Caller { request: 5, ..Caller::default() };
     let open = proto::Open { handle: 4, ..proto::Open::default() };
     assert!(channel.start(who, Op::Open(open), done).is_ok());
-    channel.interrupt(5);
+    channel.interrupt(5, Signal::Any);
     assert!(outcome.try_recv().is_err(), "its outcome is not known yet");
     assert!(link.sent.lock().iter().any(|m| matches!(m.body, Some(Out::Cancel(_)))));
     assert_eq!(outcome.recv_timeout(Duration::from_secs(10)).unwrap().unwrap_err(), Errno::IO);
@@ -316,7 +316,7 @@ fn the_next_change_of_the_same_file_waits_for_one_that_was_given_up() {
     assert_eq!(channel.settle(Caller::default(), inode(12)), Err(Errno::IO), "it may still land");
     assert!(channel.start(Caller::default(), write_to(12), told().0).is_err(), "the pump must not wait");
     assert!(channel.start(Caller::default(), write_to(13), told().0).is_ok());
-    channel.interrupt(5);
+    channel.interrupt(5, Signal::Any);
     let who = Caller { request: 5, ..Caller::default() };
     assert_eq!(channel.call(who, write_to(12)).unwrap_err(), Errno::INTR);
     let next = {
@@ -360,7 +360,7 @@ fn one_user_who_waits_for_many_locks_keeps_nobody_else_from_locking() {
     assert_eq!(late.recv_timeout(Duration::from_secs(10)).unwrap().unwrap_err(), Errno::IO);
     assert!(waiting.iter().all(|outcome| outcome.try_recv().is_err()));
     // One is interrupted, and its place is free.
-    channel.interrupt(1);
+    channel.interrupt(1, Signal::Any);
     let first = calls(&link)[0].id;
     channel.replied(proto::Reply { id: first, errno: Errno::INTR.raw_os_error(), ..Default::default() });
     assert_eq!(waiting[0].try_recv().unwrap().unwrap().errno, Errno::INTR.raw_os_error());
@@ -373,7 +373,7 @@ fn an_interrupted_wait_for_a_lock_ends_without_the_coordinator_too() {
     let (channel, _link) = opened(Duration::from_secs(60));
     let ((who, op), (done, outcome)) = (wait_for_lock(0, 7), told());
     assert!(channel.start(who, op, done).is_ok());
-    channel.interrupt(7);
+    channel.interrupt(7, Signal::Any);
     channel.unlinked();
     assert_eq!(outcome.recv_timeout(INTERRUPTED_WAIT * 4).unwrap().unwrap_err(), Errno::INTR);
 }
