@@ -305,12 +305,14 @@ impl Args<'_> {
         for (index, layer) in layers.into_iter().enumerate().rev() {
             let readonly = disk.readonly || index > 0;
             let driver = if layer.is_block_device { "host_device" } else { "file" };
-            // Not `native`: the kernel tells csvfs nothing when such a QEMU is killed, and a node that was cut off waits for its end.
+            // The kernel ends an asynchronous read at the size that it knows. Images of QEMU's own format grow, and after a migration
+            // they have done so on another node.
+            let aio = if layer.format == Format::Raw { "native" } else { "threads" };
             let mut image = json!({
                 "driver": layer.format.name(), "read-only": readonly, "discard": "unmap", "cache": cache,
                 "file": {
                     "driver": driver, "filename": self.file(layer.file, &layer.path), "read-only": readonly, "locking": "on",
-                    "aio": "threads", "discard": "unmap", "cache": cache,
+                    "aio": aio, "discard": "unmap", "cache": cache,
                 },
             });
             if layer.format == Format::Qcow2 {
@@ -432,11 +434,12 @@ mod tests {
         };
         let first = blockdev("\"disk0\"");
         assert_eq!((&first["cache"]["direct"], &first["file"]["locking"]), (&json!(true), &json!("on")));
-        assert_eq!(first["file"]["aio"], "threads");
+        assert_eq!(first["file"]["aio"], "native");
         let name = first["file"]["filename"].as_str().unwrap();
         assert_eq!(whole.in_names(format!("cannot open {name}")), "cannot open /a,b");
         let base = &blockdev("\"disk2\"")["backing"];
         assert_eq!((&base["read-only"], &base["backing"]), (&json!(true), &Value::Null));
+        assert_eq!(blockdev("\"disk2\"")["file"]["aio"], "threads", "it may have grown on another node");
         let devices: Vec<_> = line.iter().filter(|word| word.contains("werror=stop,rerror=stop")).collect();
         assert_eq!(devices.len(), 3, "{devices:?}");
         assert!(devices[0].contains("iothread=disk0-thread"), "{devices:?}");
