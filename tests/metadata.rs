@@ -107,12 +107,15 @@ fn calls(lab: &Lab, script: &str) -> anyhow::Result<u64> {
 fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
     /// For entering the directory, for asking the count, and for the commits of each second on a slow machine.
     const BESIDES: u64 = 40;
+    // As an image whose guest comes from another node.
+    lab.sh("n2", &format!("dd if=/dev/zero of={MOUNT}/moved bs=1M count=16"))?;
     for (script, needed) in [
         ("for i in $(seq 200); do : >$i; done", 2 * 200),
         ("ls -l && ls -l", 0),
         ("dd if=/dev/zero of=small bs=4k count=75", 0),
         ("dd if=/dev/zero of=image bs=1M count=1 conv=fsync", 0),
         ("fio --name=image --filename=image --rw=write --size=1m --fdatasync=1", 0),
+        ("fio --name=moved --filename=../moved --rw=randread --number_ios=500", 20),
     ] {
         let calls = calls(lab, script)?;
         println!("metadata: {calls} calls for {script}");

@@ -56,6 +56,7 @@ pub(crate) struct Inode {
 pub(crate) struct FileIo {
     /// Grants held.
     pub(crate) cache: LayoutCache,
+    pub(super) yielding: super::yielding::Yielding,
     /// Size in the newest attributes or grant; a hint unless the end-of-file right is held.
     pub(crate) known_size: u64,
     /// When this node last wrote under a grant, if the coordinator was not told yet.

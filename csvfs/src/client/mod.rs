@@ -7,7 +7,7 @@
 //! * [`session`]: what the coordinator says without being asked (recalls, queries, orders), and reclaim after it
 //!   changed.
 //! * [`smb_right`]: what keeps a lost write of an SMB worker from coming back.
-//! * [`inode`]: the kernel's inodes and what is held of each file's layout.
+//! * [`inode`]: the kernel's inodes and what is held of each file's layout; [`yielding`]: how much of it goes back at a recall.
 //! * [`data`]: reads and writes that the hot path could not answer at once.
 //! * [`modes`]: direct, block-redirected, fs-redirected, paused; why, and since when.
 //! * [`held_locks`]: locks taken through this node, so that they can be reclaimed; [`lost_locks`]: those that could not be; [`lock_rows`]: whose
@@ -42,6 +42,7 @@ pub(crate) mod smb_right;
 pub(crate) mod trim;
 pub(crate) mod turns;
 pub(crate) mod unanswered;
+mod yielding;
 
 use crate::book::Book;
 use crate::events::Events;

@@ -272,6 +272,7 @@ impl VolumeClient {
         };
         let mut returns = Vec::new();
         let mut io = inode.io.lock();
+        let range = io.yielding.recalled(range);
         io.cache.recalled(recall.recall_id, range, recall.up_to_seq, recall.keep_read, &mut returns);
         self.send_returns(file, &mut io, &returns);
         drop(io);

@@ -41,7 +41,10 @@ impl VolumeClient {
             receiver.take_layout_reply(&mut io, reply);
             io.note(&book, receiver.file);
         });
-        match self.chan.call_with(caller, op, Some(on_reply), self.op_timeout) {
+        inode.io.lock().yielding.asks();
+        let outcome = self.chan.call_with(caller, op, Some(on_reply), self.op_timeout);
+        inode.io.lock().yielding.answered();
+        match outcome {
             Ok(_) => {
                 count(&self.counts.layouts_granted, 1);
                 if access != Access::Read {
