@@ -443,11 +443,11 @@ mod tests {
         assert_eq!(io.wants_ahead(MIB), None, "an overwrite needs no space");
         assert_eq!(io.wants_ahead(4 * MIB), None, "there is enough");
         assert_eq!(io.wants_ahead(5 * MIB), Some(8 * MIB));
-        assert_eq!((io.ahead, io.asking_ahead), (8 * MIB, true));
-        assert_eq!(io.wants_ahead(6 * MIB), None, "it is asked for already");
+        assert_eq!((io.ahead, io.asking_ahead), (5 * MIB / 4, true));
+        assert_eq!(io.wants_ahead(7 * MIB), None, "it is asked for already");
         io.asking_ahead = false;
         io.no_ahead = true;
-        assert_eq!(io.wants_ahead(6 * MIB), None, "the volume is nearly full");
+        assert_eq!(io.wants_ahead(7 * MIB), None, "the volume is nearly full");
         assert!(io.overwrites(ByteRange::new(0, MIB), 4096));
         assert!(!io.overwrites(ByteRange::new(0, MIB + 4096), 4096), "it moves the end");
         assert!(!io.overwrites(ByteRange::new(0, 512), 4096), "no whole block");

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 /// How long a file that cannot be lent is left alone before the next try.
 const REDIRECT_HOLD: Duration = Duration::from_secs(5);
-/// Space asked for ahead of a sequential writer, at first and at most, in bytes. It doubles, so that no more than about
-/// twice a file's size is written with zeros for it.
+/// Space asked for ahead of a sequential writer, at first and at most, in bytes. It doubles, up to a quarter of
+/// what the file has: zeros that are written behind its last byte are written in vain.
 const AHEAD_MIN: u64 = 1 << 20;
 const AHEAD_MAX: u64 = 64 << 20;
 /// A write this close to the end of the last one counts as sequential, in bytes.
@@ -151,9 +151,9 @@ impl VolumeClient {
     }
 }
 
-/// Space to ask for ahead of a writer that goes on, after this much, in bytes.
-fn next_ahead(ahead: u64) -> u64 {
-    (ahead * 2).clamp(AHEAD_MIN, AHEAD_MAX)
+/// Space to ask for ahead of a writer that goes on, after this much, in bytes. `end` is where it writes.
+fn next_ahead(ahead: u64, end: u64) -> u64 {
+    (ahead * 2).min(end / 4).clamp(AHEAD_MIN, AHEAD_MAX)
 }
 
 fn layout_get(inode: &Inode, range: ByteRange, access: Access, extend: bool) -> proto::LayoutGet {
@@ -215,12 +215,12 @@ impl FileIo {
         if self.asking_ahead
             || self.no_ahead
             || end <= eof.size
-            || eof.alloc_end.saturating_sub(end) >= self.ahead
+            || eof.alloc_end.saturating_sub(end) >= self.ahead.min(end)
         {
             return None;
         }
         self.asking_ahead = true;
-        self.ahead = next_ahead(self.ahead);
+        self.ahead = next_ahead(self.ahead, end);
         Some(eof.alloc_end)
     }
 
@@ -234,7 +234,7 @@ impl FileIo {
     pub(super) fn goes_on(&mut self, range: ByteRange) {
         // Several writes of one sequential writer are in flight, and come here in any order.
         let is_sequential = self.last_end.abs_diff(range.start) <= SEQUENTIAL_BYTES;
-        self.ahead = if is_sequential { next_ahead(self.ahead) } else { AHEAD_MIN };
+        self.ahead = if is_sequential { next_ahead(self.ahead, range.end) } else { AHEAD_MIN };
         self.last_end = range.end;
     }
 
@@ -290,5 +290,26 @@ impl FileIo {
                     .collect(),
             })
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_file_gets_the_least_space_and_gets_it_once() {
+        let mut io = FileIo::default();
+        (0..64).for_each(|block| io.goes_on(ByteRange::at(block * 4096, 4096)));
+        assert_eq!(io.ahead, AHEAD_MIN);
+        io.take_grant(&proto::LayoutGrant {
+            seq: 1,
+            end: u64::MAX,
+            eof: true,
+            alloc_end: AHEAD_MIN,
+            ..Default::default()
+        });
+        assert_eq!(io.wants_ahead(300 << 10), None);
+        assert_eq!(io.wants_ahead(600 << 10), Some(AHEAD_MIN));
     }
 }
