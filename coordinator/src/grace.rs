@@ -2,7 +2,7 @@
 //!
 //! During grace nothing is changed, lent or freed except by reclaims.
 //!
-//! Grace ends when every node has reclaimed, or when the lease of those who have not come back is over. A node that has
+//! Grace ends when every node has reclaimed, or when the lease of those who have not come back is over and they are fenced. A node that has
 //! come back and is still reclaiming then is waited for, as long as it goes on and a few leases at most; else it is
 //! given up, and grace ends after its session has ended: what it has not reclaimed may have blocks in flight.
 
@@ -126,8 +126,27 @@ impl Coordinator {
         grace.ending.retain(|node, id| sessions.get(node).is_some_and(|session| session.id == *id));
         let back = grace.waiting.iter().any(|node| sessions.contains_key(node));
         if grace.ending.is_empty() && (grace.waiting.is_empty() || now >= grace.until && !back) {
-            self.end_grace(core, "its time is over");
+            let missing: Vec<NodeId> =
+                grace.waiting.iter().copied().filter(|node| self.can_fence(*node)).collect();
+            if missing.is_empty() {
+                self.end_grace(core, "its time is over");
+            }
+            missing.into_iter().for_each(|node| self.fence_missing(core, node));
         }
+    }
+
+    /// Nobody knows what a node holds that has not come back.
+    fn fence_missing(&self, core: &mut Core, node: NodeId) {
+        self.fence(core, node, move |co, core| {
+            let is_waited_for = core.grace.as_ref().is_some_and(|grace| grace.waiting.contains(&node));
+            if is_waited_for && !core.sessions.contains_key(&node) {
+                co.event(
+                    "grace-missed",
+                    format!("{} did not come back and is fenced; what it held is free", co.name(node)),
+                );
+                co.not_waited_for(core, node);
+            }
+        });
     }
 
     /// Nodes that have come back and are not waited for any longer: those that are being fenced, and, when time is over,

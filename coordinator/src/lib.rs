@@ -47,6 +47,7 @@
 mod admin;
 mod calls;
 mod coordinator;
+mod fencing;
 mod grace;
 pub mod grpc;
 mod handover;

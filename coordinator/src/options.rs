@@ -20,7 +20,7 @@ pub enum FsKind {
 pub type EventSink = Arc<dyn Fn(&str, String) + Send + Sync>;
 
 /// Makes sure that a node can write the LUN no more. May block. `true` when that is certain at return; `false`
-/// when it cannot be done here: the coordinator then waits until the node's lease is over.
+/// when it cannot be done now: the coordinator then asks again, or without reservations waits until the node's lease is over.
 pub type Fence = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 
 /// Is the volume still this node's to serve, and does its file system take writes? Asked when the file system
@@ -62,6 +62,8 @@ pub struct Options {
     pub own_node: NodeId,
     /// Where events go.
     pub on_event: EventSink,
+    /// The LUN itself refuses a node that was fenced.
+    pub has_reservations: bool,
     /// How a node is fenced.
     pub fence: Fence,
     /// Whether this node is.

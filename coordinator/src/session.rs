@@ -173,6 +173,7 @@ impl Coordinator {
             grace,
             order: Some(core.mode_order(node)),
             unsynced_lost: self.options.unsynced_lost,
+            fences_first: self.options.has_reservations,
         }
     }
 
@@ -182,6 +183,11 @@ impl Coordinator {
         let over: Vec<NodeId> =
             core.sessions.iter().filter(|(_, s)| s.heard.elapsed() > limit).map(|(node, _)| *node).collect();
         for node in over {
+            if self.needs_fence(core, node) {
+                self.give_up(core, node, "its lease ran out, and it may hold blocks for writing");
+                self.end_by_fence(core, node);
+                continue;
+            }
             self.end_session(core, node, "its lease ran out");
             self.event(
                 "session-expired",
@@ -212,23 +218,20 @@ impl Coordinator {
             return;
         }
         session.doomed = true;
-        let id = session.id;
         core.send(node, revoked(why));
         self.event("fence", format!("fencing {}: {why}", self.name(node)));
-        let fence = Arc::clone(&self.options.fence);
         // This node is not to fence itself: its own client ends with its lease, which the coordinator sees.
-        let other = node != self.options.own_node;
-        self.spawn(move |co| async move {
-            if other && fence(node) {
-                let core = &mut *co.core.lock();
-                if core.session(node, id).is_some() {
-                    co.event("fenced", format!("{} can write the LUN no more", co.name(node)));
-                    co.end_session(core, node, "it was fenced");
-                }
-            } else {
-                let wait =
-                    format!("{} cannot be fenced here; waiting until its lease is over", co.name(node));
-                co.event("fence", wait);
+        if node != self.options.own_node {
+            self.end_by_fence(core, node);
+        }
+    }
+
+    fn end_by_fence(&self, core: &mut Core, node: NodeId) {
+        let Some(id) = core.sessions.get(&node).map(|session| session.id) else { return };
+        self.fence(core, node, move |co, core| {
+            if core.session(node, id).is_some() {
+                co.event("fenced", format!("{} can write the LUN no more", co.name(node)));
+                co.end_session(core, node, "it was fenced");
             }
         });
     }

@@ -209,6 +209,8 @@ pub(crate) struct Core {
     pub(crate) lock_calls: HashMap<u64, CallRef>,
     /// Sessions that have ended, and whose locks are free as soon as their node is off the list of sessions.
     pub(crate) left_locks: BTreeMap<NodeId, u64>,
+    /// Nodes for which a fence is being asked for.
+    pub(crate) fencing: BTreeSet<NodeId>,
     pub(crate) pushes: BTreeMap<u64, Push>,
     pub(crate) block_waits: Vec<(FileId, ByteRange, NodeId, oneshot::Sender<()>)>,
     pub(crate) smb_io: SmbIo,
@@ -244,6 +246,7 @@ impl Core {
             locks: LockTable::new(csv_locks::Limits::default()),
             lock_calls: HashMap::new(),
             left_locks: BTreeMap::new(),
+            fencing: BTreeSet::new(),
             pushes: BTreeMap::new(),
             block_waits: Vec::new(),
             smb_io: SmbIo::default(),

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 /// Heartbeat periods for which a label that says "in use" is watched.
 const HEARTBEATS_WATCHED: u32 = 3;
-/// How long the cluster has to fence a node before its lease is waited out.
+/// How long the cluster has to fence a node before it counts as failed.
 const FENCE_LIMIT: Duration = Duration::from_secs(10);
 /// Time for the last users of the file system, or of the device, to let go of it.
 pub(crate) const RELEASE_LIMIT: Duration = Duration::from_secs(10);
@@ -131,6 +131,7 @@ impl Takeover<'_> {
             maintenance: orders.maintenance,
             own_node: me,
             on_event: Arc::new(move |kind, message| events.report(kind, message)),
+            has_reservations: order.certain,
             fence: self.fence(order.epoch),
             confirm: self.confirm(),
         };
@@ -299,7 +300,9 @@ impl Takeover<'_> {
             match ask_csvd(&socket, &request, FENCE_LIMIT) {
                 Ok(()) => true,
                 Err(error) => {
-                    let text = format!("node {node} cannot be fenced: {error:#}; its lease has to run out");
+                    let text = format!(
+                        "node {node} cannot be fenced now: {error:#}; it keeps what it holds for the time being"
+                    );
                     events.report("fence", text);
                     false
                 }

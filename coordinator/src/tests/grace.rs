@@ -99,3 +99,46 @@ fn locks_that_are_waited_for_are_no_calls_in_grace_either() {
         wait_until(|| waiting.iter().any(|call| a.answered(*call)));
     });
 }
+
+/// `is_held` stays true while fences fail, and not after one has succeeded.
+fn held_until_fenced(rig: &Rig, is_held: impl Fn() -> bool) {
+    wait_until(|| !is_held() || rig.fences_asked.load(Ordering::SeqCst) >= 2);
+    assert!(is_held(), "the clock has freed it");
+    rig.fences.store(true, Ordering::SeqCst);
+    wait_until(|| !is_held());
+}
+
+#[test]
+fn blocks_of_a_silent_writer_are_freed_by_a_fence_and_not_by_its_lease() {
+    on(crate::FsKind::Ext4, |rig| {
+        rig.has_reservations = true;
+        rig.fences.store(false, Ordering::SeqCst);
+        let (writer, file, reclaim) = crashed(rig);
+        writer.ok(reclaim);
+        writer.send(client_message::Body::ReclaimDone(ReclaimDone {}));
+        held_until_fenced(rig, || rig.co().core.lock().table.has_grants(file));
+    });
+}
+
+#[test]
+fn grace_lasts_until_a_node_that_stays_away_is_fenced() {
+    on(crate::FsKind::Ext4, |rig| {
+        rig.has_reservations = true;
+        rig.fences.store(false, Ordering::SeqCst);
+        let (writer, ..) = crashed(rig);
+        rig.coordinator.take().unwrap().crash();
+        drop(writer);
+        rig.start();
+        held_until_fenced(rig, || rig.co().is_in_grace());
+    });
+}
+
+#[test]
+fn grace_lasts_until_a_node_that_hangs_before_its_reclaim_is_fenced() {
+    on(crate::FsKind::Ext4, |rig| {
+        rig.has_reservations = true;
+        rig.fences.store(false, Ordering::SeqCst);
+        let (_writer, ..) = crashed(rig);
+        held_until_fenced(rig, || rig.co().is_in_grace());
+    });
+}

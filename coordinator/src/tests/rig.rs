@@ -30,6 +30,8 @@ pub(crate) struct Rig {
     pub(crate) events: Events,
     /// What the fence callback says.
     pub(crate) fences: Arc<AtomicBool>,
+    pub(crate) fences_asked: Arc<std::sync::atomic::AtomicU32>,
+    pub(crate) has_reservations: bool,
     /// What the confirm callback says.
     pub(crate) confirms: Arc<AtomicBool>,
     pub(crate) lease_ms: u64,
@@ -90,6 +92,8 @@ impl Rig {
             coordinator: None,
             events: Arc::default(),
             fences: Arc::new(AtomicBool::new(true)),
+            fences_asked: Arc::default(),
+            has_reservations: false,
             confirms: Arc::new(AtomicBool::new(true)),
             lease_ms: 5000,
             recall_ms: 1000,
@@ -142,7 +146,14 @@ impl Rig {
                 events.0.lock().push((kind.to_owned(), message));
                 events.1.notify_all();
             }),
-            fence: Arc::new(move |_| fences.load(Ordering::SeqCst)),
+            has_reservations: self.has_reservations,
+            fence: Arc::new({
+                let asked = Arc::clone(&self.fences_asked);
+                move |_| {
+                    asked.fetch_add(1, Ordering::SeqCst);
+                    fences.load(Ordering::SeqCst)
+                }
+            }),
             confirm: Arc::new({
                 let confirms = Arc::clone(&self.confirms);
                 move || confirms.load(Ordering::SeqCst)

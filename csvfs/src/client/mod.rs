@@ -154,6 +154,8 @@ pub(crate) struct VolumeClient {
     mapped_pages: AtomicIsize,
     /// A reclaim has begun and is not finished.
     reclaiming: AtomicBool,
+    /// How often a coordinator has welcomed this process.
+    links: AtomicU64,
     next_handle: AtomicU64,
     /// Ends of files on their way to the coordinator, oldest first.
     left: Mutex<VecDeque<former::Left>>,
@@ -225,6 +227,7 @@ impl VolumeClient {
             stale_sizes: Mutex::new(None),
             mapped_pages: AtomicIsize::new(0),
             reclaiming: AtomicBool::new(lease.reclaiming),
+            links: AtomicU64::new(0),
             next_handle: AtomicU64::new(session.first_number()),
             left: Mutex::default(),
             smb_hold_until_ms: AtomicU64::new(0),

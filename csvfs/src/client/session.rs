@@ -28,6 +28,9 @@ use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+/// Nothing tells when the last I/O ends, so it is looked for this often.
+const QUIET_LOOK: std::time::Duration = std::time::Duration::from_millis(10);
+
 /// Why nobody reaches a coordinator while the administrator has the volume offline.
 pub(crate) const IS_OFFLINE: &str = "the volume was taken offline";
 
@@ -40,6 +43,7 @@ impl VolumeClient {
         hello_ms: u64,
     ) -> Result<(), proto::Malformed> {
         let root = proto::file_id(welcome.root)?;
+        let link_number = self.links.fetch_add(1, Ordering::AcqRel) + 1;
         let lease_was_alive = self.lease_lasts();
         self.inodes.set_root(root);
         let resumed = welcome.resumed && !self.is_reclaiming();
@@ -80,10 +84,28 @@ impl VolumeClient {
         }
         let client = self.clone();
         let thread = std::thread::Builder::new().name("reclaim".into());
-        if let Err(error) = thread.spawn(move || client.reclaim(keep_layouts)) {
+        let may_be_writing = welcome.grace && !keep_layouts;
+        let reclaim = move || {
+            if !may_be_writing || client.wait_off_lun(link_number) {
+                client.reclaim(keep_layouts);
+            }
+        };
+        if let Err(error) = thread.spawn(reclaim) {
             tracing::error!(%error, "cannot start the reclaim thread");
         }
         Ok(())
+    }
+
+    /// A node that reclaims no layouts says that their blocks are free, so its I/O on them has to be over first. The coordinator has it
+    /// fenced when that takes too long. False when another link has come meanwhile.
+    fn wait_off_lun(&self, link_number: u64) -> bool {
+        while self.links.load(Ordering::Acquire) == link_number {
+            if self.modes.lun().is_none() || self.is_quiet() {
+                return true;
+            }
+            std::thread::sleep(QUIET_LOOK);
+        }
+        false
     }
 
     fn reclaim(self: &Arc<Self>, layouts: bool) {
