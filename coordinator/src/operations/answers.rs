@@ -35,6 +35,10 @@ impl Coordinator {
     async fn attr_for(&self, node: NodeId, file: FileId) -> Result<Attr, Errno> {
         if self.is_in_grace() && self.fs.attr(file)?.mode & S_IFMT == S_IFREG {
             self.grace_over().await;
+            // The volume is handed over, and the next coordinator is asked.
+            if self.is_in_grace() {
+                return Err(Errno::INTR);
+            }
         }
         self.fresh_attr(file, Some(node)).await
     }
