@@ -71,6 +71,7 @@ fn global(config: &SmbdConfig, layout: &Layout) -> String {
     format!(
         "# Written by csvfs at each start; changes are lost.
 [global]
+kernel change notify = no
 workgroup = CSVFS
 netbios name = CSVFS
 server role = standalone server
@@ -150,7 +151,6 @@ oplocks = no
 level2 oplocks = no
 kernel oplocks = no
 kernel share modes = no
-kernel change notify = no
 durable handles = no
 # Locks and attributes are the control protocol's.
 strict locking = no
