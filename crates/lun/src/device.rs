@@ -101,6 +101,19 @@ impl Lun {
         Some(self.reservation_key.load(Ordering::Relaxed)).filter(|key| *key != 0)
     }
 
+    /// Asks the LUN whether this node's key is still registered, for writers whose errors nobody here sees.
+    ///
+    /// # Errors
+    /// [`LunError::Fenced`] when the keys can be read, and it is not among them.
+    pub fn check_registered(&self) -> Result<(), LunError> {
+        let Some(key) = self.reservation_key() else { return Ok(()) };
+        let found = crate::reservation::Reservations::open(&self.path).and_then(|lun| lun.read_keys());
+        if found.is_ok_and(|found| !found.keys.contains(&key)) && self.reservation_key() == Some(key) {
+            return Err(LunError::Fenced { op: IoOp::Write, path: Arc::clone(&self.path) });
+        }
+        Ok(())
+    }
+
     /// Does this error say that a reservation of others keeps this node out, as opposed to a failed path? Then all I/O has to
     /// stop; no other path may be tried.
     #[must_use]

@@ -4,6 +4,7 @@
 //! * [`AlignedBuf`], [`BufPool`]: memory that direct I/O accepts;
 //! * [`label`], [`mod@probe`], [`in_use`]: what is on it and who uses it;
 //! * [`mod@format`]: making a volume;
+//! * [`disk`]: images as block devices of the kernel;
 //! * [`witness`]: making and reading a disk witness;
 //! * [`reservation`]: persistent reservations and fencing, on real storage and on the lab's file LUN;
 //! * [`sys`]: file handles, FIEMAP, shutdown, page-cache counts; raw system calls behind safe functions.
@@ -14,6 +15,7 @@
 
 mod buf;
 mod device;
+pub mod disk;
 mod error;
 mod fault;
 pub mod format;

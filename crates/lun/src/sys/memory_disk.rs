@@ -23,7 +23,7 @@ pub fn memory_disk(name: &str) -> io::Result<(OwnedFd, PathBuf)> {
     loop {
         let path = format!("/dev/loop{}", raw::free_loop(control.as_fd())?);
         let device = open(&path)?;
-        match raw::attach_loop(device.as_fd(), memory.as_fd()) {
+        match raw::attach_loop(device.as_fd(), memory.as_fd(), None) {
             Ok(()) => return Ok((device, path.into())),
             Err(error) if error.raw_os_error() != Some(libc::EBUSY) || tries == TRIES => return Err(error),
             Err(_) => tries += 1,

@@ -7,6 +7,7 @@ mod clock;
 mod fiemap;
 mod fs;
 mod handle;
+pub(crate) mod mapper;
 mod memory_disk;
 pub(crate) mod raw;
 

@@ -1,4 +1,4 @@
-//! Device ioctls of the reservation code: SG_IO, NVMe pass-through, `IOC_PR_*`, loop devices.
+//! Device ioctls of the reservation code: SG_IO, NVMe pass-through, `IOC_PR_*`; loop devices and the device-mapper.
 //!
 //! Each function returns the kernel's answer as it is, a positive one too (a device status). Nothing is retried:
 //! none of these calls returns `EINTR` unless the process is being killed.
@@ -287,9 +287,12 @@ const LOOP_SET_STATUS64: libc::Ioctl = 0x4c04;
 const LOOP_GET_STATUS64: libc::Ioctl = 0x4c05;
 const LOOP_SET_CAPACITY: libc::Ioctl = 0x4c07;
 const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
+const LOOP_CTL_ADD: libc::Ioctl = 0x4c80;
 const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
 /// `LO_FLAGS_AUTOCLEAR`.
 const LOOP_AUTOCLEAR: u32 = 4;
+/// `LO_FLAGS_DIRECT_IO`.
+const LOOP_DIRECT_IO: u32 = 16;
 
 /// `struct loop_info64`.
 #[repr(C)]
@@ -351,13 +354,58 @@ pub(crate) fn free_loop(control: BorrowedFd<'_>) -> io::Result<i32> {
     unsafe { ioctl(control, LOOP_CTL_GET_FREE, std::ptr::null_mut::<u8>()) }
 }
 
-/// Attaches a file to a loop device, for as long as that is open.
+/// Makes the loop device with this number.
+///
+/// # Errors
+/// The errno: `EEXIST` when it is there.
+pub(crate) fn add_loop(control: BorrowedFd<'_>, number: usize) -> io::Result<()> {
+    // SAFETY: LOOP_CTL_ADD takes a number, which it does not follow as a pointer.
+    unsafe { ioctl(control, LOOP_CTL_ADD, std::ptr::without_provenance_mut::<u8>(number)) }.map(drop)
+}
+
+/// Gives the device-mapper a `struct dm_ioctl` with its data, in whose place the answer comes.
+///
+/// # Errors
+/// The errno.
+pub(super) fn mapper_command(control: BorrowedFd<'_>, command: u8, request: &mut [u8]) -> io::Result<()> {
+    use super::mapper::{AT_SIZE, HEAD_BYTES};
+    let size = u32::try_from(request.len()).map_err(io::Error::other)?;
+    assert!(request.len() >= HEAD_BYTES && request[AT_SIZE..].starts_with(&size.to_ne_bytes()));
+    let opcode = rustix::ioctl::opcode::read_write::<[u8; HEAD_BYTES]>(0xfd, command);
+    // SAFETY: the kernel reads and writes no more than the size in the header, which is that of the buffer.
+    unsafe { ioctl(control, opcode.into(), request.as_mut_ptr()) }.map(drop)
+}
+
+/// Asks the csvfs of a file about the disk that it is, see [`crate::disk::OPCODE`].
+///
+/// # Errors
+/// The errno: `ENOTTY` for a file of another file system.
+pub(crate) fn disk_request(file: BorrowedFd<'_>, mut words: [u32; 2]) -> io::Result<[u32; 2]> {
+    // SAFETY: the request's number says that eight bytes are read and written.
+    unsafe { ioctl(file, crate::disk::OPCODE.into(), &raw mut words) }?;
+    Ok(words)
+}
+
+/// Attaches a file to a loop device, for as long as that is open. With `direct_block_bytes` it has blocks of that size, and its I/O
+/// goes past the page cache, many at a time.
 ///
 /// # Errors
 /// The errno: `EBUSY` when something else is attached.
-pub(crate) fn attach_loop(device: BorrowedFd<'_>, file: BorrowedFd<'_>) -> io::Result<()> {
-    let info = LoopInfo { flags: LOOP_AUTOCLEAR, ..LoopInfo::EMPTY };
-    let mut config = LoopConfig { fd: file.as_raw_fd(), block_bytes: 0, info, reserved: [0; 8] };
+pub(crate) fn attach_loop(
+    device: BorrowedFd<'_>,
+    file: BorrowedFd<'_>,
+    direct_block_bytes: Option<u32>,
+) -> io::Result<()> {
+    let info = LoopInfo {
+        flags: LOOP_AUTOCLEAR | direct_block_bytes.map_or(0, |_| LOOP_DIRECT_IO),
+        ..LoopInfo::EMPTY
+    };
+    let mut config = LoopConfig {
+        fd: file.as_raw_fd(),
+        block_bytes: direct_block_bytes.unwrap_or(0),
+        info,
+        reserved: [0; 8],
+    };
     // SAFETY: `LoopConfig` has the layout of `struct loop_config`, which the kernel only reads.
     unsafe { ioctl(device, LOOP_CONFIGURE, &raw mut config) }?;
     Ok(())
