@@ -157,6 +157,7 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
         book: device.book.clone(),
     }));
     client.meta.lend_to(Box::new(Arc::downgrade(&device)), &client.inodes.all());
+    crate::disks::inherit(&client)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(net_threads())
         .enable_all()
@@ -415,6 +416,7 @@ impl App {
             std::thread::park_timeout(OPEN_FILES_WAIT * 10);
             return;
         }
+        self.client.bar_lun(OPEN_FILES_WAIT);
         self.client.chan.close();
         if let Some(smbd) = self.smbd.lock().take() {
             drop(smbd);

@@ -7,6 +7,7 @@ mod admin;
 mod app;
 mod book;
 mod client;
+mod disks;
 mod events;
 mod export;
 mod fuse;

@@ -53,6 +53,12 @@ pub(crate) fn with_starters(thread: u32) -> impl Iterator<Item = u32> {
     .take(STARTERS_MAX)
 }
 
+/// Is this one of the kernel's own threads? They say so since Linux 6.4.
+pub(crate) fn is_of_kernel(thread: u32) -> bool {
+    fs::read_to_string(format!("/proc/{thread}/status"))
+        .is_ok_and(|status| field(&status, "Kthread:") == Some(1))
+}
+
 /// Are all threads of a process being killed?
 pub(crate) fn is_ending(pid: u32) -> bool {
     let threads: Vec<u32> =

@@ -78,7 +78,7 @@ pub(crate) struct Takeover<'a> {
 impl Takeover<'_> {
     /// Carries the order out. The heartbeat goes on afterwards, unless it fails: then nothing is mounted.
     pub(crate) fn run(&self, order: &TakeOrder) -> Result<Arc<Coordinator>> {
-        self.client.claim.bar();
+        self.client.bar_lun(RELEASE_LIMIT);
         let taken = self.begin(order);
         if taken.is_err() {
             self.heartbeat.end();

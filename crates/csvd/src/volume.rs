@@ -274,8 +274,11 @@ impl Volume {
                 Order::Stop | Order::Remove => break,
             }
             let adopted = self.adopt(log);
-            if adopted.is_none() && !self.wait_permitted() {
-                continue;
+            if adopted.is_none() {
+                self.end_direct_tables(log);
+                if !self.wait_permitted() {
+                    continue;
+                }
             }
             let started = Instant::now();
             let why = match adopted.map_or_else(|| self.spawn(log), Ok) {
@@ -409,9 +412,28 @@ impl Volume {
         }
         // Before the process is reaped: so long its number cannot be given to another group.
         process.kill_group();
+        self.end_direct_tables(log);
         let outcome = process.outcome();
         self.set_pid(None);
         outcome
+    }
+
+    /// The kernel goes on writing for attached disks when csvfs has ended. Until that is over csvfs does not count as gone, so the node
+    /// gets no new key and the volume is not closed.
+    fn end_direct_tables(&self, log: &Mutex<EventLog>) {
+        let mut pause = BACKOFF_MIN;
+        while let Err(error) = csv_lun::disk::fall_back_all(&self.name) {
+            if pause == BACKOFF_MIN {
+                let text = format!(
+                    "attached disks of {} may still write its LUN ({error}); no csvfs is started before that has ended, by `csvctl disk detach` if \
+                     need be",
+                    self.name
+                );
+                lock(log).add(&self.name, "disk-stuck", text);
+            }
+            std::thread::sleep(pause);
+            pause = (pause * 2).min(BACKOFF_MAX);
+        }
     }
 
     /// What follows is as after any end: it is seen that nothing stays mounted.

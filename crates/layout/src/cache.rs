@@ -367,6 +367,27 @@ impl LayoutCache {
         self.map.segments(range, access, false, &mut segments)
     }
 
+    /// Up to where the file may be written from its start on without asking, in bytes.
+    #[must_use]
+    pub fn writable_len(&self) -> u64 {
+        let mut segments = Vec::new();
+        self.map.segments(ByteRange::ALL, Access::Write, true, &mut segments);
+        let len = segments.last().map_or(0, |last| last.file_offset + last.len);
+        len.min(self.eof().map(|eof| eof.size).or(self.size_limit).unwrap_or(len))
+    }
+
+    /// In how many pieces the file is held, up to about [`PIECES_MAX`].
+    #[must_use]
+    pub fn pieces(&self) -> usize {
+        self.map.len()
+    }
+
+    /// Does a recall wait for the end of some I/O?
+    #[must_use]
+    pub fn is_recalled(&self) -> bool {
+        !self.recalls.is_empty()
+    }
+
     /// I/O begun and not ended.
     #[must_use]
     pub fn in_flight(&self) -> usize {

@@ -7,15 +7,16 @@
 //!                                  ▲                   │ free: it is not mounted here any more
 //!                                  └───────────────────┘
 //! ```
-//! A mount claims the device itself, so this claim has to go before. Who has it knows that nobody else in this node's kernel has the
-//! LUN.
+//! A mount claims the device itself, so this claim has to go before. So does the device-mapper: while disks have direct tables, it has the
+//! claim in this one's place. Who has it knows that nobody else in this node's kernel has the LUN.
 
 use csv_lun::Lun;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 #[derive(Debug, Default)]
 enum State {
@@ -24,6 +25,12 @@ enum State {
     Held {
         _device: OwnedFd,
     },
+    /// So many disks have direct tables.
+    Lent {
+        tables: u32,
+        /// A mount waits for their end.
+        is_wanted: bool,
+    },
     Barred,
 }
 
@@ -31,6 +38,7 @@ enum State {
 #[derive(Debug, Default)]
 pub(crate) struct Claim {
     state: Mutex<State>,
+    returned: Condvar,
     /// Tries in a row that found the LUN in use.
     refused: AtomicU32,
 }
@@ -68,7 +76,53 @@ impl Claim {
 
     /// Gives the claim up, and lets none be made: a mount needs the device.
     pub(crate) fn bar(&self) {
-        *self.state.lock() = State::Barred;
+        match &mut *self.state.lock() {
+            State::Lent { is_wanted, .. } => *is_wanted = true,
+            other @ (State::Free | State::Held { .. } | State::Barred) => *other = State::Barred,
+        }
+    }
+
+    /// Is the file system mounted here, or about to be?
+    pub(crate) fn is_barred(&self) -> bool {
+        matches!(*self.state.lock(), State::Barred | State::Lent { is_wanted: true, .. })
+    }
+
+    /// Leaves the LUN to the device-mapper for one more table, if this csvfs has it to itself.
+    #[must_use]
+    pub(crate) fn lend(&self) -> bool {
+        match &mut *self.state.lock() {
+            held @ State::Held { .. } => *held = State::Lent { tables: 1, is_wanted: false },
+            State::Lent { tables, is_wanted: false } => *tables += 1,
+            State::Free | State::Barred | State::Lent { .. } => return false,
+        }
+        true
+    }
+
+    /// Ends what one [`Claim::lend`] began.
+    pub(crate) fn take_back(&self) {
+        let state = &mut *self.state.lock();
+        match state {
+            State::Lent { tables: 1, is_wanted } => {
+                *state = if *is_wanted { State::Barred } else { State::Free }
+            }
+            State::Lent { tables, .. } => *tables -= 1,
+            State::Free | State::Held { .. } | State::Barred => {}
+        }
+        self.returned.notify_all();
+    }
+
+    /// Has some disk a direct table?
+    pub(crate) fn is_lent(&self) -> bool {
+        matches!(*self.state.lock(), State::Lent { .. })
+    }
+
+    /// Waits until no disk has a direct table, but no longer than `limit`.
+    pub(crate) fn wait_returned(&self, limit: Duration) {
+        self.returned.wait_while_for(
+            &mut self.state.lock(),
+            |state| matches!(state, State::Lent { .. }),
+            limit,
+        );
     }
 
     /// Lets the administrator at the LUN, until somebody claims it again.
@@ -81,14 +135,33 @@ impl Claim {
 
     /// A claim may be made again.
     pub(crate) fn free(&self) {
-        let mut state = self.state.lock();
-        if matches!(*state, State::Barred) {
-            *state = State::Free;
+        match &mut *self.state.lock() {
+            barred @ State::Barred => *barred = State::Free,
+            State::Lent { is_wanted, .. } => *is_wanted = false,
+            State::Free | State::Held { .. } => {}
         }
     }
 
     /// Has this csvfs the LUN to itself, on this node?
     pub(crate) fn is_held(&self) -> bool {
-        matches!(*self.state.lock(), State::Held { .. })
+        matches!(*self.state.lock(), State::Held { .. } | State::Lent { .. })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_table_comes_between_the_last_one_and_a_mount() {
+        let claim = Claim::default();
+        assert!(!claim.lend(), "somebody else may have the LUN");
+        *claim.state.lock() = State::Held { _device: tempfile::tempfile().unwrap().into() };
+        assert!(claim.lend() && claim.lend());
+        claim.bar();
+        claim.take_back();
+        assert!(claim.is_lent() && claim.is_barred() && !claim.lend());
+        claim.take_back();
+        assert!(!claim.is_lent() && claim.is_barred() && !claim.lend());
     }
 }

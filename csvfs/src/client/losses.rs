@@ -42,6 +42,11 @@ impl Losses {
         self.untold.remove(&handle);
     }
 
+    /// Is there something to tell to any open file?
+    pub(crate) fn is_untold(&self) -> bool {
+        !self.untold.is_empty()
+    }
+
     /// Is there something to tell to this open file?
     pub(crate) fn concern(&self, handle: u64) -> bool {
         self.untold.contains(&handle) || handle == 0 && self.unseen

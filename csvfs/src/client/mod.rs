@@ -2,7 +2,7 @@
 //!
 //! * [`attrs`], [`meta`]: attributes and names, and what of them may be kept; [`kernel_names`]: names that the kernel keeps.
 //! * [`channel`]: calls to the coordinator, across reconnects.
-//! * [`claim`]: what keeps other programs of this node off the LUN.
+//! * [`claim`]: what keeps other programs of this node off the LUN; [`attached`]: images that are disks of the kernel.
 //! * [`reach`]: the device, or the owner's files.
 //! * [`session`]: what the coordinator says without being asked (recalls, queries, orders), and reclaim after it
 //!   changed.
@@ -21,6 +21,7 @@
 //! Safety rules 1 and 6: nothing goes to the LUN unless a layout is held *and* the lease is alive
 //! ([`VolumeClient::lease_alive`]); the lease ends before the coordinator may presume this node dead.
 
+pub(crate) mod attached;
 pub(crate) mod attrs;
 pub(crate) mod channel;
 pub(crate) mod claim;
@@ -126,6 +127,9 @@ pub(crate) struct VolumeClient {
     pub(crate) modes: Arc<Modes>,
     pub(crate) reach: reach::Reach,
     pub(crate) claim: claim::Claim,
+    pub(crate) attached: attached::Attached,
+    /// What the last coordinator has promised, see [`VolumeClient::is_fenced_first`].
+    fenced_first: AtomicBool,
     pub(crate) counts: Counts,
     pub(crate) bufs: Arc<BufPool>,
     pub(crate) events: Arc<Events>,
@@ -206,6 +210,8 @@ impl VolumeClient {
             modes: Arc::new(options.modes),
             reach: reach::Reach::default(),
             claim: claim::Claim::default(),
+            attached: attached::Attached::default(),
+            fenced_first: AtomicBool::new(false),
             counts: Counts::default(),
             bufs: BufPool::new(),
             events: options.events,
@@ -254,6 +260,7 @@ impl VolumeClient {
             self.claim.give_up();
             self.modes.wake();
             self.inodes.wake();
+            self.attached.ring(None);
         }
     }
 
@@ -284,6 +291,19 @@ impl VolumeClient {
     pub(crate) fn end_lease(&self) {
         self.lease_until_ms.store(0, Ordering::Release);
         self.note_lease();
+        self.attached.ring(None);
+    }
+
+    /// Is this node fenced before blocks that it holds for writing are freed, however long it is silent?
+    pub(crate) fn is_fenced_first(&self) -> bool {
+        self.fenced_first.load(Ordering::Acquire)
+    }
+
+    /// Gives the claim on the LUN up, and waits for the disks of this node to do so, but no longer than `limit`.
+    pub(crate) fn bar_lun(&self, limit: Duration) {
+        self.claim.bar();
+        self.attached.ring(None);
+        self.claim.wait_returned(limit);
     }
 
     /// Has a new session begun in which the coordinator does not know everything that is held here?

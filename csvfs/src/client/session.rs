@@ -53,6 +53,7 @@ impl VolumeClient {
             self.note_lease();
         }
         self.set_lease_ms(welcome.lease_ms);
+        self.fenced_first.store(welcome.fences_first, Ordering::Release);
         if let Some(order) = &welcome.order {
             self.modes.ordered(order.fs_redirected, order.maintenance);
         }
@@ -86,7 +87,7 @@ impl VolumeClient {
         let thread = std::thread::Builder::new().name("reclaim".into());
         let may_be_writing = welcome.grace && !keep_layouts;
         let reclaim = move || {
-            if !may_be_writing || client.wait_off_lun(link_number) {
+            if !may_be_writing || client.wait_off_lun(link_number, || client.is_quiet()) {
                 client.reclaim(keep_layouts);
             }
         };
@@ -96,11 +97,11 @@ impl VolumeClient {
         Ok(())
     }
 
-    /// A node that reclaims no layouts says that their blocks are free, so its I/O on them has to be over first. The coordinator has it
+    /// The blocks of layouts that are not reclaimed are free, so I/O on them has to be over first. The coordinator has it
     /// fenced when that takes too long. False when another link has come meanwhile.
-    fn wait_off_lun(&self, link_number: u64) -> bool {
+    fn wait_off_lun(&self, link_number: u64, is_quiet: impl Fn() -> bool) -> bool {
         while self.links.load(Ordering::Acquire) == link_number {
-            if self.modes.lun().is_none() || self.is_quiet() {
+            if self.modes.lun().is_none() || is_quiet() {
                 return true;
             }
             std::thread::sleep(QUIET_LOOK);
@@ -188,6 +189,7 @@ impl VolumeClient {
     }
 
     fn reclaim_layouts(self: &Arc<Self>) -> Result<(), Errno> {
+        let link_number = self.links.load(Ordering::Acquire);
         for inode in self.inodes.all() {
             let grants = {
                 let mut io = inode.io.lock();
@@ -202,6 +204,9 @@ impl VolumeClient {
                 let text = format!("the layout of {} could not be reclaimed: {error}", inode.file);
                 self.events.report("reclaim-refused", text);
                 self.drop_layout(&inode);
+                if !self.wait_off_lun(link_number, || inode.io.lock().cache.in_flight() == 0) {
+                    return Err(Errno::NOTCONN);
+                }
             }
         }
         Ok(())
@@ -224,6 +229,7 @@ impl VolumeClient {
         }
         io.cache.invalidate_all(&mut returns);
         io.note(&self.book, inode.file);
+        self.attached.ring(Some(inode.file));
     }
 
     /// Forgets every layout; in-flight I/O ends by itself.
@@ -298,6 +304,7 @@ impl VolumeClient {
         io.cache.recalled(recall.recall_id, range, recall.up_to_seq, recall.keep_read, &mut returns);
         self.send_returns(file, &mut io, &returns);
         drop(io);
+        self.attached.ring(Some(file));
         self.pages_stale(&inode, range);
         self.size_stale(&inode);
     }

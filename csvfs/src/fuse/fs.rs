@@ -514,7 +514,7 @@ impl Filesystem for CsvFs {
         answer!(reply, outcome, offset => reply.offset(offset));
     }
 
-    /// fstrim(8) is the only one who is understood. The kernel copies its argument in and out.
+    /// Only fstrim(8) and whoever attaches a disk are understood. The kernel copies their argument in and out.
     fn ioctl(
         &self,
         request: &Request,
@@ -526,6 +526,14 @@ impl Filesystem for CsvFs {
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
+        if cmd == csv_lun::disk::OPCODE {
+            let inode = if request.uid() == 0 { self.inode(ino) } else { Err(Errno::PERM) };
+            let offer = inode.and_then(|inode| {
+                let offer = crate::disks::asked(&self.client, inode, in_data.iter().any(|byte| *byte != 0));
+                offer.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+            });
+            return answer!(reply, offer, offer => reply.ioctl(0, &offer.to_bytes()));
+        }
         let number = |at: usize| Some(u64::from_ne_bytes(in_data.get(at..at + 8)?.try_into().ok()?));
         let (start, len, min_len) = match (number(0), number(8), number(16)) {
             (Some(start), Some(len), Some(min_len)) if cmd == csv_lun::sys::TRIM_OPCODE => {

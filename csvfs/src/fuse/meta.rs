@@ -20,6 +20,7 @@ use super::device::Device;
 use super::fs::READDIR_BYTES;
 use super::hidden::{self, Hidden, HiddenAttr};
 use super::locks;
+use super::waiting::Waiting;
 use crate::client::attrs::{attr_of, knows_better};
 use crate::client::channel::{Caller, NotStarted, OnDone, check};
 use crate::client::inode::{Inode, ROOT};
@@ -50,17 +51,19 @@ pub(crate) struct Meta {
     hidden_pool: Pool,
     /// For what waits for the LUN, which may stand still; metadata goes on meanwhile.
     sync_pool: Pool,
+    waiting: Arc<Waiting>,
 }
 
 impl Meta {
-    pub(crate) fn new(
+    pub(super) fn new(
         device: Arc<Device>,
         client: Arc<VolumeClient>,
         hidden: Arc<Hidden>,
         pool: Pool,
         hidden_pool: Pool,
+        waiting: Arc<Waiting>,
     ) -> Meta {
-        Meta { device, client, hidden, pool, hidden_pool, sync_pool: Pool::new("csvfs-sync", 1024) }
+        Meta { device, client, hidden, pool, hidden_pool, sync_pool: Pool::new("csvfs-sync", 1024), waiting }
     }
 
     /// Is this one of the requests that [`Meta::take`] takes?
@@ -449,7 +452,12 @@ impl Meta {
             return Ok(());
         }
         self.in_pool(&self.sync_pool, header.unique, move |meta| {
-            meta.client.fsync(who, &inode, data_only).map(|()| Vec::new())
+            let sync = || meta.client.fsync(who, &inode, data_only).map(|()| Vec::new());
+            if data_only {
+                meta.waiting.during_data_sync(who, inode.file, sync)
+            } else {
+                meta.waiting.during(who, inode.file, sync)
+            }
         });
         Ok(())
     }

@@ -27,6 +27,7 @@ use super::redirect::Redirect;
 use super::signals::Signals;
 use super::slow::{Slow, Sync, WriteWhat};
 use super::standby::Standby;
+use super::waiting::Waiting;
 use crate::client::VolumeClient;
 use crate::client::channel::{Caller, Signal};
 use crate::client::inode::Inode;
@@ -126,11 +127,18 @@ impl Pump {
         fuser: Arc<OwnedFd>,
     ) -> Pump {
         let (meta_pool, hidden_pool) = (Pool::new("csvfs-meta", 128), Pool::new("csvfs-hidden", 128));
-        let meta =
-            Meta::new(device.clone(), client.clone(), hidden.clone(), meta_pool.clone(), hidden_pool.clone());
+        let waiting = Waiting::new(client.clone());
+        let meta = Meta::new(
+            device.clone(),
+            client.clone(),
+            hidden.clone(),
+            meta_pool.clone(),
+            hidden_pool.clone(),
+            waiting.clone(),
+        );
         // Many, since all of those that wait for a LUN that stands still do so in a thread.
         let pool = Pool::new("csvfs-io", 1024);
-        let slow = Slow { device: device.clone(), client: client.clone(), pool, waiting: Arc::default() };
+        let slow = Slow { device: device.clone(), client: client.clone(), pool, waiting };
         let goes_on = device.goes_on();
         Pump {
             lun: client.modes.lun(),

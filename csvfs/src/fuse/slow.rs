@@ -5,7 +5,7 @@ use super::abi::IoIn;
 use super::device::Device;
 use super::waiting::Waiting;
 use crate::client::VolumeClient;
-use crate::client::channel::{Caller, Signal};
+use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
 use crate::pool::Pool;
@@ -70,25 +70,12 @@ impl Sync {
 impl Slow {
     pub(super) fn read(&self, caller: Caller, inode: Arc<Inode>, offset: u64, len: usize) {
         let slow = self.clone();
-        self.pool.run(move || match slow.watched(caller, || slow.client.read(caller, &inode, offset, len)) {
-            Ok(data) => slow.device.reply(caller.request, &data),
-            Err(errno) => slow.device.error(caller.request, errno),
+        self.pool.run(move || {
+            match slow.waiting.during(caller, inode.file, || slow.client.read(caller, &inode, offset, len)) {
+                Ok(data) => slow.device.reply(caller.request, &data),
+                Err(errno) => slow.device.error(caller.request, errno),
+            }
         });
-    }
-
-    /// Does the work for a request, and interrupts it when its program is ending.
-    fn watched<T>(&self, caller: Caller, work: impl FnOnce() -> T) -> T {
-        if self.waiting.add(caller.request, caller.pid) {
-            let Slow { client, waiting, .. } = self.clone();
-            self.pool.run(move || {
-                waiting.watch(client.op_timeout, |request| {
-                    client.interrupt(request, Signal::Fatal);
-                });
-            });
-        }
-        let outcome = work();
-        self.waiting.remove(caller.request, caller.pid);
-        outcome
     }
 
     pub(super) fn syncfs(&self, caller: Caller) {
@@ -164,10 +151,12 @@ impl Slow {
             kill_setid: what.kill_setid,
             for_other: false,
         };
-        let mut outcome = self.watched(caller, || client.write(caller, inode, write));
+        let mut outcome = self.waiting.during(caller, inode.file, || client.write(caller, inode, write));
         client.bufs.put(buf);
         if outcome.is_ok() && what.sync != Sync::No {
-            outcome = self.watched(caller, || client.fsync(caller, inode, what.sync == Sync::Data));
+            outcome = self
+                .waiting
+                .during(caller, inode.file, || client.fsync(caller, inode, what.sync == Sync::Data));
         }
         match outcome {
             Ok(()) => device.wrote(caller.request, what.len),

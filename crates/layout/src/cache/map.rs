@@ -92,7 +92,7 @@ impl Map {
     }
 
     /// Appends the segments of `range`; false when `need` is not held on all of it, a place is not known or, for
-    /// `on_lun`, is not on the LUN. `out` is then of no use.
+    /// `on_lun`, is not on the LUN. `out` then has what lies in front of that.
     #[inline]
     pub(super) fn segments(
         &self,

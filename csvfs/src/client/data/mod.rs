@@ -19,7 +19,7 @@ mod write;
 pub(crate) use blocks::write_through_file;
 
 use super::channel::Caller;
-use super::inode::Inode;
+use super::inode::{FileIo, Inode};
 use super::modes::read_a_block;
 use super::smb_right::SmbPath;
 use super::unanswered::SENT_AGAIN;
@@ -161,8 +161,10 @@ impl VolumeClient {
             return;
         }
         let Some(lun) = self.modes.lun() else { return };
-        match read_a_block(&lun) {
-            Ok(_) => self.claim_lun(),
+        // When the LUN refuses a direct table, only the guest hears of it.
+        let is_registered = |()| if self.claim.is_lent() { lun.check_registered() } else { Ok(()) };
+        match read_a_block(&lun).and_then(is_registered) {
+            Ok(()) => self.claim_lun(),
             Err(error) => {
                 self.lun_lost(&error);
             }
@@ -308,14 +310,19 @@ impl VolumeClient {
         let mut io = inode.io.lock();
         io.cache.end(token, wrote, &mut returns);
         if wrote {
-            // The kernel does not know of every write: some are done for other nodes, and others end after it has asked again.
-            if io.wrote_at.replace(proto_now()).is_none() {
-                self.meta.changed(inode.file);
-            }
-            io.on_device.made(csv_types::Epoch::default());
             io.appended = append.map_or(io.appended, |request| request & !SENT_AGAIN);
-            io.note(&self.book, inode.file);
+            self.note_written(inode, &mut io);
         }
         self.send_returns(inode.file, &mut io, &returns);
+    }
+
+    /// Blocks of a file were written on the LUN: it has another time, and something to be flushed.
+    pub(crate) fn note_written(&self, inode: &Inode, io: &mut FileIo) {
+        // The kernel does not know of every write: some are done for other nodes, and others end after it has asked again.
+        if io.wrote_at.replace(proto_now()).is_none() {
+            self.meta.changed(inode.file);
+        }
+        io.on_device.made(csv_types::Epoch::default());
+        io.note(&self.book, inode.file);
     }
 }
