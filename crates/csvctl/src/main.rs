@@ -7,6 +7,7 @@ mod admin;
 mod args;
 mod balance;
 mod cluster;
+mod disk;
 mod drain;
 mod events;
 mod group;
@@ -84,6 +85,9 @@ enum Command {
     /// Virtual machines.
     #[command(subcommand)]
     Vm(vm::VmCommand),
+    /// Disks of virtual machines: create images, attach them as block devices.
+    #[command(subcommand)]
+    Disk(disk::DiskCommand),
     /// Other programs on this machine, such as libvirt.
     #[command(subcommand)]
     Host(host::HostCommand),
@@ -130,6 +134,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Group(command) => group::run(command, &target, cli.json)?,
         Command::Resource(command) => resource::run(command, &target, cli.json)?,
         Command::Vm(command) => vm::run(command, &target, cli.json)?,
+        Command::Disk(command) => disk::run(command, &target, cli.json)?,
         Command::Host(command) => host::run(&command, &target)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,
         Command::Lab(command) => return lab::run(command, target.lab.as_deref(), cli.json),

@@ -30,7 +30,9 @@ pub(crate) fn wait(config: &LocalConfig, args: &Args) -> anyhow::Result<()> {
         let guests = libvirt::processes(&config.run_dir);
         let is_own = |pid: u32| pid == std::process::id() || guests.contains(&pid);
         let is_stranger = |holder: &Holder| !holder.is_resource && !is_own(holder.pid);
-        let strangers = holders::processes(&config.mount_dir).into_iter().filter(is_stranger);
+        let disks = csv_lun::disk::Disk::all(None)?.into_iter().map(|disk| disk.node());
+        let places = disks.chain([config.mount_dir.clone()]);
+        let strangers = places.flat_map(|place| holders::processes(&place)).filter(is_stranger);
         let strangers: Vec<String> = strangers.map(|holder| holder.to_string()).collect();
         if strangers.is_empty() {
             return Ok(());

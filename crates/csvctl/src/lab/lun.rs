@@ -129,7 +129,7 @@ pub(super) fn attach_nodes(lab: &mut Lab) -> anyhow::Result<()> {
 }
 
 /// Bytes from `8G`, `512M`, `65536`.
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("\"{text}\" is not a size; write for example 8G or 512M");
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let shift = match unit.to_ascii_uppercase().trim_end_matches("IB").trim_end_matches('B') {

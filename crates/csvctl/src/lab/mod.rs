@@ -19,6 +19,8 @@ mod up;
 pub(crate) use enter::exec_csvctl;
 pub(crate) use spec::{Lab, choose, names};
 
+pub(crate) use lun::parse_size;
+
 use crate::output;
 use anyhow::bail;
 use clap::Subcommand;

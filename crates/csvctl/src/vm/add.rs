@@ -17,7 +17,7 @@ pub(crate) struct AddArgs {
     #[arg(value_name = "VM")]
     name: String,
     /// A disk: an image on a volume or a block device, with options behind commas
-    /// (format=raw|qcow2, bus=virtio|scsi|sata, readonly=on); may be repeated.
+    /// (format=raw|qcow2, bus=virtio|scsi|sata, readonly=on, attach=off); may be repeated.
     #[arg(long = "disk", value_name = "PATH[,OPTION...]")]
     disks: Vec<String>,
     /// Memory, in MiB; 1024 without.

@@ -47,6 +47,9 @@ pub(crate) struct Hardware {
     pub(crate) accelerator: String,
     /// Model of the processors.
     pub(crate) cpu: String,
+    /// The disks that are block devices of the kernel, see [`super::attach`].
+    #[serde(default)]
+    pub(crate) attached: std::collections::BTreeSet<usize>,
 }
 
 /// Files of a running machine, in the run directory.
@@ -116,8 +119,10 @@ pub(crate) fn given(path: &Path) -> String {
 pub(crate) enum Start {
     /// From its disks.
     Cold,
-    /// From what is sent to it.
+    /// From what another node sends to it.
     Incoming,
+    /// From a saved state.
+    Saved,
 }
 
 /// Arguments of QEMU, and what it inherits.
@@ -176,7 +181,7 @@ pub(crate) fn arguments(
     args.disks(opened.disks);
     args.cards(opened.taps);
     args.ports(place, opened.console)?;
-    if start == Start::Incoming {
+    if start != Start::Cold {
         args.add(["-incoming", "defer"]);
     }
     args.line.words.extend(config.extra_args.iter().cloned());
@@ -386,6 +391,7 @@ pub(crate) fn hardware(config: &Config) -> Hardware {
     };
     let (accelerator, cpu) = if kvm { ("kvm", "Westmere") } else { ("tcg", "max") };
     Hardware {
+        attached: [].into(),
         machine: config.machine.clone(),
         accelerator: accelerator.to_owned(),
         cpu: config.cpu.clone().unwrap_or_else(|| cpu.to_owned()),
@@ -418,8 +424,12 @@ mod tests {
         let disks = config.disks.iter().map(layers).collect();
         let bridged = config.nics.iter().filter(|nic| matches!(nic.link, Link::Bridge(_)));
         let opened = Opened { disks, taps: bridged.map(|_| null()).collect(), ..Opened::default() };
-        let hardware =
-            Hardware { machine: "pc-q35-7.2".into(), accelerator: accelerator.into(), cpu: "max".into() };
+        let hardware = Hardware {
+            machine: "pc-q35-7.2".into(),
+            accelerator: accelerator.into(),
+            cpu: "max".into(),
+            attached: [].into(),
+        };
         arguments(&config, bed.node(), "vm", &place, &hardware, start, opened).unwrap()
     }
 

@@ -47,6 +47,8 @@ pub(crate) struct Disk {
     pub(crate) format: Format,
     pub(crate) bus: Bus,
     pub(crate) readonly: bool,
+    /// QEMU gets a block device for it where that can be done.
+    pub(crate) attach: bool,
 }
 
 /// Takes `a,b=c` apart at single commas; two commas stand for one.
@@ -78,7 +80,8 @@ impl Disk {
         }
         let qcow2 = Path::new(&path).extension().is_some_and(|extension| extension == "qcow2");
         let format = if qcow2 { Format::Qcow2 } else { Format::Raw };
-        let mut disk = Disk { path: PathBuf::from(path), format, bus: Bus::Virtio, readonly: false };
+        let mut disk =
+            Disk { path: PathBuf::from(path), format, bus: Bus::Virtio, readonly: false, attach: true };
         for part in parts {
             match part.as_str() {
                 "format=raw" => disk.format = Format::Raw,
@@ -88,10 +91,12 @@ impl Disk {
                 "bus=sata" => disk.bus = Bus::Sata,
                 "readonly=on" => disk.readonly = true,
                 "readonly=off" => disk.readonly = false,
+                "attach=auto" => disk.attach = true,
+                "attach=off" => disk.attach = false,
                 other => {
                     return Err(format!(
-                        "{name} does not take \"{other}\" after the path: it takes format=raw|qcow2, bus=virtio|scsi|sata and \
-                         readonly=on|off (a comma within the path is written as two)"
+                        "{name} does not take \"{other}\" after the path: it takes format=raw|qcow2, bus=virtio|scsi|sata, \
+                         readonly=on|off and attach=auto|off (a comma within the path is written as two)"
                     ));
                 }
             }
@@ -267,7 +272,13 @@ mod tests {
         let disk = Disk::parse("disk1", "/a/b.img,bus=scsi,readonly=on").unwrap();
         assert_eq!(
             disk,
-            Disk { path: "/a/b.img".into(), format: Format::Raw, bus: Bus::Scsi, readonly: true }
+            Disk {
+                path: "/a/b.img".into(),
+                format: Format::Raw,
+                bus: Bus::Scsi,
+                readonly: true,
+                attach: true
+            }
         );
         assert_eq!(Disk::parse("disk", "/a/b.qcow2").unwrap().format, Format::Qcow2);
         assert_eq!(Disk::parse("disk", "/a,,b,format=qcow2").unwrap().path, Path::new("/a,b"));
@@ -280,7 +291,8 @@ mod tests {
     fn an_image_of_another_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
-        let disk = |format| Disk { path: path.clone(), format, bus: Bus::Virtio, readonly: false };
+        let disk =
+            |format| Disk { path: path.clone(), format, bus: Bus::Virtio, readonly: false, attach: true };
         assert!(matches!(disk(Format::Raw).open(false), Err(Failure::NotHere(_))));
         std::fs::write(&path, b"").unwrap();
         assert!(matches!(disk(Format::Raw).open(false), Err(Failure::Config(_))));
@@ -296,7 +308,13 @@ mod tests {
     fn what_an_image_is_based_on_is_opened_with_it() {
         let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (top, middle) = (dir.path().join("top"), dir.path().join("middle"));
-        let disk = Disk { path: top.clone(), format: Format::Qcow2, bus: Bus::Virtio, readonly: false };
+        let disk = Disk {
+            path: top.clone(),
+            format: Format::Qcow2,
+            bus: Bus::Virtio,
+            readonly: false,
+            attach: true,
+        };
         std::fs::write(&top, qcow2::header("middle", Some("qcow2"), 0)).unwrap();
         assert!(matches!(disk.open(false), Err(Failure::NotHere(text)) if text.contains("middle")));
         std::fs::write(&middle, qcow2::header("base", Some("raw"), 0)).unwrap();
@@ -330,7 +348,8 @@ mod tests {
         let device = crate::types::testbed::sh("losetup", &["--find", "--show", file.to_str().unwrap()]);
         let device = device.trim();
         let probe = |readonly, allowed| {
-            let disk = Disk { path: device.into(), format: Format::Raw, bus: Bus::Virtio, readonly };
+            let disk =
+                Disk { path: device.into(), format: Format::Raw, bus: Bus::Virtio, readonly, attach: true };
             disk.open(allowed).map(|layers| layers[0].is_block_device)
         };
         let results = [probe(false, false), probe(true, false), probe(false, true)];

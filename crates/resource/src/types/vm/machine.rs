@@ -1,8 +1,10 @@
 //! The resource: entry points of a virtual machine. See [`super`] for what they promise.
 
 use super::agent::{self, Heartbeat};
+use super::attach::{Choice, attach};
 use super::command::{self, Hardware, Place, Start};
 use super::config::{Config, OfflineAction};
+use super::disk::Layer;
 use super::monitor::Monitor;
 use super::nic::{self, Link};
 use super::preflight;
@@ -147,11 +149,12 @@ impl Machine {
     }
 
     fn launch_or_litter(&mut self, hardware: Option<Hardware>, start: Start) -> Result<(), Failure> {
-        let hardware = hardware.unwrap_or_else(|| command::hardware(&self.config));
+        let mut hardware = hardware.unwrap_or_else(|| command::hardware(&self.config));
         let user = self.user(&hardware);
         self.make_place(user)
             .map_err(|error| Failure::new(format!("{} cannot be made: {error}", self.place.dir.display())))?;
         let mut opened = preflight::check(&self.config, &hardware, user, &self.context, &mut self.hanging)?;
+        opened.disks = self.attach_disks(std::mem::take(&mut opened.disks), &mut hardware, start)?;
         opened.taps = self.taps().map(|(tap, _)| nic::open_tap(&tap)).collect::<Result<_, _>>()?;
         let volumes = Volumes::below(opened.disks.iter().flatten().map(|layer| &layer.path))?;
         let node = self.context.node();
@@ -200,6 +203,25 @@ impl Machine {
         self.running = Some(running);
         self.remember_phase();
         self.lock_screen().and_then(|()| self.attach_cards()).inspect_err(|_| drop(self.end()))
+    }
+
+    /// Puts block devices in the place of images, and notes in `hardware` of which.
+    fn attach_disks(
+        &mut self,
+        mut opened: Vec<Vec<Layer>>,
+        hardware: &mut Hardware,
+        start: Start,
+    ) -> Result<Vec<Vec<Layer>>, Failure> {
+        let choice =
+            if start == Start::Incoming { Choice::Same(hardware.attached.clone()) } else { Choice::Fitting };
+        let (mount_dir, disks) = (self.context.node().mount_dir.clone(), self.config.disks.clone());
+        let work =
+            move || Ok(attach(&mount_dir, &disks, &mut opened, &choice).map(|attached| (attached, opened)));
+        let (attached, opened) =
+            self.hanging.long(&self.context, "attaching the machine's disks", work)??;
+        attached.warnings.iter().for_each(|text| self.context.event(EventLevel::Warning, text));
+        hardware.attached = attached.disks;
+        Ok(opened)
     }
 
     /// Whom QEMU runs as, if not as this process.

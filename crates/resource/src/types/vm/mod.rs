@@ -68,6 +68,7 @@
 //! same machine, whatever its own QEMU or its `auto` would choose.
 
 mod agent;
+mod attach;
 mod command;
 mod config;
 mod control;

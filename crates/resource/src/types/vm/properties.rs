@@ -31,7 +31,7 @@ fn hardware() -> Vec<Property> {
         several(
             "disk",
             None,
-            "disk, disk1, ..: PATH[,format=raw|qcow2][,bus=virtio|scsi|sata][,readonly=on]; PATH is an image (on a cluster \
+            "disk, disk1, ..: PATH[,format=raw|qcow2][,bus=virtio|scsi|sata][,readonly=on][,attach=off]; PATH is an image (on a cluster \
              volume, where its lock counts on all nodes) or a block device (see allow_block_devices), a comma in it is written twice; read-only on sata it is a CD; format by default qcow2 for a name that ends so, else raw",
         ),
         optional(

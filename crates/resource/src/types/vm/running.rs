@@ -182,7 +182,12 @@ mod tests {
         let hears = Arc::clone(&watch);
         let tell = move |happening| hears.tell(happening);
         let monitor = Monitor::connect(&bed.dir().join("qmp"), &process, QUICK, tell).unwrap();
-        let hardware = Hardware { machine: "q35".into(), accelerator: "tcg".into(), cpu: "max".into() };
+        let hardware = Hardware {
+            machine: "q35".into(),
+            accelerator: "tcg".into(),
+            cpu: "max".into(),
+            attached: [].into(),
+        };
         let (volumes, phase) = (Volumes::default(), Phase::Starting);
         Running { monitor, process, watch, hardware, volumes, phase, phase_since: Instant::now() }
     }

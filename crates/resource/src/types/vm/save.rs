@@ -173,7 +173,7 @@ impl Machine {
             return self.put_aside(&path, &format!("it is of the machine \"{}\"", beside.vm));
         }
         // What fails here is not the state's fault: it is kept for another try, or another node.
-        self.launch(Some(beside.hardware), Start::Incoming)?;
+        self.launch(Some(beside.hardware), Start::Saved)?;
         if let Err(failure) = self.load(&file) {
             let ended = self.running.as_ref().is_none_or(|running| running.process.has_ended());
             self.end()?;

@@ -1,0 +1,191 @@
+//! `csvctl disk`: images as block devices, whose I/O the kernel sends to the LUN by itself (docs/disks.md).
+
+use crate::admin::Target;
+use crate::output::{Bar, table};
+use anyhow::{Context as _, bail, ensure};
+use csv_lun::disk::{Disk, Image, Sharing};
+use csv_resource::types::holders;
+use csv_types::FS_BLOCK_BYTES;
+use serde::Serialize;
+use std::fs::File;
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+/// Zeros are written in pieces of so many bytes.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// What can be done with disks.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum DiskCommand {
+    /// Make an empty raw image that has all of its space.
+    Create {
+        /// The new file, on a volume.
+        file: PathBuf,
+        /// Its size, such as 40G.
+        #[arg(value_parser = crate::lab::parse_size)]
+        size: u64,
+        /// Let it take space as it is written. Such an image is slower, and cannot be attached.
+        #[arg(long)]
+        sparse: bool,
+    },
+    /// Make a block device of a raw image on this node, and print its path, which is the same on all nodes.
+    Attach {
+        /// The image.
+        file: PathBuf,
+        /// Also when another node has it attached, as the destination of a live migration needs it.
+        #[arg(long)]
+        shared: bool,
+    },
+    /// Remove the block device of an image from this node, if there is one. The image stays.
+    Detach {
+        /// The image, or its device.
+        file: PathBuf,
+    },
+    /// The disks of this node, and which way their I/O goes.
+    List,
+}
+
+#[derive(Debug, Serialize)]
+struct Row {
+    device: PathBuf,
+    image: PathBuf,
+    bytes: u64,
+    way: &'static str,
+    open: bool,
+}
+
+impl Row {
+    fn of(disk: &Disk) -> std::io::Result<Row> {
+        let way = if disk.is_direct()? { "direct" } else { "csvfs" };
+        Ok(Row { device: disk.path(), image: disk.image(), bytes: disk.bytes, way, open: disk.is_open()? })
+    }
+}
+
+pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::Result<()> {
+    let config = target.enter()?;
+    match command {
+        DiskCommand::Create { file, size, sparse } => {
+            create(&file, size, sparse).with_context(|| format!("{} cannot be made", file.display()))
+        }
+        DiskCommand::Attach { file, shared } => {
+            let sharing = if shared { Sharing::Shared } else { Sharing::Alone };
+            let disk = attach(&config.mount_dir, &file, sharing)
+                .with_context(|| format!("{} cannot be attached", file.display()))?;
+            if json {
+                println!("{}", serde_json::to_string_pretty(&Row::of(&disk)?)?);
+            } else {
+                println!("{}", disk.path().display());
+            }
+            Ok(())
+        }
+        DiskCommand::Detach { file } => detach(&file),
+        DiskCommand::List => list(json),
+    }
+}
+
+fn create(path: &Path, bytes: u64, sparse: bool) -> anyhow::Result<()> {
+    ensure!(bytes > 0 && bytes.is_multiple_of(FS_BLOCK_BYTES), "its size has to be a multiple of 4K");
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let filled = if sparse { file.set_len(bytes) } else { allocate(&file, bytes) };
+    Ok(filled.and_then(|()| file.sync_all()).inspect_err(|_| drop(std::fs::remove_file(path)))?)
+}
+
+/// Space is taken at once, so that it lies in few pieces. Then it is written: until then each first write costs a commit of the journal.
+fn allocate(mut file: &File, bytes: u64) -> std::io::Result<()> {
+    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
+    let (bar, mut zeros) = (Bar::new(), Vec::new());
+    for done in (0..bytes.div_ceil(PIECE_BYTES)).map(|piece| piece * PIECE_BYTES) {
+        bar.show("writing zeros".to_owned(), u8::try_from(done * 100 / bytes).ok());
+        zeros.resize(usize::try_from(PIECE_BYTES.min(bytes - done)).map_err(std::io::Error::other)?, 0);
+        file.write_all(&zeros)?;
+    }
+    bar.clear();
+    Ok(())
+}
+
+fn attach(mount_dir: &Path, path: &Path, sharing: Sharing) -> anyhow::Result<Disk> {
+    let image = Image::open(mount_dir, path)?;
+    if !image.offer.can_be_direct {
+        eprintln!(
+            "note: this node has no path to a LUN with reservations, so the disk is no faster than its file"
+        );
+    }
+    let disk = match image.attached()? {
+        Some(disk) => disk,
+        None => image.attach(sharing)?,
+    };
+    disk.link()?;
+    Ok(disk)
+}
+
+fn all() -> anyhow::Result<Vec<Disk>> {
+    Disk::all(None).context("the disks of this node cannot be found; only root may ask")
+}
+
+fn detach(path: &Path) -> anyhow::Result<()> {
+    // An image may be gone, and its volume too.
+    let real = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+    let Some(disk) = all()?.into_iter().find(|disk| [disk.image(), disk.node(), disk.path()].contains(&real))
+    else {
+        eprintln!(
+            "note: {} is not attached on this node; `csvctl disk list` names the devices that are",
+            path.display()
+        );
+        return Ok(());
+    };
+    match disk.detach() {
+        Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+            let users: Vec<String> =
+                holders::processes(&disk.node()).iter().map(ToString::to_string).collect();
+            let users = if users.is_empty() {
+                "a mount or another device (see `lsblk`)".to_owned()
+            } else {
+                holders::list(users)
+            };
+            bail!("{} is in use by {users}; end that first", disk.path().display())
+        }
+        other => other.with_context(|| format!("{} cannot be removed", disk.path().display())),
+    }
+}
+
+fn list(json: bool) -> anyhow::Result<()> {
+    // One that cannot be asked any more was detached meanwhile.
+    let rows: Vec<Row> = all()?.iter().filter_map(|disk| Row::of(disk).ok()).collect();
+    if json {
+        println!("{}", serde_json::to_string_pretty(&rows)?);
+        return Ok(());
+    }
+    let mut cells = vec![["DEVICE", "IMAGE", "MIB", "WAY", "OPEN"].map(str::to_owned).to_vec()];
+    cells.extend(rows.iter().map(|row| {
+        let open = if row.open { "yes" } else { "no" };
+        vec![
+            row.device.display().to_string(),
+            row.image.display().to_string(),
+            (row.bytes >> 20).to_string(),
+            row.way.to_owned(),
+            open.to_owned(),
+        ]
+    }));
+    print!("{}", table(&cells));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt as _;
+
+    #[test]
+    fn an_image_has_all_of_its_space_unless_asked_and_replaces_nothing() {
+        let (dir, bytes) = (tempfile::tempdir().unwrap(), PIECE_BYTES + 4096);
+        for sparse in [false, true] {
+            let path = dir.path().join(sparse.to_string());
+            create(&path, bytes, sparse).unwrap();
+            assert!(create(&path, 4096, sparse).is_err());
+            let meta = path.metadata().unwrap();
+            assert_eq!((meta.len(), meta.blocks() * 512 < bytes), (bytes, sparse));
+        }
+        assert!(create(&dir.path().join("odd"), 1000, false).is_err());
+    }
+}
