@@ -61,8 +61,12 @@ sub properties {
     my ($class) = @_;
 
     my @others = grep { $_ ne $class } values %{ $class->private()->{plugins} };
-    return {} if grep { $_->properties()->{volume} } @others;
-    return { volume => { description => 'Name of the volume.', type => 'string' } };
+    my %own = (
+        volume => { description => 'Name of the volume.', type => 'string' },
+        'csvfs-attach' => { description => 'Give guests raw images as block devices of the kernel.', type => 'boolean' },
+    );
+    delete $own{volume} if grep { $_->properties()->{volume} } @others;
+    return \%own;
 }
 
 sub options {
@@ -71,7 +75,7 @@ sub options {
     my $options = $class->SUPER::options();
     # All of this follows from the volume.
     delete @{$options}{qw(path shared is_mountpoint mkdir create-base-path)};
-    return { %$options, volume => { fixed => 1 } };
+    return { %$options, volume => { fixed => 1 }, 'csvfs-attach' => { optional => 1 } };
 }
 
 # Also called for each entry that is read from storage.cfg, with $create set. What is added here is never written
@@ -119,6 +123,65 @@ sub status {
     my $space = ask($scfg) // last_answer($scfg) // return undef;
     my ($block, $total, $available, $free) = @$space;
     return ($total * $block, $available * $block, ($total - $free) * $block, 1);
+}
+
+# Proxmox VE 9 asks this for each disk that it gives to a QEMU. Everything else that it does goes to the image's file.
+sub qemu_blockdev_options {
+    my ($class, $scfg, $storeid, $volname, @more) = @_;
+
+    my $file = $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, @more);
+    return $file if !$scfg->{'csvfs-attach'} || !can_be_attached($volname);
+
+    # Both ends of a migration have it, and Proxmox itself sees to it that a guest runs once.
+    my $said = eval { csvctl_disk('attach', '--shared', $file->{filename}) } // '';
+    return { driver => 'host_device', filename => $1 } if $said =~ m!^(/dev/mapper/\S+)$!m;
+    warn "$storeid:$volname is used as a file: $@";
+    return $file;
+}
+
+sub deactivate_volume {
+    my ($class, $storeid, $scfg, $volname) = @_;
+
+    # Proxmox also says this after a copy of a disk whose guest goes on.
+    eval { $class->detach($scfg, $volname); 1 } or $@ =~ m/is in use by/ or die $@;
+    return;
+}
+
+# A device keeps the size that it was made with.
+sub volume_resize {
+    my ($class, $scfg, $storeid, $volname, @more) = @_;
+
+    $class->detach($scfg, $volname);
+    return $class->SUPER::volume_resize($scfg, $storeid, $volname, @more);
+}
+
+sub free_image {
+    my ($class, $storeid, $scfg, $volname, @more) = @_;
+
+    $class->detach($scfg, $volname);
+    return $class->SUPER::free_image($storeid, $scfg, $volname, @more);
+}
+
+# Dies when a guest has the disk. The option may have been switched off since it was attached.
+sub detach {
+    my ($class, $scfg, $volname) = @_;
+
+    return if !defined($scfg->{'csvfs-attach'}) || !can_be_attached($volname);
+    csvctl_disk('detach', scalar($class->filesystem_path($scfg, $volname)));
+}
+
+sub can_be_attached {
+    my ($volname) = @_;
+    return $volname =~ m!/vm-\d+-disk-\d+\.raw\z!;
+}
+
+sub csvctl_disk {
+    my (@arguments) = @_;
+
+    my $said = '';
+    my $keep = sub { $said .= "$_[0]\n" };
+    eval { run_command([$CSVCTL, 'disk', @arguments], outfunc => $keep, errfunc => $keep); 1 } or die $said || $@;
+    return $said;
 }
 
 # Asks the volume for its space, which is a sign of life too. Returns undef when the answer takes too long, and dies

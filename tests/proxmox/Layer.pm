@@ -102,6 +102,8 @@ sub stand_ins {
         our @ISA = ('PVE::Storage::Plugin');
         sub plugindata { return { format => [{ raw => 1, subvol => 1 }, 'raw'] } }
         sub options { return { path => { fixed => 1 }, content => { optional => 1 } } }
+        sub filesystem_path { return "$_[1]->{path}/images/$_[2]" }
+        sub qemu_blockdev_options { return { driver => 'file', filename => $_[0]->filesystem_path($_[1], $_[3]) } }
         sub activate_storage { return mkdir("$_[2]->{path}/images") }
         1;
 END

@@ -218,4 +218,25 @@ END
     is_deeply(\@warnings, [], 'nothing of it gave a warning');
 };
 
+subtest 'a raw image is a block device where that is wanted' => sub {
+    plan(skip_all => 'before Proxmox VE 9 nobody asks') if !PVE::Storage::DirPlugin->can('qemu_blockdev_options');
+    my ($name, $scfg) = ('101/vm-101-disk-0.raw', { path => $volume });
+    my $image = "$volume/images/$name";
+    make_path(dirname($image));
+    write_file($image, '');
+    my $given = sub { join(' ', @{ $PLUGIN->qemu_blockdev_options($scfg, 'vol1', $name, '10.0', {}) }{qw(driver filename)}) };
+    my $calls = csvctl('echo /dev/mapper/csvfs-Volume1-12');
+    is($given->(), "file $image", 'not by default');
+    $scfg->{'csvfs-attach'} = 1;
+    is($given->(), 'host_device /dev/mapper/csvfs-Volume1-12', 'with the option');
+    $PLUGIN->deactivate_volume('vol1', $scfg, $name);
+    is_deeply([lines($calls)], ["disk attach --shared $image", "disk detach $image"], 'until its guest has ended');
+
+    csvctl('echo "it is in use by kvm" >&2; exit 1');
+    ok(!eval { $PLUGIN->volume_resize($scfg, 'vol1', $name, 1 << 20, 1); 1 } && $@ =~ /in use/, 'it does not grow under a guest');
+    csvctl('echo "it is sparse" >&2; exit 1');
+    local $SIG{__WARN__} = sub { like($_[0], qr/used as a file: it is sparse/, 'the reason is told') };
+    is($given->(), "file $image", 'one that cannot be attached stays a file');
+};
+
 done_testing();
