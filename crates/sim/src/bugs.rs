@@ -14,6 +14,9 @@ pub struct Bugs {
     pub epoch_not_checked: bool,
     /// A lease that is over frees what the node held, although the LUN could fence it: a write may be under way.
     pub lease_instead_of_fence: bool,
+    /// Nobody is ever fenced for holding on to a layout: the coordinator waits for the end of the lease, which stops csvfs and not the
+    /// table of an attached disk.
+    pub freed_by_the_clock: bool,
     /// A node that lost its lease tells the next coordinator that it holds nothing while I/O is still under way.
     pub reclaim_done_too_early: bool,
     /// A session whose Welcome was lost counts as resumed when the client says Hello again: it never reclaims.

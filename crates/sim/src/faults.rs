@@ -41,6 +41,10 @@ pub enum Fault {
     Witness(u64),
     /// Its system disk finishes no write for that time.
     SlowDisk(NodeId, u64),
+    /// A guest there gets an attached disk on the first volume, for as long as that csvfs lives.
+    Attach(NodeId),
+    /// The client in csvfs of the first volume does nothing for that time; csvd and the kernel go on.
+    HangClient(NodeId, u64),
 }
 
 /// A cluster and its faults.
@@ -95,6 +99,9 @@ impl Plan {
         if own.chance(300) {
             let at_ms = own.range(BEGIN_MS, quiet_ms);
             plan.faults.push((at_ms, Fault::SlowDisk(plan.node(&mut own), own.range(1_000, 20_000))));
+        }
+        if own.chance(300) {
+            plan.faults.push((BEGIN_MS, Fault::Attach(plan.node(&mut own))));
         }
         plan.faults.sort_by_key(|(at_ms, _)| *at_ms);
         plan

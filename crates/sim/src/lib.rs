@@ -10,7 +10,7 @@
 //!
 //! Assumptions about the world, which the real parts have to keep:
 //! * a csvfs that was killed is gone only when its block I/O has ended (the kernel waits for it), what was answered with an
-//!   error because the path is gone included;
+//!   error because the path is gone included, and when csvd has taken the tables of its disks away;
 //! * a machine that boots, and one whose path comes back, logs in to the storage anew, which aborts what it had left there;
 //! * storage that forgets registrations does so while no node is frozen, being fenced, or fenced and not stopped yet:
 //!   nothing protects a LUN without reservations from a node that wakes up.

@@ -232,3 +232,17 @@ fn scenarios_are_mastered() {
         }
     }
 }
+
+#[test]
+fn blocks_of_an_attached_disk_that_are_freed_by_the_clock_are_found() {
+    let hangs = |has_disk: bool| {
+        move |seed, bugs| {
+            let attach = has_disk.then_some((6_000, Fault::Attach(NodeId(3))));
+            let hang = (10_000, Fault::HangClient(NodeId(3), 20_000));
+            scenario(seed, 3, attach.into_iter().chain([hang]).collect(), bugs)
+        }
+    };
+    let bugs = Bugs { freed_by_the_clock: true, ..Bugs::default() };
+    finds_in(hangs(true), bugs, &DATA);
+    assert!((0..10).all(|seed| hangs(false)(seed, bugs).is_ok()), "without a disk the lease is enough here");
+}

@@ -2,6 +2,7 @@
 //! lease. As csvfs/src/client.
 
 use super::message::{Body, What};
+use super::table::{IMAGE, IMAGE_BLOCKS, Table};
 use crate::event::{Action, Ctx, Input, Message, Observation, Process, Reply, VolumeNo};
 use crate::world::lun::{Answer, Block, Content, FileNo, Request};
 use crate::{BLOCK_BYTES, FBLOCKS, FILES, LEASE_MS};
@@ -56,7 +57,8 @@ impl Wish {
 enum Io {
     Direct {
         wish: Wish,
-        token: IoToken,
+        /// None for the kernel, whose table has one for all.
+        token: Option<IoToken>,
         writes: Vec<u64>,
         places: Vec<Option<Block>>,
         began_ms: u64,
@@ -93,11 +95,16 @@ pub struct Client {
     keep: bool,
     ios: BTreeMap<u64, Io>,
     /// Writes that failed, and may take effect as long as the path is gone: their layouts are not given back.
-    unknown: Vec<(FileNo, IoToken)>,
+    unknown: Vec<(FileNo, Option<IoToken>)>,
     waiting: BTreeMap<u64, (u64, Wish)>,
     next_wish_ms: u64,
     probed_ms: u64,
     unsynced: Vec<(FileNo, u32, u64)>,
+    /// A guest here has an attached disk.
+    pub has_disk: bool,
+    /// Until then csvfs says nothing to the coordinator and does not look after the disk, by the simulation's clock.
+    pub hangs_until_ms: u64,
+    table: Option<Table>,
 }
 
 impl Client {
@@ -125,6 +132,9 @@ impl Client {
             next_wish_ms: 0,
             probed_ms: 0,
             unsynced: Vec::new(),
+            has_disk: false,
+            hangs_until_ms: 0,
+            table: None,
         }
     }
 
@@ -137,7 +147,7 @@ impl Client {
     /// Nothing under way on the LUN?
     #[must_use]
     pub fn is_quiet(&self) -> bool {
-        self.ios.is_empty() && self.unknown.is_empty()
+        self.ios.is_empty() && self.unknown.is_empty() && self.table.is_none()
     }
 
     fn tell(&self, ctx: &mut Ctx<'_>, what: What) {
@@ -182,6 +192,11 @@ impl Client {
 
     pub(super) fn tick(&mut self, ctx: &mut Ctx<'_>) {
         let now = ctx.mono_ms();
+        self.write_by_table(ctx);
+        if ctx.now_ms < self.hangs_until_ms {
+            return;
+        }
+        self.keep_disk(ctx);
         self.waiting.retain(|_, (sent, _)| now < *sent + GET_AGAIN_MS);
         if self.path_failed && now >= self.probed_ms + PROBE_MS {
             self.probed_ms = now;
@@ -268,6 +283,9 @@ impl Client {
     /// A message of a coordinator.
     pub(super) fn receive(&mut self, ctx: &mut Ctx<'_>, from: NodeId, body: Body) {
         let Body { epoch, session, what } = body;
+        if ctx.now_ms < self.hangs_until_ms {
+            return;
+        }
         let checked = !ctx.bugs.epoch_not_checked;
         if checked && (epoch != self.epoch || Some(from) != self.owner) {
             return;
@@ -334,6 +352,44 @@ impl Client {
         }
     }
 
+    // ---- an attached disk ------------------------------------------------------------------------------------
+
+    fn write_by_table(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(table) =
+            self.table.as_ref().filter(|table| !table.is_suspended && self.ios.len() < IO_MAX)
+        {
+            let first = u32::try_from(ctx.rng.below(IMAGE_BLOCKS as usize)).unwrap_or(0);
+            self.begun(
+                ctx,
+                Wish { kind: Kind::Write, file: IMAGE, first, count: 1 },
+                None,
+                &table.segments.clone(),
+            );
+        }
+    }
+
+    fn keep_disk(&mut self, ctx: &mut Ctx<'_>) {
+        let whole = Wish { kind: Kind::Write, file: IMAGE, first: 0, count: IMAGE_BLOCKS };
+        let may =
+            self.has_disk && self.may_begin(ctx.mono_ms()) && !self.path_failed && self.owner != Some(ctx.me);
+        let (cache, mut segments) = (&mut self.caches[IMAGE], Vec::new());
+        if let Some(table) = &mut self.table {
+            table.is_suspended |= !may || cache.is_recalled() || cache.writable_len() < whole.range().end;
+        } else if may {
+            match cache.begin_write(whole.range(), BLOCK_BYTES, &mut segments) {
+                Outcome::Hit(token) | Outcome::HitRmw(token) => {
+                    self.table = Some(Table { token, segments, is_suspended: false })
+                }
+                Outcome::Miss | Outcome::Busy => self.begin(ctx, whole, true),
+            }
+        }
+        let is_drained = !self.ios.values().any(|io| matches!(io, Io::Direct { token: None, .. }))
+            && self.unknown.iter().all(|(_, token)| token.is_some());
+        if let Some(table) = self.table.take_if(|table| table.is_suspended && is_drained) {
+            self.end(ctx, IMAGE, Some(table.token), true);
+        }
+    }
+
     // ---- programs --------------------------------------------------------------------------------------------
 
     fn wish(&mut self, ctx: &mut Ctx<'_>) {
@@ -379,7 +435,7 @@ impl Client {
             }
         };
         match outcome {
-            Outcome::Hit(token) | Outcome::HitRmw(token) => self.begun(ctx, wish, token, &segments),
+            Outcome::Hit(token) | Outcome::HitRmw(token) => self.begun(ctx, wish, Some(token), &segments),
             Outcome::Busy => {}
             Outcome::Miss => {
                 let asked = self.waiting.values().any(|(_, waiting)| waiting.file == wish.file);
@@ -393,7 +449,7 @@ impl Client {
         }
     }
 
-    fn begun(&mut self, ctx: &mut Ctx<'_>, wish: Wish, token: IoToken, segments: &[Segment]) {
+    fn begun(&mut self, ctx: &mut Ctx<'_>, wish: Wish, token: Option<IoToken>, segments: &[Segment]) {
         let place = |fblock: u32| {
             let at = u64::from(fblock) * BLOCK_BYTES;
             let holds =
@@ -480,7 +536,8 @@ impl Client {
         }
     }
 
-    fn end(&mut self, ctx: &mut Ctx<'_>, file: FileNo, token: IoToken, wrote: bool) {
+    fn end(&mut self, ctx: &mut Ctx<'_>, file: FileNo, token: Option<IoToken>, wrote: bool) {
+        let Some(token) = token else { return };
         let mut returns = Vec::new();
         self.caches[file].end(token, wrote, &mut returns);
         self.give_back(ctx, file, returns);

@@ -186,7 +186,7 @@ impl Coordinator {
             if node == self.me && !own {
                 continue;
             }
-            if own || ctx.bugs.lease_instead_of_fence {
+            if own || ctx.bugs.lease_instead_of_fence || ctx.bugs.freed_by_the_clock {
                 self.end_session(ctx, node);
             } else {
                 self.give_up(ctx, node);
@@ -454,6 +454,7 @@ impl Coordinator {
                 let what = What::Recall { file, recall_id, range, up_to_seq, keep_read };
                 self.tell(ctx, node, self.session_of(node), what);
             }
+            Effect::Fence { .. } if ctx.bugs.freed_by_the_clock => {}
             Effect::Fence { node, .. } | Effect::ReclaimRefused { node, .. } => self.give_up(ctx, node),
         }
     }

@@ -4,6 +4,7 @@
 pub mod client;
 pub mod coordinator;
 pub mod message;
+mod table;
 
 use crate::event::{Action, Ctx, Input, Process, Reply, VolumeNo};
 use crate::world::lun::{Answer, Request};

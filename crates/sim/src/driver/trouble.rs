@@ -3,6 +3,7 @@
 use super::{Event, Mend, Sim};
 use crate::csvd::volume_name;
 use crate::csvfs::Csvfs;
+use crate::csvfs::client::Client;
 use crate::event::{Input, Process};
 use crate::faults::Fault;
 use crate::host::{Host, ToHost};
@@ -27,14 +28,7 @@ impl Sim {
         }
         self.note(&format!("fault: {fault:?}"));
         match fault {
-            Fault::Partition(side, ms) => {
-                let (here, there): (Vec<NodeId>, Vec<NodeId>) =
-                    self.nodes.keys().partition(|node| side.contains(node));
-                let both = |(a, b): (NodeId, NodeId)| [(a, b), (b, a)];
-                let pairs = here.iter().flat_map(|a| there.iter().map(|b| (*a, *b)));
-                let pairs = pairs.flat_map(both).collect();
-                self.cut(pairs, ms);
-            }
+            Fault::Partition(side, ms) => self.partition(&side, ms),
             Fault::OneWay(a, b, ms) => self.cut(vec![(a, b)], ms),
             Fault::Pair(a, b, ms) => self.cut(vec![(a, b), (b, a)], ms),
             Fault::Crash(node, ms) => {
@@ -86,10 +80,28 @@ impl Sim {
                 self.mend_later(ms, Mend::Resume(node));
             }
             Fault::SlowDisk(node, ms) => self.hold_disk(node, ms),
+            Fault::Attach(node) => self.change_client(node, |client, _| client.has_disk = true),
+            Fault::HangClient(node, ms) => {
+                self.change_client(node, |client, now| client.hangs_until_ms = now + ms)
+            }
             Fault::Witness(ms) => {
                 self.witness.broken = true;
                 self.mend_later(ms, Mend::Witness);
             }
+        }
+    }
+
+    fn partition(&mut self, side: &std::collections::BTreeSet<NodeId>, ms: u64) {
+        let (here, there): (Vec<NodeId>, Vec<NodeId>) =
+            self.nodes.keys().partition(|node| side.contains(node));
+        let pairs = here.iter().flat_map(|a| there.iter().flat_map(|b| [(*a, *b), (*b, *a)]));
+        self.cut(pairs.collect(), ms);
+    }
+
+    /// `change` is given the time too, in milliseconds.
+    fn change_client(&mut self, id: NodeId, change: impl FnOnce(&mut Client, u64)) {
+        if let Some(csvfs) = self.nodes.get_mut(&id).and_then(|node| node.csvfs[0].as_mut()) {
+            change(&mut csvfs.client, self.now_ms);
         }
     }
 
