@@ -11,7 +11,7 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help build install deb rpm test-hosts lab lab-down vm-demo bench bench-peers man test test-build test-suites check-behind test-unit test-e2e test-vm test-trouble test-upgrade fuzz check deps
+.PHONY: help build install deb rpm test-hosts lab lab-down vm-demo bench bench-peers bench-guests man test test-build test-suites check-behind test-unit test-e2e test-vm test-trouble test-upgrade fuzz check deps
 
 help:
 	@echo "make lab        cluster of three nodes, a VM booted on two of them, short benchmark; the lab stays up"
@@ -25,7 +25,8 @@ help:
 	@echo "make fuzz       nonsense to everything that listens, FUZZ_SECONDS (60)"
 	@echo "make check      format, lints and documentation only"
 	@echo "make bench      full benchmark, report in out/bench.html"
-	@echo "make bench-peers  the same jobs on GlusterFS too, report in out/bench-peers.html"
+	@echo "make bench-peers  the same jobs on GlusterFS too, report in out/bench-peers.html; then bench-guests"
+	@echo "make bench-guests  attached disks and OCFS2, in virtual machines"
 	@echo "make build      release build of all programs"
 	@echo "make man        manual pages of csvctl, in out/man"
 	@echo "make deb        Debian package, in out/; make rpm the same for others"
@@ -98,6 +99,11 @@ bench-peers: build
 	@mkdir -p out
 	@$(SUDO) scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) --modes coordinator,direct,glusterfs \
 		--html out/bench-peers.html --out out/bench-peers.json --glusterfs
+	@$(MAKE) --no-print-directory bench-guests
+
+bench-guests: build
+	@scripts/deps.sh guests peers
+	$(SUDO) $(CARGO) test --release --workspace --test guests -- --ignored --nocapture speed
 
 man: build
 	@$(CSVCTL) man out/man

@@ -28,7 +28,7 @@ for more in "$@"; do
         guests) PACKAGES+=(qemu-block-extra dmsetup) ;;
         hosts) PACKAGES+=(mmdebstrap openssh-client) ;;
         deb) PACKAGES+=(debhelper dpkg-dev fakeroot lintian bash-completion) ;;
-        peers) PACKAGES+=(glusterfs-server glusterfs-client) ;;
+        peers) PACKAGES+=(glusterfs-server glusterfs-client ocfs2-tools) ;;
         rpm) PACKAGES+=(rpm) ;;
     esac
 done

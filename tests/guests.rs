@@ -1,17 +1,21 @@
 //! A cluster of three virtual machines with a real kernel SCSI disk between them (`make test-vm`): what the reservations
 //! do on it, and what the product does when a node loses power, freezes and wakes up, loses its path to the LUN or its
-//! network, and when the storage restarts. No speed is measured here; failover times are printed, of emulated machines.
+//! network, and when the storage restarts. Failover times are printed, of emulated machines; speed is measured by `make bench-guests` only.
 //!
 //! Where QEMU or a kernel cannot be had, the suite says so and ends well.
 
 #[path = "guests/cluster.rs"]
 mod cluster;
+#[path = "guests/disks.rs"]
+mod disks;
 #[path = "guests/faults.rs"]
 mod faults;
 #[path = "guests/load.rs"]
 mod load;
 #[path = "guests/reservations.rs"]
 mod reservations;
+#[path = "guests/speed.rs"]
+mod speed;
 
 use csv_tests::guest::{Kernel, Rig, Start};
 
@@ -52,4 +56,17 @@ fn a_cluster_survives_its_faults() -> anyhow::Result<()> {
 fn a_cluster_survives_its_faults_where_the_kernel_guards_mounted_disks() -> anyhow::Result<()> {
     let rig = with_rig("guarded cluster", Kernel::Guarded, faults::run)?;
     rig.map_or(Ok(()), |rig| rig.finish(Some("ext4")))
+}
+
+#[test]
+fn attached_disks_survive_their_faults() -> anyhow::Result<()> {
+    let rig =
+        with_rig("disks", Kernel::Guarded, |rig| disks::run(rig).inspect_err(|_| faults::print_events(rig)))?;
+    rig.map_or(Ok(()), |rig| rig.finish(Some("ext4")))
+}
+
+#[test]
+#[ignore = "a benchmark: make bench-guests"]
+fn speed() -> anyhow::Result<()> {
+    with_rig("speed", Kernel::Own, speed::run)?.map_or(Ok(()), |rig| rig.finish(None))
 }

@@ -10,6 +10,8 @@
 //!
 //! Where QEMU, a kernel or Debian cannot be had, the suite says so and ends well.
 
+#[path = "hosts/disks.rs"]
+mod disks;
 #[path = "hosts/faults.rs"]
 mod faults;
 #[path = "hosts/libvirt.rs"]
@@ -116,9 +118,10 @@ fn give_package(host: &Vm, variable: &str, name: &str) -> anyhow::Result<()> {
 /// Something that is done with hosts that are set up.
 type Part = fn(&Rig) -> anyhow::Result<()>;
 
-const PARTS: [(&str, Part); 12] = [
+const PARTS: [(&str, Part); 13] = [
     ("look", look),
     ("power", power::cut),
+    ("disks", disks::attach),
     ("validate", validate::name_faults),
     ("libvirt", libvirt::migrate),
     ("import", libvirt::join_cluster),

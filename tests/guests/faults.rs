@@ -36,8 +36,7 @@ fn all(rig: &Rig) -> anyhow::Result<()> {
         let owner = one_owner(rig)?;
         println!("{name}: done in {:.1} s, {owner} owns {VOLUME}", started.elapsed().as_secs_f64());
     }
-    ctl(rig.node("g1")?, &format!("volume offline {VOLUME}"))?;
-    wait_offline(rig)
+    take_offline(rig)
 }
 
 type Fault = fn(&Rig) -> anyhow::Result<()>;
@@ -51,7 +50,7 @@ const FAULTS: [(&str, Fault); 6] = [
     ("power cut of the storage", storage_restart),
 ];
 
-fn one_owner(rig: &Rig) -> anyhow::Result<String> {
+pub(crate) fn one_owner(rig: &Rig) -> anyhow::Result<String> {
     wait_one_owner(&rig.nodes.iter().collect::<Vec<_>>())
 }
 
@@ -128,7 +127,7 @@ fn freeze(rig: &Rig) -> anyhow::Result<()> {
     finish_fio(jobs, &survivors)
 }
 
-fn set_path(vm: &Vm, state: &str) -> anyhow::Result<()> {
+pub(crate) fn set_path(vm: &Vm, state: &str) -> anyhow::Result<()> {
     vm.sh(&format!("echo {state} >/sys/block/sda/device/state")).map(drop)
 }
 
@@ -198,7 +197,8 @@ fn storage_restart(rig: &Rig) -> anyhow::Result<()> {
     finish_fio(jobs, &all)
 }
 
-fn wait_offline(rig: &Rig) -> anyhow::Result<()> {
+pub(crate) fn take_offline(rig: &Rig) -> anyhow::Result<()> {
+    ctl(rig.node("g1")?, &format!("volume offline {VOLUME}"))?;
     csv_tests::wait::until("the volume is offline", cluster::CONVERGE, || {
         for node in &rig.nodes {
             let state = cluster::listed(node)?.state;
@@ -208,7 +208,7 @@ fn wait_offline(rig: &Rig) -> anyhow::Result<()> {
     })
 }
 
-fn print_events(rig: &Rig) {
+pub(crate) fn print_events(rig: &Rig) {
     for node in rig.nodes.iter().filter(|node| node.is_on()) {
         match node.sh("timeout 20 /csv/bin/csvctl events --local | tail -n 60; timeout 20 /csv/bin/csvctl events | tail -n 60; \
              timeout 20 /csv/bin/csvctl cluster status") {

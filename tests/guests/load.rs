@@ -26,10 +26,16 @@ impl Fio {
     /// Starts it and waits until it does I/O.
     pub(crate) fn start(vm: &Vm) -> anyhow::Result<Fio> {
         let name = &vm.name;
+        vm.sh(&format!("dd if=/dev/zero of={MOUNT}/fio-{name} bs=1M count=4 conv=fsync"))?;
+        Fio::start_on(vm, &format!("{MOUNT}/fio-{name}"), "--ioengine=psync")
+    }
+
+    /// The same on a file or a device that is there, with more options of fio.
+    pub(crate) fn start_on(vm: &Vm, file: &str, options: &str) -> anyhow::Result<Fio> {
+        let name = &vm.name;
         let running = vm.start(
             &format!(
-                "dd if=/dev/zero of={MOUNT}/fio-{name} bs=1M count=4 conv=fsync 2>/csv/own/log/fio
-                 fio --name={name} --filename={MOUNT}/fio-{name} --thread --ioengine=psync --direct=1 --rw=randrw --bs=16k \
+                "fio --name={name} --filename={file} --thread {options} --direct=1 --rw=randrw --bs=16k \
                  --size=4m --fallocate=none --verify=crc32c --verify_fatal=1 --verify_state_save=0 --verify_backlog=64 \
                  --rate_iops=30,30 --time_based --runtime={} >/csv/own/log/fio 2>&1 &
                  echo $! >/tmp/fio.pid; wait $! || echo \"exit status $?\"; cat /csv/own/log/fio",
@@ -37,7 +43,7 @@ impl Fio {
             ),
             LIMIT,
         )?;
-        vm.sh(&is_open(&format!("fio-{name}"), "$(cat /tmp/fio.pid)"))?;
+        vm.sh(&is_open(file, "$(cat /tmp/fio.pid)"))?;
         Ok(Fio { node: name.clone(), running })
     }
 
@@ -73,14 +79,14 @@ pub(crate) fn deep_queue() -> String {
          --rw=randwrite --bs=16k --size=8m --fallocate=none --time_based --runtime=60 >>/csv/own/log/deep 2>&1 </dev/null &
          echo $! >/tmp/deep.pid
          {}; sleep 2",
-        is_open("deep", "$(cat /tmp/deep.pid)")
+        is_open(&format!("{MOUNT}/deep"), "$(cat /tmp/deep.pid)")
     )
 }
 
-/// Script that waits until a process has a file of the volume open.
+/// Script that waits until a process has a file open.
 fn is_open(file: &str, pid: &str) -> String {
     format!(
-        "for i in $(seq 600); do readlink /proc/{pid}/fd/* 2>/dev/null | grep -q {MOUNT}/{file} && break; sleep 0.1; done"
+        "for i in $(seq 600); do readlink /proc/{pid}/fd/* 2>/dev/null | grep -q $(readlink -f {file}) && break; sleep 0.1; done"
     )
 }
 

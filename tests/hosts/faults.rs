@@ -249,7 +249,7 @@ pub(crate) fn reboot(rig: &Rig) -> anyhow::Result<()> {
         guest.move_to(host)?;
         let others: Vec<_> = rig.nodes.iter().filter(|other| other.name != host.name).collect();
         let writers: Vec<_> = others.iter().map(|other| Writer::start(other)).collect::<Result<_, _>>()?;
-        host.sh(SLEEPING_GUESTS)?;
+        start_typed(host, SLEEPING_GUESTS)?.ok()?;
         let began = Instant::now();
         host.reboot()?;
         host.sh(&format!("csvctl volume wait; systemctl is-active csv-volumes; mountpoint {MOUNT}"))?;
