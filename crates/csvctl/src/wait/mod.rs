@@ -128,8 +128,10 @@ impl Watch {
             self.last = now;
             self.last_change = look.at;
         }
-        let verdict = if self.caught_up(look) { self.verdict(look, group) } else { Verdict::Wait };
-        if verdict != Verdict::Wait {
+        let verdict = self.verdict(look, group);
+        // A node that lags behind looks as if the order had been undone.
+        let patience = if verdict == Verdict::Reached { GRACE } else { MARGIN };
+        if verdict != Verdict::Wait && (self.caught_up(look) || look.at >= patience) {
             return verdict;
         }
         let still = look.at.saturating_sub(self.last_change);
@@ -147,7 +149,7 @@ impl Watch {
             Goal::ResourceOnline(name) | Goal::ResourceOffline(name) => name,
         };
         let mut news = look.db.events.after(self.event);
-        !self.changed || look.at >= GRACE || news.any(|event| event.subject == *subject)
+        !self.changed || news.any(|event| event.subject == *subject)
     }
 
     fn verdict(&self, look: Look<'_>, group: &Group) -> Verdict {

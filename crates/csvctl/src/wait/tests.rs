@@ -86,6 +86,7 @@ fn a_database_that_has_not_heard_of_the_order_says_nothing() {
         Verdict::Wait,
         "the order is not there yet, and nobody has undone it"
     );
+    assert_eq!(watched.look(&old, 20_000), Verdict::Wait, "a busy node may lag for that long");
     bed.ok(Command::GroupOnline { name: "vm".into() });
     assert!(watched.no(&bed, 200).contains("somebody ordered it online"));
     let mut watched = Watched::moved(&mut bed, "vm", 2);
