@@ -146,9 +146,7 @@ fn ocfs2(nodes: [&Vm; 2]) -> anyhow::Result<()> {
              o2cb add-cluster peer; {members} o2cb register-cluster peer"
         ))?;
     }
-    nodes[0]
-        .start("yes | mkfs.ocfs2 -q --force --no-discard -b 4K -N 2 -J size=16M /dev/sda", LIMIT)?
-        .ok()?;
+    nodes[0].start("yes | mkfs.ocfs2 -q --force -b 4K -N 2 -J size=16M /dev/sda", LIMIT)?.ok()?;
     nodes.iter().try_for_each(|node| node.sh("mount -t ocfs2 /dev/sda /mnt").map(drop))?;
     nodes[1].sh("dd if=/dev/zero of=/mnt/disk bs=1M count=16 conv=fsync")?;
     compare(nodes[1], &[("OCFS2", "/mnt/disk")])?;
