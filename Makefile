@@ -19,7 +19,7 @@ help:
 	@echo "make test       everything: format, lints, documentation, unit and end-to-end tests"
 	@echo "make test-unit  unit tests only"
 	@echo "make test-vm    a cluster of three virtual machines with a SCSI disk between them, and its faults (10 minutes)"
-	@echo "make test-hosts three real hosts (Debian, systemd, multipath, libvirt), set up as docs/quick-start.md says (20 minutes)"
+	@echo "make test-hosts three real hosts (Debian, systemd, multipath, libvirt), set up as docs/quick-start.md says (90 minutes without KVM)"
 	@echo "make test-trouble  a volume in every trouble under load (CSV_TEST_SECONDS, half an hour each on ext4 and XFS)"
 	@echo "make test-upgrade  a cluster of an earlier release (UPGRADE_FROM) gets this one node by node; builds that one too"
 	@echo "make fuzz       nonsense to everything that listens, FUZZ_SECONDS (60)"
