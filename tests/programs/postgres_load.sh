@@ -12,6 +12,8 @@ as pg_ctl -w -s -D data -l log start
 as pgbench -q -i -s 1 2>/dev/null
 as psql -q -c 'create table answered(i int)'
 as pgbench -n -c 4 -T 600 >/dev/null 2>&1 &
+# The check compares sums of pgbench's history, so that must have a row before the power can be cut.
+until [ "$(as psql -Atc 'select exists(select from pgbench_history)')" = t ]; do kill -0 $!; done
 : >"$acknowledged"; chown postgres "$acknowledged"
 for i in $(seq 100000); do printf 'insert into answered values(%s);\n\\! echo %s >>%s\n' $i $i "$acknowledged"; done |
     as psql -q -v ON_ERROR_STOP=1
