@@ -15,13 +15,8 @@ const ONLINE: &str = "Online";
 pub(crate) const CONVERGE: Duration = Duration::from_secs(150);
 
 /// Emulated machines share two processors or less: none may count as silent for being slow.
-const SETTINGS: [&str; 5] = [
-    "lease_ms=45000",
-    "heartbeat_ms=2000",
-    "recall_ms=5000",
-    "report_grace_ms=15000",
-    "quarantine_failures=0",
-];
+const SETTINGS: [&str; 4] =
+    ["lease_ms=45000", "heartbeat_ms=2000", "recall_ms=5000", "quarantine_failures=0"];
 
 /// A volume in `csvctl volume list --json`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

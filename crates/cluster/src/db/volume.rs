@@ -202,6 +202,15 @@ pub fn lost_in_vain(losses: &[Loss], why: &str, well_ms: u64) -> u32 {
 }
 
 impl Volume {
+    /// Its epoch, if the owner has brought it online in that; else 0.
+    #[must_use]
+    pub fn online_epoch(&self) -> u64 {
+        match self.state {
+            VolumeState::Online | VolumeState::Releasing { .. } => self.epoch.0,
+            VolumeState::Starting { .. } | VolumeState::Offline { .. } | VolumeState::Failed { .. } => 0,
+        }
+    }
+
     /// The member, if it may write.
     #[must_use]
     pub fn admitted(&self, node: NodeId) -> Option<&Member> {

@@ -100,6 +100,8 @@ pub struct VolumeReport {
     pub csvfs: bool,
     /// The epoch under which its csvfs coordinates the volume; 0 when it does not.
     pub role_epoch: u64,
+    /// [`Volume::online_epoch`] by the node's own database, before it looked at csvfs. Early releases do not say it.
+    pub seen_online_epoch: Option<u64>,
     /// Something that makes it a worse owner, for people.
     pub problem: Option<String>,
     /// The owner's last sign of life on the LUN. Absent from other nodes, and from those of early releases.
@@ -340,8 +342,9 @@ impl Planner<'_> {
         if no_path {
             return lasting(format!("{name} lost its path to the LUN"), true);
         }
-        // A report from before it came online contradicts it too, so an old state is needed to believe it.
-        if starting || age_ms < settings.report_grace_ms {
+        // A report from before it came online contradicts it too, and a busy node takes long to replace it.
+        let is_early = report?.seen_online_epoch.is_some_and(|seen| seen < volume.epoch.0);
+        if starting || is_early && age_ms < settings.start_timeout_ms || age_ms < settings.report_grace_ms {
             return None;
         }
         if no_csvfs {

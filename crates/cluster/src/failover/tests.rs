@@ -221,6 +221,17 @@ fn a_csvfs_that_ended_or_lost_its_role_is_replaced() {
 }
 
 #[test]
+fn a_report_from_before_it_came_online_does_not_count_against_the_owner() {
+    let mut case = Case::new(2, &["A"]);
+    case.volume("A", 1);
+    case.report(1, "A").role_epoch = 0;
+    case.report(1, "A").seen_online_epoch = Some(0);
+    assert_eq!(case.after(20_000).plan(), [""; 0]);
+    case.report(1, "A").seen_online_epoch = Some(1);
+    assert_eq!(case.plan(), ["A -> n1"]);
+}
+
+#[test]
 fn failed_starts_go_round_then_wait_then_fail() {
     let mut case = Case::new(2, &["A"]);
     case.bed.setting("failed_retry_ms", "600000");

@@ -94,6 +94,8 @@ struct State {
 struct Memory {
     fencing: Option<Fencing>,
     executor: Executor,
+    /// What the database said before the last look at csvfs.
+    seen_online_epoch: Option<u64>,
     /// Incarnation and generation whose key this node registered last. Kept in `<run_dir>`, for the next csvd. A key is not
     /// registered a second time, because that could undo a fence that this node's database does not know of yet: when it
     /// is gone, the majority is asked for the next one.
@@ -242,6 +244,7 @@ impl Agent {
     fn run(self: &Arc<Self>, engine: &Arc<Engine>) {
         let cluster = engine.db.read().id;
         let mut memory = Memory {
+            seen_online_epoch: None,
             fencing: None,
             executor: Executor::default(),
             last: last_key::read(&self.last_file(engine), cluster, engine.me()),
@@ -269,6 +272,8 @@ impl Agent {
                 wait = LOOK_SOON;
                 continue;
             }
+            memory.seen_online_epoch =
+                engine.db.read().volumes.get(&self.volume.name).map(|volume| volume.online_epoch());
             let status = self.status();
             {
                 let mut state = self.state.lock();
@@ -376,6 +381,7 @@ impl Agent {
                 Some(RoleKind::Owner { epoch }) => epoch.0,
                 Some(RoleKind::Nobody | RoleKind::Follower { .. }) | None => 0,
             },
+            seen_online_epoch: memory.seen_online_epoch,
             problem: wrong_disk.or_else(|| memory.cannot_take.clone().filter(|_| path != PathState::None)),
             life_sign: status.and_then(|status| status.life_sign),
             hangs: self.hangs(memory, status),

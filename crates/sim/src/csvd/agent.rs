@@ -137,6 +137,7 @@ impl Csvd {
             path: if failed { PathState::Failed } else { PathState::Good },
             csvfs: answers,
             role_epoch: if let Role::Owner(epoch) = role { epoch.0 } else { 0 },
+            seen_online_epoch: self.db.volumes.get(&volume_name(volume)).map(|record| record.online_epoch()),
             ..VolumeReport::default()
         };
         let Some(step) = self.decide(ctx, machine, csvfs, role, volume) else { return };
