@@ -205,22 +205,7 @@ impl Coordinator {
         let hash = crc32fast::hash(&[&session.bytes[..], &call.id.to_le_bytes()].concat());
         let mark = u64::from(hash) << 32 | call.id & u64::from(u32::MAX);
         let at = CallRef { node: from.node, session: from.session, id: call.id };
-        if let Some(call::Op::LayoutCommit(commit)) = &call.op
-            && let Ok(file) = csv_proto::file_id(commit.file)
-        {
-            // In order with returns; the call only writes it down.
-            self.note_commit(core, at.node, file, commit.size, commit.seen_seq, commit.mtime);
-        }
-        if let Some(call::Op::SmbRight(right)) = &call.op {
-            // Before the layouts that come back behind it are lent to others.
-            Coordinator::renew_smb_right(core, at.node, right.number);
-        }
-        if call.op.as_ref().is_some_and(reclaims) {
-            self.reclaims(core, at.node);
-        }
-        if let Some(call::Op::Setlk(set)) = &call.op
-            && !self.lock_in_order(core, at, set)
-        {
+        if call.op.as_ref().is_some_and(|op| !self.in_order(core, at, op)) {
             return;
         }
         let started = Call {
@@ -238,25 +223,50 @@ impl Coordinator {
         }
     }
 
-    async fn run(&self, mut call: Call, op: Option<call::Op>) {
-        let reclaims = op.as_ref().is_some_and(reclaims);
-        let (result, keep) = match op {
-            Some(op) => {
-                let Rules { when, kept, changes } = rules(&op);
-                let mut result = self.perform(&call, op, when).await;
-                if result.is_ok() && call.at.node != self.options.own_node {
-                    result = self.make_durable(&changes).map_err(Fail::from).and(result);
-                }
-                (result, kept)
-            }
-            None => {
-                let text = "unknown operation; install the same release on all nodes";
-                (Err(Fail::new(Errno::NOSYS, text)), false)
-            }
+    /// Does what of a call has to keep its place among the messages of its session. False when that was all of it.
+    fn in_order(&self, core: &mut Core, at: CallRef, op: &call::Op) -> bool {
+        if let call::Op::LayoutCommit(commit) = op
+            && let Ok(file) = csv_proto::file_id(commit.file)
+        {
+            // In order with returns; the call only writes it down.
+            self.note_commit(core, at.node, file, commit.size, commit.seen_seq, commit.mtime);
+        }
+        if let call::Op::SmbRight(right) = op {
+            // Before the layouts that come back behind it are lent to others.
+            Coordinator::renew_smb_right(core, at.node, right.number);
+        }
+        if reclaims(op) {
+            self.reclaims(core, at.node);
+        }
+        if let call::Op::Close(close) = op {
+            // It needs no thread, and an unlink behind it makes no orphan.
+            self.deregister(core, at, close.handle);
+            self.reply(core, at, Reply { id: at.id, ..Reply::default() });
+            return false;
+        }
+        if let call::Op::Setlk(set) = op { self.lock_in_order(core, at, set) } else { true }
+    }
+
+    async fn run(&self, call: Call, op: Option<call::Op>) {
+        let Some(op) = op else {
+            let text = "unknown operation; install the same release on all nodes";
+            return self.answer(call, Err(Fail::new(Errno::NOSYS, text)), false);
         };
+        let (Rules { when, kept, changes }, reclaims) = (rules(&op), reclaims(&op));
+        let result = self.perform(&call, op, when).await;
         if reclaims {
             self.reclaims(&mut self.core.lock(), call.at.node);
         }
+        match result {
+            Ok(done) if call.at.node != self.options.own_node => {
+                self.when_durable(&changes, done, move |co, result| co.answer(call, result, kept));
+            }
+            result => self.answer(call, result, kept),
+        }
+    }
+
+    /// Sends the reply; with `keep` it goes into the reply cache too.
+    fn answer(&self, mut call: Call, result: Result<Done, Fail>, keep: bool) {
         let answer = match result {
             Ok(Done::Sent) => {
                 call.answered = true;

@@ -2,6 +2,7 @@
 //! names of nodes).
 
 use crate::hidden::HiddenFs;
+use crate::operations::durable::{AfterCommit, GroupCommit};
 use crate::options::Options;
 use crate::panics::Whole;
 use crate::pool::Pool;
@@ -32,6 +33,7 @@ pub struct Coordinator {
     pub(crate) quiet: Condvar,
     /// Serialises writing of the list of sessions.
     pub(crate) roster: Mutex<crate::roster::Roster>,
+    pub(crate) group_commit: GroupCommit<AfterCommit>,
     pub(crate) started: Instant,
     /// Who is in the cluster now.
     pub(crate) nodes: RwLock<Vec<(NodeId, String)>>,

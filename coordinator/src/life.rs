@@ -1,7 +1,8 @@
 //! A coordinator's life: start, the clock, and the two ends (a clean stop and a crash).
 
 use crate::coordinator::{Coordinator, LEASE_MARGIN};
-use crate::hidden::HiddenFs;
+use crate::hidden::{FsKind, HiddenFs};
+use crate::operations::durable::GroupCommit;
 use crate::options::Options;
 use crate::panics::Whole;
 use crate::pool::Pool;
@@ -61,6 +62,7 @@ impl Coordinator {
             moved: watch::Sender::new(false),
             quiet: Condvar::new(),
             roster: Mutex::default(),
+            group_commit: GroupCommit::default(),
             started: Instant::now(),
             nodes: RwLock::new(options.nodes.clone()),
             options,
@@ -69,7 +71,10 @@ impl Coordinator {
             volume: coordinator.options.volume_name.clone(),
             errno,
         })?;
-        coordinator.start_clock();
+        coordinator.repeat(Coordinator::tick);
+        if coordinator.fs.kind() == FsKind::Xfs {
+            coordinator.repeat(|coordinator| Some(coordinator.tend_zeroed()));
+        }
         Ok(coordinator)
     }
 
@@ -137,18 +142,37 @@ impl Coordinator {
         }
     }
 
-    fn start_clock(&self) {
+    /// Runs `step` again after each pause that it returns.
+    fn repeat(&self, step: fn(&Coordinator) -> Option<Duration>) {
         let me = self.me.clone();
         let first = self.pool.sleep_until(Instant::now() + TICK);
         self.pool.spawn(async move {
             first.await;
             while let Some(coordinator) = me.upgrade() {
-                let Some(tick) = coordinator.tick() else { return };
+                let Some(tick) = step(&coordinator).filter(|_| !coordinator.core.lock().stopped) else {
+                    return;
+                };
                 let next = coordinator.pool.sleep_until(Instant::now() + tick);
                 drop(coordinator);
                 next.await;
             }
         });
+    }
+
+    /// Looks after the store of zeroed blocks, and returns when to go on: so late that others have the disk half of the time.
+    fn tend_zeroed(&self) -> Duration {
+        let begun = Instant::now();
+        if *self.maintenance.borrow() || *self.moved.borrow() {
+            return IDLE_TICK;
+        }
+        match self.fs.tend_zeroed(begun) {
+            Ok(true) => begun.elapsed(),
+            Ok(false) => IDLE_TICK,
+            Err(error) => {
+                tracing::warn!(%error, "the store of zeroed blocks cannot be filled; first writes wait for their zeros");
+                IDLE_TICK
+            }
+        }
     }
 
     /// Looks at all deadlines. Returns when to look again; `None` when the coordinator has ended.

@@ -227,8 +227,6 @@ pub(crate) struct Core {
     /// No more calls are taken.
     pub(crate) stopping: bool,
     pub(crate) stopped: bool,
-    /// Counts what was told to be changed, for readers of many files at once.
-    pub(crate) changes: u64,
     /// Leases are being taken back to make room.
     pub(crate) making_room: bool,
     next: u64,
@@ -259,7 +257,6 @@ impl Core {
             moving: false,
             stopping: false,
             stopped: false,
-            changes: 0,
             making_room: false,
             next: 0,
         }

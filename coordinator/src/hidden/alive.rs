@@ -98,7 +98,7 @@ impl HiddenFs {
     }
 
     /// Writes the journal with everything that has been changed so far.
-    pub(super) fn commit(&self) -> Result<()> {
+    pub(crate) fn commit(&self) -> Result<()> {
         let Some(alive) = &self.alive else { return self.syncfs() };
         touch(alive)?;
         self.latch(rustix::fs::fsync(&alive.fd))

@@ -83,6 +83,7 @@ impl HiddenFs {
         loop {
             match rustix::fs::fallocate(&fd, mode, offset, len) {
                 Err(Errno::INTR) => {}
+                Err(Errno::NOSPC) if self.empty_store() => {}
                 other => return other.map_err(read_only_fd),
             }
         }

@@ -35,6 +35,7 @@ mod space;
 mod tests;
 mod times;
 mod xattr;
+mod zeroed;
 
 pub(crate) use attr::SET_ID_BITS;
 pub use cred::{CredScope, prepare_thread};
@@ -89,6 +90,7 @@ pub struct HiddenFs {
     append_locks: Vec<Mutex<()>>,
     /// FALLOC_FL_WRITE_ZEROES was refused once: this kernel, file system or device cannot.
     no_write_zeroes: AtomicBool,
+    zeroed: Mutex<zeroed::Store>,
     /// Noted sizes removed so far, see `size.rs`.
     settled: AtomicU64,
     change_times: Mutex<times::ChangeTimes>,

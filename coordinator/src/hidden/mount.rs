@@ -190,6 +190,7 @@ impl HiddenFs {
             orphans: Mutex::new(OrphanSet::default()),
             append_locks: (0..APPEND_LOCKS).map(|_| Mutex::new(())).collect(),
             no_write_zeroes: AtomicBool::new(false),
+            zeroed: Mutex::default(),
             settled: AtomicU64::new(0),
             change_times: Mutex::default(),
             flush_failed: AtomicBool::new(false),
@@ -224,6 +225,7 @@ impl HiddenFs {
     /// The errno of the shutdown call.
     pub fn crash(&self) -> super::Result<()> {
         sys::fs_shutdown(&self.root_dir, sys::SHUTDOWN_NOLOGFLUSH).map_err(errno)?;
+        self.empty_store();
         let files = self.fds.lock().take();
         drop(files);
         Ok(())

@@ -81,7 +81,7 @@ impl HiddenFs {
     pub(super) fn load_orphans(&self) -> Result<()> {
         let mut cookie = 0;
         loop {
-            let page = self.internal_readdir(self.orphans_dir, cookie, 64 << 10, false)?;
+            let page = self.internal_readdir(self.orphans_dir, cookie, 64 << 10)?;
             for entry in &page.entries {
                 match parse_name(&entry.name) {
                     Some(file) => {

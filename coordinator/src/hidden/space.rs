@@ -151,21 +151,26 @@ impl HiddenFs {
                     Err(errno) => return Err(read_only_fd(errno)),
                 }
             }
+            // Space that a program has allocated stays where it lies.
+            let left = if gap.hole { self.take_zeroed(fd, gap.range)? } else { gap.range };
+            if left.is_empty() {
+                continue;
+            }
             // Allocated as one piece and with the size moved first, so that the writes extend nothing and run in
             // parallel below.
-            self.fallocate(file, FallocateFlags::empty().bits(), gap.range.start, gap.range.len())?;
-            write_zeros(&*self.direct_fd(file)?, gap.range)?;
+            self.fallocate(file, FallocateFlags::empty().bits(), left.start, left.len())?;
+            write_zeros(&*self.direct_fd(file)?, left)?;
         }
         Ok(())
     }
 }
 
-fn grow(fd: &OwnedFd, size: u64) -> Result<()> {
+pub(super) fn grow(fd: &OwnedFd, size: u64) -> Result<()> {
     let now = u64::try_from(rustix::fs::fstat(fd)?.st_size).map_err(|_| Errno::IO)?;
     if now < size { rustix::fs::ftruncate(fd, size).map_err(read_only_fd) } else { Ok(()) }
 }
 
-fn write_zeros(fd: &OwnedFd, range: ByteRange) -> Result<()> {
+pub(super) fn write_zeros(fd: &OwnedFd, range: ByteRange) -> Result<()> {
     let mut at = range.start;
     while at < range.end {
         let whole = ZEROS_BYTES as u64;

@@ -75,16 +75,7 @@ fn list(core: &mut Core, file: FileId, subject: Subject) -> &mut Vec<Lease> {
 impl Coordinator {
     /// Notes that `node` may cache what a reply is going to tell; `None` when it may not.
     pub(crate) fn lease(&self, node: NodeId, file: FileId, subject: Subject) -> Option<Note> {
-        self.lease_locked(&mut self.core.lock(), node, file, subject)
-    }
-
-    pub(crate) fn lease_locked(
-        &self,
-        core: &mut Core,
-        node: NodeId,
-        file: FileId,
-        subject: Subject,
-    ) -> Option<Note> {
+        let core = &mut *self.core.lock();
         // During grace it is not known yet who writes, and a reclaim takes no lease back.
         if subject == Subject::Attr && (core.grace.is_some() || core.written_by_others(file, node)) {
             return None;
@@ -122,7 +113,6 @@ impl Coordinator {
     pub(crate) async fn changed(&self, by: NodeId, changes: &[Change]) {
         let waits = {
             let core = &mut *self.core.lock();
-            core.changes += 1;
             let mut waits = self.ask_again(core, by, &changes.iter().map(|change| change.file).collect());
             for change in changes {
                 for (node, body) in taken(core, by, *change) {
@@ -141,7 +131,6 @@ impl Coordinator {
     pub(crate) async fn take_attr_leases(&self, file: FileId, node: NodeId) {
         let waits: Vec<_> = {
             let core = &mut *self.core.lock();
-            core.changes += 1;
             let mut waits = self.ask_again(core, node, &BTreeSet::from([file]));
             for holder in without(&mut core.file(file).attr_leases, |holder| holder != node) {
                 waits.extend(self.push(core, holder, |id| invalidate(id, file, (true, false))));

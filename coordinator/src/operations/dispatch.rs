@@ -28,7 +28,7 @@ impl Coordinator {
             Op::Lookup(op) => self.lookup(call, op).await,
             Op::Getattr(op) => self.getattr(call, op).await,
             Op::Setattr(op) => self.setattr(call, op).await,
-            Op::Readdir(op) => self.readdir(call, op).await,
+            Op::Readdir(op) => self.readdir(call, op),
             Op::Mknod(op) => self.make(call, Make::Node(op)).await,
             Op::Mkdir(op) => self.make(call, Make::Dir(op)).await,
             Op::Symlink(op) => self.make(call, Make::Symlink(op)).await,
@@ -38,7 +38,8 @@ impl Coordinator {
             Op::Rename(op) => self.rename(call, op).await,
             Op::Open(op) => self.open(call, op).await,
             Op::Create(op) => self.create(call, op).await,
-            Op::Close(op) => self.close(call, op),
+            // It is answered as it arrives.
+            Op::Close(_) => Ok(Done::nothing()),
             Op::Setxattr(op) => self.setxattr(call, op).await,
             Op::Removexattr(op) => self.removexattr(call, op).await,
             Op::Fallocate(op) => self.fallocate(call, op).await,

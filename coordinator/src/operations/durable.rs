@@ -4,10 +4,13 @@
 //! with the node too, and fsync(2) is there for the rest. So it is with sizes that are committed: what lies in front of them is on
 //! the LUN already, and the node that wrote it may have given up its right to tell them again.
 //!
-//! Calls that are under way at the same time share the commits of the file system's journal.
+//! Changes of names are committed in groups. The first call commits the journal; those that end meanwhile leave their answers
+//! here, give their threads back, and are answered after the next commit.
 
+use crate::calls::{Done, Fail};
 use crate::coordinator::Coordinator;
 use csv_types::FileId;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 /// What a call changes, as far as its success has to outlive this node.
@@ -19,34 +22,106 @@ pub(crate) struct Changes {
     pub(super) files: Vec<FileId>,
 }
 
-impl Coordinator {
-    /// Makes what a call of another node has changed durable. Blocks.
-    ///
-    /// # Errors
-    /// EIO: the LUN failed, and what became of the changes is not known.
-    pub(crate) fn make_durable(&self, changes: &Changes) -> Result<(), Errno> {
-        if self.options.read_only {
-            return Ok(());
-        }
-        for dir in &changes.dirs {
-            gone_is_fine(self.fs.fsync_dir(*dir))?;
-        }
-        for file in &changes.files {
-            match self.fs.fsync(*file, false) {
-                Err(Errno::ISDIR) => gone_is_fine(self.fs.fsync_dir(*file))?,
-                // Symbolic links and the like cannot be opened for that.
-                Err(Errno::INVAL | Errno::LOOP) => self.fs.syncfs()?,
-                other => gone_is_fine(other)?,
-            }
-        }
-        Ok(())
+/// Those who wait for the next commit of the journal. The calls of all sessions bound their number.
+pub(crate) struct GroupCommit<T> {
+    waiting: Mutex<Vec<T>>,
+    committing: Mutex<()>,
+}
+
+impl<T> Default for GroupCommit<T> {
+    fn default() -> GroupCommit<T> {
+        GroupCommit { waiting: Mutex::default(), committing: Mutex::default() }
     }
 }
 
-/// Somebody has removed it meanwhile.
-fn gone_is_fine(outcome: Result<(), Errno>) -> Result<(), Errno> {
-    match outcome {
-        Err(Errno::STALE | Errno::NOENT) => Ok(()),
-        other => other,
+impl<T> GroupCommit<T> {
+    /// Has `commit` run with a group that includes `waiter`: in this thread, or later in the one that commits now.
+    fn join(&self, waiter: T, commit: impl Fn(Vec<T>)) {
+        self.waiting.lock().push(waiter);
+        while let Some(turn) = self.committing.try_lock() {
+            let group = std::mem::take(&mut *self.waiting.lock());
+            if !group.is_empty() {
+                commit(group);
+            }
+            // Who has come during this turn has not got one, so the queue is looked at after its end.
+            drop(turn);
+            if self.waiting.lock().is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+/// Answers a call, given what became of the commit that it has waited for.
+pub(crate) type AfterCommit = Box<dyn FnOnce(&Coordinator, Result<(), Errno>) + Send>;
+
+impl Coordinator {
+    /// Makes what a call of another node has changed durable, and then gives `done` to `answer`; or EIO, when the LUN failed and
+    /// what became of the changes is not known. May block.
+    pub(crate) fn when_durable(
+        &self,
+        changes: &Changes,
+        done: Done,
+        answer: impl FnOnce(&Coordinator, Result<Done, Fail>) + Send + 'static,
+    ) {
+        if self.options.read_only {
+            return answer(self, Ok(done));
+        }
+        let mut needs_commit = !changes.dirs.is_empty();
+        for file in &changes.files {
+            match self.fs.fsync(*file, false) {
+                // Somebody may have removed it meanwhile.
+                Ok(()) | Err(Errno::STALE | Errno::NOENT) => {}
+                // Of what is no regular file, everything is in the journal.
+                Err(Errno::ISDIR | Errno::INVAL | Errno::LOOP) => needs_commit = true,
+                Err(errno) => return answer(self, Err(errno.into())),
+            }
+        }
+        if !needs_commit {
+            return answer(self, Ok(done));
+        }
+        if self.fs.alive_at().is_none() && changes.files.is_empty() {
+            // On a volume that had no room for that file, a commit would write everybody's data.
+            let mut errors = changes.dirs.iter().filter_map(|dir| self.fs.fsync_dir(*dir).err());
+            let failed = errors.find(|errno| !matches!(*errno, Errno::STALE | Errno::NOENT));
+            return answer(self, failed.map_or(Ok(done), |errno| Err(errno.into())));
+        }
+        let waiter: AfterCommit =
+            Box::new(|co, committed| answer(co, committed.map(|()| done).map_err(Fail::from)));
+        self.group_commit.join(waiter, |group| {
+            let committed = self.fs.commit();
+            group.into_iter().for_each(|waiter| waiter(self, committed));
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_comes_during_a_commit_gets_the_next_one() {
+        let (commits, groups) = (GroupCommit::default(), Mutex::new(Vec::new()));
+        commits.join(1, |group| {
+            if group == [1] {
+                [2, 3].into_iter().for_each(|late| commits.join(late, |_| panic!("two commit at once")));
+            }
+            groups.lock().push(group);
+        });
+        assert_eq!(*groups.lock(), [vec![1], vec![2, 3]]);
+    }
+
+    #[test]
+    fn nobody_is_left_waiting() {
+        const THREADS: usize = 4;
+        let (commits, answered) = (GroupCommit::default(), Mutex::new(0));
+        for round in 1..=500 {
+            std::thread::scope(|threads| {
+                for _ in 0..THREADS {
+                    threads.spawn(|| commits.join((), |group| *answered.lock() += group.len()));
+                }
+            });
+            assert_eq!(*answered.lock(), round * THREADS);
+        }
     }
 }

@@ -7,9 +7,9 @@ use crate::calls::{Answer, Call, Done, Fail};
 use crate::coordinator::Coordinator;
 use crate::hidden::CredScope;
 use crate::lending::metadata_leases::{Change, Note, Subject};
+use crate::state::{CallRef, Core};
 use csv_proto::{
-    Attr, Close, Create, DirPage, Link, Lookup, MkDir, MkNod, Open, ReadDir, Symlink, component, file_id,
-    reply,
+    Attr, Create, Link, Lookup, MkDir, MkNod, Open, ReadDir, Symlink, component, file_id, reply,
 };
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
@@ -20,6 +20,8 @@ const S_IFDIR: u32 = 0o040_000;
 const S_IFLNK: u32 = 0o120_000;
 /// A name that is replaced while it is looked up is looked up again this often.
 const LOOKUP_TRIES_MAX: usize = 4;
+/// So many entries of a page get attributes, at most: the message must hold them.
+const PLUS_MAX: usize = 2048;
 
 /// What makes a name and is neither open nor rename.
 #[derive(Debug)]
@@ -198,7 +200,7 @@ impl Coordinator {
                 Err(errno) => Err(errno.into()),
             };
             if let Err(fail) = cut {
-                self.deregister(call, handle);
+                self.deregister(&mut self.core.lock(), call.at, handle);
                 return Err(fail);
             }
             self.changed(call.at.node, &[Change::attr(file)]).await;
@@ -227,9 +229,9 @@ impl Coordinator {
         Ok(())
     }
 
-    fn deregister(&self, call: &Call, handle: u64) {
-        let core = &mut *self.core.lock();
-        let Some(session) = core.session(call.at.node, call.at.session) else { return };
+    /// Ends an open file. A second time does nothing, since handles are not used again.
+    pub(crate) fn deregister(&self, core: &mut Core, at: CallRef, handle: u64) {
+        let Some(session) = core.session(at.node, at.session) else { return };
         if let Some(file) = session.opens.remove(&handle) {
             let state = core.file(file);
             state.opens = state.opens.saturating_sub(1);
@@ -237,59 +239,32 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn close(&self, call: &Call, close: Close) -> Result<Done, Fail> {
-        self.deregister(call, close.handle);
-        Ok(Done::nothing())
-    }
-
-    pub(crate) async fn readdir(&self, call: &Call, read: ReadDir) -> Result<Done, Fail> {
-        let dir = file_id(read.dir)?;
-        let node = call.at.node;
-        let names = self.lease(node, dir, Subject::Names);
-        let changes = self.core.lock().changes;
-        let mut page = self.fs.readdir(dir, read.cookie, read.max_bytes, read.plus)?;
-        if !read.plus {
-            let leases = names.into_iter().collect();
-            return Ok(Answer { body: Some(reply::Body::Dir(page)), leases, ..Answer::default() }.into());
+    /// A page of a directory. With `plus`, regular files come with their attributes where those can be leased at once: a listing
+    /// waits for no other node, and does not fail for one file.
+    pub(crate) fn readdir(&self, call: &Call, read: ReadDir) -> Result<Done, Fail> {
+        let (dir, node) = (file_id(read.dir)?, call.at.node);
+        let mut leases: Vec<Note> = self.lease(node, dir, Subject::Names).into_iter().collect();
+        let mut page = self.fs.readdir(dir, read.cookie, read.max_bytes)?;
+        if read.plus && !leases.is_empty() {
+            for entry in
+                page.entries.iter_mut().filter(|entry| entry.kind == u32::from(libc::DT_REG)).take(PLUS_MAX)
+            {
+                let (note, attr) = self.leased_attr(node, dir, &entry.name).unzip();
+                leases.extend(note);
+                entry.attr = attr;
+            }
         }
-        self.freshen_page(node, &mut page).await?;
-        let leases = self.lease_page(node, names, changes, &page);
         Ok(Answer { body: Some(reply::Body::Dir(page)), leases, ..Answer::default() }.into())
     }
 
-    /// Entries that others may have written: ask them.
-    async fn freshen_page(&self, node: NodeId, page: &mut DirPage) -> Result<(), Fail> {
-        for attr in page.entries.iter_mut().filter_map(|entry| entry.attr.as_mut()) {
-            let file = file_id(attr.file)?;
-            let look = {
-                let core = self.core.lock();
-                core.written_by_others(file, node)
-                    || core.files.get(&file).is_some_and(|state| !state.pending.is_empty())
-            };
-            if look {
-                match self.fresh_attr(file, Some(node)).await {
-                    // Removed meanwhile: what was read is as good as anything.
-                    Err(Errno::STALE) => {}
-                    other => *attr = other?,
-                }
-            }
+    /// The attributes are read after the lease is noted, and only if the file system has all that writers have told.
+    fn leased_attr(&self, node: NodeId, dir: FileId, name: &[u8]) -> Option<(Note, Attr)> {
+        let file = file_id(self.fs.lookup(dir, name).ok()?.file).ok()?;
+        let note = self.lease(node, file, Subject::Attr)?;
+        if self.core.lock().files.get(&file).is_some_and(|state| !state.pending.is_empty()) {
+            return None;
         }
-        Ok(())
-    }
-
-    /// Leases on everything in a page, or on nothing: attributes were read before a lease was noted, so nothing
-    /// may have changed anywhere since.
-    fn lease_page(&self, node: NodeId, names: Option<Note>, changes: u64, page: &DirPage) -> Vec<Note> {
-        let core = &mut *self.core.lock();
-        if core.changes != changes {
-            return Vec::new();
-        }
-        let mut notes = vec![names];
-        for attr in page.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
-            let Ok(file) = file_id(attr.file) else { return Vec::new() };
-            notes.push(self.lease_locked(core, node, file, Subject::Attr));
-        }
-        notes.into_iter().collect::<Option<Vec<Note>>>().unwrap_or_default()
+        Some((note, self.with_xattrs(file, self.fs.attr(file).ok()?)))
     }
 }
 

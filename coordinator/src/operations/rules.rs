@@ -30,12 +30,11 @@ pub(crate) fn rules(op: &Op) -> Rules {
     let again = |when| Rules { when, kept: false, changes: Changes::default() };
     let once = |when, changes| Rules { when, kept: true, changes };
     match op {
-        // Sizes and times are known when the writers have reclaimed.
-        Op::Readdir(op) if op.plus => again(When::NoGrace),
         Op::Lookup(_)
         | Op::Getattr(_)
         | Op::Readlink(_)
         | Op::Readdir(_)
+        | Op::Close(_)
         | Op::Statfs(_)
         | Op::Getxattr(_)
         | Op::Listxattr(_)
@@ -50,7 +49,7 @@ pub(crate) fn rules(op: &Op) -> Rules {
         Op::LayoutCommit(_) => again(When::Always),
         Op::Getlk(_) | Op::Seek(_) => again(When::NoGrace),
         Op::Read(_) | Op::LayoutGet(_) | Op::Trim(_) => again(When::Normal),
-        Op::Close(_) | Op::LayoutReclaim(_) | Op::AdminOrder(_) => once(When::Always, Changes::default()),
+        Op::LayoutReclaim(_) | Op::AdminOrder(_) => once(When::Always, Changes::default()),
         Op::Setlk(op) => once(if op.reclaim { When::Always } else { When::NoGrace }, Changes::default()),
         Op::Open(op) if op.flags & libc::O_TRUNC.cast_unsigned() == 0 => {
             once(When::Always, Changes::default())

@@ -246,3 +246,18 @@ fn what_is_created_belongs_to_the_caller() {
         assert_eq!((made.uid, made.gid, made.mode & 0o777), (1000, 100, 0o640));
     });
 }
+
+#[test]
+fn a_listing_waits_for_no_writer_and_tells_nothing_of_its_file() {
+    on(crate::FsKind::Ext4, |rig| {
+        let (a, b) = (rig.node(N1), rig.node(N2));
+        a.create("quiet", 1);
+        a.extend(a.create("written", 2), 0, 4096);
+        a.answers.store(false, Ordering::SeqCst);
+        let reply = b.ok(Op::Readdir(ReadDir { dir: b.root(), cookie: 0, max_bytes: 4096, plus: true }));
+        let Some(reply::Body::Dir(page)) = reply.body else { panic!() };
+        let told: Vec<&[u8]> =
+            page.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| &entry.name[..]).collect();
+        assert_eq!((reply.lease, told), (true, vec![&b"quiet"[..]]));
+    });
+}

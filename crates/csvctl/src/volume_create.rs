@@ -28,11 +28,14 @@ pub(crate) struct Args {
     /// File system: ext4 or xfs.
     #[arg(long, value_name = "FS", default_value = "ext4")]
     fs: FsKind,
+    /// With --fs xfs: keep up to 1 GiB of zeroed blocks ready for first writes. Every node needs Linux 6.10 or later then.
+    #[arg(long)]
+    xfs_exchange: bool,
     /// Cluster that the volume belongs to; this node's when absent.
     #[arg(long, value_name = "UUID")]
     cluster_id: Option<Uuid>,
     /// Make a volume of its own of a copy (snapshot, clone) of another volume: its data stays.
-    #[arg(long, conflicts_with_all = ["force", "fs"])]
+    #[arg(long, conflicts_with_all = ["force", "fs", "xfs_exchange"])]
     keep_data: bool,
     /// Overwrite what is on the LUN. A LUN in use is refused all the same.
     #[arg(long)]
@@ -51,8 +54,14 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
         Some(id) => id,
         None => own_cluster(args.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT)))?,
     };
-    let request =
-        CreateRequest { lun: args.lun, name: args.name, fs: args.fs, cluster_id, force: args.force };
+    let request = CreateRequest {
+        lun: args.lun,
+        name: args.name,
+        fs: args.fs,
+        xfs_exchange: args.xfs_exchange,
+        cluster_id,
+        force: args.force,
+    };
     let spinner = ProgressBar::new_spinner();
     tick(&spinner);
     let make = if args.keep_data { keep_volume } else { create_volume };

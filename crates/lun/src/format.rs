@@ -52,6 +52,8 @@ pub struct CreateRequest {
     pub name: String,
     /// Its file system.
     pub fs: FsKind,
+    /// Files of an XFS can exchange blocks. That needs xfsprogs 6.10 here, and Linux 6.10 wherever it is mounted.
+    pub xfs_exchange: bool,
     /// The cluster that it belongs to.
     pub cluster_id: Uuid,
     /// Overwrite what is there. Never overrides that the LUN is in use.
@@ -164,6 +166,7 @@ pub fn create_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) ->
     let mkfs = Mkfs {
         lun: &request.lun,
         fs: request.fs,
+        xfs_exchange: request.xfs_exchange,
         fs_bytes: fs_end.0,
         logical_block_bytes: lun.logical_block_bytes(),
         uuid: volume_id.0,

@@ -93,7 +93,7 @@ fn data_of_what_is_no_regular_file_is_refused_without_opening_it() {
         for node in [fifo, link, disk] {
             assert_eq!(fs.read(node, 0, 1).unwrap_err(), Errno::INVAL);
             assert_eq!(fs.truncate(node, 0).unwrap_err(), Errno::INVAL);
-            assert_eq!(fs.readdir(node, 0, 4096, false).unwrap_err(), Errno::NOTDIR);
+            assert_eq!(fs.readdir(node, 0, 4096).unwrap_err(), Errno::NOTDIR);
         }
         assert_eq!(fs.write(root, 0, b"x").unwrap_err(), Errno::ISDIR);
         assert_eq!(fs.truncate(root, 0).unwrap_err(), Errno::ISDIR);

@@ -65,7 +65,7 @@ fn a_volume_without_our_directory_can_be_read() {
     for kind in [FsKind::Ext4, FsKind::Xfs] {
         let rig = Rig::formatted(kind, &[]);
         let fs = rig.try_mount(true).unwrap();
-        assert!(fs.readdir(fs.root(), 0, 4096, true).unwrap().end);
+        assert!(fs.readdir(fs.root(), 0, 4096).unwrap().end);
         assert_eq!(fs.attr(fs.orphans_dir()).unwrap_err(), Errno::STALE);
         assert_eq!(fs.orphans(), []);
     }

@@ -35,7 +35,7 @@ fn every_name_that_linux_takes_works() {
         for name in [&longest[..], b"\xff\x01\n:*?", b" ", b"...", b"a\\b"] {
             let file = id(&fs.create(root, name, 0o644, 0).unwrap().0);
             assert_eq!(id(&fs.lookup(root, name).unwrap()), file);
-            let page = fs.readdir(root, 0, 1 << 20, false).unwrap();
+            let page = fs.readdir(root, 0, 1 << 20).unwrap();
             assert!(page.entries.iter().any(|entry| entry.name.as_ref() == name), "{}", name.escape_ascii());
         }
         assert_eq!(fs.create(root, &[b'x'; 256], 0o644, 0).unwrap_err(), Errno::NAMETOOLONG);
@@ -55,10 +55,10 @@ fn dots_lead_to_parents_and_the_root_is_its_own() {
         assert_eq!(id(&fs.lookup(sub, b"..").unwrap()), dir);
         assert_eq!(id(&fs.lookup(sub, b".").unwrap()), sub);
         assert_eq!(id(&fs.lookup(root, b"..").unwrap()), root);
-        let page = fs.readdir(sub, 0, 4096, true).unwrap();
+        let page = fs.readdir(sub, 0, 4096).unwrap();
         let inos: BTreeMap<&[u8], u64> = page.entries.iter().map(|e| (e.name.as_ref(), e.ino)).collect();
         assert_eq!(inos, BTreeMap::from([(&b"."[..], sub.ino), (b"..", dir.ino)]));
-        let page = fs.readdir(root, 0, 4096, false).unwrap();
+        let page = fs.readdir(root, 0, 4096).unwrap();
         let up = page.entries.iter().find(|entry| entry.name.as_ref() == b"..").unwrap();
         assert_eq!(up.ino, root.ino);
     });
@@ -80,8 +80,8 @@ fn the_hidden_directory_is_hidden() {
         assert_eq!(fs.symlink(root, name, b"x").unwrap_err(), Errno::PERM);
         assert_eq!(fs.link(file, root, name).unwrap_err(), Errno::PERM);
         let seen = |page: csv_proto::DirPage| page.entries.iter().any(|e| e.name.as_ref() == name);
-        assert!(!seen(fs.readdir(root, 0, 4096, true).unwrap()));
-        assert!(seen(fs.internal_readdir(root, 0, 4096, false).unwrap()));
+        assert!(!seen(fs.readdir(root, 0, 4096).unwrap()));
+        assert!(seen(fs.internal_readdir(root, 0, 4096).unwrap()));
         let dir = fs.internal_lookup(root, name).unwrap();
         assert_eq!((id(&dir), dir.mode), (fs.csvfs_dir(), 0o040_700));
         // Elsewhere the name is a name like any other.
@@ -159,7 +159,7 @@ fn renames_replace_exchange_or_refuse() {
 fn names_of(rig: &Rig, dir: FileId, max_bytes: u32, mut between: impl FnMut(&[u8])) -> Vec<Vec<u8>> {
     let (mut names, mut cookie) = (Vec::new(), 0);
     loop {
-        let page = rig.fs().readdir(dir, cookie, max_bytes, false).unwrap();
+        let page = rig.fs().readdir(dir, cookie, max_bytes).unwrap();
         for entry in &page.entries {
             cookie = entry.cookie;
             names.push(entry.name.to_vec());
@@ -208,15 +208,15 @@ fn pages_hold_attributes_and_types() {
             (fs.symlink(dir, b"l", b"x").unwrap(), 10),
             (fs.mknod(dir, b"p", 0o010_644, 0).unwrap(), 1),
         ];
-        let page = fs.readdir(dir, 0, 1 << 20, true).unwrap();
+        let page = fs.readdir(dir, 0, 1 << 20).unwrap();
         assert!(page.end);
         for (attr, kind) in made {
-            let entry = page.entries.iter().find(|e| e.attr.as_ref() == Some(&attr)).unwrap();
-            assert_eq!((entry.kind, entry.ino), (kind, id(&attr).ino));
+            let entry = page.entries.iter().find(|e| e.ino == id(&attr).ino).unwrap();
+            assert_eq!(entry.kind, kind);
         }
         // However small the page, there is progress.
-        assert_eq!(fs.readdir(dir, 0, 0, false).unwrap().entries.len(), 1);
-        assert_eq!(fs.readdir(rig.file(b"plain"), 0, 4096, false).unwrap_err(), Errno::NOTDIR);
+        assert_eq!(fs.readdir(dir, 0, 0).unwrap().entries.len(), 1);
+        assert_eq!(fs.readdir(rig.file(b"plain"), 0, 4096).unwrap_err(), Errno::NOTDIR);
     });
 }
 

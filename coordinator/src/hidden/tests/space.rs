@@ -1,14 +1,16 @@
 //! What is lent: where it lies, that it is zeros, and that the page cache hides nothing.
 
 use super::data::pattern;
-use super::rig::is_root;
+use super::rig::{is_root, run};
 use super::{Rig, on_each_fs};
 use crate::hidden::{FsKind, MapError};
 use csv_layout::Extent;
 use csv_proto::{SetAttr, Time};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
+use std::io::Write;
 use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
 
@@ -218,4 +220,63 @@ fn mapping_far_behind_the_end_is_a_hole_and_making_too_much_is_refused() {
         assert_eq!(fs.make_written(file, ByteRange::ALL).unwrap_err(), Errno::FBIG);
         assert_eq!(fs.make_written(rig.root(), ByteRange::new(0, 1)).unwrap_err(), Errno::ISDIR);
     });
+}
+
+/// An XFS whose files can exchange blocks, with a full store over what was rubbish. `None` where the kernel is too old.
+fn with_store() -> Option<Rig> {
+    const EXCHANGE_RANGE: u32 = 1 << 6;
+    let mut rig = is_root().then(|| Rig::formatted(FsKind::Xfs, &[]))?;
+    // mkfs.xfs knows the feature only since 6.10, and it is nothing but this bit.
+    let xfs_db =
+        |command: &str| run("xfs_db", &["-x", "-c", "sb 0", "-c", command, rig.device.to_str().unwrap()]);
+    let features = xfs_db("print features_incompat");
+    let features = u32::from_str_radix(features.rsplit("0x").next().unwrap(), 16).unwrap();
+    xfs_db(&format!("write -d features_incompat {}", features | EXCHANGE_RANGE));
+    if let Err(error) = rig.try_mount(false) {
+        writeln!(std::io::stderr(), "SKIPPED: needs Linux 6.10: {error}").unwrap();
+        return None;
+    }
+    rig.mount();
+    rig.fs().truncate(fill_up(&rig, b"rubbish"), 0).unwrap();
+    rig.fs().no_write_zeroes.store(true, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(tend(&rig), 0, "nobody has needed it yet");
+    rig.fs().make_written(rig.file(b"first"), ByteRange::new(0, MIB)).unwrap();
+    assert!(tend(&rig) > 1);
+    Some(rig)
+}
+
+/// Lets the store do what it does after a quiet while, and counts the steps.
+fn tend(rig: &Rig) -> usize {
+    let later = Instant::now() + Duration::from_secs(60);
+    (0..100).take_while(|_| rig.fs().tend_zeroed(later).unwrap()).count()
+}
+
+fn bytes_written(rig: &Rig) -> u64 {
+    let path = std::path::Path::new("/sys/block").join(rig.device.file_name().unwrap()).join("stat");
+    512 * std::fs::read_to_string(path).unwrap().split_whitespace().nth(6).unwrap().parse::<u64>().unwrap()
+}
+
+#[test]
+fn blocks_from_the_store_are_zeros_that_are_not_written_again() {
+    let Some(mut rig) = with_store() else { return };
+    let (file, before) = (rig.file(b"image"), bytes_written(&rig));
+    rig.fs().make_written(file, ByteRange::new(0, 10 * MIB)).unwrap();
+    assert!(bytes_written(&rig) - before < MIB);
+    // The store runs out in the middle of this.
+    let all = ByteRange::new(0, 40 * MIB);
+    rig.fs().make_written(file, all).unwrap();
+    let lent = rig.fs().map(file, all).unwrap();
+    assert!(bytes_on_lun(&rig, &lent).iter().all(|byte| *byte == 0));
+    assert!(tend(&rig) > 0);
+    rig.fs().crash().unwrap();
+    rig.remount();
+    assert_eq!(rig.fs().map(file, all).unwrap(), lent);
+}
+
+#[test]
+fn a_full_volume_gets_the_store_back() {
+    let Some(rig) = with_store() else { return };
+    fill_up(&rig, b"all");
+    assert_eq!(tend(&rig), 1);
+    rig.fs().write(rig.file(b"more"), 0, &vec![1; 8 << 20]).unwrap();
 }

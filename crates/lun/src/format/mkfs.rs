@@ -49,6 +49,7 @@ const SBIN_DIRS: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/local/sbin"];
 pub(super) struct Mkfs<'a> {
     pub(super) lun: &'a Path,
     pub(super) fs: FsKind,
+    pub(super) xfs_exchange: bool,
     pub(super) fs_bytes: u64,
     pub(super) logical_block_bytes: u32,
     pub(super) uuid: Uuid,
@@ -62,6 +63,11 @@ impl Mkfs<'_> {
             FsKind::Xfs => ("mkfs.xfs", "xfsprogs"),
         };
         match find_program(program) {
+            Some(path) if self.xfs_exchange && !usage(&path).contains("exchange=") => {
+                let why =
+                    "it does not know the feature `exchange`; that needs XFS, and xfsprogs 6.10 or later";
+                Err(CreateError::MkfsFailed { program, why: why.to_owned() })
+            }
             Some(path) => Ok((program, path)),
             None => Err(CreateError::MkfsMissing { program, package }),
         }
@@ -110,6 +116,9 @@ impl Mkfs<'_> {
         let sector = format!("size={}", self.logical_block_bytes);
         let mut args = strings(&["-f", "-q", "-b", "size=4096", "-m", &meta, "-d", &data, "-s", &sector]);
         args.extend(strings(&["-L", FS_LABEL]));
+        if self.xfs_exchange {
+            args.extend(strings(&["-i", "exchange=1"]));
+        }
         args.push(self.lun.into());
         args
     }
@@ -181,6 +190,12 @@ fn ends_within(child: &Child, limit: Duration) -> std::io::Result<bool> {
     let limit = Timespec::try_from(limit).map_err(std::io::Error::other)?;
     let mut events = [PollFd::new(&pidfd, PollFlags::IN)];
     Ok(rustix::io::retry_on_intr(|| rustix::event::poll(&mut events, Some(&limit)))? > 0)
+}
+
+/// What a mkfs says when it is run without arguments: its options.
+fn usage(program: &Path) -> String {
+    let said = Command::new(program).stdin(Stdio::null()).output().map(|output| output.stderr);
+    String::from_utf8_lossy(&said.unwrap_or_default()).into_owned()
 }
 
 fn strings(words: &[&str]) -> Vec<OsString> {

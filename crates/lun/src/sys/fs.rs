@@ -107,6 +107,32 @@ pub fn grow_xfs(file: impl AsFd, blocks: u64) -> rustix::io::Result<()> {
     unsafe { ioctl(file, Setter::<XFS_GROW_OPCODE, XfsGrow>::new(grow)) }
 }
 
+/// `struct xfs_exchange_range`.
+#[repr(C)]
+struct XfsExchange {
+    other_fd: i32,
+    pad: u32,
+    other_offset: u64,
+    offset: u64,
+    len: u64,
+    flags: u64,
+}
+
+/// `XFS_IOC_EXCHANGE_RANGE` (Linux 6.10).
+const XFS_EXCHANGE_OPCODE: Opcode = opcode::write::<XfsExchange>(b'X', 129);
+
+/// Lets two files of one XFS exchange `len` bytes at these offsets by exchanging their blocks, whole or not at all. All three
+/// are multiples of the block size, within the files. See ioctl_xfs_exchange_range(2).
+///
+/// # Errors
+/// The kernel's errno: `ENOTTY` before Linux 6.10, `EOPNOTSUPP` on a file system that was made without `exchange=1`.
+pub fn exchange_range(file: (impl AsFd, u64), other: (impl AsFd, u64), len: u64) -> rustix::io::Result<()> {
+    let other_fd = other.0.as_fd().as_raw_fd();
+    let exchange = XfsExchange { other_fd, pad: 0, other_offset: other.1, offset: file.1, len, flags: 0 };
+    // SAFETY: the number is XFS_IOC_EXCHANGE_RANGE, which reads a `struct xfs_exchange_range` from its argument and writes nothing.
+    unsafe { ioctl(file.0, Setter::<XFS_EXCHANGE_OPCODE, XfsExchange>::new(exchange)) }
+}
+
 /// Pages of a file range in the kernel's page cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CacheStat {
