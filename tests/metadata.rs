@@ -51,7 +51,11 @@ struct Case {
     change: &'static str,
 }
 
-const CASES: [Case; 15] = [
+const CASES: [Case; 19] = [
+    Case { first: ":", holds: r#"[ "$(echo *)" = "d f" ]"#, change: ": >g" },
+    Case { first: ":", holds: r#"[ "$(echo *)" = "d f" ]"#, change: "mv f d/g" },
+    Case { first: "ls -l && echo *", holds: "[ ! -x f ]", change: "chmod +x f" },
+    Case { first: "ls -l && echo *", holds: "[ -e f ]", change: "mv f g" },
     Case { first: ":", holds: "[ -e f ]", change: "mv f g" },
     Case { first: "ln f g", holds: "[ -e f ]", change: "rm f" },
     Case { first: ":", holds: "[ -e d/f ]", change: "mv d e" },
@@ -109,7 +113,11 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
     const BESIDES: u64 = 40;
     // As an image whose guest comes from another node.
     lab.sh("n2", &format!("dd if=/dev/zero of={MOUNT}/moved bs=1M count=16"))?;
+    lab.sh("n2", &format!("mkdir {MOUNT}/many && cd {MOUNT}/many && touch $(seq 2000)"))?;
     for (script, needed) in [
+        // The files of the first page are asked for one by one: 200, in the largest page that ls(1) reads.
+        ("[ $(ls -l ../many | wc -l) = 2001 ]", 300),
+        ("for i in $(seq 20); do [ $(ls -l ../many | wc -l) = 2001 ] || exit; done", 0),
         ("for i in $(seq 200); do : >$i; done", 2 * 200),
         ("ls -l && ls -l", 0),
         ("dd if=/dev/zero of=small bs=4k count=75", 0),
@@ -143,7 +151,7 @@ fn what_is_kept_is_right_and_saves_asking() -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct")?;
     calls_are_saved(&lab)?;
     the_kernel_answers_by_itself(&lab)?;
-    for nodes in [("n1", "n2"), ("n2", "n1"), ("n1", "n3")] {
+    for nodes in [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n1", "n1")] {
         changes_are_seen_at_once(&lab, nodes)?;
     }
     // The coordinator's own csvfs writes for this node now, past the inodes that its kernel has.

@@ -185,6 +185,8 @@ impl Lab {
 
     fn csvctl_command(&self) -> Command {
         let mut command = Command::new(&self.csvctl);
+        // Servers have processors to spare, whatever the machine has that runs the tests.
+        command.env("CSV_LAB_LANES", "2");
         command.envs(self.env.iter().map(|(key, value)| (key, value)));
         command
     }

@@ -2,6 +2,7 @@
 
 use super::VolumeClient;
 use super::inode::Inode;
+use super::meta::{InDir, Known};
 use csv_proto as proto;
 use proto::call::Op;
 use proto::reply::Body;
@@ -69,6 +70,16 @@ impl VolumeClient {
     /// As [`VolumeClient::known_attr`], for an answer that the kernel may keep.
     pub(crate) fn lend_attr(&self, inode: &Inode) -> Option<proto::Attr> {
         self.known_attr(inode).and_then(|_| self.meta.lend_attr(inode.file, inode.nodeid))
+    }
+
+    /// The file behind a name, if the kernel has an inode for it and may keep both the name and the attributes. It gets one more
+    /// reference then. `thread` has asked.
+    pub(crate) fn lend_entry(&self, at: InDir<'_>, thread: u32) -> Option<(Arc<Inode>, proto::Attr)> {
+        let Known::File(known) = self.meta.name(at.dir, at.name)? else { return None };
+        let inode = self.inodes.by_file(proto::file_id(known.file).ok()?)?;
+        self.known_attr(&inode)?;
+        let attr = self.meta.lend_entry(at, inode.file, inode.nodeid, thread)?;
+        Some((self.inodes.reference_unless_other(inode.file)?, attr))
     }
 
     /// The question for a file's attributes.

@@ -18,6 +18,7 @@
 
 use super::inode::Inode;
 use super::kernel_names::{FORGOTTEN, KernelNames};
+use super::listings::Listings;
 use csv_proto as proto;
 use csv_types::FileId;
 use parking_lot::Mutex;
@@ -37,8 +38,9 @@ const CHANGED_MAX: usize = 4096;
 
 /// The kernel's cache of attributes and ACLs.
 pub(crate) trait Kernel: Send + std::fmt::Debug {
-    /// Makes it drop those of an inode, also those of an answer that is on its way. Waits for no request.
-    fn drop_attr(&self, nodeid: u64);
+    /// Makes it drop those of an inode, also those of an answer that is on its way. Waits for no request. False when it
+    /// has no such inode.
+    fn drop_attr(&self, nodeid: u64) -> bool;
 }
 
 /// What is known of the names in a directory.
@@ -64,6 +66,8 @@ struct Leased {
     attr: proto::Attr,
     /// Under which number the kernel was lent them last, and when.
     lent: Option<(u64, Instant)>,
+    /// The directory of the name along with which they were lent.
+    lent_in: Option<FileId>,
 }
 
 /// When files have changed, by a number that grows.
@@ -104,6 +108,10 @@ struct Tables {
     changes: Changes,
     kernel: Option<Box<dyn Kernel>>,
     kernel_names: KernelNames,
+    /// They are dropped with the attributes of their directory, which every change of an entry changes too.
+    listings: Listings,
+    /// When attributes could not be taken back the last time, since the kernel had no inode for them.
+    missed_at: Option<Instant>,
 }
 
 /// See the module.
@@ -139,7 +147,9 @@ impl MetaCache {
         if !inherited.is_empty() {
             tables.kernel_names.inherit(Instant::now());
         }
-        inherited.iter().for_each(|inode| kernel.drop_attr(inode.nodeid));
+        for inode in inherited {
+            kernel.drop_attr(inode.nodeid);
+        }
         tables.kernel = Some(kernel);
     }
 
@@ -179,6 +189,74 @@ impl MetaCache {
         let mut tables = self.tables.lock();
         tables.name(at.dir, at.name) == Some(Some(file))
             && tables.kernel_names.lend(Instant::now(), at.dir, thread)
+    }
+
+    /// Lends a name together with the attributes of its file, which the kernel has had as its inode `nodeid`. Only for regular files
+    /// with one name: should that inode be gone just now, all ways to the next one must be known.
+    pub(crate) fn lend_entry(
+        &self,
+        at: InDir<'_>,
+        file: FileId,
+        nodeid: u64,
+        thread: u32,
+    ) -> Option<proto::Attr> {
+        let (tables, now) = (&mut *self.tables.lock(), Instant::now());
+        let is_named = tables.name(at.dir, at.name) == Some(Some(file));
+        let leased = tables.attrs.get_mut(&file)?;
+        let is_plain = leased.attr.mode & libc::S_IFMT == libc::S_IFREG && leased.attr.nlink == 1;
+        if !is_named || !is_plain || !tables.kernel_names.lend(now, at.dir, thread) {
+            return None;
+        }
+        (leased.lent, leased.lent_in) = (Some((nodeid, now)), Some(at.dir));
+        Some(leased.attr)
+    }
+
+    /// A program opens an inode. That may be made of an answer whose attributes could not be taken back.
+    pub(crate) fn opens(&self, nodeid: u64) {
+        let tables = self.tables.lock();
+        if let Some(kernel) = &tables.kernel
+            && tables.missed_at.is_some_and(|at| at.elapsed() < FORGOTTEN)
+        {
+            kernel.drop_attr(nodeid);
+        }
+    }
+
+    /// As [`Listings::get`].
+    pub(crate) fn entries(
+        &self,
+        dir: FileId,
+        cookie: u64,
+        entries_max: usize,
+    ) -> Option<Vec<proto::DirEntry>> {
+        self.tables.lock().listings.get(dir, cookie, entries_max)
+    }
+
+    /// The page of a directory that begins behind `cookie` arrived under a lease. The attributes in it are kept for those
+    /// files of which `is_wanted` says so.
+    pub(crate) fn learn_page(
+        &self,
+        asked: Asked,
+        (dir, cookie): (FileId, u64),
+        page: &proto::DirPage,
+        is_wanted: impl Fn(FileId) -> bool,
+    ) {
+        for entry in &page.entries {
+            // Earlier releases, which send no such bits, may lease a size here that is out of date.
+            let found = entry
+                .attr
+                .as_ref()
+                .filter(|attr| attr.xattr_bits.is_some())
+                .and_then(|attr| Some((proto::file_id(attr.file).ok()?, attr)));
+            if found.is_some_and(|(file, _)| is_wanted(file))
+                && self.tables.lock().changes.none_since(asked, dir)
+            {
+                self.learn_name(asked, dir, &bytes::Bytes::copy_from_slice(&entry.name), found);
+            }
+        }
+        let mut tables = self.tables.lock();
+        if tables.changes.none_since(asked, dir) {
+            tables.listings.put(dir, cookie, page);
+        }
     }
 
     /// As [`KernelNames::heard`].
@@ -254,9 +332,7 @@ impl MetaCache {
     pub(crate) fn invalidate(&self, file: FileId, names: bool) {
         let mut tables = self.tables.lock();
         if names {
-            for stale in tables.kernel_names.changed(Instant::now(), file) {
-                tables.drop_attr(stale);
-            }
+            tables.wait_names_out(file);
             tables.names_len -= tables.names.remove(&file).map_or(0, |gone| gone.len());
         }
         tables.drop_attr(file);
@@ -355,23 +431,42 @@ impl Tables {
         if self.attrs.len() >= ATTRS_MAX {
             self.drop_attrs();
         }
-        self.attrs.entry(file).or_insert(Leased { attr, lent: None }).attr = attr;
+        self.attrs.entry(file).or_insert(Leased { attr, lent: None, lent_in: None }).attr = attr;
     }
 
     fn drop_attr(&mut self, file: FileId) {
         self.changes.note(file);
-        if let (Some(Leased { lent: Some((nodeid, _)), .. }), Some(kernel)) =
-            (self.attrs.remove(&file), &self.kernel)
-        {
-            kernel.drop_attr(nodeid);
+        self.listings.forget(file);
+        if let Some(leased) = self.attrs.remove(&file) {
+            self.take_back(&leased);
         }
     }
 
     fn drop_attrs(&mut self) {
         self.changes.note_all();
-        let lent = std::mem::take(&mut self.attrs).into_values().filter_map(|leased| leased.lent);
-        if let Some(kernel) = &self.kernel {
-            lent.filter(|(_, at)| at.elapsed() < FORGOTTEN).for_each(|(nodeid, _)| kernel.drop_attr(nodeid));
+        self.listings = Listings::default();
+        for leased in std::mem::take(&mut self.attrs).into_values() {
+            if leased.lent.is_some_and(|(_, at)| at.elapsed() < FORGOTTEN) {
+                self.take_back(&leased);
+            }
+        }
+    }
+
+    /// Takes attributes out of the kernel. Without an inode it may be about to make one of them; they run out with their name then.
+    fn take_back(&mut self, leased: &Leased) {
+        let (Some((nodeid, at)), Some(kernel)) = (leased.lent, &self.kernel) else { return };
+        if !kernel.drop_attr(nodeid)
+            && let Some(dir) = leased.lent_in.filter(|_| at.elapsed() < FORGOTTEN)
+        {
+            self.missed_at = Some(Instant::now());
+            self.wait_names_out(dir);
+        }
+    }
+
+    /// Keeps programs out of a directory until the kernel has no names in it any more.
+    fn wait_names_out(&mut self, dir: FileId) {
+        for stale in self.kernel_names.changed(Instant::now(), dir) {
+            self.drop_attr(stale);
         }
     }
 
@@ -481,9 +576,28 @@ mod tests {
         assert_eq!(cache.tables.lock().names_len, 0);
     }
 
+    /// The kernel of these tests has every inode but this one.
+    const EVICTED: u64 = 99;
+
     impl Kernel for std::sync::mpsc::Sender<u64> {
-        fn drop_attr(&self, nodeid: u64) {
+        fn drop_attr(&self, nodeid: u64) -> bool {
             self.send(nodeid).unwrap();
+            nodeid != EVICTED
+        }
+    }
+
+    #[test]
+    fn attributes_that_cannot_be_taken_back_are_waited_out_with_their_name() {
+        for (nodeid, waits) in [(70, false), (EVICTED, true)] {
+            let (cache, (kernel, dropped)) = (MetaCache::default(), std::sync::mpsc::channel());
+            cache.lend_to(Box::new(kernel), &[]);
+            let plain = proto::Attr { mode: libc::S_IFREG, nlink: 1, ..attr(7) };
+            cache.learn_name(cache.ask(), file(2), &name("a"), Some((file(7), &plain)));
+            cache.lend_entry(InDir { dir: file(2), name: b"a" }, file(7), nodeid, 1).unwrap();
+            cache.invalidate(file(7), false);
+            assert_eq!(cache.stale_for(file(2)).is_some(), waits);
+            cache.opens(nodeid);
+            assert_eq!(dropped.try_iter().count(), 1 + usize::from(waits));
         }
     }
 

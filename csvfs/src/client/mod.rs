@@ -31,6 +31,7 @@ pub(crate) mod former;
 pub(crate) mod held_locks;
 pub(crate) mod inode;
 pub(crate) mod kernel_names;
+mod listings;
 mod lock_rows;
 pub(crate) mod losses;
 pub(crate) mod lost_locks;

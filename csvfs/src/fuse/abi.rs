@@ -28,6 +28,7 @@ pub(crate) const GETXATTR: u32 = 22;
 pub(crate) const LISTXATTR: u32 = 23;
 pub(crate) const FLUSH: u32 = 25;
 pub(crate) const INIT: u32 = 26;
+pub(crate) const READDIR: u32 = 28;
 pub(crate) const RELEASEDIR: u32 = 29;
 pub(crate) const GETLK: u32 = 31;
 pub(crate) const SETLK: u32 = 32;
@@ -36,6 +37,7 @@ pub(crate) const CREATE: u32 = 35;
 pub(crate) const INTERRUPT: u32 = 36;
 pub(crate) const DESTROY: u32 = 38;
 pub(crate) const BATCH_FORGET: u32 = 42;
+pub(crate) const READDIRPLUS: u32 = 44;
 pub(crate) const SYNCFS: u32 = 50;
 
 /// `FUSE_WRITE_CACHE`: writeback of pages; the process is not the writer.
@@ -419,12 +421,43 @@ fn put_attr(out: &mut Vec<u8>, of: &AttrOut) {
 
 /// `fuse_entry_out`; the kernel may keep the name for `keep`, and the attributes not at all.
 pub(crate) fn entry_out(of: &AttrOut, keep: Duration) -> Vec<u8> {
-    let mut out = Vec::with_capacity(128 + 16);
+    entry_kept(of, [keep, Duration::ZERO])
+}
+
+/// `fuse_entry_out`; the kernel may keep the name and the attributes for `keep`.
+pub(crate) fn whole_entry_out(of: &AttrOut, keep: Duration) -> Vec<u8> {
+    entry_kept(of, [keep; 2])
+}
+
+/// Bytes of `fuse_entry_out`. In front of a `fuse_dirent`, so many zeros say that there is only the name.
+pub(crate) const ENTRY_OUT_BYTES: usize = 128;
+/// Bytes of `fuse_dirent` in front of its name.
+const DIRENT_HEAD_BYTES: usize = 24;
+
+/// Bytes of a `fuse_dirent` whose name has so many.
+pub(crate) fn dirent_bytes(name_bytes: usize) -> usize {
+    (DIRENT_HEAD_BYTES + name_bytes).next_multiple_of(8)
+}
+
+/// Adds a `fuse_dirent`.
+pub(crate) fn put_dirent(out: &mut Vec<u8>, entry: &csv_proto::DirEntry) {
+    let end = out.len() + dirent_bytes(entry.name.len());
+    let mut fields = Fields(out);
+    fields.u64(entry.ino);
+    fields.u64(entry.cookie);
+    fields.u32(u32::try_from(entry.name.len()).unwrap_or(u32::MAX));
+    fields.u32(entry.kind);
+    out.extend_from_slice(&entry.name);
+    out.resize(end, 0);
+}
+
+fn entry_kept(of: &AttrOut, name_and_attr: [Duration; 2]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(ENTRY_OUT_BYTES);
     let mut fields = Fields(&mut out);
     fields.u64(of.ino);
     fields.u64(of.generation.into());
-    [keep.as_secs(), 0].into_iter().for_each(|seconds| fields.u64(seconds));
-    [keep.subsec_nanos(), 0].into_iter().for_each(|nanos| fields.u32(nanos));
+    name_and_attr.iter().for_each(|keep| fields.u64(keep.as_secs()));
+    name_and_attr.iter().for_each(|keep| fields.u32(keep.subsec_nanos()));
     put_attr(&mut out, of);
     out
 }

@@ -270,10 +270,8 @@ impl Device {
 }
 
 impl Kernel for Weak<Device> {
-    fn drop_attr(&self, nodeid: u64) {
-        if let Some(device) = self.upgrade() {
-            device.write(&[IoSlice::new(&abi::inval_attr(nodeid))]);
-        }
+    fn drop_attr(&self, nodeid: u64) -> bool {
+        self.upgrade().is_some_and(|device| rustix::io::write(&device.file, &abi::inval_attr(nodeid)).is_ok())
     }
 }
 

@@ -15,8 +15,7 @@ use csv_types::{ByteRange, FileId};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileAttr, FileHandle, FileType,
     Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, RenameFlags, ReplyAttr, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, Request,
-    TimeOrNow,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
 };
 use parking_lot::Mutex;
 use proto::call::Op;
@@ -33,9 +32,6 @@ const TTL: Duration = Duration::ZERO;
 /// Background requests in flight that the kernel allows, such as asynchronous I/O. So many that hang stop all
 /// others of the mount.
 const BACKGROUND_MAX: u16 = 1024;
-/// Bytes of directory entries asked for at once.
-pub(super) const READDIR_BYTES: u32 = 64 << 10;
-
 /// How long the coordinator is waited for when somebody asks for the volume's space, which is known from before.
 const SPACE_LIMIT: Duration = Duration::from_millis(500);
 
@@ -138,31 +134,6 @@ impl CsvFs {
         let inode = self.client.enter(&attr)?;
         Ok(file_attr(&self.client.note(&inode, &attr)))
     }
-
-    fn list(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        offset: u64,
-        mut add: impl FnMut(&proto::DirEntry) -> bool,
-    ) -> Res<()> {
-        let dir = Some(self.file(ino)?.into());
-        let op = proto::ReadDir { dir, cookie: offset, max_bytes: READDIR_BYTES, plus: false };
-        let op = Op::Readdir(op);
-        let page = match self.call(request, op) {
-            Ok(Some(Body::Dir(page))) => page,
-            Ok(_) => return Err(Errno::PROTO),
-            // It was removed while it was open: as the kernel says of a local one, and libraries take for its end.
-            Err(Errno::STALE) => return Err(Errno::NOENT),
-            Err(errno) => return Err(errno),
-        };
-        for entry in &page.entries {
-            if add(entry) {
-                break;
-            }
-        }
-        Ok(())
-    }
 }
 
 const S_IFMT: u32 = 0o170_000;
@@ -212,11 +183,6 @@ fn kind_of(mode: u32) -> FileType {
         0o060_000 => FileType::BlockDevice,
         _ => FileType::RegularFile,
     }
-}
-
-/// Directory entry types (`DT_*`) are the file type bits shifted down.
-fn kind_of_dirent(kind: u32) -> FileType {
-    kind_of(kind << 12)
 }
 
 fn file_attr(attr: &proto::Attr) -> FileAttr {
@@ -271,6 +237,11 @@ impl Filesystem for CsvFs {
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
             | InitFlags::FUSE_NO_OPENDIR_SUPPORT
             | InitFlags::FUSE_SETXATTR_EXT;
+        // A connection that an earlier release has begun goes on without these.
+        let newer = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
+        let agreed = super::handshake::agreed(&self.client.book)
+            .map(|flags| InitFlags::from_bits_retain(flags.into()));
+        let wanted = wanted | newer & agreed.unwrap_or(newer);
         if let Err(missing) = config.add_capabilities(wanted & config.capabilities()) {
             tracing::warn!(?missing, "the kernel's FUSE lacks capabilities");
         }
@@ -420,24 +391,6 @@ impl Filesystem for CsvFs {
             made
         });
         answer!(reply, outcome, attr => reply.entry(&TTL, &attr, self.generation(&attr)));
-    }
-
-    fn readdir(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        _fh: FileHandle,
-        offset: u64,
-        mut reply: ReplyDirectory,
-    ) {
-        if Hidden::owns(ino.0) {
-            return reply.ok();
-        }
-        let outcome = self.list(request, ino, offset, |entry| {
-            let name = OsStr::from_bytes(&entry.name);
-            reply.add(INodeNo(entry.ino), entry.cookie, kind_of_dirent(entry.kind), name)
-        });
-        answer!(reply, outcome, () => reply.ok());
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
@@ -677,9 +630,9 @@ mod tests {
     }
 
     #[test]
-    fn dirent_kinds() {
-        assert_eq!(kind_of_dirent(4), FileType::Directory);
-        assert_eq!(kind_of_dirent(8), FileType::RegularFile);
-        assert_eq!(kind_of_dirent(10), FileType::Symlink);
+    fn kinds_of_modes() {
+        assert_eq!(kind_of(libc::S_IFDIR), FileType::Directory);
+        assert_eq!(kind_of(libc::S_IFREG), FileType::RegularFile);
+        assert_eq!(kind_of(libc::S_IFLNK), FileType::Symlink);
     }
 }

@@ -41,6 +41,13 @@ pub(super) fn sends_again(book: &Book) -> bool {
     u32::from_ne_bytes([word[0], word[1], word[2], word[3]]) & HAS_RESEND != 0
 }
 
+/// The first word of flags in the answer by which the kernel works, if it has had one.
+pub(super) fn agreed(book: &Book) -> Option<u32> {
+    // They follow the two numbers of the version and `max_readahead`.
+    let word = book.get(REPLY)?[1].to_ne_bytes();
+    Some(u32::from_ne_bytes([word[4], word[5], word[6], word[7]]))
+}
+
 /// Every request is answered, and no more are taken.
 pub(super) fn is_quiet(book: &Book) {
     book.put(QUIET, value([1]));

@@ -1,5 +1,5 @@
 //! The metadata requests that programs make most, started by the pump itself: LOOKUP, GETATTR, OPEN, CREATE, FLUSH, FSYNC,
-//! RELEASE, UNLINK and those for extended attributes.
+//! RELEASE, UNLINK, and those for reading directories and extended attributes.
 //!
 //! What is known under a lease is answered at once. Everything else becomes a call whose end answers the kernel in the
 //! thread that received the reply: so a request costs the switches that the network needs, and none between threads
@@ -15,9 +15,8 @@
 //! asks for the lock after the close, on this node, comes second. Another node is asked whether it has taken all requests
 //! before it stands in somebody's way (`CommitQuery.after_closes`).
 
-use super::abi::{self, AttrOut, CloseIn, CreateIn, FsyncIn, GetXattrIn, InHeader, OpenIn, SetXattrIn};
+use super::abi::{self, AttrOut, CloseIn, CreateIn, FsyncIn, GetXattrIn, InHeader, IoIn, OpenIn, SetXattrIn};
 use super::device::Device;
-use super::fs::READDIR_BYTES;
 use super::hidden::{self, Hidden, HiddenAttr};
 use super::locks;
 use super::waiting::Waiting;
@@ -39,6 +38,12 @@ use std::time::Duration;
 
 /// The kernel is to ask again the next time.
 const NOT_KEPT: Duration = Duration::ZERO;
+/// Bytes of directory entries asked for at once.
+const READDIR_BYTES: u32 = 64 << 10;
+/// An answer has no more entries of a directory, since file data waits while it is put together.
+const ENTRIES_MAX: usize = 256;
+/// A file's label, which the kernel asks for only where SELinux is off.
+const SELINUX_LABEL: &[u8] = b"security.selinux";
 const O_TRUNC: u32 = libc::O_TRUNC.cast_unsigned();
 
 /// See the module.
@@ -81,6 +86,8 @@ impl Meta {
                 | abi::SETXATTR
                 | abi::GETXATTR
                 | abi::LISTXATTR
+                | abi::READDIR
+                | abi::READDIRPLUS
         )
     }
 
@@ -105,6 +112,7 @@ impl Meta {
             abi::SETXATTR => self.setxattr(header, body),
             abi::GETXATTR => self.getxattr(header, body),
             abi::LISTXATTR => self.listxattr(header, body),
+            abi::READDIR | abi::READDIRPLUS => self.readdir(header, body),
             _ => Err(Errno::NOSYS),
         };
         if let Err(errno) = done {
@@ -187,6 +195,12 @@ impl Meta {
         abi::entry_out(&self.shown(inode, attr), if is_lent { KEEP } else { NOT_KEPT })
     }
 
+    /// The answer about a name of which the kernel may keep everything.
+    fn whole_entry(&self, at: InDir<'_>, thread: u32) -> Option<Vec<u8>> {
+        let (inode, attr) = self.client.lend_entry(at, thread)?;
+        Some(abi::whole_entry_out(&self.shown(&inode, &attr), KEEP))
+    }
+
     fn lookup(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let name = abi::name(body).ok_or(Errno::INVAL)?;
         if header.nodeid == ROOT && name == hidden::DIR_NAME {
@@ -203,6 +217,10 @@ impl Meta {
         }
         let (dir, name) = self.place(header, Some(name))?;
         let (known, thread) = (&self.client.meta, header.pid);
+        if let Some(entry) = self.whole_entry(InDir { dir, name }, thread) {
+            self.device.reply(header.unique, &entry);
+            return Ok(());
+        }
         if self.client.session_live() {
             match known.name(dir, name) {
                 Some(Known::File(attr)) => {
@@ -258,6 +276,55 @@ impl Meta {
             Err(errno) => meta.device.error(header.unique, errno),
         };
         self.start(caller(&header, 0), Op::Readdir(op), Box::new(done));
+    }
+
+    fn readdir(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
+        let IoIn { offset: cookie, size: room, .. } = IoIn::parse(body).ok_or(Errno::INVAL)?;
+        if Hidden::owns(header.nodeid) {
+            self.device.reply(header.unique, &[]);
+            return Ok(());
+        }
+        let (dir, client) = (self.inode(header.nodeid)?.file, &self.client);
+        // A call that was given up may still change the directory.
+        let is_sure = client.session_live() && !client.chan.has_doubts();
+        if let Some(entries) = client.meta.entries(dir, cookie, ENTRIES_MAX).filter(|_| is_sure) {
+            self.device.reply(header.unique, &self.dirents(header, dir, &entries, room));
+            return Ok(());
+        }
+        // Behind the first page the kernel asks in this way only if somebody has looked at files there.
+        let plus = header.opcode == abi::READDIRPLUS && cookie != 0;
+        let op = proto::ReadDir { dir: Some(dir.into()), cookie, max_bytes: room.min(READDIR_BYTES), plus };
+        let (asked, header) = (client.meta.ask(), *header);
+        self.call(caller(&header, 0), Op::Readdir(op), move |meta, outcome| {
+            // One that was removed while it was open says what a local one does, and libraries take that for its end.
+            let reply =
+                check(outcome?).map_err(|errno| if errno == Errno::STALE { Errno::NOENT } else { errno })?;
+            let Some(Body::Dir(page)) = reply.body else { return Err(Errno::PROTO) };
+            if reply.lease && is_sure {
+                // A kernel that has older attributes has to be told the new ones before they are lent.
+                let is_new = |file| meta.client.inodes.by_file(file).is_none();
+                meta.client.meta.learn_page(asked, (dir, cookie), &page, is_new);
+            }
+            Ok(meta.dirents(&header, dir, &page.entries, room))
+        });
+        Ok(())
+    }
+
+    /// The answer to READDIR or READDIRPLUS, with as many entries as fit into `room` bytes.
+    fn dirents(&self, header: &InHeader, dir: FileId, entries: &[proto::DirEntry], room: u32) -> Vec<u8> {
+        let in_front = if header.opcode == abi::READDIRPLUS { abi::ENTRY_OUT_BYTES } else { 0 };
+        let mut out = Vec::new();
+        for entry in entries {
+            if out.len() + in_front + abi::dirent_bytes(entry.name.len()) > room as usize {
+                break;
+            }
+            if in_front > 0 {
+                let whole = self.whole_entry(InDir { dir, name: &entry.name }, header.pid);
+                out.extend_from_slice(whole.as_deref().unwrap_or(&[0; abi::ENTRY_OUT_BYTES]));
+            }
+            abi::put_dirent(&mut out, entry);
+        }
+        out
     }
 
     fn getattr(&self, header: &InHeader) -> Result<(), Errno> {
@@ -323,6 +390,7 @@ impl Meta {
         if flags & O_TRUNC != 0 && self.client.lost.bars_write(who, inode.file) {
             return Err(Errno::IO);
         }
+        self.client.meta.opens(inode.nodeid);
         let handle = self.client.new_handle(header.unique);
         let op = proto::Open { file: Some(inode.file.into()), flags, handle, reclaim: false, kill_suidgid };
         self.call(who, Op::Open(op), move |meta, outcome| {
@@ -409,14 +477,18 @@ impl Meta {
             return Err(Errno::NODATA);
         }
         let inode = self.inode(header.nodeid)?;
+        // As NFS without labels says it. ls(1) then does not ask for each file.
+        let missing = if get.name == SELINUX_LABEL { Errno::OPNOTSUPP } else { Errno::NODATA };
         // The kernel keeps ACLs, so they count as lent whatever the answer is.
         if self.client.lend_attr(&inode).is_some_and(|attr| attr.lacks_xattr(get.name)) {
-            return Err(Errno::NODATA);
+            return Err(missing);
         }
         let room = get.room;
         let op =
             proto::GetXattr { file: Some(inode.file.into()), name: bytes::Bytes::copy_from_slice(get.name) };
-        self.call(caller(header, 0), Op::Getxattr(op), move |_, outcome| xattr_out(room, outcome?));
+        self.call(caller(header, 0), Op::Getxattr(op), move |_, outcome| {
+            xattr_out(room, outcome?).map_err(|errno| if errno == Errno::NODATA { missing } else { errno })
+        });
         Ok(())
     }
 

@@ -3,7 +3,8 @@
 //! For each READ or WRITE that a held layout allows, in direct mode, on one extent:
 //! * while nothing else waits, the I/O is done in line (a blocking pread costs less than anything
 //!   asynchronous), and another thread takes the pump over when that takes long ([`super::standby`]);
-//! * as soon as something else waits or is in flight, it goes to io_uring, and the reply goes out on completion.
+//! * as soon as something else waits or is in flight, it goes to io_uring, and the reply goes out on completion;
+//! * when much is in flight, other threads do that ([`super::lanes`]).
 //!
 //! What smbd does with blocks of the LUN for another node goes the same way, if that node has the right now.
 //! What it does with a control connection is answered by a network thread, in which nothing waits.
@@ -18,9 +19,11 @@
 use super::abi;
 use super::device::{Device, IO_BYTES_MAX};
 use super::ends::Ends;
+use super::flight::{Flight, LARGE_BYTES};
 use super::handshake;
 use super::hidden::{Hidden, Target};
 use super::hot::{Holds, Hot, caller, span};
+use super::lanes::Lanes;
 use super::locks;
 use super::meta::Meta;
 use super::redirect::Redirect;
@@ -38,13 +41,12 @@ use crate::pool::Pool;
 use abi::{InHeader, IoIn, LkIn};
 use csv_coordinator::SmbRight;
 use csv_layout::cache::Segment;
-use csv_lun::{AlignedBuf, Lun, LunError, Ring, RingIo};
+use csv_lun::{AlignedBuf, Lun, LunError};
 use csv_types::{ByteRange, FS_BLOCK_BYTES, LunOffset};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use rustix::time::Timespec;
-use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -52,14 +54,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// I/Os in flight at once, at most: as many as the kernel sends by itself, see [`super::fs`].
-const RING_ENTRIES: u32 = 1024;
 /// Requests taken before completions are looked at again.
 const BATCH: usize = 64;
-/// From this size on an I/O is submitted and answered by itself and not with its batch, in bytes: copying its data takes
-/// as long as the LUN needs for it, and the LUN should have something to do meanwhile.
-const LARGE_BYTES: usize = 128 << 10;
-
 /// Up to this size the data of a write is copied once more, in bytes.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
@@ -85,15 +81,12 @@ pub(crate) struct Pump {
     redirect: Redirect,
     meta: Meta,
     lun: Option<Arc<Lun>>,
-    ring: Option<Ring>,
+    flight: Flight,
+    lanes: Lanes,
     /// Readable when somebody waits for the pump: see [`crate::client::turns`].
     asked: Option<OwnedFd>,
     /// Who has asked, until no request is found any more.
     turn: Turn,
-    jobs: Vec<Option<Hot>>,
-    free_jobs: Vec<usize>,
-    /// Finished, and not answered yet.
-    done: VecDeque<RingIo>,
     segments: Vec<Segment>,
     /// The inode of the last request: most I/O comes in runs.
     last: Option<Arc<Inode>>,
@@ -151,12 +144,10 @@ impl Pump {
             fuser,
             meta_pool,
             meta,
-            ring: None,
+            flight: Flight::default(),
+            lanes: Lanes::default(),
             asked: None,
             turn: Turn::default(),
-            jobs: (0..RING_ENTRIES).map(|_| None).collect(),
-            free_jobs: (0..RING_ENTRIES as usize).rev().collect(),
-            done: VecDeque::new(),
             segments: Vec::new(),
             last: None,
             last_replaced: 0,
@@ -175,6 +166,9 @@ impl Pump {
             Ok(asked) => self.asked = Some(asked),
             Err(error) => tracing::warn!(%error, "locks of closed files may be held for a moment longer"),
         }
+        if let Some(lun) = &self.lun {
+            self.lanes = Lanes::start(lun, &self.ends);
+        }
         let standby = Standby::default();
         std::thread::scope(|threads| {
             let second = std::thread::Builder::new().name("fuse-pump-2".into());
@@ -191,18 +185,12 @@ impl Pump {
         let (mut next, mut late) = (first, false);
         while let Some(mut pump) = next.take().or_else(|| standby.take(late)) {
             // A ring belongs to the thread that made it. The one before has nothing in flight.
-            pump.ring = pump.new_ring();
+            pump.flight = pump.lun.clone().map(Flight::new).unwrap_or_default();
             if pump.take_requests(standby) {
                 return standby.end();
             }
             late = true;
         }
-    }
-
-    fn new_ring(&self) -> Option<Ring> {
-        Ring::new(self.lun.clone()?, RING_ENTRIES)
-            .inspect_err(|error| tracing::warn!(%error, "no io_uring: direct I/O is slower than it could be"))
-            .ok()
     }
 
     /// Until the connection is over: true; or until another thread has taken the pump.
@@ -224,7 +212,7 @@ impl Pump {
                         self.request(&head, &mut payload, size);
                         if self.deferred.as_ref().is_some_and(|hot| hot.block_len >= LARGE_BYTES) {
                             self.start_deferred_async();
-                            self.submit();
+                            self.flight.submit();
                             break;
                         }
                         // The first after a sleep is most likely alone, and asking first would cost as much as it
@@ -310,7 +298,7 @@ impl Pump {
 
     /// Is nothing in flight?
     fn is_idle(&self) -> bool {
-        self.done.is_empty() && self.ring.as_ref().is_none_or(|ring| ring.in_flight() == 0)
+        self.flight.len() == 0 && self.lanes.are_idle()
     }
 
     fn over(&mut self, error: Errno) {
@@ -318,12 +306,7 @@ impl Pump {
             tracing::error!(%error, "reading /dev/fuse failed; the mount ends");
         }
         self.start_deferred_async();
-        while !self.is_idle() {
-            if let Some(ring) = self.ring.as_mut().filter(|_| self.done.is_empty()) {
-                let _ = ring.wait();
-            }
-            self.complete();
-        }
+        self.flight.drain(&self.ends);
     }
 
     fn new_payload(&self) -> AlignedBuf {
@@ -343,9 +326,7 @@ impl Pump {
     fn sleep(&self) {
         let mut fds = vec![PollFd::new(&self.device, PollFlags::IN)];
         fds.extend(self.asked.as_ref().map(|asked| PollFd::new(asked, PollFlags::IN)));
-        if let Some(ring) = self.ring.as_ref().filter(|ring| ring.in_flight() > 0) {
-            fds.push(PollFd::from_borrowed_fd(ring.as_fd(), PollFlags::IN));
-        }
+        fds.extend(self.flight.waits_for().map(|ring| PollFd::from_borrowed_fd(ring, PollFlags::IN)));
         let mut timeout = self.signals.due_in();
         if let Some(replies) = self.redirect.waits_for() {
             fds.push(PollFd::from_borrowed_fd(replies.as_fd(), PollFlags::IN));
@@ -645,57 +626,21 @@ impl Pump {
         }
     }
 
-    fn push(&mut self, mut hot: Hot) {
-        let (Some(ring), Some(slot)) = (&mut self.ring, self.free_jobs.pop()) else {
-            return self.ends.redo(hot);
-        };
-        let buf = std::mem::replace(&mut hot.buf, AlignedBuf::new(0));
-        let pushed = match hot.write {
-            true => ring.write(slot as u64, buf, hot.block_len, hot.place.clone()),
-            false => ring.read(slot as u64, buf, hot.block_len, hot.place.clone()),
-        };
-        match pushed {
-            Ok(()) => self.jobs[slot] = Some(hot),
-            Err(refused) => {
-                self.free_jobs.push(slot);
-                hot.buf = refused.buf;
-                tracing::debug!(error = %refused.error, "not taken by the ring");
-                self.ends.redo(hot);
-            }
+    fn push(&mut self, hot: Hot) {
+        if let Some(hot) = self.lanes.offer(hot, self.flight.len()) {
+            self.flight.push(hot, &self.ends);
         }
     }
 
     /// Submits what is queued and answers what is finished. True when something was.
     fn complete(&mut self) -> bool {
-        let Some(ring) = &mut self.ring else { return false };
-        if self.done.is_empty()
-            && ring.in_flight() > 0
-            && let Err(error) = ring.completions(&mut self.done)
-        {
-            tracing::error!(%error, "io_uring");
-        }
-        let mut any = false;
-        while let Some(io) = self.done.pop_front() {
-            any = true;
-            let slot = usize::try_from(io.token).unwrap_or(usize::MAX);
-            if let Some(mut hot) = self.jobs.get_mut(slot).and_then(Option::take) {
-                self.free_jobs.push(slot);
-                hot.buf = io.buf;
-                let large = hot.len >= LARGE_BYTES;
-                self.finish(hot, io.result);
-                if large {
-                    break;
-                }
+        self.lanes.wake();
+        self.flight.complete(|hot, result| {
+            let own = hot.for_other.is_none();
+            if self.ends.finish(hot, result) {
+                self.spins = own;
             }
-        }
-        any
-    }
-
-    fn submit(&mut self) {
-        // What is not taken now stays queued for `complete`.
-        if let Some(Err(error)) = self.ring.as_mut().map(Ring::submit) {
-            tracing::debug!(%error, "io_uring does not take more now");
-        }
+        })
     }
 
     fn finish(&mut self, hot: Hot, result: Result<(), LunError>) {

@@ -1,0 +1,183 @@
+//! Threads that submit and answer direct I/O for the pump when the queue is deep (decision 053).
+//!
+//! The pump alone reads requests and takes their layouts, so they keep their order. A lane gets an I/O that needs no thought any
+//! more, and does what costs most of it: the block layer, and the answer that wakes the program.
+
+use super::ends::Ends;
+use super::flight::Flight;
+use super::hot::Hot;
+use csv_lun::Lun;
+use parking_lot::Mutex;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::JoinHandle;
+
+/// The pump cannot keep more lanes busy.
+const LANES_MAX: usize = 4;
+/// The pump and the program that asks need so many processors.
+const PROCESSORS_LEFT: usize = 2;
+/// With so many I/Os under way a thread gets help. Below that, waking another one costs more than it saves.
+const DEPTH: usize = 16;
+
+#[derive(Debug, Default)]
+struct Inbox {
+    /// The kernel bounds their number, by its requests in flight.
+    waiting: Vec<Hot>,
+    is_asleep: bool,
+    is_over: bool,
+}
+
+#[derive(Debug)]
+struct Lane {
+    inbox: Mutex<Inbox>,
+    bell: OwnedFd,
+    /// I/Os that it was given and has not answered.
+    load: AtomicUsize,
+}
+
+/// The pump's side of its lanes. Dropping it waits for their I/O.
+#[derive(Debug, Default)]
+pub(super) struct Lanes {
+    lanes: Vec<Arc<Lane>>,
+    threads: Vec<JoinHandle<()>>,
+    /// Some lane was given something and may not know it.
+    has_news: bool,
+}
+
+impl Lanes {
+    /// Starts as many as the machine has processors for. A lab may ask for another number.
+    pub(super) fn start(lun: &Arc<Lun>, ends: &Arc<Ends>) -> Lanes {
+        let spare =
+            std::thread::available_parallelism().map_or(0, |all| all.get().saturating_sub(PROCESSORS_LEFT));
+        let wanted =
+            std::env::var("CSV_LAB_LANES").ok().and_then(|lanes| lanes.parse().ok()).unwrap_or(spare);
+        let mut lanes = Lanes::default();
+        if let Err(error) = (0..wanted.min(LANES_MAX)).try_for_each(|_| lanes.add(lun.clone(), ends.clone()))
+        {
+            tracing::warn!(%error, "cannot start a thread: deep queues of direct I/O are slower than they could be");
+        }
+        lanes
+    }
+
+    fn add(&mut self, lun: Arc<Lun>, ends: Arc<Ends>) -> std::io::Result<()> {
+        let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let lane = Arc::new(Lane { inbox: Mutex::default(), bell, load: AtomicUsize::new(0) });
+        let (own, thread) = (lane.clone(), std::thread::Builder::new().name("fuse-lane".into()));
+        self.threads.push(thread.spawn(move || own.run(Flight::new(lun), &ends))?);
+        self.lanes.push(lane);
+        Ok(())
+    }
+
+    fn loads(&self) -> impl Iterator<Item = usize> + Clone {
+        self.lanes.iter().map(|lane| lane.load.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn are_idle(&self) -> bool {
+        self.loads().all(|load| load == 0)
+    }
+
+    /// Takes an I/O, or gives it back when the pump, which has `pump_load` under way, should do it itself.
+    pub(super) fn offer(&mut self, hot: Hot, pump_load: usize) -> Option<Hot> {
+        let Some(chosen) = choose(pump_load, self.loads()) else { return Some(hot) };
+        self.lanes[chosen].load.fetch_add(1, Ordering::Relaxed);
+        self.lanes[chosen].inbox.lock().waiting.push(hot);
+        self.has_news = true;
+        None
+    }
+
+    /// Wakes those that were given something while they slept.
+    pub(super) fn wake(&mut self) {
+        if std::mem::take(&mut self.has_news) {
+            self.lanes.iter().for_each(|lane| lane.wake());
+        }
+    }
+}
+
+impl Drop for Lanes {
+    fn drop(&mut self) {
+        for (lane, thread) in self.lanes.iter().zip(self.threads.drain(..)) {
+            lane.inbox.lock().is_over = true;
+            lane.wake();
+            // A panic there has ended the process.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Which lane gets the next I/O; `None` for the pump. As few as possible work, so that each has batches.
+fn choose(pump_load: usize, loads: impl Iterator<Item = usize> + Clone) -> Option<usize> {
+    if pump_load + loads.clone().sum::<usize>() < DEPTH {
+        return None;
+    }
+    loads.enumerate().min_by_key(|(_, load)| load / DEPTH).map(|(lane, _)| lane)
+}
+
+impl Lane {
+    fn wake(&self) {
+        let mut inbox = self.inbox.lock();
+        if (inbox.is_over || !inbox.waiting.is_empty()) && std::mem::take(&mut inbox.is_asleep) {
+            drop(inbox);
+            // The counter cannot run over.
+            let _ = rustix::io::write(&self.bell, &1_u64.to_ne_bytes());
+        }
+    }
+
+    fn run(&self, mut flight: Flight, ends: &Ends) {
+        let mut taken = Vec::new();
+        loop {
+            let is_over = {
+                let mut inbox = self.inbox.lock();
+                std::mem::swap(&mut inbox.waiting, &mut taken);
+                inbox.is_asleep = false;
+                inbox.is_over
+            };
+            let load = flight.len() + taken.len();
+            taken.drain(..).for_each(|hot| flight.push(hot, ends));
+            if is_over {
+                return flight.drain(ends);
+            }
+            flight.submit();
+            let has_answered = flight.complete(|hot, result| {
+                ends.finish(hot, result);
+            });
+            self.load.fetch_sub(load - flight.len(), Ordering::Relaxed);
+            if !has_answered {
+                self.sleep(&flight);
+            }
+        }
+    }
+
+    fn sleep(&self, flight: &Flight) {
+        {
+            let mut inbox = self.inbox.lock();
+            if inbox.is_over || !inbox.waiting.is_empty() {
+                return;
+            }
+            inbox.is_asleep = true;
+        }
+        let mut fds = vec![PollFd::new(&self.bell, PollFlags::IN)];
+        fds.extend(flight.waits_for().map(|ring| PollFd::from_borrowed_fd(ring, PollFlags::IN)));
+        // Whatever ends this, the loop looks at everything.
+        let _ = poll(&mut fds, None);
+        if !fds[0].revents().is_empty() {
+            let _ = rustix::io::read(&self.bell, &mut [0; 8]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lanes_are_filled_one_by_one_and_only_under_a_deep_queue() {
+        let chosen = |pump_load, loads: &[usize]| choose(pump_load, loads.iter().copied());
+        assert_eq!(chosen(500, &[]), None);
+        assert_eq!(chosen(3, &[2, 0]), None);
+        assert_eq!(chosen(DEPTH, &[2, 0]), Some(0));
+        assert_eq!(chosen(0, &[DEPTH, 0]), Some(1));
+        assert_eq!(chosen(0, &[3 * DEPTH, 2 * DEPTH, 4 * DEPTH]), Some(1));
+    }
+}
