@@ -25,7 +25,7 @@ help:
 	@echo "make fuzz       nonsense to everything that listens, FUZZ_SECONDS (60)"
 	@echo "make check      format, lints and documentation only"
 	@echo "make bench      full benchmark, report in out/bench.html"
-	@echo "make bench-peers  the same jobs on GlusterFS too, report in out/bench-peers.html; then bench-guests"
+	@echo "make bench-peers  bench-guests, and the same jobs on GlusterFS too; report in out/bench-peers.html"
 	@echo "make bench-guests  attached disks and OCFS2, in virtual machines"
 	@echo "make build      release build of all programs"
 	@echo "make man        manual pages of csvctl, in out/man"
@@ -94,16 +94,14 @@ bench: build
 	@mkdir -p out
 	@$(SUDO) $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
 
-bench-peers: build
-	@scripts/deps.sh peers
-	@mkdir -p out
+bench-peers: bench-guests
 	@$(SUDO) scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) --modes coordinator,direct,glusterfs \
-		--html out/bench-peers.html --out out/bench-peers.json --glusterfs
-	@$(MAKE) --no-print-directory bench-guests
+		--html out/bench-peers.html --out out/bench-peers.json --guests out/bench-guests.json --glusterfs
 
 bench-guests: build
 	@scripts/deps.sh guests peers
-	$(SUDO) $(CARGO) test --release --workspace --test guests -- --ignored --nocapture speed
+	@mkdir -p out && echo {} > out/bench-guests.json
+	CSV_BENCH_OUT=$(CURDIR)/out/bench-guests.json $(SUDO) $(CARGO) test --release --workspace --test guests -- --ignored --nocapture speed
 
 man: build
 	@$(CSVCTL) man out/man

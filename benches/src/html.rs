@@ -11,11 +11,22 @@ td,th{padding:.2rem .6rem;text-align:right;border-bottom:1px solid #ddd}td:nth-c
 svg text{font:12px system-ui,sans-serif;fill:#222}dt{font-weight:600;float:left;width:8rem}dd{margin-left:8.5rem}";
 
 const BAR_HEIGHT: usize = 22;
-const BAR_LEFT: f64 = 130.0;
+const BAR_LEFT: f64 = 170.0;
 const BAR_WIDTH: f64 = 480.0;
 
+/// What `make bench-guests` has measured: for each job, the operations per second of each way to do it.
+pub(crate) type InGuests = std::collections::BTreeMap<String, Vec<(String, f64)>>;
+
+struct Bar {
+    label: String,
+    rate: f64,
+    /// The rate in words.
+    text: String,
+    colour: &'static str,
+}
+
 /// The whole page.
-pub(crate) fn page(outcome: &Outcome) -> String {
+pub(crate) fn page(outcome: &Outcome, guests: &InGuests) -> String {
     let mut html = String::new();
     html.push_str("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
     let _ = write!(html, "<title>csvfs benchmark</title><style>{STYLE}</style></head><body>");
@@ -28,6 +39,16 @@ pub(crate) fn page(outcome: &Outcome) -> String {
         chart(job, &rows, &mut html);
     }
     table(outcome, &mut html);
+    for (job, ways) in guests {
+        let bar = |(way, rate): &(String, f64)| Bar {
+            label: way.clone(),
+            rate: *rate,
+            text: format!("{rate:.1}/s"),
+            colour: colour(ModeName::Direct),
+        };
+        let what = "Virtual machines with a SCSI disk between them; without KVM their processors decide";
+        draw(&format!("In guests: {job}"), what, &ways.iter().map(bar).collect::<Vec<_>>(), &mut html);
+    }
     html.push_str("</body></html>\n");
     html
 }
@@ -49,18 +70,8 @@ fn facts(outcome: &Outcome, html: &mut String) {
 }
 
 fn chart(job: Job, rows: &[&Row], html: &mut String) {
-    let most = rows.iter().map(|row| row.iops).fold(0.0, f64::max);
-    let height = rows.len() * BAR_HEIGHT;
     let what = job.to_possible_value().and_then(|value| value.get_help().map(ToString::to_string));
-    let what = escape(&what.unwrap_or_default().replace('`', ""));
-    let _ = write!(
-        html,
-        "<h2>{job}</h2><p>{what}. A longer bar is faster.</p><svg role=\"img\" aria-label=\"{job}\" width=\"860\" height=\"{height}\" viewBox=\"0 0 860 {height}\">"
-    );
-    for (at, row) in rows.iter().enumerate() {
-        let top = at * BAR_HEIGHT;
-        let width = if most > 0.0 { row.iops / most * BAR_WIDTH } else { 0.0 };
-        let text = top + BAR_HEIGHT - 7;
+    let bar = |row: &&Row| {
         let rate = match row.bw_bytes_per_s {
             Some(bw) if row.iops > 0.0 && bw / row.iops > 65_536.0 => {
                 format!("{:.0} MiB/s", bw / 1_048_576.0)
@@ -70,15 +81,31 @@ fn chart(job: Job, rows: &[&Row], html: &mut String) {
             None => format!("{:.0} ops/s", row.iops),
         };
         let ratio = row.ratio_to_raw.map_or(String::new(), |ratio| format!(", {:.0}% of raw", ratio * 100.0));
+        Bar { label: row.mode.to_string(), rate: row.iops, text: rate + &ratio, colour: colour(row.mode) }
+    };
+    let bars: Vec<Bar> = rows.iter().map(bar).collect();
+    draw(&job.to_string(), &what.unwrap_or_default().replace('`', ""), &bars, html);
+}
+
+fn draw(title: &str, what: &str, bars: &[Bar], html: &mut String) {
+    let most = bars.iter().map(|bar| bar.rate).fold(0.0, f64::max);
+    let (title, what, height) = (escape(title), escape(what), bars.len() * BAR_HEIGHT);
+    let _ = write!(
+        html,
+        "<h2>{title}</h2><p>{what}. A longer bar is faster.</p><svg role=\"img\" aria-label=\"{title}\" width=\"860\" height=\"{height}\" viewBox=\"0 0 860 {height}\">"
+    );
+    for (at, Bar { label, rate, text, colour }) in bars.iter().enumerate() {
+        let top = at * BAR_HEIGHT;
+        let width = if most > 0.0 { rate / most * BAR_WIDTH } else { 0.0 };
+        let line = top + BAR_HEIGHT - 7;
         let _ = write!(
             html,
-            "<text x=\"{}\" y=\"{text}\" text-anchor=\"end\">{}</text><rect x=\"{BAR_LEFT}\" y=\"{}\" width=\"{width:.1}\" \
-             height=\"{}\" fill=\"{}\"/><text x=\"{:.1}\" y=\"{text}\">{rate}{ratio}</text>",
+            "<text x=\"{}\" y=\"{line}\" text-anchor=\"end\">{}</text><rect x=\"{BAR_LEFT}\" y=\"{}\" width=\"{width:.1}\" \
+             height=\"{}\" fill=\"{colour}\"/><text x=\"{:.1}\" y=\"{line}\">{text}</text>",
             BAR_LEFT - 8.0,
-            row.mode,
+            escape(label),
             top + 2,
             BAR_HEIGHT - 5,
-            colour(row.mode),
             BAR_LEFT + width + 8.0,
         );
     }
@@ -146,7 +173,7 @@ mod tests {
 
     #[test]
     fn page_is_self_contained_and_escaped() {
-        let html = page(&outcome());
+        let html = page(&outcome(), &InGuests::new());
         assert_eq!(html.matches("<svg").count(), 2);
         assert_eq!(html.matches("<tr>").count(), 1 + 6);
         assert!(html.contains("&lt;model&gt;") && !html.contains("<model>"));

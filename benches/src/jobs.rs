@@ -57,12 +57,16 @@ pub(crate) enum Job {
     #[value(name = "alloc-seqwrite-1m")]
     #[serde(rename = "alloc-seqwrite-1m")]
     AllocSeqwrite1m,
+    /// The same first writes until they are durable, on the raw LUN too.
+    AllocSynced,
     /// Create and close empty files in one directory.
     Create,
     /// stat of each of those files, once.
     Stat,
     /// stat of those files in turn, for a second.
     StatAgain,
+    /// stat of one of those files, for a second.
+    StatOne,
     /// Unlink of known files.
     Unlink,
     /// Create and close empty files in 16 threads, each in a directory of its own.
@@ -88,7 +92,7 @@ pub(crate) struct Shape {
 
 impl Job {
     /// Every job, in the order of the report.
-    pub(crate) const ALL: [Job; 15] = [
+    pub(crate) const ALL: [Job; 17] = [
         Job::RandreadQd1,
         Job::RandwriteQd1,
         Job::RandreadQd32,
@@ -96,9 +100,11 @@ impl Job {
         Job::Seqread1m,
         Job::Seqwrite1m,
         Job::AllocSeqwrite1m,
+        Job::AllocSynced,
         Job::Create,
         Job::Stat,
         Job::StatAgain,
+        Job::StatOne,
         Job::Unlink,
         Job::Create16,
         Job::SmallFile,
@@ -107,11 +113,16 @@ impl Job {
     ];
 
     /// These work on the same files, in this order.
-    pub(crate) const ON_FILES: [Job; 4] = [Job::Create, Job::Stat, Job::StatAgain, Job::Unlink];
+    pub(crate) const ON_FILES: [Job; 5] = [Job::Create, Job::Stat, Job::StatAgain, Job::StatOne, Job::Unlink];
 
     /// Is it one run of a program, of which people want to know the time and not a rate?
     pub(crate) fn is_program(self) -> bool {
         matches!(self, Job::LsAgain | Job::GitClone)
+    }
+
+    /// Does it write a new file, once?
+    pub(crate) fn allocates(self) -> bool {
+        matches!(self, Job::AllocSeqwrite1m | Job::AllocSynced)
     }
 
     /// The fio side of the job; `None` for the metadata jobs.
@@ -123,10 +134,11 @@ impl Job {
             Job::RandreadQd32 => shape("randread", 4096, 32, false),
             Job::RandwriteQd32 => shape("randwrite", 4096, 32, true),
             Job::Seqread1m => shape("read", 1 << 20, 8, false),
-            Job::Seqwrite1m | Job::AllocSeqwrite1m => shape("write", 1 << 20, 8, true),
+            Job::Seqwrite1m | Job::AllocSeqwrite1m | Job::AllocSynced => shape("write", 1 << 20, 8, true),
             Job::Create
             | Job::Stat
             | Job::StatAgain
+            | Job::StatOne
             | Job::Unlink
             | Job::Create16
             | Job::SmallFile

@@ -63,6 +63,9 @@ struct Args {
     /// Write a report in one HTML file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
+    /// Add to that report what `make bench-guests` has written to this file.
+    #[arg(long, value_name = "FILE", requires = "html")]
+    guests: Option<PathBuf>,
     /// Write the rows as JSON to a file, besides what is printed.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -160,6 +163,12 @@ fn run(args: &Args) -> anyhow::Result<()> {
     }
     let plan = Plan::new(args)?;
     fio::check_installed()?;
+    let guests = match &args.guests {
+        Some(path) => serde_json::from_slice(
+            &std::fs::read(path).with_context(|| format!("reading {}", path.display()))?,
+        )?,
+        None => html::InGuests::new(),
+    };
     let lab = lab::BenchLab::open(args.lab.as_deref())?;
     let result = rounds::measure(&lab, &plan);
     let down = lab.close();
@@ -169,7 +178,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         std::fs::write(path, format!("{text}\n")).with_context(|| format!("writing {}", path.display()))?;
     }
     if let Some(path) = &args.html {
-        let page = html::page(&outcome);
+        let page = html::page(&outcome, &guests);
         std::fs::write(path, page).with_context(|| format!("writing {}", path.display()))?;
     }
     let printed = if args.json { text } else { report::table(&outcome) };

@@ -55,11 +55,12 @@ pub(crate) fn run(args: &MetaArgs) -> anyhow::Result<()> {
 }
 
 fn measure(MetaArgs { dir, job, files, repository }: &MetaArgs) -> anyhow::Result<MetaResult> {
-    let stat = || each(dir, *files, |path| fs::symlink_metadata(path).map(drop));
+    let looked_at = if *job == Job::StatOne { 1 } else { *files };
+    let stat = || each(dir, looked_at, |path| fs::symlink_metadata(path).map(drop));
     match job {
         Job::Create => timed(|| each(dir, *files, create)),
         Job::Stat => timed(stat),
-        Job::StatAgain => timed(|| {
+        Job::StatAgain | Job::StatOne => timed(|| {
             let (begun, mut times_us) = (Instant::now(), Vec::new());
             while begun.elapsed() < STAT_AGAIN_FOR {
                 times_us.extend(stat()?);
@@ -83,7 +84,8 @@ fn measure(MetaArgs { dir, job, files, repository }: &MetaArgs) -> anyhow::Resul
         | Job::RandwriteQd32
         | Job::Seqread1m
         | Job::Seqwrite1m
-        | Job::AllocSeqwrite1m => bail!("{job} is a job for fio"),
+        | Job::AllocSeqwrite1m
+        | Job::AllocSynced => bail!("{job} is a job for fio"),
     }
 }
 

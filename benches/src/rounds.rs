@@ -187,7 +187,7 @@ impl Stage<'_> {
 
     fn fio(&self, job: Job, mode: ModeName, node: &str) -> anyhow::Result<(Sample, f64)> {
         let shape = job.shape().context("not a fio job")?;
-        let alloc = job == Job::AllocSeqwrite1m;
+        let alloc = job.allocates();
         let alloc_len = self.plan.alloc_bytes.min(self.region.len);
         let dir = self.dir(mode);
         let (target, extent) = match (mode == ModeName::Raw, alloc) {
@@ -203,8 +203,10 @@ impl Stage<'_> {
                 (target, Extent::OnceNew)
             }
         };
+        let mut argv = fio::argv(shape, &target, extent);
+        argv.extend((job == Job::AllocSynced).then(|| "--end_fsync=1".to_owned()));
         let before = Busy::now()?;
-        let text = self.lab.exec(node, &fio::argv(shape, &target, extent))?;
+        let text = self.lab.exec(node, &argv)?;
         let busy_us = Busy::now()?.since_us(before);
         if extent == Extent::OnceNew {
             self.lab.exec(node, &["rm", &target.path])?;
@@ -232,7 +234,7 @@ impl Stage<'_> {
     /// libsmbclient alone on the same stretch of the same file, by its name on the share; `None` for jobs without a
     /// counterpart.
     fn smb_library(&self, job: Job, node: &str) -> anyhow::Result<Option<(Sample, f64)>> {
-        let Some(shape) = job.shape().filter(|_| job != Job::AllocSeqwrite1m) else { return Ok(None) };
+        let Some(shape) = job.shape().filter(|_| !job.allocates()) else { return Ok(None) };
         let words = [
             ("--path", format!("{DIR}/data")),
             ("--op", shape.rw.to_owned()),

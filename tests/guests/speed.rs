@@ -18,7 +18,11 @@ const LIMIT: Duration = Duration::from_secs(600);
 const SPLINTERED_BYTES: u64 = 10_000 * 4096;
 const EXTENTS: [u64; 3] = [1, 100, 10_000];
 
+/// For each job, the operations per second of each way to do it. `csv-bench --guests` draws them.
+type Rates = std::collections::BTreeMap<String, Vec<(String, f64)>>;
+
 pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
+    let rates = &mut Rates::new();
     cluster::create(rig)?;
     splinter(rig)?;
     move_to(rig, "g1")?;
@@ -28,6 +32,7 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
         node.sh(&format!("dmsetup table $(basename {})-extents | sort -rnk2 | head -n 1", disk.device))?;
     let sector: u64 = table.split_whitespace().last().context("no table")?.parse()?;
     compare(
+        rates,
         node,
         &[
             ("the LUN", &format!("/dev/sda --offset={}", sector * 512)),
@@ -37,13 +42,21 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     )?;
     disk.detach()?;
     let disk = Attached::of(owner, "disk", "")?;
-    compare(owner, &[("file on the coordinator", &disk.image), ("attached disk there", &disk.device)])?;
+    compare(
+        rates,
+        owner,
+        &[("file on the coordinator", &disk.image), ("attached disk there", &disk.device)],
+    )?;
     disk.detach()?;
     switches(owner, node)?;
-    metadata(node, "csvfs", MOUNT)?;
+    metadata(rates, node, "csvfs", MOUNT)?;
     take_offline(rig)?;
     ctl(owner, &format!("volume remove {VOLUME}"))?;
-    ocfs2([owner, node])
+    ocfs2(rates, [owner, node])?;
+    if let Some(path) = std::env::var_os("CSV_BENCH_OUT") {
+        std::fs::write(path, serde_json::to_vec(rates)?)?;
+    }
+    Ok(())
 }
 
 /// Cuts every second piece out of longer files. FUSE does not carry that, so the file system is mounted by hand.
@@ -65,7 +78,7 @@ fn splinter(rig: &Rig) -> anyhow::Result<()> {
 }
 
 /// Runs each job on these files by turns, and prints the medians of their ratios to the first one.
-fn compare(node: &Vm, files: &[(&str, &str)]) -> anyhow::Result<()> {
+fn compare(rates: &mut Rates, node: &Vm, files: &[(&str, &str)]) -> anyhow::Result<()> {
     for (rw, depth) in JOBS {
         let round: String = files.iter().map(|(_, file)| format!(" --name=job --filename={file}")).collect();
         let jobs = fio(
@@ -81,6 +94,9 @@ fn compare(node: &Vm, files: &[(&str, &str)]) -> anyhow::Result<()> {
             values.sort_by(f64::total_cmp);
             values[values.len() / 2]
         };
+        let ways =
+            files.iter().enumerate().map(|(at, (way, _))| ((*way).to_owned(), median(&|round| round[at])));
+        rates.entry(format!("4k {rw}, depth {depth}")).or_default().extend(ways);
         let ratio = |at: usize| format!(", {} {:.2}", files[at].0, median(&|round| round[at] / round[0]));
         let ratios: String = (1..files.len()).map(ratio).collect();
         println!(
@@ -121,7 +137,7 @@ fn switches(owner: &Vm, node: &Vm) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn metadata(node: &Vm, system: &str, mount: &str) -> anyhow::Result<()> {
+fn metadata(rates: &mut Rates, node: &Vm, system: &str, mount: &str) -> anyhow::Result<()> {
     for (job, dir, files) in [
         ("create", "a", 200),
         ("stat-again", "a", 200),
@@ -131,13 +147,15 @@ fn metadata(node: &Vm, system: &str, mount: &str) -> anyhow::Result<()> {
     ] {
         let said: Value =
             serde_json::from_str(&node.sh(&format!("/csv/bin/csv-bench meta {mount}/{dir} {job} {files}"))?)?;
-        println!("speed: {system} {job}: {:.1}/s", said["ops_per_s"].as_f64().context("no rate")?);
+        let rate = said["ops_per_s"].as_f64().context("no rate")?;
+        println!("speed: {system} {job}: {rate:.1}/s");
+        rates.entry(job.to_owned()).or_default().push((system.to_owned(), rate));
     }
     Ok(())
 }
 
 /// OCFS2 with its defaults takes the LUN. The second node measures.
-fn ocfs2(nodes: [&Vm; 2]) -> anyhow::Result<()> {
+fn ocfs2(rates: &mut Rates, nodes: [&Vm; 2]) -> anyhow::Result<()> {
     let members: String =
         nodes.iter().map(|node| format!("o2cb add-node --ip {} peer {}; ", node.addr(), node.name)).collect();
     for node in nodes {
@@ -149,6 +167,6 @@ fn ocfs2(nodes: [&Vm; 2]) -> anyhow::Result<()> {
     nodes[0].start("yes | mkfs.ocfs2 -q --force -b 4K -N 2 -J size=16M /dev/sda", LIMIT)?.ok()?;
     nodes.iter().try_for_each(|node| node.sh("mount -t ocfs2 /dev/sda /mnt").map(drop))?;
     nodes[1].sh("dd if=/dev/zero of=/mnt/disk bs=1M count=16 conv=fsync")?;
-    compare(nodes[1], &[("OCFS2", "/mnt/disk")])?;
-    metadata(nodes[1], "OCFS2", "/mnt")
+    compare(rates, nodes[1], &[("OCFS2", "/mnt/disk")])?;
+    metadata(rates, nodes[1], "OCFS2", "/mnt")
 }
