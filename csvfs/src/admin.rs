@@ -83,7 +83,6 @@ pub(crate) fn ask_csvd(socket: &Path, request: &Request, limit: Duration) -> Res
         Answer::Ok => Ok(()),
         Answer::Error { message } => anyhow::bail!(message),
         other @ (Answer::Role { .. }
-        | Answer::Cluster { .. }
         | Answer::State { .. }
         | Answer::Map { .. }
         | Answer::Trimmed { .. }
@@ -147,7 +146,6 @@ fn handle(app: &Arc<App>, request: Request) -> Result<Answer> {
         Request::Events { after } => Ok(Answer::Events { events: app.client.events.after(after) }),
         Request::Role { order, .. } => app.role_order(order).map(|()| Answer::Ok),
         Request::RoleStatus { .. } => Ok(Answer::Role { status: app.role_status() }),
-        Request::Cluster { .. } => anyhow::bail!("csvfs knows nothing of the cluster; ask csvd"),
         Request::Fence { .. } => anyhow::bail!("csvfs fences nobody; ask csvd"),
         Request::News { .. } => anyhow::bail!("news are for csvd"),
         Request::Stop => {

@@ -1,14 +1,13 @@
 //! Asking csvd, with errors that tell what to do next.
 
-use crate::lab;
 use crate::output::rfc3339;
 use anyhow::{Context, anyhow, bail};
+use csv_admin::client::{self, ask_socket};
+use csv_admin::request;
+use csv_admin::request::{Answered, Ask};
 use csv_cluster::db::{Applied, ClusterDb, Command};
-use csv_types::admin::ClusterRequest;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::{LocalConfig, NodeFile};
-use csvd::client::{self, ClientError};
-use serde::de::DeserializeOwned;
 use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
@@ -35,7 +34,7 @@ impl Target {
     pub(crate) fn enter(&self) -> anyhow::Result<LocalConfig> {
         let implied = || -> Option<String> {
             let here = std::env::var_os("CSV_NODE").is_some() || self.config.exists();
-            match lab::names().ok()?.as_slice() {
+            match csv_lab::names().ok()?.as_slice() {
                 [only] if !here => Some(only.clone()),
                 _ => None,
             }
@@ -67,7 +66,7 @@ impl Target {
             return Ok(());
         }
         let args: Vec<OsString> = std::env::args_os().skip(1).collect();
-        let status = lab::exec_csvctl(&lab::Lab::load(lab)?, &self.on, &args)?;
+        let status = csv_lab::exec_csvctl(&csv_lab::Lab::load(lab)?, &self.on, &args)?;
         std::process::exit(status.into());
     }
 }
@@ -77,7 +76,7 @@ fn load_config(path: &Path) -> anyhow::Result<LocalConfig> {
         if e.kind() != ErrorKind::NotFound {
             return anyhow!("cannot read {}: {e}; run csvctl as root", path.display());
         }
-        let labs = lab::names().unwrap_or_default();
+        let labs = csv_lab::names().unwrap_or_default();
         let labs = match labs.as_slice() {
             [] => "or make a lab with `csvctl lab up`".to_owned(),
             names => format!("or choose one of the labs {} with --lab", names.join(", ")),
@@ -94,11 +93,9 @@ pub(crate) fn ask(config: &LocalConfig, request: &Request) -> anyhow::Result<Ans
 }
 
 /// Asks the csvd of this configuration about the cluster.
-pub(crate) fn ask_cluster(config: &LocalConfig, what: ClusterRequest) -> anyhow::Result<serde_json::Value> {
-    let answer = ask(config, &Request::Cluster { what })?;
-    let Answer::Cluster { data, stale_since_unix_ms } = answer else {
-        bail!("csvd answered {answer:?}; csvctl and csvd must be of one version")
-    };
+pub(crate) fn ask_cluster<R: Ask>(config: &LocalConfig, what: R) -> anyhow::Result<R::Answer> {
+    let Answered { data, stale_since_unix_ms } =
+        client::ask_cluster(&config.run_dir.join("csvd.sock"), what, ASK_LIMIT)?;
     if let Some(since_unix_ms) = stale_since_unix_ms {
         warn_stale(&config.node, since_unix_ms);
     }
@@ -116,51 +113,18 @@ fn warn_stale(node: &str, since_unix_ms: u64) {
     }
 }
 
-/// Asks about the cluster what has an answer of that type.
-pub(crate) fn ask_typed<T: DeserializeOwned>(
-    config: &LocalConfig,
-    what: ClusterRequest,
-) -> anyhow::Result<T> {
-    serde_json::from_value(ask_cluster(config, what)?)
-        .context("csvd's answer is not understood; csvctl and csvd must be of one version")
-}
-
 /// The cluster's database, without its secrets.
 pub(crate) fn database(config: &LocalConfig) -> anyhow::Result<ClusterDb> {
-    ask_typed(config, ClusterRequest::Db)
+    ask_cluster(config, request::Db {})
 }
 
 /// Gives the cluster a command; the answer says whether it changed anything.
 pub(crate) fn give(config: &LocalConfig, command: &Command) -> anyhow::Result<Applied> {
-    let command = serde_json::to_value(command)?;
-    ask_typed(config, ClusterRequest::Command { command })
+    let command = Box::new(command.clone());
+    ask_cluster(config, request::Command { command })
 }
 
 /// Gives the cluster a command.
 pub(crate) fn command(config: &LocalConfig, command: &Command) -> anyhow::Result<()> {
     give(config, command).map(drop)
-}
-
-/// Asks the csvd behind a socket.
-pub(crate) fn ask_socket(socket: &Path, request: &Request, limit: Duration) -> anyhow::Result<Answer> {
-    client::call(socket, request, limit).map_err(advise)
-}
-
-/// Adds what to do next.
-pub(crate) fn advise(error: ClientError) -> anyhow::Error {
-    let advice = match &error {
-        ClientError::Connect { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
-            "only root may ask csvd; run csvctl as root"
-        }
-        ClientError::Connect { .. } => {
-            "csvd is not running; start it with `csvd --config FILE`, in a lab \
-             with `csvctl lab restart NODE`"
-        }
-        ClientError::Unknown { .. } => {
-            "the request may have been carried out; look with `csvctl volume state` or `csvctl group list`, and repeat it if \
-             need be"
-        }
-        ClientError::Protocol { .. } | ClientError::Refused(_) => return error.into(),
-    };
-    anyhow!("{error}; {advice}")
 }

@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use clap::ValueEnum;
+pub(crate) use csv_admin::text::{duration_ms, duration_text, key_value};
 use csv_cluster::db::is_secret;
 use std::collections::BTreeMap;
 
@@ -25,14 +26,6 @@ pub(crate) fn on_off(text: &str) -> Result<bool, String> {
         "off" => Ok(false),
         _ => Err("it must be on or off".to_owned()),
     }
-}
-
-pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("it must be KEY=VALUE")?;
-    if key.is_empty() {
-        return Err("it must be KEY=VALUE, and there is no key before \"=\"".to_owned());
-    }
-    Ok((key.to_owned(), value.to_owned()))
 }
 
 /// A secret as an argument, which everybody on the machine can read, or `-` for a line of standard input.
@@ -78,44 +71,6 @@ pub(crate) fn names(text: &str) -> Result<Names, String> {
         return Err("there is no name before or after a comma".to_owned());
     }
     Ok(Names(names))
-}
-
-/// Units of a duration, greatest first.
-const UNITS_MS: [(&str, u64); 5] =
-    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-
-/// A duration such as `500ms`, `5s`, `3m`, `1h30m`, in milliseconds.
-pub(crate) fn duration_ms(text: &str) -> Result<u64, String> {
-    let wrong = || "it must be a number with its unit, such as 500ms, 5s, 3m or 1h".to_owned();
-    let mut rest = text;
-    let mut sum_ms: u64 = 0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-        let (number, tail) = rest.split_at(digits);
-        let letters = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, after) = tail.split_at(letters);
-        let of_unit = UNITS_MS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?.1;
-        let part: u64 = number.parse().map_err(|_| wrong())?;
-        let added = part.checked_mul(of_unit).and_then(|part| sum_ms.checked_add(part));
-        sum_ms = added.ok_or("it is too long")?;
-        rest = after;
-    }
-    if text.is_empty() { Err(wrong()) } else { Ok(sum_ms) }
-}
-
-/// As [`duration_ms`] reads it.
-pub(crate) fn duration_text(mut ms: u64) -> String {
-    if ms == 0 {
-        return "0s".to_owned();
-    }
-    let mut text = String::new();
-    for (unit, of_unit) in UNITS_MS {
-        if ms >= of_unit {
-            text += &format!("{}{unit}", ms / of_unit);
-            ms %= of_unit;
-        }
-    }
-    text
 }
 
 /// A duration, or the word `default`.

@@ -2,13 +2,13 @@
 
 use crate::admin;
 use crate::group::moves::{self, Order};
-use crate::names;
 use crate::output::table;
 use crate::wait;
 use anyhow::bail;
+use csv_admin::names;
+use csv_admin::request;
 use csv_cluster::db::{ClusterDb, MoveCause, MoveKind};
 use csv_cluster::groups::balance::{Balance, Move};
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ struct Outcome {
 /// Looks, and moves unless it is a dry run.
 pub(crate) fn run(config: &LocalConfig, args: BalanceArgs, json: bool) -> anyhow::Result<()> {
     let db = admin::database(config)?;
-    let found: Balance = admin::ask_typed(config, ClusterRequest::BalanceDryRun)?;
+    let found: Balance = admin::ask_cluster(config, request::BalanceDryRun {})?;
     if args.dry_run {
         if json {
             println!("{}", serde_json::to_string_pretty(&object(&db, &found))?);
@@ -133,7 +133,7 @@ fn object(db: &ClusterDb, found: &Balance) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
+    use csv_admin::testbed::{Bed, n};
     use csv_cluster::groups::balance::Kept;
 
     fn found() -> Balance {

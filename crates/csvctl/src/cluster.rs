@@ -4,16 +4,18 @@ use crate::admin::{self, Target};
 use crate::args::{key_value, on_off, secret};
 use crate::balance;
 use crate::drain;
-use crate::names::node_id;
 use crate::open_files;
 use crate::output::{rfc3339, table, tick};
 use crate::witness;
 use anyhow::{Context, bail};
 use clap::Subcommand;
+use csv_admin::client;
+use csv_admin::names::node_id;
+use csv_admin::request;
+use csv_admin::status::ClusterStatus;
 use csv_cluster::db::{Command, Settings, Witness};
-use csv_types::admin::{ClusterRequest, Request};
+use csv_types::admin::Request;
 use csv_types::config::LocalConfig;
-use csvd::status::ClusterStatus;
 use indicatif::ProgressBar;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -195,23 +197,22 @@ pub(crate) fn waiting(text: &'static str) -> ProgressBar {
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyhow::Result<()> {
     let config = target.enter()?;
-    let ask = |what| admin::ask_cluster(&config, what);
     match command {
         ClusterCommand::Create { name, settings, id } => {
             let bar = waiting("making the cluster");
-            let made = ask(ClusterRequest::Create { name: name.clone(), id, settings });
+            let made = admin::ask_cluster(&config, request::Create { name: name.clone(), id, settings });
             bar.finish_and_clear();
             made?;
             println!("cluster {name} is there; `csvctl cluster token` makes a token for the next node");
         }
         ClusterCommand::Token { minutes, uses } => {
-            let token = ask(ClusterRequest::Token { valid_s: minutes * 60, uses })?;
-            println!("{}", token.as_str().context("csvd answered no token")?);
+            let token = admin::ask_cluster(&config, request::Token { valid_s: minutes * 60, uses })?;
+            println!("{token}");
         }
         ClusterCommand::Join { token } => {
             let token = secret(token)?;
             let bar = waiting("joining");
-            let joined = ask(ClusterRequest::Join { token });
+            let joined = admin::ask_cluster(&config, request::Join { token });
             bar.finish_and_clear();
             joined?;
             println!("this node is in the cluster");
@@ -219,7 +220,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         ClusterCommand::Leave(args) => {
             open_files::wait(&config, &args)?;
             let bar = waiting("volumes move away");
-            let left = ask(ClusterRequest::Leave);
+            let left = admin::ask_cluster(&config, request::Leave {});
             bar.finish_and_clear();
             left?;
             println!("this node is in no cluster any more");
@@ -231,7 +232,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         ClusterCommand::Rejoin { token, discard } => {
             let token = secret(token)?;
             let bar = waiting("joining again");
-            let joined = ask(ClusterRequest::Rejoin { token, discard });
+            let joined = admin::ask_cluster(&config, request::Rejoin { token, discard });
             bar.finish_and_clear();
             joined?;
             println!("this node is in the cluster again");
@@ -239,7 +240,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         ClusterCommand::Restore { path, others_are_down } => {
             let path = std::path::absolute(path)?;
             let bar = waiting("restoring");
-            let restored = ask(ClusterRequest::Restore { path, others_are_down });
+            let restored = admin::ask_cluster(&config, request::Restore { path, others_are_down });
             bar.finish_and_clear();
             restored?;
             println!(
@@ -249,7 +250,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         ClusterCommand::Balance(args) => balance::run(&config, args, json)?,
         ClusterCommand::Validate(_) => bail!("validation is a command of its own"),
         ClusterCommand::Start(args) => witness::start(&config, &args)?,
-        ClusterCommand::Destroy => ask(ClusterRequest::Destroy).map(drop)?,
+        ClusterCommand::Destroy => admin::ask_cluster(&config, request::Destroy {})?,
         ClusterCommand::Status => print_status(&status(&config)?, json)?,
         ClusterCommand::Settings { key: Some(key), value: Some(value) } => {
             admin::command(&config, &Command::Setting { key, value })?;
@@ -260,7 +261,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         ClusterCommand::Backup { path } => {
             // csvd writes it, and has another directory.
             let path = std::path::absolute(path)?;
-            ask(ClusterRequest::Backup { path: path.clone() })?;
+            admin::ask_cluster(&config, request::Backup { path: path.clone() })?;
             println!("{} has the cluster's secrets in it; keep it as such", path.display());
         }
         ClusterCommand::UpdateLevel => {
@@ -279,16 +280,16 @@ pub(crate) fn run_node(command: NodeCommand, target: &Target, json: bool) -> any
     match command {
         NodeCommand::List => print_nodes(&status(&config)?, json),
         NodeCommand::Stop { open_files, groups_only } => {
-            let request = if groups_only {
-                Request::Cluster { what: ClusterRequest::StopGroups }
-            } else {
+            if !groups_only {
                 open_files::wait(&config, &open_files)?;
-                Request::Stop
+            }
+            let (bar, socket) = (waiting("moving groups and volumes away"), config.run_dir.join("csvd.sock"));
+            let stopped = match groups_only {
+                true => client::ask_cluster(&socket, request::StopGroups {}, STOP_LIMIT).map(drop),
+                false => client::ask_socket(&socket, &Request::Stop, STOP_LIMIT).map(drop),
             };
-            let bar = waiting("moving groups and volumes away");
-            let stopped = admin::ask_socket(&config.run_dir.join("csvd.sock"), &request, STOP_LIMIT);
             bar.finish_and_clear();
-            stopped.map(drop)
+            stopped
         }
         NodeCommand::Pause { node } => {
             admin::command(&config, &Command::NodePause { node: find(&node)?, drain: false })
@@ -340,7 +341,7 @@ pub(crate) fn run_db(command: &DbCommand, target: &Target) -> anyhow::Result<()>
     let config = target.enter()?;
     match command {
         DbCommand::Dump => {
-            let db = admin::ask_cluster(&config, ClusterRequest::Db)?;
+            let db = admin::ask_cluster(&config, request::Db {})?;
             println!("{}", serde_json::to_string_pretty(&db)?);
             Ok(())
         }
@@ -348,9 +349,7 @@ pub(crate) fn run_db(command: &DbCommand, target: &Target) -> anyhow::Result<()>
 }
 
 fn status(config: &LocalConfig) -> anyhow::Result<ClusterStatus> {
-    let data = admin::ask_cluster(config, ClusterRequest::Status)?;
-    serde_json::from_value(data)
-        .context("csvd's status is not understood; csvctl and csvd must be of one version")
+    admin::ask_cluster(config, request::Status {})
 }
 
 fn print_status(status: &ClusterStatus, json: bool) -> anyhow::Result<()> {

@@ -23,7 +23,7 @@ pub(crate) enum DiskCommand {
         /// The new file, on a volume.
         file: PathBuf,
         /// Its size, such as 40G.
-        #[arg(value_parser = crate::lab::parse_size)]
+        #[arg(value_parser = csv_lab::parse_size)]
         size: u64,
         /// Let it take space as it is written. Such an image is slower, and cannot be attached.
         #[arg(long)]

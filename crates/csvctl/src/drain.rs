@@ -3,11 +3,10 @@
 use crate::admin;
 use crate::output::Bar;
 use anyhow::bail;
+use csv_admin::request;
 use csv_cluster::db::{ClusterDb, GroupState};
 use csv_types::NodeId;
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::groups::Moving;
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -81,8 +80,8 @@ fn looks(config: &LocalConfig, node: NodeId, name: &str, bar: &Bar) -> anyhow::R
         }
         match &left.moving {
             Some(group) if look.is_multiple_of(ASK_EVERY) => {
-                let request = ClusterRequest::MoveProgress { group: group.clone() };
-                if let Ok(Some(moving)) = admin::ask_typed::<Moving>(config, request) {
+                let request = request::MoveProgress { group: group.clone() };
+                if let Ok(Some(moving)) = admin::ask_cluster(config, request) {
                     progress = (format!("; {group}: {}", moving.text), moving.percent);
                 }
             }
@@ -112,7 +111,7 @@ fn looks(config: &LocalConfig, node: NodeId, name: &str, bar: &Bar) -> anyhow::R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
+    use csv_admin::testbed::{Bed, n};
     use csv_cluster::db::Command;
 
     #[test]

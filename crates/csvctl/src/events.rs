@@ -1,11 +1,11 @@
 //! `csvctl events`: the cluster's log, or with `--local` what this node's csvd and csvfs decided or saw.
 
-use crate::admin::{self, Target, advise};
+use crate::admin::{self, Target};
 use crate::output::rfc3339;
 use anyhow::bail;
+use csv_admin::client::{Client, advise};
 use csv_types::admin::{Answer, Event, Request};
 use csv_types::config::LocalConfig;
-use csvd::client::Client;
 use std::io::{ErrorKind, Write, stdout};
 use std::time::Duration;
 

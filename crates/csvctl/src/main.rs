@@ -12,15 +12,11 @@ mod drain;
 mod events;
 mod group;
 mod host;
-mod lab;
 mod man;
-mod names;
 mod network;
 mod open_files;
 mod output;
 mod resource;
-#[cfg(test)]
-mod testbed;
 mod validate;
 mod vm;
 mod volume;
@@ -95,7 +91,7 @@ enum Command {
     Events(events::EventsArgs),
     /// A cluster on this one machine, for trying out and testing.
     #[command(subcommand)]
-    Lab(lab::LabCommand),
+    Lab(csv_lab::LabCommand),
     /// Print a completion script for a shell.
     Completions {
         /// The shell.
@@ -137,7 +133,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
         Command::Host(command) => host::run(&command, &target)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,
-        Command::Lab(command) => return lab::run(command, target.lab.as_deref(), cli.json),
+        Command::Lab(command) => return csv_lab::run(command, target.lab.as_deref(), cli.json),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut std::io::stdout());
         }
@@ -161,7 +157,7 @@ mod tests {
     fn command_line_is_consistent() {
         Cli::command().debug_assert();
         let cli = Cli::try_parse_from(["csvctl", "lab", "exec", "n1", "--", "ls", "-l"]).unwrap();
-        assert!(matches!(cli.command, Command::Lab(lab::LabCommand::Exec(_))));
+        assert!(matches!(cli.command, Command::Lab(csv_lab::LabCommand::Exec(_))));
         let cli = Cli::try_parse_from(["csvctl", "--lab", "x", "volume", "state", "--json"]).unwrap();
         assert!(cli.json && cli.lab.as_deref() == Some("x"));
     }

@@ -3,11 +3,11 @@
 use crate::admin::{self, Target};
 use crate::output::table;
 use anyhow::bail;
+use csv_admin::request;
+use csv_admin::status::{NetworkMember, NetworkStatus};
 use csv_cluster::db::Command;
 use csv_cluster::networks::{Traffic, UNUSED_KEY};
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::status::{NetworkMember, NetworkStatus};
 
 /// See the module's text.
 #[derive(Debug, clap::Subcommand)]
@@ -65,7 +65,7 @@ pub(crate) fn run(command: NetworkCommand, target: &Target, json: bool) -> anyho
 }
 
 fn networks(config: &LocalConfig) -> anyhow::Result<Vec<NetworkStatus>> {
-    admin::ask_typed(config, ClusterRequest::Networks)
+    admin::ask_cluster(config, request::Networks {})
 }
 
 /// One that nodes have in common.

@@ -2,14 +2,15 @@
 
 use crate::admin::{self, Target};
 use crate::args::Switch;
-use crate::names::{node_id, node_ids};
 use crate::output::{Bar, rfc3339, table};
 use crate::{volume_create, volume_grow, volume_locks, volume_wait};
 use anyhow::{Context, bail};
 use clap::Subcommand;
+use csv_admin::names::{node_id, node_ids};
+use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Command, Volume, VolumeState as DbState, control_key, stays_key};
 use csv_types::NodeId;
-use csv_types::admin::{Answer, ClusterRequest, ControlChoice, Request, VolumeState};
+use csv_types::admin::{Answer, ControlChoice, Request, VolumeState};
 use csv_types::config::LocalConfig;
 use serde_json::{Value, json};
 use std::fs;
@@ -196,7 +197,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         VolumeCommand::Add { name, preferred, lun } => {
             let config = target.enter()?;
             let lun = lun.map(std::path::absolute).transpose()?;
-            admin::ask_cluster(&config, ClusterRequest::AddVolume { name, preferred, lun }).map(drop)
+            admin::ask_cluster(&config, request::AddVolume { name, preferred, lun }).map(drop)
         }
         VolumeCommand::Remove { name } => remove(&target.enter()?, name),
         VolumeCommand::Move { name, node, to, no_wait } => {
@@ -222,7 +223,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
 }
 
 fn remove(config: &LocalConfig, name: String) -> anyhow::Result<()> {
-    let left: Vec<String> = admin::ask_typed(config, ClusterRequest::RemoveVolume { name })?;
+    let left: Vec<String> = admin::ask_cluster(config, request::RemoveVolume { name })?;
     for text in left {
         eprintln!("csvctl: the volume is removed, but {text}");
     }

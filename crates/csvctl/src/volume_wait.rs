@@ -3,10 +3,10 @@
 use crate::admin;
 use crate::output::Bar;
 use anyhow::{Context, bail};
+use csv_admin::client::ClientError;
+use csv_admin::request;
 use csv_cluster::db::ClusterDb;
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::client::ClientError;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use std::path::Path;
 use std::sync::mpsc::channel;
@@ -22,7 +22,7 @@ pub(crate) fn run(config: &LocalConfig, names: &[String], limit: Duration) -> an
     // A volume that was added on another node a moment ago is waited for as well.
     let mut knows_all = false;
     loop {
-        knows_all = knows_all || admin::ask_cluster(config, ClusterRequest::CatchUp).is_ok();
+        knows_all = knows_all || admin::ask_cluster(config, request::CatchUp {}).is_ok();
         let missing = match admin::database(config) {
             Ok(_) if !knows_all => vec!["word from the cluster's leader".to_owned()],
             Ok(db) => missing(config, &wanted(&db, names)?, deadline),

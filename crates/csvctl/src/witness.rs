@@ -1,8 +1,8 @@
 //! `csvctl quorum set --disk` and `--node`, `csvctl cluster start --force`: the witness, and the way out when quorum is lost for good.
 
 use crate::admin;
-use anyhow::{Context, bail};
-use csv_types::admin::ClusterRequest;
+use anyhow::bail;
+use csv_admin::request;
 use csv_types::config::LocalConfig;
 use std::io::{BufRead, IsTerminal, Write};
 use std::net::IpAddr;
@@ -27,10 +27,10 @@ pub(crate) fn set_disk(config: &LocalConfig, device: &Path, name: &str, force: b
     // csvd opens it, and has another directory.
     let device: PathBuf = std::path::absolute(device)?;
     let bar = crate::cluster::waiting("making the disk witness");
-    let request = ClusterRequest::MakeDiskWitness { device: device.clone(), name: name.to_owned(), force };
+    let request = request::MakeDiskWitness { device: device.clone(), name: name.to_owned(), force };
     let made = admin::ask_cluster(config, request);
     bar.finish_and_clear();
-    let warnings: Vec<String> = serde_json::from_value(made?).context("csvd's answer is not understood")?;
+    let warnings = made?;
     println!("{} is the disk witness {name} now", device.display());
     for warning in &warnings {
         eprintln!("WARNING: {warning}");
@@ -46,9 +46,8 @@ pub(crate) fn set_disk(config: &LocalConfig, device: &Path, name: &str, force: b
 
 /// Names a witness node and prints its token.
 pub(crate) fn set_node(config: &LocalConfig, addr: IpAddr, name: &str) -> anyhow::Result<()> {
-    let request = ClusterRequest::SetWitnessNode { name: name.to_owned(), addr, valid_s: TOKEN_VALID_S };
+    let request = request::SetWitnessNode { name: name.to_owned(), addr, valid_s: TOKEN_VALID_S };
     let token = admin::ask_cluster(config, request)?;
-    let token = token.as_str().context("csvd answered no token")?;
     println!(
         "the witness node is {name} ({addr}). There, with node = \"{name}\" and addr = \"{addr}\" in /etc/csv/csv.toml:"
     );
@@ -75,7 +74,7 @@ pub(crate) fn start(config: &LocalConfig, args: &StartArgs) -> anyhow::Result<()
         Some(name) => name.clone(),
         None => ask_name()?,
     };
-    admin::ask_cluster(config, ClusterRequest::ForceStart { name: name.clone() })?;
+    admin::ask_cluster(config, request::ForceStart { name: name.clone() })?;
     println!("{name} is being started on this node alone; see `csvctl cluster status`");
     Ok(())
 }

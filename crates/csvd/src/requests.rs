@@ -5,14 +5,14 @@ use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
 use crate::engine::{Engine, backup};
 use anyhow::{Context, Result, bail};
-use csv_cluster::db::{ClusterDb, Command, Witness};
+use csv_admin::request::{Ask, ClusterRequest};
+use csv_admin::status::{ClusterStatus, NodeStatus, QuorumStatus};
+use csv_cluster::db::{Applied, ClusterDb, Command, Witness};
 use csv_cluster::quorum::{VoterId as Voter, tolerates};
 use csv_lun::{Lun, LunOptions};
 use csv_raft::{Metrics, Role};
 use csv_types::VolumeId;
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::status::{ClusterStatus, NodeStatus, QuorumStatus};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,86 +26,66 @@ const ACK_AGE_MS_MAX: u64 = 2_000;
 
 /// Answers a request about the cluster.
 pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> {
+    use ClusterRequest as Is;
+    let engine = || daemon.engine();
     match request {
-        ClusterRequest::Create { name, id, settings } => {
-            daemon.create(&name, id, settings)?;
-            Ok(Value::Null)
+        Is::Create(ask) => reply(ask, |ask| daemon.create(&ask.name, ask.id, ask.settings)),
+        Is::Join(ask) => reply(ask, |ask| daemon.join(&ask.token)),
+        Is::Leave(ask) => reply(ask, |_| daemon.leave()),
+        Is::StopGroups(ask) => reply(ask, |_| daemon.stop_groups()),
+        Is::Destroy(ask) => reply(ask, |_| daemon.destroy()),
+        Is::Rejoin(ask) => reply(ask, |ask| daemon.rejoin(&ask.token, ask.discard)),
+        Is::Token(ask) => reply(ask, |ask| {
+            daemon.block_on(engine()?.make_token(Duration::from_secs(ask.valid_s), ask.uses))
+        }),
+        Is::Status(ask) => reply(ask, |_| Ok(status(&*engine()?))),
+        Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
+        Is::Command(ask) => reply(ask, |ask| order(daemon, *ask.command)),
+        Is::ResourceTypes(ask) => reply(ask, |ask| engine()?.resource_types(ask.kind.as_deref())),
+        Is::GroupsWaiting(ask) => reply(ask, |_| Ok(engine()?.groups_waiting())),
+        Is::CatchUp(ask) => {
+            reply(ask, |_| daemon.block_on(engine()?.see_all(LIMIT)).map_err(anyhow::Error::msg))
         }
-        ClusterRequest::Join { token } => daemon.join(&token).map(|()| Value::Null),
-        ClusterRequest::Leave => daemon.leave().map(|()| Value::Null),
-        ClusterRequest::StopGroups => daemon.stop_groups().map(|()| Value::Null),
-        ClusterRequest::Destroy => daemon.destroy().map(|()| Value::Null),
-        ClusterRequest::Rejoin { token, discard } => daemon.rejoin(&token, discard).map(|()| Value::Null),
-        ClusterRequest::Token { valid_s, uses } => {
-            let engine = daemon.engine()?;
-            let token = daemon.block_on(engine.make_token(Duration::from_secs(valid_s), uses))?;
-            Ok(Value::String(token))
+        Is::Networks(ask) => reply(ask, |_| Ok(engine()?.network_status())),
+        Is::Candidates(ask) => reply(ask, |ask| engine()?.candidates(&ask.group)),
+        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(engine()?.balance_dry_run())),
+        Is::Control(ask) => reply(ask, |ask| {
+            daemon.block_on(engine()?.control_resource(&ask.resource, ask.verb, ask.arguments))
+        }),
+        Is::MoveProgress(ask) => reply(ask, |ask| daemon.block_on(engine()?.move_progress(&ask.group))),
+        Is::MakeDiskWitness(ask) => {
+            reply(ask, |ask| daemon.block_on(engine()?.make_disk_witness(ask.device, ask.name, ask.force)))
         }
-        ClusterRequest::Status => Ok(serde_json::to_value(status(&*daemon.engine()?))?),
-        ClusterRequest::Db => {
-            let db = daemon.engine()?.db.read().without_secrets();
-            Ok(serde_json::to_value(&db)?)
+        Is::SetWitnessNode(ask) => {
+            reply(ask, |ask| set_witness_node(daemon, ask.name, ask.addr, Duration::from_secs(ask.valid_s)))
         }
-        ClusterRequest::Command { command } => {
-            let engine = daemon.engine()?;
-            let command: Command = serde_json::from_value(command).context("not a command")?;
-            if !is_for_administrators(&command, &engine.db.read()) {
-                bail!("this command is the engine's own");
-            }
-            daemon.block_on(engine.check_resource(&command))?;
-            let applied = daemon.block_on(engine.order(command, LIMIT))?;
-            Ok(serde_json::to_value(applied)?)
-        }
-        ClusterRequest::ResourceTypes { kind } => {
-            Ok(serde_json::to_value(daemon.engine()?.resource_types(kind.as_deref())?)?)
-        }
-        ClusterRequest::GroupsWaiting => Ok(serde_json::to_value(daemon.engine()?.groups_waiting())?),
-        ClusterRequest::CatchUp => see_all(daemon),
-        ClusterRequest::Networks => Ok(serde_json::to_value(daemon.engine()?.network_status())?),
-        ClusterRequest::Candidates { group } => {
-            Ok(serde_json::to_value(daemon.engine()?.candidates(&group)?)?)
-        }
-        ClusterRequest::BalanceDryRun => Ok(serde_json::to_value(daemon.engine()?.balance_dry_run())?),
-        ClusterRequest::Control { resource, verb, arguments } => {
-            let engine = daemon.engine()?;
-            daemon.block_on(engine.control_resource(&resource, verb, arguments))
-        }
-        ClusterRequest::MoveProgress { group } => {
-            let engine = daemon.engine()?;
-            Ok(serde_json::to_value(daemon.block_on(engine.move_progress(&group))?)?)
-        }
-        ClusterRequest::MakeDiskWitness { device, name, force } => {
-            let engine = daemon.engine()?;
-            let warnings = daemon.block_on(engine.make_disk_witness(device, name, force))?;
-            Ok(serde_json::to_value(warnings)?)
-        }
-        ClusterRequest::SetWitnessNode { name, addr, valid_s } => {
-            set_witness_node(daemon, name, addr, Duration::from_secs(valid_s))
-        }
-        ClusterRequest::ForceStart { name } => daemon.force_start(&name).map(|()| Value::Null),
-        ClusterRequest::AddVolume { name, preferred, lun } => add_volume(daemon, &name, &preferred, lun),
-        ClusterRequest::RemoveVolume { name } => remove_volume(daemon, &name),
-        ClusterRequest::Backup { path } => backup::write(&*daemon.engine()?, &path).map(|()| Value::Null),
-        ClusterRequest::Restore { path, others_are_down } => {
-            daemon.restore(&path, others_are_down).map(|()| Value::Null)
-        }
-        ClusterRequest::Check => {
-            let engine = daemon.engine()?;
-            Ok(serde_json::to_value(daemon.block_on(engine.check_cluster()))?)
-        }
+        Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
+        Is::AddVolume(ask) => reply(ask, |ask| add_volume(daemon, &ask.name, &ask.preferred, ask.lun)),
+        Is::RemoveVolume(ask) => reply(ask, |ask| daemon.block_on(engine()?.remove_volume(&ask.name))),
+        Is::Backup(ask) => reply(ask, |ask| backup::write(&*engine()?, &ask.path)),
+        Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
+        Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(engine()?.check_cluster()))),
     }
 }
 
-fn see_all(daemon: &Daemon) -> Result<Value> {
-    let engine = daemon.engine()?;
-    daemon.block_on(engine.see_all(LIMIT)).map_err(anyhow::Error::msg)?;
-    Ok(Value::Null)
+/// Lets the compiler see to it that an answer has the type that its asker expects.
+fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Result<Value> {
+    Ok(serde_json::to_value(work(request)?)?)
 }
 
-fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration) -> Result<Value> {
+fn order(daemon: &Daemon, command: Command) -> Result<Applied> {
+    let engine = daemon.engine()?;
+    if !is_for_administrators(&command, &engine.db.read()) {
+        bail!("this command is the engine's own");
+    }
+    daemon.block_on(engine.check_resource(&command))?;
+    Ok(daemon.block_on(engine.order(command, LIMIT))?)
+}
+
+fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration) -> Result<String> {
     let engine = daemon.engine()?;
     csv_net::pki::check_node_name(&name)?;
-    Ok(Value::String(daemon.block_on(engine.name_witness_node(name, addr, valid))?))
+    daemon.block_on(engine.name_witness_node(name, addr, valid))
 }
 
 /// What nodes decide among themselves cannot be given from outside: no command line forces two owners.
@@ -150,7 +130,7 @@ fn is_for_administrators(command: &Command, db: &ClusterDb) -> bool {
     )
 }
 
-fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<PathBuf>) -> Result<Value> {
+fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<PathBuf>) -> Result<Applied> {
     let engine = daemon.engine()?;
     let cluster = engine.identity.cluster_id;
     let preferred = {
@@ -189,13 +169,7 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
         preferred,
         label_epoch: label.epoch,
     };
-    let applied = daemon.block_on(engine.order(command, LIMIT))?;
-    Ok(serde_json::to_value(applied)?)
-}
-
-fn remove_volume(daemon: &Daemon, name: &str) -> Result<Value> {
-    let engine = daemon.engine()?;
-    Ok(serde_json::to_value(daemon.block_on(engine.remove_volume(name))?)?)
+    Ok(daemon.block_on(engine.order(command, LIMIT))?)
 }
 
 /// The disk whose label has that name, of this cluster. Two volumes may carry one name, such as one that was made anew beside the old

@@ -11,10 +11,12 @@ use crate::engine::agent::Agent;
 use crate::requests;
 use crate::volume::{Order, Volume};
 use anyhow::{Context, anyhow, bail};
+use csv_admin::client::{ClientError, read_line};
+use csv_admin::request::{Answered, Asked};
 use csv_cluster::db::{Command, Witness};
 use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, Request, VolumeState};
 use csv_types::{Epoch, Mode, ModeKind, Reason};
-use csvd::client::{ClientError, read_line};
+use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufReader, Write};
@@ -94,11 +96,13 @@ impl Server {
         while let Some(line) = read_line(&mut stream, LINE_BYTES_MAX)? {
             let request = serde_json::from_str(&line);
             let stop = matches!(request, Ok(Request::Stop));
-            let answer = match request {
-                Ok(request) => self.answer(&request),
-                Err(e) => Answer::Error { message: format!("request not understood: {e}") },
-            };
-            let mut line = serde_json::to_vec(&answer)?;
+            let mut line = match request {
+                Ok(request) => serde_json::to_vec(&self.answer(&request)),
+                Err(error) => match self.about_cluster(&line, error) {
+                    Ok(answered) => serde_json::to_vec(&answered),
+                    Err(error) => serde_json::to_vec(&Answer::Error { message: format!("{error:#}") }),
+                },
+            }?;
             line.push(b'\n');
             let sent = stream.get_mut().write_all(&line);
             if stop {
@@ -107,6 +111,16 @@ impl Server {
             sent?;
         }
         Ok(())
+    }
+
+    /// Answers a line that is no request about a volume, for the reason `not_a_volume`.
+    fn about_cluster(&self, line: &str, not_a_volume: serde_json::Error) -> anyhow::Result<Answered<Value>> {
+        let asked = serde_json::from_str::<Value>(line).ok().filter(|asked| asked["request"] == "cluster");
+        let Asked { what } =
+            asked.ok_or(not_a_volume).and_then(serde_json::from_value).context("request not understood")?;
+        let data = requests::answer(&self.daemon, what)?;
+        let stale_since_unix_ms = self.daemon.engine().ok().and_then(|engine| engine.stale_since_unix_ms());
+        Ok(Answered { data, stale_since_unix_ms })
     }
 
     fn answer(&self, request: &Request) -> Answer {
@@ -131,12 +145,6 @@ impl Server {
             Request::Stop => {
                 self.daemon.stop();
                 Ok(Answer::Ok)
-            }
-            Request::Cluster { what } => {
-                let data = requests::answer(&self.daemon, what.clone())?;
-                let stale_since_unix_ms =
-                    self.daemon.engine().ok().and_then(|engine| engine.stale_since_unix_ms());
-                Ok(Answer::Cluster { data, stale_since_unix_ms })
             }
             Request::Fence { volume, node, reason, .. } => {
                 let engine = self.daemon.engine()?;

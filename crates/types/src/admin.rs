@@ -1,6 +1,6 @@
 //! The admin protocol between csvctl, csvd and csvfs on one node: one JSON object per line over a Unix stream
 //! socket, one answer line per request. `csvd` listens on `<run_dir>/csvd.sock` and passes volume requests on
-//! to the volume's csvfs, which listens on `<run_dir>/<volume>.sock`.
+//! to the volume's csvfs, which listens on `<run_dir>/<volume>.sock`. Requests about the cluster are in `csv-admin`.
 
 use crate::config::NodeConfig;
 use crate::ids::{Epoch, LifeSign, NodeId};
@@ -110,147 +110,8 @@ pub enum Request {
         /// Why.
         reason: String,
     },
-    /// About the cluster; csvd's own.
-    Cluster {
-        /// What.
-        what: ClusterRequest,
-    },
     /// Clean stop.
     Stop,
-}
-
-/// A request about the cluster.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "cluster", rename_all = "kebab-case")]
-pub enum ClusterRequest {
-    /// Make a cluster with this node as its first.
-    Create {
-        /// Name, 1 to 15 characters.
-        name: String,
-        /// Identity; a random one when absent.
-        id: Option<uuid::Uuid>,
-        /// Settings that differ from their defaults.
-        settings: Vec<(String, String)>,
-    },
-    /// Become a node of the token's cluster.
-    Join {
-        /// From `csvctl cluster token`.
-        token: String,
-    },
-    /// Leave the cluster for good.
-    Leave,
-    /// Begin this node's stop: its groups move away or go offline, and its volumes stay mounted until [`Request::Stop`].
-    StopGroups,
-    /// End a cluster of one node.
-    Destroy,
-    /// Put a damaged database aside and join again.
-    Rejoin {
-        /// From `csvctl cluster token`.
-        token: String,
-        /// Also when this node's database is in order: what it has is given up.
-        #[serde(default)]
-        discard: bool,
-    },
-    /// Make a token with which machines join.
-    Token {
-        /// How long it is valid, in seconds.
-        valid_s: u64,
-        /// How many machines may use it.
-        uses: u32,
-    },
-    /// How the cluster is.
-    Status,
-    /// Wait until this node knows all that the cluster has decided until now.
-    CatchUp,
-    /// The networks that nodes have in common, as the node that is asked sees them.
-    Networks,
-    /// The database, without secrets.
-    Db,
-    /// A command for the database.
-    Command {
-        /// As csv-cluster writes it.
-        command: serde_json::Value,
-    },
-    /// Add the volume whose label this node finds under that name.
-    AddVolume {
-        /// Its name.
-        name: String,
-        /// Names of the nodes that should own it, best first.
-        preferred: Vec<String>,
-        /// The device on this node, when several carry that name.
-        #[serde(default)]
-        lun: Option<std::path::PathBuf>,
-    },
-    /// Remove a volume that is offline, and free its LUN. Answered with what is left undone, in words.
-    RemoveVolume {
-        /// The volume's name.
-        name: String,
-    },
-    /// Make a disk witness of a device of this node.
-    MakeDiskWitness {
-        /// The device.
-        device: std::path::PathBuf,
-        /// Name for people, and key of its device in a node's configuration.
-        name: String,
-        /// Overwrite what is on it.
-        force: bool,
-    },
-    /// Make a witness node known, which then joins with the token that is answered.
-    SetWitnessNode {
-        /// Its name.
-        name: String,
-        /// Its address.
-        addr: std::net::IpAddr,
-        /// For how long the token is valid, in seconds.
-        valid_s: u64,
-    },
-    /// Start this node alone, without quorum. What the others may have decided is given up.
-    ForceStart {
-        /// The cluster's name, as a sign that it is meant.
-        name: String,
-    },
-    /// Write a copy of the whole database, secrets included.
-    Backup {
-        /// File to write.
-        path: std::path::PathBuf,
-    },
-    /// Make a cluster of this node alone from a backup.
-    Restore {
-        /// File to read.
-        path: std::path::PathBuf,
-        /// The administrator knows that every other node of that cluster is down and stays so.
-        others_are_down: bool,
-    },
-    /// What every node sees of the others and of its LUNs.
-    Check,
-    /// Resource types with their properties: all that come with csvfs and those of the cluster's libraries, or one.
-    ResourceTypes {
-        /// Name, such as `VirtualMachine`, `systemd:nginx` or `ocf:heartbeat:Dummy`.
-        kind: Option<String>,
-    },
-    /// What the manager of groups has to say beside the database: what starts wait for.
-    GroupsWaiting,
-    /// Which nodes could have a group, and which rule stops the others.
-    Candidates {
-        /// The group.
-        group: String,
-    },
-    /// What balancing would do now.
-    BalanceDryRun,
-    /// The entry point `control` of a resource, on the node that has it.
-    Control {
-        /// The resource.
-        resource: String,
-        /// What to do; the type says which verbs there are.
-        verb: String,
-        /// With what.
-        arguments: serde_json::Value,
-    },
-    /// How far a group's move has come, by the word of its owner.
-    MoveProgress {
-        /// The group.
-        group: String,
-    },
 }
 
 /// What csvfs is to be for its volume. Orders may be repeated: one that is carried out already is answered with `Ok`.
@@ -429,14 +290,6 @@ pub enum Answer {
     Role {
         /// The state.
         status: RoleStatus,
-    },
-    /// Answer to a request about the cluster.
-    Cluster {
-        /// The answer; see `csvd::status`.
-        data: serde_json::Value,
-        /// The node is cut off from the cluster, and has heard of no change since then (Unix ms).
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        stale_since_unix_ms: Option<u64>,
     },
     /// Refused; the text says why and what to do next.
     Error {

@@ -7,10 +7,10 @@ mod tree;
 
 use crate::admin::{self, Target};
 use crate::args::Switch;
-use crate::names;
 use crate::wait::{self, Goal, Watch};
 use anyhow::bail;
 use clap::Subcommand;
+use csv_admin::names;
 use csv_cluster::db::{Applied, Command, GroupPolicy};
 use csv_types::config::LocalConfig;
 use moves::MoveOptions;
@@ -171,7 +171,7 @@ pub(crate) fn offline(config: &LocalConfig, name: &str, no_wait: bool, told: Tol
 pub(crate) fn finish(config: &LocalConfig, watch: Watch, told: Told<'_>) -> anyhow::Result<()> {
     let db = wait::until(config, watch.clone())?;
     wait::notes(&db, &watch);
-    let nothing = csvd::groups::Waiting::new();
+    let nothing = csv_admin::groups::Waiting::new();
     let group = names::group(&db, &watch.group)?;
     match (told.machine, told.json) {
         (Some(name), _) => crate::vm::tell(&db, name, told.json),

@@ -2,14 +2,14 @@
 
 use super::{ORDERED, Told, finish};
 use crate::admin;
-use crate::names;
 use crate::wait::{Goal, Watch};
 use anyhow::bail;
+use csv_admin::groups::Candidate;
+use csv_admin::names;
+use csv_admin::request;
 use csv_cluster::db::{Applied, ClusterDb, Command, Group, GroupState, MoveCause, MoveKind};
 use csv_types::NodeId;
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::groups::Candidate;
 
 /// Options of every command that moves a group.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -100,7 +100,7 @@ pub(crate) fn give(
 
 /// Which nodes could have the group, best first.
 pub(crate) fn candidates(config: &LocalConfig, name: &str) -> anyhow::Result<Vec<Candidate>> {
-    admin::ask_typed(config, ClusterRequest::Candidates { group: name.to_owned() })
+    admin::ask_cluster(config, request::Candidates { group: name.to_owned() })
 }
 
 /// Where a group is to go.
@@ -153,8 +153,8 @@ fn unfit<'a>(db: &ClusterDb, to: NodeId, rows: &'a [Candidate]) -> Option<&'a st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
     use clap::Parser;
+    use csv_admin::testbed::{Bed, n};
 
     #[derive(Debug, Parser)]
     struct Cli {

@@ -3,8 +3,8 @@
 use crate::args::{
     Names, OrDefault, Switch, duration_ms, duration_text, names as name_list, number_or_default,
 };
-use crate::names::{dash, node_ids, node_names};
 use clap::ValueEnum;
+use csv_admin::names::{dash, node_ids, node_names};
 use csv_cluster::db::{AntiAffinity, ClusterDb, Failback, GroupPolicy, MoveKind, PRIORITY_MAX};
 use serde_json::{Value, json};
 
@@ -229,8 +229,8 @@ pub(crate) fn object(db: &ClusterDb, policy: &GroupPolicy) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
     use clap::Parser;
+    use csv_admin::testbed::{Bed, n};
 
     #[derive(Debug, Parser)]
     struct Cli {

@@ -4,19 +4,19 @@ use super::moves;
 use super::policy;
 use super::tree;
 use crate::admin;
-use crate::names::{dash, group as find, node_names, resources_of};
 use crate::output::{rfc3339, table};
 use crate::resource::show as resources;
+use csv_admin::groups::{Candidate, Waiting};
+use csv_admin::names::{dash, group as find, node_names, resources_of};
+use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Group, GroupState};
 use csv_types::NodeId;
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::groups::{Candidate, Waiting};
 use serde_json::{Value, json};
 
 /// What starts wait for.
 pub(crate) fn waiting(config: &LocalConfig) -> anyhow::Result<Waiting> {
-    admin::ask_typed(config, ClusterRequest::GroupsWaiting)
+    admin::ask_cluster(config, request::GroupsWaiting {})
 }
 
 /// `csvctl group list`.

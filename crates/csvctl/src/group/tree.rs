@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Lines of the tree. At the left stand the resources that nothing depends on. What stands at several places is taken apart at the
 /// first one only, so there are never more lines than names in the dependencies.
 pub(crate) fn lines(db: &ClusterDb, group: &str) -> Vec<String> {
-    let resources: BTreeMap<&str, &Resource> =
-        crate::names::resources_of(db, group).map(|resource| (resource.name.as_str(), resource)).collect();
+    let resources: BTreeMap<&str, &Resource> = csv_admin::names::resources_of(db, group)
+        .map(|resource| (resource.name.as_str(), resource))
+        .collect();
     let depends: BTreeMap<&str, Expr> = resources
         .iter()
         .map(|(name, resource)| (*name, Expr::parse(&resource.depends).unwrap_or(Expr::Nothing)))
@@ -82,7 +83,7 @@ fn all(expr: &Expr) -> &[Expr] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::Bed;
+    use csv_admin::testbed::Bed;
 
     #[test]
     fn the_tree_shows_every_resource_with_what_it_needs() {

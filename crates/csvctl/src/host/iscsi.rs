@@ -4,7 +4,7 @@
 use super::{is_wanted, systemctl};
 use crate::output::table;
 use anyhow::{Context, bail, ensure};
-use csvd::host::{self, Lun, Said, run_within};
+use csv_admin::host::{self, Lun, Said, run_within};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;

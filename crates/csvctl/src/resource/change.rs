@@ -4,8 +4,8 @@ use super::policy::PolicyArgs;
 use super::types;
 use crate::admin;
 use crate::args::{Names, key_value, names as name_list, unique};
-use crate::names::{self, node_ids};
 use anyhow::bail;
+use csv_admin::names::{self, node_ids};
 use csv_cluster::db::{ClusterDb, Command, NewResource, Resource, ResourceChange, ResourceState};
 use csv_resource::api::TypeInfo;
 use csv_types::config::LocalConfig;
@@ -192,8 +192,8 @@ fn later(keys: &[String], info: Option<&TypeInfo>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
     use clap::Parser;
+    use csv_admin::testbed::{Bed, n};
 
     #[derive(Debug, Parser)]
     struct Add {

@@ -8,8 +8,8 @@ pub(crate) mod types;
 
 use crate::admin::{self, Target};
 use clap::Subcommand;
+use csv_admin::request;
 use csv_cluster::db::Command;
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
 use serde_json::Value;
 
@@ -132,7 +132,7 @@ pub(crate) fn control(config: &LocalConfig, name: &str, verb: VerbArgs) -> anyho
 /// Has a resource do something.
 pub(crate) fn ask(config: &LocalConfig, name: &str, verb: &str, arguments: Value) -> anyhow::Result<Value> {
     let (resource, verb) = (name.to_owned(), verb.to_owned());
-    admin::ask_cluster(config, ClusterRequest::Control { resource, verb, arguments })
+    admin::ask_cluster(config, request::Control { resource, verb, arguments })
 }
 
 #[cfg(test)]

@@ -4,12 +4,12 @@ use super::{policy, types};
 use crate::admin;
 use crate::args::duration_text;
 use crate::group::show::{since, waiting};
-use crate::names::{self, dash, node_names, resources_of};
 use crate::output::{rfc3339, table};
+use csv_admin::groups::Waiting;
+use csv_admin::names::{self, dash, node_names, resources_of};
 use csv_cluster::db::{ClusterDb, FileHead, Resource};
 use csv_resource::api::TypeInfo;
 use csv_types::config::LocalConfig;
-use csvd::groups::Waiting;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -278,7 +278,7 @@ fn files(db: &ClusterDb, of: &Resource) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::Bed;
+    use csv_admin::testbed::Bed;
     use csv_cluster::db::{Command, ResourceState};
 
     fn bed() -> Bed {

@@ -1,9 +1,9 @@
 //! `csvctl resource online` and `offline`.
 
 use crate::admin;
-use crate::names;
 use crate::wait::{self, Goal, Watch};
 use anyhow::bail;
+use csv_admin::names;
 use csv_cluster::db::{Applied, ClusterDb, Command, Group, Resource, ResourceState};
 use csv_types::config::LocalConfig;
 

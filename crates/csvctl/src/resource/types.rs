@@ -3,11 +3,11 @@
 use crate::admin;
 use crate::output::table;
 use anyhow::{Context, bail};
+use csv_admin::groups::Types;
+use csv_admin::request;
 use csv_cluster::db::{Command, LibraryType};
 use csv_resource::api::{Form, Property, TypeInfo};
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::groups::Types;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -54,7 +54,7 @@ pub(super) fn add(config: &LocalConfig, args: TypeAdd) -> anyhow::Result<()> {
 
 /// What types say of themselves: all, or one.
 pub(crate) fn ask(config: &LocalConfig, kind: Option<&str>) -> anyhow::Result<Types> {
-    admin::ask_typed(config, ClusterRequest::ResourceTypes { kind: kind.map(str::to_owned) })
+    admin::ask_cluster(config, request::ResourceTypes { kind: kind.map(str::to_owned) })
 }
 
 /// `csvctl resource types`.

@@ -2,9 +2,9 @@
 
 use super::report::{Run, Verdict, failed, passed, warning};
 use super::{compare, setup};
+use csv_admin::check::{ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts};
 use csv_cluster::db::{ClusterDb, VolumeState};
 use csv_types::config::PORTS_PER_VOLUME;
-use csvd::check::{ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
@@ -247,8 +247,8 @@ fn served(addr: IpAddr, port: u16, who: &str) -> Verdict {
 mod tests {
     use super::super::report::Outcome;
     use super::*;
+    use csv_admin::check::{PeerFacts, VolumeFacts};
     use csv_types::NodeId;
-    use csvd::check::{PeerFacts, VolumeFacts};
 
     fn good(rtt_us: u64, beats_by_tcp: bool) -> LinkFacts {
         LinkFacts::Good { rtt_us, rtt_us_max: 3 * rtt_us, clock_ahead_ms: -3, beats_by_tcp }
@@ -300,7 +300,7 @@ mod tests {
         assert_eq!(versions(&[&one, &two]).outcome, Outcome::Warning);
         assert_eq!(samba(&[&one, &two]).outcome, Outcome::Failed);
         let silent = vec!["smbd --version".to_owned()];
-        two.host = Some(csvd::host::HostFacts { silent, ..Default::default() });
+        two.host = Some(csv_admin::host::HostFacts { silent, ..Default::default() });
         assert_eq!(samba(&[&one, &two]).outcome, Outcome::Passed, "nobody knows");
         assert_eq!(part(&two).outcome, Outcome::Failed);
         let db = ClusterDb { feature_level: 2, ..ClusterDb::default() };
@@ -337,8 +337,8 @@ mod tests {
         let facts: NodeFacts = serde_json::from_str(json).unwrap();
         assert!(facts.host.is_none() && facts.peers[0].closed_ports.is_empty());
         let newer = r#"{"boot_id": "1", "more": true, "initiators": [{"kind": "strange", "name": "x"}]}"#;
-        let host: csvd::host::HostFacts = serde_json::from_str(newer).unwrap();
-        assert_eq!(host.initiators[0].kind, csvd::host::InitiatorKind::Other);
+        let host: csv_admin::host::HostFacts = serde_json::from_str(newer).unwrap();
+        assert_eq!(host.initiators[0].kind, csv_admin::host::InitiatorKind::Other);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 
 use super::report::{Run, Verdict, failed, passed, warning};
 use super::setup::{DUPLICATE_NEXT, by_verdict, difference, may_be_shared, name_of, without_reservations};
-use csvd::check::NodeFacts;
-use csvd::host::{HostFacts, Initiator, InitiatorKind, Lun};
+use csv_admin::check::NodeFacts;
+use csv_admin::host::{HostFacts, Initiator, InitiatorKind, Lun};
 use std::collections::{BTreeMap, BTreeSet};
 
 const AREA: &str = "storage of all nodes";
@@ -182,7 +182,7 @@ mod tests {
     use super::super::report::Outcome;
     use super::super::setup::tests::good;
     use super::*;
-    use csvd::host::Registrations;
+    use csv_admin::host::Registrations;
 
     /// Three hosts that are good but for a change of the second one.
     fn compared(change: impl FnOnce(&mut HostFacts)) -> Vec<Verdict> {

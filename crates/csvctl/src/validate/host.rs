@@ -3,8 +3,8 @@
 use super::report::{Run, Verdict, failed, passed, warning};
 use crate::host::libvirt::{self, Standing};
 use crate::validate::Configuration;
+use csv_admin::host::run_within;
 use csv_lun::sys::ClockStatus;
-use csvd::host::run_within;
 use nix::sys::statvfs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, OpenOptions};
@@ -207,7 +207,7 @@ fn configured(configuration: &Configuration) -> Verdict {
             failed(problem.clone(), next)
         };
     }
-    let addr = match csvd::address::of_node(&configuration.local) {
+    let addr = match csv_admin::address::of_node(&configuration.local) {
         Ok(addr) => addr,
         Err(error) => {
             return failed(error.to_string(), format!("set `addr` in the section [local] of {path}"));

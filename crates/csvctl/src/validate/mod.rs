@@ -15,10 +15,10 @@ mod storage;
 use crate::admin::{self, Target};
 use crate::output::rfc3339;
 use anyhow::{Context, bail};
+use csv_admin::check::ClusterFacts;
+use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Settings};
-use csv_types::admin::ClusterRequest;
 use csv_types::config::{LocalConfig, NodeFile};
-use csvd::check::ClusterFacts;
 use report::{Run, any_failed, failed, passed, warning};
 use std::collections::BTreeSet;
 use std::fs;
@@ -73,7 +73,7 @@ pub(crate) fn run(args: &ValidateArgs, target: &Target, json: bool) -> anyhow::R
     let mut run = Run::new(host::COUNT + setup::COUNT);
     host::run(&mut run, &configuration);
     run.begin("storage of this machine");
-    setup::run(&mut run, host::AREA, &csvd::host::facts(), true);
+    setup::run(&mut run, host::AREA, &csv_admin::host::facts(), true);
     let database = || admin::database(&configuration.local).ok();
     let db = join_in(&mut run, &configuration);
     let mut luns: BTreeSet<PathBuf> = args.luns.iter().cloned().collect();
@@ -139,7 +139,7 @@ fn join_in(run: &mut Run, configuration: &Configuration) -> Option<ClusterDb> {
 }
 
 fn ask_nodes(configuration: &Configuration) -> anyhow::Result<ClusterFacts> {
-    admin::ask_typed(&configuration.local, ClusterRequest::Check)
+    admin::ask_cluster(&configuration.local, request::Check {})
 }
 
 fn check_cluster(run: &mut Run, configuration: &Configuration, db: &ClusterDb, luns: &mut BTreeSet<PathBuf>) {

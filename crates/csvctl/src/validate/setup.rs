@@ -1,8 +1,8 @@
-//! How one host is set up for shared storage, judged by what [`csvd::host`] found there: services and
+//! How one host is set up for shared storage, judged by what [`csv_admin::host`] found there: services and
 //! packages, kernel modules, the configurations of multipath and iSCSI, and the ways to its LUNs.
 
 use super::report::{Outcome, Run, Verdict, failed, passed, warning};
-use csvd::host::{HostFacts, IscsiTarget, Lun, LunPath, MultipathFacts, Unit};
+use csv_admin::host::{HostFacts, IscsiTarget, Lun, LunPath, MultipathFacts, Unit};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// About how many checks there are.
@@ -414,7 +414,7 @@ pub(super) fn difference(one: &Lun, other: &Lun) -> Option<String> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use csvd::host::{MultipathSetting, Package};
+    use csv_admin::host::{MultipathSetting, Package};
 
     fn unit(name: &str, is_installed: bool, is_active: bool, is_enabled: bool) -> Unit {
         Unit { name: name.into(), is_installed, is_active, is_enabled, started_unix_s: None }

@@ -3,13 +3,13 @@
 
 use super::report::{Outcome, Run, Verdict, failed, passed, skipped, warning};
 use super::setup::DUPLICATE_NEXT;
+use csv_admin::check::ClusterFacts;
+use csv_admin::host::{Lun as HostLun, run_within};
 use csv_cluster::db::{ClusterDb, Volume, parse_own_key};
 use csv_lun::reservation::check::{self, CheckResult};
 use csv_lun::reservation::{Holder, ReservationType, Reservations};
 use csv_lun::{Lun, LunOptions, is_mounted, read_label};
 use csv_ondisk::Label;
-use csvd::check::ClusterFacts;
-use csvd::host::{Lun as HostLun, run_within};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -346,10 +346,11 @@ mod tests {
     #[test]
     fn another_lun_under_the_same_identity_is_found_by_its_keys() {
         let node = |name: &str, keys: &[u64]| {
-            let registrations = Some(csvd::host::Registrations { generation: 1, keys: keys.to_vec() });
+            let registrations = Some(csv_admin::host::Registrations { generation: 1, keys: keys.to_vec() });
             let lun = HostLun { wwid: "naa.6001".into(), registrations, ..HostLun::default() };
-            let host = csvd::host::HostFacts { boot_id: name.into(), luns: vec![lun], ..Default::default() };
-            csvd::check::NodeFacts {
+            let host =
+                csv_admin::host::HostFacts { boot_id: name.into(), luns: vec![lun], ..Default::default() };
+            csv_admin::check::NodeFacts {
                 node: NodeId(1),
                 name: name.into(),
                 version: String::new(),

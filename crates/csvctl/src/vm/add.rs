@@ -3,8 +3,8 @@
 use crate::admin;
 use crate::args::{key_value, unique};
 use crate::group::{self, Told, policy::PolicyArgs};
-use crate::names::{MACHINE, node_id};
 use anyhow::{Context, bail};
+use csv_admin::names::{MACHINE, node_id};
 use csv_cluster::db::{ClusterDb, Command, GroupPolicy, NewResource, ResourcePolicy};
 use csv_types::config::LocalConfig;
 use std::collections::BTreeMap;
@@ -123,8 +123,8 @@ pub(super) fn run(config: &LocalConfig, args: AddArgs, json: bool) -> anyhow::Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
     use clap::Parser;
+    use csv_admin::testbed::{Bed, n};
 
     #[derive(Debug, Parser)]
     struct Cli {

@@ -3,10 +3,10 @@
 use super::power;
 use crate::admin;
 use crate::group::{self, ORDERED, Told};
-use crate::names::{self, DOMAIN, node_id, resources_of};
 use crate::resource;
 use crate::wait::{self, Goal, Watch};
 use anyhow::{Context, bail};
+use csv_admin::names::{self, DOMAIN, node_id, resources_of};
 use csv_cluster::db::{
     Applied, ClusterDb, Command, GroupPolicy, NewResource, Resource, ResourceChange, ResourcePolicy,
     ResourceState,
@@ -194,7 +194,7 @@ pub(super) fn export(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
+    use csv_admin::testbed::{Bed, n};
     use csv_resource::api::check_properties;
     use std::collections::BTreeMap;
 

@@ -9,9 +9,9 @@ mod show;
 use crate::admin::{self, Target};
 use crate::group::Told;
 use crate::group::moves::{self, MoveOptions};
-use crate::names;
 use crate::resource::{self, VerbArgs};
 use clap::Subcommand;
+use csv_admin::names;
 use csv_types::config::LocalConfig;
 
 pub(crate) use show::tell;

@@ -2,9 +2,9 @@
 
 use crate::admin;
 use crate::group::{self, Told};
-use crate::names::{self, resources_of};
 use crate::resource;
 use anyhow::{Context, bail};
+use csv_admin::names::{self, resources_of};
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
 use csv_types::config::LocalConfig;
 use serde_json::json;
@@ -139,9 +139,9 @@ pub(super) fn remove(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::names::MACHINE;
-    use crate::testbed::Bed;
     use clap::Parser;
+    use csv_admin::names::MACHINE;
+    use csv_admin::testbed::Bed;
 
     #[derive(Debug, Parser)]
     struct Cli {

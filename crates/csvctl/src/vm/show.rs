@@ -3,14 +3,14 @@
 use crate::admin;
 use crate::group::moves;
 use crate::group::show as groups;
-use crate::names::{self, dash, machines};
 use crate::output::{rfc3339, table};
 use crate::resource::{self, show as resources, types};
+use csv_admin::groups::{Candidate, MoveProgress, Waiting};
+use csv_admin::names::{self, dash, machines};
+use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Group, GroupState, Resource, ResourceState};
 use csv_types::NodeId;
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::groups::{Candidate, MoveProgress, Moving, Waiting};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -39,8 +39,8 @@ fn moves_of(config: &LocalConfig, db: &ClusterDb) -> Moves {
         if !moving || moves.contains_key(&group.name) {
             continue;
         }
-        let request = ClusterRequest::MoveProgress { group: group.name.clone() };
-        if let Ok(Some(progress)) = admin::ask_typed::<Moving>(config, request) {
+        let request = request::MoveProgress { group: group.name.clone() };
+        if let Ok(Some(progress)) = admin::ask_cluster(config, request) {
             moves.insert(group.name.clone(), progress);
         }
     }

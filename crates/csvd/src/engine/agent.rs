@@ -10,6 +10,7 @@ use super::reservation::Fencing;
 use super::{growth, last_key, luns, multipath};
 use crate::volume::Volume;
 use anyhow::{Context, Result, bail};
+use csv_admin::client::ClientError;
 use csv_cluster::agent::{
     Effect, Executor, Local, NO_ABORT_WAIT_MS, Next, Order, Outcome, Role, Seen, Step, is_settled, may_start,
     next_step,
@@ -20,7 +21,6 @@ use csv_lun::{Lun, LunOptions};
 use csv_types::admin::{Answer, ControlChoice, Request, RoleKind, RoleOrder, RoleStatus, TakeOrder};
 use csv_types::config::NodeConfig;
 use csv_types::{Epoch, LifeSign, NodeId, Reason};
-use csvd::client::ClientError;
 use parking_lot::{Condvar, Mutex};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;

@@ -105,7 +105,7 @@ pub(crate) async fn restore(
     mut db: ClusterDb,
     others_are_down: bool,
 ) -> Result<Arc<Engine>> {
-    let addr = csvd::address::of_node(config)?;
+    let addr = csv_admin::address::of_node(config)?;
     let others = db.nodes.values().filter(|node| node.name != config.node);
     let others: BTreeMap<String, SocketAddr> =
         others.map(|node| (node.name.clone(), SocketAddr::new(node.addr, config.cluster_port))).collect();

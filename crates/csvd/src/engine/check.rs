@@ -7,17 +7,17 @@ use super::Engine;
 use super::lifecycle::VERSION;
 use super::trust;
 use bytes::Bytes;
+use csv_admin::check::{
+    ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts, NodeLocks, NodeRequest, PeerFacts, Pong,
+    VolumeFacts,
+};
+use csv_admin::host;
 use csv_cluster::db::FEATURE_LEVEL;
 use csv_lun::{Lun, LunOptions};
 use csv_net::{Refusal, RefusalKind};
 use csv_types::admin::{Answer, LockRow, Request};
 use csv_types::config::PORTS_PER_VOLUME;
 use csv_types::{NodeId, VolumeId};
-use csvd::check::{
-    ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts, NodeLocks, NodeRequest, PeerFacts, Pong,
-    VolumeFacts,
-};
-use csvd::host;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

@@ -11,7 +11,7 @@
 use super::Engine;
 use super::agent::Agent;
 use super::sock_diag::{self, Connection};
-use csvd::check::NodeRequest;
+use csv_admin::check::NodeRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

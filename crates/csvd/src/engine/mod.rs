@@ -291,10 +291,10 @@ impl Engine {
 
     async fn listen_addr(&self) -> Result<SocketAddr> {
         let own = self.db.read().nodes.get(&self.me()).map(|node| node.addr);
-        let here = csvd::address::networks()?;
+        let here = csv_admin::address::networks()?;
         // The machine may have got another one since.
         let own = own.filter(|own| own.is_loopback() || here.iter().any(|net| net.addr() == *own));
-        let addr = own.map_or_else(|| csvd::address::of_node(&self.config), Ok)?;
+        let addr = own.map_or_else(|| csv_admin::address::of_node(&self.config), Ok)?;
         Ok(SocketAddr::new(addr, self.config.cluster_port))
     }
 

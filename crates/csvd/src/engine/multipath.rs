@@ -12,7 +12,7 @@
 //! configuration says `reservation_key file`, which the package of csvfs adds.
 
 use super::Engine;
-use csvd::host::{Said, run_within};
+use csv_admin::host::{Said, run_within};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Weak};

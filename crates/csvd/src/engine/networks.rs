@@ -4,12 +4,12 @@
 //! node the way that data goes, by the beats that come from there. Who has lost one of several networks goes on by another one.
 
 use super::Engine;
+use csv_admin::address;
+use csv_admin::status::{NetworkMember, NetworkStatus};
 use csv_cluster::db::{ClusterDb, Command};
 use csv_cluster::networks::{Networks, Traffic, Way, Ways, addresses_key, to_property};
 use csv_types::NodeId;
 use csv_types::config::NodeConfig;
-use csvd::address;
-use csvd::status::{NetworkMember, NetworkStatus};
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

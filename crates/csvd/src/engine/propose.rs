@@ -5,12 +5,12 @@
 //! repeated, because the database refuses what is out of date.
 
 use super::Engine;
+use csv_admin::check::NodeRequest;
 use csv_cluster::db::{Applied, Command, Envelope, Refused, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;
 use csv_net::{CallError, ProposeRefusal, RefusalKind};
 use csv_raft::ProposeError;
 use csv_types::NodeId;
-use csvd::check::NodeRequest;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -1,8 +1,8 @@
 //! What is shown of groups.
 
 use super::*;
-use crate::names::MACHINE;
-use crate::testbed::{Bed, n};
+use csv_admin::names::MACHINE;
+use csv_admin::testbed::{Bed, n};
 use csv_cluster::db::{Command, GroupPolicy, ResourceState};
 
 fn bed() -> Bed {

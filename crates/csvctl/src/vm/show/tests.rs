@@ -1,8 +1,8 @@
 //! What is shown of virtual machines.
 
 use super::*;
-use crate::names::MACHINE;
-use crate::testbed::Bed;
+use csv_admin::names::MACHINE;
+use csv_admin::testbed::Bed;
 use csv_cluster::db::{Command, ResourceChange};
 
 fn bed() -> Bed {

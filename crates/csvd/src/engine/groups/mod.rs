@@ -36,11 +36,11 @@ mod tell;
 
 use super::Engine;
 use anyhow::{Context, Result};
+use csv_admin::groups::MoveProgress;
 use csv_cluster::groups::local::Input;
 use csv_resource::api::Spec;
 use csv_resource::client::{Host, HostEvent};
 use csv_resource::protocol::Entry;
-use csvd::groups::MoveProgress;
 use hosts::HostId;
 use parking_lot::Mutex;
 use serde_json::Value;

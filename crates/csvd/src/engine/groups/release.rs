@@ -11,11 +11,11 @@
 use super::driver::Driver;
 use super::spec::is_shared;
 use super::{Asker, migrate};
+use csv_admin::groups::MoveProgress;
 use csv_cluster::db::{EventKind, GroupState, MoveCause, MoveKind, ResourceState};
 use csv_cluster::groups::local::{Config, Input};
 use csv_resource::protocol::Entry;
 use csv_types::NodeId;
-use csvd::groups::MoveProgress;
 use serde_json::json;
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,7 @@
 //! A database for tests, made by the commands that make a real one.
 
+#![allow(clippy::unwrap_used, reason = "it is for tests, also those of other crates")]
+
 use csv_cluster::db::{
     Applied, ClusterDb, Command, FEATURE_LEVEL, GroupPolicy, GroupState, Init, MoveCause, MoveKind, NewNode,
     NewResource, ResourcePolicy, ResourceState, ResourceStatus, Secrets,
@@ -12,12 +14,12 @@ const START_MS: u64 = 1_700_000_000_000;
 
 /// A database and its time.
 #[derive(Debug, Clone)]
-pub(crate) struct Bed {
-    pub(crate) db: ClusterDb,
-    pub(crate) now: u64,
+pub struct Bed {
+    pub db: ClusterDb,
+    pub now: u64,
 }
 
-pub(crate) fn n(number: u32) -> NodeId {
+pub fn n(number: u32) -> NodeId {
     NodeId(number)
 }
 
@@ -33,7 +35,7 @@ fn new_node(number: u32) -> NewNode {
 
 impl Bed {
     /// That many nodes, all up.
-    pub(crate) fn nodes(count: u32) -> Bed {
+    pub fn nodes(count: u32) -> Bed {
         let mut bed = Bed { db: ClusterDb::default(), now: START_MS };
         bed.ok(Command::Init(Box::new(Init {
             name: "lab".into(),
@@ -55,14 +57,14 @@ impl Bed {
     }
 
     /// Applies a command that must be taken.
-    pub(crate) fn ok(&mut self, command: Command) -> Applied {
+    pub fn ok(&mut self, command: Command) -> Applied {
         let text = format!("{command:?}");
         self.now += 1;
         self.db.apply(&command.by(n(1), self.now)).unwrap_or_else(|refused| panic!("{text}: {refused}"))
     }
 
     /// A group that is not wanted online, with resources: name, type, dependencies.
-    pub(crate) fn group(&mut self, name: &str, resources: &[(&str, &str, &str)]) {
+    pub fn group(&mut self, name: &str, resources: &[(&str, &str, &str)]) {
         self.ok(Command::GroupAdd { name: name.into(), policy: GroupPolicy::default() });
         for (resource, kind, depends) in resources {
             self.ok(Command::ResourceAdd {
@@ -81,23 +83,18 @@ impl Bed {
         }
     }
 
-    pub(crate) fn want(&mut self, name: &str) {
+    pub fn want(&mut self, name: &str) {
         self.ok(Command::GroupOnline { name: name.into() });
     }
 
-    pub(crate) fn assign(&mut self, name: &str, to: u32) {
+    pub fn assign(&mut self, name: &str, to: u32) {
         let from_generation = self.db.groups[name].generation;
         let reason = "test".into();
         self.ok(Command::GroupAssign { name: name.into(), from_generation, to: n(to), reason });
     }
 
     /// The owner's word on some resources, and then on the group.
-    pub(crate) fn tell(
-        &mut self,
-        name: &str,
-        resources: &[(&str, ResourceState, &str)],
-        state: Option<GroupState>,
-    ) {
+    pub fn tell(&mut self, name: &str, resources: &[(&str, ResourceState, &str)], state: Option<GroupState>) {
         let group = &self.db.groups[name];
         let (generation, node) = (group.generation, group.owner.unwrap());
         let status = |state, why: &str| ResourceStatus { state, why: why.into(), since_unix_ms: self.now };
@@ -107,7 +104,7 @@ impl Bed {
     }
 
     /// All of its resources are online, and so is it.
-    pub(crate) fn tell_online(&mut self, name: &str) {
+    pub fn tell_online(&mut self, name: &str) {
         let names: Vec<String> =
             self.db.resources.values().filter(|of| of.group == name).map(|of| of.name.clone()).collect();
         let all: Vec<_> = names.iter().map(|name| (name.as_str(), ResourceState::Online, "")).collect();
@@ -115,14 +112,14 @@ impl Bed {
     }
 
     /// A group with one virtual machine of its name, online on that node.
-    pub(crate) fn machine(&mut self, name: &str, on: u32) {
+    pub fn machine(&mut self, name: &str, on: u32) {
         self.group(name, &[(name, crate::names::MACHINE, "")]);
         self.want(name);
         self.assign(name, on);
         self.tell_online(name);
     }
 
-    pub(crate) fn release(&mut self, name: &str, to: u32) {
+    pub fn release(&mut self, name: &str, to: u32) {
         self.ok(Command::GroupRelease {
             name: name.into(),
             generation: self.db.groups[name].generation,
@@ -134,13 +131,13 @@ impl Bed {
     }
 
     /// A command of the owner about the present generation.
-    pub(crate) fn by_owner(&mut self, name: &str, make: impl FnOnce(String, u64, NodeId) -> Command) {
+    pub fn by_owner(&mut self, name: &str, make: impl FnOnce(String, u64, NodeId) -> Command) {
         let group = &self.db.groups[name];
         let command = make(name.into(), group.generation, group.owner.unwrap());
         self.ok(command);
     }
 
-    pub(crate) fn down(&mut self, node: u32) {
+    pub fn down(&mut self, node: u32) {
         let incarnation = self.db.nodes[&n(node)].incarnation;
         let reason = "no heartbeat".into();
         self.ok(Command::NodeDown { node: n(node), incarnation, reason, planned: false });

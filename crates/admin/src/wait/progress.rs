@@ -5,7 +5,7 @@ use crate::names::resources_of;
 use csv_cluster::db::{ClusterDb, Group, GroupState, ResourceState};
 
 /// Text and per cent of a progress bar.
-pub(super) fn text(look: Look<'_>, group: &Group) -> (String, Option<u8>) {
+pub fn text(look: Look<'_>, group: &Group) -> (String, Option<u8>) {
     let (db, name) = (look.db, &group.name);
     let node = |node: Option<csv_types::NodeId>| node.map_or_else(String::new, |node| db.node_name(node));
     match &group.state {

@@ -24,7 +24,7 @@ pub(crate) const NODE_DIRS: [&str; 4] = ["/ClusterStorage", "/run/csv", "/var/li
 
 /// A lab.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Lab {
+pub struct Lab {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
     /// First three bytes of the addresses of the lab.
@@ -152,7 +152,7 @@ fn link(name: &str) -> PathBuf {
 }
 
 /// Names of the registered labs, sorted.
-pub(crate) fn names() -> anyhow::Result<Vec<String>> {
+pub fn names() -> anyhow::Result<Vec<String>> {
     let mut names = Vec::new();
     match fs::read_dir(REGISTRY) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -185,7 +185,7 @@ pub(crate) fn default_dir(name: &str) -> PathBuf {
 }
 
 /// The lab meant by an optional name: that one, or the only one.
-pub(crate) fn choose(name: Option<&str>) -> anyhow::Result<String> {
+pub fn choose(name: Option<&str>) -> anyhow::Result<String> {
     if let Some(name) = name {
         return Ok(name.to_owned());
     }
@@ -215,7 +215,7 @@ pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
 }
 
 impl Lab {
-    pub(crate) fn load(name: &str) -> anyhow::Result<Lab> {
+    pub fn load(name: &str) -> anyhow::Result<Lab> {
         let path = dir_of(name)?.join("lab.json");
         let text = fs::read_to_string(&path).with_context(|| {
             format!(

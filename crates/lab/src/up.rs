@@ -5,7 +5,6 @@
 use super::spec::{self, Lab, LabNode, NODE_DIRS, RegistryLock, WITNESS};
 use super::sys::run_command;
 use super::{cluster, down, lun, net, node, ready};
-use crate::output::tick;
 use anyhow::{Context, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
@@ -20,7 +19,7 @@ const WITNESS_BYTES: u64 = 129 << 20;
 
 /// Arguments of `csvctl lab up`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct UpArgs {
+pub struct UpArgs {
     /// Name of the lab.
     #[arg(long, default_value = "lab")]
     name: String,
@@ -61,7 +60,7 @@ pub(crate) struct UpArgs {
     #[arg(long)]
     smb_encrypt: bool,
     /// A setting of the cluster.
-    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = crate::args::key_value)]
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = csv_admin::text::key_value)]
     settings: Vec<(String, String)>,
     /// With a disk witness: a second small LUN, to which every node has a path.
     #[arg(long)]
@@ -88,7 +87,7 @@ pub(crate) fn run(args: &UpArgs) -> anyhow::Result<Lab> {
     if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed} {msg}") {
         progress.set_style(style);
     }
-    tick(&progress);
+    progress.enable_steady_tick(Duration::from_millis(100));
     let name = lab.name.clone();
     let made = {
         let lock = RegistryLock::take()?;

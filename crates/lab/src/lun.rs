@@ -16,7 +16,7 @@ const DETACH_LIMIT: Duration = Duration::from_secs(10);
 
 /// Makes the backing file, its blocks allocated; with `prealloc` also written, so that no write in the guest is
 /// a first write of the host's file system.
-pub(super) fn create_image(path: &Path, bytes: u64, prealloc: bool) -> anyhow::Result<()> {
+pub(crate) fn create_image(path: &Path, bytes: u64, prealloc: bool) -> anyhow::Result<()> {
     let file = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -51,7 +51,7 @@ fn free(path: &Path) -> Option<u64> {
 }
 
 /// A new loop device on the image.
-pub(super) fn attach(image: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn attach(image: &Path) -> anyhow::Result<PathBuf> {
     let mut command = Command::new("losetup");
     command.args(["--find", "--show", "--direct-io=on", "--sector-size", "512"]).arg(image);
     let device = run_command(&mut command)
@@ -73,7 +73,7 @@ fn is_direct(device: &Path) -> bool {
 }
 
 /// Loop devices on images in the directory, also on deleted ones, by the kernel's word.
-pub(super) fn attached(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn attached(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir("/sys/block") else { return Vec::new() };
     let backing = |name: &str| fs::read_to_string(format!("/sys/block/{name}/loop/backing_file")).ok();
     entries
@@ -86,7 +86,7 @@ pub(super) fn attached(dir: &Path) -> Vec<PathBuf> {
 
 /// Detaches a device and waits until nobody holds it any more: from then on nothing that a dead node had in flight
 /// or in memory can reach the image through it.
-pub(super) fn detach(device: &Path) -> anyhow::Result<()> {
+pub(crate) fn detach(device: &Path) -> anyhow::Result<()> {
     if !sysfs(device).exists() {
         return Ok(());
     }
@@ -106,7 +106,7 @@ pub(super) fn detach(device: &Path) -> anyhow::Result<()> {
 }
 
 /// Attaches what the nodes with a path lack.
-pub(super) fn attach_nodes(lab: &mut Lab) -> anyhow::Result<()> {
+pub(crate) fn attach_nodes(lab: &mut Lab) -> anyhow::Result<()> {
     let (image, witness) = (lab.lun_image(), lab.witness.then(|| lab.witness_image()));
     let disks: Vec<_> = lab.disks.iter().map(|name| (name.clone(), lab.disk_image(name))).collect();
     let lacks = |device: &Option<PathBuf>| device.as_ref().is_none_or(|device| !sysfs(device).exists());
@@ -129,7 +129,7 @@ pub(super) fn attach_nodes(lab: &mut Lab) -> anyhow::Result<()> {
 }
 
 /// Bytes from `8G`, `512M`, `65536`.
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("\"{text}\" is not a size; write for example 8G or 512M");
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let shift = match unit.to_ascii_uppercase().trim_end_matches("IB").trim_end_matches('B') {
@@ -148,7 +148,7 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 /// A shared disk from `SIZE[:NAME]`.
-pub(super) fn parse_disk(text: &str) -> Result<(u64, Option<String>), String> {
+pub(crate) fn parse_disk(text: &str) -> Result<(u64, Option<String>), String> {
     let (size, name) = match text.split_once(':') {
         Some((size, name)) => (size, Some(name)),
         None => (text, None),

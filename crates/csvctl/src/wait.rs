@@ -1,13 +1,14 @@
 //! Looks every [`LOOK_EVERY`] and shows how far it is.
 
-use super::{Goal, Look, Verdict, Watch, progress};
 use crate::admin;
 use crate::output::Bar;
 use anyhow::{Context, anyhow};
+use csv_admin::groups::MoveProgress;
+use csv_admin::request;
+pub(crate) use csv_admin::wait::{Goal, Watch, place};
+use csv_admin::wait::{Look, Verdict, progress};
 use csv_cluster::db::{ClusterDb, Event, EventKind, GroupState, Level};
-use csv_types::admin::ClusterRequest;
 use csv_types::config::LocalConfig;
-use csvd::groups::{MoveProgress, Moving, Waiting};
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -85,14 +86,13 @@ impl Beside {
             self.moving = None;
             self.looks = 0;
         } else if asks
-            && let Ok(moving) =
-                admin::ask_typed::<Moving>(config, ClusterRequest::MoveProgress { group: name.to_owned() })
+            && let Ok(moving) = admin::ask_cluster(config, request::MoveProgress { group: name.to_owned() })
         {
             self.moving = moving;
         }
         if db.group_owner_stands(group) || !group.want_online {
             self.waits = None;
-        } else if let Ok(mut all) = admin::ask_typed::<Waiting>(config, ClusterRequest::GroupsWaiting) {
+        } else if let Ok(mut all) = admin::ask_cluster(config, request::GroupsWaiting {}) {
             self.waits = all.remove(name);
         }
     }
@@ -130,7 +130,7 @@ fn noted<'a>(db: &'a ClusterDb, watch: &'a Watch) -> impl Iterator<Item = &'a Ev
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::Bed;
+    use csv_admin::testbed::Bed;
     use csv_cluster::db::{Command, NewEvent};
 
     #[test]
@@ -163,7 +163,7 @@ mod tests {
         let told = |goal| -> Vec<String> {
             noted(&bed.db, &watch(goal)).map(|event| event.message.clone()).collect()
         };
-        let moved = told(Goal::Moved(crate::testbed::n(2)));
+        let moved = told(Goal::Moved(csv_admin::testbed::n(2)));
         assert_eq!(moved, ["it is saved and resumed", "its disk is slow", "it is partial"]);
         assert_eq!(told(Goal::Offline), ["its disk is slow"]);
         assert_eq!(told(Goal::Online), ["its disk is slow", "it is partial"]);

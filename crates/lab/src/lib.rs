@@ -16,12 +16,11 @@ mod spec;
 mod sys;
 mod up;
 
-pub(crate) use enter::exec_csvctl;
-pub(crate) use spec::{Lab, choose, names};
+pub use enter::exec_csvctl;
+pub use spec::{Lab, choose, names};
 
-pub(crate) use lun::parse_size;
+pub use lun::parse_size;
 
-use crate::output;
 use anyhow::bail;
 use clap::Subcommand;
 use csv_types::admin::PathFault;
@@ -29,7 +28,7 @@ use std::process::ExitCode;
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
-pub(crate) enum LabCommand {
+pub enum LabCommand {
     /// Make a lab and wait until every node serves the volume.
     Up(up::UpArgs),
     /// Remove a lab and everything it made.
@@ -136,7 +135,7 @@ pub(crate) enum LabCommand {
 
 /// A node of a lab.
 #[derive(Debug, clap::Args)]
-pub(crate) struct NodeArg {
+pub struct NodeArg {
     /// Lab; may be left out when only one runs.
     #[arg(long)]
     name: Option<String>,
@@ -190,7 +189,7 @@ impl LabCommand {
 
 /// Carries the command out; `lab` is the lab of other commands, which counts where no `--name` is given. Labs nest in nobody:
 /// inside a node there are none.
-pub(crate) fn run(mut command: LabCommand, lab: Option<&str>, json: bool) -> anyhow::Result<ExitCode> {
+pub fn run(mut command: LabCommand, lab: Option<&str>, json: bool) -> anyhow::Result<ExitCode> {
     command.mean(lab);
     if !rustix::process::geteuid().is_root() {
         bail!("labs are made of namespaces, mounts and loop devices; run this as root (sudo csvctl lab ...)");
@@ -286,7 +285,7 @@ fn list(json: bool) -> anyhow::Result<()> {
     } else if table.len() == 1 {
         println!("no labs; `csvctl lab up` makes one");
     } else {
-        print!("{}", output::table(&table));
+        print!("{}", csv_admin::text::table(&table));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Waits until a group or a resource is as it was ordered to be. This file decides, and is pure; [`run`] looks and shows.
+//! Waits until a group or a resource is as it was ordered to be. This decides, and is pure; csvctl and the API look and show.
 //!
 //! The order itself is carried out by the cluster, whoever looks on: a wait that is given up, by Ctrl-C as well, changes nothing.
 //!
@@ -8,18 +8,16 @@
 //! * Nobody is waited for for ever: when nothing has changed for as long as its slowest resource may take, and [`MARGIN`], or
 //!   after [`WAIT_MAX`], the wait ends.
 
-mod progress;
+pub mod progress;
 mod report;
-mod run;
 
+use crate::groups::MoveProgress;
 use csv_cluster::db::{ClusterDb, EventKind, Group, GroupState, Resource, ResourceState, ResourceStatus};
 use csv_types::NodeId;
-use csvd::groups::MoveProgress;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(crate) use report::place;
-pub(crate) use run::{notes, until};
+pub use report::place;
 
 /// For a node to act on an order.
 const GRACE: Duration = Duration::from_secs(5);
@@ -30,7 +28,7 @@ const WAIT_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// What was ordered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Goal {
+pub enum Goal {
     /// The group is online.
     Online,
     /// No node has the group.
@@ -45,7 +43,7 @@ pub(crate) enum Goal {
 
 /// What a look says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// Not yet.
     Wait,
     /// It is as ordered.
@@ -56,14 +54,14 @@ pub(crate) enum Verdict {
 
 /// One look at the cluster.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Look<'a> {
-    pub(crate) db: &'a ClusterDb,
+pub struct Look<'a> {
+    pub db: &'a ClusterDb,
     /// What the group's start waits for, by the word of the manager of groups.
-    pub(crate) waits: Option<&'a str>,
+    pub waits: Option<&'a str>,
     /// How far its move has come.
-    pub(crate) moving: Option<&'a MoveProgress>,
+    pub moving: Option<&'a MoveProgress>,
     /// Since the order.
-    pub(crate) at: Duration,
+    pub at: Duration,
 }
 
 /// How a group and its resources are. Two that differ mean that something has happened.
@@ -91,11 +89,11 @@ impl Print {
 
 /// Watches one group.
 #[derive(Debug, Clone)]
-pub(crate) struct Watch {
-    pub(crate) group: String,
-    pub(crate) goal: Goal,
+pub struct Watch {
+    pub group: String,
+    pub goal: Goal,
     /// Number of the last event before the order.
-    pub(crate) event: u64,
+    pub event: u64,
     /// Has the order changed anything?
     changed: bool,
     before: Print,
@@ -105,7 +103,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// `db` is from before the order; `changed`: the order changed something.
-    pub(crate) fn new(db: &ClusterDb, group: &Group, goal: Goal, changed: bool) -> Watch {
+    pub fn new(db: &ClusterDb, group: &Group, goal: Goal, changed: bool) -> Watch {
         let before = Print::of(db, group);
         Watch {
             group: group.name.clone(),
@@ -119,7 +117,7 @@ impl Watch {
     }
 
     /// Is it as ordered?
-    pub(crate) fn look(&mut self, look: Look<'_>) -> Verdict {
+    pub fn look(&mut self, look: Look<'_>) -> Verdict {
         let Some(group) = look.db.groups.get(&self.group) else {
             return Verdict::Not(format!("group {} was removed meanwhile", self.group));
         };

@@ -1,9 +1,9 @@
 //! What became of an order that was not reached: what happened, to what, and what to do next.
 
 use super::Look;
-use crate::args::duration_text;
 use crate::names::resources_of;
-use crate::output::table;
+use crate::text::duration_text;
+use crate::text::table;
 use csv_cluster::db::{ClusterDb, Event, Group, GroupState, Level, ResourceState};
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 const NAMED_MAX: usize = 8;
 
 /// State and owner, such as `failed on n1`.
-pub(crate) fn place(db: &ClusterDb, group: &Group) -> String {
+pub fn place(db: &ClusterDb, group: &Group) -> String {
     match group.owner {
         Some(owner) => format!("{} on {}", group.state, db.node_name(owner)),
         None => group.state.to_string(),

@@ -4,7 +4,10 @@
 //! line a bound, so a stuck or hostile server cannot hold the caller. A failure before the request is out is
 //! `Connect`; after that nobody knows whether the request was carried out, which is `Unknown`.
 
+use crate::request::{Answered, Ask, Asked};
 use csv_types::admin::{ANSWER_BYTES_MAX, Answer, Request};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -67,6 +70,10 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub fn call(&mut self, request: &Request) -> Result<Answer, ClientError> {
+        self.exchange(request)
+    }
+
+    fn exchange<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> Result<T, ClientError> {
         let unknown = |path: &Path, source| ClientError::Unknown { path: path.to_owned(), source };
         let protocol = |path: &Path, why: String| ClientError::Protocol { path: path.to_owned(), why };
         let mut line = serde_json::to_vec(request).map_err(|e| protocol(&self.path, e.to_string()))?;
@@ -76,11 +83,15 @@ impl Client {
         let Some(text) = text else {
             return Err(unknown(&self.path, io::Error::from(io::ErrorKind::UnexpectedEof)));
         };
-        match serde_json::from_str(&text) {
-            Ok(Answer::Error { message }) => Err(ClientError::Refused(message)),
-            Ok(answer) => Ok(answer),
-            Err(e) => Err(protocol(&self.path, e.to_string())),
+        /// Only a refusal has this field.
+        #[derive(serde::Deserialize)]
+        struct Refusal {
+            message: String,
         }
+        if let Ok(Refusal { message }) = serde_json::from_str(&text) {
+            return Err(ClientError::Refused(message));
+        }
+        serde_json::from_str(&text).map_err(|e| protocol(&self.path, e.to_string()))
     }
 }
 
@@ -90,6 +101,40 @@ impl Client {
 /// See [`ClientError`].
 pub fn call(path: &Path, request: &Request, timeout: Duration) -> Result<Answer, ClientError> {
     Client::connect(path, timeout)?.call(request)
+}
+
+/// Asks the csvd behind a socket.
+pub fn ask_socket(socket: &Path, request: &Request, limit: Duration) -> anyhow::Result<Answer> {
+    call(socket, request, limit).map_err(advise)
+}
+
+/// Asks the csvd behind a socket about the cluster.
+pub fn ask_cluster<R: Ask>(
+    socket: &Path,
+    request: R,
+    limit: Duration,
+) -> anyhow::Result<Answered<R::Answer>> {
+    let asked = Asked { what: request.into() };
+    Client::connect(socket, limit).and_then(|mut client| client.exchange(&asked)).map_err(advise)
+}
+
+/// Adds what to do next.
+pub fn advise(error: ClientError) -> anyhow::Error {
+    let advice = match &error {
+        ClientError::Connect { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
+            "only root may ask csvd; run csvctl as root"
+        }
+        ClientError::Connect { .. } => {
+            "csvd is not running; start it with `csvd --config FILE`, in a lab \
+             with `csvctl lab restart NODE`"
+        }
+        ClientError::Unknown { .. } => {
+            "the request may have been carried out; look with `csvctl volume state` or `csvctl group list`, and repeat it if \
+             need be"
+        }
+        ClientError::Protocol { .. } | ClientError::Refused(_) => return error.into(),
+    };
+    anyhow::anyhow!("{error}; {advice}")
 }
 
 /// One line without its end, or `None` at the end of the stream. Lines over `bytes_max` are an error.

@@ -135,6 +135,6 @@ pub(crate) fn run_all() -> anyhow::Result<()> {
 }
 
 /// Is anything of the lab running? For `lab list`.
-pub(super) fn running_nodes(lab: &Lab) -> usize {
+pub(crate) fn running_nodes(lab: &Lab) -> usize {
     lab.nodes.iter().filter(|node| super::node::running(lab, node).is_some()).count()
 }

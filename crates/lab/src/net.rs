@@ -24,7 +24,7 @@ fn port(node: &LabNode, network: u8) -> String {
 }
 
 /// Makes namespaces, bridges and links.
-pub(super) fn create(lab: &Lab) -> anyhow::Result<()> {
+pub(crate) fn create(lab: &Lab) -> anyhow::Result<()> {
     let ns = lab.netns();
     ip(&format!("netns add {ns}"))?;
     ip(&format!("-n {ns} link set lo up"))?;
@@ -50,7 +50,7 @@ pub(super) fn create(lab: &Lab) -> anyhow::Result<()> {
 }
 
 /// The node's machine is switched on: it has its own addresses and no other, whatever resources had given it before.
-pub(super) fn switch_on(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
+pub(crate) fn switch_on(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
     let ns = lab.node_netns(&node.name);
     for network in 1..=lab.networks {
         let (interface, own) = (interface(network), format!("{}/24", lab.addr_in(node, network)));
@@ -66,7 +66,7 @@ pub(super) fn switch_on(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
 }
 
 /// The node's machine has no power: its ends of the networks are dead, so the kernel, which lives on, does not answer for it.
-pub(super) fn switch_off(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
+pub(crate) fn switch_off(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
     for network in 1..=lab.networks {
         ip(&format!("-n {} link set {} down", lab.netns(), port(node, network)))?;
     }
@@ -74,7 +74,7 @@ pub(super) fn switch_off(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
 }
 
 /// Cuts `node` off from `others`, both ways, in one network or in all.
-pub(super) fn partition(
+pub(crate) fn partition(
     lab: &Lab,
     node: &LabNode,
     others: &[&LabNode],
@@ -93,12 +93,12 @@ pub(super) fn partition(
 }
 
 /// Nobody but the node itself reaches this port of it any more.
-pub(super) fn block_port(lab: &Lab, node: &LabNode, port: u16) -> anyhow::Result<()> {
+pub(crate) fn block_port(lab: &Lab, node: &LabNode, port: u16) -> anyhow::Result<()> {
     ip(&format!("-n {} rule add ipproto tcp sport {port} blackhole", lab.node_netns(&node.name))).map(drop)
 }
 
 /// Undoes every partition and opens every port.
-pub(super) fn heal(lab: &Lab) -> anyhow::Result<()> {
+pub(crate) fn heal(lab: &Lab) -> anyhow::Result<()> {
     for node in &lab.nodes {
         let ns = lab.node_netns(&node.name);
         for rule in ip(&format!("-n {ns} rule show"))?.lines().filter(|rule| rule.ends_with("blackhole")) {
@@ -118,7 +118,7 @@ pub(super) fn heal(lab: &Lab) -> anyhow::Result<()> {
 }
 
 /// Namespaces of the lab of this name that are there, whatever its state file says.
-pub(super) fn namespaces(lab: &str) -> Vec<String> {
+pub(crate) fn namespaces(lab: &str) -> Vec<String> {
     let own = format!("csv-{lab}");
     let prefix = format!("{own}-n");
     let Ok(entries) = std::fs::read_dir("/run/netns") else { return Vec::new() };
@@ -131,7 +131,7 @@ pub(super) fn namespaces(lab: &str) -> Vec<String> {
 }
 
 /// Removes a namespace by name and, first, its links: they would live as long as anything holds the namespace.
-pub(super) fn remove(ns: &str) -> anyhow::Result<()> {
+pub(crate) fn remove(ns: &str) -> anyhow::Result<()> {
     if let Ok(links) = ip(&format!("-n {ns} -o link show type veth")) {
         for name in links.lines().filter_map(|line| line.split([':', '@']).nth(1)) {
             // The other end may have taken it along already.
@@ -142,7 +142,7 @@ pub(super) fn remove(ns: &str) -> anyhow::Result<()> {
 }
 
 /// Inode number of a named namespace, which tells it apart from any other that exists.
-pub(super) fn inode(ns: &str) -> Option<u64> {
+pub(crate) fn inode(ns: &str) -> Option<u64> {
     use std::os::unix::fs::MetadataExt;
     std::fs::metadata(Path::new("/run/netns").join(ns)).ok().map(|meta| meta.ino())
 }

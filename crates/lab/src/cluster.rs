@@ -3,12 +3,10 @@
 use super::node;
 use super::spec::{Lab, LabNode, WITNESS};
 use super::sys::wait_until;
-use crate::admin;
 use anyhow::{Context, bail};
+use csv_admin::client;
+use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Command, NodeState, VolumeState};
-use csv_types::admin::{Answer, ClusterRequest, Request};
-use csvd::status::ClusterStatus;
-use serde_json::Value;
 use std::time::Duration;
 
 const SOCKET_LIMIT: Duration = Duration::from_secs(20);
@@ -17,21 +15,19 @@ const ASK_LIMIT: Duration = Duration::from_secs(60);
 const TOKEN_VALID_S: u64 = 600;
 
 /// Asks a node's csvd about the cluster.
-pub(super) fn ask(lab: &Lab, name: &str, what: ClusterRequest) -> anyhow::Result<Value> {
+pub(crate) fn ask<R: request::Ask>(lab: &Lab, name: &str, what: R) -> anyhow::Result<R::Answer> {
     let socket = node::path_of(lab, lab.node(name)?, "/run/csv/csvd.sock")?;
-    let answer = admin::ask_socket(&socket, &Request::Cluster { what }, ASK_LIMIT)?;
-    let Answer::Cluster { data, .. } = answer else { bail!("csvd of {name} answered {answer:?}") };
-    Ok(data)
+    Ok(client::ask_cluster(&socket, what, ASK_LIMIT)?.data)
 }
 
 /// The database as a node has it.
-pub(super) fn database(lab: &Lab, name: &str) -> anyhow::Result<ClusterDb> {
-    Ok(serde_json::from_value(ask(lab, name, ClusterRequest::Db)?)?)
+pub(crate) fn database(lab: &Lab, name: &str) -> anyhow::Result<ClusterDb> {
+    ask(lab, name, request::Db {})
 }
 
 fn command(lab: &Lab, name: &str, command: &Command) -> anyhow::Result<()> {
-    let command = serde_json::to_value(command)?;
-    ask(lab, name, ClusterRequest::Command { command }).map(drop)
+    let command = Box::new(command.clone());
+    ask(lab, name, request::Command { command }).map(drop)
 }
 
 fn wait_socket(lab: &Lab, member: &LabNode) -> anyhow::Result<()> {
@@ -65,23 +61,22 @@ fn settings(lab: &Lab) -> Vec<(String, String)> {
 }
 
 /// Makes the cluster of nodes that run.
-pub(super) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
+pub(crate) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
     let [first, others @ ..] = lab.nodes.as_slice() else { bail!("a lab has at least one node") };
     wait_socket(lab, first)?;
     tell(format!("cluster on {}", first.name));
     let (name, id) = (lab.name.clone(), Some(lab.cluster_id));
-    ask(lab, &first.name, ClusterRequest::Create { name, id, settings: settings(lab) })
+    ask(lab, &first.name, request::Create { name, id, settings: settings(lab) })
         .context("the cluster cannot be made")?;
     if others.is_empty() {
         return Ok(());
     }
     let uses = u32::try_from(others.len()).unwrap_or(u32::MAX);
-    let token = ask(lab, &first.name, ClusterRequest::Token { valid_s: TOKEN_VALID_S, uses })?;
-    let token = token.as_str().context("no token")?.to_owned();
+    let token = ask(lab, &first.name, request::Token { valid_s: TOKEN_VALID_S, uses })?;
     for other in others {
         wait_socket(lab, other)?;
         tell(format!("{} joins", other.name));
-        ask(lab, &other.name, ClusterRequest::Join { token: token.clone() })
+        ask(lab, &other.name, request::Join { token: token.clone() })
             .with_context(|| format!("{} cannot join", other.name))?;
     }
     tell("waiting for the nodes to be up".to_owned());
@@ -99,17 +94,16 @@ pub(super) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
 }
 
 /// Makes the lab's disk witness and waits until a node runs it and, where it is of use, it votes.
-pub(super) fn add_witness(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
+pub(crate) fn add_witness(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
     let [first, ..] = lab.nodes.as_slice() else { bail!("a lab has at least one node") };
     let device = first.witness_lun.clone().context("the first node has no path to the witness LUN")?;
-    let request = ClusterRequest::MakeDiskWitness { device, name: WITNESS.to_owned(), force: false };
+    let request = request::MakeDiskWitness { device, name: WITNESS.to_owned(), force: false };
     let warnings = ask(lab, &first.name, request).context("the disk witness cannot be made")?;
-    if warnings.as_array().is_none_or(|list| !list.is_empty()) {
-        bail!("not every node sees the disk witness: {warnings}");
+    if !warnings.is_empty() {
+        bail!("not every node sees the disk witness: {}", warnings.join("; "));
     }
     let runs = || {
-        let Ok(answer) = ask(lab, &first.name, ClusterRequest::Status) else { return false };
-        let Ok(status) = serde_json::from_value::<ClusterStatus>(answer) else { return false };
+        let Ok(status) = ask(lab, &first.name, request::Status {}) else { return false };
         let held = status.quorum.witness_at.is_some_and(|node| lab.nodes.iter().any(|n| n.name == node));
         held && (!lab.nodes.len().is_multiple_of(2) || status.quorum.voters.len() == lab.nodes.len() + 1)
     };
@@ -120,13 +114,9 @@ pub(super) fn add_witness(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
 }
 
 /// Adds the lab's volume and waits until its coordinator has it.
-pub(super) fn add_volume(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
+pub(crate) fn add_volume(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
     let (name, owner) = (lab.volume.clone(), lab.coordinator.clone());
-    ask(
-        lab,
-        &owner,
-        ClusterRequest::AddVolume { name: name.clone(), preferred: vec![owner.clone()], lun: None },
-    )?;
+    ask(lab, &owner, request::AddVolume { name: name.clone(), preferred: vec![owner.clone()], lun: None })?;
     let mut moved = false;
     let online = || {
         let Ok(db) = database(lab, &owner) else { return false };

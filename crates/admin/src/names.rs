@@ -5,31 +5,31 @@ use csv_cluster::db::{ClusterDb, Group, Resource};
 use csv_types::NodeId;
 
 /// Type of a virtual machine that `csvctl vm add` makes.
-pub(crate) const MACHINE: &str = "VirtualMachine";
+pub const MACHINE: &str = "VirtualMachine";
 /// Type of a guest of libvirt.
-pub(crate) const DOMAIN: &str = "LibvirtDomain";
+pub const DOMAIN: &str = "LibvirtDomain";
 
 /// Names that an error tells at most.
 const TOLD_MAX: usize = 20;
 
-pub(crate) fn node_id(db: &ClusterDb, name: &str) -> anyhow::Result<NodeId> {
+pub fn node_id(db: &ClusterDb, name: &str) -> anyhow::Result<NodeId> {
     db.node_by_name(name).map(|node| node.id).with_context(|| {
         let names = db.nodes.values().map(|node| node.name.as_str());
         format!("there is no node \"{name}\"; nodes: {}", told(names))
     })
 }
 
-pub(crate) fn node_ids(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<NodeId>> {
+pub fn node_ids(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<NodeId>> {
     names.iter().map(|name| node_id(db, name)).collect()
 }
 
 /// Names of nodes with commas, or `-`.
-pub(crate) fn node_names(db: &ClusterDb, nodes: &[NodeId]) -> String {
+pub fn node_names(db: &ClusterDb, nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(|node| db.node_name(*node)).collect();
     dash(names.join(","))
 }
 
-pub(crate) fn group<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Group> {
+pub fn group<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Group> {
     let Some(group) = db.groups.get(name) else {
         if let Some(resource) = db.resources.get(name) {
             bail!("there is no group \"{name}\"; resource {name} is in group {}", resource.group);
@@ -42,7 +42,7 @@ pub(crate) fn group<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Gro
     Ok(group)
 }
 
-pub(crate) fn resource<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Resource> {
+pub fn resource<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Resource> {
     let Some(resource) = db.resources.get(name) else {
         if db.resources.is_empty() {
             bail!(
@@ -58,11 +58,11 @@ pub(crate) fn resource<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a 
 }
 
 /// All virtual machines.
-pub(crate) fn machines(db: &ClusterDb) -> impl Iterator<Item = &Resource> {
+pub fn machines(db: &ClusterDb) -> impl Iterator<Item = &Resource> {
     db.resources.values().filter(|resource| resource.is_machine())
 }
 
-pub(crate) fn machine<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Resource> {
+pub fn machine<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Resource> {
     if let Some(resource) = db.resources.get(name) {
         if resource.is_machine() {
             return Ok(resource);
@@ -80,12 +80,12 @@ pub(crate) fn machine<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a R
 }
 
 /// Resources of a group, by name.
-pub(crate) fn resources_of<'a>(db: &'a ClusterDb, group: &'a str) -> impl Iterator<Item = &'a Resource> {
+pub fn resources_of<'a>(db: &'a ClusterDb, group: &'a str) -> impl Iterator<Item = &'a Resource> {
     db.resources.values().filter(move |resource| resource.group == group)
 }
 
 /// What stands in a table for nothing.
-pub(crate) fn dash(text: String) -> String {
+pub fn dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 

@@ -29,7 +29,7 @@ const KILL_LIMIT: Duration = Duration::from_secs(30);
 
 /// Arguments of the hidden `csvctl lab node-init`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct InitArgs {
+pub struct InitArgs {
     /// Directory of the node in the lab's directory.
     #[arg(long)]
     dir: PathBuf,
@@ -133,7 +133,7 @@ pub(crate) fn path_of(lab: &Lab, node: &LabNode, path: &str) -> anyhow::Result<P
 }
 
 /// Starts a node that is down: path to the LUN, configuration, holder, csvd.
-pub(super) fn start(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
+pub(crate) fn start(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
     let node_dir = lab.node_dir(name);
     for dir in ["etc", "state", "log"] {
         fs::create_dir_all(node_dir.join(dir))?;
@@ -203,7 +203,7 @@ fn start_csvd(lab: &Lab, name: &str, holder: i32) -> anyhow::Result<()> {
 }
 
 /// Kills every process of the node at once and waits until they are gone.
-pub(super) fn kill(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
+pub(crate) fn kill(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
     let Some(pid) = running(lab, node) else { return Ok(()) };
     let connections = fuse::connections(pid);
     run_command(Command::new("kill").args(["-KILL", &pid.to_string()]))?;
@@ -216,7 +216,7 @@ pub(super) fn kill(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
 }
 
 /// Last lines of a log, indented.
-pub(super) fn tail(path: &Path, lines: usize) -> String {
+pub(crate) fn tail(path: &Path, lines: usize) -> String {
     let text = fs::read(path).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let all: Vec<&str> = text.lines().collect();

@@ -4,11 +4,11 @@ use super::node::{self, running};
 use super::spec::{Lab, LabNode, WITNESS};
 use super::sys::wait_until;
 use super::{lun, net, ready};
-use crate::admin;
 use anyhow::{Context, bail};
+use csv_admin::client;
+use csv_admin::client::ClientError;
 use csv_cluster::db::Settings;
 use csv_types::admin::{PathFault, Request};
-use csvd::client::ClientError;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -20,16 +20,16 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Power cut: the file system is shut down without flushing its log, then every process dies, then the path to
 /// the LUN is taken away, so nothing of the node can reach the LUN later.
-pub(super) fn crash(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
+pub(crate) fn crash(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
     let target = lab.node(name)?.clone();
     let run = node::path_of(lab, &target, "/run/csv")?;
     // Nobody hears of what happens to the node now.
     net::switch_off(lab, &target)?;
     let request = Request::Crash { volume: lab.volume.clone() };
-    let mut asked = csvd::client::call(&run.join("csvd.sock"), &request, CRASH_LIMIT);
+    let mut asked = csv_admin::client::call(&run.join("csvd.sock"), &request, CRASH_LIMIT);
     if let Err(ClientError::Connect { .. }) = asked {
         // No csvd, but csvfs lives on without it.
-        asked = csvd::client::call(&run.join(format!("{}.sock", lab.volume)), &request, CRASH_LIMIT);
+        asked = csv_admin::client::call(&run.join(format!("{}.sock", lab.volume)), &request, CRASH_LIMIT);
     }
     let refused = match asked {
         // Dying is an answer too. With nobody there to ask, no file system is mounted either.
@@ -80,11 +80,11 @@ fn take_path(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
 }
 
 /// Clean stop of the whole node.
-pub(super) fn stop(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
+pub(crate) fn stop(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
     let target = lab.node(name)?.clone();
     if running(lab, &target).is_some() {
         let socket = node::path_of(lab, &target, "/run/csv/csvd.sock")?;
-        admin::ask_socket(&socket, &Request::Stop, STOP_LIMIT).with_context(|| {
+        client::ask_socket(&socket, &Request::Stop, STOP_LIMIT).with_context(|| {
             format!("{name} could not be stopped cleanly; `csvctl lab crash {name}` kills it")
         })?;
         node::kill(lab, &target)?;
@@ -94,7 +94,7 @@ pub(super) fn stop(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
 }
 
 /// Clean stop of several nodes, the coordinator last, so that the others can hand back what they hold.
-pub(super) fn stop_many(lab: &mut Lab, names: &[String]) -> anyhow::Result<()> {
+pub(crate) fn stop_many(lab: &mut Lab, names: &[String]) -> anyhow::Result<()> {
     let mut names = names.to_vec();
     if names.is_empty() {
         names = lab.nodes.iter().map(|node| node.name.clone()).collect();
@@ -104,14 +104,14 @@ pub(super) fn stop_many(lab: &mut Lab, names: &[String]) -> anyhow::Result<()> {
 }
 
 /// Starts the node, stopping it cleanly first where it runs.
-pub(super) fn restart(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
+pub(crate) fn restart(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
     lab.node(name)?;
     stop(lab, name)?;
     node::start(lab, name)
 }
 
 /// Waits until the node serves the volume or, with `wait_s` 0, until its csvd answers.
-pub(super) fn wait_started(lab: &Lab, name: &str, wait_s: u64) -> anyhow::Result<()> {
+pub(crate) fn wait_started(lab: &Lab, name: &str, wait_s: u64) -> anyhow::Result<()> {
     if wait_s > 0 {
         return ready::wait(lab, name, Duration::from_secs(wait_s));
     }
@@ -123,7 +123,7 @@ pub(super) fn wait_started(lab: &Lab, name: &str, wait_s: u64) -> anyhow::Result
 }
 
 /// Cuts the network between a node and another one, or all others; one of several networks, or all.
-pub(super) fn partition(
+pub(crate) fn partition(
     lab: &Lab,
     name: &str,
     from: Option<&str>,
@@ -142,14 +142,14 @@ pub(super) fn partition(
 }
 
 /// Keeps the others from the control port by which the node coordinates the lab's volume; SMB stays open.
-pub(super) fn block_control(lab: &Lab, name: &str) -> anyhow::Result<()> {
+pub(crate) fn block_control(lab: &Lab, name: &str) -> anyhow::Result<()> {
     let mut settings = Settings::default();
     settings.set_all(&lab.settings)?;
     net::block_port(lab, lab.node(name)?, settings.control_port)
 }
 
 /// Sets the fault of the node's path to the LUN, or to the witness LUN.
-pub(super) fn path_fault(lab: &Lab, name: &str, fault: PathFault, witness: bool) -> anyhow::Result<()> {
+pub(crate) fn path_fault(lab: &Lab, name: &str, fault: PathFault, witness: bool) -> anyhow::Result<()> {
     let node = lab.node(name)?;
     if witness && !lab.witness {
         bail!("this lab has no disk witness; `csvctl lab up --witness` makes one");
@@ -160,5 +160,5 @@ pub(super) fn path_fault(lab: &Lab, name: &str, fault: PathFault, witness: bool)
     let socket = node::path_of(lab, node, "/run/csv/csvd.sock")?;
     let volume = if witness { WITNESS.to_owned() } else { lab.volume.clone() };
     let request = Request::Fault { volume, fault };
-    admin::ask_socket(&socket, &request, CRASH_LIMIT).map(drop)
+    client::ask_socket(&socket, &request, CRASH_LIMIT).map(drop)
 }

@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Runs a program to its end and returns what it wrote on standard output.
-pub(super) fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> anyhow::Result<String> {
+pub(crate) fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null());
     run_command(&mut command)
 }
 
 /// As `run`, for a command that is put together already.
-pub(super) fn run_command(command: &mut Command) -> anyhow::Result<String> {
+pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<String> {
     let shown = show(command);
     let output = command.output().with_context(|| {
         format!("cannot run {shown}; is the package that holds it installed? (scripts/deps.sh)")
@@ -36,12 +36,12 @@ fn show(command: &Command) -> String {
 }
 
 /// Runs `ip` with the words of `line`.
-pub(super) fn ip(line: &str) -> anyhow::Result<String> {
+pub(crate) fn ip(line: &str) -> anyhow::Result<String> {
     run("ip", &line.split(' ').collect::<Vec<_>>())
 }
 
 /// Looks until `done` says so; false when the time is over.
-pub(super) fn wait_until(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
+pub(crate) fn wait_until(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + limit;
     loop {
         if done() {

@@ -17,7 +17,7 @@ const SI_KERNEL: i32 = 0x80;
 
 /// Arguments of `csvctl lab exec`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct ExecArgs {
+pub struct ExecArgs {
     /// Lab; may be left out when only one runs.
     #[arg(long)]
     pub(crate) name: Option<String>,
@@ -52,7 +52,7 @@ fn enter(lab: &Lab, name: &str) -> anyhow::Result<()> {
 }
 
 /// [`exec`] of this program with other arguments.
-pub(crate) fn exec_csvctl(lab: &Lab, node: &str, args: &[OsString]) -> anyhow::Result<u8> {
+pub fn exec_csvctl(lab: &Lab, node: &str, args: &[OsString]) -> anyhow::Result<u8> {
     let own = std::env::current_exe().context("csvctl does not find itself")?;
     let words: Vec<OsString> = std::iter::once(own.into()).chain(args.iter().cloned()).collect();
     exec(lab, node, &words)

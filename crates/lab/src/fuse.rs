@@ -8,7 +8,7 @@ use std::process::Command;
 
 /// Numbers of the FUSE connections that a process sees mounted: the device numbers of the mounts, as the
 /// kernel keeps them.
-pub(super) fn connections(pid: i32) -> Vec<u32> {
+pub(crate) fn connections(pid: i32) -> Vec<u32> {
     let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
     let number = |line: &str| {
         let (major, minor) = line.split(' ').nth(2)?.split_once(':')?;
@@ -19,7 +19,7 @@ pub(super) fn connections(pid: i32) -> Vec<u32> {
 
 /// Aborts connections; those that have ended are left out. In a mount namespace of its own, since not every
 /// machine has the control file system mounted.
-pub(super) fn abort(connections: &[u32]) {
+pub(crate) fn abort(connections: &[u32]) {
     let script = "dir=/sys/fs/fuse/connections; mount -t fusectl none $dir || exit 1; \
                   for id; do [ ! -e $dir/$id ] || echo 1 >$dir/$id/abort; done";
     let mut command = Command::new("unshare");

@@ -3,8 +3,8 @@
 use super::node::{self, tail};
 use super::spec::{Lab, LabNode};
 use super::sys::wait_until;
-use crate::admin;
 use anyhow::{anyhow, bail};
+use csv_admin::client;
 use csv_types::ModeKind;
 use csv_types::admin::{Answer, Request, VolumeState};
 use std::fs;
@@ -16,13 +16,13 @@ const ASK_LIMIT: Duration = Duration::from_secs(5);
 const LOG_LINES: usize = 15;
 
 /// Waits until the node has the volume mounted and can do I/O on it in some mode.
-pub(super) fn wait(lab: &Lab, name: &str, limit: Duration) -> anyhow::Result<()> {
+pub(crate) fn wait(lab: &Lab, name: &str, limit: Duration) -> anyhow::Result<()> {
     let node = lab.node(name)?;
     wait_for(lab, node, limit, || check(lab, node))
 }
 
 /// Waits until the coordinator, too, knows that every node serves the volume.
-pub(super) fn wait_all(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
+pub(crate) fn wait_all(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
     let coordinator = lab.node(&lab.coordinator)?;
     wait_for(lab, coordinator, limit, || {
         let rows = state(lab, coordinator)?;
@@ -70,7 +70,7 @@ fn check(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
 fn state(lab: &Lab, node: &LabNode) -> anyhow::Result<Vec<VolumeState>> {
     let socket = node::path_of(lab, node, "/run/csv/csvd.sock")?;
     let request = Request::State { volume: Some(lab.volume.clone()) };
-    let Answer::State { rows } = admin::ask_socket(&socket, &request, ASK_LIMIT)? else {
+    let Answer::State { rows } = client::ask_socket(&socket, &request, ASK_LIMIT)? else {
         bail!("csvd did not answer with a state");
     };
     Ok(rows)

@@ -1,0 +1,14 @@
+//! What csvd is asked and what it answers, as types; and what csvctl, the API and the lab have in common besides.
+
+pub mod address;
+pub mod check;
+pub mod client;
+pub mod groups;
+pub mod host;
+pub mod names;
+pub mod request;
+pub mod status;
+#[cfg(any(test, feature = "testbed"))]
+pub mod testbed;
+pub mod text;
+pub mod wait;

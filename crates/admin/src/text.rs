@@ -1,0 +1,113 @@
+//! What people read and type: tables, times, durations.
+
+/// Columns as wide as their widest cell; the first row is the head.
+pub fn table(rows: &[Vec<String>]) -> String {
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let cell_chars = |row: &Vec<String>, i: usize| row.get(i).map_or(0, |cell| cell.chars().count());
+    let widths: Vec<usize> =
+        (0..columns).map(|i| rows.iter().map(|row| cell_chars(row, i)).max().unwrap_or(0)).collect();
+    let mut text = String::new();
+    for row in rows {
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(&widths) {
+            line += &format!("{cell:width$}  ");
+        }
+        text += line.trim_end();
+        text.push('\n');
+    }
+    text
+}
+
+/// RFC 3339 in UTC, from milliseconds since the Unix epoch; with milliseconds only where they are not zero.
+pub fn rfc3339(unix_ms: u64) -> String {
+    let (seconds, ms) = (unix_ms / 1000, unix_ms % 1000);
+    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let (year, month, day) = civil(days);
+    let fraction = if ms == 0 { String::new() } else { format!(".{ms:03}") };
+    let (h, m, s) = (second / 3600, second / 60 % 60, second % 60);
+    format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}{fraction}Z")
+}
+
+/// Gregorian date of a day since 1970-01-01 (Hinnant's algorithm: years begin in March, so that the leap day is
+/// the last).
+fn civil(days: u64) -> (u64, u64, u64) {
+    let z = days + 719_468;
+    let (era, day_of_era) = (z / 146_097, z % 146_097);
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let march_month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * march_month + 2) / 5 + 1;
+    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
+    let year = era * 400 + year_of_era + u64::from(month <= 2);
+    (year, month, day)
+}
+
+/// Units of a duration, greatest first.
+const UNITS_MS: [(&str, u64); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+
+/// A duration such as `500ms`, `5s`, `3m`, `1h30m`, in milliseconds.
+pub fn duration_ms(text: &str) -> Result<u64, String> {
+    let wrong = || "it must be a number with its unit, such as 500ms, 5s, 3m or 1h".to_owned();
+    let mut rest = text;
+    let mut sum_ms: u64 = 0;
+    while !rest.is_empty() {
+        let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
+        let (number, tail) = rest.split_at(digits);
+        let letters = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
+        let (unit, after) = tail.split_at(letters);
+        let of_unit = UNITS_MS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?.1;
+        let part: u64 = number.parse().map_err(|_| wrong())?;
+        let added = part.checked_mul(of_unit).and_then(|part| sum_ms.checked_add(part));
+        sum_ms = added.ok_or("it is too long")?;
+        rest = after;
+    }
+    if text.is_empty() { Err(wrong()) } else { Ok(sum_ms) }
+}
+
+/// As [`duration_ms`] reads it.
+pub fn duration_text(mut ms: u64) -> String {
+    if ms == 0 {
+        return "0s".to_owned();
+    }
+    let mut text = String::new();
+    for (unit, of_unit) in UNITS_MS {
+        if ms >= of_unit {
+            text += &format!("{}{unit}", ms / of_unit);
+            ms %= of_unit;
+        }
+    }
+    text
+}
+
+/// Reads `KEY=VALUE`.
+pub fn key_value(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or("it must be KEY=VALUE")?;
+    if key.is_empty() {
+        return Err("it must be KEY=VALUE, and there is no key before \"=\"".to_owned());
+    }
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_agree_with_known_ones() {
+        for (unix_ms, text) in [
+            (0, "1970-01-01T00:00:00Z"),
+            (951_782_400_000, "2000-02-29T00:00:00Z"),
+            (1_709_251_199_999, "2024-02-29T23:59:59.999Z"),
+            (4_102_444_800_000, "2100-01-01T00:00:00Z"),
+        ] {
+            assert_eq!(rfc3339(unix_ms), text);
+        }
+    }
+
+    #[test]
+    fn table_lines_up() {
+        let rows = [vec!["A".into(), "B".into()], vec!["long".into(), "x".into()]];
+        assert_eq!(table(&rows), "A     B\nlong  x\n");
+    }
+}
