@@ -209,6 +209,7 @@ fn unknown_row(app: &App, node: &NodeConfig, coordinator: bool) -> VolumeState {
         control: Default::default(),
         control_reason: String::new(),
         io: Default::default(),
+        load: Default::default(),
     }
 }
 

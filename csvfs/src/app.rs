@@ -34,7 +34,7 @@ use std::time::Duration;
 /// Between commits of written files.
 const TICK: Duration = Duration::from_secs(1);
 /// Between looks at a path to the LUN that may not be in use.
-const PATH_LOOK_EVERY: Duration = Duration::from_secs(5);
+const PATH_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// So long does smbd wait for a coordinator.
 const SMBD_WAIT: Duration = Duration::from_secs(10);
 /// Between tries to start smbd.
@@ -331,7 +331,10 @@ impl App {
             .spawn(move || app.client.chan.watch())
             .context("cannot start a thread")?;
         // A LUN that does not answer holds up nobody else.
-        self.repeat("path-look", PATH_LOOK_EVERY, |app| app.client.look_at_path())?;
+        self.repeat("path-look", PATH_LOOK_EVERY, |app| {
+            app.client.look_at_path();
+            app.client.look_at_space();
+        })?;
         // Commits wait for the coordinator; reports must not wait behind them.
         self.repeat("commit", TICK, |app| app.client.commit_all())
     }

@@ -151,7 +151,7 @@ pub enum LinkFacts {
     Bad(String),
 }
 
-/// Answer to `ClusterRequest::Check`.
+/// Answer to `request::Check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFacts {
     /// The node that was asked.

@@ -5,10 +5,13 @@ pub mod check;
 pub mod client;
 pub mod groups;
 pub mod host;
+pub mod model;
 pub mod names;
 pub mod request;
+pub mod rest;
 pub mod status;
 #[cfg(any(test, feature = "testbed"))]
 pub mod testbed;
 pub mod text;
 pub mod wait;
+pub mod web;

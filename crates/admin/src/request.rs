@@ -2,7 +2,7 @@
 //! ([`csv_types::admin`]), and the API is made of them.
 
 use crate::check::ClusterFacts;
-use crate::groups::{Candidate, Moving, Types, Waiting};
+use crate::groups::{Candidate, LineStep, Moving, Types, Waiting};
 use crate::status::{ClusterStatus, NetworkStatus};
 use csv_cluster::db::{Applied, ClusterDb};
 use csv_cluster::groups::balance::Balance;
@@ -185,6 +185,18 @@ requests! {
         /// With what.
         arguments: serde_json::Value,
     } -> serde_json::Value;
+    /// End a live move that has not sent its last guest yet; the group stays where it is.
+    GiveUpMove {
+        /// The group.
+        group: String,
+    } -> ();
+    /// Use the screen or the serial line of a guest.
+    Line {
+        /// The node that has the guest.
+        node: csv_types::NodeId,
+        /// What to do there.
+        step: LineStep,
+    } -> String;
     /// How far a group's move has come, by the word of its owner.
     MoveProgress {
         /// The group.

@@ -3,7 +3,7 @@
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Answer to `ClusterRequest::Status`.
+/// Answer to `request::Status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
     /// Name; empty when this node is in no cluster.

@@ -2,10 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "it is for tests, also those of other crates")]
 
+use crate::status::{ClusterStatus, QuorumStatus};
 use csv_cluster::db::{
     Applied, ClusterDb, Command, FEATURE_LEVEL, GroupPolicy, GroupState, Init, MoveCause, MoveKind, NewNode,
     NewResource, ResourcePolicy, ResourceState, ResourceStatus, Secrets,
 };
+use csv_cluster::groups::manager::GroupView;
 use csv_types::NodeId;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -21,6 +23,22 @@ pub struct Bed {
 
 pub fn n(number: u32) -> NodeId {
     NodeId(number)
+}
+
+/// What an idle node in direct mode says of a volume.
+pub fn row(node: u32, volume: &str) -> csv_types::admin::VolumeState {
+    csv_types::admin::VolumeState {
+        node: format!("n{node}"),
+        volume: volume.to_owned(),
+        role: "data-server".to_owned(),
+        mode: csv_types::Mode::DIRECT,
+        since_unix_s: START_MS / 1000,
+        epoch: csv_types::Epoch(1),
+        control: csv_types::admin::ControlWay::Port,
+        control_reason: String::new(),
+        io: csv_types::admin::IoCounts::default(),
+        load: csv_types::admin::Load::default(),
+    }
 }
 
 fn new_node(number: u32) -> NewNode {
@@ -81,6 +99,57 @@ impl Bed {
                 },
             });
         }
+    }
+
+    /// A volume that is online on that node.
+    pub fn volume(&mut self, name: &str, on: u32) {
+        let (name, id) = (|| name.to_owned(), csv_types::VolumeId(uuid::Uuid::from_u128(self.now.into())));
+        self.ok(Command::VolumeAdd {
+            name: name(),
+            id,
+            fs: "ext4".into(),
+            preferred: Vec::new(),
+            label_epoch: csv_types::Epoch(0),
+        });
+        let from_epoch = self.db.volumes[&name()].epoch;
+        self.ok(Command::VolumeAssign { name: name(), from_epoch, to: n(on), reason: "test".into() });
+        let epoch = self.db.volumes[&name()].epoch;
+        self.ok(Command::VolumeOnline { name: name(), epoch, node: n(on), fenced: Vec::new() });
+    }
+
+    /// What n1 tells, which leads and hears all that are up. The rows of the nodes are left out.
+    pub fn status(&self) -> ClusterStatus {
+        let voters: Vec<String> =
+            self.db.nodes.values().filter(|node| node.is_up()).map(|node| node.name.clone()).collect();
+        let (tolerates, live) = (Some((voters.len() - 1) / 2), voters.clone());
+        ClusterStatus {
+            name: self.db.name.clone(),
+            id: self.db.id,
+            node: "n1".into(),
+            cut_off: None,
+            stale_since_unix_ms: None,
+            feature_level: FEATURE_LEVEL,
+            leader: Some("n1".into()),
+            term: 1,
+            applied: 1,
+            nodes: Vec::new(),
+            quorum: QuorumStatus {
+                witness: "none".into(),
+                witness_at: None,
+                witness_problem: None,
+                dynamic: true,
+                voters,
+                live,
+                tolerates,
+            },
+        }
+    }
+
+    /// What the manager of groups sees, when no node has anything to report.
+    pub fn view(&self) -> GroupView {
+        let report = csv_cluster::failover::NodeReport { incarnation: 1, ..Default::default() };
+        let reports = self.db.nodes.keys().map(|node| (*node, report.clone())).collect();
+        GroupView { now_unix_ms: self.now, wall_unix_ms: self.now, utc_offset_min: 0, me: n(1), reports }
     }
 
     pub fn want(&mut self, name: &str) {

@@ -1,6 +1,7 @@
 //! `csvctl cluster`, `csvctl node`, `csvctl quorum`, `csvctl db`: the cluster as an administrator sees and changes it.
 
 use crate::admin::{self, Target};
+use crate::api::Api;
 use crate::args::{key_value, on_off, secret};
 use crate::balance;
 use crate::drain;
@@ -125,6 +126,9 @@ pub(crate) enum NodeCommand {
         /// Do not wait until it is done.
         #[arg(long)]
         no_wait: bool,
+        /// Only say what would move, and where.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Stop this node's csvd in good order: its groups and volumes move to other nodes, then its csvfs processes end. The node stays in
     /// the cluster, and is back when csvd is started again. Not while programs beside the cluster have files open on volumes.
@@ -298,7 +302,8 @@ pub(crate) fn run_node(command: NodeCommand, target: &Target, json: bool) -> any
         NodeCommand::ClearQuarantine { node } => {
             admin::command(&config, &Command::NodeClearQuarantine { node: find(&node)? })
         }
-        NodeCommand::Drain { node, no_wait } => {
+        NodeCommand::Drain { node, dry_run: true, .. } => drain::plan(&Api::of(&config, json), &node),
+        NodeCommand::Drain { node, no_wait, .. } => {
             let id = find(&node)?;
             admin::command(&config, &Command::NodePause { node: id, drain: true })?;
             if no_wait { Ok(()) } else { drain::wait(&config, id, &node) }

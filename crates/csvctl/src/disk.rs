@@ -9,7 +9,6 @@ use csv_types::FS_BLOCK_BYTES;
 use serde::Serialize;
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// Zeros are written in pieces of so many bytes.
@@ -18,7 +17,8 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// What can be done with disks.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Make an empty raw image that has all of its space.
+    /// Make an empty raw image that has all of its space. With --json it prints how far it is, in percent, and gives up when
+    /// nobody reads that.
     Create {
         /// The new file, on a volume.
         file: PathBuf,
@@ -66,7 +66,13 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
     let config = target.enter()?;
     match command {
         DiskCommand::Create { file, size, sparse } => {
-            create(&file, size, sparse).with_context(|| format!("{} cannot be made", file.display()))
+            let bar = Bar::new();
+            let made = create(&file, size, sparse, |percent| {
+                bar.show("writing zeros".to_owned(), Some(percent));
+                if json { writeln!(std::io::stdout(), "{percent}") } else { Ok(()) }
+            });
+            bar.clear();
+            made.with_context(|| format!("{} cannot be made", file.display()))
         }
         DiskCommand::Attach { file, shared } => {
             let sharing = if shared { Sharing::Shared } else { Sharing::Alone };
@@ -84,23 +90,37 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
     }
 }
 
-fn create(path: &Path, bytes: u64, sparse: bool) -> anyhow::Result<()> {
+/// The image gets its name when it is whole, so that one that was cut short is never taken for it.
+fn create(
+    path: &Path,
+    bytes: u64,
+    sparse: bool,
+    show: impl Fn(u8) -> std::io::Result<()>,
+) -> anyhow::Result<()> {
     ensure!(bytes > 0 && bytes.is_multiple_of(FS_BLOCK_BYTES), "its size has to be a multiple of 4K");
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let filled = if sparse { file.set_len(bytes) } else { allocate(&file, bytes) };
-    Ok(filled.and_then(|()| file.sync_all()).inspect_err(|_| drop(std::fs::remove_file(path)))?)
+    ensure!(path.symlink_metadata().is_err(), "it exists");
+    let path = std::path::absolute(path)?;
+    let (dir, name) = path.parent().zip(path.file_name()).context("that is no name of a file")?;
+    let partial = tempfile::Builder::new()
+        .prefix(&format!("{}.", name.display()))
+        .suffix(".partial")
+        .tempfile_in(dir)?;
+    let file = partial.as_file();
+    if sparse { file.set_len(bytes) } else { allocate(file, bytes, show) }?;
+    file.sync_all()?;
+    partial.persist_noclobber(&path)?;
+    Ok(File::open(dir)?.sync_all()?)
 }
 
 /// Space is taken at once, so that it lies in few pieces. Then it is written: until then each first write costs a commit of the journal.
-fn allocate(mut file: &File, bytes: u64) -> std::io::Result<()> {
+fn allocate(mut file: &File, bytes: u64, show: impl Fn(u8) -> std::io::Result<()>) -> std::io::Result<()> {
     rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
-    let (bar, mut zeros) = (Bar::new(), Vec::new());
+    let mut zeros = Vec::new();
     for done in (0..bytes.div_ceil(PIECE_BYTES)).map(|piece| piece * PIECE_BYTES) {
-        bar.show("writing zeros".to_owned(), u8::try_from(done * 100 / bytes).ok());
+        show(u8::try_from(done * 100 / bytes).unwrap_or(100))?;
         zeros.resize(usize::try_from(PIECE_BYTES.min(bytes - done)).map_err(std::io::Error::other)?, 0);
         file.write_all(&zeros)?;
     }
-    bar.clear();
     Ok(())
 }
 
@@ -181,11 +201,15 @@ mod tests {
         let (dir, bytes) = (tempfile::tempdir().unwrap(), PIECE_BYTES + 4096);
         for sparse in [false, true] {
             let path = dir.path().join(sparse.to_string());
-            create(&path, bytes, sparse).unwrap();
-            assert!(create(&path, 4096, sparse).is_err());
+            create(&path, bytes, sparse, |_| Ok(())).unwrap();
+            assert!(create(&path, 4096, sparse, |_| Ok(())).is_err());
             let meta = path.metadata().unwrap();
             assert_eq!((meta.len(), meta.blocks() * 512 < bytes), (bytes, sparse));
         }
-        assert!(create(&dir.path().join("odd"), 1000, false).is_err());
+        assert!(create(&dir.path().join("odd"), 1000, false, |_| Ok(())).is_err());
+        assert!(
+            create(&dir.path().join("cut"), bytes, false, |_| Err(ErrorKind::BrokenPipe.into())).is_err()
+        );
+        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
     }
 }

@@ -1,8 +1,10 @@
 //! `csvctl node drain`: waits until a node has neither volumes nor groups any more.
 
 use crate::admin;
+use crate::api::Api;
 use crate::output::Bar;
 use anyhow::bail;
+use csv_admin::model::PlannedMove;
 use csv_admin::request;
 use csv_cluster::db::{ClusterDb, GroupState};
 use csv_types::NodeId;
@@ -58,6 +60,13 @@ impl Left {
         }
         advice.join("; ")
     }
+}
+
+/// Prints what a drain would move.
+pub(crate) fn plan(api: &Api, node: &str) -> anyhow::Result<()> {
+    let moves: Vec<PlannedMove> =
+        api.get(&format!("/v1/nodes/{}/drain-plan", csv_admin::rest::segment(node)))?;
+    api.print(moves, ["KIND", "NAME", "TO", "NOTE"], |one| [one.kind, one.name, one.to.join(","), one.note])
 }
 
 /// Waits. The node goes on with it whether or not somebody waits.

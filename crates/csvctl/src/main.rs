@@ -4,9 +4,12 @@
 //! it runs, or, with `--lab`, on a node of a lab.
 
 mod admin;
+mod alert;
+mod api;
 mod args;
 mod balance;
 mod cluster;
+mod diagnose;
 mod disk;
 mod drain;
 mod events;
@@ -25,6 +28,7 @@ mod volume_grow;
 mod volume_locks;
 mod volume_wait;
 mod wait;
+mod web;
 mod witness;
 
 use admin::Target;
@@ -89,6 +93,22 @@ enum Command {
     Host(host::HostCommand),
     /// What the cluster decided and its nodes saw.
     Events(events::EventsArgs),
+    /// What needs an administrator, and who is told of it.
+    #[command(subcommand)]
+    Alert(alert::AlertCommand),
+    /// API and console for the network.
+    #[command(subcommand)]
+    Web(web::WebCommand),
+    /// Tokens with which programs use the API.
+    #[command(subcommand)]
+    Token(web::TokenCommand),
+    /// Orders by the API that take their time.
+    #[command(subcommand)]
+    Task(api::TaskCommand),
+    /// Send a request to the API, and print its answer.
+    Api(api::ApiArgs),
+    /// Collect what support needs of this node into one archive, without secrets.
+    Diagnose(diagnose::DiagnoseArgs),
     /// A cluster on this one machine, for trying out and testing.
     #[command(subcommand)]
     Lab(csv_lab::LabCommand),
@@ -117,6 +137,7 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let target = Target { config: cli.config, lab: cli.lab, on: cli.on };
+    let api = || target.enter().map(|config| api::Api::of(&config, cli.json));
     match cli.command {
         Command::Volume(command) => volume::run(command, &target, cli.json)?,
         Command::Cluster(cluster::ClusterCommand::Validate(args)) => {
@@ -133,6 +154,12 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
         Command::Host(command) => host::run(&command, &target)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,
+        Command::Alert(command) => alert::run(command, &api()?)?,
+        Command::Web(command) => web::run(command, &api()?)?,
+        Command::Token(command) => web::run_token(command, &api()?)?,
+        Command::Task(command) => api::run_task(&command, &api()?)?,
+        Command::Api(args) => api::run(args, &api()?)?,
+        Command::Diagnose(args) => diagnose::run(args, &target)?,
         Command::Lab(command) => return csv_lab::run(command, target.lab.as_deref(), cli.json),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut std::io::stdout());

@@ -505,6 +505,7 @@ mod tests {
             control: ControlWay::Smb,
             control_reason: "10.0.0.2:7450 does not answer".into(),
             io: IoCounts { block_reads: 3, ..IoCounts::default() },
+            load: Default::default(),
         };
         let object = state_object(&row);
         assert_eq!(object["mode"], "block-redirected");

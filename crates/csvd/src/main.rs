@@ -5,6 +5,7 @@
 //! caught: SIGTERM ends csvd alone and leaves every csvfs running for the next csvd, which replaces the stale socket. When
 //! csvd stays away, the others give this node up. `csvctl node stop` moves the volumes away and ends the csvfs processes too.
 
+mod api;
 mod connection;
 mod daemon;
 mod engine;
@@ -78,6 +79,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
     std::thread::spawn(move || collect(&collector));
     let (stopped, stop) = sync_channel(1);
     let server = Arc::new(Server::new(Arc::clone(&daemon)));
+    api::start(&daemon, &server, &args.config);
     std::thread::spawn(move || server.serve(&listener, &stopped));
     stop.recv().context("the admin server ended")?;
     watchdog.put_out();

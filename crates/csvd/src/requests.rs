@@ -24,6 +24,11 @@ const LIMIT: Duration = Duration::from_secs(20);
 /// A voter that answered the leader within this time is there.
 const ACK_AGE_MS_MAX: u64 = 2_000;
 
+/// A resource's type does not take what a command would give it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:#}")]
+pub(crate) struct BadProperties(anyhow::Error);
+
 /// Answers a request about the cluster.
 pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> {
     use ClusterRequest as Is;
@@ -38,7 +43,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Token(ask) => reply(ask, |ask| {
             daemon.block_on(engine()?.make_token(Duration::from_secs(ask.valid_s), ask.uses))
         }),
-        Is::Status(ask) => reply(ask, |_| Ok(status(&*engine()?))),
+        Is::Status(ask) => reply(ask, |_| engine().map(|engine| status(&engine, witness_at(&engine)))),
         Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
         Is::Command(ask) => reply(ask, |ask| order(daemon, *ask.command)),
         Is::ResourceTypes(ask) => reply(ask, |ask| engine()?.resource_types(ask.kind.as_deref())),
@@ -53,6 +58,8 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
             daemon.block_on(engine()?.control_resource(&ask.resource, ask.verb, ask.arguments))
         }),
         Is::MoveProgress(ask) => reply(ask, |ask| daemon.block_on(engine()?.move_progress(&ask.group))),
+        Is::GiveUpMove(ask) => reply(ask, |ask| daemon.block_on(engine()?.give_up_move(ask.group))),
+        Is::Line(ask) => reply(ask, |ask| daemon.block_on(engine()?.use_line(ask.node, ask.step))),
         Is::MakeDiskWitness(ask) => {
             reply(ask, |ask| daemon.block_on(engine()?.make_disk_witness(ask.device, ask.name, ask.force)))
         }
@@ -78,7 +85,7 @@ fn order(daemon: &Daemon, command: Command) -> Result<Applied> {
     if !is_for_administrators(&command, &engine.db.read()) {
         bail!("this command is the engine's own");
     }
-    daemon.block_on(engine.check_resource(&command))?;
+    daemon.block_on(engine.check_resource(&command)).map_err(BadProperties)?;
     Ok(daemon.block_on(engine.order(command, LIMIT))?)
 }
 
@@ -221,10 +228,9 @@ fn to_look_at(scan_luns: bool, disks: impl Iterator<Item = String>) -> Vec<Strin
     disks.filter(shared).collect()
 }
 
-fn status(engine: &Engine) -> ClusterStatus {
+/// Who holds the witness is found out before, and only for those who want it: its LUN may take its time.
+pub(crate) fn status(engine: &Engine, witness_at: Option<String>) -> ClusterStatus {
     let metrics = engine.raft().metrics();
-    // Before the database is held: the LUN may take its time.
-    let witness_at = witness_at(engine);
     let db = engine.db.read();
     let voters = metrics.voter_ids();
     let now = engine.cluster_ms();

@@ -130,7 +130,7 @@ impl Server {
         }
     }
 
-    fn carry_out(&self, request: &Request) -> anyhow::Result<Answer> {
+    pub(crate) fn carry_out(&self, request: &Request) -> anyhow::Result<Answer> {
         match request {
             Request::State { volume } => self.state(volume.as_deref()),
             Request::Events { after } => {
@@ -328,6 +328,7 @@ impl Server {
             control: ControlWay::None,
             control_reason: String::new(),
             io: IoCounts::default(),
+            load: Default::default(),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! file with a loop device per node. The commands here only choose; the work is done by the modules.
 
 mod cluster;
+mod console;
 mod down;
 mod enter;
 mod faults;
@@ -42,6 +43,18 @@ pub enum LabCommand {
     },
     /// List the labs of this machine.
     List,
+    /// Serve the console of a lab to this machine, and print its address and a way to sign in.
+    Console {
+        /// Lab; may be left out when only one runs.
+        #[arg(long)]
+        name: Option<String>,
+    },
+    /// Carry connections from the socket on standard input into the lab; started by `lab console`.
+    #[command(hide = true)]
+    Forward {
+        /// Where they go.
+        to: std::net::SocketAddr,
+    },
     /// Run a command as on a node.
     Exec(enter::ExecArgs),
     /// Power cut: nothing of the node's unwritten data reaches the LUN.
@@ -168,9 +181,10 @@ impl LabCommand {
     /// Where its `--name` stands; not of those that name a new lab, or none.
     fn name_mut(&mut self) -> Option<&mut Option<String>> {
         match self {
-            LabCommand::Down { name, .. } | LabCommand::Stop { name, .. } | LabCommand::Heal { name } => {
-                Some(name)
-            }
+            LabCommand::Down { name, .. }
+            | LabCommand::Stop { name, .. }
+            | LabCommand::Heal { name }
+            | LabCommand::Console { name } => Some(name),
             LabCommand::Crash(node)
             | LabCommand::BlockControl(node)
             | LabCommand::LoseCache(node)
@@ -182,7 +196,9 @@ impl LabCommand {
             | LabCommand::HealPath { node, .. }
             | LabCommand::DelayPath { node, .. } => Some(&mut node.name),
             LabCommand::Exec(args) => Some(&mut args.name),
-            LabCommand::Up(_) | LabCommand::List | LabCommand::NodeInit(_) => None,
+            LabCommand::Up(_) | LabCommand::List | LabCommand::NodeInit(_) | LabCommand::Forward { .. } => {
+                None
+            }
         }
     }
 }
@@ -206,6 +222,8 @@ pub fn run(mut command: LabCommand, lab: Option<&str>, json: bool) -> anyhow::Re
         LabCommand::Down { all: true, .. } => down::run_all()?,
         LabCommand::Down { name, .. } => down::run(&choose(name.as_deref())?)?,
         LabCommand::List => list(json)?,
+        LabCommand::Console { name } => console::run(&load(name.as_deref())?, json)?,
+        LabCommand::Forward { to } => console::forward(to)?,
         LabCommand::Exec(args) => {
             let lab = load(args.name.as_deref())?;
             return enter::exec(&lab, &args.node, &args.command).map(ExitCode::from);
@@ -256,6 +274,7 @@ fn print_hints(lab: &Lab) {
     let name = if lab.name == "lab" { String::new() } else { format!(" --name {}", lab.name) };
     println!("\nlab {} is up in {}", lab.name, lab.dir.display());
     println!("  csvctl lab exec{name} n1 -- COMMAND   runs a command as on n1");
+    println!("  csvctl lab console{name}              shows it in a browser");
     println!("  csvctl lab down{name}                 removes the lab");
 }
 

@@ -486,6 +486,51 @@ pub struct VolumeState {
     pub control_reason: String,
     /// I/O counts.
     pub io: IoCounts,
+    /// How busy it is. Early releases do not say so.
+    #[serde(default)]
+    pub load: Load,
+}
+
+/// The upper bounds of the buckets of [`Latencies`], in microseconds.
+pub const LATENCY_BOUNDS_US: [u64; 12] =
+    [50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 50_000, 250_000, 1_000_000, 5_000_000];
+
+/// How long requests have taken, from their arrival in csvfs to their answer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Latencies {
+    /// How many fell into each bucket; the last has no bound.
+    pub counts: [u64; LATENCY_BOUNDS_US.len() + 1],
+    /// The time of all together.
+    pub sum_us: u64,
+}
+
+impl Latencies {
+    /// How many requests there were.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.counts.iter().sum()
+    }
+}
+
+/// The space of a volume, as df(1) tells it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Space {
+    pub size_bytes: u64,
+    pub free_bytes: u64,
+}
+
+/// What the programs of one node have asked of one volume since csvfs started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Load {
+    /// When this was so, by the node's CLOCK_BOOTTIME; 0 when nothing is known.
+    pub at_ms: u64,
+    /// Reads, writes and flushes that wait for their answer.
+    pub in_flight: u64,
+    pub reads: Latencies,
+    pub writes: Latencies,
+    pub flushes: Latencies,
+    /// Only the coordinator tells it.
+    pub space: Option<Space>,
 }
 
 /// I/O counts of one node on one volume since csvfs started.

@@ -37,6 +37,7 @@ pub(crate) mod losses;
 pub(crate) mod lost_locks;
 pub(crate) mod mapped;
 pub(crate) mod meta;
+pub(crate) mod meter;
 pub(crate) mod modes;
 pub(crate) mod reach;
 pub(crate) mod session;
@@ -132,6 +133,7 @@ pub(crate) struct VolumeClient {
     /// What the last coordinator has promised, see [`VolumeClient::is_fenced_first`].
     fenced_first: AtomicBool,
     pub(crate) counts: Counts,
+    pub(crate) meter: meter::Meter,
     pub(crate) bufs: Arc<BufPool>,
     pub(crate) events: Arc<Events>,
     pub(crate) book: Arc<Book>,
@@ -214,6 +216,7 @@ impl VolumeClient {
             attached: attached::Attached::default(),
             fenced_first: AtomicBool::new(false),
             counts: Counts::default(),
+            meter: meter::Meter::new(),
             bufs: BufPool::new(),
             events: options.events,
             session,

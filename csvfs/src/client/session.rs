@@ -356,6 +356,7 @@ impl VolumeClient {
             control,
             control_reason,
             io: self.io_counts(),
+            load: self.meter.load(),
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::book::Book;
 use crate::client::VolumeClient;
 use crate::client::lost_locks::BARRED;
 use crate::client::meta::Kernel;
+use crate::client::meter::Timed;
 use crate::events::Events;
 use anyhow::{Context, Result, anyhow, bail};
 use csv_types::config::LocalConfig;
@@ -198,11 +199,24 @@ impl Device {
             let mut parts = [std::io::IoSliceMut::new(head), std::io::IoSliceMut::new(payload)];
             rustix::io::readv(&self.file, &mut parts)
         };
-        let is_request = InHeader::parse(head).is_some_and(|header| abi::is_answered(header.opcode));
-        if size.is_err() || !is_request {
-            self.unanswered.fetch_sub(1, Ordering::Release);
+        match InHeader::parse(head).filter(|header| size.is_ok() && abi::is_answered(header.opcode)) {
+            Some(header) => self.time(&header),
+            None => drop(self.unanswered.fetch_sub(1, Ordering::Release)),
         }
         size
+    }
+
+    fn time(&self, header: &InHeader) {
+        let kind = match header.opcode {
+            abi::READ => Timed::Read,
+            abi::WRITE => Timed::Write,
+            abi::FSYNC => Timed::Flush,
+            _ => return,
+        };
+        // What other nodes redirect through this one is counted there.
+        if let Some(client) = self.client.get().filter(|_| header.nodeid & super::hidden::HIDDEN == 0) {
+            client.meter.begin(header.unique, kind, Instant::now());
+        }
     }
 
     /// Sends a reply with data. A request that the kernel has given up gives ENOENT, which is not an error.
@@ -254,6 +268,7 @@ impl Device {
         }
         if let Some(client) = self.client.get() {
             client.chan.unanswered.answered(request);
+            client.meter.end(request, Instant::now);
         }
     }
 

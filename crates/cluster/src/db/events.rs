@@ -60,7 +60,8 @@ pub struct NewEvent {
 macro_rules! kinds {
     ($($kind:ident = $id:literal, $level:ident, $text:literal;)*) => {
         /// Every kind of event that the engine makes, with its stable code: 1000s nodes, 2000s quorum and cluster,
-        /// 3000s volumes, 4000s fencing and self-defence, 5000s groups and resources, 6000s storage and paths.
+        /// 3000s volumes, 4000s fencing and self-defence, 5000s groups and resources, 6000s storage and paths,
+        /// 7000s the API.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
         pub enum EventKind { $(#[doc = concat!("`", stringify!($id), "`: ", $text)] $kind,)* }
 
@@ -168,6 +169,12 @@ kinds! {
     StorageProblem = 6003, Error, "a node's storage has a problem";
     LunFree = 6004, Info, "the LUN of a removed volume is free for anybody";
     LunNotFree = 6005, Warning, "a removed volume's LUN keeps something of the cluster";
+    Ordered = 7001, Info, "somebody gave an order by the API";
+    OrderRefused = 7002, Warning, "an order by the API was refused";
+    SignedIn = 7003, Info, "somebody signed in";
+    SignInRefused = 7004, Warning, "somebody was not let in";
+    WebFailed = 7101, Error, "a node cannot serve API and console";
+    NotifyFailed = 7102, Error, "alerts cannot be sent";
 }
 
 /// The ring.

@@ -251,6 +251,7 @@ impl ClusterDb {
         let mut db = self.clone();
         db.secrets = Secrets::default();
         db.tokens.clear();
+        db.properties.retain(|key, _| !key.starts_with("secret."));
         db.checkpoints.values_mut().for_each(FileHead::alone);
         let properties = db.resources.values_mut().flat_map(|resource| &mut resource.properties);
         for (_, value) in properties.filter(|(name, _)| is_secret(name)) {

@@ -110,6 +110,8 @@ pub struct VolumeReport {
     pub hangs: bool,
     /// Its csvfs has lost the coordinator of another node. Early releases do not say so.
     pub lost_coordinator: bool,
+    /// It has found that the LUN has no reservations. Early releases do not say so.
+    pub cannot_fence: bool,
 }
 
 /// A node's path to a LUN.

@@ -241,9 +241,9 @@ impl Agent {
         !state.ended
     }
 
-    fn run(self: &Arc<Self>, engine: &Arc<Engine>) {
+    fn first_memory(&self, engine: &Engine) -> Memory {
         let cluster = engine.db.read().id;
-        let mut memory = Memory {
+        Memory {
             seen_online_epoch: None,
             fencing: None,
             executor: Executor::default(),
@@ -262,7 +262,11 @@ impl Agent {
             failed: 0,
             cannot_take: None,
             last_error: String::new(),
-        };
+        }
+    }
+
+    fn run(self: &Arc<Self>, engine: &Arc<Engine>) {
+        let mut memory = self.first_memory(engine);
         let mut wait = Duration::ZERO;
         while self.wait(wait) {
             if engine.is_stopping() {
@@ -386,6 +390,7 @@ impl Agent {
             life_sign: status.and_then(|status| status.life_sign),
             hangs: self.hangs(memory, status),
             lost_coordinator: status.is_some_and(has_lost_coordinator),
+            cannot_fence: matches!(memory.fencing, Some(Fencing::Leases)),
         };
         let changed = {
             let mut state = self.state.lock();

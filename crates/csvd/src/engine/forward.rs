@@ -30,12 +30,18 @@ fn kind_of(local: &str) -> Option<EventKind> {
         "resource-host-ended" => EventKind::ResourceHostEnded,
         "resource-note" => EventKind::ResourceNote,
         "resource-warning" => EventKind::ResourceWarning,
+        "ordered" => EventKind::Ordered,
+        "refused" => EventKind::OrderRefused,
+        "signed-in" => EventKind::SignedIn,
+        "sign-in-refused" => EventKind::SignInRefused,
+        "web-failed" => EventKind::WebFailed,
+        "notify-failed" => EventKind::NotifyFailed,
         _ => return None,
     })
 }
 
-/// Events that a program can cause with every I/O.
-const REPEATED: [&str; 4] = ["io-error", "lun-error", "data-lost", "lock-lost"];
+/// Events that a program can cause with every I/O, or a stranger with every request.
+const REPEATED: [&str; 6] = ["io-error", "lun-error", "data-lost", "lock-lost", "refused", "sign-in-refused"];
 /// Of these the cluster is given one per kind and volume in this time, in milliseconds.
 const REPEAT_MS: u64 = 60_000;
 

@@ -25,7 +25,7 @@ use super::{News, What};
 use crate::engine::Engine;
 use crate::engine::propose::Failed;
 use csv_admin::check::NodeRequest;
-use csv_admin::groups::MoveProgress;
+use csv_admin::groups::{LineStep, MoveProgress};
 use csv_cluster::db::{Command, GroupState, KEYS_LEVEL};
 use csv_resource::api::Spec;
 use csv_resource::protocol::Entry;
@@ -105,6 +105,16 @@ pub(crate) enum GroupRequest {
         /// The group.
         name: String,
     },
+    /// End the move of a group, unless its last guest has been sent.
+    GiveUp {
+        /// The group.
+        name: String,
+    },
+    /// Use the screen or the serial line of a guest.
+    Line {
+        /// What to do.
+        step: LineStep,
+    },
     /// Check properties of a resource type that the asker does not have.
     CheckProperties {
         /// The type.
@@ -116,6 +126,8 @@ pub(crate) enum GroupRequest {
 
 /// The task.
 pub(super) async fn run(engine: Arc<Engine>, order: Order) {
+    // That was meant for a move before this one.
+    engine.groups.given_up.send_if_modified(|groups| groups.remove(&order.group));
     let failed = engine.migrate(&order).await.is_err();
     let (group, generation) = (order.group, order.generation);
     let _full = engine.groups.news.try_send(News::MoveEnded { group, generation, failed });
@@ -189,7 +201,13 @@ impl Engine {
             .map_err(|why| format!("{} cannot take it: {why}", self.node_name(order.to)))?;
         let arguments =
             json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": self.node_name(order.to) });
+        let mut given_up = self.groups.given_up.subscribe();
         let account = tokio::select! {
+            biased;
+            _ = given_up.wait_for(|groups| groups.contains(&order.group)) => {
+                self.groups.wake();
+                return Err("an administrator has cancelled that".to_owned());
+            }
             account = self.groups.control(machine, "migrate", arguments, SEND_LIMIT) => account?,
             () = self.is_gone(order.to) => {
                 // Nobody waits for it any more, which ends it; a connection to a machine without power lasts for long.
@@ -337,6 +355,13 @@ impl Engine {
             }
             GroupRequest::Progress { name } => {
                 serde_json::to_value(self.groups.progress(&name)).map_err(|error| error.to_string())
+            }
+            GroupRequest::GiveUp { name } => {
+                let moves = self.groups.progress(&name).is_some();
+                Ok(self.groups.given_up.send_if_modified(|groups| moves && groups.insert(name)).into())
+            }
+            GroupRequest::Line { step } => {
+                self.groups.use_line(step).await.map(Value::String).map_err(|error| format!("{error:#}"))
             }
             GroupRequest::CheckProperties { kind, properties } => {
                 let checked =

@@ -25,6 +25,7 @@ mod hear;
 mod hosts;
 mod incoming;
 mod leftovers;
+mod lines;
 pub(crate) mod load;
 mod migrate;
 mod others_files;
@@ -44,7 +45,7 @@ use csv_resource::protocol::Entry;
 use hosts::HostId;
 use parking_lot::Mutex;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
@@ -160,6 +161,9 @@ pub(crate) struct Groups {
     quiet: watch::Sender<bool>,
     /// What moves while it runs, by group.
     moving: Mutex<BTreeMap<String, MoveProgress>>,
+    /// Groups among those whose move an administrator has cancelled.
+    given_up: watch::Sender<BTreeSet<String>>,
+    lines: Arc<lines::Lines>,
     /// How busy this machine is.
     pub(crate) load: load::Load,
 }
@@ -174,6 +178,8 @@ impl Groups {
             tell: Notify::new(),
             quiet: watch::Sender::new(false),
             moving: Mutex::default(),
+            given_up: watch::Sender::default(),
+            lines: Arc::default(),
             load: load::Load::default(),
         }
     }

@@ -5,7 +5,7 @@ use super::properties;
 use crate::engine::{Engine, unix_ms};
 use anyhow::{Context, Result, anyhow, bail};
 use chrono::{Local, Offset};
-use csv_admin::groups::{Candidate, Moving, Waiting};
+use csv_admin::groups::{Candidate, LineStep, Moving, Waiting};
 use csv_cluster::groups::balance::{Trigger, balance};
 use csv_cluster::groups::candidates::{explain, verdicts};
 use csv_cluster::groups::manager::{GroupView, waiting};
@@ -38,18 +38,18 @@ impl Engine {
         }
     }
 
-    /// See `ClusterRequest::ResourceTypes`.
+    /// See `request::ResourceTypes`.
     pub(crate) fn resource_types(&self, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
         let db = self.db.read().clone();
         properties::describe(&db, kind)
     }
 
-    /// See `ClusterRequest::GroupsWaiting`.
+    /// See `request::GroupsWaiting`.
     pub(crate) fn groups_waiting(&self) -> Waiting {
         waiting(&self.db.read(), &self.group_view())
     }
 
-    /// See `ClusterRequest::Candidates`.
+    /// See `request::Candidates`.
     pub(crate) fn candidates(&self, group: &str) -> Result<Vec<Candidate>> {
         let view = self.group_view();
         let db = self.db.read();
@@ -63,12 +63,12 @@ impl Engine {
         Ok(explain(&db, &view, group).into_iter().map(row).collect())
     }
 
-    /// See `ClusterRequest::BalanceDryRun`.
+    /// See `request::BalanceDryRun`.
     pub(crate) fn balance_dry_run(&self) -> csv_cluster::groups::balance::Balance {
         balance(&self.db.read(), &self.group_view(), Trigger::DryRun)
     }
 
-    /// See `ClusterRequest::Control`.
+    /// See `request::Control`.
     pub(crate) async fn control_resource(
         self: &Arc<Self>,
         resource: &str,
@@ -93,7 +93,25 @@ impl Engine {
         self.ask_about_groups(owner, request, CONTROL_LIMIT).await.map_err(|why| anyhow!("{resource}: {why}"))
     }
 
-    /// See `ClusterRequest::MoveProgress`.
+    /// See `request::GiveUpMove`.
+    pub(crate) async fn give_up_move(self: &Arc<Self>, name: String) -> Result<()> {
+        let owner = self.db.read().groups.get(&name).and_then(|group| group.owner);
+        let Some(owner) = owner else { return Ok(()) };
+        self.ask_about_groups(owner, GroupRequest::GiveUp { name }, ASK_LIMIT)
+            .await
+            .map(drop)
+            .map_err(|why| anyhow!(why))
+    }
+
+    /// See `request::Line`.
+    pub(crate) async fn use_line(self: &Arc<Self>, node: NodeId, step: LineStep) -> Result<String> {
+        let answer = self
+            .ask_about_groups(node, GroupRequest::Line { step }, 2 * super::lines::STEP_LIMIT + ASK_LIMIT)
+            .await;
+        Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
+    }
+
+    /// See `request::MoveProgress`.
     pub(crate) async fn move_progress(self: &Arc<Self>, group: &str) -> Result<Moving> {
         let owner = self.db.read().groups.get(group).and_then(|group| group.owner);
         let Some(owner) = owner else { return Ok(None) };

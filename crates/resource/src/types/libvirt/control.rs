@@ -5,7 +5,8 @@ use crate::api::{Failure, Resource};
 use serde_json::{Value, json};
 
 /// Verbs, with what they do.
-pub(super) const VERBS: [(&str, &str); 15] = [
+pub(super) const VERBS: [(&str, &str); 16] = [
+    ("paths", "where its screen and its serial line are: {}"),
     ("status", "what the domain does: {}"),
     ("pause", "stops the guest's processors; the resource stays online: {}"),
     ("resume", "lets a paused guest go on: {}"),
@@ -44,6 +45,11 @@ impl Domain {
             "start" if self.phase() == Some(Phase::Off) => self.online()?,
             "start" => {
                 return Err(Failure::new("the guest has not shut itself down; use `csvctl vm start`"));
+            }
+            "paths" => {
+                let uuid = self.here()?.uuid.clone();
+                let told = |what| self.virsh.ask(&[what, &uuid]).ok().map(|said| said.trim().to_owned());
+                return Ok(json!({ "screen": told("vncdisplay"), "serial": told("ttyconsole") }));
             }
             "kill" => self.kills_next = true,
             "give-back" => self.give_back()?,

@@ -165,7 +165,9 @@ impl Machine {
 
     fn tell_paths(&self) -> Value {
         let place = &self.place;
+        let socket = self.config.screen_socket().map(|_| place.screen_socket().display().to_string());
         json!({
+            "screen": socket.or_else(|| self.config.vnc.clone()),
             "serial": place.serial(), "monitor": place.admin(), "agent": place.agent(), "log": place.log(),
             "saved_state": self.state_path(),
         })

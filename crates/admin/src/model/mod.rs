@@ -1,0 +1,15 @@
+//! The bodies of the REST API (docs/api.md). Its OpenAPI description, and the console's types, are made of them.
+//!
+//! What ends in `Spec` is the body of a PUT. A field that is left out there stays as it is.
+
+mod access;
+mod cluster;
+mod groups;
+mod outcome;
+mod volumes;
+
+pub use access::*;
+pub use cluster::*;
+pub use groups::*;
+pub use outcome::*;
+pub use volumes::*;

@@ -1,0 +1,41 @@
+//! What csvd tells csv-web and csv-pam: one line of JSON on standard input, where no other user sees the secrets in it.
+
+use crate::model::{Certificate, Mail, Notice, Oidc};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The header in which csv-web tells csvd the address of its client.
+pub const CLIENT_HEADER: &str = "x-forwarded-for";
+
+/// What a csv-web is started for.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Job {
+    /// It serves until its standard input ends.
+    Serve(Box<Serve>),
+    Mail {
+        mail: Mail,
+        notice: Notice,
+    },
+    Webhook {
+        url: String,
+        notice: Notice,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Serve {
+    pub port: u16,
+    /// Where csvd answers this process.
+    pub socket: PathBuf,
+    pub certificate: Certificate,
+    pub oidc: Option<Oidc>,
+}
+
+/// The account as which csv-web runs: its own, or `nobody` where no package has made that.
+///
+/// # Errors
+/// There is neither.
+pub fn account() -> anyhow::Result<nix::unistd::User> {
+    let found = ["csv-web", "nobody"].into_iter().find_map(|name| nix::unistd::User::from_name(name).ok()?);
+    found.ok_or_else(|| anyhow::anyhow!("there is no user csv-web; make one with `useradd --system csv-web`"))
+}

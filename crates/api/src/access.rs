@@ -1,0 +1,238 @@
+//! Who asks. csvd checks every credential itself, so whoever breaks into csv-web gets only what its users send from then on; and, with
+//! a provider of OpenID Connect, the roles of its groups.
+//!
+//! A session is its own record, signed with a key that all nodes have: it counts on each of them, and can begin while there is no
+//! majority. Its role follows from its groups at each request. Of a program's token the database has the hash.
+
+use crate::web::Settings;
+use crate::{Backend, Result, programs, unix_ms};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use csv_admin::model::{Credential, NewToken, Problem, Role, Session, SignIn, Token};
+use csv_cluster::db::{ClusterDb, Command};
+use parking_lot::Mutex;
+use ring::{digest, hmac};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Properties of the cluster that begin so are tokens.
+const TOKEN_KEY: &str = "secret.token.";
+/// Each node has a property that begins so, with the sessions that were signed out there.
+const ENDED_KEY: &str = "secret.ended.";
+/// By this a token is told from a session, also by those who look for secrets that have leaked.
+const TOKEN_PREFIX: &str = "csvfs_";
+const TOKENS_MAX: usize = 256;
+const TOKEN_NAME_BYTES_MAX: usize = 40;
+/// A node remembers so many sign-outs.
+const ENDED_MAX: usize = 1000;
+const PAM_LIMIT_S: u32 = 30;
+const DAY_MS: u64 = 86_400_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Signed {
+    id: String,
+    user: String,
+    /// Only those that gave a role.
+    groups: Vec<String>,
+    expires_unix_ms: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Kept {
+    token: Token,
+    sha256: String,
+}
+
+/// Sessions that were signed out, and when they would have ended.
+type Ended = BTreeMap<String, u64>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Access {
+    /// This node knows these even while the cluster cannot be told.
+    ended: Mutex<Ended>,
+}
+
+impl Access {
+    pub(crate) fn session(&self, node: &dyn Backend, bearer: &str) -> Result<Session> {
+        let db = node.db()?;
+        let session = if bearer.starts_with(TOKEN_PREFIX) {
+            let sha256 = hash(bearer);
+            let kept = kept_tokens(&db).find(|kept| kept.sha256 == sha256);
+            let Kept { token, .. } =
+                kept.ok_or_else(|| Problem::not_signed_in("the token is not known, or was revoked"))?;
+            Session {
+                user: format!("token:{}", token.name),
+                role: token.role,
+                expires_unix_ms: Some(token.expires_unix_ms),
+            }
+        } else {
+            let settings = Settings::of(node);
+            let signed = verified(&key(&db, &settings), bearer)
+                .ok_or_else(|| Problem::not_signed_in("nobody is signed in"))?;
+            let has_ended = self.ended.lock().contains_key(&signed.id)
+                || values(&db, ENDED_KEY).any(|ids| ids.contains(&signed.id));
+            let role = role_of(&settings, &signed.groups).filter(|_| !has_ended);
+            let role = role.ok_or_else(|| Problem::not_signed_in("the session has ended"))?;
+            Session { user: signed.user, role, expires_unix_ms: Some(signed.expires_unix_ms) }
+        };
+        if session.expires_unix_ms <= Some(unix_ms()) {
+            return Err(Problem::not_signed_in("the session or token has ended"));
+        }
+        Ok(session)
+    }
+
+    /// Ends a session on all nodes. A token stays as it is.
+    pub(crate) fn sign_out(&self, node: &dyn Backend, bearer: &str) -> Result<bool> {
+        let Some(signed) = verified(&key(&*node.db()?, &Settings::of(node)), bearer) else {
+            return Ok(false);
+        };
+        let own = format!("{ENDED_KEY}{}", node.config().node);
+        let mut ended = self.ended.lock();
+        ended.extend(node.load::<Ended>(&own).unwrap_or_default());
+        ended.retain(|_, expires_unix_ms| *expires_unix_ms > unix_ms());
+        if ended.len() >= ENDED_MAX {
+            return Err(Problem::new(
+                429,
+                "too many sessions were signed out here lately",
+                "It ends by itself in its time.",
+            ));
+        }
+        ended.insert(signed.id, signed.expires_unix_ms);
+        drop(ended);
+        node.fresh_db()?;
+        let all = self.ended.lock().clone();
+        node.store(&own, &all)
+    }
+}
+
+pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn) -> Result<Credential> {
+    let settings = Settings::of(node);
+    let (user, mut groups): (_, Vec<String>) = match proof {
+        SignIn::Password { user, .. } => {
+            let said =
+                programs::start(&mut programs::within(PAM_LIMIT_S, programs::beside("csv-pam")), proof)
+                    .and_then(programs::finish);
+            let said = said.map_err(|problem| {
+                tracing::info!(?user, why = problem.detail, "PAM lets somebody not in");
+                Problem::new(
+                    401,
+                    "the name or the password is wrong",
+                    "Try again with an account of this node.",
+                )
+            })?;
+            (user.clone(), serde_json::from_slice(&said).map_err(Problem::internal)?)
+        }
+        SignIn::Provider { user, groups } if settings.oidc.is_some() => (
+            format!("oidc:{}", user.escape_debug()),
+            groups.iter().map(|group| format!("oidc:{group}")).collect(),
+        ),
+        SignIn::Provider { .. } => {
+            return Err(Problem::not_signed_in("the cluster has no provider of OpenID Connect"));
+        }
+    };
+    groups.retain(|group| settings.roles.contains_key(group));
+    if groups.is_empty() {
+        return Err(Problem::new(
+            403,
+            format!("{user} has no role here"),
+            "Ask to be put into a group that has one; `csvctl web show` lists them.",
+        ));
+    }
+    let expires_unix_ms = unix_ms() + u64::from(settings.session_s) * 1000;
+    let signed = Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms };
+    let record = serde_json::to_vec(&signed).map_err(Problem::internal)?;
+    let tag = hmac::sign(&key(&*node.db()?, &settings), &record);
+    Ok(Credential { token: format!("{}.{}", BASE64.encode(record), BASE64.encode(tag)) })
+}
+
+/// The cluster's secrets are in it because they are replaced when a node has left.
+fn key(db: &ClusterDb, settings: &Settings) -> hmac::Key {
+    hmac::Key::new(
+        hmac::HMAC_SHA256,
+        format!("sessions {} {}", settings.session_key, db.secrets.smb_password).as_bytes(),
+    )
+}
+
+fn verified(key: &hmac::Key, bearer: &str) -> Option<Signed> {
+    let (record, tag) = bearer.split_once('.')?;
+    let record = BASE64.decode(record).ok()?;
+    hmac::verify(key, &record, &BASE64.decode(tag).ok()?).ok()?;
+    serde_json::from_slice(&record).ok()
+}
+
+fn role_of(settings: &Settings, groups: &[String]) -> Option<Role> {
+    groups.iter().filter_map(|group| settings.roles.get(group)).copied().max()
+}
+
+fn values<'a>(db: &'a ClusterDb, prefix: &'a str) -> impl Iterator<Item = &'a String> {
+    db.properties
+        .range(prefix.to_owned()..)
+        .take_while(move |(key, _)| key.starts_with(prefix))
+        .map(|(_, value)| value)
+}
+
+fn kept_tokens(db: &ClusterDb) -> impl Iterator<Item = Kept> {
+    values(db, TOKEN_KEY).filter_map(|value| serde_json::from_str(value).ok())
+}
+
+fn hash(token: &str) -> String {
+    BASE64.encode(digest::digest(&digest::SHA256, token.as_bytes()))
+}
+
+/// 256 random bits, as text.
+pub(crate) fn new_secret() -> Result<String> {
+    let random =
+        ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new()).map_err(Problem::internal)?;
+    Ok(BASE64.encode(random.expose()))
+}
+
+pub(crate) fn tokens(db: &ClusterDb) -> Vec<Token> {
+    kept_tokens(db).map(|kept| kept.token).collect()
+}
+
+pub(crate) fn make_token(
+    node: &dyn Backend,
+    NewToken { name, role, valid_days }: NewToken,
+) -> Result<Credential> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if !is_plain || !(1..=TOKEN_NAME_BYTES_MAX).contains(&name.len()) || valid_days == 0 {
+        return Err(Problem::invalid(format!(
+            "a token has a name of 1 to {TOKEN_NAME_BYTES_MAX} letters, digits, - and _, and is valid for a day at least"
+        )));
+    }
+    let others = tokens(&*node.fresh_db()?);
+    if others.len() >= TOKENS_MAX || others.iter().any(|other| other.name == name) {
+        return Err(Problem::new(
+            409,
+            format!("there is a token {name} already, or there are {TOKENS_MAX}"),
+            "Revoke one first.",
+        ));
+    }
+    let (secret, key) = (format!("{TOKEN_PREFIX}{}", new_secret()?), format!("{TOKEN_KEY}{name}"));
+    let token = Token { name, role, expires_unix_ms: unix_ms() + u64::from(valid_days) * DAY_MS };
+    node.store(&key, &Kept { token, sha256: hash(&secret) })?;
+    Ok(Credential { token: secret })
+}
+
+pub(crate) fn revoke_token(node: &dyn Backend, name: &str) -> Result<bool> {
+    node.fresh_db()?;
+    node.order(Command::Property { key: format!("{TOKEN_KEY}{name}"), value: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_counts_only_as_it_was_signed() {
+        let [own, other] = [b"a", b"b"].map(|secret| hmac::Key::new(hmac::HMAC_SHA256, secret));
+        let record =
+            |group: &str| format!(r#"{{"id":"1","user":"u","groups":["{group}"],"expires_unix_ms":1}}"#);
+        let tag = BASE64.encode(hmac::sign(&own, record("readers").as_bytes()));
+        let bearer = |group| format!("{}.{tag}", BASE64.encode(record(group)));
+        assert!(verified(&own, &bearer("readers")).is_some());
+        assert!(verified(&own, &bearer("root")).is_none());
+        assert!(verified(&other, &bearer("readers")).is_none());
+        assert!(verified(&own, &format!("{}.", BASE64.encode(record("root")))).is_none());
+    }
+}

@@ -1,0 +1,353 @@
+//! What needs an administrator, as a pure function of what a node knows. Console, metrics, mail and webhook all tell this one list.
+
+use crate::certificate::ENDING_MS;
+use crate::monitor::{Rows, space};
+use csv_admin::model::{Alert, AlertKind, Severity};
+use csv_admin::status::ClusterStatus;
+use csv_admin::text::rfc3339;
+use csv_cluster::db::{ClusterDb, EventKind, GroupState, NodeState, Volume, VolumeState};
+use csv_cluster::groups::manager::GroupView;
+use csv_types::{ModeKind, Reason};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// A volume is filling up from so many per cent on, and nearly full from so many.
+const FILLING_PERCENT: u64 = 85;
+const FULL_PERCENT: u64 = 95;
+/// The restart of a machine is told of for so long.
+const RESTARTED_MS: u64 = 15 * 60_000;
+/// A failover or a start takes less.
+const PASSING_MS: u64 = 30_000;
+
+/// What a node knows at one moment.
+#[derive(Debug)]
+pub(crate) struct Facts {
+    pub(crate) db: Arc<ClusterDb>,
+    pub(crate) status: ClusterStatus,
+    pub(crate) view: GroupView,
+    pub(crate) rows: Rows,
+    /// Absent while csv-web is off.
+    pub(crate) certificate_ends_unix_ms: Option<u64>,
+    pub(crate) redirected_after_s: u64,
+}
+
+fn alert(kind: AlertKind, subject: &str, text: String, next: &str) -> Alert {
+    let severity = if kind <= AlertKind::VolumeStalled { Severity::Error } else { Severity::Warning };
+    Alert { kind, subject: subject.to_owned(), severity, text, next: next.to_owned(), pending: false }
+}
+
+/// Why a node is not in direct mode, for people.
+pub(crate) fn in_words(reason: &Reason) -> String {
+    match reason {
+        Reason::None => String::new(),
+        Reason::NoDiskConnectivity => "it has no path to the LUN".to_owned(),
+        Reason::WrongDisk(why) => format!("its disk is not the volume's LUN: {why}"),
+        Reason::PathFailed(why) => format!("its path to the LUN has failed: {why}"),
+        Reason::UserRequest => "an administrator has asked for it".to_owned(),
+        Reason::IncompatibleFile => "a file cannot be lent block by block".to_owned(),
+        Reason::Maintenance => "the volume is in maintenance".to_owned(),
+        Reason::CoordinatorUnreachable(why) => format!("it is not in contact with the coordinator: {why}"),
+        Reason::Fenced(why) => format!("it is fenced: {why}"),
+        Reason::DeviceError(why) => format!("the device has failed: {why}"),
+    }
+}
+
+impl Facts {
+    /// The worst comes first. A node without a majority knows nothing else for certain.
+    pub(crate) fn alerts(&self) -> Vec<Alert> {
+        if let Some(why) = &self.status.cut_off {
+            let text = format!(
+                "{} reaches no majority of the cluster, and has stopped its I/O: {why}",
+                self.status.node
+            );
+            return vec![alert(
+                AlertKind::NoMajority,
+                &self.status.node,
+                text,
+                "Check its network, and start the nodes that are down.",
+            )];
+        }
+        let mut alerts = [self.of_nodes(), self.of_groups(), self.restarts()].concat();
+        alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());
+        for volume in self.db.volumes.values().filter(|volume| volume.want_online) {
+            match self.down(volume) {
+                Some(down) => alerts.push(down),
+                None => alerts.extend(
+                    [
+                        self.stalled(volume),
+                        self.redirected(volume),
+                        self.filling(volume),
+                        self.unfenced(volume),
+                    ]
+                    .into_iter()
+                    .flatten(),
+                ),
+            }
+        }
+        alerts.sort_by_key(|alert| (std::cmp::Reverse(alert.severity), alert.kind));
+        alerts
+    }
+
+    fn age_ms(&self, since_unix_ms: u64) -> u64 {
+        self.view.now_unix_ms.saturating_sub(since_unix_ms)
+    }
+
+    fn of_nodes(&self) -> Vec<Alert> {
+        let down =
+            self.db.nodes.values().filter(|node| matches!(node.state, NodeState::Down | NodeState::Isolated));
+        let next = "Look at its power, its network and its csvd. If it is gone for good, evict it.";
+        down.map(|node| Alert {
+            severity: if node.stopped { Severity::Warning } else { Severity::Error },
+            ..alert(
+                AlertKind::NodeDown,
+                &node.name,
+                format!("{} is down: {}", node.name, node.down_reason),
+                next,
+            )
+        })
+        .collect()
+    }
+
+    fn quorum(&self) -> Option<Alert> {
+        let text = "The failure of one more node can stop the cluster".to_owned();
+        (self.status.quorum.tolerates == Some(0) && self.db.nodes.len() > 1).then(|| {
+            alert(
+                AlertKind::QuorumAtRisk,
+                &self.db.name,
+                text,
+                "Bring back the nodes that are down, or add a witness.",
+            )
+        })
+    }
+
+    fn certificate(&self) -> Option<Alert> {
+        let ends = self.certificate_ends_unix_ms.filter(|ends| *ends < self.view.wall_unix_ms + ENDING_MS)?;
+        let next = "Run `csvctl web enable` again; with --certificate and --key, if it is your own.";
+        Some(alert(
+            AlertKind::CertificateEnding,
+            &self.db.name,
+            format!("The console's certificate ends at {}", rfc3339(ends)),
+            next,
+        ))
+    }
+
+    fn of_groups(&self) -> Vec<Alert> {
+        let wanted = self.db.groups.values().filter(|group| group.want_online && !group.maintenance);
+        let trouble = wanted.filter_map(|group| match &group.state {
+            GroupState::Failed { reason } | GroupState::Partial { reason } => Some((group, reason)),
+            GroupState::Offline { reason } => {
+                let since_unix_ms = group.since_unix_ms.max(group.ordered_unix_ms.unwrap_or(0));
+                (self.age_ms(since_unix_ms) > PASSING_MS).then_some((group, reason))
+            }
+            GroupState::Pending | GroupState::Online | GroupState::Releasing { .. } => None,
+        });
+        let next = "Mend what its events name, and start it again.";
+        trouble
+            .map(|(group, why)| {
+                alert(
+                    AlertKind::GroupFailed,
+                    &group.name,
+                    format!("{} is {}: {why}", group.name, group.state),
+                    next,
+                )
+            })
+            .collect()
+    }
+
+    /// Machines that have failed lately, or whose group got a node although nobody had started it.
+    fn restarts(&self) -> Vec<Alert> {
+        let (mut started, mut failed, mut placed) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        for event in &self.db.events.ring {
+            let (is, is_recent) =
+                (|kind: EventKind| event.id == kind.id(), self.age_ms(event.at_unix_ms) < RESTARTED_MS);
+            if is(EventKind::GroupWanted) {
+                started.insert(&event.subject);
+            } else if is(EventKind::GroupAssigned) && !started.remove(&event.subject) && is_recent {
+                placed.insert(&event.subject, event);
+            } else if (is(EventKind::ResourceRestarted) || is(EventKind::ResourceFailed)) && is_recent {
+                failed.insert(&event.subject, event);
+            }
+        }
+        let running = csv_admin::names::machines(&self.db)
+            .filter(|machine| machine.status.state == csv_cluster::db::ResourceState::Online);
+        let restarted = running.filter_map(|machine| {
+            Some((&machine.name, failed.get(&machine.name).or(placed.get(&machine.group))?))
+        });
+        let next = "See that the guest's programs have come up again.";
+        restarted
+            .map(|(name, event)| {
+                alert(
+                    AlertKind::VmRestarted,
+                    name,
+                    format!("{name} was started anew: {}", event.message),
+                    next,
+                )
+            })
+            .collect()
+    }
+
+    fn down(&self, volume: &Volume) -> Option<Alert> {
+        let is_passing = self.age_ms(volume.since_unix_ms) < PASSING_MS;
+        if volume.state == VolumeState::Online || volume.state.owned() && is_passing {
+            return None;
+        }
+        let text = format!("{} is not online: {}", volume.name, volume.state.reason());
+        Some(alert(
+            AlertKind::VolumeDown,
+            &volume.name,
+            text,
+            "See that a node is up and reaches the LUN; then bring it online.",
+        ))
+    }
+
+    /// The nodes that are up and in one of these modes, with their reasons; and for how many seconds the first of them has been.
+    fn in_mode(&self, volume: &Volume, modes: [ModeKind; 2]) -> Option<(String, u64)> {
+        let is_up = |name: &str| self.db.node_by_name(name).is_some_and(csv_cluster::db::Node::is_up);
+        let rows: Vec<_> = self
+            .rows
+            .get(&volume.name)?
+            .iter()
+            .filter(|row| modes.contains(&row.mode.kind) && is_up(&row.node))
+            .collect();
+        let since_unix_s = rows.iter().map(|row| row.since_unix_s).min()?;
+        let who: Vec<String> =
+            rows.iter().map(|row| format!("{} ({})", row.node, in_words(&row.mode.reason))).collect();
+        Some((who.join(", "), (self.view.wall_unix_ms / 1000).saturating_sub(since_unix_s)))
+    }
+
+    fn stalled(&self, volume: &Volume) -> Option<Alert> {
+        let (who, _) = self
+            .in_mode(volume, [ModeKind::Paused, ModeKind::Unavailable])
+            .filter(|_| self.age_ms(volume.since_unix_ms) > PASSING_MS)?;
+        Some(alert(
+            AlertKind::VolumeStalled,
+            &volume.name,
+            format!("{} does no I/O on {who}", volume.name),
+            "Look at the events of these nodes.",
+        ))
+    }
+
+    fn redirected(&self, volume: &Volume) -> Option<Alert> {
+        let (who, for_s) = self.in_mode(volume, [ModeKind::BlockRedirected, ModeKind::FsRedirected])?;
+        let next =
+            "Data takes the slow way over the network. Mend the path to the LUN, or end the redirection.";
+        let text = format!("{} is redirected on {who}", volume.name);
+        Some(Alert {
+            pending: for_s < self.redirected_after_s,
+            ..alert(AlertKind::Redirected, &volume.name, text, next)
+        })
+    }
+
+    fn filling(&self, volume: &Volume) -> Option<Alert> {
+        let space = space(self.rows.get(&volume.name)?)?;
+        let percent = space
+            .size_bytes
+            .saturating_sub(space.free_bytes)
+            .checked_div(space.size_bytes / 100)
+            .filter(|percent| *percent >= FILLING_PERCENT)?;
+        let text = format!("{} is {percent} % full, {} MiB are free", volume.name, space.free_bytes >> 20);
+        let severity = if percent >= FULL_PERCENT { Severity::Error } else { Severity::Warning };
+        Some(Alert {
+            severity,
+            ..alert(
+                AlertKind::VolumeFilling,
+                &volume.name,
+                text,
+                "Remove files, or enlarge the LUN and run `csvctl volume grow`.",
+            )
+        })
+    }
+
+    /// Has its LUN no reservations, by the word of some node?
+    pub(crate) fn cannot_fence(&self, volume: &str) -> bool {
+        self.view
+            .reports
+            .values()
+            .any(|report| report.volumes.get(volume).is_some_and(|report| report.cannot_fence))
+    }
+
+    fn unfenced(&self, volume: &Volume) -> Option<Alert> {
+        let text = format!(
+            "The LUN of {} has no persistent reservations, so nothing keeps a failed node from writing",
+            volume.name
+        );
+        self.cannot_fence(&volume.name).then(|| {
+            alert(AlertKind::NoFencing, &volume.name, text, "Turn them on in the storage, and validate.")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_admin::testbed::{Bed, n, row};
+    use csv_types::admin::Space;
+
+    fn bed() -> Bed {
+        let mut bed = Bed::nodes(3);
+        bed.volume("A", 1);
+        bed.machine("vm", 3);
+        bed
+    }
+
+    fn facts(bed: &Bed, row: csv_types::admin::VolumeState) -> Facts {
+        let rows = Rows::from([("A".to_owned(), Arc::new(vec![row]))]);
+        Facts {
+            db: Arc::new(bed.db.clone()),
+            status: bed.status(),
+            view: bed.view(),
+            rows,
+            certificate_ends_unix_ms: None,
+            redirected_after_s: 300,
+        }
+    }
+
+    fn kinds(facts: &Facts) -> Vec<AlertKind> {
+        facts.alerts().iter().map(|alert| alert.kind).collect()
+    }
+
+    #[test]
+    fn redirection_is_shown_at_once_and_told_after_five_minutes() {
+        let (mut bed, mut row) = (bed(), row(2, "A"));
+        assert_eq!(kinds(&facts(&bed, row.clone())), []);
+        row.mode = csv_types::Mode { kind: ModeKind::BlockRedirected, reason: Reason::NoDiskConnectivity };
+        for (later_ms, pending) in [(299_000, true), (1000, false)] {
+            bed.now += later_ms;
+            let alerts = facts(&bed, row.clone()).alerts();
+            assert_eq!(
+                (alerts[0].text.as_str(), alerts[0].pending),
+                ("A is redirected on n2 (it has no path to the LUN)", pending)
+            );
+        }
+    }
+
+    #[test]
+    fn a_lost_node_is_told_with_what_followed() {
+        let mut bed = bed();
+        bed.down(3);
+        bed.now += 60_000;
+        bed.assign("vm", 2);
+        bed.tell_online("vm");
+        assert_eq!(
+            kinds(&facts(&bed, row(2, "A"))),
+            [AlertKind::NodeDown, AlertKind::QuorumAtRisk, AlertKind::VmRestarted]
+        );
+        bed.now += RESTARTED_MS;
+        assert_eq!(kinds(&facts(&bed, row(2, "A"))), [AlertKind::NodeDown, AlertKind::QuorumAtRisk]);
+    }
+
+    #[test]
+    fn space_fencing_and_the_certificate_are_watched() {
+        let (bed, mut row) = (bed(), row(1, "A"));
+        row.load.space = Some(Space { size_bytes: 1000, free_bytes: 150 });
+        let mut facts = facts(&bed, row);
+        facts.certificate_ends_unix_ms = Some(bed.now + ENDING_MS - 1);
+        facts.view.reports.get_mut(&n(1)).unwrap().volumes.entry("A".into()).or_default().cannot_fence = true;
+        assert_eq!(
+            kinds(&facts),
+            [AlertKind::VolumeFilling, AlertKind::NoFencing, AlertKind::CertificateEnding]
+        );
+        facts.status.cut_off = Some("alone".into());
+        assert_eq!(kinds(&facts), [AlertKind::NoMajority]);
+    }
+}

@@ -1,0 +1,165 @@
+//! What goes on: events, tasks, metrics, notifications.
+
+use crate::call::{Call, NOTIFICATIONS_KEY};
+use crate::notify::{Way, notice};
+use crate::tasks::LOOK_EVERY;
+use crate::{Result, metrics};
+use axum::response::{IntoResponse, Response, sse};
+use csv_admin::model::{
+    Alert, AlertKind, Change, Event, EventFilter, Notifications, Problem, Severity, Task,
+};
+use csv_cluster::db::{self, ClusterDb, EventKind, Level};
+use std::convert::Infallible;
+use tokio::sync::Semaphore;
+
+const STREAMS_MAX: usize = 64;
+/// So many events wait for a slow reader; the log itself keeps the rest.
+const STREAM_QUEUE: usize = 64;
+const AUDIT_CODES: std::ops::Range<u32> = 7000..7100;
+
+fn severity(level: Level) -> Severity {
+    match level {
+        Level::Info => Severity::Info,
+        Level::Warning => Severity::Warning,
+        Level::Error => Severity::Error,
+    }
+}
+
+fn filtered(db: &ClusterDb, filter: &EventFilter) -> Vec<Event> {
+    let (node, text) = (
+        |event: &db::Event| event.node.map(|node| db.node_name(node)),
+        filter.text.as_ref().map(|text| text.to_lowercase()),
+    );
+    let is_wanted = |event: &&db::Event| {
+        let has = |text: &String| {
+            [&event.message, &event.subject, &node(event).unwrap_or_default()]
+                .iter()
+                .any(|part| part.to_lowercase().contains(text))
+        };
+        Some(severity(event.level)) >= filter.severity
+            && filter.audit.is_none_or(|audit| audit == AUDIT_CODES.contains(&event.id))
+            && text.as_ref().is_none_or(has)
+    };
+    let shown = |event: &db::Event| Event {
+        number: event.number,
+        code: event.id,
+        at_unix_ms: event.at_unix_ms,
+        severity: severity(event.level),
+        node: node(event),
+        subject: event.subject.clone(),
+        message: event.message.clone(),
+        meaning: EventKind::ALL
+            .iter()
+            .find(|kind| kind.id() == event.id)
+            .map_or("", |kind| kind.text())
+            .to_owned(),
+    };
+    let newest_first = db.events.ring.iter().rev().take_while(|event| Some(event.number) > filter.after);
+    let mut events: Vec<Event> = newest_first
+        .filter(is_wanted)
+        .take(filter.limit.map_or(usize::MAX, usize::from))
+        .map(shown)
+        .collect();
+    events.reverse();
+    events
+}
+
+pub(crate) fn events(call: &Call) -> Result<Vec<Event>> {
+    Ok(filtered(&*call.node().db()?, &call.query()?))
+}
+
+/// Begins with what [`events`] would answer, and ends with the asker's session.
+pub(crate) fn stream(call: &Call) -> Result<Response> {
+    static STREAMS: Semaphore = Semaphore::const_new(STREAMS_MAX);
+    let place = STREAMS.try_acquire().map_err(|_| {
+        Problem::new(429, format!("this node sends {STREAMS_MAX} streams already"), "Close one.")
+    })?;
+    let (mut filter, api, bearer): (EventFilter, _, _) =
+        (call.query()?, call.api.clone(), call.bearer.clone());
+    api.node.db()?;
+    let (sender, receiver) = tokio::sync::mpsc::channel::<std::result::Result<_, Infallible>>(STREAM_QUEUE);
+    let send = move || {
+        let _place = place;
+        while !sender.is_closed() && (bearer.is_empty() || api.access.session(&*api.node, &bearer).is_ok()) {
+            let db = api.node.db().ok()?;
+            for event in filtered(&db, &filter) {
+                sender
+                    .blocking_send(Ok(sse::Event::default()
+                        .id(event.number.to_string())
+                        .data(serde_json::to_string(&event).ok()?)))
+                    .ok()?;
+            }
+            (filter.after, filter.limit) = (filter.after.max(db.events.next.checked_sub(1)), None);
+            std::thread::sleep(LOOK_EVERY);
+        }
+        Some(())
+    };
+    std::thread::Builder::new().name("api-events".into()).spawn(send).map_err(Problem::internal)?;
+    Ok(sse::Sse::new(tokio_stream::wrappers::ReceiverStream::new(receiver))
+        .keep_alive(sse::KeepAlive::default())
+        .into_response())
+}
+
+pub(crate) fn metrics(call: &Call) -> Result<Response> {
+    let facts = call.api.facts()?;
+    let page = metrics::page(&facts, &call.api.monitor.event_counts(&facts.db));
+    Ok(([(axum::http::header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page)
+        .into_response())
+}
+
+pub(crate) fn tasks(call: &Call) -> Result<Vec<Task>> {
+    Ok(call.api.tasks.all())
+}
+
+pub(crate) fn task(call: &Call) -> Result<Task> {
+    call.api.tasks.get(call.name())
+}
+
+pub(crate) fn cancel(call: &Call) -> Result<Task> {
+    call.api.tasks.cancel(call.name(), call.session.role)
+}
+
+pub(crate) fn notifications(call: &Call) -> Result<Notifications> {
+    Ok(call.api.notifications())
+}
+
+pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change> {
+    let begins = |url: &str, schemes: [&str; 2]| schemes.iter().any(|scheme| url.starts_with(scheme));
+    if to.webhook.as_ref().is_some_and(|url| !begins(url, ["https://", "http://"])) {
+        return Err(Problem::invalid("a webhook begins with https:// or http://"));
+    }
+    if let Some(mail) = &to.mail
+        && (!begins(&mail.server_url, ["smtp://", "smtps://"])
+            || mail.to.is_empty()
+            || !mail.to.iter().chain([&mail.from]).all(|who| who.contains('@')))
+    {
+        return Err(Problem::invalid(
+            "mail needs a server that begins with smtp:// or smtps://, and the addresses of a sender and a receiver",
+        ));
+    }
+    call.node().fresh_db()?;
+    Ok((to != call.api.notifications() && call.node().store(NOTIFICATIONS_KEY, &to)?).into())
+}
+
+pub(crate) fn test_notifications(call: &Call) -> Result<Change> {
+    let (to, cluster) = (call.api.notifications(), call.node().db()?.name.clone());
+    if !Way::ALL.iter().any(|way| way.is_set(&to)) {
+        return Err(Problem::new(
+            409,
+            "nobody is to be told of alerts",
+            "Name somebody with `csvctl alert notify`.",
+        ));
+    }
+    let (text, next) = (format!("This is a test, {}", call.reason()), "Nothing is to be done.".to_owned());
+    let alert = Alert {
+        kind: AlertKind::Test,
+        subject: cluster.clone(),
+        severity: Severity::Info,
+        text,
+        next,
+        pending: false,
+    };
+    let [mail, webhook] =
+        Way::ALL.map(|way| way.send(&to, notice(&cluster, vec![alert.clone()], Vec::new())));
+    mail.and(webhook).map(|()| true.into())
+}

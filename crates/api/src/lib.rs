@@ -1,0 +1,38 @@
+//! The REST API of a node (docs/api.md, decision 055). It runs in csvd, in threads of its own, and knows the engine as a [`Backend`].
+//!
+//! ```text
+//! csvctl, Cockpit, Ansible ── api.sock (root) ───────────┬─ router ── routes ── handlers ─┬─ backend
+//! browser ── TLS ── csv-web ── web.sock (credentials) ───┘                                ├─ tasks
+//!                      └── started by `web` ── notify ── alerts ──────────────────────────┴─ monitor
+//! ```
+//!
+//! It keeps nothing that must outlive it: tasks only watch what the database orders, and the rest is in the database.
+
+mod access;
+mod alerts;
+mod backend;
+mod call;
+mod certificate;
+mod handlers;
+mod metrics;
+mod monitor;
+mod notify;
+mod openapi;
+mod programs;
+mod router;
+mod routes;
+mod server;
+mod tasks;
+mod web;
+
+pub use backend::Backend;
+pub use routes::description;
+pub use server::start;
+
+/// Every failure is something to tell the asker.
+pub type Result<T> = std::result::Result<T, csv_admin::model::Problem>;
+
+/// The time by this node's clock on the wall.
+fn unix_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+}

@@ -1,0 +1,162 @@
+//! `/metrics`, in the text format of Prometheus. Each node tells the state of the whole cluster, and its own I/O.
+
+use crate::alerts::Facts;
+use crate::monitor::space;
+use csv_admin::text::word;
+use csv_cluster::db::{EventKind, ResourceState, VolumeState};
+use csv_types::admin::{self, LATENCY_BOUNDS_US, Latencies};
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write as _};
+
+/// Counters of events: name, kind, help.
+const COUNTED: [(&str, EventKind, &str); 4] = [
+    ("node_failures_total", EventKind::NodeDown, "Nodes that the majority has given up."),
+    (
+        "volume_owner_changes_total",
+        EventKind::VolumeOnline,
+        "Times that a volume came online on a coordinator, by failover or by a move.",
+    ),
+    ("fences_total", EventKind::Fenced, "Nodes that were fenced from a LUN."),
+    ("resource_failures_total", EventKind::ResourceFailed, "Failures of resources."),
+];
+
+#[derive(Debug, Default)]
+struct Page {
+    text: String,
+    family: &'static str,
+}
+
+impl Page {
+    /// Begins a family. Its name tells its type.
+    fn family(&mut self, name: &'static str, help: &str) -> &mut Page {
+        let kind = match name {
+            _ if name.ends_with("_total") => "counter",
+            _ if name.ends_with("_duration_seconds") => "histogram",
+            _ => "gauge",
+        };
+        let _ = writeln!(self.text, "# HELP csv_{name} {help}\n# TYPE csv_{name} {kind}");
+        self.family = name;
+        self
+    }
+
+    fn put(&mut self, labels: &[(&str, &str)], value: impl Display) {
+        self.put_part("", labels, value);
+    }
+
+    fn put_part(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
+        let _ = write!(self.text, "csv_{}{suffix}", self.family);
+        for (at, (label, text)) in labels.iter().enumerate() {
+            // Names have no backslash and no control character.
+            let _ = write!(
+                self.text,
+                "{}{label}=\"{}\"",
+                if at == 0 { '{' } else { ',' },
+                text.replace('"', "\\\"")
+            );
+        }
+        let _ = writeln!(self.text, "{} {value}", if labels.is_empty() { "" } else { "}" });
+    }
+
+    fn histogram(&mut self, labels: [(&str, &str); 3], latencies: &Latencies) {
+        let seconds = |us: u64| std::time::Duration::from_micros(us).as_secs_f64().to_string();
+        let mut sum = 0;
+        for (bound, count) in
+            LATENCY_BOUNDS_US.into_iter().map(seconds).chain(["+Inf".to_owned()]).zip(latencies.counts)
+        {
+            sum += count;
+            self.put_part("_bucket", &[&labels[..], &[("le", &bound)]].concat(), sum);
+        }
+        self.put_part("_sum", &labels, seconds(latencies.sum_us));
+        self.put_part("_count", &labels, sum);
+    }
+}
+
+pub(crate) fn page(facts: &Facts, event_counts: &BTreeMap<u32, u64>) -> String {
+    let mut page = Page::default();
+    page.family("quorate", "1 while this node reaches a majority.")
+        .put(&[], u8::from(facts.status.cut_off.is_none()));
+    page.family("alert", "1 for each alert of the cluster's own.");
+    for alert in facts.alerts().iter().filter(|alert| !alert.pending) {
+        page.put(&[("kind", &word(alert.kind)), ("subject", &alert.subject)], 1);
+    }
+    // What a node without a majority knows of the others is out of date, and would contradict them.
+    if facts.status.cut_off.is_none() {
+        cluster(&mut page, facts);
+        volumes(&mut page, facts);
+    }
+    for (name, kind, help) in COUNTED {
+        page.family(name, help).put(&[], event_counts.get(&kind.id()).unwrap_or(&0));
+    }
+    let own: Vec<_> = facts
+        .rows
+        .values()
+        .filter_map(|rows| rows.iter().find(|row| row.node == facts.status.node))
+        .collect();
+    io(&mut page, &own);
+    page.text
+}
+
+fn cluster(page: &mut Page, Facts { db, status, certificate_ends_unix_ms, .. }: &Facts) {
+    page.family("quorum_voters", "Voters of the cluster.").put(&[], status.quorum.voters.len());
+    page.family("quorum_tolerates", "Voters that may fail at one time.")
+        .put(&[], status.quorum.tolerates.unwrap_or(0));
+    page.family("certificate_end_timestamp_seconds", "When the console's certificate ends.");
+    certificate_ends_unix_ms.iter().for_each(|ends| page.put(&[], ends / 1000));
+    page.family("node_up", "1 while the node is up.");
+    db.nodes.values().for_each(|node| page.put(&[("node", &node.name)], u8::from(node.is_up())));
+    page.family("resource_online", "1 while the resource is online; only of those that should be.");
+    for resource in db
+        .resources
+        .values()
+        .filter(|of| of.want_online && db.groups.get(&of.group).is_some_and(|group| group.want_online))
+    {
+        page.put(
+            &[("resource", &resource.name), ("type", &resource.kind)],
+            u8::from(resource.status.state == ResourceState::Online),
+        );
+    }
+}
+
+fn volumes(page: &mut Page, facts: &Facts) {
+    let wanted = || facts.db.volumes.values().filter(|volume| volume.want_online);
+    page.family("volume_online", "1 while the volume is online; only of those that should be.");
+    wanted().for_each(|volume| {
+        page.put(&[("volume", &volume.name)], u8::from(volume.state == VolumeState::Online))
+    });
+    page.family("volume_can_fence", "1 when its LUN has persistent reservations.");
+    wanted().for_each(|volume| {
+        page.put(&[("volume", &volume.name)], u8::from(!facts.cannot_fence(&volume.name)))
+    });
+    page.family("volume_mode", "1 for the way by which a node reaches the data.");
+    for row in facts.rows.values().flat_map(|rows| rows.iter()) {
+        page.put(&[("volume", &row.volume), ("node", &row.node), ("mode", &row.mode.kind.to_string())], 1);
+    }
+    let spaces = || facts.rows.iter().filter_map(|(name, rows)| Some((name, space(rows)?)));
+    page.family("volume_size_bytes", "Size of the file system.");
+    spaces().for_each(|(name, space)| page.put(&[("volume", name)], space.size_bytes));
+    page.family("volume_free_bytes", "Free space of the file system.");
+    spaces().for_each(|(name, space)| page.put(&[("volume", name)], space.free_bytes));
+}
+
+fn io(page: &mut Page, own: &[&admin::VolumeState]) {
+    let mut each = |name, help, value: fn(&admin::VolumeState) -> u64| {
+        page.family(name, help);
+        own.iter().for_each(|row| page.put(&[("volume", &row.volume), ("node", &row.node)], value(row)));
+    };
+    each("queue_depth", "Reads, writes and flushes that wait for their answer.", |row| row.load.in_flight);
+    each("open_files", "Files that programs have open.", |row| row.io.open_files);
+    each("direct_read_bytes_total", "Bytes read straight from the LUN.", |row| row.io.direct_read_bytes);
+    each("direct_written_bytes_total", "Bytes written straight to the LUN.", |row| row.io.direct_write_bytes);
+    each("redirected_bytes_total", "Bytes of data that went over SMB.", |row| row.io.smb_bytes);
+    each("control_calls_total", "Calls to the coordinator.", |row| row.io.control_calls);
+    each("layouts_granted_total", "Layouts lent to this node.", |row| row.io.layouts_granted);
+    each("layouts_recalled_total", "Layouts recalled from this node.", |row| row.io.layouts_recalled);
+    page.family("io_duration_seconds", "From a request of the kernel to its answer.");
+    for row in own {
+        for (op, latencies) in
+            [("read", &row.load.reads), ("write", &row.load.writes), ("flush", &row.load.flushes)]
+        {
+            page.histogram([("volume", &row.volume), ("node", &row.node), ("op", op)], latencies);
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! From HTTP to a handler and back. Every request goes the same way: who asks, may he, the handler in a thread that may block, the audit
+//! trail. A route cannot be added without its role and its description.
+
+use crate::Result;
+use crate::call::{Api, Call};
+use crate::openapi::{Description, add_parameters, content};
+use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams, Request, State};
+use axum::http::{HeaderValue, Method, StatusCode, header, request::Parts};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, on};
+use csv_admin::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, TaskState};
+use csv_admin::text::word;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+const JSON: &str = "application/json";
+/// `Prefer: wait` is followed for no longer.
+const WAIT_S_MAX: u64 = 3600;
+/// The audit trail has so much of a request.
+const AUDITED_CHARS_MAX: usize = 500;
+/// Fields with these words in their names stay out of the audit trail.
+const SECRET_WORDS: [&str; 7] = ["passw", "secret", "token", "key", "pem", "url", "webhook"];
+
+/// Who is at the other end of a connection.
+#[derive(Debug, Clone)]
+pub(crate) enum Peer {
+    /// Root on this node, under the name with which he has logged in.
+    Root(String),
+    /// csv-web, for somebody who has to prove who he is.
+    Web,
+}
+
+/// What a handler comes to.
+pub(crate) enum Reply {
+    Plain(Response),
+    /// The asker may want to wait for its task.
+    Change(Change),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Route {
+    /// Method and path, such as `GET /v1/nodes`.
+    pub(crate) at: &'static str,
+    /// `None` lets everybody in.
+    pub(crate) needs: Option<Role>,
+    pub(crate) is_audited: bool,
+    pub(crate) summary: &'static str,
+}
+
+type Handler = Arc<dyn Fn(&Call, &[u8]) -> Result<Reply> + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct Router {
+    routes: axum::Router<Arc<Api>>,
+    pub(crate) description: Description,
+}
+
+impl Router {
+    fn add(&mut self, route: Route, answer: Value, handler: Handler) -> &mut Value {
+        let (method, path) = route.at.split_once(' ').unwrap_or_default();
+        let filter = method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
+        let filter = filter.unwrap_or_else(|| panic!("{} begins with no method", route.at));
+        let serve = move |State(api): State<Arc<Api>>,
+                          ConnectInfo(peer): ConnectInfo<Peer>,
+                          request: Request| async move {
+            serve(api, peer, route, handler, request).await.unwrap_or_else(|problem| refusal(&problem))
+        };
+        self.routes = std::mem::take(&mut self.routes).route(path, on(filter, serve));
+        let operation = self.description.operation(method, path, route.needs, route.summary);
+        operation["responses"]["200"] = json!({ "description": "It is done." });
+        operation["responses"]["200"]["content"] = answer;
+        operation
+    }
+
+    /// A route that answers with something else than one of our types.
+    pub(crate) fn other(
+        &mut self,
+        route: Route,
+        media: &str,
+        handler: fn(&Call) -> Result<Response>,
+    ) -> &mut Value {
+        self.add(route, content(media, &json!({})), Arc::new(move |call, _| handler(call).map(Reply::Plain)))
+    }
+
+    pub(crate) fn one<T: Serialize + ToSchema + 'static>(
+        &mut self,
+        route: Route,
+        handler: fn(&Call) -> Result<T>,
+    ) {
+        let answer = content(JSON, &self.description.schema::<T>());
+        self.add(route, answer, Arc::new(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))));
+    }
+
+    pub(crate) fn list<T: Serialize + ToSchema + 'static>(
+        &mut self,
+        route: Route,
+        handler: fn(&Call) -> Result<Vec<T>>,
+    ) -> &mut Value {
+        let answer = content(JSON, &json!({ "type": "array", "items": self.description.schema::<T>() }));
+        self.add(route, answer, Arc::new(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))))
+    }
+
+    /// A route that takes a body and answers at once.
+    pub(crate) fn exchange<B: DeserializeOwned + ToSchema + 'static, T: Serialize + ToSchema + 'static>(
+        &mut self,
+        route: Route,
+        handler: fn(&Call, B) -> Result<T>,
+    ) {
+        let (body, answer) = (self.body::<B>(), content(JSON, &self.description.schema::<T>()));
+        self.add(
+            route,
+            answer,
+            Arc::new(move |call, body| Ok(Reply::Plain(as_json(&handler(call, parse(body)?)?)))),
+        )["requestBody"] = body;
+    }
+
+    /// An order without a body.
+    pub(crate) fn order(&mut self, route: Route, handler: fn(&Call) -> Result<Change>) {
+        self.add_order(route, move |call, _| handler(call));
+    }
+
+    /// An order with a body.
+    pub(crate) fn change<B: DeserializeOwned + ToSchema + 'static>(
+        &mut self,
+        route: Route,
+        handler: fn(&Call, B) -> Result<Change>,
+    ) {
+        let body = self.body::<B>();
+        self.add_order(route, move |call, body| handler(call, parse(body)?))["requestBody"] = body;
+    }
+
+    fn add_order(
+        &mut self,
+        route: Route,
+        handler: impl Fn(&Call, &[u8]) -> Result<Change> + Send + Sync + 'static,
+    ) -> &mut Value {
+        let answer = content(JSON, &self.description.schema::<Change>());
+        let checked = move |call: &Call, body: &[u8]| {
+            call.api.tasks.check_room().and_then(|()| handler(call, body)).map(Reply::Change)
+        };
+        let operation = self.add(route, answer.clone(), Arc::new(checked));
+        operation["responses"]["202"] = json!({ "description": "Its task runs.", "content": answer });
+        let about = "`wait=SECONDS` has the answer wait for the task (RFC 7240).";
+        add_parameters(
+            operation,
+            [
+                json!({ "name": "Prefer", "in": "header", "description": about, "schema": { "type": "string" } }),
+            ],
+        );
+        operation
+    }
+
+    fn body<B: DeserializeOwned + ToSchema>(&mut self) -> Value {
+        json!({ "required": parse::<B>(b"").is_err(), "content": content(JSON, &self.description.schema::<B>()) })
+    }
+
+    pub(crate) fn finish(self, api: Arc<Api>) -> axum::Router {
+        let unknown = |status, what: &'static str| {
+            move || async move { refusal(&Problem::new(status, what, "/v1/openapi.json lists what there is.")) }
+        };
+        let routes = self.routes.fallback(unknown(404, "the API has no such path"));
+        routes
+            .method_not_allowed_fallback(unknown(405, "this path does not take that method"))
+            .with_state(api)
+    }
+}
+
+fn parse<B: DeserializeOwned>(body: &[u8]) -> Result<B> {
+    let body = if body.is_empty() { b"{}" } else { body };
+    let object: serde_json::Map<String, Value> = serde_json::from_slice(body).map_err(|error| {
+        Problem::new(
+            400,
+            format!("the body is no object of JSON: {error}"),
+            "Correct the request; nothing was changed.",
+        )
+    })?;
+    serde_json::from_value(object.into()).map_err(Problem::invalid)
+}
+
+pub(crate) fn as_json(value: &impl Serialize) -> Response {
+    ([(header::CONTENT_TYPE, JSON)], serde_json::to_vec(value).unwrap_or_default()).into_response()
+}
+
+fn refusal(problem: &Problem) -> Response {
+    let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let mut response = (status, as_json(problem)).into_response();
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Problem::JSON));
+    response
+}
+
+fn header_of<'a>(parts: &'a Parts, name: &str) -> &'a str {
+    parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+async fn serve(
+    api: Arc<Api>,
+    peer: Peer,
+    route: Route,
+    handler: Handler,
+    request: Request,
+) -> Result<Response> {
+    let (mut parts, body) = request.into_parts();
+    let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await.map_err(|_| Problem::too_large())?;
+    let names = RawPathParams::from_request_parts(&mut parts, &())
+        .await
+        .map_err(|error| Problem::not_found(error.body_text()))?;
+    let wait_s =
+        header_of(&parts, "prefer").strip_prefix("wait=").and_then(|seconds| seconds.parse::<u64>().ok());
+    let own = api.clone();
+    let work = move || {
+        let call = admit(own, peer, route, &parts, &names)?;
+        let reply = permit(&call).and_then(|()| handler(&call, &body));
+        if route.is_audited || call.session.role < call.needs {
+            audit(&call, &parts.method, &body, &reply);
+        }
+        reply
+    };
+    match tokio::task::spawn_blocking(work).await.map_err(Problem::internal)?? {
+        Reply::Plain(response) => Ok(response),
+        Reply::Change(mut change) => {
+            if let (Some(task), Some(wait_s)) = (&mut change.task, wait_s) {
+                *task = api.tasks.wait(&task.id, Duration::from_secs(wait_s.min(WAIT_S_MAX))).await?;
+                task.problem.take().map_or(Ok(()), Err)?;
+            }
+            let runs = change.task.as_ref().is_some_and(|task| task.state == TaskState::Running);
+            Ok((if runs { StatusCode::ACCEPTED } else { StatusCode::OK }, as_json(&change)).into_response())
+        }
+    }
+}
+
+fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPathParams) -> Result<Call> {
+    let for_ever = |user, role| Session { user, role, expires_unix_ms: None };
+    let (session, bearer, from) = match peer {
+        Peer::Root(user) => (for_ever(user, Role::Administer), "", "the node itself"),
+        Peer::Web => {
+            let bearer = header_of(parts, "authorization").strip_prefix("Bearer ").unwrap_or_default();
+            let session = match route.needs {
+                Some(_) => api.access.session(&*api.node, bearer)?,
+                None => for_ever(String::new(), Role::Read),
+            };
+            (session, bearer, header_of(parts, csv_admin::web::CLIENT_HEADER))
+        }
+    };
+    let names = names.iter().map(|(_, name)| name.to_owned()).collect();
+    let needs = route.needs.unwrap_or(Role::Read);
+    Ok(Call {
+        api,
+        session,
+        bearer: bearer.to_owned(),
+        from: from.to_owned(),
+        needs,
+        names,
+        uri: parts.uri.clone(),
+    })
+}
+
+fn permit(Call { session, needs, .. }: &Call) -> Result<()> {
+    if session.role >= *needs {
+        return Ok(());
+    }
+    let detail =
+        format!("{} may only {}, and this needs the role {}", session.user, word(session.role), word(needs));
+    Err(Problem::new(403, detail, "Ask somebody who has that role; nothing was changed."))
+}
+
+fn audit(call: &Call, method: &Method, body: &[u8], reply: &Result<Reply>) {
+    // A body that was refused may have a secret in a field with a wrong name.
+    let body = serde_json::from_slice(body)
+        .ok()
+        .filter(|_| reply.is_ok())
+        .map(|body| format!(" {}", without_secrets(body)));
+    let what: String = format!("{method} {}{}", call.uri.path(), body.unwrap_or_default())
+        .chars()
+        .take(AUDITED_CHARS_MAX)
+        .collect();
+    let (kind, outcome) = match reply {
+        Ok(Reply::Change(Change { changed: false, .. })) => return,
+        Ok(_) => ("ordered", String::new()),
+        Err(problem) => (
+            if problem.status == 504 { "ordered" } else { "refused" },
+            format!(": {} {}", problem.status, problem.title),
+        ),
+    };
+    call.node().event(kind, format!("{} from {}: {what}{outcome}", call.session.user, call.from));
+}
+
+fn without_secrets(body: Value) -> Value {
+    let Value::Object(fields) = body else { return body };
+    let shown = |(name, value): (String, Value)| {
+        let is_secret = SECRET_WORDS.iter().any(|word| name.to_lowercase().contains(word));
+        // Readers see the audit trail, and any property may hold a secret, as a command line does.
+        let names =
+            value.as_object().filter(|_| name == "properties").map(|all| all.keys().cloned().collect());
+        let value = names.unwrap_or(value);
+        (name, if is_secret { "(not shown)".into() } else { without_secrets(value) })
+    };
+    fields.into_iter().filter(|(_, value)| !value.is_null()).map(shown).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_audit_trail_has_no_secrets() {
+        let body = json!({ "properties": { "vnc_password": "XX", "command": "XX" }, "certificate": { "key_pem": "XX" }, "mail": { "server_url": "XX" } });
+        let shown = without_secrets(body).to_string();
+        assert!(!shown.contains("XX") && shown.contains("command"), "{shown}");
+    }
+}

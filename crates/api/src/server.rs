@@ -1,0 +1,129 @@
+//! The API's sockets and threads. It has a runtime of its own, so that no request holds up a heartbeat.
+
+use crate::call::Api;
+use crate::monitor::SAMPLE_EVERY;
+use crate::router::Peer;
+use crate::{Backend, notify, routes, web};
+use anyhow::Context;
+use axum::extract::connect_info::Connected;
+use axum::serve::{IncomingStream, Listener};
+use csv_admin::model::Validation;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use tokio::net::{UnixListener, UnixStream};
+
+/// So many requests are worked on at once. csv-web bounds how many wait.
+const HANDLERS_MAX: usize = 256;
+
+/// Serves until the process ends. The caller has the node's `run_dir` to itself.
+///
+/// # Errors
+/// A socket or a thread cannot be made.
+pub fn start(node: Arc<dyn Backend>) -> anyhow::Result<()> {
+    let run_dir = node.config().run_dir.clone();
+    let api = Arc::new(Api {
+        node,
+        access: Default::default(),
+        monitor: Arc::default(),
+        tasks: Default::default(),
+        web: Default::default(),
+        validation: Validation { at_unix_ms: None, checks: Vec::new() }.into(),
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(HANDLERS_MAX)
+        .thread_name("api")
+        .build()?;
+    let router = routes::all().finish(api.clone());
+    for (name, is_for_web) in [(csv_admin::rest::SOCKET, false), (web::SOCKET, true)] {
+        let (_entered, path) = (runtime.enter(), run_dir.join(name));
+        let listener = listen(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
+        let door = Door { listener, is_for_web, api: api.clone() };
+        runtime.spawn(
+            axum::serve(door, router.clone().into_make_service_with_connect_info::<Peer>()).into_future(),
+        );
+    }
+    spawn("api", &api, move |_| runtime.block_on(std::future::pending()))?;
+    spawn("api-web", &api, |api| api.web.supervise(&*api.node))?;
+    spawn("api-notify", &api, |api| notify::run(api))?;
+    spawn("api-history", &api, |api| keep_history(api))
+}
+
+fn spawn(name: &str, api: &Arc<Api>, work: impl FnOnce(&Api) + Send + 'static) -> anyhow::Result<()> {
+    let api = api.clone();
+    let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
+        // csvd runs ahead of the guests for its heartbeats. This thread, and what it starts, has no such need.
+        let _as_it_was = rustix::process::setpriority_process(None, 0);
+        work(&api);
+    });
+    thread.map(drop).context("cannot start a thread")
+}
+
+/// A node on which nobody looks at anything asks nothing.
+fn keep_history(api: &Api) -> ! {
+    loop {
+        std::thread::sleep(SAMPLE_EVERY);
+        if (api.monitor.is_used() || web::Settings::of(&*api.node).enabled)
+            && let Ok(db) = api.node.db()
+        {
+            api.monitor.rows(&api.node, &db);
+        }
+    }
+}
+
+fn listen(path: &Path) -> std::io::Result<UnixListener> {
+    let _stale = std::fs::remove_file(path);
+    let listener = UnixListener::bind(path)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// A socket that reads nothing of anybody but the one whom it is for.
+struct Door {
+    listener: UnixListener,
+    is_for_web: bool,
+    api: Arc<Api>,
+}
+
+impl Door {
+    fn peer(&self, stream: &UnixStream) -> Option<Peer> {
+        let who = stream.peer_cred().ok()?;
+        let pid = who.pid()?.cast_unsigned();
+        if self.is_for_web {
+            return self.api.web.is(pid).then_some(Peer::Web);
+        }
+        // sudo(8) and Cockpit leave this as it was at the login.
+        let login = std::fs::read_to_string(format!("/proc/{pid}/loginuid"))
+            .ok()
+            .and_then(|uid| uid.parse::<u32>().ok());
+        let user = login
+            .filter(|uid| ![0, u32::MAX].contains(uid))
+            .map_or_else(|| "root".to_owned(), |uid| format!("root (logged in as user {uid})"));
+        (who.uid() == rustix::process::geteuid().as_raw()).then_some(Peer::Root(user))
+    }
+}
+
+impl Listener for Door {
+    type Io = UnixStream;
+    type Addr = Peer;
+
+    async fn accept(&mut self) -> (UnixStream, Peer) {
+        loop {
+            let (stream, _) = Listener::accept(&mut self.listener).await;
+            if let Some(peer) = self.peer(&stream) {
+                return (stream, peer);
+            }
+        }
+    }
+
+    fn local_addr(&self) -> std::io::Result<Peer> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+}
+
+impl Connected<IncomingStream<'_, Door>> for Peer {
+    fn connect_info(stream: IncomingStream<'_, Door>) -> Peer {
+        stream.remote_addr().clone()
+    }
+}

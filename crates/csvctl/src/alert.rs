@@ -1,0 +1,72 @@
+//! `csvctl alert` (docs/monitoring.md).
+
+use crate::api::Api;
+use crate::args::secret;
+use csv_admin::model::{Cluster, Mail, Notifications};
+use csv_admin::text::word;
+
+const PATH: &str = "/v1/notifications";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum AlertCommand {
+    /// What is wrong now, the worst first.
+    List,
+    /// Say who is told of alerts, in the place of those who were. Without options it prints who is.
+    Notify(NotifyArgs),
+    /// Send a test to them.
+    Test,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("way").multiple(true))]
+pub(crate) struct NotifyArgs {
+    /// Post JSON to this URL; `-` reads it from standard input.
+    #[arg(long, value_name = "URL", group = "way")]
+    webhook: Option<String>,
+    /// Send mail by `smtp://HOST` or `smtps://USER:PASSWORD@HOST`; `-` reads it from standard input.
+    #[arg(long, value_name = "URL", requires_all = ["from", "to"], group = "way")]
+    smtp: Option<String>,
+    /// The sender of the mail.
+    #[arg(long, value_name = "ADDRESS", requires = "smtp")]
+    from: Option<String>,
+    /// Its recipients.
+    #[arg(long, value_name = "ADDRESS", requires = "smtp", num_args = 1..)]
+    to: Vec<String>,
+    /// A volume may be redirected for so many seconds before anybody is told; 300 when absent.
+    #[arg(long, requires = "way")]
+    redirected_after_s: Option<u32>,
+    /// Tell nobody any more.
+    #[arg(long, conflicts_with = "way")]
+    nobody: bool,
+}
+
+pub(crate) fn run(command: AlertCommand, api: &Api) -> anyhow::Result<()> {
+    match command {
+        AlertCommand::List => {
+            let Cluster { alerts, .. } = api.get("/v1/cluster")?;
+            api.print(alerts, ["SEVERITY", "WHAT", "NEXT"], |alert| {
+                [word(alert.severity), alert.text, alert.next]
+            })?;
+        }
+        AlertCommand::Notify(NotifyArgs { webhook: None, smtp: None, nobody: false, .. }) => {
+            println!("{}", serde_json::to_string_pretty(&api.get::<Notifications>(PATH)?)?);
+        }
+        AlertCommand::Notify(NotifyArgs { webhook, smtp, from, to, redirected_after_s, .. }) => {
+            let mail = smtp.map(secret).transpose()?.zip(from).map(|(server_url, from)| Mail {
+                server_url,
+                from,
+                to,
+            });
+            api.order(
+                "PUT",
+                PATH,
+                &Notifications { mail, webhook: webhook.map(secret).transpose()?, redirected_after_s },
+            )?;
+        }
+        AlertCommand::Test => {
+            api.order("POST", &format!("{PATH}/test"), &())?;
+            println!("the test was sent");
+        }
+    }
+    Ok(())
+}

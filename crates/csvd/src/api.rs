@@ -1,0 +1,109 @@
+//! This node as the REST API sees it.
+
+use crate::daemon::Daemon;
+use crate::engine::Engine;
+use crate::engine::propose::Failed;
+use crate::requests::{self, BadProperties};
+use crate::server::Server;
+use csv_admin::model::Problem;
+use csv_admin::request::ClusterRequest;
+use csv_admin::status::ClusterStatus;
+use csv_api::{Backend, Result};
+use csv_cluster::db::ClusterDb;
+use csv_cluster::groups::manager::GroupView;
+use csv_types::admin::{Answer, Request};
+use csv_types::config::LocalConfig;
+use parking_lot::Mutex;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+/// Volumes and guests do without the API, so csvd goes on when it cannot be served.
+pub(crate) fn start(daemon: &Arc<Daemon>, server: &Arc<Server>, config_path: &Path) {
+    let node = Node {
+        daemon: daemon.clone(),
+        server: server.clone(),
+        config_path: config_path.to_owned(),
+        snapshot: Mutex::default(),
+    };
+    if let Err(error) = csv_api::start(Arc::new(node)) {
+        daemon.event("web-failed", format!("the API is not served until csvd is started again: {error:#}"));
+    }
+}
+
+struct Node {
+    daemon: Arc<Daemon>,
+    server: Arc<Server>,
+    config_path: PathBuf,
+    snapshot: Mutex<Option<Snapshot>>,
+}
+
+/// Requests share a copy of the database until it changes, so that none of them holds the engine's lock.
+struct Snapshot {
+    of: Weak<Engine>,
+    version: u64,
+    db: Arc<ClusterDb>,
+}
+
+impl Node {
+    fn engine(&self) -> Result<Arc<Engine>> {
+        self.daemon.engine().map_err(Problem::conflict)
+    }
+}
+
+impl Backend for Node {
+    fn config(&self) -> &LocalConfig {
+        &self.daemon.config
+    }
+
+    fn config_path(&self) -> &Path {
+        &self.config_path
+    }
+
+    fn db(&self) -> Result<Arc<ClusterDb>> {
+        let (engine, mut snapshot) = (self.engine()?, self.snapshot.lock());
+        let (of, version) = (Arc::downgrade(&engine), *engine.db.changes().borrow());
+        snapshot.take_if(|kept| kept.version != version || !kept.of.ptr_eq(&of));
+        Ok(snapshot
+            .get_or_insert_with(|| Snapshot { of, version, db: Arc::new(engine.db.read().clone()) })
+            .db
+            .clone())
+    }
+
+    fn property(&self, key: &str) -> Option<String> {
+        self.daemon.engine().ok()?.db.read().properties.get(key).cloned()
+    }
+
+    fn status(&self) -> Result<ClusterStatus> {
+        Ok(requests::status(&*self.engine()?, None))
+    }
+
+    fn view(&self) -> Result<GroupView> {
+        Ok(self.engine()?.group_view())
+    }
+
+    fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value> {
+        requests::answer(&self.daemon, request).map_err(problem)
+    }
+
+    fn volume(&self, request: &Request) -> Result<Answer> {
+        self.server.carry_out(request).map_err(problem)
+    }
+
+    fn event(&self, kind: &str, text: String) {
+        self.daemon.event(kind, text);
+    }
+}
+
+fn problem(error: anyhow::Error) -> Problem {
+    match error.downcast::<Failed>() {
+        Ok(Failed::Refused(refused)) => refused.into(),
+        Ok(Failed::NoLeader(why)) => Problem::no_majority(why),
+        Ok(Failed::Unknown(why)) => Problem::new(
+            504,
+            format!("it is not known whether this was carried out: {why}"),
+            "Look, and ask again if need be.",
+        ),
+        Err(error) if error.is::<BadProperties>() => Problem::invalid(error),
+        Err(error) => Problem::conflict(error),
+    }
+}

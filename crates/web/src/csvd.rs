@@ -1,0 +1,85 @@
+//! Requests to csvd. Each is written anew, on a connection of its own: no framing and no header of a stranger reaches root.
+
+use crate::site::{Asked, Result};
+use axum::body::Body;
+use axum::http::{Method, Request, header, request::Builder};
+use axum::response::Response;
+use csv_admin::model::{BODY_BYTES_MAX, Problem};
+use csv_admin::web::CLIENT_HEADER;
+use hyper_util::rt::TokioIo;
+use serde::{Serialize, de::DeserializeOwned};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+/// Its socket.
+#[derive(Debug)]
+pub(crate) struct Csvd(pub(crate) PathBuf);
+
+fn request(method: &Method, path: &str, from: IpAddr, token: &str) -> Result<Builder> {
+    if !token.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        return Err(Problem::not_signed_in("that is no token"));
+    }
+    Ok(Request::builder()
+        .method(method)
+        .uri(path)
+        .header(CLIENT_HEADER, from.to_string())
+        .header(header::AUTHORIZATION, format!("Bearer {token}")))
+}
+
+impl Csvd {
+    /// Passes a client's request on.
+    pub(crate) async fn pass(&self, asked: &Asked) -> Result<Response> {
+        let path = asked.head.uri.path_and_query().map_or("/", |path| path.as_str());
+        let mut request = request(&asked.head.method, path, asked.from, asked.token()?)?;
+        if let Some(wait_s) =
+            asked.header("prefer").and_then(|wish| wish.strip_prefix("wait=")?.parse::<u64>().ok())
+        {
+            request = request.header("prefer", format!("wait={wait_s}"));
+        }
+        let body = if asked.body.is_empty() {
+            String::new()
+        } else {
+            asked.json::<serde_json::Value>()?.to_string()
+        };
+        self.send(request, body).await
+    }
+
+    /// Begins or looks at a session.
+    pub(crate) async fn session<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        from: IpAddr,
+        token: &str,
+        body: &impl Serialize,
+    ) -> Result<T> {
+        let body = serde_json::to_string(body).map_err(Problem::internal)?;
+        let (head, body) = self.send(request(&method, "/v1/session", from, token)?, body).await?.into_parts();
+        let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await.map_err(Problem::internal)?;
+        match head.status.is_success() {
+            true => serde_json::from_slice(&body).map_err(Problem::internal),
+            false => Err(serde_json::from_slice(&body).unwrap_or_else(Problem::internal)),
+        }
+    }
+
+    async fn send(&self, request: Builder, body: String) -> Result<Response> {
+        let request = request.body(body).map_err(Problem::internal)?;
+        let stream = tokio::net::UnixStream::connect(&self.0).await.map_err(|error| {
+            Problem::new(
+                503,
+                format!("csvd of this node cannot be reached: {error}"),
+                "Nothing was changed. Ask again, or ask another node.",
+            )
+        })?;
+        let unknown = |error| {
+            Problem::new(
+                504,
+                format!("csvd of this node has not answered: {error}"),
+                "It may have been carried out. Look, and ask again if need be.",
+            )
+        };
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(unknown)?;
+        tokio::spawn(connection);
+        Ok(sender.send_request(request).await.map_err(unknown)?.map(Body::new))
+    }
+}

@@ -1,0 +1,58 @@
+//! Connections that csv-web makes. Errors leave the URLs out, since those hold passwords.
+
+use anyhow::{Context, Result, bail, ensure};
+use csv_admin::model::{Mail, Notice};
+use lettre::message::header::ContentType;
+use lettre::{Message, SmtpTransport, Transport};
+use std::time::Duration;
+use ureq::tls::{Certificate, TlsConfig};
+
+const LIMIT: Duration = Duration::from_secs(15);
+const SUBJECT_CHARS_MAX: usize = 150;
+
+/// A client that trusts that authority, or else those of the node.
+pub(crate) fn agent(ca_pem: Option<&str>) -> Result<ureq::Agent> {
+    let roots = match ca_pem {
+        Some(pem) => vec![Certificate::from_pem(pem.as_bytes()).context("ca_pem is no certificate")?],
+        None => rustls_native_certs::load_native_certs()
+            .certs
+            .iter()
+            .map(|der| Certificate::from_der(der).to_owned())
+            .collect(),
+    };
+    let tls = TlsConfig::builder().root_certs(roots.into()).build();
+    Ok(ureq::Agent::config_builder()
+        .tls_config(tls)
+        .timeout_global(Some(LIMIT))
+        .max_redirects(0)
+        .build()
+        .into())
+}
+
+pub(crate) fn webhook(url: &str, notice: &Notice) -> Result<()> {
+    let sent = agent(None)?.post(url).content_type("application/json").send(serde_json::to_string(notice)?);
+    if let Err(ureq::Error::BadUri(_)) = sent {
+        bail!("the webhook's URL is not understood");
+    }
+    let status = sent.context("the webhook does not take it")?.status();
+    ensure!(status.is_success(), "the webhook answers {status}");
+    Ok(())
+}
+
+pub(crate) fn mail(mail: &Mail, notice: &Notice) -> Result<()> {
+    let address = |text: &String| text.parse().with_context(|| format!("{text:?} is no address"));
+    let subject: String = notice.text.chars().take_while(|c| *c != '\n').take(SUBJECT_CHARS_MAX).collect();
+    let mut message = Message::builder()
+        .from(address(&mail.from)?)
+        .subject(subject)
+        .message_id(None)
+        .header(ContentType::TEXT_PLAIN);
+    for to in &mail.to {
+        message = message.to(address(to)?);
+    }
+    let server = SmtpTransport::from_url(&mail.server_url)
+        .context("the mail server's URL is not understood")?
+        .timeout(Some(LIMIT))
+        .build();
+    server.send(&message.body(notice.text.clone())?).map(drop).context("the mail server does not take it")
+}

@@ -1,0 +1,117 @@
+//! The ways to a session. A browser keeps its credential in a cookie that no script reads.
+
+use crate::oidc::{self, Attempt};
+use crate::site::{Asked, Result, Site, as_json};
+use axum::http::{Method, StatusCode, header};
+use axum::response::{IntoResponse, Redirect, Response};
+use csv_admin::model::{Credential, Oidc, Problem, Session, SignIn};
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+pub(crate) const SESSION_COOKIE: &str = "__Host-csv";
+const ATTEMPT_COOKIE: &str = "__Host-csv-attempt";
+/// A person has so long at the provider.
+const ATTEMPT_S: u32 = 600;
+
+/// Sets the cookie, or takes it away.
+pub(crate) fn with_session(token: Option<&str>, response: impl IntoResponse) -> Response {
+    let cookie = format!(
+        "{SESSION_COOKIE}={}; Path=/; Secure; HttpOnly; SameSite=Strict",
+        token.unwrap_or("; Max-Age=0")
+    );
+    ([(header::SET_COOKIE, cookie)], response).into_response()
+}
+
+fn signed_in(credential: &Credential) -> Response {
+    with_session(Some(&credential.token), as_json(&serde_json::json!({})))
+}
+
+impl Site {
+    async fn sign_in(
+        &self,
+        asked: &Asked,
+        proof: impl Future<Output = Result<SignIn>>,
+    ) -> Result<Credential> {
+        let begun = Instant::now();
+        self.guesses.begin(asked.from, begun)?;
+        let credential = self.csvd.session(Method::POST, asked.from, "", &proof.await?).await?;
+        self.guesses.was_right(asked.from, begun);
+        Ok(credential)
+    }
+
+    pub(crate) async fn program_by_password(&self, asked: &Asked) -> Result<Response> {
+        let proof @ SignIn::Password { .. } = asked.json()? else {
+            return Err(Problem::new(
+                403,
+                "only the provider says who has signed in there",
+                "Open /auth/oidc in a browser.",
+            ));
+        };
+        Ok(as_json(&self.sign_in(asked, async { Ok(proof) }).await?))
+    }
+
+    pub(crate) async fn browser_by_password(&self, asked: &Asked) -> Result<Response> {
+        #[derive(serde::Deserialize)]
+        struct Form {
+            user: String,
+            password: String,
+        }
+        let Form { user, password } = asked.json()?;
+        Ok(signed_in(&self.sign_in(asked, async { Ok(SignIn::Password { user, password }) }).await?))
+    }
+
+    pub(crate) async fn browser_by_token(&self, asked: &Asked) -> Result<Response> {
+        let credential: Credential = asked.json()?;
+        let _valid: Session = self.csvd.session(Method::GET, asked.from, &credential.token, &()).await?;
+        Ok(signed_in(&credential))
+    }
+
+    pub(crate) async fn to_provider(&self, asked: &Asked) -> Result<Response> {
+        let secret = oidc::new_secret().map_err(Problem::internal)?;
+        // The way back begins on the provider's site, and a strict cookie would not come along.
+        let cookie =
+            format!("{ATTEMPT_COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={ATTEMPT_S}");
+        let attempt = Attempt::new(secret, &asked.origin());
+        let url = self.ask_provider(503, move |provider| attempt.begin(provider)).await?;
+        Ok((StatusCode::SEE_OTHER, [(header::SET_COOKIE, cookie), (header::LOCATION, url)]).into_response())
+    }
+
+    pub(crate) async fn back_from_provider(&self, asked: &Asked) -> Result<Response> {
+        let refused = |why: &str| Problem::new(401, why, "Open the console, and sign in again.");
+        let query = asked.head.uri.query().unwrap_or_default();
+        let mut query: BTreeMap<String, String> =
+            url::form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+        let attempt =
+            asked.cookie(ATTEMPT_COOKIE).map(|secret| Attempt::new(secret.to_owned(), &asked.origin()));
+        let attempt = attempt.filter(|attempt| query.get("state") == Some(&attempt.state()));
+        let attempt =
+            attempt.ok_or_else(|| refused("this sign-in was begun too long ago, or in another browser"))?;
+        let error = query.remove("error").unwrap_or_default();
+        let code = query
+            .remove("code")
+            .ok_or_else(|| refused(&format!("the provider has not let you in: {error}")))?;
+        let credential = self
+            .sign_in(asked, self.ask_provider(401, move |provider| attempt.finish(provider, &code)))
+            .await?;
+        Ok(with_session(Some(&credential.token), Redirect::to("/")))
+    }
+
+    /// A failure has that status.
+    async fn ask_provider<T: Send + 'static>(
+        &self,
+        status: u16,
+        work: impl FnOnce(&Oidc) -> anyhow::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let next =
+            "Sign in with a password, or have the provider's settings checked (`csvctl web enable --oidc`).";
+        let provider = self
+            .oidc
+            .clone()
+            .ok_or_else(|| Problem::new(404, "the cluster has no provider of OpenID Connect", next))?;
+        let outcome =
+            tokio::task::spawn_blocking(move || work(&provider)).await.map_err(Problem::internal)?;
+        outcome.map_err(|error| {
+            Problem::new(status, error.context("the sign-in at the provider has failed"), next)
+        })
+    }
+}
