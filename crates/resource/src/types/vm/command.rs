@@ -381,13 +381,21 @@ impl Args<'_> {
     }
 }
 
+/// Could QEMU open the device? One that is not root gets at it by the device's group.
+fn may_use(device: &Path, as_root: bool) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    const GROUP_READ_WRITE: u32 = 0o060;
+    let meta = std::fs::File::options().read(true).write(true).open(device).and_then(|file| file.metadata());
+    meta.is_ok_and(|meta| as_root || meta.mode() & GROUP_READ_WRITE == GROUP_READ_WRITE)
+}
+
 /// What a cold start gives the machine: as its properties say and this node has it.
 pub(crate) fn hardware(config: &Config) -> Hardware {
     use super::config::Accelerator;
     let kvm = match config.accelerator {
         Accelerator::Kvm => true,
         Accelerator::Tcg => false,
-        Accelerator::Auto => std::fs::File::options().read(true).write(true).open("/dev/kvm").is_ok(),
+        Accelerator::Auto => may_use(Path::new("/dev/kvm"), config.is_root),
     };
     let (accelerator, cpu) = if kvm { ("kvm", "Westmere") } else { ("tcg", "max") };
     Hardware {
@@ -481,5 +489,14 @@ mod tests {
     fn a_run_directory_that_is_too_long_for_sockets_is_refused() {
         let bed = Bed::changed(1, |node| node.run_dir = PathBuf::from("/").join("x".repeat(100)));
         assert!(matches!(Place::of(bed.node(), "vm"), Err(Failure::NotHere(_))));
+    }
+
+    #[test]
+    fn a_kvm_that_only_root_may_open_is_none_for_others() {
+        use std::os::unix::fs::PermissionsExt;
+        let device = tempfile::NamedTempFile::new().unwrap();
+        assert!(may_use(device.path(), true) && !may_use(device.path(), false));
+        device.as_file().set_permissions(std::fs::Permissions::from_mode(0o660)).unwrap();
+        assert!(may_use(device.path(), false));
     }
 }
