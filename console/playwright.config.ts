@@ -1,0 +1,22 @@
+// tests/console.rs makes the lab and runs this. Deadlines are long, since other labs share the processors.
+import { defineConfig } from "@playwright/test";
+
+export default defineConfig({
+  testDir: "tests",
+  outputDir: "../target/tmp/console-tests",
+  reporter: "list",
+  workers: 1,
+  maxFailures: 1,
+  globalTimeout: 1_300_000,
+  timeout: 400_000,
+  expect: { timeout: 90_000 },
+  use: {
+    launchOptions: { executablePath: "/usr/bin/chromium", args: ["--disable-gpu"] },
+    ignoreHTTPSErrors: true,
+    viewport: { width: 1600, height: 900 },
+    locale: "en-GB",
+    contextOptions: { reducedMotion: "reduce" },
+    actionTimeout: 90_000,
+    screenshot: "only-on-failure",
+  },
+});

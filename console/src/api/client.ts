@@ -1,0 +1,55 @@
+// Requests to the API. Each has a deadline, and whatever goes wrong is thrown as a `Failure`.
+import { fetchByCockpit, inCockpit } from "./cockpit";
+
+export type Method = "GET" | "PUT" | "POST" | "DELETE";
+
+// A dead node answers nothing, so reads give up early and find the node that has taken its address.
+const READ_MS_MAX = 5_000;
+const ORDER_MS_MAX = 60_000;
+
+/** The window gets this event when the API no longer knows who asks. */
+export const SESSION_ENDED = "csvfs-session-ended";
+
+export class Failure extends Error {
+  /** The status is 0 when there was no answer. */
+  constructor(
+    readonly status: number,
+    readonly detail: string,
+    readonly next: string,
+  ) {
+    super(detail);
+  }
+}
+
+/** Escapes the names in a path: path`/v1/vms/${name}`. */
+export const path = (parts: TemplateStringsArray, ...names: string[]) =>
+  String.raw(parts, ...names.map(encodeURIComponent));
+
+export async function request<T>(method: Method, at: string, body?: object): Promise<T> {
+  const deadline = new AbortController();
+  const timer = setTimeout(() => deadline.abort(), method === "GET" ? READ_MS_MAX : ORDER_MS_MAX);
+  const options: RequestInit = {
+    method,
+    headers: body && { "Content-Type": "application/json" },
+    body: body && JSON.stringify(body),
+    cache: "no-store",
+    keepalive: method === "DELETE",
+    signal: deadline.signal,
+  };
+  try {
+    const response = await (inCockpit ? fetchByCockpit(at, options) : fetch(`.${at}`, options));
+    const answer = await response.json();
+    if (response.ok) return answer;
+    if (response.status === 401 && at.startsWith("/v1/")) dispatchEvent(new Event(SESSION_ENDED));
+    throw new Failure(response.status, answer.detail, answer.next);
+  } catch (error) {
+    if (error instanceof Failure) throw error;
+    const next =
+      method === "GET"
+        ? "The console keeps trying; what it shows may be out of date."
+        : "The request may have been carried out. Look before you repeat it.";
+    throw new Failure(0, "the node does not answer", next);
+  } finally {
+    clearTimeout(timer);
+  }
+}

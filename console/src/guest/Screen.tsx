@@ -1,0 +1,82 @@
+// A guest's screen, by noVNC.
+import RFB from "@novnc/novnc";
+import { Button, TextInput } from "@patternfly/react-core";
+import { useEffect, useRef, useState } from "react";
+import { Failure } from "../api/client";
+import { Channel } from "./channel";
+
+export function Screen({ vm, onFailure }: { vm: string; onFailure: (failure: Failure) => void }) {
+  const place = useRef<HTMLDivElement>(null);
+  const client = useRef<RFB>(null);
+  const [state, setState] = useState<"connecting" | "locked" | "connected">("connecting");
+  const [password, setPassword] = useState("");
+
+  useEffect(() => {
+    const ended = new AbortController();
+    const fail = (failure: Failure) => {
+      ended.abort();
+      onFailure(failure);
+    };
+    const channel = new Channel(vm, { kind: "screen" }, fail);
+    const rfb = (client.current = new RFB(place.current!, channel));
+    const on = (event: string, listener: () => void) =>
+      rfb.addEventListener(event, listener, { signal: ended.signal });
+    rfb.scaleViewport = true;
+    on("connect", () => setState("connected"));
+    on("credentialsrequired", () => setState("locked"));
+    on("securityfailure", () =>
+      fail(new Failure(403, "the screen refuses this password", "It asks for the machine's `vnc_password`.")),
+    );
+    on("disconnect", () => fail(new Failure(0, "the connection to the screen has ended", "Connect again.")));
+    return () => {
+      ended.abort();
+      channel.close();
+    };
+  }, [vm, onFailure]);
+
+  return (
+    <>
+      {state === "locked" ? (
+        <form
+          className="row"
+          onSubmit={(event) => {
+            event.preventDefault();
+            client.current?.sendCredentials({ password });
+          }}
+        >
+          <label htmlFor="screen-password">Password of the screen</label>
+          <div>
+            <TextInput
+              id="screen-password"
+              type="password"
+              autoComplete="off"
+              value={password}
+              onChange={(_, text) => setPassword(text)}
+            />
+          </div>
+          <Button type="submit">Unlock</Button>
+        </form>
+      ) : (
+        <div className="row">
+          <Button
+            variant="secondary"
+            size="sm"
+            isDisabled={state !== "connected"}
+            onClick={() => client.current?.focus()}
+          >
+            Type into the guest
+          </Button>
+          <Button
+            variant="secondary"
+            size="sm"
+            isDisabled={state !== "connected"}
+            onClick={() => client.current?.sendCtrlAltDel()}
+          >
+            Send Ctrl+Alt+Del
+          </Button>
+        </div>
+      )}
+      <div ref={place} className="screen" role="application" aria-label={`Screen of ${vm}`} />
+    </>
+  );
+}

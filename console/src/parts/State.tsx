@@ -1,0 +1,47 @@
+// A state, mode or severity: always as a word, with colour and icon besides.
+import { Label, Progress } from "@patternfly/react-core";
+import type { Movement } from "../api/types";
+import { Prose } from "./Prose";
+
+const WORDS = {
+  success: ["up", "online", "running", "direct", "passed"],
+  warning: [
+    "warning",
+    "block-redirected",
+    "fs-redirected",
+    "paused",
+    "isolated",
+    "partially online",
+    "unknown",
+  ],
+  danger: ["error", "down", "failed", "quarantined", "unavailable"],
+  info: ["starting", "stopping", "moving", "pending", "releasing", "draining", "joining"],
+};
+const STATUSES = Object.keys(WORDS) as (keyof typeof WORDS)[];
+
+export function State({ is, text = is }: { is: string; text?: string }) {
+  const status = STATUSES.find((status) => WORDS[status].includes(is));
+  return (
+    <Label status={status} variant={status === "warning" || status === "danger" ? "filled" : "outline"}>
+      {text}
+    </Label>
+  );
+}
+
+/** Adds why something is not as it should be, or how far its move has come. */
+export function StateOf({
+  it: { state, reason, moving },
+}: {
+  it: { state: string; reason: string; moving?: Movement | null };
+}) {
+  const note = moving ? [`to ${moving.to}`, moving.progress].filter(Boolean).join("; ") : reason;
+  return (
+    <div>
+      <State is={state} />
+      {note && !WORDS.success.includes(state) && <Prose isSubtle text={note} />}
+      {moving?.percent != null && (
+        <Progress size="sm" measureLocation="outside" value={moving.percent} aria-label="Memory sent" />
+      )}
+    </div>
+  );
+}

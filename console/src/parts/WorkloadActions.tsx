@@ -1,0 +1,101 @@
+// Start, stop and move, which groups and virtual machines have in common.
+import { Form } from "@patternfly/react-core";
+import { useState } from "react";
+import { path } from "../api/client";
+import { order } from "../api/orders";
+import type { Group, Move, MoveHow, StopHow, Vm, VmStop } from "../api/types";
+import { Choice, Dialog, useTargets } from "./Dialog";
+import { Action } from "./Page";
+
+interface Props {
+  kind: "vms" | "groups";
+  it: Vm | Group;
+}
+type DialogProps = Props & { onClose: () => void };
+
+export function WorkloadActions({ kind, it }: Props) {
+  const [asked, ask] = useState<"stop" | "move">();
+  const isOff = ["stopped", "offline"].includes(it.state);
+  const canStart = isOff || ["failed", "partially online"].includes(it.state);
+  // A workload that finds no node is off, yet starts by itself later unless it is stopped.
+  const canStop = !isOff || ("online" in it && it.online);
+  return (
+    <div className="row">
+      {canStart && (
+        <Action
+          verb="Start"
+          on={it.name}
+          onClick={() => order(`Start ${it.name}`, "POST", path`/v1/${kind}/${it.name}/start`)}
+        />
+      )}
+      {!isOff && <Action verb="Move" on={it.name} onClick={() => ask("move")} />}
+      {canStop && <Action verb="Stop" on={it.name} onClick={() => ask("stop")} />}
+      {asked === "move" && <MoveDialog kind={kind} it={it} onClose={() => ask(undefined)} />}
+      {asked === "stop" && <StopDialog kind={kind} it={it} onClose={() => ask(undefined)} />}
+    </div>
+  );
+}
+
+function MoveDialog({ kind, it, onClose }: DialogProps) {
+  const [to, setTo] = useState("");
+  const [how, setHow] = useState<MoveHow>("live");
+  const targets = useTargets(it.node);
+  const body: Move = { to: to || undefined, how };
+  return (
+    <Dialog
+      verb="Move"
+      on={it.name}
+      onClose={onClose}
+      onConfirm={(title) => order(title, "POST", path`/v1/${kind}/${it.name}/move`, body)}
+    >
+      <Form>
+        <Choice
+          label="To node"
+          value={to}
+          onChange={setTo}
+          options={{ "": "The best of the others", ...targets }}
+        />
+        <Choice
+          label="Virtual machines"
+          value={how}
+          onChange={setHow}
+          options={{
+            live: "Keep running (live migration)",
+            quick: "Are saved and resumed",
+            shutdown: "Are shut down and started",
+          }}
+        />
+      </Form>
+    </Dialog>
+  );
+}
+
+function StopDialog({ kind, it, onClose }: DialogProps) {
+  const [how, setHow] = useState<StopHow | "">("");
+  const body: VmStop | undefined = how ? { how } : undefined;
+  return (
+    <Dialog
+      verb="Stop"
+      on={it.name}
+      isDanger
+      onClose={onClose}
+      onConfirm={(title) => order(title, "POST", path`/v1/${kind}/${it.name}/stop`, body)}
+    >
+      <p>{it.name} stays off until somebody starts it.</p>
+      {kind === "vms" && (
+        <Form>
+          <Choice
+            label="How"
+            value={how}
+            onChange={setHow}
+            options={{
+              "": "As configured for this machine",
+              save: "Save its memory to a file",
+              kill: "Cut its power; unsaved data is lost",
+            }}
+          />
+        </Form>
+      )}
+    </Dialog>
+  );
+}

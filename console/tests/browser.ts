@@ -1,0 +1,60 @@
+// What the scenes do with a page again and again.
+import { AxeBuilder } from "@axe-core/playwright";
+import { test as base, expect, type Page } from "@playwright/test";
+
+/** A scene also fails when the page throws, or breaks its content security policy. */
+export const test = base.extend({
+  page: async ({ page }, use) => {
+    const errors: string[] = [];
+    page.on("pageerror", (error) => errors.push(error.message));
+    page.on(
+      "console",
+      (message) => /Content Security Policy/.test(message.text()) && errors.push(message.text()),
+    );
+    await use(page);
+    expect(errors).toEqual([]);
+  },
+});
+
+export const button = (page: Page, name: string) => page.getByRole("button", { name, exact: true });
+export const heading = (page: Page) => page.getByRole("heading", { level: 1 });
+export const orders = (page: Page) => page.getByRole("region", { name: "Orders" });
+export const row = (page: Page, table: string, text: string | RegExp) =>
+  page.getByRole("table", { name: table }).getByRole("row").filter({ hasText: text }).first();
+export const go = (page: Page, to: string) => page.evaluate((to) => location.assign(`#/${to}`), to);
+
+/** Prints how long something took. A busy machine decides that too, so it is not asserted. */
+export async function timed(what: string, work: () => Promise<unknown>) {
+  const begun = Date.now();
+  await work();
+  console.log(`${what}: ${Date.now() - begun} ms`);
+}
+
+/** Axe finds nothing and nothing sticks out, dark at 400 pixels and light at 1,600. */
+export async function checkAccess(page: Page) {
+  await expect(page.getByLabel("Loading")).toHaveCount(0);
+  for (const [colorScheme, width] of [
+    ["dark", 400],
+    ["light", 1600],
+  ] as const) {
+    await page.emulateMedia({ colorScheme });
+    await page.setViewportSize({ width, height: 900 });
+    // The page lives, and axe may catch it between two states.
+    await expect(async () => {
+      const { violations } = await new AxeBuilder({ page })
+        .setLegacyMode()
+        .options({ resultTypes: ["violations"], preload: false })
+        .analyze();
+      expect(
+        violations.flatMap(({ id, nodes }) => nodes.map(({ html }) => `${colorScheme}: ${id}: ${html}`)),
+      ).toEqual([]);
+      expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(width);
+    }).toPass({ timeout: test.info().timeout / 4 });
+  }
+}
+
+export async function picture(page: Page, name: string) {
+  if (!process.env.CSV_TEST_UPDATE) return;
+  await expect(page.getByLabel("Loading")).toHaveCount(0);
+  await page.screenshot({ path: `../docs/pictures/${name}.png` });
+}

@@ -1,0 +1,145 @@
+// What a lab cannot show, or not at a certain moment. The API's answers are made up, so these need no lab.
+import { expect, type Locator, type Page } from "@playwright/test";
+import type { Cluster, Node, Session, Task, Vm, Volume } from "../src/api/types";
+import { button, checkAccess, go, heading, orders, row, test, timed } from "./browser";
+
+const many = <T>(length: number, make: (number: number) => T) =>
+  Array.from({ length }, (_, index) => make(index + 1));
+const node = (number: number): Node => ({
+  name: `n${number}`,
+  address: `10.0.0.${number}`,
+  state: "up",
+  reason: "",
+  since_unix_ms: 1,
+  version: "1",
+  volumes: [],
+  groups: 16,
+});
+const vm = (number: number): Vm => ({
+  name: `vm${number}`,
+  group: `vm${number}`,
+  state: "running",
+  reason: "",
+  node: `n${(number % 64) + 1}`,
+  memory_mib: 4096,
+  cpus: 2,
+});
+const volume = (number: number): Volume => ({
+  name: `Volume${number}`,
+  fs: "xfs",
+  state: "online",
+  reason: "",
+  preferred: [],
+  modes: many(64, (of) => ({ node: `n${of}`, mode: "direct", reason: "", since_unix_ms: 1 })),
+});
+
+/** Opens the console on 64 nodes and 1,000 machines. The scene may change the answers that it gets back. */
+async function open(page: Page, to: string) {
+  const tally = (all: number) => ({ working: all, all });
+  const cluster: Cluster = {
+    name: "large",
+    node: "n1",
+    alerts: [],
+    nodes: tally(64),
+    volumes: tally(32),
+    vms: tally(1000),
+    quorum: { voters: ["n1"], live: ["n1"], tolerates: 0, witness: "none", dynamic: true },
+  };
+  const session: Session = { user: "alice", role: "administer" };
+  const answers: Record<string, object | undefined> = {
+    session,
+    cluster,
+    nodes: many(64, node),
+    vms: many(1000, vm),
+    volumes: many(32, volume),
+    events: [],
+    tasks: [],
+  };
+  await page.route("**/*", (route) => {
+    const path = new URL(route.request().url()).pathname;
+    if (!path.startsWith("/v1/")) return route.fulfill({ path: `../target/console${path}` });
+    const json = answers[path.slice("/v1/".length)];
+    return route.fulfill(json ? { json } : { status: 404, json: { detail: "there is none", next: "" } });
+  });
+  await page.goto(`https://console.test/index.html#/${to}`);
+  return answers;
+}
+
+async function pressByKeyboard(page: Page, target: Locator) {
+  while (!(await target.evaluate((element) => element === document.activeElement)))
+    await page.keyboard.press("Tab");
+  await page.keyboard.press("Enter");
+}
+
+test("64 nodes and 1,000 machines", async ({ page }) => {
+  await open(page, "");
+  await expect(page.getByText("Everything is all right")).toBeVisible();
+  await expect(row(page, "volumes", "Volume1")).toContainText("64 of 64 direct");
+  await timed("1,000 machines are listed after", () =>
+    go(page, "vms").then(() => page.getByText("vm25").waitFor()),
+  );
+  await expect(page.getByRole("row")).toHaveCount(26);
+  await button(page, "Go to next page").click();
+  await expect(page.getByText("vm26")).toBeVisible();
+  await timed("one of them is found after", () =>
+    page
+      .getByLabel("Filter")
+      .fill("vm987")
+      .then(() => page.getByText("vm987").waitFor()),
+  );
+});
+
+test("a migration is ordered by keyboard, followed, cancelled, and lost with its node", async ({ page }) => {
+  const answers = await open(page, "vms/vm1");
+  const task: Task = {
+    id: "t",
+    title: "",
+    user: "alice",
+    begun_unix_ms: 1,
+    state: "running",
+    progress: "sending",
+    percent: 40,
+    can_cancel: true,
+  };
+  Object.assign(answers, {
+    "vms/vm1": vm(1),
+    "vms/vm1/move": { changed: true, task },
+    "tasks/t": task,
+    "tasks/t/cancel": task,
+  });
+  await expect(heading(page)).toBeFocused();
+  await pressByKeyboard(page, button(page, "Move vm1"));
+  await checkAccess(page);
+  await pressByKeyboard(page, button(page, "Move"));
+  await expect(button(page, "Move vm1")).toBeFocused();
+  await expect(orders(page)).toContainText("40%");
+  task.percent = 70;
+  await expect(orders(page)).toContainText("70%");
+  await Promise.all([
+    page.waitForRequest("**/tasks/t/cancel"),
+    pressByKeyboard(page, button(page, "Cancel")),
+  ]);
+  delete answers["tasks/t"];
+  await expect(orders(page)).toContainText("Move vm1: unknown");
+});
+
+test("a node joins", async ({ page }) => {
+  // The page must know the old nodes before the new one comes.
+  const [answers] = await Promise.all([open(page, "join-node"), page.waitForResponse("**/v1/nodes")]);
+  answers["join-tokens"] = { join_token: "token" };
+  for (const name of ["Next", "Make a token", "Next"]) await button(page, name).click();
+  await expect(page.getByText("Waiting for the new node")).toBeVisible();
+  answers.nodes = many(65, node);
+  await expect(page.getByText("n65 is in the cluster")).toBeVisible();
+});
+
+test("a lost majority and a silent node are told, and what was known stays", async ({ page }) => {
+  const answers = await open(page, "");
+  await expect(row(page, "volumes", "Volume1")).toBeVisible();
+  answers.cluster = { ...answers.cluster, stale_since_unix_ms: 1 };
+  await expect(page.getByText("n1 reaches no majority")).toBeVisible();
+  await page.route("**/v1/cluster", () => {});
+  await expect(page.getByText("The node does not answer")).toBeVisible();
+  await expect(page.getByText("Everything is all right")).toBeHidden();
+  await expect(page.getByText("1000 of 1000")).toBeVisible();
+});
