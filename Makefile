@@ -11,10 +11,10 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help build install deb rpm test-hosts lab lab-down vm-demo bench bench-peers bench-guests man test test-build test-suites check-behind test-unit test-e2e test-vm test-trouble test-upgrade fuzz check deps
+.PHONY: help build console install deb rpm test-hosts lab lab-down vm-demo bench bench-peers bench-guests man test test-build test-suites check-behind test-unit test-e2e test-vm test-trouble test-upgrade fuzz check deps
 
 help:
-	@echo "make lab        cluster of three nodes, a VM booted on two of them, short benchmark; the lab stays up"
+	@echo "make lab        cluster of three nodes, a VM booted on two of them, short benchmark; the lab and its console stay up"
 	@echo "make lab-down   removes the lab"
 	@echo "make test       everything: format, lints, documentation, unit and end-to-end tests"
 	@echo "make test-unit  unit tests only"
@@ -27,7 +27,8 @@ help:
 	@echo "make bench      full benchmark, report in out/bench.html"
 	@echo "make bench-peers  bench-guests, and the same jobs on GlusterFS too; report in out/bench-peers.html"
 	@echo "make bench-guests  attached disks and OCFS2, in virtual machines"
-	@echo "make build      release build of all programs"
+	@echo "make build      release build of all programs, and the console"
+	@echo "make console    the console alone, in target/console"
 	@echo "make man        manual pages of csvctl, in out/man"
 	@echo "make deb        Debian package, in out/; make rpm the same for others"
 	@echo "make install    programs, units and documents below DESTDIR, for packages"
@@ -35,11 +36,24 @@ help:
 deps:
 	@scripts/deps.sh
 
-build: deps
+CONSOLE_MODULES := console/node_modules/.package-lock.json
+
+$(CONSOLE_MODULES): console/package-lock.json | deps
+	npm --prefix console ci --no-audit --no-fund
+
+# Several steps of `make test` ask for it, so it is built only when something has changed.
+target/console/index.html: $(CONSOLE_MODULES) docs/openapi.json \
+		$(shell find console -name node_modules -prune -o -type f ! -name schema.d.ts -print)
+	npm --prefix console run build
+	@touch $@
+
+console: target/console/index.html
+
+build: deps console
 	$(CARGO) build --release --workspace --exclude csv-fuzz --bins
 
 # What a node runs.
-PROGRAMS := csvd csvfs csv-smbc csv-rhs csvctl
+PROGRAMS := csvd csvfs csv-smbc csv-rhs csv-web csv-pam csvctl
 
 # Programs that only csvd and csvctl start are not for people's PATH; all find each other by their directory.
 PREFIX ?= /usr
@@ -48,9 +62,13 @@ UNITDIR ?= $(PREFIX)/lib/systemd/system
 DOCDIR ?= $(PREFIX)/share/doc/csvfs
 # Where Proxmox VE looks for storages of others.
 PERLDIR ?= $(PREFIX)/share/perl5
+# Cockpit finds the console here, and csv-web by ../../share from its own directory.
+CONSOLEDIR := $(PREFIX)/share/cockpit/csvfs
+# Whose names PAM's common rules have: debian or redhat.
+PAM_STYLE ?= $(if $(wildcard /etc/pam.d/common-auth),debian,redhat)
 install:
 	install -d $(addprefix $(DESTDIR),$(PREFIX)/bin $(LIBEXECDIR) $(UNITDIR)/ClusterStorage-.mount.d $(DOCDIR) /etc/csv \
-		/etc/multipath/conf.d \
+		/etc/multipath/conf.d /etc/pam.d $(PREFIX)/lib/sysusers.d $(CONSOLEDIR) $(PREFIX)/share/csvfs \
 		$(PREFIX)/lib/udev/rules.d $(PREFIX)/share/man/man1 $(PREFIX)/share/bash-completion/completions \
 		$(PERLDIR)/PVE/Storage/Custom)
 	install -m 755 $(addprefix target/release/,$(PROGRAMS)) $(DESTDIR)$(LIBEXECDIR)
@@ -61,7 +79,13 @@ install:
 	install -m 644 packaging/multipath.conf $(DESTDIR)/etc/multipath/conf.d/csvfs.conf
 	install -m 644 packaging/proxmox/CsvfsPlugin.pm $(DESTDIR)$(PERLDIR)/PVE/Storage/Custom
 	test -e $(DESTDIR)/etc/csv/csv.toml || install -m 644 packaging/csv.toml $(DESTDIR)/etc/csv
-	install -m 644 README.md CHANGELOG.md docs/*.md $(DESTDIR)$(DOCDIR)
+	test -e $(DESTDIR)/etc/pam.d/csvfs || install -m 644 packaging/pam.$(PAM_STYLE) $(DESTDIR)/etc/pam.d/csvfs
+	install -m 644 packaging/sysusers.conf $(DESTDIR)$(PREFIX)/lib/sysusers.d/csvfs.conf
+	cp -r target/console/. $(DESTDIR)$(CONSOLEDIR)
+	chmod -R u=rwX,go=rX $(DESTDIR)$(CONSOLEDIR)
+	install -m 644 packaging/monitoring/alerts.yml packaging/monitoring/dashboard.json packaging/ansible/cluster.yml \
+		$(DESTDIR)$(PREFIX)/share/csvfs
+	install -m 644 README.md CHANGELOG.md docs/*.md docs/openapi.json $(DESTDIR)$(DOCDIR)
 	target/release/csvctl man $(DESTDIR)$(PREFIX)/share/man/man1
 	target/release/csvctl completions bash > $(DESTDIR)$(PREFIX)/share/bash-completion/completions/csvctl
 
@@ -80,6 +104,7 @@ lab: build
 	@$(SUDO) $(CSVCTL) --lab lab volume state
 	@$(SUDO) $(CSV_BENCH) --lab lab --quick
 	@echo "the lab is still up: try '$(CSVCTL) lab exec n1 -- bash'; 'make lab-down' removes it"
+	@$(SUDO) $(CSVCTL) --lab lab lab console
 
 lab-down:
 	@$(SUDO) $(CSVCTL) lab down --name lab
@@ -106,7 +131,8 @@ bench-guests: build
 man: build
 	@$(CSVCTL) man out/man
 
-check: deps
+check: deps $(CONSOLE_MODULES)
+	npm --prefix console run check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps
@@ -115,7 +141,8 @@ check: deps
 
 # One build for unit tests, suites, and the programs that the suites run. Always of the whole workspace: a part of it would select
 # other features of the libraries, and build them again.
-test-build: deps
+test-build: deps console
+	@scripts/deps.sh tests
 	$(CARGO) build --workspace --all-targets
 
 # nextest runs tests side by side and names the one that hangs; cargo alone does as well, one after the other.

@@ -4,8 +4,9 @@ Name:           csvfs
 Version:        0.1.0
 Release:        1%{?dist}
 Summary:        Cluster volumes on shared disks, and failover of what lies on them
-License:        (MIT OR Apache-2.0) AND GPL-3.0-or-later
-Requires:       samba e2fsprogs xfsprogs fuse3 iproute util-linux systemd
+License:        (MIT OR Apache-2.0) AND GPL-3.0-or-later AND MIT AND MPL-2.0 AND OFL-1.1
+Requires:       samba e2fsprogs xfsprogs fuse3 iproute util-linux systemd pam
+Requires(post): systemd
 Recommends:     qemu-kvm device-mapper-multipath chrony
 
 %description
@@ -14,7 +15,7 @@ every change of metadata; data goes straight from each node to the shared LUN, o
 path. Beside it runs a cluster engine with membership, quorum, persistent reservations, failover and live migration.
 
 %install
-make -C %{source_dir} install DESTDIR=%{buildroot}
+make -C %{source_dir} install DESTDIR=%{buildroot} PAM_STYLE=redhat
 # Proxmox VE is a Debian.
 rm -r %{buildroot}/usr/share/perl5
 
@@ -22,6 +23,7 @@ rm -r %{buildroot}/usr/share/perl5
 %dir /etc/csv
 %config(noreplace) /etc/csv/csv.toml
 %config(noreplace) /etc/multipath/conf.d/csvfs.conf
+%config(noreplace) /etc/pam.d/csvfs
 /usr/bin/csvctl
 /usr/libexec/csvfs
 /usr/lib/systemd/system/csvd.service
@@ -30,10 +32,14 @@ rm -r %{buildroot}/usr/share/perl5
 /usr/lib/systemd/system/ClusterStorage-.mount.d
 /usr/lib/udev/rules.d/60-csvfs.rules
 /usr/share/bash-completion/completions/csvctl
+/usr/lib/sysusers.d/csvfs.conf
+/usr/share/cockpit/csvfs
+/usr/share/csvfs
 %doc /usr/share/doc/csvfs
 /usr/share/man/man1/csvctl*
 
 %post
+systemd-sysusers csvfs.conf || :
 # By hand the unit was put where it hides the package's.
 own=/etc/systemd/system/csvd.service
 if grep -q '^ExecStart=/usr/bin/csvd' $own 2>/dev/null; then

@@ -3,14 +3,14 @@
 # too old, the Rust toolchain. Does nothing, quickly, when all is there. The package lists are fetched once, and only
 # when something is missing.
 #
-#   scripts/deps.sh [guests] [hosts] [deb] [rpm] [peers]
-#                                 with what `make test-vm`, `make test-hosts`, `make deb`, `make rpm` or
-#                                 `make bench-peers` needs besides
+#   scripts/deps.sh [tests] [guests] [hosts] [deb] [rpm] [peers]
+#                                 with what `make test`, `make test-vm`, `make test-hosts`, `make deb`,
+#                                 `make rpm` or `make bench-peers` needs besides
 set -euo pipefail
 
 PACKAGES=(
     # build
-    build-essential pkg-config libsmbclient-dev ca-certificates curl git
+    build-essential pkg-config libsmbclient-dev libpam0g-dev ca-certificates curl git
     # run
     samba smbclient e2fsprogs xfsprogs fuse3 iproute2 mount util-linux
     # programs that the tests run on volumes; PostgreSQL too, where it is installed
@@ -24,6 +24,7 @@ RUST_MIN=1.88
 
 for more in "$@"; do
     case $more in
+        tests) PACKAGES+=(chromium jq openssl) ;;
         # QEMU's iSCSI initiator.
         guests) PACKAGES+=(qemu-block-extra dmsetup) ;;
         hosts) PACKAGES+=(mmdebstrap openssh-client) ;;
@@ -32,6 +33,12 @@ for more in "$@"; do
         rpm) PACKAGES+=(rpm) ;;
     esac
 done
+
+# These often come from elsewhere than Debian's packages.
+command -v npm >/dev/null || PACKAGES+=(nodejs npm)
+if [[ " $* " == *" tests "* ]] && ! python3 -c 'import ensurepip' 2>/dev/null; then
+    PACKAGES+=(python3-venv)
+fi
 
 # Samba's module catia is in a package of its own up to Debian 12, and in samba itself from 13 on.
 if (. /etc/os-release && [[ ${ID:-} == debian && ${VERSION_ID:-99} -lt 13 ]]); then
@@ -82,4 +89,29 @@ if [[ -z $have || $(printf '%s\n' "$RUST_MIN" "$have" | sort -V | head -n 1) != 
 fi
 if ! command -v cargo-fmt >/dev/null || ! command -v cargo-clippy >/dev/null; then
     rustup component add rustfmt clippy
+fi
+
+[[ " $* " == *" tests "* ]] || exit 0
+
+# The clients of the suite `api` go into target/tools.
+cd "$(dirname "$0")/.."
+if ! cmp -s tests/api/requirements.txt target/tools/python/requirements.txt; then
+    echo "deps: installing tests/api/requirements.txt" >&2
+    python3 -m venv --clear target/tools/python
+    target/tools/python/bin/pip install --quiet --disable-pip-version-check --no-deps --no-compile \
+        --requirement tests/api/requirements.txt
+    cp tests/api/requirements.txt target/tools/python
+fi
+# Up to Debian 12 promtool is in the package of the server, which would be started if it were installed.
+if [[ ! -x target/tools/bin/promtool ]]; then
+    echo "deps: unpacking promtool" >&2
+    download() { apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus; }
+    unpacked=$(mktemp -d)
+    (
+        cd "$unpacked"
+        download || { $( ((EUID == 0)) || echo sudo) apt-get update -qq && download; }
+        dpkg-deb --fsys-tarfile ./*.deb | tar -x ./usr/bin/promtool
+    )
+    install -D "$unpacked/usr/bin/promtool" target/tools/bin/promtool
+    rm -r "$unpacked"
 fi

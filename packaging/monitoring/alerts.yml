@@ -1,0 +1,87 @@
+# Alert rules for Prometheus; see docs/monitoring.md. Every node tells of the whole cluster, so the rules take
+# their words together.
+groups:
+  - name: csvfs
+    rules:
+      - alert: CsvNotScraped
+        expr: up{job="csvfs"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} gives no metrics"
+          description: See that the node runs, and that token and certificate are still valid.
+      - alert: CsvNoMajority
+        expr: csv_quorate == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reaches no majority, and has stopped its I/O"
+          description: Check its network, and start the nodes that are down.
+      - alert: CsvNodeDown
+        expr: max by (cluster, node) (csv_node_up) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} is down"
+          description: Look at its power, its network and its csvd.
+      - alert: CsvVolumeDown
+        expr: max by (cluster, volume) (csv_volume_online) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.volume }} is not online"
+          description: See that a node is up and reaches the LUN.
+      - alert: CsvVolumeStalled
+        expr: max by (cluster, subject) (csv_alert{kind="volume-stalled"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} does no I/O on some node"
+          description: Run csvctl volume state to see where and why.
+      - alert: CsvResourceDown
+        expr: max by (cluster, resource) (csv_resource_online) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.resource }} should be online, and is not"
+          description: Mend what its events name, and start it again.
+      - alert: CsvRedirected
+        expr: max by (cluster, volume, node) (csv_volume_mode{mode=~".*-redirected"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} is redirected on {{ $labels.node }}"
+          description: Mend the path to the LUN, or end the redirection.
+      - alert: CsvQuorumAtRisk
+        expr: max by (cluster) (csv_alert{kind="quorum-at-risk"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The failure of one more node can stop the cluster"
+          description: Bring back the nodes that are down, or add a witness.
+      - alert: CsvNoFencing
+        expr: min by (cluster, volume) (csv_volume_can_fence) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The LUN of {{ $labels.volume }} has no persistent reservations"
+          description: Turn them on in the storage, and validate.
+      - alert: CsvVolumeFilling
+        expr: min by (cluster, volume) (csv_volume_free_bytes / csv_volume_size_bytes) < 0.15
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} is more than 85 % full"
+          description: Remove files, or enlarge the LUN and run csvctl volume grow.
+      - alert: CsvVmRestarted
+        expr: max by (cluster, subject) (csv_alert{kind="vm-restarted"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} was started anew"
+          description: See that the guest's programs have come up again.
+      - alert: CsvCertificateEnding
+        expr: min by (cluster) (csv_certificate_end_timestamp_seconds) - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The console's certificate ends within 30 days"
+          description: Run csvctl web enable again; with --certificate and --key, if it is your own.
