@@ -115,7 +115,7 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
     lab.sh("n2", &format!("dd if=/dev/zero of={MOUNT}/moved bs=1M count=16"))?;
     lab.sh("n2", &format!("mkdir {MOUNT}/many && cd {MOUNT}/many && touch $(seq 2000)"))?;
     for (script, needed) in [
-        // The files of the first page are asked for one by one: 200, in the largest page that ls(1) reads.
+        // The files of the first page are asked for one by one.
         ("[ $(ls -l ../many | wc -l) = 2001 ]", 300),
         ("for i in $(seq 20); do [ $(ls -l ../many | wc -l) = 2001 ] || exit; done", 0),
         ("for i in $(seq 200); do : >$i; done", 2 * 200),

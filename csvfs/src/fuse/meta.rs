@@ -40,6 +40,8 @@ use std::time::Duration;
 const NOT_KEPT: Duration = Duration::ZERO;
 /// Bytes of directory entries asked for at once.
 const READDIR_BYTES: u32 = 64 << 10;
+/// The first page comes without attributes, so `ls -l` asks for each of its files.
+const FIRST_PAGE_BYTES: u32 = 4096;
 /// An answer has no more entries of a directory, since file data waits while it is put together.
 const ENTRIES_MAX: usize = 256;
 /// A file's label, which the kernel asks for only where SELinux is off.
@@ -293,7 +295,8 @@ impl Meta {
         }
         // Behind the first page the kernel asks in this way only if somebody has looked at files there.
         let plus = header.opcode == abi::READDIRPLUS && cookie != 0;
-        let op = proto::ReadDir { dir: Some(dir.into()), cookie, max_bytes: room.min(READDIR_BYTES), plus };
+        let max_bytes = room.min(if cookie == 0 { FIRST_PAGE_BYTES } else { READDIR_BYTES });
+        let op = proto::ReadDir { dir: Some(dir.into()), cookie, max_bytes, plus };
         let (asked, header) = (client.meta.ask(), *header);
         self.call(caller(&header, 0), Op::Readdir(op), move |meta, outcome| {
             // One that was removed while it was open says what a local one does, and libraries take that for its end.
