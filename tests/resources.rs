@@ -210,7 +210,8 @@ fn what_is_killed_comes_back() -> anyhow::Result<()> {
     let (before, began) = (shared()?, Instant::now());
     lab.sh("n1", &format!("kill -KILL {before}"))?;
     wait::until("a host to look after the application again", SOON, || {
-        Ok((pid(groups, "app")? == second && shared()? != before).then_some(()))
+        // A resource is blamed for the end of a host that it has a call in, so only the next host is asked.
+        Ok((shared()? != before && pid(groups, "app")? == second).then_some(()))
     })?;
     println!("csv-rhs killed: looked after again after {} ms", began.elapsed().as_millis());
     neighbours.check("their host was killed")?;
@@ -219,8 +220,7 @@ fn what_is_killed_comes_back() -> anyhow::Result<()> {
     let (before, began) = (own()?, Instant::now());
     lab.sh("n1", &format!("kill -KILL {before}"))?;
     wait::until("a host to look after near-own again", SOON, || {
-        let looked_after = groups.control("near-own", "count", &json!({})).is_ok();
-        Ok((looked_after && own()? != before).then_some(()))
+        Ok((own()? != before && groups.control("near-own", "count", &json!({})).is_ok()).then_some(()))
     })?;
     println!("csv-rhs of one resource killed: looked after again after {} ms", began.elapsed().as_millis());
     neighbours.check("its own host was killed")?;
