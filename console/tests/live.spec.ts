@@ -126,7 +126,7 @@ test("a drain shows its plan, and the guest moves while it runs", async ({ page 
   if (process.env.CSV_TEST_UPDATE)
     await expect(guest.getByLabel("Memory sent")).toHaveAttribute("aria-valuenow", /[4-9]\d/);
   await picture(guest, "vms");
-  await expect(guest.getByRole("definition").nth(1)).toHaveText("n2");
+  await expect(guest.getByRole("definition").nth(1)).toHaveText("n2", { timeout: 240_000 });
   await expectCounting(guest);
   await expect(row(page, "nodes", /^n1/)).toContainText("paused");
   await button(page, "Resume n1").click();

@@ -13,7 +13,7 @@
     machine: {memory_mib: "2048", cpus: "2"}
   module_defaults:
     ansible.builtin.uri:
-      {unix_socket: /run/csv/api.sock, use_proxy: false, method: PUT, body_format: json, headers: {Prefer: wait=3600}, timeout: 3700}
+      {unix_socket: /run/csv/api.http, use_proxy: false, method: PUT, body_format: json, headers: {Prefer: wait=3600}, timeout: 3700}
   tasks:
     - name: Make the cluster
       ansible.builtin.uri: {url: "{{ api }}/cluster", body: {name: "{{ cluster }}"}}

@@ -94,7 +94,11 @@ class Client(requests.Session):
         return super().request(method, url, timeout=DEADLINE_S, **options)
 
     def ask(self, method, path, body=None):
-        answer = self.request(method, path, json=body)
+        # A busy machine may cause an election. csvd waits for some seconds before it says 503, and has changed nothing.
+        for _ in range(10):
+            answer = self.request(method, path, json=body)
+            if answer.status_code != 503:
+                break
         assert answer.ok, answer.text
         return answer.json()
 

@@ -1,6 +1,6 @@
 // Inside Cockpit, requests go through its bridge to csvd's socket, as root.
 
-const SOCKET = "/run/csv/api.sock";
+const SOCKET = "/run/csv/api.http";
 
 interface Pending {
   then(

@@ -11,8 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-/// The name of the socket in the node's `run_dir`.
-pub const SOCKET: &str = "api.sock";
+/// The name of the socket in the node's `run_dir`, where `NAME.sock` belongs to the volume of that name.
+pub const SOCKET: &str = "api.http";
 /// This is longer than anything that csvd waits for.
 const LIMIT: Duration = Duration::from_secs(180);
 

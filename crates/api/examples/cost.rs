@@ -24,9 +24,9 @@ const TICK: Duration = Duration::from_millis(500);
 const TICKS: u32 = 16;
 /// What the console's pages ask for, and after how many ticks again.
 const PAGES: [(&str, &[(&str, u32)]); 3] = [
-    ("overview", &[("/v1/cluster", 2), ("/v1/volumes", 1), ("/v1/events?limit=10", 4), ("/v1/tasks", 2)]),
-    ("nodes", &[("/v1/cluster", 2), ("/v1/nodes", 2), ("/v1/tasks", 2)]),
-    ("virtual machines", &[("/v1/cluster", 2), ("/v1/vms", 4), ("/v1/tasks", 2)]),
+    ("overview", &[("/v1/cluster", 1), ("/v1/volumes", 1), ("/v1/events?limit=5", 4)]),
+    ("nodes", &[("/v1/cluster", 4), ("/v1/nodes", 4)]),
+    ("virtual machines", &[("/v1/cluster", 4), ("/v1/vms", 4)]),
 ];
 
 struct Simulated {

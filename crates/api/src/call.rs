@@ -14,6 +14,7 @@ use std::sync::Arc;
 pub(crate) struct Api {
     pub(crate) node: Arc<dyn Backend>,
     pub(crate) access: Access,
+    pub(crate) formatting: crate::formatting::Formatting,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) tasks: Tasks,
     pub(crate) web: WebServer,

@@ -1,8 +1,8 @@
 //! The REST API of a node (docs/api.md, decision 055). It runs in csvd, in threads of its own, and knows the engine as a [`Backend`].
 //!
 //! ```text
-//! csvctl, Cockpit, Ansible ── api.sock (root) ───────────┬─ router ── routes ── handlers ─┬─ backend
-//! browser ── TLS ── csv-web ── web.sock (credentials) ───┘                                ├─ tasks
+//! csvctl, Cockpit, Ansible ── api.http (root) ───────────┬─ router ── routes ── handlers ─┬─ backend
+//! browser ── TLS ── csv-web ── web.http (credentials) ───┘                                ├─ tasks
 //!                      └── started by `web` ── notify ── alerts ──────────────────────────┴─ monitor
 //! ```
 //!
@@ -13,6 +13,7 @@ mod alerts;
 mod backend;
 mod call;
 mod certificate;
+mod formatting;
 mod handlers;
 mod metrics;
 mod monitor;

@@ -25,6 +25,7 @@ pub fn start(node: Arc<dyn Backend>) -> anyhow::Result<()> {
     let api = Arc::new(Api {
         node,
         access: Default::default(),
+        formatting: Default::default(),
         monitor: Arc::default(),
         tasks: Default::default(),
         web: Default::default(),

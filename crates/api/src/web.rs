@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) const SETTINGS_KEY: &str = "secret.web";
 /// The name of csv-web's socket in the node's `run_dir`.
-pub(crate) const SOCKET: &str = "web.sock";
+pub(crate) const SOCKET: &str = "web.http";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A csv-web that keeps ending is started so often.
 const START_EVERY: Duration = Duration::from_secs(10);

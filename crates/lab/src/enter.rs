@@ -51,7 +51,7 @@ fn enter(lab: &Lab, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// [`exec`] of this program with other arguments.
+/// Runs this program with other arguments as on a node, and returns its exit status.
 pub fn exec_csvctl(lab: &Lab, node: &str, args: &[OsString]) -> anyhow::Result<u8> {
     let own = std::env::current_exe().context("csvctl does not find itself")?;
     let words: Vec<OsString> = std::iter::once(own.into()).chain(args.iter().cloned()).collect();

@@ -174,7 +174,10 @@ pub(super) fn pursue(
         Goal::ResourceOnline(name) => format!("Start {name}"),
         Goal::ResourceOffline(name) => format!("Stop {name}"),
     };
-    let can_cancel = matches!(command, Command::GroupRelease { how: MoveKind::Live, .. })
+    // libvirt ends a guest here when it has sent it, so a late cancel would put its only copy at risk.
+    let keeps_guests =
+        names::resources_of(db, &group.name).all(|of| !of.is_machine() || of.kind == names::MACHINE);
+    let can_cancel = keeps_guests && matches!(command, Command::GroupRelease { how: MoveKind::Live, .. })
         || goal == Goal::Online && !group.want_online;
     let changed = call.node().order(command)?;
     let (watch, cancel) = (

@@ -90,11 +90,14 @@ fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()
             .groups_of(node)
             .into_iter()
             .find_map(|group| Some((group, movement(Some(backend), &db, &db.groups[group])?)));
+        let all = at_first.max(left.len());
+        let of_next = moving.as_ref().and_then(|(_, moving)| moving.percent).unwrap_or(0);
+        let percent = (100 * (all - left.len()) + usize::from(of_next)) / all;
         let moving =
             moving.map(|(group, moving)| format!("; {group} goes to {} {}", moving.to, moving.progress));
         let text = format!("{name} still has {}{}", left.join(", "), moving.unwrap_or_default());
         if text != last.0 {
-            task.show(text.clone(), u8::try_from(100 - 100 * left.len() / at_first.max(left.len())).ok());
+            task.show(text.clone(), u8::try_from(percent).ok());
             last = (text, Instant::now());
         } else if last.1.elapsed() > STILL_MAX {
             let detail = format!(

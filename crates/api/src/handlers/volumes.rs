@@ -4,7 +4,7 @@ use crate::alerts::in_words;
 use crate::call::Call;
 use crate::monitor::{Rows, space};
 use crate::tasks::{Cancel, LOOK_EVERY, Running};
-use crate::{Backend, Result, programs};
+use crate::{Backend, Result, formatting, programs};
 use csv_admin::model::{
     Change, FileSystem, ModeSpec, NodeMode, Problem, Sample, Volume, VolumeMove, VolumeSpec,
 };
@@ -17,8 +17,6 @@ use std::time::{Duration, Instant};
 
 /// A move takes no longer than a release and a start.
 const ARRIVE_LIMIT: Duration = Duration::from_secs(150);
-/// ext4 writes all of its inode tables at once.
-const FORMAT_LIMIT_S: u32 = 6 * 3600;
 const MOUNT_LIMIT_S: u32 = 150;
 
 fn shown(db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
@@ -146,23 +144,16 @@ fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
                 &(),
             )?)
         };
-        if !has_label(&lun) {
-            task.show(format!("making {fs} on {}", lun.display()), None);
-            csvctl(
-                FORMAT_LIMIT_S,
-                &[
-                    "create",
-                    "--name",
-                    &name,
-                    "--fs",
-                    &fs,
-                    "--cluster-id",
-                    &cluster.to_string(),
-                    "--lun",
-                    &lun.to_string_lossy(),
-                ],
-            )?;
-        }
+        task.show("waiting for other volumes that are being made".to_owned(), None);
+        api.formatting.alone(&*api.node, || {
+            if has_label(&lun) {
+                return Ok(());
+            }
+            let (cluster, lun) = (cluster.to_string(), lun.to_string_lossy());
+            task.show(format!("making {fs} on {lun}"), None);
+            let args = ["create", "--name", &name, "--fs", &fs, "--cluster-id", &cluster, "--lun", &lun];
+            csvctl(formatting::LIMIT_S, &args).map(drop)
+        })?;
         api.node.ask(request::AddVolume { name: name.clone(), preferred, lun: Some(lun) })?;
         until(&*api.node, &name, task, |volume| volume.state == VolumeState::Online)?;
         csvctl(MOUNT_LIMIT_S, &["wait", &name]).map(drop)

@@ -1,0 +1,58 @@
+//! The API formats one LUN at a time in the whole cluster. A LUN looks empty until mkfs has nearly ended, so a request that is
+//! repeated on another node would format it again, below the volume that the first has made.
+//!
+//! A node writes its claim into the database, and then looks for those of others. Of two that do so at once, one at least sees the other.
+
+use crate::{Backend, Result};
+use csv_admin::model::Problem;
+use csv_cluster::db::{ClusterDb, Command};
+use parking_lot::Mutex;
+
+/// mkfs is killed after so long, and the claim of a node that has died ends. ext4 writes all of its inode tables at once.
+pub(crate) const LIMIT_S: u32 = 6 * 3600;
+
+/// Requests to one node wait for each other.
+#[derive(Debug, Default)]
+pub(crate) struct Formatting(Mutex<()>);
+
+impl Formatting {
+    pub(crate) fn alone(&self, node: &dyn Backend, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let (_turn, me, now_unix_ms) = (self.0.lock(), &node.config().node, node.view()?.now_unix_ms);
+        let outcome = node
+            .store(&key(me), &now_unix_ms)
+            .and_then(|_| check(&*node.fresh_db()?, me, now_unix_ms))
+            .and_then(|()| work());
+        outcome.and(node.order(Command::Property { key: key(me), value: None }).map(drop))
+    }
+}
+
+fn key(node: &str) -> String {
+    format!("formatting.{node}")
+}
+
+fn check(db: &ClusterDb, me: &str, now_unix_ms: u64) -> Result<()> {
+    let since = |node: &str| db.properties.get(&key(node))?.parse::<u64>().ok();
+    let claims = |node: &&str| {
+        *node != me && since(node).is_some_and(|since| now_unix_ms < since + u64::from(LIMIT_S) * 1000)
+    };
+    let next = "Ask again when it has ended, or ask that node. If it has died, use `csvctl volume create`.";
+    let rival = db.nodes.values().map(|node| node.name.as_str()).find(claims);
+    rival.map_or(Ok(()), |node| {
+        Err(Problem::new(409, format!("{node} is formatting a LUN, perhaps this one"), next))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_keeps_others_out_also_when_its_node_is_not_heard() {
+        let mut bed = csv_admin::testbed::Bed::nodes(3);
+        bed.ok(Command::Property { key: key("n2"), value: Some(bed.now.to_string()) });
+        bed.down(2);
+        assert_eq!(check(&bed.db, "n1", bed.now).unwrap_err().status, 409);
+        check(&bed.db, "n2", bed.now).unwrap();
+        check(&bed.db, "n1", bed.now + u64::from(LIMIT_S) * 1000).unwrap();
+    }
+}
