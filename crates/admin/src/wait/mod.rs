@@ -3,10 +3,10 @@
 //! The order itself is carried out by the cluster, whoever looks on: a wait that is given up, by Ctrl-C as well, changes nothing.
 //!
 //! * The node that is asked may not have heard of the order yet: nothing is concluded before its database has the order's event.
-//! * A bad state may be that from before the order: it counts only when something has changed since, or after [`GRACE`].
-//! * A group that failed is about to move to another node, until it is given up, or stands still for [`GRACE`].
-//! * Nobody is waited for for ever: when nothing has changed for as long as its slowest resource may take, and [`MARGIN`], or
-//!   after [`WAIT_MAX`], the wait ends.
+//! * A bad state may be that from before the order: it counts only when something has changed since, or after `GRACE`.
+//! * A group that failed is about to move to another node, until it is given up, or stands still for `GRACE`.
+//! * Nobody is waited for for ever: when nothing has changed for as long as its slowest resource may take, and `MARGIN`, or
+//!   after `WAIT_MAX`, the wait ends.
 
 pub mod progress;
 mod report;
