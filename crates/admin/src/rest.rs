@@ -83,5 +83,7 @@ pub fn follow(socket: &Path, mut task: Task, show: impl Fn(&Task)) -> anyhow::Re
         std::thread::sleep(FOLLOW_EVERY);
         task = call(socket, "GET", &format!("/v1/tasks/{}", task.id), &())?;
     }
-    task.problem.map_or(Ok(task.state), |problem| Err(problem.into()))
+    task.problem
+        .filter(|_| task.state == TaskState::Failed)
+        .map_or(Ok(task.state), |problem| Err(problem.into()))
 }

@@ -38,6 +38,7 @@ def test_a_cancelled_task_leaves_nothing(web, admin):
     refused(web.program("operate").post(f"/v1/tasks/{task}/cancel"), 403)
     until(lambda: admin.ask("GET", f"/v1/tasks/{task}")["state"] != "running")
     assert admin.ask("GET", f"/v1/tasks/{task}")["state"] == "cancelled"
+    assert ctl("task", "follow", task) == "cancelled"
     assert "unwanted" not in on("n1", "ls", "-a", "/ClusterStorage/Volume1")
 
 
