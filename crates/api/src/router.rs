@@ -171,13 +171,7 @@ impl Router {
 
 fn parse<B: DeserializeOwned>(body: &[u8]) -> Result<B> {
     let body = if body.is_empty() { b"{}" } else { body };
-    let object: serde_json::Map<String, Value> = serde_json::from_slice(body).map_err(|error| {
-        Problem::new(
-            400,
-            format!("the body is no object of JSON: {error}"),
-            "Correct the request; nothing was changed.",
-        )
-    })?;
+    let object: serde_json::Map<String, Value> = serde_json::from_slice(body).map_err(Problem::no_json)?;
     serde_json::from_value(object.into()).map_err(Problem::invalid)
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Site {
     pub(crate) guesses: Guesses,
 }
 
-/// A whole request.
+/// A request is read whole first, so that a slow client holds nothing of csvd.
 #[derive(Debug)]
 pub(crate) struct Asked {
     pub(crate) from: IpAddr,
@@ -65,11 +65,7 @@ impl Asked {
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).map_err(|error| match error.is_data() {
             true => Problem::invalid(error),
-            false => Problem::new(
-                400,
-                format!("the body is no object of JSON: {error}"),
-                "Correct the request; nothing was changed.",
-            ),
+            false => Problem::no_json(error),
         })
     }
 

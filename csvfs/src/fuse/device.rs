@@ -9,6 +9,7 @@
 
 use super::abi::{self, InHeader};
 use super::handshake;
+use super::hidden::Hidden;
 use crate::book::Book;
 use crate::client::VolumeClient;
 use crate::client::lost_locks::BARRED;
@@ -214,7 +215,7 @@ impl Device {
             _ => return,
         };
         // What other nodes redirect through this one is counted there.
-        if let Some(client) = self.client.get().filter(|_| header.nodeid & super::hidden::HIDDEN == 0) {
+        if let Some(client) = self.client.get().filter(|_| !Hidden::owns(header.nodeid)) {
             client.meter.begin(header.unique, kind, Instant::now());
         }
     }

@@ -39,7 +39,7 @@ use uuid::Uuid;
 /// Name of the directory in the volume's root.
 pub(crate) const DIR_NAME: &[u8] = b".csvfs";
 /// Node numbers of hidden inodes have this bit.
-pub(super) const HIDDEN: u64 = 1 << 62;
+const HIDDEN: u64 = 1 << 62;
 /// Number of the directory.
 pub(crate) const DIR: u64 = HIDDEN;
 /// Hidden files looked up and not forgotten, at most; older ones are looked up again.

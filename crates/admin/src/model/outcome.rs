@@ -42,6 +42,15 @@ impl Problem {
         Problem { title: title.to_owned(), status, detail: format!("{detail:#}"), next: next.to_owned() }
     }
 
+    /// csv-web and csvd both read bodies, and refuse them in the same words.
+    pub fn no_json(error: serde_json::Error) -> Problem {
+        Problem::new(
+            400,
+            format!("the body is no object of JSON: {error}"),
+            "Correct the request; nothing was changed.",
+        )
+    }
+
     /// The request is well formed, and asks for something that cannot be.
     pub fn invalid(detail: impl std::fmt::Display) -> Problem {
         Problem::new(422, detail, "Correct the request; nothing was changed.")

@@ -114,7 +114,7 @@ pub(super) fn switch(call: &Call, name: &str, online: bool) -> Result<Change> {
 }
 
 pub(crate) fn move_to(call: &Call, order: Move) -> Result<Change> {
-    move_group(call, call.name(), order)
+    move_group(call, &*call.node().fresh_db()?, call.name(), order)
 }
 
 /// The best node for a group besides its owner.
@@ -131,18 +131,17 @@ pub(super) fn best_other(db: &ClusterDb, view: &GroupView, group: &db::Group) ->
     Err(Problem::conflict(format!("no other node can have {}: {}", group.name, reasons.join("; "))))
 }
 
-pub(super) fn move_group(call: &Call, name: &str, order: Move) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    let group = named(&db, name)?;
+pub(super) fn move_group(call: &Call, db: &ClusterDb, name: &str, order: Move) -> Result<Change> {
+    let group = named(db, name)?;
     let to = match order.to {
-        Some(to) => names::node_id(&db, &to).map_err(Problem::invalid)?,
-        None => best_other(&db, &call.node().view()?, group)?,
+        Some(to) => names::node_id(db, &to).map_err(Problem::invalid)?,
+        None => best_other(db, &call.node().view()?, group)?,
     };
     if group.owner == Some(to) && group.home() == Some(to) {
         return Ok(false.into());
     }
     let how = match order.how {
-        Some(MoveHow::Live) | None if names::resources_of(&db, name).any(db::Resource::is_machine) => {
+        Some(MoveHow::Live) | None if names::resources_of(db, name).any(db::Resource::is_machine) => {
             MoveKind::Live
         }
         Some(MoveHow::Quick) => MoveKind::Quick,
@@ -156,7 +155,7 @@ pub(super) fn move_group(call: &Call, name: &str, order: Move) -> Result<Change>
         reason: call.reason(),
         cause: MoveCause::Order,
     };
-    pursue(call, &db, group, Goal::Moved(to), release)
+    pursue(call, db, group, Goal::Moved(to), release)
 }
 
 /// Gives an order, and watches until the group has reached its goal.

@@ -124,5 +124,6 @@ pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
 }
 
 pub(crate) fn move_to(call: &Call, order: Move) -> Result<Change> {
-    groups::move_group(call, &named(&*call.node().fresh_db()?, call)?.group, order)
+    let db = call.node().fresh_db()?;
+    groups::move_group(call, &db, &named(&db, call)?.group, order)
 }
