@@ -112,7 +112,6 @@ requests! {
     } -> Applied;
     /// Add the volume whose label this node finds under that name.
     AddVolume {
-        /// Its name.
         name: String,
         /// Names of the nodes that should own it, best first.
         preferred: Vec<String>,
@@ -136,7 +135,6 @@ requests! {
     } -> Vec<String>;
     /// Make a witness node known, which then joins with the token that is answered.
     SetWitnessNode {
-        /// Its name.
         name: String,
         /// Its address.
         addr: std::net::IpAddr,
@@ -171,7 +169,6 @@ requests! {
     GroupsWaiting {} -> Waiting;
     /// Which nodes could have a group, and which rule stops the others.
     Candidates {
-        /// The group.
         group: String,
     } -> Vec<Candidate>;
     /// What balancing would do now.
@@ -187,7 +184,6 @@ requests! {
     } -> serde_json::Value;
     /// End a live move that has not sent its last guest yet; the group stays where it is.
     GiveUpMove {
-        /// The group.
         group: String,
     } -> ();
     /// Use the screen or the serial line of a guest.
@@ -199,7 +195,6 @@ requests! {
     } -> String;
     /// How far a group's move has come, by the word of its owner.
     MoveProgress {
-        /// The group.
         group: String,
     } -> Moving;
 }

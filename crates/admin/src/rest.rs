@@ -51,7 +51,7 @@ pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Resu
 /// As [`text`], with types. The body `()` is none.
 ///
 /// # Errors
-/// As there.
+/// It fails as [`text`] does, and when the answer has another type.
 pub fn call<T: DeserializeOwned>(
     socket: &Path,
     method: &str,

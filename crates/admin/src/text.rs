@@ -28,8 +28,8 @@ pub fn rfc3339(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}{fraction}Z")
 }
 
-/// Gregorian date of a day since 1970-01-01 (Hinnant's algorithm: years begin in March, so that the leap day is
-/// the last).
+/// Gregorian date of a day since 1970-01-01.
+/// Hinnant's algorithm lets years begin in March, so that the leap day is the last.
 fn civil(days: u64) -> (u64, u64, u64) {
     let z = days + 719_468;
     let (era, day_of_era) = (z / 146_097, z % 146_097);

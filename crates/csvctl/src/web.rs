@@ -68,7 +68,7 @@ pub(crate) enum TokenCommand {
     List,
     /// End a token.
     Revoke {
-        /// Its name.
+        /// `csvctl token list` shows the names.
         name: String,
     },
 }

@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// Its socket.
+/// Only the path of csvd's socket is kept, since each request connects anew.
 #[derive(Debug)]
 pub(crate) struct Csvd(pub(crate) PathBuf);
 

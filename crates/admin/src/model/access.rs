@@ -13,7 +13,7 @@ pub enum Role {
     Administer,
 }
 
-/// Who asks.
+/// The API tells a client whom it takes him for, so that he knows what he may do.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Session {
     pub user: String,

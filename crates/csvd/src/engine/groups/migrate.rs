@@ -106,10 +106,7 @@ pub(crate) enum GroupRequest {
         name: String,
     },
     /// End the move of a group, unless its last guest has been sent.
-    GiveUp {
-        /// The group.
-        name: String,
-    },
+    GiveUp { name: String },
     /// Use the screen or the serial line of a guest.
     Line {
         /// What to do.
