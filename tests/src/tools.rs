@@ -13,7 +13,8 @@ const BUILD_DEADLINE: Duration = Duration::from_secs(1800);
 /// The target directory of this build: the test binaries lie in `<target>/<profile>/deps`.
 pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     let exe = std::env::current_exe().context("finding the test's own path")?;
-    let dir = exe.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
+    // Cargo's CACHEDIR.TAG is no guide: it is missing when the console's build has made the directory.
+    let dir = exe.ancestors().nth(3);
     dir.map(Path::to_owned).with_context(|| format!("no target directory above {}", exe.display()))
 }
 
