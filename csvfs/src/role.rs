@@ -365,11 +365,15 @@ impl App {
         local.end();
         self.client.chan.unlinked();
         self.unmount(coordinator);
-        if synced == Some(Ok(()))
-            && let Some(lun) = self.client.modes.lun()
-        {
-            csv_lun::label::mark_unused(&lun, epoch)?;
+        let marked = match self.client.modes.lun().filter(|_| synced == Some(Ok(()))) {
+            Some(lun) => csv_lun::label::mark_unused(&lun, epoch),
+            None => Ok(()),
+        };
+        if marked.is_err() || matches!(synced, Some(Err(_))) {
+            // csvd has to know of a failed path before it tells the cluster that nobody needs to be fenced.
+            self.client.look_at_path();
         }
+        marked?;
         let text = match how {
             End::HandOver | End::Stopped => {
                 format!("handed over after {} ms, epoch {epoch}", began.elapsed().as_millis())

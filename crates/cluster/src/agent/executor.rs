@@ -167,6 +167,8 @@ enum Then {
     TellOnline(Epoch, BTreeSet<(NodeId, u64)>),
     /// csvfs does not; and nothing of it is left here.
     TellNotTaken(Epoch, String),
+    /// csvfs has unmounted the file system.
+    TellReleased(Epoch),
     /// csvfs knows that these are down.
     Know(BTreeSet<(NodeId, u64)>),
 }
@@ -237,12 +239,7 @@ impl Executor {
                 self.run([Effect::SeeNothingLeft, admit], Then::End)
             }
             Step::Register { generation } => self.run([Effect::SeeNothingLeft], Then::Register(*generation)),
-            Step::Withdraw { .. } | Step::Close { .. } if seen.path_failed => {
-                // The key stays, so that whoever takes the volume finds it and has those writes aborted.
-                Next::Failed(
-                    "the path to the LUN failed, and what was written last may still be on its way".into(),
-                )
-            }
+            Step::Withdraw { .. } | Step::Close { .. } if seen.path_failed => await_fence(),
             Step::Withdraw { generation } => {
                 let incarnation = seen.incarnation;
                 let withdraw = Command::VolumeWithdraw { name, node, incarnation, generation: *generation };
@@ -258,9 +255,7 @@ impl Executor {
             }
             Step::TellOnline { epoch } => self.tell_online(seen, *epoch),
             Step::HandOver { epoch } => {
-                let epoch = *epoch;
-                let released = Command::VolumeReleased { name, epoch, node };
-                self.run([Effect::Order(Order::HandOver { epoch }), propose(released)], Then::End)
+                self.run([Effect::Order(Order::HandOver { epoch: *epoch })], Then::TellReleased(*epoch))
             }
             Step::Close { epoch } => {
                 let (epoch, broken) = (*epoch, seen.broken);
@@ -300,6 +295,14 @@ impl Executor {
         self.rest.pop_front().map_or(Next::Done, Next::Do)
     }
 
+    fn tell_released(&mut self, seen: &Seen<'_>, epoch: Epoch) -> Next {
+        if seen.path_failed {
+            return await_fence();
+        }
+        let released = Command::VolumeReleased { name: seen.volume.name.clone(), epoch, node: seen.me };
+        self.run([propose(released)], Then::End)
+    }
+
     fn fail(&mut self, why: String) -> Next {
         self.rest.clear();
         self.then = Then::End;
@@ -327,6 +330,7 @@ impl Executor {
                 Next::Failed(why)
             }
             (Then::End, _) => Next::Done,
+            (Then::TellReleased(epoch), _) => self.tell_released(seen, epoch),
             (Then::Register(generation), _) => self.register(seen, generation),
             (Then::Keep(generation), outcome) => {
                 // Only a csvfs that has been going on under it meanwhile has the key by right, and by the
@@ -499,4 +503,9 @@ fn down_and_out(db: &ClusterDb, volume: &Volume) -> BTreeSet<(NodeId, u64)> {
         .filter(|node| matches!(node.state, NodeState::Down | NodeState::Joining) && is_out(node.id))
         .map(|node| (node.id, node.incarnation))
         .collect()
+}
+
+/// A node whose path has failed gives nothing up by itself. Its key stays, so that whoever takes the volume has its writes aborted.
+fn await_fence() -> Next {
+    Next::Failed("the path to the LUN failed, and what was written last may still be on its way".into())
 }

@@ -167,6 +167,22 @@ fn a_take_over_that_failed_is_told_only_when_nothing_of_it_is_left() {
 }
 
 #[test]
+fn an_owner_whose_path_fails_in_a_hand_over_has_not_released_the_volume() {
+    let bed = Bed::online_on_first();
+    let epoch = bed.volume().epoch;
+    let released = Next::Do(propose(Command::VolumeReleased { name: V.into(), epoch, node: N1 }));
+    for (path_failed, expected) in [(false, released), (true, await_fence())] {
+        let mut node = Node::new();
+        assert_eq!(
+            node.begin(&bed, &Step::HandOver { epoch }),
+            Next::Do(Effect::Order(Order::HandOver { epoch }))
+        );
+        node.path_failed = path_failed;
+        assert_eq!(node.answer(&bed, Outcome::Done), expected);
+    }
+}
+
+#[test]
 fn without_reservations_a_lease_is_waited_for() {
     let mut bed = Bed::online_on_first();
     bed.run(Command::NodeDown { node: N2, incarnation: 7, reason: String::new(), planned: false });
