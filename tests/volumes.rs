@@ -142,22 +142,45 @@ fn a_removed_volume_leaves_its_lun_free(lab: &Lab) -> anyhow::Result<()> {
     is_kept(lab, "n2")
 }
 
-/// No node reaches the LUN any more, nor the keys on it.
+/// The owner notices first, so the volume is given to a node that cannot take it.
 #[test]
 fn a_volume_on_a_dead_lun_can_be_removed() -> anyhow::Result<()> {
-    let lab = Lab::up_with("dead", "ext4", &["--size", "512M", "--all-paths"])?;
+    remove_from_dead_lun(|lab| {
+        lab.lab("fail-path", &["n2"])?;
+        wait::until("the owner to lose the volume", DEADLINE, || {
+            let state = volume_row(lab)?.context("no volume")?["state"].clone();
+            Ok((state != "Online").then_some(()))
+        })?;
+        ["n1", "n3"].iter().try_for_each(|node| lab.lab("fail-path", &[node]).map(drop))
+    })
+}
+
+/// The owner notices last, so it keeps the volume: no other node would do better.
+#[test]
+fn a_volume_on_a_dead_lun_can_be_removed_from_its_owner() -> anyhow::Result<()> {
+    remove_from_dead_lun(|lab| {
+        for node in ["n1", "n3"] {
+            lab.lab("fail-path", &[node])?;
+            lab.wait_mode(node, "block-redirected")?;
+        }
+        lab.lab("fail-path", &["n2"])?;
+        wait::until("all nodes to have lost the LUN", DEADLINE, || {
+            Ok(lab.ctl("n1", &["alert", "list"])?.contains("No node reaches the LUN").then_some(()))
+        })
+    })
+}
+
+/// After `fail_paths` no node reaches the LUN any more, nor the keys on it.
+fn remove_from_dead_lun(fail_paths: impl FnOnce(&Lab) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    // An owner that cannot close the volume is waited for so long.
+    let args = ["--size", "512M", "--all-paths", "--set", "release_timeout_ms=10000"];
+    let lab = Lab::up_with("dead", "ext4", &args)?;
     lab.sh("n3", &format!("echo kept > {MOUNT}/file && sync {MOUNT}/file"))?;
     let registry = lab.lun_image().with_extension("img.pr");
     let aside = registry.with_extension("aside");
     std::fs::rename(&registry, &aside)?;
     std::fs::create_dir(&registry)?;
-    for node in ["n1", "n2", "n3"] {
-        lab.lab("fail-path", &[node])?;
-    }
-    wait::until("the owner to lose the volume", DEADLINE, || {
-        let state = volume_row(&lab)?.context("no volume")?["state"].clone();
-        Ok((state != "Online").then_some(()))
-    })?;
+    fail_paths(&lab)?;
     lab.ctl("n1", &["volume", "offline", VOLUME])?;
     wait_volume(&lab, "Offline")?;
     is_told_at_once(&lab, "n3")?;

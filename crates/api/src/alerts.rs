@@ -6,6 +6,7 @@ use csv_admin::model::{Alert, AlertKind, Severity};
 use csv_admin::status::ClusterStatus;
 use csv_admin::text::rfc3339;
 use csv_cluster::db::{ClusterDb, EventKind, GroupState, NodeState, Volume, VolumeState};
+use csv_cluster::failover::{NodeReport, PathState};
 use csv_cluster::groups::manager::GroupView;
 use csv_types::{ModeKind, Reason};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +71,7 @@ impl Facts {
         let mut alerts = [self.of_nodes(), self.of_groups(), self.restarts()].concat();
         alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());
         for volume in self.db.volumes.values().filter(|volume| volume.want_online) {
-            match self.down(volume) {
+            match self.down(volume).or_else(|| self.unreached(volume)) {
                 Some(down) => alerts.push(down),
                 None => alerts.extend(
                     [
@@ -200,6 +201,19 @@ impl Facts {
         ))
     }
 
+    /// An owner without a path keeps its volume while no other node has one. The volume then counts as online, and serves nobody.
+    fn unreached(&self, volume: &Volume) -> Option<Alert> {
+        let path = |report: &NodeReport| report.volumes.get(&volume.name).map(|volume| volume.path);
+        let is_lost = path(self.view.reports.get(&volume.owner?)?) == Some(PathState::Failed)
+            && self.view.reports.values().all(|report| path(report) != Some(PathState::Good));
+        is_lost.then(|| {
+            let text = format!("No node reaches the LUN of {}", volume.name);
+            let next =
+                "Look at the storage and its fabrics. The volume goes on by itself when a path is back.";
+            alert(AlertKind::VolumeDown, &volume.name, text, next)
+        })
+    }
+
     /// The nodes that are up and in one of these modes, with their reasons; and for how many seconds the first of them has been.
     fn in_mode(&self, volume: &Volume, modes: [ModeKind; 2]) -> Option<(String, u64)> {
         let is_up = |name: &str| self.db.node_by_name(name).is_some_and(csv_cluster::db::Node::is_up);
@@ -318,6 +332,20 @@ mod tests {
                 (alerts[0].text.as_str(), alerts[0].pending),
                 ("A is redirected on n2 (it has no path to the LUN)", pending)
             );
+        }
+    }
+
+    #[test]
+    fn a_lun_that_no_node_reaches_is_an_error_at_once() {
+        let mut facts = facts(&bed(), row(1, "A"));
+        for (others, expected) in
+            [(PathState::Good, vec![]), (PathState::Failed, vec![AlertKind::VolumeDown])]
+        {
+            for (node, report) in &mut facts.view.reports {
+                report.volumes.entry("A".into()).or_default().path =
+                    if *node == n(1) { PathState::Failed } else { others };
+            }
+            assert_eq!(kinds(&facts), expected);
         }
     }
 
