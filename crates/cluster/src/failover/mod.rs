@@ -242,7 +242,12 @@ fn place_unowned(planner: &mut Planner<'_>, volume: &Volume) {
         Ok(to) => to,
         Err(Blocked::Wait) => return,
         Err(blocked @ Blocked::NoNode(_)) => {
-            planner.unown(volume, &blocked.to_string());
+            // It is no error that the nodes take a moment to start csvfs for a volume that was just added.
+            let is_new = volume.epoch.0 == 0
+                && planner.age_ms(volume.since_unix_ms) < planner.db.settings.report_grace_ms;
+            if !is_new {
+                planner.unown(volume, &blocked.to_string());
+            }
             return;
         }
     };

@@ -108,6 +108,15 @@ fn preferred_owners_come_first_and_load_breaks_ties() {
 }
 
 #[test]
+fn nodes_get_a_moment_to_take_a_new_volume_up() {
+    let mut case = Case::new(1, &["A"]);
+    case.bed.add_volume("A", &[]);
+    case.report(1, "A").csvfs = false;
+    assert_eq!(case.after(2_999).plan(), [""; 0]);
+    assert_eq!(case.after(1).plan(), ["A: no node can own it: n1 does not run csvfs of the volume"]);
+}
+
+#[test]
 fn who_cannot_own_a_volume() {
     let mut case = Case::new(6, &["A"]);
     case.bed.add_volume("A", &[]);
