@@ -523,6 +523,15 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
     stays(&mut *source, &console);
     console.check(1);
 
+    // A guest that was paused is so again when it is taken back.
+    verb(&mut *source, "pause", &none());
+    let uri = await_guest(&mut *source, &mut *target);
+    verb(&mut *source, "migrate", &json!({ "uri": uri, "tls_hostname": "n2" }));
+    verb(&mut *target, "cancel-incoming", &none());
+    verb(&mut *source, "take-back", &none());
+    assert_eq!(verb(&mut *source, "status", &none())["status"], "paused");
+    verb(&mut *source, "resume", &none());
+
     // The source's resource host dies while QEMU sends.
     let hardware = verb(&mut *source, "status", &none())["hardware"].clone();
     let waiting = json!({ "listen": "127.0.0.1", "hardware": hardware, "tls": false });

@@ -69,6 +69,8 @@ pub(crate) struct Machine {
     pub(crate) off: bool,
     /// Its state was saved, and cannot be removed: the guest stands still until that is mended.
     pub(crate) kept_stopped: bool,
+    /// The guest was paused when it was sent away, and is so again if it is taken back.
+    pub(crate) sent_paused: bool,
     /// Why it was started again.
     pub(crate) last_failure: Option<String>,
     /// Since when nothing serves the volume of its images.
@@ -88,6 +90,7 @@ impl Machine {
             next_offline: None,
             off: false,
             kept_stopped: false,
+            sent_paused: false,
             last_failure: None,
             dead_since: None,
             heartbeat: Heartbeat::default(),
@@ -301,7 +304,7 @@ impl Machine {
     pub(crate) fn go(&mut self) -> Result<(), Halted> {
         self.running().map_err(|failure| Halted { failure, surely: true })?.resume()?;
         self.heartbeat.begin_anew();
-        (self.next_offline, self.kept_stopped) = (None, false);
+        (self.next_offline, self.kept_stopped, self.sent_paused) = (None, false, false);
         self.enter(Phase::Running);
         Ok(())
     }
@@ -319,6 +322,7 @@ impl Machine {
     pub(crate) fn forget(&mut self) {
         self.running = None;
         (self.off, self.next_offline, self.kept_stopped) = (false, None, false);
+        self.sent_paused = false;
         self.tidy();
         self.context.forget();
     }

@@ -189,6 +189,7 @@ impl Machine {
         };
         let account = transfer::send(running, &self.context, &transfer)?;
         self.enter(Phase::Migrated);
+        self.sent_paused = was == "paused";
         Ok(json!({
             "status": "completed",
             "was_paused": was == "paused",
@@ -260,7 +261,12 @@ impl Machine {
         }
         self.context.event(EventLevel::Info, "the guest that was sent away is taken back");
         // A guest that was saved to its end counts as sent away, too, when the host died then.
-        let back = self.unsave().and_then(|()| Ok(self.go()?));
+        let was_paused = self.sent_paused;
+        let back = self.unsave().and_then(|()| {
+            // Only `cont` makes QEMU take its images back, so a paused guest runs for a moment.
+            self.go()?;
+            if was_paused { self.running()?.stop() } else { Ok(()) }
+        });
         // One that cannot go on here goes on nowhere: it is not to stand still until somebody looks.
         back.inspect_err(|failure| {
             self.context.report(Err(format!("the guest that was sent away cannot be taken back: {failure}")));
