@@ -72,8 +72,12 @@ impl Site {
         let cookie =
             format!("{ATTEMPT_COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={ATTEMPT_S}");
         let attempt = Attempt::new(secret, &asked.origin());
-        let url = self.ask_provider(503, move |provider| attempt.begin(provider)).await?;
-        Ok((StatusCode::SEE_OTHER, [(header::SET_COOKIE, cookie), (header::LOCATION, url)]).into_response())
+        // Anybody may ask this, and a thread waits for the provider even when he has hung up.
+        let begun = Instant::now();
+        self.guesses.begin(asked.from, begun)?;
+        let url = self.ask_provider(503, move |provider| attempt.begin(provider)).await;
+        self.guesses.was_right(asked.from, begun);
+        Ok((StatusCode::SEE_OTHER, [(header::SET_COOKIE, cookie), (header::LOCATION, url?)]).into_response())
     }
 
     pub(crate) async fn back_from_provider(&self, asked: &Asked) -> Result<Response> {
