@@ -443,7 +443,7 @@ mod tests {
         assert_eq!(io.wants_ahead(MIB), None, "an overwrite needs no space");
         assert_eq!(io.wants_ahead(4 * MIB), None, "there is enough");
         assert_eq!(io.wants_ahead(5 * MIB), Some(8 * MIB));
-        assert_eq!((io.ahead, io.asking_ahead), (5 * MIB / 4, true));
+        assert_eq!((io.ahead, io.asking_ahead), (MIB, true));
         assert_eq!(io.wants_ahead(7 * MIB), None, "it is asked for already");
         io.asking_ahead = false;
         io.no_ahead = true;

@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 
 /// How long a file that cannot be lent is left alone before the next try.
 const REDIRECT_HOLD: Duration = Duration::from_secs(5);
-/// Space asked for ahead of a sequential writer, at first and at most, in bytes. It doubles, up to a quarter of
-/// what the file has: zeros that are written behind its last byte are written in vain.
+/// Space asked for ahead of a sequential writer, at first and at most, in bytes.
 const AHEAD_MIN: u64 = 1 << 20;
 const AHEAD_MAX: u64 = 64 << 20;
+/// Beside the zeros of so many bytes, their commit of the journal costs little.
+const AHEAD_ENOUGH: u64 = 4 << 20;
 /// A write this close to the end of the last one counts as sequential, in bytes.
 const SEQUENTIAL_BYTES: u64 = 16 << 20;
 /// Pause before a layout is asked for again when the coordinator has too many such requests for the file.
@@ -152,8 +153,12 @@ impl VolumeClient {
 }
 
 /// Space to ask for ahead of a writer that goes on, after this much, in bytes. `end` is where it writes.
+///
+/// Up to twice as much lies behind the writer's last byte in the end, zeroed in vain while its close waits. So it is a small share of the
+/// file, and a power of two, to which the coordinator would round it up.
 fn next_ahead(ahead: u64, end: u64) -> u64 {
-    (ahead * 2).min(end / 4).clamp(AHEAD_MIN, AHEAD_MAX)
+    let share = (end / 4).min(AHEAD_ENOUGH).max(end / 32);
+    1 << (ahead * 2).min(share).clamp(AHEAD_MIN, AHEAD_MAX).ilog2()
 }
 
 fn layout_get(inode: &Inode, range: ByteRange, access: Access, extend: bool) -> proto::LayoutGet {
@@ -296,6 +301,16 @@ impl FileIo {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn little_is_zeroed_in_vain_behind_a_large_file() {
+        let mut ahead = 0;
+        for mib in 1..=4096 {
+            ahead = next_ahead(ahead, mib << 20);
+            assert!(mib < 128 || 2 * ahead.next_power_of_two() <= (mib << 20) / 16, "{ahead} at {mib} MiB");
+        }
+        assert_eq!(ahead, AHEAD_MAX);
+    }
 
     #[test]
     fn a_small_file_gets_the_least_space_and_gets_it_once() {
