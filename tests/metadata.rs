@@ -119,6 +119,8 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
         ("[ $(ls -l ../many | wc -l) = 2001 ]", 300),
         ("for i in $(seq 20); do [ $(ls -l ../many | wc -l) = 2001 ] || exit; done", 0),
         ("for i in $(seq 200); do : >$i; done", 2 * 200),
+        // Each directory is made and listed, and each file is made and closed.
+        ("for i in $(seq 40); do mkdir d$i && : >d$i/a >d$i/b >d$i/c >d$i/d; done", 40 * (2 + 4 * 2)),
         ("ls -l && ls -l", 0),
         ("dd if=/dev/zero of=small bs=4k count=75", 0),
         ("dd if=/dev/zero of=image bs=1M count=1 conv=fsync", 0),

@@ -68,6 +68,8 @@ struct Leased {
     lent: Option<(u64, Instant)>,
     /// The directory of the name along with which they were lent.
     lent_in: Option<FileId>,
+    /// This node has just made it. Such a directory is about to be filled, and its listing is short.
+    is_new: bool,
 }
 
 /// When files have changed, by a number that grows.
@@ -310,6 +312,9 @@ impl MetaCache {
     /// Should a directory be listed before a name in it is asked for? True once under each lease.
     pub(crate) fn wants_listing(&self, dir: FileId) -> bool {
         let mut tables = self.tables.lock();
+        if tables.attrs.get_mut(&dir).is_some_and(|leased| std::mem::take(&mut leased.is_new)) {
+            return true;
+        }
         let names = tables.names.get_mut(&dir).filter(|names| names.asked_in_vain >= IN_VAIN_MAX);
         names.is_some_and(|names| !std::mem::replace(&mut names.is_listing_asked, true))
     }
@@ -317,8 +322,9 @@ impl MetaCache {
     /// The first page of a directory arrived under a lease.
     pub(crate) fn learn_listing(&self, asked: Asked, dir: FileId, page: &proto::DirPage) {
         let tables = &mut *self.tables.lock();
-        let is_whole = page.end && tables.changes.none_since(asked, dir);
-        if let Some(names) = tables.names.get_mut(&dir).filter(|_| is_whole) {
+        if page.end && tables.changes.none_since(asked, dir) {
+            tables.make_room_for_names();
+            let names = tables.names.entry(dir).or_default();
             tables.names_len -= names.len();
             // Copies, since each name would keep its whole message alive.
             names.may_exist =
@@ -370,6 +376,7 @@ impl MetaCache {
         }
         if let Some((file, attr)) = file {
             tables.put_attr(file, *attr);
+            tables.attrs.entry(file).and_modify(|leased| leased.is_new = true);
         }
         tables.put_name(dir, bytes::Bytes::copy_from_slice(name), file.map(|(file, _)| file));
     }
@@ -431,7 +438,8 @@ impl Tables {
         if self.attrs.len() >= ATTRS_MAX {
             self.drop_attrs();
         }
-        self.attrs.entry(file).or_insert(Leased { attr, lent: None, lent_in: None }).attr = attr;
+        self.attrs.entry(file).or_insert(Leased { attr, lent: None, lent_in: None, is_new: false }).attr =
+            attr;
     }
 
     fn drop_attr(&mut self, file: FileId) {
