@@ -23,7 +23,7 @@ impl HiddenFs {
     /// # Errors
     /// ESTALE when the file is gone.
     pub fn attr(&self, file: FileId) -> Result<Attr> {
-        self.attr_of(&self.open_path(file)?, file)
+        self.attr_of(&*self.any_fd(file)?, file)
     }
 
     /// Changes mode, owner and times, not the size. Owner first, so that a mode in the same request wins over
@@ -33,7 +33,7 @@ impl HiddenFs {
     /// # Errors
     /// EOPNOTSUPP for the mode of a symbolic link; else as chown, chmod and utimensat.
     pub fn setattr(&self, file: FileId, set: &SetAttr) -> Result<Attr> {
-        let fd = self.open_path(file)?;
+        let fd = self.any_fd(file)?;
         let owner = set.uid.filter(|uid| *uid != u32::MAX).map(Uid::from_raw);
         let group = set.gid.filter(|gid| *gid != u32::MAX).map(Gid::from_raw);
         if set.uid.is_some() || set.gid.is_some() || set.kill_suidgid {

@@ -148,6 +148,15 @@ impl HiddenFs {
         self.open_handle(file, OFlags::PATH | OFlags::NOFOLLOW)
     }
 
+    /// As `open_path`, but a file that is open here is not opened again. One without a name is, for the file system to say whether it is gone.
+    fn any_fd(&self, file: FileId) -> Result<Arc<OwnedFd>> {
+        let cached = self.fds.lock().get(file, false);
+        match cached {
+            Some(fd) if rustix::fs::fstat(&fd)?.st_nlink > 0 => Ok(fd),
+            Some(_) | None => self.open_path(file).map(Arc::new),
+        }
+    }
+
     fn open_handle(&self, file: FileId, flags: OFlags) -> Result<OwnedFd> {
         let (bytes, len) = encode_handle(self.handle_type, file)?;
         let bytes = bytes.get(..len).ok_or(Errno::STALE)?;
@@ -230,6 +239,14 @@ fn require_regular(fd: impl AsFd) -> Result<()> {
 /// of a magic link ends there and follows nothing further.
 fn proc_path(fd: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", fd.as_raw_fd())
+}
+
+/// Takes the outcome of a call on a descriptor, or goes by [`proc_path`] if that was an `O_PATH` one: the walk costs more than most calls.
+fn or_by_path<T>(outcome: Result<T>, fd: &OwnedFd, by_path: impl FnOnce(String) -> Result<T>) -> Result<T> {
+    match outcome {
+        Err(Errno::BADF) => by_path(proc_path(fd)),
+        other => other,
+    }
 }
 
 /// A single path component for a system call.

@@ -7,7 +7,7 @@
 //! harmless.
 
 use super::attr::keep_mtime;
-use super::{HiddenFs, Result, errno, proc_path};
+use super::{HiddenFs, Result, errno, or_by_path};
 use csv_lun::sys;
 use csv_types::FileId;
 use rustix::fs::XattrFlags;
@@ -33,7 +33,7 @@ impl HiddenFs {
     /// # Errors
     /// ESTALE; EIO when the attribute has a wrong length.
     pub fn logical_size(&self, file: FileId) -> Result<Option<u64>> {
-        Self::logical_size_of(&self.open_path(file)?)
+        Self::logical_size_of(&*self.any_fd(file)?)
     }
 
     /// Is the size on disk a whole number of blocks? A noted size does not count here.
@@ -113,7 +113,8 @@ impl HiddenFs {
     /// As `logical_size`, of an open file (`O_PATH` too).
     pub(super) fn logical_size_of(fd: &OwnedFd) -> Result<Option<u64>> {
         let mut value = [0_u8; 8];
-        match rustix::fs::getxattr(proc_path(fd), NAME, &mut value[..]) {
+        let read = rustix::fs::fgetxattr(fd, NAME, &mut value[..]);
+        match or_by_path(read, fd, |path| rustix::fs::getxattr(path, NAME, &mut value[..])) {
             Ok(8) => Ok(Some(u64::from_le_bytes(value))),
             // A value of another length is no size of ours; guessing would cut somebody's data.
             Ok(_) | Err(Errno::RANGE) => Err(Errno::IO),

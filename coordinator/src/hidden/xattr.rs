@@ -1,7 +1,7 @@
 //! Extended attributes, of symbolic links themselves too. `trusted.csv.*` is ours: nobody reads, lists or
 //! changes it through these functions. POSIX ACLs are the attributes `system.posix_acl_*`.
 
-use super::{HiddenFs, Result, proc_path};
+use super::{HiddenFs, Result, or_by_path, proc_path};
 use csv_types::FileId;
 use rustix::fs::{AtFlags, FileType, Mode, XattrFlags};
 use rustix::io::Errno;
@@ -95,9 +95,10 @@ impl HiddenFs {
     /// # Errors
     /// As listxattr.
     pub fn listxattr(&self, file: FileId, trusted: bool) -> Result<Vec<Vec<u8>>> {
-        let fd = self.open_path(file)?;
-        let path = proc_path(&fd);
-        let list = read_growing(|buf| rustix::fs::listxattr(&path, buf))?;
+        let fd = self.any_fd(file)?;
+        let list = read_growing(|buf| {
+            or_by_path(rustix::fs::flistxattr(&fd, &mut *buf), &fd, |path| rustix::fs::listxattr(path, buf))
+        })?;
         let shown = |name: &&[u8]| {
             !name.is_empty()
                 && !name.starts_with(OWN_PREFIX)
