@@ -25,7 +25,7 @@ help:
 	@echo "make fuzz       nonsense to everything that listens, FUZZ_SECONDS (60)"
 	@echo "make check      format, lints and documentation only"
 	@echo "make bench      full benchmark, report in out/bench.html"
-	@echo "make bench-peers  bench-guests, and the same jobs on GlusterFS too; report in out/bench-peers.html"
+	@echo "make bench-peers  bench-guests, and the same jobs on GlusterFS and ext4 too; report in out/bench-peers.html"
 	@echo "make bench-guests  attached disks and OCFS2, in virtual machines"
 	@echo "make build      release build of all programs, and the console"
 	@echo "make console    the console alone, in target/console"
@@ -120,8 +120,8 @@ bench: build
 	@$(SUDO) $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
 
 bench-peers: bench-guests
-	@$(SUDO) scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) --modes coordinator,direct,glusterfs \
-		--html out/bench-peers.html --out out/bench-peers.json --guests out/bench-guests.json --glusterfs
+	@$(SUDO) scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) --modes coordinator,direct,glusterfs,local \
+		--html out/bench-peers.html --out out/bench-peers.json --guests out/bench-guests.json
 
 bench-guests: build
 	@scripts/deps.sh guests peers

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs a command with a mount of GlusterFS as its last argument, and takes everything away afterwards. As root.
+# Runs a command with `--glusterfs MOUNT --local DIR`, a directory beside the brick, and takes everything away afterwards. As root.
 #
 #   scripts/with-glusterfs.sh COMMAND...
 #
@@ -16,7 +16,6 @@ if [[ $1 == --serve ]]; then
         mkdir -p $dir
         mount -t tmpfs tmpfs $dir
     done
-    mount "$3" "$work/disk"
     glusterd
     gluster volume create peer "192.0.2.1:$work/disk/brick" force
     gluster volume set peer performance.strict-o-direct on
@@ -32,6 +31,7 @@ clean_up() {
     set +e
     umount --quiet --lazy "$work/mount"
     [[ -z ${server:-} ]] || { exec {to_server}>&-; wait "$server"; }
+    umount --quiet --lazy "$work/disk"
     [[ -z ${disk:-} ]] || losetup --detach "$disk"
     rm -rf --one-file-system "$work"
 }
@@ -41,8 +41,9 @@ mkdir -p "$work"/{disk,mount}
 dd if=/dev/zero of="$work/image" bs=4M count=1024 oflag=direct status=none
 disk=$(losetup --find --show --direct-io=on "$work/image")
 mkfs.ext4 -q -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 "$disk"
+mount "$disk" "$work/disk"
 
-coproc exec unshare --mount --net --pid --fork --mount-proc "$0" --serve "$work" "$disk" 3>&1 >"$work/log" 2>&1
+coproc exec unshare --mount --net --pid --fork --mount-proc "$0" --serve "$work" 3>&1 >"$work/log" 2>&1
 server=$COPROC_PID to_server=${COPROC[1]}
 if ! read -r -t 120 _ <&"${COPROC[0]}"; then
     cat "$work/log" >&2
@@ -50,4 +51,4 @@ if ! read -r -t 120 _ <&"${COPROC[0]}"; then
     exit 1
 fi
 nsenter --net="/proc/$server/ns/net" glusterfs --volfile-server=192.0.2.1 --volfile-id=peer --log-file="$work/client.log" "$work/mount"
-"$@" "$work/mount"
+"$@" --glusterfs "$work/mount" --local "$work/disk/local"

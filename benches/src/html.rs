@@ -159,6 +159,7 @@ fn colour(mode: ModeName) -> &'static str {
         ModeName::SmbLibrary => "#bfa36b",
         ModeName::ControlBySmb => "#4f9d8b",
         ModeName::Glusterfs => "#444444",
+        ModeName::Local => "#a8a8a8",
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) enum ModeName {
     ControlBySmb,
     /// A peer: GlusterFS by its FUSE client, with one brick on a disk like the LUN.
     Glusterfs,
+    /// Metadata on ext4 alone, on a disk like the LUN, with a sync for each file that is made or removed.
+    Local,
 }
 
 /// A load.

@@ -23,6 +23,7 @@ mod rounds;
 
 use anyhow::Context as _;
 use clap::Parser as _;
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -57,6 +58,9 @@ struct Args {
     /// A mount of GlusterFS on which the same jobs run; `make bench-peers` makes one.
     #[arg(long, value_name = "DIR")]
     glusterfs: Option<String>,
+    /// A directory of a local ext4 in which the metadata jobs run; `make bench-peers` makes one.
+    #[arg(long, value_name = "DIR")]
+    local: Option<String>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -93,7 +97,8 @@ pub(crate) struct Plan {
     pub(crate) alloc_bytes: u64,
     pub(crate) meta_files: u32,
     pub(crate) repository: Option<PathBuf>,
-    pub(crate) glusterfs: Option<String>,
+    /// The directories of the modes that run outside the lab.
+    pub(crate) peers: BTreeMap<ModeName, String>,
     pub(crate) modes: Vec<ModeName>,
     pub(crate) jobs: Vec<Job>,
 }
@@ -109,7 +114,11 @@ impl Plan {
             ModeName::ControlBySmb,
         ];
         let picked = |mode: &ModeName| args.modes.is_empty() || args.modes.contains(mode);
-        let peer = args.glusterfs.as_ref().map(|_| ModeName::Glusterfs);
+        let peers: BTreeMap<ModeName, String> =
+            [(ModeName::Glusterfs, &args.glusterfs), (ModeName::Local, &args.local)]
+                .into_iter()
+                .filter_map(|(mode, dir)| Some((mode, dir.clone()?)))
+                .collect();
         let is_wanted = |job: &Job| match args.jobs.is_empty() {
             true => *job != Job::GitClone || args.repository.is_some(),
             false => args.jobs.contains(job),
@@ -121,8 +130,8 @@ impl Plan {
             alloc_bytes: if args.quick { 128 << 20 } else { 256 << 20 },
             meta_files: if args.quick { 200 } else { 1000 },
             repository: args.repository.as_ref().map(std::path::absolute).transpose()?,
-            glusterfs: args.glusterfs.clone(),
-            modes: all_modes.into_iter().chain(peer).filter(picked).collect(),
+            modes: all_modes.into_iter().chain(peers.keys().copied()).filter(picked).collect(),
+            peers,
             jobs: Job::ALL.into_iter().filter(is_wanted).collect(),
         })
     }

@@ -29,6 +29,9 @@ pub(crate) struct MetaArgs {
     files: u32,
     /// The repository that is cloned.
     repository: Option<PathBuf>,
+    /// Sync each file that is made or removed, as a volume does by itself for a data server.
+    #[arg(long)]
+    sync: bool,
 }
 
 /// What the helper prints.
@@ -54,22 +57,32 @@ pub(crate) fn run(args: &MetaArgs) -> anyhow::Result<()> {
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&result)?).context("printing the result")
 }
 
-fn measure(MetaArgs { dir, job, files, repository }: &MetaArgs) -> anyhow::Result<MetaResult> {
-    let looked_at = if *job == Job::StatOne { 1 } else { *files };
-    let stat = || each(dir, looked_at, |path| fs::symlink_metadata(path).map(drop));
-    match job {
-        Job::Create => timed(|| each(dir, *files, create)),
-        Job::Stat => timed(stat),
-        Job::StatAgain | Job::StatOne => timed(|| {
+fn measure(MetaArgs { dir, job, files, repository, sync }: &MetaArgs) -> anyhow::Result<MetaResult> {
+    let paths = numbered(dir, *files);
+    let close = |file: File| if *sync { file.sync_all() } else { Ok(()) };
+    let create = |path: &Path| close(File::create_new(path)?);
+    let stat = |path: &Path| fs::symlink_metadata(path).map(drop);
+    let unlink = |path: &Path| {
+        fs::remove_file(path)?;
+        if *sync { close(File::open(dir)?) } else { Ok(()) }
+    };
+    let stat_again = |paths: &[PathBuf]| {
+        timed(|| {
             let (begun, mut times_us) = (Instant::now(), Vec::new());
             while begun.elapsed() < STAT_AGAIN_FOR {
-                times_us.extend(stat()?);
+                times_us.extend(each(paths, stat)?);
             }
             Ok(times_us)
-        }),
-        Job::Unlink => timed(|| each(dir, *files, |path| fs::remove_file(path))),
-        Job::Create16 => timed(|| create_side_by_side(dir, *files)),
-        Job::SmallFile => timed(|| each(dir, *files, write_in_pieces)),
+        })
+    };
+    match job {
+        Job::Create => timed(|| each(&paths, create)),
+        Job::Stat => timed(|| each(&paths, stat)),
+        Job::StatAgain => stat_again(&paths),
+        Job::StatOne => stat_again(&vec![paths[0].clone(); paths.len()]),
+        Job::Unlink => timed(|| each(&paths, unlink)),
+        Job::Create16 => timed(|| create_side_by_side(dir, *files, create)),
+        Job::SmallFile => timed(|| each(&paths, |path| close(write_in_pieces(path)?))),
         Job::LsAgain => {
             let ls = || once(Command::new("ls").arg("-l").arg(dir));
             ls().and_then(|_| timed(ls))
@@ -107,31 +120,38 @@ fn timed(work: impl FnOnce() -> anyhow::Result<Vec<f64>>) -> anyhow::Result<Meta
     })
 }
 
-/// Does something with numbered files, one after the other.
-fn each(dir: &Path, files: u32, op: fn(&Path) -> io::Result<()>) -> anyhow::Result<Vec<f64>> {
-    let one = |number| {
-        let (path, at) = (dir.join(format!("f{number:07}")), Instant::now());
-        op(&path).with_context(|| path.display().to_string())?;
-        Ok(at.elapsed().as_secs_f64() * 1e6)
+/// Names are made before the clock starts, since that takes a good part of the time of a stat.
+fn numbered(dir: &Path, files: u32) -> Vec<PathBuf> {
+    (0..files).map(|number| dir.join(format!("f{number:07}"))).collect()
+}
+
+/// Does something with files, one after the other.
+fn each(paths: &[PathBuf], op: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<Vec<f64>> {
+    let mut last = Instant::now();
+    let one = |path: &PathBuf| {
+        op(path).with_context(|| path.display().to_string())?;
+        let begun = std::mem::replace(&mut last, Instant::now());
+        Ok((last - begun).as_secs_f64() * 1e6)
     };
-    (0..files).map(one).collect()
+    paths.iter().map(one).collect()
 }
 
-fn create(path: &Path) -> io::Result<()> {
-    File::create_new(path).map(drop)
-}
-
-fn write_in_pieces(path: &Path) -> io::Result<()> {
+fn write_in_pieces(path: &Path) -> io::Result<File> {
     let mut file = File::create_new(path)?;
-    (0..PIECES).try_for_each(|_| file.write_all(&[1; PIECE_BYTES]))
+    (0..PIECES).try_for_each(|_| file.write_all(&[1; PIECE_BYTES]))?;
+    Ok(file)
 }
 
 /// Each thread has a directory of its own, since the kernel lets one at a time create in each.
-fn create_side_by_side(dir: &Path, files: u32) -> anyhow::Result<Vec<f64>> {
+fn create_side_by_side(
+    dir: &Path,
+    files: u32,
+    create: impl Fn(&Path) -> io::Result<()> + Sync,
+) -> anyhow::Result<Vec<f64>> {
     let work = |thread: u32| {
         let own = dir.join(thread.to_string());
         fs::create_dir(&own).with_context(|| own.display().to_string())?;
-        each(&own, files.div_ceil(THREADS), create)
+        each(&numbered(&own, files.div_ceil(THREADS)), &create)
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|thread| scope.spawn(move || work(thread))).collect();
@@ -163,7 +183,9 @@ mod tests {
     #[test]
     fn create_stat_unlink_in_turn() {
         let dir = tempfile::tempdir().unwrap();
-        let run = |job, files| measure(&MetaArgs { dir: dir.path().into(), job, files, repository: None });
+        let run = |job, files| {
+            measure(&MetaArgs { dir: dir.path().into(), job, files, repository: None, sync: false })
+        };
         assert!(run(Job::Stat, 1).is_err());
         assert_eq!(run(Job::Create, 20).unwrap().ops, 20);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 20);

@@ -90,7 +90,7 @@ fn measure_in(lab: &BenchLab, plan: &Plan, dir: &str) -> anyhow::Result<Outcome>
 impl Stage<'_> {
     /// The directory in which a mode's jobs run.
     fn dir(&self, mode: ModeName) -> String {
-        let peer = self.plan.glusterfs.clone().filter(|_| mode == ModeName::Glusterfs);
+        let peer = self.plan.peers.get(&mode).cloned();
         peer.unwrap_or_else(|| format!("{}/{DIR}", self.lab.mount_point()))
     }
 
@@ -103,9 +103,9 @@ impl Stage<'_> {
             }
         }
         let mut makers = vec![(self.lab.coordinator.as_str(), self.dir(ModeName::Coordinator))];
-        if let Some(dir) = &self.plan.glusterfs {
+        makers.extend(self.plan.peers.values().map(|dir| (lab::OUTSIDE, dir.clone())));
+        if let Some(dir) = self.plan.peers.get(&ModeName::Glusterfs) {
             write_file(self.lab, lab::OUTSIDE, dir, self.region.file_offset + self.region.len)?;
-            makers.push((lab::OUTSIDE, dir.clone()));
         }
         for (node, dir) in makers.iter().filter(|_| self.plan.jobs.contains(&Job::LsAgain)) {
             let (dir, files) = (format!("{dir}/{}", Job::LsAgain), self.plan.files(Job::LsAgain).to_string());
@@ -127,7 +127,7 @@ impl Stage<'_> {
             bar.set_message(format!("{job} {mode} on {node}"));
             let run = || match mode {
                 ModeName::SmbLibrary => self.smb_library(job, node),
-                ModeName::ControlBySmb => Ok(None),
+                ModeName::ControlBySmb | ModeName::Local => Ok(None),
                 ModeName::Raw
                 | ModeName::Coordinator
                 | ModeName::Direct
@@ -153,7 +153,7 @@ impl Stage<'_> {
 
     /// Those in which data goes another way too.
     fn data_ways(&self) -> impl Iterator<Item = &(ModeName, String)> {
-        self.ways.iter().filter(|(mode, _)| *mode != ModeName::ControlBySmb)
+        self.ways.iter().filter(|(mode, _)| !matches!(mode, ModeName::ControlBySmb | ModeName::Local))
     }
 
     /// Runs something while the node is in the mode, which ends also when that fails.
@@ -178,6 +178,7 @@ impl Stage<'_> {
             | ModeName::Direct
             | ModeName::BlockRedirected
             | ModeName::Glusterfs
+            | ModeName::Local
             | ModeName::SmbLibrary => return run(),
         };
         let value = result?;
@@ -303,6 +304,7 @@ impl Stage<'_> {
         let (word, files) = (job.to_string(), self.plan.files(job).to_string());
         let mut args = vec!["meta", &dir, &word, &files];
         args.extend(self.plan.repository.as_ref().and_then(|path| path.to_str()));
+        args.extend((mode == ModeName::Local).then_some("--sync"));
         let result = parse_result(&self.lab.helper(node, &args)?, 0)?;
         if !Job::ON_FILES.contains(&job) && job != Job::LsAgain {
             self.lab.exec(node, &["find", &dir, "-mindepth", "1", "-delete"])?;
@@ -350,7 +352,7 @@ fn lay_out(lab: &BenchLab, plan: &Plan, dir: &str) -> anyhow::Result<Region> {
 fn ways(lab: &BenchLab, plan: &Plan, smb_reference: bool) -> Vec<(ModeName, String)> {
     let node = |mode: ModeName| match mode {
         ModeName::Raw => None,
-        ModeName::Glusterfs => Some(lab::OUTSIDE.to_owned()),
+        ModeName::Glusterfs | ModeName::Local => Some(lab::OUTSIDE.to_owned()),
         ModeName::Coordinator => Some(lab.coordinator.clone()),
         ModeName::Direct | ModeName::FsRedirected | ModeName::ControlBySmb => lab.direct.clone(),
         ModeName::BlockRedirected => lab.block_redirected.clone(),
