@@ -498,6 +498,16 @@ fn a_migration_that_fails_leaves_the_guest_where_it_was() {
     console.check(1);
 }
 
+fn a_paused_guest_is_taken_back_paused(source: &mut dyn Resource, target: &mut dyn Resource) {
+    verb(source, "pause", &none());
+    let uri = await_guest(source, target);
+    verb(source, "migrate", &json!({ "uri": uri, "tls_hostname": "n2" }));
+    verb(target, "cancel-incoming", &none());
+    verb(source, "take-back", &none());
+    assert_eq!(verb(source, "status", &none())["status"], "paused");
+    verb(source, "resume", &none());
+}
+
 #[test]
 fn whoever_dies_in_a_migration_the_guest_goes_on() {
     if guest().is_none() {
@@ -523,14 +533,7 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
     stays(&mut *source, &console);
     console.check(1);
 
-    // A guest that was paused is so again when it is taken back.
-    verb(&mut *source, "pause", &none());
-    let uri = await_guest(&mut *source, &mut *target);
-    verb(&mut *source, "migrate", &json!({ "uri": uri, "tls_hostname": "n2" }));
-    verb(&mut *target, "cancel-incoming", &none());
-    verb(&mut *source, "take-back", &none());
-    assert_eq!(verb(&mut *source, "status", &none())["status"], "paused");
-    verb(&mut *source, "resume", &none());
+    a_paused_guest_is_taken_back_paused(&mut *source, &mut *target);
 
     // The source's resource host dies while QEMU sends.
     let hardware = verb(&mut *source, "status", &none())["hardware"].clone();
