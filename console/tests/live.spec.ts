@@ -40,11 +40,11 @@ async function expectCounting(page: Page) {
 
 test("a wrong password is refused, and a session ends", async ({ page }) => {
   await submit(page, "alice", "wrong");
-  await expect(page.getByRole("alert")).toContainText("password is wrong");
+  await expect(page.getByRole("alert").filter({ hasText: "password is wrong" })).toBeVisible();
   await checkAccess(page);
   await signIn(page, "alice");
   await page.evaluate(() => fetch("v1/session", { method: "DELETE" }));
-  await expect(page.getByRole("alert")).toContainText("session has ended");
+  await expect(page.getByRole("alert").filter({ hasText: "session has ended" })).toBeVisible();
   await signIn(page, "alice");
   await button(page, "Sign out").click();
   await expect(button(page, "Sign in")).toBeVisible();
@@ -139,7 +139,7 @@ test("a volume is made by steps", async ({ page }) => {
   await checkAccess(page);
   await button(page, "Next").click();
   await page.getByLabel("Name").fill("Volume1");
-  await expect(page.getByRole("alert")).toContainText("already");
+  await expect(page.getByRole("alert").filter({ hasText: "already" })).toBeVisible();
   await page.getByLabel("Name").fill("Volume2");
   await button(page, "Next").click();
   await button(page, "Format and add").click();

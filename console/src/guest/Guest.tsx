@@ -46,7 +46,7 @@ function Connection({ vm, kind }: { vm: Vm; kind: LineKind }) {
   const [failure, setFailure] = useState<Failure>();
   // A line that is open lasts through a migration, but a new one carries nothing before its end.
   const [mayOpen, setMayOpen] = useState(false);
-  if (!mayOpen && vm.state !== "moving") setMayOpen(true);
+  if (!mayOpen && vm.state !== "moving" && vm.state !== "starting") setMayOpen(true);
   useEffect(() => {
     if (vm.state === "running") setFailure(undefined);
   }, [vm.state]);
