@@ -104,6 +104,11 @@ pub enum VolumeState {
 }
 
 impl VolumeState {
+    /// The state in which a volume begins.
+    pub(crate) fn just_added() -> VolumeState {
+        VolumeState::Offline { reason: "it was just added".into() }
+    }
+
     /// Does a volume in this state have an owner?
     #[must_use]
     pub fn owned(&self) -> bool {

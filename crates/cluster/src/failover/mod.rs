@@ -243,7 +243,7 @@ fn place_unowned(planner: &mut Planner<'_>, volume: &Volume) {
         Err(Blocked::Wait) => return,
         Err(blocked @ Blocked::NoNode(_)) => {
             // It is no error that the nodes take a moment to start csvfs for a volume that was just added.
-            let is_new = volume.epoch.0 == 0
+            let is_new = volume.state == VolumeState::just_added()
                 && planner.age_ms(volume.since_unix_ms) < planner.db.settings.report_grace_ms;
             if !is_new {
                 planner.unown(volume, &blocked.to_string());

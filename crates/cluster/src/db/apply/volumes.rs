@@ -68,7 +68,7 @@ impl ClusterDb {
             want_online: true,
             owner: None,
             epoch: Epoch(label_epoch.0.max(self.epoch_floor)),
-            state: VolumeState::Offline { reason: "it was just added".into() },
+            state: VolumeState::just_added(),
             members: BTreeMap::new(),
             since_unix_ms: at,
             failures: Vec::new(),
