@@ -133,7 +133,8 @@ impl Console {
         ensure!(log.failures.is_empty(), "{}: the guest says: {:?}", self.path.display(), log.failures);
         let lines: Vec<Line> = log.seen.iter().map(|seen| seen.line).collect();
         drop(log);
-        follows(&lines)
+        // A guest that is killed may have synced one line more than it has printed.
+        follows_but_for(&lines, 1)
             .with_context(|| format!("{}, whose last lines are{}", self.path.display(), self.tail()))?;
         let last = lines.last().map_or(0, |line| line.boot);
         ensure!(last == boots, "{}: the guest was started {last} times, not {boots}", self.path.display());
@@ -193,11 +194,17 @@ impl Log {
 /// # Errors
 /// The first line that does not follow.
 pub fn follows(lines: &[Line]) -> anyhow::Result<()> {
+    follows_but_for(lines, 0)
+}
+
+/// As [`follows`], but up to `unseen` lines may be missing before each boot after the first.
+fn follows_but_for(lines: &[Line], unseen: u64) -> anyhow::Result<()> {
     let mut before: Option<Line> = None;
     for line in lines {
         let (number, boot) = before.map_or((0, 0), |line| (line.number, line.boot));
         let starts = u64::from(line.what == What::Boot);
-        if line.number != number + 1 || line.boot != boot + starts {
+        let gap_max = if before.is_some() { starts * unseen } else { 0 };
+        if !(number + 1..=number + 1 + gap_max).contains(&line.number) || line.boot != boot + starts {
             bail!("\"{line}\" comes after {before:?}");
         }
         before = Some(*line);
@@ -258,6 +265,8 @@ mod tests {
     fn gaps_are_found() {
         let good = [line(What::Boot, 1, 1, 0), line(What::Tick, 2, 1, 500), line(What::Boot, 3, 2, 0)];
         follows(&good).unwrap();
+        let after_a_kill = [good[0], good[2]];
+        assert!(follows(&after_a_kill).is_err() && follows_but_for(&after_a_kill, 1).is_ok());
         assert!(follows(&[]).is_err());
         assert!(follows(&good[1..]).is_err());
         assert!(follows(&[good[0], line(What::Tick, 3, 1, 500)]).is_err());
