@@ -323,6 +323,10 @@ fn strike(lab: &Lab, rng: &mut Rng, sync: &mut dyn FnMut() -> anyhow::Result<()>
             Ok("n2 freezes".into())
         }
         5 => {
+            // An owner is fenced for it, and loses what is not synced.
+            if lab.owner("n1")? == "n1" {
+                sync()?;
+            }
             lab.lab("fail-path", &["n1"])?;
             lab.lab("heal-path", &["n1"])?;
             wait::until("n1 to have its path back", DEADLINE, || {

@@ -142,10 +142,11 @@ fn a_removed_volume_leaves_its_lun_free(lab: &Lab) -> anyhow::Result<()> {
     is_kept(lab, "n2")
 }
 
-/// The owner notices first, so the volume is given to a node that cannot take it.
+/// The owner notices first, so the volume is given to a node that cannot take it. Its mode does not tell, since it is redirected on request.
 #[test]
 fn a_volume_on_a_dead_lun_can_be_removed() -> anyhow::Result<()> {
     remove_from_dead_lun(|lab| {
+        lab.redirect("n2", true)?;
         lab.lab("fail-path", &["n2"])?;
         wait::until("the owner to lose the volume", DEADLINE, || {
             let state = volume_row(lab)?.context("no volume")?["state"].clone();

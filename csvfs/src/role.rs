@@ -412,6 +412,7 @@ impl App {
             role: role.as_ref().map_or_else(|| *self.role_noted.lock(), |role| role.kind()),
             suspended: role.is_some() && self.client.is_suspended(),
             refused_by_lun: self.client.is_refused_by_lun(),
+            path_failed: self.client.modes.has_path_failed(),
             unregistered: self.client.modes.is_unregistered(),
             broken: self.broken.load(Ordering::Acquire),
             life_sign: self.heartbeat.written(),

@@ -225,7 +225,7 @@ impl Daemon {
         self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
         engine.volumes.stop_all();
         // Nobody is left who would take them off, and another cluster could not write the LUNs.
-        let back = engine.give_keys_back();
+        let back = engine.give_keys_back(&[]);
         tracing::info!(volumes = back.len(), "the keys of the cluster are off its LUNs");
         self.end(&engine);
         self.forget_cluster(None)
@@ -339,12 +339,14 @@ impl Daemon {
         let others = has_others(&engine);
         // What runs from a volume ends before it.
         let _in_a_cluster = self.stop_groups();
+        let mut to_fence = Vec::new();
         for agent in engine.volumes.all() {
             agent.volume.collect_events(&self.events);
+            to_fence.extend(agent.may_write_late().then(|| agent.volume.name.clone()));
         }
         engine.volumes.stop_all();
         if others {
-            self.runtime.block_on(engine.say_goodbye(SAY_LIMIT));
+            self.runtime.block_on(engine.say_goodbye(&to_fence, SAY_LIMIT));
         }
         self.runtime.block_on(engine.shutdown());
     }

@@ -307,6 +307,9 @@ pub struct RoleStatus {
     pub suspended: bool,
     /// The LUN has refused this node (reservation conflict) since it was suspended last.
     pub refused_by_lun: bool,
+    /// The path to the LUN has failed. The mode hides that while it has a reason that weighs more, as a redirection on request.
+    #[serde(default)]
+    pub path_failed: bool,
     /// It does without the LUN, since csvd could not register on it.
     #[serde(default)]
     pub unregistered: bool,

@@ -244,6 +244,11 @@ impl Modes {
         self.state.lock().inputs.path == Path::Good
     }
 
+    /// Had this node a path, which has failed and is not back?
+    pub(crate) fn has_path_failed(&self) -> bool {
+        matches!(self.state.lock().inputs.path, Path::Failed(_))
+    }
+
     /// Is the disk that this node has not the volume's LUN?
     pub(crate) fn has_wrong_disk(&self) -> bool {
         self.state.lock().inputs.wrong_disk.is_some()

@@ -178,6 +178,8 @@ enum Then {
 pub struct Executor {
     registered: Option<u32>,
     key_lost: bool,
+    /// The ownership that could not be given up, because the path had failed.
+    unsure_of: Option<Epoch>,
     fenced_others: (Epoch, Members),
     /// Nodes of which the coordinator here knows that they are down, with their incarnations.
     told_gone: BTreeSet<(NodeId, u64)>,
@@ -192,6 +194,7 @@ impl Default for Executor {
         Executor {
             registered: None,
             key_lost: false,
+            unsure_of: None,
             fenced_others: (Epoch(0), Vec::new()),
             told_gone: BTreeSet::new(),
             waiting: BTreeMap::new(),
@@ -239,7 +242,7 @@ impl Executor {
                 self.run([Effect::SeeNothingLeft, admit], Then::End)
             }
             Step::Register { generation } => self.run([Effect::SeeNothingLeft], Then::Register(*generation)),
-            Step::Withdraw { .. } | Step::Close { .. } if seen.path_failed => await_fence(),
+            Step::Withdraw { .. } if seen.path_failed => await_fence(),
             Step::Withdraw { generation } => {
                 let incarnation = seen.incarnation;
                 let withdraw = Command::VolumeWithdraw { name, node, incarnation, generation: *generation };
@@ -265,7 +268,7 @@ impl Executor {
                     effects.push(to_check(seen, true));
                 }
                 effects.push(propose(Command::VolumeClosed { name, epoch, node, why, broken }));
-                self.run(effects, Then::End)
+                self.give_up(seen, epoch, effects)
             }
             Step::Follow { epoch, owner } => {
                 let follow = Order::Follow { epoch: *epoch, owner: *owner };
@@ -296,11 +299,20 @@ impl Executor {
     }
 
     fn tell_released(&mut self, seen: &Seen<'_>, epoch: Epoch) -> Next {
+        let released = Command::VolumeReleased { name: seen.volume.name.clone(), epoch, node: seen.me };
+        self.give_up(seen, epoch, vec![propose(released)])
+    }
+
+    /// Runs the effects by which an ownership ends without a fence. After a failed path its last writes get time to land first.
+    fn give_up(&mut self, seen: &Seen<'_>, epoch: Epoch, mut effects: Vec<Effect>) -> Next {
         if seen.path_failed {
+            self.unsure_of = Some(epoch);
             return await_fence();
         }
-        let released = Command::VolumeReleased { name: seen.volume.name.clone(), epoch, node: seen.me };
-        self.run([propose(released)], Then::End)
+        if self.unsure_of == Some(epoch) {
+            effects.insert(0, Effect::Wait { ms: NO_ABORT_WAIT_MS });
+        }
+        self.run(effects, Then::End)
     }
 
     fn fail(&mut self, why: String) -> Next {

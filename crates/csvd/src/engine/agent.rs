@@ -191,9 +191,15 @@ impl Agent {
     /// Has csvfs seen I/O fail, by its last word?
     fn path_failed(&self, status: Option<&RoleStatus>) -> bool {
         match status {
-            Some(status) => matches!(status.mode.reason, Reason::PathFailed(_)),
+            // Earlier releases say it only by the mode.
+            Some(status) => status.path_failed || matches!(status.mode.reason, Reason::PathFailed(_)),
             None => self.report().path == PathState::Failed,
         }
+    }
+
+    /// May a write of this node whose outcome nobody knows still reach the LUN?
+    pub(crate) fn may_write_late(&self) -> bool {
+        self.path_failed(None)
     }
 
     /// For how long the thread has been at one step, if that is too long.
@@ -372,7 +378,7 @@ impl Agent {
         let path = match (&self.device, status.map(|status| &status.mode.reason)) {
             (None, _) | (_, Some(Reason::NoDiskConnectivity)) => PathState::None,
             _ if wrong_disk.is_some() => PathState::None,
-            (_, Some(Reason::PathFailed(_))) => PathState::Failed,
+            (_, Some(_)) if self.path_failed(status) => PathState::Failed,
             (Some(_), _) => PathState::Good,
         };
         if status.is_some() {

@@ -526,9 +526,9 @@ impl Engine {
 
     /// The second half, when csvfs has ended: this node gives its keys back, so that nobody need fence it, and says that it
     /// is down. What does not succeed here the others find out by its silence.
-    pub(crate) async fn say_goodbye(&self, limit: Duration) {
+    pub(crate) async fn say_goodbye(&self, to_fence: &[String], limit: Duration) {
         let (node, incarnation) = (self.me(), self.incarnation.get());
-        for (name, generation) in self.give_keys_back() {
+        for (name, generation) in self.give_keys_back(to_fence) {
             let withdraw = Command::VolumeWithdraw { name, node, incarnation, generation };
             let _told = self.propose(withdraw, limit).await;
         }
@@ -537,10 +537,13 @@ impl Engine {
     }
 
     /// When csvfs has ended: takes this node's keys off the LUNs. Of which volumes, and which generations. A key stays where
-    /// the file system is still mounted: what is written there must not fail.
-    pub(crate) fn give_keys_back(&self) -> Vec<(String, u32)> {
+    /// the file system is still mounted: what is written there must not fail. It stays on the volumes `to_fence` too, so that
+    /// another node has this one's writes aborted (decision 018).
+    pub(crate) fn give_keys_back(&self, to_fence: &[String]) -> Vec<(String, u32)> {
         let mut back = Vec::new();
-        for (name, generation, key) in self.memberships() {
+        for (name, generation, key) in
+            self.memberships().into_iter().filter(|(name, ..)| !to_fence.contains(name))
+        {
             let wanted = [(name.clone(), self.volume_id(&name))];
             let found = self.volumes.looker.find(&self.config, &wanted);
             let Some(device) = found.get(&name) else { continue };

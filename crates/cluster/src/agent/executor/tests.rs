@@ -183,6 +183,16 @@ fn an_owner_whose_path_fails_in_a_hand_over_has_not_released_the_volume() {
 }
 
 #[test]
+fn an_owner_whose_path_is_back_lets_its_last_writes_land() {
+    let bed = Bed::online_on_first();
+    let step = Step::Close { epoch: bed.volume().epoch };
+    let mut node = Node { path_failed: true, ..Node::new() };
+    assert_eq!(node.begin(&bed, &step), await_fence());
+    node.path_failed = false;
+    assert_eq!(node.begin(&bed, &step), Next::Do(Effect::Wait { ms: NO_ABORT_WAIT_MS }));
+}
+
+#[test]
 fn without_reservations_a_lease_is_waited_for() {
     let mut bed = Bed::online_on_first();
     bed.run(Command::NodeDown { node: N2, incarnation: 7, reason: String::new(), planned: false });
