@@ -1,6 +1,7 @@
 //! What csvd is asked and what it answers, as types; and what csvctl, the API and the lab have in common besides.
 
 pub mod address;
+pub mod audit;
 pub mod check;
 pub mod client;
 pub mod groups;

@@ -229,7 +229,7 @@ async fn serve(
 fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPathParams) -> Result<Call> {
     let for_ever = |user, role| Session { user, role, expires_unix_ms: None };
     let (session, bearer, from) = match peer {
-        Peer::Root(user) => (for_ever(user, Role::Administer), "", "the node itself"),
+        Peer::Root(user) => (for_ever(user, Role::Administer), "", csv_admin::audit::HERE),
         Peer::Web => {
             let bearer = header_of(parts, "authorization").strip_prefix("Bearer ").unwrap_or_default();
             let session = match route.needs {

@@ -94,14 +94,7 @@ impl Door {
         if self.is_for_web {
             return self.api.web.is(pid).then_some(Peer::Web);
         }
-        // sudo(8) and Cockpit leave this as it was at the login.
-        let login = std::fs::read_to_string(format!("/proc/{pid}/loginuid"))
-            .ok()
-            .and_then(|uid| uid.parse::<u32>().ok());
-        let user = login
-            .filter(|uid| ![0, u32::MAX].contains(uid))
-            .map_or_else(|| "root".to_owned(), |uid| format!("root (logged in as user {uid})"));
-        (who.uid() == rustix::process::geteuid().as_raw()).then_some(Peer::Root(user))
+        (who.uid() == rustix::process::geteuid().as_raw()).then(|| Peer::Root(csv_admin::audit::root(pid)))
     }
 }
 

@@ -11,11 +11,13 @@ use crate::engine::agent::Agent;
 use crate::requests;
 use crate::volume::{Order, Volume};
 use anyhow::{Context, anyhow, bail};
+use csv_admin::audit;
 use csv_admin::client::{ClientError, read_line};
 use csv_admin::request::{Answered, Asked};
 use csv_cluster::db::{Command, Witness};
 use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, Request, VolumeState};
 use csv_types::{Epoch, Mode, ModeKind, Reason};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
@@ -92,13 +94,14 @@ impl Server {
     fn converse(&self, stream: UnixStream, stopped: &SyncSender<()>) -> std::io::Result<()> {
         stream.set_read_timeout(Some(IDLE_LIMIT))?;
         stream.set_write_timeout(Some(STATE_LIMIT))?;
+        let pid = getsockopt(&stream, PeerCredentials)?.pid().cast_unsigned();
         let mut stream = BufReader::new(stream);
         while let Some(line) = read_line(&mut stream, LINE_BYTES_MAX)? {
             let request = serde_json::from_str(&line);
             let stop = matches!(request, Ok(Request::Stop));
             let mut line = match request {
-                Ok(request) => serde_json::to_vec(&self.answer(&request)),
-                Err(error) => match self.about_cluster(&line, error) {
+                Ok(request) => serde_json::to_vec(&self.answer(pid, &request)),
+                Err(error) => match self.about_cluster(pid, &line, error) {
                     Ok(answered) => serde_json::to_vec(&answered),
                     Err(error) => serde_json::to_vec(&Answer::Error { message: format!("{error:#}") }),
                 },
@@ -114,16 +117,34 @@ impl Server {
     }
 
     /// Answers a line that is no request about a volume, for the reason `not_a_volume`.
-    fn about_cluster(&self, line: &str, not_a_volume: serde_json::Error) -> anyhow::Result<Answered<Value>> {
+    fn about_cluster(
+        &self,
+        pid: u32,
+        line: &str,
+        not_a_volume: serde_json::Error,
+    ) -> anyhow::Result<Answered<Value>> {
         let asked = serde_json::from_str::<Value>(line).ok().filter(|asked| asked["request"] == "cluster");
         let Asked { what } =
             asked.ok_or(not_a_volume).and_then(serde_json::from_value).context("request not understood")?;
+        let order = match self.daemon.engine() {
+            Ok(engine) => audit::of_cluster(&what, Some(&engine.db.read())),
+            Err(_) => audit::of_cluster(&what, None),
+        };
+        self.note_order(pid, order);
         let data = requests::answer(&self.daemon, what)?;
         let stale_since_unix_ms = self.daemon.engine().ok().and_then(|engine| engine.stale_since_unix_ms());
         Ok(Answered { data, stale_since_unix_ms })
     }
 
-    fn answer(&self, request: &Request) -> Answer {
+    /// Writes an order of process `pid` into the audit trail. That is done first, since some orders end csvd or its cluster.
+    fn note_order(&self, pid: u32, order: Option<String>) {
+        if let Some(order) = order {
+            self.daemon.event("ordered", format!("{} from {}: {order}", audit::root(pid), audit::HERE));
+        }
+    }
+
+    fn answer(&self, pid: u32, request: &Request) -> Answer {
+        self.note_order(pid, audit::of_volume(request));
         match self.carry_out(request) {
             Ok(answer) => answer,
             Err(error) => Answer::Error { message: format!("{error:#}") },
