@@ -11,6 +11,7 @@ use crate::witness;
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use csv_admin::client;
+use csv_admin::model::NodeUse;
 use csv_admin::names::node_id;
 use csv_admin::request;
 use csv_admin::status::ClusterStatus;
@@ -280,7 +281,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
 /// Carries a command about a node out.
 pub(crate) fn run_node(command: NodeCommand, target: &Target, json: bool) -> anyhow::Result<()> {
     let config = target.enter()?;
-    let find = |name: &str| node_id(&admin::database(&config)?, name);
+    let api = Api::of(&config, json);
     match command {
         NodeCommand::List => print_nodes(&status(&config)?, json),
         NodeCommand::Stop { open_files, groups_only } => {
@@ -295,19 +296,14 @@ pub(crate) fn run_node(command: NodeCommand, target: &Target, json: bool) -> any
             bar.finish_and_clear();
             stopped
         }
-        NodeCommand::Pause { node } => {
-            admin::command(&config, &Command::NodePause { node: find(&node)?, drain: false })
-        }
-        NodeCommand::Resume { node } => admin::command(&config, &Command::NodeResume { node: find(&node)? }),
+        NodeCommand::Pause { node } => drain::set_use(&api, &node, NodeUse::Paused, true),
+        NodeCommand::Resume { node } => drain::set_use(&api, &node, NodeUse::Active, true),
         NodeCommand::ClearQuarantine { node } => {
-            admin::command(&config, &Command::NodeClearQuarantine { node: find(&node)? })
+            let node = node_id(&admin::database(&config)?, &node)?;
+            admin::command(&config, &Command::NodeClearQuarantine { node })
         }
-        NodeCommand::Drain { node, dry_run: true, .. } => drain::plan(&Api::of(&config, json), &node),
-        NodeCommand::Drain { node, no_wait, .. } => {
-            let id = find(&node)?;
-            admin::command(&config, &Command::NodePause { node: id, drain: true })?;
-            if no_wait { Ok(()) } else { drain::wait(&config, id, &node) }
-        }
+        NodeCommand::Drain { node, dry_run: true, .. } => drain::plan(&api, &node),
+        NodeCommand::Drain { node, no_wait, .. } => drain::set_use(&api, &node, NodeUse::Drained, !no_wait),
     }
 }
 
