@@ -241,7 +241,7 @@ impl Coordinator {
         if let call::Op::Close(close) = op {
             // It needs no thread, and an unlink behind it makes no orphan.
             self.deregister(core, at, close.handle);
-            self.reply(core, at, Reply { id: at.id, ..Reply::default() });
+            self.reply_soon(core, at);
             return false;
         }
         if let call::Op::Setlk(set) = op { self.lock_in_order(core, at, set) } else { true }

@@ -111,6 +111,10 @@ impl Default for Limits {
 pub trait Outbox: Send + Sync {
     /// Queues a message.
     fn send(&self, msg: ServerMessage);
+    /// Queues a message that nobody waits for; it may be held back until the next one is sent.
+    fn send_soon(&self, msg: ServerMessage) {
+        self.send(msg);
+    }
     /// The connection is of no more use; the text says why.
     fn close(&self, why: &str);
 }

@@ -4,7 +4,7 @@
 
 use crate::coordinator::Coordinator;
 use crate::state::{CallRef, Core};
-use csv_proto::{Reply, server_message};
+use csv_proto::{Reply, ServerMessage, server_message};
 use rustix::io::Errno;
 use std::collections::{HashMap, VecDeque};
 
@@ -51,6 +51,16 @@ impl Coordinator {
         let Some(session) = core.session(at.node, at.session) else { return };
         session.ended(at.id);
         core.send(at.node, server_message::Body::Reply(reply));
+    }
+
+    /// Says that a call is done which was done as it came, and for which no program waits.
+    pub(crate) fn reply_soon(&self, core: &mut Core, at: CallRef) {
+        let (epoch, reply) = (core.epoch.0, Reply { id: at.id, ..Reply::default() });
+        let Some(session) = core.session(at.node, at.session) else { return };
+        session.ended(at.id);
+        if let Some(outbox) = &session.outbox {
+            outbox.send_soon(ServerMessage { epoch, body: Some(server_message::Body::Reply(reply)) });
+        }
     }
 }
 

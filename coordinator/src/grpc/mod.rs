@@ -11,6 +11,7 @@
 //! still mount the file system; so they wait here for it, and are refused only after a while.
 
 mod carrier;
+mod outgoing;
 mod place;
 mod tls;
 
@@ -18,6 +19,7 @@ mod tls;
 mod tests;
 
 pub use carrier::Carrier;
+pub use outgoing::Outgoing;
 pub use place::Place;
 
 use crate::coordinator::Coordinator;
@@ -25,17 +27,14 @@ use crate::options::{Outbox, Refusal, SessionRef};
 use csv_proto::volume_server::{Volume, VolumeServer};
 use csv_proto::{ClientMessage, Hello, MESSAGE_BYTES_MAX, ServerMessage, client_message};
 use csv_types::NodeId;
-use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::DuplexStream;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// For the coordinator to begin. Shorter than a node waits for its answer.
@@ -121,8 +120,8 @@ impl Volume for Service {
         let mut inbound = request.into_inner();
         let hello = hello(&self.place, node, &mut inbound).await?;
         let coordinator = self.place.get().ok_or_else(nobody)?;
-        let (sender, receiver) = unbounded_channel();
-        let outbox = Arc::new(StreamOutbox { sender: Mutex::new(Some(sender)), closed: Notify::new() });
+        let (outgoing, stream) = Outgoing::new();
+        let outbox = Arc::new(StreamOutbox { outgoing, closed: Notify::new() });
         let weak = Arc::downgrade(&coordinator);
         let out = Arc::clone(&outbox);
         let connect = tokio::task::spawn_blocking(move || {
@@ -133,7 +132,7 @@ impl Volume for Service {
             Err(error) => return Err(Status::internal(error.to_string())),
         };
         tokio::spawn(receive(weak, session, inbound, outbox));
-        Ok(Response::new(Box::pin(UnboundedReceiverStream::new(receiver).map(Ok))))
+        Ok(Response::new(Box::pin(stream.map(Ok))))
     }
 }
 
@@ -208,22 +207,22 @@ async fn receive(
 /// The way to a node's stream. The queue has no bound of its own: what goes in is bounded by the calls that a
 /// session may have under way and the layouts that it holds.
 struct StreamOutbox {
-    sender: Mutex<Option<UnboundedSender<ServerMessage>>>,
+    outgoing: Outgoing<ServerMessage>,
     closed: Notify,
 }
 
 impl Outbox for StreamOutbox {
     fn send(&self, message: ServerMessage) {
-        if let Some(sender) = self.sender.lock().as_ref() {
-            // The stream may have ended; the session is told by its other half.
-            let _sent = sender.send(message);
-        }
+        self.outgoing.send(message);
+    }
+
+    fn send_soon(&self, message: ServerMessage) {
+        self.outgoing.send_soon(message);
     }
 
     fn close(&self, why: &str) {
-        if self.sender.lock().take().is_some() {
-            tracing::debug!(why, "a session's stream is closed");
-        }
+        tracing::debug!(why, "a session's stream is closed");
+        self.outgoing.close();
         self.closed.notify_one();
     }
 }

@@ -10,14 +10,15 @@ use super::way::{Reached, Ways};
 use crate::client::channel::Link;
 use crate::client::{VolumeClient, count, now_ms};
 use anyhow::{Context, Result, bail};
+use csv_coordinator::grpc::Outgoing;
 use csv_proto as proto;
 use prost::Message;
+use proto::call::Op;
+use proto::client_message::Body as Out;
 use proto::server_message::Body as In;
 use proto::volume_client::VolumeClient as Stub;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio_stream::wrappers::UnboundedReceiverStream;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 const SILENT_MAX: Duration = Duration::from_secs(30);
 
 struct RemoteLink {
-    out: UnboundedSender<proto::ClientMessage>,
+    out: Outgoing<proto::ClientMessage>,
     client: Arc<VolumeClient>,
 }
 
@@ -42,8 +43,12 @@ impl std::fmt::Debug for RemoteLink {
 impl Link for RemoteLink {
     fn send(&self, message: proto::ClientMessage) {
         count(&self.client.counts.control_bytes, message.encoded_len() as u64);
-        // A closed channel means that the stream is over: the session is made again and repeats what matters.
-        let _ = self.out.send(message);
+        // Once the stream is over these are lost: the session is made again and repeats what matters.
+        if matches!(&message.body, Some(Out::Call(proto::Call { op: Some(Op::Close(_)), .. }))) {
+            self.out.send_soon(message);
+        } else {
+            self.out.send(message);
+        }
     }
 }
 
@@ -100,13 +105,12 @@ async fn run(
     let mut stub = Stub::new(channel)
         .max_decoding_message_size(proto::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(proto::MESSAGE_BYTES_MAX);
-    let (out, queue) = unbounded_channel();
+    let (out, queue) = Outgoing::new();
     let mut hello = target.hello.clone();
     hello.last_epoch = client.chan.epoch().0;
     let hello_ms = now_ms();
-    out.send(proto::ClientMessage { epoch: 0, body: Some(proto::client_message::Body::Hello(hello)) })
-        .context("own queue closed")?;
-    let reply = tokio::time::timeout(ANSWER_MAX, stub.session(UnboundedReceiverStream::new(queue)));
+    out.send(proto::ClientMessage { epoch: 0, body: Some(Out::Hello(hello)) });
+    let reply = tokio::time::timeout(ANSWER_MAX, stub.session(queue));
     let mut stream = reply.await.context("no answer to the session request")??.into_inner();
     let first = tokio::time::timeout(ANSWER_MAX, stream.message()).await.context("no Welcome")??;
     let Some(proto::ServerMessage { body: Some(In::Welcome(welcome)), .. }) = first else {
