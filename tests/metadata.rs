@@ -51,7 +51,7 @@ struct Case {
     change: &'static str,
 }
 
-const CASES: [Case; 19] = [
+const CASES: [Case; 24] = [
     Case { first: ":", holds: r#"[ "$(echo *)" = "d f" ]"#, change: ": >g" },
     Case { first: ":", holds: r#"[ "$(echo *)" = "d f" ]"#, change: "mv f d/g" },
     Case { first: "ls -l && echo *", holds: "[ ! -x f ]", change: "chmod +x f" },
@@ -70,6 +70,16 @@ const CASES: [Case; 19] = [
         first: ":",
         holds: "[ ! -s f ]",
         change: "dd if=/dev/zero of=f bs=1M count=1 conv=notrunc status=none",
+    },
+    Case { first: "echo a >f", holds: "[ ! -x f ]", change: "chmod +x f" },
+    Case { first: "echo a >f", holds: "[ $(stat -c %s f) = 2 ]", change: "echo b >>f" },
+    // A read that finds the end asks for no attributes before.
+    Case { first: "exec 7<f", holds: "! read -u 7", change: "echo >>f" },
+    Case { first: "echo a >f && exec 7<f && read -u 7", holds: "! read -u 7", change: "echo >>f" },
+    Case {
+        first: "exec 7<f",
+        holds: "! read -u 7",
+        change: "seq 99999 | dd of=f bs=1M iflag=fullblock 2>&1",
     },
     Case { first: "exec 7<f", holds: "[ ! -s /dev/fd/7 ]", change: "truncate -s 1 f" },
     Case { first: ":", holds: "! getfattr -n user.a f 2>&1", change: "setfattr -n user.a -v 1 f" },
@@ -121,6 +131,9 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
         ("for i in $(seq 200); do : >$i; done", 2 * 200),
         // Each directory is made and listed, and each file is made and closed.
         ("for i in $(seq 40); do mkdir d$i && : >d$i/a >d$i/b >d$i/c >d$i/d; done", 40 * (2 + 4 * 2)),
+        // Each file is made, written and closed; then it is opened, read and closed. Its size is never asked for.
+        ("for i in $(seq 100); do echo a >w$i && [ -s w$i ] || exit; done", 3 * 100),
+        ("cat w*", 3 * 100),
         ("ls -l && ls -l", 0),
         ("dd if=/dev/zero of=small bs=4k count=75", 0),
         ("dd if=/dev/zero of=image bs=1M count=1 conv=fsync", 0),

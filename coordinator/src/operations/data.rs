@@ -181,7 +181,7 @@ impl Coordinator {
     /// A count, with the file's attributes as they are now.
     async fn counted(&self, call: &Call, file: FileId, value: u64) -> Result<Done, Fail> {
         let note = self.lease(call.at.node, file, Subject::Attr);
-        let attr = self.fresh_attr(file, Some(call.at.node)).await?;
+        let attr = self.with_xattrs(file, self.fresh_attr(file, Some(call.at.node)).await?);
         let leases = note.into_iter().collect();
         Ok(Answer { body: Some(count(value, Some(attr))), leases, ..Answer::default() }.into())
     }

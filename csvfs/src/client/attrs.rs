@@ -72,6 +72,19 @@ impl VolumeClient {
         self.known_attr(inode).and_then(|_| self.meta.lend_attr(inode.file, inode.nodeid))
     }
 
+    /// As [`VolumeClient::known_attr`], if they came with the reply to a write and the kernel has not been told them.
+    pub(crate) fn take_news(&self, inode: &Inode) -> Option<proto::Attr> {
+        self.known_attr(inode).and_then(|_| self.meta.take_news(inode.file))
+    }
+
+    /// Takes the reply to a write that was sent at `asked`.
+    pub(crate) fn got_written(&self, inode: &Inode, asked: super::meta::Asked, reply: &proto::Reply) {
+        let attr = if let Some(Body::Count(count)) = &reply.body { count.attr } else { None };
+        // Earlier releases do not say which extended attributes there are, and each would have to be asked for.
+        let leased = attr.filter(|attr| reply.lease && attr.xattr_bits.is_some() && !knows_better(inode));
+        self.meta.written(asked, inode.file, leased);
+    }
+
     /// The file behind a name, if the kernel has an inode for it and may keep both the name and the attributes. It gets one more
     /// reference then. `thread` has asked.
     pub(crate) fn lend_entry(&self, at: InDir<'_>, thread: u32) -> Option<(Arc<Inode>, proto::Attr)> {

@@ -70,6 +70,8 @@ struct Leased {
     lent_in: Option<FileId>,
     /// This node has just made it. Such a directory is about to be filled, and its listing is short.
     is_new: bool,
+    /// The kernel has not been told these values, and must have been before they are lent.
+    is_news: bool,
 }
 
 /// When files have changed, by a number that grows.
@@ -172,9 +174,16 @@ impl MetaCache {
         if tables.kernel_names.stale_for(now, file).is_some() {
             return None;
         }
-        let leased = tables.attrs.get_mut(&file)?;
+        let leased = tables.attrs.get_mut(&file).filter(|leased| !leased.is_news)?;
         leased.lent = Some((nodeid, now));
         Some(leased.attr)
+    }
+
+    /// Attributes that came with the reply to a write, once, for an answer that the kernel does not keep.
+    pub(crate) fn take_news(&self, file: FileId) -> Option<proto::Attr> {
+        let mut tables = self.tables.lock();
+        let leased = tables.attrs.get_mut(&file)?;
+        std::mem::take(&mut leased.is_news).then_some(leased.attr)
     }
 
     /// A name in a directory.
@@ -204,7 +213,7 @@ impl MetaCache {
     ) -> Option<proto::Attr> {
         let (tables, now) = (&mut *self.tables.lock(), Instant::now());
         let is_named = tables.name(at.dir, at.name) == Some(Some(file));
-        let leased = tables.attrs.get_mut(&file)?;
+        let leased = tables.attrs.get_mut(&file).filter(|leased| !leased.is_news)?;
         let is_plain = leased.attr.mode & libc::S_IFMT == libc::S_IFREG && leased.attr.nlink == 1;
         if !is_named || !is_plain || !tables.kernel_names.lend(now, at.dir, thread) {
             return None;
@@ -349,6 +358,17 @@ impl MetaCache {
         self.tables.lock().drop_attr(file);
     }
 
+    /// This node has written to a file by a call. `leased` is what the reply says of it under a lease, which is kept unless
+    /// something else has changed the file while the call was under way.
+    pub(crate) fn written(&self, asked: Asked, file: FileId, leased: Option<proto::Attr>) {
+        let mut tables = self.tables.lock();
+        let fresh = leased.filter(|_| tables.changes.none_since(asked, file));
+        tables.drop_attr(file);
+        if let Some(attr) = fresh {
+            tables.put_attr(file, attr).is_news = true;
+        }
+    }
+
     /// The reply to a call of this node that made or removed a name (it may have failed, too). Everything that the
     /// call may have changed is dropped; then what the reply says under a lease is kept, unless that has changed
     /// while the call was under way. `file` is what the name stands for now.
@@ -375,8 +395,7 @@ impl MetaCache {
             tables.put_attr(dir, attr);
         }
         if let Some((file, attr)) = file {
-            tables.put_attr(file, *attr);
-            tables.attrs.entry(file).and_modify(|leased| leased.is_new = true);
+            tables.put_attr(file, *attr).is_new = true;
         }
         tables.put_name(dir, bytes::Bytes::copy_from_slice(name), file.map(|(file, _)| file));
     }
@@ -434,12 +453,14 @@ impl Tables {
         self.seen.push_back((dir, name, file));
     }
 
-    fn put_attr(&mut self, file: FileId, attr: proto::Attr) {
+    fn put_attr(&mut self, file: FileId, attr: proto::Attr) -> &mut Leased {
         if self.attrs.len() >= ATTRS_MAX {
             self.drop_attrs();
         }
-        self.attrs.entry(file).or_insert(Leased { attr, lent: None, lent_in: None, is_new: false }).attr =
-            attr;
+        let first = Leased { attr, lent: None, lent_in: None, is_new: false, is_news: false };
+        let leased = self.attrs.entry(file).or_insert(first);
+        leased.attr = attr;
+        leased
     }
 
     fn drop_attr(&mut self, file: FileId) {
@@ -611,7 +632,8 @@ mod tests {
 
     #[test]
     fn attributes_leave_the_kernel_in_every_way_in_which_they_are_dropped() {
-        let ways: [fn(&MetaCache); 6] = [
+        let ways: [fn(&MetaCache); 7] = [
+            |cache| cache.written(cache.ask(), file(7), Some(attr(7))),
             |cache| cache.invalidate(file(7), false),
             |cache| cache.changed(file(7)),
             |cache| cache.named(cache.ask(), file(2), b"a", None, None),
@@ -627,6 +649,19 @@ mod tests {
             way(&cache);
             assert_eq!(dropped.try_iter().collect::<Vec<_>>(), [70], "way {number}");
         }
+    }
+
+    #[test]
+    fn what_a_write_tells_is_shown_once_before_it_is_lent_and_not_kept_when_overtaken() {
+        let cache = MetaCache::default();
+        let asked = cache.ask();
+        cache.written(asked, file(7), Some(attr(7)));
+        assert!(cache.lend_attr(file(7), 70).is_none());
+        assert!(cache.take_news(file(7)).is_some() && cache.take_news(file(7)).is_none());
+        assert!(cache.lend_attr(file(7), 70).is_some());
+        // This write was under way beside the first one, and may have come before it.
+        cache.written(asked, file(7), Some(attr(7)));
+        assert!(cache.attr(file(7)).is_none());
     }
 
     #[test]

@@ -343,6 +343,10 @@ impl Meta {
             self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr), KEEP));
             return Ok(());
         }
+        if let Some(attr) = self.client.take_news(&inode) {
+            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr), NOT_KEPT));
+            return Ok(());
+        }
         if self.hold_back(*header, &inode) {
             return Ok(());
         }

@@ -1,6 +1,7 @@
 //! Reading.
 
 use super::{Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way};
+use crate::client::attrs::attr_of;
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
 use crate::client::reach::Spot;
@@ -103,7 +104,7 @@ impl VolumeClient {
     }
 
     /// The part of a read that lies before the end of the file, or `None`. Asks the coordinator unless this node
-    /// knows for certain.
+    /// knows for certain, or has the size under a lease.
     pub(super) fn readable(
         &self,
         caller: Caller,
@@ -122,15 +123,13 @@ impl VolumeClient {
         let size = if want.end <= known || certain {
             known
         } else {
-            let op = Op::Getattr(proto::GetAttr { file: Some(inode.file.into()) });
-            let reply = self.chan.call(caller, op)?;
-            let size = match reply.body {
-                Some(Body::Attr(attr)) => attr.size,
-                Some(_) | None => return Err(Errno::PROTO),
+            let attr = match self.known_attr(inode).filter(|_| !self.chan.has_doubts()) {
+                Some(leased) => leased,
+                None => attr_of(&self.chan.call(caller, VolumeClient::getattr_op(inode))?)?,
             };
             let mut io = inode.io.lock();
             // The right may have come in the meantime; then it knows better.
-            let size = io.cache.eof().map_or(size, |eof| eof.size);
+            let size = io.cache.eof().map_or(attr.size, |eof| eof.size);
             io.known_size = size;
             size
         };

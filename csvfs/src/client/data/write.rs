@@ -265,8 +265,9 @@ impl VolumeClient {
                 kill_suidgid: write.kill_setid,
                 sync: false,
             });
+            let asked = self.meta.ask();
             let reply = self.chan.call(caller, op)?;
-            self.meta.changed(inode.file);
+            self.got_written(inode, asked, &reply);
             done += piece.len() as u64;
             count(&self.counts.control_writes, 1);
             let mut io = inode.io.lock();
