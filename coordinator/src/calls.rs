@@ -3,7 +3,7 @@
 
 use crate::coordinator::Coordinator;
 use crate::hidden::{MapError, is_device_error};
-use crate::lending::metadata_leases::{self, Note};
+use crate::lending::metadata_leases::{self, Change, Note};
 use crate::operations::resent::NS_PER_MS;
 use crate::operations::rules::{Rules, reclaims, rules};
 use crate::options::SessionRef;
@@ -256,6 +256,11 @@ impl Coordinator {
         let result = self.perform(&call, op, when).await;
         if reclaims {
             self.reclaims(&mut self.core.lock(), call.at.node);
+        }
+        // A call may have done a part of its work before it failed, as on a volume that fills up. One that is interrupted has not begun.
+        if result.as_ref().is_err_and(|fail| fail.errno != Errno::INTR) {
+            let files: Vec<Change> = changes.files().map(Change::attr_untold).collect();
+            self.changed(call.at.node, &files).await;
         }
         match result {
             Ok(done) if call.at.node != self.options.own_node => {

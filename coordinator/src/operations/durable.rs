@@ -22,6 +22,12 @@ pub(crate) struct Changes {
     pub(super) files: Vec<FileId>,
 }
 
+impl Changes {
+    pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
+        self.files.iter().copied()
+    }
+}
+
 /// Those who wait for the next commit of the journal. The calls of all sessions bound their number.
 pub(crate) struct GroupCommit<T> {
     waiting: Mutex<Vec<T>>,

@@ -67,6 +67,21 @@ fn a_grant_tells_of_set_id_bits() {
 }
 
 #[test]
+fn a_change_that_fails_half_way_takes_the_leases_back() {
+    on_each_fs(|rig| {
+        let (a, b) = (rig.node(N1), rig.node(N2));
+        let file = a.create("f", 1);
+        assert!(b.ok(Op::Getattr(GetAttr { file: Some(file.into()) })).lease);
+        // The size is set, and then the time is refused.
+        let mtime = Some(csv_proto::Time { s: 0, ns: u32::MAX });
+        let set = SetAttr { file: Some(file.into()), size: Some(7), mtime, ..Default::default() };
+        assert_eq!(a.call(Op::Setattr(set)).errno, libc::EINVAL);
+        assert!(a.was_invalidated(file) && b.was_invalidated(file));
+        assert_eq!(b.size(file), 7);
+    });
+}
+
+#[test]
 fn only_writes_move_the_times() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));

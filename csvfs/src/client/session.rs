@@ -248,7 +248,10 @@ impl VolumeClient {
             return;
         }
         match body {
-            In::Reply(reply) => self.chan.replied(reply),
+            // The coordinator leaves this node its leases on what a reply tells, and nobody reads that of a call that was given up.
+            In::Reply(reply) => {
+                self.chan.replied(reply).into_iter().for_each(|file| self.meta.invalidate(file, true));
+            }
             In::Recall(recall) => self.recalled(&recall),
             In::CommitQuery(query) if query.after_closes => {
                 let client = self.clone();

@@ -685,9 +685,16 @@ impl Channel {
         }
     }
 
-    /// A reply arrived.
-    pub(crate) fn replied(&self, reply: proto::Reply) {
-        let mut state = self.state.lock();
+    /// A reply arrived. Returns the files that its call may have changed unnoticed, because it was given up.
+    pub(crate) fn replied(&self, reply: proto::Reply) -> Vec<FileId> {
+        let state = self.state.lock();
+        let given_up = state.calls.get(&reply.id).filter(|pending| pending.abandoned);
+        let touched = given_up.map(|pending| pending.touched.clone()).unwrap_or_default();
+        self.take_reply(state, reply);
+        touched
+    }
+
+    fn take_reply(&self, mut state: MutexGuard<'_, State>, reply: proto::Reply) {
         let Some(pending) = state.calls.get_mut(&reply.id) else { return };
         if reply.errno == proto::MOVED {
             // It was not carried out. The link is going to break; on the next one the call is as good as new.

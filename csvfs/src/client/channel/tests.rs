@@ -325,7 +325,8 @@ fn the_next_change_of_the_same_file_waits_for_one_that_was_given_up() {
     };
     std::thread::sleep(Duration::from_millis(20));
     assert_eq!(calls(&link).len(), 2, "the one to another file");
-    channel.replied(proto::Reply { id: given_up, errno: 4, ..Default::default() });
+    let unnoticed = channel.replied(proto::Reply { id: given_up, errno: 4, ..Default::default() });
+    assert_eq!(unnoticed, [inode(12)], "what is kept of it may be out of date");
     until(|| calls(&link).len() == 3);
     let id = calls(&link)[2].id;
     channel.replied(proto::Reply { id, ..Default::default() });
