@@ -85,6 +85,8 @@ struct State {
     report: VolumeReport,
     /// The thread has seen how csvfs is, so `report` says something.
     has_report: bool,
+    /// When a report last said that the path had failed.
+    path_failed_at: Option<Instant>,
     /// What `device` is, if it is not the LUN. It stays so for this agent: csvfs has it open, and another agent is made when the LUN
     /// is there (see `arrivals`).
     wrong_disk: Option<String>,
@@ -199,7 +201,9 @@ impl Agent {
 
     /// May a write of this node whose outcome nobody knows still reach the LUN?
     pub(crate) fn may_write_late(&self) -> bool {
+        let failed_at = self.state.lock().path_failed_at;
         self.path_failed(None)
+            || failed_at.is_some_and(|at| at.elapsed() < Duration::from_millis(NO_ABORT_WAIT_MS))
     }
 
     /// For how long the thread has been at one step, if that is too long.
@@ -402,6 +406,9 @@ impl Agent {
             let mut state = self.state.lock();
             let is_first = !std::mem::replace(&mut state.has_report, true);
             let changed = is_first || state.report != report;
+            if state.report.path == PathState::Failed {
+                state.path_failed_at = Some(Instant::now());
+            }
             state.report = report;
             changed
         };
