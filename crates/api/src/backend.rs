@@ -48,19 +48,18 @@ impl dyn Backend {
         let begun = Instant::now();
         loop {
             let status = self.status()?;
-            if let Some(why) = status.cut_off {
-                return Err(Problem::no_majority(format!(
-                    "{} reaches no majority of the cluster: {why}",
-                    status.node
-                )));
+            // A csvd that has just started counts as cut off until it has heard the leader.
+            let why = match status.cut_off {
+                Some(why) => format!("{} reaches no majority of the cluster: {why}", status.node),
+                None => match self.ask(request::CatchUp {}) {
+                    Ok(()) => return self.db(),
+                    Err(problem) => problem.detail,
+                },
+            };
+            if begun.elapsed() > ELECTION_MAX {
+                return Err(Problem::no_majority(why));
             }
-            match self.ask(request::CatchUp {}) {
-                Ok(()) => return self.db(),
-                Err(problem) if begun.elapsed() > ELECTION_MAX => {
-                    return Err(Problem::no_majority(problem.detail));
-                }
-                Err(_) => std::thread::sleep(ELECTION_LOOK),
-            }
+            std::thread::sleep(ELECTION_LOOK);
         }
     }
 
