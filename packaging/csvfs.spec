@@ -7,7 +7,7 @@ Summary:        Cluster volumes on shared disks, and failover of what lies on th
 License:        (MIT OR Apache-2.0) AND GPL-3.0-or-later AND MIT AND MPL-2.0 AND OFL-1.1
 Requires:       samba e2fsprogs xfsprogs fuse3 iproute util-linux systemd pam
 Requires(post): systemd
-Recommends:     qemu-kvm device-mapper-multipath chrony
+Recommends:     ca-certificates qemu-kvm device-mapper-multipath chrony
 
 %description
 Every node of a cluster sees the same volumes under /ClusterStorage. One node has the volume's ext4 or XFS mounted and makes

@@ -31,6 +31,17 @@ pub struct Serve {
     pub oidc: Option<Oidc>,
 }
 
+/// What csv-pam is asked.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PasswordCheck {
+    pub user: String,
+    pub password: String,
+    /// The client's address, for PAM's rules and its log.
+    pub from: String,
+    /// The groups that have a role. The password of a user who is in none of them is not looked at.
+    pub groups: Vec<String>,
+}
+
 /// The account as which csv-web runs: its own, or `nobody` where no package has made that.
 ///
 /// # Errors

@@ -9,6 +9,7 @@ use crate::{Backend, Result, programs, unix_ms};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use csv_admin::model::{Credential, NewToken, Problem, Role, Session, SignIn, Token};
+use csv_admin::web::PasswordCheck;
 use csv_cluster::db::{ClusterDb, Command};
 use parking_lot::Mutex;
 use ring::{digest, hmac};
@@ -25,6 +26,8 @@ const TOKENS_MAX: usize = 256;
 const TOKEN_NAME_BYTES_MAX: usize = 40;
 /// A node remembers so many sign-outs.
 const ENDED_MAX: usize = 1000;
+/// `LOGIN_NAME_MAX` of Linux. A longer name is no account's, and would only fill the log.
+const USER_BYTES_MAX: usize = 256;
 const PAM_LIMIT_S: u32 = 30;
 const DAY_MS: u64 = 86_400_000;
 
@@ -105,22 +108,34 @@ impl Access {
     }
 }
 
-pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn) -> Result<Credential> {
+/// Has csv-pam check a password, and returns the user's groups that have a role.
+fn check_password(check: &PasswordCheck) -> Result<Vec<String>> {
+    let next = "Try again with an account of this node that is in a group with a role; `csvctl web show` lists them.";
+    let wrong = || Problem::new(401, "the name or the password is wrong", next);
+    if check.user.len() > USER_BYTES_MAX {
+        return Err(wrong());
+    }
+    let said = programs::start(&mut programs::within(PAM_LIMIT_S, programs::beside("csv-pam")), check)
+        .and_then(programs::finish)
+        .map_err(|problem| {
+            tracing::info!(user = ?check.user, why = problem.detail, "PAM lets somebody not in");
+            wrong()
+        })?;
+    serde_json::from_slice(&said).map_err(Problem::internal)
+}
+
+/// `from` is where the asker is.
+pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn, from: &str) -> Result<Credential> {
     let settings = Settings::of(node);
     let (user, mut groups): (_, Vec<String>) = match proof {
-        SignIn::Password { user, .. } => {
-            let said =
-                programs::start(&mut programs::within(PAM_LIMIT_S, programs::beside("csv-pam")), proof)
-                    .and_then(programs::finish);
-            let said = said.map_err(|problem| {
-                tracing::info!(?user, why = problem.detail, "PAM lets somebody not in");
-                Problem::new(
-                    401,
-                    "the name or the password is wrong",
-                    "Try again with an account of this node.",
-                )
+        SignIn::Password { user, password } => {
+            let groups = check_password(&PasswordCheck {
+                user: user.clone(),
+                password: password.clone(),
+                from: from.to_owned(),
+                groups: settings.roles.keys().cloned().collect(),
             })?;
-            (user.clone(), serde_json::from_slice(&said).map_err(Problem::internal)?)
+            (user.clone(), groups)
         }
         SignIn::Provider { user, groups } if settings.oidc.is_some() => (
             format!("oidc:{}", user.escape_debug()),

@@ -118,6 +118,12 @@ impl Router {
         )["requestBody"] = body;
     }
 
+    /// An order without a body that is done at once, and so needs no room for a task.
+    pub(crate) fn at_once(&mut self, route: Route, handler: fn(&Call) -> Result<Change>) {
+        let answer = content(JSON, &self.description.schema::<Change>());
+        self.add(route, answer, Arc::new(move |call, _| handler(call).map(Reply::Change)));
+    }
+
     /// An order without a body.
     pub(crate) fn order(&mut self, route: Route, handler: fn(&Call) -> Result<Change>) {
         self.add_order(route, move |call, _| handler(call));
@@ -267,7 +273,7 @@ fn audit(call: &Call, method: &Method, body: &[u8], reply: &Result<Reply>) {
         .ok()
         .filter(|_| reply.is_ok())
         .map(|body| format!(" {}", without_secrets(body)));
-    let what: String = format!("{method} {}{}", call.uri.path(), body.unwrap_or_default())
+    let what: String = format!("{method} {}{}", call.uri.path().escape_debug(), body.unwrap_or_default())
         .chars()
         .take(AUDITED_CHARS_MAX)
         .collect();

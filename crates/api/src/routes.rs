@@ -137,10 +137,10 @@ fn of_workloads(router: &mut Router) {
 
 fn of_people(router: &mut Router) {
     router.one(read("GET /v1/session", "Who asks, and his role."), access::session);
-    router.one(read("DELETE /v1/session", "Signs out."), access::sign_out);
+    router.at_once(read("DELETE /v1/session", "Signs out."), access::sign_out);
     router.list(administer("GET /v1/tokens", "The tokens for programs."), access::tokens);
     router.exchange(administer("POST /v1/tokens", "Makes a token."), access::make_token);
-    router.one(administer("DELETE /v1/tokens/{name}", "Revokes a token."), access::revoke_token);
+    router.at_once(administer("DELETE /v1/tokens/{name}", "Revokes a token."), access::revoke_token);
     router.one(administer("GET /v1/web", "How API and console are served."), access::web);
     router.change(administer("PUT /v1/web", "Changes that."), access::put_web);
     router.one(administer("GET /v1/notifications", "Who is told of alerts."), watch::notifications);

@@ -2,7 +2,7 @@
 
 use csv_admin::model::Problem;
 use parking_lot::Mutex;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,15 @@ const GUESSES_MAX: usize = 128;
 const GUESSES_EACH_MAX: usize = 10;
 const GUESS_KEPT: Duration = Duration::from_secs(60);
 
+/// Do two addresses count as one client? With IPv6 a host chooses the last 64 bits as it likes (RFC 8981).
+fn is_same_client(one: IpAddr, other: IpAddr) -> bool {
+    let network = |addr: Ipv6Addr| addr.to_bits() >> 64;
+    match (one.to_canonical(), other.to_canonical()) {
+        (IpAddr::V6(one), IpAddr::V6(other)) => network(one) == network(other),
+        (one, other) => one == other,
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Connections(Vec<Weak<IpAddr>>);
 
@@ -21,7 +30,7 @@ impl Connections {
     /// A connection counts for as long as it holds what this returns.
     pub(crate) fn admit(&mut self, from: IpAddr) -> Option<Arc<IpAddr>> {
         self.0.retain(|seat| seat.strong_count() > 0);
-        let own = self.0.iter().filter_map(Weak::upgrade).filter(|seat| **seat == from).count();
+        let own = self.0.iter().filter_map(Weak::upgrade).filter(|seat| is_same_client(**seat, from)).count();
         let seat = (self.0.len() < CONNECTIONS_MAX && own < CONNECTIONS_EACH_MAX).then(|| Arc::new(from))?;
         self.0.push(Arc::downgrade(&seat));
         Some(seat)
@@ -38,7 +47,7 @@ impl Guesses {
         let mut guesses = self.0.lock();
         guesses.retain(|(_, at)| now < *at + GUESS_KEPT);
         if guesses.len() >= GUESSES_MAX
-            || guesses.iter().filter(|(of, _)| *of == from).count() >= GUESSES_EACH_MAX
+            || guesses.iter().filter(|(of, _)| is_same_client(*of, from)).count() >= GUESSES_EACH_MAX
         {
             return Err(Problem::new(429, "too many sign-ins have failed", "Wait for a minute."));
         }
@@ -68,6 +77,13 @@ mod tests {
         assert!(connections.admit(client(2)).is_some());
         held.pop();
         assert!(connections.admit(client(1)).is_some());
+    }
+
+    #[test]
+    fn the_addresses_of_one_ipv6_network_are_one_client() {
+        let same = |one: &str, other: &str| is_same_client(one.parse().unwrap(), other.parse().unwrap());
+        assert!(same("2001:db8::1", "2001:db8::ffff:2") && !same("2001:db8::1", "2001:db8:0:1::1"));
+        assert!(!same("::ffff:192.0.2.1", "::ffff:192.0.2.2"));
     }
 
     #[test]

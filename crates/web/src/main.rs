@@ -50,6 +50,8 @@ fn serve(job: Serve) -> anyhow::Result<()> {
 /// The process has one thread when this is called.
 fn give_up_root() -> anyhow::Result<()> {
     let account = csv_admin::web::account()?;
+    // csvd is among the last that the kernel ends when memory is short. What talks with strangers is not to inherit that.
+    let _as_it_was = std::fs::write("/proc/self/oom_score_adj", "0");
     std::env::set_current_dir("/")?;
     nix::unistd::setgroups(&[])?;
     nix::unistd::setgid(account.gid)?;

@@ -5,13 +5,14 @@ use crate::csvd::Csvd;
 use crate::limits::Guesses;
 use crate::listen::CLIENT_LIMIT;
 use crate::sign_in::{SESSION_COOKIE, with_session};
-use axum::body::Bytes;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
 use csv_admin::model::{BODY_BYTES_MAX, Oidc, Problem};
 use serde::{Serialize, de::DeserializeOwned};
 use std::net::IpAddr;
+use std::pin::Pin;
 
 pub(crate) type Result<T> = std::result::Result<T, Problem>;
 
@@ -102,14 +103,29 @@ fn as_text(problem: Problem) -> Response {
     (status_of(&problem), problem.to_string()).into_response()
 }
 
+/// A body, unless it is too large or broken. Its pieces are copied as they come: each would keep a buffer of the connection alive,
+/// and a stranger chooses how small they are.
+async fn read(mut body: Body) -> Option<Bytes> {
+    let (mut whole, mut len) = (Vec::new(), 0);
+    while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        let piece = frame.ok()?.into_data().unwrap_or_default();
+        len += piece.len();
+        if len > READ_BYTES_MAX {
+            return None;
+        }
+        if len <= BODY_BYTES_MAX {
+            whole.extend_from_slice(&piece);
+        }
+    }
+    (len <= BODY_BYTES_MAX).then(|| whole.into())
+}
+
 impl Site {
     pub(crate) async fn answer(&self, from: IpAddr, request: Request) -> Response {
         let (head, body) = request.into_parts();
-        let answer = match tokio::time::timeout(CLIENT_LIMIT, axum::body::to_bytes(body, READ_BYTES_MAX))
-            .await
-        {
-            Ok(Ok(body)) if body.len() <= BODY_BYTES_MAX => self.route(&Asked { from, head, body }).await,
-            Ok(_) => Err(Problem::too_large()),
+        let answer = match tokio::time::timeout(CLIENT_LIMIT, read(body)).await {
+            Ok(Some(body)) => self.route(&Asked { from, head, body }).await,
+            Ok(None) => Err(Problem::too_large()),
             Err(_) => {
                 Err(Problem::new(408, "the body has not come in time", "Send it again; nothing was changed."))
             }

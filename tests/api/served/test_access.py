@@ -68,10 +68,9 @@ def test_every_path_refuses_strangers_and_lesser_roles(web, admin):
 
 
 def test_a_refusal_does_not_tell_which_accounts_there_are(web):
-    attempts = [("olga", "wrong"), ("unknown", PASSWORD), ("otto", PASSWORD)]
+    attempts = [("olga", "wrong"), ("unknown", PASSWORD), ("otto", PASSWORD), ("nora", PASSWORD)]
     answers = ThreadPoolExecutor().map(lambda attempt: sign_in(web.browser(), *attempt), attempts)
     assert len({refused(answer, 401, "wrong")["detail"] for answer in answers}) == 1
-    refused(sign_in(web.browser(), "nora"), 403, "no role")
 
 
 @pytest.mark.parametrize("path", ["/auth/password", "/v1/session"])

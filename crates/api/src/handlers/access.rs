@@ -26,7 +26,7 @@ pub(crate) fn sign_in(call: &Call, proof: SignIn) -> Result<Credential> {
         SignIn::Provider { user, .. } => (user, "OpenID Connect"),
     };
     let who = format!("{:?} from {}", user.chars().take(USER_CHARS_MAX).collect::<String>(), call.from);
-    access::sign_in(call.node(), &proof)
+    access::sign_in(call.node(), &proof, &call.from)
         .inspect(|_| call.node().event("signed-in", format!("{who} has signed in by {by}")))
         .inspect_err(|problem| {
             call.node().event("sign-in-refused", format!("{who} was not let in by {by}: {}", problem.title))

@@ -1,13 +1,17 @@
-//! Checks one password with PAM, for csvd: it reads a [`SignIn`], and prints the user's groups as JSON or fails.
+//! Checks one password with PAM, for csvd: it reads a [`PasswordCheck`], and prints those of its groups that the user is in as JSON, or fails.
 
 use anyhow::{Context, bail};
-use csv_admin::model::SignIn;
+use csv_admin::web::PasswordCheck;
 use nix::unistd::{Group, User, getgrouplist};
-use nonstick::{AuthnFlags, ConversationAdapter, ErrorCode, Transaction, TransactionBuilder};
+use nonstick::items::ItemsMut;
+use nonstick::{AuthnFlags, ConversationAdapter, ErrorCode, PamShared, Transaction, TransactionBuilder};
 use std::ffi::{CString, OsStr, OsString};
+use std::time::Duration;
 
 /// The name of the file in /etc/pam.d.
 const SERVICE: &str = "csvfs";
+/// pam_unix(8) waits about so long before it says that a password is wrong.
+const FAIL_DELAY: Duration = Duration::from_secs(2);
 
 struct Password(String);
 
@@ -27,22 +31,29 @@ impl ConversationAdapter for Password {
     fn info_msg(&self, _message: impl AsRef<OsStr>) {}
 }
 
+/// Which of these groups the user is in.
+fn groups_of(user: &str, groups: &[String]) -> anyhow::Result<Vec<String>> {
+    let Some(account) = User::from_name(user)? else { return Ok(Vec::new()) };
+    let own = getgrouplist(&CString::new(user)?, account.gid)?;
+    let names = own.into_iter().filter_map(|gid| Some(Group::from_gid(gid).ok()??.name));
+    Ok(names.filter(|name| groups.contains(name)).collect())
+}
+
 fn main() -> anyhow::Result<()> {
     let line = std::io::stdin().lines().next().context("csvd starts this program")??;
-    let SignIn::Password { user, password } = serde_json::from_str(&line)? else {
-        bail!("there is no password")
-    };
-    let name = CString::new(user.clone())?;
+    let PasswordCheck { user, password, from, groups } = serde_json::from_str(&line)?;
+    // Else the network could try passwords of every account, root's too, and have each of them locked.
+    if groups_of(&user, &groups)?.is_empty() {
+        std::thread::sleep(FAIL_DELAY);
+        bail!("there is no such user in a group that has a role");
+    }
     let mut pam = TransactionBuilder::new_with_service(SERVICE)
         .username(&user)
         .build(Password(password).into_conversation())?;
+    pam.items_mut().set_remote_host(Some(from.as_ref()))?;
     pam.authenticate(AuthnFlags::DISALLOW_NULL_AUTHTOK)?;
     pam.account_management(AuthnFlags::DISALLOW_NULL_AUTHTOK)?;
-    let account = User::from_name(&user)?.context("PAM knows a user who has no account")?;
-    let groups: Vec<String> = getgrouplist(&name, account.gid)?
-        .into_iter()
-        .filter_map(|gid| Some(Group::from_gid(gid).ok()??.name))
-        .collect();
-    println!("{}", serde_json::to_string(&groups)?);
+    // A directory service brings the groups up to date at a sign-in.
+    println!("{}", serde_json::to_string(&groups_of(&user, &groups)?)?);
     Ok(())
 }
