@@ -32,8 +32,8 @@ fn grows(fs: &str) -> anyhow::Result<()> {
     let sum = lab.sh("n2", &format!("sha256sum < {MOUNT}/kept"))?;
     // A line each 10 ms, of which none may be missing.
     let writer = format!(
-        "cd {MOUNT}; (n=0; while [ ! -e end ]; do n=$((n+1)); echo $n >> lines || echo failed >> /run/failed; sleep 0.01; done) \
-         >/dev/null 2>&1 </dev/null &"
+        "cd {MOUNT}; (n=0; while [ ! -e end ]; do n=$((n+1)); echo $n >> lines || echo line $n >&2; sleep 0.01; done) \
+         >/dev/null 2>/run/csv/failed </dev/null &"
     );
     lab.sh("n3", &writer)?;
     let lun = std::fs::OpenOptions::new().write(true).open(lab.lun_image())?;
@@ -64,7 +64,8 @@ fn grows(fs: &str) -> anyhow::Result<()> {
     lab.move_volume(next)?;
     let lines = lab.sh("n2", &format!("awk '$1 != NR {{ exit 1 }} END {{ print NR }}' {MOUNT}/lines"))?;
     ensure!(lines.trim().parse::<u64>()? > 10, "{lines} lines");
-    ensure!(lab.sh("n3", "cat /run/failed 2>/dev/null || true")?.is_empty(), "an append failed");
+    let failed = lab.sh("n3", "head /run/csv/failed")?;
+    ensure!(failed.is_empty(), "of {} appends these have failed:\n{failed}", lines.trim());
     for node in ["n1", "n2", "n3"] {
         ensure!(lab.sh(node, &format!("sha256sum < {MOUNT}/kept"))? == sum, "{node} reads something else");
         lab.sh(node, &format!("sha256sum < {MOUNT}/new | cmp - {MOUNT}/new.sum"))?;
