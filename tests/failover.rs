@@ -407,3 +407,32 @@ fn what_syncfs_made_durable_survives_the_power_cut() -> anyhow::Result<()> {
     lab.lab("restart", &["n2"])?;
     lab.finish()
 }
+
+/// An append that is under way when the coordinator loses its power is done once by the next one, and no fsync takes it for lost.
+#[test]
+fn appends_under_way_outlive_the_power_cut() -> anyhow::Result<()> {
+    let lab = Lab::up_with("appends", "xfs", &["--size", "512M"])?;
+    lab.sh(
+        "n3",
+        &format!(
+            "cd {MOUNT}; : > lines
+             (exec >> lines; n=0; until [ -e /run/csv/end ]; do n=$((n + 1)); echo $n; done
+              dd conv=fsync status=none; echo $n > /run/csv/count) >/dev/null 2>/run/csv/failed </dev/null &"
+        ),
+    )?;
+    let appends_go_on = || {
+        let script = format!(
+            "last=$(wc -l < {MOUNT}/lines); until [ $(wc -l < {MOUNT}/lines) -gt $last ]; do :; done"
+        );
+        lab.sh("n3", &script).with_context(|| format!("{:?}", lab.sh("n3", "cat /run/csv/failed")))
+    };
+    appends_go_on()?;
+    lab.lab("crash", &["n2"])?;
+    appends_go_on()?;
+    let end = "cd /run/csv; touch end; until [ -s count -o -s failed ]; do sleep 0.1; done";
+    let count = lab.sh("n3", &format!("{end}; cat failed; [ -s failed ] || cat count"))?;
+    let lines = lab.sh("n1", &format!("awk '$1 != NR {{ exit 1 }} END {{ print NR }}' {MOUNT}/lines"))?;
+    ensure!(count == lines, "the file has {lines} lines, and its writer says: {count}");
+    lab.lab("restart", &["n2"])?;
+    lab.finish()
+}

@@ -50,7 +50,7 @@ mod yielding;
 use crate::book::Book;
 use crate::events::Events;
 use crate::link::way::Control;
-use channel::Channel;
+use channel::{Answerer, Caller, Channel};
 use csv_lun::BufPool;
 use csv_proto as proto;
 use csv_proto::client_message::Body as Out;
@@ -59,7 +59,7 @@ use csv_types::admin::IoCounts;
 use csv_types::{ByteRange, FileId, NodeId};
 use former::Session;
 use held_locks::HeldLocks;
-use inode::InodeTable;
+use inode::{Inode, InodeTable};
 use lost_locks::LostLocks;
 use modes::Modes;
 use parking_lot::{Mutex, RwLock};
@@ -106,14 +106,6 @@ pub(crate) struct OpenHandle {
     pub(crate) flags: u32,
     /// Thread that opened it.
     pub(crate) pid: u32,
-}
-
-/// A call that changes a file, while it is under way.
-#[derive(Debug)]
-pub(crate) struct Change {
-    begun: u64,
-    /// The epoch of the other node's coordinator that was asked, if it was another's.
-    remote: Option<csv_types::Epoch>,
 }
 
 /// See the module.
@@ -478,17 +470,24 @@ impl VolumeClient {
         io.at_coordinator.made(self.chan.epoch());
     }
 
-    /// A call is going to change the file; to be given to [`VolumeClient::change_answered`].
-    pub(crate) fn change_begins(&self, io: &mut inode::FileIo) -> Change {
-        self.dirty_at_coordinator(io);
-        Change { begun: io.at_coordinator.begin(), remote: self.chan.remote_epoch() }
-    }
-
-    /// It succeeded. Another node's coordinator makes the whole file durable before it answers (`durable.rs` there).
-    pub(crate) fn change_answered(&self, io: &mut inode::FileIo, change: &Change) {
-        if change.remote.is_some() && change.remote == self.chan.remote_epoch() {
-            io.at_coordinator.done(change.begun);
-        }
+    /// Makes a call that changes a file's data. Nothing of it can be lost before it is answered, since the next coordinator
+    /// is asked again; and another node's coordinator makes the whole file durable before it answers (`durable.rs` there).
+    ///
+    /// # Errors
+    /// As [`Channel::call`].
+    pub(crate) fn change_data(
+        &self,
+        caller: Caller,
+        inode: &Arc<Inode>,
+        op: proto::call::Op,
+    ) -> Result<proto::Reply, Errno> {
+        let (begun, file) = (inode.io.lock().at_coordinator.begin(), inode.clone());
+        // This runs before the next Welcome can say that unsynced data was lost.
+        let note = Box::new(move |reply: &proto::Reply, by: Answerer| {
+            let unsynced = &mut file.io.lock().at_coordinator;
+            if by.is_remote && reply.errno == 0 { unsynced.done(begun) } else { unsynced.made(by.epoch) }
+        });
+        self.chan.call_with(caller, op, Some(note), self.op_timeout)
     }
 
     fn send_return(&self, file: FileId, back: &csv_layout::cache::Return, mtime: Option<proto::Time>) {

@@ -431,7 +431,6 @@ impl Filesystem for CsvFs {
     ) {
         let outcome = self.inode(ino).and_then(|inode| {
             self.client.commit(self.writer(request, Some(fh), &inode)?, &inode)?;
-            let change = self.client.change_begins(&mut inode.io.lock());
             let mode = mode.cast_unsigned();
             let op = proto::Fallocate {
                 file: Some(inode.file.into()),
@@ -440,9 +439,7 @@ impl Filesystem for CsvFs {
                 mode,
                 kill_suidgid: loses_set_id(request),
             };
-            let done = self.change(request, inode.file, Op::Fallocate(op))?;
-            self.client.change_answered(&mut inode.io.lock(), &change);
-            Ok(done)
+            self.change_data(request, &inode, Op::Fallocate(op))
         });
         answer!(reply, outcome, _ => reply.ok());
     }
@@ -520,7 +517,6 @@ impl Filesystem for CsvFs {
         let outcome = self.inode(ino_in).and_then(|from| {
             let to = self.inode(ino_out)?;
             self.client.commit(self.writer(request, Some(fh_out), &to)?, &from)?;
-            let change = self.client.change_begins(&mut to.io.lock());
             let op = proto::CopyRange {
                 src: Some(from.file.into()),
                 src_offset: offset_in,
@@ -530,9 +526,7 @@ impl Filesystem for CsvFs {
                 len: len.min(COPY_BYTES_MAX),
                 kill_suidgid: loses_set_id(request),
             };
-            let done = self.change(request, to.file, Op::CopyRange(op))?;
-            self.client.change_answered(&mut to.io.lock(), &change);
-            match done {
+            match self.change_data(request, &to, Op::CopyRange(op))? {
                 Some(Body::Count(copied)) => Ok(u32::try_from(copied.value).unwrap_or(u32::MAX)),
                 Some(_) | None => Err(Errno::PROTO),
             }
@@ -582,6 +576,13 @@ impl CsvFs {
         let outcome = self.call(request, op);
         self.client.meta.changed(file);
         outcome
+    }
+
+    /// A call that changes a file's data.
+    fn change_data(&self, request: &Request, inode: &Arc<Inode>, op: Op) -> Res<Option<Body>> {
+        let outcome = self.client.change_data(caller(request, 0), inode, op);
+        self.client.meta.changed(inode.file);
+        outcome.map(|reply| reply.body)
     }
 
     /// Who changes a file's data. EIO for a program that goes on without a lock that it has lost.

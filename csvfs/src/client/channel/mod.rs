@@ -73,7 +73,15 @@ pub(crate) trait Link: Send + Sync + std::fmt::Debug {
 
 /// Runs in the thread that received a reply, before anything that the coordinator sent later is looked at.
 /// Layout grants are applied there, so that a recall can never overtake the grant it means.
-pub(crate) type OnReply = Box<dyn FnOnce(&proto::Reply) + Send>;
+pub(crate) type OnReply = Box<dyn FnOnce(&proto::Reply, Answerer) + Send>;
+
+/// The coordinator that has answered a call, which need not be the one that was asked first.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Answerer {
+    pub(crate) epoch: Epoch,
+    /// It is known to be another node's, which makes durable what it answers.
+    pub(crate) is_remote: bool,
+}
 
 /// Runs exactly once when a started call has ended, with the reply (which may carry an errno) or the reason why
 /// there is none. It runs in the thread that received, expired or interrupted the call and must not block.
@@ -175,6 +183,10 @@ impl State {
         self.by_request.remove(&request);
         self.end(id, false);
         Some((done, errno))
+    }
+
+    fn answerer(&self) -> Answerer {
+        Answerer { epoch: self.epoch, is_remote: self.link.as_ref().is_some_and(|link| !link.is_local()) }
     }
 
     fn is_full(&self) -> bool {
@@ -330,10 +342,9 @@ impl Channel {
         self.state.lock().epoch
     }
 
-    /// The epoch, if the coordinator is another node's: it makes durable what it answers.
-    pub(crate) fn remote_epoch(&self) -> Option<Epoch> {
-        let state = self.state.lock();
-        state.link.as_ref().filter(|link| !link.is_local()).map(|_| state.epoch)
+    /// Is there a link to another node's coordinator, which makes durable what it answers?
+    pub(crate) fn is_remote(&self) -> bool {
+        self.state.lock().answerer().is_remote
     }
 
     /// Is the coordinator reachable and ready for calls?
@@ -730,9 +741,10 @@ impl Channel {
                 return;
             }
         };
+        let answerer = state.answerer();
         drop(state);
         if let Some(on_reply) = on_reply {
-            on_reply(&reply);
+            on_reply(&reply, answerer);
         }
         waiter.slot.lock().reply = Some(reply);
         waiter.changed.notify_all();

@@ -37,7 +37,7 @@ impl VolumeClient {
     ) -> Result<(), Errno> {
         let op = Op::LayoutGet(layout_get(inode, range, access, extend));
         let (receiver, book) = (inode.clone(), self.book.clone());
-        let on_reply = Box::new(move |reply: &proto::Reply| {
+        let on_reply = Box::new(move |reply: &proto::Reply, _| {
             let mut io = receiver.io.lock();
             receiver.take_layout_reply(&mut io, reply);
             io.note(&book, receiver.file);

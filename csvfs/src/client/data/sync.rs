@@ -38,7 +38,7 @@ impl VolumeClient {
             kill_suidgid: false,
             seen_seq,
         });
-        let told_here = self.chan.remote_epoch().is_none();
+        let told_here = !self.chan.is_remote();
         let outcome = self.chan.call(caller, op);
         self.meta.changed(inode.file);
         let mut io = inode.io.lock();
@@ -48,7 +48,7 @@ impl VolumeClient {
                 if let Some(size) = size {
                     io.cache.size_committed(size);
                     // Another node's coordinator has made it durable before it answered.
-                    if told_here || self.chan.remote_epoch().is_none() {
+                    if told_here || !self.chan.is_remote() {
                         self.dirty_at_coordinator(&mut io);
                     }
                 }

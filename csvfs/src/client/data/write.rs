@@ -256,7 +256,6 @@ impl VolumeClient {
     ) -> Result<(), Errno> {
         let mut done = 0;
         for piece in write.data.chunks(IO_BYTES_MAX) {
-            let change = self.change_begins(&mut inode.io.lock());
             let op = Op::Write(proto::Write {
                 file: Some(inode.file.into()),
                 offset: write.offset + done,
@@ -266,12 +265,11 @@ impl VolumeClient {
                 sync: false,
             });
             let asked = self.meta.ask();
-            let reply = self.chan.call(caller, op)?;
+            let reply = self.change_data(caller, inode, op)?;
             self.got_written(inode, asked, &reply);
             done += piece.len() as u64;
             count(&self.counts.control_writes, 1);
             let mut io = inode.io.lock();
-            self.change_answered(&mut io, &change);
             match reply.body {
                 Some(Body::Count(proto::Count { attr: Some(attr), .. })) => {
                     io.known_size = attr.size;
