@@ -20,6 +20,9 @@ const CHANNELS_MAX: u64 = 16;
 /// QEMU's name for a file of keys, and for who has one.
 const KEY_FILE: (&str, &str) = ("keys.psk", "qemu");
 const KEY_BYTES: usize = 32;
+/// QEMU's name for Diffie-Hellman parameters, and the group ffdhe2048 of RFC 7919. Without them the QEMU that waits for a guest
+/// searches for a prime of its own, which takes a random time: seconds, and on a busy host more than it has for an answer.
+const GROUP_FILE: (&str, &[u8]) = ("dh-params.pem", include_bytes!("ffdhe2048.pem"));
 /// QEMU's names for the files of a certificate, and ours. Only nodes of early releases have an authority.
 const CERTIFICATE_FILES: [(&str, &str); 5] = [
     ("ca-cert.pem", "ca.pem"),
@@ -329,9 +332,11 @@ fn new_key() -> Result<String, Failure> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
+/// Makes the directory of credentials anew, with what those of every kind need.
 fn new_dir(dir: &Path) -> Result<(), Failure> {
     let _ = std::fs::remove_dir_all(dir);
     let made = std::fs::DirBuilder::new().mode(0o700).create(dir);
+    let made = made.and_then(|()| write_private(&dir.join(GROUP_FILE.0), GROUP_FILE.1));
     made.map_err(|error| Failure::new(format!("{} cannot be made: {error}", dir.display())))
 }
 
@@ -408,6 +413,7 @@ mod tests {
         std::fs::write(dir.path().join("node.key"), "key").unwrap();
         copy_certificates(dir.path(), &to).unwrap();
         assert_eq!(std::fs::read(to.join("client-key.pem")).unwrap(), b"key");
+        assert!(to.join("dh-params.pem").exists(), "QEMU would search for a prime");
         let mode = std::fs::metadata(to.join("server-key.pem")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
