@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 /// I/Os in flight at once, at most: as many as the kernel sends by itself, see [`super::fs`].
 const RING_ENTRIES: u32 = 1024;
+/// Answers in a row, at most. The requests that programs make upon them are taken before the next ones, so that the LUN has work.
+const ANSWERS_MAX: usize = 8;
 
 /// From this size on an I/O is submitted and answered by itself and not with its batch, in bytes: copying its data takes
 /// as long as the LUN needs for it, and the LUN should have something to do meanwhile.
@@ -72,16 +74,14 @@ impl Flight {
         }
     }
 
-    /// Submits what is queued and gives what is over to `finish`. True when something was.
+    /// Submits what is queued and gives some of what is over to `finish`. True when something was.
     pub(super) fn complete(&mut self, mut finish: impl FnMut(Hot, Result<(), LunError>)) -> bool {
         let Some(ring) = &mut self.ring else { return false };
-        if self.done.is_empty()
-            && let Err(error) = ring.completions(&mut self.done)
-        {
+        if let Err(error) = ring.completions(&mut self.done) {
             tracing::error!(%error, "io_uring");
         }
         let any = !self.done.is_empty();
-        while let Some(io) = self.done.pop_front() {
+        for io in std::iter::from_fn(|| self.done.pop_front()).take(ANSWERS_MAX) {
             let slot = usize::try_from(io.token).unwrap_or(usize::MAX);
             if let Some(hot) = self.jobs.get_mut(slot).and_then(Option::take) {
                 self.free_jobs.push(slot);

@@ -54,8 +54,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Requests taken before completions are looked at again.
-const BATCH: usize = 64;
+/// Requests taken before they are submitted and completions are looked at again. With more, a whole queue travels as one: program,
+/// pump and LUN then work by turns instead of side by side (decision 004).
+const BATCH: usize = 16;
 /// Up to this size the data of a write is copied once more, in bytes.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
@@ -95,6 +96,8 @@ pub(crate) struct Pump {
     deferred: Option<Hot>,
     /// The pump has just woken up from waiting: whatever comes first is most likely alone.
     woken: bool,
+    /// The last I/O had others beside it, so the next one is the first of many even if nothing else is there yet.
+    is_crowded: bool,
     signals: Signals,
     /// A former csvfs has left requests.
     goes_on: bool,
@@ -153,6 +156,7 @@ impl Pump {
             last_replaced: 0,
             deferred: None,
             woken: false,
+            is_crowded: false,
             signals: Signals::default(),
             goes_on,
             spins: true,
@@ -592,7 +596,7 @@ impl Pump {
     /// Does the deferred I/O, which is alone, in line, unless a file system would have it wait or nobody
     /// stands by. `None`: it was late, and the pump is another thread's now.
     fn do_deferred(mut self: Box<Self>, standby: &Standby<Box<Pump>>) -> Option<Box<Self>> {
-        let lun = self.lun.clone().filter(|_| standby.is_ready());
+        let lun = self.lun.clone().filter(|_| standby.is_ready() && !self.is_crowded);
         let (Some(mut hot), Some(lun)) = (self.deferred.take_if(|_| lun.is_some()), lun) else {
             self.start_deferred_async();
             return Some(self);
@@ -627,6 +631,7 @@ impl Pump {
     }
 
     fn push(&mut self, hot: Hot) {
+        self.is_crowded = !self.is_idle();
         if let Some(hot) = self.lanes.offer(hot, self.flight.len()) {
             self.flight.push(hot, &self.ends);
         }
