@@ -210,6 +210,14 @@ pub fn sign_text(owner: NodeId, sign: LifeSign) -> String {
     format!("node {owner} {sign}\n")
 }
 
+/// The sign of life in a block that begins with a [`sign_text`].
+#[must_use]
+pub fn parse_sign(block: &[u8]) -> Option<LifeSign> {
+    let line = block.split(|byte| *byte == b'\n').next()?;
+    let (_, sign) = std::str::from_utf8(line).ok()?.split_once(" epoch ")?;
+    format!("epoch {sign}").parse().ok()
+}
+
 /// How far the owners have come by what this disk shows. `None` without a label.
 ///
 /// # Errors
@@ -217,11 +225,8 @@ pub fn sign_text(owner: NodeId, sign: LifeSign) -> String {
 pub fn read_sign(lun: &Lun) -> Result<Option<(Label, LifeSign)>, LabelIoError> {
     let Some(label) = read_label(lun)? else { return Ok(None) };
     let block = alive_block(lun, &label)?.unwrap_or_default();
-    let line = block.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    let sign = std::str::from_utf8(line).ok().and_then(|line| line.split_once(" epoch "));
-    let sign = sign.and_then(|(_, sign)| format!("epoch {sign}").parse::<LifeSign>().ok());
     // A block of an earlier ownership says nothing about this one.
-    let beat = sign.filter(|sign| sign.epoch == label.epoch).map_or(0, |sign| sign.beat);
+    let beat = parse_sign(&block).filter(|sign| sign.epoch == label.epoch).map_or(0, |sign| sign.beat);
     let sign = LifeSign { epoch: label.epoch, beat };
     Ok(Some((label, sign)))
 }

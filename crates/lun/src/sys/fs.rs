@@ -238,15 +238,38 @@ pub fn drop_block_device_cache(device: impl AsFd) -> rustix::io::Result<()> {
     unsafe { ioctl(device, NoArg::<BLKFLSBUF_OPCODE>::new()) }
 }
 
+/// How far [`write_back`] goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteBack {
+    /// Writes are submitted, and nobody waits for them.
+    Begin,
+    /// Every page that was dirty has been written.
+    Finish,
+}
+
+/// Writes the dirty pages of a file (sync_file_range(2)). They are durable only after a commit of the file system's journal.
+///
+/// # Errors
+/// The error of a write, `EIO` or `ENOSPC`, which no later `fsync` of this descriptor tells again.
+pub fn write_back(file: impl AsFd, step: WriteBack) -> rustix::io::Result<()> {
+    let waits = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    let flags = libc::SYNC_FILE_RANGE_WRITE | if step == WriteBack::Finish { waits } else { 0 };
+    sync_file_range(file, 0, flags).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+}
+
 /// Takes note of errors of earlier write-back from the page cache of this file, so that the next `fsync` of this descriptor
 /// tells of none of them (sync_file_range(2), errseq in the kernel's documentation).
 ///
 /// # Errors
 /// The error that was noted, `EIO` or `ENOSPC`.
 pub fn take_write_back_error(file: impl AsFd) -> std::io::Result<()> {
+    sync_file_range(file, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
+}
+
+/// Acts on the first `len` bytes of a file; 0 stands for all of them.
+fn sync_file_range(file: impl AsFd, len: i64, flags: libc::c_uint) -> std::io::Result<()> {
     // SAFETY: a system call without pointers; the descriptor is borrowed for its time.
-    let done =
-        unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) };
+    let done = unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, len, flags) };
     if done == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 

@@ -18,9 +18,9 @@ pub use fiemap::{
     EXTENTS_MAX, RawExtent, fiemap,
 };
 pub use fs::{
-    CacheStat, SHUTDOWN_DEFAULT, SHUTDOWN_LOGFLUSH, SHUTDOWN_NOLOGFLUSH, TRIM_OPCODE, block_device_bytes,
-    cachestat, drop_block_device_cache, exchange_range, fallocate_write_zeroes, fs_shutdown, grow_ext4,
-    grow_xfs, inode_generation, take_write_back_error, trim,
+    CacheStat, SHUTDOWN_DEFAULT, SHUTDOWN_LOGFLUSH, SHUTDOWN_NOLOGFLUSH, TRIM_OPCODE, WriteBack,
+    block_device_bytes, cachestat, drop_block_device_cache, exchange_range, fallocate_write_zeroes,
+    fs_shutdown, grow_ext4, grow_xfs, inode_generation, take_write_back_error, trim, write_back,
 };
 pub use handle::{HANDLE_BYTES_MAX, name_to_handle, open_by_handle};
 pub use memory_disk::memory_disk;
