@@ -436,3 +436,47 @@ fn appends_under_way_outlive_the_power_cut() -> anyhow::Result<()> {
     lab.lab("restart", &["n2"])?;
     lab.finish()
 }
+
+/// A program on a data server makes many small files and never syncs. The coordinator loses its power with some of them in
+/// its intent log only; the program notices nothing, and all are there.
+#[test]
+fn a_burst_of_new_files_outlives_the_power_cut() -> anyhow::Result<()> {
+    /// A cut just behind a checkpoint leaves nothing to replay, and is tried again.
+    const CUTS_MAX: usize = 4;
+    let lab = Lab::up_with("burst", "ext4", &["--size", "512M"])?;
+    lab.sh(
+        "n3",
+        &format!(
+            "cd {MOUNT}
+             (set -e; n=0; until [ -e /run/csv/end ]; do
+                  [ $((n % 50)) != 0 ] || mkdir d$((n / 50))
+                  {{ printf 'file '; echo $n; }} > d$((n / 50))/$n; n=$((n + 1)); echo $n > /run/csv/made
+              done; echo $n > /run/csv/count) >/dev/null 2>/run/csv/failed </dev/null &"
+        ),
+    )?;
+    let made = || anyhow::Ok(lab.sh("n3", "cat /run/csv/made || :")?.trim().parse::<u32>().ok());
+    let files_go_on = || {
+        let last = wait::until("the writer's count", DEADLINE, made)?;
+        wait::until("100 more files", DEADLINE, || Ok(made()?.filter(|now| *now > last + 100)))
+            .with_context(|| format!("{:?}", lab.sh("n3", "cat /run/csv/failed")))
+    };
+    for cut in 1.. {
+        files_go_on()?;
+        lab.lab("crash", &["n2"])?;
+        files_go_on()?;
+        lab.lab("restart", &["n2"])?;
+        if lab.ctl("n1", &["events", "--local"])?.contains("had logged are replayed") {
+            break;
+        }
+        ensure!(cut < CUTS_MAX, "nothing was replayed after {cut} power cuts");
+        lab.wait_mode("n2", "direct")?;
+        lab.move_volume("n2")?;
+    }
+    let end = "cd /run/csv; touch end; until [ -s count -o -s failed ]; do sleep 0.1; done";
+    let count = lab.sh("n3", &format!("{end}; cat failed; [ -s failed ] || cat count"))?;
+    let whole =
+        r#"awk '{ n = FILENAME; sub(".*/", "", n) } $0 == "file " n { good++ } END { print good }' d*/*"#;
+    let found = lab.sh("n1", &format!("cd {MOUNT}; {whole}"))?;
+    ensure!(count == found, "{found} files are whole, and their writer says: {count}");
+    lab.finish()
+}

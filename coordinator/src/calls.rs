@@ -11,10 +11,12 @@ use crate::replies::moved;
 use crate::state::{CallRef, Core, Waits};
 use csv_layout::table::Input;
 use csv_proto::{
-    ClientMessage, Cred, Malformed, Pong, Reply, ServerMessage, call, client_message, reply, server_message,
+    ClientMessage, Cred, LogPosition, Malformed, Pong, Reply, ServerMessage, call, client_message, reply,
+    server_message,
 };
 use rustix::io::Errno;
 use std::sync::Weak;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// A call under way.
@@ -28,6 +30,8 @@ pub(crate) struct Call {
     pub(crate) mark_ns: u32,
     /// As `mark_ns`, for where there is room for more.
     pub(crate) mark: u64,
+    /// What it has changed is queued in the intent log, and needs no commit of the journal.
+    pub(crate) is_logged: AtomicBool,
     coordinator: Weak<Coordinator>,
     answered: bool,
 }
@@ -58,6 +62,8 @@ pub(crate) struct Answer {
     pub(crate) dir: Option<csv_proto::Attr>,
     /// What the node may cache of it, if all of this still stands when the reply leaves.
     pub(crate) leases: Vec<Note>,
+    /// Up to here the intent log has to be kept, for the call's change to be.
+    pub(crate) logged: Option<LogPosition>,
 }
 
 /// An answer, or the word that the reply has left already.
@@ -215,6 +221,7 @@ impl Coordinator {
             first_sent_ms: call.first_sent_unix_ms,
             mark_ns: hash % NS_PER_MS,
             mark,
+            is_logged: AtomicBool::new(false),
             coordinator: self.me.clone(),
             answered: false,
         };
@@ -263,6 +270,10 @@ impl Coordinator {
             self.changed(call.at.node, &files).await;
         }
         match result {
+            Ok(Done::Answer(answer)) if call.is_logged.load(Ordering::Relaxed) => {
+                let written = self.fs.write_intents().map_err(Fail::from);
+                self.answer(call, written.map(|at| Answer { logged: Some(at), ..answer }.into()), kept);
+            }
             Ok(done) if call.at.node != self.options.own_node => {
                 self.when_durable(&changes, done, move |co, result| co.answer(call, result, kept));
             }
@@ -299,8 +310,8 @@ impl Coordinator {
             return;
         }
         let lease = metadata_leases::confirmed(core, &answer.leases);
-        let Answer { errno, reason, body, dir: dir_attr, .. } = answer;
-        let reply = Reply { id: call.at.id, errno, reason, lease, dir_attr, body };
+        let Answer { errno, reason, body, dir: dir_attr, logged, .. } = answer;
+        let reply = Reply { id: call.at.id, errno, reason, lease, dir_attr, logged, body };
         if keep && let Some(session) = core.session(call.at.node, call.at.session) {
             session.replies.put(reply.clone());
         }

@@ -34,6 +34,8 @@ pub struct Coordinator {
     /// Serialises writing of the list of sessions.
     pub(crate) roster: Mutex<crate::roster::Roster>,
     pub(crate) group_commit: GroupCommit<AfterCommit>,
+    /// What former coordinators have logged up to here is in the file system.
+    pub(crate) log_kept: csv_proto::LogPosition,
     pub(crate) started: Instant,
     /// Who is in the cluster now.
     pub(crate) nodes: RwLock<Vec<(NodeId, String)>>,

@@ -1,7 +1,7 @@
 //! A coordinator's life: start, the clock, and the two ends (a clean stop and a crash).
 
 use crate::coordinator::{Coordinator, LEASE_MARGIN};
-use crate::hidden::{FsKind, HiddenFs};
+use crate::hidden::{FsKind, HiddenFs, Replayed};
 use crate::operations::durable::GroupCommit;
 use crate::options::Options;
 use crate::panics::Whole;
@@ -26,6 +26,14 @@ pub enum StartError {
     /// No thread.
     #[error("cannot start the coordinator's threads: {0}")]
     Threads(std::io::Error),
+    /// What the former coordinator has logged cannot be made durable.
+    #[error("cannot replay /.csvfs/intents of volume {volume}: {errno}; check the LUN and the file system")]
+    Intents {
+        /// Volume name.
+        volume: String,
+        /// Of the file operation.
+        errno: Errno,
+    },
     /// The list of sessions in the volume cannot be read or written.
     #[error(
         "cannot read or write /.csvfs/sessions of volume {volume}: {errno}; check the LUN and the file system"
@@ -45,6 +53,9 @@ impl Coordinator {
     /// # Errors
     /// See [`StartError`].
     pub fn start(fs: HiddenFs, options: Options) -> Result<Arc<Coordinator>, StartError> {
+        let replayed = if options.read_only { Ok(Replayed::default()) } else { fs.replay_intents() };
+        let replayed =
+            replayed.map_err(|errno| StartError::Intents { volume: options.volume_name.clone(), errno })?;
         let pool = Pool::new("csv-coord", options.limits.threads_max).map_err(StartError::Threads)?;
         let table = LayoutTable::new(TableConfig::for_epoch(options.epoch, options.recall_ms));
         let mut core = Core::new(options.epoch, table);
@@ -63,17 +74,22 @@ impl Coordinator {
             quiet: Condvar::new(),
             roster: Mutex::default(),
             group_commit: GroupCommit::default(),
+            log_kept: replayed.kept,
             started: Instant::now(),
             nodes: RwLock::new(options.nodes.clone()),
             options,
         });
+        coordinator.tell_replayed(replayed);
         coordinator.begin_grace().map_err(|errno| StartError::Sessions {
             volume: coordinator.options.volume_name.clone(),
             errno,
         })?;
-        coordinator.repeat(Coordinator::tick);
+        coordinator.repeat(TICK, Coordinator::tick);
+        if !coordinator.options.read_only {
+            coordinator.repeat(coordinator.options.limits.intent_period, Coordinator::tend_log);
+        }
         if coordinator.fs.kind() == FsKind::Xfs {
-            coordinator.repeat(|coordinator| Some(coordinator.tend_zeroed()));
+            coordinator.repeat(TICK, |coordinator| Some(coordinator.tend_zeroed()));
         }
         Ok(coordinator)
     }
@@ -142,10 +158,10 @@ impl Coordinator {
         }
     }
 
-    /// Runs `step` again after each pause that it returns.
-    fn repeat(&self, step: fn(&Coordinator) -> Option<Duration>) {
+    /// Runs `step` after `pause`, and again after each pause that it returns.
+    fn repeat(&self, pause: Duration, step: fn(&Coordinator) -> Option<Duration>) {
         let me = self.me.clone();
-        let first = self.pool.sleep_until(Instant::now() + TICK);
+        let first = self.pool.sleep_until(Instant::now() + pause);
         self.pool.spawn(async move {
             first.await;
             while let Some(coordinator) = me.upgrade() {
@@ -157,6 +173,30 @@ impl Coordinator {
                 next.await;
             }
         });
+    }
+
+    fn tell_replayed(&self, Replayed { found, loss, .. }: Replayed) {
+        let volume = &self.options.volume_name;
+        if let Some(why) = loss {
+            let text = format!(
+                "files that other nodes made on {volume} in the last second of its former coordinator may be missing or \
+                 incomplete: {why}. Check what was being copied or unpacked then"
+            );
+            self.event("intents-lost", text);
+        } else if found > 0 {
+            let text =
+                format!("{found} changes that the former coordinator of {volume} had logged are replayed");
+            self.event("intents-replayed", text);
+        }
+    }
+
+    /// Ends a period of the intent log, and returns when to end the next one.
+    fn tend_log(&self) -> Option<Duration> {
+        let is_ending = *self.moved.borrow() || self.core.lock().stopping;
+        if !is_ending && let Err(error) = self.fs.end_log_period() {
+            tracing::warn!(%error, "the intent log cannot be emptied");
+        }
+        Some(self.options.limits.intent_period)
     }
 
     /// Looks after the store of zeroed blocks, and returns when to go on: so late that others have the disk half of the time.

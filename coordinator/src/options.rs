@@ -5,6 +5,7 @@ use csv_types::{Epoch, NodeId};
 use rustix::io::Errno;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// File system of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +93,8 @@ pub struct Limits {
     pub threads_max: usize,
     /// Files with metadata leases; beyond it replies carry no lease.
     pub leased_files_max: usize,
+    /// Changes stay in the intent log for no longer than this.
+    pub intent_period: Duration,
 }
 
 impl Default for Limits {
@@ -102,6 +105,7 @@ impl Default for Limits {
             opens_per_session_max: 1 << 18,
             threads_max: 128,
             leased_files_max: 1 << 18,
+            intent_period: Duration::from_secs(1),
         }
     }
 }

@@ -46,7 +46,7 @@ impl Coordinator {
             Some((_, true)) => {
                 return Err(refuse(Errno::AGAIN, "the node is being fenced; wait until its lease is over"));
             }
-            Some((true, false)) => return Ok(self.resume(core, node, outbox)),
+            Some((true, false)) => return Ok(self.resume(core, node, hello, outbox)),
             Some((false, false)) => self.end_session(core, node, "the node's csvfs was started anew"),
             None => {}
         }
@@ -124,6 +124,7 @@ impl Coordinator {
             heard: Instant::now(),
             doomed: false,
             reclaimed: false,
+            replays_intents: hello.replays_intents,
             token: token(),
             smb_right: 0,
             running: HashMap::new(),
@@ -137,7 +138,7 @@ impl Coordinator {
         SessionRef { node, session: id, connection }
     }
 
-    fn resume(&self, core: &mut Core, node: NodeId, outbox: Arc<dyn Outbox>) -> SessionRef {
+    fn resume(&self, core: &mut Core, node: NodeId, hello: &Hello, outbox: Arc<dyn Outbox>) -> SessionRef {
         let connection = core.number();
         // The Welcome that said that the session is new may have been lost: who has not reclaimed yet has to begin with that.
         let resumed = core.sessions.get(&node).is_some_and(|session| session.reclaimed);
@@ -146,6 +147,8 @@ impl Coordinator {
         if let Some(session) = core.sessions.get_mut(&node) {
             session_ref.session = session.id;
             session.connection = connection;
+            // A csvfs of another release may go on with the session.
+            session.replays_intents = hello.replays_intents;
             session.heard = Instant::now();
             if let Some(old) = session.outbox.replace(outbox) {
                 old.close("the node has connected anew");
@@ -174,6 +177,7 @@ impl Coordinator {
             order: Some(core.mode_order(node)),
             unsynced_lost: self.options.unsynced_lost,
             fences_first: self.options.has_reservations,
+            log_kept: Some(self.log_kept),
         }
     }
 

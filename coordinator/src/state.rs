@@ -48,6 +48,8 @@ pub(crate) struct Session {
     pub(crate) doomed: bool,
     /// Its node knows that the session is new, and has reclaimed what it held before.
     pub(crate) reclaimed: bool,
+    /// As the next coordinator its node would replay the intent log.
+    pub(crate) replays_intents: bool,
     pub(crate) token: String,
     /// The only right that counts for I/O over SMB, see `lending::smb_right`.
     pub(crate) smb_right: u64,

@@ -219,6 +219,7 @@ impl App {
             volume: self.volume.name.clone(),
             session: bytes::Bytes::copy_from_slice(self.client.session.name.as_bytes()),
             last_epoch: 0,
+            replays_intents: true,
         }
     }
 

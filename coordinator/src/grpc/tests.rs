@@ -74,6 +74,7 @@ impl Served {
             volume: "vol".to_owned(),
             session: vec![5; 16].into(),
             last_epoch: 0,
+            replays_intents: true,
         };
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addr)).unwrap();
         let (tls, server) = (secrets.client(), self.nodes[&1].me().clone());

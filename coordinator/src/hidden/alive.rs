@@ -7,8 +7,8 @@
 
 use super::{HiddenFs, Result};
 use csv_lun::AlignedBuf;
-use csv_lun::label::ALIVE_BYTES;
-use csv_types::{ByteRange, FileId, LunOffset};
+use csv_lun::label::{ALIVE_BYTES, parse_sign};
+use csv_types::{ByteRange, FileId, LifeSign, LunOffset};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW};
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
@@ -100,8 +100,16 @@ impl HiddenFs {
     /// Writes the journal with everything that has been changed so far.
     pub(crate) fn commit(&self) -> Result<()> {
         let Some(alive) = &self.alive else { return self.syncfs() };
-        touch(alive)?;
-        self.latch(rustix::fs::fsync(&alive.fd))
+        self.intents.names.commit(|| {
+            touch(alive)?;
+            self.latch(rustix::fs::fsync(&alive.fd))
+        })
+    }
+
+    /// The last sign of life that any owner has given, if it can be read.
+    pub(super) fn last_sign(&self) -> Option<LifeSign> {
+        let len = u32::try_from(ALIVE_BYTES).ok()?;
+        parse_sign(&self.read_direct(self.alive.as_ref()?.file, 0, len).ok()?)
     }
 
     /// Has the file system given up, whether its disk can be reached or not? Then every change is refused,

@@ -24,6 +24,7 @@ impl HiddenFs {
     /// # Errors
     /// ESTALE when the file is gone; EIO.
     pub fn note_append(&self, file: FileId, mark: u64, offset: u64) -> Result<()> {
+        self.leave_log(file)?;
         let mut noted = self.noted_appends(file)?;
         noted.truncate((APPENDS_MAX - 1) * ENTRY_BYTES);
         let newest_first = [&mark.to_le_bytes()[..], &offset.to_le_bytes(), &noted].concat();

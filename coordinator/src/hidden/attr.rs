@@ -1,7 +1,7 @@
 //! Attributes: reading them (with the logical size and the link count of orphans), and changing everything but the
 //! size.
 
-use super::{HiddenFs, Result, proc_path};
+use super::{HiddenFs, Result, or_by_path};
 use csv_proto::{Attr, SetAttr, StatFsReply, Time};
 use csv_types::FileId;
 use rustix::fs::{
@@ -34,26 +34,7 @@ impl HiddenFs {
     /// EOPNOTSUPP for the mode of a symbolic link; else as chown, chmod and utimensat.
     pub fn setattr(&self, file: FileId, set: &SetAttr) -> Result<Attr> {
         let fd = self.any_fd(file)?;
-        let owner = set.uid.filter(|uid| *uid != u32::MAX).map(Uid::from_raw);
-        let group = set.gid.filter(|gid| *gid != u32::MAX).map(Gid::from_raw);
-        if set.uid.is_some() || set.gid.is_some() || set.kill_suidgid {
-            // Even with neither id given the kernel clears set-id bits and security.capability here.
-            rustix::fs::chownat(&fd, c"", owner, group, AtFlags::EMPTY_PATH)?;
-        }
-        if let Some(mode) = set.mode {
-            if file_type(&fd)? == FileType::Symlink {
-                return Err(Errno::OPNOTSUPP);
-            }
-            let mode = Mode::from_raw_mode(mode & 0o7777);
-            rustix::fs::chmodat(rustix::fs::CWD, proc_path(&fd), mode, AtFlags::empty())?;
-        }
-        let times = Timestamps {
-            last_access: timespec(set.atime.as_ref(), set.atime_now)?,
-            last_modification: timespec(set.mtime.as_ref(), set.mtime_now)?,
-        };
-        if times.last_access.tv_nsec != UTIME_OMIT || times.last_modification.tv_nsec != UTIME_OMIT {
-            rustix::fs::utimensat(&fd, c"", &times, AtFlags::EMPTY_PATH)?;
-        }
+        self.change_attr(file, &fd, || set_attr_of(&fd, set))?;
         self.attr_of(&fd, file)
     }
 
@@ -106,6 +87,31 @@ impl HiddenFs {
     }
 }
 
+/// As [`HiddenFs::setattr`], through a descriptor (`O_PATH` too).
+pub(super) fn set_attr_of(fd: &OwnedFd, set: &SetAttr) -> Result<()> {
+    let owner = set.uid.filter(|uid| *uid != u32::MAX).map(Uid::from_raw);
+    let group = set.gid.filter(|gid| *gid != u32::MAX).map(Gid::from_raw);
+    if set.uid.is_some() || set.gid.is_some() || set.kill_suidgid {
+        // Even with neither id given the kernel clears set-id bits and security.capability here.
+        rustix::fs::chownat(fd, c"", owner, group, AtFlags::EMPTY_PATH)?;
+    }
+    if let Some(mode) = set.mode {
+        if file_type(fd)? == FileType::Symlink {
+            return Err(Errno::OPNOTSUPP);
+        }
+        let mode = Mode::from_raw_mode(mode & 0o7777);
+        or_by_path(rustix::fs::fchmod(fd, mode), fd, |path| rustix::fs::chmod(path, mode))?;
+    }
+    let times = Timestamps {
+        last_access: timespec(set.atime.as_ref(), set.atime_now)?,
+        last_modification: timespec(set.mtime.as_ref(), set.mtime_now)?,
+    };
+    if times.last_access.tv_nsec != UTIME_OMIT || times.last_modification.tv_nsec != UTIME_OMIT {
+        rustix::fs::utimensat(fd, c"", &times, AtFlags::EMPTY_PATH)?;
+    }
+    Ok(())
+}
+
 /// Times of a descriptor's file as they are, for putting the modification time back afterwards.
 pub(super) fn keep_mtime(fd: &OwnedFd) -> Result<Timestamps> {
     let stat = rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::MTIME)?;
@@ -115,7 +121,7 @@ pub(super) fn keep_mtime(fd: &OwnedFd) -> Result<Timestamps> {
     })
 }
 
-fn file_type(fd: &OwnedFd) -> Result<FileType> {
+pub(super) fn file_type(fd: &OwnedFd) -> Result<FileType> {
     Ok(FileType::from_raw_mode(rustix::fs::fstat(fd)?.st_mode))
 }
 

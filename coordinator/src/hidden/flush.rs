@@ -21,6 +21,7 @@ impl HiddenFs {
     /// # Errors
     /// As fsync; EIO for ever after the first.
     pub fn fsync(&self, file: FileId, datasync: bool) -> Result<()> {
+        self.leave_log(file)?;
         let fd = self.data_fd(file)?;
         self.latch(if datasync { rustix::fs::fdatasync(&fd) } else { rustix::fs::fsync(&fd) })
     }
@@ -53,6 +54,7 @@ impl HiddenFs {
     /// # Errors
     /// See `fsync`.
     pub fn syncfs(&self) -> Result<()> {
+        self.checkpoint()?;
         self.latch(rustix::fs::syncfs(&self.root_dir))
     }
 
@@ -83,6 +85,7 @@ impl HiddenFs {
     /// # Errors
     /// As `drop_cache`.
     pub fn make_lendable(&self, file: FileId) -> Result<()> {
+        self.leave_log(file)?;
         let journaled = self.journaled.lock().contains(&file);
         if journaled && sys::cachestat(self.data_fd(file)?, 0, 0).map_err(errno)?.cached_pages == 0 {
             return Ok(());

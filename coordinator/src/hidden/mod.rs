@@ -10,6 +10,7 @@
 //! * `/.csvfs` is invisible to the ordinary operations: lookup and removal say ENOENT, creation says EPERM,
 //!   readdir skips it. Only the `internal_*` variants see it.
 //! * Extended attributes `trusted.csv.*` are ours: hidden, and refused with EPERM.
+//! * Whatever changes, lends or syncs a regular file calls `leave_log` first, unless it is logged itself (`intent_log.rs`).
 //! * After the first EIO of a flush every later flush says EIO ([`HiddenFs::fsync`]): the kernel reports a lost
 //!   page once and then forgets it.
 //!
@@ -25,12 +26,16 @@ mod data;
 mod dir;
 mod fdcache;
 mod flush;
+mod intent_log;
+mod intents;
 mod lent;
 mod mount;
 mod names;
 mod orphans;
+mod replay;
 mod size;
 mod space;
+mod spares;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -39,8 +44,12 @@ mod zeroed;
 
 pub(crate) use attr::SET_ID_BITS;
 pub use cred::{CredScope, prepare_thread};
+#[cfg(test)]
+pub(crate) use intent_log::BURST_MIN;
 pub use mount::{FsKind, MountError};
+pub(crate) use replay::Replayed;
 pub use space::MapError;
+pub(crate) use spares::Kind;
 pub(crate) use xattr::CAPABILITY;
 
 use csv_lun::sys;
@@ -87,6 +96,7 @@ pub struct HiddenFs {
     /// Files whose allocation is in the journal as it is now, see [`HiddenFs::make_lendable`].
     journaled: Mutex<HashSet<FileId>>,
     orphans: Mutex<OrphanSet>,
+    intents: intent_log::IntentLog,
     append_locks: Vec<Mutex<()>>,
     /// FALLOC_FL_WRITE_ZEROES was refused once: this kernel, file system or device cannot.
     no_write_zeroes: AtomicBool,
@@ -148,6 +158,11 @@ impl HiddenFs {
         self.open_handle(file, OFlags::PATH | OFlags::NOFOLLOW)
     }
 
+    /// A directory, for reading; ENOTDIR for anything else, which is not opened.
+    fn open_dir(&self, dir: FileId) -> Result<OwnedFd> {
+        self.open_handle(dir, OFlags::RDONLY | OFlags::DIRECTORY)
+    }
+
     /// As `open_path`, but a file that is open here is not opened again. One without a name is, for the file system to say whether it is gone.
     fn any_fd(&self, file: FileId) -> Result<Arc<OwnedFd>> {
         let cached = self.fds.lock().get(file, false);
@@ -175,6 +190,7 @@ impl HiddenFs {
 
     /// As `data_fd`, for what may change where the file's bytes lie.
     fn changing_fd(&self, file: FileId) -> Result<Arc<OwnedFd>> {
+        self.leave_log(file)?;
         self.journaled.lock().remove(&file);
         self.data_fd(file)
     }

@@ -188,6 +188,7 @@ impl HiddenFs {
             fds: Mutex::new(FdCache::new(fd_cache_max())),
             journaled: Mutex::default(),
             orphans: Mutex::new(OrphanSet::default()),
+            intents: super::intent_log::IntentLog::default(),
             append_locks: (0..APPEND_LOCKS).map(|_| Mutex::new(())).collect(),
             no_write_zeroes: AtomicBool::new(false),
             zeroed: Mutex::default(),
@@ -232,7 +233,7 @@ impl HiddenFs {
     }
 
     /// A directory of ours, made with mode 0700 when it is not there.
-    fn internal_subdir(&self, parent: FileId, name: &[u8]) -> super::Result<FileId> {
+    pub(super) fn internal_subdir(&self, parent: FileId, name: &[u8]) -> super::Result<FileId> {
         match self.internal_mkdir(parent, name, 0o700) {
             Ok(attr) => attr.file.map(csv_file_id).ok_or(Errno::IO),
             Err(Errno::EXIST | Errno::ROFS) => {

@@ -24,6 +24,7 @@ impl HiddenFs {
     /// # Errors
     /// ENOSPC and whatever setxattr says.
     pub fn set_logical_size(&self, file: FileId, size: u64) -> Result<()> {
+        self.leave_log(file)?;
         let fd = self.data_fd(file)?;
         self.unseen(file, &fd, || rustix::fs::fsetxattr(&fd, NAME, &size.to_le_bytes(), XattrFlags::empty()))
     }

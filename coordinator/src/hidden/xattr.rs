@@ -2,10 +2,12 @@
 //! changes it through these functions. POSIX ACLs are the attributes `system.posix_acl_*`.
 
 use super::{HiddenFs, Result, or_by_path, proc_path};
+use csv_proto::Attr;
 use csv_types::FileId;
 use rustix::fs::{AtFlags, FileType, Mode, XattrFlags};
 use rustix::io::Errno;
 use std::ffi::CString;
+use std::os::fd::OwnedFd;
 
 /// Prefix of the attributes that are ours.
 pub(super) const OWN_PREFIX: &[u8] = b"trusted.csv.";
@@ -45,7 +47,7 @@ impl HiddenFs {
         }
         let fd = self.open_path(file)?;
         let path = proc_path(&fd);
-        rustix::fs::setxattr(&path, &name, value, flags)?;
+        self.change_attr(file, &fd, || rustix::fs::setxattr(&path, &name, value, flags))?;
         if acl_kill_sgid {
             let mode = rustix::fs::fstat(&fd)?.st_mode;
             if FileType::from_raw_mode(mode) != FileType::Symlink && mode & 0o2000 != 0 {
@@ -95,16 +97,17 @@ impl HiddenFs {
     /// # Errors
     /// As listxattr.
     pub fn listxattr(&self, file: FileId, trusted: bool) -> Result<Vec<Vec<u8>>> {
-        let fd = self.any_fd(file)?;
-        let list = read_growing(|buf| {
-            or_by_path(rustix::fs::flistxattr(&fd, &mut *buf), &fd, |path| rustix::fs::listxattr(path, buf))
-        })?;
-        let shown = |name: &&[u8]| {
-            !name.is_empty()
-                && !name.starts_with(OWN_PREFIX)
-                && (trusted || !name.starts_with(TRUSTED_PREFIX))
-        };
-        Ok(list.split(|byte| *byte == 0).filter(shown).map(<[u8]>::to_vec).collect())
+        names_of(&*self.any_fd(file)?, trusted)
+    }
+
+    /// Attributes of a directory, with which extended attributes it has. Each change of a name asks for them, so it is opened once.
+    ///
+    /// # Errors
+    /// ESTALE when it is gone; ENOTDIR.
+    pub fn dir_attr(&self, dir: FileId) -> Result<Attr> {
+        let fd = self.open_dir(dir)?;
+        let attr = self.attr_of(&fd, dir)?;
+        Ok(names_of(&fd, true).map_or(attr, |names| attr.with_xattrs(&names)))
     }
 
     /// Removes an attribute.
@@ -115,8 +118,19 @@ impl HiddenFs {
         refuse_own(name)?;
         let name = attribute_name(name)?;
         let fd = self.open_path(file)?;
-        rustix::fs::removexattr(proc_path(&fd), &name)
+        self.change_attr(file, &fd, || rustix::fs::removexattr(proc_path(&fd), &name))
     }
+}
+
+/// As [`HiddenFs::listxattr`], through a descriptor (`O_PATH` too).
+pub(super) fn names_of(fd: &OwnedFd, trusted: bool) -> Result<Vec<Vec<u8>>> {
+    let list = read_growing(|buf| {
+        or_by_path(rustix::fs::flistxattr(fd, &mut *buf), fd, |path| rustix::fs::listxattr(path, buf))
+    })?;
+    let shown = |name: &&[u8]| {
+        !name.is_empty() && !name.starts_with(OWN_PREFIX) && (trusted || !name.starts_with(TRUSTED_PREFIX))
+    };
+    Ok(list.split(|byte| *byte == 0).filter(shown).map(<[u8]>::to_vec).collect())
 }
 
 fn refuse_own(name: &[u8]) -> Result<()> {

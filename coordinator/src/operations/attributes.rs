@@ -34,7 +34,9 @@ impl Coordinator {
             if rest.mtime.is_some() || rest.mtime_now {
                 self.flush_locked(&lock, file)?;
             }
-            self.fs.setattr(file, &rest)?;
+            if !self.try_logged(call, |fs| fs.setattr_logged(file, &rest)) {
+                self.fs.setattr(file, &rest)?;
+            }
         }
         self.changed(call.at.node, &[Change::attr(file)]).await;
         Ok(self.attr_answer(call.at.node, file, Vec::new()).await?.into())

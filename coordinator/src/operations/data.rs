@@ -155,7 +155,9 @@ impl Coordinator {
             let offset =
                 if write.append { self.append_at(call, &write, own.size)? } else { Some(write.offset) };
             self.kill_set_id(file, write.kill_suidgid)?;
-            if let Some(offset) = offset {
+            if let Some(offset) = offset
+                && (write.sync || !self.try_logged(call, |fs| fs.write_logged(file, offset, &write.data)))
+            {
                 self.fs.write(file, offset, &write.data)?;
             }
             if write.sync {

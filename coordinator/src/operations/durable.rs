@@ -6,12 +6,17 @@
 //!
 //! Changes of names are committed in groups. The first call commits the journal; those that end meanwhile leave their answers
 //! here, give their threads back, and are answered after the next commit.
+//!
+//! While other nodes make many files, those need no commit: they go into the intent log (decision 056).
 
-use crate::calls::{Done, Fail};
+use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
+use crate::hidden::{HiddenFs, Kind, SET_ID_BITS};
+use csv_proto::{Attr, SetAttr};
 use csv_types::FileId;
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use std::sync::atomic::Ordering;
 
 /// What a call changes, as far as its success has to outlive this node.
 #[derive(Debug, Default)]
@@ -62,6 +67,46 @@ impl<T> GroupCommit<T> {
 pub(crate) type AfterCommit = Box<dyn FnOnce(&Coordinator, Result<(), Errno>) + Send>;
 
 impl Coordinator {
+    /// Has `change` make all that a call changes by way of the intent log. False when it has not, or was not asked to.
+    pub(crate) fn try_logged(&self, call: &Call, change: impl FnOnce(&HiddenFs) -> bool) -> bool {
+        // During an update the next coordinator may be of a release that does not know the log.
+        let is_known = || self.core.lock().sessions.values().all(|session| session.replays_intents);
+        let is_logged = call.at.node != self.options.own_node
+            && !self.options.read_only
+            && is_known()
+            && change(&self.fs);
+        call.is_logged.store(is_logged, Ordering::Relaxed);
+        is_logged
+    }
+
+    /// Makes a file or directory by way of the intent log, if that can be done now.
+    pub(crate) fn make_logged(
+        &self,
+        call: &Call,
+        kind: Kind,
+        at: (FileId, &[u8]),
+        mode: u32,
+    ) -> Option<Attr> {
+        // The file system has rules of its own for set-id bits, and refuses the id that means "none" to chown(2).
+        if mode & SET_ID_BITS != 0 || [call.cred.uid, call.cred.gid].contains(&u32::MAX) {
+            return None;
+        }
+        let attr = SetAttr {
+            mode: Some(mode & !(call.cred.umask & 0o777)),
+            uid: Some(call.cred.uid),
+            gid: Some(call.cred.gid),
+            atime: Some(call.mark_now()),
+            mtime_now: true,
+            ..SetAttr::default()
+        };
+        let mut made = None;
+        self.try_logged(call, |fs| {
+            made = fs.make_logged(self.options.epoch, kind, at, &attr);
+            made.is_some()
+        });
+        made
+    }
+
     /// Makes what a call of another node has changed durable, and then gives `done` to `answer`; or EIO, when the LUN failed and
     /// what became of the changes is not known. May block.
     pub(crate) fn when_durable(

@@ -5,7 +5,7 @@
 
 use crate::calls::{Answer, Call, Done, Fail};
 use crate::coordinator::Coordinator;
-use crate::hidden::CredScope;
+use crate::hidden::{CredScope, Kind};
 use crate::lending::metadata_leases::{Change, Note, Subject};
 use crate::state::{CallRef, Core};
 use csv_proto::{
@@ -67,7 +67,6 @@ impl Coordinator {
             let _names = self.exclusive(parent).await;
             match self.make_one(call, parent, name, &op) {
                 Err(Errno::EXIST) if call.resent => self.made_before(call, parent, name, kind, link)?,
-                Ok(attr) if link.is_none() => self.mark(call, &attr)?,
                 other => other?,
             }
         };
@@ -79,16 +78,31 @@ impl Coordinator {
     }
 
     fn make_one(&self, call: &Call, parent: FileId, name: &[u8], op: &Make) -> Result<Attr, Errno> {
-        let _as_caller = CredScope::enter(&call.cred)?;
-        match op {
+        if let Make::Dir(op) = op
+            && let Some(attr) = self.make_logged(call, Kind::Directory, (parent, name), op.mode)
+        {
+            return Ok(attr);
+        }
+        let as_caller = CredScope::enter(&call.cred)?;
+        let made = match op {
             Make::Node(op) => self.fs.mknod(parent, name, op.mode, op.rdev),
             Make::Dir(op) => self.fs.mkdir(parent, name, op.mode),
             Make::Symlink(op) => self.fs.symlink(parent, name, &op.target),
-            Make::Link(op) => {
-                let file = file_id(op.file).map_err(|_| Errno::INVAL)?;
-                self.fs.link(file, parent, name)
-            }
+            Make::Link(op) => return self.fs.link(file_id(op.file).map_err(|_| Errno::INVAL)?, parent, name),
+        };
+        drop(as_caller);
+        self.mark(call, &made?)
+    }
+
+    /// A regular file, and whether it was there before.
+    fn create_one(&self, call: &Call, parent: FileId, create: &Create) -> Result<(Attr, bool), Errno> {
+        if let Some(attr) = self.make_logged(call, Kind::File, (parent, &create.name), create.mode) {
+            return Ok((attr, false));
         }
+        let as_caller = CredScope::enter(&call.cred)?;
+        let (attr, existed) = self.fs.create(parent, &create.name, create.mode, create.flags)?;
+        drop(as_caller);
+        Ok((if existed { attr } else { self.mark(call, &attr)? }, existed))
     }
 
     /// Did the call that is now sent again make this (safety rule 9)? EEXIST when not.
@@ -118,8 +132,8 @@ impl Coordinator {
     /// directory may be gone by now) there is no lease.
     fn dir_told(&self, node: NodeId, dir: FileId) -> (Vec<Option<Note>>, Option<Attr>) {
         let notes = vec![self.lease(node, dir, Subject::Names), self.lease(node, dir, Subject::Attr)];
-        match self.fs.attr(dir) {
-            Ok(attr) => (notes, Some(self.with_xattrs(dir, attr))),
+        match self.fs.dir_attr(dir) {
+            Ok(attr) => (notes, Some(attr)),
             Err(_) => (vec![None], None),
         }
     }
@@ -135,18 +149,13 @@ impl Coordinator {
         let (parent, name) = (file_id(create.parent)?, component(&create.name)?);
         let (attr, existed) = {
             let _names = self.exclusive(parent).await;
-            let created = {
-                let _as_caller = CredScope::enter(&call.cred)?;
-                self.fs.create(parent, name, create.mode, create.flags)
-            };
-            match created {
+            match self.create_one(call, parent, &create) {
                 Err(Errno::EXIST) if call.resent => {
                     (self.made_before(call, parent, name, S_IFREG, None)?, true)
                 }
                 other => {
-                    let (mut attr, existed) = other?;
+                    let (attr, existed) = other?;
                     if !existed {
-                        attr = self.mark(call, &attr)?;
                         self.register(call, create.handle, file_id(attr.file)?)?;
                     }
                     (attr, existed)

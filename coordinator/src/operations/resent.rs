@@ -37,7 +37,14 @@ impl Call {
 
     /// Did this call make the file?
     pub(crate) fn has_made(&self, found: &Attr) -> bool {
-        self.resent && found.btime.is_some_and(|birth| found.atime == Some(marked(birth, self.mark_ns)))
+        self.resent && found.atime.is_some_and(|atime| atime.ns % NS_PER_MS == self.mark_ns)
+    }
+
+    /// The access time of what this call makes out of a spare, whose birth is some time ago.
+    pub(crate) fn mark_now(&self) -> Time {
+        // The kernel's own times are never earlier than this clock.
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
+        marked(Time { s: now.tv_sec, ns: u32::try_from(now.tv_nsec).unwrap_or(0) }, self.mark_ns)
     }
 
     /// Before an operation that gives something else when it is done twice. `not_done`: something tells that it was not.

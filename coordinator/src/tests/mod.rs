@@ -5,6 +5,7 @@ mod grace;
 mod grants;
 mod handover;
 mod holes;
+mod intents;
 mod names;
 mod node;
 mod resent;

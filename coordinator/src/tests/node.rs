@@ -39,6 +39,8 @@ pub(crate) struct Node {
     pub(crate) answers: AtomicBool,
     /// Does it answer recalls, if it answers at all?
     pub(crate) returns: AtomicBool,
+    /// What its next Hello says.
+    pub(crate) replays_intents: AtomicBool,
 }
 
 struct Line(Mutex<mpsc::Sender<Option<ServerMessage>>>);
@@ -69,6 +71,7 @@ impl Node {
             changed: Condvar::new(),
             answers: AtomicBool::new(true),
             returns: AtomicBool::new(true),
+            replays_intents: AtomicBool::new(true),
         });
         node.plug(session, last_epoch);
         node
@@ -83,6 +86,7 @@ impl Node {
             volume: "vol".to_owned(),
             session: session.to_vec().into(),
             last_epoch,
+            replays_intents: self.replays_intents.load(Ordering::SeqCst),
         };
         self.seen.lock().welcome = None;
         let found = self.coordinator.connect(self.id, &hello, Arc::new(Line(Mutex::new(tx)))).unwrap();

@@ -107,16 +107,18 @@ impl Rig {
         }
     }
 
-    /// Starts the next coordinator. A former one of this process may take a moment to let go of the device.
+    /// Starts the next coordinator.
     pub(crate) fn start(&mut self) {
         self.epoch += 1;
+        self.coordinator = Some(Coordinator::start(self.mount(), self.options()).unwrap());
+    }
+
+    /// The file system without a coordinator. A former one of this process may take a moment to let go of the device.
+    pub(crate) fn mount(&self) -> HiddenFs {
         let deadline = Instant::now() + WAIT;
         loop {
             match HiddenFs::mount(&self.device, self.kind, false) {
-                Ok(fs) => {
-                    self.coordinator = Some(Coordinator::start(fs, self.options()).unwrap());
-                    return;
-                }
+                Ok(fs) => return fs,
                 Err(MountError::InUseHere { .. }) if Instant::now() < deadline => {
                     std::thread::yield_now();
                 }

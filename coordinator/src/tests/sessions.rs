@@ -73,6 +73,7 @@ fn hello_must_fit() {
             volume: "vol".to_owned(),
             session: vec![1; 16].into(),
             last_epoch: 0,
+            replays_intents: true,
         };
         for bad in [
             Hello { protocol_version: 99, ..good.clone() },

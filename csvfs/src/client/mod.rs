@@ -476,7 +476,7 @@ impl VolumeClient {
     }
 
     /// Makes a call that changes a file's data. Nothing of it can be lost before it is answered, since the next coordinator
-    /// is asked again; and another node's coordinator makes the whole file durable before it answers (`durable.rs` there).
+    /// is asked again; and another node's coordinator has the whole file on the LUN before it answers (`durable.rs` there).
     ///
     /// # Errors
     /// As [`Channel::call`].
@@ -489,7 +489,9 @@ impl VolumeClient {
         let (begun, file) = (inode.io.lock().at_coordinator.begin(), inode.clone());
         // This runs before the next Welcome can say that unsynced data was lost.
         let note = Box::new(move |reply: &proto::Reply, by: Answerer| {
-            let unsynced = &mut file.io.lock().at_coordinator;
+            let io = &mut *file.io.lock();
+            io.logged.note(reply.logged);
+            let unsynced = &mut io.at_coordinator;
             if by.is_remote && reply.errno == 0 { unsynced.done(begun) } else { unsynced.made(by.epoch) }
         });
         self.chan.call_with(caller, op, Some(note), self.op_timeout)

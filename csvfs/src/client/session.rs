@@ -65,6 +65,9 @@ impl VolumeClient {
         if welcome.unsynced_lost {
             self.unsynced_lost(epoch);
         }
+        if let Some(kept) = welcome.log_kept {
+            self.log_kept(epoch, kept);
+        }
         if resumed {
             self.renew_lease(hello_ms);
             self.chan.open(true);

@@ -166,6 +166,11 @@ impl VolumeClient {
         });
     }
 
+    /// The coordinator of `epoch` has found so much of the intent logs of former ones. A LUN that lost its cache has less than was answered.
+    pub(crate) fn log_kept(&self, epoch: Epoch, kept: proto::LogPosition) {
+        self.note_lost(|io| io.logged.is_lost(epoch, kept));
+    }
+
     /// A flush of the LUN's cache failed: whatever was in it may be lost, of every file, and a later flush
     /// would not say so.
     pub(crate) fn device_lost(&self) {
@@ -208,7 +213,8 @@ impl VolumeClient {
 
     /// May there be data of the file that a flush of the LUN by this node does not make durable?
     fn has_data_elsewhere(&self, io: &FileIo) -> bool {
-        let held = io.cache.covers(ByteRange::new(0, io.known_size), Access::Write);
+        // Nothing is held of a file that seems to be empty: others may have written it, and its name may be in the intent log.
+        let held = io.known_size > 0 && io.cache.covers(ByteRange::new(0, io.known_size), Access::Write);
         io.at_coordinator.any() || !held || !self.lease_alive()
     }
 

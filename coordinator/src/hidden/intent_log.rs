@@ -1,0 +1,328 @@
+//! The intent log, `/.csvfs/intents`: while other nodes make many files, each change costs one write to the LUN instead of a
+//! commit of the journal. The next coordinator does again what the journal has missed (decision 056).
+//!
+//! ```text
+//!        BURST_MIN files in a period                     a period with fewer
+//! idle ──────────────────────────────> burst ──────────────────────────────────────> idle
+//!                                      │   ^          (checkpoint; spares are removed)
+//!                                      └───┘ checkpoint: each period; no spare or no room left; another change of a young file
+//! ```
+//!
+//! Only three changes are logged: a spare gets a name, and a *young* file is written or gets other attributes. A file is young from its
+//! name until the next checkpoint, which writes its data, commits the journal and so empties the log. A replay is right because:
+//!
+//! * Whatever else changes a young file, lends it or syncs it has a checkpoint made first ([`HiddenFs::leave_log`]), so a replay
+//!   overwrites nothing newer.
+//! * A name is logged only while the journal has all that it may rest on ([`NameChanges`]), so a replay finds its place as it was.
+//! * A name is given again only to what still is a spare, so a replay undoes no later rename or removal.
+//! * The attribute that names the valid batches changes in the journal, ahead of all that follows a checkpoint.
+
+use super::attr::{file_type, set_attr_of};
+use super::data::pwrite_full;
+use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Named, Nonce};
+use super::spares::{Kind, Spare, Spares};
+use super::{HiddenFs, Result};
+use bytes::Bytes;
+use csv_lun::sys;
+use csv_proto::{Attr, LogPosition, SetAttr};
+use csv_types::{ByteRange, Epoch, FileId};
+use parking_lot::Mutex;
+use rustix::fs::FileType;
+use rustix::io::Errno;
+use std::collections::HashSet;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A larger write would be written twice for little gain, in bytes.
+const WRITE_BYTES_MAX: usize = 64 << 10;
+/// So many new files and directories in one period are a burst. A single file, as the image of a machine, is made where the file system wants it.
+pub(crate) const BURST_MIN: u32 = 8;
+/// With less room than this no spares are made, so that users get the last of it.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+const FREE_INODES_MIN: u64 = 4096;
+
+/// See the module. Locks are taken in the order of the fields.
+#[derive(Debug, Default)]
+pub(super) struct IntentLog {
+    /// One batch is written at a time; the changes that come meanwhile share the next one.
+    writing: Mutex<()>,
+    /// It is held from a change until its intent is queued, so that intents are in the order of their changes.
+    state: Mutex<State>,
+    /// These have a lock of their own, since a checkpoint holds the other one while it waits for the LUN.
+    young: Mutex<HashSet<FileId>>,
+    pub(super) names: NameChanges,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// New files and directories in this period.
+    asked: u32,
+    burst: Option<(Log, Spares)>,
+    /// Where the last burst has ended.
+    ended_at: LogPosition,
+}
+
+#[derive(Debug)]
+struct Log {
+    fd: Arc<OwnedFd>,
+    /// Behind the last intent that was queued.
+    position: LogPosition,
+    /// `None` after a write or a checkpoint that failed: nothing is logged until a checkpoint succeeds.
+    nonce: Option<Nonce>,
+    /// Where the next batch begins, in bytes.
+    end: u64,
+    /// Each of these has a call that is about to write it.
+    queued: Vec<Intent>,
+}
+
+impl Log {
+    fn queue(&mut self, intent: Intent) {
+        self.queued.push(intent);
+        self.position.count += 1;
+    }
+}
+
+/// Tells whether the journal has all that a logged name may rest on: new directories, their permissions, and names that were freed.
+#[derive(Debug, Default)]
+pub(super) struct NameChanges {
+    begun: AtomicU64,
+    ended: AtomicU64,
+    committed: AtomicU64,
+}
+
+impl NameChanges {
+    /// Makes such a change.
+    pub(super) fn change<T>(&self, change: impl FnOnce() -> T) -> T {
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        let done = change();
+        self.ended.fetch_add(1, Ordering::SeqCst);
+        done
+    }
+
+    /// Commits the journal by `commit`. That counts only if no change was under way when it began.
+    pub(super) fn commit(&self, commit: impl FnOnce() -> Result<()>) -> Result<()> {
+        let ended = self.ended.load(Ordering::SeqCst);
+        let is_quiet = self.begun.load(Ordering::SeqCst) == ended;
+        commit()?;
+        if is_quiet {
+            self.committed.fetch_max(ended, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    fn are_committed(&self) -> bool {
+        self.committed.load(Ordering::SeqCst) == self.begun.load(Ordering::SeqCst)
+    }
+}
+
+impl HiddenFs {
+    /// Makes a file or directory out of a spare, with the lock of `dir` held. `attr` has its mode, owner and times.
+    /// With `None` nothing has happened: the caller makes it the usual way, which also tells what is wrong.
+    pub(crate) fn make_logged(
+        &self,
+        epoch: Epoch,
+        kind: Kind,
+        (dir, name): (FileId, &[u8]),
+        attr: &SetAttr,
+    ) -> Option<Attr> {
+        let state = &mut *self.intents.state.lock();
+        state.asked = state.asked.saturating_add(1);
+        if state.asked == BURST_MIN && state.burst.is_none() {
+            let begun = self.begin_burst(LogPosition { epoch: epoch.0, ..state.ended_at });
+            state.burst =
+                begun.inspect_err(|error| tracing::debug!(%error, "the intent log is not used")).ok();
+        }
+        let (log, spares) = state.burst.as_mut().filter(|(log, _)| log.nonce.is_some())?;
+        if self.is_hidden(dir, name) || !self.intents.names.are_committed() {
+            return None;
+        }
+        let dir_fd = spares.fit(self, dir)?;
+        if spares.next(kind).is_none() && self.has_room() {
+            spares.fill(self, kind, || self.checkpoint_log(log)).ok()?;
+        }
+        let Spare { number, file } = spares.next(kind)?;
+        let fd = self.any_fd(file).ok()?;
+        let named = Named { spare: number, dir: dir.into(), name: Bytes::copy_from_slice(name) };
+        // It is young before anybody can find it.
+        self.intents.young.lock().extend((kind == Kind::File).then_some(file));
+        spares.name(&fd, attr, &dir_fd, &named).ok()?;
+        spares.used(kind);
+        let made = self.attr_of(&fd, file).ok()?;
+        log.queue(Intent { named: Some(named), ..intent(&made) });
+        Some(made)
+    }
+
+    /// As [`HiddenFs::write`], if the file is young. With false the caller has to write.
+    pub(crate) fn write_logged(&self, file: FileId, offset: u64, data: &Bytes) -> bool {
+        data.len() <= WRITE_BYTES_MAX
+            && self.change_young(file, |fd| {
+                self.journaled.lock().remove(&file);
+                pwrite_full(fd, data, offset)?;
+                Ok(Intent { offset, data: data.clone(), ..intent(&self.attr_of(fd, file)?) })
+            })
+    }
+
+    /// As [`HiddenFs::setattr`], if the file is young. With false the caller has to set them.
+    pub(crate) fn setattr_logged(&self, file: FileId, set: &SetAttr) -> bool {
+        self.change_young(file, |fd| {
+            set_attr_of(fd, set)?;
+            Ok(intent(&self.attr_of(fd, file)?))
+        })
+    }
+
+    /// Puts every logged change on the LUN, where the next coordinator finds it, and tells how far that is. The LUN's cache is not flushed.
+    ///
+    /// # Errors
+    /// See [`HiddenFs::fsync`].
+    pub(crate) fn write_intents(&self) -> Result<LogPosition> {
+        let _turn = self.intents.writing.lock();
+        let mut state = self.intents.state.lock();
+        let Some((log, _)) = &mut state.burst else { return Ok(state.ended_at) };
+        let position = log.position;
+        let Some(nonce) = log.nonce else { return self.checkpoint_log(log).map(|()| position) };
+        if log.queued.is_empty() {
+            return Ok(position);
+        }
+        let batch = intents::encode(nonce, std::mem::take(&mut log.queued));
+        let (fd, offset) = (Arc::clone(&log.fd), log.end);
+        log.end += batch.len() as u64;
+        let fits = log.end <= LOG_BYTES.into();
+        drop(state);
+        if !fits || pwrite_full(&fd, &batch, offset).is_err() {
+            self.checkpoint()?;
+        }
+        Ok(position)
+    }
+
+    /// Changes the attributes of what is open as `fd`, in a way that is not logged.
+    pub(super) fn change_attr(
+        &self,
+        file: FileId,
+        fd: &OwnedFd,
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        self.leave_log(file)?;
+        if file_type(fd)? == FileType::Directory { self.intents.names.change(change) } else { change() }
+    }
+
+    /// To be called before a file is changed, lent or synced in any way that is not logged.
+    pub(super) fn leave_log(&self, file: FileId) -> Result<()> {
+        if self.is_young(file) { self.checkpoint() } else { Ok(()) }
+    }
+
+    /// Makes every logged change durable without the log.
+    pub(super) fn checkpoint(&self) -> Result<()> {
+        match &mut self.intents.state.lock().burst {
+            Some((log, _)) if !self.is_empty(log) => self.checkpoint_log(log),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Ends a period, which lasts about a second: makes a checkpoint, and clears up when a burst is over.
+    ///
+    /// # Errors
+    /// See [`HiddenFs::fsync`].
+    pub(crate) fn end_log_period(&self) -> Result<()> {
+        let state = &mut *self.intents.state.lock();
+        let is_over = std::mem::take(&mut state.asked) < BURST_MIN || !self.has_room();
+        let Some((log, _)) = &mut state.burst else { return Ok(()) };
+        if !self.is_empty(log) {
+            self.checkpoint_log(log)?;
+        }
+        if !is_over {
+            return Ok(());
+        }
+        Head::closed(log.position).write(&log.fd)?;
+        (state.ended_at, state.burst) = (log.position, None);
+        Spares::sweep(self)
+    }
+
+    fn begin_burst(&self, position: LogPosition) -> Result<(Log, Spares)> {
+        if self.alive.is_none() || !self.has_room() {
+            return Err(Errno::NOSPC);
+        }
+        let spares = Spares::open(self)?;
+        let (attr, _) = self.create(self.csvfs_dir, LOG_NAME, 0o600, 0)?;
+        let file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
+        self.make_written(file, ByteRange::new(0, LOG_BYTES.into()))?;
+        let mut log = Log { fd: self.direct_fd(file)?, position, nonce: None, end: 0, queued: Vec::new() };
+        self.checkpoint_log(&mut log)?;
+        Ok((log, spares))
+    }
+
+    fn checkpoint_log(&self, log: &mut Log) -> Result<()> {
+        log.nonce = None;
+        let young: Vec<FileId> = self.intents.young.lock().iter().copied().collect();
+        // All writes are begun before the first is waited for.
+        for step in [sys::WriteBack::Begin, sys::WriteBack::Finish] {
+            for file in &young {
+                match self.data_fd(*file) {
+                    Err(Errno::STALE) => {}
+                    // After any error the pages count as clean, and the log has the only copy: it stays for the next coordinator.
+                    fd => self.latch(sys::write_back(fd?, step).map_err(|_| Errno::IO))?,
+                }
+            }
+        }
+        let nonce: Nonce = rand::random();
+        Head::open(log.position, nonce).write(&log.fd)?;
+        self.commit()?;
+        self.intents.young.lock().clear();
+        (log.nonce, log.end, log.queued) = (Some(nonce), 0, Vec::new());
+        Ok(())
+    }
+
+    /// Makes a change and queues its intent, if the file is young. One that fails is left to the caller, whose try begins with a checkpoint.
+    fn change_young(&self, file: FileId, change: impl FnOnce(&OwnedFd) -> Result<Intent>) -> bool {
+        if !self.is_young(file) {
+            return false;
+        }
+        let state = &mut *self.intents.state.lock();
+        // A checkpoint may have come first.
+        let Some((log, _)) = state.burst.as_mut().filter(|_| self.is_young(file)) else { return false };
+        self.data_fd(file).and_then(|fd| change(&fd)).map(|intent| log.queue(intent)).is_ok()
+    }
+
+    fn has_room(&self) -> bool {
+        self.statfs().is_ok_and(|space| {
+            space.bavail.saturating_mul(space.frsize.into()) >= FREE_BYTES_MIN
+                && space.ffree >= FREE_INODES_MIN
+        })
+    }
+
+    fn is_young(&self, file: FileId) -> bool {
+        self.intents.young.lock().contains(&file)
+    }
+
+    fn is_empty(&self, log: &Log) -> bool {
+        log.nonce.is_some() && log.end == 0 && log.queued.is_empty() && self.intents.young.lock().is_empty()
+    }
+}
+
+/// The intent that leaves a file with these attributes.
+fn intent(attr: &Attr) -> Intent {
+    let Attr { file, mode, uid, gid, atime, mtime, .. } = *attr;
+    let (mode, uid, gid) = (Some(mode), Some(uid), Some(gid));
+    Intent {
+        after: SetAttr { file, mode, uid, gid, atime, mtime, ..SetAttr::default() },
+        ..Intent::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_commit_counts_for_the_changes_that_had_ended_before_it() {
+        let names = NameChanges::default();
+        names.change(|| names.commit(|| Ok(()))).unwrap();
+        assert!(!names.are_committed(), "the change was under way");
+        names.commit(|| names.change(|| Ok(()))).unwrap();
+        assert!(!names.are_committed(), "the change came during the commit");
+        names.commit(|| Err(Errno::IO)).unwrap_err();
+        assert!(!names.are_committed(), "the commit failed");
+        names.commit(|| Ok(())).unwrap();
+        assert!(names.are_committed());
+    }
+}

@@ -1,0 +1,165 @@
+//! Empty files and directories that are in the journal before anybody asks for them: `/.csvfs/spares/<number>`.
+//!
+//! A file that is made a second time has another id. A spare that gets its name a second time has the same one, so programs that
+//! have it open notice nothing when the intent log is replayed (decision 056).
+
+use super::attr::set_attr_of;
+use super::intents::Named;
+use super::xattr::names_of;
+use super::{HiddenFs, Result, component};
+use csv_proto::SetAttr;
+use csv_types::FileId;
+use rustix::fs::{FileType, IFlags, Mode, OFlags, RenameFlags};
+use rustix::io::Errno;
+use std::os::fd::OwnedFd;
+
+const DIR_NAME: &[u8] = b"spares";
+/// A stock is filled with so many at first, and with twice as many each time, up to the greater number.
+const FILL_MIN: usize = 8;
+const FILL_MAX: usize = 256;
+/// `FS_INDEX_FL` and `FS_INLINE_DATA_FL` say how a directory's own entries are kept; nothing inherits them.
+const NOT_INHERITED: IFlags = IFlags::from_bits_retain(0x0000_1000 | 0x1000_0000);
+
+/// What a spare is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    File,
+    Directory,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Spare {
+    pub(super) number: u64,
+    pub(super) file: FileId,
+}
+
+#[derive(Debug, Default)]
+struct Stock {
+    /// The oldest is the last.
+    spares: Vec<Spare>,
+    last_fill: usize,
+}
+
+/// The spares of one burst.
+#[derive(Debug)]
+pub(super) struct Spares {
+    dir: FileId,
+    fd: OwnedFd,
+    /// What every spare has inherited.
+    flags: IFlags,
+    /// By [`Kind`].
+    stocks: [Stock; 2],
+    /// The number of the last one. It begins at random, so that no spare which a sweep has left is in the way.
+    made: u64,
+}
+
+impl Spares {
+    /// Opens the directory of the spares, which is made if it is missing. There is no stock yet.
+    ///
+    /// # Errors
+    /// EOPNOTSUPP when spares would inherit something from it; else as mkdir.
+    pub(super) fn open(fs: &HiddenFs) -> Result<Spares> {
+        let dir = fs.internal_subdir(fs.csvfs_dir, DIR_NAME)?;
+        let fd = fs.open_dir(dir)?;
+        let flags = inherited_flags(&fd)?.ok_or(Errno::OPNOTSUPP)?;
+        Ok(Spares { dir, fd, flags, stocks: Default::default(), made: rand::random::<u32>().into() })
+    }
+
+    /// Removes all spares that lie on the volume, also those of a former coordinator. No intent may name one.
+    pub(super) fn sweep(fs: &HiddenFs) -> Result<()> {
+        let dir = match fs.lookup(fs.csvfs_dir, DIR_NAME) {
+            Err(Errno::NOENT) => return Ok(()),
+            found => csv_proto::file_id(found?.file).map_err(|_| Errno::IO)?,
+        };
+        // One page has room for many times as many as are ever made.
+        for entry in fs.readdir(dir, 0, u32::MAX)?.entries {
+            if matches!(entry.name.as_ref(), b"." | b"..") {
+                continue;
+            }
+            let attr = fs.lookup(dir, &entry.name)?;
+            let file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
+            // A release that does not know spares may have lent one to a node that knew it by a name, or made files in it.
+            let removed = if FileType::from_raw_mode(attr.mode) == FileType::Directory {
+                fs.rmdir(dir, &entry.name)
+            } else if attr.blocks > 0 {
+                fs.orphan_in(dir, &entry.name, file)
+            } else {
+                fs.unlink(dir, &entry.name)
+            };
+            if removed != Err(Errno::NOTEMPTY) {
+                removed?;
+            }
+            fs.forget(file);
+        }
+        Ok(())
+    }
+
+    /// Opens a directory if a spare is just what would be made there.
+    pub(super) fn fit(&self, fs: &HiddenFs, dir: FileId) -> Option<OwnedFd> {
+        fs.open_dir(dir).ok().filter(|fd| inherited_flags(fd) == Ok(Some(self.flags)))
+    }
+
+    /// The spare that is to be named next.
+    pub(super) fn next(&self, kind: Kind) -> Option<Spare> {
+        self.stocks[kind as usize].spares.last().copied()
+    }
+
+    /// Takes the next one out of stock, since it has a name now.
+    pub(super) fn used(&mut self, kind: Kind) {
+        self.stocks[kind as usize].spares.pop();
+    }
+
+    /// Makes new spares, and has `commit` make them durable before they are in stock.
+    pub(super) fn fill(
+        &mut self,
+        fs: &HiddenFs,
+        kind: Kind,
+        commit: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let stock = &mut self.stocks[kind as usize];
+        stock.last_fill = (2 * stock.last_fill).clamp(FILL_MIN, FILL_MAX);
+        let mut spares = Vec::new();
+        for _ in 0..stock.last_fill {
+            self.made += 1;
+            let name = self.made.to_string();
+            let attr = match kind {
+                Kind::File => fs.create(self.dir, name.as_bytes(), 0o600, OFlags::EXCL.bits())?.0,
+                Kind::Directory => fs.mkdir(self.dir, name.as_bytes(), 0o700)?,
+            };
+            spares.push(Spare {
+                number: self.made,
+                file: csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?,
+            });
+        }
+        commit()?;
+        stock.spares.extend(spares.into_iter().rev());
+        Ok(())
+    }
+
+    /// Gives a spare its attributes and then its name in `dir`, so that nobody sees it, and no crash leaves it, with root as its owner.
+    ///
+    /// # Errors
+    /// As renameat2 with `RENAME_NOREPLACE`.
+    pub(super) fn name(&self, spare: &OwnedFd, attr: &SetAttr, dir: &OwnedFd, named: &Named) -> Result<()> {
+        set_attr_of(spare, attr)?;
+        let name = component(&named.name)?;
+        rustix::fs::renameat_with(&self.fd, named.spare.to_string(), dir, &name, RenameFlags::NOREPLACE)
+    }
+
+    /// Is that file still a spare? If not, its name has reached the journal, and others may have changed it since.
+    pub(super) fn has(&self, fs: &HiddenFs, spare: Spare) -> Result<bool> {
+        match fs.lookup(self.dir, spare.number.to_string().as_bytes()) {
+            Err(Errno::NOENT) => Ok(false),
+            found => Ok(found?.file == Some(spare.file.into())),
+        }
+    }
+}
+
+/// The inode flags that a directory passes on. `None` when it may pass on more: its group, an ACL or a label.
+fn inherited_flags(dir: &OwnedFd) -> Result<Option<IFlags>> {
+    let has_xattrs = !names_of(dir, true)?.is_empty();
+    if has_xattrs || Mode::from_raw_mode(rustix::fs::fstat(dir)?.st_mode).contains(Mode::SGID) {
+        return Ok(None);
+    }
+    Ok(Some(rustix::fs::ioctl_getflags(dir)?.difference(NOT_INHERITED)))
+}
