@@ -480,3 +480,21 @@ fn a_burst_of_new_files_outlives_the_power_cut() -> anyhow::Result<()> {
     ensure!(count == found, "{found} files are whole, and their writer says: {count}");
     lab.finish()
 }
+
+/// A planned move writes back what went through the coordinator, so a later power cut loses nothing of it, and nobody is told so.
+#[test]
+fn what_a_move_has_written_back_is_not_reported_lost_at_the_next_power_cut() -> anyhow::Result<()> {
+    let lab = Lab::up_with("moved", "ext4", &["--size", "512M"])?;
+    let mut writer = NodeAgent::start(&lab, "n2", MOUNT)?;
+    let open = Op::Open { slot: 1, name: "log".to_owned(), how: How { create: true, ..How::default() } };
+    lab.sh("n2", &format!("echo line > {MOUNT}/log"))?;
+    ensure!(!matches!(writer.call(&open)?, Reply::Failed { .. }), "the file cannot be opened");
+    lab.move_volume("n1")?;
+    lab.lab("crash", &["n1"])?;
+    let synced = writer.call(&Op::Sync { slot: 1 })?;
+    ensure!(!matches!(synced, Reply::Failed { .. }), "fsync says {synced:?}");
+    ensure!(lab.sh("n3", &format!("cat {MOUNT}/log"))?.trim() == "line", "the line is gone");
+    drop(writer);
+    lab.lab("restart", &["n1"])?;
+    lab.finish()
+}

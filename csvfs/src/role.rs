@@ -364,6 +364,9 @@ impl App {
         self.client.set_coordinator(false);
         local.end();
         self.client.chan.unlinked();
+        if synced == Some(Ok(())) {
+            self.client.written_back(epoch);
+        }
         self.unmount(coordinator);
         let marked = match self.client.modes.lun().filter(|_| synced == Some(Ok(()))) {
             Some(lun) => csv_lun::label::mark_unused(&lun, epoch),

@@ -183,7 +183,7 @@ impl Unsynced {
         self.synced = self.synced.max(begun);
     }
 
-    /// Everything that is not durable is lost, and nothing is left to sync.
+    /// Nothing is left to sync: it is all lost, or was written back by others.
     pub(crate) fn forget(&mut self) {
         self.synced = self.made;
     }

@@ -59,6 +59,10 @@ impl VolumeClient {
         }
         let epoch = Epoch(welcome.epoch);
         let first = self.chan.epoch() == Epoch::default();
+        if !welcome.unsynced_lost {
+            // The Welcome speaks of the last ownership only, which need not be the last one that this node has known.
+            self.written_back(Epoch(welcome.epoch.saturating_sub(1)));
+        }
         self.chan.linked(link, epoch);
         self.tell_left(resumed);
         self.smb_session(String::from_utf8_lossy(&welcome.smb_token).into_owned());

@@ -166,6 +166,20 @@ impl VolumeClient {
         });
     }
 
+    /// The coordinator of `epoch` has written back all that went through it, so no later power cut can lose that.
+    pub(crate) fn written_back(&self, epoch: Epoch) {
+        if self.chan.epoch() != epoch {
+            return;
+        }
+        for inode in self.inodes.all() {
+            let mut io = inode.io.lock();
+            // A size that was given back may not have arrived; it is told to the next coordinator.
+            if !io.size_left {
+                io.at_coordinator.forget();
+            }
+        }
+    }
+
     /// The coordinator of `epoch` has found so much of the intent logs of former ones. A LUN that lost its cache has less than was answered.
     pub(crate) fn log_kept(&self, epoch: Epoch, kept: proto::LogPosition) {
         self.note_lost(|io| io.logged.is_lost(epoch, kept));
