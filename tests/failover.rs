@@ -437,8 +437,8 @@ fn appends_under_way_outlive_the_power_cut() -> anyhow::Result<()> {
     lab.finish()
 }
 
-/// A program on a data server makes many small files and never syncs. The coordinator loses its power with some of them in
-/// its intent log only; the program notices nothing, and all are there.
+/// A program on a data server makes many small files and never syncs. The coordinator loses its power with
+/// some of them in its intent log only; the program notices nothing, and all are there.
 #[test]
 fn a_burst_of_new_files_outlives_the_power_cut() -> anyhow::Result<()> {
     /// A cut just behind a checkpoint leaves nothing to replay, and is tried again.
@@ -481,7 +481,8 @@ fn a_burst_of_new_files_outlives_the_power_cut() -> anyhow::Result<()> {
     lab.finish()
 }
 
-/// A planned move writes back what went through the coordinator, so a later power cut loses nothing of it, and nobody is told so.
+/// A planned move writes back what went through the coordinator, so a later power cut loses nothing of it,
+/// and nobody is told so.
 #[test]
 fn what_a_move_has_written_back_is_not_reported_lost_at_the_next_power_cut() -> anyhow::Result<()> {
     let lab = Lab::up_with("moved", "ext4", &["--size", "512M"])?;

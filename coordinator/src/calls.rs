@@ -62,7 +62,7 @@ pub(crate) struct Answer {
     pub(crate) dir: Option<csv_proto::Attr>,
     /// What the node may cache of it, if all of this still stands when the reply leaves.
     pub(crate) leases: Vec<Note>,
-    /// Up to here the intent log has to be kept, for the call's change to be.
+    /// The call's change is lost unless the intent log is kept up to here.
     pub(crate) logged: Option<LogPosition>,
 }
 

@@ -35,7 +35,7 @@ pub struct Coordinator {
     pub(crate) roster: Mutex<crate::roster::Roster>,
     pub(crate) group_commit: GroupCommit<AfterCommit>,
     /// What former coordinators have logged up to here is in the file system.
-    pub(crate) log_kept: csv_proto::LogPosition,
+    pub(crate) log_kept: Option<csv_proto::LogPosition>,
     pub(crate) started: Instant,
     /// Who is in the cluster now.
     pub(crate) nodes: RwLock<Vec<(NodeId, String)>>,

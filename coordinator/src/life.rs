@@ -53,7 +53,8 @@ impl Coordinator {
     /// # Errors
     /// See [`StartError`].
     pub fn start(fs: HiddenFs, options: Options) -> Result<Arc<Coordinator>, StartError> {
-        let replayed = if options.read_only { Ok(Replayed::default()) } else { fs.replay_intents() };
+        let replayed =
+            if options.read_only { Ok(Replayed::default()) } else { fs.replay_intents(options.epoch) };
         let replayed =
             replayed.map_err(|errno| StartError::Intents { volume: options.volume_name.clone(), errno })?;
         let pool = Pool::new("csv-coord", options.limits.threads_max).map_err(StartError::Threads)?;

@@ -177,7 +177,7 @@ impl Coordinator {
             order: Some(core.mode_order(node)),
             unsynced_lost: self.options.unsynced_lost,
             fences_first: self.options.has_reservations,
-            log_kept: Some(self.log_kept),
+            log_kept: self.log_kept,
         }
     }
 

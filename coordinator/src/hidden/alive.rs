@@ -5,7 +5,7 @@
 //! The owner learns by it, too, that its file system still takes writes: one that has shut down or became
 //! read-only, and one that lost data at a flush, says so.
 
-use super::{HiddenFs, Result};
+use super::{HiddenFs, Result, id_in};
 use csv_lun::AlignedBuf;
 use csv_lun::label::{ALIVE_BYTES, parse_sign};
 use csv_types::{ByteRange, FileId, LifeSign, LunOffset};
@@ -33,7 +33,7 @@ impl HiddenFs {
     /// ENOSPC on a full volume that never had one; EIO.
     pub(super) fn prepare_alive(&self) -> Result<Alive> {
         let (attr, _) = self.create(self.csvfs_dir, NAME, 0o600, 0)?;
-        let file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
+        let file = id_in(attr.file)?;
         let block = ByteRange::new(0, ALIVE_BYTES as u64);
         let at = match self.place_of(file, block) {
             Some(at) => at,

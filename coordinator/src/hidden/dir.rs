@@ -4,7 +4,7 @@
 use super::{HiddenFs, INTERNAL_NAME, Result};
 use csv_proto::{DirEntry, DirPage};
 use csv_types::FileId;
-use rustix::fs::{Mode, OFlags, RawDir, SeekFrom};
+use rustix::fs::{RawDir, SeekFrom};
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
 
@@ -34,10 +34,7 @@ impl HiddenFs {
     }
 
     fn read_page(&self, dir: FileId, cookie: u64, max_bytes: u32, hide: bool) -> Result<DirPage> {
-        // By path first: opening a FIFO or a device by its id would have effects.
-        let path = self.open_path(dir)?;
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let fd = rustix::fs::openat(&path, c".", flags, Mode::empty())?;
+        let fd = self.open_dir(dir)?;
         if cookie != 0 {
             rustix::fs::seek(&fd, SeekFrom::Start(cookie))?;
         }

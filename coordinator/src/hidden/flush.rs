@@ -6,7 +6,7 @@
 use super::{HiddenFs, JOURNALED_MAX, Result, errno, is_device_error};
 use csv_lun::sys;
 use csv_types::FileId;
-use rustix::fs::{Advice, Mode, OFlags};
+use rustix::fs::Advice;
 use rustix::io::Errno;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,10 +31,7 @@ impl HiddenFs {
     /// # Errors
     /// See `fsync`; ENOTDIR.
     pub fn fsync_dir(&self, dir: FileId) -> Result<()> {
-        let path = self.open_path(dir)?;
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let fd = rustix::fs::openat(&path, c".", flags, Mode::empty())?;
-        self.latch(rustix::fs::fsync(&fd))
+        self.latch(rustix::fs::fsync(self.open_dir(dir)?))
     }
 
     /// Makes durable what was written around the page cache: flushes the cache of the LUN.

@@ -1,27 +1,32 @@
-//! The intent log, `/.csvfs/intents`: while other nodes make many files, each change costs one write to the LUN instead of a
-//! commit of the journal. The next coordinator does again what the journal has missed (decision 056).
+//! The intent log, `/.csvfs/intents`: while other nodes make many files, each change costs one write
+//! to the LUN instead of a commit of the journal. The next coordinator does again what the journal
+//! has missed (decision 056).
 //!
 //! ```text
-//!        BURST_MIN files in a period                     a period with fewer
-//! idle ──────────────────────────────> burst ──────────────────────────────────────> idle
-//!                                      │   ^          (checkpoint; spares are removed)
-//!                                      └───┘ checkpoint: each period; no spare or no room left; another change of a young file
+//!       BURST_MIN files in a period           a period with fewer
+//! idle ─────────────────────────────> burst ───────────────────────────────────> idle
+//!                                     │   ^   (checkpoint; spares are removed)
+//!                                     └───┘
+//!           checkpoint: each period; no spare or no room left; another change of a young file
 //! ```
 //!
-//! Only three changes are logged: a spare gets a name, and a *young* file is written or gets other attributes. A file is young from its
-//! name until the next checkpoint, which writes its data, commits the journal and so empties the log. A replay is right because:
+//! Only three changes are logged: a spare gets a name, and a *young* file is written or gets other
+//! attributes. A file is young from its name until the next checkpoint, which writes its data, commits the
+//! journal and so empties the log. A replay is right because:
 //!
-//! * Whatever else changes a young file, lends it or syncs it has a checkpoint made first ([`HiddenFs::leave_log`]), so a replay
-//!   overwrites nothing newer.
-//! * A name is logged only while the journal has all that it may rest on ([`NameChanges`]), so a replay finds its place as it was.
+//! * Whatever else changes a young file, lends it or syncs it has a checkpoint made first
+//!   ([`HiddenFs::leave_log`]), so a replay overwrites nothing newer.
+//! * A name is logged only while the journal has all that it may rest on ([`NameChanges`]), so a replay finds
+//!   its place as it was.
 //! * A name is given again only to what still is a spare, so a replay undoes no later rename or removal.
-//! * The attribute that names the valid batches changes in the journal, ahead of all that follows a checkpoint.
+//! * The attribute that names the valid batches changes in the journal, ahead of all
+//!   that follows a checkpoint.
 
 use super::attr::{file_type, set_attr_of};
 use super::data::pwrite_full;
 use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Named, Nonce};
 use super::spares::{Kind, Spare, Spares};
-use super::{HiddenFs, Result};
+use super::{HiddenFs, Result, id_in};
 use bytes::Bytes;
 use csv_lun::sys;
 use csv_proto::{Attr, LogPosition, SetAttr};
@@ -36,7 +41,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A larger write would be written twice for little gain, in bytes.
 const WRITE_BYTES_MAX: usize = 64 << 10;
-/// So many new files and directories in one period are a burst. A single file, as the image of a machine, is made where the file system wants it.
+/// So many new files and directories in one period are a burst. A single file, as the image of a machine, is
+/// made where the file system wants it.
 pub(crate) const BURST_MIN: u32 = 8;
 /// With less room than this no spares are made, so that users get the last of it.
 const FREE_BYTES_MIN: u64 = 64 << 20;
@@ -47,9 +53,11 @@ const FREE_INODES_MIN: u64 = 4096;
 pub(super) struct IntentLog {
     /// One batch is written at a time; the changes that come meanwhile share the next one.
     writing: Mutex<()>,
-    /// It is held from a change until its intent is queued, so that intents are in the order of their changes.
+    /// This lock is held from a change until its intent is queued, so that intents are in the
+    /// order of their changes.
     state: Mutex<State>,
-    /// These have a lock of their own, since a checkpoint holds the other one while it waits for the LUN.
+    /// Young files have a lock of their own, since a checkpoint holds the other one while it
+    /// waits for the LUN.
     young: Mutex<HashSet<FileId>>,
     pub(super) names: NameChanges,
 }
@@ -72,7 +80,7 @@ struct Log {
     nonce: Option<Nonce>,
     /// Where the next batch begins, in bytes.
     end: u64,
-    /// Each of these has a call that is about to write it.
+    /// The calls that have queued these intents are about to write them.
     queued: Vec<Intent>,
 }
 
@@ -83,7 +91,8 @@ impl Log {
     }
 }
 
-/// Tells whether the journal has all that a logged name may rest on: new directories, their permissions, and names that were freed.
+/// Tells whether the journal has all that a logged name may rest on: new directories, their permissions, and
+/// names that were freed.
 #[derive(Debug, Default)]
 pub(super) struct NameChanges {
     begun: AtomicU64,
@@ -117,8 +126,9 @@ impl NameChanges {
 }
 
 impl HiddenFs {
-    /// Makes a file or directory out of a spare, with the lock of `dir` held. `attr` has its mode, owner and times.
-    /// With `None` nothing has happened: the caller makes it the usual way, which also tells what is wrong.
+    /// Makes a file or directory out of a spare, with the lock of `dir` held. `attr` has its mode,
+    /// owner and times. With `None` nothing has happened: the caller makes it the usual way, which
+    /// also tells what is wrong.
     pub(crate) fn make_logged(
         &self,
         epoch: Epoch,
@@ -144,7 +154,7 @@ impl HiddenFs {
         let Spare { number, file } = spares.next(kind)?;
         let fd = self.any_fd(file).ok()?;
         let named = Named { spare: number, dir: dir.into(), name: Bytes::copy_from_slice(name) };
-        // It is young before anybody can find it.
+        // The file has to be young before anybody can find it.
         self.intents.young.lock().extend((kind == Kind::File).then_some(file));
         spares.name(&fd, attr, &dir_fd, &named).ok()?;
         spares.used(kind);
@@ -171,7 +181,8 @@ impl HiddenFs {
         })
     }
 
-    /// Puts every logged change on the LUN, where the next coordinator finds it, and tells how far that is. The LUN's cache is not flushed.
+    /// Puts every logged change on the LUN, where the next coordinator finds it, and tells how far that is.
+    /// The LUN's cache is not flushed.
     ///
     /// # Errors
     /// See [`HiddenFs::fsync`].
@@ -244,7 +255,7 @@ impl HiddenFs {
         }
         let spares = Spares::open(self)?;
         let (attr, _) = self.create(self.csvfs_dir, LOG_NAME, 0o600, 0)?;
-        let file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
+        let file = id_in(attr.file)?;
         self.make_written(file, ByteRange::new(0, LOG_BYTES.into()))?;
         let mut log = Log { fd: self.direct_fd(file)?, position, nonce: None, end: 0, queued: Vec::new() };
         self.checkpoint_log(&mut log)?;
@@ -259,7 +270,8 @@ impl HiddenFs {
             for file in &young {
                 match self.data_fd(*file) {
                     Err(Errno::STALE) => {}
-                    // After any error the pages count as clean, and the log has the only copy: it stays for the next coordinator.
+                    // After any error the pages count as clean, and the log has the only copy: it stays
+                    // for the next coordinator.
                     fd => self.latch(sys::write_back(fd?, step).map_err(|_| Errno::IO))?,
                 }
             }
@@ -272,7 +284,8 @@ impl HiddenFs {
         Ok(())
     }
 
-    /// Makes a change and queues its intent, if the file is young. One that fails is left to the caller, whose try begins with a checkpoint.
+    /// Makes a change and queues its intent, if the file is young. One that fails is left to the caller,
+    /// whose try begins with a checkpoint.
     fn change_young(&self, file: FileId, change: impl FnOnce(&OwnedFd) -> Result<Intent>) -> bool {
         if !self.is_young(file) {
             return false;

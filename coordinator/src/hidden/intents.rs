@@ -1,15 +1,17 @@
 //! What the intent log holds, byte by byte (decision 056).
 //!
-//! The log is a row of batches. Each begins on a block of 4,096 bytes, so that no write touches what was acknowledged before:
+//! The log is a row of batches. Each begins on a block of 4,096 bytes, so that no write touches
+//! what was acknowledged before:
 //!
 //! ```text
 //! 0         16        20        24
 //! | nonce   | length  | CRC-32  | `Batch` as protobuf, `length` bytes | zeros up to the next block
 //! ```
 //!
-//! Numbers are little endian. The row ends in front of the first block that is not such a batch. The nonce is drawn anew
-//! at each checkpoint. It is random because older batches hold users' data, which could else pose as a later batch.
-//! The one that counts stands in the attribute `trusted.csv.intents` of the log's file, in a [`Head`] as protobuf.
+//! Numbers are little endian. The row ends in front of the first block that is not such a batch. The nonce is
+//! drawn anew at each checkpoint. It is random because older batches hold users' data, which could else pose
+//! as a later batch. The one that counts stands in the attribute `trusted.csv.intents` of the log's file, in
+//! a [`Head`] as protobuf.
 
 use super::Result;
 use super::data::DIRECT_ALIGN;
@@ -36,7 +38,7 @@ pub(super) struct Head {
     /// Everything up to here is in the file system; the first batch goes on behind it.
     #[prost(message, required, tag = "1")]
     pub(super) committed: LogPosition,
-    /// It is empty when no batch counts.
+    /// The nonce is empty when no batch counts.
     #[prost(bytes = "vec", tag = "2")]
     nonce: Vec<u8>,
 }
@@ -54,12 +56,12 @@ impl Head {
         self.nonce.as_slice().try_into().ok()
     }
 
-    /// The head of the log that is open as `fd`; a closed one if it never had any.
-    pub(super) fn read(fd: &OwnedFd) -> Result<Head> {
+    /// The head of the log that is open as `fd`, if it has one.
+    pub(super) fn read(fd: &OwnedFd) -> Result<Option<Head>> {
         let mut value = [0; HEAD_BYTES_MAX];
         match rustix::fs::fgetxattr(fd, HEAD_NAME, &mut value[..]) {
-            Err(Errno::NODATA) => Ok(Head::default()),
-            len => Head::decode(&value[..len?]).map_err(|_| Errno::IO),
+            Err(Errno::NODATA) => Ok(None),
+            len => Head::decode(&value[..len?]).map(Some).map_err(|_| Errno::IO),
         }
     }
 
@@ -68,7 +70,8 @@ impl Head {
     }
 }
 
-/// One change of a file or directory. Doing all of them again, in order, leads to the same end from every state in between.
+/// One change of a file or directory. Doing all of them again, in order, leads to the same end from
+/// every state in between.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Intent {
     /// The file, with its mode, owner and times after the change.

@@ -10,7 +10,8 @@
 //! * `/.csvfs` is invisible to the ordinary operations: lookup and removal say ENOENT, creation says EPERM,
 //!   readdir skips it. Only the `internal_*` variants see it.
 //! * Extended attributes `trusted.csv.*` are ours: hidden, and refused with EPERM.
-//! * Whatever changes, lends or syncs a regular file calls `leave_log` first, unless it is logged itself (`intent_log.rs`).
+//! * Whatever changes, lends or syncs a regular file calls `leave_log` first, unless it
+//!   is logged itself (`intent_log.rs`).
 //! * After the first EIO of a flush every later flush says EIO ([`HiddenFs::fsync`]): the kernel reports a lost
 //!   page once and then forgets it.
 //!
@@ -263,6 +264,11 @@ fn or_by_path<T>(outcome: Result<T>, fd: &OwnedFd, by_path: impl FnOnce(String) 
         Err(Errno::BADF) => by_path(proc_path(fd)),
         other => other,
     }
+}
+
+/// The id in attributes or records of our own, which always have one.
+fn id_in(file: Option<csv_proto::FileId>) -> Result<FileId> {
+    csv_proto::file_id(file).map_err(|_| Errno::IO)
 }
 
 /// A single path component for a system call.

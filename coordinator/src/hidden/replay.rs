@@ -4,16 +4,17 @@ use super::attr::set_attr_of;
 use super::data::DIRECT_ALIGN;
 use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Nonce};
 use super::spares::{Spare, Spares};
-use super::{HiddenFs, Result};
+use super::{HiddenFs, Result, id_in};
+use csv_lun::sys;
 use csv_proto::LogPosition;
-use csv_types::FileId;
+use csv_types::{Epoch, FileId};
 use rustix::io::Errno;
 
 /// What a replay has come to.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Replayed {
-    /// All that former coordinators have logged up to here is in the file system.
-    pub(crate) kept: LogPosition,
+    /// All that former coordinators have logged up to here is in the file system. `None` when nothing tells.
+    pub(crate) kept: Option<LogPosition>,
     /// So many intents were found in the log.
     pub(crate) found: usize,
     pub(crate) loss: Option<Loss>,
@@ -30,44 +31,58 @@ pub(crate) enum Loss {
 }
 
 impl HiddenFs {
-    /// Replays the log and removes the spares. It comes before any other change and before the first sign of life; when it is
-    /// cut short, the next one begins anew.
+    /// Replays the log and removes the spares, for the coordinator of `epoch`. That has to come
+    /// before any other change and before the first sign of life. A replay that is cut short is begun
+    /// anew by the next coordinator.
     ///
     /// # Errors
-    /// The journal cannot be written; the log stays for the next coordinator then. Damage to the log or to one of its files is a
-    /// [`Loss`] instead, which must not keep the whole volume offline.
-    pub(crate) fn replay_intents(&self) -> Result<Replayed> {
-        let file = match self.lookup(self.csvfs_dir, LOG_NAME) {
-            Err(Errno::NOENT) => return Ok(Replayed::default()),
-            found => csv_proto::file_id(found?.file).map_err(|_| Errno::IO)?,
-        };
-        let fd = self.data_fd(file)?;
-        let head = Head::read(&fd)?;
-        let mut replayed = Replayed { kept: head.committed, ..Replayed::default() };
-        if let Some(nonce) = head.nonce() {
-            let is_late = self.last_sign().is_some_and(|sign| sign.epoch.0 > head.committed.epoch);
-            let (intents, unread) = self.read_intents(file, nonce);
-            replayed.found = intents.len();
-            let failed = match (intents.is_empty(), is_late) {
-                (true, _) => None,
-                (false, true) => Some(Loss::TooLate),
-                // The error may have been that of a path which is back by now.
-                (false, false) => {
-                    self.redo_all(&intents).or_else(|_| self.redo_all(&intents)).err().map(Loss::Failed)
-                }
-            };
-            if failed.is_none() {
-                replayed.kept.count += intents.len() as u64;
+    /// The journal cannot be written; the log stays for the next coordinator then. Damage to the log or to
+    /// one of its files is a [`Loss`] instead, which must not keep the whole volume offline.
+    pub(crate) fn replay_intents(&self, epoch: Epoch) -> Result<Replayed> {
+        // An error may be that of a path which is back a moment later.
+        let replayed = match self.replay_log(epoch).or_else(|_| self.replay_log(epoch)) {
+            Ok(replayed) => replayed,
+            Err(errno) => {
+                self.commit()?;
+                Replayed { loss: Some(Loss::Failed(errno)), ..Replayed::default() }
             }
-            replayed.loss = failed.or(unread.map(Loss::Failed));
-            Head::closed(replayed.kept).write(&fd)?;
-            self.commit()?;
-        }
-        // A node may have seen a spare under a name that never was logged. It has to find the file gone, and must not be lent it.
+        };
+        // A node may have seen a spare under a name that never was logged. It has to find the file gone, and
+        // must not be lent it.
         if let Err(error) = Spares::sweep(self) {
             tracing::warn!(%error, "the spares of the former coordinator stay");
         }
         Ok(replayed)
+    }
+
+    fn replay_log(&self, epoch: Epoch) -> Result<Replayed> {
+        let file = match self.lookup(self.csvfs_dir, LOG_NAME) {
+            Err(Errno::NOENT) => return Ok(Replayed::default()),
+            found => id_in(found?.file)?,
+        };
+        let fd = self.data_fd(file)?;
+        let Some(head) = Head::read(&fd)? else { return Ok(Replayed::default()) };
+        let mut kept = head.committed;
+        let Some(nonce) = head.nonce() else {
+            return Ok(Replayed { kept: Some(kept), ..Replayed::default() });
+        };
+        // A sign of life with an epoch that is not reached yet is that of the volume of which this
+        // one is a copy.
+        let is_late = self.last_sign().is_some_and(|sign| kept.epoch < sign.epoch.0 && sign.epoch < epoch);
+        let (intents, unread) = self.read_intents(file, nonce);
+        let failed = match (intents.is_empty(), is_late) {
+            (true, _) => None,
+            (false, true) => Some(Loss::TooLate),
+            (false, false) => {
+                self.redo_all(&intents).or_else(|_| self.redo_all(&intents)).err().map(Loss::Failed)
+            }
+        };
+        if failed.is_none() {
+            kept.count += intents.len() as u64;
+        }
+        Head::closed(kept).write(&fd)?;
+        self.commit()?;
+        Ok(Replayed { kept: Some(kept), found: intents.len(), loss: failed.or(unread.map(Loss::Failed)) })
     }
 
     /// The intents of the log, as far as it can be read, and the error at which reading has ended.
@@ -91,13 +106,18 @@ impl HiddenFs {
     fn redo_all(&self, intents: &[Intent]) -> Result<()> {
         let spares = Spares::open(self)?;
         let outcomes: Vec<Result<()>> = intents.iter().map(|intent| self.redo(&spares, intent)).collect();
-        // A failure is not latched: nobody has been told anything by this coordinator yet.
-        rustix::fs::syncfs(&self.root_dir)?;
-        outcomes.into_iter().collect()
+        let synced = rustix::fs::syncfs(&self.root_dir);
+        if synced.is_err() {
+            // The failure is reported as a loss. Left with its files, it would be latched at their next sync
+            // and end this coordinator.
+            let files = intents.iter().filter_map(|intent| self.data_fd(id_in(intent.after.file).ok()?).ok());
+            files.for_each(|fd| drop(sys::take_write_back_error(fd)));
+        }
+        outcomes.into_iter().chain([synced]).collect()
     }
 
     fn redo(&self, spares: &Spares, intent: &Intent) -> Result<()> {
-        let file = csv_proto::file_id(intent.after.file).map_err(|_| Errno::IO)?;
+        let file = id_in(intent.after.file)?;
         let fd = match self.open_path(file) {
             // Its removal is in the journal.
             Err(Errno::STALE) => return Ok(()),
@@ -105,7 +125,7 @@ impl HiddenFs {
         };
         match &intent.named {
             Some(named) if spares.has(self, Spare { number: named.spare, file })? => {
-                let dir = csv_proto::file_id(Some(named.dir)).map_err(|_| Errno::IO)?;
+                let dir = id_in(Some(named.dir))?;
                 spares.name(&fd, &intent.after, &self.open_path(dir)?, named)
             }
             Some(_) => Ok(()),

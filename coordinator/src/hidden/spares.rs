@@ -1,12 +1,13 @@
-//! Empty files and directories that are in the journal before anybody asks for them: `/.csvfs/spares/<number>`.
+//! Empty files and directories that are in the journal before anybody
+//! asks for them: `/.csvfs/spares/<number>`.
 //!
-//! A file that is made a second time has another id. A spare that gets its name a second time has the same one, so programs that
-//! have it open notice nothing when the intent log is replayed (decision 056).
+//! A file that is made a second time has another id. A spare that gets its name a second time has the same
+//! one, so programs that have it open notice nothing when the intent log is replayed (decision 056).
 
 use super::attr::set_attr_of;
 use super::intents::Named;
 use super::xattr::names_of;
-use super::{HiddenFs, Result, component};
+use super::{HiddenFs, Result, component, id_in};
 use csv_proto::SetAttr;
 use csv_types::FileId;
 use rustix::fs::{FileType, IFlags, Mode, OFlags, RenameFlags};
@@ -49,7 +50,8 @@ pub(super) struct Spares {
     flags: IFlags,
     /// By [`Kind`].
     stocks: [Stock; 2],
-    /// The number of the last one. It begins at random, so that no spare which a sweep has left is in the way.
+    /// The number of the last spare. Numbers begin at random, so that no spare which a sweep has left
+    /// is in the way.
     made: u64,
 }
 
@@ -69,7 +71,7 @@ impl Spares {
     pub(super) fn sweep(fs: &HiddenFs) -> Result<()> {
         let dir = match fs.lookup(fs.csvfs_dir, DIR_NAME) {
             Err(Errno::NOENT) => return Ok(()),
-            found => csv_proto::file_id(found?.file).map_err(|_| Errno::IO)?,
+            found => id_in(found?.file)?,
         };
         // One page has room for many times as many as are ever made.
         for entry in fs.readdir(dir, 0, u32::MAX)?.entries {
@@ -77,8 +79,9 @@ impl Spares {
                 continue;
             }
             let attr = fs.lookup(dir, &entry.name)?;
-            let file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
-            // A release that does not know spares may have lent one to a node that knew it by a name, or made files in it.
+            let file = id_in(attr.file)?;
+            // A release that does not know spares may have lent one to a node that knew it by a name, or
+            // made files in it.
             let removed = if FileType::from_raw_mode(attr.mode) == FileType::Directory {
                 fs.rmdir(dir, &entry.name)
             } else if attr.blocks > 0 {
@@ -126,17 +129,15 @@ impl Spares {
                 Kind::File => fs.create(self.dir, name.as_bytes(), 0o600, OFlags::EXCL.bits())?.0,
                 Kind::Directory => fs.mkdir(self.dir, name.as_bytes(), 0o700)?,
             };
-            spares.push(Spare {
-                number: self.made,
-                file: csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?,
-            });
+            spares.push(Spare { number: self.made, file: id_in(attr.file)? });
         }
         commit()?;
         stock.spares.extend(spares.into_iter().rev());
         Ok(())
     }
 
-    /// Gives a spare its attributes and then its name in `dir`, so that nobody sees it, and no crash leaves it, with root as its owner.
+    /// Gives a spare its attributes and then its name in `dir`, so that nobody sees it, and no crash leaves
+    /// it, with root as its owner.
     ///
     /// # Errors
     /// As renameat2 with `RENAME_NOREPLACE`.
@@ -146,7 +147,8 @@ impl Spares {
         rustix::fs::renameat_with(&self.fd, named.spare.to_string(), dir, &name, RenameFlags::NOREPLACE)
     }
 
-    /// Is that file still a spare? If not, its name has reached the journal, and others may have changed it since.
+    /// Is that file still a spare? If not, its name has reached the journal, and others may
+    /// have changed it since.
     pub(super) fn has(&self, fs: &HiddenFs, spare: Spare) -> Result<bool> {
         match fs.lookup(self.dir, spare.number.to_string().as_bytes()) {
             Err(Errno::NOENT) => Ok(false),

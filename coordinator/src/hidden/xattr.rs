@@ -100,7 +100,8 @@ impl HiddenFs {
         names_of(&*self.any_fd(file)?, trusted)
     }
 
-    /// Attributes of a directory, with which extended attributes it has. Each change of a name asks for them, so it is opened once.
+    /// Attributes of a directory, with which extended attributes it has. Each change of a name asks for them,
+    /// so it is opened once.
     ///
     /// # Errors
     /// ESTALE when it is gone; ENOTDIR.

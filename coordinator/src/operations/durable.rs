@@ -67,7 +67,8 @@ impl<T> GroupCommit<T> {
 pub(crate) type AfterCommit = Box<dyn FnOnce(&Coordinator, Result<(), Errno>) + Send>;
 
 impl Coordinator {
-    /// Has `change` make all that a call changes by way of the intent log. False when it has not, or was not asked to.
+    /// Has `change` make all that a call changes by way of the intent log. False when it has not, or
+    /// was not asked to.
     pub(crate) fn try_logged(&self, call: &Call, change: impl FnOnce(&HiddenFs) -> bool) -> bool {
         // During an update the next coordinator may be of a release that does not know the log.
         let is_known = || self.core.lock().sessions.values().all(|session| session.replays_intents);
@@ -87,7 +88,8 @@ impl Coordinator {
         at: (FileId, &[u8]),
         mode: u32,
     ) -> Option<Attr> {
-        // The file system has rules of its own for set-id bits, and refuses the id that means "none" to chown(2).
+        // The file system has rules of its own for set-id bits, and refuses the id that
+        // means "none" to chown(2).
         if mode & SET_ID_BITS != 0 || [call.cred.uid, call.cred.gid].contains(&u32::MAX) {
             return None;
         }

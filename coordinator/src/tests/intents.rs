@@ -1,5 +1,5 @@
-//! The intent log: what another node was told during a burst is there after a power cut, under the same ids, and a replay
-//! undoes nothing that came later. N1 is the coordinator's own node.
+//! The intent log: what another node was told during a burst is there after a power cut, under the same ids,
+//! and a replay undoes nothing that came later. N1 is the coordinator's own node.
 
 use super::rig::*;
 use crate::hidden::{BURST_MIN, HiddenFs};
@@ -215,6 +215,7 @@ fn a_burst_changes_nothing_of_what_is_inherited() {
         fs.setattr(group, &SetAttr { gid: Some(7), mode: Some(0o2777), ..SetAttr::default() }).unwrap();
         fs.setxattr(with_acl, b"system.posix_acl_default", &acl(), 0, false).unwrap();
         let (node, own) = (burst(rig), rig.node(N1));
+        assert!(node.ok(mkdir(fs.root(), "plain")).logged.is_some());
         for dir in [fs.root(), group, with_acl] {
             let [logged, usual] = [&node, &own].map(|node| {
                 let name = |kind| format!("{kind}-{}", node.id);
@@ -235,12 +236,13 @@ fn a_logged_create_that_is_sent_again_knows_its_file_and_another_does_not() {
         let (node, root) = (burst(rig), rig.co().fs().root());
         let (first, other) =
             (by_user(&node, create(&node, root, "f")), by_user(&node, create(&node, root, "f")));
-        let told = attr(&node.finish(node.start_as(first.clone())));
+        let reply = node.finish(node.start_as(first.clone()));
+        assert!(reply.logged.is_some());
         drop(node);
         power_cut(rig);
         let node = rig.node(N2);
         let again = |call| node.finish(node.start_as(Call { resent: true, ..call }));
-        assert_eq!(attr(&again(first)).file, told.file);
+        assert_eq!(attr(&again(first)).file, attr(&reply).file);
         assert_eq!(again(other).errno, libc::EEXIST);
     });
 }
@@ -265,11 +267,11 @@ fn a_log_that_an_earlier_release_has_passed_over_is_not_replayed() {
         let file = id(&make(&node, create(&node, rig.co().fs().root(), "f")));
         node.write(file, 0, vec![1; 10]);
         rig.co().fs().commit().unwrap();
-        let epoch = Epoch(rig.co().options().epoch.0 + 1);
         drop(node);
         rig.coordinator.take().unwrap().crash();
         let earlier = rig.mount();
-        earlier.beat(&csv_lun::label::sign_text(N3, LifeSign { epoch, beat: 1 })).unwrap();
+        rig.epoch += 1;
+        earlier.beat(&csv_lun::label::sign_text(N3, LifeSign { epoch: Epoch(rig.epoch), beat: 1 })).unwrap();
         earlier.write(file, 0, &[2; 10]).unwrap();
         drop(earlier);
         rig.start();
@@ -300,14 +302,29 @@ fn spares_go_when_a_burst_is_over_and_after_a_power_cut() {
 }
 
 #[test]
+fn a_log_that_cannot_be_replayed_does_not_keep_the_volume_offline() {
+    without_periods(|rig| {
+        drop(burst(rig));
+        let fs = rig.co().fs();
+        fs.unlink(fs.csvfs_dir(), b"intents").unwrap();
+        fs.mkdir(fs.csvfs_dir(), b"intents", 0o700).unwrap();
+        fs.commit().unwrap();
+        power_cut(rig);
+        assert!(rig.event("intents-lost").contains("failed with"));
+        let node = burst(rig);
+        assert_eq!(node.welcome().log_kept, None);
+        assert_eq!(node.ok(mkdir(rig.co().fs().root(), "d")).logged, None);
+    });
+}
+
+#[test]
 fn periods_end_by_themselves() {
     on_each_fs(|rig| {
         let (node, fs) = (rig.node(N2), rig.co().fs());
         let name = || format!("f{}", node.new_id());
         wait_until(|| node.ok(create(&node, fs.root(), &name())).logged.is_some());
         let spares = id(&fs.lookup(fs.csvfs_dir(), b"spares").unwrap());
-        make(&node, mkdir(fs.root(), "d"));
-        wait_until(|| fs.attr(spares).unwrap().nlink == 2);
+        wait_until(|| fs.readdir(spares, 0, u32::MAX).unwrap().entries.len() == [".", ".."].len());
     });
 }
 

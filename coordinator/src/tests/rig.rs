@@ -42,7 +42,8 @@ pub(crate) struct Rig {
     lun: File,
     device: PathBuf,
     kind: FsKind,
-    epoch: u64,
+    /// That of the last coordinator.
+    pub(crate) epoch: u64,
     _dir: tempfile::TempDir,
 }
 
@@ -113,7 +114,8 @@ impl Rig {
         self.coordinator = Some(Coordinator::start(self.mount(), self.options()).unwrap());
     }
 
-    /// The file system without a coordinator. A former one of this process may take a moment to let go of the device.
+    /// The file system without a coordinator. A former one of this process may take a moment to let
+    /// go of the device.
     pub(crate) fn mount(&self) -> HiddenFs {
         let deadline = Instant::now() + WAIT;
         loop {

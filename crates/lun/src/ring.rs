@@ -99,7 +99,8 @@ impl Ring {
     /// # Errors
     /// Those of io_uring_setup(2).
     pub fn new(lun: Arc<Lun>, entries: u32) -> io::Result<Ring> {
-        // With `COOP_TASKRUN` a completion does not interrupt the owner's processor, which costs as much as a reply.
+        // With `COOP_TASKRUN` a completion does not interrupt the owner's processor, which costs as
+        // much as a reply.
         let tuned = IoUring::builder().setup_single_issuer().setup_coop_taskrun().build(entries);
         let uring = tuned.or_else(|_| IoUring::new(entries))?;
         Ok(Ring {

@@ -83,7 +83,7 @@ pub(crate) struct FileIo {
     /// What may be dirty at the coordinator only: fsync has to go there.
     pub(crate) at_coordinator: Unsynced,
     /// What may be in a coordinator's intent log only.
-    pub(crate) logged: Logged,
+    pub(crate) logged: super::logged::Logged,
     /// A size was given back that the coordinator had not been told: it is made durable with the next commits.
     pub(crate) size_left: bool,
     /// Acknowledged data that may be lost.
@@ -191,22 +191,6 @@ impl Unsynced {
     /// Is something not durable that was made before this ownership?
     pub(crate) fn older_than(&self, epoch: Epoch) -> bool {
         self.any() && self.since < epoch
-    }
-}
-
-/// How far the intent logs have to be kept for a file's writes to be, as epoch and count (decision 056).
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Logged((u64, u64));
-
-impl Logged {
-    /// Notes what the reply to a write says. Replies come in any order.
-    pub(crate) fn note(&mut self, logged: Option<proto::LogPosition>) {
-        self.0 = self.0.max(logged.map_or((0, 0), |at| (at.epoch, at.count)));
-    }
-
-    /// The coordinator of `epoch` has found the logs of former ones kept so far. True, once, if a write is lost.
-    pub(crate) fn is_lost(&mut self, epoch: Epoch, kept: proto::LogPosition) -> bool {
-        self.0.0 < epoch.0 && std::mem::take(&mut self.0) > (kept.epoch, kept.count)
     }
 }
 
@@ -391,19 +375,6 @@ impl Inode {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_logged_write_is_lost_when_a_later_coordinator_has_less_of_the_log() {
-        let at = |epoch, count| proto::LogPosition { epoch, count };
-        let mut logged = Logged::default();
-        assert!(!logged.is_lost(Epoch(5), at(0, 0)), "nothing was logged");
-        [Some(at(5, 9)), Some(at(5, 8)), None].into_iter().for_each(|reply| logged.note(reply));
-        assert!(!logged.is_lost(Epoch(5), at(3, 0)), "the same coordinator still has it");
-        for kept in [at(5, 9), at(6, 0)] {
-            assert!(!{ logged }.is_lost(Epoch(7), kept));
-        }
-        assert!(logged.is_lost(Epoch(6), at(5, 8)) && !logged.is_lost(Epoch(6), at(5, 8)));
-    }
     use csv_layout::cache::Outcome;
     use csv_types::ByteRange;
 

@@ -13,7 +13,8 @@
 //! * [`held_locks`]: locks taken through this node, so that they can be reclaimed; [`lost_locks`]: those that could not be; [`lock_rows`]: whose
 //!   they are.
 //! * [`mapped`]: what the kernel was shown of files that programs change through a mapping.
-//! * [`losses`]: who has to be told that acknowledged data may be lost; [`flushes`]: those of the LUN.
+//! * [`losses`]: who has to be told that acknowledged data may be lost; [`logged`]: writes in an intent log;
+//!   [`flushes`]: those of the LUN.
 //! * [`trim`]: giving free space back to a thin LUN.
 //! * [`turns`]: waiting until the kernel's requests are taken.
 //! * [`former`], [`unanswered`]: going on after a csvfs that has ended.
@@ -33,6 +34,7 @@ pub(crate) mod inode;
 pub(crate) mod kernel_names;
 mod listings;
 mod lock_rows;
+mod logged;
 pub(crate) mod losses;
 pub(crate) mod lost_locks;
 pub(crate) mod mapped;
@@ -475,8 +477,9 @@ impl VolumeClient {
         io.at_coordinator.made(self.chan.epoch());
     }
 
-    /// Makes a call that changes a file's data. Nothing of it can be lost before it is answered, since the next coordinator
-    /// is asked again; and another node's coordinator has the whole file on the LUN before it answers (`durable.rs` there).
+    /// Makes a call that changes a file's data. Nothing of it can be lost before it is answered, since the
+    /// next coordinator is asked again; and another node's coordinator has the whole file on the LUN before
+    /// it answers (`durable.rs` there).
     ///
     /// # Errors
     /// As [`Channel::call`].

@@ -60,7 +60,8 @@ impl VolumeClient {
         let epoch = Epoch(welcome.epoch);
         let first = self.chan.epoch() == Epoch::default();
         if !welcome.unsynced_lost {
-            // The Welcome speaks of the last ownership only, which need not be the last one that this node has known.
+            // The Welcome speaks of the last ownership only, which need not be the last one that
+            // this node has known.
             self.written_back(Epoch(welcome.epoch.saturating_sub(1)));
         }
         self.chan.linked(link, epoch);
@@ -69,9 +70,7 @@ impl VolumeClient {
         if welcome.unsynced_lost {
             self.unsynced_lost(epoch);
         }
-        if let Some(kept) = welcome.log_kept {
-            self.log_kept(epoch, kept);
-        }
+        self.look_for_logged(welcome);
         if resumed {
             self.renew_lease(hello_ms);
             self.chan.open(true);

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 /// I/Os in flight at once, at most: as many as the kernel sends by itself, see [`super::fs`].
 const RING_ENTRIES: u32 = 1024;
-/// Answers in a row, at most. The requests that programs make upon them are taken before the next ones, so that the LUN has work.
+/// Answers in a row, at most. The requests that programs make upon them are taken before the next ones, so
+/// that the LUN has work.
 const ANSWERS_MAX: usize = 8;
 
 /// From this size on an I/O is submitted and answered by itself and not with its batch, in bytes: copying its data takes

@@ -1,8 +1,9 @@
 //! The request pump: one thread that reads every FUSE request, answers the data path itself, and hands the rest on.
 //!
 //! For each READ or WRITE that a held layout allows, in direct mode, on one extent:
-//! * while nothing else waits, the I/O is done in line (a blocking pread costs less than anything
-//!   asynchronous), and another thread takes the pump over when that takes long ([`super::standby`]);
+//! * while nothing else waits and the last one was alone too, the I/O is done in line (a blocking
+//!   pread costs less than anything asynchronous), and another thread takes the pump over when
+//!   that takes long ([`super::standby`]);
 //! * as soon as something else waits or is in flight, it goes to io_uring, and the reply goes out on completion;
 //! * when much is in flight, other threads do that ([`super::lanes`]).
 //!
@@ -54,8 +55,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Requests taken before they are submitted and completions are looked at again. With more, a whole queue travels as one: program,
-/// pump and LUN then work by turns instead of side by side (decision 004).
+/// Requests taken before they are submitted and completions are looked at again. With more, a whole queue
+/// travels as one: program, pump and LUN then work by turns instead of side by side (decision 004).
 const BATCH: usize = 16;
 /// Up to this size the data of a write is copied once more, in bytes.
 const COPIED_BYTES_MAX: usize = 16 << 10;
@@ -96,7 +97,8 @@ pub(crate) struct Pump {
     deferred: Option<Hot>,
     /// The pump has just woken up from waiting: whatever comes first is most likely alone.
     woken: bool,
-    /// The last I/O had others beside it, so the next one is the first of many even if nothing else is there yet.
+    /// The last I/O had others beside it, so the next one is the first of many even if nothing
+    /// else is there yet.
     is_crowded: bool,
     signals: Signals,
     /// A former csvfs has left requests.
@@ -593,8 +595,8 @@ impl Pump {
         Some(Hot::write(header, io, Holds::Layout { inode: inode.clone(), token }, place))
     }
 
-    /// Does the deferred I/O, which is alone, in line, unless a file system would have it wait or nobody
-    /// stands by. `None`: it was late, and the pump is another thread's now.
+    /// Does the deferred I/O, which is alone, in line, unless a file system would have it wait, nobody
+    /// stands by or others are expected. `None`: it was late, and the pump is another thread's now.
     fn do_deferred(mut self: Box<Self>, standby: &Standby<Box<Pump>>) -> Option<Box<Self>> {
         let lun = self.lun.clone().filter(|_| standby.is_ready() && !self.is_crowded);
         let (Some(mut hot), Some(lun)) = (self.deferred.take_if(|_| lun.is_some()), lun) else {

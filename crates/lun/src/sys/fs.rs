@@ -247,7 +247,8 @@ pub enum WriteBack {
     Finish,
 }
 
-/// Writes the dirty pages of a file (sync_file_range(2)). They are durable only after a commit of the file system's journal.
+/// Writes the dirty pages of a file (sync_file_range(2)). They are durable only after a commit of
+/// the file system's journal.
 ///
 /// # Errors
 /// The error of a write, `EIO` or `ENOSPC`, which no later `fsync` of this descriptor tells again.

@@ -166,7 +166,8 @@ impl VolumeClient {
         });
     }
 
-    /// The coordinator of `epoch` has written back all that went through it, so no later power cut can lose that.
+    /// The coordinator of `epoch` has written back all that went through it, so no later power
+    /// cut can lose that.
     pub(crate) fn written_back(&self, epoch: Epoch) {
         if self.chan.epoch() != epoch {
             return;
@@ -180,9 +181,10 @@ impl VolumeClient {
         }
     }
 
-    /// The coordinator of `epoch` has found so much of the intent logs of former ones. A LUN that lost its cache has less than was answered.
-    pub(crate) fn log_kept(&self, epoch: Epoch, kept: proto::LogPosition) {
-        self.note_lost(|io| io.logged.is_lost(epoch, kept));
+    /// Notes the loss of logged writes that a new coordinator has not found, as after a LUN
+    /// has lost its cache.
+    pub(crate) fn look_for_logged(&self, welcome: &proto::Welcome) {
+        self.note_lost(|io| io.logged.is_lost(welcome));
     }
 
     /// A flush of the LUN's cache failed: whatever was in it may be lost, of every file, and a later flush
@@ -227,7 +229,8 @@ impl VolumeClient {
 
     /// May there be data of the file that a flush of the LUN by this node does not make durable?
     fn has_data_elsewhere(&self, io: &FileIo) -> bool {
-        // Nothing is held of a file that seems to be empty: others may have written it, and its name may be in the intent log.
+        // Nothing is held of a file that seems to be empty: others may have written it, and its name may be
+        // in the intent log.
         let held = io.known_size > 0 && io.cache.covers(ByteRange::new(0, io.known_size), Access::Write);
         io.at_coordinator.any() || !held || !self.lease_alive()
     }
@@ -270,8 +273,11 @@ impl VolumeClient {
     /// Makes what had been done at the coordinator when `begun` was noted durable there.
     fn sync_there(&self, caller: Caller, inode: &Inode, begun: u64, datasync: bool) -> Result<(), Errno> {
         let op = Op::Fsync(proto::Fsync { file: Some(inode.file.into()), datasync, dir: false });
+        let logged = inode.io.lock().logged;
         self.chan.call(caller, op)?;
-        inode.io.lock().at_coordinator.done(begun);
+        let mut io = inode.io.lock();
+        io.at_coordinator.done(begun);
+        io.logged.synced(logged);
         Ok(())
     }
 

@@ -20,8 +20,8 @@ use std::time::Instant;
 
 /// After so many small bytes written, a layout is asked for.
 const SMALL_WRITTEN_MAX: u64 = 256 << 10;
-/// A small write to another node's coordinator counts as so many bytes, however short it is: it waits for the LUN there
-/// (decisions 014 and 056), and a layout costs as much as some of them.
+/// A small write to another node's coordinator counts as so many bytes, however short it is: it waits for the
+/// LUN there (decisions 014 and 056), and a layout costs as much as some of them.
 const COMMIT_AS_BYTES: u64 = SMALL_WRITTEN_MAX / 4;
 
 impl VolumeClient {
