@@ -161,7 +161,11 @@ impl HiddenFs {
 
     /// A directory, for reading; ENOTDIR for anything else, which is not opened.
     fn open_dir(&self, dir: FileId) -> Result<OwnedFd> {
-        self.open_handle(dir, OFlags::RDONLY | OFlags::DIRECTORY)
+        match self.open_handle(dir, OFlags::RDONLY | OFlags::DIRECTORY) {
+            // The kernel says this of a symbolic link.
+            Err(Errno::LOOP) => Err(Errno::NOTDIR),
+            other => other,
+        }
     }
 
     /// As `open_path`, but a file that is open here is not opened again. One without a name is, for the file system to say whether it is gone.

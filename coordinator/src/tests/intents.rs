@@ -214,7 +214,7 @@ fn a_burst_changes_nothing_of_what_is_inherited() {
             [b"group", b"acl.d"].map(|name| id(&fs.mkdir(fs.root(), name, 0o777).unwrap()));
         fs.setattr(group, &SetAttr { gid: Some(7), mode: Some(0o2777), ..SetAttr::default() }).unwrap();
         fs.setxattr(with_acl, b"system.posix_acl_default", &acl(), 0, false).unwrap();
-        let (node, own) = (burst(rig), rig.node(N1));
+        let (own, node) = (rig.node(N1), burst(rig));
         assert!(node.ok(mkdir(fs.root(), "plain")).logged.is_some());
         for dir in [fs.root(), group, with_acl] {
             let [logged, usual] = [&node, &own].map(|node| {
@@ -250,7 +250,8 @@ fn a_logged_create_that_is_sent_again_knows_its_file_and_another_does_not() {
 #[test]
 fn nothing_is_logged_while_a_node_could_not_replay_it() {
     without_periods(|rig| {
-        let (node, earlier, root) = (burst(rig), rig.node(N3), rig.co().fs().root());
+        let (earlier, node, root) = (rig.node(N3), burst(rig), rig.co().fs().root());
+        assert!(node.ok(create(&node, root, "before")).logged.is_some());
         earlier.replays_intents.store(false, Ordering::SeqCst);
         earlier.plug([3; 16], 0);
         let told = make(&node, create(&node, root, "f"));
