@@ -2,6 +2,7 @@
 
 use crate::calls::Done;
 use crate::coordinator::Coordinator;
+use crate::hidden::id_in;
 use crate::options::Order;
 use csv_layout::Extent;
 use csv_proto::server_message;
@@ -59,7 +60,7 @@ impl Coordinator {
         let mut file = self.fs.root();
         for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
             let attr = self.fs.lookup(file, name)?;
-            file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
+            file = id_in(attr.file)?;
         }
         let size = self.fs.attr(file)?.size;
         self.fs.map(file, ByteRange::new(0, size)).map_err(|error| match error {

@@ -29,9 +29,9 @@ pub enum StartError {
     /// What the former coordinator has logged cannot be made durable.
     #[error("cannot replay /.csvfs/intents of volume {volume}: {errno}; check the LUN and the file system")]
     Intents {
-        /// Volume name.
+        /// The message names the volume, since a node may be taking several at once.
         volume: String,
-        /// Of the file operation.
+        /// The commit of the journal has failed with this error.
         errno: Errno,
     },
     /// The list of sessions in the volume cannot be read or written.

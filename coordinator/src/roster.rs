@@ -5,6 +5,7 @@
 //! grace period.
 
 use crate::coordinator::Coordinator;
+use crate::hidden::id_in;
 use csv_types::NodeId;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
@@ -57,7 +58,7 @@ impl Coordinator {
             Err(Errno::NOENT | Errno::STALE) => return Ok(BTreeSet::new()),
             Err(errno) => return Err(errno),
         };
-        let file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
+        let file = id_in(attr.file)?;
         let text = String::from_utf8(self.fs.read(file, 0, LIST_BYTES_MAX)?).map_err(|_| Errno::IO)?;
         let parse = |line: &str| line.parse().map(NodeId).map_err(|_| Errno::IO);
         text.lines().map(parse).collect()
@@ -71,7 +72,7 @@ impl Coordinator {
             Err(errno) => return Err(errno),
         }
         let (attr, _) = self.fs.create(dir, NEW_NAME, 0o600, 0)?;
-        let file = csv_proto::file_id(attr.file).map_err(|_| Errno::IO)?;
+        let file = id_in(attr.file)?;
         let text: String = nodes.iter().map(|node| format!("{}\n", node.0)).collect();
         self.fs.write(file, 0, text.as_bytes())?;
         self.fs.fsync(file, false)?;

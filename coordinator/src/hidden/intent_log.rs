@@ -76,7 +76,7 @@ struct Log {
     fd: Arc<OwnedFd>,
     /// Behind the last intent that was queued.
     position: LogPosition,
-    /// `None` after a write or a checkpoint that failed: nothing is logged until a checkpoint succeeds.
+    /// A checkpoint that fails leaves `None`, so that no batch is written until one succeeds.
     nonce: Option<Nonce>,
     /// Where the next batch begins, in bytes.
     end: u64,

@@ -271,7 +271,7 @@ fn or_by_path<T>(outcome: Result<T>, fd: &OwnedFd, by_path: impl FnOnce(String) 
 }
 
 /// The id in attributes or records of our own, which always have one.
-fn id_in(file: Option<csv_proto::FileId>) -> Result<FileId> {
+pub(crate) fn id_in(file: Option<csv_proto::FileId>) -> Result<FileId> {
     csv_proto::file_id(file).map_err(|_| Errno::IO)
 }
 

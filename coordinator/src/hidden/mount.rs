@@ -4,7 +4,9 @@
 //! ext4's mmp one that another node uses (the mount waits 11 s and more after an unclean end). The mount is never
 //! attached, so nothing else can reach it; it ends with the last descriptor, hence with the process.
 
-use super::{APPEND_LOCKS, FD_CACHE_MAX, FdCache, HiddenFs, INTERNAL_NAME, OrphanSet, decode_handle, errno};
+use super::{
+    APPEND_LOCKS, FD_CACHE_MAX, FdCache, HiddenFs, INTERNAL_NAME, OrphanSet, decode_handle, errno, id_in,
+};
 use csv_lun::sys;
 use csv_types::{FS_BLOCK_BYTES, FileId};
 use parking_lot::Mutex;
@@ -235,17 +237,11 @@ impl HiddenFs {
     /// A directory of ours, made with mode 0700 when it is not there.
     pub(super) fn internal_subdir(&self, parent: FileId, name: &[u8]) -> super::Result<FileId> {
         match self.internal_mkdir(parent, name, 0o700) {
-            Ok(attr) => attr.file.map(csv_file_id).ok_or(Errno::IO),
-            Err(Errno::EXIST | Errno::ROFS) => {
-                self.internal_lookup(parent, name)?.file.map(csv_file_id).ok_or(Errno::IO)
-            }
+            Ok(attr) => id_in(attr.file),
+            Err(Errno::EXIST | Errno::ROFS) => id_in(self.internal_lookup(parent, name)?.file),
             Err(errno) => Err(errno),
         }
     }
-}
-
-fn csv_file_id(file: csv_proto::FileId) -> FileId {
-    FileId { ino: file.ino, generation: file.generation }
 }
 
 /// The sessions, the LUN and the requests in flight need descriptors as well.

@@ -48,7 +48,7 @@ pub(super) struct Spares {
     fd: OwnedFd,
     /// What every spare has inherited.
     flags: IFlags,
-    /// By [`Kind`].
+    /// Each [`Kind`] has a stock of its own, since a burst uses far more files than directories.
     stocks: [Stock; 2],
     /// The number of the last spare. Numbers begin at random, so that no spare which a sweep has left
     /// is in the way.

@@ -88,8 +88,8 @@ impl Coordinator {
         at: (FileId, &[u8]),
         mode: u32,
     ) -> Option<Attr> {
-        // The file system has rules of its own for set-id bits, and refuses the id that
-        // means "none" to chown(2).
+        // The file system has rules of its own for set-id bits. And chown(2) takes the greatest id for
+        // "unchanged", which would leave root as the owner.
         if mode & SET_ID_BITS != 0 || [call.cred.uid, call.cred.gid].contains(&u32::MAX) {
             return None;
         }

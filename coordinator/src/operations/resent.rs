@@ -14,7 +14,8 @@
 
 use crate::calls::{Call, Fail};
 use crate::coordinator::Coordinator;
-use csv_proto::{Attr, SetAttr, Time, file_id};
+use crate::hidden::id_in;
+use csv_proto::{Attr, SetAttr, Time};
 use csv_types::FileId;
 use rustix::io::Errno;
 
@@ -76,7 +77,7 @@ impl Coordinator {
     /// Puts the call's mark on what it has just made.
     pub(crate) fn mark(&self, call: &Call, made: &Attr) -> Result<Attr, Errno> {
         let atime = made.btime.map(|birth| marked(birth, call.mark_ns));
-        let file = file_id(made.file).map_err(|_| Errno::IO)?;
+        let file = id_in(made.file)?;
         self.fs.setattr(file, &SetAttr { atime, ..SetAttr::default() })
     }
 

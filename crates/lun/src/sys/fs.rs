@@ -252,10 +252,10 @@ pub enum WriteBack {
 ///
 /// # Errors
 /// The error of a write, `EIO` or `ENOSPC`, which no later `fsync` of this descriptor tells again.
-pub fn write_back(file: impl AsFd, step: WriteBack) -> rustix::io::Result<()> {
+pub fn write_back(file: impl AsFd, step: WriteBack) -> io::Result<()> {
     let waits = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     let flags = libc::SYNC_FILE_RANGE_WRITE | if step == WriteBack::Finish { waits } else { 0 };
-    sync_file_range(file, 0, flags).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+    sync_file_range(file, 0, flags)
 }
 
 /// Takes note of errors of earlier write-back from the page cache of this file, so that the next `fsync` of this descriptor
