@@ -13,7 +13,6 @@ use rustix::fs::{Timespec, Timestamps, UTIME_NOW};
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 const NAME: &[u8] = b"alive";
 
@@ -78,7 +77,7 @@ impl HiddenFs {
         }
         touch(alive)?;
         if written != Ok(ALIVE_BYTES) {
-            self.latch(rustix::fs::fsync(&alive.fd))?;
+            self.latch.pass(rustix::fs::fsync(&alive.fd))?;
             tracing::warn!(
                 ?written,
                 "the block of /.csvfs/alive cannot be written; nobody sees that this node is alive"
@@ -93,16 +92,16 @@ impl HiddenFs {
     /// As `beat`.
     pub fn prove(&self, text: &str) -> Result<bool> {
         let written = self.beat(text)?;
-        self.alive.as_ref().map_or(Ok(()), |alive| self.latch(rustix::fs::fsync(&alive.fd)))?;
+        self.alive.as_ref().map_or(Ok(()), |alive| self.latch.pass(rustix::fs::fsync(&alive.fd)))?;
         Ok(written)
     }
 
     /// Writes the journal with everything that has been changed so far.
     pub(crate) fn commit(&self) -> Result<()> {
-        let Some(alive) = &self.alive else { return self.syncfs() };
-        self.intents.names.commit(|| {
+        let Some(alive) = &self.alive else { return self.latch.pass(rustix::fs::syncfs(&self.root_dir)) };
+        self.name_changes.commit(|| {
             touch(alive)?;
-            self.latch(rustix::fs::fsync(&alive.fd))
+            self.latch.pass(rustix::fs::fsync(&alive.fd))
         })
     }
 
@@ -122,7 +121,7 @@ impl HiddenFs {
     /// Has a flush failed? Then data that was written here may be lost, whatever a later flush says.
     #[must_use]
     pub fn has_lost_data(&self) -> bool {
-        self.flush_failed.load(Ordering::SeqCst)
+        self.latch.has_failed()
     }
 }
 

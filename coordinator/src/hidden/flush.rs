@@ -1,14 +1,10 @@
 //! Making things durable, and proving that the page cache holds nothing of a file.
-//!
-//! A failure of the LUN at any flush is latched, as EIO: the kernel marks the pages clean after it and would call the next flush a
-//! success (safety rule 7). The coordinator then can only hand over.
 
-use super::{HiddenFs, JOURNALED_MAX, Result, errno, is_device_error};
+use super::{HiddenFs, JOURNALED_MAX, Result, errno};
 use csv_lun::sys;
 use csv_types::FileId;
 use rustix::fs::Advice;
 use rustix::io::Errno;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Readahead of a read that has just ended may hold a page for as long as the disk takes; this often it is tried to be
@@ -23,7 +19,7 @@ impl HiddenFs {
     pub fn fsync(&self, file: FileId, datasync: bool) -> Result<()> {
         self.leave_log(file)?;
         let fd = self.data_fd(file)?;
-        self.latch(if datasync { rustix::fs::fdatasync(&fd) } else { rustix::fs::fsync(&fd) })
+        self.latch.pass(if datasync { rustix::fs::fdatasync(&fd) } else { rustix::fs::fsync(&fd) })
     }
 
     /// Makes a directory's names durable.
@@ -31,7 +27,7 @@ impl HiddenFs {
     /// # Errors
     /// See `fsync`; ENOTDIR.
     pub fn fsync_dir(&self, dir: FileId) -> Result<()> {
-        self.latch(rustix::fs::fsync(self.open_dir(dir)?))
+        self.latch.pass(rustix::fs::fsync(self.open_dir(dir)?))
     }
 
     /// Makes durable what was written around the page cache: flushes the cache of the LUN.
@@ -52,7 +48,7 @@ impl HiddenFs {
     /// See `fsync`.
     pub fn syncfs(&self) -> Result<()> {
         self.checkpoint()?;
-        self.latch(rustix::fs::syncfs(&self.root_dir))
+        self.latch.pass(rustix::fs::syncfs(&self.root_dir))
     }
 
     /// Writes a file's pages back and drops them, with the kernel's word that none is left: from then on what
@@ -63,7 +59,7 @@ impl HiddenFs {
     pub fn drop_cache(&self, file: FileId) -> Result<()> {
         let fd = self.data_fd(file)?;
         for attempt in 0..DROP_TRIES_MAX {
-            self.latch(rustix::fs::fdatasync(&fd))?;
+            self.latch.pass(rustix::fs::fdatasync(&fd))?;
             rustix::fs::fadvise(&fd, 0, None, Advice::DontNeed)?;
             let left = sys::cachestat(&fd, 0, 0).map_err(errno)?;
             if left.cached_pages == 0 {
@@ -105,17 +101,6 @@ impl HiddenFs {
     /// As after a flush that failed.
     #[cfg(test)]
     pub(crate) fn fail_flushes(&self) {
-        self.flush_failed.store(true, Ordering::SeqCst);
-    }
-
-    /// Passes a flush's result on, and keeps a failure for ever.
-    pub(super) fn latch(&self, result: Result<()>) -> Result<()> {
-        if let Err(error) = result
-            && is_device_error(error)
-            && !self.flush_failed.swap(true, Ordering::SeqCst)
-        {
-            tracing::error!(%error, "a flush of the volume's file system failed; every flush fails from now on");
-        }
-        if self.flush_failed.load(Ordering::SeqCst) { Err(Errno::IO) } else { result }
+        self.latch.pass(Err(Errno::IO)).unwrap_err();
     }
 }

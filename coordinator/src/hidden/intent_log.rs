@@ -16,8 +16,8 @@
 //!
 //! * Whatever else changes a young file, lends it or syncs it has a checkpoint made first
 //!   ([`HiddenFs::leave_log`]), so a replay overwrites nothing newer.
-//! * A name is logged only while the journal has all that it may rest on ([`NameChanges`]), so a replay finds
-//!   its place as it was.
+//! * A name is logged only while the journal has all that it may rest on ([`super::name_changes`]), so a
+//!   replay finds its place as it was.
 //! * A name is given again only to what still is a spare, so a replay undoes no later rename or removal.
 //! * The attribute that names the valid batches changes in the journal, ahead of all
 //!   that follows a checkpoint.
@@ -37,7 +37,6 @@ use rustix::io::Errno;
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A larger write would be written twice for little gain, in bytes.
 const WRITE_BYTES_MAX: usize = 64 << 10;
@@ -59,7 +58,6 @@ pub(super) struct IntentLog {
     /// Young files have a lock of their own, since a checkpoint holds the other one while it
     /// waits for the LUN.
     young: Mutex<HashSet<FileId>>,
-    pub(super) names: NameChanges,
 }
 
 #[derive(Debug, Default)]
@@ -91,40 +89,6 @@ impl Log {
     }
 }
 
-/// Tells whether the journal has all that a logged name may rest on: new directories, their permissions, and
-/// names that were freed.
-#[derive(Debug, Default)]
-pub(super) struct NameChanges {
-    begun: AtomicU64,
-    ended: AtomicU64,
-    committed: AtomicU64,
-}
-
-impl NameChanges {
-    /// Makes such a change.
-    pub(super) fn change<T>(&self, change: impl FnOnce() -> T) -> T {
-        self.begun.fetch_add(1, Ordering::SeqCst);
-        let done = change();
-        self.ended.fetch_add(1, Ordering::SeqCst);
-        done
-    }
-
-    /// Commits the journal by `commit`. That counts only if no change was under way when it began.
-    pub(super) fn commit(&self, commit: impl FnOnce() -> Result<()>) -> Result<()> {
-        let ended = self.ended.load(Ordering::SeqCst);
-        let is_quiet = self.begun.load(Ordering::SeqCst) == ended;
-        commit()?;
-        if is_quiet {
-            self.committed.fetch_max(ended, Ordering::SeqCst);
-        }
-        Ok(())
-    }
-
-    fn are_committed(&self) -> bool {
-        self.committed.load(Ordering::SeqCst) == self.begun.load(Ordering::SeqCst)
-    }
-}
-
 impl HiddenFs {
     /// Makes a file or directory out of a spare, with the lock of `dir` held. `attr` has its mode,
     /// owner and times. With `None` nothing has happened: the caller makes it the usual way, which
@@ -144,7 +108,7 @@ impl HiddenFs {
                 begun.inspect_err(|error| tracing::debug!(%error, "the intent log is not used")).ok();
         }
         let (log, spares) = state.burst.as_mut().filter(|(log, _)| log.nonce.is_some())?;
-        if self.is_hidden(dir, name) || !self.intents.names.are_committed() {
+        if self.is_hidden(dir, name) || !self.name_changes.are_committed() {
             return None;
         }
         let dir_fd = spares.fit(self, dir)?;
@@ -214,7 +178,7 @@ impl HiddenFs {
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         self.leave_log(file)?;
-        if file_type(fd)? == FileType::Directory { self.intents.names.change(change) } else { change() }
+        if file_type(fd)? == FileType::Directory { self.name_changes.change(change) } else { change() }
     }
 
     /// To be called before a file is changed, lent or synced in any way that is not logged.
@@ -272,7 +236,7 @@ impl HiddenFs {
                     Err(Errno::STALE) => {}
                     // After any error the pages count as clean, and the log has the only copy: it stays
                     // for the next coordinator.
-                    fd => self.latch(sys::write_back(fd?, step).map_err(|_| Errno::IO))?,
+                    fd => self.latch.pass(sys::write_back(fd?, step).map_err(|_| Errno::IO))?,
                 }
             }
         }
@@ -319,23 +283,5 @@ fn intent(attr: &Attr) -> Intent {
     Intent {
         after: SetAttr { file, mode, uid, gid, atime, mtime, ..SetAttr::default() },
         ..Intent::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_commit_counts_for_the_changes_that_had_ended_before_it() {
-        let names = NameChanges::default();
-        names.change(|| names.commit(|| Ok(()))).unwrap();
-        assert!(!names.are_committed(), "the change was under way");
-        names.commit(|| names.change(|| Ok(()))).unwrap();
-        assert!(!names.are_committed(), "the change came during the commit");
-        names.commit(|| Err(Errno::IO)).unwrap_err();
-        assert!(!names.are_committed(), "the commit failed");
-        names.commit(|| Ok(())).unwrap();
-        assert!(names.are_committed());
     }
 }

@@ -29,8 +29,10 @@ mod fdcache;
 mod flush;
 mod intent_log;
 mod intents;
+mod latch;
 mod lent;
 mod mount;
+mod name_changes;
 mod names;
 mod orphans;
 mod replay;
@@ -98,6 +100,7 @@ pub struct HiddenFs {
     journaled: Mutex<HashSet<FileId>>,
     orphans: Mutex<OrphanSet>,
     intents: intent_log::IntentLog,
+    name_changes: name_changes::NameChanges,
     append_locks: Vec<Mutex<()>>,
     /// FALLOC_FL_WRITE_ZEROES was refused once: this kernel, file system or device cannot.
     no_write_zeroes: AtomicBool,
@@ -105,8 +108,7 @@ pub struct HiddenFs {
     /// Noted sizes removed so far, see `size.rs`.
     settled: AtomicU64,
     change_times: Mutex<times::ChangeTimes>,
-    /// A flush failed with EIO.
-    flush_failed: AtomicBool,
+    latch: latch::Latch,
 }
 
 impl HiddenFs {

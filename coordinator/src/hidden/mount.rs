@@ -191,12 +191,13 @@ impl HiddenFs {
             journaled: Mutex::default(),
             orphans: Mutex::new(OrphanSet::default()),
             intents: super::intent_log::IntentLog::default(),
+            name_changes: super::name_changes::NameChanges::default(),
             append_locks: (0..APPEND_LOCKS).map(|_| Mutex::new(())).collect(),
             no_write_zeroes: AtomicBool::new(false),
             zeroed: Mutex::default(),
             settled: AtomicU64::new(0),
             change_times: Mutex::default(),
-            flush_failed: AtomicBool::new(false),
+            latch: super::latch::Latch::default(),
         };
         match fs.internal_subdir(root, INTERNAL_NAME) {
             Ok(dir) => fs.csvfs_dir = dir,

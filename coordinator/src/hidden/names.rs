@@ -83,7 +83,7 @@ impl HiddenFs {
     /// As mkdir.
     pub fn internal_mkdir(&self, parent: FileId, name: &[u8], mode: u32) -> Result<Attr> {
         let (dir, name) = (self.open_path(parent)?, component(name)?);
-        self.intents.names.change(|| rustix::fs::mkdirat(&dir, &name, Mode::from_raw_mode(mode & 0o7777)))?;
+        self.name_changes.change(|| rustix::fs::mkdirat(&dir, &name, Mode::from_raw_mode(mode & 0o7777)))?;
         self.lookup_at(&dir, &name)
     }
 
@@ -149,7 +149,7 @@ impl HiddenFs {
         }
         let (to, new_name) = self.place(new_parent, new_name)?;
         let (from, name) = (self.open_path(parent)?, component(name)?);
-        self.intents.names.change(|| rustix::fs::renameat_with(&from, &name, &to, &new_name, flags))
+        self.name_changes.change(|| rustix::fs::renameat_with(&from, &name, &to, &new_name, flags))
     }
 
     /// A regular file; tells whether it was there before. Of `flags` only `O_EXCL` matters: truncation is the
@@ -204,6 +204,6 @@ impl HiddenFs {
             return Err(Errno::NOENT);
         }
         let (name, dir) = (component(name)?, self.open_path(parent)?);
-        self.intents.names.change(|| rustix::fs::unlinkat(&dir, &name, flags))
+        self.name_changes.change(|| rustix::fs::unlinkat(&dir, &name, flags))
     }
 }

@@ -27,10 +27,10 @@ impl HiddenFs {
         let (dir, name) = (self.open_path(parent)?, component(name)?);
         if orphans.0.contains(&file) {
             // A rename onto another name of the same file would do nothing at all.
-            return self.intents.names.change(|| rustix::fs::unlinkat(&dir, &name, AtFlags::empty()));
+            return self.name_changes.change(|| rustix::fs::unlinkat(&dir, &name, AtFlags::empty()));
         }
         let (orphans_dir, orphan) = (self.open_path(self.orphans_dir)?, orphan_name(file)?);
-        self.intents.names.change(|| rustix::fs::renameat(&dir, &name, &orphans_dir, &orphan))?;
+        self.name_changes.change(|| rustix::fs::renameat(&dir, &name, &orphans_dir, &orphan))?;
         orphans.0.insert(file);
         Ok(())
     }

@@ -137,7 +137,7 @@ impl HiddenFs {
                 filled.and(mtime_kept)
             })?;
         }
-        self.latch(rustix::fs::fsync(&fd))?;
+        self.latch.pass(rustix::fs::fsync(&fd))?;
         self.is_journaled(file);
         Ok(())
     }

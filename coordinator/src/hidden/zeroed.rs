@@ -113,7 +113,7 @@ impl HiddenFs {
         let fd = self.nameless_file()?;
         rustix::fs::fallocate(&fd, FallocateFlags::empty(), 0, PIECE_BYTES)?;
         write_zeros(&fd, ByteRange::new(0, PIECE_BYTES))?;
-        self.latch(rustix::fs::fsync(&fd))?;
+        self.latch.pass(rustix::fs::fsync(&fd))?;
         Ok(Piece { fd, offset: 0 })
     }
 
