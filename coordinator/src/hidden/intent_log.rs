@@ -7,7 +7,7 @@
 //! idle ─────────────────────────────> burst ───────────────────────────────────> idle
 //!                                     │   ^   (checkpoint; spares are removed)
 //!                                     └───┘
-//!           checkpoint: each period; no spare or no room left; another change of a young file
+//!           checkpoint: each period; new spares; no room left; another change of a young file
 //! ```
 //!
 //! Only three changes are logged: a spare gets a name, and a *young* file is written or gets other
@@ -31,7 +31,7 @@ use bytes::Bytes;
 use csv_lun::sys;
 use csv_proto::{Attr, LogPosition, SetAttr};
 use csv_types::{ByteRange, Epoch, FileId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::collections::HashSet;
@@ -50,6 +50,8 @@ const FREE_INODES_MIN: u64 = 4096;
 /// See the module. Locks are taken in the order of the fields.
 #[derive(Debug, Default)]
 pub(super) struct IntentLog {
+    /// Spares are made with this lock alone, so that logging goes on meanwhile and the burst does not end.
+    restocking: Mutex<()>,
     /// One batch is written at a time; the changes that come meanwhile share the next one.
     writing: Mutex<()>,
     /// This lock is held from a change until its intent is queued, so that intents are in the
@@ -58,6 +60,14 @@ pub(super) struct IntentLog {
     /// Young files have a lock of their own, since a checkpoint holds the other one while it
     /// waits for the LUN.
     young: Mutex<HashSet<FileId>>,
+}
+
+/// A file or directory that was a spare.
+#[derive(Debug)]
+pub(crate) struct Made {
+    pub(crate) attr: Attr,
+    /// With [`HiddenFs::restock`] in the background now, no later call has to wait for spares.
+    pub(crate) wants_restock: bool,
 }
 
 #[derive(Debug, Default)]
@@ -99,22 +109,23 @@ impl HiddenFs {
         kind: Kind,
         (dir, name): (FileId, &[u8]),
         attr: &SetAttr,
-    ) -> Option<Attr> {
-        let state = &mut *self.intents.state.lock();
+    ) -> Option<Made> {
+        let mut state = self.intents.state.lock();
         state.asked = state.asked.saturating_add(1);
         if state.asked == BURST_MIN && state.burst.is_none() {
             let begun = self.begin_burst(LogPosition { epoch: epoch.0, ..state.ended_at });
             state.burst =
                 begun.inspect_err(|error| tracing::debug!(%error, "the intent log is not used")).ok();
         }
+        let (_, spares) = state.burst.as_ref().filter(|(log, _)| log.nonce.is_some())?;
+        if spares.next(kind).is_none() && spares.fit(self, dir).is_some() {
+            MutexGuard::unlocked(&mut state, || self.restock(kind));
+        }
         let (log, spares) = state.burst.as_mut().filter(|(log, _)| log.nonce.is_some())?;
         if self.is_hidden(dir, name) || !self.name_changes.are_committed() {
             return None;
         }
         let dir_fd = spares.fit(self, dir)?;
-        if spares.next(kind).is_none() && self.has_room() {
-            spares.fill(self, kind, || self.checkpoint_log(log)).ok()?;
-        }
         let Spare { number, file } = spares.next(kind)?;
         let fd = self.any_fd(file).ok()?;
         let named = Named { spare: number, dir: dir.into(), name: Bytes::copy_from_slice(name) };
@@ -124,7 +135,30 @@ impl HiddenFs {
         spares.used(kind);
         let made = self.attr_of(&fd, file).ok()?;
         log.queue(Intent { named: Some(named), ..intent(&made) });
-        Some(made)
+        Some(Made { attr: made, wants_restock: spares.is_half_used(kind) })
+    }
+
+    /// Makes more spares if few are left. Without any, files are made the usual way.
+    pub(crate) fn restock(&self, kind: Kind) {
+        if let Err(error) = self.try_restock(kind) {
+            tracing::debug!(%error, "no spares are made");
+        }
+    }
+
+    fn try_restock(&self, kind: Kind) -> Result<()> {
+        let _turn = self.intents.restocking.lock();
+        if !self.has_room() {
+            return Err(Errno::NOSPC);
+        }
+        let order = self.intents.state.lock().burst.as_mut().and_then(|(_, spares)| spares.order(kind));
+        let Some(order) = order else { return Ok(()) };
+        let made = order.make(self)?;
+        self.begin_writing_young()?;
+        if let Some((log, spares)) = &mut self.intents.state.lock().burst {
+            self.checkpoint_log(log)?;
+            spares.add(kind, made);
+        }
+        Ok(())
     }
 
     /// As [`HiddenFs::write`], if the file is young. With false the caller has to write.
@@ -199,6 +233,7 @@ impl HiddenFs {
     /// # Errors
     /// See [`HiddenFs::fsync`].
     pub(crate) fn end_log_period(&self) -> Result<()> {
+        let _turn = self.intents.restocking.lock();
         let state = &mut *self.intents.state.lock();
         let is_over = std::mem::take(&mut state.asked) < BURST_MIN || !self.has_room();
         let Some((log, _)) = &mut state.burst else { return Ok(()) };
@@ -228,17 +263,10 @@ impl HiddenFs {
 
     fn checkpoint_log(&self, log: &mut Log) -> Result<()> {
         log.nonce = None;
-        let young: Vec<FileId> = self.intents.young.lock().iter().copied().collect();
+        let young = self.young();
         // All writes are begun before the first is waited for.
         for step in [sys::WriteBack::Begin, sys::WriteBack::Finish] {
-            for file in &young {
-                match self.data_fd(*file) {
-                    Err(Errno::STALE) => {}
-                    // After any error the pages count as clean, and the log has the only copy: it stays
-                    // for the next coordinator.
-                    fd => self.latch.pass(sys::write_back(fd?, step).map_err(|_| Errno::IO))?,
-                }
-            }
+            young.iter().try_for_each(|file| self.write_young(*file, step))?;
         }
         let nonce: Nonce = rand::random();
         Head::open(log.position, nonce).write(&log.fd)?;
@@ -246,6 +274,26 @@ impl HiddenFs {
         self.intents.young.lock().clear();
         (log.nonce, log.end, log.queued) = (Some(nonce), 0, Vec::new());
         Ok(())
+    }
+
+    /// Begins what a checkpoint would have to do while it holds up all calls.
+    fn begin_writing_young(&self) -> Result<()> {
+        for file in self.young() {
+            // An error is told only once, so no checkpoint may pass this file before it is latched.
+            let state = self.intents.state.lock();
+            self.write_young(file, sys::WriteBack::Begin)?;
+            MutexGuard::unlock_fair(state);
+        }
+        Ok(())
+    }
+
+    fn write_young(&self, file: FileId, step: sys::WriteBack) -> Result<()> {
+        match self.data_fd(file) {
+            Err(Errno::STALE) => Ok(()),
+            // After any error the pages count as clean, and the log has the only copy: it stays for the next
+            // coordinator.
+            fd => self.latch.pass(sys::write_back(fd?, step).map_err(|_| Errno::IO)),
+        }
     }
 
     /// Makes a change and queues its intent, if the file is young. One that fails is left to the caller,
@@ -265,6 +313,10 @@ impl HiddenFs {
             space.bavail.saturating_mul(space.frsize.into()) >= FREE_BYTES_MIN
                 && space.ffree >= FREE_INODES_MIN
         })
+    }
+
+    fn young(&self) -> Vec<FileId> {
+        self.intents.young.lock().iter().copied().collect()
     }
 
     fn is_young(&self, file: FileId) -> bool {

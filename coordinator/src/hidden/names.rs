@@ -161,17 +161,9 @@ impl HiddenFs {
         let (dir, name) = self.place(parent, name)?;
         let exclusive = flags & OFlags::EXCL.bits() != 0;
         let mode = Mode::from_raw_mode(mode & 0o7777);
-        // Always exclusive: so it is known whether the file is new, and nothing existing is ever opened.
-        let open = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for _ in 0..CREATE_TRIES_MAX {
-            match rustix::fs::openat(&dir, &name, open, mode) {
-                Ok(fd) => {
-                    let file = self.id_of(&fd)?;
-                    let attr = self.attr_of(&fd, file)?;
-                    let evicted = self.fds.lock().insert(file, false, Arc::new(fd));
-                    drop(evicted);
-                    return Ok((attr, false));
-                }
+            match self.create_at(&dir, &name, mode) {
+                Ok((file, fd)) => return Ok((self.attr_of(&fd, file)?, false)),
                 Err(Errno::EXIST) if !exclusive => match self.lookup_at(&dir, &name) {
                     // Removed in between: create it after all.
                     Err(Errno::NOENT) => {}
@@ -181,6 +173,17 @@ impl HiddenFs {
             }
         }
         Err(Errno::BUSY)
+    }
+
+    /// Makes a regular file and keeps it open. That is always exclusive: so it is known whether the file is
+    /// new, and nothing existing is ever opened.
+    pub(super) fn create_at(&self, dir: &OwnedFd, name: &CStr, mode: Mode) -> Result<(FileId, Arc<OwnedFd>)> {
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let fd = Arc::new(rustix::fs::openat(dir, name, flags, mode)?);
+        let file = self.id_of(&fd)?;
+        let evicted = self.fds.lock().insert(file, false, Arc::clone(&fd));
+        drop(evicted);
+        Ok((file, fd))
     }
 
     /// Attributes and id of a directory's entry, without following a symbolic link.

@@ -10,14 +10,17 @@ use super::xattr::names_of;
 use super::{HiddenFs, Result, component, id_in};
 use csv_proto::SetAttr;
 use csv_types::FileId;
-use rustix::fs::{FileType, IFlags, Mode, OFlags, RenameFlags};
+use rustix::fs::{FileType, IFlags, Mode, RenameFlags};
 use rustix::io::Errno;
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 const DIR_NAME: &[u8] = b"spares";
 /// A stock is filled with so many at first, and with twice as many each time, up to the greater number.
-const FILL_MIN: usize = 8;
-const FILL_MAX: usize = 256;
+const FILL_MIN: u64 = 8;
+const FILL_MAX: u64 = 256;
 /// `FS_INDEX_FL` and `FS_INLINE_DATA_FL` say how a directory's own entries are kept; nothing inherits them.
 const NOT_INHERITED: IFlags = IFlags::from_bits_retain(0x0000_1000 | 0x1000_0000);
 
@@ -36,16 +39,41 @@ pub(super) struct Spare {
 
 #[derive(Debug, Default)]
 struct Stock {
-    /// The oldest is the last.
-    spares: Vec<Spare>,
-    last_fill: usize,
+    spares: VecDeque<Spare>,
+    last_fill: u64,
+}
+
+/// Spares that are yet to be made, which needs no lock of the log.
+#[derive(Debug)]
+pub(super) struct Order {
+    dir: Arc<OwnedFd>,
+    kind: Kind,
+    numbers: RangeInclusive<u64>,
+}
+
+impl Order {
+    /// Makes them. No logged name rests on one before it is in stock, so they count as no change of names.
+    pub(super) fn make(self, fs: &HiddenFs) -> Result<Vec<Spare>> {
+        let one = |number: u64| {
+            let name = component(number.to_string().as_bytes())?;
+            let file = match self.kind {
+                Kind::File => fs.create_at(&self.dir, &name, Mode::RUSR | Mode::WUSR)?.0,
+                Kind::Directory => {
+                    rustix::fs::mkdirat(&self.dir, &name, Mode::RWXU)?;
+                    id_in(fs.lookup_at(&self.dir, &name)?.file)?
+                }
+            };
+            Ok(Spare { number, file })
+        };
+        self.numbers.clone().map(one).collect()
+    }
 }
 
 /// The spares of one burst.
 #[derive(Debug)]
 pub(super) struct Spares {
     dir: FileId,
-    fd: OwnedFd,
+    fd: Arc<OwnedFd>,
     /// What every spare has inherited.
     flags: IFlags,
     /// Each [`Kind`] has a stock of its own, since a burst uses far more files than directories.
@@ -62,7 +90,7 @@ impl Spares {
     /// EOPNOTSUPP when spares would inherit something from it; else as mkdir.
     pub(super) fn open(fs: &HiddenFs) -> Result<Spares> {
         let dir = fs.internal_subdir(fs.csvfs_dir, DIR_NAME)?;
-        let fd = fs.open_dir(dir)?;
+        let fd = Arc::new(fs.open_dir(dir)?);
         let flags = inherited_flags(&fd)?.ok_or(Errno::OPNOTSUPP)?;
         Ok(Spares { dir, fd, flags, stocks: Default::default(), made: rand::random::<u32>().into() })
     }
@@ -104,36 +132,35 @@ impl Spares {
 
     /// The spare that is to be named next.
     pub(super) fn next(&self, kind: Kind) -> Option<Spare> {
-        self.stocks[kind as usize].spares.last().copied()
+        self.stocks[kind as usize].spares.front().copied()
     }
 
     /// Takes the next one out of stock, since it has a name now.
     pub(super) fn used(&mut self, kind: Kind) {
-        self.stocks[kind as usize].spares.pop();
+        self.stocks[kind as usize].spares.pop_front();
     }
 
-    /// Makes new spares, and has `commit` make them durable before they are in stock.
-    pub(super) fn fill(
-        &mut self,
-        fs: &HiddenFs,
-        kind: Kind,
-        commit: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
+    /// Has the stock just come down to half of its last fill? That is the time to order more.
+    pub(super) fn is_half_used(&self, kind: Kind) -> bool {
+        let stock = &self.stocks[kind as usize];
+        stock.spares.len() as u64 == stock.last_fill / 2
+    }
+
+    /// The spares that are to be made, unless there are enough.
+    pub(super) fn order(&mut self, kind: Kind) -> Option<Order> {
         let stock = &mut self.stocks[kind as usize];
-        stock.last_fill = (2 * stock.last_fill).clamp(FILL_MIN, FILL_MAX);
-        let mut spares = Vec::new();
-        for _ in 0..stock.last_fill {
-            self.made += 1;
-            let name = self.made.to_string();
-            let attr = match kind {
-                Kind::File => fs.create(self.dir, name.as_bytes(), 0o600, OFlags::EXCL.bits())?.0,
-                Kind::Directory => fs.mkdir(self.dir, name.as_bytes(), 0o700)?,
-            };
-            spares.push(Spare { number: self.made, file: id_in(attr.file)? });
+        if stock.spares.len() as u64 > stock.last_fill / 2 {
+            return None;
         }
-        commit()?;
-        stock.spares.extend(spares.into_iter().rev());
-        Ok(())
+        stock.last_fill = (2 * stock.last_fill).clamp(FILL_MIN, FILL_MAX);
+        let numbers = self.made + 1..=self.made + stock.last_fill;
+        self.made = *numbers.end();
+        Some(Order { dir: Arc::clone(&self.fd), kind, numbers })
+    }
+
+    /// Puts spares in stock that the journal has.
+    pub(super) fn add(&mut self, kind: Kind, spares: Vec<Spare>) {
+        self.stocks[kind as usize].spares.extend(spares);
     }
 
     /// Gives a spare its attributes and then its name in `dir`, so that nobody sees it, and no crash leaves

@@ -106,7 +106,10 @@ impl Coordinator {
             made = fs.make_logged(self.options.epoch, kind, at, &attr);
             made.is_some()
         });
-        made
+        if made.as_ref()?.wants_restock {
+            self.spawn(move |co| async move { co.fs.restock(kind) });
+        }
+        made.map(|made| made.attr)
     }
 
     /// Makes what a call of another node has changed durable, and then gives `done` to `answer`; or EIO, when the LUN failed and

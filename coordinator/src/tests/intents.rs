@@ -65,6 +65,12 @@ fn burst(rig: &Rig) -> Arc<Node> {
     node
 }
 
+fn spares(rig: &Rig) -> usize {
+    let fs = rig.co().fs();
+    let dir = id(&fs.lookup(fs.csvfs_dir(), b"spares").unwrap());
+    fs.readdir(dir, 0, u32::MAX).unwrap().entries.len() - [".", ".."].len()
+}
+
 fn power_cut(rig: &mut Rig) {
     rig.coordinator.take().unwrap().crash();
     rig.gone = vec![N1, N2, N3];
@@ -284,11 +290,6 @@ fn a_log_that_an_earlier_release_has_passed_over_is_not_replayed() {
 #[test]
 fn spares_go_when_a_burst_is_over_and_after_a_power_cut() {
     without_periods(|rig| {
-        let spares = |rig: &Rig| {
-            let fs = rig.co().fs();
-            let dir = id(&fs.lookup(fs.csvfs_dir(), b"spares").unwrap());
-            fs.readdir(dir, 0, u32::MAX).unwrap().entries.len() - [".", ".."].len()
-        };
         for period_is_busy in [true, false] {
             drop(period_is_busy.then(|| burst(rig)));
             rig.co().fs().end_log_period().unwrap();
@@ -299,6 +300,18 @@ fn spares_go_when_a_burst_is_over_and_after_a_power_cut() {
         drop(node);
         power_cut(rig);
         assert_eq!(spares(rig), 0, "a node that has seen one under a name could be lent it");
+    });
+}
+
+#[test]
+fn spares_are_made_before_a_call_has_to_wait_for_them() {
+    without_periods(|rig| {
+        let (node, fs) = (burst(rig), rig.co().fs());
+        let first = spares(rig);
+        for number in 0..first - 1 {
+            make(&node, create(&node, fs.root(), &number.to_string()));
+        }
+        wait_until(|| spares(rig) > first);
     });
 }
 
@@ -324,8 +337,7 @@ fn periods_end_by_themselves() {
         let (node, fs) = (rig.node(N2), rig.co().fs());
         let name = || format!("f{}", node.new_id());
         wait_until(|| node.ok(create(&node, fs.root(), &name())).logged.is_some());
-        let spares = id(&fs.lookup(fs.csvfs_dir(), b"spares").unwrap());
-        wait_until(|| fs.readdir(spares, 0, u32::MAX).unwrap().entries.len() == [".", ".."].len());
+        wait_until(|| spares(rig) == 0);
     });
 }
 
