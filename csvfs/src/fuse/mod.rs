@@ -25,6 +25,7 @@ mod redirect;
 mod signals;
 mod sizes;
 mod slow;
+mod spin;
 mod standby;
 mod waiting;
 

@@ -30,6 +30,7 @@ use super::meta::Meta;
 use super::redirect::Redirect;
 use super::signals::Signals;
 use super::slow::{Slow, Sync, WriteWhat};
+use super::spin::Spin;
 use super::standby::Standby;
 use super::waiting::Waiting;
 use crate::client::VolumeClient;
@@ -52,21 +53,17 @@ use std::io::IoSlice;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use uuid::Uuid;
 
 /// Requests taken before they are submitted and completions are looked at again. With more, a whole queue
 /// travels as one: program, pump and LUN then work by turns instead of side by side (decision 004).
-const BATCH: usize = 16;
+const BATCH: usize = 8;
 /// Up to this size the data of a write is copied once more, in bytes.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// How often the pump looks after redirected I/O that may be too late.
 const REPLIES_LOOK: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
-
-/// How long the pump looks for the next request before it sleeps. Waking a sleeping processor costs about as much in
-/// a virtual machine, so this is paid back at every queue depth (docs/decisions/004); a longer time is not.
-const SPIN: Duration = Duration::from_micros(20);
 
 /// What the pump works with; see the module.
 #[derive(Debug)]
@@ -203,17 +200,17 @@ impl Pump {
     fn take_requests(mut self: Box<Self>, standby: &Standby<Box<Pump>>) -> bool {
         let mut head = [0; abi::WRITE_HEAD_BYTES];
         let mut payload = self.new_payload();
-        let mut idle_since: Option<Instant> = None;
+        let mut spin = Spin::default();
         if std::mem::take(&mut self.goes_on) {
             self.requests_again(&mut head, &mut payload);
         }
         loop {
             self.turn.add(&self.client.turns);
-            let (mut progress, mut drained) = (false, false);
+            let mut drained = false;
             for _ in 0..BATCH {
                 match self.device.receive(&mut head, &mut payload[..IO_BYTES_MAX]) {
                     Ok(size) => {
-                        progress = true;
+                        spin.found();
                         self.start_deferred_async();
                         self.request(&head, &mut payload, size);
                         if self.deferred.as_ref().is_some_and(|hot| hot.block_len >= LARGE_BYTES) {
@@ -253,18 +250,13 @@ impl Pump {
             let received = self.redirect.receive();
             self.spins |= received;
             if self.complete() || received || !drained {
+                spin.found();
                 continue;
             }
-            if progress {
-                idle_since = None;
-            }
-            let since = *idle_since.get_or_insert_with(Instant::now);
             self.woken = self.is_idle();
-            if self.spins && since.elapsed() < SPIN {
-                continue;
+            if !self.spins || !spin.goes_on(Instant::now()) {
+                self.sleep();
             }
-            self.sleep();
-            idle_since = None;
         }
     }
 
