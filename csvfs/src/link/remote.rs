@@ -136,11 +136,18 @@ async fn receive(
     client: &Arc<VolumeClient>,
     stream: &mut tonic::Streaming<proto::ServerMessage>,
 ) -> Result<()> {
+    // One timer is put off again and again, since a new one for each message would wake the runtime's driver.
+    let mut silence = std::pin::pin!(tokio::time::sleep(SILENT_MAX));
     loop {
-        let Ok(message) = tokio::time::timeout(SILENT_MAX, stream.message()).await else {
-            tracing::warn!("the coordinator is silent; the link is given up");
-            return Ok(());
+        let message = tokio::select! {
+            biased;
+            message = stream.message() => message,
+            () = &mut silence => {
+                tracing::warn!("the coordinator is silent; the link is given up");
+                return Ok(());
+            }
         };
+        silence.as_mut().reset(tokio::time::Instant::now() + SILENT_MAX);
         match message {
             Ok(Some(message)) => {
                 count(&client.counts.control_bytes, message.encoded_len() as u64);
