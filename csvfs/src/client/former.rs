@@ -208,7 +208,9 @@ impl VolumeClient {
         }
         for ([ino, generation, ..], noted) in self.book.all(Kind::End) {
             if let Some(inode) = self.inodes.by_file(file_of(ino, generation)) {
-                inode.io.lock().go_on(noted);
+                let mut io = inode.io.lock();
+                io.go_on(noted);
+                self.inodes.note_written(inode.file);
             }
         }
         for unlock in self.locks.unlocking() {

@@ -16,7 +16,7 @@ use csv_proto as proto;
 use csv_types::{Epoch, FileId};
 use parking_lot::{Condvar, Mutex, RwLock};
 use rustix::io::Errno;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -121,6 +121,12 @@ impl FileIo {
         self.last_write().is_some() || self.has_new_size()
     }
 
+    /// Is there anything for the next commits, or will there be when the I/O under a recalled grant has ended?
+    fn owes_commit(&self) -> bool {
+        let has_size = self.cache.eof_until_returned().is_some_and(|(_, eof)| eof.dirty);
+        has_size || self.size_left || self.last_write().is_some()
+    }
+
     /// When this node last wrote under a grant, if the coordinator may not know it yet.
     pub(crate) fn last_write(&self) -> Option<proto::Time> {
         self.wrote_at.or(self.telling)
@@ -211,6 +217,8 @@ impl Nodes {
 pub(crate) struct InodeTable {
     nodes: RwLock<Nodes>,
     replaced: AtomicU64,
+    /// The files of [`InodeTable::written`], and some that are done with. The kernel may know millions of others.
+    written: Mutex<HashSet<FileId>>,
     /// Is the root known?
     has_root: (Mutex<bool>, Condvar),
     book: Arc<Book>,
@@ -349,6 +357,21 @@ impl InodeTable {
         nodes.by_node.remove(&nodeid).map(|(inode, _)| inode)
     }
 
+    /// Notes a write under a grant, before the file's [`Inode::io`] is unlocked.
+    pub(crate) fn note_written(&self, file: FileId) {
+        self.written.lock().insert(file);
+    }
+
+    /// The files whose size or time the coordinator may not have, or not durably.
+    pub(crate) fn written(&self) -> Vec<Arc<Inode>> {
+        // A writer takes these locks in the other order, so a file that is locked just stays on the list.
+        let owes = |inode: &Arc<Inode>| inode.io.try_lock().is_none_or(|io| io.owes_commit());
+        let mut files = self.written.lock();
+        let inodes: Vec<_> = files.iter().filter_map(|file| self.by_file(*file)).filter(owes).collect();
+        *files = inodes.iter().map(|inode| inode.file).collect();
+        inodes
+    }
+
     /// All of them.
     pub(crate) fn all(&self) -> Vec<Arc<Inode>> {
         self.nodes.read().by_node.values().map(|(inode, _)| inode.clone()).collect()
@@ -395,6 +418,45 @@ mod tests {
         assert!(table.by_file(file).is_none());
         assert!(table.forget(old.nodeid, 1).is_none());
         assert_eq!(table.forget(old.nodeid, 1).unwrap().file, reused);
+    }
+
+    #[test]
+    fn a_written_file_is_listed_until_its_size_is_durable() {
+        let table = InodeTable::new();
+        let [written, _other] = [12, 13].map(|ino| table.reference(FileId { ino, generation: 1 }));
+        let listed = || table.written().iter().map(|inode| inode.nodeid).collect::<Vec<_>>();
+        let mut io = written.io.lock();
+        table.note_written(written.file);
+        assert_eq!(listed(), [12], "it is being written");
+        io.wrote_at = Some(proto::Time::default());
+        drop(io);
+        assert_eq!(listed(), [12]);
+        let mut io = written.io.lock();
+        let extents = [proto::LayoutExtent { file_offset: 0, len: 4096, zeros: false, lun_offset: 0 }].into();
+        let (access, end) = (proto::Access::Exclusive.into(), u64::MAX);
+        io.take_grant(&proto::LayoutGrant {
+            seq: 1,
+            end,
+            access,
+            eof: true,
+            alloc_end: 4096,
+            extents,
+            ..Default::default()
+        });
+        let mut write = || io.cache.begin_write(ByteRange::new(0, 4096), 4096, &mut Vec::new());
+        let (Outcome::Hit(first), Outcome::Hit(_under_way)) = (write(), write()) else {
+            panic!("not granted")
+        };
+        io.cache.end(first, true, &mut Vec::new());
+        io.cache.invalidate_all(&mut Vec::new());
+        io.wrote_at = None;
+        assert!(!io.has_uncommitted());
+        drop(io);
+        assert_eq!(listed(), [12], "its size goes back when the other write has ended");
+        *written.io.lock() = FileIo { size_left: true, ..FileIo::default() };
+        assert_eq!(listed(), [12]);
+        written.io.lock().size_left = false;
+        assert!(listed().is_empty() && table.written.lock().is_empty());
     }
 
     #[test]

@@ -320,6 +320,7 @@ impl VolumeClient {
     pub(crate) fn note_written(&self, inode: &Inode, io: &mut FileIo) {
         // The kernel does not know of every write: some are done for other nodes, and others end after it has asked again.
         if io.wrote_at.replace(proto_now()).is_none() {
+            self.inodes.note_written(inode.file);
             self.meta.changed(inode.file);
         }
         io.on_device.made(csv_types::Epoch::default());

@@ -322,7 +322,7 @@ impl VolumeClient {
 
     /// Files written since their last commit, for the timer.
     pub(crate) fn commit_all(&self) {
-        for inode in self.inodes.all() {
+        for inode in self.inodes.written() {
             let committed = if self.has_uncommitted(&inode) {
                 let committed = self.commit(Caller::default(), &inode);
                 self.closed(&inode);
