@@ -144,6 +144,13 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
         println!("metadata: {calls} calls for {script}");
         ensure!(calls <= needed + BESIDES, "{calls} calls for {script}");
     }
+    // Both drop what csvfs knows of the directory, while the kernel keeps its inodes.
+    for (script, mode) in [("touch new", "-rw-"), ("chmod +x * && mv new old", "-rwx")] {
+        lab.sh("n2", &format!("cd {MOUNT}/many && {script}"))?;
+        let calls = calls(lab, &format!("[ $(ls -l ../many | grep -c ^{mode}) = 2001 ]"))?;
+        println!("metadata: {calls} calls for a listing after {script}");
+        ensure!(calls <= 300 + BESIDES, "{calls} calls for a listing after {script}");
+    }
     Ok(())
 }
 

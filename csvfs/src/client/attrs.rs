@@ -72,7 +72,7 @@ impl VolumeClient {
         self.known_attr(inode).and_then(|_| self.meta.lend_attr(inode.file, inode.nodeid))
     }
 
-    /// As [`VolumeClient::known_attr`], if they came with the reply to a write and the kernel has not been told them.
+    /// As [`VolumeClient::known_attr`], if the kernel has not been told them yet.
     pub(crate) fn take_news(&self, inode: &Inode) -> Option<proto::Attr> {
         self.known_attr(inode).and_then(|_| self.meta.take_news(inode.file))
     }

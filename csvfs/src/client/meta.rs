@@ -33,6 +33,8 @@ const NAMES_MAX: usize = 65_536;
 const SEEN_MAX: usize = 64;
 /// After so many questions in vain a directory is listed: the kernel looks up every name before it creates it.
 const IN_VAIN_MAX: u32 = 3;
+/// A program that has asked for so many files of a listing is going to look at the others too.
+const LOOKED_AT_MIN: u32 = 8;
 /// Files whose last change is remembered, at most; then all files count as changed.
 const CHANGED_MAX: usize = 4096;
 
@@ -52,6 +54,8 @@ struct Names {
     may_exist: Option<HashSet<bytes::Bytes>>,
     /// So often the coordinator was asked for a name that does not exist.
     asked_in_vain: u32,
+    /// So often it was asked for one that exists, since the first page of the directory was read.
+    looked_at: u32,
     is_listing_asked: bool,
 }
 
@@ -137,6 +141,16 @@ pub(crate) enum Known {
     Absent,
 }
 
+/// What the kernel has of a file that is listed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InKernel {
+    Unknown,
+    /// Its attributes there may be older, so it has to be told the new ones before they are lent.
+    Known,
+    /// This node knows a size or a time that the listing does not.
+    Written,
+}
+
 /// A name in a directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct InDir<'a> {
@@ -179,7 +193,7 @@ impl MetaCache {
         Some(leased.attr)
     }
 
-    /// Attributes that came with the reply to a write, once, for an answer that the kernel does not keep.
+    /// Attributes that came with a listing or the reply to a write, once, for an answer that the kernel does not keep.
     pub(crate) fn take_news(&self, file: FileId) -> Option<proto::Attr> {
         let mut tables = self.tables.lock();
         let leased = tables.attrs.get_mut(&file)?;
@@ -242,14 +256,14 @@ impl MetaCache {
         self.tables.lock().listings.get(dir, cookie, entries_max)
     }
 
-    /// The page of a directory that begins behind `cookie` arrived under a lease. The attributes in it are kept for those
-    /// files of which `is_wanted` says so.
+    /// The page of a directory that begins behind `cookie` arrived under a lease. `in_kernel` tells what
+    /// becomes of the attributes in it.
     pub(crate) fn learn_page(
         &self,
         asked: Asked,
         (dir, cookie): (FileId, u64),
         page: &proto::DirPage,
-        is_wanted: impl Fn(FileId) -> bool,
+        in_kernel: impl Fn(FileId) -> InKernel,
     ) {
         for entry in &page.entries {
             // Earlier releases, which send no such bits, may lease a size here that is out of date.
@@ -258,15 +272,26 @@ impl MetaCache {
                 .as_ref()
                 .filter(|attr| attr.xattr_bits.is_some())
                 .and_then(|attr| Some((proto::file_id(attr.file).ok()?, attr)));
-            if found.is_some_and(|(file, _)| is_wanted(file))
-                && self.tables.lock().changes.none_since(asked, dir)
+            let Some((file, attr)) = found else { continue };
+            let in_kernel = in_kernel(file);
+            let mut tables = self.tables.lock();
+            if !tables.changes.none_since(asked, dir) {
+                return;
+            }
+            tables.put_name(dir, bytes::Bytes::copy_from_slice(&entry.name), Some(file));
+            if in_kernel != InKernel::Written
+                && tables.changes.none_since(asked, file)
+                && !tables.attrs.contains_key(&file)
             {
-                self.learn_name(asked, dir, &bytes::Bytes::copy_from_slice(&entry.name), found);
+                tables.put_attr(file, *attr).is_news = in_kernel == InKernel::Known;
             }
         }
         let mut tables = self.tables.lock();
         if tables.changes.none_since(asked, dir) {
             tables.listings.put(dir, cookie, page);
+        }
+        if let Some(names) = tables.names.get_mut(&dir).filter(|_| cookie == 0) {
+            names.looked_at = 0;
         }
     }
 
@@ -312,7 +337,9 @@ impl MetaCache {
         }
         if tables.changes.none_since(asked, dir) {
             tables.put_name(dir, name.clone(), found.map(|(file, _)| file));
-            tables.names.entry(dir).or_default().asked_in_vain += u32::from(found.is_none());
+            let names = tables.names.entry(dir).or_default();
+            let count = if found.is_some() { &mut names.looked_at } else { &mut names.asked_in_vain };
+            *count = count.saturating_add(1);
         } else if let Some((file, _)) = found {
             tables.saw(dir, name.clone(), file);
         }
@@ -326,6 +353,12 @@ impl MetaCache {
         }
         let names = tables.names.get_mut(&dir).filter(|names| names.asked_in_vain >= IN_VAIN_MAX);
         names.is_some_and(|names| !std::mem::replace(&mut names.is_listing_asked, true))
+    }
+
+    /// Should the next page of a directory come with attributes? The kernel asks for that only while the
+    /// files are new to it.
+    pub(crate) fn is_looked_at(&self, dir: FileId) -> bool {
+        self.tables.lock().names.get(&dir).is_some_and(|names| names.looked_at >= LOOKED_AT_MIN)
     }
 
     /// The first page of a directory arrived under a lease.
@@ -662,6 +695,44 @@ mod tests {
         // This write was under way beside the first one, and may have come before it.
         cache.written(asked, file(7), Some(attr(7)));
         assert!(cache.attr(file(7)).is_none());
+    }
+
+    #[test]
+    fn a_listing_brings_back_what_was_dropped_of_files_that_the_kernel_has() {
+        let (cache, dir) = (MetaCache::default(), file(2));
+        let entry = |(text, ino)| proto::DirEntry {
+            name: name(text),
+            attr: Some(proto::Attr { xattr_bits: Some(0), ..attr(ino) }),
+            ..Default::default()
+        };
+        let entries = [("new", 5), ("leased", 6), ("dropped", 7), ("written", 8), ("overtaken", 9)];
+        cache.learn_attr(cache.ask(), file(6), &attr(6));
+        let asked = cache.ask();
+        cache.invalidate(file(9), false);
+        let page = proto::DirPage { entries: entries.map(entry).into(), end: true };
+        cache.learn_page(asked, (dir, 0), &page, |file| match file.ino {
+            5 => InKernel::Unknown,
+            8 => InKernel::Written,
+            _ => InKernel::Known,
+        });
+        let needs_no_call = entries.map(|(text, _)| cache.name(dir, text.as_bytes()).is_some());
+        assert_eq!(needs_no_call, [true, true, true, false, false]);
+        let is_lent = [5, 6, 7].map(|ino| cache.lend_attr(file(ino), ino).is_some());
+        assert_eq!(is_lent, [true, true, false]);
+        assert!(cache.take_news(file(7)).is_some() && cache.lend_attr(file(7), 7).is_some());
+    }
+
+    #[test]
+    fn a_listing_gets_attributes_only_when_its_own_files_are_looked_at() {
+        let (cache, dir) = (MetaCache::default(), file(2));
+        for _ in 0..LOOKED_AT_MIN {
+            assert!(!cache.is_looked_at(dir));
+            cache.learn_name(cache.ask(), dir, &name("a"), Some((file(7), &attr(7))));
+        }
+        for (cookie, is_looked_at) in [(10, true), (0, false)] {
+            cache.learn_page(cache.ask(), (dir, cookie), &proto::DirPage::default(), |_| InKernel::Unknown);
+            assert_eq!(cache.is_looked_at(dir), is_looked_at);
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::client::attrs::{attr_of, knows_better};
 use crate::client::channel::{Caller, NotStarted, OnDone, check};
 use crate::client::inode::{Inode, ROOT};
 use crate::client::kernel_names::{KEEP, KEPT_MAX};
-use crate::client::meta::{InDir, Known};
+use crate::client::meta::{InDir, InKernel, Known};
 use crate::client::{OpenHandle, VolumeClient};
 use crate::pool::Pool;
 use csv_proto as proto;
@@ -227,6 +227,8 @@ impl Meta {
             match known.name(dir, name) {
                 Some(Known::File(attr)) => {
                     let inode = self.client.enter(&attr)?;
+                    // This answer tells the kernel, which keeps the file's ACL from then on.
+                    let attr = known.take_news(inode.file).unwrap_or(attr);
                     self.device.reply(header.unique, &self.entry(InDir { dir, name }, &inode, &attr, thread));
                     return Ok(());
                 }
@@ -294,7 +296,7 @@ impl Meta {
             return Ok(());
         }
         // Behind the first page the kernel asks in this way only if somebody has looked at files there.
-        let plus = header.opcode == abi::READDIRPLUS && cookie != 0;
+        let plus = cookie != 0 && (header.opcode == abi::READDIRPLUS || client.meta.is_looked_at(dir));
         let max_bytes = room.min(if cookie == 0 { FIRST_PAGE_BYTES } else { READDIR_BYTES });
         let op = proto::ReadDir { dir: Some(dir.into()), cookie, max_bytes, plus };
         let (asked, header) = (client.meta.ask(), *header);
@@ -304,9 +306,12 @@ impl Meta {
                 check(outcome?).map_err(|errno| if errno == Errno::STALE { Errno::NOENT } else { errno })?;
             let Some(Body::Dir(page)) = reply.body else { return Err(Errno::PROTO) };
             if reply.lease && is_sure {
-                // A kernel that has older attributes has to be told the new ones before they are lent.
-                let is_new = |file| meta.client.inodes.by_file(file).is_none();
-                meta.client.meta.learn_page(asked, (dir, cookie), &page, is_new);
+                let in_kernel = |file| match meta.client.inodes.by_file(file) {
+                    None => InKernel::Unknown,
+                    Some(inode) if knows_better(&inode) => InKernel::Written,
+                    Some(_) => InKernel::Known,
+                };
+                meta.client.meta.learn_page(asked, (dir, cookie), &page, in_kernel);
             }
             Ok(meta.dirents(&header, dir, &page.entries, room))
         });
