@@ -35,7 +35,7 @@ fn create(lun: &Path, cluster: &str, more: &[&str]) -> anyhow::Result<Ended> {
 
 /// Creation must fail, say one of the words, and leave the LUN as it was.
 fn refused(lun: &Path, cluster: &str, more: &[&str], words: &[&str]) -> anyhow::Result<()> {
-    let sum = || sh(&format!("sha256sum < {}", lun.display()));
+    let sum = || sh(&format!("cksum < {}", lun.display()));
     let before = if lun.exists() { Some(sum()?) } else { None };
     let text = create(lun, cluster, more)?.failed(&format!("volume create on {}", lun.display()))?;
     ensure!(words.iter().any(|word| text.contains(word)), "none of {words:?} in: {text}");
@@ -177,7 +177,7 @@ fn coordinator_killed() -> anyhow::Result<()> {
         "n1",
         &format!("dd if=/dev/urandom of={MOUNT}/data bs=1M count=64 oflag=direct conv=fsync status=none"),
     )?;
-    let sum = lab.sh("n1", &format!("sha256sum < {MOUNT}/data"))?;
+    let sum = lab.sh("n1", &format!("cksum < {MOUNT}/data"))?;
     let mut waiter = NodeAgent::start(&lab, "n3", MOUNT)?;
 
     let log = tempfile::NamedTempFile::new()?;
@@ -238,7 +238,7 @@ fn coordinator_killed() -> anyhow::Result<()> {
         outage.as_millis()
     );
     ensure!(slowest_ms < READ_LATENCY_MAX_MS, "a direct read took {slowest_ms} ms");
-    let again = lab.sh("n3", &format!("sha256sum < {MOUNT}/data"))?;
+    let again = lab.sh("n3", &format!("cksum < {MOUNT}/data"))?;
     ensure!(again == sum, "the data changed");
     lab.finish()
 }
@@ -399,7 +399,7 @@ fn a_refused_smb_password_fails_no_io() -> anyhow::Result<()> {
     })?;
     let image = format!("{MOUNT}/image");
     lab.sh("n1", &format!("head -c 4M /dev/urandom > {image}; sync {image}"))?;
-    let sum = |node: &str| lab.sh(node, &format!("sha256sum < {image}"));
+    let sum = |node: &str| lab.sh(node, &format!("cksum < {image}"));
     ensure!(sum("n3")? == sum("n1")?, "n3 reads other data");
     lab.sh(
         "n3",
