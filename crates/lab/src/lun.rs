@@ -4,9 +4,9 @@
 use super::spec::Lab;
 use super::sys::{run, run_command, wait_until};
 use anyhow::{Context, bail};
-use rustix::fs::FallocateFlags;
-use std::fs::{self, OpenOptions};
-use std::io::Write;
+use rustix::fs::Advice;
+use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -14,34 +14,35 @@ use std::time::Duration;
 /// A detached loop device stays while somebody has it open; this long is waited for that.
 const DETACH_LIMIT: Duration = Duration::from_secs(10);
 
-/// Makes the backing file, its blocks allocated; with `prealloc` also written, so that no write in the guest is
-/// a first write of the host's file system.
-pub(crate) fn create_image(path: &Path, bytes: u64, prealloc: bool) -> anyhow::Result<()> {
-    let file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(path)
-        .with_context(|| format!("cannot create {}", path.display()))?;
-    rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes).with_context(|| {
-        format!(
-            "cannot allocate {} MiB for {}, where {} are free; choose a smaller size or another --dir",
+/// Makes the backing file. It is sparse, as the discard of mkfs would leave it anyway, but there has to be room.
+pub(crate) fn create_image(path: &Path, bytes: u64) -> anyhow::Result<()> {
+    let file = File::create_new(path).with_context(|| format!("cannot create {}", path.display()))?;
+    if let Some(free) = free(path).filter(|free| *free < bytes) {
+        bail!(
+            "cannot allocate {} MiB for {}, where {} MiB are free; choose a smaller size or another --dir",
             bytes >> 20,
             path.display(),
-            free(path).map_or("an unknown number of MiB".to_owned(), |free| format!("{} MiB", free >> 20)),
-        )
-    })?;
-    if prealloc {
-        let zeros = vec![0u8; 4 << 20];
-        let mut left = bytes;
-        let mut file = &file;
-        while left > 0 {
-            let now = usize::try_from(left).map_or(zeros.len(), |left| left.min(zeros.len()));
-            file.write_all(&zeros[..now]).with_context(|| format!("cannot write {}", path.display()))?;
-            left -= now as u64;
+            free >> 20,
+        );
+    }
+    file.set_len(bytes).with_context(|| format!("cannot give {} its size", path.display()))
+}
+
+/// Writes every block of an image that no node uses yet with what it holds, so that no later write is a first
+/// write of the host's file system. That has to come after mkfs, which discards the whole LUN.
+pub(crate) fn write_whole(path: &Path) -> anyhow::Result<()> {
+    let write = || {
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        let (mut piece, mut offset) = (vec![0; 4 << 20], 0);
+        while let len @ 1.. = file.read_at(&mut piece, offset)? {
+            file.write_all_at(&piece[..len], offset)?;
+            offset += len as u64;
         }
         file.sync_all()?;
-    }
-    Ok(())
+        // Each direct write would have to drop its pages.
+        std::io::Result::Ok(rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Bytes that are free on the file system of a file that is there.
@@ -178,8 +179,21 @@ mod tests {
     #[test]
     fn an_image_too_large_tells_what_is_free() {
         let dir = tempfile::tempdir().unwrap();
-        let error = format!("{:#}", create_image(&dir.path().join("lun.img"), 1 << 50, false).unwrap_err());
+        let error = format!("{:#}", create_image(&dir.path().join("lun.img"), 1 << 50).unwrap_err());
         assert!(error.contains("1073741824 MiB") && error.contains("MiB are free"), "{error}");
+    }
+
+    #[test]
+    fn an_image_that_is_written_whole_has_no_holes_and_keeps_its_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, bytes) = (dir.path().join("lun.img"), 9 << 20);
+        create_image(&path, bytes).unwrap();
+        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        file.write_all_at(b"label", 5 << 20).unwrap();
+        let before = fs::read(&path).unwrap();
+        write_whole(&path).unwrap();
+        assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(0)), Ok(bytes));
+        assert!(fs::read(&path).unwrap() == before);
     }
 
     #[test]

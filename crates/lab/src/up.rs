@@ -209,19 +209,25 @@ fn prepare(lock: &RegistryLock, mut lab: Lab, args: &UpArgs, progress: &Progress
     progress.set_message("network");
     net::create(&lab)?;
     progress.set_message("LUN");
-    lun::create_image(&lab.lun_image(), args.size, args.prealloc)?;
+    lun::create_image(&lab.lun_image(), args.size)?;
     if lab.witness {
-        lun::create_image(&lab.witness_image(), WITNESS_BYTES, false)?;
+        lun::create_image(&lab.witness_image(), WITNESS_BYTES)?;
     }
     for (name, (bytes, _)) in lab.disks.iter().zip(&args.disks) {
-        lun::create_image(&lab.disk_image(name), *bytes, args.prealloc)?;
+        lun::create_image(&lab.disk_image(name), *bytes)?;
     }
     progress.set_message(format!("{} on the LUN", args.fs));
     // Through a device of its own, so that no node's device has seen the LUN before the volume was on it.
     let device = lun::attach(&lab.lun_image())?;
     let created = create_volume(&lab, &device, args);
     lun::detach(&device)?;
-    created.map(|()| lab)
+    created?;
+    if args.prealloc {
+        progress.set_message("writing the whole LUN");
+        let disks = lab.disks.iter().map(|name| lab.disk_image(name));
+        disks.chain([lab.lun_image()]).try_for_each(|image| lun::write_whole(&image))?;
+    }
+    Ok(lab)
 }
 
 /// By the same command that an administrator uses, in a process of its own.
