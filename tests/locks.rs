@@ -42,6 +42,15 @@ fn open(lab: &Lab, node: &str, name: &str) -> anyhow::Result<NodeAgent> {
     Ok(agent)
 }
 
+fn lock_rows(lab: &Lab) -> anyhow::Result<serde_json::Value> {
+    Ok(serde_json::from_str(&lab.ctl("n2", &["--json", "volume", "locks"])?)?)
+}
+
+fn waiting_on(rows: &serde_json::Value, node: &str) -> usize {
+    let waits = |row: &&serde_json::Value| row["node"] == node && row["waits"] == true;
+    rows.as_array().map_or(0, |rows| rows.iter().filter(waits).count())
+}
+
 /// Shared and exclusive locks of one kind between two nodes, then a waiter that is let in by an unlock.
 fn between_nodes(lab: &Lab, kind: LockKind, a: &str, b: &str) -> anyhow::Result<()> {
     use LockMode::{Exclusive, Shared, Unlock};
@@ -98,7 +107,10 @@ fn lost_while_cut_off(lab: &Lab) -> anyhow::Result<()> {
         agent.expect(&exclusive(false), &Reply::Done)?;
     }
     gains.send(&exclusive(true))?;
-    let rows: serde_json::Value = serde_json::from_str(&lab.ctl("n2", &["--json", "volume", "locks"])?)?;
+    let rows = wait::until("n3 to wait for the lock", GRANTED, || {
+        let rows = lock_rows(lab)?;
+        Ok((waiting_on(&rows, "n3") > 0).then_some(rows))
+    })?;
     let row = |node: &str, waits: bool| {
         let file = format!("{MOUNT}/wanted");
         let found =
@@ -143,10 +155,7 @@ fn many_waiters(lab: &Lab) -> anyhow::Result<()> {
     command.args(["setpriv", "--reuid", "65534", "--clear-groups", "sh", "-c", &script]);
     let mut waiters = command.stderr(Stdio::null()).spawn().context("setpriv")?;
     wait::until("all to wait that may", HOLDER_DEATH, || {
-        let rows: serde_json::Value = serde_json::from_str(&lab.ctl("n2", &["--json", "volume", "locks"])?)?;
-        let waits = |row: &&serde_json::Value| row["node"] == "n1" && row["waits"] == true;
-        let count = rows.as_array().map_or(0, |rows| rows.iter().filter(waits).count());
-        Ok((count == WAITERS).then_some(()))
+        Ok((waiting_on(&lock_rows(lab)?, "n1") == WAITERS).then_some(()))
     })?;
     let mut other = open(lab, "n1", "quiet")?;
     other.expect(&lock(LockKind::Posix, LockMode::Exclusive, true), &Reply::Done)?;
