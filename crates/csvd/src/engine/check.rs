@@ -41,13 +41,15 @@ const MIGRATION_PORT: u16 = 49215;
 const SAMBA_LIMIT: Duration = Duration::from_secs(10);
 /// A node looks at what its processes have open.
 const LOCKS_LIMIT: Duration = Duration::from_secs(5);
+/// Every release refuses the request of a later one with these words, and nothing else tells that case.
+pub(super) const UNKNOWN_REQUEST: &str = "this csvd does not know the request";
 
 impl Engine {
     /// Answers another node.
     pub(crate) async fn answer_node(self: &Arc<Self>, request_json: &[u8]) -> Result<Bytes, Refusal> {
         let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
         let request: NodeRequest = serde_json::from_slice(request_json)
-            .map_err(|error| failed(format!("this csvd does not know the request: {error}")))?;
+            .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
         let json = |answer: Result<Vec<u8>, serde_json::Error>| {
             answer.map(Bytes::from).map_err(|error| failed(error.to_string()))
         };
@@ -62,7 +64,7 @@ impl Engine {
             NodeRequest::Ping => json(serde_json::to_vec(&Pong { unix_ms: super::unix_ms() })),
             NodeRequest::Group { request } => {
                 let request = serde_json::from_value(request)
-                    .map_err(|error| failed(format!("this csvd does not know the request: {error}")))?;
+                    .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
                 json(serde_json::to_vec(&self.answer_about_groups(request).await))
             }
             NodeRequest::Check => json(serde_json::to_vec(&self.facts().await)),

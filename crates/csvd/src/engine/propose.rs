@@ -5,6 +5,7 @@
 //! repeated, because the database refuses what is out of date.
 
 use super::Engine;
+use super::check::UNKNOWN_REQUEST;
 use csv_admin::check::NodeRequest;
 use csv_cluster::db::{Applied, Command, Envelope, Refused, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;
@@ -95,8 +96,8 @@ impl Engine {
         Ok(applied)
     }
 
-    /// Waits until the database here has what the leader's has now. It changes nothing, unlike `catch_up`, and takes the leader's word for it
-    /// that it leads: for people, not for decisions.
+    /// Waits until the database here has what the leader's has now. Unlike `catch_up` it mostly needs no
+    /// entry in the log, and takes the leader's word for it that it leads: for people, not for decisions.
     ///
     /// # Errors
     /// The leader does not answer, or this node lags behind.
@@ -106,9 +107,13 @@ impl Engine {
             return Ok(());
         }
         let leader = VoterId(leader).node().ok_or("the witness leads for a moment")?;
-        let there: Option<u64> = self.ask_node(leader, NodeRequest::Applied, limit).await?;
-        let here = self.raft().wait_for(limit, |metrics| metrics.applied >= there).await;
-        here.map(drop).map_err(|_| "the database of this node lags behind".to_owned())
+        let is_here = match self.ask_node::<Option<u64>>(leader, NodeRequest::Applied, limit).await {
+            Ok(there) => self.raft().wait_for(limit, |metrics| metrics.applied >= there).await.is_ok(),
+            // During an update the leader may be of an earlier release, which only the log can tell about.
+            Err(why) if why.contains(UNKNOWN_REQUEST) => self.catch_up().await,
+            Err(why) => return Err(why),
+        };
+        if is_here { Ok(()) } else { Err("the database of this node lags behind".to_owned()) }
     }
 
     /// Carries a command out by whichever node answers, for one that nobody reaches and that therefore knows of no leader.

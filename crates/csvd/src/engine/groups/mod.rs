@@ -286,7 +286,7 @@ impl Engine {
     }
 
     /// Asks the majority something, and waits until its answer is here: everything that was decided before is known then.
-    pub(super) async fn catch_up(&self) -> bool {
+    pub(in crate::engine) async fn catch_up(&self) -> bool {
         self.comes_back_as(&format!("groups.{}", self.me().0), self.next_mark()).await
     }
 }
