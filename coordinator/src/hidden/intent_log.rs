@@ -290,8 +290,8 @@ impl HiddenFs {
     fn write_young(&self, file: FileId, step: sys::WriteBack) -> Result<()> {
         match self.data_fd(file) {
             Err(Errno::STALE) => Ok(()),
-            // After any error the pages count as clean, and the log has the only copy: it stays for the next
-            // coordinator.
+            // After any error the pages count as clean, and the log has the only copy.
+            // So the log has to stay for the next coordinator.
             fd => self.latch.pass(sys::write_back(fd?, step).map_err(|_| Errno::IO)),
         }
     }

@@ -5,7 +5,6 @@ use super::{Result, is_device_error};
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Latch {
     has_failed: AtomicBool,

@@ -4,7 +4,7 @@
 use super::Result;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// See the module.
+/// Changes are counted at both ends, since a commit may miss one that is under way.
 #[derive(Debug, Default)]
 pub(super) struct NameChanges {
     begun: AtomicU64,

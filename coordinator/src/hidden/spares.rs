@@ -12,6 +12,7 @@ use csv_proto::SetAttr;
 use csv_types::FileId;
 use rustix::fs::{FileType, IFlags, Mode, RenameFlags};
 use rustix::io::Errno;
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
@@ -41,6 +42,13 @@ pub(super) struct Spare {
 struct Stock {
     spares: VecDeque<Spare>,
     last_fill: u64,
+}
+
+impl Stock {
+    /// More are ordered at half of the last fill, so that they are there before the rest is used.
+    fn against_reorder_point(&self) -> Ordering {
+        (self.spares.len() as u64).cmp(&(self.last_fill / 2))
+    }
 }
 
 /// Spares that are yet to be made, which needs no lock of the log.
@@ -142,14 +150,13 @@ impl Spares {
 
     /// Has the stock just come down to half of its last fill? That is the time to order more.
     pub(super) fn is_half_used(&self, kind: Kind) -> bool {
-        let stock = &self.stocks[kind as usize];
-        stock.spares.len() as u64 == stock.last_fill / 2
+        self.stocks[kind as usize].against_reorder_point().is_eq()
     }
 
     /// The spares that are to be made, unless there are enough.
     pub(super) fn order(&mut self, kind: Kind) -> Option<Order> {
         let stock = &mut self.stocks[kind as usize];
-        if stock.spares.len() as u64 > stock.last_fill / 2 {
+        if stock.against_reorder_point().is_gt() {
             return None;
         }
         stock.last_fill = (2 * stock.last_fill).clamp(FILL_MIN, FILL_MAX);

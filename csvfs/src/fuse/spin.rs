@@ -15,7 +15,6 @@ const IN_VAIN_MAX: u32 = 6;
 /// is odd because an I/O may have two sleeps, and a spin for the LUN says nothing.
 const PROBE_EVERY: u32 = 31;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Spin {
     /// When the spin that is under way has begun.
