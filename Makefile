@@ -182,11 +182,11 @@ OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 test-upgrade: test-build
 	@mkdir -p $(OLD)/src && git archive $(UPGRADE_FROM) | tar -x -C $(OLD)/src
 	cd $(OLD)/src && CARGO_TARGET_DIR=$(OLD) $(CARGO) build --workspace --bins
-	CSV_TEST_OLD_CSVCTL=$(OLD)/debug/csvctl $(SUDO) $(CARGO) test --workspace --test upgrade -- --ignored --nocapture
+	CSV_TEST_OLD_CSVCTL=$(OLD)/debug/csvctl $(SUDO) $(CARGO) test --workspace --test lab -- upgrade:: --ignored --nocapture
 
 # Every trouble under load, on both file systems, CSV_TEST_SECONDS each.
 test-trouble: test-build
-	$(SUDO) $(CARGO) test --workspace --test coherence -- --ignored --nocapture --test-threads=1
+	$(SUDO) $(CARGO) test --workspace --test lab -- coherence:: --ignored --nocapture --test-threads=1
 
 FUZZ_SECONDS ?= 60
 

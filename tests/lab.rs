@@ -1,0 +1,31 @@
+//! The end-to-end suites that run in a lab. They share one binary, so the test library is linked once.
+
+mod api;
+mod around;
+mod coherence;
+mod console;
+mod direct;
+mod endurance;
+mod failover;
+mod faults;
+mod freed_blocks;
+mod fsx;
+mod grow;
+mod handover;
+mod hostile;
+mod kills;
+mod libvirt;
+mod locks;
+mod membership;
+mod metadata;
+mod networks;
+mod path_failover;
+mod posix;
+mod programs;
+mod resources;
+mod shares;
+mod storage_errors;
+mod upgrade;
+mod vms;
+mod volumes;
+mod witness;
