@@ -2,12 +2,13 @@
 //! with EIO; one whose session is over is not answered at all.
 
 use crate::coordinator::Coordinator;
-use crate::hidden::{MapError, is_device_error};
+use crate::hidden::{Applied, CallKey, MapError, is_device_error};
 use crate::lending::metadata_leases::{self, Change, Note};
-use crate::operations::resent::NS_PER_MS;
+use crate::operations::once::applied_before;
 use crate::operations::rules::{Rules, reclaims, rules};
 use crate::options::SessionRef;
 use crate::replies::moved;
+use crate::session::session_key;
 use crate::state::{CallRef, Core, Waits};
 use csv_layout::table::Input;
 use csv_proto::{
@@ -25,11 +26,11 @@ pub(crate) struct Call {
     pub(crate) at: CallRef,
     pub(crate) cred: Cred,
     pub(crate) resent: bool,
-    pub(crate) first_sent_ms: u64,
-    /// Marks what the call makes, below a millisecond in nanoseconds: see `operations::resent`. The same when it is sent again.
-    pub(crate) mark_ns: u32,
-    /// As `mark_ns`, for where there is room for more.
-    pub(crate) mark: u64,
+    pub(crate) key: CallKey,
+    /// What an earlier attempt has changed. The operation must not change it again, and only builds its reply.
+    pub(crate) applied: Option<Applied>,
+    /// Everything that it has changed is durable already.
+    pub(crate) is_committed: AtomicBool,
     /// What it has changed is queued in the intent log, and needs no commit of the journal.
     pub(crate) is_logged: AtomicBool,
     coordinator: Weak<Coordinator>,
@@ -208,8 +209,7 @@ impl Coordinator {
         if waits_for_lock {
             session.lock_waits.insert(call.id);
         }
-        let hash = crc32fast::hash(&[&session.bytes[..], &call.id.to_le_bytes()].concat());
-        let mark = u64::from(hash) << 32 | call.id & u64::from(u32::MAX);
+        let key = CallKey { node: from.node.0, session: session_key(&session.bytes), id: call.id };
         let at = CallRef { node: from.node, session: from.session, id: call.id };
         if call.op.as_ref().is_some_and(|op| !self.in_order(core, at, op)) {
             return;
@@ -218,9 +218,9 @@ impl Coordinator {
             at,
             cred: call.cred.unwrap_or_default(),
             resent: call.resent,
-            first_sent_ms: call.first_sent_unix_ms,
-            mark_ns: hash % NS_PER_MS,
-            mark,
+            key,
+            applied: None,
+            is_committed: AtomicBool::new(false),
             is_logged: AtomicBool::new(false),
             coordinator: self.me.clone(),
             answered: false,
@@ -254,12 +254,16 @@ impl Coordinator {
         if let call::Op::Setlk(set) = op { self.lock_in_order(core, at, set) } else { true }
     }
 
-    async fn run(&self, call: Call, op: Option<call::Op>) {
+    async fn run(&self, mut call: Call, op: Option<call::Op>) {
         let Some(op) = op else {
             let text = "unknown operation; install the same release on all nodes";
             return self.answer(call, Err(Fail::new(Errno::NOSYS, text)), false);
         };
         let (Rules { when, kept, changes }, reclaims) = (rules(&op), reclaims(&op));
+        call.applied = match applied_before(self, &call, &op) {
+            Ok(applied) => applied,
+            Err(fail) => return self.answer(call, Err(fail), kept),
+        };
         let result = self.perform(&call, op, when).await;
         if reclaims {
             self.reclaims(&mut self.core.lock(), call.at.node);
@@ -274,7 +278,9 @@ impl Coordinator {
                 let written = self.fs.write_intents().map_err(Fail::from);
                 self.answer(call, written.map(|at| Answer { logged: Some(at), ..answer }.into()), kept);
             }
-            Ok(done) if call.at.node != self.options.own_node => {
+            Ok(done)
+                if call.at.node != self.options.own_node && !call.is_committed.load(Ordering::Relaxed) =>
+            {
                 self.when_durable(&changes, done, move |co, result| co.answer(call, result, kept));
             }
             result => self.answer(call, result, kept),

@@ -1,7 +1,7 @@
 //! The coordinator as one value: what it consists of, and what every part of it uses (tasks, time, events,
 //! names of nodes).
 
-use crate::hidden::HiddenFs;
+use crate::hidden::{HiddenFs, OutcomeLog};
 use crate::operations::durable::{AfterCommit, GroupCommit};
 use crate::options::Options;
 use crate::panics::Whole;
@@ -21,6 +21,7 @@ pub(crate) const LEASE_MARGIN: Duration = Duration::from_millis(csv_types::LEASE
 pub struct Coordinator {
     pub(crate) options: Options,
     pub(crate) fs: HiddenFs,
+    pub(crate) outcomes: OutcomeLog,
     pub(crate) pool: Pool,
     pub(crate) core: Whole<Core>,
     pub(crate) me: Weak<Coordinator>,

@@ -1,7 +1,7 @@
 //! A coordinator's life: start, the clock, and the two ends (a clean stop and a crash).
 
 use crate::coordinator::{Coordinator, LEASE_MARGIN};
-use crate::hidden::{FsKind, HiddenFs, Replayed};
+use crate::hidden::{FsKind, HiddenFs, OutcomeLog, Ownership, Replayed};
 use crate::operations::durable::GroupCommit;
 use crate::options::Options;
 use crate::panics::Whole;
@@ -46,6 +46,24 @@ pub enum StartError {
     },
 }
 
+/// A log that cannot be opened, as on a full volume, must not keep the volume offline.
+fn open_outcomes(fs: &HiddenFs, options: &Options) -> OutcomeLog {
+    let ownership = Ownership { epoch: options.epoch, unsynced_lost: options.unsynced_lost };
+    if options.read_only {
+        return OutcomeLog::disabled(ownership);
+    }
+    let members: Vec<_> = options.nodes.iter().map(|(node, _)| *node).collect();
+    OutcomeLog::open(fs, ownership, &members).unwrap_or_else(|errno| {
+        let text = format!(
+            "cannot open the outcome log of {}: {errno}. Operations that the next failover interrupts will fail \
+             with EIO. Free some space or run `csvctl volume check`, then move the volume",
+            options.volume_name
+        );
+        (options.on_event)("outcomes-unavailable", text);
+        OutcomeLog::disabled(ownership)
+    })
+}
+
 impl Coordinator {
     /// Starts serving a mounted file system. When nodes had sessions at the former coordinator, the first
     /// `lease_ms` and a margin are a grace period for them, and more if they need it.
@@ -53,8 +71,12 @@ impl Coordinator {
     /// # Errors
     /// See [`StartError`].
     pub fn start(fs: HiddenFs, options: Options) -> Result<Arc<Coordinator>, StartError> {
-        let replayed =
-            if options.read_only { Ok(Replayed::default()) } else { fs.replay_intents(options.epoch) };
+        let outcomes = open_outcomes(&fs, &options);
+        let replayed = if options.read_only {
+            Ok(Replayed::default())
+        } else {
+            fs.replay_intents(options.epoch, &outcomes)
+        };
         let replayed =
             replayed.map_err(|errno| StartError::Intents { volume: options.volume_name.clone(), errno })?;
         let pool = Pool::new("csv-coord", options.limits.threads_max).map_err(StartError::Threads)?;
@@ -66,6 +88,7 @@ impl Coordinator {
         let core = Whole::new(core);
         let coordinator = Arc::new_cyclic(|me| Coordinator {
             fs,
+            outcomes,
             pool,
             core,
             me: me.clone(),

@@ -8,7 +8,7 @@ use crate::options::{Outbox, Refusal, SessionRef};
 use crate::replies::ReplyCache;
 use crate::state::{Core, Session};
 use csv_layout::table::Input;
-use csv_proto::{Hello, Revoked, ServerMessage, Welcome, server_message};
+use csv_proto::{CallHistory, Hello, Revoked, ServerMessage, Welcome, server_message};
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
@@ -37,6 +37,12 @@ impl Coordinator {
         let mut roster = self.roster.lock();
         self.enlist(&mut roster, node)
             .map_err(|errno| refuse(errno, "the list of sessions cannot be written to the volume"))?;
+        let history = hello.history.unwrap_or(CallHistory { epoch: hello.last_epoch, last_call: None });
+        if self.outcomes.connect(node, session_key(&hello.session), history) {
+            self.fs
+                .commit()
+                .map_err(|errno| refuse(errno, "the outcome log cannot be written to the volume"))?;
+        }
         let core = &mut *self.core.lock();
         if core.stopping || core.stopped || core.moving {
             return Err(refuse(Errno::AGAIN, "the coordinator is stopping"));
@@ -297,6 +303,11 @@ impl Coordinator {
             self.drop_locks(core, session);
         }
     }
+}
+
+/// How the outcome log names a session.
+pub(crate) fn session_key(bytes: &[u8]) -> u64 {
+    bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
 pub(crate) fn revoked(reason: &str) -> server_message::Body {

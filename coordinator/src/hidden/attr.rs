@@ -95,7 +95,12 @@ pub(super) fn set_attr_of(fd: &OwnedFd, set: &SetAttr) -> Result<()> {
         // Even with neither id given the kernel clears set-id bits and security.capability here.
         rustix::fs::chownat(fd, c"", owner, group, AtFlags::EMPTY_PATH)?;
     }
-    if let Some(mode) = set.mode {
+    let mode = match set.mode {
+        // chown(2) by root leaves this bit on a file that its group cannot execute.
+        None if set.kill_sgid => Some(rustix::fs::fstat(fd)?.st_mode & !libc::S_ISGID),
+        mode => mode,
+    };
+    if let Some(mode) = mode {
         if file_type(fd)? == FileType::Symlink {
             return Err(Errno::OPNOTSUPP);
         }

@@ -22,6 +22,11 @@ impl HiddenFs {
         self.latch.pass(if datasync { rustix::fs::fdatasync(&fd) } else { rustix::fs::fsync(&fd) })
     }
 
+    /// Writes a regular file's dirty pages to the LUN. The next commit of the journal makes them durable.
+    pub(crate) fn write_back(&self, file: FileId) -> Result<()> {
+        self.latch.pass(sys::write_back(self.data_fd(file)?, sys::WriteBack::Finish).map_err(|_| Errno::IO))
+    }
+
     /// Makes a directory's names durable.
     ///
     /// # Errors
@@ -47,7 +52,7 @@ impl HiddenFs {
     /// # Errors
     /// See `fsync`.
     pub fn syncfs(&self) -> Result<()> {
-        self.checkpoint()?;
+        self.checkpoint_and_wipe()?;
         self.latch.pass(rustix::fs::syncfs(&self.root_dir))
     }
 

@@ -21,12 +21,15 @@
 //! * A name is given again only to what still is a spare, so a replay undoes no later rename or removal.
 //! * The attribute that names the valid batches changes in the journal, ahead of all
 //!   that follows a checkpoint.
+//!
+//! Batches hold file contents, which must not outlive their files. So they are overwritten with zeros at the
+//! end of each period, at syncfs, and after a replay.
 
 use super::attr::{file_type, set_attr_of};
 use super::data::pwrite_full;
 use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Named, Nonce};
 use super::spares::{Kind, Spare, Spares};
-use super::{HiddenFs, Result, id_in};
+use super::{CallKey, HiddenFs, Result, id_in};
 use bytes::Bytes;
 use csv_lun::sys;
 use csv_proto::{Attr, LogPosition, SetAttr};
@@ -88,6 +91,8 @@ struct Log {
     nonce: Option<Nonce>,
     /// Where the next batch begins, in bytes.
     end: u64,
+    /// Batches that were not wiped reach up to here, in bytes.
+    used: u64,
     /// The calls that have queued these intents are about to write them.
     queued: Vec<Intent>,
 }
@@ -97,6 +102,14 @@ impl Log {
         self.queued.push(intent);
         self.position.count += 1;
     }
+
+    /// Only while the log is empty and no batch is being written. After a failure it is tried again.
+    fn wipe(&mut self) {
+        match intents::wipe(&self.fd, self.used) {
+            Ok(()) => self.used = 0,
+            Err(error) => tracing::warn!(%error, "file contents cannot be wiped from the intent log"),
+        }
+    }
 }
 
 impl HiddenFs {
@@ -105,7 +118,7 @@ impl HiddenFs {
     /// also tells what is wrong.
     pub(crate) fn make_logged(
         &self,
-        epoch: Epoch,
+        (epoch, call): (Epoch, CallKey),
         kind: Kind,
         (dir, name): (FileId, &[u8]),
         attr: &SetAttr,
@@ -128,7 +141,8 @@ impl HiddenFs {
         let dir_fd = spares.fit(self, dir)?;
         let Spare { number, file } = spares.next(kind)?;
         let fd = self.any_fd(file).ok()?;
-        let named = Named { spare: number, dir: dir.into(), name: Bytes::copy_from_slice(name) };
+        let named =
+            Named { spare: number, dir: dir.into(), name: Bytes::copy_from_slice(name), call: Some(call) };
         // The file has to be young before anybody can find it.
         self.intents.young.lock().extend((kind == Kind::File).then_some(file));
         spares.name(&fd, attr, &dir_fd, &named).ok()?;
@@ -196,6 +210,7 @@ impl HiddenFs {
         let batch = intents::encode(nonce, std::mem::take(&mut log.queued));
         let (fd, offset) = (Arc::clone(&log.fd), log.end);
         log.end += batch.len() as u64;
+        log.used = log.used.max(log.end);
         let fits = log.end <= LOG_BYTES.into();
         drop(state);
         if !fits || pwrite_full(&fd, &batch, offset).is_err() {
@@ -216,7 +231,7 @@ impl HiddenFs {
     }
 
     /// To be called before a file is changed, lent or synced in any way that is not logged.
-    pub(super) fn leave_log(&self, file: FileId) -> Result<()> {
+    pub(crate) fn leave_log(&self, file: FileId) -> Result<()> {
         if self.is_young(file) { self.checkpoint() } else { Ok(()) }
     }
 
@@ -228,22 +243,36 @@ impl HiddenFs {
         }
     }
 
+    /// As [`HiddenFs::checkpoint`], and wipes the log.
+    pub(super) fn checkpoint_and_wipe(&self) -> Result<()> {
+        let _writing = self.intents.writing.lock();
+        self.intents.state.lock().burst.as_mut().map_or(Ok(()), |(log, _)| self.empty_log(log))
+    }
+
+    /// The caller holds the `writing` lock.
+    fn empty_log(&self, log: &mut Log) -> Result<()> {
+        if !self.is_empty(log) {
+            self.checkpoint_log(log)?;
+        }
+        log.wipe();
+        Ok(())
+    }
+
     /// Ends a period, which lasts about a second: makes a checkpoint, and clears up when a burst is over.
     ///
     /// # Errors
     /// See [`HiddenFs::fsync`].
     pub(crate) fn end_log_period(&self) -> Result<()> {
         let _turn = self.intents.restocking.lock();
+        let _writing = self.intents.writing.lock();
         let state = &mut *self.intents.state.lock();
         let is_over = std::mem::take(&mut state.asked) < BURST_MIN || !self.has_room();
         let Some((log, _)) = &mut state.burst else { return Ok(()) };
-        if !self.is_empty(log) {
-            self.checkpoint_log(log)?;
-        }
+        self.empty_log(log)?;
         if !is_over {
             return Ok(());
         }
-        Head::closed(log.position).write(&log.fd)?;
+        Head::closed(log.position, log.used == 0).write(&log.fd)?;
         (state.ended_at, state.burst) = (log.position, None);
         Spares::sweep(self)
     }
@@ -256,7 +285,9 @@ impl HiddenFs {
         let (attr, _) = self.create(self.csvfs_dir, LOG_NAME, 0o600, 0)?;
         let file = id_in(attr.file)?;
         self.make_written(file, ByteRange::new(0, LOG_BYTES.into()))?;
-        let mut log = Log { fd: self.direct_fd(file)?, position, nonce: None, end: 0, queued: Vec::new() };
+        let fd = self.direct_fd(file)?;
+        let used = if Head::read(&fd)?.is_none_or(|head| head.is_wiped) { 0 } else { LOG_BYTES.into() };
+        let mut log = Log { fd, position, nonce: None, end: 0, used, queued: Vec::new() };
         self.checkpoint_log(&mut log)?;
         Ok((log, spares))
     }

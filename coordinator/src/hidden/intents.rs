@@ -13,8 +13,8 @@
 //! as a later batch. The one that counts stands in the attribute `trusted.csv.intents` of the log's file, in
 //! a [`Head`] as protobuf.
 
-use super::Result;
-use super::data::DIRECT_ALIGN;
+use super::data::{DIRECT_ALIGN, pwrite_full};
+use super::{CallKey, Result};
 use bytes::Bytes;
 use csv_lun::AlignedBuf;
 use csv_proto::{FileId, LogPosition, SetAttr};
@@ -41,15 +41,18 @@ pub(super) struct Head {
     /// The nonce is empty when no batch counts.
     #[prost(bytes = "vec", tag = "2")]
     nonce: Vec<u8>,
+    /// The log holds only zeros. Earlier releases leave file contents in it, and never set this.
+    #[prost(bool, tag = "3")]
+    pub(super) is_wiped: bool,
 }
 
 impl Head {
     pub(super) fn open(committed: LogPosition, nonce: Nonce) -> Head {
-        Head { committed, nonce: nonce.into() }
+        Head { committed, nonce: nonce.into(), is_wiped: false }
     }
 
-    pub(super) fn closed(committed: LogPosition) -> Head {
-        Head { committed, nonce: Vec::new() }
+    pub(super) fn closed(committed: LogPosition, is_wiped: bool) -> Head {
+        Head { committed, nonce: Vec::new(), is_wiped }
     }
 
     pub(super) fn nonce(&self) -> Option<Nonce> {
@@ -95,6 +98,9 @@ pub(super) struct Named {
     pub(super) dir: FileId,
     #[prost(bytes = "bytes", tag = "3")]
     pub(super) name: Bytes,
+    /// The call that created it, for the outcome log. Absent from earlier releases.
+    #[prost(message, optional, tag = "4")]
+    pub(super) call: Option<CallKey>,
 }
 
 #[derive(Message)]
@@ -110,6 +116,12 @@ pub(super) fn encode(nonce: Nonce, intents: Vec<Intent>) -> AlignedBuf {
     let len = u32::try_from(body.len()).unwrap_or(u32::MAX);
     let bytes = [&nonce[..], &len.to_le_bytes(), &crc32fast::hash(&body).to_le_bytes(), &body].concat();
     AlignedBuf::copy_padded(&bytes, DIRECT_ALIGN)
+}
+
+/// Overwrites the first `len` bytes of the log with zeros. `fd` is open with `O_DIRECT`.
+pub(super) fn wipe(fd: &OwnedFd, len: u64) -> Result<()> {
+    let len = usize::try_from(len.min(LOG_BYTES.into())).map_err(|_| Errno::INVAL)?;
+    pwrite_full(fd, &AlignedBuf::new(len), 0)
 }
 
 /// The intents of a log, in order.

@@ -20,7 +20,6 @@
 //! business; one call here is as atomic as the system call below it.
 
 mod alive;
-mod appends;
 mod attr;
 mod cred;
 mod data;
@@ -35,6 +34,7 @@ mod mount;
 mod name_changes;
 mod names;
 mod orphans;
+mod outcomes;
 mod replay;
 mod size;
 mod space;
@@ -50,6 +50,7 @@ pub use cred::{CredScope, prepare_thread};
 #[cfg(test)]
 pub(crate) use intent_log::BURST_MIN;
 pub use mount::{FsKind, MountError};
+pub(crate) use outcomes::{Applied, CallKey, Outcome, OutcomeLog, Ownership, Slot, Span, State};
 pub(crate) use replay::Replayed;
 pub use space::MapError;
 pub(crate) use spares::Kind;

@@ -4,7 +4,7 @@ use super::attr::set_attr_of;
 use super::data::DIRECT_ALIGN;
 use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Nonce};
 use super::spares::{Spare, Spares};
-use super::{HiddenFs, Result, id_in};
+use super::{Applied, HiddenFs, OutcomeLog, Result, State, id_in};
 use csv_lun::sys;
 use csv_proto::LogPosition;
 use csv_types::{Epoch, FileId};
@@ -38,9 +38,9 @@ impl HiddenFs {
     /// # Errors
     /// The journal cannot be written; the log stays for the next coordinator then. Damage to the log or to
     /// one of its files is a [`Loss`] instead, which must not keep the whole volume offline.
-    pub(crate) fn replay_intents(&self, epoch: Epoch) -> Result<Replayed> {
+    pub(crate) fn replay_intents(&self, epoch: Epoch, outcomes: &OutcomeLog) -> Result<Replayed> {
         // An error may be that of a path which is back a moment later.
-        let replayed = match self.replay_log(epoch).or_else(|_| self.replay_log(epoch)) {
+        let replayed = match self.replay_log(epoch, outcomes).or_else(|_| self.replay_log(epoch, outcomes)) {
             Ok(replayed) => replayed,
             Err(errno) => {
                 self.commit()?;
@@ -55,7 +55,7 @@ impl HiddenFs {
         Ok(replayed)
     }
 
-    fn replay_log(&self, epoch: Epoch) -> Result<Replayed> {
+    fn replay_log(&self, epoch: Epoch, outcomes: &OutcomeLog) -> Result<Replayed> {
         let file = match self.lookup(self.csvfs_dir, LOG_NAME) {
             Err(Errno::NOENT) => return Ok(Replayed::default()),
             found => id_in(found?.file)?,
@@ -64,6 +64,9 @@ impl HiddenFs {
         let Some(head) = Head::read(&fd)? else { return Ok(Replayed::default()) };
         let mut kept = head.committed;
         let Some(nonce) = head.nonce() else {
+            if !head.is_wiped {
+                self.wipe_closed_log(file, kept);
+            }
             return Ok(Replayed { kept: Some(kept), ..Replayed::default() });
         };
         // A sign of life with an epoch that is not reached yet is that of the volume of which this
@@ -73,16 +76,30 @@ impl HiddenFs {
         let failed = match (intents.is_empty(), is_late) {
             (true, _) => None,
             (false, true) => Some(Loss::TooLate),
-            (false, false) => {
-                self.redo_all(&intents).or_else(|_| self.redo_all(&intents)).err().map(Loss::Failed)
-            }
+            (false, false) => self
+                .redo_all(&intents, outcomes)
+                .or_else(|_| self.redo_all(&intents, outcomes))
+                .err()
+                .map(Loss::Failed),
         };
         if failed.is_none() {
             kept.count += intents.len() as u64;
         }
-        Head::closed(kept).write(&fd)?;
+        Head::closed(kept, false).write(&fd)?;
         self.commit()?;
+        self.wipe_closed_log(file, kept);
         Ok(Replayed { kept: Some(kept), found: intents.len(), loss: failed.or(unread.map(Loss::Failed)) })
+    }
+
+    /// A failure keeps no volume offline: the next burst or the next coordinator tries again.
+    fn wipe_closed_log(&self, file: FileId, committed: LogPosition) {
+        let wiped = self.direct_fd(file).and_then(|fd| {
+            intents::wipe(&fd, LOG_BYTES.into())?;
+            Head::closed(committed, true).write(&fd)
+        });
+        if let Err(error) = wiped {
+            tracing::warn!(%error, "file contents cannot be wiped from the intent log");
+        }
     }
 
     /// The intents of the log, as far as it can be read, and the error at which reading has ended.
@@ -103,9 +120,16 @@ impl HiddenFs {
     }
 
     /// Does all that can be done, and returns the first error.
-    fn redo_all(&self, intents: &[Intent]) -> Result<()> {
+    fn redo_all(&self, intents: &[Intent], calls: &OutcomeLog) -> Result<()> {
         let spares = Spares::open(self)?;
-        let outcomes: Vec<Result<()>> = intents.iter().map(|intent| self.redo(&spares, intent)).collect();
+        let redo = |intent: &Intent| {
+            self.redo(&spares, intent)?;
+            if let Some(call) = intent.named.as_ref().and_then(|named| named.call) {
+                calls.finish(call, State::Applied(Applied { file: intent.after.file, count: 0 }), false);
+            }
+            Ok(())
+        };
+        let outcomes: Vec<Result<()>> = intents.iter().map(redo).collect();
         let synced = rustix::fs::syncfs(&self.root_dir);
         if synced.is_err() {
             // The failure is reported as a loss. Left with its files, it would be latched at their next sync

@@ -2,14 +2,16 @@
 
 use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
-use crate::hidden::{CAPABILITY, SET_ID_BITS};
+use crate::hidden::{CAPABILITY, SET_ID_BITS, Slot, State};
 use crate::lending::layouts::{Guard, access_of};
 use crate::lending::metadata_leases::Change;
+use crate::operations::once::Once;
 use crate::state::{Core, Eof};
 use csv_layout::table::Input;
 use csv_proto::{GetAttr, LayoutCommit, LayoutGrant, LayoutReclaim, RemoveXattr, SetAttr, SetXattr};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
+use std::sync::atomic::Ordering;
 
 impl Coordinator {
     pub(crate) async fn getattr(&self, call: &Call, get: GetAttr) -> Result<Done, Fail> {
@@ -19,11 +21,14 @@ impl Coordinator {
 
     pub(crate) async fn setattr(&self, call: &Call, set: SetAttr) -> Result<Done, Fail> {
         let file = csv_proto::file_id(set.file)?;
-        if let Some(size) = set.size {
+        if let Some(size) = set.size.filter(|_| call.applied.is_none()) {
             self.truncate(call, file, size).await?;
         }
         let rest = SetAttr { size: None, ..set };
-        if rest != (SetAttr { file: rest.file, ..SetAttr::default() }) {
+        // With a size, the outcome log speaks of the truncation only.
+        let is_applied = call.applied.is_some() && set.size.is_none();
+        if !is_applied && rest != (SetAttr { file: rest.file, ..SetAttr::default() }) {
+            call.is_committed.store(false, Ordering::Relaxed);
             if rest.mtime.is_some() || rest.mtime_now {
                 // What was written before must not move the time afterwards.
                 self.freshen(file, Some(call.at.node)).await?;
@@ -34,8 +39,11 @@ impl Coordinator {
             if rest.mtime.is_some() || rest.mtime_now {
                 self.flush_locked(&lock, file)?;
             }
-            if !self.try_logged(call, |fs| fs.setattr_logged(file, &rest)) {
-                self.fs.setattr(file, &rest)?;
+            let change = || self.fs.setattr(file, &rest).map(drop);
+            if set.size.is_some() {
+                change()?;
+            } else if !self.try_logged(call, |fs| fs.setattr_logged(file, &rest)) {
+                Once::new(self, call, None).run_plain(change)?;
             }
         }
         self.changed(call.at.node, &[Change::attr(file)]).await;
@@ -57,21 +65,28 @@ impl Coordinator {
     pub(crate) async fn setxattr(&self, call: &Call, set: SetXattr) -> Result<Done, Fail> {
         let file = csv_proto::file_id(set.file)?;
         let _unlent = self.no_writers(file, set.name == CAPABILITY.as_bytes()).await?;
-        match self.fs.setxattr(file, &set.name, &set.value, set.flags, set.acl_kill_sgid) {
-            // The call before may have created it.
-            Err(Errno::EXIST)
-                if call.resent && self.fs.getxattr(file, &set.name).is_ok_and(|now| set.value == now) => {}
-            other => other?,
-        }
-        self.changed(call.at.node, &[Change::attr_untold(file)]).await;
-        Ok(Done::nothing())
+        let change = || self.fs.setxattr(file, &set.name, &set.value, set.flags, set.acl_kill_sgid);
+        let creates = set.flags & libc::XATTR_CREATE.cast_unsigned() != 0;
+        self.change_xattr(call, file, creates.then_some(&set.name), change).await
     }
 
     pub(crate) async fn removexattr(&self, call: &Call, remove: RemoveXattr) -> Result<Done, Fail> {
         let file = csv_proto::file_id(remove.file)?;
-        match self.fs.removexattr(file, &remove.name) {
-            Err(Errno::NODATA) if call.resent => {}
-            other => other?,
+        self.change_xattr(call, file, Some(&remove.name), || self.fs.removexattr(file, &remove.name)).await
+    }
+
+    /// `toggled` is the name of the attribute, if the change succeeds only by creating or removing it.
+    async fn change_xattr(
+        &self,
+        call: &Call,
+        file: FileId,
+        toggled: Option<&[u8]>,
+        change: impl FnOnce() -> Result<(), Errno>,
+    ) -> Result<Done, Fail> {
+        if call.applied.is_none() {
+            let _lock = self.exclusive(file).await;
+            let slot = |name| Slot::new(file, name, self.fs.getxattr(file, name).is_ok().into());
+            Once::new(self, call, toggled.map(slot).map(State::ChangingXattr)).run_plain(change)?;
         }
         self.changed(call.at.node, &[Change::attr_untold(file)]).await;
         Ok(Done::nothing())

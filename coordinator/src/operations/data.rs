@@ -6,10 +6,11 @@
 
 use crate::calls::{Answer, Call, Done, Fail};
 use crate::coordinator::Coordinator;
-use crate::hidden::SET_ID_BITS;
+use crate::hidden::{self, Applied, SET_ID_BITS, State};
 use crate::lending::layouts::{Exclusive, Guard, Shared};
 use crate::lending::metadata_leases::{Change, Subject};
 use crate::operations::dispatch::count;
+use crate::operations::once::Once;
 use csv_proto::{CopyRange, Data, Fallocate, Fsync, Read, Seek, SetAttr, Write, file_id, reply};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
@@ -40,6 +41,10 @@ struct Own {
 
 /// Bytes of another file that are read meanwhile.
 type Source = (FileId, ByteRange);
+
+fn logged_span(file: FileId, offset: u64, len: u64) -> hidden::Span {
+    hidden::Span { file: file.into(), offset, len, mode: 0 }
+}
 
 impl Coordinator {
     fn range_of(&self, span: Span, size: u64) -> ByteRange {
@@ -107,11 +112,10 @@ impl Coordinator {
 
     /// Cuts or extends a file. The caller tells those who may cache its attributes.
     pub(crate) async fn truncate(&self, call: &Call, file: FileId, size: u64) -> Result<(), Fail> {
-        if call.resent && self.size(file).await? != size {
-            self.refuse_to_undo(call, file).await?;
-        }
         let _own = self.own(file, Span::From(size)).await?;
-        Ok(self.fs.truncate(file, size)?)
+        let once = Once::new(self, call, Some(State::Truncating(logged_span(file, size, 0)))).of_data(file);
+        once.run(|| self.fs.truncate(file, size).map(|()| Applied { file: Some(file.into()), count: 0 }))?;
+        Ok(())
     }
 
     pub(crate) async fn read(&self, read: Read) -> Result<Done, Fail> {
@@ -150,15 +154,16 @@ impl Coordinator {
         let len = write.data.len() as u64;
         let end = write.offset.checked_add(len).ok_or(Errno::FBIG)?;
         let span = if write.append { Span::Append } else { Span::Bytes(ByteRange::new(write.offset, end)) };
-        {
+        if call.applied.is_none() {
             let own = self.own(file, span).await?;
-            let offset =
-                if write.append { self.append_at(call, &write, own.size)? } else { Some(write.offset) };
             self.kill_set_id(file, write.kill_suidgid)?;
-            if let Some(offset) = offset
-                && (write.sync || !self.try_logged(call, |fs| fs.write_logged(file, offset, &write.data)))
+            if write.append {
+                let once = Once::new(self, call, Some(State::Appending(logged_span(file, own.size, len))));
+                once.of_data(file).run_plain(|| self.fs.write(file, own.size, &write.data))?;
+            } else if write.sync
+                || !self.try_logged(call, |fs| fs.write_logged(file, write.offset, &write.data))
             {
-                self.fs.write(file, offset, &write.data)?;
+                self.fs.write(file, write.offset, &write.data)?;
             }
             if write.sync {
                 self.fs.fsync(file, true)?;
@@ -166,18 +171,6 @@ impl Coordinator {
         }
         self.changed(call.at.node, &[Change::attr(file)]).await;
         self.counted(call, file, len).await
-    }
-
-    /// Where an append goes, with the end of the file owned; `None` when it is done. One that is sent again goes where it began.
-    fn append_at(&self, call: &Call, write: &Write, size: u64) -> Result<Option<u64>, Fail> {
-        let file = file_id(write.file)?;
-        let begun = if call.resent { self.fs.append_of(file, call.mark)? } else { None };
-        if let Some(offset) = begun {
-            return Ok(Some(offset).filter(|offset| size < offset + write.data.len() as u64));
-        }
-        call.refuse_again(size == write.offset)?;
-        self.fs.note_append(file, call.mark, size)?;
-        Ok(Some(size))
     }
 
     /// A count, with the file's attributes as they are now.
@@ -194,15 +187,20 @@ impl Coordinator {
         let has = |flag: libc::c_int| op.mode & flag.cast_unsigned() != 0;
         let moves = has(libc::FALLOC_FL_COLLAPSE_RANGE) || has(libc::FALLOC_FL_INSERT_RANGE);
         let span = if moves { Span::From(op.offset) } else { Span::Bytes(ByteRange::new(op.offset, end)) };
-        if moves {
-            call.refuse_again(false)?;
-        } else if has(libc::FALLOC_FL_PUNCH_HOLE) || has(libc::FALLOC_FL_ZERO_RANGE) {
-            self.refuse_to_undo(call, file).await?;
-        }
-        {
+        if call.applied.is_none() {
             let _own = self.own(file, span).await?;
             self.kill_set_id(file, op.kill_suidgid)?;
-            self.fs.fallocate(file, op.mode, op.offset, op.len)?;
+            let change = || self.fs.fallocate(file, op.mode, op.offset, op.len);
+            if op.mode & !libc::FALLOC_FL_KEEP_SIZE.cast_unsigned() == 0 {
+                change()?;
+            } else {
+                // Extents move one transaction at a time, so nothing tells how far an interrupted move has come.
+                let clearing =
+                    State::Clearing(hidden::Span { mode: op.mode, ..logged_span(file, op.offset, op.len) });
+                Once::new(self, call, Some(if moves { State::UNKNOWN } else { clearing }))
+                    .of_data(file)
+                    .run_plain(change)?;
+            }
         }
         self.changed(call.at.node, &[Change::attr(file)]).await;
         Ok(self.attr_answer(call.at.node, file, Vec::new()).await?.into())
@@ -232,7 +230,9 @@ impl Coordinator {
 
     pub(crate) async fn copy_range(&self, call: &Call, op: CopyRange) -> Result<Done, Fail> {
         let (src, dst) = (file_id(op.src)?, file_id(op.dst)?);
-        self.refuse_to_undo(call, dst).await?;
+        if let Some(applied) = call.applied {
+            return self.counted(call, dst, applied.count).await;
+        }
         self.freshen(src, None).await?;
         let len = op.len.min(COPY_BYTES_MAX).min(self.size(src).await?.saturating_sub(op.src_offset));
         if len == 0 {
@@ -250,11 +250,15 @@ impl Coordinator {
             // It may have been cut meanwhile, and the size on disk may run ahead.
             let len = len.min(self.fs.attr(src)?.size.saturating_sub(from.start));
             self.kill_set_id(dst, op.kill_suidgid)?;
-            if self.cacheable(src) {
-                self.fs.copy_range(src, from.start, dst, to.start, len)?
-            } else {
-                self.fs.copy_direct(src, from.start, dst, to.start, len)?
-            }
+            let copy = || {
+                let count = if self.cacheable(src) {
+                    self.fs.copy_range(src, from.start, dst, to.start, len)?
+                } else {
+                    self.fs.copy_direct(src, from.start, dst, to.start, len)?
+                };
+                Ok(Applied { file: None, count })
+            };
+            Once::new(self, call, None).of_data(dst).run(copy)?.count
         };
         self.changed(call.at.node, &[Change::attr(dst)]).await;
         self.counted(call, dst, copied).await

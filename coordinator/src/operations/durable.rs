@@ -97,13 +97,13 @@ impl Coordinator {
             mode: Some(mode & !(call.cred.umask & 0o777)),
             uid: Some(call.cred.uid),
             gid: Some(call.cred.gid),
-            atime: Some(call.mark_now()),
+            atime_now: true,
             mtime_now: true,
             ..SetAttr::default()
         };
         let mut made = None;
         self.try_logged(call, |fs| {
-            made = fs.make_logged(self.options.epoch, kind, at, &attr);
+            made = fs.make_logged((self.options.epoch, call.key), kind, at, &attr);
             made.is_some()
         });
         if made.as_ref()?.wants_restock {

@@ -8,6 +8,6 @@ pub(crate) mod dispatch;
 pub(crate) mod durable;
 mod locks;
 mod names;
+pub(crate) mod once;
 mod remove;
-pub(crate) mod resent;
 pub(crate) mod rules;

@@ -5,8 +5,9 @@
 
 use crate::calls::{Answer, Call, Done, Fail};
 use crate::coordinator::Coordinator;
-use crate::hidden::{CredScope, Kind};
+use crate::hidden::{Applied, CredScope, Kind, Slot, State, id_in};
 use crate::lending::metadata_leases::{Change, Note, Subject};
+use crate::operations::once::Once;
 use crate::state::{CallRef, Core};
 use csv_proto::{
     Attr, Create, Link, Lookup, MkDir, MkNod, Open, ReadDir, Symlink, component, file_id, reply,
@@ -17,7 +18,6 @@ use rustix::io::Errno;
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
 const S_IFDIR: u32 = 0o040_000;
-const S_IFLNK: u32 = 0o120_000;
 /// A name that is replaced while it is looked up is looked up again this often.
 const LOOKUP_TRIES_MAX: usize = 4;
 /// So many entries of a page get attributes, at most: the message must hold them.
@@ -56,21 +56,23 @@ impl Coordinator {
 
     /// mknod, mkdir, symlink, link.
     pub(crate) async fn make(&self, call: &Call, op: Make) -> Result<Done, Fail> {
-        let (parent, name, kind, link) = match &op {
-            Make::Node(op) => (op.parent, &op.name, op.mode & S_IFMT, None),
-            Make::Dir(op) => (op.parent, &op.name, S_IFDIR, None),
-            Make::Symlink(op) => (op.parent, &op.name, S_IFLNK, None),
-            Make::Link(op) => (op.new_parent, &op.new_name, 0, Some(file_id(op.file)?)),
+        let (parent, name, link) = match &op {
+            Make::Node(op) => (op.parent, &op.name, None),
+            Make::Dir(op) => (op.parent, &op.name, None),
+            Make::Symlink(op) => (op.parent, &op.name, None),
+            Make::Link(op) => (op.new_parent, &op.new_name, Some(file_id(op.file)?)),
         };
         let (parent, name) = (file_id(parent)?, component(name)?);
-        let attr = {
+        if let Some(applied) = call.applied {
+            return self.made_before(call, id_in(applied.file)?).await;
+        }
+        let file = {
             let _names = self.exclusive(parent).await;
-            match self.make_one(call, parent, name, &op) {
-                Err(Errno::EXIST) if call.resent => self.made_before(call, parent, name, kind, link)?,
-                other => other?,
+            if self.existing(parent, name)?.is_some() {
+                return Err(Errno::EXIST.into());
             }
+            self.add_name(call, parent, name, || self.make_one(call, parent, name, &op))?
         };
-        let file = file_id(attr.file)?;
         let mut changes = vec![Change::directory_told(parent)];
         changes.extend(link.map(Change::attr));
         self.changed(call.at.node, &changes).await;
@@ -83,43 +85,52 @@ impl Coordinator {
         {
             return Ok(attr);
         }
-        let as_caller = CredScope::enter(&call.cred)?;
-        let made = match op {
+        let _as_caller = CredScope::enter(&call.cred)?;
+        match op {
             Make::Node(op) => self.fs.mknod(parent, name, op.mode, op.rdev),
             Make::Dir(op) => self.fs.mkdir(parent, name, op.mode),
             Make::Symlink(op) => self.fs.symlink(parent, name, &op.target),
-            Make::Link(op) => return self.fs.link(file_id(op.file).map_err(|_| Errno::INVAL)?, parent, name),
-        };
-        drop(as_caller);
-        self.mark(call, &made?)
-    }
-
-    /// A regular file, and whether it was there before.
-    fn create_one(&self, call: &Call, parent: FileId, create: &Create) -> Result<(Attr, bool), Errno> {
-        if let Some(attr) = self.make_logged(call, Kind::File, (parent, &create.name), create.mode) {
-            return Ok((attr, false));
+            Make::Link(op) => self.fs.link(file_id(op.file).map_err(|_| Errno::INVAL)?, parent, name),
         }
-        let as_caller = CredScope::enter(&call.cred)?;
-        let (attr, existed) = self.fs.create(parent, &create.name, create.mode, create.flags)?;
-        drop(as_caller);
-        Ok((if existed { attr } else { self.mark(call, &attr)? }, existed))
     }
 
-    /// Did the call that is now sent again make this (safety rule 9)? EEXIST when not.
-    fn made_before(
+    /// A new regular file.
+    fn create_one(&self, call: &Call, parent: FileId, create: &Create) -> Result<Attr, Errno> {
+        if let Some(attr) = self.make_logged(call, Kind::File, (parent, &create.name), create.mode) {
+            return Ok(attr);
+        }
+        let _as_caller = CredScope::enter(&call.cred)?;
+        Ok(self.fs.create(parent, &create.name, create.mode, libc::O_EXCL.cast_unsigned())?.0)
+    }
+
+    /// What a name refers to, if it exists.
+    pub(crate) fn existing(&self, parent: FileId, name: &[u8]) -> Result<Option<Attr>, Errno> {
+        match self.fs.lookup(parent, name) {
+            Err(Errno::NOENT) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    /// Has `make` create a name that does not exist, with the directory's lock held.
+    fn add_name(
         &self,
         call: &Call,
         parent: FileId,
         name: &[u8],
-        kind: u32,
-        link: Option<FileId>,
-    ) -> Result<Attr, Errno> {
-        let attr = self.fs.lookup(parent, name)?;
-        let same = match link {
-            Some(file) => attr.file == Some(file.into()),
-            None => call.may_have_made(&attr, kind),
-        };
-        if same { Ok(attr) } else { Err(Errno::EXIST) }
+        make: impl FnOnce() -> Result<Attr, Errno>,
+    ) -> Result<FileId, Fail> {
+        let once = Once::new(self, call, Some(State::ChangingName(Slot::new(parent, name, 0))));
+        Ok(id_in(once.run(|| Ok(Applied { file: make()?.file, count: 0 }))?.file)?)
+    }
+
+    /// The reply to a call whose earlier attempt has created `file`. It carries no lease, since the name may have
+    /// changed meanwhile.
+    async fn made_before(&self, call: &Call, file: FileId) -> Result<Done, Fail> {
+        match self.attr_answer(call.at.node, file, vec![None]).await {
+            // At ESTALE the kernel would create it a second time.
+            Err(Errno::STALE) => Err(Fail::new(Errno::IO, "it was created, and removed during the failover")),
+            other => Ok(other?.into()),
+        }
     }
 
     /// A new name's attributes and those of its directory, with leases on all.
@@ -147,32 +158,30 @@ impl Coordinator {
 
     pub(crate) async fn create(&self, call: &Call, create: Create) -> Result<Done, Fail> {
         let (parent, name) = (file_id(create.parent)?, component(&create.name)?);
-        let (attr, existed) = {
+        if let Some(applied) = call.applied {
+            let file = id_in(applied.file)?;
+            self.open_file(call, create.handle, file, create.flags, false).await?;
+            return self.made_before(call, file).await;
+        }
+        let (file, existed) = {
             let _names = self.exclusive(parent).await;
-            match self.create_one(call, parent, &create) {
-                Err(Errno::EXIST) if call.resent => {
-                    (self.made_before(call, parent, name, S_IFREG, None)?, true)
+            if let Some(attr) = self.existing(parent, name)? {
+                match attr.mode & S_IFMT {
+                    _ if create.flags & libc::O_EXCL.cast_unsigned() != 0 => return Err(Errno::EXIST.into()),
+                    S_IFREG => {}
+                    S_IFDIR => return Err(Errno::ISDIR.into()),
+                    // The kernel looks again and finds what it is.
+                    _ => return Err(Errno::STALE.into()),
                 }
-                other => {
-                    let (attr, existed) = other?;
-                    if !existed {
-                        self.register(call, create.handle, file_id(attr.file)?)?;
-                    }
-                    (attr, existed)
-                }
+                (file_id(attr.file)?, true)
+            } else {
+                let file = self.add_name(call, parent, name, || self.create_one(call, parent, &create))?;
+                self.register(call, create.handle, file)?;
+                (file, false)
             }
         };
-        let file = file_id(attr.file)?;
         if existed {
-            match attr.mode & S_IFMT {
-                S_IFREG => {}
-                S_IFDIR => return Err(Errno::ISDIR.into()),
-                // The kernel looks again and finds what it is.
-                _ => return Err(Errno::STALE.into()),
-            }
-            // It was empty when this call made it, and others may have written since.
-            let cut = if call.has_made(&attr) { libc::O_TRUNC.cast_unsigned() } else { 0 };
-            self.open_file(call, create.handle, file, create.flags & !cut, call.cred.uid != 0).await?;
+            self.open_file(call, create.handle, file, create.flags, call.cred.uid != 0).await?;
         } else {
             self.changed(call.at.node, &[Change::directory_told(parent)]).await;
         }
@@ -200,10 +209,13 @@ impl Coordinator {
         {
             // Shared with buffered I/O, but no unlink decides between the look and the registration.
             let _lock = self.shared(file).await;
-            self.fs.attr(file)?;
+            // A deleted inode can still be opened by its handle for as long as any thread here uses it.
+            if self.fs.attr(file)?.nlink == 0 && !self.fs.is_orphan(file) {
+                return Err(Errno::STALE.into());
+            }
             self.register(call, handle, file)?;
         }
-        if flags & libc::O_TRUNC.cast_unsigned() != 0 {
+        if flags & libc::O_TRUNC.cast_unsigned() != 0 && call.applied.is_none() {
             let cut = match self.kill_set_id(file, kill_set_id) {
                 Ok(()) => self.truncate(call, file, 0).await,
                 Err(errno) => Err(errno.into()),

@@ -2,11 +2,12 @@
 
 use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
+use crate::hidden::{Slot, State};
 use crate::lending::layouts::Exclusive;
 use crate::lending::metadata_leases::Change;
+use crate::operations::once::Once;
 use csv_proto::{Attr, Rename, RmDir, Unlink, component, file_id};
 use csv_types::FileId;
-use rustix::io::Errno;
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
@@ -14,18 +15,20 @@ const S_IFREG: u32 = 0o100_000;
 impl Coordinator {
     pub(crate) async fn unlink(&self, call: &Call, unlink: Unlink) -> Result<Done, Fail> {
         let (parent, name) = (file_id(unlink.parent)?, component(&unlink.name)?);
+        if call.applied.is_some() {
+            return Ok(Done::nothing());
+        }
         let file = {
             let _names = self.exclusive(parent).await;
-            let Some(attr) = self.to_remove(call, parent, name, unlink.expect)? else {
-                return Ok(Done::nothing());
-            };
+            let attr = self.fs.lookup(parent, name)?;
             let file = file_id(attr.file)?;
             let (_lock, last) = self.last_name(file, &attr).await?;
+            let once = self.removing(call, parent, name, file);
             if last && self.in_use(file) {
-                self.fs.orphan_in(parent, name, file)?;
+                once.run_plain(|| self.fs.orphan_in(parent, name, file))?;
                 self.orphaned(file);
             } else {
-                self.fs.unlink(parent, name)?;
+                once.run_plain(|| self.fs.unlink(parent, name))?;
                 self.died(file, last);
             }
             file
@@ -34,30 +37,21 @@ impl Coordinator {
         Ok(self.removed_answer(call.at.node, parent))
     }
 
-    /// What stands under a name that is to go; `None` when the call was sent before and has removed it already.
-    fn to_remove(
-        &self,
-        call: &Call,
-        parent: FileId,
-        name: &[u8],
-        expect: Option<csv_proto::FileId>,
-    ) -> Result<Option<Attr>, Errno> {
-        match self.fs.lookup(parent, name) {
-            Err(Errno::NOENT) if call.resent => Ok(None),
-            Ok(attr) if call.means_another(&attr, expect) => Ok(None),
-            other => other.map(Some),
-        }
+    /// The change after which `name` no longer refers to `file`.
+    fn removing<'a>(&'a self, call: &'a Call, parent: FileId, name: &[u8], file: FileId) -> Once<'a> {
+        Once::new(self, call, Some(State::ChangingName(Slot::new(parent, name, file.ino))))
     }
 
     pub(crate) async fn rmdir(&self, call: &Call, rmdir: RmDir) -> Result<Done, Fail> {
         let (parent, name) = (file_id(rmdir.parent)?, component(&rmdir.name)?);
+        if call.applied.is_some() {
+            return Ok(Done::nothing());
+        }
         let dir = {
             let _names = self.exclusive(parent).await;
-            let Some(attr) = self.to_remove(call, parent, name, rmdir.expect)? else {
-                return Ok(Done::nothing());
-            };
-            self.fs.rmdir(parent, name)?;
-            file_id(attr.file)?
+            let dir = file_id(self.fs.lookup(parent, name)?.file)?;
+            self.removing(call, parent, name, dir).run_plain(|| self.fs.rmdir(parent, name))?;
+            dir
         };
         self.changed(call.at.node, &[Change::directory_told(parent), Change::directory(dir)]).await;
         Ok(self.removed_answer(call.at.node, parent))
@@ -66,36 +60,29 @@ impl Coordinator {
     pub(crate) async fn rename(&self, call: &Call, rename: Rename) -> Result<Done, Fail> {
         let (parent, name) = (file_id(rename.parent)?, component(&rename.name)?);
         let (new_parent, new_name) = (file_id(rename.new_parent)?, component(&rename.new_name)?);
+        if call.applied.is_some() {
+            return Ok(Done::nothing());
+        }
         let mut changes = vec![Change::directory(parent), Change::directory(new_parent)];
         {
             // In order of their ids, so that two renames cannot wait for each other.
             let (first, second) = (parent.min(new_parent), parent.max(new_parent));
             let _first = self.exclusive(first).await;
             let _second = if first == second { None } else { Some(self.exclusive(second).await) };
-            let target = match self.fs.lookup(new_parent, new_name) {
-                Ok(attr) => Some(attr),
-                Err(Errno::NOENT) => None,
-                Err(errno) => return Err(errno.into()),
-            };
-            let source = self.fs.lookup(parent, name);
-            if call.resent
-                && rename.expect.is_some()
-                && source.as_ref().ok().and_then(|attr| attr.file) != rename.expect
-            {
-                return done_before(&rename, target.as_ref());
-            }
-            let source = source?;
+            let target = self.existing(new_parent, new_name)?;
+            let source = self.fs.lookup(parent, name)?;
+            let once = self.removing(call, parent, name, file_id(source.file)?);
             changes.push(moved(&source)?);
             match target {
                 Some(target) if rename.flags == 0 && target.file != source.file => {
                     changes.push(moved(&target)?);
-                    self.rename_over(&target, (parent, name), (new_parent, new_name)).await?;
+                    self.rename_over(once, &target, (parent, name), (new_parent, new_name)).await?;
                 }
                 other => {
                     if let Some(target) = other {
                         changes.push(moved(&target)?);
                     }
-                    self.fs.rename(parent, name, new_parent, new_name, rename.flags)?;
+                    once.run_plain(|| self.fs.rename(parent, name, new_parent, new_name, rename.flags))?;
                 }
             }
         }
@@ -107,24 +94,26 @@ impl Coordinator {
     /// the replaced name never points nowhere.
     async fn rename_over(
         &self,
+        once: Once<'_>,
         target: &Attr,
         from: (FileId, &[u8]),
         to: (FileId, &[u8]),
     ) -> Result<(), Fail> {
         let file = file_id(target.file)?;
         let (_lock, last) = self.last_name(file, target).await?;
+        let rename = || once.run_plain(|| self.fs.rename(from.0, from.1, to.0, to.1, 0));
         if !last || !self.in_use(file) {
-            self.fs.rename(from.0, from.1, to.0, to.1, 0)?;
+            rename()?;
             self.died(file, last);
             return Ok(());
         }
         let kept_before = self.fs.is_orphan(file);
         self.fs.orphan_keep(file)?;
-        if let Err(errno) = self.fs.rename(from.0, from.1, to.0, to.1, 0) {
+        if let Err(fail) = rename() {
             if !kept_before && let Err(undo) = self.fs.orphan_delete(file) {
                 self.event("orphan", format!("file {file} keeps an orphan name beside its own: {undo}"));
             }
-            return Err(errno.into());
+            return Err(fail);
         }
         self.orphaned(file);
         Ok(())
@@ -159,13 +148,4 @@ fn is_regular(attr: &Attr) -> bool {
 fn moved(attr: &Attr) -> Result<Change, Fail> {
     let file = file_id(attr.file)?;
     Ok(if is_regular(attr) { Change::attr_untold(file) } else { Change::directory(file) })
-}
-
-/// A rename that is sent again does not find the file that it means under its old name. It has moved it, or somebody else
-/// has taken the name away before it could.
-fn done_before(rename: &Rename, target: Option<&Attr>) -> Result<Done, Fail> {
-    if target.is_some_and(|attr| attr.file == rename.expect) {
-        return Ok(Done::nothing());
-    }
-    Err(Fail::new(Errno::IO, "the coordinator changed during a rename; whether it was done is not known"))
 }

@@ -73,6 +73,51 @@ pub(crate) fn rules(op: &Op) -> Rules {
     }
 }
 
+/// May an operation run again when the outcome of an earlier attempt is unknown? These store the same value in
+/// the same place, as a write that the block layer repeats does, or change nothing.
+pub(crate) fn is_idempotent(op: &Op) -> bool {
+    let lacks = |bits: u32, flags: libc::c_int| bits & flags.cast_unsigned() == 0;
+    match op {
+        Op::Mknod(_)
+        | Op::Mkdir(_)
+        | Op::Symlink(_)
+        | Op::Link(_)
+        | Op::Unlink(_)
+        | Op::Rmdir(_)
+        | Op::Rename(_)
+        | Op::Removexattr(_) => false,
+        Op::Create(op) => lacks(op.flags, libc::O_EXCL | libc::O_TRUNC),
+        Op::Open(op) => lacks(op.flags, libc::O_TRUNC),
+        Op::Setattr(op) => op.size.is_none(),
+        Op::Setxattr(op) => lacks(op.flags, libc::XATTR_CREATE),
+        Op::Fallocate(op) => lacks(op.mode, !libc::FALLOC_FL_KEEP_SIZE),
+        Op::Write(op) => !op.append,
+        Op::CopyRange(_)
+        | Op::Lookup(_)
+        | Op::Getattr(_)
+        | Op::Readlink(_)
+        | Op::Readdir(_)
+        | Op::Close(_)
+        | Op::Statfs(_)
+        | Op::Getxattr(_)
+        | Op::Listxattr(_)
+        | Op::Fsync(_)
+        | Op::Syncfs(_)
+        | Op::Seek(_)
+        | Op::Read(_)
+        | Op::LayoutGet(_)
+        | Op::LayoutCommit(_)
+        | Op::LayoutReclaim(_)
+        | Op::Getlk(_)
+        | Op::Setlk(_)
+        | Op::AdminOrder(_)
+        | Op::ListStates(_)
+        | Op::MapFile(_)
+        | Op::SmbRight(_)
+        | Op::Trim(_) => true,
+    }
+}
+
 /// The files and directories that an operation changes, for those who send it.
 #[must_use]
 pub fn changed(op: &Op) -> Vec<FileId> {

@@ -254,6 +254,28 @@ fn a_logged_create_that_is_sent_again_knows_its_file_and_another_does_not() {
 }
 
 #[test]
+fn no_file_contents_stay_in_the_log() {
+    const SECRET: &[u8] = b"a secret key";
+    let has_secret = |rig: &Rig| {
+        let fs = rig.co().fs();
+        let log = fs.read_direct(id(&fs.lookup(fs.csvfs_dir(), b"intents").unwrap()), 0, 4 << 20).unwrap();
+        log.windows(SECRET.len()).any(|bytes| bytes == SECRET)
+    };
+    let ends: [fn(&mut Rig); 3] =
+        [|rig| rig.co().fs().end_log_period().unwrap(), |rig| rig.co().fs().syncfs().unwrap(), power_cut];
+    for end in ends {
+        without_periods(|rig| {
+            let node = burst(rig);
+            node.write(id(&make(&node, create(&node, rig.co().fs().root(), "key"))), 0, SECRET.to_vec());
+            assert!(has_secret(rig));
+            drop(node);
+            end(rig);
+            assert!(!has_secret(rig));
+        });
+    }
+}
+
+#[test]
 fn nothing_is_logged_while_a_node_could_not_replay_it() {
     without_periods(|rig| {
         let (earlier, node, root) = (rig.node(N3), burst(rig), rig.co().fs().root());

@@ -32,7 +32,6 @@ pub(crate) struct Node {
     coordinator: Arc<Coordinator>,
     pub(crate) session: Mutex<Option<SessionRef>>,
     epoch: u64,
-    next: AtomicU64,
     seen: Mutex<Seen>,
     changed: Condvar,
     /// Does it answer recalls, queries and invalidations?
@@ -54,6 +53,9 @@ impl Outbox for Line {
     }
 }
 
+/// A session never uses a call number twice, also when a test connects it to the next coordinator.
+static LAST_ID: AtomicU64 = AtomicU64::new(0);
+
 impl Node {
     pub(crate) fn connect(
         coordinator: &Arc<Coordinator>,
@@ -66,7 +68,6 @@ impl Node {
             coordinator: Arc::clone(coordinator),
             session: Mutex::new(None),
             epoch: coordinator.options().epoch.0,
-            next: AtomicU64::new(0),
             seen: Mutex::default(),
             changed: Condvar::new(),
             answers: AtomicBool::new(true),
@@ -87,6 +88,10 @@ impl Node {
             session: session.to_vec().into(),
             last_epoch,
             replays_intents: self.replays_intents.load(Ordering::SeqCst),
+            history: Some(csv_proto::CallHistory {
+                epoch: last_epoch,
+                last_call: Some(LAST_ID.load(Ordering::SeqCst)),
+            }),
         };
         self.seen.lock().welcome = None;
         let found = self.coordinator.connect(self.id, &hello, Arc::new(Line(Mutex::new(tx)))).unwrap();
@@ -185,7 +190,7 @@ impl Node {
     }
 
     pub(crate) fn new_id(&self) -> u64 {
-        self.next.fetch_add(1, Ordering::SeqCst) + 1
+        LAST_ID.fetch_add(1, Ordering::SeqCst) + 1
     }
 
     pub(crate) fn start(&self, op: Op) -> u64 {
@@ -195,7 +200,7 @@ impl Node {
 
     pub(crate) fn start_as(&self, call: Call) -> u64 {
         let id = call.id;
-        self.next.fetch_max(id, Ordering::SeqCst);
+        LAST_ID.fetch_max(id, Ordering::SeqCst);
         self.send(client_message::Body::Call(call));
         id
     }

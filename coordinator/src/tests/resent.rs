@@ -1,44 +1,104 @@
-//! Calls that are sent again because their coordinator changed: done once, and never to what others have made since.
+//! Calls that are sent again after a change of coordinator take effect exactly once. N1 is the coordinator's own node.
 
 use super::rig::*;
+use crate::hidden::{CallKey, HiddenFs, Slot, Span, State};
 use csv_proto::{
-    Call, CopyRange, Create, Fallocate, Link, MkDir, Rename, RmDir, SetXattr, Symlink, Unlink, Write,
-    call::Op, client_message,
+    Call, CopyRange, Create, Fallocate, Link, MkDir, RemoveXattr, Rename, RmDir, SetAttr, SetXattr, Symlink,
+    Write, call::Op, client_message,
 };
-use csv_types::FileId;
+use csv_types::{FileId, NodeId};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Longer ago than clocks may differ.
-const LONG_MS: u64 = 10_000;
+const PUNCH: u32 = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE).cast_unsigned();
 
-fn now_ms() -> u64 {
-    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap()
+/// A call that no coordinator has received.
+fn unsent(node: &Node, op: Op) -> Call {
+    Call { id: node.new_id(), cred: Some(root()), op: Some(op), ..Call::default() }
 }
 
-/// Sends a call as if an earlier coordinator had had it, first at that time.
-fn again(node: &Node, first_sent_unix_ms: u64, op: Op) -> i32 {
-    let id = node.new_id();
-    again_as(node, id, first_sent_unix_ms, op)
+/// A call that has succeeded.
+fn sent(node: &Node, op: Op) -> Call {
+    let call = unsent(node, op);
+    assert_eq!(node.finish(node.start_as(call.clone())).errno, 0, "{call:?}");
+    call
 }
 
-fn again_as(node: &Node, id: u64, first_sent_unix_ms: u64, op: Op) -> i32 {
-    let call = Call { id, cred: Some(root()), resent: true, first_sent_unix_ms, op: Some(op) };
-    node.finish(node.start_as(call)).errno
+fn again(node: &Node, call: &Call) -> i32 {
+    node.finish(node.start_as(Call { resent: true, ..call.clone() })).errno
 }
 
-fn mkdir(node: &Node, name: &'static str) -> Op {
-    Op::Mkdir(MkDir { parent: node.root(), name: name.into(), mode: 0o755 })
+fn session(node: NodeId) -> [u8; 16] {
+    [u8::try_from(node.0).unwrap(); 16]
+}
+
+fn key(node: NodeId, call: &Call) -> CallKey {
+    CallKey { node: node.0, session: crate::session::session_key(&session(node)), id: call.id }
+}
+
+fn crash(rig: &mut Rig, nodes: [Arc<Node>; 2]) -> [NodeId; 2] {
+    rig.coordinator.take().unwrap().crash();
+    nodes.map(|node| node.id)
+}
+
+fn reconnect(rig: &Rig, nodes: [NodeId; 2], last_epoch: u64) -> [Arc<Node>; 2] {
+    let nodes = nodes.map(|node| Node::connect(rig.co(), node, session(node), last_epoch));
+    for node in &nodes {
+        node.send(client_message::Body::ReclaimDone(csv_proto::ReclaimDone {}));
+    }
+    nodes
+}
+
+/// A power cut, and the next coordinator with the same nodes.
+fn fail_over(rig: &mut Rig, nodes: [Arc<Node>; 2]) -> [Arc<Node>; 2] {
+    let last_epoch = rig.co().options().epoch.0;
+    let nodes = crash(rig, nodes);
+    rig.start();
+    reconnect(rig, nodes, last_epoch)
+}
+
+/// Leaves the journal as a crash in the middle of a call does: started, and changed as far as `change` goes.
+fn interrupt(rig: &Rig, key: CallKey, started: State, change: impl FnOnce(&HiddenFs)) {
+    assert!(rig.co().outcomes.start(key, started, false));
+    change(rig.co().fs());
+    rig.co().fs().commit().unwrap();
+}
+
+fn span(file: FileId, offset: u64, len: u64) -> Span {
+    Span { file: file.into(), offset, len, mode: PUNCH }
+}
+
+fn mkdir(node: &Node, name: &str) -> Op {
+    Op::Mkdir(MkDir { parent: node.root(), name: name.to_owned().into(), mode: 0o755 })
 }
 
 fn create(node: &Node, name: &'static str, flags: i32) -> Op {
     let (parent, flags) = (node.root(), flags.cast_unsigned());
-    Op::Create(Create { parent, name: name.into(), mode: 0o644, flags, handle: 5 })
+    Op::Create(Create { parent, name: name.into(), mode: 0o644, flags, handle: node.new_id() })
 }
 
-fn rename(node: &Node, expect: FileId, flags: u32) -> Op {
-    let (parent, new_parent, expect) = (node.root(), node.root(), Some(expect.into()));
-    Op::Rename(Rename { parent, name: "from".into(), new_parent, new_name: "to".into(), flags, expect })
+fn rename(node: &Node, name: &'static str, new_name: &'static str, flags: u32) -> Op {
+    let (parent, new_parent) = (node.root(), node.root());
+    Op::Rename(Rename {
+        parent,
+        name: name.into(),
+        new_parent,
+        new_name: new_name.into(),
+        flags,
+        expect: None,
+    })
+}
+
+fn append(file: FileId, data: &'static str) -> Op {
+    Op::Write(Write { file: Some(file.into()), data: data.into(), append: true, ..Write::default() })
+}
+
+fn fallocate(file: FileId, mode: u32) -> Op {
+    Op::Fallocate(Fallocate { file: Some(file.into()), offset: 0, len: 4096, mode, kill_suidgid: false })
+}
+
+fn create_xattr(file: FileId, name: &'static str) -> Op {
+    let (file, flags) = (Some(file.into()), libc::XATTR_CREATE.cast_unsigned());
+    Op::Setxattr(SetXattr { file, name: name.into(), value: "1".into(), flags, ..SetXattr::default() })
 }
 
 fn found(node: &Node, name: &str) -> FileId {
@@ -46,203 +106,215 @@ fn found(node: &Node, name: &str) -> FileId {
 }
 
 #[test]
-fn a_removal_spares_a_new_file_of_that_name() {
+fn of_two_calls_that_never_arrived_one_wins() {
     on_each_fs(|rig| {
-        let (a, b) = (rig.node(N1), rig.node(N2));
-        let unlink = |expect: Option<FileId>| {
-            Op::Unlink(Unlink { parent: a.root(), name: "f".into(), expect: expect.map(Into::into) })
+        let (a, b) = (rig.node(N2), rig.node(N3));
+        let file = a.create("log", 1);
+        a.create("job", 2);
+        a.create("next", 3);
+        let calls = |node: &Node| {
+            let ops = [node.unlink("job"), rename(node, "next", "taken", 0), mkdir(node, "lock")];
+            ops.into_iter()
+                .chain([create_xattr(file, "user.a"), append(file, "x")])
+                .map(|op| unsent(node, op))
+                .collect()
         };
-        let old = a.create("f", 1);
-        a.ok(unlink(Some(old)));
-        assert_eq!(again(&a, now_ms(), unlink(Some(old))), 0, "it is gone");
-        let new = b.create("f", 1);
-        assert_eq!(again(&a, now_ms(), unlink(Some(old))), 0);
-        assert_eq!(again(&a, now_ms() - LONG_MS, unlink(None)), 0, "an older node: born after the call");
-        assert_eq!(found(&b, "f"), new);
-        assert_eq!(again(&a, now_ms(), unlink(Some(new))), 0);
-        assert_eq!(b.call(b.lookup("f")).errno, ENOENT, "this one was meant");
-
-        let rmdir = |expect: FileId| {
-            Op::Rmdir(RmDir { parent: a.root(), name: "d".into(), expect: Some(expect.into()) })
-        };
-        let old = id(&attr(&a.ok(mkdir(&a, "d"))));
-        a.ok(rmdir(old));
-        let new = id(&attr(&b.ok(mkdir(&b, "d"))));
-        assert_eq!(again(&a, now_ms(), rmdir(old)), 0);
-        assert_eq!(found(&b, "d"), new);
-    });
-}
-
-#[test]
-fn a_rename_moves_the_file_that_was_meant_and_once() {
-    on_each_fs(|rig| {
-        let (a, b) = (rig.node(N1), rig.node(N2));
-        let old = a.create("from", 1);
-        a.ok(rename(&a, old, 0));
-        assert_eq!(again(&a, now_ms(), rename(&a, old, 0)), 0);
-        let new = b.create("from", 2);
-        assert_eq!(again(&a, now_ms(), rename(&a, old, 0)), 0);
-        assert_eq!((found(&b, "from"), found(&b, "to")), (new, old), "a new file stays where it is");
-        const EXCHANGE: u32 = 2;
-        a.ok(rename(&a, new, EXCHANGE));
-        assert_eq!(again(&a, now_ms(), rename(&a, new, EXCHANGE)), 0);
-        assert_eq!((found(&b, "from"), found(&b, "to")), (old, new), "not exchanged back");
-        b.ok(b.unlink("from"));
-        assert_eq!(
-            again(&a, now_ms(), rename(&a, old, 0)),
-            libc::EIO,
-            "moved and replaced, or removed before"
-        );
-        assert_eq!(found(&b, "to"), new);
-    });
-}
-
-/// The next coordinator, with the same nodes.
-fn fail_over(rig: &mut Rig, nodes: [Arc<Node>; 2]) -> [Arc<Node>; 2] {
-    rig.co().fs().syncfs().unwrap();
-    rig.coordinator.take().unwrap().crash();
-    drop(nodes);
-    rig.start();
-    let session = |node: csv_types::NodeId| [u8::try_from(node.0).unwrap(); 16];
-    let nodes = [N1, N2].map(|node| Node::connect(rig.co(), node, session(node), 1));
-    for node in &nodes {
-        node.send(client_message::Body::ReclaimDone(csv_proto::ReclaimDone {}));
-    }
-    nodes
-}
-
-#[test]
-fn only_the_call_that_made_a_name_is_told_so() {
-    on_each_fs(|rig| {
-        let (a, b) = (rig.node(N1), rig.node(N2));
-        let sent = now_ms();
-        let target = a.create("target", 1);
-        let exclusive = libc::O_EXCL | libc::O_TRUNC;
-        let ops = |node: &Node| {
-            let (parent, new_parent) = (node.root(), node.root());
-            [
-                mkdir(node, "d"),
-                create(node, "f", exclusive),
-                Op::Symlink(Symlink { parent, name: "s".into(), target: "f".into() }),
-                Op::Link(Link { file: Some(target.into()), new_parent, new_name: "l".into() }),
-            ]
-        };
-        let made = ops(&a).map(|op| {
-            let id = a.start(op);
-            assert_eq!(a.finish(id).errno, 0);
-            id
-        });
-        b.write(found(&b, "f"), 0, b"kept".to_vec());
+        let (of_a, of_b): (Vec<Call>, Vec<Call>) = (calls(&a), calls(&b));
         let [a, b] = fail_over(rig, [a, b]);
-        // Both nodes had sent the same calls, and neither got an answer.
-        let others = ops(&b).map(|op| again(&b, sent, op));
-        assert_eq!(others, [libc::EEXIST, libc::EEXIST, libc::EEXIST, 0], "a link has no maker");
-        for (id, op) in made.into_iter().zip(ops(&a)) {
-            assert_eq!(again_as(&a, id, sent, op), 0);
-        }
-        let file = found(&a, "f");
-        assert_eq!(a.read(file, 0, 10), b"kept", "it was cut when it was made");
-        assert_eq!(a.call(mkdir(&a, "d")).errno, libc::EEXIST, "not sent before");
+        assert_eq!(of_a.iter().map(|call| again(&a, call)).collect::<Vec<_>>(), [0; 5]);
+        let second: Vec<_> = of_b.iter().map(|call| again(&b, call)).collect();
+        assert_eq!(second, [ENOENT, ENOENT, libc::EEXIST, libc::EEXIST, 0]);
+        assert_eq!(a.read(file, 0, 10), b"xx");
     });
 }
 
 #[test]
-fn what_takes_data_away_spares_what_was_written_since() {
+fn applied_name_changes_succeed_again_and_spare_what_came_later() {
     on_each_fs(|rig| {
-        let (a, b) = (rig.node(N1), rig.node(N2));
-        let file = b.create("f", 1);
-        let source = b.create("source", 2);
+        let (a, b) = (rig.node(N2), rig.node(N3));
+        let [target, x, y] = [("target", 1), ("x", 2), ("y", 3)].map(|(name, handle)| b.create(name, handle));
+        b.create("removed", 4);
+        b.create("from", 5);
+        b.ok(mkdir(&b, "old"));
+        let (parent, new_parent) = (a.root(), a.root());
+        let ops = [
+            mkdir(&a, "d"),
+            create(&a, "f", libc::O_EXCL | libc::O_TRUNC),
+            Op::Symlink(Symlink { parent, name: "s".into(), target: "f".into() }),
+            Op::Link(Link { file: Some(target.into()), new_parent, new_name: "l".into() }),
+            a.unlink("removed"),
+            Op::Rmdir(RmDir { parent, name: "old".into(), expect: None }),
+            rename(&a, "from", "to", 0),
+            rename(&a, "x", "y", libc::RENAME_EXCHANGE),
+            create_xattr(target, "user.a"),
+            Op::Removexattr(RemoveXattr { file: Some(target.into()), name: "user.a".into() }),
+        ];
+        let calls = ops.map(|op| sent(&a, op));
+        let later = [("removed", 6), ("from", 7)].map(|(name, handle)| b.create(name, handle));
+        b.ok(mkdir(&b, "old"));
+        b.ok(create_xattr(target, "user.a"));
+        b.write(found(&b, "f"), 0, b"kept".to_vec());
+        // The answers survive a second failover too.
+        let nodes = fail_over(rig, [a, b]);
+        let [a, b] = fail_over(rig, nodes);
+        for call in &calls {
+            assert_eq!(again(&a, call), 0, "{call:?}");
+        }
+        assert_eq!(["removed", "from", "x", "y"].map(|name| found(&b, name)), [later[0], later[1], y, x]);
+        assert_eq!(b.call(mkdir(&b, "old")).errno, libc::EEXIST);
+        assert_eq!(b.call(create_xattr(target, "user.a")).errno, libc::EEXIST);
+        assert_eq!(b.read(found(&b, "f"), 0, 10), b"kept");
+    });
+}
+
+#[test]
+fn applied_data_changes_spare_what_was_written_since() {
+    on_each_fs(|rig| {
+        let (a, b) = (rig.node(N2), rig.node(N3));
+        let [file, source] = [("f", 1), ("source", 2)].map(|(name, handle)| b.create(name, handle));
         b.write(source, 0, vec![7; 8192]);
-        b.write(file, 0, vec![1; 8192]);
-        let allocate = |mode: i32| {
-            let (file, mode) = (Some(file.into()), mode.cast_unsigned());
-            Op::Fallocate(Fallocate { file, offset: 0, len: 4096, mode, kill_suidgid: false })
-        };
-        let copy = || {
-            let (src, dst) = (Some(source.into()), Some(file.into()));
-            Op::CopyRange(CopyRange {
-                src,
-                src_offset: 0,
-                dst,
-                dst_offset: 0,
-                len: 4096,
-                kill_suidgid: false,
-            })
-        };
-        let append = |offset| {
-            let file = Some(file.into());
-            Op::Write(Write { file, offset, data: "x".into(), append: true, ..Write::default() })
-        };
-        let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        let (before, now) = (now_ms() - LONG_MS, now_ms());
-        let harmful = [
+        b.write(file, 0, vec![2; 16384]);
+        let chmod =
+            |mode| Op::Setattr(SetAttr { file: Some(file.into()), mode: Some(mode), ..SetAttr::default() });
+        let (src, dst) = (Some(source.into()), Some(file.into()));
+        let ops = [
+            fallocate(file, libc::FALLOC_FL_COLLAPSE_RANGE.cast_unsigned()),
+            fallocate(file, PUNCH),
+            fallocate(file, libc::FALLOC_FL_ZERO_RANGE.cast_unsigned()),
+            Op::CopyRange(CopyRange { src, dst, len: 4096, ..CopyRange::default() }),
             a.truncate(file, 100),
             create(&a, "f", libc::O_TRUNC),
-            allocate(punch),
-            allocate(libc::FALLOC_FL_ZERO_RANGE),
-            copy(),
+            append(file, "line"),
+            chmod(0o666),
         ];
-        for op in harmful {
-            assert_eq!(again(&a, before, op.clone()), libc::EIO, "{op:?}");
-        }
-        for op in [append(8191), allocate(libc::FALLOC_FL_COLLAPSE_RANGE)] {
-            assert_eq!(again(&a, now, op.clone()), libc::EIO, "nobody can know whether it was done: {op:?}");
+        let calls = ops.map(|op| sent(&a, op));
+        b.write(file, 0, vec![1; 8192]);
+        b.ok(chmod(0o600));
+        let [a, b] = fail_over(rig, [a, b]);
+        for call in &calls {
+            assert_eq!(again(&a, call), 0, "{call:?}");
         }
         assert_eq!(b.read(file, 0, 9000), [1; 8192]);
-        assert_eq!(again(&a, before, a.truncate(file, 8192)), 0, "it has that size");
-        // Nobody has written since, but the same program may have written just before.
-        for op in [copy(), allocate(punch), a.truncate(file, 100)] {
-            assert_eq!(again(&a, now, op.clone()), 0, "{op:?}");
-        }
-        assert_eq!(b.read(file, 0, 9000), [0; 100]);
-        assert_eq!(again(&a, now, append(100)), 0, "the file ends where the program saw its end");
-        // Whatever the clocks say: they are those of other nodes.
-        assert_eq!(again(&a, now + LONG_MS, append(100)), libc::EIO, "it may be this one that moved the end");
-        assert_eq!(b.size(file), 101);
+        assert_eq!(attr(&b.ok(b.lookup("f"))).mode & 0o777, 0o600);
     });
 }
 
 #[test]
-fn appends_that_are_sent_again_are_done_once() {
+fn an_interrupted_name_change_is_read_off_its_directory() {
+    on_each_fs(|rig| {
+        let (a, b, dir) = (rig.node(N2), rig.node(N3), rig.co().fs().root());
+        let [gone, stays] = [("gone", 1), ("stays", 2)].map(|(name, handle)| b.create(name, handle));
+        let ops = [a.unlink("gone"), a.unlink("stays"), mkdir(&a, "made"), mkdir(&a, "not made")];
+        let calls = ops.map(|op| unsent(&a, op));
+        let name = |name: &str, before| State::ChangingName(Slot::new(dir, name.as_bytes(), before));
+        interrupt(rig, key(N2, &calls[0]), name("gone", gone.ino), |fs| fs.unlink(dir, b"gone").unwrap());
+        interrupt(rig, key(N2, &calls[1]), name("stays", stays.ino), |_| {});
+        interrupt(rig, key(N2, &calls[2]), name("made", 0), |fs| {
+            assert!(fs.mkdir(dir, b"made", 0o755).is_ok())
+        });
+        interrupt(rig, key(N2, &calls[3]), name("not made", 0), |_| {});
+        let xattr = unsent(&a, create_xattr(stays, "user.a"));
+        let set = |fs: &HiddenFs| fs.setxattr(stays, b"user.a", b"1", 0, false).unwrap();
+        interrupt(rig, key(N2, &xattr), State::ChangingXattr(Slot::new(stays, b"user.a", 0)), set);
+        let [a, b] = fail_over(rig, [a, b]);
+        assert_eq!(again(&a, &xattr), 0);
+        // The other node is faster.
+        let new = b.create("gone", 3);
+        b.ok(b.unlink("stays"));
+        b.ok(mkdir(&b, "not made"));
+        assert_eq!(calls.each_ref().map(|call| again(&a, call)), [0, ENOENT, 0, libc::EEXIST]);
+        assert_eq!(found(&b, "gone"), new);
+    });
+}
+
+#[test]
+fn an_interrupted_data_change_is_completed_or_undone_before_anything_else() {
+    on_each_fs(|rig| {
+        let (a, b) = (rig.node(N2), rig.node(N3));
+        let [log, cut, punched] =
+            [("log", 1), ("cut", 2), ("punched", 3)].map(|(name, handle)| b.create(name, handle));
+        for file in [log, cut, punched] {
+            b.write(file, 0, b"old".to_vec());
+        }
+        let calls =
+            [append(log, "mine"), a.truncate(cut, 0), fallocate(punched, PUNCH)].map(|op| unsent(&a, op));
+        // The size has reached the journal, and the data has not reached the LUN.
+        interrupt(rig, key(N2, &calls[0]), State::Appending(span(log, 3, 4)), |fs| {
+            fs.truncate(log, 7).unwrap()
+        });
+        interrupt(rig, key(N2, &calls[1]), State::Truncating(span(cut, 0, 0)), |_| {});
+        interrupt(rig, key(N2, &calls[2]), State::Clearing(span(punched, 0, 4096)), |_| {});
+        let [a, b] = fail_over(rig, [a, b]);
+        for file in [log, cut, punched] {
+            b.ok(append(file, "new"));
+        }
+        assert_eq!(calls.each_ref().map(|call| again(&a, call)), [0; 3]);
+        let contents = [log, cut, punched].map(|file| b.read(file, 0, 100));
+        assert_eq!(contents, [&b"oldnewmine"[..], b"new", b"\0\0\0new"]);
+    });
+}
+
+#[test]
+fn calls_that_an_earlier_release_may_have_served_fail() {
+    on_each_fs(|rig| {
+        let (a, b) = (rig.node(N2), rig.node(N3));
+        let file = a.create("f", 1);
+        let interrupted = unsent(&a, a.truncate(file, 0));
+        interrupt(rig, key(N2, &interrupted), State::Truncating(span(file, 0, 0)), |_| {});
+        let calls = [a.unlink("f"), append(file, "x"), create(&a, "f", 0)].map(|op| unsent(&a, op));
+        let nodes = crash(rig, [a, b]);
+        // An ownership that ignores the outcome log.
+        rig.epoch += 1;
+        let fs = rig.mount();
+        fs.write(file, 0, b"kept").unwrap();
+        drop(fs);
+        rig.start();
+        let nodes = reconnect(rig, nodes, rig.epoch - 1);
+        let later = unsent(&nodes[0], mkdir(&nodes[0], "d"));
+        let [a, _b] = fail_over(rig, nodes);
+        assert_eq!(again(&a, &interrupted), libc::EIO);
+        assert_eq!(calls.each_ref().map(|call| again(&a, call)), [libc::EIO, libc::EIO, 0]);
+        assert_eq!(again(&a, &later), 0, "later calls are covered again");
+        assert_eq!(a.read(file, 0, 10), b"kept");
+    });
+}
+
+#[test]
+fn the_log_is_bounded_and_forgotten_calls_fail() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
-        let file = a.create("f", 1);
-        let append = |data: &'static str, offset| {
-            let file = Some(file.into());
-            Op::Write(Write { file, offset, data: data.into(), append: true, ..Write::default() })
-        };
-        let sent = now_ms();
-        let done = [(&a, "one"), (&b, "two")].map(|(node, data)| {
-            let id = node.start(append(data, 0));
-            assert_eq!(node.finish(id).errno, 0);
-            id
-        });
-        let [a, b] = fail_over(rig, [a, b]);
-        for (node, id, data) in [(&a, done[0], "one"), (&b, done[1], "two")] {
-            assert_eq!(again_as(node, id, sent, append(data, 0)), 0);
-        }
-        assert_eq!(again(&b, sent, append("!", 6)), 0, "it had not come to the coordinator");
-        assert_eq!(a.read(file, 0, 100), b"onetwo!");
+        let first = sent(&a, mkdir(&a, "first"));
+        let calls: Vec<Call> = (0..1600).map(|number| sent(&a, mkdir(&a, &number.to_string()))).collect();
+        rig.co().fs().commit().unwrap();
+        let [a, _b] = fail_over(rig, [a, b]);
+        assert_eq!(again(&a, &first), libc::EIO);
+        assert!(calls.iter().rev().take(1024).all(|call| again(&a, call) == 0));
+        let fs = rig.co().fs();
+        let dir = id(&fs.lookup(fs.csvfs_dir(), b"outcomes-v1").unwrap());
+        assert!(fs.lookup(dir, b"node.1").unwrap().nlink < 1300);
     });
 }
 
 #[test]
-fn an_attribute_that_was_to_be_new_is_made_once() {
-    on(crate::FsKind::Ext4, |rig| {
-        let a = rig.node(N1);
-        let file = a.create("f", 1);
-        let set = |value: &'static str| {
-            let (file, flags) = (Some(file.into()), libc::XATTR_CREATE.cast_unsigned());
-            Op::Setxattr(SetXattr {
-                file,
-                name: "user.a".into(),
-                value: value.into(),
-                flags,
-                ..SetXattr::default()
-            })
-        };
-        a.ok(set("1"));
-        assert_eq!(again(&a, now_ms(), set("1")), 0);
-        assert_eq!(again(&a, now_ms(), set("2")), libc::EEXIST);
+fn a_full_volume_still_deletes_and_never_repeats() {
+    on_each_fs(|rig| {
+        let (a, b) = (rig.node(N1), rig.node(N2));
+        let file = a.create("full", 1);
+        let fs = rig.co().fs();
+        let mut end = 0;
+        for len in [16 << 20, 4096] {
+            while fs.fallocate(file, 0, end, len).is_ok() {
+                end += len;
+            }
+        }
+        let chmod = Op::Setattr(SetAttr { file: Some(file.into()), mode: Some(0o600), ..SetAttr::default() });
+        (0..300).for_each(|_| drop(sent(&a, chmod.clone())));
+        let call = sent(&a, a.unlink("full"));
+        rig.co().fs().commit().unwrap();
+        let [a, b] = fail_over(rig, [a, b]);
+        wait_until(|| rig.co().fs().orphans().is_empty() && rig.co().fs().statfs().unwrap().bfree > 1000);
+        let new = b.create("full", 2);
+        assert!([0, libc::EIO].contains(&again(&a, &call)));
+        assert_eq!(found(&b, "full"), new);
     });
 }

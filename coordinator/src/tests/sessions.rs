@@ -74,6 +74,7 @@ fn hello_must_fit() {
             session: vec![1; 16].into(),
             last_epoch: 0,
             replays_intents: true,
+            history: None,
         };
         for bad in [
             Hello { protocol_version: 99, ..good.clone() },

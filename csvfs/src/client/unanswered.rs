@@ -153,6 +153,11 @@ impl Unanswered {
         self.former(request, |noted| (noted.key.1[1] == RENAME).then_some(0)).is_some()
     }
 
+    /// Has the previous csvfs sent this write to the coordinator? Then only the coordinator knows its outcome.
+    pub(crate) fn has_sent_write(&self, request: u64) -> bool {
+        self.former(request, |noted| (noted.key.1[1] == WRITE).then_some(0)).is_some()
+    }
+
     /// All requests that the kernel sends again have come: calls of the others, with what they may have
     /// taken.
     pub(crate) fn not_back(&self) -> Vec<(u64, Taken)> {
@@ -189,6 +194,7 @@ const OPEN: u64 = 1;
 const CREATE: u64 = 2;
 const SETLK: u64 = 3;
 const RENAME: u64 = 4;
+const WRITE: u64 = 16;
 
 /// A number for each operation that is not to be done twice, and what else tells it from others of its
 /// request. It is written down, so a number keeps its meaning.
@@ -211,7 +217,7 @@ fn kind_of(op: &Op) -> Option<(u64, u64)> {
         Op::Removexattr(_) => 13,
         Op::Fallocate(_) => 14,
         Op::CopyRange(_) => 15,
-        Op::Write(op) => return Some((16, op.offset)),
+        Op::Write(op) => return Some((WRITE, op.offset)),
         Op::Lookup(_)
         | Op::Getattr(_)
         | Op::Readlink(_)

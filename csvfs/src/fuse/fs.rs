@@ -291,6 +291,7 @@ impl Filesystem for CsvFs {
             mtime: fixed(mtime),
             mtime_now: matches!(mtime, Some(TimeOrNow::Now)),
             kill_suidgid: (size.is_some() || uid.is_some() || gid.is_some()) && loses_set_id(request),
+            kill_sgid: false,
         };
         answer!(reply, self.change_attr(request, ino, fh, change), attr => reply.attr(&TTL, &attr));
     }

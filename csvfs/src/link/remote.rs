@@ -108,6 +108,7 @@ async fn run(
     let (out, queue) = Outgoing::new();
     let mut hello = target.hello.clone();
     hello.last_epoch = client.chan.epoch().0;
+    hello.history = Some(client.chan.history());
     let hello_ms = now_ms();
     out.send(proto::ClientMessage { epoch: 0, body: Some(Out::Hello(hello)) });
     let reply = tokio::time::timeout(ANSWER_MAX, stub.session(queue));

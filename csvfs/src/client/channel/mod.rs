@@ -342,6 +342,15 @@ impl Channel {
         self.state.lock().epoch
     }
 
+    /// Which calls earlier coordinators may have received.
+    pub(crate) fn history(&self) -> proto::CallHistory {
+        let state = self.state.lock();
+        proto::CallHistory {
+            epoch: state.epoch.0,
+            last_call: Some(self.next_call.load(Ordering::Relaxed) - 1),
+        }
+    }
+
     /// Is the coordinator reachable and ready for calls?
     pub(crate) fn is_open(&self) -> bool {
         self.open.load(Ordering::Acquire)

@@ -36,6 +36,9 @@ impl VolumeClient {
         if !caller.bound {
             self.chan.settle(caller, inode.file)?;
         }
+        if write.append && self.chan.unanswered.has_sent_write(caller.request) {
+            return self.write_by_call(caller, inode, write);
+        }
         let mut deadline = Instant::now() + self.op_timeout;
         let mut failed = 0;
         for _ in 0..ROUNDS_MAX {
