@@ -459,6 +459,7 @@ impl App {
             if is_owner {
                 self.leave(&mut role, End::HandOver)?;
             }
+            self.drain_writes()?;
         } else if is_owner {
             bail!(
                 "with a kernel before Linux 6.9 the volume has to be moved to another node first: csvctl volume move"
@@ -478,6 +479,22 @@ impl App {
             }
             app.end_now();
         });
+        Ok(())
+    }
+
+    /// Starts no more writes to the LUN and waits for those in flight. The next csvfs gets the rest from the kernel.
+    fn drain_writes(&self) -> Result<()> {
+        let Some(lun) = self.client.modes.lun() else { return Ok(()) };
+        self.client.close_way();
+        if lun.withhold_writes(QUIET_LIMIT).is_err() {
+            self.client.way_by_device();
+            bail!(
+                "csvfs of {} was not restarted: writes to {} have not completed after {} s. Check the paths to the LUN, then try again",
+                self.volume.name,
+                lun.path().display(),
+                QUIET_LIMIT.as_secs()
+            );
+        }
         Ok(())
     }
 

@@ -11,6 +11,7 @@ mod daemon;
 mod engine;
 mod events;
 mod mount_point;
+mod pending_writes;
 mod process;
 mod requests;
 mod server;

@@ -15,6 +15,7 @@
 use crate::connection::{Connection, Given};
 use crate::events::EventLog;
 use crate::mount_point;
+use crate::pending_writes::PendingWrites;
 use crate::process::{Process, Woken, is_csvfs};
 use crate::silence::{HUNG_LIMIT, LOOK_EVERY, MustStop, SILENT_LIMIT, Silence};
 use crate::successor::Successor;
@@ -281,6 +282,7 @@ impl Volume {
             let adopted = self.adopt(log);
             if adopted.is_none() {
                 self.end_direct_tables(log);
+                self.wait_for_writes(&PendingWrites::of(&self.paths.config, &self.name), log);
                 if !self.wait_permitted() {
                     continue;
                 }
@@ -381,6 +383,7 @@ impl Volume {
 
     /// Stays with the process until it ends, by itself or by order. Returns how it ended.
     fn watch(&self, mut process: Process, log: &Mutex<EventLog>) -> String {
+        let writes = PendingWrites::of(&self.paths.config, &self.name);
         self.set_pid(Some(process.pid()));
         if let Err(e) = self.write_pid_file(process.pid()) {
             tracing::warn!(volume = self.name, error = %e, "cannot write the pid file");
@@ -418,9 +421,18 @@ impl Volume {
         // Before the process is reaped: so long its number cannot be given to another group.
         process.kill_group();
         self.end_direct_tables(log);
+        self.wait_for_writes(&writes, log);
         let outcome = process.outcome();
         self.set_pid(None);
         outcome
+    }
+
+    /// A node that stops does not wait: it keeps its key and is fenced, and its next csvd waits again.
+    fn wait_for_writes(&self, writes: &PendingWrites, log: &Mutex<EventLog>) {
+        writes.wait(
+            || lock(&self.status).order.ends(),
+            |text| lock(log).add(&self.name, "writes-pending", text),
+        );
     }
 
     /// The kernel goes on writing for attached disks when csvfs has ended. Until that is over csvfs does not count as gone, so the node

@@ -15,8 +15,8 @@ use rustix::io::Errno;
 use std::convert::Infallible;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Bytes of the LUN and the way to them.
@@ -64,6 +64,13 @@ impl Through {
     pub(crate) fn is_file(&self) -> bool {
         matches!(self, Through::File(_))
     }
+
+    /// Comes before an I/O that may outlive this process ([`crate::pending_writes`]). One that goes through a file
+    /// keeps the file system mounted instead.
+    pub(crate) fn mark_asynchronous(&self) -> Result<(), Errno> {
+        let Through::Writer(writer) = self else { return Ok(()) };
+        *writer.marked.get_or_init(|| crate::pending_writes::mark(writer.fd.as_fd()))
+    }
 }
 
 impl AsFd for Through {
@@ -81,6 +88,7 @@ pub(crate) struct OpenWriter {
     // Fields are dropped in this order: the device is closed when the other end hears of it.
     fd: OwnedFd,
     _closed: Sender<Infallible>,
+    marked: OnceLock<Result<(), Errno>>,
 }
 
 /// May this node write the device, and is it open for that?
@@ -110,7 +118,7 @@ impl Writer {
         let fd = rustix::fs::open(&**path, OFlags::RDWR | OFlags::CLOEXEC | direct, Mode::empty())
             .map_err(|errno| write_error(path, errno))?;
         let (closed, is_closed) = channel();
-        let writer = Arc::new(OpenWriter { fd, _closed: closed });
+        let writer = Arc::new(OpenWriter { fd, _closed: closed, marked: OnceLock::new() });
         *self = Writer::Open(Arc::clone(&writer), is_closed);
         Ok(writer)
     }

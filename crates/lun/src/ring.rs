@@ -162,9 +162,11 @@ impl Ring {
     ) -> Result<(), Box<Refused>> {
         let op = if write { IoOp::Write } else { IoOp::Read };
         let offset = place.at;
-        let checked = self
-            .check(op, &buf, len, offset)
-            .and_then(|len32| self.lun.through(op, &place).map(|through| (len32, through)));
+        let checked = self.check(op, &buf, len, offset).and_then(|len32| {
+            let through = self.lun.through(op, &place)?;
+            through.0.mark_asynchronous().map_err(|errno| self.lun.io_error(op, offset, errno))?;
+            Ok((len32, through))
+        });
         let (len32, (through, from)) = match checked {
             Ok(checked) => checked,
             Err(error) => return Err(Box::new(Refused { buf, error })),

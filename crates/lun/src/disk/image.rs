@@ -235,7 +235,7 @@ fn ask(file: &File, is_attached: bool) -> Result<Offer, AttachError> {
     }
 }
 
-fn lock(kind: i32, byte: i64) -> libc::flock {
+pub(crate) fn lock(kind: i32, byte: i64) -> libc::flock {
     libc::flock {
         l_type: kind.try_into().unwrap_or_default(),
         l_whence: 0,

@@ -18,4 +18,5 @@ mod devices;
 mod image;
 
 pub use devices::{Disk, IoCounts, Run, fall_back_all};
+pub(crate) use image::lock as byte_lock;
 pub use image::{AttachError, Image, LOSS_OPCODE, OPCODE, Offer, Sharing, WRITES, has_lost_data};
