@@ -247,6 +247,7 @@ impl Coordinator {
         }
         self.step(core, Input::Tick);
         self.expire(core);
+        self.end_lingering(core);
         self.push_tick(core);
         self.hung_tick(core);
         self.give_up_failed(core);

@@ -5,6 +5,7 @@ pub(crate) mod block_io;
 pub(crate) mod end_of_file;
 pub(crate) mod layout_get;
 pub(crate) mod layouts;
+pub(crate) mod lingering;
 pub(crate) mod lock_calls;
 pub(crate) mod metadata_leases;
 pub(crate) mod orphans;

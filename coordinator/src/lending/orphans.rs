@@ -2,8 +2,11 @@
 //! blocks under a layout (safety rule 8), and are deleted when nobody has them open and nothing of them is lent.
 
 use crate::coordinator::Coordinator;
+use crate::state::Core;
+use csv_proto::Attr;
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
+use std::time::Instant;
 
 impl Coordinator {
     /// Does anybody need the file besides its names? With its lock held, the answer cannot become yes.
@@ -14,6 +17,21 @@ impl Coordinator {
                 .files
                 .get(&file)
                 .is_some_and(|state| state.opens > 0 || state.mapping > 0 || state.eof.is_some())
+    }
+
+    /// Holds a file open for a moment, if it is small ([`super::lingering`]).
+    pub(crate) fn linger(&self, file: FileId, attr: &Attr) {
+        let core = &mut *self.core.lock();
+        if core.lingering.add(Instant::now(), file, attr.blocks.saturating_mul(512)) {
+            core.file(file).opens += 1;
+        }
+    }
+
+    pub(crate) fn end_lingering(&self, core: &mut Core) {
+        while let Some(file) = core.lingering.take_expired(Instant::now()) {
+            core.file(file).opens -= 1;
+            self.look_after(core, file);
+        }
     }
 
     /// Marks a file as an orphan, and deletes it at once if it is no longer needed by now.

@@ -7,7 +7,7 @@ use crate::lending::layouts::Exclusive;
 use crate::lending::metadata_leases::Change;
 use crate::operations::once::Once;
 use csv_proto::{Attr, Rename, RmDir, Unlink, component, file_id};
-use csv_types::FileId;
+use csv_types::{FileId, NodeId};
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
@@ -23,6 +23,9 @@ impl Coordinator {
             let attr = self.fs.lookup(parent, name)?;
             let file = file_id(attr.file)?;
             let (_lock, last) = self.last_name(file, &attr).await?;
+            if last && self.is_known_to_others(file, call.at.node) {
+                self.linger(file, &attr);
+            }
             let once = self.removing(call, parent, name, file);
             if last && self.in_use(file) {
                 once.run_plain(|| self.fs.orphan_in(parent, name, file))?;
@@ -35,6 +38,12 @@ impl Coordinator {
         };
         self.changed(call.at.node, &[Change::directory_told(parent), Change::attr_untold(file)]).await;
         Ok(self.removed_answer(call.at.node, parent))
+    }
+
+    /// May a node other than `node` be about to open the file?
+    fn is_known_to_others(&self, file: FileId, node: NodeId) -> bool {
+        let core = self.core.lock();
+        core.files.get(&file).is_some_and(|state| state.attr_leases.iter().any(|(holder, _)| *holder != node))
     }
 
     /// The change after which `name` no longer refers to `file`.
@@ -101,6 +110,9 @@ impl Coordinator {
     ) -> Result<(), Fail> {
         let file = file_id(target.file)?;
         let (_lock, last) = self.last_name(file, target).await?;
+        if last {
+            self.linger(file, target);
+        }
         let rename = || once.run_plain(|| self.fs.rename(from.0, from.1, to.0, to.1, 0));
         if !last || !self.in_use(file) {
             rename()?;
