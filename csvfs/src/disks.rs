@@ -185,6 +185,7 @@ impl Keeper {
         let held = self.disk.prepare_direct().map_err(Obstacle::from).and_then(|()| self.hold());
         let (token, runs) = held.inspect_err(|_| self.fall_back())?;
         let ended = self.serve(device, &runs);
+        self.client.attached.set_direct(&self.disk, false);
         self.fall_back();
         self.count();
         self.client.end_io(&self.inode, token, false);
@@ -239,12 +240,15 @@ impl Keeper {
             &mut segments,
         );
         let (Outcome::Hit(token) | Outcome::HitRmw(token)) = outcome else { return Err(Obstacle::Recalled) };
-        if !self.client.claim.lend() {
-            self.client.end_io(&self.inode, token, false);
-            return Err(Obstacle::NotClaimed);
+        let runs = runs_of(&segments)
+            .and_then(|runs| if self.client.claim.lend() { Ok(runs) } else { Err(Obstacle::NotClaimed) });
+        match runs {
+            Ok(runs) => Ok((token, runs)),
+            Err(obstacle) => {
+                self.client.end_io(&self.inode, token, false);
+                Err(obstacle)
+            }
         }
-        let run = |segment: &Segment| Some(Run { at: segment.lun_offset?, len: segment.len });
-        Ok((token, segments.iter().filter_map(run).collect()))
     }
 
     fn serve(&mut self, lun: u64, runs: &[Run]) -> Result<std::convert::Infallible, Obstacle> {
@@ -256,6 +260,7 @@ impl Keeper {
         self.may_begin()?;
         let began = Instant::now();
         self.disk.go_direct(lun, runs)?;
+        self.client.attached.set_direct(&self.disk, true);
         self.tell(
             "disk-direct",
             &format!(
@@ -274,6 +279,7 @@ impl Keeper {
             if io.at_coordinator.any() && !io.size_left {
                 io.at_coordinator.forget();
                 io.on_device.made(csv_types::Epoch::default());
+                self.client.inodes.note_unsynced(self.inode.file, &io);
             }
             drop(io);
             if !self.disk.is_direct()? {
@@ -320,6 +326,13 @@ impl Keeper {
     }
 }
 
+/// A table is positional: leaving out a hole would shift every block after it.
+fn runs_of(segments: &[Segment]) -> Result<Vec<Run>, Obstacle> {
+    let run =
+        |segment: &Segment| Ok(Run { at: segment.lun_offset.ok_or(Obstacle::NotLent)?, len: segment.len });
+    segments.iter().map(run).collect()
+}
+
 fn runs_max(kernel_release: &str) -> usize {
     let version: Vec<u32> =
         kernel_release.split(['.', '-']).take(2).filter_map(|number| number.parse().ok()).collect();
@@ -329,6 +342,14 @@ fn runs_max(kernel_release: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_image_with_a_hole_gets_no_table() {
+        let at = csv_types::LunOffset(8192);
+        let segments = [Some(at), None].map(|lun_offset| Segment { file_offset: 0, len: 4096, lun_offset });
+        assert_eq!(runs_of(&segments[..1]).unwrap(), [Run { at, len: 4096 }]);
+        assert!(matches!(runs_of(&segments), Err(Obstacle::NotLent)));
+    }
 
     #[test]
     fn a_kernel_that_flushes_each_run_gets_few() {

@@ -59,6 +59,13 @@ pub(crate) fn is_of_kernel(thread: u32) -> bool {
         .is_ok_and(|status| field(&status, "Kthread:") == Some(1))
 }
 
+/// Is `gid` among the supplementary groups of a thread? False for a thread that csvfs cannot see.
+pub(crate) fn is_in_group(thread: u32, gid: u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
+    let groups: String = field(&status, "Groups:").unwrap_or_default();
+    groups.split_whitespace().any(|group| group.parse() == Ok(gid))
+}
+
 /// Are all threads of a process being killed?
 pub(crate) fn is_ending(pid: u32) -> bool {
     let threads: Vec<u32> =

@@ -1,5 +1,6 @@
 //! Which images are attached as disks on this node, and the bell for the threads that look after them ([`crate::disks`]).
 
+use csv_lun::disk::Disk;
 use csv_types::FileId;
 use parking_lot::{Condvar, Mutex};
 use std::collections::HashMap;
@@ -16,12 +17,14 @@ pub(crate) struct Attached {
 struct Entry {
     image: FileId,
     has_news: bool,
+    /// While a direct table is in force: the disk, and how many writes it had sent to the LUN before.
+    direct: Option<(Disk, u64)>,
 }
 
 impl Attached {
     /// Notes a disk. False when it is known already.
     pub(crate) fn add(&self, uuid: &str, image: FileId) -> bool {
-        self.by_uuid.lock().insert(uuid.to_owned(), Entry { image, has_news: true }).is_none()
+        self.by_uuid.lock().insert(uuid.to_owned(), Entry { image, has_news: true, direct: None }).is_none()
     }
 
     pub(crate) fn remove(&self, uuid: &str) {
@@ -30,6 +33,24 @@ impl Attached {
 
     pub(crate) fn has(&self, image: FileId) -> bool {
         self.by_uuid.lock().values().any(|entry| entry.image == image)
+    }
+
+    /// A direct table comes into force, or ends.
+    pub(crate) fn set_direct(&self, disk: &Disk, is_direct: bool) {
+        let writes = disk.counts().ok().filter(|_| is_direct).map(|counts| counts.writes);
+        if let Some(entry) = self.by_uuid.lock().get_mut(disk.uuid()) {
+            entry.direct = writes.map(|writes| (disk.clone(), writes));
+        }
+    }
+
+    /// Has the image's guest written or flushed under a direct table that is still in force?
+    pub(crate) fn has_written_directly(&self, image: FileId) -> bool {
+        let disks = self.by_uuid.lock();
+        let direct = disks.values().find(|entry| entry.image == image).and_then(|entry| entry.direct.clone());
+        drop(disks);
+        direct.is_some_and(|(disk, before)| {
+            disk.counts().is_ok_and(|now| now.writes > before) && disk.is_direct().unwrap_or(false)
+        })
     }
 
     /// The direct table of this image, or of every one, may have to go.

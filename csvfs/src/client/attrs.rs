@@ -111,7 +111,11 @@ impl VolumeClient {
         reply: &proto::Reply,
     ) -> Result<proto::Attr, Errno> {
         let attr = match attr_of(reply) {
-            Err(Errno::STALE) => return removed_directory(inode).ok_or(Errno::STALE),
+            Err(Errno::STALE) => {
+                // The kernel looks the name up again, and must not be given the same file.
+                self.meta.changed(inode.file);
+                return removed_directory(inode).ok_or(Errno::STALE);
+            }
             other => other?,
         };
         if reply.lease && !knows_better(inode) {

@@ -4,7 +4,7 @@
 //! it when they are made; here is the rest: the session, its lease, open files, and what the coordinator may
 //! not have been told.
 
-use super::inode::FileIo;
+use super::inode::{FileIo, Inode};
 use super::unanswered::Taken;
 use super::{OpenHandle, VolumeClient};
 use crate::book::{Book, Key, Kind, value};
@@ -198,7 +198,10 @@ impl VolumeClient {
             match open.flags.cast_signed() & libc::O_ACCMODE {
                 libc::O_RDONLY => {}
                 access => {
-                    io.at_coordinator.made(self.chan.epoch());
+                    if inode.is_unsynced() {
+                        io.at_coordinator.made(self.chan.epoch());
+                        self.sync_soon(&inode, &mut io);
+                    }
                     inode.may_be_mapped.fetch_or(access == libc::O_RDWR, Ordering::Relaxed);
                 }
             }
@@ -210,7 +213,7 @@ impl VolumeClient {
             if let Some(inode) = self.inodes.by_file(file_of(ino, generation)) {
                 let mut io = inode.io.lock();
                 io.go_on(noted);
-                self.inodes.note_written(inode.file);
+                self.sync_soon(&inode, &mut io);
             }
         }
         for unlock in self.locks.unlocking() {
@@ -220,6 +223,13 @@ impl VolumeClient {
             self.start_former(Op::Close(proto::Close { handle, file: Some(file.into()) }));
             self.close_told(handle);
         }
+    }
+
+    /// What the previous process may have left unsynced is synced with the next commits, so that a later crash of the
+    /// coordinator does not report it as lost.
+    fn sync_soon(&self, inode: &Inode, io: &mut FileIo) {
+        io.size_left = true;
+        self.inodes.note_written(inode.file);
     }
 
     fn start_former(&self, op: Op) {

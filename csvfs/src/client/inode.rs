@@ -35,6 +35,10 @@ pub(crate) struct Inode {
     pub(crate) setid: AtomicBool,
     /// Some lock was taken through this node; closing has to release.
     pub(crate) locked: AtomicBool,
+    /// The restart state file says that a crash of the coordinator could lose data written here.
+    is_unsynced: AtomicBool,
+    /// Of a directory: the name under which the kernel has it.
+    name: Mutex<Option<Name>>,
     /// Of a directory: what was shown last. One that is removed while somebody has it open keeps that.
     pub(crate) last_shown: Mutex<Option<Box<proto::Attr>>>,
     /// Layout and what belongs to it.
@@ -49,6 +53,14 @@ pub(crate) struct Inode {
     pub(crate) may_be_mapped: AtomicBool,
     /// What the kernel was shown of it since.
     pub(crate) mapped: Mutex<Mapped>,
+}
+
+/// A name in a directory of the kernel.
+#[derive(Debug, Clone)]
+pub(crate) struct Name {
+    /// The directory's node number.
+    pub(crate) parent: u64,
+    pub(crate) name: bytes::Bytes,
 }
 
 /// What the node knows and owes about a file's data.
@@ -234,7 +246,7 @@ impl InodeTable {
     pub(crate) fn of(book: Arc<Book>) -> InodeTable {
         let noted = book.all(Kind::Inode);
         let table = InodeTable { book, ..InodeTable::default() };
-        for ([nodeid, ..], [ino, generation, count, ..]) in noted {
+        for ([nodeid, ..], [ino, generation, count, is_synced, ..]) in noted {
             let file = FileId { ino, generation: u32::try_from(generation).unwrap_or_default() };
             if nodeid == ROOT {
                 table.set_root(file);
@@ -244,6 +256,8 @@ impl InodeTable {
             // As it may have been: who asks in vain loses a moment.
             inode.setid.store(true, Ordering::Relaxed);
             inode.locked.store(true, Ordering::Relaxed);
+            // Earlier releases leave this word 0.
+            inode.is_unsynced.store(is_synced == 0, Ordering::Relaxed);
             inode.io.lock().on_device.made(Epoch::default());
             table.nodes.write().by_node.insert(nodeid, (Arc::new(inode), count));
         }
@@ -252,7 +266,21 @@ impl InodeTable {
 
     fn note(&self, inode: &Inode, count: u64) {
         let FileId { ino, generation } = inode.file;
-        self.book.put(Key(Kind::Inode, [inode.nodeid, 0, 0, 0]), value([ino, generation.into(), count]));
+        let words = [ino, generation.into(), count, u64::from(!inode.is_unsynced())];
+        self.book.put(Key(Kind::Inode, [inode.nodeid, 0, 0, 0]), value(words));
+    }
+
+    /// Records for the next csvfs whether a crash of the coordinator could lose data of this file. Call it under the
+    /// lock under which that has changed, before the write is acknowledged.
+    pub(crate) fn note_unsynced(&self, file: FileId, io: &FileIo) {
+        let is_unsynced = io.at_coordinator.any() || io.logged != super::logged::Logged::default();
+        let nodes = self.nodes.read();
+        if let Some((inode, count)) =
+            nodes.by_node.get(&nodes.number(file)).filter(|(inode, _)| inode.file == file)
+            && inode.is_unsynced.swap(is_unsynced, Ordering::Relaxed) != is_unsynced
+        {
+            self.note(inode, *count);
+        }
     }
 
     /// The inode behind a number of the kernel.
@@ -379,10 +407,28 @@ impl InodeTable {
 }
 
 impl Inode {
+    /// See [`InodeTable::note_unsynced`].
+    pub(crate) fn is_unsynced(&self) -> bool {
+        self.is_unsynced.load(Ordering::Relaxed)
+    }
+
+    /// The kernel is about to learn this name of a directory. Returns the previous one, if it had another parent.
+    pub(crate) fn set_name(&self, parent: u64, name: &[u8]) -> Option<Name> {
+        let known = &mut *self.name.lock();
+        if known.as_ref().is_some_and(|known| known.parent == parent && known.name == name) {
+            return None;
+        }
+        known
+            .replace(Name { parent, name: bytes::Bytes::copy_from_slice(name) })
+            .filter(|old| old.parent != parent)
+    }
+
     fn new(nodeid: u64, file: FileId) -> Inode {
         Inode {
             nodeid,
             file,
+            is_unsynced: AtomicBool::new(false),
+            name: Mutex::default(),
             last_shown: Mutex::default(),
             setid: AtomicBool::new(false),
             locked: AtomicBool::new(false),

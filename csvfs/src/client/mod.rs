@@ -462,7 +462,7 @@ impl VolumeClient {
     ) {
         for back in returns {
             if back.size_dirty {
-                self.dirty_at_coordinator(io);
+                self.dirty_at_coordinator(file, io);
                 io.size_left = true;
             }
             let mtime = io.wrote_at.take();
@@ -473,8 +473,9 @@ impl VolumeClient {
     }
 
     /// fsync of the file has to go to the coordinator from now on.
-    pub(crate) fn dirty_at_coordinator(&self, io: &mut inode::FileIo) {
+    pub(crate) fn dirty_at_coordinator(&self, file: FileId, io: &mut inode::FileIo) {
         io.at_coordinator.made(self.chan.epoch());
+        self.inodes.note_unsynced(file, io);
     }
 
     /// Makes a call that changes a file's data. Nothing of it can be lost before it is answered, since the
@@ -497,7 +498,9 @@ impl VolumeClient {
             let unsynced = &mut io.at_coordinator;
             if by.is_remote && reply.errno == 0 { unsynced.done(begun) } else { unsynced.made(by.epoch) }
         });
-        self.chan.call_with(caller, op, Some(note), self.op_timeout)
+        let reply = self.chan.call_with(caller, op, Some(note), self.op_timeout);
+        self.inodes.note_unsynced(inode.file, &inode.io.lock());
+        reply
     }
 
     fn send_return(&self, file: FileId, back: &csv_layout::cache::Return, mtime: Option<proto::Time>) {

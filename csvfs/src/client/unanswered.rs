@@ -202,6 +202,8 @@ fn kind_of(op: &Op) -> Option<(u64, u64)> {
     let kind = match op {
         Op::Open(op) if op.reclaim => return None,
         Op::Setlk(op) if op.reclaim => return None,
+        // Clearing set-id bits is idempotent, and may precede another change of attributes in one request.
+        Op::Setattr(op) if is_only_kill(op) => return None,
         Op::Open(_) => OPEN,
         Op::Create(_) => CREATE,
         Op::Setlk(_) => SETLK,
@@ -241,6 +243,11 @@ fn kind_of(op: &Op) -> Option<(u64, u64)> {
         | Op::Trim(_) => return None,
     };
     Some((kind, 0))
+}
+
+fn is_only_kill(op: &proto::SetAttr) -> bool {
+    let (file, kill_sgid) = (op.file, op.kill_sgid);
+    *op == proto::SetAttr { file, kill_suidgid: true, kill_sgid, ..proto::SetAttr::default() }
 }
 
 impl NotedCall {

@@ -367,6 +367,14 @@ pub(crate) fn inval_attr(nodeid: u64) -> [u8; OUT_HEADER_BYTES + 24] {
     inval_inode(nodeid, ByteRange::new(u64::MAX, u64::MAX))
 }
 
+/// `FUSE_NOTIFY_INVAL_ENTRY` for a name in a directory.
+pub(crate) fn inval_entry(parent: u64, name: &[u8]) -> Vec<u8> {
+    const NOTIFY_INVAL_ENTRY: i32 = 3;
+    let len = u32::try_from(name.len()).unwrap_or(u32::MAX);
+    let body = [&parent.to_ne_bytes()[..], &len.to_ne_bytes(), &[0; 4], name, &[0]].concat();
+    [&out_header(0, -NOTIFY_INVAL_ENTRY, body.len())[..], &body].concat()
+}
+
 /// `fuse_write_out`.
 pub(crate) fn write_out(written: u32) -> [u8; 8] {
     let mut bytes = [0; 8];

@@ -1,5 +1,5 @@
-//! A process beside csvfs for the two things that wait for csvfs's own mount: dropping pages, which the
-//! kernel may have to write back first, and asking for attributes.
+//! A process beside csvfs for the things that wait for csvfs's own mount: dropping pages, which the
+//! kernel may have to write back first, dropping a name, and asking for attributes.
 //!
 //! A thread that waits so cannot be killed before it is answered. In csvfs itself it would keep a killed
 //! process alive, with the LUN and the file system that it has open, and the next csvfs could not begin,
@@ -26,7 +26,7 @@ pub(crate) const ARGUMENT: &str = "--aside";
 /// (fs/fuse/inode.c in Linux).
 const HANDLE_TYPE: i32 = 0x81;
 const LOOK_BYTES: usize = 16;
-const MESSAGE_BYTES_MAX: usize = 64;
+const MESSAGE_BYTES_MAX: usize = 512;
 
 /// See the module.
 #[derive(Debug)]
@@ -57,6 +57,11 @@ impl Aside {
     /// for that.
     pub(super) fn drop_pages(&self, nodeid: u64, range: ByteRange) {
         self.ask(&abi::inval_inode(nodeid, range));
+    }
+
+    /// Makes the kernel drop a name, for which it takes the directory's lock.
+    pub(super) fn drop_name(&self, parent: u64, name: &[u8]) {
+        self.ask(&abi::inval_entry(parent, name));
     }
 
     /// Asks for a file's attributes through the mount; the kernel takes its size from the answer.

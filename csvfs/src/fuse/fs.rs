@@ -25,6 +25,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// No caching in the kernel.
@@ -334,7 +335,9 @@ impl Filesystem for CsvFs {
     ) {
         let outcome = self.in_dir(parent, name).and_then(|at| {
             let (parent, name) = at.wire();
-            self.make(request, umask, Op::Mkdir(proto::MkDir { parent, name, mode }), at)
+            let attr = self.make(request, umask, Op::Mkdir(proto::MkDir { parent, name, mode }), at)?;
+            self.note_name(self.client.inodes.get(attr.ino.0), at);
+            Ok(attr)
         });
         answer!(reply, outcome, attr => reply.entry(&TTL, &attr, self.generation(&attr)));
     }
@@ -376,6 +379,10 @@ impl Filesystem for CsvFs {
                 Ok(_) => &[[from, to]],
                 Err(_) => &[],
             };
+            for [from, to] in moves {
+                let moved = self.client.meta.meant(from.dir, from.name);
+                self.note_name(moved.and_then(|file| self.client.inodes.by_file(file)), *to);
+            }
             self.client.meta.renamed([from, to], moves);
             outcome
         });
@@ -551,6 +558,22 @@ impl CsvFs {
         Ok(InDir { dir: self.file(parent)?, name: name.as_bytes() })
     }
 
+    /// The kernel gives `inode` this name. For directories that is remembered ([`super::moved_dirs`]).
+    fn note_name(&self, inode: Option<Arc<Inode>>, at: InDir<'_>) {
+        let dir = inode.filter(|inode| inode.last_shown.lock().is_some());
+        if let Some((dir, parent)) = dir.zip(self.client.inodes.by_file(at.dir)) {
+            dir.set_name(parent.nodeid, at.name);
+        }
+    }
+
+    /// Comes before a change that takes set-id bits away from an unprivileged caller.
+    fn kill_set_id(&self, request: &Request, inode: &Inode) -> Res<()> {
+        if loses_set_id(request) && inode.setid.load(Ordering::Relaxed) {
+            self.client.kill_setid(caller(request, 0), inode)?;
+        }
+        Ok(())
+    }
+
     /// The file behind a name that the kernel has looked up a moment ago.
     fn named(&self, request: &Request, at: InDir<'_>) -> Res<Option<proto::FileId>> {
         // The call that a former csvfs has sent says it, and may have been done since.
@@ -585,6 +608,7 @@ impl CsvFs {
 
     /// A call that changes a file's data.
     fn change_data(&self, request: &Request, inode: &Arc<Inode>, op: Op) -> Res<Option<Body>> {
+        self.kill_set_id(request, inode)?;
         let outcome = self.client.change_data(caller(request, 0), inode, op);
         self.client.meta.changed(inode.file);
         outcome.map(|reply| reply.body)
@@ -607,6 +631,9 @@ impl CsvFs {
         let who = if change.size.is_some() { self.writer(request, fh, &inode)? } else { caller(request, 0) };
         // Times set now must not be overtaken by the time of an earlier write.
         self.client.commit(who, &inode)?;
+        if change.kill_suidgid {
+            self.kill_set_id(request, &inode)?;
+        }
         let op = Op::Setattr(proto::SetAttr { file: Some(inode.file.into()), ..change });
         let attr = self.call_attr(who, op);
         self.client.meta.changed(inode.file);

@@ -19,12 +19,13 @@ use super::abi::{self, AttrOut, CloseIn, CreateIn, FsyncIn, GetXattrIn, InHeader
 use super::device::Device;
 use super::hidden::{self, Hidden, HiddenAttr};
 use super::locks;
+use super::moved_dirs::MovedDirs;
 use super::waiting::Waiting;
 use crate::client::attrs::{attr_of, knows_better};
 use crate::client::channel::{Caller, NotStarted, OnDone, check};
 use crate::client::inode::{Inode, ROOT};
 use crate::client::kernel_names::{KEEP, KEPT_MAX};
-use crate::client::meta::{InDir, InKernel, Known};
+use crate::client::meta::{Asked, InDir, InKernel, Known};
 use crate::client::{OpenHandle, VolumeClient};
 use crate::pool::Pool;
 use csv_proto as proto;
@@ -59,6 +60,7 @@ pub(crate) struct Meta {
     /// For what waits for the LUN, which may stand still; metadata goes on meanwhile.
     sync_pool: Pool,
     waiting: Arc<Waiting>,
+    moved_dirs: Arc<MovedDirs>,
 }
 
 impl Meta {
@@ -70,7 +72,9 @@ impl Meta {
         hidden_pool: Pool,
         waiting: Arc<Waiting>,
     ) -> Meta {
-        Meta { device, client, hidden, pool, hidden_pool, sync_pool: Pool::new("csvfs-sync", 1024), waiting }
+        let moved_dirs = MovedDirs::new(client.mount_point.clone(), device.clone());
+        let sync_pool = Pool::new("csvfs-sync", 1024);
+        Meta { device, client, hidden, pool, hidden_pool, sync_pool, waiting, moved_dirs }
     }
 
     /// Is this one of the requests that [`Meta::take`] takes?
@@ -197,6 +201,19 @@ impl Meta {
         abi::entry_out(&self.shown(inode, attr), if is_lent { KEEP } else { NOT_KEPT })
     }
 
+    /// Answers a lookup that has found `inode`.
+    fn found(&self, header: &InHeader, at: InDir<'_>, inode: &Inode, attr: &proto::Attr) {
+        let is_dir = attr.mode & libc::S_IFMT == libc::S_IFDIR && !matches!(at.name, b"." | b"..");
+        let Some(old) = is_dir.then(|| inode.set_name(header.nodeid, at.name)).flatten() else {
+            return self.device.reply(header.unique, &self.entry(at, inode, attr, header.pid));
+        };
+        let entry = abi::entry_out(&self.shown(inode, attr), NOT_KEPT);
+        self.in_pool(&self.pool, header.unique, move |meta| {
+            meta.moved_dirs.drop_name(old);
+            Ok(entry)
+        });
+    }
+
     /// The answer about a name of which the kernel may keep everything.
     fn whole_entry(&self, at: InDir<'_>, thread: u32) -> Option<Vec<u8>> {
         let (inode, attr) = self.client.lend_entry(at, thread)?;
@@ -229,7 +246,7 @@ impl Meta {
                     let inode = self.client.enter(&attr)?;
                     // This answer tells the kernel, which keeps the file's ACL from then on.
                     let attr = known.take_news(inode.file).unwrap_or(attr);
-                    self.device.reply(header.unique, &self.entry(InDir { dir, name }, &inode, &attr, thread));
+                    self.found(header, InDir { dir, name }, &inode, &attr);
                     return Ok(());
                 }
                 Some(Known::Absent) => return Err(Errno::NOENT),
@@ -241,29 +258,43 @@ impl Meta {
                 None => {}
             }
         }
-        let asked = known.ask();
+        let (meta, header, asked) = (self.clone(), *header, known.ask());
         let name = bytes::Bytes::copy_from_slice(name);
         let op = Op::Lookup(proto::Lookup { parent: Some(dir.into()), name: name.clone() });
-        self.call(caller(header, 0), op, move |meta, outcome| {
-            let reply = outcome?;
-            let known = &meta.client.meta;
-            if reply.lease && reply.errno == Errno::NOENT.raw_os_error() {
-                known.learn_name(asked, dir, &name, None);
-            }
-            let attr = match attr_of(&reply) {
-                // The directory itself was removed while it was open.
-                Err(Errno::STALE) => return Err(Errno::NOENT),
-                other => other?,
-            };
-            let inode = meta.client.enter(&attr)?;
-            if reply.lease && !knows_better(&inode) {
-                known.learn_name(asked, dir, &name, Some((inode.file, &attr)));
-            } else {
-                known.saw(dir, &name, inode.file);
-            }
-            Ok(meta.entry(InDir { dir, name: &name }, &inode, &attr, thread))
-        });
+        let done = move |outcome: Result<proto::Reply, Errno>| match outcome
+            .and_then(|reply| meta.looked_up(asked, dir, &name, &reply))
+        {
+            Ok((inode, attr)) => meta.found(&header, InDir { dir, name: &name }, &inode, &attr),
+            Err(errno) => meta.device.error(header.unique, errno),
+        };
+        self.start(caller(&header, 0), op, Box::new(done));
         Ok(())
+    }
+
+    /// Takes the coordinator's reply to a lookup.
+    fn looked_up(
+        &self,
+        asked: Asked,
+        dir: FileId,
+        name: &bytes::Bytes,
+        reply: &proto::Reply,
+    ) -> Result<(Arc<Inode>, proto::Attr), Errno> {
+        let known = &self.client.meta;
+        if reply.lease && reply.errno == Errno::NOENT.raw_os_error() {
+            known.learn_name(asked, dir, name, None);
+        }
+        let attr = match attr_of(reply) {
+            // The directory itself was removed while it was open.
+            Err(Errno::STALE) => return Err(Errno::NOENT),
+            other => other?,
+        };
+        let inode = self.client.enter(&attr)?;
+        if reply.lease && !knows_better(&inode) {
+            known.learn_name(asked, dir, name, Some((inode.file, &attr)));
+        } else {
+            known.saw(dir, name, inode.file);
+        }
+        Ok((inode, attr))
     }
 
     /// Learns which names a directory has, and then takes the request again.
@@ -398,24 +429,38 @@ impl Meta {
         }
         let inode = self.inode(header.nodeid)?;
         let OpenIn { flags, kill_suidgid } = OpenIn::parse(body).ok_or(Errno::INVAL)?;
-        let (who, pid) = (caller(header, 0), header.pid);
+        let who = caller(header, 0);
         if flags & O_TRUNC != 0 && self.client.lost.bars_write(who, inode.file) {
             return Err(Errno::IO);
         }
+        if kill_suidgid && inode.setid.load(Ordering::Relaxed) {
+            let (meta, request) = (self.clone(), OpenIn { flags, kill_suidgid });
+            self.pool.run(move || match meta.client.kill_setid(who, &inode) {
+                Ok(()) => meta.start_open(who, inode, request),
+                Err(errno) => meta.device.error(who.request, errno),
+            });
+        } else {
+            self.start_open(who, inode, OpenIn { flags, kill_suidgid });
+        }
+        Ok(())
+    }
+
+    fn start_open(&self, who: Caller, inode: Arc<Inode>, OpenIn { flags, kill_suidgid }: OpenIn) {
         self.client.meta.opens(inode.nodeid);
-        let handle = self.client.new_handle(header.unique);
+        let handle = self.client.new_handle(who.request);
         let op = proto::Open { file: Some(inode.file.into()), flags, handle, reclaim: false, kill_suidgid };
         self.call(who, Op::Open(op), move |meta, outcome| {
-            if flags & O_TRUNC != 0 {
+            let outcome = outcome.and_then(check);
+            // After ESTALE the kernel looks the name up again, and must not be given the same file.
+            if flags & O_TRUNC != 0 || matches!(outcome, Err(Errno::STALE)) {
                 meta.client.meta.changed(inode.file);
             }
-            if let Some(Body::Attr(attr)) = check(outcome?)?.body {
+            if let Some(Body::Attr(attr)) = outcome?.body {
                 meta.client.note(&inode, &attr);
             }
-            meta.opened(&inode, handle, flags, pid);
+            meta.opened(&inode, handle, flags, who.pid);
             Ok(abi::open_out(handle, flags).to_vec())
         });
-        Ok(())
     }
 
     fn opened(&self, inode: &Inode, handle: u64, flags: u32, pid: u32) {

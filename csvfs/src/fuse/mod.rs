@@ -20,6 +20,7 @@ mod hot;
 mod lanes;
 pub(crate) mod locks;
 pub(crate) mod meta;
+mod moved_dirs;
 pub(crate) mod pump;
 mod redirect;
 mod signals;

@@ -177,7 +177,7 @@ impl VolumeClient {
             io.last_end = end;
             return;
         }
-        self.dirty_at_coordinator(&mut io);
+        self.dirty_at_coordinator(inode.file, &mut io);
         io.known_size = io.known_size.max(end);
         drop(io);
         self.meta.changed(inode.file);

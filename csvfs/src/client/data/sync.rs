@@ -50,6 +50,7 @@ impl VolumeClient {
         self.meta.changed(inode.file);
         let mut io = inode.io.lock();
         io.telling = None;
+        self.inodes.note_unsynced(inode.file, &io);
         match outcome {
             Ok(_) => {
                 if let Some(size) = size {
@@ -133,6 +134,15 @@ impl VolumeClient {
 
     /// Answers [`csv_lun::disk::LOSS_OPCODE`].
     pub(crate) fn has_guest_lost(&self, inode: &Inode) -> bool {
+        // The guest has stopped at an error. Under a direct table that error came from the LUN itself, past csvfs,
+        // and may have been that of a flush.
+        if self.attached.has_written_directly(inode.file) {
+            let text = format!("the LUN has failed a request of the attached disk of file {}", inode.file);
+            self.events.report("data-lost", format!("{text}; writes that were not flushed may be lost"));
+            self.has_lost(inode.file, &mut inode.io.lock());
+            self.attached.ring(Some(inode.file));
+            return true;
+        }
         let untold = inode.io.lock().losses.untold();
         untold.into_iter().any(|handle| self.locks.is_guest_disk(handle))
     }
@@ -149,6 +159,7 @@ impl VolumeClient {
             let mut io = inode.io.lock();
             if lost(&mut io) {
                 self.has_lost(inode.file, &mut io);
+                self.inodes.note_unsynced(inode.file, &io);
             }
         }
     }
@@ -177,6 +188,7 @@ impl VolumeClient {
             // A size that was given back may not have arrived; it is told to the next coordinator.
             if !io.size_left {
                 io.at_coordinator.forget();
+                self.inodes.note_unsynced(inode.file, &io);
             }
         }
     }
@@ -278,6 +290,7 @@ impl VolumeClient {
         let mut io = inode.io.lock();
         io.at_coordinator.done(begun);
         io.logged.synced(logged);
+        self.inodes.note_unsynced(inode.file, &io);
         Ok(())
     }
 

@@ -1,12 +1,14 @@
 //! Writing.
 
 use super::{Blocks, Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way, WriteAt};
+use crate::client::attrs::attr_of;
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
 use crate::client::reach::Spot;
 use crate::client::unanswered::SENT_AGAIN;
 use crate::client::{VolumeClient, count};
 use crate::fuse::device::IO_BYTES_MAX;
+use crate::programs;
 use csv_layout::Access;
 use csv_layout::cache::{IoToken, Outcome, Segment};
 use csv_proto as proto;
@@ -334,18 +336,23 @@ impl VolumeClient {
         Ok(())
     }
 
-    /// Clears set-id bits because of a write by someone who may not keep them.
-    pub(super) fn kill_setid(&self, caller: Caller, inode: &Inode) -> Result<(), Errno> {
-        let op = Op::Setattr(proto::SetAttr {
-            file: Some(inode.file.into()),
-            kill_suidgid: true,
-            ..proto::SetAttr::default()
-        });
+    /// Clears set-id bits because of a write by someone who may not keep them. As in Linux, set-group-id without
+    /// group execute stays if the writer is in the file's group.
+    pub(crate) fn kill_setid(&self, caller: Caller, inode: &Inode) -> Result<(), Errno> {
+        let kill = |kill_sgid| {
+            let file = Some(inode.file.into());
+            let op = proto::SetAttr { file, kill_suidgid: true, kill_sgid, ..proto::SetAttr::default() };
+            attr_of(&self.chan.call(caller, Op::Setattr(op))?)
+        };
+        let has_sgid = |attr: &proto::Attr| attr.mode & libc::S_ISGID != 0;
+        let is_member =
+            |attr: &proto::Attr| attr.gid == caller.gid || programs::is_in_group(caller.pid, attr.gid);
         // Before the call: bits that are set after it come back with the next grant.
         inode.setid.store(false, Ordering::Relaxed);
-        let done = self.chan.call(caller, op);
-        inode.setid.fetch_or(done.is_err(), Ordering::Relaxed);
+        let left = kill(false)
+            .and_then(|attr| if has_sgid(&attr) && !is_member(&attr) { kill(true) } else { Ok(attr) });
+        inode.setid.fetch_or(left.as_ref().map_or(true, has_sgid), Ordering::Relaxed);
         self.meta.changed(inode.file);
-        done.map(|_| ())
+        left.map(drop)
     }
 }
