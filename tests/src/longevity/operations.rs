@@ -1,0 +1,97 @@
+//! Everything that a step can do. To add an operation, write its function and add one entry to [`OPERATIONS`].
+//!
+//! An operation starts from a settled cluster and updates the model. It calls `World::affect` for each node that it is about
+//! to disturb, and returns when quorum and storage are back. The checks that follow are the same for all operations.
+
+use super::model::Power::{Running, Saved, Stopped};
+use super::model::{Model, Node, Power};
+use super::world::World;
+use super::{administration as admin, faults};
+use anyhow::{Context as _, Result};
+
+/// A guest spins while its disk stalls, so more would starve a small host.
+const VMS_MAX: usize = 3;
+
+#[derive(Debug)]
+pub(super) struct Operation {
+    /// Its name in the history and in `CSV_TEST_OPERATIONS`.
+    pub(super) name: &'static str,
+    /// Its relative frequency. Slow operations are rare, so that a step takes about four seconds on average.
+    pub(super) weight: usize,
+    pub(super) is_possible: fn(&Model) -> bool,
+    pub(super) run: fn(&mut World<'_>) -> Result<()>,
+}
+
+const fn entry(
+    name: &'static str,
+    weight: usize,
+    is_possible: fn(&Model) -> bool,
+    run: fn(&mut World<'_>) -> Result<()>,
+) -> Operation {
+    Operation { name, weight, is_possible, run }
+}
+
+pub(super) const OPERATIONS: &[Operation] = &[
+    entry("add-vm", 6, |model| model.vms.len() < VMS_MAX, admin::add_vm),
+    entry("remove-vm", 3, |model| model.vms.len() > 1 && has(model, &[Running, Stopped]), admin::remove_vm),
+    entry("edit-disk", 8, |model| has(model, &[Running, Stopped]), admin::edit_disk),
+    entry("edit-memory", 6, |model| has(model, &[Running, Stopped]), admin::edit_memory),
+    entry("stop-vm", 4, |model| has(model, &[Running]), admin::stop_vm),
+    entry("save-vm", 5, |model| has(model, &[Running]), admin::save_vm),
+    entry("start-vm", 25, |model| has(model, &[Stopped, Saved]), admin::start_vm),
+    entry("migrate-live", 12, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_live),
+    entry("migrate-quick", 5, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_quick),
+    entry("drain", 5, has_two_up, admin::drain),
+    entry("renew", 6, always, admin::renew),
+    entry("move-volume", 8, has_two_up, admin::move_volume),
+    entry("grow", 2, |model| model.can_grow && model.is_whole(), admin::grow),
+    entry("remove-node", 2, |model| model.is_whole() && model.nodes.len() > 2, admin::remove_node),
+    entry(
+        "add-node",
+        15,
+        |model| model.count(Node::Removed) > 0 && model.count(Node::Down) == 0,
+        admin::add_node,
+    ),
+    entry("power-on", 25, |model| model.count(Node::Down) > 0, faults::power_on),
+    entry("crash-coordinator", 3, Model::may_lose_a_node, faults::crash_coordinator),
+    entry(
+        "crash-witness-holder",
+        1,
+        |model| model.has_witness && model.may_lose_a_node(),
+        faults::crash_witness_holder,
+    ),
+    entry("crash-some", 2, always, faults::crash_some),
+    entry("crash-all", 1, always, faults::crash_all),
+    entry("partition", 2, Model::may_lose_a_node, faults::partition),
+    entry("lose-path", 2, has_two_up, faults::lose_path),
+    entry("kill-csvfs", 2, always, faults::kill_csvfs),
+    entry("hold-write-and-renew", 1, always, faults::hold_write_and_renew),
+    entry("hold-write-and-kill", 1, always, faults::hold_write_and_kill),
+];
+
+fn always(_: &Model) -> bool {
+    true
+}
+
+fn has(model: &Model, states: &[Power]) -> bool {
+    !model.vms_that_are(states).is_empty()
+}
+
+fn has_two_up(model: &Model) -> bool {
+    model.count(Node::Up) >= 2
+}
+
+pub(super) fn named(name: &str) -> Result<&'static Operation> {
+    OPERATIONS.iter().find(|operation| operation.name == name).with_context(|| {
+        let names: Vec<&str> = OPERATIONS.iter().map(|operation| operation.name).collect();
+        format!("there is no operation {name:?}; the operations are {}", names.join(", "))
+    })
+}
+
+/// One of the possible operations, by weight.
+pub(super) fn choose(world: &mut World<'_>) -> Result<&'static Operation> {
+    let possible = OPERATIONS.iter().filter(|operation| (operation.is_possible)(&world.model));
+    let lots: Vec<&Operation> =
+        possible.flat_map(|operation| std::iter::repeat_n(operation, operation.weight)).collect();
+    world.pick(&lots)
+}
