@@ -5,15 +5,13 @@ use anyhow::{bail, ensure};
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
 use csv_tests::membership::{kill_csvd, start_csvd, wait_volume, wait_votes};
 use csv_tests::page::section;
-use csv_tests::wait;
+use csv_tests::{latency, wait};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(60);
-/// What others wait for a node whose csvfs hangs.
-const HUNG_MAX: Duration = Duration::from_secs(5);
 
 /// Another disk of the lab's machine.
 struct Disk {
@@ -86,7 +84,7 @@ fn nobody_waits_long_for_a_csvfs_that_hangs(lab: &Lab) -> anyhow::Result<()> {
     lab.sh("n1", &format!("kill -CONT {}", csvfs.trim()))?;
     ensure!(listed?.contains("held"), "the file is gone");
     println!("hung: ls -l on n3 took {} ms", took.as_millis());
-    ensure!(took < HUNG_MAX, "ls -l took {} ms", took.as_millis());
+    latency::record("listing-with-hung-node", took)?;
     lab.sh("n1", &format!("kill {}", holder.trim()))?;
     lab.wait_mode("n1", "direct").map(drop)
 }

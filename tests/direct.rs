@@ -35,9 +35,7 @@ fn data_bytes(io: &IoCounts) -> u64 {
     io.direct_read_bytes + io.direct_write_bytes
 }
 
-#[test]
-fn data_does_not_cross_the_network() -> anyhow::Result<()> {
-    let lab = Lab::up("direct")?;
+pub(crate) fn data_does_not_cross_the_network(lab: &Lab) -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct")?;
     let file = format!("{MOUNT}/direct.img");
     // Allocation is the coordinator's work and not part of what is counted.
@@ -57,13 +55,11 @@ fn data_does_not_cross_the_network() -> anyhow::Result<()> {
     ensure!(smb < METADATA_BYTES_MAX, "{smb} bytes by SMB");
     ensure!(wire < METADATA_BYTES_MAX, "{wire} bytes on the wire");
     ensure!(after.fs_writes == before.fs_writes, "writes went through the coordinator's file system");
-    lab.finish()
+    Ok(())
 }
 
 /// The same bytes by file name, by LUN offset on the backing file, and again after an overwrite.
-#[test]
-fn data_stands_where_the_map_says() -> anyhow::Result<()> {
-    let lab = Lab::up("dirmap")?;
+pub(crate) fn data_stands_where_the_map_says(lab: &Lab) -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct")?;
     let file = format!("{MOUNT}/mapped.img");
     for round in ["one", "two"] {
@@ -91,7 +87,7 @@ fn data_stands_where_the_map_says() -> anyhow::Result<()> {
         }
         println!("direct: {} extents checked on the LUN, round {round}", extents.len());
     }
-    lab.finish()
+    Ok(())
 }
 
 fn check_extent(
@@ -122,8 +118,7 @@ fn check_extent(
 }
 
 /// Space is filled before it is lent, and some more with it. An image must not grow far beyond what it would take on a local disk.
-#[test]
-fn a_sparse_image_stays_sparse() -> anyhow::Result<()> {
+pub(crate) fn a_sparse_image_stays_sparse(lab: &Lab) -> anyhow::Result<()> {
     struct Use {
         script: &'static str,
         percent_max: u64,
@@ -136,7 +131,10 @@ fn a_sparse_image_stays_sparse() -> anyhow::Result<()> {
         // mkfs allocates a journal on some file systems, and leaves a hole for it on others.
         Use { script: "mkfs.ext4 -q -O ^has_journal -d /usr/include $image", percent_max: 120 },
     ];
-    let lab = Lab::up_with("sparse", "ext4", &["--size", "1G"])?;
+    if lab.fs() != "ext4" {
+        println!("SKIPPED: the limits are those of an ext4 volume");
+        return Ok(());
+    }
     lab.wait_mode("n1", "direct")?;
     for Use { script, percent_max } in USES {
         let used_kib = |dir: &str| -> anyhow::Result<u64> {
@@ -149,5 +147,5 @@ fn a_sparse_image_stays_sparse() -> anyhow::Result<()> {
         println!("{script}: {shared} KiB, and {local} KiB on a local disk");
         ensure!(100 * shared <= percent_max * local, "{script} takes {shared} KiB instead of {local}");
     }
-    lab.finish()
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! The volume's coordinator moves: because its node loses power, because somebody wants it, because of whatever happens at
 //! random. Meanwhile other nodes work: one reads and overwrites directly, and everybody calls for metadata. Nobody sees
-//! an error. How long things stood still is measured and printed; only what no machine excuses fails here.
+//! an error. Stalls are recorded for `make bench-latency`.
 
 use anyhow::{Context as _, bail, ensure};
 use csv_tests::driver::{Driver, Node as _};
@@ -10,15 +10,13 @@ use csv_tests::model::Model;
 use csv_tests::node_agent::NodeAgent;
 use csv_tests::ops::{How, Op, Reply};
 use csv_tests::rng::{self, Rng};
-use csv_tests::wait;
+use csv_tests::{latency, wait};
 use std::process::{Child, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(120);
-/// A stand-still of metadata longer than this is a fault on any machine.
-const OUTAGE_MAX: Duration = Duration::from_secs(45);
 
 fn rounds(quick: u32, full: u32) -> u32 {
     if csv_tests::full() { full } else { quick }
@@ -231,7 +229,7 @@ fn coordinator_crashes() -> anyhow::Result<()> {
             let epoch = lab.state("n1")?.epoch;
             let began = Instant::now();
             lab.lab("crash", &["n2"])?;
-            wait::until("a new coordinator", OUTAGE_MAX, || {
+            wait::until("a new coordinator", DEADLINE, || {
                 Ok((lab.state("n1")?.epoch > epoch && lab.state("n3")?.epoch > epoch).then_some(()))
             })?;
             lab.lab("restart", &["n2"])?;
@@ -251,7 +249,7 @@ fn coordinator_crashes() -> anyhow::Result<()> {
          {ms:?}; slowest direct I/O {slowest:.0} ms",
         ms.last().copied().unwrap_or_default()
     );
-    ensure!(outages.last().is_some_and(|worst| *worst < OUTAGE_MAX), "an outage took too long");
+    outages.iter().try_for_each(|outage| latency::record("coordinator-failover", *outage))?;
     lab.finish()
 }
 
@@ -269,7 +267,9 @@ fn planned_moves() -> anyhow::Result<()> {
         }
         Ok(())
     })?;
-    let longest = longest_since(&slow, began).as_millis();
+    let longest = longest_since(&slow, began);
+    latency::record("volume-move", longest)?;
+    let longest = longest.as_millis();
     println!(
         "planned_moves: {moves} moves, longest metadata call {longest} ms, slowest direct I/O {slowest:.0} ms"
     );

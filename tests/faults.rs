@@ -9,7 +9,7 @@ use csv_tests::membership::call_with;
 use csv_tests::node_agent::NodeAgent;
 use csv_tests::ops::{Op, Reply};
 use csv_tests::wait::{self, Ended};
-use csv_tests::{rng, tools};
+use csv_tests::{latency, rng, tools};
 use csv_types::config::Config;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -20,8 +20,6 @@ const CLUSTER_B: &str = "22222222-2222-4222-8222-222222222222";
 const DEADLINE: Duration = Duration::from_secs(120);
 /// How long the coordinator is kept away.
 const OUTAGE: Duration = Duration::from_secs(4);
-/// A direct read during the outage may be slow, but must not wait for its end.
-const READ_LATENCY_MAX_MS: f64 = 2000.0;
 
 fn sh(script: &str) -> anyhow::Result<String> {
     wait::run(Command::new("sh").args(["-ec", script]), DEADLINE)?.ok(script)
@@ -35,7 +33,7 @@ fn create(lun: &Path, cluster: &str, more: &[&str]) -> anyhow::Result<Ended> {
 
 /// Creation must fail, say one of the words, and leave the LUN as it was.
 fn refused(lun: &Path, cluster: &str, more: &[&str], words: &[&str]) -> anyhow::Result<()> {
-    let sum = || sh(&format!("cksum < {}", lun.display()));
+    let sum = || sh(&format!("b3sum < {}", lun.display()));
     let before = if lun.exists() { Some(sum()?) } else { None };
     let text = create(lun, cluster, more)?.failed(&format!("volume create on {}", lun.display()))?;
     ensure!(words.iter().any(|word| text.contains(word)), "none of {words:?} in: {text}");
@@ -166,6 +164,19 @@ fn full(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Waits until the node's path to the LUN has completed more reads than can have been in flight.
+fn keeps_reading(lab: &Lab, node: &str) -> anyhow::Result<()> {
+    let device = lab.lun_device(node)?;
+    let statistics = format!("/sys/block/{}/stat", device.file_name().context("no device")?.display());
+    let reads = || -> anyhow::Result<u64> {
+        Ok(std::fs::read_to_string(&statistics)?.split_whitespace().next().context("no counters")?.parse()?)
+    };
+    let before = reads()?;
+    wait::until(&format!("direct reads of {node} without a coordinator"), OUTAGE, || {
+        Ok((reads()? > before + 100).then_some(()))
+    })
+}
+
 /// The coordinator's csvfs is killed and kept away: direct reads go on, other operations wait and then succeed, and
 /// a waiting operation can be interrupted.
 #[test]
@@ -177,7 +188,7 @@ fn coordinator_killed() -> anyhow::Result<()> {
         "n1",
         &format!("dd if=/dev/urandom of={MOUNT}/data bs=1M count=64 oflag=direct conv=fsync status=none"),
     )?;
-    let sum = lab.sh("n1", &format!("cksum < {MOUNT}/data"))?;
+    let sum = lab.sh("n1", &format!("b3sum < {MOUNT}/data"))?;
     let mut waiter = NodeAgent::start(&lab, "n3", MOUNT)?;
 
     let log = tempfile::NamedTempFile::new()?;
@@ -215,10 +226,11 @@ fn coordinator_killed() -> anyhow::Result<()> {
     let killed = Instant::now();
     waiter.send(&Op::Truncate { name: "data2".into(), size: 0 })?;
     let answer = waiter.answer(OUTAGE)?;
+    let reading = keeps_reading(&lab, "n1");
     let interrupted = interrupt(&lab);
     signal_csvds("CONT")?;
     ensure!(answer.is_none(), "an operation was answered without a coordinator: {answer:?}");
-    interrupted?;
+    reading.and(interrupted)?;
     let answer = waiter.answer(DEADLINE)?.context("the waiting operation never ended")?;
     ensure!(answer == Reply::Failed { errno: libc::ENOENT }, "the waiting operation: {answer:?}");
     let outage = killed.elapsed();
@@ -237,8 +249,8 @@ fn coordinator_killed() -> anyhow::Result<()> {
         "coordinator_killed: away for {} ms, slowest direct read {slowest_ms:.0} ms, seed {seed}",
         outage.as_millis()
     );
-    ensure!(slowest_ms < READ_LATENCY_MAX_MS, "a direct read took {slowest_ms} ms");
-    let again = lab.sh("n3", &format!("cksum < {MOUNT}/data"))?;
+    latency::record("direct-read-without-coordinator", Duration::from_secs_f64(slowest_ms / 1e3))?;
+    let again = lab.sh("n3", &format!("b3sum < {MOUNT}/data"))?;
     ensure!(again == sum, "the data changed");
     lab.finish()
 }
@@ -399,7 +411,7 @@ fn a_refused_smb_password_fails_no_io() -> anyhow::Result<()> {
     })?;
     let image = format!("{MOUNT}/image");
     lab.sh("n1", &format!("head -c 4M /dev/urandom > {image}; sync {image}"))?;
-    let sum = |node: &str| lab.sh(node, &format!("cksum < {image}"));
+    let sum = |node: &str| lab.sh(node, &format!("b3sum < {image}"));
     ensure!(sum("n3")? == sum("n1")?, "n3 reads other data");
     lab.sh(
         "n3",

@@ -137,7 +137,7 @@ fn free_space_goes_back_to_a_thin_lun() -> anyhow::Result<()> {
         "n1",
         &format!("dd if=/dev/urandom of={kept} bs=1M count=64 oflag=direct conv=fsync status=none"),
     )?;
-    let sum = lab.sh("n1", &format!("cksum < {kept}"))?;
+    let sum = lab.sh("n1", &format!("b3sum < {kept}"))?;
     // As root on any node by fstrim, and by csvctl.
     for (node, trim) in [("n1", ""), ("n3", ""), ("n2", "csvctl"), ("n2", "itself")] {
         let before = used_mib(&lab)?;
@@ -166,6 +166,6 @@ fn free_space_goes_back_to_a_thin_lun() -> anyhow::Result<()> {
     let refused =
         lab.exec("n1", &["setpriv", "--reuid=1000", "--clear-groups", "fstrim", MOUNT], DEADLINE)?;
     refused.failed("fstrim by a user")?;
-    ensure!(lab.sh("n3", &format!("cksum < {kept}"))? == sum, "what was not free has changed");
+    ensure!(lab.sh("n3", &format!("b3sum < {kept}"))? == sum, "what was not free has changed");
     lab.finish()
 }

@@ -225,9 +225,7 @@ fn node_crash(lab: &Lab) -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct").map(drop)
 }
 
-#[test]
-fn qemu_refuses_an_image_open_on_another_node() -> anyhow::Result<()> {
-    let lab = Lab::up("qemu")?;
+pub(crate) fn qemu_refuses_an_image_open_on_another_node(lab: &Lab) -> anyhow::Result<()> {
     let image = format!("{MOUNT}/vm.img");
     lab.sh("n1", &format!("truncate -s 64M {image}"))?;
     let drive = format!("file={image},format=raw,cache=none,if=none,id=d0");
@@ -264,5 +262,5 @@ fn qemu_refuses_an_image_open_on_another_node() -> anyhow::Result<()> {
     let script = format!("echo quit | {} -monitor stdio", machine.join(" "));
     wait::run(again.args(["sh", "-c", &script]), Duration::from_secs(30))?
         .ok("qemu on n3 after n1 has quit")?;
-    lab.finish()
+    Ok(())
 }

@@ -167,18 +167,16 @@ fn the_kernel_answers_by_itself(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-fn what_is_kept_is_right_and_saves_asking() -> anyhow::Result<()> {
-    let lab = Lab::up("metadata")?;
+pub(crate) fn what_is_kept_is_right_and_saves_asking(lab: &Lab) -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct")?;
-    calls_are_saved(&lab)?;
-    the_kernel_answers_by_itself(&lab)?;
+    calls_are_saved(lab)?;
+    the_kernel_answers_by_itself(lab)?;
     for nodes in [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n1", "n1")] {
-        changes_are_seen_at_once(&lab, nodes)?;
+        changes_are_seen_at_once(lab, nodes)?;
     }
     // The coordinator's own csvfs writes for this node now, past the inodes that its kernel has.
     lab.redirect("n3", true)?;
-    changes_are_seen_at_once(&lab, ("n2", "n3"))?;
-    mounts_stay(&lab)?;
-    lab.finish()
+    changes_are_seen_at_once(lab, ("n2", "n3"))?;
+    mounts_stay(lab)?;
+    lab.redirect("n3", false)
 }

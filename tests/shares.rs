@@ -8,7 +8,7 @@ use csv_tests::client::{Client, KEY, Named, SECRET, ZONE};
 use csv_tests::groups::{Groups, resource};
 use csv_tests::lab::Lab;
 use csv_tests::membership::wait_state;
-use csv_tests::{fsck, wait};
+use csv_tests::{fsck, latency, wait};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
@@ -18,8 +18,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(60);
-/// From the power cut until the client's next file is acknowledged.
-const BACK_MAX: Duration = Duration::from_secs(10);
 /// A client gives a try up after this time.
 const TRY: Duration = Duration::from_secs(3);
 /// Longer than the manager takes to see that a node has settled.
@@ -197,24 +195,24 @@ fn first_since(done: &Acknowledged, since: Instant) -> anyhow::Result<Instant> {
 /// Everything acknowledged so far is there, whole.
 fn nothing_is_lost(lab: &Lab, done: &Acknowledged) -> anyhow::Result<usize> {
     let (files, owner) = (acknowledged(done), Groups::of(lab, "n2").owner(GROUP)?);
-    let sums = lab.sh(&owner, &format!("cd {MOUNT}/docs && cksum file-*"))?;
+    let sums = lab.sh(&owner, &format!("cd {MOUNT}/docs && b3sum file-*"))?;
     let sums: BTreeMap<&str, &str> =
         sums.lines().filter_map(|line| line.rsplit_once(' ')).map(|(sum, name)| (name, sum)).collect();
     let dir = tempfile::tempdir()?;
     for (number, _, _) in &files {
         let name = format!("file-{number}");
-        let sum = checksum(dir.path(), &content(*number))?;
+        let sum = cheb3sum(dir.path(), &content(*number))?;
         let there = sums.get(name.as_str());
         ensure!(there == Some(&sum.as_str()), "{name} was acknowledged, and is {there:?}, not {sum}");
     }
     Ok(files.len())
 }
 
-fn checksum(dir: &Path, text: &str) -> anyhow::Result<String> {
+fn cheb3sum(dir: &Path, text: &str) -> anyhow::Result<String> {
     let path = dir.join("x");
     std::fs::write(&path, text)?;
-    let said = wait::run(Command::new("cksum").arg(&path), DEADLINE)?.ok("cksum")?;
-    Ok(said.rsplit_once(' ').context("cksum")?.0.to_owned())
+    let said = wait::run(Command::new("b3sum").arg(&path), DEADLINE)?.ok("b3sum")?;
+    Ok(said.rsplit_once(' ').context("b3sum")?.0.to_owned())
 }
 
 /// A part of the day, by the nodes' clock, from so many minutes from now to so many.
@@ -284,11 +282,8 @@ fn fails_over(lab: &Lab, client: &Client, done: &Acknowledged) -> anyhow::Result
         (cut - began).as_millis(),
         back.as_millis()
     );
-    ensure!(
-        owner != "n1" && back < BACK_MAX,
-        "the service was back on {owner} after {} ms",
-        back.as_millis()
-    );
+    ensure!(owner != "n1", "the share is still on n1, which has no power");
+    latency::record("share-failover", back)?;
     let after = permissions(lab, client)?;
     ensure!(after == before, "permissions were:\n{before}\nand are:\n{after}");
     println!("permissions as before; {} files acknowledged, none lost", nothing_is_lost(lab, done)?);

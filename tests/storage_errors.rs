@@ -41,7 +41,7 @@ fn a_damaged_block_moves_no_volume() -> anyhow::Result<()> {
     let before = volume(&lab)?;
     let file = format!("{MOUNT}/file");
     lab.sh("n1", &format!("dd if=/dev/urandom of={file} bs=1M count=8 oflag=direct conv=fsync status=none"))?;
-    let sum = lab.sh("n1", &format!("cksum < {file}"))?;
+    let sum = lab.sh("n1", &format!("b3sum < {file}"))?;
     let extent = lab.map("n1", "file")?.into_iter().next().context("no extent")?;
     let at = extent.lun_offset + (1 << 20);
     for node in ["n2", "n1"] {
@@ -71,7 +71,7 @@ fn a_damaged_block_moves_no_volume() -> anyhow::Result<()> {
         lab.lab("heal-path", &[node])?;
         println!("damaged: {node} was told EIO twice in {} ms", took.as_millis());
     }
-    ensure!(lab.sh("n2", &format!("cksum < {file}"))? == sum, "the file changed");
+    ensure!(lab.sh("n2", &format!("b3sum < {file}"))? == sum, "the file changed");
     let after = volume(&lab)?;
     ensure!((after.epoch, &after.owner) == (before.epoch, &before.owner), "it moved: {before:?}, {after:?}");
     lab.finish()

@@ -10,16 +10,12 @@ use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
 use csv_tests::membership::{kill_csvd, start_csvd};
 use csv_tests::vmguest::{Guest, Machine, standstill};
-use csv_tests::wait;
+use csv_tests::{latency, wait};
 use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 /// For a guest without KVM to boot, several at a time.
 const BOOT: Duration = Duration::from_secs(90);
-/// From the power cut until the machine runs again on another node.
-const FAILOVER_MAX: Duration = Duration::from_secs(10);
-/// How long a machine stands still in a live migration.
-const STANDSTILL_MAX: Duration = Duration::from_secs(1);
 
 fn up(suite: &str) -> anyhow::Result<(Lab, Guest)> {
     let guest = Guest::make()?;
@@ -102,7 +98,7 @@ fn machines_of_a_crashed_node_run_again() -> anyhow::Result<()> {
                 home(machine)?,
                 took.as_millis()
             );
-            ensure!(took < FAILOVER_MAX, "{} took {} ms to run again", machine.name(), took.as_millis());
+            latency::record("vm-failover", took)?;
         }
         for index in &gone {
             machines[*index].console.wait_boot(boots[*index], BOOT)?;
@@ -197,7 +193,7 @@ fn around(lab: &Lab, machine: &Machine, moves: usize) -> anyhow::Result<()> {
             still.as_millis(),
             gap.unwrap_or_default().as_millis()
         );
-        ensure!(still < STANDSTILL_MAX, "the machine stood still for {} ms", still.as_millis());
+        latency::record("live-migration-downtime", still)?;
         console.check(1)?;
         worst = worst.max(still);
     }
@@ -232,7 +228,7 @@ fn drain(lab: &Lab, machines: &[&Machine]) -> anyhow::Result<()> {
             machine.name(),
             still.as_millis()
         );
-        ensure!(still < STANDSTILL_MAX, "{} stood still for {} ms", machine.name(), still.as_millis());
+        latency::record("live-migration-downtime", still)?;
     }
     lab.ctl("n1", &["node", "resume", "n1"]).map(drop)
 }

@@ -15,11 +15,13 @@ mod fio;
 mod html;
 mod jobs;
 mod lab;
+mod latency;
 mod memory;
 mod meta;
 mod region;
 mod report;
 mod rounds;
+mod summary;
 
 use anyhow::Context as _;
 use clap::Parser as _;
@@ -67,6 +69,9 @@ struct Args {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// Print only the three I/O modes against the raw LUN.
+    #[arg(long, conflicts_with = "json")]
+    summary: bool,
     /// Write a report in one HTML file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -80,7 +85,7 @@ struct Args {
     helper: Option<Helper>,
 }
 
-/// Parts of the benchmark that run inside a node.
+/// Separate parts of the benchmark. The hidden ones run inside a node.
 #[derive(Debug, clap::Subcommand)]
 enum Helper {
     /// Runs a metadata job in a directory and prints the rate as JSON.
@@ -89,6 +94,11 @@ enum Helper {
     /// Opens files and prints how much the node's csvfs grew, as JSON.
     #[command(hide = true)]
     Memory(memory::MemoryArgs),
+    /// Report the latencies that `make bench-latency` recorded, and fail if one exceeds its limit.
+    Latency {
+        /// File with the samples.
+        samples: PathBuf,
+    },
 }
 
 /// How much to measure.
@@ -173,6 +183,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
     match &args.helper {
         Some(Helper::Meta(meta)) => return meta::run(meta),
         Some(Helper::Memory(memory)) => return memory::run(memory),
+        Some(Helper::Latency { samples }) => return latency::run(samples),
         None => {}
     }
     let plan = Plan::new(args)?;
@@ -195,7 +206,11 @@ fn run(args: &Args) -> anyhow::Result<()> {
         let page = html::page(&outcome, &guests);
         std::fs::write(path, page).with_context(|| format!("writing {}", path.display()))?;
     }
-    let printed = if args.json { text } else { report::table(&outcome) };
+    let printed = match (args.json, args.summary) {
+        (true, _) => text,
+        (false, true) => summary::table(&outcome.rows),
+        (false, false) => report::table(&outcome),
+    };
     writeln!(std::io::stdout(), "{printed}").context("printing the result")?;
     down
 }

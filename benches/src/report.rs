@@ -135,7 +135,7 @@ fn ratio(measured: &[Measured], own: &[&Measured], base: ModeName) -> Option<f64
     median(own.iter().filter_map(per_round).collect())
 }
 
-fn median(mut values: Vec<f64>) -> Option<f64> {
+pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
     match values.len() {

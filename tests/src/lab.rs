@@ -146,6 +146,12 @@ impl Lab {
         &self.name
     }
 
+    /// The volume's file system: `ext4` or `xfs`.
+    #[must_use]
+    pub fn fs(&self) -> &str {
+        &self.fs
+    }
+
     /// Path of csvctl.
     #[must_use]
     pub fn csvctl(&self) -> &PathBuf {

@@ -24,6 +24,7 @@ pub mod fsck;
 pub mod groups;
 pub mod guest;
 pub mod lab;
+pub mod latency;
 pub mod longevity;
 pub mod membership;
 pub mod model;

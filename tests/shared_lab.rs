@@ -1,0 +1,27 @@
+//! The cases that inject no faults share one lab. Each uses its own files and leaves the lab's modes as it found them.
+
+use crate::{direct, locks, metadata};
+use csv_tests::lab::Lab;
+
+type Case = fn(&Lab) -> anyhow::Result<()>;
+
+const CASES: &[(&str, Case)] = &[
+    // First, because it counts all requests of a node, including the cleanup after earlier cases.
+    ("metadata caching", metadata::what_is_kept_is_right_and_saves_asking),
+    ("direct I/O", direct::data_does_not_cross_the_network),
+    ("extent map", direct::data_stands_where_the_map_says),
+    ("sparse images", direct::a_sparse_image_stays_sparse),
+    ("QEMU's image locks", locks::qemu_refuses_an_image_open_on_another_node),
+];
+
+#[test]
+fn cases_without_faults() -> anyhow::Result<()> {
+    let lab = Lab::up("shared")?;
+    let mut failures = Vec::new();
+    for (name, case) in CASES {
+        println!("case: {name}");
+        failures.extend(case(&lab).err().map(|error| format!("{name}: {error:#}")));
+    }
+    anyhow::ensure!(failures.is_empty(), "these cases failed:\n{}", failures.join("\n"));
+    lab.finish()
+}
