@@ -3,7 +3,7 @@
 //! names its csvctl in `CSV_TEST_OLD_CSVCTL`.
 
 use anyhow::{Context as _, ensure};
-use csv_cluster::db::FEATURE_LEVEL;
+use csv_cluster::db::{FEATURE_LEVEL, KEYS_LEVEL};
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
 use csv_tests::membership::wait_state;
@@ -37,6 +37,14 @@ fn still_writes(lab: &Lab, node: &str) -> anyhow::Result<()> {
     wait::until(&format!("{node} to write more"), DEADLINE, || Ok((lines()? > before).then_some(())))?;
     let failed = lab.sh(node, "cat /run/csv/failed 2>/dev/null || true")?;
     ensure!(failed.is_empty(), "a program on {node} saw errors: {failed}");
+    Ok(())
+}
+
+/// A node can join only from `KEYS_LEVEL` on.
+fn no_node_can_join(lab: &Lab) -> anyhow::Result<()> {
+    let asked = lab.exec("n1", &["csvctl", "cluster", "token"], DEADLINE)?;
+    let refused = asked.failed("a token before the level is raised")?;
+    ensure!(refused.contains("update-level"), "{refused}");
     Ok(())
 }
 
@@ -88,13 +96,12 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
     }
 
     let groups = Groups::of(&lab, "n1");
-    let refused = lab
-        .exec("n1", &["csvctl", "cluster", "token"], DEADLINE)?
-        .failed("a token before the level is raised")?;
-    ensure!(refused.contains("update-level"), "{refused}");
+    if level < KEYS_LEVEL {
+        no_node_can_join(&lab)?;
+    }
     lab.ctl("n1", &["cluster", "update-level"])?;
     ensure!(groups.db()?.feature_level == FEATURE_LEVEL, "the feature level was not raised");
-    // Nodes with certificates of the former authority, and one with a key of its own.
+    // Nodes whose credentials are from the earlier release, and one that joined with this one.
     lab.ctl("n3", &["cluster", "leave"])?;
     let token = lab.ctl("n1", &["cluster", "token"])?;
     lab.ctl("n3", &["cluster", "join", token.trim()])?;
