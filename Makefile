@@ -1,9 +1,9 @@
-# Main jobs: `make lab` (a cluster on this machine, a virtual machine on it, a short benchmark) and `make test`.
-# Each installs what it needs by itself (scripts/deps.sh; Debian). Labs need root; cargo is run by whoever calls make.
+# Main targets: `make lab` (a cluster on this host, with a VM and a short benchmark) and `make test`. `make help` lists the rest.
+# Each target installs what it needs (scripts/deps.sh; Debian). Labs need root.
 
 SHELL := /bin/bash
-export PATH := $(PATH):$(HOME)/.cargo/bin
-CARGO ?= cargo
+export PATH := $(PATH):$(HOME)/.cargo/bin:$(CURDIR)/target/tools/bin
+export CARGO ?= cargo
 CSVCTL := target/release/csvctl
 CSV_BENCH := target/release/csv-bench
 # What is missing although scripts/deps.sh has run fails tests, which skip themselves else.
@@ -11,27 +11,36 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help build console install deb rpm test-hosts lab lab-down vm-demo bench bench-peers bench-guests man test test-build test-suites check-behind test-unit test-e2e test-vm test-trouble test-upgrade fuzz check deps
+.PHONY: help deps build console install deb rpm man lab lab-down vm-demo bench bench-latency bench-peers bench-guests
+.PHONY: check test test-long suites test-build test-unit test-e2e test-soak test-vm test-hosts test-trouble test-upgrade fuzz
 
 help:
-	@echo "make lab        cluster of three nodes, a VM booted on two of them, short benchmark; the lab and its console stay up"
-	@echo "make lab-down   removes the lab"
-	@echo "make test       everything: format, lints, documentation, unit and end-to-end tests"
-	@echo "make test-unit  unit tests only"
-	@echo "make test-vm    a cluster of three virtual machines with a SCSI disk between them, and its faults (10 minutes)"
-	@echo "make test-hosts three real hosts (Debian, systemd, multipath, libvirt), set up as docs/quick-start.md says (90 minutes without KVM)"
-	@echo "make test-trouble  a volume in every trouble under load (CSV_TEST_SECONDS, half an hour each on ext4 and XFS)"
-	@echo "make test-upgrade  a cluster of an earlier release (UPGRADE_FROM) gets this one node by node; builds that one too"
-	@echo "make fuzz       nonsense to everything that listens, FUZZ_SECONDS (60)"
-	@echo "make check      format, lints and documentation only"
-	@echo "make bench      full benchmark, report in out/bench.html"
-	@echo "make bench-peers  bench-guests, and the same jobs on GlusterFS and ext4 too; report in out/bench-peers.html"
-	@echo "make bench-guests  attached disks and OCFS2, in virtual machines"
-	@echo "make build      release build of all programs, and the console"
-	@echo "make console    the console alone, in target/console"
-	@echo "make man        manual pages of csvctl, in out/man"
-	@echo "make deb        Debian package, in out/; make rpm the same for others"
-	@echo "make install    programs, units and documents below DESTDIR, for packages"
+	@echo "Try it"
+	@echo "  make lab            Start a three-node cluster on this host, boot a VM and run a short benchmark"
+	@echo "  make lab-down       Remove that cluster"
+	@echo "Build"
+	@echo "  make build          Build the release binaries and the web console"
+	@echo "  make console        Build only the web console, in target/console"
+	@echo "  make man            Generate the csvctl manual pages, in out/man"
+	@echo "  make deb, make rpm  Build a package, in out/"
+	@echo "  make install        Install binaries, systemd units and documentation under DESTDIR"
+	@echo "Test"
+	@echo "  make test           Run the quick suite: format, lints, unit tests and the main end-to-end tests"
+	@echo "  make test-long      Run the other end-to-end tests and the fuzzers"
+	@echo "  make check          Check only format, lints and documentation"
+	@echo "  make test-unit      Run only the unit tests and the simulation"
+	@echo "  make test-e2e       Run only the end-to-end tests; TESTS=NAME selects some"
+	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (hours)"
+	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
+	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
+	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (10 minutes)"
+	@echo "  make test-hosts     Test the packages on three emulated Debian hosts (90 minutes without KVM)"
+	@echo "  make fuzz           Fuzz the message parsers and network listeners for FUZZ_SECONDS ($(FUZZ_SECONDS))"
+	@echo "Measure"
+	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html"
+	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
+	@echo "  make bench-guests   Measure attached disks and OCFS2, in VMs"
+	@echo "  make bench-peers    Compare with GlusterFS, OCFS2 and ext4; report in out/bench-peers.html"
 
 deps:
 	@scripts/deps.sh
@@ -102,10 +111,17 @@ lab: build
 	fi
 	@$(SUDO) $(CSVCTL) lab up
 	@$(SUDO) scripts/vm-demo.sh --lab lab n1 n3
-	@$(SUDO) $(CSVCTL) --lab lab volume state
-	@$(SUDO) $(CSV_BENCH) --lab lab --quick
-	@echo "the lab is still up: try '$(CSVCTL) lab exec n1 -- bash'; 'make lab-down' removes it"
+	@mkdir -p out
+	@$(SUDO) $(CSV_BENCH) --lab lab --quick --summary --html out/lab.html > out/lab-summary.txt
+	@echo
+	@echo "Started a three-node cluster, booted a VM from one disk on n1 and then on n3, and ran a short benchmark:"
+	@cat out/lab-summary.txt
 	@$(SUDO) $(CSVCTL) --lab lab lab console
+	@echo "The lab is still running. Try next:"
+	@echo "  $(if $(SUDO),sudo )$(CSVCTL) lab exec n1 -- bash   # a shell on n1; the volume is /ClusterStorage/Volume1"
+	@echo "  $(if $(SUDO),sudo )$(CSVCTL) lab crash n2          # power off the coordinator; 'lab restart n2' starts it again"
+	@echo "  make lab-down   # remove the lab"
+	@echo "Full report: $(CURDIR)/out/lab.html"
 
 lab-down:
 	@$(SUDO) $(CSVCTL) lab down --name lab
@@ -120,6 +136,17 @@ bench: build
 	@mkdir -p out
 	@$(SUDO) $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
 
+# These lab tests record latencies. Here they run one at a time, with release binaries.
+LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::coordinator_killed around::around_a_volume \
+	shares:: vms::machines_of_a_crashed_node_run_again vms::machines_move_while_they_run
+
+bench-latency: build
+	@scripts/deps.sh tests
+	@mkdir -p out && rm -f out/bench-latency.txt
+	CSV_BENCH_LATENCIES=$(CURDIR)/out/bench-latency.txt $(SUDO) \
+		$(CARGO) test --release --workspace --test lab -- --test-threads=1 $(LATENCY_TESTS)
+	@$(CSV_BENCH) latency out/bench-latency.txt
+
 bench-peers: bench-guests
 	@$(SUDO) scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) --modes coordinator,direct,glusterfs,local \
 		--html out/bench-peers.html --out out/bench-peers.json --guests out/bench-guests.json
@@ -132,36 +159,44 @@ bench-guests: build
 man: build
 	@$(CSVCTL) man out/man
 
+# scripts/run-tests.sh lists the checks and tests, and prints a summary of them.
+RUN_TESTS := SUDO='$(SUDO)' scripts/run-tests.sh
+
 check: deps $(CONSOLE_MODULES)
-	npm --prefix console run check
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps
-	@if $(CARGO) deny --version >/dev/null 2>&1; then $(CARGO) deny check; \
-	else echo "check: licences, sources and advisories were not looked at (cargo install cargo-deny)"; fi
+	@$(RUN_TESTS) format lint
 
-# One build for unit tests, suites, and the programs that the suites run. Always of the whole workspace: a part of it would select
-# other features of the libraries, and build them again.
+# One build for the unit tests, the lab tests and the programs that they run. It always covers the whole workspace, because a
+# part of it would select other features of the libraries and build them again. The test tools are installed meanwhile.
 test-build: deps console
-	@scripts/deps.sh tests
-	$(CARGO) build --workspace --all-targets
-	@if $(HAVE_NEXTEST); then $(CARGO) metadata --format-version 1 > target/metadata.json && \
-		$(CARGO) nextest list --workspace --list-type binaries-only --message-format json > target/binaries.json; fi
+	scripts/deps.sh tests & tools=$$!; $(CARGO) build --workspace --all-targets; built=$$?; wait $$tools && exit $$built
 
-# nextest runs tests side by side and names the one that hangs; cargo alone does as well, one after the other. It is told what was
-# built, since to ask cargo would mean to wait for the lints beside it.
-NEXTEST := $(CARGO) nextest run --no-fail-fast --cargo-metadata target/metadata.json --binaries-metadata target/binaries.json
-HAVE_NEXTEST = $(CARGO) nextest --version >/dev/null 2>&1
+# `make test test-long` runs both suites as one, with one summary.
+PARTS_test := format lint unit quick
+PARTS_test-long := long fuzz
+SUITES := $(or $(filter test test-long,$(MAKECMDGOALS)),test)
 
-test-unit: test-build
-	@if $(HAVE_NEXTEST); then $(NEXTEST) -E 'not (package(csv-tests) & kind(test))'; \
-	else $(CARGO) test --workspace --exclude csv-tests --lib --bins --tests --no-fail-fast; fi
-	tests/proxmox/run
+test test-long: suites
+	@:
 
-# The suites with real daemons in labs. CSV_TEST_FULL=1 runs the long ones whole.
-test-e2e: test-build
-	@if $(HAVE_NEXTEST); then $(SUDO) $(NEXTEST) --test-threads $$((3 * $$(nproc))) -E 'package(csv-tests) & kind(test)'; \
-	else $(SUDO) $(CARGO) test -p csv-tests --no-fail-fast -- --test-threads=1; fi
+suites: deps $(CONSOLE_MODULES)
+	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(RUN_TESTS) $(foreach suite,$(SUITES),$(PARTS_$(suite)))
+
+test-unit: deps
+	@$(RUN_TESTS) unit
+
+# CSV_TEST_FULL=1 runs the long versions of the tests.
+test-e2e: deps
+	@TESTS='$(TESTS)' $(RUN_TESTS) quick long
+
+# tests/src/longevity/mod.rs lists the variables. Each shape gets its own run, also after another has failed.
+CSV_TEST_SHAPE ?= two three four
+
+test-soak: test-build
+	@failed=; for shape in $(CSV_TEST_SHAPE); do \
+		CSV_TEST_SHAPE=$$shape $(SUDO) $(CARGO) test --workspace --test lab -- longevity::soak --ignored --nocapture \
+			|| failed="$$failed $$shape"; \
+	done; \
+	[[ -z $$failed ]] || { echo "test-soak failed on these shapes:$$failed" >&2; exit 1; }
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Says so where it cannot run.
 test-vm: build
@@ -175,8 +210,8 @@ test-hosts: deb rpm test-build
 	CSV_PACKAGE=$(CURDIR)/$$(ls out/csvfs_*.deb | tail -n 1) CSV_RPM=$(CURDIR)/$$(ls out/csvfs-*.rpm | tail -n 1) $(SUDO) \
 		$(CARGO) test --workspace --test hosts -- --nocapture --test-threads=1
 
-# The last commit before feature level 3, and the programs built from it.
-UPGRADE_FROM ?= 7fcfdc8
+# The last commit with feature level 4. UPGRADE_FROM=7fcfdc8 is the last one before level 3.
+UPGRADE_FROM ?= de46177
 OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 
 test-upgrade: test-build
@@ -192,14 +227,3 @@ FUZZ_SECONDS ?= 60
 
 fuzz: deps
 	@fuzz/run $(FUZZ_SECONDS)
-
-# Lints, documentation and fuzzing are content with what the suites leave of the processors.
-test: test-build
-	@$(MAKE) --no-print-directory -j2 check-behind test-suites
-
-check-behind:
-	@CARGO_TERM_QUIET=true nice -n 19 $(MAKE) --no-print-directory check fuzz
-
-test-suites:
-	@$(MAKE) --no-print-directory --assume-old=test-build test-unit
-	@$(MAKE) --no-print-directory --assume-old=test-build test-e2e

@@ -3,9 +3,9 @@
 # too old, the Rust toolchain. Does nothing, quickly, when all is there. The package lists are fetched once, and only
 # when something is missing.
 #
-#   scripts/deps.sh [tests] [guests] [hosts] [deb] [rpm] [peers]
-#                                 with what `make test`, `make test-vm`, `make test-hosts`, `make deb`,
-#                                 `make rpm` or `make bench-peers` needs besides
+#   scripts/deps.sh [checks] [tests] [guests] [hosts] [deb] [rpm] [peers]
+#                                 also installs what `make check`, `make test`, `make test-vm`, `make test-hosts`,
+#                                 `make deb`, `make rpm` or `make bench-peers` needs
 set -euo pipefail
 
 PACKAGES=(
@@ -24,7 +24,8 @@ RUST_MIN=1.88
 
 for more in "$@"; do
     case $more in
-        tests) PACKAGES+=(chromium jq openssl) ;;
+        checks) PACKAGES+=(shellcheck) ;;
+        tests) PACKAGES+=(b3sum chromium jq openssl) ;;
         # QEMU's iSCSI initiator.
         guests) PACKAGES+=(qemu-block-extra dmsetup) ;;
         hosts) PACKAGES+=(mmdebstrap openssh-client) ;;
@@ -36,7 +37,7 @@ done
 
 # These often come from elsewhere than Debian's packages.
 command -v npm >/dev/null || PACKAGES+=(nodejs npm)
-if [[ " $* " == *" tests "* ]] && ! python3 -c 'import ensurepip' 2>/dev/null; then
+if [[ " $* " =~ \ (checks|tests)\  ]] && ! python3 -c 'import ensurepip' 2>/dev/null; then
     PACKAGES+=(python3-venv)
 fi
 
@@ -91,17 +92,43 @@ if ! command -v cargo-fmt >/dev/null || ! command -v cargo-clippy >/dev/null; th
     rustup component add rustfmt clippy
 fi
 
+# The remaining tools go into target/tools.
+cd "$(dirname "$0")/.."
+tools=$PWD/target/tools
+PATH=$PATH:$tools/bin
+
+# python_tools NAME REQUIREMENTS: installs a virtual environment, unless it is up to date.
+python_tools() {
+    cmp -s "$2" "$tools/$1/requirements.txt" && return
+    echo "deps: installing $2" >&2
+    python3 -m venv --clear "$tools/$1" &&
+        "$tools/$1/bin/pip" install --quiet --disable-pip-version-check --no-deps --no-compile --requirement "$2" &&
+        cp "$2" "$tools/$1/requirements.txt"
+}
+
+# cargo_tool NAME VERSION: installs conda-forge's binary if micromamba is available, and else compiles it, which takes minutes.
+cargo_tool() {
+    command -v "$1" >/dev/null && return
+    echo "deps: installing $1 $2" >&2
+    mkdir -p "$tools/bin"
+    if command -v micromamba >/dev/null &&
+        micromamba create --quiet --yes --prefix "$tools/$1" --override-channels --channel conda-forge "$1=$2" >&2; then
+        ln -sf "../$1/bin/$1" "$tools/bin/$1"
+    else
+        cargo install --quiet --debug --locked --root "$tools" --version "$2" "$1"
+    fi
+}
+
+if [[ " $* " == *" checks "* ]]; then
+    python_tools linters scripts/lint-requirements.txt || echo "deps: could not install ruff and mypy; their checks will be skipped" >&2
+    cargo_tool cargo-deny 0.19.0 || echo "deps: could not install cargo-deny; its checks will be skipped" >&2
+fi
+
 [[ " $* " == *" tests "* ]] || exit 0
 
-# The clients of the suite `api` go into target/tools.
-cd "$(dirname "$0")/.."
-if ! cmp -s tests/api/requirements.txt target/tools/python/requirements.txt; then
-    echo "deps: installing tests/api/requirements.txt" >&2
-    python3 -m venv --clear target/tools/python
-    target/tools/python/bin/pip install --quiet --disable-pip-version-check --no-deps --no-compile \
-        --requirement tests/api/requirements.txt
-    cp tests/api/requirements.txt target/tools/python
-fi
+cargo_tool cargo-nextest 0.9.100 || echo "deps: could not install cargo-nextest; the tests will run one at a time" >&2
+# The clients of the suite `api`.
+python_tools python tests/api/requirements.txt
 # Up to Debian 12 promtool is in the package of the server, which would be started if it were installed.
 if [[ ! -x target/tools/bin/promtool ]]; then
     echo "deps: unpacking promtool" >&2
