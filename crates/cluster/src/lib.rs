@@ -7,6 +7,7 @@
 //! | [`quorum`] | who votes, and whether a partition may go on |
 //! | [`membership`] | who is heard, from heartbeats |
 //! | [`contact`] | whether the majority still counts on this node, by the leader's word |
+//! | [`timers`] | when a node fences itself, and when others may rely on that |
 //! | [`witness`] | who may run the voter on the disk witness |
 //! | [`failover`] | which node owns which volume |
 //! | [`groups`] | which node has which group of resources |
@@ -24,4 +25,5 @@ pub mod groups;
 pub mod membership;
 pub mod networks;
 pub mod quorum;
+pub mod timers;
 pub mod witness;

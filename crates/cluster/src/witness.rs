@@ -33,8 +33,11 @@ use std::collections::VecDeque;
 mod challenge;
 #[cfg(test)]
 mod model;
+mod reason;
 #[cfg(test)]
 mod tests;
+
+pub use reason::Reason;
 
 /// Requests that wait for a verify; more are denied.
 pub const REQUESTS_MAX: usize = 1024;
@@ -89,6 +92,9 @@ pub enum Outcome {
 pub enum Input {
     /// The voter should run, and nobody is known to run it: try to take it. No effect unless `Idle`.
     Challenge,
+    /// The witness is needed now: a waiting challenger reads the slot, and restarts its wait if the holder has moved since.
+    /// A challenge that began just before the holder's last renewal would otherwise have to fail before the next can begin.
+    Recheck,
     /// Give it up in good order.
     Yield,
     /// A Raft request for the voter was processed and wants its answer out.
@@ -118,7 +124,7 @@ pub enum Effect {
     /// Run the voter on the state just read.
     StartVoter,
     /// Stop the voter: no answer may go out any more.
-    StopVoter { reason: String },
+    StopVoter { reason: Reason },
     /// Give the answer to this request out.
     Answer { id: u64 },
     /// Drop the answer to this request.
@@ -126,7 +132,7 @@ pub enum Effect {
     /// Give the reservation back; nobody waits for it.
     Release,
     /// The challenge came to nothing, or the take-over was not completed.
-    Lost { reason: String },
+    Lost { reason: Reason },
 }
 
 /// The role, for people.
@@ -210,13 +216,14 @@ impl Witness {
         if let Role::Defender(defence) = &self.role
             && self.now_ms >= defence.valid_until_ms
         {
-            self.stop("the reservation was not renewed in time", effects);
+            self.stop(Reason::RenewalLate, effects);
         }
         match input {
             Input::Challenge => self.begin_challenge(effects),
+            Input::Recheck => self.recheck(effects),
             Input::Yield => {
                 let held = matches!(self.role, Role::Defender(_));
-                self.stop("it was given up in good order", effects);
+                self.stop(Reason::Yielded, effects);
                 if held {
                     effects.push(Effect::Release);
                 }
@@ -235,15 +242,15 @@ impl Witness {
     }
 
     /// Back to `Idle` from wherever.
-    fn stop(&mut self, reason: &str, effects: &mut Vec<Effect>) {
+    fn stop(&mut self, reason: Reason, effects: &mut Vec<Effect>) {
         match std::mem::replace(&mut self.role, Role::Idle) {
             Role::Idle => {}
-            Role::Challenger(_) => effects.push(Effect::Lost { reason: reason.into() }),
+            Role::Challenger(_) => effects.push(Effect::Lost { reason }),
             Role::Defender(defence) => {
                 if defence.serving {
-                    effects.push(Effect::StopVoter { reason: reason.into() });
+                    effects.push(Effect::StopVoter { reason });
                 } else {
-                    effects.push(Effect::Lost { reason: reason.into() });
+                    effects.push(Effect::Lost { reason });
                 }
                 let verifying = defence.verifying.map(|(_, ids)| ids).unwrap_or_default();
                 effects.extend(verifying.into_iter().chain(defence.waiting).map(|id| Effect::Deny { id }));
@@ -274,12 +281,12 @@ impl Witness {
                 }
                 let failed = match outcome {
                     Outcome::Ok => None,
-                    Outcome::Conflict => Some("another node has taken the reservation".to_owned()),
-                    Outcome::Failed(why) => Some(format!("the witness LUN cannot be reached: {why}")),
-                    Outcome::Slot(_) => Some("the driver answered another question".to_owned()),
+                    Outcome::Conflict => Some(Reason::Preempted),
+                    Outcome::Failed(why) => Some(Reason::Unreachable(why)),
+                    Outcome::Slot(_) => Some(Reason::WrongOutcome),
                 };
                 if let Some(reason) = failed {
-                    self.stop(&reason, effects);
+                    self.stop(reason, effects);
                 } else if let Some((_, started_ms)) = renewal {
                     self.renewed(started_ms, effects);
                 } else if reading {

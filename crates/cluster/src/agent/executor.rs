@@ -14,6 +14,7 @@ use super::{Order, Step};
 use crate::db::{
     ClusterDb, Command, MemberState, NodeState, Volume, check_key, parse_own_key, reservation_key,
 };
+use crate::timers::Timers;
 use csv_types::{Epoch, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -426,7 +427,9 @@ impl Executor {
     }
 
     fn wait_for_leases(&mut self, seen: &Seen<'_>, fence: Members, what: For) -> Next {
-        let lease_ms = seen.db.settings.lease_ms + csv_types::LEASE_MARGIN_MS;
+        let nodes = fence.iter().filter_map(|(node, _)| seen.db.nodes.get(node));
+        let waits_ms = nodes.map(|node| Timers::assumed_of(seen.db, node).fence_wait_ms);
+        let lease_ms = waits_ms.fold(Timers::of(seen.db).fence_wait_ms, u64::max);
         self.waiting.retain(|member, _| fence.contains(member));
         for member in &fence {
             self.waiting.entry(*member).or_insert(seen.now_ms);

@@ -1,6 +1,6 @@
 //! The challenger's way to the reservation.
 
-use super::{Effect, Op, Outcome, Role, Slot, Witness};
+use super::{Effect, Op, Outcome, Reason, Role, Slot, Witness};
 
 /// A challenge under way.
 #[derive(Debug)]
@@ -16,6 +16,8 @@ enum Phase {
     Looking,
     /// The holder has until then to move.
     Waiting { seen: Slot, until_ms: u64 },
+    /// Reading the slot during the wait.
+    Rechecking { seen: Slot, until_ms: u64 },
     /// Second look, and when it was begun.
     LookingAgain { seen: Slot, begun_ms: u64 },
     /// Preempting.
@@ -37,6 +39,14 @@ impl Witness {
         }
     }
 
+    pub(super) fn recheck(&mut self, effects: &mut Vec<Effect>) {
+        if let Role::Challenger(Challenge { phase: Phase::Waiting { seen, until_ms }, .. }) = self.role
+            && self.now_ms < until_ms
+        {
+            self.enter(Phase::Rechecking { seen, until_ms }, |op| Effect::ReadSlot { op }, effects);
+        }
+    }
+
     /// Goes on to a phase that waits for an operation.
     fn enter(&mut self, phase: Phase, effect: impl FnOnce(Op) -> Effect, effects: &mut Vec<Effect>) {
         let op = self.op();
@@ -48,7 +58,7 @@ impl Witness {
     pub(super) fn run_challenge(&mut self, effects: &mut Vec<Effect>) {
         let Role::Challenger(challenge) = &self.role else { return };
         if challenge.op.is_some_and(|(_, give_up_ms)| self.now_ms >= give_up_ms) {
-            self.stop("the witness LUN does not answer", effects);
+            self.stop(Reason::TimedOut, effects);
             return;
         }
         if let Phase::Waiting { seen, until_ms } = challenge.phase
@@ -64,29 +74,33 @@ impl Witness {
         let Role::Challenger(Challenge { phase, .. }) = self.role else { return };
         match (phase, outcome) {
             (_, Outcome::Failed(why)) => {
-                self.stop(&format!("the witness LUN cannot be reached: {why}"), effects);
+                self.stop(Reason::Unreachable(why), effects);
             }
-            (Phase::Looking, Outcome::Slot(seen)) => {
+            (Phase::Rechecking { seen, until_ms }, Outcome::Slot(now)) if seen == now => {
+                self.role =
+                    Role::Challenger(Challenge { phase: Phase::Waiting { seen, until_ms }, op: None });
+            }
+            (Phase::Looking | Phase::Rechecking { .. }, Outcome::Slot(seen)) => {
                 let until_ms = self.now_ms + self.timing.challenge_ms;
                 self.role =
                     Role::Challenger(Challenge { phase: Phase::Waiting { seen, until_ms }, op: None });
             }
             (Phase::LookingAgain { seen, .. }, Outcome::Slot(now)) if seen != now => {
-                self.stop("another node holds it and is alive", effects);
+                self.stop(Reason::HolderAlive, effects);
             }
             (Phase::LookingAgain { begun_ms, .. }, Outcome::Slot(_))
                 if self.now_ms - begun_ms
                     > self.timing.challenge_ms.saturating_sub(self.timing.deadline_ms) =>
             {
                 // Somebody else may have taken it meanwhile.
-                self.stop("the last look at the holder is too long ago", effects);
+                self.stop(Reason::StaleRead, effects);
             }
             (Phase::LookingAgain { seen, .. }, Outcome::Slot(_)) => {
                 let victim = seen.holder;
                 self.enter(Phase::Taking, |op| Effect::TakeOver { op, victim }, effects);
             }
             (Phase::Taking, Outcome::Conflict) => {
-                self.stop("another node was faster", effects);
+                self.stop(Reason::LostRace, effects);
             }
             (Phase::Taking, Outcome::Ok) => {
                 self.enter(Phase::ReadingBack, |op| Effect::ReadKeys { op }, effects);
@@ -95,16 +109,17 @@ impl Witness {
                 self.defend(now.counter);
             }
             (Phase::ReadingBack, Outcome::Slot(_)) => {
-                self.stop("the reservation is another node's after all", effects);
+                self.stop(Reason::NotReserved, effects);
             }
             (
                 Phase::Looking
                 | Phase::Waiting { .. }
+                | Phase::Rechecking { .. }
                 | Phase::LookingAgain { .. }
                 | Phase::Taking
                 | Phase::ReadingBack,
                 Outcome::Ok | Outcome::Conflict | Outcome::Slot(_),
-            ) => self.stop("the driver answered another question", effects),
+            ) => self.stop(Reason::WrongOutcome, effects),
         }
     }
 }

@@ -54,11 +54,11 @@ impl Bed {
 }
 
 fn lost(effects: &[Effect], word: &str) -> bool {
-    matches!(effects.last(), Some(Effect::Lost { reason }) if reason.contains(word))
+    matches!(effects.last(), Some(Effect::Lost { reason }) if reason.to_string().contains(word))
 }
 
 fn stopped(effects: &[Effect], word: &str) -> bool {
-    matches!(effects.first(), Some(Effect::StopVoter { reason }) if reason.contains(word))
+    matches!(effects.first(), Some(Effect::StopVoter { reason }) if reason.to_string().contains(word))
 }
 
 #[test]
@@ -99,6 +99,35 @@ fn a_holder_that_moves_keeps_it() {
     bed.go(Input::Challenge);
     bed.lun.holder = Some(3);
     assert!(lost(&bed.after(6_000), "alive"), "another holder with the same counter is a move as well");
+}
+
+#[test]
+fn a_recheck_counts_the_wait_from_the_last_renewal_that_it_sees() {
+    let mut bed = Bed::new(Some(OTHER));
+    bed.go(Input::Challenge);
+    // The holder renews once more and dies.
+    bed.lun.counter += 1;
+    bed.now_ms += 1_500;
+    for _ in 0..12 {
+        assert!(matches!(bed.go(Input::Recheck)[..], [Effect::ReadSlot { .. }]));
+        assert_eq!(bed.lun.holder, Some(OTHER), "the wait is never shortened");
+        bed.now_ms += 500;
+    }
+    bed.go(Input::Recheck);
+    assert!(bed.witness.serving(), "unchanged reads do not prolong it");
+    assert_eq!(bed.go(Input::Recheck), []);
+}
+
+#[test]
+fn rechecks_never_take_the_witness_from_a_live_holder() {
+    let mut bed = Bed::new(Some(OTHER));
+    bed.go(Input::Challenge);
+    for round in 1..100 {
+        bed.now_ms += 500;
+        bed.lun.counter += u64::from(round % 6 == 0);
+        bed.go(Input::Recheck);
+        assert_eq!(bed.lun.holder, Some(OTHER));
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use csv_cluster::db::{ClusterDb, Node, NodeState};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::{Input, Output};
 use csv_cluster::quorum::DISK_LIMIT_MS;
+use csv_cluster::timers::Timers;
 use csv_raft::{Role, Stop};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +18,6 @@ use std::time::Duration;
 const TICK: Duration = Duration::from_millis(200);
 /// An engine that has not looked at itself for so long hangs.
 const LOOK_LIMIT_MS: u64 = 10_000;
-/// In this time csvfs stops its I/O when it must.
-const STOP_LIMIT_MS: u64 = 10_000;
 
 impl Engine {
     /// The loop.
@@ -62,7 +61,7 @@ impl Engine {
 
     /// After how long without a majority this node stops.
     pub(crate) fn contact_limit(&self) -> Duration {
-        Duration::from_millis(self.db.read().settings.contact_limit_ms())
+        Duration::from_millis(Timers::of(&self.db.read()).self_fence_ms)
     }
 
     /// Has this node been in contact with a majority within the limit, as far as it knows?
@@ -136,8 +135,9 @@ impl Engine {
         if ago(&self.looked_at_ms) > LOOK_LIMIT_MS {
             return Err(format!("the engine has stood still for {} ms", ago(&self.looked_at_ms)));
         }
+        let grace_ms = Timers::of(&self.db.read()).watchdog_grace_ms;
         let must_stop =
-            !self.is_starting() && self.cut_off().is_some() && ago(&self.cut_off_at_ms) > STOP_LIMIT_MS;
+            !self.is_starting() && self.cut_off().is_some() && ago(&self.cut_off_at_ms) > grace_ms;
         if must_stop && !self.groups.is_quiet() {
             return Err("resources are online here although they must not be".to_owned());
         }

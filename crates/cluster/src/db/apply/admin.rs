@@ -8,6 +8,7 @@ use super::super::quorum_config::{QuorumConfig, Witness};
 use super::super::refused::Refused;
 use super::super::settings::SettingError;
 use super::{At, check_name, done, is_sha256, unchanged};
+use crate::timers::{PreviousLimit, Timers};
 use csv_types::NodeId;
 use std::net::IpAddr;
 
@@ -185,7 +186,9 @@ impl ClusterDb {
         let leaves =
             matches!(self.quorum.witness, Witness::Node { .. }) && self.quorum.witness != config.witness;
         self.secrets_are_out |= leaves && self.feature_level >= KEYS_LEVEL;
+        let before = Timers::of(self);
         self.quorum = config.clone();
+        self.previous_limit = PreviousLimit::after_change(self, before, at);
         let message = format!(
             "witness: {}; dynamic quorum {}",
             config.witness,
@@ -211,7 +214,9 @@ impl ClusterDb {
             );
             return Err(SettingError::Contradiction { key: key.into(), value: value.into(), why }.into());
         }
+        let before = Timers::of(self);
         self.settings = next;
+        self.previous_limit = PreviousLimit::after_change(self, before, at);
         self.emit(at, EventKind::SettingChanged, None, key, format!("{key} is {value} now"));
         done()
     }

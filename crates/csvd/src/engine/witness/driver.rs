@@ -20,7 +20,8 @@ use crate::engine::volumes::NOT_SHARED;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::Witness as Config;
 use csv_cluster::quorum::VoterId as Voter;
-use csv_cluster::witness::{Effect, Input, Op, Outcome, RoleKind, Timing, Witness};
+use csv_cluster::timers::{Timers, WITNESS_RETRY_MS, WITNESS_SILENT_MS};
+use csv_cluster::witness::{Effect, Input, Op, Outcome, Reason, RoleKind, Timing, Witness};
 use csv_raft::{OpenStorage, Role};
 use csv_types::config::LocalConfig;
 use parking_lot::Mutex;
@@ -36,12 +37,8 @@ use uuid::Uuid;
 /// Longest wait between ticks.
 const TICK_MAX: Duration = Duration::from_millis(100);
 const TICK_MIN: Duration = Duration::from_millis(10);
-/// A witness that did not answer the leader for this long is challenged.
-const SILENT_MS: u64 = 1_500;
-/// A follower that heard its leader within this time leaves the witness to it.
-const LEADER_AGE_MS_MAX: u64 = 1_500;
 /// Between two challenges of this node.
-const PAUSE: Duration = Duration::from_millis(500);
+const PAUSE: Duration = Duration::from_millis(WITNESS_RETRY_MS);
 /// After a voter that failed.
 const FAILED_PAUSE: Duration = Duration::from_secs(5);
 /// Who holds the witness and reaches no majority for this long gives it back, and leaves it to others as long.
@@ -143,11 +140,11 @@ pub(super) struct Seat {
     next_request: u64,
     /// No challenge before.
     not_before: Instant,
-    /// The last challenge.
+    /// The last challenge or recheck.
     tried: Instant,
     /// Since when it is held without a majority.
     useless: Option<Instant>,
-    last_lost: String,
+    last_lost: Option<Reason>,
 }
 
 impl Seat {
@@ -162,7 +159,7 @@ impl Seat {
             not_before: Instant::now(),
             tried: Instant::now(),
             useless: None,
-            last_lost: String::new(),
+            last_lost: None,
         }
     }
 
@@ -207,19 +204,19 @@ impl Seat {
     }
 
     /// A challenge came to nothing.
-    pub(super) fn lost(&mut self, engine: &Engine, reason: &str) {
+    pub(super) fn lost(&mut self, engine: &Engine, reason: Reason) {
         self.not_before = self.not_before.max(Instant::now() + PAUSE);
-        tracing::info!(reason, "the disk witness was not taken");
-        let held = reason.contains("another node");
-        *engine.disk_witness.problem.lock() = (!held).then(|| reason.to_owned());
-        if !held && self.last_lost != reason {
+        tracing::info!(%reason, "the disk witness was not taken");
+        let held = reason.is_held_elsewhere();
+        *engine.disk_witness.problem.lock() = (!held).then(|| reason.to_string());
+        if !held && self.last_lost.as_ref() != Some(&reason) {
             engine.event("", "witness-failed", format!("the disk witness cannot be taken here: {reason}"));
         }
-        reason.clone_into(&mut self.last_lost);
+        self.last_lost = Some(reason);
     }
 
     fn tick(&mut self, engine: &Arc<Engine>) {
-        self.arbiter.set_timing(Timing::new(&engine.db.read().settings));
+        self.arbiter.set_timing(Timers::of(&engine.db.read()).witness);
         self.feed(engine, Input::Tick);
         match self.arbiter.role() {
             RoleKind::Idle if Instant::now() >= self.not_before => {
@@ -230,6 +227,10 @@ impl Seat {
                     Wants::Sometimes if due => self.challenge(engine),
                     Wants::Sometimes | Wants::Never => {}
                 }
+            }
+            RoleKind::Challenger if self.tried.elapsed() >= PAUSE && wants(engine) == Wants::Now => {
+                self.tried = Instant::now();
+                self.feed(engine, Input::Recheck);
             }
             RoleKind::Idle | RoleKind::Challenger => {}
             RoleKind::Defender => self.defend(engine),
@@ -249,7 +250,7 @@ impl Seat {
     fn defend(&mut self, engine: &Arc<Engine>) {
         if self.arbiter.serving() {
             *engine.disk_witness.problem.lock() = None;
-            self.last_lost.clear();
+            self.last_lost = None;
         }
         if engine.raft().metrics().has_quorum() {
             self.useless = None;
@@ -280,10 +281,10 @@ fn wants(engine: &Engine) -> Wants {
         Role::Leader if !metrics.nodes.contains_key(&Voter::WITNESS.0) => Wants::Never,
         Role::Leader => {
             let acked = metrics.followers.get(&Voter::WITNESS.0).and_then(|witness| witness.ack_age_ms);
-            now(acked.is_none_or(|age| age > SILENT_MS))
+            now(acked.is_none_or(|age| age > WITNESS_SILENT_MS))
         }
         Role::Follower | Role::Learner | Role::Candidate => {
-            now(metrics.leader_age_ms.is_none_or(|age| age > LEADER_AGE_MS_MAX))
+            now(metrics.leader_age_ms.is_none_or(|age| age > WITNESS_SILENT_MS))
         }
         Role::Stopped => Wants::Never,
     }
@@ -333,7 +334,7 @@ fn leave(engine: &Arc<Engine>, seat: &mut Option<Seat>) {
 fn choose(engine: &Arc<Engine>, seat: &mut Option<Seat>, look_at: &mut Instant) {
     let (config, timing) = {
         let db = engine.db.read();
-        (db.quorum.witness.clone(), Timing::new(&db.settings))
+        (db.quorum.witness.clone(), Timers::of(&db).witness)
     };
     let Config::Disk { name, lun_id, device } = config else {
         // It goes on until its vote is gone: the others may still need it for that.

@@ -82,7 +82,7 @@ impl Seat {
                 Effect::Answer { id } => self.answer(id, true),
                 Effect::Deny { id } => self.answer(id, false),
                 Effect::Release => self.release(engine),
-                Effect::Lost { reason } => self.lost(engine, &reason),
+                Effect::Lost { reason } => self.lost(engine, reason),
             }
         }
     }

@@ -12,6 +12,7 @@
 use crate::engine::machine::{Db, Machine};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::quorum::VoterId as Voter;
+use csv_cluster::timers::WITNESS_LEADERLESS_MS;
 use csv_raft::{Gate, Handle, OpenStorage, Options, Role, Rpc, SnapshotRule, StartError, Timing, Transport};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Longer than nodes take to elect one of them.
-const LEADERLESS: Duration = Duration::from_secs(5);
+const LEADERLESS: Duration = Duration::from_millis(WITNESS_LEADERLESS_MS);
 /// A node that answered within this time can take the lead.
 const ACK_AGE_MS_MAX: u64 = 1_000;
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(5);
