@@ -129,6 +129,17 @@ impl<'a> Planner<'a> {
         best.ok_or_else(|| self.blocked(volume, not))
     }
 
+    /// True if a node that is preferred to `best`, or owns fewer volumes, is still setting the volume up.
+    pub(super) fn better_is_starting(&self, volume: &Volume, best: NodeId) -> bool {
+        let merit = |node| (Self::rank(volume, node), self.owned_by(node));
+        let is_starting = |node| {
+            let report = self.report(node).and_then(|report| report.volumes.get(&volume.name));
+            report.is_none_or(|report| report.path == PathState::Good && !report.csvfs)
+        };
+        let mut nodes = self.db.nodes.values().filter(|node| node.takes_volumes());
+        nodes.any(|node| merit(node.id) < merit(best) && is_starting(node.id))
+    }
+
     /// Is there a node, `not` left out, that could own the volume if it were not still to be fenced?
     pub(super) fn kept_by_a_fence(&self, volume: &Volume, not: Option<NodeId>) -> bool {
         let mut others = self.db.nodes.values().filter(|node| Some(node.id) != not);

@@ -14,6 +14,7 @@
 //!   failed everywhere, again after a wait that doubles; after `start_failures_max` on each, `Failed`.
 //! * An owner that is draining or leaving: planned moves, at most `max_parallel_moves` at a time. A merely paused owner keeps
 //!   what it has, as in Windows.
+//! * A new volume waits a moment for a better owner whose csvfs is still starting; the node that added it is always ready first.
 //! * No node can take it: said once per reason, then wait.
 //! * After a join: one move at a time of volumes placed before the join, to a node that is preferred more, or, among
 //!   equals, when the owner has at least two volumes more. Not within `settle_ms`. A volume that was moved after the join, by
@@ -32,6 +33,7 @@ mod stays;
 mod tests;
 
 use crate::db::{AdminState, ClusterDb, Command, NodeState, Volume, VolumeState};
+use crate::timers::Timers;
 use candidates::{Blocked, Planner};
 use csv_types::{LifeSign, NodeId};
 use serde::{Deserialize, Serialize};
@@ -39,6 +41,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Longest wait after failed starts, in milliseconds.
 pub const BACKOFF_MS_MAX: u64 = 60_000;
+
+/// How long a new volume waits for a better owner to get ready, in milliseconds.
+const NEW_VOLUME_WAIT_MS: u64 = 10_000;
 
 /// What the planner sees besides the database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -251,6 +256,11 @@ fn place_unowned(planner: &mut Planner<'_>, volume: &Volume) {
             return;
         }
     };
+    let is_new = volume.state == VolumeState::just_added()
+        && planner.age_ms(volume.since_unix_ms) < NEW_VOLUME_WAIT_MS;
+    if is_new && planner.better_is_starting(volume, to) {
+        return;
+    }
     let rounds = volume.failures_on(to);
     let settings = &planner.db.settings;
     if rounds >= usize::try_from(settings.start_failures_max).unwrap_or(usize::MAX) {
@@ -336,9 +346,9 @@ impl Planner<'_> {
             VolumeState::Releasing { .. } => (false, true),
             VolumeState::Online | VolumeState::Offline { .. } | VolumeState::Failed { .. } => (false, false),
         };
-        if starting && age_ms >= settings.start_timeout_ms {
-            let reason =
-                format!("{name} did not get it online within {} s", settings.start_timeout_ms / 1000);
+        let start_ms = Timers::of(self.db).volume_start_ms;
+        if starting && age_ms >= start_ms {
+            let reason = format!("{name} did not get it online within {} s", start_ms / 1000);
             // One without a problem may be at a long check of the file system.
             return lasting(reason, no_path || no_csvfs || has_problem);
         }

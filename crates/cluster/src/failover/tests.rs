@@ -98,6 +98,30 @@ fn new_volumes_are_spread_evenly() {
 }
 
 #[test]
+fn a_new_volume_waits_for_a_better_owner_that_is_still_starting() {
+    let mut case = Case::new(3, &["A"]);
+    case.volume("A", 1);
+    let ready = VolumeReport { path: PathState::Good, csvfs: true, ..VolumeReport::default() };
+    case.bed.add_volume("B", &[]);
+    *case.report(1, "B") = ready.clone();
+    assert_eq!(case.plan(), [""; 0], "n2 and n3 have not reported on it");
+    case.report(2, "B").path = PathState::Good;
+    assert_eq!(case.after(500).plan(), [""; 0], "csvfs of n2 is starting");
+    *case.report(3, "B") = ready.clone();
+    assert_eq!(case.plan(), ["B -> n3"], "n2 is no better than n3");
+
+    case.bed.add_volume("C", &[]);
+    *case.report(1, "C") = ready.clone();
+    case.report(2, "C").path = PathState::None;
+    assert_eq!(case.plan(), ["C -> n1"], "a node without a path is not waited for");
+
+    case.bed.add_volume("D", &[3]);
+    *case.report(2, "D") = ready;
+    assert_eq!(case.after(NEW_VOLUME_WAIT_MS - 1).plan(), [""; 0], "n3 is preferred");
+    assert_eq!(case.after(1).plan(), ["D -> n2"]);
+}
+
+#[test]
 fn preferred_owners_come_first_and_load_breaks_ties() {
     let mut case = Case::new(3, &["A", "B", "C"]);
     case.bed.add_volume("A", &[3, 2]);
