@@ -418,9 +418,9 @@ fn a_cluster_without_quorum_is_started_by_force() -> anyhow::Result<()> {
     let cluster = dump(&lab, "n3")?["name"].as_str().context("the dump has no name")?.to_owned();
     let force = ["cluster", "start", "--force", "--yes-i-know", &cluster];
     lab.sh("n1", &format!("echo before > {MOUNT}/before; sync {MOUNT}/before"))?;
+    wait_votes(&lab, "n3")?;
     refused(&lab, "n3", &force, &["has quorum", "not needed"], "n1")?;
     let before = dump(&lab, "n3")?;
-    // At once: with time between them the votes would follow who is up.
     std::thread::scope(|scope| {
         let crashes = ["n1", "n2"].map(|node| scope.spawn(|| lab.lab("crash", &[node])));
         crashes.into_iter().try_for_each(|crash| match crash.join() {
@@ -430,6 +430,8 @@ fn a_cluster_without_quorum_is_started_by_force() -> anyhow::Result<()> {
     })?;
     let cut_off = || anyhow::Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS CUT OFF"));
     wait::until("n3 to be cut off", DEADLINE, || Ok(cut_off()?.then_some(())))?;
+    let status = lab.ctl("n3", &["cluster", "status"])?;
+    ensure!(status.contains("Quorum needs 1 of n1, n2"), "the needed nodes are not named:\n{status}");
     lab.wait_mode("n3", "paused")?;
     // dd prints how far it is when it gets this signal, and goes on.
     let killed = format!(

@@ -157,12 +157,19 @@ fn each_of_the_three_may_be_lost() -> anyhow::Result<()> {
     for node in ["n1", "n2"] {
         lab.lab("fail-path", &[node, "--witness"])?;
     }
-    wait::until("the witness to lose its vote", HEALED, || {
-        Ok((!quorum(&lab, "n1")?.voters.iter().any(|voter| voter == "witness")).then_some(()))
+    // Only the leader knows whether the witness answers.
+    wait::until("the witness to be missed", HEALED, || {
+        let missed = |node| anyhow::Ok(quorum(&lab, node)?.tolerates == Some(0));
+        Ok((missed("n1")? || missed("n2")?).then_some(()))
     })?;
     for node in ["n1", "n2"] {
         make_file(&lab, node, &format!("without-{node}"), GO_ON)?;
     }
+    ensure!(quorum(&lab, "n1")?.voters == ALL, "the cluster has not kept three voters");
+    lab.ctl("n1", &["cluster", "settings", "last_man_standing", "true"])?;
+    wait::until("the witness to lose its vote", HEALED, || {
+        Ok((!quorum(&lab, "n1")?.voters.iter().any(|voter| voter == "witness")).then_some(()))
+    })?;
     for node in ["n1", "n2"] {
         lab.lab("heal-path", &[node, "--witness"])?;
     }

@@ -1,5 +1,6 @@
 //! What csvd tells of the cluster: the answers that `csvctl` prints.
 
+use csv_cluster::quorum::majority;
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -101,4 +102,55 @@ pub struct QuorumStatus {
     pub live: Vec<String>,
     /// More voters that may fail at the same time; `None` without quorum.
     pub tolerates: Option<usize>,
+}
+
+impl ClusterStatus {
+    /// Which nodes must come back, as advice for a cluster without quorum.
+    #[must_use]
+    pub fn quorum_advice(&self) -> String {
+        let QuorumStatus { voters, live, .. } = &self.quorum;
+        let absent: Vec<&str> =
+            voters.iter().filter(|name| !live.contains(name)).map(String::as_str).collect();
+        let (needed, list) = (majority(voters.len()).saturating_sub(live.len()), absent.join(", "));
+        match (needed, absent.len()) {
+            (_, 0) => {
+                let others = self.nodes.iter().filter(|node| !voters.contains(&node.name));
+                let others: Vec<&str> = others.map(|node| node.name.as_str()).collect();
+                let advice = format!("Check the network between the voters ({})", voters.join(", "));
+                match others.is_empty() {
+                    true => format!("{advice} and their csvd logs."),
+                    false => {
+                        format!("{advice}, and start {} in case the votes have moved.", others.join(", "))
+                    }
+                }
+            }
+            // This node was away while the votes moved, or the voters that it reaches cannot elect a leader.
+            (0, _) => format!("Quorum may need {list}: start or reconnect what is missing."),
+            (needed, count) if needed >= count => {
+                format!("Quorum needs {list}: start or reconnect what is missing.")
+            }
+            (needed, _) => format!("Quorum needs {needed} of {list}: start or reconnect what is missing."),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testbed::Bed;
+
+    #[test]
+    fn the_advice_names_the_voters_that_are_needed() {
+        let advice = |voters: &[&str], live: &[&str]| {
+            let mut status = Bed::nodes(3).status();
+            status.quorum.voters = voters.iter().map(ToString::to_string).collect();
+            status.quorum.live = live.iter().map(ToString::to_string).collect();
+            status.quorum_advice()
+        };
+        assert!(advice(&["n3"], &[]).starts_with("Quorum needs n3:"));
+        assert!(advice(&["n1", "n2", "witness"], &["n1"]).starts_with("Quorum needs 1 of n2, witness:"));
+        assert!(advice(&["n1", "n2", "n3"], &["n1", "n2"]).starts_with("Quorum may need n3:"));
+        assert!(
+            advice(&["n1", "n2"], &["n1", "n2"]).starts_with("Check the network between the voters (n1, n2)")
+        );
+    }
 }

@@ -7,7 +7,13 @@
 //!   there is no witness, one node gives up its vote (of the present voters none if that makes it odd, else the highest number),
 //!   so that a cut through the middle always leaves a side that goes on.
 //!
-//! The last voter never goes (last man standing). A node that is about to stop (`leaving`) hands its vote over while it still runs.
+//! **Three voters are kept** where the cluster has that many, even if one of them is down or about to stop: any two of them form a
+//! quorum, whichever failed first. A smaller set is filled up again as soon as two voters are available. There are two exceptions:
+//! * the setting `last_man_standing`, which lets votes follow the nodes down to one;
+//! * a graceful stop that would leave a single node without quorum. That node has just been given the volumes and groups, and needs
+//!   quorum to run them or to shut them down cleanly, so it gets the only vote.
+//!
+//! The last voter never goes.
 //!
 //! **Why no two disjoint majorities can arise.** A new set differs from the old one by one voter. For sets of n and n + 1 voters,
 //! the smallest majorities have ⌊n/2⌋ + 1 and ⌊(n+1)/2⌋ + 1 members, together n + 2, and both lie in n + 1 voters: they share one. Raft
@@ -18,7 +24,7 @@
 //! What dynamic quorum cannot do: with an even number of nodes and no witness the one without a vote cannot go on alone; two nodes
 //! without a witness survive the loss of only one of them.
 
-use crate::db::{ClusterDb, NodeState, Witness};
+use crate::db::{ClusterDb, Node, NodeState, Witness};
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -31,6 +37,11 @@ mod tests;
 /// A system disk may take so long for a write of the database, in milliseconds. Until then what runs on its node goes on, and the others
 /// count on that node: it is in contact, and only its log is behind. Then it neither votes nor learns anything for good.
 pub const DISK_LIMIT_MS: u64 = 60_000;
+
+/// Voters that a cluster keeps, if it has that many.
+const VOTERS_MIN: usize = 3;
+/// Software below this feature level does not stop or leave until its vote is gone.
+const STOPS_WITH_VOTE_LEVEL: u32 = 5;
 
 /// A Raft voter: a node's number, or the witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -100,7 +111,10 @@ pub fn target_voters(
     current: &BTreeSet<VoterId>,
     witness_up: bool,
 ) -> Decision {
-    let mut live: BTreeSet<VoterId> = up.iter().copied().map(VoterId::from).collect();
+    // A node that has said goodbye is still heard for a moment.
+    let is_down = |node: &NodeId| db.nodes.get(node).is_some_and(|node| node.state == NodeState::Down);
+    let mut live: BTreeSet<VoterId> =
+        up.iter().copied().filter(|node| !is_down(node)).map(VoterId::from).collect();
     if witness_up {
         live.insert(VoterId::WITNESS);
     }
@@ -114,6 +128,7 @@ pub fn target_voters(
     }
     let joins = goal.difference(current).map(|&voter| (voter, true));
     let leaves = current.difference(&goal).map(|&voter| (voter, false));
+    let has_replacement = goal.difference(current).any(|voter| live.contains(voter));
     let steps = joins.chain(leaves).filter_map(|(voter, joins)| {
         let mut voters = current.clone();
         if joins {
@@ -121,11 +136,15 @@ pub fn target_voters(
         } else {
             voters.remove(&voter);
         }
+        if !joins && voters.len() < VOTERS_MIN && goal.len() >= VOTERS_MIN && has_replacement {
+            // The replacement joins first.
+            return None;
+        }
         let margin = tolerates(&voters, &live).filter(|_| !voters.is_empty())?;
-        // The safest set first; then go the dead, then a witness that is not wanted any more, which may stop any moment;
-        // then newcomers come.
-        let unwanted = voter == VoterId::WITNESS && db.quorum.witness == Witness::None;
-        let order = (!joins && !live.contains(&voter), !joins && unwanted, joins);
+        // The safest set first; then go the dead, then those that may stop any moment; then newcomers come, those that
+        // stay first.
+        let stays = voter.node().map_or(db.quorum.witness != Witness::None, |node| is_staying(db, node));
+        let order = (!joins && !live.contains(&voter), !joins && !stays, joins && stays, joins);
         // Who has just come back is the likeliest to fail again, and while the number of votes is even its failure stops all.
         // Of those that give their votes up the newest goes first, for the same reason.
         let since =
@@ -174,10 +193,28 @@ pub fn awaited_voters(
     current.iter().copied().filter(is_awaited).collect()
 }
 
+/// True if the node is in the cluster and not about to stop.
+fn is_staying(db: &ClusterDb, node: NodeId) -> bool {
+    let node = db.nodes.get(&node);
+    node.is_some_and(|node| !node.leaving && matches!(node.state, NodeState::Up | NodeState::Isolated))
+}
+
+/// True if `node`, which has announced its stop, may stop without giving up its vote: the staying nodes are a majority of each
+/// set of `voters`. The witness does not count, since only the leader knows whether it answers.
+#[must_use]
+pub fn may_stop_with_vote(db: &ClusterDb, node: NodeId, voters: &[BTreeSet<u64>]) -> bool {
+    let stays = |voter: &&u64| VoterId(**voter).node().is_some_and(|node| is_staying(db, node));
+    // With its own announcement this database has every earlier one, so two nodes never count on each other.
+    db.nodes.get(&node).is_some_and(|node| node.leaving)
+        && voters.iter().all(|voters| voters.iter().filter(stays).count() >= majority(voters.len()))
+}
+
 fn reason(db: &ClusterDb, voter: VoterId, joins: bool, live: bool) -> String {
     let name = voter.node().map_or_else(|| "the witness".to_owned(), |node| db.node_name(node));
     let known = voter.node().is_none_or(|node| db.nodes.contains_key(&node));
-    if joins {
+    if joins && !live {
+        format!("{name} gets a vote while it is down, so that any two of three voters have quorum")
+    } else if joins {
         format!("{name} gets a vote")
     } else if !known {
         format!("{name} loses its vote: it is no node of the cluster any more")
@@ -207,6 +244,9 @@ fn goal(
         return current.clone();
     }
     let witness = db.quorum.witness != Witness::None && (witness_up || !dynamic);
+    if let Some(three) = filled_up(db, &goal, current, witness_up) {
+        return three;
+    }
     if goal.len().is_multiple_of(2) {
         if witness {
             goal.insert(VoterId::WITNESS);
@@ -215,6 +255,45 @@ fn goal(
         }
     }
     goal
+}
+
+/// Three voters: the fewer `nodes` that should vote, the witness, and one that is absent. `None` if there are enough nodes, or if
+/// the cluster cannot or should not keep three.
+fn filled_up(
+    db: &ClusterDb,
+    nodes: &BTreeSet<VoterId>,
+    current: &BTreeSet<VoterId>,
+    witness_up: bool,
+) -> Option<BTreeSet<VoterId>> {
+    if nodes.len() >= VOTERS_MIN || db.settings.last_man_standing {
+        return None;
+    }
+    let has_witness = db.quorum.witness != Witness::None;
+    let mut goal = nodes.clone();
+    // A disk witness may stop with the node that holds it, and `may_stop_with_vote` counts on no witness.
+    let needs_all_votes = nodes.len() == 1 && db.nodes.values().any(|node| node.leaving);
+    if has_witness && (witness_up || !db.quorum.dynamic) && !needs_all_votes {
+        goal.insert(VoterId::WITNESS);
+    }
+    if goal.len() < majority(VOTERS_MIN) {
+        return None;
+    }
+    let may_vote = |node: &&Node| {
+        let waits_to_lose_vote = node.leaving && node.feature_level < STOPS_WITH_VOTE_LEVEL;
+        node.vote && node.state != NodeState::Joining && !waits_to_lose_vote
+    };
+    let absent = db.nodes.values().filter(may_vote).map(|node| (VoterId::from(node.id), node.since_unix_ms));
+    // A witness that does not answer keeps a vote but gets none: it may never have joined.
+    let witness = (has_witness && current.contains(&VoterId::WITNESS)).then_some((VoterId::WITNESS, 0));
+    // No vote moves without need; otherwise the node that was up last is the likeliest to return.
+    let spare = absent
+        .chain(witness)
+        .filter(|(voter, _)| !goal.contains(voter))
+        .max_by_key(|(voter, since)| (current.contains(voter), *since));
+    if goal.len() < VOTERS_MIN {
+        goal.insert(spare?.0);
+    }
+    Some(goal)
 }
 
 /// Makes an even number odd. A set that is so already stays, so that no vote moves without need.

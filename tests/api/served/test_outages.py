@@ -10,7 +10,6 @@ def test_a_node_that_is_down_and_then_a_lost_majority(web):
     def alerts():
         return [alert["kind"] for alert in admin().ask("GET", "/v1/cluster")["alerts"]]
 
-    # Otherwise n1 might be left with the only vote.
     admin().ask("PUT", "/v1/quorum", {"dynamic": False})
     until(lambda: len(admin().ask("GET", "/v1/quorum")["voters"]) == 3)
     lab("crash", "n3")

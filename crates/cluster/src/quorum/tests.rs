@@ -1,3 +1,5 @@
+mod three_voters;
+
 use super::*;
 use crate::db::tests::{Bed, addr, n};
 use crate::db::{Command, QuorumConfig, Witness};
@@ -18,8 +20,10 @@ fn live(up: &BTreeSet<NodeId>, witness_up: bool) -> BTreeSet<VoterId> {
     nodes.chain(witness_up.then_some(VoterId::WITNESS)).collect()
 }
 
+/// A cluster whose votes follow the nodes down to the last one.
 fn bed(nodes: u32, witness: bool, dynamic: bool) -> Bed {
     let mut bed = Bed::nodes(nodes);
+    bed.setting("last_man_standing", "true");
     let witness = if witness { Witness::Node { name: "w".into(), addr: addr(200) } } else { Witness::None };
     bed.ok(Command::QuorumSet { config: QuorumConfig { witness, dynamic } });
     bed
@@ -241,10 +245,12 @@ proptest! {
         nodes in 1..=6u32,
         witness: bool,
         dynamic: bool,
+        last_man_standing: bool,
         changes in prop::collection::vec((1..=7u32, 0..3u8), 0..40),
     ) {
         let mut bed = bed(nodes, witness, dynamic);
         bed.setting("quarantine_failures", "0");
+        bed.db.settings.last_man_standing = last_man_standing;
         let mut ups: BTreeSet<NodeId> = bed.db.nodes.keys().copied().collect();
         let (mut witness_up, mut current) = (true, voters(&[1]));
         settle(&bed, &ups, &mut current, witness && witness_up);

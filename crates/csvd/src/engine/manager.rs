@@ -4,7 +4,7 @@
 
 use super::Engine;
 use super::lifecycle::new_secrets;
-use csv_cluster::db::{Command, EventKind, NewEvent, Witness};
+use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witness};
 use csv_cluster::failover::{NodeReport, View, plan};
 use csv_cluster::membership::{Input, Observer, verdicts};
 use csv_cluster::quorum::{VoterId as Voter, awaited_voters, patient_voters};
@@ -149,12 +149,13 @@ impl Engine {
             }
         }
         let current: BTreeSet<Voter> = metrics.voter_ids().into_iter().map(Voter).collect();
-        let able = self.able(metrics);
+        let (able, holds_witness) = (self.able(metrics), self.witness.lock().is_some());
         let decision = {
             let db = self.db.read();
             let mute_ms = |voter: Voter| metrics.followers.get(&voter.0)?.ack_age_ms;
             let awaited = awaited_voters(&db, &current, mute_ms, self.now_ms() - quorum_since_ms);
-            patient_voters(&db, &able, &current, self.witness_answers(metrics), &awaited)
+            let witness_up = self.witness_answers(metrics) && holder_may_stay(&db, self.me(), holds_witness);
+            patient_voters(&db, &able, &current, witness_up, &awaited)
         };
         if decision.voters != current {
             let voters = decision.voters.iter().map(|voter| voter.0).collect();
@@ -234,4 +235,11 @@ impl Engine {
             follower.lag <= LAG_MAX && follower.ack_age_ms.is_some_and(|age| age <= ACK_AGE_MS_MAX)
         })
     }
+}
+
+/// False if the disk witness runs on a node that has said goodbye: it still answers, and will stop in a moment.
+fn holder_may_stay(db: &ClusterDb, me: NodeId, holds_witness: bool) -> bool {
+    let mut possible_holders = db.nodes.values().filter(|node| (node.id == me) == holds_witness);
+    !matches!(db.quorum.witness, Witness::Disk { .. })
+        || possible_holders.any(|node| node.state != NodeState::Down)
 }
