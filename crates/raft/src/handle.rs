@@ -8,6 +8,7 @@
 //! Failure: when the storage fails, an answer is not let out by the gate, or openraft meets an error in itself,
 //! the instance stops for good, [`Handle::fatal`] says so, and nothing is answered any more.
 
+use crate::era::Era;
 use crate::error::{Leader, ProposeError, ReadError, StartError, Stop};
 use crate::machine::Machine;
 use crate::metrics::{Metrics, Nodes, Role};
@@ -52,9 +53,24 @@ pub(crate) struct Inner {
     pub(crate) heard: Mutex<Option<Instant>>,
     proposals: Semaphore,
     electable: AtomicBool,
+    /// True while this voter steps down.
+    quiet: AtomicBool,
+    pub(crate) era: Era,
     stopped: watch::Receiver<Option<Stop>>,
     /// Closed when this is dropped: the supervisor shuts openraft down.
     _alive: watch::Sender<()>,
+}
+
+impl Inner {
+    /// Tells openraft whether this voter may stand for election now.
+    pub(crate) fn update_elections(&self) {
+        self.store.with_image(|image| {
+            self.era.with_reached(image, |reached| {
+                let wanted = self.electable.load(Ordering::Relaxed) && !self.quiet.load(Ordering::Relaxed);
+                self.raft.runtime_config().elect(wanted && reached);
+            });
+        });
+    }
 }
 
 impl std::fmt::Debug for Handle {
@@ -72,7 +88,9 @@ impl Handle {
     /// See [`StartError`].
     pub async fn start(options: Options) -> Result<Handle, StartError> {
         let Options { storage, state_machine, transport, timing, snapshots, gate } = options;
-        let config = Arc::new(timing.config(snapshots)?);
+        let era = Era::of(&storage.image);
+        let enable_elect = era.with_reached(&storage.image, |reached| reached);
+        let config = Arc::new(openraft::Config { enable_elect, ..timing.config(snapshots)? });
         let me = storage.identity();
         for warning in &storage.warnings {
             tracing::warn!("{warning}");
@@ -100,6 +118,8 @@ impl Handle {
             heard: Mutex::new(None),
             proposals: Semaphore::new(PROPOSALS_MAX),
             electable: AtomicBool::new(true),
+            quiet: AtomicBool::new(false),
+            era,
             stopped,
             _alive: alive,
         };
@@ -331,7 +351,7 @@ impl Handle {
     /// May this voter stand for election by itself? At first it may. A witness leads only when nobody else can.
     pub fn set_electable(&self, electable: bool) {
         self.inner.electable.store(electable, Ordering::Relaxed);
-        self.inner.raft.runtime_config().elect(electable);
+        self.inner.update_elections();
     }
 
     /// Lets somebody else lead: sends no heartbeats and does not stand for election until another leader is heard,
@@ -374,9 +394,9 @@ struct Quiet<'a>(&'a Inner);
 
 impl Quiet<'_> {
     fn set(&self, on: bool) {
-        let config = self.0.raft.runtime_config();
-        config.heartbeat(on);
-        config.elect(on && self.0.electable.load(Ordering::Relaxed));
+        self.0.raft.runtime_config().heartbeat(on);
+        self.0.quiet.store(!on, Ordering::Relaxed);
+        self.0.update_elections();
     }
 }
 

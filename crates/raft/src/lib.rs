@@ -10,6 +10,7 @@
 //! * A command whose outcome is not known is never reported as refused.
 
 mod codec;
+mod era;
 mod error;
 mod handle;
 mod image;

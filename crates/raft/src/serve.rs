@@ -19,7 +19,7 @@ impl Handle {
     /// When no answer may be given: let the call of the other side fail.
     pub async fn serve(&self, rpc: Rpc, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
         let answer = match wire::decode_request(self.inner.me, rpc, payload) {
-            Ok((_, request)) => self.process(request).await?,
+            Ok((_, request)) => self.process_in_era(request).await?,
             Err(malformed) => wire::encode_refusal(&malformed.0),
         };
         if let Some(gate) = &self.inner.gate
@@ -32,6 +32,24 @@ impl Handle {
             Some(why) => Err(ServeError::Fatal(why.clone())),
             None => Ok(answer),
         }
+    }
+
+    /// Applies the rules of [`crate::era`].
+    async fn process_in_era(&self, request: Request) -> Result<Vec<u8>, ServeError> {
+        let vote = match &request {
+            Request::Append(append) => append.vote,
+            Request::Vote(request) => request.vote,
+            Request::Snapshot(chunk) => chunk.vote,
+        };
+        if !self.inner.era.admit(vote.leader_id.term) {
+            return Ok(wire::encode_refusal(
+                "the cluster was started by force since the caller last took part",
+            ));
+        }
+        self.inner.update_elections();
+        let answer = self.process(request).await;
+        self.inner.update_elections();
+        answer
     }
 
     async fn process(&self, request: Request) -> Result<Vec<u8>, ServeError> {

@@ -104,6 +104,8 @@ impl Store {
             ids.find(|id| match id.index.cmp(&committed.index) {
                 Ordering::Greater => false,
                 Ordering::Equal => *id != committed,
+                // Terms never fall along a log; this holds even where the entry was purged.
+                Ordering::Less if id.leader_id.term > committed.leader_id.term => true,
                 Ordering::Less => {
                     image.range(id.index, id.index + 1).next().is_some_and(|known| known.log_id != *id)
                 }

@@ -1,6 +1,6 @@
 //! Making a voter the only one, by force: for a cluster whose other voters are gone for good.
 //!
-//! A membership with this voter alone is appended to its log, in a term of its own. When the voter starts it elects itself and
+//! A membership with this voter alone is appended to its log, in the first term of a new era (`era.rs`). When the voter starts it elects itself and
 //! commits everything in its log, which may include entries that had never been committed. A command of the caller comes behind
 //! the membership, so that its state machine takes nothing new before it. Entries that only the others had are lost. A second voter that is treated so makes a second cluster: the caller asks a human first.
 
@@ -20,18 +20,17 @@ pub fn sole_voter(path: &Path, me: Identity, node: RaftNode, command: &[u8]) -> 
     let OpenStorage { mut backend, mut image, .. } = directory::open(path, me)?;
     let last = image.last_log_id();
     let term = image.vote.map_or(0, |vote| vote.leader_id.term).max(last.map_or(0, |id| id.leader_id.term));
+    let term = crate::era::first_term_after(term);
     let index = last.map_or(0, |id| id.index + 1);
     let membership = Membership::new(vec![BTreeSet::from([me.voter])], BTreeMap::from([(me.voter, node)]));
-    let entry = |index, payload| Entry {
-        log_id: LogId::new(CommittedLeaderId::new(term + 1, me.voter), index),
-        payload,
-    };
+    let entry =
+        |index, payload| Entry { log_id: LogId::new(CommittedLeaderId::new(term, me.voter), index), payload };
     let entries = vec![
         entry(index, EntryPayload::Membership(membership)),
         entry(index + 1, EntryPayload::Normal(Command::new(command))),
     ];
     let records =
-        [Record::Vote(Vote::new(term + 1, me.voter)), Record::Append { committed: image.committed, entries }];
+        [Record::Vote(Vote::new(term, me.voter)), Record::Append { committed: image.committed, entries }];
     for record in records {
         backend.write(&record, &image)?;
         let applied = image.apply(record);
