@@ -289,7 +289,11 @@ fn audit(call: &Call, method: &Method, body: &[u8], reply: &Result<Reply>) {
 }
 
 fn without_secrets(body: Value) -> Value {
-    let Value::Object(fields) = body else { return body };
+    let fields = match body {
+        Value::Object(fields) => fields,
+        Value::Array(items) => return items.into_iter().map(without_secrets).collect(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => return body,
+    };
     let shown = |(name, value): (String, Value)| {
         let is_secret = SECRET_WORDS.iter().any(|word| name.to_lowercase().contains(word));
         // Readers see the audit trail, and any property may hold a secret, as a command line does.
@@ -307,7 +311,7 @@ mod tests {
 
     #[test]
     fn the_audit_trail_has_no_secrets() {
-        let body = json!({ "properties": { "vnc_password": "XX", "command": "XX" }, "certificate": { "key_pem": "XX" }, "mail": { "server_url": "XX" } });
+        let body = json!({ "properties": { "vnc_password": "XX", "command": "XX" }, "certificate": { "key_pem": "XX" }, "mail": { "server_url": "XX" }, "list": [{ "token": "XX" }] });
         let shown = without_secrets(body).to_string();
         assert!(!shown.contains("XX") && shown.contains("command"), "{shown}");
     }

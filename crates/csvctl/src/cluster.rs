@@ -15,7 +15,7 @@ use csv_admin::model::NodeUse;
 use csv_admin::names::node_id;
 use csv_admin::request::{self, Ask};
 use csv_admin::status::ClusterStatus;
-use csv_cluster::db::{Command, Settings, Witness};
+use csv_cluster::db::{Command, Settings, Witness, redact};
 use csv_types::admin::Request;
 use csv_types::config::LocalConfig;
 use indicatif::ProgressBar;
@@ -172,7 +172,7 @@ pub(crate) struct QuorumSet {
     /// Overwrite what is on the device.
     #[arg(long, requires = "disk")]
     force: bool,
-    /// Votes follow the nodes that are up, or not.
+    /// Move votes to the nodes that are up. Three voters remain unless the setting last_man_standing is true.
     #[arg(long, value_name = "on|off", value_parser = on_off)]
     dynamic: Option<bool>,
     /// Give a node a vote or take it: NODE=on or NODE=off.
@@ -186,7 +186,7 @@ pub(crate) struct QuorumSet {
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DbCommand {
-    /// Print the database, without secrets, as JSON.
+    /// Print the database as JSON, without secrets, command lines and environment values.
     Dump,
 }
 
@@ -347,7 +347,8 @@ pub(crate) fn run_db(command: &DbCommand, target: &Target) -> anyhow::Result<()>
     let config = target.enter()?;
     match command {
         DbCommand::Dump => {
-            let db = admin::ask_cluster(&config, request::Db {})?;
+            let mut db = admin::database(&config)?;
+            redact::hide_free_text(&mut db);
             println!("{}", serde_json::to_string_pretty(&db)?);
             Ok(())
         }
@@ -418,7 +419,7 @@ fn print_quorum(status: &ClusterStatus, json: bool) -> anyhow::Result<()> {
         println!("the disk witness on {}: {problem}", status.node);
     }
     match quorum.tolerates {
-        None => println!("NO QUORUM as {} sees it", status.node),
+        None => println!("NO QUORUM as {} sees it. {}", status.node, status.quorum_advice()),
         Some(0) => println!("the cluster has quorum and can lose no voter at this moment"),
         Some(count) => println!("the cluster has quorum and can lose {count} more at the same time"),
     }

@@ -6,6 +6,7 @@ use crate::output::Bar;
 use anyhow::{Context, Result, ensure};
 use csv_admin::{client, request};
 use csv_cluster::db::ClusterDb;
+use csv_cluster::db::redact::NOT_SHOWN;
 use csv_types::config::LocalConfig;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -99,7 +100,7 @@ fn collect(dir: &Path, config: &LocalConfig, config_path: &Path, bar: &Bar) -> R
 fn plain(mut db: ClusterDb) -> ClusterDb {
     for (name, value) in db.resources.values_mut().flat_map(|resource| &mut resource.properties) {
         if !PLAIN_PROPERTIES.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit())) {
-            "(not shown)".clone_into(value);
+            NOT_SHOWN.clone_into(value);
         }
     }
     db

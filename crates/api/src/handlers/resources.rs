@@ -4,11 +4,13 @@ use crate::Result;
 use crate::call::Call;
 use csv_admin::model::{Change, Problem, Resource, ResourceSpec, Role};
 use csv_admin::names;
-use csv_cluster::db::{self, ClusterDb, Command, NewResource, ResourceChange, ResourcePolicy, is_secret};
+use csv_cluster::db::redact::is_secret_property;
+use csv_cluster::db::{self, ClusterDb, Command, NewResource, ResourceChange, ResourcePolicy};
 
 /// Only administrators see properties: a command line or an environment may hold a secret under any name.
 fn shown(call: &Call, resource: &db::Resource) -> Resource {
-    let is_shown = |name: &str| call.session.role == Role::Administer && !is_secret(name);
+    let is_shown =
+        |name: &str, value: &str| call.session.role == Role::Administer && !is_secret_property(name, value);
     Resource {
         name: resource.name.clone(),
         kind: resource.kind.clone(),
@@ -16,7 +18,12 @@ fn shown(call: &Call, resource: &db::Resource) -> Resource {
         state: resource.status.state.to_string(),
         reason: resource.status.why.clone(),
         depends: resource.depends.clone(),
-        properties: resource.properties.clone().into_iter().filter(|(name, _)| is_shown(name)).collect(),
+        properties: resource
+            .properties
+            .clone()
+            .into_iter()
+            .filter(|(name, value)| is_shown(name, value))
+            .collect(),
     }
 }
 

@@ -71,7 +71,8 @@ impl ResourceType for GenericApplication {
         }
         let is_variable = |value: &str| value.split_once('=').is_some_and(|(name, _)| !name.is_empty());
         match properties.iter().find(|(name, value)| name.starts_with("env") && !is_variable(value)) {
-            Some((name, value)) => Err(format!("{name} is NAME=VALUE, not \"{value}\"")),
+            // The value may be a password, and this message ends up in events.
+            Some((name, _)) => Err(format!("{name} must have the form NAME=VALUE")),
             None => Ok(()),
         }
     }
