@@ -17,16 +17,17 @@ use csv_cluster::db::{
     Witness,
 };
 use csv_cluster::quorum::VoterId;
+use csv_cluster::timers::WITNESS_TIMERS_LEVEL;
 use csv_types::{Epoch, NodeId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use uuid::Uuid;
 
-fn new_node(number: u32) -> NewNode {
+fn new_node(plan: &Plan, number: u32) -> NewNode {
     NewNode {
         name: format!("n{number}"),
         addr: std::net::Ipv4Addr::from(0x0a00_0000 + number).into(),
-        feature_level: 2,
+        feature_level: if plan.witness { WITNESS_TIMERS_LEVEL } else { 2 },
         version: "1".into(),
         cert_sha256: String::new(),
     }
@@ -61,14 +62,14 @@ fn log(plan: &Plan) -> Vec<Rc<Entry>> {
         Command::Init(Box::new(Init {
             name: "sim".into(),
             id: Uuid::from_u128(7),
-            node: new_node(1),
+            node: new_node(plan, 1),
             secrets: Secrets::default(),
             settings,
         })),
         Command::TokenAdd { sha256: token.clone(), expires_unix_ms: u64::MAX, uses: 64 },
     ];
     for number in 2..=plan.nodes {
-        let (node, token_sha256) = (new_node(number), token.clone());
+        let (node, token_sha256) = (new_node(plan, number), token.clone());
         commands.push(Command::NodeAdd { node, token_sha256, expect_id: None });
     }
     if plan.witness {
