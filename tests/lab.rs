@@ -23,6 +23,7 @@ mod networks;
 mod path_failover;
 mod posix;
 mod programs;
+mod quorum;
 mod resources;
 mod shared_lab;
 mod shares;

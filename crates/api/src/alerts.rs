@@ -58,8 +58,9 @@ impl Facts {
     pub(crate) fn alerts(&self) -> Vec<Alert> {
         if let Some(why) = &self.status.cut_off {
             let text = format!(
-                "{} reaches no majority of the cluster, and has stopped its I/O: {why}",
-                self.status.node
+                "{} reaches no majority of the cluster, and has stopped its I/O: {why}. {}",
+                self.status.node,
+                self.status.quorum_advice()
             );
             return vec![alert(
                 AlertKind::NoMajority,

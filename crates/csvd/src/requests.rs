@@ -290,7 +290,7 @@ fn quorum(engine: &Engine, db: &ClusterDb, metrics: &Metrics) -> QuorumStatus {
             Role::Leader => acked.is_some_and(|age| age <= ACK_AGE_MS_MAX),
             // What the others answer only the leader knows; heartbeats tell of nodes.
             Role::Learner | Role::Follower | Role::Candidate | Role::Stopped => {
-                voter.node().map_or(cut_off.is_none(), |node| engine.hears(node))
+                voter.node().map_or(cut_off.is_none() && metrics.has_quorum(), |node| engine.hears(node))
             }
         }
     };

@@ -397,6 +397,7 @@ impl Command {
             | Command::TypeRemove { .. } => 2,
             // Earlier software does not know it, and would refuse what others take.
             Command::Setting { key, .. } if key == "trim_period_ms" => 4,
+            Command::Setting { key, .. } if key == "last_man_standing" => 5,
             Command::Init(_)
             | Command::ForceStart { .. }
             | Command::NodeAdd { .. }

@@ -22,6 +22,7 @@ mod hex;
 pub mod key;
 pub mod node;
 pub mod quorum_config;
+pub mod redact;
 pub mod refused;
 pub mod resource;
 pub mod settings;
@@ -53,6 +54,7 @@ pub use resource::{Guard, LibraryType, Resource, ResourcePolicy, ResourceState, 
 pub use settings::{BalanceLevel, BalanceMode, Rebalance, SettingEntry, SettingError, Settings};
 pub use volume::{Member, MemberState, StartFailure, Volume, VolumeState};
 
+use crate::timers::{PreviousLimit, Timers};
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -97,6 +99,9 @@ pub struct ClusterDb {
     /// Witness and dynamic quorum.
     #[serde(default)]
     pub quorum: QuorumConfig,
+    /// The self-fencing time before the last change that shortened it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_limit: Option<PreviousLimit>,
     /// Nodes by number.
     pub nodes: BTreeMap<NodeId, Node>,
     /// By whose clock each node that is down is so since then.
@@ -198,6 +203,7 @@ impl Default for ClusterDb {
             feature_level: 0,
             settings: Settings::default(),
             quorum: QuorumConfig::default(),
+            previous_limit: None,
             nodes: BTreeMap::new(),
             down_by: BTreeMap::new(),
             next_node_id: 1,
@@ -254,8 +260,8 @@ impl ClusterDb {
         db.properties.retain(|key, _| !key.starts_with("secret."));
         db.checkpoints.values_mut().for_each(FileHead::alone);
         let properties = db.resources.values_mut().flat_map(|resource| &mut resource.properties);
-        for (_, value) in properties.filter(|(name, _)| is_secret(name)) {
-            "(not shown)".clone_into(value);
+        for (name, value) in properties.filter(|(name, value)| redact::is_secret_property(name, value)) {
+            redact::hide(name, value);
         }
         db
     }
@@ -309,7 +315,7 @@ impl ClusterDb {
     }
 
     /// For how long, in milliseconds, what a node that is down had may still run there; 0 when it has ended for certain: it said
-    /// goodbye, or is down for as long as a node that is cut off goes on at most ([`Settings::contact_limit_ms`]) and
+    /// goodbye, or is down for as long as a node that is cut off goes on at most ([`Timers::self_fence_ms`]) and
     /// [`STOP_MS`] more. By the clock of `by`, which is not trusted to have gone forward, nor to show the same time as that of
     /// another node, by which it may be down since then.
     #[must_use]
@@ -323,7 +329,7 @@ impl ClusterDb {
         // Not from `silence_ms` before: a leader that was elected a moment ago may give a node up at once that the
         // leader before it heard until then.
         let silent_ms = now_unix_ms.saturating_sub(node.since_unix_ms);
-        let limit_ms = settings.contact_limit_ms().saturating_add(STOP_MS).saturating_add(skew_ms);
+        let limit_ms = Timers::assumed_of(self, node).presumed_stopped_ms.saturating_add(skew_ms);
         limit_ms.saturating_sub(silent_ms)
     }
 

@@ -1,12 +1,10 @@
 //! Cluster-wide settings: typed, each with a default, a unit and a range. `set` takes the text that an administrator types.
 
+use crate::timers::ELECTION_MS;
 use csv_types::LEASE_MARGIN_MS;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::str::FromStr;
-
-/// What an election takes at most.
-const ELECTION_MS: u64 = 1_500;
 
 /// What moves volumes without need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -266,6 +264,7 @@ settings! {
         balance: BalanceMode = BalanceMode::Always, "off, on-join or always", "Move virtual machines to nodes that are less busy.";
         balance_level: BalanceLevel = BalanceLevel::Low, "low, medium or high", "How readily: away from nodes that are loaded more than 80, 70 or 60 %.";
         rebalance: Rebalance = Rebalance::OnJoin, "off or on-join", "Move volumes to a node that joined.";
+        last_man_standing: bool = false, "true or false", "Let dynamic quorum shrink below three voters. The last node may then outlive all others, but the cluster cannot restart without it.";
         smb_encrypt: bool = false, "true or false", "Encrypt SMB traffic besides signing it.";
     }
 }
@@ -324,7 +323,8 @@ impl Settings {
         Ok(())
     }
 
-    /// A node that has not reached a majority for this long stops its I/O, in milliseconds.
+    /// A node that has not reached a majority for this long stops its I/O, in milliseconds; later with a disk witness
+    /// ([`crate::timers::Timers::self_fence_ms`]).
     #[must_use]
     pub fn contact_limit_ms(&self) -> u64 {
         self.silence_ms().saturating_mul(4).saturating_add(ELECTION_MS)

@@ -54,7 +54,7 @@ use csv_cluster::clock::ClusterClock;
 use csv_cluster::db::{Command, Node, NodeState, Settings};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::Heartbeats;
-use csv_cluster::quorum::{VoterId, majority};
+use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Known, PeerAddr, Peers, PeersOptions, Secrets, ServerHandle, ServerOptions};
 use csv_raft::{Handle, Options, SnapshotRule, Timing};
 use csv_types::NodeId;
@@ -587,10 +587,13 @@ impl Engine {
         db.volumes.values().filter_map(of).collect()
     }
 
-    /// Waits until this node has no vote, and the others have a majority without the witness that runs on it. Not for ever.
+    /// Waits until the others have a majority without this node and the witness that runs on it. Not for ever.
     async fn is_expendable(&self, limit: Duration) -> bool {
         let witness = self.witness.lock().is_some();
-        let expendable = |metrics: &csv_raft::Metrics| is_expendable(self.me(), witness, &metrics.voters);
+        let expendable = |metrics: &csv_raft::Metrics| {
+            is_expendable(self.me(), witness, &metrics.voters)
+                || may_stop_with_vote(&self.db.read(), self.me(), &metrics.voters)
+        };
         self.raft.wait_for(limit, expendable).await.is_ok()
     }
 

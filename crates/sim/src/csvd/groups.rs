@@ -345,7 +345,7 @@ impl Csvd {
             (true, true) => Standing::In,
             (true, false) => Standing::Out,
         };
-        let limit_ms = self.db.settings.contact_limit_ms();
+        let limit_ms = csv_cluster::timers::Timers::of(&self.db).self_fence_ms;
         let lease_ms = self.last_contact_ms.map_or(0, |at_ms| at_ms + limit_ms);
         let mut groups = std::mem::take(&mut self.groups);
         let volumes: VolumeNo = self.agents.len();

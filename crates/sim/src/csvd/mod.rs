@@ -315,7 +315,7 @@ impl Csvd {
         self.heartbeats.set_peers(&others);
         self.heartbeats.set_thresholds(&self.db.settings);
         self.heartbeat(ctx, &membership::Input::Tick { at_ms: now });
-        let limit_ms = self.db.settings.contact_limit_ms();
+        let limit_ms = csv_cluster::timers::Timers::of(&self.db).self_fence_ms;
         if let Some(asked) = self.slept
             && !self.pending.contains_key(&asked)
         {
