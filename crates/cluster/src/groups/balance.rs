@@ -113,6 +113,7 @@ fn quiet(planner: &Planner<'_>) -> bool {
     let busy = |group: &&Group| {
         matches!(group.state, GroupState::Pending | GroupState::Releasing { .. })
             && db.group_owner_stands(group)
+            && !planner.waits_for_volume(group)
     };
     !db.groups.values().any(|group| busy(&group)) && db.resources.values().any(Resource::is_machine)
 }

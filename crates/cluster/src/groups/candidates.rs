@@ -198,8 +198,27 @@ impl<'a> Planner<'a> {
             self.moving += 1;
         }
         if let Some(home) = group.home().filter(|_| group.want_online) {
-            self.promise(group, home, group.state == GroupState::Pending);
+            self.promise(group, home, self.takes_turn(group));
         }
+    }
+
+    /// Is the group pending only because its owner waits for a volume? That can take any time.
+    pub(super) fn waits_for_volume(&self, group: &Group) -> bool {
+        let report = group.owner.and_then(|owner| self.report(owner));
+        report.is_some_and(|report| report.waiting_groups.contains(&group.name))
+    }
+
+    /// Does the group count as coming online, so that others have to wait for it? One that waits for a volume does only just after
+    /// a start of the whole cluster: volumes are about to come then, and the order of priorities should hold.
+    pub(super) fn takes_turn(&self, group: &Group) -> bool {
+        group.state == GroupState::Pending && (!self.waits_for_volume(group) || self.is_cold())
+    }
+
+    /// Did the whole cluster start a moment ago? A node without a report may be up only by what was known before a power cut.
+    pub(super) fn is_cold(&self) -> bool {
+        let up = self.db.nodes.values().filter(|node| node.is_up() && self.report(node.id).is_some());
+        let first = up.map(|node| node.since_unix_ms).min();
+        first.is_some_and(|first| self.age_ms(first) < self.db.settings.group_settle_ms)
     }
 
     fn promise(&mut self, group: &Group, node: NodeId, pending: bool) {

@@ -1,7 +1,7 @@
 //! Groups and resources: who gets a group ([`manager`]), on which nodes it can be ([`candidates`]), how load is evened out
 //! ([`balance`]), how its owner brings a group online and keeps it so ([`local`]), what is left on a node of groups that it
-//! does not have ([`leftovers`]), and what depends on what ([`expr`]). All of it is pure: time comes in as a value, and what is
-//! to be done goes out as one.
+//! does not have ([`leftovers`]), what depends on what ([`expr`]), and whether a node can use a volume ([`outage`]). All of it is
+//! pure: time comes in as a value, and what is to be done goes out as one.
 
 pub mod balance;
 pub mod candidates;
@@ -9,3 +9,4 @@ pub mod expr;
 pub mod leftovers;
 pub mod local;
 pub mod manager;
+pub mod outage;

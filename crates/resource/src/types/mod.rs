@@ -4,6 +4,7 @@ mod application;
 pub mod csv;
 pub mod disk;
 mod fault;
+pub mod files;
 pub mod holders;
 pub mod ip;
 mod launch;

@@ -54,8 +54,10 @@ impl LocalGroup {
             Todo::TimeOut => self.time_out(name, out),
             Todo::Again { fresh } => {
                 let Some(unit) = self.units.get_mut(name) else { return };
+                let is_counted = !matches!(unit.trouble, Some(Trouble::Outage { .. }));
+                unit.excused_until_ms = None;
                 match unit.trouble.take() {
-                    Some(Trouble::Restart { why, .. }) => {
+                    Some(Trouble::Restart { why, .. } | Trouble::Outage { why }) => {
                         unit.because = format!("started again after: {why}")
                     }
                     Some(Trouble::Final { why, .. }) => unit.because = format!("another try after: {why}"),
@@ -63,7 +65,7 @@ impl LocalGroup {
                 }
                 if fresh {
                     unit.restarts.clear();
-                } else {
+                } else if is_counted {
                     unit.restarts.push_back(now_ms);
                 }
             }
@@ -112,6 +114,7 @@ impl LocalGroup {
             Doing::Online => {
                 unit.presence = Presence::Dirty;
                 unit.initial = false;
+                unit.excused_until_ms = None;
                 Effect::Online { resource, call }
             }
             Doing::Offline => Effect::Offline { resource, call },
@@ -156,13 +159,21 @@ impl LocalGroup {
         if unit.presence != Presence::Gone {
             unit.presence = Presence::Dirty;
         }
-        let counted = matches!(unit.trouble, Some(Trouble::Restart { .. } | Trouble::Final { .. }));
+        let counted = !matches!(unit.trouble, None | Some(Trouble::Noted { .. }));
         if !wanted || counted {
             return;
         }
         let Failure { why, retry, elsewhere } = failure;
         if maintenance {
             unit.trouble = Some(Trouble::Noted { why });
+            return;
+        }
+        if unit.is_excused(now_ms) {
+            let text = format!(
+                "resource {name} failed during or after an outage of its volume; it restarts when the volume is available: {why}"
+            );
+            out.push(Effect::Event { kind: EventKind::ResourceRestarted, resource: name.into(), text });
+            unit.trouble = Some(Trouble::Outage { why });
             return;
         }
         let number = unit.recent_restarts(now_ms) + 1;

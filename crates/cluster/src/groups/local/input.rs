@@ -36,6 +36,10 @@ impl LocalGroup {
             }
             Input::Release => self.leave(Mode::Release),
             Input::Stop(reason) => self.leave(Mode::Stop(reason)),
+            Input::Waits(waits) => {
+                self.waits = waits;
+                self.spread_waits();
+            }
             Input::Tick => {}
         }
     }
@@ -56,6 +60,7 @@ impl LocalGroup {
             .is_some_and(|(before, group)| wanted_afresh(before, group, self.said_online));
         let changed = self.take_resources(&config.resources);
         self.mark_stale(&changed);
+        self.spread_waits();
         if afresh {
             self.units.values_mut().for_each(Unit::forgive);
         }

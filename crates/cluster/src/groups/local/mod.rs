@@ -18,6 +18,7 @@
 //!   that needs it is down. Whatever failed, and whatever a new owner does not find online, is terminated first.
 //! * At most one call of a resource is under way, besides `Terminate` behind one that was cancelled. Answers to other calls are ignored.
 //! * Restarts of a resource: at most `restart_threshold` within `restart_period_ms`. Every other repetition has a growing wait.
+//!   An outage of a volume that holds its files delays its start and allows one more restart (see [`Wait`]).
 //! * [`LocalGroup::is_quiet`] and [`LocalGroup::release_done`] are true only when every resource is known to be Gone.
 //!
 //! What the driver owes: every call is answered (a host that cannot be started counts as `Failed`), or the end of its host
@@ -33,11 +34,13 @@ mod show;
 #[cfg(test)]
 mod tests;
 mod unit;
+mod waits;
 
 use crate::db::EventKind;
 use crate::db::{Group, GroupState, Resource, ResourceStatus};
 use std::collections::BTreeMap;
 use unit::Unit;
+pub use waits::{Wait, Waits};
 
 /// First wait before a failed `Terminate` or `Open` is repeated; doubles up to [`BACKOFF_MS_MAX`].
 pub const BACKOFF_MS_MIN: u64 = 1_000;
@@ -147,6 +150,8 @@ pub enum Input {
     Release,
     /// Everything is terminated at once, and nothing starts under this generation any more.
     Stop(String),
+    /// The resources that may not be started now; replaces the previous list. May name resources that the next `Config` adds.
+    Waits(Waits),
     /// Time went by.
     Tick,
 }
@@ -237,6 +242,7 @@ pub struct LocalGroup {
     mode: Mode,
     group: Option<Group>,
     units: BTreeMap<String, Unit>,
+    waits: Waits,
     last_call: u64,
     state: GroupState,
     /// It was online since the database has failures of it: when they are forgotten, that may be why.
@@ -253,6 +259,7 @@ impl LocalGroup {
             mode: Mode::Run,
             group: None,
             units: BTreeMap::new(),
+            waits: Waits::new(),
             last_call: 0,
             state: GroupState::Pending,
             said_online: false,

@@ -182,6 +182,8 @@ impl LocalGroup {
         }
         let now_ms = self.now.now_ms;
         match &unit.trouble {
+            _ if unit.wait.is_some() => Todo::Wait,
+            Some(Trouble::Outage { .. }) if !self.maintenance() => Todo::Again { fresh: false },
             Some(Trouble::Restart { at_ms, .. }) if *at_ms <= now_ms && !self.maintenance() => {
                 Todo::Again { fresh: false }
             }
@@ -207,7 +209,7 @@ impl LocalGroup {
         let trouble = match &unit.trouble {
             Some(Trouble::Restart { at_ms, .. }) => Some(*at_ms),
             Some(Trouble::Final { retry_at_ms, .. }) => *retry_at_ms,
-            Some(Trouble::Noted { .. }) | None => None,
+            Some(Trouble::Noted { .. } | Trouble::Outage { .. }) | None => None,
         };
         let trouble = trouble.filter(|_| self.starts() && self.wanted(unit) && !self.maintenance());
         let again = [&unit.ending, &unit.opening].map(|backoff| {

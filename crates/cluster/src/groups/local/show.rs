@@ -55,6 +55,12 @@ impl LocalGroup {
     /// State and reason; `None`: as before.
     fn show(&self, unit: &Unit, kept: &Kept, hopeful: &Kept) -> Option<(ResourceState, String)> {
         use ResourceState::{Failed, Offline, OfflinePending, Online, OnlinePending};
+        if let Some(why) = self.stranded(unit) {
+            return Some((Failed, why));
+        }
+        if let Some(wait) = self.held_by(unit).filter(|_| hopeful.contains(&unit.spec.name)) {
+            return Some((OnlinePending, wait.text()));
+        }
         if !unit.is_gone() {
             if let Some(ending) = &unit.ending {
                 return Some((Failed, format!("could not be ended, which is tried again: {}", ending.why)));
@@ -86,6 +92,9 @@ impl LocalGroup {
             Some(Trouble::Restart { why, number, .. }) => {
                 let of = unit.spec.policy.restart_threshold;
                 (OnlinePending, format!("is started again ({number} of {of}): {why}"))
+            }
+            Some(Trouble::Outage { why }) => {
+                (OnlinePending, format!("restarts after an outage of its volume: {why}"))
             }
             Some(Trouble::Noted { .. }) => return None,
             None if unit.doing() == Some(Doing::Online) => {
@@ -155,7 +164,10 @@ impl LocalGroup {
         let reason = |name: &str, unit: &Unit| format!("[{name}] {}", unit.shown.why);
         // What cannot be ended here cannot go elsewhere; what fails everywhere alike need not.
         let fails = wanted().find_map(|(name, unit)| {
-            let Some(Trouble::Final { elsewhere: true, why, .. }) = &unit.trouble else { return None };
+            let why = match &unit.trouble {
+                Some(Trouble::Final { elsewhere: true, why, .. }) => why.clone(),
+                Some(_) | None => self.stranded(unit)?,
+            };
             let fails = unit.spec.policy.affects_group && unit.ending.is_none() && unit.opening.is_none();
             // Not what is shown: that changes when the group goes offline.
             fails.then(|| format!("[{name}] {why}"))
@@ -166,7 +178,7 @@ impl LocalGroup {
         }
         // Nobody has been asked yet: as it was.
         let asked = |unit: &Unit| matches!(unit.presence, Presence::Asked { .. }) && unit.initial;
-        if self.group.is_none() || self.units.values().any(asked) {
+        if self.group.is_none() || (self.units.values().any(asked) && !self.is_held()) {
             return match self.group.as_ref().map(|group| &group.state) {
                 Some(
                     state @ (GroupState::Online | GroupState::Partial { .. } | GroupState::Failed { .. }),

@@ -1,6 +1,6 @@
 //! One resource of a [`super::LocalGroup`].
 
-use super::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
+use super::{BACKOFF_MS_MAX, BACKOFF_MS_MIN, Wait};
 use crate::db::{Resource, ResourceState, ResourceStatus};
 use crate::groups::expr::Expr;
 use std::collections::{BTreeSet, VecDeque};
@@ -50,6 +50,8 @@ pub(super) enum Trouble {
     Restart { why: String, at_ms: u64, number: usize },
     /// It is not started again here before `retry_at_ms`.
     Final { why: String, elsewhere: bool, retry_at_ms: Option<u64> },
+    /// One of its volumes had an outage: it is started again when that is over, and the restart is not counted.
+    Outage { why: String },
     /// In maintenance: nothing, for now.
     Noted { why: String },
 }
@@ -73,6 +75,10 @@ pub(super) struct Unit {
     pub(super) open: Option<bool>,
     pub(super) call: Option<Call>,
     pub(super) trouble: Option<Trouble>,
+    /// Why it may not be started now.
+    pub(super) wait: Option<Wait>,
+    /// A volume had an outage while it ran: a failure before this time (ms) is attributed to that.
+    pub(super) excused_until_ms: Option<u64>,
     /// Restarts within the period (ms), oldest first; at most `restart_threshold` matter.
     pub(super) restarts: VecDeque<u64>,
     /// `Terminate` failed.
@@ -106,6 +112,8 @@ impl Unit {
             open: None,
             call: None,
             trouble: None,
+            wait: None,
+            excused_until_ms: None,
             restarts: VecDeque::new(),
             ending: None,
             opening: None,

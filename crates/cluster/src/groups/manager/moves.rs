@@ -80,6 +80,7 @@ pub(super) fn drain(planner: &mut Planner<'_>) {
     for group in db.groups.values() {
         let Some(owner) = planner.movable(group).filter(|owner| owner.gives_volumes_up()) else { continue };
         let starts = group.state == GroupState::Pending
+            && !planner.waits_for_volume(group)
             && planner.age_ms(group.since_unix_ms) < db.settings.group_start_wait_ms;
         if owner.leaving || !starts {
             groups.push((group, owner));
@@ -181,6 +182,7 @@ fn busy_nodes(planner: &Planner<'_>) -> BTreeSet<NodeId> {
     let mut busy = BTreeSet::new();
     for group in planner.db.groups.values().filter(|group| planner.db.group_owner_stands(group)) {
         match &group.state {
+            GroupState::Pending if planner.waits_for_volume(group) => {}
             GroupState::Pending => busy.extend(group.owner),
             GroupState::Releasing { to, .. } => busy.extend(group.owner.into_iter().chain(*to)),
             GroupState::Online

@@ -2,7 +2,8 @@
 //!
 //! Higher priority first: a lower one waits while a higher one could start or is coming online, at most `group_start_wait_ms` for
 //! each. `start_after` goes before priority: who waits for another group keeps nobody waiting. After a start of the whole cluster,
-//! a group waits up to `group_settle_ms` for a node that it would rather go to and that is not up yet.
+//! a group waits up to `group_settle_ms` for a node that it would rather go to and that is not up yet. A group whose owner
+//! waits for a volume keeps no other group waiting after that time.
 
 use super::super::candidates::{Blocked, Key, Planner};
 use crate::db::{Group, GroupState, MoveCause, NodeState};
@@ -29,7 +30,7 @@ pub(super) fn start(planner: &mut Planner<'_>) {
     for group in db.groups.values().filter(|group| group.want_online) {
         if !db.group_owner_stands(group) {
             needing.push(group);
-        } else if group.state == GroupState::Pending && planner.age_ms(group.since_unix_ms) < wait_ms {
+        } else if planner.takes_turn(group) && planner.age_ms(group.since_unix_ms) < wait_ms {
             barrier = higher(barrier, group);
         }
     }
@@ -37,7 +38,7 @@ pub(super) fn start(planner: &mut Planner<'_>) {
         return;
     }
     needing.sort_by_key(|group| (Reverse(group.policy.priority), &group.name));
-    let cold = is_cold(planner);
+    let cold = planner.is_cold();
     for group in needing {
         match start_one(planner, group, barrier, cold) {
             Outcome::Started => barrier = higher(barrier, group),
@@ -64,13 +65,6 @@ pub(super) fn say_homeless(planner: &mut Planner<'_>) {
 
 fn higher<'a>(one: Option<&'a Group>, other: &'a Group) -> Option<&'a Group> {
     Some(one.filter(|one| one.policy.priority >= other.policy.priority).unwrap_or(other))
-}
-
-/// Did the whole cluster start a moment ago? A node without a report may be up only by what was known before a power cut.
-fn is_cold(planner: &Planner<'_>) -> bool {
-    let up = planner.db.nodes.values().filter(|node| node.is_up() && planner.report(node.id).is_some());
-    let first = up.map(|node| node.since_unix_ms).min();
-    first.is_some_and(|first| planner.age_ms(first) < planner.db.settings.group_settle_ms)
 }
 
 /// When the group began to be without an owner that stands.

@@ -2,16 +2,18 @@
 
 use super::hosts::Hosts;
 use super::incoming::Incoming;
+use super::needs::{Needs, has_same_files};
 use super::spec::{node_info, resources_of, spec_of};
 use super::{Asker, Doing, Local, News, Told, What, checkpoints};
 use crate::engine::{Engine, unix_ms};
-use csv_cluster::db::{EventKind, Group};
+use csv_cluster::db::{EventKind, Group, GroupState};
 use csv_cluster::groups::leftovers::Leftovers;
-use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome};
+use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome, Wait, Waits};
 use csv_resource::api::NodeInfo;
 use csv_resource::client::HostEvent;
 use csv_resource::protocol::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -36,6 +38,27 @@ pub(super) struct Driven {
     pub(super) leaving: Option<u64>,
 }
 
+impl Driven {
+    /// The waits that must hold before `config` is handed in: a resource that is new or names other files needs a lookup first.
+    fn waits_before(&self, config: &Config) -> Waits {
+        let mut waits = self.local.waits().clone();
+        for (name, resource) in &config.resources {
+            let known = self.config.as_ref().and_then(|config| config.resources.get(name));
+            if !known.is_some_and(|known| has_same_files(known, resource)) {
+                waits.entry(name.clone()).or_insert(Wait::Lookup);
+            }
+        }
+        waits
+    }
+
+    /// Does it count against `max_parallel_starts`?
+    fn is_starting(&self) -> bool {
+        let leaves = |config: &Config| matches!(config.group.state, GroupState::Releasing { .. });
+        let is_pending = self.local.state() == GroupState::Pending && !self.local.is_held();
+        is_pending && !self.stopped && !self.config.as_ref().is_some_and(leaves)
+    }
+}
+
 /// How this node stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Standing {
@@ -58,6 +81,7 @@ pub(super) struct Driver {
     pub(super) driven: BTreeMap<String, Driven>,
     pub(super) incoming: BTreeMap<String, Incoming>,
     pub(super) leftovers: Leftovers,
+    needs: Needs,
     /// For groups, in order; fed one after the other.
     pending: VecDeque<(Local, Input)>,
     /// Going online that waits for files to be put in place.
@@ -87,6 +111,7 @@ impl Driver {
             driven: BTreeMap::new(),
             incoming: BTreeMap::new(),
             leftovers: Leftovers::default(),
+            needs: Needs::default(),
             pending: VecDeque::new(),
             restoring: Vec::new(),
             standing: Standing::Starting,
@@ -141,10 +166,13 @@ impl Driver {
             self.extend_leases(&standing);
         }
         self.standing = standing;
+        // First, so that a failure is judged with the outage that caused it.
+        self.follow_volumes();
         self.feed_pending();
         if self.stale {
             self.stale = false;
             self.reconcile();
+            self.follow_volumes();
         }
         self.tick();
         self.hosts.cancel_abandoned();
@@ -152,6 +180,7 @@ impl Driver {
         self.end_leftovers();
         self.feed_pending();
         self.publish();
+        self.report_waiting();
     }
 
     fn see_standing(&self) -> Standing {
@@ -307,10 +336,51 @@ impl Driver {
                 continue;
             }
             if driven.config.as_ref() != Some(&config) {
-                driven.config = Some(config.clone());
+                let waits = driven.waits_before(&config);
+                self.feed(&name, Input::Waits(waits));
+                self.driven.entry(name.clone()).and_modify(|driven| driven.config = Some(config.clone()));
                 self.feed(&name, Input::Config(Box::new(config)));
             }
             self.give_away(&name);
+        }
+    }
+
+    /// Tells each group what its resources have to wait for. Groups whose volumes are back start by priority, a few at a time.
+    fn follow_volumes(&mut self) {
+        let most = {
+            let db = self.engine.db.read();
+            if db.resources.is_empty() && self.driven.is_empty() {
+                return;
+            }
+            usize::try_from(db.settings.max_parallel_starts).unwrap_or(usize::MAX)
+        };
+        let active = self.driven.values().filter(|driven| !driven.stopped);
+        let mut groups: Vec<(&Config, &LocalGroup)> =
+            active.filter_map(|driven| Some((driven.config.as_ref()?, &driven.local))).collect();
+        groups.sort_by_key(|(config, _)| Reverse(config.group.policy.priority));
+        let resources = groups.iter().flat_map(|(config, _)| config.resources.keys()).collect();
+        self.needs.refresh(&self.engine, &resources);
+        let mut free =
+            most.saturating_sub(self.driven.values().filter(|driven| driven.is_starting()).count());
+        let mut changed = Vec::new();
+        for (config, local) in groups {
+            let waits = local.in_turn(self.needs.waits(&self.engine, config), &mut free);
+            if waits != *local.waits() {
+                changed.push((config.group.name.clone(), waits));
+            }
+        }
+        for (name, waits) in changed {
+            self.feed(&name, Input::Waits(waits));
+        }
+    }
+
+    /// The manager lets other groups pass those that wait for a volume.
+    fn report_waiting(&self) {
+        let waiting = self.driven.iter().filter(|(_, driven)| driven.local.waits_for_volume());
+        let waiting: BTreeSet<String> = waiting.map(|(name, _)| name.clone()).collect();
+        let before = std::mem::replace(&mut *self.engine.groups.waiting.lock(), waiting.clone());
+        if before != waiting {
+            self.engine.report_changed();
         }
     }
 

@@ -17,8 +17,10 @@
 //!   decided until then: what an old one says would start what runs elsewhere by now.
 //! * **What nobody owns here is ended**: resources that are open in a host, or that a host has left a note of, and whose
 //!   group is not driven here and is not about to arrive.
+//! * **Volumes.** A resource starts only when the volumes that hold its files are available here (`needs`).
 //! * This node takes a new incarnation only when nothing of any group is left ([`Groups::is_quiet`]).
 
+mod availability;
 mod checkpoints;
 mod driver;
 mod hear;
@@ -28,6 +30,7 @@ mod leftovers;
 mod lines;
 pub(crate) mod load;
 mod migrate;
+mod needs;
 mod others_files;
 mod outside;
 pub(crate) mod properties;
@@ -163,6 +166,8 @@ pub(crate) struct Groups {
     quiet: watch::Sender<bool>,
     /// Some group is driven here.
     driving: watch::Sender<bool>,
+    /// Groups that wait for a volume, for this node's report.
+    pub(crate) waiting: Mutex<BTreeSet<String>>,
     /// What moves while it runs, by group.
     moving: Mutex<BTreeMap<String, MoveProgress>>,
     /// Groups among those whose move an administrator has cancelled.
@@ -182,6 +187,7 @@ impl Groups {
             tell: Notify::new(),
             quiet: watch::Sender::new(false),
             driving: watch::Sender::new(false),
+            waiting: Mutex::default(),
             moving: Mutex::default(),
             given_up: watch::Sender::default(),
             lines: Arc::default(),

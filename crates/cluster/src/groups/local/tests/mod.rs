@@ -4,4 +4,5 @@ mod any;
 mod faults;
 mod hosts;
 mod rules;
+mod waits;
 mod world;

@@ -40,6 +40,8 @@ pub(super) struct World {
     /// Answered only by hand.
     pub(super) held: BTreeSet<String>,
     pub(super) mail: VecDeque<Input>,
+    /// A volume was unavailable, so there may be more restarts than the policy allows.
+    pub(super) had_outage: bool,
     calls: BTreeSet<u64>,
 }
 
@@ -73,6 +75,7 @@ impl World {
             events: Vec::new(),
             held: BTreeSet::new(),
             mail: VecDeque::new(),
+            had_outage: false,
             calls: BTreeSet::new(),
         };
         for resource in world.config.resources.values_mut() {
@@ -171,7 +174,7 @@ impl World {
             }
             Effect::Event { kind, resource, text } => {
                 self.events.push(text);
-                if kind == EventKind::ResourceRestarted {
+                if kind == EventKind::ResourceRestarted && !self.had_outage {
                     self.check_restart(&resource);
                 }
                 return;
@@ -307,6 +310,7 @@ impl World {
             Input::Config(_)
             | Input::HostGone { .. }
             | Input::Hung { .. }
+            | Input::Waits(_)
             | Input::Release
             | Input::Stop(_)
             | Input::Tick => false,

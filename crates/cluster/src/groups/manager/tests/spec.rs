@@ -67,6 +67,7 @@ pub(super) struct NodeSpec {
     cpus: u32,
     cpu: u32,
     pub(super) silent: bool,
+    waiting: Vec<String>,
 }
 
 impl Default for NodeSpec {
@@ -85,6 +86,7 @@ impl Default for NodeSpec {
             cpus: 0,
             cpu: 0,
             silent: false,
+            waiting: Vec::new(),
         }
     }
 }
@@ -263,6 +265,7 @@ impl CaseFile {
                     memory_mib: spec.memory,
                     memory_used_mib: spec.used,
                     cpu_permille: spec.cpu * 10,
+                    waiting_groups: spec.waiting.iter().cloned().collect(),
                     ..NodeReport::default()
                 };
                 view.reports.insert(node.id, report);

@@ -1,0 +1,143 @@
+//! Which volumes each resource of this node needs, and so what it has to wait for.
+//!
+//! This is derived from the resource's properties and its files ([`csv_resource::types::files`]) and stored nowhere, so it holds for
+//! resources of any release. A lookup reads file systems and runs in a thread of its own, at most one for each resource. It stops at
+//! a volume that is unavailable, and is repeated when the availability of any volume changes.
+
+use super::availability::Availability;
+use crate::engine::Engine;
+use csv_cluster::db::{Resource, ResourceState};
+use csv_cluster::groups::local::{Config, Wait, Waits};
+use csv_resource::types::files::{Locator, named_paths};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::time::{Duration, Instant};
+
+/// A lookup that takes longer hangs on a file system that is no volume. The start is tried, and has its own time limits.
+const LOOKUP_LIMIT: Duration = Duration::from_secs(10);
+/// How often the files of a resource that should run and does not are looked up again: a link may have been changed.
+const LOOKUP_AGAIN: Duration = Duration::from_secs(5);
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    availability: Availability,
+    /// [`Availability::all`], and a number that grows whenever it changes.
+    volumes: (Arc<BTreeMap<String, bool>>, u64),
+    resources: BTreeMap<String, Need>,
+}
+
+#[derive(Debug)]
+struct Need {
+    /// What `volumes` was derived from.
+    resource: Resource,
+    has_paths: bool,
+    volumes: BTreeSet<String>,
+    lookup: Option<Lookup>,
+    /// The number of the availability that the last complete lookup used, and when it ended.
+    done: Option<(u64, Instant)>,
+}
+
+#[derive(Debug)]
+struct Lookup {
+    number: u64,
+    began: Instant,
+    /// Each volume before it is read, so that one that hangs is known. Closed at the end of the lookup.
+    reached: Receiver<String>,
+    volumes: BTreeSet<String>,
+}
+
+/// Do the two name the same files?
+pub(super) fn has_same_files(one: &Resource, other: &Resource) -> bool {
+    (&one.kind, &one.properties, &one.checkpoints) == (&other.kind, &other.properties, &other.checkpoints)
+}
+
+impl Needs {
+    /// Takes in the state of the volumes, and forgets resources that this node does not have any more. Never blocks.
+    pub(super) fn refresh(&mut self, engine: &Arc<Engine>, resources: &BTreeSet<&String>) {
+        self.resources.retain(|name, _| resources.contains(name));
+        self.availability.refresh(engine);
+        let volumes = self.availability.all();
+        if *self.volumes.0 != volumes {
+            self.volumes = (Arc::new(volumes), self.volumes.1 + 1);
+        }
+    }
+
+    /// What the resources of a group have to wait for. Starts the lookups that are due.
+    pub(super) fn waits(&mut self, engine: &Arc<Engine>, config: &Config) -> Waits {
+        let wait =
+            |(name, resource): (&String, &Resource)| Some((name.clone(), self.wait(engine, resource)?));
+        config.resources.iter().filter_map(wait).collect()
+    }
+
+    fn wait(&mut self, engine: &Arc<Engine>, resource: &Resource) -> Option<Wait> {
+        let need = self.resources.entry(resource.name.clone()).or_insert_with(|| Need::new(engine, resource));
+        if !has_same_files(&need.resource, resource) {
+            *need = Need::new(engine, resource);
+        }
+        if !need.has_paths {
+            return None;
+        }
+        need.collect();
+        let (volumes, number) = &self.volumes;
+        let is_current = need.done.is_some_and(|(of, _)| of == *number);
+        let is_down = resource.want_online && resource.status.state != ResourceState::Online;
+        let is_due =
+            !is_current || (is_down && need.done.is_some_and(|(_, at)| at.elapsed() >= LOOKUP_AGAIN));
+        if is_due && need.lookup.is_none() {
+            need.lookup = Some(Lookup::start(engine, resource, volumes.clone(), *number));
+        }
+        let lacking = need.volumes.iter().find_map(|volume| self.availability.wait_for(volume));
+        let is_awaited = |lookup: &Lookup| !is_current && lookup.began.elapsed() < LOOKUP_LIMIT;
+        lacking.cloned().or_else(|| need.lookup.as_ref().is_some_and(is_awaited).then_some(Wait::Lookup))
+    }
+}
+
+impl Need {
+    fn new(engine: &Engine, resource: &Resource) -> Need {
+        let named = named_paths(&resource.kind, &resource.properties, &engine.config.mount_dir);
+        let has_paths = !named.is_empty() || !resource.checkpoints.is_empty();
+        Need { resource: resource.clone(), has_paths, volumes: BTreeSet::new(), lookup: None, done: None }
+    }
+
+    /// A volume counts as soon as it is reached, and stops counting only after a complete lookup without it.
+    fn collect(&mut self) {
+        let Some(lookup) = &mut self.lookup else { return };
+        loop {
+            match lookup.reached.try_recv() {
+                Ok(volume) => {
+                    self.volumes.insert(volume.clone());
+                    lookup.volumes.insert(volume);
+                }
+                Err(TryRecvError::Empty) => return,
+                Err(TryRecvError::Disconnected) => break,
+            }
+        }
+        self.volumes = std::mem::take(&mut lookup.volumes);
+        self.done = Some((lookup.number, Instant::now()));
+        self.lookup = None;
+    }
+}
+
+impl Lookup {
+    fn start(
+        engine: &Arc<Engine>,
+        resource: &Resource,
+        volumes: Arc<BTreeMap<String, bool>>,
+        number: u64,
+    ) -> Lookup {
+        let (engine, resource, (tell, reached)) = (engine.clone(), resource.clone(), channel());
+        let started = std::thread::Builder::new().name("volume-lookup".into()).spawn(move || {
+            let report = |volume: &str| drop(tell.send(volume.to_owned()));
+            let locator = Locator::new(&engine.config.mount_dir, &volumes, &report);
+            locator.visit(&resource.kind, &resource.properties, &resource.checkpoints);
+            drop(tell);
+            engine.groups.wake();
+        });
+        if let Err(error) = started {
+            tracing::warn!(%error, "cannot start a thread to find the volumes of a resource; it does not wait for them");
+        }
+        Lookup { number, began: Instant::now(), reached, volumes: BTreeSet::new() }
+    }
+}
