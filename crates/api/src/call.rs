@@ -15,6 +15,7 @@ pub(crate) struct Api {
     pub(crate) node: Arc<dyn Backend>,
     pub(crate) access: Access,
     pub(crate) formatting: crate::formatting::Formatting,
+    pub(crate) images: Arc<crate::images::ImageWatch>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) tasks: Tasks,
     pub(crate) web: WebServer,
@@ -36,6 +37,7 @@ impl Api {
             status: self.node.status()?,
             view: self.node.view()?,
             rows: self.monitor.rows(&self.node, &db),
+            image_alerts: self.images.alerts(&db, &self.node.config().mount_dir),
             db,
             certificate_ends_unix_ms: crate::certificate::ends_unix_ms(&web.certificate)
                 .filter(|_| web.enabled),

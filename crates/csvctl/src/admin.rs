@@ -3,8 +3,8 @@
 use crate::output::rfc3339;
 use anyhow::{Context, anyhow, bail};
 use csv_admin::client::{self, ask_socket};
-use csv_admin::request;
 use csv_admin::request::{Answered, Ask};
+use csv_admin::{images, request};
 use csv_cluster::db::{Applied, ClusterDb, Command};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::{LocalConfig, NodeFile};
@@ -13,10 +13,14 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
 use std::time::Duration;
 
 /// Longer than anything that csvd waits for, except for groups that go offline when it stops.
 const ASK_LIMIT: Duration = Duration::from_secs(180);
+
+/// For finding out where the disks of a VM are.
+const DISK_CHECK_LIMIT: Duration = Duration::from_secs(2);
 
 /// Which node's csvd is meant.
 #[derive(Debug, Clone)]
@@ -120,8 +124,21 @@ pub(crate) fn database(config: &LocalConfig) -> anyhow::Result<ClusterDb> {
 
 /// Gives the cluster a command; the answer says whether it changed anything.
 pub(crate) fn give(config: &LocalConfig, command: &Command) -> anyhow::Result<Applied> {
-    let command = Box::new(command.clone());
-    ask_cluster(config, request::Command { command })
+    let applied = ask_cluster(config, request::Command { command: Box::new(command.clone()) })?;
+    warn_of_local_disks(config, command);
+    Ok(applied)
+}
+
+/// Warns when a command has given a VM a disk that is on no cluster volume. The command has succeeded either way.
+fn warn_of_local_disks(config: &LocalConfig, command: &Command) {
+    let Some(db) = images::may_change_disks(command).then(|| database(config).ok()).flatten() else { return };
+    let (mount_dir, command, (tell, told)) = (config.mount_dir.clone(), command.clone(), mpsc::channel());
+    // A volume without a coordinator blocks; the alert covers what is not found in time.
+    let _started = std::thread::Builder::new()
+        .spawn(move || tell.send(images::warning(&db, &mount_dir, &command)).is_ok());
+    if let Ok(Some(finding)) = told.recv_timeout(DISK_CHECK_LIMIT) {
+        eprintln!("csvctl: warning: {}. {}", finding.text(), finding.next());
+    }
 }
 
 /// Gives the cluster a command.
