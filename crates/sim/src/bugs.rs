@@ -37,6 +37,8 @@ pub struct Bugs {
     pub closed_is_left: bool,
     /// The leader reckons by its wall clock, which anybody may set.
     pub wall_clock_decides: bool,
+    /// A node counts itself in contact for as long as it hears a leader, although that leader may not hear it and give it up.
+    pub contact_by_hearing: bool,
     /// A client that got an I/O error for a write gives the layout back, although the write may still take effect.
     pub returned_with_io_unknown: bool,
 }

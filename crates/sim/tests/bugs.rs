@@ -213,6 +213,23 @@ fn a_leader_that_goes_by_its_wall_clock_is_found() {
     finds_in(cut_off_while_clocks_step, bugs, &["runs on"]);
 }
 
+/// One node is heard by no other node, and still receives the heartbeats of the leader. It does not learn from its
+/// log that it was declared down, because its system disk is slow.
+fn unheard_but_hearing(seed: u64, bugs: Bugs) -> Result<(), Box<Failure>> {
+    let mut rng = Rng::new(seed);
+    let node = NodeId(*rng.pick(&[1, 2, 3]).unwrap_or(&1));
+    let (at_ms, for_ms) = (rng.range(10_000, 14_000), rng.range(14_000, 20_000));
+    let others = (1..=3).map(NodeId).filter(|other| *other != node);
+    let mut faults: Vec<_> = others.map(|other| (at_ms, Fault::OneWay(node, other, for_ms))).collect();
+    faults.push((at_ms, Fault::SlowDisk(node, for_ms)));
+    scenario_of_groups(seed, faults, bugs)
+}
+
+#[test]
+fn a_node_that_runs_on_while_it_hears_the_leader_is_found() {
+    finds_in(unheard_but_hearing, Bugs { contact_by_hearing: true, ..Bugs::default() }, &["runs on"]);
+}
+
 /// Each scenario with nothing put back.
 #[test]
 fn scenarios_are_mastered() {
@@ -225,6 +242,7 @@ fn scenarios_are_mastered() {
             cut_off_with_groups,
             cut_off_with_slow_commands,
             cut_off_while_clocks_step,
+            unheard_but_hearing,
         ] {
             if let Err(failure) = scenario(seed, Bugs::default()) {
                 panic!("{failure}");

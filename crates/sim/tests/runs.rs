@@ -7,9 +7,9 @@ use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seeds that found something once.
-const FIXED: [u64; 20] = [
+const FIXED: [u64; 23] = [
     0, 6, 20, 40, 203, 623, 715, 997, 1667, 1817, 2263, 2415, 2453, 2600, 200_651, 203_943, 2534, 3634,
-    10_031_383, 10_051_143,
+    8_001_109, 8_002_460, 8_005_949, 10_031_383, 10_051_143,
 ];
 const FRESH: u64 = 60;
 

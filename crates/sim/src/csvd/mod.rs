@@ -374,6 +374,9 @@ impl Csvd {
             Message::Beat { incarnation, sent_ms, report, time, standing } => {
                 let at_ms = ctx.mono_ms();
                 self.told = standing.unwrap_or(self.told);
+                if ctx.bugs.contact_by_hearing && standing.is_some() {
+                    self.last_contact_ms = Some(at_ms);
+                }
                 if let Some((_, unix_ms)) = time.filter(|(term, _)| *term == self.raft.term) {
                     self.clock.follow(unix_ms, at_ms);
                 }
