@@ -39,6 +39,8 @@ pub struct Bugs {
     pub wall_clock_decides: bool,
     /// A node counts itself in contact for as long as it hears a leader, although that leader may not hear it and give it up.
     pub contact_by_hearing: bool,
+    /// A coordinator counts a node as fenced by its own copy of the database, although its log may be behind.
+    pub fenced_by_stale_log: bool,
     /// A client that got an I/O error for a write gives the layout back, although the write may still take effect.
     pub returned_with_io_unknown: bool,
 }

@@ -230,6 +230,23 @@ fn a_node_that_runs_on_while_it_hears_the_leader_is_found() {
     finds_in(unheard_but_hearing, Bugs { contact_by_hearing: true, ..Bugs::default() }, &["runs on"]);
 }
 
+/// A node is fenced while it is frozen, and gets a new key just after the system disk of n2 has become slow. Then it cannot reach n2.
+fn readmitted_behind_a_slow_disk(seed: u64, bugs: Bugs) -> Result<(), Box<Failure>> {
+    let faults = vec![
+        (11_803, Fault::Freeze(NodeId(4), 7_632)),
+        (19_161, Fault::SlowDisk(NodeId(2), 7_969)),
+        (21_088, Fault::Crash(NodeId(3), 5_969)),
+        (22_623, Fault::Partition([NodeId(1), NodeId(2)].into(), 9_502)),
+    ];
+    scenario(seed, 5, faults, bugs)
+}
+
+#[test]
+fn a_fence_that_is_taken_from_a_stale_log_is_found() {
+    let bugs = Bugs { fenced_by_stale_log: true, ..Bugs::default() };
+    finds_in(readmitted_behind_a_slow_disk, bugs, &DATA);
+}
+
 /// Each scenario with nothing put back.
 #[test]
 fn scenarios_are_mastered() {
@@ -243,6 +260,7 @@ fn scenarios_are_mastered() {
             cut_off_with_slow_commands,
             cut_off_while_clocks_step,
             unheard_but_hearing,
+            readmitted_behind_a_slow_disk,
         ] {
             if let Err(failure) = scenario(seed, Bugs::default()) {
                 panic!("{failure}");

@@ -155,6 +155,9 @@ impl Csvd {
             Input::Synced => self.raft.end_sync(&mut machine.disk),
             Input::Lun(volume, answer) => self.agent_lun(ctx, machine, volume, &answer),
             Input::Ordered(volume, id, result) => self.agent_ordered(volume, id, result),
+            Input::FenceWanted(volume, node) if ctx.bugs.fenced_by_stale_log => {
+                self.have_fenced(ctx, volume, node);
+            }
             Input::FenceWanted(volume, node) => {
                 let number = self.ask_majority(ctx, machine);
                 self.fencing.insert(number, (volume, node));
