@@ -233,6 +233,7 @@ fn a_node_that_runs_on_while_it_hears_the_leader_is_found() {
 /// A node is fenced while it is frozen, and gets a new key just after the system disk of n2 has become slow. Then it cannot reach n2.
 fn readmitted_behind_a_slow_disk(seed: u64, bugs: Bugs) -> Result<(), Box<Failure>> {
     let faults = vec![
+        (7_000, Fault::Move(0, NodeId(2))),
         (11_803, Fault::Freeze(NodeId(4), 7_632)),
         (19_161, Fault::SlowDisk(NodeId(2), 7_969)),
         (21_088, Fault::Crash(NodeId(3), 5_969)),
