@@ -20,6 +20,7 @@ mod longevity;
 mod membership;
 mod metadata;
 mod networks;
+mod outages;
 mod path_failover;
 mod posix;
 mod programs;

@@ -86,6 +86,22 @@ tests:
         exp_samples: [{labels: '{volume="V", alertname="CsvVolumeFilling"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'csv_alert{kind="image-deleted",subject="web"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvImageDeleted, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="web", alertname="CsvImageDeleted"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="disk-not-shared",subject="web"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvDiskNotShared, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="web", alertname="CsvDiskNotShared"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'csv_alert{kind="vm-restarted",subject="web"}', values: _x10 1x20}
     alert_rule_test: [{alertname: CsvVmRestarted, eval_time: 9m}]
     promql_expr_test:

@@ -73,6 +73,18 @@ groups:
         annotations:
           summary: "{{ $labels.volume }} is more than 85 % full"
           description: Remove files, or enlarge the LUN and run csvctl volume grow.
+      - alert: CsvImageDeleted
+        expr: max by (cluster, subject) (csv_alert{kind="image-deleted"})
+        labels: {severity: critical}
+        annotations:
+          summary: "A disk image of the running VM {{ $labels.subject }} was deleted or renamed"
+          description: Do not stop or move the VM. Rename the file back, or copy the data out from inside the guest.
+      - alert: CsvDiskNotShared
+        expr: max by (cluster, subject) (csv_alert{kind="disk-not-shared"})
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk of {{ $labels.subject }} is on no cluster volume, so the VM may be unable to fail over"
+          description: Stop the VM, copy the image to a cluster volume and set the new path.
       - alert: CsvVmRestarted
         expr: max by (cluster, subject) (csv_alert{kind="vm-restarted"})
         labels: {severity: warning}

@@ -20,6 +20,8 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "node-down": "nodes",
   "group-failed": "groups",
   "vm-restarted": "vms",
+  "image-deleted": "vms",
+  "disk-not-shared": "vms",
 };
 
 export function Overview({ cluster }: { cluster: Polled<Cluster> }) {

@@ -6,6 +6,7 @@ pub mod check;
 pub mod client;
 pub mod groups;
 pub mod host;
+pub mod images;
 pub mod model;
 pub mod names;
 pub mod request;

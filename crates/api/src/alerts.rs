@@ -27,6 +27,8 @@ pub(crate) struct Facts {
     pub(crate) status: ClusterStatus,
     pub(crate) view: GroupView,
     pub(crate) rows: Rows,
+    /// See [`crate::images`].
+    pub(crate) image_alerts: Vec<Alert>,
     /// Absent while csv-web is off.
     pub(crate) certificate_ends_unix_ms: Option<u64>,
     pub(crate) redirected_after_s: u64,
@@ -69,7 +71,8 @@ impl Facts {
                 "Check its network, and start the nodes that are down.",
             )];
         }
-        let mut alerts = [self.of_nodes(), self.of_groups(), self.restarts()].concat();
+        let mut alerts =
+            [self.of_nodes(), self.of_groups(), self.restarts(), self.image_alerts.clone()].concat();
         alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());
         for volume in self.db.volumes.values().filter(|volume| volume.want_online) {
             match self.down(volume).or_else(|| self.unreached(volume)) {
@@ -312,6 +315,7 @@ mod tests {
             status: bed.status(),
             view: bed.view(),
             rows,
+            image_alerts: Vec::new(),
             certificate_ends_unix_ms: None,
             redirected_after_s: 300,
         }

@@ -15,6 +15,7 @@ mod call;
 mod certificate;
 mod formatting;
 mod handlers;
+mod images;
 mod metrics;
 mod monitor;
 mod notify;

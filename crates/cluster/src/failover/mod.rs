@@ -74,6 +74,9 @@ pub struct NodeReport {
     pub memory_used_mib: u64,
     /// How busy its processors are, in thousandths of all of them.
     pub cpu_permille: u32,
+    /// Its groups that cannot start because they wait for a volume. Early releases do not report them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub waiting_groups: BTreeSet<String>,
 }
 
 impl NodeReport {

@@ -200,6 +200,7 @@ impl Engine {
             memory_mib: self.config.memory_mib.unwrap_or_else(|| seen.for_machines_mib()),
             memory_used_mib: seen.used_mib,
             cpu_permille: seen.cpu_permille,
+            waiting_groups: self.groups.waiting.lock().clone(),
         };
         let mut own = self.own_report.lock();
         let is_news = own.number == 0 || !own.report.differs_in_details_only(&report);
