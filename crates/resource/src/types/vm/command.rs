@@ -7,12 +7,14 @@
 //! everybody may read: its user owns nothing, and images, sockets and taps are given to it open ([`Line::given`]). What QEMU takes by name
 //! only lies in the machine's directory, which is given as well, since that user may not go through the directories above it.
 
+use super::addresses::{Addresses, Kind, SATA_PORTS};
 use super::config::{Config, Serial};
 use super::disk::{Bus, Disk, Format, Layer};
 use super::nic::Link;
 use super::preflight::Opened;
 use super::stable;
 use crate::api::{Failure, NodeInfo};
+use crate::types::settings::Properties;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -32,14 +34,12 @@ const SOCKET_PATH_MAX: usize = 107;
 /// takes a shorter way when it collects what was written during a migration, on which it forgets to have the emulation tell
 /// of later writes; the guest arrives with old pages among its memory, and dies of that sooner or later. With KVM all is well.
 const ODD_KIB: u64 = 64;
-/// Disks on one AHCI controller.
-const SATA_PORTS: usize = 6;
 
 /// Name of the socket of the guest's screen in its directory.
 const SCREEN_SOCKET: &str = "vnc";
 
 /// What must be the same wherever the machine goes on: at the other end of a migration, or out of a saved state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hardware {
     /// Chipset with its version, such as `pc-q35-7.2`.
     pub(crate) machine: String,
@@ -50,6 +50,12 @@ pub(crate) struct Hardware {
     /// The disks that are block devices of the kernel, see [`super::attach`].
     #[serde(default)]
     pub(crate) attached: std::collections::BTreeSet<usize>,
+    /// The properties that the guest was started with, see [`super::pending`]. Absent in the records of earlier releases.
+    #[serde(default)]
+    pub(crate) properties: Option<Properties>,
+    /// Changes with every cold start, and with nothing else.
+    #[serde(default)]
+    pub(crate) boot_id: Option<String>,
 }
 
 /// Files of a running machine, in the run directory.
@@ -157,6 +163,7 @@ struct Args<'a> {
     config: &'a Config,
     node: &'a NodeInfo,
     name: &'a str,
+    addresses: Addresses,
     line: Line,
 }
 
@@ -170,7 +177,8 @@ pub(crate) fn arguments(
     start: Start,
     mut opened: Opened,
 ) -> Result<Line, Failure> {
-    let mut args = Args { config, node, name, line: Line::default() };
+    let addresses = Addresses::assign(config, &config.addresses);
+    let mut args = Args { config, node, name, addresses, line: Line::default() };
     let dir = rustix::fs::open(&place.dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     args.line.give(dir.map_err(|errno| Failure::new(format!("{}: {errno}", place.dir.display())))?);
     args.machine(hardware, &mut opened);
@@ -191,6 +199,12 @@ pub(crate) fn arguments(
 impl Args<'_> {
     fn add<const N: usize>(&mut self, words: [&str; N]) {
         self.line.words.extend(words.map(str::to_owned));
+    }
+
+    /// The option that places a PCI device. Without recorded addresses QEMU chooses the slots, as with earlier releases.
+    fn slot(&self, device: &str) -> String {
+        let slot = self.addresses.get(Kind::Pci, device).filter(|_| !self.config.addresses.is_empty());
+        slot.map_or_else(String::new, |slot| format!(",addr={slot:#x}"))
     }
 
     /// Gives QEMU an open file; its name there.
@@ -250,7 +264,7 @@ impl Args<'_> {
         // A panic is told by pvpanic, and the guest is left as it is, to be looked at until it is ended.
         self.add(["-action", "panic=pause", "-device", "pvpanic"]);
         self.add(["-object", "rng-random,id=rng0,filename=/dev/urandom"]);
-        self.add(["-device", "virtio-rng-pci,rng=rng0"]);
+        self.add(["-device", &format!("virtio-rng-pci,rng=rng0{}", self.slot("rng"))]);
     }
 
     /// A socket that QEMU can answer on, and not put another one in the place of.
@@ -266,11 +280,11 @@ impl Args<'_> {
     fn disks(&mut self, opened: Vec<Vec<Layer>>) {
         let disks = &self.config.disks;
         if disks.iter().any(|disk| disk.bus == Bus::Scsi) {
-            self.add(["-device", "virtio-scsi-pci,id=scsi"]);
+            self.add(["-device", &format!("virtio-scsi-pci,id=scsi{}", self.slot("scsi"))]);
         }
-        let (mut scsi, mut sata) = (0, 0);
+        let mut controllers = std::collections::BTreeSet::new();
         for (index, (disk, layers)) in disks.iter().zip(opened).enumerate() {
-            let node = format!("disk{index}");
+            let (node, name) = (format!("disk{index}"), &self.config.disk_names[index]);
             let blockdev = self.blockdev(disk, layers, &node);
             self.add(["-blockdev", &blockdev.to_string()]);
             // A request that fails stops the guest, which goes on with the same request once its storage is back.
@@ -280,18 +294,19 @@ impl Args<'_> {
                 // A thread of its own, so that neither another disk nor the monitor holds it up.
                 Bus::Virtio => {
                     self.add(["-object", &format!("iothread,id={node}-thread")]);
-                    format!("virtio-blk-pci,iothread={node}-thread,{common}")
+                    format!("virtio-blk-pci,iothread={node}-thread,{common}{}", self.slot(name))
                 }
                 Bus::Scsi => {
-                    scsi += 1;
+                    let scsi = self.addresses.get(Kind::Scsi, name).unwrap_or_default();
                     format!("scsi-hd,bus=scsi.0,scsi-id={scsi},{common}")
                 }
                 Bus::Sata => {
+                    let sata = self.addresses.get(Kind::Sata, name).unwrap_or_default();
                     let (controller, port) = (sata / SATA_PORTS, sata % SATA_PORTS);
-                    if port == 0 {
-                        self.add(["-device", &format!("ich9-ahci,id=ahci{controller}")]);
+                    if controllers.insert(controller) {
+                        let slot = self.slot(&format!("ahci{controller}"));
+                        self.add(["-device", &format!("ich9-ahci,id=ahci{controller}{slot}")]);
                     }
-                    sata += 1;
                     // ATA has no read-only disks.
                     let kind = if disk.readonly { "ide-cd" } else { "ide-hd" };
                     format!("{kind},bus=ahci{controller}.{port},{common}")
@@ -339,12 +354,14 @@ impl Args<'_> {
                 Some(tap) => format!("tap,id=nic{index},fd={}", self.line.give(tap)),
                 None => format!("user,id=nic{index}"),
             };
-            let mac = nic.mac(&self.node.cluster_id, self.name, index);
+            let name = &self.config.nic_names[index];
+            let number = self.addresses.get(Kind::Mac, name).unwrap_or(index);
+            let (mac, slot) = (nic.mac(&self.node.cluster_id, self.name, number), self.slot(name));
             self.add(["-netdev", &netdev]);
             // No boot from the network, whose program would have to be of one size on all nodes.
             self.add([
                 "-device",
-                &format!("virtio-net-pci,id=nic{index}-device,netdev=nic{index},mac={mac},romfile="),
+                &format!("virtio-net-pci,id=nic{index}-device,netdev=nic{index},mac={mac},romfile={slot}"),
             ]);
         }
     }
@@ -370,13 +387,18 @@ impl Args<'_> {
                     Some(_) => format!("unix:{}/{SCREEN_SOCKET}", given(&place.screen())),
                     None => vnc.clone(),
                 };
-                self.add(["-vnc", &format!("{vnc}{password}"), "-device", "VGA"]);
+                self.add([
+                    "-vnc",
+                    &format!("{vnc}{password}"),
+                    "-device",
+                    &format!("VGA{}", self.slot("vga")),
+                ]);
             }
             None => self.add(["-display", "none"]),
         }
         if self.config.guest_agent {
             self.socket("agent0", &place.agent())?;
-            self.add(["-device", "virtio-serial-pci"]);
+            self.add(["-device", &format!("virtio-serial-pci{}", self.slot("agent"))]);
             self.add(["-device", "virtserialport,chardev=agent0,name=org.qemu.guest_agent.0"]);
         }
         Ok(())
@@ -401,10 +423,10 @@ pub(crate) fn hardware(config: &Config) -> Hardware {
     };
     let (accelerator, cpu) = if kvm { ("kvm", "Westmere") } else { ("tcg", "max") };
     Hardware {
-        attached: [].into(),
         machine: config.machine.clone(),
         accelerator: accelerator.to_owned(),
         cpu: config.cpu.clone().unwrap_or_else(|| cpu.to_owned()),
+        ..Hardware::default()
     }
 }
 
@@ -438,7 +460,7 @@ mod tests {
             machine: "pc-q35-7.2".into(),
             accelerator: accelerator.into(),
             cpu: "max".into(),
-            attached: [].into(),
+            ..Hardware::default()
         };
         arguments(&config, bed.node(), "vm", &place, &hardware, start, opened).unwrap()
     }
@@ -474,6 +496,46 @@ mod tests {
         let mut there = line(&bed, &pairs, "tcg", Start::Incoming).words;
         there.retain(|word| word != "-incoming" && word != "defer");
         assert_eq!(line(&bed, &pairs, "tcg", Start::Cold).words, there);
+    }
+
+    #[test]
+    fn recorded_addresses_are_given_to_qemu() {
+        let bed = Bed::new();
+        let card = |pairs: &[(&str, &str)]| {
+            let words = line(&bed, pairs, "tcg", Start::Cold).words;
+            let card = words.into_iter().rfind(|word| word.starts_with("virtio-net-pci")).unwrap();
+            card.split_once(",mac=").unwrap().1.to_owned()
+        };
+        let before = card(&[("disk", "/a"), ("nic", "user"), ("nic1", "user")]);
+        let after = card(&[("disk", "/a"), ("nic1", "user"), ("addresses", "pci.nic1=26,mac.nic1=1")]);
+        assert_eq!(after, before + ",addr=0x1a");
+    }
+
+    #[test]
+    fn the_running_configuration_is_recovered_from_the_command_line() {
+        use super::super::{pending::differences, recover};
+        let bed = Bed::new();
+        let started = [
+            ("disk", "/a,,b"),
+            ("disk1", "/cd,bus=sata,readonly=on"),
+            ("disk2", "/c.qcow2,bus=scsi"),
+            ("nic", "tap,bridge=br0"),
+            ("nic1", "user"),
+            ("memory_mib", "32"),
+        ];
+        let words = line(&bed, &started, "tcg", Start::Cold).words;
+        let recovered = |configured: &[(&str, &str)]| {
+            recover::properties(
+                &recover::CommandLine(words.clone()),
+                &Config::read(&properties(configured)).unwrap(),
+                |nic, index| nic.mac(&bed.node().cluster_id, "vm", index),
+                |_| Some("br0".to_owned()),
+            )
+        };
+        assert_eq!(differences(&recovered(&started), &properties(&started)), []);
+        let found = recovered(&[("disk", "/new"), ("cpus", "4"), ("guest_agent", "true"), ("vnc", ":1")]);
+        let pairs: Vec<_> = found.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        assert_eq!(line(&bed, &pairs, "tcg", Start::Cold).words, words);
     }
 
     #[test]

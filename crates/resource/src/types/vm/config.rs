@@ -1,7 +1,10 @@
 //! Properties of a virtual machine, read.
 
+use super::addresses::{ADDRESSES, Addresses};
 use super::disk::Disk;
+use super::edit::{self, PREVIOUS_NVRAM, PREVIOUS_SAVED_STATE};
 use super::nic::Nic;
+use super::stable;
 use crate::types::settings::{Properties, flag, number, path, text};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -49,7 +52,16 @@ pub(crate) enum OfflineAction {
 /// A virtual machine as its properties have it.
 #[derive(Debug, Clone)]
 pub(crate) struct Config {
+    /// What all other fields were read from.
+    pub(crate) properties: Properties,
     pub(crate) disks: Vec<Disk>,
+    /// The property of each disk, and of each network card.
+    pub(crate) disk_names: Vec<String>,
+    pub(crate) nic_names: Vec<String>,
+    /// The recorded addresses only; see [`Addresses::assign`].
+    pub(crate) addresses: Addresses,
+    pub(crate) previous_nvram: Vec<PathBuf>,
+    pub(crate) previous_states: Vec<PathBuf>,
     pub(crate) allow_block_devices: bool,
     pub(crate) memory_mib: u64,
     pub(crate) cpus: u64,
@@ -88,16 +100,26 @@ impl Config {
     /// # Errors
     /// What is wrong, in words that name the property.
     pub(crate) fn read(properties: &Properties) -> Result<Config, String> {
-        let mut disks = Vec::new();
+        let (mut disks, mut disk_names) = (Vec::new(), Vec::new());
         for (name, value) in numbered(properties, "disk")? {
             disks.push(Disk::parse(name, value)?);
+            disk_names.push(name.to_owned());
         }
-        let mut nics = Vec::new();
+        let (mut nics, mut nic_names) = (Vec::new(), Vec::new());
         for (name, value) in numbered(properties, "nic")? {
-            nics.extend(Nic::parse(name, value)?);
+            if let Some(nic) = Nic::parse(name, value)? {
+                nics.push(nic);
+                nic_names.push(name.to_owned());
+            }
         }
         let config = Config {
+            properties: properties.clone(),
             disks,
+            disk_names,
+            nic_names,
+            addresses: Addresses::parse(text(properties, ADDRESSES).unwrap_or_default())?,
+            previous_nvram: edit::paths(properties, PREVIOUS_NVRAM)?,
+            previous_states: edit::paths(properties, PREVIOUS_SAVED_STATE)?,
             allow_block_devices: flag(properties, "allow_block_devices", false),
             nics,
             memory_mib: number(properties, "memory_mib", 1024),
@@ -147,6 +169,25 @@ impl Config {
     /// The path under which the guest's screen is found, if it is a socket.
     pub(crate) fn screen_socket(&self) -> Option<&Path> {
         self.vnc.as_ref()?.strip_prefix("unix:").map(Path::new)
+    }
+
+    /// Where the UEFI variables are stored.
+    pub(crate) fn nvram_path(&self) -> Option<PathBuf> {
+        self.nvram.clone().or_else(|| self.next_to_first_disk(".nvram"))
+    }
+
+    /// Where the state of the VM `name` is saved.
+    pub(crate) fn state_path(&self, name: &str) -> Option<PathBuf> {
+        match &self.save_dir {
+            Some(dir) => Some(dir.join(format!("{}.vmstate", stable::directory(name)))),
+            None => self.next_to_first_disk(".vmstate"),
+        }
+    }
+
+    fn next_to_first_disk(&self, suffix: &str) -> Option<PathBuf> {
+        let mut path = self.disks.first()?.path.clone().into_os_string();
+        path.push(suffix);
+        Some(path.into())
     }
 
     fn fits_together(&self) -> Result<(), String> {

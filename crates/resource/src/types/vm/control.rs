@@ -145,7 +145,10 @@ impl Machine {
     }
 
     fn tell_status(&self) -> Result<Value, Failure> {
-        let saved = self.state_path().is_some_and(|path| path.exists());
+        let saved = match self.running {
+            Some(_) => self.state_path().is_some_and(|path| path.exists()),
+            None => self.find_state().is_some(),
+        };
         let Some(running) = &self.running else {
             return Ok(json!({ "status": "off", "saved_state": saved }));
         };
@@ -157,6 +160,7 @@ impl Machine {
             "phase": running.phase,
             "pid": running.process.pid(),
             "hardware": running.hardware,
+            "properties": super::pending::public(&self.config.properties),
             "why": running.watch.is_io_stopped().then(|| running.watch.io_stopped()),
             "last_failure": self.last_failure,
             "saved_state": saved,

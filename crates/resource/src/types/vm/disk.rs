@@ -45,6 +45,8 @@ pub(crate) enum Bus {
 pub(crate) struct Disk {
     pub(crate) path: PathBuf,
     pub(crate) format: Format,
+    /// The property names the format.
+    pub(crate) format_given: bool,
     pub(crate) bus: Bus,
     pub(crate) readonly: bool,
     /// QEMU gets a block device for it where that can be done.
@@ -80,9 +82,16 @@ impl Disk {
         }
         let qcow2 = Path::new(&path).extension().is_some_and(|extension| extension == "qcow2");
         let format = if qcow2 { Format::Qcow2 } else { Format::Raw };
-        let mut disk =
-            Disk { path: PathBuf::from(path), format, bus: Bus::Virtio, readonly: false, attach: true };
+        let mut disk = Disk {
+            path: PathBuf::from(path),
+            format,
+            format_given: false,
+            bus: Bus::Virtio,
+            readonly: false,
+            attach: true,
+        };
         for part in parts {
+            disk.format_given |= part.starts_with("format=");
             match part.as_str() {
                 "format=raw" => disk.format = Format::Raw,
                 "format=qcow2" => disk.format = Format::Qcow2,
@@ -275,6 +284,7 @@ mod tests {
             Disk {
                 path: "/a/b.img".into(),
                 format: Format::Raw,
+                format_given: false,
                 bus: Bus::Scsi,
                 readonly: true,
                 attach: true
@@ -291,8 +301,14 @@ mod tests {
     fn an_image_of_another_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
-        let disk =
-            |format| Disk { path: path.clone(), format, bus: Bus::Virtio, readonly: false, attach: true };
+        let disk = |format| Disk {
+            path: path.clone(),
+            format,
+            format_given: false,
+            bus: Bus::Virtio,
+            readonly: false,
+            attach: true,
+        };
         assert!(matches!(disk(Format::Raw).open(false), Err(Failure::NotHere(_))));
         std::fs::write(&path, b"").unwrap();
         assert!(matches!(disk(Format::Raw).open(false), Err(Failure::Config(_))));
@@ -311,6 +327,7 @@ mod tests {
         let disk = Disk {
             path: top.clone(),
             format: Format::Qcow2,
+            format_given: false,
             bus: Bus::Virtio,
             readonly: false,
             attach: true,
@@ -348,8 +365,14 @@ mod tests {
         let device = crate::types::testbed::sh("losetup", &["--find", "--show", file.to_str().unwrap()]);
         let device = device.trim();
         let probe = |readonly, allowed| {
-            let disk =
-                Disk { path: device.into(), format: Format::Raw, bus: Bus::Virtio, readonly, attach: true };
+            let disk = Disk {
+                path: device.into(),
+                format: Format::Raw,
+                format_given: false,
+                bus: Bus::Virtio,
+                readonly,
+                attach: true,
+            };
             disk.open(allowed).map(|layers| layers[0].is_block_device)
         };
         let results = [probe(false, false), probe(true, false), probe(false, true)];

@@ -1,7 +1,7 @@
 //! UEFI firmware: its code, which all machines share, and its variables, which belong to one machine.
 
 use super::config::{Config, Firmware};
-use crate::api::Failure;
+use crate::api::{EventLevel, Failure};
 use rustix::fs::{Mode, OFlags};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -35,12 +35,7 @@ pub(crate) fn find(config: &Config) -> Result<Option<Files>, Failure> {
             })?
         }
     };
-    let beside = config.disks.first().map(|disk| {
-        let mut path = disk.path.clone().into_os_string();
-        path.push(".nvram");
-        PathBuf::from(path)
-    });
-    let variables = config.nvram.clone().or(beside).ok_or_else(|| {
+    let variables = config.nvram_path().ok_or_else(|| {
         Failure::Config("firmware needs nvram, since there is no disk to keep the variables beside".into())
     })?;
     Ok(Some(Files { code, variables }))
@@ -53,12 +48,14 @@ pub(crate) struct Opened {
     pub(crate) code: OwnedFd,
     /// Past the page cache, since the machine may go on at another node.
     pub(crate) variables: OwnedFd,
+    /// An event, if the variables had to be created.
+    pub(crate) created: Option<(EventLevel, String)>,
 }
 
 impl Files {
-    /// Opens them. Makes the variables at the first start.
-    pub(crate) fn open(self) -> Result<Opened, Failure> {
-        self.prepare()?;
+    /// Opens them. Creates missing variables, from the first of the `previous` files that exists.
+    pub(crate) fn open(self, previous: &[PathBuf]) -> Result<Opened, Failure> {
+        let created = self.prepare(previous)?;
         let open = |path: &Path, flags| {
             rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::empty()).map_err(|errno| {
                 Failure::NotHere(format!("the firmware's file {} cannot be opened: {errno}", path.display()))
@@ -66,19 +63,35 @@ impl Files {
         };
         let code = open(&self.code, OFlags::RDONLY)?;
         let variables = open(&self.variables, OFlags::RDWR | OFlags::DIRECT)?;
-        Ok(Opened { files: self, code, variables })
+        Ok(Opened { files: self, code, variables, created })
     }
 
-    /// Makes the variables from the template that comes with the code, unless they are there.
-    fn prepare(&self) -> Result<(), Failure> {
+    /// Creates missing variables, and returns the event that reports it.
+    fn prepare(&self, previous: &[PathBuf]) -> Result<Option<(EventLevel, String)>, Failure> {
         if !self.code.is_file() {
             return Err(Failure::NotHere(format!(
                 "the firmware {} is not on this node",
                 self.code.display()
             )));
         }
-        if self.variables.exists() {
-            return Ok(());
+        if exists(&self.variables)? {
+            return Ok(None);
+        }
+        let shown = self.variables.display();
+        let create = |from: &Path| {
+            copy(from, &self.variables).map_err(|error| {
+                Failure::new(format!(
+                    "the UEFI variables {shown} cannot be created from {}: {error}",
+                    from.display()
+                ))
+            })
+        };
+        for path in previous {
+            if exists(path)? {
+                create(path)?;
+                let text = format!("the UEFI variables were copied from {} to {shown}", path.display());
+                return Ok(Some((EventLevel::Info, text)));
+            }
         }
         let name = self.code.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let template = self.code.with_file_name(name.replace("CODE", "VARS"));
@@ -89,13 +102,20 @@ impl Files {
                 self.code.display()
             )));
         }
-        copy(&template, &self.variables).map_err(|error| {
-            Failure::new(format!(
-                "the firmware's variables {} cannot be made: {error}",
-                self.variables.display()
-            ))
-        })
+        create(&template)?;
+        let text = format!(
+            "the UEFI variables {shown} did not exist and were created with default values; unless this is the guest's first \
+             start, its boot entries and keys are missing: stop it, and restore that file or set nvram to its path"
+        );
+        Ok(Some((EventLevel::Warning, text)))
     }
+}
+
+/// An I/O error must not count as a missing file, which would be replaced.
+fn exists(path: &Path) -> Result<bool, Failure> {
+    path.try_exists().map_err(|error| {
+        Failure::new(format!("the UEFI variables {} cannot be read: {error}", path.display()))
+    })
 }
 
 /// Whole or not at all.
@@ -104,7 +124,8 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     part.push(".part");
     std::fs::copy(from, &part)?;
     std::fs::File::open(&part)?.sync_all()?;
-    std::fs::rename(&part, to)
+    std::fs::rename(&part, to)?;
+    to.parent().map_or(Ok(()), |dir| std::fs::File::open(dir)?.sync_all())
 }
 
 #[cfg(test)]
@@ -116,13 +137,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let code = dir.path().join("X_CODE.fd");
         let files = Files { code: code.clone(), variables: dir.path().join("vm.nvram") };
-        assert!(matches!(files.prepare(), Err(Failure::NotHere(_))));
+        assert!(matches!(files.prepare(&[]), Err(Failure::NotHere(_))));
         std::fs::write(&code, b"code").unwrap();
-        assert!(matches!(files.prepare(), Err(Failure::Config(_))));
+        assert!(matches!(files.prepare(&[]), Err(Failure::Config(_))));
         std::fs::write(dir.path().join("X_VARS.fd"), b"empty").unwrap();
-        files.prepare().unwrap();
+        assert!(matches!(files.prepare(&[]), Ok(Some((EventLevel::Warning, _)))));
         std::fs::write(&files.variables, b"of the guest").unwrap();
-        files.prepare().unwrap();
+        assert_eq!(files.prepare(&[]), Ok(None));
         assert_eq!(std::fs::read(&files.variables).unwrap(), b"of the guest");
+
+        let moved = Files { code, variables: dir.path().join("other.nvram") };
+        let previous = [dir.path().join("never-started.nvram"), files.variables];
+        assert!(matches!(moved.prepare(&previous), Ok(Some((EventLevel::Info, _)))));
+        assert_eq!(std::fs::read(&moved.variables).unwrap(), b"of the guest");
     }
 }

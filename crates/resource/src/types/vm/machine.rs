@@ -7,8 +7,10 @@ use super::config::{Config, OfflineAction};
 use super::disk::Layer;
 use super::monitor::Monitor;
 use super::nic::{self, Link};
+use super::pending;
 use super::preflight;
 use super::process::{Process, User, leftovers, log_tail};
+use super::recover::{self, CommandLine};
 use super::running::{Halted, Phase, Running, tidy};
 use super::stable;
 use super::watch::Watch;
@@ -17,6 +19,7 @@ use crate::types::keep;
 use crate::types::lost_writes;
 use crate::types::mounts::Volumes;
 use crate::types::run::Bounded;
+use crate::types::settings::Properties;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -61,7 +64,12 @@ pub(crate) struct Saved {
 pub(crate) struct Machine {
     pub(crate) context: Context,
     pub(crate) name: String,
+    /// The configuration in effect: that of the guest while there is one, else `configured`.
     pub(crate) config: Config,
+    /// The configuration for the next cold start.
+    pub(crate) configured: Config,
+    /// The disks that the last QEMU had attached, by position.
+    pub(crate) attached: std::collections::BTreeSet<usize>,
     pub(crate) place: Place,
     pub(crate) running: Option<Running>,
     /// How the next offline ends the guest, if it was told.
@@ -77,7 +85,7 @@ pub(crate) struct Machine {
     /// Since when nothing serves the volume of its images.
     dead_since: Option<Instant>,
     heartbeat: Heartbeat,
-    hanging: Bounded,
+    pub(crate) hanging: Bounded,
 }
 
 impl Machine {
@@ -86,7 +94,9 @@ impl Machine {
             place: Place::of(context.node(), &spec.name)?,
             context,
             name: spec.name,
+            configured: config.clone(),
             config,
+            attached: [].into(),
             running: None,
             next_offline: None,
             off: false,
@@ -149,15 +159,61 @@ impl Machine {
 
     /// Starts a QEMU whose guest does not run yet. On failure nothing of it is left.
     pub(crate) fn launch(&mut self, hardware: Option<Hardware>, start: Start) -> Result<(), Failure> {
-        self.launch_or_litter(hardware, start).inspect_err(|_| self.tidy())
+        self.launch_or_litter(hardware, start).inspect_err(|_| {
+            self.tidy();
+            self.config = self.configured.clone();
+        })
+    }
+
+    /// The configuration with which a guest of that hardware continues.
+    pub(crate) fn config_of(&self, hardware: &Hardware) -> Result<Config, Failure> {
+        let Some(started) = &hardware.properties else { return Ok(self.configured.clone()) };
+        Config::read(&pending::effective(started, &self.configured.properties)).map_err(|wrong| {
+            Failure::NotHere(format!(
+                "this node cannot use the configuration that the guest was started with: {wrong}"
+            ))
+        })
+    }
+
+    /// Switches to the guest's configuration, and completes the record of it.
+    fn configure(&mut self, hardware: &mut Hardware) -> Result<(), Failure> {
+        self.config = self.config_of(hardware)?;
+        hardware.properties = Some(pending::fixed(&self.config.properties));
+        if hardware.boot_id.is_none() {
+            hardware.boot_id = Some(super::migrate::new_key()?);
+        }
+        Ok(())
+    }
+
+    /// Reads the running configuration back from a QEMU that an earlier release has started.
+    fn recover(&self, process: &Process) -> Result<Properties, Failure> {
+        let line = CommandLine::of(process.pid()).map_err(|error| {
+            Failure::new(format!(
+                "the command line of QEMU (process {}) cannot be read: {error}",
+                process.pid()
+            ))
+        })?;
+        let node = self.context.node();
+        let bridge = |index| {
+            let tap = nic::tap_name(&node.cluster_id, &self.name, &node.run_dir.to_string_lossy(), index);
+            let master = std::fs::read_link(format!("/sys/class/net/{tap}/master")).ok()?;
+            Some(master.file_name()?.to_string_lossy().into_owned())
+        };
+        let mac = |card: &nic::Nic, index| card.mac(&node.cluster_id, &self.name, index);
+        let found = recover::properties(&line, &self.configured, mac, bridge);
+        // A failed adoption would kill the guest.
+        Ok(if Config::read(&found).is_ok() { found } else { self.configured.properties.clone() })
     }
 
     fn launch_or_litter(&mut self, hardware: Option<Hardware>, start: Start) -> Result<(), Failure> {
-        let mut hardware = hardware.unwrap_or_else(|| command::hardware(&self.config));
+        let mut hardware = hardware.unwrap_or_else(|| command::hardware(&self.configured));
+        self.configure(&mut hardware)?;
+        self.attached.clear();
         let user = self.user(&hardware);
         self.make_place(user)
             .map_err(|error| Failure::new(format!("{} cannot be made: {error}", self.place.dir.display())))?;
-        let mut opened = preflight::check(&self.config, &hardware, user, &self.context, &mut self.hanging)?;
+        let mut opened =
+            preflight::check(&self.config, &hardware, start, user, &self.context, &mut self.hanging)?;
         opened.disks = self.attach_disks(std::mem::take(&mut opened.disks), &mut hardware, start)?;
         opened.taps = self.taps().map(|(tap, _)| nic::open_tap(&tap)).collect::<Result<_, _>>()?;
         let volumes = Volumes::below(opened.disks.iter().flatten().map(|layer| &layer.path))?;
@@ -224,6 +280,7 @@ impl Machine {
         let (attached, opened) =
             self.hanging.long(&self.context, "attaching the machine's disks", work)??;
         attached.warnings.iter().for_each(|text| self.context.event(EventLevel::Warning, text));
+        self.attached.clone_from(&attached.disks);
         hardware.attached = attached.disks;
         Ok(opened)
     }
@@ -325,6 +382,7 @@ impl Machine {
         (self.off, self.next_offline, self.kept_stopped) = (false, None, false);
         self.sent_paused = false;
         self.tidy();
+        self.config = self.configured.clone();
         self.context.forget();
     }
 
@@ -556,7 +614,7 @@ impl Resource for Machine {
         }
         let gone = || Failure::new("there is no virtual machine of an earlier host");
         let saved = self.context.saved().ok_or_else(gone)?;
-        let saved: Saved = serde_json::from_value(saved).map_err(|error| {
+        let mut saved: Saved = serde_json::from_value(saved).map_err(|error| {
             Failure::new(format!("what an earlier host kept of the virtual machine makes no sense: {error}"))
         })?;
         if saved.phase == Phase::Off {
@@ -567,6 +625,10 @@ impl Resource for Machine {
         let process = Arc::new(
             process.ok_or_else(|| Failure::new("QEMU has ended while no resource host looked after it"))?,
         );
+        if saved.hardware.properties.is_none() {
+            saved.hardware.properties = Some(self.recover(&process)?);
+        }
+        self.configure(&mut saved.hardware)?;
         let connected = self.connect(&process, ADOPT_LIMIT);
         let (monitor, watch) =
             connected.map_err(|error| Failure::new(format!("QEMU (process {}): {error}", process.pid())))?;
@@ -596,6 +658,7 @@ impl Resource for Machine {
             return Ok(());
         }
         self.off = false;
+        self.config = self.configured.clone();
         self.end_leftovers()?;
         if self.resume_saved()? {
             return Ok(());

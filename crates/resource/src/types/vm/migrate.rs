@@ -1,16 +1,18 @@
 //! Live migration: verbs of both ends. The sequence stands in [`super`].
 
 use super::command::{Hardware, Start, given};
+use super::disk::Disk;
 use super::machine::Machine;
 use super::running::Phase;
 use super::transfer::{self, Transfer};
 use crate::api::{EventLevel, Failure};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Name of the credentials in QEMU.
@@ -42,9 +44,37 @@ struct Incoming {
     /// TLS with a key that is made for this migration, in place of certificates.
     #[serde(default)]
     with_key: bool,
-    hardware: Hardware,
+    hardware: Source,
     #[serde(default)]
     channels: u64,
+}
+
+/// What is known of the guest at the source.
+#[derive(Debug, Deserialize)]
+struct Source {
+    #[serde(flatten)]
+    hardware: Hardware,
+    /// The reply of its QEMU to `query-fdsets`, if the source runs a release that records no properties.
+    #[serde(default)]
+    fdsets: Vec<Value>,
+}
+
+impl Source {
+    /// Verifies that the source has these disks open, in this order.
+    fn check_disks(&self, disks: &[Disk]) -> Result<(), Failure> {
+        let file =
+            |set: &Value| Some((set["fdset-id"].as_u64()?, PathBuf::from(set["fds"][0]["opaque"].as_str()?)));
+        let open: BTreeMap<u64, PathBuf> = self.fdsets.iter().filter_map(file).collect();
+        let mut files = open.values();
+        match disks.iter().find(|disk| !open.is_empty() && !files.any(|file| *file == disk.path)) {
+            None => Ok(()),
+            Some(disk) => Err(Failure::Config(format!(
+                "the guest was not started with the disk {}, and its node runs an earlier release, which cannot migrate a VM \
+                 with pending changes; undo the change or restart the VM first",
+                disk.path.display()
+            ))),
+        }
+    }
 }
 
 /// Arguments of `migrate`.
@@ -110,14 +140,16 @@ impl Machine {
             self.end()?;
         }
         self.forget();
-        self.launch(Some(wanted.hardware.clone()), Start::Incoming)?;
+        wanted.hardware.check_disks(&self.configured.disks)?;
+        self.launch(Some(wanted.hardware.hardware.clone()), Start::Incoming)?;
         let key = if wanted.tls && wanted.with_key { Some(new_key()?) } else { None };
         let listening = self.listen(&wanted, key.as_deref());
         match listening {
             Ok(port) => {
                 self.enter(Phase::Incoming);
                 let uri = format!("tcp:{}:{port}", in_uri(wanted.listen));
-                Ok(json!({ "uri": uri, "port": port, "key": key, "pid": self.running()?.process.pid() }))
+                let pid = self.running()?.process.pid();
+                Ok(json!({ "uri": uri, "port": port, "key": key, "pid": pid, "keeps_configuration": true }))
             }
             Err(failure) => {
                 self.end()?;
@@ -324,7 +356,7 @@ impl Machine {
 }
 
 /// Each migration has a key of its own, so that one which got out opens nothing later.
-fn new_key() -> Result<String, Failure> {
+pub(crate) fn new_key() -> Result<String, Failure> {
     let mut bytes = [0; KEY_BYTES];
     std::fs::File::open("/dev/urandom")
         .and_then(|mut file| std::io::Read::read_exact(&mut file, &mut bytes))
@@ -391,6 +423,19 @@ mod tests {
             let uri = format!("tcp:{}:49152", in_uri(addr.parse().unwrap()));
             assert_eq!(host_of(&uri), addr);
         }
+    }
+
+    #[test]
+    fn a_source_of_an_earlier_release_must_have_the_configured_disks() {
+        let set = |id: u64, path: &str| json!({ "fdset-id": id, "fds": [{ "fd": 30, "opaque": path }] });
+        let hardware = json!({
+            "machine": "q35", "accelerator": "tcg", "cpu": "max", "attached": [0], "fdsets": [set(7, "/b"), set(6, "/a")],
+        });
+        let source: Source = read("incoming", &hardware).unwrap();
+        let check =
+            |paths: [&str; 2]| source.check_disks(&paths.map(|path| Disk::parse("disk", path).unwrap()));
+        assert_eq!(check(["/a", "/b"]), Ok(()));
+        assert!(check(["/b", "/a"]).is_err() && check(["/a", "/new"]).is_err());
     }
 
     #[test]

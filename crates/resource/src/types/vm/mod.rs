@@ -3,6 +3,8 @@
 //! | module | is |
 //! | --- | --- |
 //! | `properties`, `config`, `disk`, `nic`, `firmware` | properties |
+//! | `pending`, `recover`, `edit`, `addresses` | the running configuration, and what an edit must not change |
+//! | `foreign`, `stamp` | images that must not be used: of other hypervisors, or modified since a save |
 //! | `command`, `preflight`, `process`, `monitor` | QEMU's command line, what is looked at before, its process, its monitor |
 //! | `watch`, `agent` | what is heard of it: events, its end, the guest's agent |
 //! | `machine`, `control` | entry points and verbs |
@@ -27,7 +29,8 @@
 //! * **A paused guest is online.** So is one stopped at a failed request (`werror=stop`): it is told when storage is
 //!   lost, the request is tried again at every thorough look at which its images answer, and it is told when the
 //!   guest goes on.
-//! * **Saved states** are used once; see `save`.
+//! * **Saved states** are used once, and only with unmodified images; see `save`.
+//! * **Edits wait for a cold start.** A guest is migrated, saved and resumed with the properties that it was started with.
 //!
 //! # Live migration
 //!
@@ -67,30 +70,39 @@
 //! `tls_hostname`.) `hardware` carries chipset version, accelerator and processor model, so that the target makes the
 //! same machine, whatever its own QEMU or its `auto` would choose.
 
+mod addresses;
 mod agent;
 mod attach;
 mod command;
 mod config;
 mod control;
 mod disk;
+mod edit;
 mod firmware;
+mod foreign;
 mod machine;
 mod migrate;
 mod monitor;
 mod nic;
+mod pending;
 mod preflight;
 mod process;
 mod properties;
 mod qcow2;
+mod recover;
 mod running;
 mod save;
 mod stable;
+mod stamp;
 mod transfer;
 mod watch;
 
 use crate::api::{Context, Failure, Resource, ResourceType, Spec, TypeInfo};
 use config::Config;
+pub use edit::preserved_by_edit;
 pub(crate) use migrate::in_uri;
+pub use pending::{Difference, differences};
+pub(crate) use qcow2::backing_file;
 use std::collections::BTreeMap;
 
 /// The type.

@@ -1,9 +1,10 @@
 //! What is looked at before QEMU is started, and QEMU's own complaints in words that say what to do.
 
-use super::command::Hardware;
+use super::command::{Hardware, Start};
 use super::config::{Config, Serial};
 use super::disk::{Layer, holders};
 use super::firmware;
+use super::foreign;
 use super::process::User;
 use crate::api::{Context, Failure};
 use crate::types::run::Bounded;
@@ -31,6 +32,7 @@ pub(crate) struct Opened {
 pub(crate) fn check(
     config: &Config,
     hardware: &Hardware,
+    start: Start,
     user: Option<User>,
     context: &Context,
     hanging: &mut Bounded,
@@ -45,10 +47,15 @@ pub(crate) fn check(
     }
     memory(config.memory_mib, available_mib(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default()))?;
     let (config, state_dir) = (config.clone(), context.node().state_dir.clone());
-    hanging.long(context, "opening the machine's files", move || Ok(open(&config, &state_dir, user)))?
+    let work = move || Ok(open(&config, start, &state_dir, user));
+    let opened = hanging.long(context, "opening the machine's files", work)??;
+    if let Some((level, text)) = opened.firmware.as_ref().and_then(|firmware| firmware.created.as_ref()) {
+        context.event(*level, text);
+    }
+    Ok(opened)
 }
 
-fn open(config: &Config, state_dir: &Path, user: Option<User>) -> Result<Opened, Failure> {
+fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> Result<Opened, Failure> {
     let copied = |from: &Option<PathBuf>| {
         let copied = from.as_ref().map(|from| {
             copy(from, state_dir, user).map_err(|error| {
@@ -61,6 +68,11 @@ fn open(config: &Config, state_dir: &Path, user: Option<User>) -> Result<Opened,
         copied.transpose()
     };
     let disks = config.disks.iter().map(|disk| disk.open(config.allow_block_devices));
+    let disks = disks.collect::<Result<_, _>>()?;
+    // A guest that already runs on such an image continues with it.
+    if start == Start::Cold {
+        config.disks.iter().try_for_each(foreign::refuse)?;
+    }
     let console = match &config.serial {
         Serial::File(path) => {
             let console = File::options().append(true).create(true).mode(0o600).open(path);
@@ -71,10 +83,11 @@ fn open(config: &Config, state_dir: &Path, user: Option<User>) -> Result<Opened,
         Serial::Socket | Serial::None => None,
     };
     Ok(Opened {
-        disks: disks.collect::<Result<_, _>>()?,
-        firmware: firmware::find(config)?.map(firmware::Files::open).transpose()?,
+        disks,
         kernel: copied(&config.kernel)?,
         initrd: copied(&config.initrd)?,
+        // Last, so that no later error drops the event about new variables.
+        firmware: firmware::find(config)?.map(|files| files.open(&config.previous_nvram)).transpose()?,
         console,
         taps: Vec::new(),
     })

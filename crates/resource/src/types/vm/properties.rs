@@ -10,6 +10,7 @@ pub(crate) fn info() -> TypeInfo {
     let mut properties = hardware();
     properties.extend(devices());
     properties.extend(behaviour());
+    properties.extend(records());
     TypeInfo {
         name: "VirtualMachine".into(),
         help: "A virtual machine (QEMU) that fails over and moves while it runs".into(),
@@ -129,6 +130,26 @@ fn devices() -> Vec<Property> {
              extra_args that name files or devices of the node",
         ),
         optional("extra_args", Form::Text, None, "more arguments for QEMU, as given; quotes keep blanks"),
+    ]
+}
+
+/// See [`super::edit`].
+fn records() -> Vec<Property> {
+    let record = |name, help| optional(name, Form::Text, None, help);
+    vec![
+        record(
+            super::addresses::ADDRESSES,
+            "set automatically when an edit would renumber devices: their PCI slots, SCSI IDs, SATA ports and default MAC \
+             addresses; remove it to number them in order again",
+        ),
+        record(
+            super::edit::PREVIOUS_NVRAM,
+            "set automatically: earlier paths of the UEFI variables, from which missing variables are copied",
+        ),
+        record(
+            super::edit::PREVIOUS_SAVED_STATE,
+            "set automatically: earlier paths of the saved state, which a start checks too",
+        ),
     ]
 }
 

@@ -4,6 +4,8 @@
 //! so [`super::disk`] decides what may be opened.
 
 use super::disk::Format;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 
 /// First bytes of an image.
 pub(crate) const MAGIC: [u8; 4] = *b"QFI\xfb";
@@ -70,6 +72,14 @@ pub(crate) fn base(header: &[u8]) -> Result<Option<Base>, String> {
     Err(format!(
         "is based on {name} and does not say of which format that is; write it down: qemu-img rebase -u -b {name} -F raw|qcow2 IMAGE"
     ))
+}
+
+/// The backing file of the file at `path`, if that is a qcow2 image with one.
+pub(crate) fn backing_file(path: &Path) -> Option<PathBuf> {
+    let mut header = Vec::new();
+    std::fs::File::open(path).ok()?.take(HEADER_BYTES).read_to_end(&mut header).ok()?;
+    let base = header.starts_with(&MAGIC).then(|| base(&header))?.ok()??;
+    Some(path.parent()?.join(base.name))
 }
 
 /// A header as qemu-img writes it, without the program.

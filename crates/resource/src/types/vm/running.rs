@@ -186,7 +186,7 @@ mod tests {
             machine: "q35".into(),
             accelerator: "tcg".into(),
             cpu: "max".into(),
-            attached: [].into(),
+            ..Hardware::default()
         };
         let (volumes, phase) = (Volumes::default(), Phase::Starting);
         Running { monitor, process, watch, hardware, volumes, phase, phase_since: Instant::now() }

@@ -2,11 +2,14 @@
 
 /// FNV-1a over the parts, each ended by a zero byte; spread, since the last bytes would change few bits. Not for secrets.
 pub(crate) fn hash(parts: &[&str]) -> u64 {
+    hash_bytes(parts.iter().flat_map(|part| part.bytes().chain([0])))
+}
+
+/// The same hash over plain bytes.
+pub(crate) fn hash_bytes(bytes: impl IntoIterator<Item = u8>) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
-    for part in parts {
-        for byte in part.bytes().chain([0]) {
-            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
+    for byte in bytes {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     }
     // The finisher of MurmurHash3.
     hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
