@@ -13,7 +13,8 @@
 //! without a state is none of the cluster's, and nothing is ended then.
 
 use super::definition::{self, Definition};
-use super::virsh::{self, Place, State, Virsh};
+use super::live::{self, Disks, Sources};
+use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
 use crate::api::{Context, EventLevel, Failure, Resource};
 use crate::processes::{self, Identity};
@@ -73,6 +74,9 @@ pub(super) struct Here {
     /// What libvirt's log says before is of an earlier life.
     pub(super) log_from: u64,
     pub(super) sent: Option<Sent>,
+    /// The live disks when the definition last followed them. Empty if unknown: then the live disks override the definition's.
+    #[serde(default)]
+    pub(super) disks: Sources,
 }
 
 /// See the module's text.
@@ -89,6 +93,10 @@ pub(super) struct Domain {
     given_back: Option<Instant>,
     /// What was told last, so that it is told once.
     told: String,
+    /// The revision of the live definition that was last followed.
+    followed: Option<Revision>,
+    /// Its disks. While they stay the same the volume is not accessed, since it may be paused.
+    followed_disks: Option<Disks>,
     hanging: Bounded,
 }
 
@@ -110,6 +118,8 @@ impl Domain {
             kills_next: false,
             given_back: None,
             told: String::new(),
+            followed: None,
+            followed_disks: None,
             hanging: Bounded::default(),
         }
     }
@@ -166,6 +176,7 @@ impl Domain {
 
     /// The domain is about to be here, or runs already.
     pub(super) fn expect(&mut self, of: &Definition, phase: Phase) -> Result<(), Failure> {
+        (self.followed, self.followed_disks) = (None, None);
         self.enter(Here {
             uuid: of.uuid.clone(),
             domain: of.name.clone(),
@@ -174,6 +185,7 @@ impl Domain {
             volumes: Volumes::below(&of.disks)?,
             log_from: self.virsh.log_end(&of.name),
             sent: None,
+            disks: Sources::new(),
         })
     }
 
@@ -213,6 +225,9 @@ impl Domain {
 
     fn start(&mut self) -> Result<(), Failure> {
         let definition = self.definition()?;
+        let (path, disks) = (self.settings.definition.clone(), definition.disks.clone());
+        let check = move || Ok(live::check_current(&path, &disks));
+        self.hanging.long(&self.context, "checking the domain's disks", check)?.map_err(Failure::Config)?;
         self.put_aside(&definition)?;
         self.expect(&definition, Phase::Starting)?;
         let path = self.settings.definition.to_string_lossy().into_owned();
@@ -221,6 +236,7 @@ impl Domain {
             self.end()?;
             return Err(explain(failure));
         }
+        self.follow_disks_or_warn();
         Ok(())
     }
 
@@ -235,7 +251,62 @@ impl Domain {
         let text = format!("{} runs here already, and is looked after from now on", definition.name);
         self.context.event(EventLevel::Info, &text);
         self.follow_changes();
+        self.follow_disks_or_warn();
         Ok(())
+    }
+
+    /// Durably stores the disks that the running guest uses in the definition; see [`live`].
+    pub(super) fn follow_disks(&mut self) -> Result<(), Failure> {
+        let here = self.here()?.clone();
+        let revision = self.virsh.revision(&here.domain);
+        let disks = Disks::read(&self.virsh.live_definition(&here.uuid)?).map_err(Failure::Failed)?;
+        if self.followed_disks.as_ref().is_some_and(|followed| followed.same_files(&disks)) {
+            self.followed = revision;
+            return Ok(());
+        }
+        let (path, known, sources) = (self.settings.definition.clone(), here.disks.clone(), disks.sources());
+        let live = disks.clone();
+        let store = move || live::store(&path, &known, &live);
+        let changes = self.hanging.call(WRITE_LIMIT, "updating the domain's definition", store)?;
+        if sources != here.disks {
+            // The first record keeps the volumes, so that a remount since the start is still noticed.
+            let volumes =
+                if here.disks.is_empty() { here.volumes.clone() } else { Volumes::below(sources.values())? };
+            self.enter(Here { disks: sources, volumes, ..here })?;
+        }
+        (self.followed, self.followed_disks) = (revision, Some(disks));
+        if !changes.is_empty() {
+            let text = format!("the definition now follows the running guest: {}", changes.join(", "));
+            self.context.event(EventLevel::Info, &text);
+            // A disk outside the volumes is stored too: no start is better than one from stale data.
+            if let Err(Failure::Config(wrong)) = self.definition() {
+                self.context.event(EventLevel::Error, &format!("the next start will be refused: {wrong}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn follow_disks_or_warn(&mut self) {
+        if self.phase() != Some(Phase::Running) || self.is_given_back() {
+            return;
+        }
+        // A guest that has just ended has no live definition.
+        if let Err(failure) = self.follow_disks()
+            && self.qemu_is_there()
+        {
+            let text = format!(
+                "the disks of the running guest cannot be recorded; do not take snapshots or copy its disks until this is \
+                 fixed: {failure}"
+            );
+            self.tell(EventLevel::Warning, text);
+        }
+    }
+
+    /// Follows the disks if libvirt has changed the live definition.
+    fn follow_new_revision(&mut self) {
+        if self.here.as_ref().is_some_and(|here| self.virsh.revision(&here.domain) != self.followed) {
+            self.follow_disks_or_warn();
+        }
     }
 
     /// Ends it at once; nothing of it is left.
@@ -332,6 +403,7 @@ impl Domain {
         }
         // What somebody has changed goes back with it.
         self.follow_changes();
+        self.follow_disks()?;
         let path = self.settings.definition.to_string_lossy().into_owned();
         self.virsh.ask(&["define", &path])?;
         self.given_back = Some(Instant::now());
@@ -357,6 +429,7 @@ impl Domain {
                 // Refused by a guest that is about to end.
                 let _ = self.virsh.ask(&["shutdown", &here.uuid]);
             }
+            self.follow_new_revision();
             if self.has_ended_within(&here, LOOK)? {
                 return Ok(());
             }
@@ -414,9 +487,13 @@ impl Domain {
         let uuid = self.here()?.uuid.clone();
         match self.virsh.state(&uuid) {
             Ok(Some(state)) if state.is_active() => {
-                self.judge(&uuid, &state)?;
-                self.follow_changes();
-                Ok(())
+                // Also for a guest that has failed, since it is about to be started again.
+                let judged = self.judge(&uuid, &state);
+                if judged.is_ok() {
+                    self.follow_changes();
+                }
+                self.follow_disks_or_warn();
+                judged
             }
             Ok(_) => self.ended(),
             Err(Failure::Cancelled) => Err(Failure::Cancelled),
@@ -539,8 +616,11 @@ impl Resource for Domain {
         // It can neither write what it has nor be waited for.
         if let Err(lost) = self.look() {
             self.context.event(EventLevel::Warning, &format!("the guest is ended at once: {lost}"));
-        } else if !self.kills_next {
-            self.shut_down()?;
+        } else {
+            self.follow_disks_or_warn();
+            if !self.kills_next {
+                self.shut_down()?;
+            }
         }
         self.end()
     }
@@ -551,7 +631,11 @@ impl Resource for Domain {
     }
 
     fn looks_alive(&mut self) -> Result<(), Failure> {
-        if self.look()? || self.qemu_is_there() {
+        if self.look()? {
+            return Ok(());
+        }
+        if self.qemu_is_there() {
+            self.follow_new_revision();
             return Ok(());
         }
         self.look_closely()

@@ -6,6 +6,7 @@
 //! | `definition` | the domain's XML: what the cluster has to know of it, and whether every node can run it |
 //! | `virsh` | asking libvirt, its log, and QEMU's process |
 //! | `domain` | the state, and the entry points |
+//! | `live` | keeps the definition on the disks that the guest writes |
 //! | `moves` | live migration |
 //! | `control` | verbs |
 //!
@@ -43,6 +44,7 @@
 mod control;
 mod definition;
 mod domain;
+mod live;
 mod moves;
 #[cfg(test)]
 mod tests;
@@ -151,8 +153,9 @@ impl ResourceType for LibvirtDomain {
             help: "A guest of libvirt that fails over and moves while it runs".into(),
             properties,
             verbs: control::VERBS.iter().map(|(verb, help)| ((*verb).into(), (*help).into())).collect(),
-            // Costs a look at a process. A thorough one asks libvirt, by processes of its own.
-            looks_alive: Duration::from_secs(2),
+            // Checks a process and a file's time, and bounds how long a new disk is missing from the definition. A thorough
+            // look asks libvirt, by processes of its own.
+            looks_alive: Duration::from_millis(500),
             is_alive: Duration::from_secs(30),
             shared: false,
         }

@@ -6,6 +6,7 @@
 
 use super::definition::bytes;
 use super::domain::{Domain, Here, Phase};
+use super::live::Sources;
 use super::virsh::{HERE, Virsh};
 use crate::api::{EventLevel, Failure, Resource};
 use crate::types::vm::in_uri;
@@ -60,6 +61,8 @@ impl Domain {
         let definition = self.definition()?;
         self.put_aside(&definition)?;
         self.expect(&definition, Phase::Incoming)?;
+        let disks = Sources::deserialize(&arguments["hardware"]["disks"]).unwrap_or_default();
+        self.enter(Here { disks, ..self.here()?.clone() })?;
         let (node, memory) = (self.context.node().node.clone(), memory_uri(&addr));
         let host = memory.trim_start_matches("tcp://");
         let libvirt = self.settings.uri.replace("NODE", &node).replace("ADDRESS", host);
@@ -77,6 +80,9 @@ impl Domain {
         let Some(state) = state.filter(|state| here.phase == Phase::Running && !state.is_between()) else {
             return Err(Failure::new("the guest does not run here, so it cannot be sent away"));
         };
+        // A failover during the move starts from the definition.
+        self.follow_disks()?;
+        let here = self.here()?.clone();
         let sent = Sent { to: to.clone(), was_paused: state.is_paused() };
         self.enter(Here { phase: Phase::Sending, sent: Some(sent), ..here })?;
         let began = Instant::now();

@@ -64,7 +64,7 @@ impl Rig {
         fs::write(&program, text.replace("=UUID", &format!("={}", self.uuid))).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let (config, grammar) = (libvirt.join("qemu.conf"), libvirt.join("qemu.aug"));
-        let place = Place { virsh: program, logs: libvirt.clone(), config, grammar };
+        let place = Place { virsh: program, logs: libvirt.clone(), status: libvirt.clone(), config, grammar };
         let pair = |key: &str, value: String| (key.to_owned(), value);
         Node {
             // Programs of one test are no strays of another one.
@@ -193,7 +193,7 @@ fn the_next_host_finds_it_also_without_libvirt_and_ends_it_then() {
 fn one_that_runs_is_taken_over_and_given_back() {
     let rig = Rig::new();
     let node = rig.node(1);
-    node.virsh(&["create", "web1.xml"]);
+    node.virsh(&["create", rig.definition().to_str().unwrap()]);
     node.make("definition", &rig.xml(1024));
     let mut domain = node.host();
     // Nothing that is not the cluster's is ended.
@@ -216,6 +216,27 @@ fn one_that_runs_is_taken_over_and_given_back() {
     domain.offline().unwrap();
     assert!(node.has("definition") && virsh::qemu_of(&rig.uuid).is_some());
     assert_eq!(node.bed.saved(), None);
+}
+
+#[test]
+fn the_definition_follows_a_pivot_and_an_interrupted_block_job_refuses_the_start() {
+    let rig = Rig::new();
+    let (first, second) = (rig.node(1), rig.node(2));
+    let mut domain = first.host();
+    domain.online().unwrap();
+    let copy = rig.volumes().join("V/copy.img").display().to_string();
+    let mirror = format!("<mirror job='copy'><source file='{copy}'/></mirror><target");
+    first.make("web1.xml", &rig.xml(512).replace("<target", &mirror));
+    domain.looks_alive().unwrap();
+    let refused = second.host().online().unwrap_err();
+    assert!(matches!(&refused, Failure::Config(text) if text.contains(&copy)), "{refused}");
+
+    let pivoted = rig.xml(512).replace("web1.img", "copy.img");
+    first.make("web1.xml", &pivoted);
+    domain.looks_alive().unwrap();
+    domain.terminate().unwrap();
+    second.host().online().unwrap();
+    assert_eq!(fs::read_to_string(second.libvirt.join("web1.xml")).unwrap(), pivoted);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::api::{Context, Failure, Services};
 use crate::processes::{self, Identity, Ran};
 use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -37,6 +37,8 @@ pub const SHARED_KEY: &str = "shared_filesystems";
 pub(super) struct Place {
     pub(super) virsh: PathBuf,
     pub(super) logs: PathBuf,
+    /// Where libvirt stores the live definition of each running domain.
+    pub(super) status: PathBuf,
     pub(super) config: PathBuf,
     pub(super) grammar: PathBuf,
 }
@@ -46,11 +48,15 @@ impl Default for Place {
         Place {
             virsh: std::env::var_os("CSV_VIRSH").unwrap_or_else(|| "virsh".into()).into(),
             logs: "/var/log/libvirt/qemu".into(),
+            status: "/run/libvirt/qemu".into(),
             config: CONFIG.into(),
             grammar: GRAMMAR.into(),
         }
     }
 }
+
+/// See [`Virsh::revision`].
+pub(super) type Revision = (u64, u64, std::time::SystemTime);
 
 /// State of a domain, in virsh's words.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,6 +175,17 @@ impl Virsh {
     /// The definition that the next start takes, with passwords.
     pub(super) fn definition(&self, domain: &str) -> Result<String, Failure> {
         self.ask(&["dumpxml", "--inactive", "--security-info", domain])
+    }
+
+    /// The definition that the domain runs with.
+    pub(super) fn live_definition(&self, domain: &str) -> Result<String, Failure> {
+        self.ask(&["dumpxml", domain])
+    }
+
+    /// A value that changes whenever libvirt changes the live definition; much cheaper than asking for it.
+    pub(super) fn revision(&self, name: &str) -> Option<Revision> {
+        let meta = fs::metadata(self.place.status.join(format!("{name}.xml"))).ok()?;
+        Some((meta.ino(), meta.len(), meta.modified().ok()?))
     }
 
     /// Takes libvirt's own definition away. A domain that runs goes on.

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A stand-in for virsh. The libvirt of a node is a directory: state of the domain, its definition if libvirt has one, its log, the
+# A stand-in for virsh. The libvirt of a node is a directory: state of the domain, its definition if libvirt has one, its live one (web1.xml), its log, the
 # number of its QEMU. OWN and UUID are filled in.
 own=OWN
 uuid=UUID
@@ -42,13 +42,14 @@ case $command in
         ;;
     create)
         [ ! -e "$dir/refuses" ] || fail "$(cat "$dir/refuses")"
+        cp "$1" "$dir/web1.xml"
         start "$dir" "running (booted)"
         ;;
     destroy) runs "$dir" || fail "domain is not running"; end "$dir" destroyed ;;
     shutdown) end "$dir" shutdown ;;
     suspend) echo "paused (user)" >"$dir/state" ;;
     resume) echo "running (unpaused)" >"$dir/state" ;;
-    dumpxml) cat "$dir/definition" ;;
+    dumpxml) case "$*" in *--inactive*) cat "$dir/definition" ;; *) cat "$dir/web1.xml" ;; esac ;;
     define) cp "$1" "$dir/definition" ;;
     undefine) rm "$dir/definition"; runs "$dir" || rm -f "$dir/state" ;;
     migrate)
@@ -58,6 +59,7 @@ case $command in
         esac
         [ ! -e "$dir/broken" ] || fail "unable to connect to server"
         for to in "$@"; do :; done
+        cp "$dir/web1.xml" "$(at "$to")"
         start "$(at "$to")" "paused (user)"
         end "$dir" migrated
         ;;
