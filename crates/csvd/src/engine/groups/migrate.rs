@@ -29,6 +29,7 @@ use csv_admin::groups::{LineStep, MoveProgress};
 use csv_cluster::db::{Command, GroupState, KEYS_LEVEL};
 use csv_resource::api::Spec;
 use csv_resource::protocol::Entry;
+use csv_resource::types::vm;
 use csv_types::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -130,6 +131,14 @@ pub(super) async fn run(engine: Arc<Engine>, order: Order) {
     let _full = engine.groups.news.try_send(News::MoveEnded { group, generation, failed });
 }
 
+/// Does the guest run with other devices or files than are configured?
+fn has_pending_hardware(db: &csv_cluster::db::ClusterDb, machine: &str, status: &Value) -> bool {
+    let running = serde_json::from_value(status["properties"].clone()).ok();
+    running.zip(db.resources.get(machine)).is_some_and(|(running, of)| {
+        vm::differences(&running, &of.properties).iter().any(vm::Difference::affects_guest)
+    })
+}
+
 impl Engine {
     async fn migrate(self: &Arc<Self>, order: &Order) -> Result<(), ()> {
         let sent = Mutex::new(Vec::new());
@@ -196,6 +205,13 @@ impl Engine {
             .ask_about_groups(order.to, prepare, PREPARE_LIMIT)
             .await
             .map_err(|why| format!("{} cannot take it: {why}", self.node_name(order.to)))?;
+        if there["keeps_configuration"] != true && has_pending_hardware(&self.db.read(), machine, &status) {
+            return Err(format!(
+                "it has pending changes, which {} would apply to the running guest since it runs an earlier release; choose an \
+                 upgraded node, undo the changes or restart the VM",
+                self.node_name(order.to)
+            ));
+        }
         let arguments =
             json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": self.node_name(order.to) });
         let mut given_up = self.groups.given_up.subscribe();
@@ -381,11 +397,11 @@ impl Engine {
 
     /// The target's part: everything is open here, and the guest is waited for.
     async fn prepare(
-        &self,
+        self: &Arc<Self>,
         name: &str,
         generation: u64,
         machine: &str,
-        hardware: Value,
+        mut hardware: Value,
     ) -> Result<Value, String> {
         for (spec, own_host) in self.to_prepare(name, generation, machine)? {
             let resource = spec.name.clone();
@@ -397,6 +413,17 @@ impl Engine {
             }
         }
         let from = self.db.read().groups.get(name).and_then(|group| group.owner);
+        // An earlier release records no running configuration, so the VM checks its disks against the source's open files.
+        if let Some(from) =
+            from.filter(|_| hardware["machine"].is_string() && hardware["properties"].is_null())
+        {
+            let arguments = json!({ "execute": "query-fdsets" });
+            let query =
+                GroupRequest::Control { resource: machine.to_owned(), verb: "qmp".to_owned(), arguments };
+            let request = serde_json::to_value(query).map_err(|error| error.to_string())?;
+            hardware["fdsets"] =
+                self.ask_node::<Result<Value, String>>(from, NodeRequest::Group { request }, QUICK).await??;
+        }
         let listen = self.addr_for_moves(from).ok_or("this node has no address")?.to_string();
         let with_key = self.db.read().feature_level >= KEYS_LEVEL;
         let arguments = json!({ "listen": listen, "hardware": hardware, "with_key": with_key });

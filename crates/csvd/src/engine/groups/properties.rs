@@ -16,6 +16,9 @@ use std::time::Duration;
 /// For another node to check.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
 
+/// From this feature level on, every node knows the properties that [`complete_edit`] adds.
+const VM_RECORDS_LEVEL: u32 = 5;
+
 /// Intervals of a library's type, where the resource does not say; see `include/csv_resource.h`.
 const LIBRARY_LOOKS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
@@ -101,6 +104,20 @@ fn to_check(db: &ClusterDb, command: &Command) -> Option<(String, BTreeMap<Strin
     Some((resource.kind.clone(), properties))
 }
 
+/// Adds to an edit of a VM the properties that preserve its device addresses, UEFI variables and saved state.
+pub(crate) fn complete_edit(db: &ClusterDb, mut command: Command) -> Command {
+    if db.feature_level >= VM_RECORDS_LEVEL
+        && let Some((kind, after)) = to_check(db, &command)
+        && kind == csv_admin::names::MACHINE
+        && let Command::ResourceSet { name, change } = &mut command
+        && let Some(before) = db.resources.get(name)
+    {
+        let added = types::vm::preserved_by_edit(name, &before.properties, &after);
+        change.properties.extend(added.into_iter().map(|(key, value)| (key, Some(value))));
+    }
+    command
+}
+
 impl Engine {
     /// Refuses what a resource's type does not take.
     pub(crate) async fn check_resource(self: &Arc<Self>, command: &Command) -> Result<()> {
@@ -170,6 +187,27 @@ mod tests {
         assert!(wrong("IPAddress", &[("address", "10.0.0.300/8")]).contains("10.0.0.300/8"));
         assert!(wrong("VirtualMachine", &[("disk", "/x"), ("memory_mib", "0")]).contains("memory_mib"));
         assert_eq!(check_here("IPAddress", &properties(&[("address", "10.0.0.3/8")])), Checked::Good);
+    }
+
+    #[test]
+    fn an_edit_of_a_vm_records_its_addresses_once_all_nodes_know_them() {
+        let resource = csv_cluster::db::Resource {
+            kind: "VirtualMachine".into(),
+            properties: properties(&[("disk", "/a"), ("nic", "user")]),
+            ..Default::default()
+        };
+        let mut db = ClusterDb::default();
+        db.resources.insert("vm".into(), resource);
+        let mut change = csv_cluster::db::ResourceChange::default();
+        change.properties.insert("disk1".into(), Some("/b".into()));
+        for (level, recorded) in [(4, false), (5, true)] {
+            db.feature_level = level;
+            let command =
+                complete_edit(&db, Command::ResourceSet { name: "vm".into(), change: change.clone() });
+            let (kind, after) = to_check(&db, &command).unwrap();
+            assert_eq!(after.get("addresses").is_some_and(|all| all.contains("pci.nic=3")), recorded);
+            assert_eq!(check_here(&kind, &after), Checked::Good);
+        }
     }
 
     #[test]
