@@ -17,7 +17,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// What can be done with disks.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Make an empty raw image that has all of its space. With --json it prints how far it is, in percent, and gives up when
+    /// Create an empty image that has all of its space: qcow2 if its name ends in .qcow2, else raw. With --json it prints how far it is, in percent, and gives up when
     /// nobody reads that.
     Create {
         /// The new file, on a volume.
@@ -106,10 +106,28 @@ fn create(
         .suffix(".partial")
         .tempfile_in(dir)?;
     let file = partial.as_file();
-    if sparse { file.set_len(bytes) } else { allocate(file, bytes, show) }?;
+    if path.extension().is_some_and(|extension| extension == "qcow2") {
+        format_qcow2(partial.path(), bytes, sparse)?;
+    } else if sparse {
+        file.set_len(bytes)?;
+    } else {
+        allocate(file, bytes, show)?;
+    }
     file.sync_all()?;
     partial.persist_noclobber(&path)?;
     Ok(File::open(dir)?.sync_all()?)
+}
+
+fn format_qcow2(path: &Path, bytes: u64, sparse: bool) -> anyhow::Result<()> {
+    let allocation = if sparse { "preallocation=off" } else { "preallocation=falloc" };
+    let output = std::process::Command::new("qemu-img")
+        .args(["create", "-q", "-f", "qcow2", "-o", allocation])
+        .arg(path)
+        .arg(bytes.to_string())
+        .output()
+        .context("cannot run qemu-img, which creates qcow2 images; install the package qemu-utils")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 /// Space is taken at once, so that it lies in few pieces. Then it is written: until then each first write costs a commit of the journal.
@@ -195,6 +213,22 @@ fn list(json: bool) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt as _;
+
+    #[test]
+    fn a_name_that_ends_in_qcow2_gets_that_format() {
+        if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
+            println!("skipped: qemu-img is not installed");
+            return;
+        }
+        let (dir, bytes) = (tempfile::tempdir().unwrap(), 4 * PIECE_BYTES);
+        for sparse in [false, true] {
+            let path = dir.path().join(format!("{sparse}.qcow2"));
+            create(&path, bytes, sparse, |_| Ok(())).unwrap();
+            let image = std::fs::read(&path).unwrap();
+            assert!(image.starts_with(b"QFI\xfb") && image[24..32] == bytes.to_be_bytes());
+            assert_eq!(path.metadata().unwrap().blocks() * 512 < bytes, sparse);
+        }
+    }
 
     #[test]
     fn an_image_has_all_of_its_space_unless_asked_and_replaces_nothing() {

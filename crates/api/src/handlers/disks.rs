@@ -141,7 +141,16 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
     let (path, bytes) =
         (call.node().config().mount_dir.join(&volume.name).join(file), u64::from(spec.size_mib) << 20);
     if let Ok(said) = run(programs::within(LOOK_LIMIT_S, "stat").arg("--printf=%s").arg(&path)) {
-        let size = String::from_utf8_lossy(&said);
+        let said = if path.extension().is_some_and(|extension| extension == "qcow2") {
+            // The size that the guest sees is at offset 24 of the header.
+            run(programs::within(LOOK_LIMIT_S, "od")
+                .args(["-An", "-tu8", "--endian=big", "-j24", "-N8"])
+                .arg(&path))
+            .unwrap_or(said)
+        } else {
+            said
+        };
+        let size = String::from_utf8_lossy(said.trim_ascii());
         let other = || Problem::conflict(format!("{} is there already, with {size} bytes", path.display()));
         return if size == bytes.to_string() { Ok(false.into()) } else { Err(other()) };
     }
