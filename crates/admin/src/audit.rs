@@ -68,6 +68,7 @@ pub fn of_cluster(request: &ClusterRequest, db: Option<&ClusterDb>) -> Option<St
         Is::RemoveVolume(ask) => format!("volume remove {}", ask.name),
         Is::MakeDiskWitness(ask) => format!("quorum set --disk {}", ask.device.display()),
         Is::SetWitnessNode(ask) => format!("quorum set --node {}", ask.addr),
+        Is::Control(ask) if ask.verb == crate::guest::STATUS => return None,
         Is::Control(ask) => format!("resource control {} {}", ask.resource, ask.verb),
         Is::GiveUpMove(ask) => format!("give up the move of {}", ask.group),
         Is::Command(ask) => of_command(&ask.command, db?),

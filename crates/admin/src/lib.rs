@@ -5,6 +5,7 @@ pub mod audit;
 pub mod check;
 pub mod client;
 pub mod groups;
+pub mod guest;
 pub mod host;
 pub mod images;
 pub mod model;

@@ -92,6 +92,17 @@ pub struct Vm {
     pub memory_mib: u64,
     pub cpus: u64,
     pub moving: Option<Movement>,
+    /// Edits that take effect at the next cold start. Null in lists, and when the guest is not running or cannot be queried.
+    #[serde(default)]
+    pub pending_changes: Option<Vec<PendingChange>>,
+}
+
+/// A property whose configured value differs from the one that the guest runs with. Null means not set.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PendingChange {
+    pub property: String,
+    pub running: Option<String>,
+    pub configured: Option<String>,
 }
 
 /// A virtual machine; a new one gets a group of its name.

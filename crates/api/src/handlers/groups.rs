@@ -3,6 +3,7 @@
 use crate::call::Call;
 use crate::tasks::{Cancel, LOOK_EVERY, Running};
 use crate::{Backend, Result};
+use csv_admin::guest::{self, Boots};
 use csv_admin::model::{Change, Group, GroupSpec, Move, MoveHow, Movement, Problem};
 use csv_admin::wait::{Goal, Look, Verdict, Watch, progress};
 use csv_admin::{names, request};
@@ -178,12 +179,28 @@ pub(super) fn pursue(
         names::resources_of(db, &group.name).all(|of| !of.is_machine() || of.kind == names::MACHINE);
     let can_cancel = keeps_guests && matches!(command, Command::GroupRelease { how: MoveKind::Live, .. })
         || goal == Goal::Online && !group.want_online;
+    let boots = if let Command::GroupRelease { how, .. } = &command {
+        Boots::before_move(db, &group.name, *how, |name| guest_status(call.node(), name))
+            .map_err(Problem::conflict)?
+    } else {
+        Boots::default()
+    };
     let changed = call.node().order(command)?;
     let (watch, cancel) = (
         Watch::new(db, group, goal, changed),
         if can_cancel { Cancel::Possible } else { Cancel::Impossible },
     );
-    Ok(Change { changed, ..call.task(title, cancel, |api, task| follow(&*api.node, watch, task))? })
+    let task = call.task(title, cancel, move |api, task| {
+        follow(&*api.node, watch, task)?;
+        boots.check(|name| guest_status(&*api.node, name)).map_err(Problem::conflict)
+    })?;
+    Ok(Change { changed, ..task })
+}
+
+/// The reply of a VM to the verb `status`.
+pub(super) fn guest_status(node: &dyn Backend, name: &str) -> Option<serde_json::Value> {
+    let (resource, verb) = (name.to_owned(), guest::STATUS.to_owned());
+    node.ask(request::Control { resource, verb, arguments: serde_json::json!({}) }).ok()
 }
 
 fn follow(node: &dyn Backend, mut watch: Watch, task: &Running) -> Result<()> {

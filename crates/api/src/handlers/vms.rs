@@ -6,7 +6,7 @@ use crate::{Backend, Result};
 use csv_admin::model::{Change, GroupSpec, Move, Problem, ResourceSpec, Vm, VmSpec, VmStop};
 use csv_admin::text::word;
 use csv_admin::wait::Goal;
-use csv_admin::{names, request};
+use csv_admin::{guest, names, request};
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
 
 fn shown(node: Option<&dyn Backend>, db: &ClusterDb, machine: &Resource) -> Result<Vm> {
@@ -22,6 +22,8 @@ fn shown(node: Option<&dyn Backend>, db: &ClusterDb, machine: &Resource) -> Resu
         ResourceState::OfflinePending => "stopping",
         ResourceState::Offline => "stopped",
     };
+    let status =
+        node.filter(|_| state == "running").and_then(|node| groups::guest_status(node, &machine.name));
     Ok(Vm {
         name: machine.name.clone(),
         group: group.name.clone(),
@@ -32,6 +34,7 @@ fn shown(node: Option<&dyn Backend>, db: &ClusterDb, machine: &Resource) -> Resu
         memory_mib: machine.memory_mib(),
         cpus: machine.cpus(),
         moving,
+        pending_changes: status.and_then(|status| guest::pending_changes(machine, &status)),
     })
 }
 

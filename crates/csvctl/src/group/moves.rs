@@ -5,6 +5,7 @@ use crate::admin;
 use crate::wait::{Goal, Watch};
 use anyhow::bail;
 use csv_admin::groups::Candidate;
+use csv_admin::guest::{self, Boots};
 use csv_admin::names;
 use csv_admin::request;
 use csv_cluster::db::{Applied, ClusterDb, Command, Group, GroupState, MoveCause, MoveKind};
@@ -74,6 +75,8 @@ pub(crate) fn run(
     let machines = names::resources_of(&db, name).any(csv_cluster::db::Resource::is_machine);
     let order =
         Order { to, how: options.how.kind(machines), cause: MoveCause::Order, reason: ORDERED.to_owned() };
+    let status = |name: &str| crate::resource::ask(config, name, guest::STATUS, serde_json::json!({})).ok();
+    let boots = Boots::before_move(&db, name, order.how, status).map_err(anyhow::Error::msg)?;
     let watch = give(config, &db, group, order)?;
     // Only now: a node that is down is refused.
     if let Some(why) = unfit(&db, to, &rows) {
@@ -81,7 +84,11 @@ pub(crate) fn run(
             "WARNING: {why}; it is moved there all the same, as you order, and may be moved away again"
         );
     }
-    if options.no_wait { Ok(()) } else { finish(config, watch, told) }
+    if options.no_wait {
+        return Ok(());
+    }
+    finish(config, watch, told)?;
+    boots.check(status).map_err(anyhow::Error::msg)
 }
 
 /// Orders a move of a group as the database has it.

@@ -6,6 +6,7 @@ use crate::group::show as groups;
 use crate::output::{rfc3339, table};
 use crate::resource::{self, show as resources, types};
 use csv_admin::groups::{Candidate, MoveProgress, Waiting};
+use csv_admin::model::PendingChange;
 use csv_admin::names::{self, dash, machines};
 use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Group, GroupState, Resource, ResourceState};
@@ -172,10 +173,13 @@ pub(super) fn show(config: &LocalConfig, name: &str, json: bool) -> anyhow::Resu
     };
     let info = types::ask(config, Some(&of.kind))?;
     let properties = resources::properties(&of.properties, info.first());
+    let status = asked.guest.as_ref().and_then(|guest| guest.as_ref().ok());
+    let pending = status.and_then(|status| csv_admin::guest::pending_changes(of, status));
     if json {
         let mut object = row(&db, of, &asked.waiting, &asked.moves);
         let more = json!({
-            "guest": asked.guest.as_ref().and_then(|guest| guest.as_ref().ok()),
+            "guest": status,
+        "pending_changes": pending,
             "guest_error": asked.guest.as_ref().and_then(|guest| guest.as_ref().err()),
             "properties": resources::shown_properties(of),
             "properties_with_defaults": properties,
@@ -190,10 +194,23 @@ pub(super) fn show(config: &LocalConfig, name: &str, json: bool) -> anyhow::Resu
         return Ok(());
     }
     print!("{}", head(&db, of, &asked));
+    print!("{}", pending_table(&pending.unwrap_or_default()));
     print!("\n{}", resources::properties_table(&properties));
     println!("`csvctl resource types {}` says what each does", of.kind);
     print!("{}", groups::place(&db, group, &asked.candidates));
     Ok(())
+}
+
+fn pending_table(changes: &[PendingChange]) -> String {
+    if changes.is_empty() {
+        return String::new();
+    }
+    let value = |value: &Option<String>| dash(value.clone().unwrap_or_default());
+    let mut cells = vec![["PROPERTY", "RUNNING", "CONFIGURED"].map(str::to_owned).to_vec()];
+    cells.extend(
+        changes.iter().map(|of| vec![of.property.clone(), value(&of.running), value(&of.configured)]),
+    );
+    format!("\npending changes, which take effect at the next cold start:\n{}", table(&cells))
 }
 
 fn head(db: &ClusterDb, of: &Resource, asked: &Asked) -> String {
