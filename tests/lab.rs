@@ -30,6 +30,7 @@ mod shared_lab;
 mod shares;
 mod storage_errors;
 mod upgrade;
+mod vm_config;
 mod vms;
 mod volumes;
 mod witness;

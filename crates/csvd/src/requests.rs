@@ -85,6 +85,7 @@ fn order(daemon: &Daemon, command: Command) -> Result<Applied> {
     if !is_for_administrators(&command, &engine.db.read()) {
         bail!("this command is the engine's own");
     }
+    let command = crate::engine::groups::properties::complete_edit(&engine.db.read(), command);
     daemon.block_on(engine.check_resource(&command)).map_err(BadProperties)?;
     Ok(daemon.block_on(engine.order(command, LIMIT))?)
 }
