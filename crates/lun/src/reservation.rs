@@ -74,6 +74,16 @@ trait Backend: fmt::Debug + Send + Sync {
         1
     }
 
+    /// Registers `key` again where it is registered already. `None` where the device has no use for that.
+    fn renew(&self, _key: u64) -> Result<Option<RegisterOutcome>, ReservationError> {
+        Ok(None)
+    }
+
+    /// Turns persistence on again if another initiator has turned it off. True if it did.
+    fn restore_persistence(&self, _key: u64) -> Result<bool, ReservationError> {
+        Ok(false)
+    }
+
     /// Waits until every change that can be read is in force.
     fn settle(&self) -> Result<(), ReservationError> {
         Ok(())
@@ -143,6 +153,24 @@ impl Reservations {
     pub fn register_ignore(&self, new: u64) -> Result<RegisterOutcome, ReservationError> {
         let op = PrOp::RegisterIgnore;
         self.backend.register(op, 0, self.key(op, new)?, true)
+    }
+
+    /// SCSI only: replaces `key` by itself, which shows whether this node is registered and whether the storage accepts
+    /// APTPL. It cannot undo a fence. `None` for other kinds of device.
+    ///
+    /// # Errors
+    /// `Conflict` when no path is registered with `key`.
+    pub fn renew(&self, key: u64) -> Result<Option<RegisterOutcome>, ReservationError> {
+        self.backend.renew(self.key(PrOp::Register, key)?)
+    }
+
+    /// On SCSI the last REGISTER of any initiator decides whether all keys of the LUN survive a power loss. This turns
+    /// persistence on again if the storage supports it and reports it as off. True if it did.
+    ///
+    /// # Errors
+    /// As [`Reservations::renew`].
+    pub fn restore_persistence(&self, key: u64) -> Result<bool, ReservationError> {
+        self.backend.restore_persistence(self.key(PrOp::Register, key)?)
     }
 
     /// Takes back this node's own registration. A reservation that it holds ends with it.

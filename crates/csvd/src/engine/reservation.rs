@@ -38,10 +38,20 @@ impl Fencing {
         }
     }
 
-    /// Reserves the LUN again if the reservation has ended with its holder's key.
+    /// Reserves the LUN again if the reservation has ended with its holder's key, and keeps it persistent: a node of
+    /// an earlier release turns that off when it unregisters.
     pub(crate) fn keep_reserved(&self, key: u64) -> Result<()> {
         let Fencing::Reservations(reservations) = self else { return Ok(()) };
-        reservations.ensure_reserved(key).map(drop).context("the LUN cannot be reserved")
+        reservations.ensure_reserved(key).context("the LUN cannot be reserved")?;
+        let device = reservations.path().display();
+        match reservations.restore_persistence(key) {
+            Ok(true) => {
+                tracing::warn!(%device, "persistence of reservations (APTPL) was off, and is on again")
+            }
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%device, %error, "cannot check whether reservations are persistent"),
+        }
+        Ok(())
     }
 
     /// Registers this node's key, and sees to it that nodes without one cannot write. `older`: is it an earlier one of this
@@ -141,6 +151,10 @@ fn unregister_older(reservations: &Reservations, older: impl Fn(u64) -> bool) ->
         match reservations.unregister(key) {
             // That of another session.
             Err(error) if error.is_conflict() => {}
+            // One hung path must not keep the others from being registered. The new key replaces the old one anyway.
+            Err(error) if error.kind() == ErrorKind::Unknown => {
+                tracing::warn!(%error, "an older key of this node may remain on a path");
+            }
             other => other.context("an older key of this node stays on the LUN")?,
         }
     }

@@ -5,7 +5,7 @@ use super::emu::Emulated;
 use super::error::{Errors, PrOp, ReservationError};
 use super::nvme::Nvme;
 use super::pr_ioctl::PrIoctl;
-use super::scsi::Scsi;
+use super::scsi::{Disk, Scsi};
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, Metadata};
 use std::os::fd::OwnedFd;
@@ -62,17 +62,23 @@ pub(super) fn backend(path: &Path, errors: &Errors) -> Result<Box<dyn Backend>, 
     }
     if first.starts_with("sd") {
         let devices = match paths.is_empty() {
-            true => vec![open_device(path, errors)?],
-            false => open_paths(&paths, errors)?,
+            true => vec![Disk::new(open_device(path, errors)?, &name, None)],
+            false => open_paths(&paths, multipath_uuid(&dir).as_deref(), errors)?,
         };
         return Ok(Box::new(Scsi::new(devices, errors.clone())));
     }
     Ok(Box::new(PrIoctl::new(open_device(path, errors)?, errors.clone())))
 }
 
+/// The device-mapper UUID of a multipath device; `None` for any other device.
+fn multipath_uuid(dir: &Path) -> Option<String> {
+    let uuid = fs::read_to_string(dir.join("dm/uuid")).ok()?;
+    uuid.starts_with("mpath-").then(|| uuid.trim().to_owned())
+}
+
 /// Names of the paths of a multipath device, sorted; empty for any other device.
 fn multipath_slaves(dir: &Path) -> Vec<String> {
-    if !fs::read_to_string(dir.join("dm/uuid")).is_ok_and(|uuid| uuid.starts_with("mpath-")) {
+    if multipath_uuid(dir).is_none() {
         return Vec::new();
     }
     let Ok(entries) = fs::read_dir(dir.join("slaves")) else { return Vec::new() };
@@ -86,12 +92,12 @@ fn multipath_slaves(dir: &Path) -> Vec<String> {
 }
 
 /// Opens every path that can be opened; a path that is down is left out.
-fn open_paths(names: &[String], errors: &Errors) -> Result<Vec<OwnedFd>, ReservationError> {
+fn open_paths(names: &[String], map: Option<&str>, errors: &Errors) -> Result<Vec<Disk>, ReservationError> {
     let mut last = None;
     let mut devices = Vec::new();
     for name in names {
         match open_device(&Path::new("/dev").join(name), errors) {
-            Ok(device) => devices.push(device),
+            Ok(device) => devices.push(Disk::new(device, name, map)),
             Err(error) => {
                 tracing::warn!(name, %error, "a path of a multipath device cannot be opened");
                 last = Some(error);

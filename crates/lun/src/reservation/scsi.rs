@@ -1,24 +1,30 @@
 //! Reservations by SCSI commands (SG_IO).
 //!
 //! A multipath device has one I_T nexus per path, and each must be registered, or writes by the others would meet a
-//! conflict: registering goes to every path, everything else to the first path that answers. A path that is down
-//! while its node registers stays unregistered; register again when it is back.
+//! conflict: registering goes to every path that multipath has not failed, everything else to the healthiest path that
+//! answers. A path that is down or refuses while its node registers stays unregistered; the caller must keep I/O off it
+//! until it is registered.
+//!
+//! The APTPL bit of the last REGISTER decides whether the keys of all nodes survive a power loss, even when that command
+//! unregisters (SPC-4 6.16.3). So every REGISTER sets it, unless the storage refuses.
 //!
 //! A unit attention means that the command was not done, and is the device's way of telling what happened before:
 //! the command is repeated, at most [`TRIES_MAX`] times in all. A command that timed out or whose path broke may have
 //! been done: `Unknown`.
 
+mod disk;
 pub(crate) mod wire;
+
+pub(crate) use disk::Disk;
 
 use super::Backend;
 use super::error::{Errors, PrOp, ReservationError};
 use super::types::{
     Capabilities, FullStatus, Holder, Keys, Kind, PreemptOutcome, RegisterOutcome, ReservationType,
 };
-use crate::sys::raw::{SgData, SgReply, scsi_command};
+use crate::sys::raw::{SgData, SgReply};
 use std::fmt;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use wire::{InAction, Malformed, OutAction, Parsed, Sense, parse_sense};
@@ -92,37 +98,56 @@ fn classify_sense(sense: Sense) -> Answer {
     }
 }
 
+/// How likely a path is to answer; the best one first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Health {
+    Active,
+    /// Its transport is recovering, or its last command got no reply.
+    Suspect,
+    /// Multipath sends no I/O on it.
+    Failed,
+}
+
 /// What takes a command to the device.
 pub(crate) trait Transport: fmt::Debug + Send + Sync {
     fn send(&self, cdb: &[u8], data: SgData<'_>) -> io::Result<SgReply>;
+
+    fn health(&self) -> Health {
+        Health::Active
+    }
 }
 
-impl Transport for OwnedFd {
-    fn send(&self, cdb: &[u8], data: SgData<'_>) -> io::Result<SgReply> {
-        scsi_command(self.as_fd(), cdb, data, TIMEOUT_MS)
-    }
+#[derive(Debug)]
+struct ScsiPath<P> {
+    transport: P,
+    /// The outcome of its last command is unknown. Multipath takes many seconds to notice a hung controller.
+    was_silent: AtomicBool,
 }
 
 /// One LUN by all of its paths.
 #[derive(Debug)]
-pub(crate) struct Scsi<P: Transport = OwnedFd> {
-    paths: Vec<P>,
+pub(crate) struct Scsi<P: Transport = Disk> {
+    paths: Vec<ScsiPath<P>>,
     errors: Errors,
     /// The device has refused APTPL before.
     no_aptpl: AtomicBool,
+    /// The device reports persistence as off even after a REGISTER with APTPL, so repeating that is useless.
+    ignores_aptpl: AtomicBool,
 }
 
 impl<P: Transport> Scsi<P> {
     /// `paths` is not empty.
     pub(crate) fn new(paths: Vec<P>, errors: Errors) -> Self {
-        Scsi { paths, errors, no_aptpl: AtomicBool::new(false) }
+        let path = |transport| ScsiPath { transport, was_silent: AtomicBool::new(false) };
+        let paths = paths.into_iter().map(path).collect();
+        Scsi { paths, errors, no_aptpl: AtomicBool::new(false), ignores_aptpl: AtomicBool::new(false) }
     }
 
     /// One command on one path, with its repetitions. The bytes that came.
     fn command(
         &self,
         op: PrOp,
-        path: &P,
+        path: &ScsiPath<P>,
         cdb: &[u8],
         mut data: SgData<'_>,
     ) -> Result<usize, ReservationError> {
@@ -132,11 +157,13 @@ impl<P: Transport> Scsi<P> {
                 SgData::ToDevice(bytes) => SgData::ToDevice(bytes),
                 SgData::FromDevice(bytes) => SgData::FromDevice(bytes),
             };
-            let reply = path.send(cdb, again).map_err(|error| {
+            let reply = path.transport.send(cdb, again).map_err(|error| {
                 let why = format!("{error}; SCSI commands need a SCSI device and root");
                 self.errors.rejected(op, why)
             })?;
-            match classify(&reply) {
+            let answer = classify(&reply);
+            path.was_silent.store(matches!(answer, Answer::Unknown(_)), Ordering::Relaxed);
+            match answer {
                 Answer::Good => return Ok(reply.transferred),
                 Answer::Conflict => return Err(self.errors.conflict(op)),
                 Answer::Again(sense) => {
@@ -164,20 +191,69 @@ impl<P: Transport> Scsi<P> {
         Err(self.errors.rejected(op, format!("{last}, {TRIES_MAX} times in a row; try again later")))
     }
 
-    /// On the first path that is not down.
+    /// All paths, the healthiest first.
+    fn by_health(&self) -> Vec<(Health, &ScsiPath<P>)> {
+        let health = |path: &ScsiPath<P>| match path.transport.health() {
+            Health::Active if path.was_silent.load(Ordering::Relaxed) => Health::Suspect,
+            health @ (Health::Active | Health::Suspect | Health::Failed) => health,
+        };
+        let mut paths: Vec<_> = self.paths.iter().map(|path| (health(path), path)).collect();
+        paths.sort_by_key(|(health, _)| *health);
+        paths
+    }
+
+    /// Runs a command that changes something, on the first path that executes it. An unknown outcome ends the search.
+    /// A conflict may only mean that this path is not registered, so the other active paths are tried as well.
     fn first_path<T>(
         &self,
-        mut run: impl FnMut(&P) -> Result<T, ReservationError>,
+        mut run: impl FnMut(&ScsiPath<P>) -> Result<T, ReservationError>,
     ) -> Result<T, ReservationError> {
-        let mut last = None;
-        for path in &self.paths {
+        let (mut conflict, mut rejected) = (None, None);
+        for (health, path) in self.by_health() {
+            if conflict.is_some() && health != Health::Active {
+                break;
+            }
             match run(path) {
-                // Nothing happened on this path, so another may be tried.
-                Err(error @ ReservationError::Rejected { .. }) => last = Some(error),
+                Err(error @ ReservationError::Rejected { .. }) => rejected = Some(error),
+                Err(error @ ReservationError::Conflict { .. }) => conflict = Some(error),
                 other => return other,
             }
         }
-        Err(last.unwrap_or_else(|| self.errors.rejected(PrOp::Open, "it has no path")))
+        Err(conflict.or(rejected).unwrap_or_else(|| self.errors.rejected(PrOp::Open, "it has no path")))
+    }
+
+    /// Runs a command that is safe to repeat, on one path after the other until one answers.
+    fn any_path<T>(
+        &self,
+        mut run: impl FnMut(&ScsiPath<P>) -> Result<T, ReservationError>,
+    ) -> Result<T, ReservationError> {
+        let mut first = None;
+        for (_, path) in self.by_health() {
+            match run(path) {
+                Err(error @ (ReservationError::Rejected { .. } | ReservationError::Unknown { .. })) => {
+                    first.get_or_insert(error);
+                }
+                other => return other,
+            }
+        }
+        Err(first.unwrap_or_else(|| self.errors.rejected(PrOp::Open, "it has no path")))
+    }
+
+    fn report_capabilities(&self) -> Result<Capabilities, ReservationError> {
+        let op = PrOp::Capabilities;
+        self.any_path(|path| {
+            let mut data = [0; 8];
+            let cdb = wire::in_cdb(InAction::ReportCapabilities, 8);
+            match self.command(op, path, &cdb, SgData::FromDevice(&mut data)) {
+                Ok(came) => wire::parse_capabilities(&data[..came.min(8)])
+                    .map_err(|error| self.errors.rejected(op, error.to_string())),
+                // SPC-2 has no such service action, though it has reservations.
+                Err(error) if error.is_unsupported() => {
+                    Ok(Capabilities { read_back: true, ..Capabilities::default() })
+                }
+                Err(error) => Err(error),
+            }
+        })
     }
 
     fn out(
@@ -198,7 +274,7 @@ impl<P: Transport> Scsi<P> {
         action: InAction,
         parse: impl Fn(&[u8]) -> Result<Parsed<T>, Malformed>,
     ) -> Result<T, ReservationError> {
-        self.first_path(|path| {
+        self.any_path(|path| {
             let mut bytes = DATA_BYTES_FIRST;
             loop {
                 let mut data = vec![0; usize::from(bytes)];
@@ -220,14 +296,13 @@ impl<P: Transport> Scsi<P> {
     fn register_path(
         &self,
         op: PrOp,
-        path: &P,
+        path: &ScsiPath<P>,
         action: OutAction,
         old: u64,
         new: u64,
     ) -> Result<(), ReservationError> {
         let cdb = wire::out_cdb(action, None);
-        // Unregistering has nothing to keep.
-        if new != 0 && !self.no_aptpl.load(Ordering::Relaxed) {
+        if !self.no_aptpl.load(Ordering::Relaxed) {
             let list = wire::out_parameters(old, new, true);
             match self.command(op, path, &cdb, SgData::ToDevice(&list)) {
                 Err(ReservationError::Unsupported { why, .. }) => {
@@ -256,22 +331,10 @@ impl<P: Transport> Backend for Scsi<P> {
 
     fn capabilities(&self) -> Result<Capabilities, ReservationError> {
         let op = PrOp::Capabilities;
-        let mut found = self.first_path(|path| {
-            let mut data = [0; 8];
-            let cdb = wire::in_cdb(InAction::ReportCapabilities, 8);
-            match self.command(op, path, &cdb, SgData::FromDevice(&mut data)) {
-                Ok(came) => wire::parse_capabilities(&data[..came.min(8)])
-                    .map_err(|error| self.errors.rejected(op, error.to_string())),
-                // SPC-2 has no such service action, though it has reservations.
-                Err(error) if error.is_unsupported() => {
-                    Ok(Capabilities { read_back: true, ..Capabilities::default() })
-                }
-                Err(error) => Err(error),
-            }
-        })?;
+        let mut found = self.report_capabilities()?;
         let mut data = [0; 64];
         let cdb = wire::is_supported_cdb(OutAction::PreemptAbort, 64);
-        let asked = self.first_path(|path| self.command(op, path, &cdb, SgData::FromDevice(&mut data)));
+        let asked = self.any_path(|path| self.command(op, path, &cdb, SgData::FromDevice(&mut data)));
         found.preempt_and_abort = match asked {
             Ok(came) => data.get(..came).and_then(wire::parse_is_supported),
             Err(_) => None,
@@ -289,7 +352,11 @@ impl<P: Transport> Backend for Scsi<P> {
         let action = if ignore { OutAction::RegisterIgnore } else { OutAction::Register };
         let mut registered = 0;
         let mut first_error = None;
-        for path in &self.paths {
+        for (health, path) in self.by_health() {
+            // A failed path may hang. It carries no I/O, and is registered when it comes back.
+            if ignore && registered > 0 && health == Health::Failed {
+                break;
+            }
             match self.register_path(op, path, action, old, new) {
                 Ok(()) => registered += 1,
                 // A conflict or an outcome that is not known goes before a path that is down.
@@ -305,6 +372,9 @@ impl<P: Transport> Backend for Scsi<P> {
             Some(error @ ReservationError::Rejected { .. }) if registered > 0 => {
                 tracing::warn!(%error, registered, "a path was not registered");
             }
+            Some(error @ ReservationError::Unknown { .. }) if registered > 0 && ignore => {
+                tracing::warn!(%error, registered, "a path may not have been registered");
+            }
             // A path that was down while its node registered has nothing to take back.
             Some(ReservationError::Conflict { .. }) if registered > 0 && new == 0 => {}
             Some(ReservationError::Conflict { .. }) if registered > 0 => {
@@ -316,12 +386,46 @@ impl<P: Transport> Backend for Scsi<P> {
         Ok(RegisterOutcome { aptpl: new != 0 && !self.no_aptpl.load(Ordering::Relaxed) })
     }
 
+    fn renew(&self, key: u64) -> Result<Option<RegisterOutcome>, ReservationError> {
+        self.first_path(|path| self.register_path(PrOp::Register, path, OutAction::Register, key, key))?;
+        Ok(Some(RegisterOutcome { aptpl: !self.no_aptpl.load(Ordering::Relaxed) }))
+    }
+
+    fn restore_persistence(&self, key: u64) -> Result<bool, ReservationError> {
+        let is_off = || {
+            self.report_capabilities().map(|can| (can.aptpl, can.aptpl_active) == (Some(true), Some(false)))
+        };
+        if self.ignores_aptpl.load(Ordering::Relaxed) || !is_off()? {
+            return Ok(false);
+        }
+        self.renew(key)?;
+        let is_still_off = is_off()?;
+        self.ignores_aptpl.store(is_still_off, Ordering::Relaxed);
+        Ok(!is_still_off)
+    }
+
     fn reserve(&self, key: u64, kind: ReservationType) -> Result<(), ReservationError> {
         self.out(PrOp::Reserve, OutAction::Reserve, Some(kind), (key, 0))
     }
 
     fn release(&self, key: u64, kind: ReservationType) -> Result<(), ReservationError> {
-        self.out(PrOp::Release, OutAction::Release, Some(kind), (key, 0))
+        self.out(PrOp::Release, OutAction::Release, Some(kind), (key, 0))?;
+        // Only the path that holds the reservation can release it; on the others RELEASE succeeds and does nothing.
+        let is_held = || self.read_reservation().map(|held| held.is_some_and(|held| held.key == key));
+        if self.paths.len() == 1 || !is_held()? {
+            return Ok(());
+        }
+        let (cdb, list) =
+            (wire::out_cdb(OutAction::Release, Some(kind)), wire::out_parameters(key, 0, false));
+        let mut last = Ok(());
+        for (_, path) in self.by_health() {
+            match self.command(PrOp::Release, path, &cdb, SgData::ToDevice(&list)) {
+                Ok(_) if !is_held()? => return Ok(()),
+                Err(error) if !error.is_conflict() => last = Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        last
     }
 
     fn preempt(

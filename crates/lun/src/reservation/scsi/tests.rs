@@ -17,6 +17,8 @@ struct Target {
     registry: Mutex<Registry>,
     no_aptpl: bool,
     no_abort: bool,
+    /// The APTPL bit of the last successful REGISTER.
+    persists: AtomicBool,
     /// So many next commands end with a unit attention.
     attentions: AtomicU32,
     /// After `delay` good commands, so many time out after they were done.
@@ -34,6 +36,17 @@ struct Port {
     target: Arc<Target>,
     nexus: Nexus,
     down: bool,
+    /// Shared with its clones, so that a test can change it under an open handle.
+    faults: Arc<Faults>,
+}
+
+#[derive(Debug, Default)]
+struct Faults {
+    /// Commands time out without being executed.
+    hangs: AtomicBool,
+    /// Multipath has failed the path.
+    failed: AtomicBool,
+    timeouts: AtomicU32,
 }
 
 fn check_condition(key: u8, code: u8, qualifier: u8) -> SgReply {
@@ -72,7 +85,11 @@ impl Port {
             6 => registry.register(self.nexus, None, other),
             _ => return Err(check_condition(5, 0x20, 0)),
         }
-        .map_err(refused)
+        .map_err(refused)?;
+        if matches!(cdb[1], 0 | 6) {
+            self.target.persists.store(aptpl, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     fn read(&self, cdb: &[u8]) -> Result<Vec<u8>, SgReply> {
@@ -86,7 +103,8 @@ impl Port {
             }),
             (0x5e, 2) => {
                 let ptpl = u8::from(!self.target.no_aptpl);
-                return Ok(vec![0, 8, ptpl, 0x80 | ptpl, 0xea, 1, 0, 0]);
+                let active = u8::from(self.target.persists.load(Ordering::Relaxed));
+                return Ok(vec![0, 8, ptpl, 0x80 | active, 0xea, 1, 0, 0]);
             }
             _ => return Err(check_condition(5, 0x20, 0)),
         };
@@ -99,9 +117,17 @@ impl Port {
 }
 
 impl Transport for Port {
+    fn health(&self) -> Health {
+        if self.faults.failed.load(Ordering::Relaxed) { Health::Failed } else { Health::Active }
+    }
+
     fn send(&self, cdb: &[u8], data: SgData<'_>) -> io::Result<SgReply> {
         if self.down {
             return Ok(reply(0, 1, &[]));
+        }
+        if self.faults.hangs.load(Ordering::Relaxed) {
+            self.faults.timeouts.fetch_add(1, Ordering::Relaxed);
+            return Ok(reply(0, 3, &[]));
         }
         if take_one(&self.target.attentions) {
             return Ok(check_condition(6, 0x2a, 5));
@@ -124,7 +150,7 @@ impl Transport for Port {
 fn node(target: &Arc<Target>, number: u32, paths: u32) -> (Reservations, Vec<Port>) {
     let port = |path| {
         let nexus = Nexus::Loop { index: number, sequence: u64::from(path) };
-        Port { target: Arc::clone(target), nexus, down: false }
+        Port { target: Arc::clone(target), nexus, down: false, faults: Arc::default() }
     };
     let ports: Vec<_> = (0..paths).map(port).collect();
     (node_of(ports.clone()), ports)
@@ -258,6 +284,76 @@ fn a_path_that_is_down_is_left_out() {
     }
     let error = node_of(ports).read_keys().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
+}
+
+#[test]
+fn unregistering_keeps_the_other_keys_persistent() {
+    let target = Arc::new(Target::default());
+    let ((a, _), (b, _)) = (node(&target, 1, 1), node(&target, 2, 2));
+    a.ensure_registered(1).unwrap();
+    b.ensure_registered(2).unwrap();
+    b.unregister(2).unwrap();
+    assert_eq!(a.capabilities().unwrap().aptpl_active, Some(true));
+
+    let target = Arc::new(Target { no_aptpl: true, ..Target::default() });
+    let (a, ports) = node(&target, 1, 2);
+    a.ensure_registered(1).unwrap();
+    assert_eq!(a.renew(1), Ok(Some(RegisterOutcome { aptpl: false })));
+    node_of(ports).unregister(1).unwrap();
+    assert!(a.read_keys().unwrap().keys.is_empty(), "a new handle does not know that APTPL is refused");
+}
+
+#[test]
+fn persistence_is_restored_but_not_by_a_fenced_node() {
+    let target = Arc::new(Target::default());
+    let ((a, _), (b, _)) = (node(&target, 1, 1), node(&target, 2, 2));
+    a.ensure_registered(1).unwrap();
+    b.ensure_registered(2).unwrap();
+    a.fence(1, &[2]).unwrap();
+    assert_eq!(a.restore_persistence(1), Ok(false));
+    target.persists.store(false, Ordering::Relaxed);
+    assert!(b.restore_persistence(2).unwrap_err().is_conflict());
+    assert_eq!(a.restore_persistence(1), Ok(true));
+    assert!(target.persists.load(Ordering::Relaxed));
+    assert_eq!(a.read_keys().unwrap().keys, [1]);
+}
+
+#[test]
+fn a_hung_path_delays_a_fence_once_and_not_at_all_when_multipath_has_failed_it() {
+    for is_failed in [false, true] {
+        let target = Arc::new(Target::default());
+        let ((a, ports), (b, _)) = (node(&target, 1, 2), node(&target, 2, 1));
+        a.ensure_registered(1).unwrap();
+        b.ensure_registered(2).unwrap();
+        let faults = &ports[0].faults;
+        faults.hangs.store(true, Ordering::Relaxed);
+        faults.failed.store(is_failed, Ordering::Relaxed);
+        assert_eq!(a.fence(1, &[2]).unwrap().victims[0].outcome, VictimOutcome::Aborted);
+        assert_eq!(faults.timeouts.swap(0, Ordering::Relaxed), u32::from(!is_failed));
+        a.ensure_registered(3).unwrap();
+        assert_eq!(faults.timeouts.load(Ordering::Relaxed), u32::from(!is_failed));
+        assert_eq!(a.unregister(3).unwrap_err().kind(), ErrorKind::Unknown, "the hung path may have a key");
+    }
+}
+
+#[test]
+fn an_unregistered_path_is_not_taken_for_a_fence() {
+    let target = Arc::new(Target::default());
+    let ((a, ports), (b, _)) = (node(&target, 1, 2), node(&target, 2, 1));
+    node_of(vec![ports[1].clone()]).ensure_registered(1).unwrap();
+    b.ensure_registered(2).unwrap();
+    assert_eq!(a.fence(1, &[2]).unwrap().keys.keys, [1]);
+}
+
+#[test]
+fn a_release_reaches_the_path_that_holds_the_reservation() {
+    let target = Arc::new(Target::default());
+    let (a, ports) = node(&target, 1, 2);
+    a.ensure_registered(1).unwrap();
+    node_of(vec![ports[1].clone()]).reserve(1, WERO).unwrap();
+    a.reserve(1, WERO).unwrap();
+    a.release(1, WERO).unwrap();
+    assert_eq!(a.read_reservation(), Ok(None));
 }
 
 /// More keys than the first buffer takes.
