@@ -1,6 +1,6 @@
 //! FUSE_INIT, with which the kernel begins a connection, once. A csvfs that goes on with one plays it to
 //! fuser as it was, and keeps fuser's answer to itself. The kernel works by the first answer: a csvfs that
-//! would give another one cannot go on.
+//! would give other flags or limits cannot go on.
 
 use super::abi;
 use crate::book::{Book, Key, Kind, Value, value};
@@ -81,15 +81,26 @@ pub(super) fn play(book: &Book, fuser: impl AsFd) -> Result<()> {
     Ok(())
 }
 
+/// The fields of `fuse_init_out` that must stay the same: the major version, and the flags and limits from `max_readahead`
+/// to `max_stack_depth`. The minor version only names the newest protocol that fuser knows, and rises with its releases;
+/// fuser decodes requests by the kernel's version. Later fields count only with a flag.
+fn flags_and_limits(reply: Value) -> Vec<u8> {
+    const MINOR: std::ops::Range<usize> = 4..8;
+    const END: usize = 40;
+    let mut bytes: Vec<u8> = reply.iter().flat_map(|word| word.to_ne_bytes()).take(END).collect();
+    bytes.drain(MINOR);
+    bytes
+}
+
 /// fuser's first message, its answer. Is it for the kernel?
 ///
 /// # Errors
-/// The kernel had another one.
+/// The kernel had one with other flags or limits.
 pub(super) fn answered(book: &Book, message: &[u8], goes_on: bool) -> Result<bool> {
     let answer = value_of(message.get(abi::OUT_HEADER_BYTES..).unwrap_or_default());
     if !goes_on {
         book.put(REPLY, answer);
-    } else if book.get(REPLY) != Some(answer) {
+    } else if book.get(REPLY).map(flags_and_limits) != Some(flags_and_limits(answer)) {
         bail!("this release works with other features of the kernel");
     }
     Ok(!goes_on)
@@ -118,5 +129,18 @@ mod tests {
         check(&book).unwrap();
         assert!(!answered(&book, &answer, true).unwrap(), "the kernel has had it");
         assert!(answered(&book, &[4; 80], true).is_err());
+    }
+
+    #[test]
+    fn a_newer_minor_version_is_accepted_but_no_other_flag_or_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let book = Book::begin(&Book::path(dir.path(), "v")).unwrap();
+        let first = [3; abi::OUT_HEADER_BYTES + BODY_BYTES];
+        answered(&book, &first, false).unwrap();
+        for at in 0..BODY_BYTES {
+            let mut next = first;
+            next[abi::OUT_HEADER_BYTES + at] += 4;
+            assert_eq!(answered(&book, &next, true).is_ok(), matches!(at, 4..8 | 40..), "byte {at}");
+        }
     }
 }
