@@ -3,7 +3,7 @@
 use crate::admin;
 use crate::output::Bar;
 use anyhow::{Context, bail};
-use csv_admin::client::ClientError;
+use csv_admin::client::{ClientError, NotStarted};
 use csv_admin::request;
 use csv_cluster::db::ClusterDb;
 use csv_types::config::LocalConfig;
@@ -28,6 +28,7 @@ pub(crate) fn run(config: &LocalConfig, names: &[String], limit: Duration) -> an
             Ok(db) => missing(config, &wanted(&db, names)?, deadline),
             // csvd has an answer: this machine is in no cluster, say.
             Err(error) if matches!(error.downcast_ref(), Some(ClientError::Refused(_))) => return Err(error),
+            Err(error) if error.is::<NotStarted>() => return Err(error),
             Err(error) => vec![format!("{error:#}")],
         };
         if missing.is_empty() {

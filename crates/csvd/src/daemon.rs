@@ -124,8 +124,8 @@ impl Daemon {
         if let Some(engine) = &*self.engine.read().unwrap_or_else(PoisonError::into_inner) {
             return Ok(engine.clone());
         }
-        if let Some(broken) = self.broken() {
-            bail!("{broken}");
+        if let Some(not_started) = self.broken() {
+            bail!(csv_admin::client::NotStarted { not_started });
         }
         if let Some(witness) = &*self.witness.lock().unwrap_or_else(PoisonError::into_inner) {
             return Err(node::only_a_witness(witness));

@@ -12,7 +12,7 @@ use crate::requests;
 use crate::volume::{Order, Volume};
 use anyhow::{Context, anyhow, bail};
 use csv_admin::audit;
-use csv_admin::client::{ClientError, read_line};
+use csv_admin::client::{ClientError, read_line, refusal_line};
 use csv_admin::request::{Answered, Asked};
 use csv_cluster::db::{Command, Witness};
 use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, Request, VolumeState};
@@ -103,7 +103,7 @@ impl Server {
                 Ok(request) => serde_json::to_vec(&self.answer(pid, &request)),
                 Err(error) => match self.about_cluster(pid, &line, error) {
                     Ok(answered) => serde_json::to_vec(&answered),
-                    Err(error) => serde_json::to_vec(&Answer::Error { message: format!("{error:#}") }),
+                    Err(error) => refusal_line(&error),
                 },
             }?;
             line.push(b'\n');

@@ -37,15 +37,53 @@ impl Said {
     }
 }
 
+/// Why a program gave no result.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    /// It is not installed, or could not be started for another reason.
+    #[error("{program} cannot be run: {error}")]
+    NotStarted {
+        /// Its name.
+        program: String,
+        /// From the kernel.
+        error: std::io::Error,
+    },
+    /// It did not exit in time, and was killed.
+    #[error("{command} does not answer within {} s", limit.as_secs())]
+    TimedOut {
+        /// The program and its arguments.
+        command: String,
+        /// The time that it had.
+        limit: Duration,
+    },
+    /// Its exit status could not be read.
+    #[error("{program}: {error}")]
+    Wait {
+        /// Its name.
+        program: String,
+        /// From the kernel.
+        error: std::io::Error,
+    },
+}
+
+/// As [`try_run`], for callers that only report the error.
+///
+/// # Errors
+/// The text of the [`RunError`].
+pub fn run_within(program: &str, args: &[&str], limit: Duration) -> Result<Said, String> {
+    try_run(program, args, limit).map_err(|error| error.to_string())
+}
+
 /// Runs a program in the C locale and gives what it said. One that takes longer is killed.
 ///
 /// # Errors
 /// It cannot be run, or did not end in time.
-pub fn run_within(program: &str, args: &[&str], limit: Duration) -> Result<Said, String> {
+pub fn try_run(program: &str, args: &[&str], limit: Duration) -> Result<Said, RunError> {
     let deadline = Instant::now() + limit;
     let mut command = Command::new(program);
     command.args(args).env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|error| format!("{program} cannot be run: {error}"))?;
+    let mut child =
+        command.spawn().map_err(|error| RunError::NotStarted { program: program.to_owned(), error })?;
     let (stdout, stderr) = (read_all(child.stdout.take()), read_all(child.stderr.take()));
     let left = || deadline.saturating_duration_since(Instant::now());
     let said = stdout.recv_timeout(left()).and_then(|stdout| Ok((stdout, stderr.recv_timeout(left())?)));
@@ -57,11 +95,11 @@ pub fn run_within(program: &str, args: &[&str], limit: Duration) -> Result<Said,
             }
             Ok(None) if left() > Duration::ZERO => thread::sleep(ENDS_WITHIN),
             Ok(None) => break,
-            Err(error) => return Err(format!("{program}: {error}")),
+            Err(error) => return Err(RunError::Wait { program: program.to_owned(), error }),
         }
     }
     give_up(child);
-    Err(format!("{program} {} does not answer within {} s", args.join(" "), limit.as_secs()))
+    Err(RunError::TimedOut { command: [&[program], args].concat().join(" "), limit })
 }
 
 /// Asks programs of the host, and notes those that do not answer.
@@ -82,13 +120,11 @@ impl Asker {
     /// # Errors
     /// Those of [`run_within`].
     pub fn ask_within(&self, program: &str, args: &[&str], limit: Duration) -> Result<Said, String> {
-        let began = Instant::now();
-        let said = run_within(program, args, limit);
-        if said.is_err() && began.elapsed() >= limit {
-            let name = [&[program], args].concat().join(" ");
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).push(name);
+        let said = try_run(program, args, limit);
+        if let Err(RunError::TimedOut { command, .. }) = &said {
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).push(command.clone());
         }
-        said
+        said.map_err(|error| error.to_string())
     }
 
     /// Those that have not answered, in no order.
@@ -137,6 +173,6 @@ mod tests {
         assert!(asker.ask("/nonexistent/program", &[]).is_err() && asker.ask("false", &[]).is_ok());
         assert!(asker.ask_within("sleep", &["600"], short).is_err());
         assert_eq!(asker.silent(), ["sleep 600"]);
-        assert!(run_within("/nonexistent/program", &[], LONG).unwrap_err().contains("cannot be run"));
+        assert!(matches!(try_run("/nonexistent/program", &[], LONG), Err(RunError::NotStarted { .. })));
     }
 }

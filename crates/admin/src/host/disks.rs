@@ -53,8 +53,17 @@ pub(super) fn luns(asker: &Asker) -> Vec<Lun> {
             lun.paths = ways;
         }
     }
+    for lun in &mut luns {
+        lun.write_cache = lun.device().and_then(|device| write_cache(&device));
+    }
     read(&mut luns);
     luns
+}
+
+/// Does the kernel take the cache of a block device for volatile, so that it sends flushes?
+fn write_cache(device: &Path) -> Option<bool> {
+    let dir = Path::new("/sys/block").join(device.canonicalize().ok()?.file_name()?);
+    Some(fs::read_to_string(dir.join("queue/write_cache")).ok()?.trim() == "write back")
 }
 
 fn identity(disk: &str) -> Identity {

@@ -13,7 +13,8 @@ mod iscsi;
 mod multipath;
 mod software;
 
-pub use command::{Asker, Said, run_within};
+pub use command::{Asker, RunError, Said, run_within, try_run};
+pub use multipath::{ISCSI_PROTOCOL, iscsi_recovery_s};
 
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -117,7 +118,7 @@ pub struct MultipathFacts {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MultipathSetting {
-    /// `defaults`, `overrides`, or the maker or identity of the devices that it is for.
+    /// `defaults`, `overrides`, or the maker, identity or protocol of the devices that it is for.
     pub section: String,
     /// Its name, as in multipath.conf(5).
     pub key: String,
@@ -167,6 +168,8 @@ pub struct Lun {
     pub registrations: Option<Registrations>,
     /// Why it has no persistent reservations, if so.
     pub no_reservations: Option<String>,
+    /// Does this host send it cache flushes? Absent when that is not known.
+    pub write_cache: Option<bool>,
 }
 
 /// One way to a LUN.

@@ -9,6 +9,27 @@ const FILE: &str = "/etc/multipath.conf";
 const DIR: &str = "/etc/multipath/conf.d";
 /// What csvfs has an opinion about.
 const KEYS: [&str; 3] = ["find_multipaths", "reservation_key", "fast_io_fail_tmo"];
+/// The section of the settings that apply to iSCSI paths only.
+pub const ISCSI_PROTOCOL: &str = "scsi:iscsi";
+/// multipath's default for `fast_io_fail_tmo`, in seconds.
+const FAST_IO_FAIL_DEFAULT_S: u64 = 5;
+
+/// The `recovery_tmo` that csvd gives iSCSI sessions with multipath paths, in seconds: the general `fast_io_fail_tmo`.
+/// `None` when the configuration lets multipathd set it. Reads files only, so it never waits for multipathd.
+#[must_use]
+pub fn iscsi_recovery_s() -> Option<u64> {
+    recovery_s(&settings(&(fs::read_to_string(FILE).unwrap_or_default() + &snippets(Path::new(DIR)))))
+}
+
+fn recovery_s(settings: &[MultipathSetting]) -> Option<u64> {
+    let time = |section: &str| {
+        let found = settings.iter().find(|one| one.key == "fast_io_fail_tmo" && one.section == section);
+        found.map(|one| one.value.as_str())
+    };
+    let general = time("overrides").or_else(|| time("defaults")).and_then(|value| value.parse().ok());
+    matches!(time(ISCSI_PROTOCOL), Some("0" | "off"))
+        .then(|| general.filter(|seconds| *seconds > 0).unwrap_or(FAST_IO_FAIL_DEFAULT_S))
+}
 
 /// Asks multipathd, which knows what it works with; where it does not run, `multipath`, which reads the files
 /// as multipathd would; else the files are read here.
@@ -71,7 +92,7 @@ fn settings(text: &str) -> Vec<MultipathSetting> {
         }
         let (key, value) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let value = value.trim().trim_matches('"').to_owned();
-        if sections.len() > 1 && matches!(key, "vendor" | "wwid") {
+        if sections.len() > 1 && matches!(key, "vendor" | "wwid" | "type") {
             // What the rest of the section is about.
             sections.truncate(2);
             sections[1] = value;
@@ -121,6 +142,17 @@ mod tests {
         assert_eq!(with_late_key(vec![], package), [file]);
         let own = vec![is("defaults", "reservation_key", "0x7b")];
         assert_eq!(with_late_key(own.clone(), package), own);
+    }
+
+    #[test]
+    fn the_package_leaves_the_iscsi_recovery_time_to_csvd() {
+        let package = include_str!("../../../../packaging/multipath.conf");
+        let time = |own: &str, package: &str| recovery_s(&settings(&format!("{own}\n{package}")));
+        let longer = "defaults {\n fast_io_fail_tmo 25\n}";
+        assert_eq!(time("", package), Some(5));
+        assert_eq!(time(longer, package), Some(25));
+        assert_eq!(time("defaults {\n fast_io_fail_tmo off\n}", package), Some(5));
+        assert_eq!(time(longer, ""), None, "multipathd sets it");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use super::{is_wanted, systemctl};
 use crate::output::table;
 use anyhow::{Context, bail, ensure};
-use csv_admin::host::{self, Lun, Said, run_within};
+use csv_admin::host::{self, Lun, RunError, Said, try_run};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -74,11 +74,11 @@ pub(crate) fn set_up(portals: &[String], yes: bool) -> anyhow::Result<()> {
 }
 
 fn iscsiadm(args: &[&str]) -> Result<String, String> {
-    let hint = |why: String| match why.contains("cannot be run") {
-        true => format!("{why}: install open-iscsi"),
-        false => why,
+    let hint = |error: RunError| match error {
+        RunError::NotStarted { .. } => format!("{error}: install open-iscsi"),
+        RunError::TimedOut { .. } | RunError::Wait { .. } => error.to_string(),
     };
-    run_within("iscsiadm", args, LOGIN_LIMIT).and_then(Said::ok).map_err(hint)
+    try_run("iscsiadm", args, LOGIN_LIMIT).map_err(hint).and_then(Said::ok)
 }
 
 /// A line such as `10.92.1.9:3260,1 iqn.2024-01.org.csvfs:storage`.

@@ -105,6 +105,7 @@ fn luns(hosts: &[Host<'_>]) -> Vec<Verdict> {
         }
         tell(registrations(by));
         tell(multipath(by));
+        tell(write_cache(by));
         tell(ways(by));
         tell(unseen(hosts, by));
         // One host alone has told it already.
@@ -147,6 +148,21 @@ fn multipath(by: &[(&str, &Lun)]) -> Option<Verdict> {
         failed(
             text,
             format!("there run `systemctl enable --now multipathd`, write the same /etc/multipath.conf, then {RESTART}"),
+        )
+    })
+}
+
+/// A storage may refuse MODE SENSE from an unregistered host. Linux then assumes that there is no volatile cache.
+fn write_cache(by: &[(&str, &Lun)]) -> Option<Verdict> {
+    let nodes = |flushes: bool| {
+        let found = by.iter().filter(|(_, lun)| lun.write_cache == Some(flushes));
+        found.map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+    };
+    let (with, without) = (nodes(true), nodes(false));
+    (!with.is_empty() && !without.is_empty()).then(|| {
+        failed(
+            format!("its write cache is flushed by {with} but not by {without}, where fsync may not be durable"),
+            "there run `echo 1 > /sys/block/DISK/device/rescan` for each path, then `multipathd reload map NAME`",
         )
     })
 }
@@ -230,6 +246,16 @@ mod tests {
         two.registrations = Some(found);
         assert_eq!(registrations(&[("n1", &one), ("n2", &two)]).unwrap().outcome, Outcome::Warning);
         assert_eq!(registrations(&[("n1", &one), ("n2", &one)]), None);
+    }
+
+    #[test]
+    fn a_host_that_sends_no_flushes_is_named() {
+        let [back, through, unknown] =
+            [Some(true), Some(false), None].map(|write_cache| Lun { write_cache, ..Lun::default() });
+        let verdict = write_cache(&[("n1", &back), ("n2", &through), ("n3", &unknown)]).unwrap();
+        assert!(verdict.outcome == Outcome::Failed && verdict.text.contains("by n1 but not by n2,"));
+        assert_eq!(write_cache(&[("n1", &back), ("n3", &unknown)]), None);
+        assert_eq!(write_cache(&[("n1", &through), ("n2", &through)]), None);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use crate::admin::{self, Target};
 use crate::output::rfc3339;
 use anyhow::{Context, bail};
 use csv_admin::check::ClusterFacts;
+use csv_admin::client::NotStarted;
 use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Settings};
 use csv_types::config::{LocalConfig, NodeFile};
@@ -122,8 +123,7 @@ fn join_in(run: &mut Run, configuration: &Configuration) -> Option<ClusterDb> {
         }
         Err(error) => {
             let text = format!("{error:#}");
-            let damaged = text.contains("does not take part");
-            let verdict = if damaged {
+            let verdict = if error.is::<NotStarted>() {
                 failed(
                     text,
                     "mend it as it says, or run `csvctl cluster rejoin` with a token from another node",

@@ -3,7 +3,7 @@
 
 use super::RESTART;
 use super::report::{Outcome, Run, Verdict, failed, passed, warning};
-use csv_admin::host::{HostFacts, IscsiTarget, Lun, LunPath, MultipathFacts, Unit};
+use csv_admin::host::{HostFacts, ISCSI_PROTOCOL, IscsiTarget, Lun, LunPath, MultipathFacts, Unit};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// About how many checks there are.
@@ -189,6 +189,8 @@ fn multipath(facts: &MultipathFacts) -> Vec<Verdict> {
         };
         let is_general = of.is_empty();
         match (setting.key.as_str(), setting.value.as_str()) {
+            // csvd sets the time of iSCSI sessions then.
+            ("fast_io_fail_tmo", "off") if setting.section == ISCSI_PROTOCOL => {}
             ("fast_io_fail_tmo", "off") => wrong.push(failed(
                 format!("fast_io_fail_tmo is off{of}: I/O hangs on a way that is gone"),
                 "take it out of /etc/multipath.conf (5 s is the default), then `multipathd reconfigure`",
@@ -567,6 +569,11 @@ pub(super) mod tests {
         names(Outcome::Warning, &["looks like a fence", "conf.d/csvfs.conf"], set(1, "0x7b"));
         names(Outcome::Failed, &["fast_io_fail_tmo is off", "hangs"], set(2, "off"));
         names(Outcome::Warning, &["fast_io_fail_tmo is 600 s"], set(2, "600"));
+        for value in ["0", "off"] {
+            let (section, key) = (ISCSI_PROTOCOL.into(), "fast_io_fail_tmo".into());
+            let setting = MultipathSetting { section, key, value: value.into() };
+            assert_eq!(wrong(|host| host.multipath.settings.push(setting)), []);
+        }
         names(Outcome::Warning, &["reservation_key is 0x1 for 3600"], |host| {
             let (section, key) = ("3600".into(), "reservation_key".into());
             host.multipath.settings.push(MultipathSetting { section, key, value: "0x1".into() });

@@ -4,10 +4,10 @@
 use super::report::{Outcome, Run, Verdict, failed, passed, skipped, warning};
 use super::setup::DUPLICATE_NEXT;
 use csv_admin::check::ClusterFacts;
-use csv_admin::host::{Lun as HostLun, run_within};
+use csv_admin::host::{Lun as HostLun, RunError, try_run};
 use csv_cluster::db::{ClusterDb, Volume, parse_own_key};
 use csv_lun::reservation::check::{self, CheckResult};
-use csv_lun::reservation::{Holder, ReservationType, Reservations};
+use csv_lun::reservation::{Capabilities, Holder, ReservationType, Reservations};
 use csv_lun::{Lun, LunOptions, is_mounted, read_label};
 use csv_ondisk::Label;
 use serde_json::Value;
@@ -53,6 +53,9 @@ pub(super) fn run(
         run.add(&area, "label", passed(format!("it is volume {name} of this cluster; it is only read")));
         run.begin(&format!("{area}: keys and reservation"));
         run.add(&area, "reservations", in_use(device, &name, database));
+        if let Some(verdict) = persistence(device) {
+            run.add(&area, "persistence", verdict);
+        }
     } else {
         match &label {
             Some(label) => run.add(
@@ -193,6 +196,28 @@ fn in_use(device: &Path, name: &str, database: &dyn Fn() -> Option<ClusterDb>) -
     verdict
 }
 
+/// Would the keys that are on the LUN now survive a restart of the storage? Absent without keys, or if it does not report that.
+fn persistence(device: &Path) -> Option<Verdict> {
+    let lun = Reservations::open(device).ok()?;
+    lun.read_keys().ok()?.keys.first()?;
+    judge_persistence(&lun.capabilities().ok()?)
+}
+
+fn judge_persistence(can: &Capabilities) -> Option<Verdict> {
+    Some(match (can.aptpl_active?, can.aptpl) {
+        (true, _) => passed("keys and reservation survive a restart of the storage (APTPL is active)"),
+        (false, Some(true)) => failed(
+            "persistence (APTPL) is off for this LUN: after a restart of the storage, fenced nodes could write to it",
+            "upgrade csvfs on all nodes and run this check again; the volume's owner turns it on within seconds. If it \
+             stays off, find the other host or tool that registers keys on this LUN",
+        ),
+        (false, _) => warning(
+            "the storage does not support APTPL: it loses keys and reservation when it restarts",
+            "enable persistence through power loss on the storage, if it offers that",
+        ),
+    })
+}
+
 fn judge(db: &ClusterDb, volume: &Volume, keys: &[u64], holder: Option<Holder>) -> Verdict {
     let found: BTreeSet<u64> = keys.iter().copied().collect();
     let wanted: BTreeSet<u64> = volume.members.keys().filter_map(|node| db.key_of(volume, *node)).collect();
@@ -259,9 +284,9 @@ fn latency(device: &Path) -> Verdict {
         &runtime,
         &filename,
     ];
-    match run_within("fio", &args, FIO_LIMIT) {
-        Err(error) if error.contains("cannot be run") => skipped(error, "install the package fio"),
-        Err(error) => failed(error, "check the path to the storage"),
+    match try_run("fio", &args, FIO_LIMIT) {
+        Err(error @ RunError::NotStarted { .. }) => skipped(error.to_string(), "install the package fio"),
+        Err(error) => failed(error.to_string(), "check the path to the storage"),
         Ok(said) if !said.success => {
             failed(format!("fio cannot read it: {}", said.stderr.trim()), "check the path to the storage")
         }
@@ -294,6 +319,18 @@ mod tests {
     use csv_cluster::db::{Command as DbCommand, Init, NewNode, Secrets, reservation_key};
     use csv_types::{Epoch, NodeId, VolumeId};
     use uuid::Uuid;
+
+    #[test]
+    fn persistence_is_judged_by_what_is_active() {
+        let outcome = |aptpl, aptpl_active| {
+            judge_persistence(&Capabilities { aptpl, aptpl_active, ..Capabilities::default() })
+                .map(|verdict| verdict.outcome)
+        };
+        assert_eq!(outcome(Some(true), Some(true)), Some(Outcome::Passed));
+        assert_eq!(outcome(Some(true), Some(false)), Some(Outcome::Failed));
+        assert_eq!(outcome(Some(false), Some(false)), Some(Outcome::Warning));
+        assert_eq!(outcome(None, None), None);
+    }
 
     fn database() -> ClusterDb {
         let mut db = ClusterDb::default();
