@@ -8,15 +8,15 @@
 //! Only while the LUN answers somebody: another path of this node, or another node. A storage that is away for all is waited for, as
 //! the administrator has configured it.
 
+mod recovery;
+
 use super::Engine;
 use super::agent::Agent;
 use super::sock_diag::{self, Connection};
 use csv_admin::check::NodeRequest;
+use recovery::Recovery;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::Permissions;
-use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -37,17 +37,6 @@ const SILENT: Duration = Duration::from_millis(1400);
 const SILENT_OWNER: Duration = Duration::from_millis(2800);
 /// For another node to read the LUN.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// I/O waits for so long for a new connection, in seconds, when another way is known: not at all.
-const RECOVERY_S: u64 = 0;
-/// The kernel gives the I/O of an ended connection up within this time, also on a busy machine.
-const GIVE_UP_LIMIT: Duration = Duration::from_secs(1);
-/// Between looks whether it has.
-const GIVE_UP_LOOK: Duration = Duration::from_millis(10);
-/// The file of a session that has this time, and its modes.
-const RECOVERY: &str = "recovery_tmo";
-const WRITABLE: u32 = 0o644;
-const READ_ONLY: u32 = 0o444;
-const SESSIONS: &str = "/sys/class/iscsi_session";
 const CONNECTIONS: &str = "/sys/class/iscsi_connection";
 
 /// A disk that is reached by iSCSI.
@@ -86,8 +75,7 @@ struct Watch {
     paths: Vec<ScsiPath>,
     /// By the names of the disks.
     seen: BTreeMap<String, Seen>,
-    /// For how long I/O waited for a new connection before, in seconds, of sessions where that was shortened.
-    recovery_s: BTreeMap<u32, u64>,
+    recovery: Recovery,
 }
 
 /// Looks until the engine is gone.
@@ -111,7 +99,7 @@ impl Watch {
             }
             self.paths = paths;
             self.seen.retain(|disk, _| self.paths.iter().any(|path| path.disk == *disk));
-            self.recovery_s.retain(|session, before_s| !restore_recovery(&session_dir(*session), *before_s));
+            self.recovery.restore(csv_admin::host::iscsi_recovery_s());
         }
         if self.paths.is_empty() {
             return Some(FIND_EVERY);
@@ -131,11 +119,8 @@ impl Watch {
         let mut reached = BTreeMap::new();
         let one_of_each =
             sessions.iter().filter_map(|session| still.iter().find(|path| path.session == *session));
-        let ended: Vec<ShortRecovery> =
-            one_of_each.filter_map(|path| self.examine(&engine, path, now, &mut reached)).collect();
-        let deadline = Instant::now() + GIVE_UP_LIMIT;
-        while ended.iter().any(ShortRecovery::is_needed) && Instant::now() < deadline {
-            std::thread::sleep(GIVE_UP_LOOK);
+        for path in one_of_each {
+            self.examine(&engine, path, now, &mut reached);
         }
         Some(if slow.is_empty() { LOOK_EVERY } else { LOOK_SOON })
     }
@@ -156,17 +141,17 @@ impl Watch {
     }
 
     /// Ends the connections of a session that are dead, if the LUN can be reached another way. `reached`: what was found out of the
-    /// other nodes in this look, by volume. What is returned has to be kept until the kernel has given their I/O up.
+    /// other nodes in this look, by volume.
     fn examine(
         &mut self,
         engine: &Arc<Engine>,
         path: &ScsiPath,
         now: Instant,
         reached: &mut BTreeMap<String, bool>,
-    ) -> Option<ShortRecovery> {
+    ) {
         let owns = engine.db.read().volumes.get(&path.volume).is_some_and(|v| v.owner == Some(engine.me()));
         let silent = if owns { SILENT_OWNER } else { SILENT };
-        let portal = portal(path.session)?;
+        let Some(portal) = portal(path.session) else { return };
         let dead = dead_connections(portal, silent);
         let mut others_reach =
             || *reached.entry(path.volume.clone()).or_insert_with(|| engine.others_reach(&path.volume));
@@ -179,12 +164,11 @@ impl Watch {
             "I/O stands still"
         );
         if !has_other_way {
-            return None;
+            return;
         }
-        let short = ShortRecovery::begin(session_dir(path.session));
-        if let Some(short) = &short {
-            self.recovery_s.entry(path.session).or_insert(short.before_s);
-        }
+        self.recovery.shorten(path.session, |disk| self.paths.iter().any(|path| path.disk == disk));
+        // The kernel reads the time a moment after the connection has ended, so it must not be restored right away.
+        self.found = Some(Instant::now());
         for connection in dead {
             let text = match sock_diag::end(&connection) {
                 Ok(()) => format!(
@@ -203,7 +187,6 @@ impl Watch {
             };
             engine.event(&path.volume, "iscsi-dead", text);
         }
-        short
     }
 }
 
@@ -286,63 +269,6 @@ fn is_dead(backoff: u8, silent_ms: u32, silent: Duration) -> bool {
     backoff >= 2 && u128::from(silent_ms) >= silent.as_millis()
 }
 
-fn session_dir(session: u32) -> PathBuf {
-    Path::new(SESSIONS).join(format!("session{session}"))
-}
-
-/// Has the I/O of a session wait for a new connection no longer than [`RECOVERY_S`], and lets nobody change that while it lives.
-///
-/// The kernel reads the time a moment after a connection has ended. That end also fails multipathd's question
-/// for the path's priority, upon which multipathd writes its own time again; as a real-time process it may
-/// come first. The mode keeps it out, since sysfs refuses even root a file that nobody may write.
-#[derive(Debug)]
-struct ShortRecovery {
-    session: PathBuf,
-    /// The time before, in seconds.
-    before_s: u64,
-}
-
-impl ShortRecovery {
-    fn begin(session: PathBuf) -> Option<ShortRecovery> {
-        let before_s = read(&session.join(RECOVERY))?.trim().parse().ok()?;
-        let short = ShortRecovery { session, before_s };
-        // A csvd that was killed may have left it read-only.
-        short.set_mode(WRITABLE);
-        let mut file = std::fs::File::create(short.session.join(RECOVERY)).ok()?;
-        short.set_mode(READ_ONLY);
-        file.write_all(RECOVERY_S.to_string().as_bytes()).ok()?;
-        Some(short)
-    }
-
-    /// Has the kernel not given the session's I/O up yet?
-    fn is_needed(&self) -> bool {
-        read(&self.session.join("state")).is_some_and(|state| state.trim() != "FREE")
-    }
-
-    fn set_mode(&self, mode: u32) {
-        if let Err(error) =
-            std::fs::set_permissions(self.session.join(RECOVERY), Permissions::from_mode(mode))
-        {
-            tracing::debug!(%error, session = %self.session.display(), "the mode of {RECOVERY} stays");
-        }
-    }
-}
-
-impl Drop for ShortRecovery {
-    fn drop(&mut self) {
-        self.set_mode(WRITABLE);
-    }
-}
-
-/// Undoes [`ShortRecovery`] when the session has a connection again. True: there is nothing left to do.
-fn restore_recovery(session: &Path, before_s: u64) -> bool {
-    match read(&session.join("state")).as_deref().map(str::trim) {
-        None => true,
-        Some("LOGGED_IN") => std::fs::write(session.join(RECOVERY), before_s.to_string()).is_ok(),
-        Some(_) => false,
-    }
-}
-
 impl Engine {
     /// Does the LUN of a volume answer any other node now?
     fn others_reach(self: &Arc<Self>, volume: &str) -> bool {
@@ -377,26 +303,8 @@ impl Engine {
 mod tests {
     use super::*;
     use nix::sched::{CloneFlags, setns, unshare};
+    use std::io::Write as _;
     use std::process::Command;
-
-    #[test]
-    fn the_short_time_is_read_only_until_the_session_is_given_up() {
-        let session = tempfile::tempdir().unwrap();
-        let (state, time) = (session.path().join("state"), session.path().join(RECOVERY));
-        let is_read_only = || time.metadata().unwrap().permissions().readonly();
-        std::fs::write(&state, "FAILED\n").unwrap();
-        std::fs::write(&time, "120\n").unwrap();
-        let short = ShortRecovery::begin(session.path().to_owned()).unwrap();
-        assert_eq!((short.before_s, short.is_needed(), is_read_only()), (120, true, true));
-        std::fs::write(&state, "FREE\n").unwrap();
-        assert!(!short.is_needed());
-        drop(short);
-        assert!(!is_read_only() && !restore_recovery(session.path(), 120));
-        assert_eq!(read(&time).unwrap(), "0");
-        std::fs::write(&state, "LOGGED_IN\n").unwrap();
-        assert!(restore_recovery(session.path(), 120));
-        assert_eq!(read(&time).unwrap(), "120");
-    }
 
     #[test]
     fn only_a_path_whose_io_does_not_end_stands_still() {
