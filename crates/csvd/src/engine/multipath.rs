@@ -12,9 +12,14 @@
 //! A path can write a volume's LUN only when it is registered. The kernel registers those that a device has; for one that comes
 //! later multipathd does, before it is used, if it has been told the key, and if that is still on the LUN. It remembers it where its
 //! configuration says `reservation_key file`, which the package of csvfs adds.
+//! A path that is still unregistered after that is handled by [`paths`].
+
+mod paths;
+mod write_cache;
 
 use super::Engine;
-use csv_admin::host::{Said, run_within};
+use csv_admin::host::{ISCSI_PROTOCOL, Said, iscsi_recovery_s, run_within};
+use csv_lun::reservation::Reservations;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -58,18 +63,37 @@ fn look_at_tables(engine: &Weak<Engine>, queueing: &Queueing) -> Option<Duration
     Some(next)
 }
 
-/// Tells multipathd the key that this node has just registered on a device, if it is one of its own. When that fails the next look
-/// makes up for it.
-pub(super) fn tell_key(device: &Path, key: u64) {
-    let Some(name) = map_name(device) else { return };
-    if let Err(error) = set_key(&name, key) {
+/// Completes a registration on a volume's device, before the first write: multipathd gets the key, no unregistered path
+/// stays in use, and the kernel knows about the write cache. What fails is repeated by the next periodic check.
+pub(super) fn registered(engine: &Engine, volume: &str, device: &Path, key: u64) {
+    if let Some(name) = map_name(device)
+        && let Err(error) = set_key(&name, device, key)
+    {
         tracing::debug!(name, error, "multipathd is told the key again");
+    }
+    // After the key is set: multipathd registers the paths that come back from now on, and this sees all others.
+    let unregistered = paths::Map::of(engine, device).map(|map| paths::register_all(&map, key));
+    for text in unregistered.into_iter().flatten().chain(write_cache::refresh(device).err()) {
+        engine.event(volume, "multipath", text);
     }
 }
 
-fn set_key(name: &str, key: u64) -> Result<(), String> {
-    ask(&["setprkey", "map", name, "key", &format!("{key:#x}")])?;
+/// Without `:aptpl` multipathd would turn persistence off for the whole LUN whenever it registers a path. With it, it could
+/// not register any on a storage that refuses APTPL.
+fn set_key(name: &str, device: &Path, key: u64) -> Result<(), String> {
+    let flag = if accepts_aptpl(device, key)? { ":aptpl" } else { "" };
+    ask(&["setprkey", "map", name, "key", &format!("{key:#x}{flag}")])?;
     ask(&["setprstatus", "map", name])
+}
+
+fn accepts_aptpl(device: &Path, key: u64) -> Result<bool, String> {
+    let lun = Reservations::open(device).map_err(|error| error.to_string())?;
+    match lun.renew(key) {
+        Ok(outcome) => Ok(outcome.is_some_and(|outcome| outcome.aptpl)),
+        Err(error) if error.is_unsupported() => Ok(false),
+        // The key is not registered yet, or the storage does not answer.
+        Err(_) => lun.capabilities().map(|can| can.aptpl != Some(false)).map_err(|error| error.to_string()),
+    }
 }
 
 /// The key is to be taken off the LUN: multipathd must not bring it back.
@@ -115,6 +139,15 @@ pub(super) fn combined(disk: PathBuf) -> PathBuf {
     holders().find(|device| map_name(device).is_some()).unwrap_or(disk)
 }
 
+/// Has multipathd read the package's snippet since an upgrade added the iSCSI section to it? If not, it does now.
+fn load_iscsi_section(told: &mut Told) {
+    if told.has_iscsi_section || iscsi_recovery_s().is_none() {
+        return;
+    }
+    let Ok(config) = run("multipathd", &["show", "config"]) else { return };
+    told.has_iscsi_section = config.contains(ISCSI_PROTOCOL) || ask(&["reconfigure"]).is_ok();
+}
+
 fn remembers_keys() -> Result<bool, String> {
     let config = run("multipathd", &["show", "config"])?;
     Ok(config.lines().any(|line| line.split_whitespace().eq(["reservation_key", "\"file\""])))
@@ -129,13 +162,14 @@ fn ask(order: &[&str]) -> Result<(), String> {
 /// Sees to it that multipathd knows the keys of this node, also when csvd or the package's configuration came while it ran.
 fn tell_keys(engine: &Engine, told: &mut Told) {
     for (volume, _generation, key) in engine.memberships() {
-        let agent = engine.volumes.find(&volume);
-        let Some(name) = agent.and_then(|agent| map_name(agent.device.as_deref()?)) else { continue };
+        let Some(device) = device_of(engine, &volume) else { continue };
+        let Some(name) = map_name(&device) else { continue };
+        load_iscsi_section(told);
         if told.keys.get(&name) == Some(&key) {
             continue;
         }
         let done = match remembers_keys() {
-            Ok(true) => set_key(&name, key),
+            Ok(true) => set_key(&name, &device, key),
             // It answers before it has done it. The next look finds out.
             Ok(false) if !std::mem::replace(&mut told.reconfigured, true) => match ask(&["reconfigure"]) {
                 Ok(()) => continue,
@@ -159,6 +193,33 @@ fn tell_keys(engine: &Engine, told: &mut Told) {
     }
 }
 
+fn device_of(engine: &Engine, volume: &str) -> Option<PathBuf> {
+    engine.volumes.find(volume)?.device.clone()
+}
+
+/// Checks the paths of every volume whose key, paths or number of registrations have changed, or that has a path held back.
+fn check_paths(engine: &Engine, told: &mut Told) {
+    let mut seen = BTreeMap::new();
+    for (volume, _generation, key) in engine.memberships() {
+        let Some(device) = device_of(engine, &volume) else { continue };
+        let Some(map) = paths::Map::of(engine, &device) else { continue };
+        let now = map.census(key);
+        let has_changed = told.paths.get(&volume) != Some(&now);
+        let mut problems = Vec::new();
+        if has_changed || !paths::Paths::held(&map).is_empty() {
+            problems = paths::register_all(&map, key);
+        }
+        if has_changed && now.registrations > 0 {
+            problems.extend(write_cache::refresh(&device).err());
+        }
+        for text in problems.into_iter().filter(|text| told.texts.insert(text.clone())) {
+            engine.event(&volume, "multipath", text);
+        }
+        seen.insert(volume, now);
+    }
+    told.paths = seen;
+}
+
 /// What has been said already.
 #[derive(Debug, Default)]
 struct Told {
@@ -168,6 +229,10 @@ struct Told {
     keys: BTreeMap<String, u64>,
     /// To multipathd: that it is to read its configuration.
     reconfigured: bool,
+    /// multipathd has read the snippet's iSCSI section, or has been told to.
+    has_iscsi_section: bool,
+    /// By volume, the state in which its paths were last checked.
+    paths: BTreeMap<String, paths::Census>,
 }
 
 fn look(engine: &Weak<Engine>, queueing: &Queueing, told: &mut Told) -> Option<()> {
@@ -199,6 +264,8 @@ fn look(engine: &Weak<Engine>, queueing: &Queueing, told: &mut Told) -> Option<(
             engine.event(&volume, kind, text);
         }
     }
+    check_paths(&engine, told);
+    paths::release_unused(&engine);
     Some(())
 }
 
