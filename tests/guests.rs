@@ -24,8 +24,16 @@ fn with_rig(
     kernel: Kernel,
     run: impl FnOnce(&Rig) -> anyhow::Result<()>,
 ) -> anyhow::Result<Option<Box<Rig>>> {
+    with_rig_from(test, || Rig::start(kernel), run)
+}
+
+fn with_rig_from(
+    test: &str,
+    start: impl FnOnce() -> anyhow::Result<Start>,
+    run: impl FnOnce(&Rig) -> anyhow::Result<()>,
+) -> anyhow::Result<Option<Box<Rig>>> {
     let started = std::time::Instant::now();
-    let rig = match Rig::start(kernel)? {
+    let rig = match start()? {
         Start::Up(rig) => rig,
         Start::Skipped(why) => {
             println!("{test}: SKIPPED: {why}");
@@ -43,6 +51,18 @@ fn with_rig(
 #[test]
 fn reservations_on_a_kernel_disk() -> anyhow::Result<()> {
     let rig = with_rig("reservations", Kernel::Own, reservations::run)?;
+    rig.map_or(Ok(()), |rig| rig.finish(None))
+}
+
+#[test]
+fn reservations_persist_after_a_node_unregisters() -> anyhow::Result<()> {
+    let rig = with_rig("unregistering", Kernel::Own, reservations::persist_after_unregistering)?;
+    rig.map_or(Ok(()), |rig| rig.finish(None))
+}
+
+#[test]
+fn reservations_persist_after_multipathd_registers_a_path() -> anyhow::Result<()> {
+    let rig = with_rig_from("multipathd", Rig::start_with_two_paths, reservations::persist_after_path_flap)?;
     rig.map_or(Ok(()), |rig| rig.finish(None))
 }
 

@@ -45,17 +45,22 @@ pub(crate) fn start_csvd(vm: &Vm) -> anyhow::Result<()> {
 
 /// Makes cluster and volume and waits until every node serves it.
 pub(crate) fn create(rig: &Rig) -> anyhow::Result<()> {
-    rig.nodes.iter().try_for_each(start_csvd)?;
-    let [first, others @ ..] = rig.nodes.as_slice() else { bail!("no node") };
+    create_on(&rig.nodes, "/dev/sda")
+}
+
+/// The same on some of the nodes, with the LUN as the first of them names it.
+pub(crate) fn create_on(nodes: &[Vm], lun: &str) -> anyhow::Result<()> {
+    nodes.iter().try_for_each(start_csvd)?;
+    let [first, others @ ..] = nodes else { bail!("no node") };
     let settings: String = SETTINGS.iter().map(|setting| format!(" --set {setting}")).collect();
     ctl(first, &format!("cluster create guests{settings}"))?;
-    let token = ctl(first, &format!("cluster token --uses {}", others.len()))?;
     for other in others {
+        let token = ctl(first, "cluster token --uses 1")?;
         ctl(other, &format!("cluster join {}", token.trim()))?;
     }
-    ctl(first, &format!("volume create --lun /dev/sda --name {VOLUME}"))?;
+    ctl(first, &format!("volume create --lun {lun} --name {VOLUME}"))?;
     ctl(first, &format!("volume add {VOLUME}"))?;
-    rig.nodes.iter().try_for_each(|node| wait_mode(node, "direct"))
+    nodes.iter().try_for_each(|node| wait_mode(node, "direct"))
 }
 
 /// The volume as a node's database has it.

@@ -1,8 +1,10 @@
 //! Persistent reservations by crates/lun on the guests' disk: each operation, a fence against a frozen writer, a power
-//! cut of the storage, the kernel's own calls.
+//! cut of the storage, the kernel's own calls, and persistence after a node or multipathd has sent a REGISTER.
 
+use super::cluster;
 use anyhow::{Context as _, ensure};
 use csv_tests::guest::{Rig, Vm};
+use csv_tests::wait;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -99,7 +101,7 @@ fn frozen_writer(rig: &Rig) -> anyhow::Result<()> {
     let writer = g3.start(&write, LOOP_LIMIT)?;
     let count = g3.own().join("writes");
     let written = || std::fs::read_to_string(&count).ok()?.trim().parse::<u64>().ok();
-    csv_tests::wait::until("g3 writes", LOOP_LIMIT, || Ok(written().filter(|n| *n >= 3)))?;
+    wait::until("g3 writes", LOOP_LIMIT, || Ok(written().filter(|n| *n >= 3)))?;
     g3.freeze()?;
     let started = Instant::now();
     let report = good(g1, &format!("fence {DISK} 0xa1 0xa3"))?;
@@ -189,4 +191,103 @@ fn kernel_calls(rig: &Rig) -> anyhow::Result<()> {
         vm.sh("dmsetup remove --noudevsync lun")?;
     }
     Ok(())
+}
+
+/// The last REGISTER decides whether the whole LUN's keys persist, even one that unregisters.
+pub(crate) fn persist_after_unregistering(rig: &Rig) -> anyhow::Result<()> {
+    let [g1, g2, g3] = [rig.node("g1")?, rig.node("g2")?, rig.node("g3")?];
+    for (name, key) in KEYS {
+        good(rig.node(name)?, &format!("ensure-registered {DISK} {key}"))?;
+    }
+    good(g1, &format!("fence {DISK} 0xa1 0xa3"))?;
+    good(g2, &format!("unregister {DISK} 0xa2"))?;
+    fence_survives_restart(rig, g3, &["0xa1"])
+}
+
+/// Cuts the storage's power. Afterwards it has exactly these keys, and refuses the writes of `outsider`.
+fn fence_survives_restart(rig: &Rig, outsider: &Vm, wanted: &[&str]) -> anyhow::Result<()> {
+    rig.storage.restart(&rig.common)?;
+    let after = keys(outsider)?;
+    ensure!(after == wanted, "after its restart the storage has the keys {after:?}, not {wanted:?}");
+    let holder = good(outsider, &format!("reservation {DISK}"))?;
+    ensure!(holder["key"] == wanted[0] && holder["type"] == 5, "the reservation is gone: {holder}");
+    conflict(outsider, &format!("write {DISK} 0x100000")).map(drop)
+}
+
+/// Replaces the built-in settings for LIO, which need kernel modules that the guests do not load.
+const MULTIPATH_CONF: &str = r#"defaults {
+    find_multipaths yes
+    user_friendly_names yes
+    polling_interval 1
+}
+blacklist {
+    devnode "^vd"
+}
+devices {
+    device {
+        vendor "LIO-ORG"
+        product ".*"
+        hardware_handler "0"
+        detect_prio no
+        prio const
+        path_selector "round-robin 0"
+    }
+}
+"#;
+const MAP: &str = "mpatha";
+
+/// Starts udevd and multipathd in a guest, with the package's configuration, and waits for the map.
+fn start_multipathd(vm: &Vm) -> anyhow::Result<()> {
+    std::fs::write(vm.own().join("multipath.conf"), MULTIPATH_CONF)?;
+    std::fs::write(vm.own().join("csvfs.conf"), include_str!("../../packaging/multipath.conf"))?;
+    vm.sh("mkdir -p /etc/multipath/conf.d
+         cp /csv/own/multipath.conf /etc/
+         cp /csv/own/csvfs.conf /etc/multipath/conf.d/
+         setsid --fork /lib/systemd/systemd-udevd >>/csv/own/log/udevd.log 2>&1 </dev/null
+         until udevadm control --ping 2>/dev/null; do sleep 0.5; done
+         udevadm trigger --action=add --subsystem-match=block --sysname-match='sd*'
+         udevadm settle
+         setsid --fork multipathd -d >>/csv/own/log/multipathd.log 2>&1 </dev/null")?;
+    wait_path(vm, "sda active ready")?;
+    wait_path(vm, "sdb active ready")?;
+    wait::until("the multipath device", LOOP_LIMIT, || {
+        vm.sh(&format!("test -b /dev/mapper/{MAP}")).map(Some)
+    })?;
+    let config = vm.sh("multipathd show config | sed -n '/^overrides/,/^}/p'")?;
+    ensure!(
+        config.contains("scsi:iscsi") && config.contains("fast_io_fail_tmo"),
+        "multipathd did not accept the package's iSCSI section: {config}"
+    );
+    Ok(())
+}
+
+/// Waits until multipathd reports a path as `DISK STATE_IN_THE_MAP STATE_OF_THE_CHECKER`.
+fn wait_path(vm: &Vm, wanted: &str) -> anyhow::Result<()> {
+    wait::until(wanted, LOOP_LIMIT, || {
+        let paths = vm.sh("multipathd show paths raw format '%d %t %T'")?;
+        ensure!(paths.lines().any(|line| line.trim() == wanted), "the paths are: {paths}");
+        Ok(Some(()))
+    })
+}
+
+/// multipathd registers a path that comes back with the key and the flags that csvd gave it.
+pub(crate) fn persist_after_path_flap(rig: &Rig) -> anyhow::Result<()> {
+    let [g1, g2] = [rig.node("g1")?, rig.node("g2")?];
+    start_multipathd(g1)?;
+    cluster::create_on(std::slice::from_ref(g1), &format!("/dev/mapper/{MAP}"))?;
+    let before = keys(g2)?;
+    let [key, second] = before.as_slice() else { anyhow::bail!("two paths have the keys {before:?}") };
+    ensure!(key == second, "{before:?}");
+
+    // csvd would register the path, and turn persistence on again, by itself.
+    g1.sh("kill -STOP $(pidof csvd)")?;
+    g1.sh("multipathd fail path sdb")?;
+    wait_path(g1, "sdb failed faulty")?;
+    good(g1, &format!("unregister /dev/sdb {key}"))?;
+    ensure!(keys(g2)?.len() == 1);
+    g1.sh("multipathd reinstate path sdb")?;
+    wait::until("multipathd registers sdb", LOOP_LIMIT, || Ok((keys(g2)? == before).then_some(())))?;
+
+    g1.power_cut()?;
+    fence_survives_restart(rig, g2, &[key, key])
 }

@@ -73,7 +73,18 @@ impl Rig {
     /// # Errors
     /// Something fails that could work here.
     pub fn start(kernel: Kernel) -> anyhow::Result<Start> {
-        Rig::start_of(kernel, Role::Node)
+        Rig::start_of(kernel, Role::Node, false)
+    }
+
+    /// The same, and g1 has two paths to the LUN. Its multipathd is this machine's, and is not started yet.
+    ///
+    /// # Errors
+    /// Something fails that could work here.
+    pub fn start_with_two_paths() -> anyhow::Result<Start> {
+        if !Path::new("/sbin/multipathd").exists() {
+            return Ok(Start::Skipped("multipathd is missing; install multipath-tools".into()));
+        }
+        Rig::start_of(Kernel::Own, Role::Node, true)
     }
 
     /// The same with real hosts. Nothing of the product is on them.
@@ -81,10 +92,10 @@ impl Rig {
     /// # Errors
     /// Something fails that could work here.
     pub fn start_hosts() -> anyhow::Result<Start> {
-        Rig::start_of(Kernel::Own, Role::Host)
+        Rig::start_of(Kernel::Own, Role::Host, false)
     }
 
-    fn start_of(kernel: Kernel, role: Role) -> anyhow::Result<Start> {
+    fn start_of(kernel: Kernel, role: Role, two_paths: bool) -> anyhow::Result<Start> {
         if let Some(why) = missing()? {
             return Ok(Start::Skipped(why));
         }
@@ -119,8 +130,11 @@ impl Rig {
         rig.storage.vm.power_on(&rig.common)?;
         rig.storage.vm.wait_up()?;
         for (number, name) in (1..).zip(if role == Role::Host { HOSTS } else { NODES }) {
-            let vm =
-                if role == Role::Host { rig.new_host(name, number)? } else { rig.new_node(name, number)? };
+            let vm = if role == Role::Host {
+                rig.new_host(name, number)?
+            } else {
+                rig.new_node(name, number, two_paths && number == 1)?
+            };
             rig.nodes.push(vm);
         }
         for node in &rig.nodes {
@@ -130,13 +144,16 @@ impl Rig {
         Ok(Start::Up(Box::new(rig)))
     }
 
-    fn new_node(&self, name: &str, number: u8) -> anyhow::Result<Vm> {
+    fn new_node(&self, name: &str, number: u8, two_paths: bool) -> anyhow::Result<Vm> {
         self.network.plug(name)?;
         let state = self.common.dir.join(format!("{name}.state"));
         fs::File::create(&state)?.set_len(STATE_BYTES)?;
         let mut mkfs = Command::new("mkfs.ext4");
         wait::run(mkfs.args(["-q", "-F"]).arg(&state), COMMAND_LIMIT)?.ok("mkfs.ext4")?;
         let mut disks = Storage::disk_of(name);
+        if two_paths {
+            disks.extend(Storage::second_path());
+        }
         let drive = format!("file={},if=virtio,format=raw,cache=none", state.display());
         disks.extend(["-drive".to_owned(), drive]);
         Vm::new(&self.common, name, number, Role::Node, disks)

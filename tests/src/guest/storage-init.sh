@@ -58,7 +58,7 @@ done
 echo 0 >"$tpg/attrib/authentication"
 echo 0 >"$tpg/attrib/generate_node_acls"
 echo 0 >"$tpg/attrib/demo_mode_write_protect"
-for node in g1 g2 g3 h1 h2 h3; do
+for node in g1 g2 g3 g1-second h1 h2 h3; do
     acl=$tpg/acls/iqn.2024-01.org.csvfs:$node
     for lun in $luns; do
         mkdir -p "$acl/lun_$lun"

@@ -74,6 +74,19 @@ impl Storage {
             .collect()
     }
 
+    /// Arguments of QEMU that, after [`Storage::disk_of`], give g1 a second path to the LUN. It has an initiator name of its own:
+    /// the target refuses a second session of the initiator that holds the reservation.
+    #[must_use]
+    pub fn second_path() -> Vec<String> {
+        let (name, number) = FIRST;
+        let drive = format!(
+            "if=none,id=second,cache=none,driver=raw,file.driver=iscsi,file.transport=tcp,file.portal={}:3260,\
+             file.target={IQN}:{name},file.lun=1,file.initiator-name={IQN}:g1-second",
+            Network::addr(number)
+        );
+        ["-drive", &drive, "-device", "scsi-block,drive=second"].map(str::to_owned).into()
+    }
+
     /// The LUN grows while it is used.
     ///
     /// # Errors
