@@ -635,7 +635,7 @@ impl Agent {
                     engine.event(&self.volume.name, "reservation", note);
                 }
                 if let Some(device) = &self.device {
-                    multipath::tell_key(device, key);
+                    multipath::registered(engine, &self.volume.name, device, key);
                 }
             }
             Effect::Unregister { key } => {
