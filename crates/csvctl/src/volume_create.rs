@@ -34,7 +34,7 @@ pub(crate) struct Args {
     /// Cluster that the volume belongs to; this node's when absent.
     #[arg(long, value_name = "UUID")]
     cluster_id: Option<Uuid>,
-    /// Make a volume of its own of a copy (snapshot, clone) of another volume: its data stays.
+    /// Keep the file system on the LUN: a copy (snapshot, clone) of a volume, or a removed volume that lost its label.
     #[arg(long, conflicts_with_all = ["force", "fs", "xfs_exchange"])]
     keep_data: bool,
     /// Overwrite what is on the LUN. A LUN in use is refused all the same.
@@ -161,6 +161,6 @@ mod tests {
             "{text}"
         );
         let error = run(parse(&words).unwrap()).unwrap_err().to_string();
-        assert!(error.contains("--force"), "{error}");
+        assert!(error.contains("volume add") && !error.contains("--force"), "{error}");
     }
 }

@@ -159,7 +159,7 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
     };
     let lun = Lun::open(&device, LunOptions::default())?;
     let label = csv_lun::label::read_label(&lun)?
-        .with_context(|| format!("{} carries no csvfs volume", device.display()))?;
+        .with_context(|| format!("{} carries no csvfs volume; {}", device.display(), relabel_advice(name)))?;
     if label.cluster_id != cluster {
         bail!("{} belongs to another cluster (id {})", device.display(), label.cluster_id);
     }
@@ -200,12 +200,19 @@ fn labelled(config: &LocalConfig, name: &str, cluster: Uuid) -> Result<PathBuf> 
     device.with_context(|| format!("the disk of volume {name} does not answer any more"))
 }
 
+fn relabel_advice(name: &str) -> String {
+    format!(
+        "if its label was lost, `csvctl volume create --lun DEVICE --name {name} --keep-data` writes a new one and keeps the files"
+    )
+}
+
 fn only_one(name: &str, found: &BTreeMap<VolumeId, Vec<PathBuf>>) -> Result<VolumeId> {
     let mut ids = found.keys();
     match (ids.next(), ids.next()) {
         (Some(id), None) => Ok(*id),
         (None, _) => bail!(
-            "no disk of this node carries a label of volume {name} of this cluster; `csvctl volume create` makes one"
+            "no disk of this node carries a label of volume {name} of this cluster; {}",
+            relabel_advice(name)
         ),
         (Some(_), Some(_)) => {
             let shown = |(id, devices): (&VolumeId, &Vec<PathBuf>)| {

@@ -8,7 +8,8 @@
 mod keep;
 mod mkfs;
 
-pub use keep::keep_volume;
+pub use keep::{check_room_for_label, keep_volume};
+pub(crate) use mkfs::find_program;
 pub use mkfs::{Corrected, clear_mmp, correct_ext4};
 
 use crate::buf::AlignedBuf;
@@ -89,18 +90,36 @@ pub enum CreateError {
         by: String,
     },
     /// There is no volume to keep.
-    #[error("{lun} carries no csvfs volume whose data could be kept; without --keep-data a new one is made", lun = lun.display())]
+    #[error("{lun} holds no ext4 or XFS file system that could be kept; nothing was changed. Check that it is the right LUN", lun = lun.display())]
     NoVolume {
         /// The disk.
         lun: PathBuf,
     },
+    /// The file system cannot be given a label.
+    #[error("cannot write a label to {lun}: {why}; nothing was changed", lun = lun.display())]
+    CannotLabel {
+        /// The disk.
+        lun: PathBuf,
+        /// The reason, and what to do.
+        why: String,
+    },
+    /// mkfs lacks a feature that was requested.
+    #[error(
+        "{program} does not know the feature `exchange`, which needs XFS and xfsprogs 6.10 or later; nothing was changed"
+    )]
+    NoExchange {
+        /// The program.
+        program: &'static str,
+    },
     /// There is something on it.
-    #[error("{lun} holds {found}; nothing was changed. If that may be destroyed, repeat with --force", lun = lun.display())]
+    #[error("{lun} holds {found}; nothing was changed. {next}", lun = lun.display())]
     Occupied {
         /// The LUN.
         lun: PathBuf,
         /// What is there.
         found: String,
+        /// What to do; never to format it.
+        next: &'static str,
     },
     /// Too small for the file system.
     #[error(
@@ -235,7 +254,18 @@ fn refuse_occupied(
     progress: &mut dyn FnMut(&str),
 ) -> Result<(), CreateError> {
     if !request.force && !found.is_blank() {
-        return Err(CreateError::Occupied { lun: request.lun.clone(), found: found.describe() });
+        let next = match (&found.label, found.fs) {
+            (Some(Ok(_)), _) => {
+                "Add that volume with `csvctl volume add`; if it is a copy or belongs to another cluster, repeat with \
+                 --keep-data first"
+            }
+            (_, Some(_)) => {
+                "If it is a volume that lost its label, run `csvctl volume repair`; if the cluster does not list the \
+                 volume, repeat with --keep-data"
+            }
+            (_, None) => "Check that it is the right LUN, or choose an empty one",
+        };
+        return Err(CreateError::Occupied { lun: request.lun.clone(), found: found.describe(), next });
     }
     let Some(Ok(label)) = &found.label else { return Ok(()) };
     refuse_alive(request, lun, label, progress)

@@ -10,9 +10,9 @@
 use crate::buf::{ALIGN_BYTES, AlignedBuf};
 use crate::device::Lun;
 use crate::error::LunError;
-use crate::probe::probe_fs;
+use crate::probe::{FsInfo, probe_fs};
 use csv_ondisk::label::{AREA_BYTES, MAGIC, SLOT_BYTES, SLOT_OFFSETS, Selected, select};
-use csv_ondisk::{Label, LabelError};
+use csv_ondisk::{FsKind, Label, LabelError};
 use csv_types::{Epoch, LifeSign, LunOffset, NodeId};
 use std::time::Duration;
 
@@ -29,6 +29,9 @@ const SEARCH_STEP_BYTES: u64 = 1 << 20;
 
 /// First bytes of a signpost; then follow the offset of the label area and its complement, little-endian.
 const MOVED: [u8; 8] = *b"CSVMOVED";
+/// Where signposts are written, counted from the end of the file system. A growing XFS writes the headers of a new
+/// allocation group (less than 64 KiB, at least 16 MiB apart) before its superblock changes, and so may overwrite one.
+const SIGNPOST_OFFSETS: [u64; 2] = [0, AREA_BYTES / 2];
 
 /// Why a label could not be read or written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +43,9 @@ pub enum LabelIoError {
     #[error(transparent)]
     Label(#[from] LabelError),
     /// There is none to change.
-    #[error("the LUN has no csvfs label; make a volume on it with csvctl volume create")]
+    #[error(
+        "the LUN has no csvfs label; take the volume offline and run `csvctl volume repair` to rewrite it"
+    )]
     NoLabel,
     /// No room for a label area.
     #[error("the LUN is too small for a csvfs label")]
@@ -90,6 +95,19 @@ pub fn write_label(lun: &Lun, label: &Label) -> Result<Label, LabelIoError> {
     Ok(label)
 }
 
+/// Writes `label` at the end of a LUN whose label is missing or damaged, and returns it as written. The caller has
+/// checked that the file system ends before the label area.
+///
+/// # Errors
+/// As [`write_label`].
+pub fn replace_lost_label(lun: &Lun, label: &Label) -> Result<Label, LabelIoError> {
+    let area = label_area_at(lun.check_capacity()?).ok_or(LabelIoError::TooSmall)?;
+    let label = Label { seq: 1, ..label.clone() };
+    clear(lun, area)?;
+    put(lun, LunOffset(area.0 + SLOT_OFFSETS[0]), &label)?;
+    Ok(label)
+}
+
 /// Writes a label there, durably, and reads it back.
 fn put(lun: &Lun, at: LunOffset, label: &Label) -> Result<(), LabelIoError> {
     let mut buf = AlignedBuf::copy_padded(&label.encode()?, SLOT_BYTES);
@@ -102,8 +120,11 @@ fn put(lun: &Lun, at: LunOffset, label: &Label) -> Result<(), LabelIoError> {
 
 /// Moves the label to the end of a LUN that has grown, so that the file system can grow up to there: to the offset that
 /// is returned. To be called by the owner before the file system is mounted, when all nodes see the new size: one that
-/// does not finds no label any more. Where the label was, a signpost is left until the file system has grown over it, so
-/// that it is found also when the LUN grows again before that.
+/// does not finds no label any more. The journal must have been replayed, so that the superblock has the true size.
+///
+/// Signposts keep the label reachable if the growth is interrupted and the LUN is enlarged again. XFS grows in one
+/// transaction, so signposts past its end last as long as they are needed. ext4 can stop at any size, so it gets
+/// another one in its boot sector, which it never uses.
 ///
 /// A crash at any moment leaves one label, or two of which the one at the end counts; the next call makes an end of it.
 ///
@@ -121,14 +142,36 @@ pub fn move_to_end(lun: &Lun) -> Result<LunOffset, LabelIoError> {
         put(lun, LunOffset(end.0 + SLOT_OFFSETS[0]), &moved)?;
     }
     let Some(fs) = probe_fs(lun)? else { return Ok(end) };
-    let left: Vec<_> = places_behind(lun, fs.fs_bytes)?.into_iter().filter(|left| *left != end).collect();
-    left.iter().try_for_each(|left| clear(lun, *left))?;
-    if let Some(left) = left.first() {
-        let text = [MOVED, end.0.to_le_bytes(), (!end.0).to_le_bytes()].concat();
-        lun.write_at(&AlignedBuf::copy_padded(&text, SLOT_BYTES), SLOT_BYTES, *left)?;
-        lun.flush()?;
+    let left = other_places(lun, &fs, Search::All)?.into_iter().chain([area]).filter(|left| *left != end);
+    let signposts = write_signposts(lun, &fs, end)?;
+    let zeros = AlignedBuf::new(SLOT_BYTES);
+    for slot in left.flat_map(|left| SLOT_OFFSETS.map(|offset| LunOffset(left.0 + offset))) {
+        if slot < end && !signposts.contains(&slot) {
+            lun.write_at(&zeros, SLOT_BYTES, slot)?;
+        }
     }
+    lun.flush()?;
     Ok(end)
+}
+
+/// Durably points to the label area at `end`. Returns the blocks past the file system that now hold a signpost.
+fn write_signposts(lun: &Lun, fs: &FsInfo, end: LunOffset) -> Result<Vec<LunOffset>, LunError> {
+    let text = [MOVED, end.0.to_le_bytes(), (!end.0).to_le_bytes()].concat();
+    if fs.kind == FsKind::Ext4 {
+        // Only one sector: the superblock is in the same file system block.
+        let len = usize::try_from(lun.logical_block_bytes()).unwrap_or(SLOT_BYTES);
+        let mut sector = AlignedBuf::new(len);
+        lun.read_at(&mut sector, len, LunOffset(0))?;
+        sector[..text.len()].copy_from_slice(&text);
+        lun.write_at(&sector, len, LunOffset(0))?;
+    }
+    let first = fs.fs_bytes.checked_next_multiple_of(SLOT_BYTES as u64).unwrap_or(u64::MAX);
+    let places = SIGNPOST_OFFSETS.map(|offset| LunOffset(first.saturating_add(offset)));
+    let places: Vec<_> = places.into_iter().filter(|place| *place < end).collect();
+    let block = AlignedBuf::copy_padded(&text, SLOT_BYTES);
+    places.iter().try_for_each(|place| lun.write_at(&block, SLOT_BYTES, *place))?;
+    lun.flush()?;
+    Ok(places)
 }
 
 /// By how much the volume could grow on its LUN, in bytes. `None` without a label.
@@ -271,19 +314,45 @@ fn read_own_label(lun: &Lun, expected: Epoch) -> Result<Label, LabelIoError> {
 fn find(lun: &Lun) -> Result<Option<(LunOffset, Selected)>, LabelIoError> {
     // The LUN may have grown since it was opened.
     let Some(at_end) = label_area_at(lun.check_capacity()?) else { return Ok(None) };
-    let end = match read_area(lun, at_end) {
+    let mut unusable = match read_area(lun, at_end) {
         Ok(Some(selected)) => return Ok(Some((at_end, selected))),
         Err(error @ LabelIoError::Lun(_)) => return Err(error),
         // One that was being written there when the power went leaves the one before it where it was.
-        other => other.map(drop),
+        other => other.err(),
     };
-    let places = probe_fs(lun)?.map_or(Ok(Vec::new()), |fs| places_behind(lun, fs.fs_bytes))?;
-    for place in places {
-        if let Some(selected) = read_area(lun, place)? {
-            return Ok(Some((place, selected)));
+    let mut found = Vec::new();
+    for place in probe_fs(lun)?.map_or(Ok(Vec::new()), |fs| other_places(lun, &fs, Search::First))? {
+        match read_area(lun, place) {
+            Ok(selected) => found.extend(selected.map(|selected| (place, selected))),
+            Err(error @ LabelIoError::Label(LabelError::Damaged)) => unusable = unusable.or(Some(error)),
+            Err(error) => return Err(error),
         }
     }
-    end.map(|()| None)
+    // An interrupted move leaves the previous label too.
+    let newest = found.into_iter().max_by_key(|(_, selected)| selected.label.seq);
+    unusable.filter(|_| newest.is_none()).map_or(Ok(newest), Err)
+}
+
+/// How far to read past the file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Search {
+    /// Up to the first label or signpost, which is enough to find the label.
+    First,
+    /// Also what an interrupted move has left past a signpost.
+    All,
+}
+
+/// Where a label area can be besides the end of the LUN.
+fn other_places(lun: &Lun, fs: &FsInfo, search: Search) -> Result<Vec<LunOffset>, LunError> {
+    let mut places = places_behind(lun, fs.fs_bytes, search)?;
+    if fs.kind == FsKind::Ext4 {
+        let mut head = AlignedBuf::new(SLOT_BYTES);
+        lun.read_at(&mut head, SLOT_BYTES, LunOffset(0))?;
+        // Earlier releases grow the file system without updating this signpost; it then points into file data.
+        let last = label_area_at(lun.capacity_bytes());
+        places.extend(signpost(&head).filter(|to| to.0 >= fs.fs_bytes && Some(*to) < last));
+    }
+    Ok(places)
 }
 
 fn read_area(lun: &Lun, area: LunOffset) -> Result<Option<Selected>, LabelIoError> {
@@ -296,12 +365,13 @@ fn read_area(lun: &Lun, area: LunOffset) -> Result<Option<Selected>, LabelIoErro
 
 /// Where label areas of this LUN are besides its end: the first behind the file system, and the one to which a signpost there
 /// points. Slot 0 is written first and wiped only with the whole label, so its magic marks an area that is torn, too.
-fn places_behind(lun: &Lun, fs_end: u64) -> Result<Vec<LunOffset>, LunError> {
+fn places_behind(lun: &Lun, fs_end: u64, search: Search) -> Result<Vec<LunOffset>, LunError> {
     let Some(last) = label_area_at(lun.capacity_bytes()) else { return Ok(Vec::new()) };
     // Overflows only with a damaged superblock.
     let Some(mut at) = fs_end.checked_next_multiple_of(ALIGN_BYTES as u64) else { return Ok(Vec::new()) };
     let stop = at.saturating_add(SEARCH_BYTES).min(last.0);
     let mut buf = AlignedBuf::new(usize::try_from(SEARCH_STEP_BYTES).unwrap_or(0));
+    let mut places = Vec::new();
     while at < stop {
         let step = SEARCH_STEP_BYTES.min(stop - at);
         let len = usize::try_from(step).unwrap_or(0);
@@ -309,15 +379,17 @@ fn places_behind(lun: &Lun, fs_end: u64) -> Result<Vec<LunOffset>, LunError> {
         for (index, block) in buf[..len].chunks(SLOT_BYTES).enumerate() {
             let place = LunOffset(at + (index * SLOT_BYTES) as u64);
             if block.starts_with(&MAGIC) {
-                return Ok(vec![place]);
+                places.push(place);
+            } else if let Some(to) = signpost(block) {
+                places.extend([place].into_iter().chain((to < last).then_some(to)));
             }
-            if let Some(to) = signpost(block) {
-                return Ok([place].into_iter().chain((to < last).then_some(to)).collect());
+            if search == Search::First && !places.is_empty() {
+                return Ok(places);
             }
         }
         at += step;
     }
-    Ok(Vec::new())
+    Ok(places)
 }
 
 /// Where this block says that the label has gone.
@@ -333,7 +405,7 @@ fn signpost(block: &[u8]) -> Option<LunOffset> {
 /// When the LUN cannot be read or written.
 pub(crate) fn wipe_labels(lun: &Lun) -> Result<(), LunError> {
     let at_end = label_area_at(lun.capacity_bytes());
-    let behind = probe_fs(lun)?.map_or(Ok(Vec::new()), |fs| places_behind(lun, fs.fs_bytes))?;
+    let behind = probe_fs(lun)?.map_or(Ok(Vec::new()), |fs| other_places(lun, &fs, Search::All))?;
     at_end.into_iter().chain(behind).try_for_each(|area| clear(lun, area))?;
     lun.flush()
 }

@@ -4,6 +4,7 @@
 //! * [`AlignedBuf`], [`BufPool`]: memory that direct I/O accepts;
 //! * [`label`], [`mod@probe`], [`in_use`]: what is on it and who uses it;
 //! * [`mod@format`]: making a volume;
+//! * [`fsck`], [`bare_mount`]: checking, repairing and growing a file system that is not in service;
 //! * [`disk`]: images as block devices of the kernel;
 //! * [`witness`]: making and reading a disk witness;
 //! * [`reservation`]: persistent reservations and fencing, on real storage and on the lab's file LUN;
@@ -13,12 +14,14 @@
 //! LUN, and no error is retried: whoever asked decides between redirecting the I/O (the path
 //! failed) and stopping (the node was fenced).
 
+pub mod bare_mount;
 mod buf;
 mod device;
 pub mod disk;
 mod error;
 mod fault;
 pub mod format;
+pub mod fsck;
 mod geometry;
 pub mod in_use;
 pub mod label;

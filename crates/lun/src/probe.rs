@@ -76,6 +76,20 @@ pub fn probe_fs(lun: &Lun) -> Result<Option<FsInfo>, LunError> {
     Ok(parse_superblock(&read_head(lun, ALIGN_BYTES as u64)?))
 }
 
+/// Size of an allocation group of the XFS on the LUN, in bytes; `None` where there is no XFS. Source: `sb_agblocks` in
+/// `struct xfs_dsb`, fs/xfs/libxfs/xfs_format.h.
+///
+/// # Errors
+/// When it cannot be read.
+pub fn xfs_group_bytes(lun: &Lun) -> Result<Option<u64>, LunError> {
+    const AG_BLOCKS: usize = 84;
+    let head = read_head(lun, ALIGN_BYTES as u64)?;
+    let xfs = parse_superblock(&head).filter(|fs| fs.kind == csv_ondisk::FsKind::Xfs);
+    let blocks =
+        head.get(AG_BLOCKS..AG_BLOCKS + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
+    Ok(xfs.zip(blocks).map(|(xfs, blocks)| u64::from(blocks) * u64::from(xfs.block_bytes)))
+}
+
 /// Was the ext4 file system on the LUN left without being unmounted, so that its journal has to be replayed and what
 /// was not synced may be missing? `None` where there is no ext4. Source: `EXT4_FEATURE_INCOMPAT_RECOVER` in
 /// `s_feature_incompat`, Documentation/filesystems/ext4/super.rst.

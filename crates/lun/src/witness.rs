@@ -35,12 +35,14 @@ pub enum WitnessIoError {
         by: String,
     },
     /// There is something on it.
-    #[error("{lun} holds {found}; nothing was changed. If that may be destroyed, repeat with --force", lun = lun.display())]
+    #[error("{lun} holds {found}; nothing was changed. {next}", lun = lun.display())]
     Occupied {
         /// The LUN.
         lun: PathBuf,
         /// What is there.
         found: String,
+        /// What to do.
+        next: &'static str,
     },
     /// Too small.
     #[error("{lun} has {have_bytes} bytes; a disk witness needs at least {LUN_BYTES_MIN} bytes", lun = lun.display())]
@@ -136,7 +138,11 @@ pub fn prepare(device: &Path, force: bool) -> Result<Lun, WitnessIoError> {
     }
     let found = probe(&lun)?;
     if !found.is_blank() && !force {
-        return Err(WitnessIoError::Occupied { lun: path, found: found.describe() });
+        let next = match read_header(&lun) {
+            Ok(_) => "If no cluster uses that witness any more, repeat with --force",
+            Err(_) => "Check that it is the right LUN, or choose an empty one",
+        };
+        return Err(WitnessIoError::Occupied { lun: path, found: found.describe(), next });
     }
     wipe(&lun)?;
     Ok(lun)

@@ -64,9 +64,7 @@ impl Mkfs<'_> {
         };
         match find_program(program) {
             Some(path) if self.xfs_exchange && !usage(&path).contains("exchange=") => {
-                let why =
-                    "it does not know the feature `exchange`; that needs XFS, and xfsprogs 6.10 or later";
-                Err(CreateError::MkfsFailed { program, why: why.to_owned() })
+                Err(CreateError::NoExchange { program })
             }
             Some(path) => Ok((program, path)),
             None => Err(CreateError::MkfsMissing { program, package }),
@@ -173,6 +171,8 @@ pub fn correct_ext4(device: &Path, limit: Duration) -> std::io::Result<Corrected
     if !ends_within(&child, limit)? {
         child.kill()?;
         child.wait()?;
+        // The killed e2fsck leaves its mark in the MMP block, and the kernel mounts nothing that has it.
+        clear_mmp(device)?;
         return Ok(Corrected::Late);
     }
     let status = child.wait()?;
@@ -202,7 +202,7 @@ fn strings(words: &[&str]) -> Vec<OsString> {
     words.iter().map(OsString::from).collect()
 }
 
-fn find_program(program: &str) -> Option<PathBuf> {
+pub(crate) fn find_program(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     find_in(program, std::env::split_paths(&path).chain(SBIN_DIRS.iter().map(PathBuf::from)))
 }

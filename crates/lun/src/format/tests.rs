@@ -111,7 +111,7 @@ fn what_is_there_is_named_and_kept_without_force() {
     file.as_file().write_all_at(b"LUKS\xba\xbe", 0).unwrap();
     let ask = request(file.path(), FsKind::Ext4);
     let error = create(&ask).unwrap_err().to_string();
-    assert!(error.contains("a LUKS encrypted device") && error.contains("--force"), "{error}");
+    assert!(error.contains("a LUKS encrypted device") && !error.contains("--force"), "{error}");
     let mut magic = [0; 6];
     file.as_file().read_exact_at(&mut magic, 0).unwrap();
     assert_eq!(&magic, b"LUKS\xba\xbe");
@@ -217,4 +217,36 @@ fn a_copy_becomes_a_volume_of_its_own_with_its_data() {
     let blank = lun_file(EXT4_LUN_BYTES_MIN);
     let request = CreateRequest { lun: blank.path().into(), ..request };
     assert!(matches!(keep_volume(&request, &mut |_| {}), Err(CreateError::NoVolume { .. })));
+}
+
+#[test]
+fn a_file_system_whose_label_is_lost_or_damaged_is_kept() {
+    for (fs, len) in [(FsKind::Ext4, EXT4_LUN_BYTES_MIN), (FsKind::Xfs, XFS_LUN_BYTES)] {
+        let file = lun_file(len);
+        let _registry = crate::testutil::RegistryFile::of(file.path());
+        let ask = request(file.path(), fs);
+        let original = create(&ask).unwrap();
+        // The magic, then a byte that only the checksum covers.
+        for offset in [0, 200] {
+            file.as_file().write_all_at(b"x", len - AREA_BYTES + offset).unwrap();
+            let error = create(&ask).unwrap_err().to_string();
+            assert!(error.contains("--keep-data") && !error.contains("--force"), "{error}");
+            let kept = keep_volume(&ask, &mut |_| {}).unwrap();
+            assert_eq!((kept.fs, kept.fs_bytes), (fs, original.fs_bytes));
+            assert_eq!(read_label(&open(file.path())).unwrap(), Some(kept));
+        }
+        assert_eq!(probe_fs(&open(file.path())).unwrap().unwrap().uuid, original.volume_id.0);
+    }
+}
+
+#[test]
+fn no_label_is_written_into_a_file_system_or_under_registered_nodes() {
+    let file = lun_file(EXT4_LUN_BYTES_MIN);
+    let _registry = crate::testutil::RegistryFile::of(file.path());
+    let keep = || keep_volume(&request(file.path(), FsKind::Ext4), &mut |_| {});
+    run("mkfs.ext4", &["-q", "-F", "-b", "4096"], file.path());
+    assert!(matches!(keep(), Err(CreateError::CannotLabel { .. })));
+    file.as_file().set_len(EXT4_LUN_BYTES_MIN + AREA_BYTES).unwrap();
+    crate::reservation::Reservations::open(file.path()).unwrap().register(None, 7).unwrap();
+    assert!(matches!(keep(), Err(CreateError::InUse { .. })));
 }

@@ -206,3 +206,44 @@ fn a_cut_while_the_label_moves_leaves_one() {
     assert_eq!(slot_magics(file.as_file(), area), [false, false]);
     assert_eq!(read_label(&open(&file)).unwrap().map(|label| label.epoch), Some(Epoch(8)));
 }
+
+#[test]
+fn the_label_is_found_when_ext4_has_grown_halfway_and_the_lun_grows_again() {
+    let file = lun_file(LUN_BYTES);
+    make_fs(&file);
+    write_label(&open(&file), &Label { epoch: Epoch(7), ..label() }).unwrap();
+    let epoch = || read_label(&open(&file)).unwrap().map(|label| label.epoch);
+    for (round, lun_bytes) in [(0, 4 * LUN_BYTES), (1, 8 * LUN_BYTES)] {
+        file.as_file().set_len(lun_bytes).unwrap();
+        move_to_end(&open(&file)).unwrap();
+        begin_epoch(&open(&file), NodeId(1), Epoch(8 + round)).unwrap();
+        let halfway = format!("{}k", lun_bytes / 2 / 1024);
+        // resize2fs truncates a file to the new size, which would remove the label.
+        let mut area = vec![0; 128 << 10];
+        file.as_file().read_exact_at(&mut area, lun_bytes - AREA_BYTES).unwrap();
+        run("resize2fs", &["-f", file.path().to_str().unwrap()], std::path::Path::new(&halfway));
+        file.as_file().write_all_at(&area, lun_bytes - AREA_BYTES).unwrap();
+        file.as_file().set_len(lun_bytes + LUN_BYTES).unwrap();
+        assert_eq!(epoch(), Some(Epoch(8 + round)));
+    }
+    run("e2fsck", &["-f", "-n"], file.path());
+    wipe_labels(&open(&file)).unwrap();
+    assert_eq!(epoch(), None);
+}
+
+#[test]
+fn the_label_is_found_when_xfs_has_overwritten_a_signpost_and_the_lun_grows_again() {
+    const FS_BYTES: u64 = 320 << 20;
+    let file = lun_file(FS_BYTES + AREA_BYTES);
+    run("mkfs.xfs", &["-q", "-d", "size=320m"], file.path());
+    write_label(&open(&file), &Label { epoch: Epoch(7), ..label() }).unwrap();
+    for times in [2, 4] {
+        file.as_file().set_len(times * FS_BYTES).unwrap();
+        move_to_end(&open(&file)).unwrap();
+        begin_epoch(&open(&file), NodeId(1), Epoch(7 + times)).unwrap();
+        // The headers of the first new allocation group were written, and the superblock was not.
+        file.as_file().write_all_at(&vec![0x58; 64 << 10], FS_BYTES).unwrap();
+        file.as_file().set_len((times + 1) * FS_BYTES).unwrap();
+        assert_eq!(read_label(&open(&file)).unwrap().map(|label| label.epoch), Some(Epoch(7 + times)));
+    }
+}
