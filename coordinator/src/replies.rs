@@ -42,6 +42,7 @@ impl ReplyCache {
 impl Coordinator {
     /// Answers a call, unless its session is over.
     pub(crate) fn reply(&self, core: &mut Core, at: CallRef, mut reply: Reply) {
+        self.fs.damage().note(reply.errno);
         if core.moving {
             self.quiet.notify_all();
             if reply.errno == Errno::INTR.raw_os_error() {

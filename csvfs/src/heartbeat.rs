@@ -37,6 +37,7 @@ const BEAT_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Heartbeat {
     state: Mutex<State>,
     due: Condvar,
+    pub(crate) health: crate::health::Health,
 }
 
 #[derive(Debug, Default)]

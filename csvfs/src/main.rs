@@ -12,6 +12,7 @@ mod events;
 mod export;
 mod fuse;
 mod gate;
+mod health;
 mod heartbeat;
 mod link;
 mod panics;

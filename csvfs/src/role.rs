@@ -429,6 +429,7 @@ impl App {
             tells_news: true,
             outlives: self.device.outlives(),
             link_broken_ms: self.client.chan.broken_for_ms(),
+            health: self.heartbeat.health.status(&self.client.events),
         }
     }
 

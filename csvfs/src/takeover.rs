@@ -10,11 +10,12 @@ use anyhow::{Context, Result, bail};
 use csv_coordinator::hidden::HiddenFs;
 use csv_coordinator::{Coordinator, FsKind};
 use csv_lun::format::Corrected;
-use csv_lun::{Lun, LunOptions};
+use csv_lun::{Lun, LunOptions, bare_mount};
 use csv_ondisk::Label;
 use csv_types::admin::{Request, TakeOrder};
 use csv_types::config::{Config, VolumeConfig};
 use csv_types::{Epoch, LunOffset, NodeId};
+use rustix::io::Errno;
 use rustix::thread::CapabilitySet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -28,8 +29,11 @@ const FENCE_LIMIT: Duration = Duration::from_secs(10);
 pub(crate) const RELEASE_LIMIT: Duration = Duration::from_secs(10);
 /// For errors in a file system to be corrected: less than a start may take.
 const CORRECT_LIMIT: Duration = Duration::from_secs(30);
-/// A file system grows by so much at a time: a move of the volume waits for one of these steps.
+/// An ext4 grows by so much at a time: a move of the volume waits for one of these steps.
 const GROW_STEP_BYTES: u64 = 256 << 30;
+/// An XFS grows while the volume starts, and the headers of this many allocation groups take seconds to write. Many
+/// more would exceed the time limit of the start, on every node in turn.
+const XFS_NEW_GROUPS_MAX: u64 = 16_384;
 /// Between looks whether the kernel has let go of the device.
 pub(crate) const RELEASE_STEP: Duration = Duration::from_millis(2);
 
@@ -38,10 +42,10 @@ pub(crate) fn open_labelled(config: &Config, volume: &VolumeConfig, path: &Path)
     let lun = Lun::open(path, LunOptions::default())?;
     let label = csv_lun::label::read_label(&lun)?.with_context(|| {
         format!(
-            "{} carries no csvfs volume; make one with `csvctl volume create --lun {} --name {}`",
+            "{} has no csvfs label; if it is the LUN of {name}, run `csvctl volume offline {name}` and `csvctl volume repair \
+             {name}`, which rewrites the label and keeps the files",
             path.display(),
-            path.display(),
-            volume.name
+            name = volume.name
         )
     })?;
     if label.cluster_id != config.cluster.id {
@@ -99,10 +103,6 @@ impl Takeover<'_> {
             self.refuse_in_use_elsewhere(order)?;
         }
         csv_lun::label::begin_epoch(self.lun, me, order.epoch)?;
-        let grows_to = order.grow.map(|lun_bytes| {
-            self.may_grow(&label, lun_bytes)?;
-            Ok(csv_lun::label::move_to_end(self.lun)?)
-        });
         self.heartbeat.begin(order.epoch);
         // What this node's page cache knows of the LUN is older than what other coordinators wrote.
         self.lun.drop_page_cache()?;
@@ -111,9 +111,8 @@ impl Takeover<'_> {
             // The kernel would wait 11 seconds to see what the fence has made certain.
             csv_lun::format::clear_mmp(&device)?;
         }
-        if label.fs == csv_ondisk::FsKind::Ext4 {
-            self.correct(&device, order.check)?;
-        }
+        let was_checked = label.fs == csv_ondisk::FsKind::Ext4 && self.correct(&device, order.check)?;
+        let grows_to = order.grow.map(|lun_bytes| self.begin_growth(&device, &label, lun_bytes));
         let (events, orders) = (self.client.events.clone(), order);
         let options = csv_coordinator::Options {
             volume_name: name.clone(),
@@ -139,10 +138,37 @@ impl Takeover<'_> {
             .mount(&device, &label, order.epoch)
             .and_then(|fs| Ok(Coordinator::start(fs, options)?))
             .with_context(|| format!("volume {name} cannot be taken"))?;
+        self.heartbeat.health.watch(order.epoch, coordinator.fs().damage().clone(), was_checked);
         if let Some(end) = grows_to {
             self.grow(&coordinator, end);
         }
         Ok(coordinator)
+    }
+
+    /// The part of a growth that precedes the mount: the label moves, and an XFS grows. Returns where an ext4 has to
+    /// grow to afterwards.
+    fn begin_growth(&self, device: &Path, label: &Label, lun_bytes: u64) -> Result<Option<LunOffset>> {
+        self.may_grow(label, lun_bytes)?;
+        if label.in_use {
+            // The log may hold an interrupted growth, and a replay would overwrite what is written next.
+            self.without_writes(|| bare_mount::replay_log(device, label.fs)).context("replaying the log")?;
+        }
+        let end = csv_lun::label::move_to_end(self.lun)?;
+        self.lun.drop_page_cache()?;
+        if label.fs == csv_ondisk::FsKind::Ext4 {
+            return Ok(Some(end));
+        }
+        self.without_writes(|| bare_mount::grow_xfs(device, end)).context("the file system refuses")?;
+        Ok(None)
+    }
+
+    /// The kernel mounts no device that is open for writing.
+    fn without_writes(&self, mount: impl FnOnce() -> Result<(), Errno>) -> Result<()> {
+        self.client.close_way();
+        let withheld = self.lun.withhold_writes(RELEASE_LIMIT);
+        let done = withheld.map(|()| mount());
+        self.lun.allow_writes();
+        Ok(done??)
     }
 
     /// What can be known before the label leaves its place: a file system that then does not grow would leave it far behind.
@@ -151,7 +177,16 @@ impl Takeover<'_> {
         if here != lun_bytes {
             bail!("the LUN has {here} bytes on this node by now, and all had agreed on {lun_bytes}");
         }
-        if label.fs != csv_ondisk::FsKind::Ext4 {
+        if let Some(group_bytes) = csv_lun::probe::xfs_group_bytes(self.lun)? {
+            let most_bytes = group_bytes.saturating_mul(XFS_NEW_GROUPS_MAX);
+            if csv_lun::label::room(self.lun)?.is_some_and(|room| room > most_bytes) {
+                bail!(
+                    "this XFS has allocation groups of {} MiB and can grow by at most {} GiB at a time; move its files to a \
+                     new volume of the size that you need",
+                    group_bytes >> 20,
+                    most_bytes >> 30
+                );
+            }
             return Ok(());
         }
         // capabilities(7); a container or a unit may have taken it away.
@@ -162,21 +197,20 @@ impl Takeover<'_> {
         }
         if csv_lun::probe::ext4_has_errors(self.lun)? == Some(true) {
             bail!(
-                "its file system has noted errors and has to be checked first: `csvctl volume offline`, `e2fsck -f {}` on one node, \
-                 `csvctl volume online`",
-                self.lun.path().display()
+                "its file system has recorded errors; take the volume offline and run `csvctl volume repair` first"
             );
         }
         Ok(())
     }
 
-    /// Has the file system grow in the background: a large one needs seconds, in which everybody goes on.
-    fn grow(&self, coordinator: &Arc<Coordinator>, end: Result<LunOffset>) {
+    /// Does what [`Takeover::begin_growth`] has left in the background, and reports the outcome.
+    fn grow(&self, coordinator: &Arc<Coordinator>, end: Result<Option<LunOffset>>) {
         let growth = Growth { coordinator: Arc::downgrade(coordinator), lun: self.lun.clone() };
         let (client, heartbeat, epoch) =
             (self.client.clone(), self.heartbeat.clone(), coordinator.options().epoch);
         let grow = move || {
-            let Some(grown) = end.and_then(|end| growth.run(end)).transpose() else {
+            let Some(grown) = end.and_then(|end| end.map_or(Ok(Some(())), |end| growth.run(end))).transpose()
+            else {
                 return;
             };
             let grown = grown.map_err(|error| format!("{error:#}"));
@@ -193,28 +227,27 @@ impl Takeover<'_> {
     }
 
     /// An ext4 that could not be written for a moment may contradict itself, and its journal does not mend
-    /// that. `failed`: so the cluster says; the kernel could perhaps not note it.
-    fn correct(&self, device: &Path, failed: bool) -> Result<()> {
+    /// that. `failed`: so the cluster says; the kernel could perhaps not note it. True when a check has left no errors.
+    fn correct(&self, device: &Path, failed: bool) -> Result<bool> {
         if !failed && csv_lun::probe::ext4_has_errors(self.lun)? != Some(true) {
-            return Ok(());
+            return Ok(false);
         }
         let name = &self.volume.name;
-        let text = match csv_lun::format::correct_ext4(device, CORRECT_LIMIT).context("running e2fsck")? {
+        let corrected = csv_lun::format::correct_ext4(device, CORRECT_LIMIT).context("running e2fsck")?;
+        let text = match &corrected {
             Corrected::Yes(said) => format!("the file system of {name} had failed, and was checked: {said}"),
             Corrected::Late => format!(
                 "the file system of {name} has errors, and correcting them takes longer than {} s: it is mounted as it is. \
-                 When nobody needs it, take it offline and run `e2fsck -f {}` on this node",
-                CORRECT_LIMIT.as_secs(),
-                device.display()
+                 When nobody needs it, take it offline and run `csvctl volume repair {name}`",
+                CORRECT_LIMIT.as_secs()
             ),
             Corrected::No(said) => bail!(
                 "the file system of {name} has errors that e2fsck does not correct by itself ({said}): take the volume \
-                 offline, run `e2fsck -f {}` on this node, and bring it online again",
-                device.display()
+                 offline, run `csvctl volume repair {name}`, and bring it online again"
             ),
         };
         self.client.events.report("file-system-checked", text);
-        Ok(())
+        Ok(matches!(corrected, Corrected::Yes(_)))
     }
 
     /// Mounts the file system. The place of this node's sign of life has to be in the label before, so a file
@@ -246,7 +279,7 @@ impl Takeover<'_> {
     }
 
     fn label(&self) -> Result<Label> {
-        csv_lun::label::read_label(self.lun)?.context("the LUN has no label any more")
+        csv_lun::label::read_label(self.lun)?.ok_or_else(|| csv_lun::LabelIoError::NoLabel.into())
     }
 
     /// Watches the owner's sign of life when another node has the volume in use by its own account: the first
@@ -311,7 +344,7 @@ impl Takeover<'_> {
     }
 }
 
-/// A file system that grows while it is used.
+/// An ext4 that grows while it is used.
 struct Growth {
     coordinator: Weak<Coordinator>,
     lun: Arc<Lun>,

@@ -35,6 +35,14 @@ tests:
         exp_samples: [{labels: '{volume="V", alertname="CsvVolumeDown"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'csv_alert{kind="volume-damaged",subject="V"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvVolumeDamaged, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="V", alertname="CsvVolumeDamaged"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'csv_alert{kind="volume-stalled",subject="V"}', values: _x10 1x20}
     alert_rule_test: [{alertname: CsvVolumeStalled, eval_time: 10m}]
     promql_expr_test:

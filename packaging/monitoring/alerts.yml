@@ -31,6 +31,12 @@ groups:
         annotations:
           summary: "{{ $labels.volume }} is not online"
           description: See that a node is up and reaches the LUN.
+      - alert: CsvVolumeDamaged
+        expr: max by (cluster, subject) (csv_alert{kind="volume-damaged"})
+        labels: {severity: critical}
+        annotations:
+          summary: "The file system of {{ $labels.subject }} is damaged"
+          description: Stop its VMs, take the volume offline, and run csvctl volume repair.
       - alert: CsvVolumeStalled
         expr: max by (cluster, subject) (csv_alert{kind="volume-stalled"})
         for: 1m

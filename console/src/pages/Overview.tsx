@@ -14,6 +14,7 @@ import { VolumeList } from "../parts/VolumeList";
 const ALERTS_AT_FIRST = 5;
 const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "volume-down": "volumes",
+  "volume-damaged": "volumes",
   "volume-stalled": "volumes",
   "volume-filling": "volumes",
   redirected: "volumes",

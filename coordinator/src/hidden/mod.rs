@@ -22,6 +22,7 @@
 mod alive;
 mod attr;
 mod cred;
+mod damage;
 mod data;
 mod dir;
 mod fdcache;
@@ -47,6 +48,7 @@ mod zeroed;
 
 pub(crate) use attr::SET_ID_BITS;
 pub use cred::{CredScope, prepare_thread};
+pub use damage::Damage;
 #[cfg(test)]
 pub(crate) use intent_log::BURST_MIN;
 pub use mount::{FsKind, MountError};
@@ -110,6 +112,7 @@ pub struct HiddenFs {
     settled: AtomicU64,
     change_times: Mutex<times::ChangeTimes>,
     latch: latch::Latch,
+    damage: Arc<Damage>,
 }
 
 impl HiddenFs {
@@ -117,6 +120,12 @@ impl HiddenFs {
     #[must_use]
     pub fn root(&self) -> FileId {
         self.root
+    }
+
+    /// Corruption that the kernel has reported for this mount.
+    #[must_use]
+    pub fn damage(&self) -> &Arc<Damage> {
+        &self.damage
     }
 
     /// Block size of the file system, in bytes.

@@ -95,7 +95,7 @@ pub enum MountError {
     },
     /// No such file system there, or one with options that this cannot serve.
     #[error(
-        "{device} holds no {kind} file system that this kernel can mount: read the kernel log, check the LUN, or format it {log}"
+        "{device} holds no {kind} file system that this kernel can mount: read the kernel log, then take the volume offline and run `csvctl volume check` {log}"
     )]
     NotFormatted {
         /// The path.
@@ -107,7 +107,7 @@ pub enum MountError {
     },
     /// The file system is damaged.
     #[error(
-        "{device}: the {kind} file system is damaged: run fsck or xfs_repair while no node has it mounted {log}"
+        "{device}: the {kind} file system is damaged: take the volume offline and run `csvctl volume repair` {log}"
     )]
     Damaged {
         /// The path.
@@ -119,7 +119,7 @@ pub enum MountError {
     },
     /// Made by other means than `csvctl volume create`.
     #[error(
-        "{device} has a file system with blocks of {block_bytes} bytes, and a volume has {FS_BLOCK_BYTES}: make it with csvctl volume create"
+        "{device} has a file system with blocks of {block_bytes} bytes, and a volume has {FS_BLOCK_BYTES}: copy its files to a volume on another LUN"
     )]
     BlockSize {
         /// The path.
@@ -198,6 +198,7 @@ impl HiddenFs {
             settled: AtomicU64::new(0),
             change_times: Mutex::default(),
             latch: super::latch::Latch::default(),
+            damage: super::Damage::new(device).into(),
         };
         match fs.internal_subdir(root, INTERNAL_NAME) {
             Ok(dir) => fs.csvfs_dir = dir,

@@ -3,6 +3,7 @@
 
 use crate::output::Bar;
 use anyhow::bail;
+use csv_cluster::db::volume::health::move_refusal;
 use csv_resource::types::holders::{self, Holder};
 use csv_resource::types::libvirt;
 use csv_types::config::LocalConfig;
@@ -16,13 +17,32 @@ pub(crate) struct Args {
     /// How long programs that have files open on volumes are waited for, in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=3600))]
     wait_s: u64,
-    /// Stop all the same after that: those programs get errors.
+    /// Stop anyway after that, so that those programs get errors; also if this node owns a damaged volume.
     #[arg(long)]
     force: bool,
 }
 
+/// Applications on all nodes would lose a volume that the next owner cannot mount.
+fn refuse_with_damaged_volume(config: &LocalConfig) -> anyhow::Result<()> {
+    // A node without a database owns nothing, and must be able to stop.
+    let Ok(db) = crate::admin::database(config) else { return Ok(()) };
+    let Some(me) = db.node_by_name(&config.node) else { return Ok(()) };
+    for volume in db.volumes.values().filter(|volume| volume.owner == Some(me.id) && volume.want_online) {
+        if let Some(why) = move_refusal(&db, volume) {
+            bail!(
+                "this node owns {}, which cannot move: {why}. With --force the node stops anyway",
+                volume.name
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Waits until nobody would lose files.
 pub(crate) fn wait(config: &LocalConfig, args: &Args) -> anyhow::Result<()> {
+    if !args.force {
+        refuse_with_damaged_volume(config)?;
+    }
     let deadline = Instant::now() + Duration::from_secs(args.wait_s);
     let bar = Bar::new();
     loop {

@@ -7,6 +7,7 @@ use crate::{Backend, Result};
 use csv_admin::model::{Change, Node, NodeSpec, NodeUse, PlannedMove, Problem};
 use csv_admin::names;
 use csv_admin::text::word;
+use csv_cluster::db::volume::health::move_refusal;
 use csv_cluster::db::{self, AdminState, ClusterDb, Command, MoveCause};
 use csv_cluster::failover::PathState;
 use csv_cluster::groups::manager::GroupView;
@@ -67,6 +68,14 @@ fn held(db: &ClusterDb, node: NodeId) -> Vec<&str> {
     [db.groups_of(node), db.volumes_of(node)].concat()
 }
 
+/// Why a drain is at its end, when the node holds nothing but volumes that must not move.
+fn only_damaged_left(db: &ClusterDb, node: NodeId) -> Option<String> {
+    let refusal =
+        |name: &str| Some(format!("{name} stays, because {}", move_refusal(db, db.volumes.get(name)?)?));
+    let reasons: Vec<String> = db.volumes_of(node).into_iter().map(refusal).collect::<Option<_>>()?;
+    (db.groups_of(node).is_empty() && !reasons.is_empty()).then(|| reasons.join("; "))
+}
+
 fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()> {
     let at_first = held(&*backend.fresh_db()?, node).len();
     let mut last = (String::new(), Instant::now());
@@ -85,6 +94,10 @@ fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()
                 format!("{name} is not being drained any more"),
                 "What was on its way goes on. Resume the node, or drain it again.",
             ));
+        }
+        if let Some(why) = only_damaged_left(&db, node) {
+            let next = "The node stays in the draining state. Resume it, or drain it again after the repair.";
+            return Err(Problem::new(409, format!("{name} cannot be drained completely: {why}"), next));
         }
         let moving = db
             .groups_of(node)
@@ -161,7 +174,8 @@ pub(crate) fn drain_plan(call: &Call) -> Result<Vec<PlannedMove>> {
         };
         let others =
             db.nodes.values().filter(|other| other.id != node && other.takes_volumes() && has_path(other.id));
-        let to: Vec<String> = others.map(|other| other.name.clone()).collect();
+        let refusal = db.volumes.get(volume).and_then(|volume| move_refusal(&db, volume));
+        let to: Vec<String> = others.filter(|_| refusal.is_none()).map(|other| other.name.clone()).collect();
         let note = if to.is_empty() {
             "no other active node has a path to its LUN"
         } else {
@@ -171,7 +185,7 @@ pub(crate) fn drain_plan(call: &Call) -> Result<Vec<PlannedMove>> {
             kind: "volume".to_owned(),
             name: volume.to_owned(),
             to,
-            note: note.to_owned(),
+            note: refusal.unwrap_or_else(|| note.to_owned()),
         });
     }
     Ok(plan)

@@ -22,6 +22,8 @@
 //! * `VolumeReleased` and `VolumeStartFailed` mean: the file system is closed here, and nothing of it will be written
 //!   under that epoch any more.
 
+pub mod health;
+
 use csv_types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@
 use super::Engine;
 use super::copies::{Notes, WrongDisk};
 use super::reservation::Fencing;
-use super::{growth, last_key, luns, multipath};
+use super::{growth, health, last_key, luns, multipath};
 use crate::volume::Volume;
 use anyhow::{Context, Result, bail};
 use csv_admin::client::ClientError;
@@ -303,6 +303,10 @@ impl Agent {
             self.tell_offline(engine, status.as_ref());
             memory.without.take_if(|tried| tried.elapsed() > REGISTER_AGAIN);
             let step = self.decide(engine, &memory, status.as_ref());
+            if self.tell_health(engine, &step, status.as_ref()) {
+                wait = RETRY_MIN;
+                continue;
+            }
             memory.cannot_take.take_if(|_| !matches!(step, Step::Take { .. }));
             if step == Step::Wait {
                 self.tell_news(engine, &mut memory, status.as_ref());
@@ -363,6 +367,26 @@ impl Agent {
         {
             tracing::debug!(%error, "the cluster is told again that the volume has grown");
         }
+    }
+
+    /// Records what csvfs knows of its file system. True when `step` is a handover that must not happen.
+    fn tell_health(&self, engine: &Engine, step: &Step, status: Option<&RoleStatus>) -> bool {
+        // Nothing may delay the steps that stop I/O or fence.
+        let may_wait = matches!(step, Step::Wait | Step::HandOver { .. } | Step::Close { .. });
+        let Some(status) = status.filter(|_| may_wait) else { return false };
+        let (name, me, now_unix_ms) = (&self.volume.name, engine.me(), engine.cluster_ms());
+        let commands = {
+            let db = engine.db.read();
+            let record =
+                status.health.iter().flat_map(|told| health::record(&db, name, told, me, now_unix_ms));
+            record.chain(health::cancel_move(&db, name, status, me)).collect::<Vec<_>>()
+        };
+        // This node's database may lag behind these commands, so the step is chosen again.
+        let must_wait = !commands.is_empty() && matches!(step, Step::HandOver { .. });
+        if let Err(error) = commands.into_iter().try_for_each(|command| self.propose(engine, command)) {
+            tracing::debug!(%error, "the state of the file system is reported again");
+        }
+        must_wait
     }
 
     /// What csvfs is, if it answers.

@@ -82,7 +82,13 @@ impl Volumes {
         let found = if !unknown.is_empty() && self.looker.is_due(&engine.config) {
             self.looker.find(&engine.config, &unknown)
         } else {
-            BTreeMap::new()
+            // A configured device needs no scan, and a repair may have rewritten its label.
+            let configured = unknown.iter().filter_map(|(name, id)| {
+                let device =
+                    engine.config.luns.get(name).filter(|device| self.looker.carries(device, *id))?;
+                Some((name.clone(), device.clone()))
+            });
+            configured.collect()
         };
         let mut arrived = BTreeSet::new();
         for (agent, id) in lacking {

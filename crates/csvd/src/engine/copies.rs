@@ -11,6 +11,7 @@
 //! A copy may be younger than the report. So the disk is watched after that until it goes on, as only the LUN does.
 
 use super::Engine;
+use csv_cluster::db::volume::health::sign_key;
 use csv_cluster::db::{Command, NodeState, Volume};
 use csv_lun::{Lun, LunOptions};
 use csv_types::LifeSign;
@@ -57,11 +58,6 @@ impl Notes {
     }
 }
 
-/// The property with the note.
-fn key(volume: &str) -> String {
-    format!("volume.{volume}.sign")
-}
-
 impl Engine {
     /// The owner's name, while it has told this csvd nothing yet. It is in contact with the majority, and so it will.
     pub(super) fn untold(&self, volume: &str) -> Option<String> {
@@ -76,13 +72,13 @@ impl Engine {
 
     /// What the database has noted.
     fn noted_sign(&self, volume: &str) -> Option<LifeSign> {
-        self.db.read().properties.get(&key(volume)).and_then(|text| text.parse().ok())
+        self.db.read().properties.get(&sign_key(volume)).and_then(|text| text.parse().ok())
     }
 
     /// The command that notes how far the volume has come; `None` when more is noted already.
     pub(super) fn note_sign(&self, volume: &str, sign: LifeSign) -> Option<Command> {
         let news = self.noted_sign(volume).is_none_or(|noted| noted < sign);
-        news.then(|| Command::Property { key: key(volume), value: Some(sign.to_string()) })
+        news.then(|| Command::Property { key: sign_key(volume), value: Some(sign.to_string()) })
     }
 
     /// How far the owners of the volume have certainly come. `None`: nothing is known, as in a cluster of early releases.
@@ -112,8 +108,9 @@ impl Engine {
         let Some((label, sign)) = csv_lun::label::read_sign(&lun).ok()? else {
             let what = format!("{disk} carries no label of a volume");
             let to_do = format!(
-                "if the LUN of {name} has grown, this node does not see its new size yet, and looks again by itself; else correct \
-                 [local.luns] of this node"
+                "if the LUN of {name} has grown, this node does not see its new size yet, and looks again by itself; if the \
+                 label was lost, run `csvctl volume offline {name}` and `csvctl volume repair {name}`; else correct [local.luns] of \
+                 this node"
             );
             return Some(WrongDisk { what, to_do, stands_at: None });
         };

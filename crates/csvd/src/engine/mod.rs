@@ -25,6 +25,7 @@ pub(crate) mod forward;
 pub(crate) mod groups;
 mod growth;
 pub(crate) mod handler;
+mod health;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
 mod iscsi;

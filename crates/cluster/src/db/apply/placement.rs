@@ -4,6 +4,7 @@ use super::super::ClusterDb;
 use super::super::command::{Answer, Applied};
 use super::super::events::EventKind;
 use super::super::refused::Refused;
+use super::super::volume::health::{REPAIR_LEVEL, move_refusal};
 use super::super::volume::{
     FAILURES_MAX, LOSSES_MAX, Loss, Member, MemberState, PROVED_MS, StartFailure, Volume, VolumeState,
 };
@@ -220,6 +221,9 @@ impl ClusterDb {
                 return Err(Self::volume_state(volume, &format!("{} owns it already", self.node_name(to))));
             }
             Some(to) => {
+                if let Some(why) = move_refusal(self, volume).filter(|_| self.feature_level >= REPAIR_LEVEL) {
+                    return Err(Self::volume_state(volume, &why));
+                }
                 self.check_target(at, volume, to)?;
             }
         }

@@ -3,6 +3,7 @@
 use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::refused::Refused;
+use super::super::volume::health::{REPAIR_LEVEL, repair_refusal};
 use super::super::volume::{FILE_SYSTEMS, Volume, VolumeState};
 use super::super::{ClusterDb, VOLUMES_MAX};
 use super::{At, check_name, done, unchanged};
@@ -25,6 +26,11 @@ impl ClusterDb {
             }
         }
         Ok(())
+    }
+
+    fn check_no_repair(&self, volume: &Volume) -> Result<(), Refused> {
+        let why = repair_refusal(self, &volume.name).filter(|_| self.feature_level >= REPAIR_LEVEL);
+        why.map_or(Ok(()), |why| Err(Self::volume_state(volume, &why)))
     }
 
     pub(super) fn volume_add(
@@ -85,6 +91,7 @@ impl ClusterDb {
             let why = format!("take it offline first with `csvctl volume offline {name}`");
             return Err(Self::volume_state(volume, &why));
         }
+        self.check_no_repair(volume)?;
         // From that level on the nodes take all keys off the LUN after the removal, as far as they reach it.
         let needs_fence = self.feature_level < FREES_LUNS_LEVEL;
         if let Some((node, generation)) = volume.to_fence().first().filter(|_| needs_fence) {
@@ -124,6 +131,7 @@ impl ClusterDb {
 
     pub(super) fn volume_bring_online(&mut self, at: At, name: &str) -> Answer {
         let volume = self.need_volume(name)?;
+        self.check_no_repair(volume)?;
         let failed = matches!(volume.state, VolumeState::Failed { .. });
         if volume.want_online && !failed && volume.failures.is_empty() && volume.losses.is_empty() {
             return unchanged();

@@ -1,0 +1,42 @@
+//! What this node knows about the file system of its latest ownership, for csvd. It outlasts the mount, because
+//! corruption can be what ends the ownership.
+
+use crate::events::Events;
+use csv_coordinator::hidden::Damage;
+use csv_types::Epoch;
+use csv_types::admin::FsHealth;
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Health(Mutex<Option<Mount>>);
+
+#[derive(Debug)]
+struct Mount {
+    epoch: Epoch,
+    damage: Arc<Damage>,
+    was_checked: bool,
+    is_reported: bool,
+}
+
+impl Health {
+    /// The file system is mounted. `was_checked`: a complete check just before left no errors.
+    pub(crate) fn watch(&self, epoch: Epoch, damage: Arc<Damage>, was_checked: bool) {
+        *self.0.lock() = Some(Mount { epoch, damage, was_checked, is_reported: false });
+    }
+
+    /// The present state. Damage is logged as an event once per mount.
+    pub(crate) fn status(&self, events: &Events) -> Option<FsHealth> {
+        let mut mount = self.0.lock();
+        let mount = mount.as_mut()?;
+        let Some(what) = mount.damage.found() else {
+            return mount.was_checked.then_some(FsHealth::Checked { epoch: mount.epoch });
+        };
+        if !std::mem::replace(&mut mount.is_reported, true) {
+            let text = format!("the file system is damaged: {what}; see this node's kernel log");
+            events.report("file-system-damaged", text);
+        }
+        Some(FsHealth::Damaged { epoch: mount.epoch, what })
+    }
+}
