@@ -1,5 +1,7 @@
 //! `csvctl volume`: state, redirection, maintenance, where a file lies.
 
+mod repair;
+
 use crate::admin::{self, Target};
 use crate::args::Switch;
 use crate::output::{Bar, rfc3339, table};
@@ -140,6 +142,10 @@ pub(crate) enum VolumeCommand {
         /// Volume; may be left out when there is only one.
         volume: Option<String>,
     },
+    /// Check a volume for damage, changing nothing; completely if it is offline.
+    Check(repair::CheckArgs),
+    /// Repair the file system and the label of a volume that is offline, saving its metadata first.
+    Repair(repair::RepairArgs),
     /// Where a file's data lies on the LUN.
     Map {
         /// The file, by its path under /ClusterStorage or below the volume.
@@ -192,6 +198,8 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             admin::ask(&config, &Request::Renew { volume }).map(drop)
         }
         VolumeCommand::Grow { volume } => volume_grow::run(&target.enter()?, volume, json),
+        VolumeCommand::Check(args) => repair::check(&target.enter()?, args, json),
+        VolumeCommand::Repair(args) => repair::repair(&target.enter()?, args, json),
         VolumeCommand::Locks { path, volume } => volume_locks::run(&target.enter()?, path, volume, json),
         VolumeCommand::List => print_list(&admin::database(&target.enter()?)?, json),
         VolumeCommand::Add { name, preferred, lun } => {
