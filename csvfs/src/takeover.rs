@@ -187,6 +187,8 @@ impl Takeover<'_> {
                     most_bytes >> 30
                 );
             }
+        }
+        if label.fs != csv_ondisk::FsKind::Ext4 {
             return Ok(());
         }
         // capabilities(7); a container or a unit may have taken it away.
