@@ -73,9 +73,9 @@ fn create_refuses_what_would_destroy() -> anyhow::Result<()> {
 
     let foreign = image("foreign", 512)?;
     sh(&format!("mkfs.ext4 -q {}", foreign.display()))?;
-    refused(&foreign, CLUSTER_A, &[], &["--force"])?;
+    refused(&foreign, CLUSTER_A, &[], &["--keep-data"])?;
     create(&foreign, CLUSTER_A, &["--force"])?.ok("create --force over ext4")?;
-    refused(&foreign, CLUSTER_B, &[], &["--force"])?;
+    refused(&foreign, CLUSTER_B, &[], &["--keep-data"])?;
 
     let used = image("used", 512)?;
     sh(&format!("mkfs.ext4 -q {}", used.display()))?;

@@ -10,6 +10,7 @@ pub mod host;
 pub mod images;
 pub mod model;
 pub mod names;
+pub mod repair;
 pub mod request;
 pub mod rest;
 pub mod status;

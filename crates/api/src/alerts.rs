@@ -1,5 +1,7 @@
 //! What needs an administrator, as a pure function of what a node knows. Console, metrics, mail and webhook all tell this one list.
 
+mod damage;
+
 use crate::certificate::ENDING_MS;
 use crate::monitor::{Rows, space};
 use csv_admin::model::{Alert, AlertKind, Severity};
@@ -71,8 +73,14 @@ impl Facts {
                 "Check its network, and start the nodes that are down.",
             )];
         }
-        let mut alerts =
-            [self.of_nodes(), self.of_groups(), self.restarts(), self.image_alerts.clone()].concat();
+        let mut alerts = [
+            self.of_nodes(),
+            self.of_groups(),
+            self.restarts(),
+            self.image_alerts.clone(),
+            damage::alerts(&self.db),
+        ]
+        .concat();
         alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());
         for volume in self.db.volumes.values().filter(|volume| volume.want_online) {
             match self.down(volume).or_else(|| self.unreached(volume)) {

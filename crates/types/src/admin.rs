@@ -348,6 +348,19 @@ pub struct RoleStatus {
     /// For how many milliseconds it has been without the coordinator that it had; `None` when it has one.
     #[serde(default)]
     pub link_broken_ms: Option<u64>,
+    /// The file system in this node's latest ownership; `None` when nothing is known.
+    #[serde(default)]
+    pub health: Option<FsHealth>,
+}
+
+/// What an owner has learned about its file system.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "is", rename_all = "kebab-case")]
+pub enum FsHealth {
+    /// A complete check before the mount of this ownership left no errors.
+    Checked { epoch: Epoch },
+    /// The kernel reported corruption in this ownership.
+    Damaged { epoch: Epoch, what: String },
 }
 
 /// Which way the control protocol is to take from a node to the coordinator of another.

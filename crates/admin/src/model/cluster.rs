@@ -184,6 +184,7 @@ pub struct Alert {
 pub enum AlertKind {
     NoMajority,
     VolumeDown,
+    VolumeDamaged,
     NodeDown,
     GroupFailed,
     ImageDeleted,

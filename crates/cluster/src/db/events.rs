@@ -127,6 +127,7 @@ kinds! {
     VolumePreferredChanged = 3013, Info, "a volume's preferred owners were changed";
     VolumeModeChanged = 3014, Warning, "a node's way to a volume's data changed";
     VolumeStays = 3015, Error, "a volume's owner has trouble that another move would not mend";
+    VolumeDamaged = 3020, Error, "a volume's file system reported corruption";
     MemberAdmitted = 4001, Info, "a node may write a volume's LUN";
     FenceOrdered = 4002, Warning, "a node must be fenced from a volume's LUN";
     Fenced = 4003, Warning, "a node was fenced from a volume's LUN";

@@ -1,6 +1,7 @@
 //! Planned moves: draining nodes, and evening out after a join.
 
 use super::candidates::Planner;
+use crate::db::volume::health::move_refusal;
 use crate::db::{Node, Rebalance, Volume, VolumeState};
 use csv_types::NodeId;
 
@@ -21,7 +22,7 @@ pub(super) fn drain(planner: &mut Planner<'_>) {
         }
         let Some(owner) = volume.owner.and_then(|owner| db.nodes.get(&owner)) else { continue };
         let stays = volume.state != VolumeState::Online || !volume.want_online || !owner.gives_volumes_up();
-        if stays || planner.touched.contains(&volume.name) {
+        if stays || move_refusal(db, volume).is_some() || planner.touched.contains(&volume.name) {
             continue;
         }
         if let Ok(to) = planner.best(volume, Some(owner.id)) {
@@ -56,10 +57,15 @@ pub(super) fn rebalance(planner: &mut Planner<'_>) {
     let better = |volume: &Volume, node: &Node| {
         better_owner(planner, volume, node.id).filter(|_| planner.can_own(volume, node))
     };
-    let found = db.volumes.values().filter(placed_before).find_map(|volume| {
-        let best = db.nodes.values().filter_map(|node| better(volume, node)).min()?;
-        Some((volume, best))
-    });
+    let found = db
+        .volumes
+        .values()
+        .filter(placed_before)
+        .filter(|volume| move_refusal(db, volume).is_none())
+        .find_map(|volume| {
+            let best = db.nodes.values().filter_map(|node| better(volume, node)).min()?;
+            Some((volume, best))
+        });
     if let Some((volume, Better { to, reason, .. })) = found {
         planner.release(volume, Some(to), reason);
     }
