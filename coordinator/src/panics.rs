@@ -1,7 +1,7 @@
 //! What a panic costs. csvfs ends at any panic, and csvd starts it again: a thread that is missing would leave requests without
 //! an answer, and nobody would know. The exception are calls to the coordinator. Their nodes send them again to the next
 //! coordinator, so one that panics would bring down the volume's nodes one after the other; it costs that call only, unless it
-//! was changing what all calls share (`Whole`). See docs/decisions/028.
+//! was changing what all calls share (`Whole`). See decision 028.
 
 use parking_lot::{Condvar, Mutex, MutexGuard, WaitTimeoutResult};
 use std::cell::Cell;

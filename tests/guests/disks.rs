@@ -1,4 +1,4 @@
-//! Attached disks (docs/decisions/052). g1 coordinates the volume, g2 has the disk, and g3 looks on.
+//! Attached disks (decision 052). g1 coordinates the volume, g2 has the disk, and g3 looks on.
 
 use super::cluster::{self, CONVERGE, MOUNT, VOLUME, ctl, wait_mode};
 use super::faults::{one_owner, set_path, take_offline};

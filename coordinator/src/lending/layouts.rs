@@ -1,5 +1,5 @@
 //! Driver of the layout table: feeds it, carries out its effects, and gives guards and gets a life that ends by
-//! itself. See docs/architecture.md, "Layout rules".
+//! itself. See docs/internals/architecture.md, "Layout rules".
 //!
 //! Order of locks, each wait only for one further right: guards (of files in ascending order), then file locks,
 //! then the core lock. Nobody waits for a guard while holding a file lock.

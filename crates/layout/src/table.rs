@@ -1,4 +1,4 @@
-//! Coordinator side: what has been lent. See docs/architecture.md, "Layout rules".
+//! Coordinator side: what has been lent. See docs/internals/architecture.md, "Layout rules".
 //!
 //! Two kinds of request want a range of a file: a **get** (a client wants a grant) and a **guard** (the
 //! coordinator wants to act on the range itself). Both wait in order of arrival until nothing conflicts; the table

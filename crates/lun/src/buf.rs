@@ -5,7 +5,7 @@
 //! bounded number of free buffers per size and gives the rest back to the allocator.
 //!
 //! Large buffers lie in huge pages where the kernel has some: a request of 1 MiB is then one piece of memory for the
-//! block layer, instead of 256 that it has to look up, count and split (docs/decisions/004).
+//! block layer, instead of 256 that it has to look up, count and split (decision 004).
 
 use parking_lot::Mutex;
 use rustix::mm::{self, Advice, MapFlags, ProtFlags};

@@ -6,7 +6,7 @@
 //! | ---: | ---: | --- |
 //! | 0 | 4096 | header, written once, as the last write of making the witness |
 //! | 8192, 12288 | 4096 each | beat slots: a beat goes to the slot of its counter's parity, so that a torn write leaves the one before |
-//! | 1 MiB | to the end | region of the voter's database (docs/raft-storage.md) |
+//! | 1 MiB | to the end | region of the voter's database (docs/internals/formats.md) |
 //!
 //! # Header, version 1; integers are little-endian
 //!

@@ -1,6 +1,6 @@
 //! Reads and writes that nobody waits for: started on an idle worker and ended by the thread that has the
 //! [`Receiver`], which can be the same one. A round trip costs up to three changes of thread less than with a thread that
-//! waits for it, and those are most of what a small I/O costs (docs/decisions/007).
+//! waits for it, and those are most of what a small I/O costs (decision 007).
 //!
 //! Only the good case goes this way: a worker has the file open, the request fits its socket, the server does what it is
 //! asked. Everything else ends in [`Transfer::done`] with a reason, and the caller does it again in the blocking way, which

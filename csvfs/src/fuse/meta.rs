@@ -4,7 +4,7 @@
 //! What is known under a lease is answered at once. Everything else becomes a call whose end answers the kernel in the
 //! thread that received the reply: so a request costs the switches that the network needs, and none between threads
 //! of this process. (By way of fuser's threads it was six more, at some 15 us each on a processor that sleeps; see
-//! docs/decisions/007.)
+//! decision 007.)
 //!
 //! Nothing here blocks, because the pump carries the data path too. What has to wait goes to a pool: requests for
 //! which there is no place among the calls, files of smbd's hidden directory, closing a file that has something to

@@ -1,4 +1,4 @@
-//! Checks that a volume keeps what it promises while everything goes wrong (docs/decisions/030).
+//! Checks that a volume keeps what it promises while everything goes wrong (decision 030).
 //!
 //! Workers on all nodes change files side by side, each its own places of them, by all ways that programs
 //! have. What they write says by itself what it is (`cells`), and the `oracle` knows what each place may

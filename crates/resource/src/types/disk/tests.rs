@@ -1,4 +1,4 @@
-//! On loop devices: two on one file are two nodes with one LUN (docs/decisions/008).
+//! On loop devices: two on one file are two nodes with one LUN (decision 008).
 
 use super::*;
 use crate::types::testbed::{Bed, properties, sh, spec};
