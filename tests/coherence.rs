@@ -1,5 +1,5 @@
 //! Three nodes on the same few files at random against a model, while paths and modes of nodes fail and heal;
-//! and workers on all of them at once, in every trouble that there is (docs/decisions/030). Repeat a failure
+//! and workers on all of them at once, in every trouble that there is (decision 030). Repeat a failure
 //! with the printed CSV_SEED.
 
 use anyhow::Context as _;

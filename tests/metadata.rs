@@ -1,4 +1,4 @@
-//! What nodes and their kernels keep of names and attributes (docs/decisions/051): it is never out of date, and it saves the
+//! What nodes and their kernels keep of names and attributes (decision 051): it is never out of date, and it saves the
 //! requests and calls that it is meant to save. These are counted, not timed.
 
 use anyhow::{Context as _, bail, ensure};

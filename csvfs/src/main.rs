@@ -1,7 +1,7 @@
 //! csvfs: the FUSE layer of Cluster Shared Volumes, one process per volume and node.
 //!
 //! Serves `/ClusterStorage/<volume>` and, on the coordinator, everything that the other nodes need: the hidden
-//! mount of the file system, the control service, the SMB export. See docs/architecture.md.
+//! mount of the file system, the control service, the SMB export. See docs/internals/architecture.md.
 
 mod admin;
 mod app;

@@ -1,6 +1,6 @@
 //! The bytes of log ids, votes, entries and memberships: the same on disk and on the wire.
 //!
-//! All numbers are little-endian. docs/raft-storage.md lists each form. Decoding never panics, never allocates
+//! All numbers are little-endian. docs/internals/formats.md lists each form. Decoding never panics, never allocates
 //! more than the input is long, and refuses left-over bytes where it is told to finish.
 
 use crate::types::{

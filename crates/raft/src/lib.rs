@@ -2,7 +2,7 @@
 //!
 //! This crate knows nothing of what is in the database: commands and answers are bytes. Where records lie is one of
 //! two storages, [`storage::directory`] for nodes and [`storage::blocks`] for the disk witness; both formats stand
-//! in docs/raft-storage.md.
+//! in docs/internals/formats.md.
 //!
 //! Invariants
 //! * What was acknowledged (a vote, an entry, a snapshot) is durable before anybody hears of it.

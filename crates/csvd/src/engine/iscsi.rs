@@ -3,7 +3,7 @@
 //! open-iscsi asks a silent storage every 5 s, gives it 5 s for its answer, and then waits 5 s and more for a new connection. All that
 //! time I/O hangs, although another path, or the coordinator, would take it. TCP knows sooner: what it sends is acknowledged within
 //! milliseconds, or it sends it again and again. So the connections of volumes are looked at while I/O stands still on them, and one
-//! that is dead is ended ([decision 039](../../../../docs/decisions/039-dead-iscsi-connections-are-ended.md)).
+//! that is dead is ended (decision 039).
 //!
 //! Only while the LUN answers somebody: another path of this node, or another node. A storage that is away for all is waited for, as
 //! the administrator has configured it.

@@ -1,5 +1,5 @@
 //! Reservations of a file LUN, for the lab: the rules of SPC-4 on a registry beside the file, carried out by the kernel
-//! where the path is a loop device (docs/decisions/008).
+//! where the path is a loop device (decision 008).
 //!
 //! Stricter than a real LUN in one point: a nexus that may not write cannot read either, because its loop device shows
 //! nothing any more. More lenient in one: a loop device that has never registered is not known, and not kept

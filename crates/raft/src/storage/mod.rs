@@ -1,5 +1,5 @@
 //! Durable storage of one voter: log, vote and snapshot, on a directory ([`directory`]) or on a raw block region
-//! without a file system ([`blocks`]). docs/raft-storage.md has both formats byte by byte.
+//! without a file system ([`blocks`]). docs/internals/formats.md has both formats byte by byte.
 //!
 //! Rules of both
 //! * A call returns when its record is durable, and one record at a time is on its way. So whatever a crash leaves

@@ -1,6 +1,6 @@
 //! Loop devices as the paths of a file LUN: which file is behind one, and taking one's access away and giving it back.
 //!
-//! Access is taken in two steps (docs/decisions/008). First the device is cut to one sector, so that the block layer
+//! Access is taken in two steps (decision 008). First the device is cut to one sector, so that the block layer
 //! refuses new I/O at its door. The kernel makes that change while the device stands still; requests that had passed the
 //! door by then wait, and run after it. So the second step moves the device's window past any possible end of the
 //! file. The kernel waits for all that is under way before it moves the window; a request that comes to the device after that is
