@@ -158,7 +158,7 @@ fn set_up(rig: &Rig) -> anyhow::Result<()> {
 
 /// Types what pages say to somebody who wants to know how things are. All is well, and so each host has both ways to the LUN.
 fn look(rig: &Rig) -> anyhow::Result<()> {
-    for page in [include_str!("../docs/multipath.md"), include_str!("../docs/at-night.md")] {
+    for page in [include_str!("../docs/multipath.md"), include_str!("../docs/troubleshooting.md")] {
         let steps = page::steps(page);
         anyhow::ensure!(!steps.is_empty(), "a page has no command that is typed");
         type_page(rig, &steps)?;

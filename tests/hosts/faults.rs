@@ -220,7 +220,7 @@ pub(crate) fn update(rig: &Rig) -> anyhow::Result<()> {
     if std::env::var_os(BEFORE).is_some() {
         rig.nodes.iter().try_for_each(go_back)?;
     }
-    let steps = page::steps(include_str!("../../docs/updating.md"));
+    let steps = page::steps(include_str!("../../docs/upgrading.md"));
     type_page(rig, &steps.iter().filter(|step| step.on == On::First).cloned().collect::<Vec<_>>())?;
     let each = steps.into_iter().filter(|step| step.on == On::Each).map(|step| step.command);
     let (renew, install): (Vec<_>, Vec<_>) = each.partition(|command| command.contains("renew"));

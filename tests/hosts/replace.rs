@@ -38,7 +38,7 @@ pub(crate) fn node(rig: &Rig) -> anyhow::Result<()> {
         Step { on: On::New, command }
     });
     type_page(rig, &bare.collect::<Vec<_>>())?;
-    type_page(rig, &typed("A node")?)?;
+    type_page(rig, &typed("Replace a node")?)?;
     await_mode(host, "direct")?;
     println!("hosts: a new {} serves after {:.0} s", host.name, began.elapsed().as_secs_f64());
     let (csvd, csvfs) = pids(host)?;
@@ -61,7 +61,7 @@ pub(crate) fn array(rig: &Rig) -> anyhow::Result<()> {
     let before = written(first, &image(WEB), 0)?;
 
     let storage = rig.add_storage(&LUNS_BYTES)?;
-    let array = typed("A whole disk array")?;
+    let array = typed("Replace an array")?;
     let with =
         |word: &str| array.iter().filter(|step| step.command.contains(word)).cloned().collect::<Vec<_>>();
     let [connect, witness, log_out] = ["csvctl host", "csvctl quorum", "iscsiadm"].map(with);
@@ -76,10 +76,10 @@ pub(crate) fn array(rig: &Rig) -> anyhow::Result<()> {
         let name = |text: String| text.replace("mpathb", &volume).replace("mpathw", &witness_lun);
         steps.into_iter().map(|step| Step { command: name(step.command), ..step }).collect()
     };
-    type_page(rig, &named(typed("A LUN by another one, while guests run")?))?;
+    type_page(rig, &named(typed("Move VMs to a new LUN")?))?;
     guest.change_volume("Volume2")?;
     type_page(rig, &named(witness))?;
-    type_page(rig, &typed("Take a LUN away")?)?;
+    type_page(rig, &typed("Remove a LUN")?)?;
     type_page(rig, &log_out)?;
     rig.storage.vm.power_cut()?;
 

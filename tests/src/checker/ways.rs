@@ -29,7 +29,7 @@ pub enum Way {
 }
 
 /// Name of each, and whether it is used when nothing is said. What other nodes append comes late to the
-/// others, as the README's limits say, and the checker takes that for a fault.
+/// others, as docs/semantics.md says, and the checker takes that for a fault.
 const WAYS: &[(&str, Way, bool)] = &[
     ("direct", Way::Direct, true),
     ("aio", Way::Aio, true),
