@@ -21,6 +21,8 @@ mod monitor;
 mod notify;
 mod openapi;
 mod programs;
+#[cfg(test)]
+mod reference;
 mod router;
 mod routes;
 mod server;

@@ -19,6 +19,8 @@ mod man;
 mod network;
 mod open_files;
 mod output;
+#[cfg(test)]
+mod reference;
 mod resource;
 mod validate;
 mod vm;

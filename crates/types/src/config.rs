@@ -77,46 +77,51 @@ pub struct ClusterConfig {
     pub smb_workers: usize,
 }
 
-/// This node's own paths.
+/// The `[local]` section. The comments of its fields are published in `docs/reference/configuration.md`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LocalConfig {
-    /// Name of this node; by default the machine's, up to the first dot.
+    /// Node name, unique in the cluster: 1 to 63 letters, digits, hyphens and dots. Defaults to the host name up to the
+    /// first dot.
     #[serde(default = "default_node")]
     pub node: String,
-    /// Address of this node for everything between nodes, if it is not to be found out.
+    /// IP address by which the cluster knows this node, unique in the cluster. Defaults to the address of the host name,
+    /// else the host's only address, else that of the default route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addr: Option<IpAddr>,
-    /// TCP port of the cluster service (csvd), the same on every node.
+    /// TCP and UDP port of the cluster service (csvd). Must be the same on every node.
     #[serde(default = "default_cluster_port")]
     pub cluster_port: u16,
-    /// Look for volumes that `luns` does not name on all disks, by their labels.
+    /// Scan the labels of all disks for volumes that `luns` does not name. Multipath devices are preferred to their paths.
     #[serde(default = "default_true")]
     pub scan_luns: bool,
-    /// Sockets and pids; lost at boot.
+    /// Directory for sockets and runtime state. Must be empty after a reboot.
     #[serde(default = "default_run_dir")]
     pub run_dir: PathBuf,
-    /// Events, Samba's databases; kept.
+    /// Directory for the cluster database, the event logs and Samba's databases. The node stops its I/O when this file
+    /// system is full or fails.
     #[serde(default = "default_state_dir")]
     pub state_dir: PathBuf,
-    /// Where volumes are mounted, one directory each.
+    /// Directory below which volumes are mounted.
     #[serde(default = "default_mount_dir")]
     pub mount_dir: PathBuf,
-    /// Let set-id bits, file capabilities and device files on volumes count on this machine. Whoever is root on any node can make
-    /// them, so without it volumes are mounted `nosuid,nodev`.
+    /// Honor set-id bits, file capabilities and device files on volumes. Root on any node can create them, so by default
+    /// volumes are mounted `nosuid,nodev`.
     #[serde(default)]
     pub allow_suid_dev: bool,
-    /// PEM files `ca.pem`, `node.pem`, `node.key` and the file `smb.password`.
+    /// Directory in which csvd stores this node's key, the key hashes of the other nodes and the SMB password.
     #[serde(default = "default_secrets_dir")]
     pub secrets_dir: PathBuf,
-    /// A kernel watchdog that resets this machine when csvd has no control over it any more, such as `/dev/watchdog`.
+    /// Watchdog device, such as `/dev/watchdog`, that resets the host when csvd hangs, stays down or cannot stop I/O. Not
+    /// used by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog: Option<PathBuf>,
-    /// Memory that virtual machines may have on this machine altogether, in MiB; without, nine tenths of all, and at least
-    /// 512 MiB less than that.
+    /// Total memory that VMs may use on this node, in MiB. By default the host keeps a tenth of its memory, and at least
+    /// 512 MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_mib: Option<u64>,
-    /// Devices of volumes and disks, by name.
+    /// Table that maps the name of a volume, disk or disk witness to its device. Use multipath devices or names below
+    /// `/dev/disk/by-id`, never `/dev/sdX`.
     #[serde(default)]
     pub luns: BTreeMap<String, PathBuf>,
 }

@@ -16,6 +16,7 @@ from werkzeug.serving import make_server
 PROMTOOL = ROOT / "target/tools/bin/promtool"
 MONITORING = ROOT / "packaging/monitoring"
 PAGE = ROOT / "docs/monitoring.md"
+REFERENCE = ROOT / "docs/reference/metrics.md"
 
 
 def test_promtool_takes_rules_dashboard_and_configuration(tmp_path):
@@ -39,9 +40,9 @@ def test_every_metric_that_is_named_is_there(admin):
     ]:
         metrics = until(lambda: re.search(line, admin.get("/metrics").text)).string
     run(PROMTOOL, "check", "metrics", input=metrics)
-    for file in [MONITORING / "alerts.yml", MONITORING / "dashboard.json", PAGE]:
+    for file in [MONITORING / "alerts.yml", MONITORING / "dashboard.json", PAGE, REFERENCE]:
         assert set(re.findall(r"csv_\w+", file.read_text())) <= set(re.findall(r"csv_\w+", metrics)), file
-    assert [name for name in re.findall(r"# TYPE (\w+)", metrics) if name not in PAGE.read_text()] == []
+    assert [name for name in re.findall(r"# TYPE (\w+)", metrics) if name not in REFERENCE.read_text()] == []
 
 
 class Inbox:
