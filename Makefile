@@ -11,7 +11,7 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help deps build console install deb rpm man lab lab-down vm-demo bench bench-latency bench-peers bench-guests
+.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-peers bench-guests
 .PHONY: check test test-long suites test-build test-unit test-e2e test-soak test-vm test-hosts test-trouble test-upgrade fuzz
 
 help:
@@ -22,12 +22,14 @@ help:
 	@echo "  make build          Build the release binaries and the web console"
 	@echo "  make console        Build only the web console, in target/console"
 	@echo "  make man            Generate the csvctl manual pages, in out/man"
+	@echo "  make reference      Generate docs/reference and docs/openapi.json from the code"
 	@echo "  make deb, make rpm  Build a package, in out/"
 	@echo "  make install        Install binaries, systemd units and documentation under DESTDIR"
 	@echo "Test"
 	@echo "  make test           Run the quick suite: format, lints, unit tests and the main end-to-end tests"
 	@echo "  make test-long      Run the other end-to-end tests and the fuzzers"
 	@echo "  make check          Check only format, lints and documentation"
+	@echo "  make check-links    Check the links in the repository and in the installed documentation"
 	@echo "  make test-unit      Run only the unit tests and the simulation"
 	@echo "  make test-e2e       Run only the end-to-end tests; TESTS=NAME selects some"
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (hours)"
@@ -75,8 +77,8 @@ PERLDIR ?= $(PREFIX)/share/perl5
 CONSOLEDIR := $(PREFIX)/share/cockpit/csvfs
 # Whose names PAM's common rules have: debian or redhat.
 PAM_STYLE ?= $(if $(wildcard /etc/pam.d/common-auth),debian,redhat)
-install:
-	install -d $(addprefix $(DESTDIR),$(PREFIX)/bin $(LIBEXECDIR) $(UNITDIR)/ClusterStorage-.mount.d $(DOCDIR) /etc/csv \
+install: install-docs
+	install -d $(addprefix $(DESTDIR),$(PREFIX)/bin $(LIBEXECDIR) $(UNITDIR)/ClusterStorage-.mount.d /etc/csv \
 		/etc/multipath/conf.d /etc/pam.d $(PREFIX)/lib/sysusers.d $(CONSOLEDIR) $(PREFIX)/share/csvfs \
 		$(PREFIX)/lib/udev/rules.d $(PREFIX)/share/man/man1 $(PREFIX)/share/bash-completion/completions \
 		$(PERLDIR)/PVE/Storage/Custom)
@@ -95,9 +97,23 @@ install:
 	chmod -R u=rwX,go=rX $(DESTDIR)$(CONSOLEDIR)
 	install -m 644 packaging/monitoring/alerts.yml packaging/monitoring/dashboard.json packaging/ansible/cluster.yml \
 		$(DESTDIR)$(PREFIX)/share/csvfs
-	install -m 644 README.md CHANGELOG.md docs/*.md docs/openapi.json $(DESTDIR)$(DOCDIR)
 	target/release/csvctl man $(DESTDIR)$(PREFIX)/share/man/man1
 	target/release/csvctl completions bash > $(DESTDIR)$(PREFIX)/share/bash-completion/completions/csvctl
+
+# The documents keep the layout of the repository, so that their links work.
+install-docs:
+	install -d $(DESTDIR)$(DOCDIR)
+	cp -r README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE-MIT LICENSE-APACHE docs $(DESTDIR)$(DOCDIR)
+	chmod -R u=rwX,go=rX $(DESTDIR)$(DOCDIR)
+
+check-links:
+	scripts/check-links.py .
+	@staged=$$(mktemp -d) && trap 'rm -r "$$staged"' EXIT && \
+		$(MAKE) --silent install-docs DESTDIR="$$staged" && scripts/check-links.py "$$staged$(DOCDIR)"
+
+# Without CSV_TEST_UPDATE, the same unit tests fail when a generated file is out of date.
+reference: deps
+	CSV_TEST_UPDATE=1 $(CARGO) test --workspace --lib --bins -- reference:: routes::
 
 deb: build
 	@scripts/package.sh deb

@@ -246,7 +246,7 @@ fn a_lun_is_replaced_as_the_page_says() -> anyhow::Result<()> {
             Ok((cat.status.success() && cat.stdout.trim() == wanted).then_some(()))
         })
     };
-    let blocks = typed("A LUN by another one, as a whole");
+    let blocks = typed("Copy a whole volume to a new LUN");
     let [offline, copy, rename, anew, back] = &blocks[..] else { bail!("the page has {blocks:?}") };
     let take_offline = || {
         run(offline)?;

@@ -137,7 +137,7 @@ pub enum Severity {
 pub struct Event {
     /// It grows without gaps.
     pub number: u64,
-    /// The code of its kind, see docs/events.md. From 7000 on they are the audit trail.
+    /// The code of its kind, see docs/reference/events.md. From 7000 on they are the audit trail.
     pub code: u32,
     pub at_unix_ms: u64,
     pub severity: Severity,
