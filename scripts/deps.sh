@@ -27,7 +27,7 @@ for more in "$@"; do
         checks) PACKAGES+=(shellcheck) ;;
         tests) PACKAGES+=(b3sum chromium jq openssl) ;;
         # QEMU's iSCSI initiator.
-        guests) PACKAGES+=(qemu-block-extra dmsetup) ;;
+        guests) PACKAGES+=(qemu-block-extra dmsetup multipath-tools) ;;
         hosts) PACKAGES+=(mmdebstrap openssh-client) ;;
         deb) PACKAGES+=(debhelper dpkg-dev fakeroot lintian bash-completion) ;;
         peers) PACKAGES+=(glusterfs-server glusterfs-client ocfs2-tools) ;;

@@ -111,6 +111,7 @@ lint() {
     step "ruff (new files)" with "$linters/ruff" lint_python
     step "mypy (new files)" with "$linters/mypy" type_check_python
     step "eslint (new files)" lint_console
+    step "documentation links" make --no-print-directory check-links
     step "console types" npm --prefix console run --silent check
     step "clippy" "$cargo" clippy --workspace --all-targets -- -D warnings
     step "rustdoc" env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps

@@ -29,7 +29,7 @@ fn grows(fs: &str) -> anyhow::Result<()> {
     ensure!(text.contains("on the storage first"), "{text}");
 
     lab.sh("n1", &format!("head -c 32M /dev/urandom > {MOUNT}/kept; sync {MOUNT}/kept"))?;
-    let sum = lab.sh("n2", &format!("cksum < {MOUNT}/kept"))?;
+    let sum = lab.sh("n2", &format!("b3sum < {MOUNT}/kept"))?;
     // A line each 10 ms, of which none may be missing.
     let writer = format!(
         "cd {MOUNT}; (n=0; while [ ! -e end ]; do n=$((n+1)); echo $n >> lines || echo line $n >&2; sleep 0.01; done) \
@@ -55,7 +55,7 @@ fn grows(fs: &str) -> anyhow::Result<()> {
     let fill = format!(
         "dd if=/dev/urandom of={MOUNT}/new bs=1M count={WRITTEN_MIB} oflag=direct conv=fsync status=none"
     );
-    lab.sh("n1", &format!("{fill}; cksum < {MOUNT}/new > {MOUNT}/new.sum"))?;
+    lab.sh("n1", &format!("{fill}; b3sum < {MOUNT}/new > {MOUNT}/new.sum"))?;
     lab.sh("n3", &format!("touch {MOUNT}/end"))?;
     lun.set_len(LAST_MIB << 20)?;
     println!("{fs}: {}", lab.ctl("n1", &["volume", "grow"])?.trim());
@@ -67,8 +67,8 @@ fn grows(fs: &str) -> anyhow::Result<()> {
     let failed = lab.sh("n3", "head /run/csv/failed")?;
     ensure!(failed.is_empty(), "of {} appends these have failed:\n{failed}", lines.trim());
     for node in ["n1", "n2", "n3"] {
-        ensure!(lab.sh(node, &format!("cksum < {MOUNT}/kept"))? == sum, "{node} reads something else");
-        lab.sh(node, &format!("cksum < {MOUNT}/new | cmp - {MOUNT}/new.sum"))?;
+        ensure!(lab.sh(node, &format!("b3sum < {MOUNT}/kept"))? == sum, "{node} reads something else");
+        lab.sh(node, &format!("b3sum < {MOUNT}/new | cmp - {MOUNT}/new.sum"))?;
     }
     let properties: serde_json::Value = serde_json::from_str(&lab.ctl("n1", &["db", "dump"])?)?;
     let left = |key: &&String| key.contains(".grow") || key.contains(".seen.");
@@ -87,7 +87,7 @@ fn refused_whole(lab: &Lab, sum: &str) -> anyhow::Result<()> {
     let next = if lab.owner("n1")? == "n1" { "n2" } else { "n1" };
     lab.move_volume(next)?;
     ensure!(size_mib(lab, "n3")? < BEFORE_MIB, "it has grown all the same");
-    ensure!(lab.sh("n3", &format!("cksum < {MOUNT}/kept"))? == sum, "n3 reads something else");
+    ensure!(lab.sh("n3", &format!("b3sum < {MOUNT}/kept"))? == sum, "n3 reads something else");
     Ok(())
 }
 

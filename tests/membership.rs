@@ -275,7 +275,7 @@ fn evicted_while_away(lab: &Lab) -> anyhow::Result<()> {
 fn damaged_and_full_databases() -> anyhow::Result<()> {
     let lab = Lab::up_with("database", "ext4", &["--size", "512M"])?;
     lab.sh("n1", &format!("head -c 4M /dev/urandom > {MOUNT}/data; sync {MOUNT}/data"))?;
-    let sum = lab.sh("n1", &format!("cksum < {MOUNT}/data"))?;
+    let sum = lab.sh("n1", &format!("b3sum < {MOUNT}/data"))?;
     let flip = "f=$(ls log-*.seg | head -1); at=$(($(stat -c %s $f) / 2)); \
                 b=$(od -An -tu1 -j $at -N 1 $f); printf \"\\\\$(printf %o $((b ^ 255)))\" | dd of=$f bs=1 seek=$at conv=notrunc status=none";
     let empty = "for f in log-*.seg; do : > $f; done";
@@ -288,7 +288,7 @@ fn damaged_and_full_databases() -> anyhow::Result<()> {
         ("a lost manifest", lost, &["MANIFEST", "missing"]),
     ] {
         damaged(&lab, what, damage, words)?;
-        let again = lab.sh("n3", &format!("cksum < {MOUNT}/data"))?;
+        let again = lab.sh("n3", &format!("b3sum < {MOUNT}/data"))?;
         ensure!(again == sum, "n3 reads other data after {what}");
     }
     full_disk(&lab)?;
