@@ -356,7 +356,7 @@ fn random_faults() -> anyhow::Result<()> {
     let dir = format!("{MOUNT}/random");
     lab.sh("n1", &format!("mkdir {dir}"))?;
     let agents = vec![NodeAgent::start(&lab, "n1", &dir)?, NodeAgent::start(&lab, "n3", &dir)?];
-    let mut driver = Driver::new(agents, Model::new(None), seed).without_appends();
+    let mut driver = Driver::new(agents, Model::new(None), seed);
     let mut rng = Rng::new(seed ^ 0xfa11);
     for number in 0..count {
         driver.run(30 + rng.below(60), |_| Ok(())).with_context(|| format!("before fault {number}"))?;

@@ -112,6 +112,30 @@ fn programs_outlive_a_csvfs_that_is_replaced() -> anyhow::Result<()> {
     run(&format!("csvctl volume renew {VOLUME}"), 10)
 }
 
+/// The coordinator crashes immediately after the restart, before any background sync can hide a false loss.
+#[test]
+fn a_synced_file_reports_no_loss_after_a_restart_and_a_failover() -> anyhow::Result<()> {
+    let lab = Lab::up_with("synced", "ext4", &["--size", "512M", "--all-paths"])?;
+    lab.wait_mode("n1", "direct")?;
+    lab.move_volume("n2")?;
+    let program = format!(
+        "import os, sys\nfd = os.open('{MOUNT}/image', os.O_RDWR | os.O_CREAT)\nos.write(fd, bytes(1 << 20))\nos.fsync(fd)\n\
+         open('/run/csv/synced', 'w')\nsys.stdin.read()\nos.fsync(fd)\nos.close(fd)"
+    );
+    let mut holder = lab.command("n1").args(["python3", "-c", &program]).stdin(Stdio::piped()).spawn()?;
+    lab.sh("n1", "until [ -e /run/csv/synced ]; do sleep 0.05; done")?;
+    lab.ctl("n1", &["volume", "renew", VOLUME])?;
+    lab.lab("crash", &["n2"])?;
+    lab.sh("n1", &format!("touch {MOUNT}/after-failover"))?;
+    drop(holder.stdin.take());
+    let status = wait::exit_within(&mut holder, DEADLINE)?;
+    ensure!(status.is_some_and(|status| status.success()), "fsync of a synced file failed: {status:?}");
+    ensure!(!lab.ctl("n1", &["events", "--local"])?.contains("data-lost"), "a loss was reported");
+    lab.lab("restart", &["n2"])?;
+    lab.wait_mode("n2", "direct")?;
+    lab.finish()
+}
+
 /// A successor that could not reach its coordinator would leave the node's programs waiting for ever.
 #[test]
 fn a_csvfs_stays_when_its_successor_cannot_use_the_certificate() -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! Processes are killed at random under the load of n1 (direct) and n3 (block-redirected): the csvfs of the
 //! coordinator, and that under the load itself, which csvd starts again, SMB workers, smbd, csvd of any node. Applications wait and go on: no error,
 //! no wrong byte, and every call has the one outcome that the model has, though its first try may have been killed
-//! between its doing and its answer. Appends through the coordinator are left out: see `Driver::without_appends`.
+//! between its doing and its answer.
 
 use anyhow::{Context as _, ensure};
 use csv_tests::driver::{Driver, Node as _};
@@ -102,7 +102,7 @@ fn run(fs: &str) -> anyhow::Result<()> {
     let dir = format!("{MOUNT}/kills");
     let fios = [Fio::start(&lab, "n1", "kills")?, Fio::start(&lab, "n3", "kills")?];
     let agents = vec![NodeAgent::start(&lab, "n1", &dir)?, NodeAgent::start(&lab, "n3", &dir)?];
-    let mut driver = Driver::new(agents, Model::new(None), seed).without_appends();
+    let mut driver = Driver::new(agents, Model::new(None), seed);
     let over = AtomicBool::new(false);
     let (stop, stopped) = channel();
     let mut steps = 0u64;

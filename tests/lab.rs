@@ -25,6 +25,7 @@ mod path_failover;
 mod posix;
 mod programs;
 mod quorum;
+mod races;
 mod repair;
 mod resources;
 mod shared_lab;

@@ -1,6 +1,6 @@
 //! The cases that inject no faults share one lab. Each uses its own files and leaves the lab's modes as it found them.
 
-use crate::{direct, locks, metadata};
+use crate::{direct, locks, metadata, races};
 use csv_tests::lab::Lab;
 
 type Case = fn(&Lab) -> anyhow::Result<()>;
@@ -12,6 +12,9 @@ const CASES: &[(&str, Case)] = &[
     ("extent map", direct::data_stands_where_the_map_says),
     ("sparse images", direct::a_sparse_image_stays_sparse),
     ("QEMU's image locks", locks::qemu_refuses_an_image_open_on_another_node),
+    ("moved directories", races::a_moved_directory_is_found_by_its_new_path),
+    ("replaced files", races::a_file_that_is_being_replaced_can_always_be_read),
+    ("set-group-id", races::only_group_members_keep_set_group_id),
 ];
 
 #[test]

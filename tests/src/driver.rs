@@ -52,7 +52,6 @@ pub struct Driver<N> {
     /// Names of open slots, for `written_ns`.
     slot_names: BTreeMap<(usize, u32), String>,
     log: VecDeque<String>,
-    appends: bool,
 }
 
 impl<N: Node> Driver<N> {
@@ -68,16 +67,7 @@ impl<N: Node> Driver<N> {
             written_ns: BTreeMap::new(),
             slot_names: BTreeMap::new(),
             log: VecDeque::new(),
-            appends: true,
         }
-    }
-
-    /// No file is opened for appending: an append whose coordinator dies under it may have been done or not, and
-    /// then fails with EIO, which the model does not know.
-    #[must_use]
-    pub fn without_appends(mut self) -> Self {
-        self.appends = false;
-        self
     }
 
     /// Makes everything durable: every open file, and the names.
@@ -167,7 +157,7 @@ impl<N: Node> Driver<N> {
             create: !self.rng.one_in(8),
             exclusive: self.rng.one_in(8),
             truncate: self.rng.one_in(10),
-            append: self.rng.one_in(5) && self.appends,
+            append: self.rng.one_in(5),
             direct: self.rng.one_in(4),
         };
         // Appending directly needs a size that is a multiple of the block; that is another test's matter.

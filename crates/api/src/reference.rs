@@ -16,6 +16,7 @@ fn scrape() -> String {
     let mut row = row(1, "A");
     row.load.space = Some(Space { size_bytes: 1 << 30, free_bytes: 1 << 29 });
     let facts = Facts {
+        image_alerts: Vec::new(),
         db: Arc::new(bed.db.clone()),
         status: bed.status(),
         view: bed.view(),
