@@ -63,7 +63,7 @@ impl Target {
         if let (Ok(here), Ok(node)) = (std::env::var("CSV_LAB"), std::env::var("CSV_NODE")) {
             if (here.as_str(), node.as_str()) != (lab, self.on.as_str()) {
                 bail!(
-                    "this is node {node} of lab {here} already; leave it to act on {} of lab {lab}",
+                    "already running on node {node} of lab {here}; exit it to act on {} of lab {lab}",
                     self.on
                 );
             }
@@ -82,11 +82,11 @@ fn load_config(path: &Path) -> anyhow::Result<LocalConfig> {
         }
         let labs = csv_lab::names().unwrap_or_default();
         let labs = match labs.as_slice() {
-            [] => "or make a lab with `csvctl lab up`".to_owned(),
-            names => format!("or choose one of the labs {} with --lab", names.join(", ")),
+            [] => "or create a lab with `csvctl lab up`".to_owned(),
+            names => format!("or select one of the labs ({}) with --lab", names.join(", ")),
         };
         let path = path.display();
-        anyhow!("{path} is not there: this host is no cluster node; give the file with --config, {labs}")
+        anyhow!("{path} does not exist, so this host is not a cluster node; specify the file with --config, {labs}")
     })?;
     Ok(NodeFile::parse(&text).with_context(|| format!("in {}", path.display()))?.local)
 }
@@ -111,7 +111,7 @@ fn warn_stale(node: &str, since_unix_ms: u64) {
     static IS_SAID: AtomicBool = AtomicBool::new(false);
     if !IS_SAID.swap(true, Ordering::Relaxed) {
         eprintln!(
-            "csvctl: {node} reaches no majority of the cluster; what it shows is as it was at {}",
+            "csvctl: {node} has no quorum; showing the cluster state as it was at {}",
             rfc3339(since_unix_ms / 1000 * 1000)
         );
     }

@@ -9,11 +9,11 @@ const PATH: &str = "/v1/notifications";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AlertCommand {
-    /// What is wrong now, the worst first.
+    /// List the active alerts, most severe first.
     List,
-    /// Say who is told of alerts, in the place of those who were. Without options it prints who is.
+    /// Replace the notification targets for alerts. Without options, show the current targets.
     Notify(NotifyArgs),
-    /// Send a test to them.
+    /// Send a test notification to all targets.
     Test,
 }
 
@@ -23,19 +23,20 @@ pub(crate) struct NotifyArgs {
     /// Post JSON to this URL; `-` reads it from standard input.
     #[arg(long, value_name = "URL", group = "way")]
     webhook: Option<String>,
-    /// Send mail by `smtp://HOST` or `smtps://USER:PASSWORD@HOST`; `-` reads it from standard input.
+    /// Send mail through `smtp://HOST` or `smtps://USER:PASSWORD@HOST`; `-` reads the URL from standard
+    /// input.
     #[arg(long, value_name = "URL", requires_all = ["from", "to"], group = "way")]
     smtp: Option<String>,
-    /// The sender of the mail.
+    /// Sender address of the mail.
     #[arg(long, value_name = "ADDRESS", requires = "smtp")]
     from: Option<String>,
-    /// Its recipients.
+    /// Recipient addresses of the mail.
     #[arg(long, value_name = "ADDRESS", requires = "smtp", num_args = 1..)]
     to: Vec<String>,
-    /// A volume may be redirected for so many seconds before anybody is told; 300 when absent.
+    /// Seconds that a volume may use redirected I/O before a notification is sent [default: 300].
     #[arg(long, requires = "way")]
     redirected_after_s: Option<u32>,
-    /// Tell nobody any more.
+    /// Turn off all notifications.
     #[arg(long, conflicts_with = "way")]
     nobody: bool,
 }
@@ -44,7 +45,7 @@ pub(crate) fn run(command: AlertCommand, api: &Api) -> anyhow::Result<()> {
     match command {
         AlertCommand::List => {
             let Cluster { alerts, .. } = api.get("/v1/cluster")?;
-            api.print(alerts, ["SEVERITY", "WHAT", "NEXT"], |alert| {
+            api.print(alerts, ["SEVERITY", "DESCRIPTION", "ACTION"], |alert| {
                 [word(alert.severity), alert.text, alert.next]
             })?;
         }
@@ -65,7 +66,7 @@ pub(crate) fn run(command: AlertCommand, api: &Api) -> anyhow::Result<()> {
         }
         AlertCommand::Test => {
             api.order("POST", &format!("{PATH}/test"), &())?;
-            println!("the test was sent");
+            println!("test notification sent");
         }
     }
     Ok(())

@@ -40,7 +40,7 @@ impl Api {
         let ended = task.map(|task| self.follow(task)).transpose()?;
         anyhow::ensure!(
             ended != Some(TaskState::Cancelled),
-            "somebody has cancelled it; `csvctl events` tells who"
+            "the task was cancelled; `csvctl events` shows by whom"
         );
         Ok(changed)
     }
@@ -73,19 +73,19 @@ impl Api {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ApiArgs {
-    /// The method.
+    /// HTTP method.
     #[arg(value_parser = ["GET", "PUT", "POST", "DELETE"])]
     method: String,
-    /// Such as /v1/nodes; /v1/openapi.json lists all.
+    /// Request path, such as /v1/nodes; /v1/openapi.json lists all paths.
     path: String,
-    /// JSON; `-` reads it from standard input.
+    /// JSON request body; `-` reads it from standard input.
     body: Option<String>,
 }
 
 pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
     anyhow::ensure!(
         !args.path.starts_with("/v1/events/stream"),
-        "that answer has no end; use `csvctl events --follow`, or curl"
+        "this route streams indefinitely; use `csvctl events --follow` or curl"
     );
     let body = if args.body.as_deref() == Some("-") {
         std::io::read_to_string(std::io::stdin())?
@@ -98,16 +98,16 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TaskCommand {
-    /// The tasks of this node.
+    /// List the tasks of this node.
     List,
-    /// Wait until a task has ended.
+    /// Wait until a task has finished.
     Follow {
-        /// From `csvctl task list`.
+        /// Task ID, from `csvctl task list`.
         id: String,
     },
-    /// Stop a task, and undo what it has done.
+    /// Cancel a task and roll back its changes.
     Cancel {
-        /// From `csvctl task list`.
+        /// Task ID, from `csvctl task list`.
         id: String,
     },
 }

@@ -24,7 +24,7 @@ pub(crate) fn on_off(text: &str) -> Result<bool, String> {
     match text {
         "on" => Ok(true),
         "off" => Ok(false),
-        _ => Err("it must be on or off".to_owned()),
+        _ => Err("expected on or off".to_owned()),
     }
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn secret(given: String) -> anyhow::Result<String> {
     }
     let mut line = String::new();
     if std::io::stdin().read_line(&mut line).context("reading standard input")? == 0 {
-        anyhow::bail!("\"-\" stands for a line of standard input, and that has none");
+        anyhow::bail!("\"-\" reads a line from standard input, but standard input is empty");
     }
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
@@ -68,7 +68,7 @@ pub(crate) fn names(text: &str) -> Result<Names, String> {
     }
     let names: Vec<String> = text.split(',').map(|name| name.trim().to_owned()).collect();
     if names.iter().any(String::is_empty) {
-        return Err("there is no name before or after a comma".to_owned());
+        return Err("the list contains an empty name; check the commas".to_owned());
     }
     Ok(Names(names))
 }
@@ -98,7 +98,7 @@ pub(crate) fn number_or_default(text: &str) -> Result<OrDefault<u32>, String> {
     if text == "default" {
         return Ok(OrDefault(None));
     }
-    let number = text.parse().map_err(|_| "it must be a number, or \"default\"")?;
+    let number = text.parse().map_err(|_| "expected a number or \"default\"")?;
     Ok(OrDefault(Some(number)))
 }
 

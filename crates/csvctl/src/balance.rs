@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 /// Arguments of `csvctl cluster balance`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct BalanceArgs {
-    /// Only say what would be moved and why, and what not.
+    /// Only show what would be moved, what would stay, and why.
     #[arg(long)]
     dry_run: bool,
-    /// Do not wait until the moves are done.
+    /// Do not wait for the moves to finish.
     #[arg(long, conflicts_with = "dry_run")]
     no_wait: bool,
 }
@@ -39,7 +39,7 @@ pub(crate) fn run(config: &LocalConfig, args: BalanceArgs, json: bool) -> anyhow
         if json {
             println!("{}", serde_json::to_string_pretty(&object(&db, &found))?);
         } else {
-            print!("{}", text(&db, &found, "would go"));
+            print!("{}", text(&db, &found, "would be moved"));
         }
         return Ok(());
     }
@@ -53,7 +53,7 @@ pub(crate) fn run(config: &LocalConfig, args: BalanceArgs, json: bool) -> anyhow
         let kept = &found.kept;
         println!("{}", serde_json::to_string_pretty(&json!({ "moves": rows, "kept": kept }))?);
     } else if !done.is_empty() {
-        let verb = if args.no_wait { "are on their way" } else { "were moved" };
+        let verb = if args.no_wait { "are being moved" } else { "were moved" };
         println!("{} of {} {verb}", done.len() - failed.len(), done.len());
     }
     if failed.is_empty() {
@@ -82,7 +82,7 @@ fn carry_out(config: &LocalConfig, db: &ClusterDb, found: &Balance, no_wait: boo
 fn order(config: &LocalConfig, db: &ClusterDb, of: &Move) -> anyhow::Result<wait::Watch> {
     let group = names::group(db, &of.group)?;
     if group.owner != Some(of.from) {
-        bail!("it has left {} meanwhile", db.node_name(of.from));
+        bail!("the group is no longer on {}", db.node_name(of.from));
     }
     let (how, cause) = (MoveKind::Live, MoveCause::Balance);
     moves::give(config, db, group, Order { to: of.to, how, cause, reason: of.why.clone() })
@@ -91,17 +91,17 @@ fn order(config: &LocalConfig, db: &ClusterDb, of: &Move) -> anyhow::Result<wait
 fn text(db: &ClusterDb, found: &Balance, goes: &str) -> String {
     let mut text = String::new();
     if found.moves.is_empty() {
-        text += "nothing is to be moved\n";
+        text += "nothing to move\n";
     } else {
-        let mut cells = vec![["GROUP", "FROM", "TO", "WHY"].map(str::to_owned).to_vec()];
+        let mut cells = vec![["GROUP", "FROM", "TO", "REASON"].map(str::to_owned).to_vec()];
         for of in &found.moves {
             let (from, to) = (db.node_name(of.from), db.node_name(of.to));
             cells.push(vec![of.group.clone(), from, to, of.why.clone()]);
         }
-        text += &format!("what {goes}, while it runs:\n{}", table(&cells));
+        text += &format!("groups that {goes} by live migration:\n{}", table(&cells));
     }
     if !found.kept.is_empty() {
-        let mut cells = vec![["WHAT STAYS", "WHY"].map(str::to_owned).to_vec()];
+        let mut cells = vec![["NOT MOVED", "REASON"].map(str::to_owned).to_vec()];
         cells.extend(found.kept.iter().map(|kept| vec![kept.what.clone(), kept.why.clone()]));
         text += &format!("\n{}", table(&cells));
     }
@@ -145,14 +145,14 @@ mod tests {
     #[test]
     fn moves_and_what_stays_are_told_by_name() {
         let bed = Bed::nodes(2);
-        let shown = text(&bed.db, &found(), "would go");
+        let shown = text(&bed.db, &found(), "would be moved");
         let line = shown.lines().find(|line| line.starts_with("vm1")).unwrap();
         assert!(line.contains("n1") && line.contains("n2") && line.ends_with("90 % loaded"), "{shown}");
         assert!(
-            shown.contains("vm2") && shown.contains("maintenance") && shown.contains("would go"),
+            shown.contains("vm2") && shown.contains("maintenance") && shown.contains("would be moved"),
             "{shown}"
         );
-        assert!(text(&bed.db, &Balance::default(), "goes").contains("nothing is to be moved"));
+        assert!(text(&bed.db, &Balance::default(), "goes").contains("nothing to move"));
         let shown = object(&bed.db, &found());
         assert_eq!((&shown["moves"][0]["from"], &shown["moves"][0]["to"]), (&json!("n1"), &json!("n2")));
         assert_eq!(shown["kept"][0]["what"], "vm2");

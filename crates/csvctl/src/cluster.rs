@@ -28,120 +28,124 @@ const STOP_LIMIT: Duration = Duration::from_secs(840);
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Make a cluster with this node as its first.
+    /// Create a cluster with this node as its first member.
     Create {
-        /// Name, 1 to 15 characters.
+        /// Cluster name, 1 to 15 characters.
         name: String,
-        /// Settings that differ from their defaults.
+        /// Override the default of a cluster setting; may be repeated.
         #[arg(long = "set", value_name = "KEY=VALUE", value_parser = key_value)]
         settings: Vec<(String, String)>,
-        /// Identity of the cluster, for volumes that were made before it.
+        /// Cluster ID, for volumes that were created before the cluster.
         #[arg(long, value_name = "UUID", hide = true)]
         id: Option<uuid::Uuid>,
     },
-    /// Print a token with which machines join.
+    /// Print a token that lets hosts join the cluster.
     Token {
-        /// For how long, in minutes.
+        /// Lifetime of the token, in minutes.
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=525_600))]
         minutes: u64,
-        /// For how many machines.
+        /// Number of hosts that can join with the token.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
         uses: u32,
     },
-    /// Make this machine a node of a cluster.
+    /// Join this host to a cluster.
     Join {
-        /// From `csvctl cluster token` on a node of the cluster; `-` reads it from standard input.
+        /// Token from `csvctl cluster token` on a cluster node; `-` reads it from standard input.
         token: String,
     },
-    /// Take this node out of its cluster; its volumes move to other nodes first.
+    /// Remove this node from its cluster, after moving its volumes to other nodes.
     Leave(open_files::Args),
-    /// Take a node out that is down for good. Its number is never used again.
+    /// Remove a node that is permanently down. Its node ID is never reused.
     Evict {
         /// Name of the node.
         node: String,
     },
-    /// Join again after this node's database was lost or damaged; what is there is put aside.
+    /// Rejoin the cluster after this node's database was lost or damaged. The existing database is moved
+    /// aside.
     Rejoin {
-        /// From `csvctl cluster token` on another node; `-` reads it from standard input.
+        /// Token from `csvctl cluster token` on another node; `-` reads it from standard input.
         token: String,
-        /// Also when this node's database is in order: after the cluster was restored or forced elsewhere, and this
-        /// node goes on by itself
+        /// Rejoin even if this node's database is intact. Use this if the cluster was restored or
+        /// force-started elsewhere and this node still runs separately.
         #[arg(long)]
         discard: bool,
     },
-    /// Start a node alone whose cluster has lost quorum for good.
+    /// Force-start this node alone after the cluster has permanently lost quorum.
     Start(witness::StartArgs),
-    /// End a cluster that has one node left. Volumes keep their data.
+    /// Destroy a cluster that has one node left. Volumes keep their data.
     Destroy,
-    /// How the cluster is.
+    /// Show the status of the cluster, its nodes and its quorum.
     Status,
-    /// Settings of the cluster: all, or one that is changed.
+    /// Show or change cluster settings.
     Settings {
-        /// Setting.
+        /// Name of the setting [default: all settings].
         key: Option<String>,
-        /// Its new value.
+        /// New value.
         #[arg(requires = "key")]
         value: Option<String>,
     },
-    /// Write a copy of the database, secrets included, into a new file.
+    /// Back up the cluster database, including secrets, to a new file.
     Backup {
-        /// The file.
+        /// Backup file to create.
         path: PathBuf,
     },
-    /// Make a cluster of this node alone from a backup, after all nodes were lost. Volumes, settings and secrets are those of
-    /// the backup; the other nodes join anew.
+    /// Restore a cluster on this node from a backup, after all nodes were lost. Volumes, settings and secrets
+    /// come from the backup; the other nodes must join again.
     Restore {
-        /// The file.
+        /// Backup file to restore.
         path: PathBuf,
-        /// Every other node of that cluster is down and stays down: two clusters on the same LUNs destroy the volumes.
+        /// Confirm that every other node of that cluster is down and stays down. Two clusters on the same
+        /// LUNs destroy the volumes.
         #[arg(long)]
         others_are_down: bool,
     },
-    /// Move virtual machines away from nodes that are loaded too much, as the setting balance does from time to time.
+    /// Move virtual machines off overloaded nodes now. The `balance` setting does this periodically.
     Balance(balance::BalanceArgs),
-    /// Check this machine, LUNs, and the cluster if there is one.
+    /// Validate this host, its LUNs and, if the host is a member, the cluster.
     Validate(crate::validate::ValidateArgs),
-    /// Let the cluster use what its newest software brings; older software cannot join any more.
+    /// Raise the cluster feature level to the highest that all nodes support. Nodes with older software can
+    /// no longer join.
     UpdateLevel,
 }
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// All nodes.
+    /// List the nodes.
     List,
-    /// Give a node no volumes and groups any more; those it has stay.
+    /// Stop placing volumes and groups on a node. Those that it already owns stay.
     Pause {
         /// Name of the node.
         node: String,
     },
-    /// Give a node volumes and groups again.
+    /// Allow volumes and groups to be placed on a node again.
     Resume {
         /// Name of the node.
         node: String,
     },
-    /// Move all volumes and groups away from a node, and give it nothing.
+    /// Move all volumes and groups off a node, and place no new ones on it.
     Drain {
         /// Name of the node.
         node: String,
-        /// Do not wait until it is done.
+        /// Do not wait for the drain to finish.
         #[arg(long)]
         no_wait: bool,
-        /// Only say what would move, and where.
+        /// Only show what would move, and where.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Stop this node's csvd in good order: its groups and volumes move to other nodes, then its csvfs processes end. The node stays in
-    /// the cluster, and is back when csvd is started again. Not while programs beside the cluster have files open on volumes.
+    /// Stop this node's csvd gracefully: move its groups and volumes to other nodes, then stop its csvfs
+    /// processes. The node remains a member and rejoins when csvd starts again. Refused while processes that
+    /// the cluster does not manage have files open on volumes.
     Stop {
         #[command(flatten)]
         open_files: open_files::Args,
-        /// Only begin: groups move away or go offline, and volumes stay mounted. A shutdown does this before libvirt ends. The node
-        /// runs no group until csvd has been stopped and started.
+        /// Only move groups away or take them offline; volumes stay mounted. A host shutdown does this before
+        /// libvirt stops. The node runs no groups until csvd is restarted.
         #[arg(long)]
         groups_only: bool,
     },
-    /// Let a node in again that failed too often.
+    /// Release a node that was quarantined after repeated failures.
     ClearQuarantine {
         /// Name of the node.
         node: String,
@@ -151,7 +155,7 @@ pub(crate) enum NodeCommand {
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuorumCommand {
-    /// Who votes, and how many may fail.
+    /// Show the voters and how many of them can fail.
     Show,
     /// Change the witness or the votes.
     Set(QuorumSet),
@@ -160,25 +164,26 @@ pub(crate) enum QuorumCommand {
 /// Arguments of `csvctl quorum set`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct QuorumSet {
-    /// Make this device, which every node must see, the disk witness. What is on it is lost.
+    /// Use this device as the disk witness. Every node must see it. Its contents are lost.
     #[arg(long, value_name = "DEVICE", conflicts_with_all = ["no_witness", "witness_node"])]
     disk: Option<PathBuf>,
-    /// Make the machine with this address the witness node, and print the token with which it joins.
+    /// Use the host with this address as the witness node, and print its join token.
     #[arg(long = "node", id = "witness_node", value_name = "ADDRESS", conflicts_with = "no_witness")]
     witness_node: Option<std::net::IpAddr>,
-    /// Name of the witness: key of its device in a node's configuration, or name of the witness node.
+    /// Name of the witness: the key of its device in the node configuration, or the name of the witness node.
     #[arg(long, default_value = "witness")]
     name: String,
-    /// Overwrite what is on the device.
+    /// Overwrite existing data on the device.
     #[arg(long, requires = "disk")]
     force: bool,
-    /// Move votes to the nodes that are up. Three voters remain unless the setting last_man_standing is true.
+    /// Dynamic quorum: reassign votes to the nodes that are up. Three voters remain unless the setting
+    /// last_man_standing is true.
     #[arg(long, value_name = "on|off", value_parser = on_off)]
     dynamic: Option<bool>,
-    /// Give a node a vote or take it: NODE=on or NODE=off.
+    /// Assign or remove a node's vote: NODE=on or NODE=off.
     #[arg(long, value_name = "NODE=on|off", value_parser = key_value)]
     vote: Vec<(String, String)>,
-    /// No witness.
+    /// Remove the witness.
     #[arg(long)]
     no_witness: bool,
 }
@@ -204,11 +209,13 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
     let config = target.enter()?;
     match command {
         ClusterCommand::Create { name, settings, id } => {
-            let bar = waiting("making the cluster");
+            let bar = waiting("creating the cluster");
             let made = admin::ask_cluster(&config, request::Create { name: name.clone(), id, settings });
             bar.finish_and_clear();
             made?;
-            println!("cluster {name} is there; `csvctl cluster token` makes a token for the next node");
+            println!(
+                "cluster {name} created; run `csvctl cluster token` to get a join token for the next node"
+            );
         }
         ClusterCommand::Token { minutes, uses } => {
             let token = admin::ask_cluster(&config, request::Token { valid_s: minutes * 60, uses })?;
@@ -220,15 +227,15 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             let joined = admin::ask_cluster(&config, request::Join { token });
             bar.finish_and_clear();
             joined?;
-            println!("this node is in the cluster");
+            println!("this node has joined the cluster");
         }
         ClusterCommand::Leave(args) => {
             open_files::wait(&config, &args)?;
-            let bar = waiting("volumes move away");
+            let bar = waiting("moving volumes to other nodes");
             let left = admin::ask_cluster(&config, request::Leave {});
             bar.finish_and_clear();
             left?;
-            println!("this node is in no cluster any more");
+            println!("this node has left the cluster");
         }
         ClusterCommand::Evict { node } => {
             let node = node_id(&admin::database(&config)?, &node)?;
@@ -236,11 +243,11 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         }
         ClusterCommand::Rejoin { token, discard } => {
             let token = secret(token)?;
-            let bar = waiting("joining again");
+            let bar = waiting("rejoining");
             let joined = ask_to_end(&config, request::Rejoin { token, discard });
             bar.finish_and_clear();
             joined?;
-            println!("this node is in the cluster again");
+            println!("this node has rejoined the cluster");
         }
         ClusterCommand::Restore { path, others_are_down } => {
             let path = std::path::absolute(path)?;
@@ -249,11 +256,11 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             bar.finish_and_clear();
             restored?;
             println!(
-                "the cluster is there again with this node; let the others join with `csvctl cluster token`"
+                "cluster restored on this node; join the other nodes with a token from `csvctl cluster token`"
             );
         }
         ClusterCommand::Balance(args) => balance::run(&config, args, json)?,
-        ClusterCommand::Validate(_) => bail!("validation is a command of its own"),
+        ClusterCommand::Validate(_) => bail!("internal error: `cluster validate` is dispatched separately"),
         ClusterCommand::Start(args) => witness::start(&config, &args)?,
         ClusterCommand::Destroy => ask_to_end(&config, request::Destroy {})?,
         ClusterCommand::Status => print_status(&status(&config)?, json)?,
@@ -267,11 +274,11 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             // csvd writes it, and has another directory.
             let path = std::path::absolute(path)?;
             admin::ask_cluster(&config, request::Backup { path: path.clone() })?;
-            println!("{} has the cluster's secrets in it; keep it as such", path.display());
+            println!("{} contains the cluster's secrets; store it securely", path.display());
         }
         ClusterCommand::UpdateLevel => {
             let level = admin::database(&config)?.nodes.values().map(|node| node.feature_level).min();
-            let level = level.context("the cluster has no node")?;
+            let level = level.context("the cluster has no nodes")?;
             admin::command(&config, &Command::RaiseFeatureLevel { level })?;
         }
     }
@@ -293,7 +300,8 @@ pub(crate) fn run_node(command: NodeCommand, target: &Target, json: bool) -> any
             if !groups_only {
                 open_files::wait(&config, &open_files)?;
             }
-            let (bar, socket) = (waiting("moving groups and volumes away"), config.run_dir.join("csvd.sock"));
+            let (bar, socket) =
+                (waiting("moving groups and volumes to other nodes"), config.run_dir.join("csvd.sock"));
             let stopped = match groups_only {
                 true => ask_to_end(&config, request::StopGroups {}).map(drop),
                 false => client::ask_socket(&socket, &Request::Stop, STOP_LIMIT).map(drop),
@@ -364,12 +372,12 @@ fn print_status(status: &ClusterStatus, json: bool) -> anyhow::Result<()> {
         println!("{}", serde_json::to_string_pretty(status)?);
         return Ok(());
     }
-    println!("cluster {} ({}), as {} sees it", status.name, status.id, status.node);
+    println!("cluster {} ({}), as seen by {}", status.name, status.id, status.node);
     if let Some(why) = &status.cut_off {
-        println!("{} IS CUT OFF: {why}", status.node);
+        println!("{} IS PARTITIONED: {why}", status.node);
     }
     let leader = status.leader.as_deref().unwrap_or("none");
-    println!("leader {leader}, term {}, database at {}\n", status.term, status.applied);
+    println!("leader {leader}, term {}, database index {}\n", status.term, status.applied);
     print_nodes(status, false)?;
     println!();
     print_quorum(status, false)
@@ -407,7 +415,7 @@ fn print_quorum(status: &ClusterStatus, json: bool) -> anyhow::Result<()> {
     }
     let dynamic = if quorum.dynamic { "on" } else { "off" };
     println!(
-        "voters {} (of them there: {}), witness {}, dynamic quorum {dynamic}",
+        "voters {} (reachable: {}), witness {}, dynamic quorum {dynamic}",
         quorum.voters.join(", "),
         quorum.live.join(", "),
         quorum.witness
@@ -416,12 +424,14 @@ fn print_quorum(status: &ClusterStatus, json: bool) -> anyhow::Result<()> {
         println!("the disk witness is held by {node}");
     }
     if let Some(problem) = &quorum.witness_problem {
-        println!("the disk witness on {}: {problem}", status.node);
+        println!("disk witness problem on {}: {problem}", status.node);
     }
     match quorum.tolerates {
-        None => println!("NO QUORUM as {} sees it. {}", status.node, status.quorum_advice()),
-        Some(0) => println!("the cluster has quorum and can lose no voter at this moment"),
-        Some(count) => println!("the cluster has quorum and can lose {count} more at the same time"),
+        None => println!("NO QUORUM as seen by {}. {}", status.node, status.quorum_advice()),
+        Some(0) => println!("the cluster has quorum but cannot currently tolerate the failure of a voter"),
+        Some(count) => {
+            println!("the cluster has quorum and can tolerate {count} more simultaneous voter failure(s)")
+        }
     }
     Ok(())
 }
@@ -431,7 +441,7 @@ fn print_settings(settings: &Settings, key: Option<&str>, json: bool) -> anyhow:
     if let Some(key) = key {
         entries.retain(|entry| entry.key == key);
         if entries.is_empty() {
-            bail!("there is no setting \"{key}\"; `csvctl cluster settings` lists them");
+            bail!("unknown setting \"{key}\"; `csvctl cluster settings` lists all settings");
         }
     }
     if json {
@@ -439,7 +449,7 @@ fn print_settings(settings: &Settings, key: Option<&str>, json: bool) -> anyhow:
         return Ok(());
     }
     let mut cells =
-        vec![["SETTING", "VALUE", "DEFAULT", "TAKES", "UNIT", "WHAT"].map(str::to_owned).to_vec()];
+        vec![["SETTING", "VALUE", "DEFAULT", "VALUES", "UNIT", "DESCRIPTION"].map(str::to_owned).to_vec()];
     for entry in entries {
         cells.push(vec![entry.key, entry.value, entry.default, entry.takes, entry.unit, entry.help]);
     }

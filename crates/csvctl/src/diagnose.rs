@@ -44,7 +44,7 @@ const PLAIN_PROPERTIES: [&str; 9] =
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiagnoseArgs {
-    /// The archive; csvfs-NODE-TIME.tar.gz when absent.
+    /// Archive to create [default: csvfs-NODE-TIME.tar.gz].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -53,7 +53,7 @@ pub(crate) fn run(args: DiagnoseArgs, target: &Target) -> Result<()> {
     let config = target.enter()?;
     let name = format!("csvfs-{}-{}", config.node, std::time::UNIX_EPOCH.elapsed()?.as_secs());
     let out = std::path::absolute(args.out.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
-    let cannot = || format!("{} cannot be made; choose another file with --out", out.display());
+    let cannot = || format!("cannot create {}; choose another file with --out", out.display());
     let archive = tempfile::NamedTempFile::new_in(out.parent().with_context(cannot)?).with_context(cannot)?;
     let (work, bar) = (tempfile::tempdir()?, Bar::new());
     let collected = collect(&work.path().join(&name), &config, &target.config, &bar);
@@ -64,7 +64,9 @@ pub(crate) fn run(args: DiagnoseArgs, target: &Target) -> Result<()> {
     ensure!(packed.context("cannot run tar")?.success(), cannot());
     archive.persist_noclobber(&out).with_context(cannot)?;
     println!("{}", out.display());
-    eprintln!("It has names, addresses and logs, and none of the cluster's keys, passwords or tokens.");
+    eprintln!(
+        "The archive contains names, addresses and logs, but none of the cluster's keys, passwords or tokens."
+    );
     Ok(())
 }
 

@@ -17,32 +17,33 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// What can be done with disks.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Create an empty image that has all of its space: qcow2 if its name ends in .qcow2, else raw. With --json it prints how far it is, in percent, and gives up when
-    /// nobody reads that.
+    /// Create an empty, fully allocated disk image: qcow2 if the name ends in .qcow2, otherwise raw. With
+    /// --json, print the progress in percent, and abort if the output is closed.
     Create {
-        /// The new file, on a volume.
+        /// Image file to create, on a volume.
         file: PathBuf,
-        /// Its size, such as 40G.
+        /// Image size, such as 40G.
         #[arg(value_parser = csv_lab::parse_size)]
         size: u64,
-        /// Let it take space as it is written. Such an image is slower, and cannot be attached.
+        /// Allocate space on first write. A sparse image is slower and cannot be attached.
         #[arg(long)]
         sparse: bool,
     },
-    /// Make a block device of a raw image on this node, and print its path, which is the same on all nodes.
+    /// Attach a raw image as a block device on this node, and print the device path, which is the same on all
+    /// nodes.
     Attach {
-        /// The image.
+        /// Image file.
         file: PathBuf,
-        /// Also when another node has it attached, as the destination of a live migration needs it.
+        /// Attach even if another node has the image attached, as on the destination of a live migration.
         #[arg(long)]
         shared: bool,
     },
-    /// Remove the block device of an image from this node, if there is one. The image stays.
+    /// Detach an image's block device from this node, if it is attached. The image is kept.
     Detach {
-        /// The image, or its device.
+        /// Image file or its device.
         file: PathBuf,
     },
-    /// The disks of this node, and which way their I/O goes.
+    /// List the disks attached on this node and their I/O modes.
     List,
 }
 
@@ -72,12 +73,12 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
                 if json { writeln!(std::io::stdout(), "{percent}") } else { Ok(()) }
             });
             bar.clear();
-            made.with_context(|| format!("{} cannot be made", file.display()))
+            made.with_context(|| format!("cannot create {}", file.display()))
         }
         DiskCommand::Attach { file, shared } => {
             let sharing = if shared { Sharing::Shared } else { Sharing::Alone };
             let disk = attach(&config.mount_dir, &file, sharing)
-                .with_context(|| format!("{} cannot be attached", file.display()))?;
+                .with_context(|| format!("cannot attach {}", file.display()))?;
             if json {
                 println!("{}", serde_json::to_string_pretty(&Row::of(&disk)?)?);
             } else {
@@ -97,10 +98,10 @@ fn create(
     sparse: bool,
     show: impl Fn(u8) -> std::io::Result<()>,
 ) -> anyhow::Result<()> {
-    ensure!(bytes > 0 && bytes.is_multiple_of(FS_BLOCK_BYTES), "its size has to be a multiple of 4K");
-    ensure!(path.symlink_metadata().is_err(), "it exists");
+    ensure!(bytes > 0 && bytes.is_multiple_of(FS_BLOCK_BYTES), "the size must be a multiple of 4K");
+    ensure!(path.symlink_metadata().is_err(), "the file already exists");
     let path = std::path::absolute(path)?;
-    let (dir, name) = path.parent().zip(path.file_name()).context("that is no name of a file")?;
+    let (dir, name) = path.parent().zip(path.file_name()).context("the path is not a valid file name")?;
     let partial = tempfile::Builder::new()
         .prefix(&format!("{}.", name.display()))
         .suffix(".partial")
@@ -158,7 +159,7 @@ fn attach(mount_dir: &Path, path: &Path, sharing: Sharing) -> anyhow::Result<Dis
 }
 
 fn all() -> anyhow::Result<Vec<Disk>> {
-    Disk::all(None).context("the disks of this node cannot be found; only root may ask")
+    Disk::all(None).context("cannot list the disks of this node (requires root)")
 }
 
 fn detach(path: &Path) -> anyhow::Result<()> {
@@ -167,7 +168,7 @@ fn detach(path: &Path) -> anyhow::Result<()> {
     let Some(disk) = all()?.into_iter().find(|disk| [disk.image(), disk.node(), disk.path()].contains(&real))
     else {
         eprintln!(
-            "note: {} is not attached on this node; `csvctl disk list` names the devices that are",
+            "note: {} is not attached on this node; `csvctl disk list` shows the attached disks",
             path.display()
         );
         return Ok(());
@@ -181,9 +182,9 @@ fn detach(path: &Path) -> anyhow::Result<()> {
             } else {
                 holders::list(users)
             };
-            bail!("{} is in use by {users}; end that first", disk.path().display())
+            bail!("{} is in use by {users}; release it first", disk.path().display())
         }
-        other => other.with_context(|| format!("{} cannot be removed", disk.path().display())),
+        other => other.with_context(|| format!("cannot detach {}", disk.path().display())),
     }
 }
 
@@ -194,7 +195,7 @@ fn list(json: bool) -> anyhow::Result<()> {
         println!("{}", serde_json::to_string_pretty(&rows)?);
         return Ok(());
     }
-    let mut cells = vec![["DEVICE", "IMAGE", "MIB", "WAY", "OPEN"].map(str::to_owned).to_vec()];
+    let mut cells = vec![["DEVICE", "IMAGE", "MIB", "MODE", "OPEN"].map(str::to_owned).to_vec()];
     cells.extend(rows.iter().map(|row| {
         let open = if row.open { "yes" } else { "no" };
         vec![

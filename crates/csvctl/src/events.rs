@@ -15,13 +15,13 @@ const FOLLOW_EVERY: Duration = Duration::from_millis(500);
 /// Arguments of `csvctl events`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct EventsArgs {
-    /// This node's own log, which has more of it and needs no quorum.
+    /// Show this node's local log, which has more detail and needs no quorum.
     #[arg(long)]
     local: bool,
-    /// Go on with new events as they come.
+    /// Keep printing new events as they occur.
     #[arg(long, short)]
     follow: bool,
-    /// Only events with a greater number.
+    /// Show only events with a number greater than this.
     #[arg(long, default_value_t = 0)]
     after: u64,
 }
@@ -90,7 +90,7 @@ fn cluster_line(db: &csv_cluster::db::ClusterDb, event: &csv_cluster::db::Event)
 
 fn events_of(answer: Answer) -> anyhow::Result<Vec<Event>> {
     let Answer::Events { events } = answer else {
-        bail!("csvd answered something else than events; csvctl and csvd must be of one version");
+        bail!("unexpected response from csvd (expected events); csvctl and csvd must be the same version");
     };
     Ok(events)
 }

@@ -38,7 +38,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Administrator's command of csvfs.
+/// Administer a csvfs cluster.
 #[derive(Debug, Parser)]
 #[command(version, propagate_version = true)]
 struct Cli {
@@ -48,7 +48,8 @@ struct Cli {
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// Act in this lab instead of on this host. Where this host is no cluster node, the only lab is meant.
+    /// Act on this lab instead of this host. If this host is not a cluster node and has only one lab, that
+    /// lab is the default.
     #[arg(long, global = true, value_name = "NAME")]
     lab: Option<String>,
     /// Act on this node of the lab.
@@ -60,68 +61,68 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Volumes: create, state, redirection, maintenance.
+    /// Create, inspect and maintain volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Clusters: create, join, leave, status, settings.
+    /// Create, join, inspect and configure a cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Nodes: list, pause, drain, resume.
+    /// List, pause, drain, resume or stop nodes.
     #[command(subcommand)]
     Node(cluster::NodeCommand),
-    /// Networks: which the nodes have in common, and what goes by which.
+    /// List the cluster networks and choose which traffic they carry.
     #[command(subcommand)]
     Network(network::NetworkCommand),
-    /// Who votes, and the witness.
+    /// Show or configure quorum votes and the witness.
     #[command(subcommand)]
     Quorum(cluster::QuorumCommand),
-    /// The replicated database.
+    /// Inspect the replicated cluster database.
     #[command(subcommand)]
     Db(cluster::DbCommand),
-    /// Groups: resources that are on one node together and move together.
+    /// Manage groups: resources that run on the same node and fail over together.
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Resources of groups, and their types.
+    /// Manage resources and resource types.
     #[command(subcommand)]
     Resource(resource::ResourceCommand),
-    /// Virtual machines.
+    /// Manage highly available virtual machines.
     #[command(subcommand)]
     Vm(vm::VmCommand),
-    /// Disks of virtual machines: create images, attach them as block devices.
+    /// Create disk images for virtual machines and attach them as block devices.
     #[command(subcommand)]
     Disk(disk::DiskCommand),
-    /// Other programs on this machine, such as libvirt.
+    /// Configure other software on this host, such as iSCSI and libvirt.
     #[command(subcommand)]
     Host(host::HostCommand),
-    /// What the cluster decided and its nodes saw.
+    /// Show the cluster event log or this node's local log.
     Events(events::EventsArgs),
-    /// What needs an administrator, and who is told of it.
+    /// List alerts and configure notifications.
     #[command(subcommand)]
     Alert(alert::AlertCommand),
-    /// API and console for the network.
+    /// Configure network access to the API and the web console.
     #[command(subcommand)]
     Web(web::WebCommand),
-    /// Tokens with which programs use the API.
+    /// Manage API tokens.
     #[command(subcommand)]
     Token(web::TokenCommand),
-    /// Orders by the API that take their time.
+    /// List, follow or cancel long-running tasks.
     #[command(subcommand)]
     Task(api::TaskCommand),
-    /// Send a request to the API, and print its answer.
+    /// Send a request to the API and print the response.
     Api(api::ApiArgs),
-    /// Collect what support needs of this node into one archive, without secrets.
+    /// Collect this node's diagnostic data into a support archive, without secrets.
     Diagnose(diagnose::DiagnoseArgs),
-    /// A cluster on this one machine, for trying out and testing.
+    /// Run a cluster on this single host for evaluation and testing.
     #[command(subcommand)]
     Lab(csv_lab::LabCommand),
     /// Print a completion script for a shell.
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Write manual pages of csvctl and all its commands.
+    /// Write the manual pages for csvctl and all its commands.
     Man {
-        /// Directory; is made if need be.
+        /// Output directory; created if it does not exist.
         dir: PathBuf,
     },
 }
@@ -168,7 +169,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Man { dir } => {
             let count = man::write(Cli::command(), &dir)?;
-            println!("{count} manual pages are in {0}; `man -l {0}/csvctl.1` reads the first", dir.display());
+            println!("wrote {count} manual pages to {0}; start with `man -l {0}/csvctl.1`", dir.display());
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -6,7 +6,7 @@ use std::path::Path;
 
 /// Writes the pages into a directory, which is made if need be. Returns how many.
 pub(crate) fn write(command: clap::Command, dir: &Path) -> anyhow::Result<usize> {
-    fs::create_dir_all(dir).with_context(|| format!("cannot make the directory {}", dir.display()))?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
     let mut command = command;
     command.build();
     let mut count = 0;

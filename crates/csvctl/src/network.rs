@@ -12,23 +12,23 @@ use csv_types::config::LocalConfig;
 /// See the module's text.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NetworkCommand {
-    /// List the networks that nodes have in common, as one node sees them.
+    /// List the networks that the nodes share, as seen by this node.
     List,
-    /// Choose the network for the data of volumes, or for virtual machines that move. While it is down, another one serves.
+    /// Choose the network for volume data or for VM migration. While it is down, another network is used.
     Use {
-        /// What for.
+        /// Type of traffic.
         what: What,
-        /// The network, as `csvctl network list` shows it, or "any": by the addresses by which the cluster knows its nodes.
+        /// Network as shown by `csvctl network list`, or "any" to use the nodes' cluster addresses.
         network: String,
     },
-    /// Let nothing go by a network, not even heartbeats.
+    /// Exclude a network from all cluster traffic, including heartbeats.
     Exclude {
-        /// The network, as `csvctl network list` shows it.
+        /// Network as shown by `csvctl network list`.
         network: String,
     },
-    /// Undo `exclude`.
+    /// Use an excluded network again.
     Include {
-        /// The network, as `csvctl network list` shows it.
+        /// Network as shown by `csvctl network list`.
         network: String,
     },
 }
@@ -36,9 +36,9 @@ pub(crate) enum NetworkCommand {
 /// What a network is chosen for.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum What {
-    /// The control protocol of volumes, and redirected I/O.
+    /// The volume control protocol and redirected I/O.
     Data,
-    /// Memory and disks of virtual machines that move.
+    /// Memory and disks of migrating virtual machines.
     Migration,
 }
 
@@ -75,10 +75,11 @@ fn known<'a>(all: &'a [NetworkStatus], network: &str) -> anyhow::Result<&'a Netw
         Some(known) => Ok(known),
         None if names.is_empty() => {
             bail!(
-                "the nodes have no network in common yet; `csvctl network list` shows them when csvd has looked"
+                "no shared network has been detected yet; `csvctl network list` shows the networks once \
+                 csvd has scanned them"
             )
         }
-        None => bail!("no two nodes are in a network {network}; there is {}", names.join(", ")),
+        None => bail!("no two nodes share the network {network}; known networks: {}", names.join(", ")),
     }
 }
 
@@ -86,7 +87,10 @@ fn exclude(config: &LocalConfig, network: &str, unused: bool) -> anyhow::Result<
     let all = networks(config)?;
     let known = known(&all, network)?;
     if unused && (known.data || known.migration) {
-        bail!("{network} was chosen for data or migration; choose another one first, or any");
+        bail!(
+            "cannot exclude {network}: it is selected for data or migration; first select another network, or \
+         any, with `csvctl network use`"
+        );
     }
     let others = all.iter().filter(|other| other.unused && other.network != network);
     let mut names: Vec<String> = others.map(|other| other.network.clone()).collect();
@@ -122,7 +126,7 @@ fn purpose(network: &NetworkStatus) -> String {
 fn shown(member: &NetworkMember, unused: bool) -> String {
     let how = match (member.heard, member.in_use) {
         _ if unused => "",
-        (false, _) => " (silent)",
+        (false, _) => " (no heartbeats)",
         (true, true) => " (in use)",
         (true, false) => "",
     };

@@ -14,10 +14,11 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// What is done about them.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
-    /// How long programs that have files open on volumes are waited for, in seconds.
+    /// Seconds to wait for processes to close their files on volumes.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=3600))]
     wait_s: u64,
-    /// Stop anyway after that, so that those programs get errors; also if this node owns a damaged volume.
+    /// Stop anyway after the wait, even if this node owns a damaged volume. Processes with open files get I/O
+    /// errors.
     #[arg(long)]
     force: bool,
 }
@@ -30,7 +31,7 @@ fn refuse_with_damaged_volume(config: &LocalConfig) -> anyhow::Result<()> {
     for volume in db.volumes.values().filter(|volume| volume.owner == Some(me.id) && volume.want_online) {
         if let Some(why) = move_refusal(&db, volume) {
             bail!(
-                "this node owns {}, which cannot move: {why}. With --force the node stops anyway",
+                "this node owns {}, which cannot be moved: {why}. Use --force to stop the node anyway",
                 volume.name
             );
         }
@@ -61,12 +62,12 @@ pub(crate) fn wait(config: &LocalConfig, args: &Args) -> anyhow::Result<()> {
         if Instant::now() >= deadline {
             bar.clear();
             if args.force {
-                eprintln!("csvctl: these programs lose their files: {strangers}");
+                eprintln!("csvctl: these processes lose access to their open files: {strangers}");
                 return Ok(());
             }
             bail!(
-                "this node still uses volumes: {strangers}. End these programs, or move them to other nodes, and try again; with --force \
-                 they lose their files"
+                "this node still uses volumes: {strangers}. Stop these processes or move them to other \
+                 nodes, then try again; with --force they lose access to their open files"
             );
         }
         bar.show(format!("waiting for {strangers}"), None);

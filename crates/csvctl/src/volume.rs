@@ -26,131 +26,130 @@ const MOVE_LOOK: Duration = Duration::from_millis(50);
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// Make a volume on a LUN.
+    /// Create a volume on a LUN.
     Create(volume_create::Args),
-    /// How every node reaches the volume's data, and why.
+    /// Show the I/O mode of every node for each volume, and the reason.
     State {
-        /// Only this volume.
+        /// Show only this volume.
         volume: Option<String>,
     },
-    /// Send all file data through the coordinator's file system.
+    /// Redirect all file I/O through the coordinator's file system.
     Redirect {
         /// On or off.
         switch: Switch,
-        /// Only this node; all nodes when absent.
+        /// Apply to this node only [default: all nodes].
         #[arg(long)]
         node: Option<String>,
-        /// Volume; may be left out when there is only one.
+        /// Name of the volume; optional if there is only one.
         #[arg(long)]
         volume: Option<String>,
     },
-    /// Say how the nodes talk with the coordinator: by its control port, or by SMB where a firewall blocks
-    /// that port.
+    /// Choose the transport to the coordinator: its control port, or SMB if a firewall blocks that port.
     Control {
-        /// The way; `auto` takes SMB for as long as the port cannot be reached.
+        /// Transport: auto, port or smb. `auto` uses SMB while the port cannot be reached.
         #[arg(value_parser = control_choice)]
         way: ControlChoice,
-        /// Volume; may be left out when there is only one.
+        /// Name of the volume; optional if there is only one.
         #[arg(long)]
         volume: Option<String>,
     },
-    /// Let data operations wait; metadata stays readable.
+    /// Turn maintenance mode on or off. In maintenance, data I/O is paused and metadata stays readable.
     Maintenance {
         /// On or off.
         switch: Switch,
-        /// Volume; may be left out when there is only one.
+        /// Name of the volume; optional if there is only one.
         #[arg(long)]
         volume: Option<String>,
     },
-    /// All volumes of the cluster: owner, state, reservations.
+    /// List the volumes with their owner, state and reservations.
     List,
-    /// Add a volume that was made with `create` to the cluster; every node then serves it.
+    /// Add a volume from `volume create` to the cluster, and mount it on every node.
     Add {
-        /// Its name.
+        /// Name of the volume.
         name: String,
-        /// Nodes that should own it, best first.
+        /// Preferred owners, best first.
         #[arg(long, value_delimiter = ',')]
         preferred: Vec<String>,
-        /// Its device on this node; found by its label when absent.
+        /// Device of the volume on this node [default: found by its label].
         #[arg(long, value_name = "DEVICE")]
         lun: Option<PathBuf>,
     },
-    /// Take a volume that is offline out of the cluster; its data stays on the LUN, which is free for anybody then.
+    /// Remove an offline volume from the cluster. Its data stays on the LUN, which any host can then access.
     Remove {
-        /// Its name.
+        /// Name of the volume.
         name: String,
     },
-    /// Let another node coordinate a volume, without an error to anybody.
+    /// Move the coordinator role of a volume to another node, without I/O errors.
     Move {
         /// Name of the volume.
         name: String,
-        /// Name of the node.
+        /// Destination node.
         #[arg(required_unless_present = "to")]
         node: Option<String>,
-        /// The same, as for groups and virtual machines.
+        /// Destination node, as an option like that of `group move` and `vm move`.
         #[arg(long, value_name = "NODE", conflicts_with = "node")]
         to: Option<String>,
-        /// Do not wait until it is done.
+        /// Do not wait for the move to finish.
         #[arg(long)]
         no_wait: bool,
     },
     /// Bring a volume online.
     Online {
-        /// Its name.
+        /// Name of the volume.
         name: String,
     },
     /// Wait until volumes can be used on this node.
     Wait {
-        /// Their names; all that are not offline when absent.
+        /// Names of the volumes [default: all that are not offline].
         volumes: Vec<String>,
-        /// How long, in seconds.
+        /// Timeout in seconds.
         #[arg(long, default_value_t = 120)]
         timeout_s: u64,
     },
     /// Take a volume offline on all nodes.
     Offline {
-        /// Its name.
+        /// Name of the volume.
         name: String,
     },
-    /// Say which nodes should own a volume, best first; none: any node.
+    /// Set the preferred owners of a volume, best first. Without nodes, clear the preference.
     Preferred {
         /// Name of the volume.
         name: String,
         /// Names of nodes.
         nodes: Vec<String>,
     },
-    /// Which node and program holds locks on files of a volume, and who waits for them.
+    /// List the nodes and processes that hold or wait for file locks on a volume.
     Locks {
-        /// Only this file, by its path under /ClusterStorage or below the volume.
+        /// Show only this file, given as a path under /ClusterStorage or relative to the volume.
         path: Option<PathBuf>,
-        /// Volume; found by the path, or may be left out when there is only one.
+        /// Name of the volume; optional if the path identifies it or there is only one.
         #[arg(long)]
         volume: Option<String>,
     },
-    /// Give free space back to a thin LUN, as fstrim does.
+    /// Discard free space on a thin-provisioned LUN, like fstrim.
     Trim {
-        /// Volume; may be left out when there is only one.
+        /// Name of the volume; optional if there is only one.
         volume: Option<String>,
     },
-    /// Have the installed csvfs go on with the work of the one that runs on this node, after an update. Open files stay open.
+    /// Restart this node's csvfs with the installed version after an upgrade, keeping files open.
     Renew {
-        /// Volume; may be left out when there is only one.
+        /// Name of the volume; optional if there is only one.
         volume: Option<String>,
     },
-    /// Let a volume grow when its LUN has grown on the storage, while everybody uses it.
+    /// Grow a volume online after its LUN was expanded on the storage.
     Grow {
-        /// Volume; may be left out when there is only one.
+        /// Name of the volume; optional if there is only one.
         volume: Option<String>,
     },
-    /// Check a volume for damage, changing nothing; completely if it is offline.
+    /// Check a volume for damage without changing it. The check is complete only if the volume is offline.
     Check(repair::CheckArgs),
     /// Repair the file system and the label of a volume that is offline, saving its metadata first.
     Repair(repair::RepairArgs),
-    /// Where a file's data lies on the LUN.
+    /// Show where a file's data is stored on the LUN.
     Map {
-        /// The file, by its path under /ClusterStorage or below the volume.
+        /// File, given as a path under /ClusterStorage or relative to the volume.
         path: PathBuf,
-        /// Volume; found by the path, or may be left out when there is only one.
+        /// Name of the volume; optional if the path identifies it or there is only one.
         #[arg(long)]
         volume: Option<String>,
     },
@@ -209,7 +208,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         }
         VolumeCommand::Remove { name } => remove(&target.enter()?, name),
         VolumeCommand::Move { name, node, to, no_wait } => {
-            let node = node.or(to).context("no node is named")?;
+            let node = node.or(to).context("no destination node was specified")?;
             move_to(&target.enter()?, &name, &node, no_wait)
         }
         VolumeCommand::Online { name } => {
@@ -239,7 +238,7 @@ fn remove(config: &LocalConfig, name: String) -> anyhow::Result<()> {
 }
 
 fn control_choice(word: &str) -> Result<ControlChoice, String> {
-    ControlChoice::from_word(word).ok_or_else(|| "it must be auto, port or smb".to_owned())
+    ControlChoice::from_word(word).ok_or_else(|| "expected auto, port or smb".to_owned())
 }
 
 /// Orders the move and waits until the volume is online there, or elsewhere.
@@ -248,7 +247,7 @@ fn move_to(config: &LocalConfig, name: &str, node: &str, no_wait: bool) -> anyho
     let to = node_id(&db, node)?;
     let volume = db.volumes.get(name).with_context(|| format!("there is no volume \"{name}\""))?;
     if volume.owner == Some(to) {
-        bail!("{node} owns {name} already");
+        bail!("{node} already owns {name}");
     }
     release(config, volume, to, "on request")?;
     if no_wait { Ok(()) } else { wait_online(config, volume, to) }
@@ -266,16 +265,16 @@ pub(crate) fn wait_online(config: &LocalConfig, before: &Volume, to: NodeId) -> 
     let deadline = Instant::now() + MOVE_LIMIT;
     loop {
         let db = admin::database(config)?;
-        let volume = db.volumes.get(name).with_context(|| format!("volume {name} is gone"))?;
+        let volume = db.volumes.get(name).with_context(|| format!("volume {name} no longer exists"))?;
         if volume.state == DbState::Online && (volume.epoch > before.epoch || volume.owner != Some(to)) {
             if volume.owner == Some(to) {
                 return Ok(());
             }
-            let owner = volume.owner.map_or_else(|| "nobody".to_owned(), |owner| db.node_name(owner));
-            bail!("{name} is on {owner}: the move was given up, `csvctl events` says why");
+            let owner = volume.owner.map_or_else(|| "no node".to_owned(), |owner| db.node_name(owner));
+            bail!("the move was aborted and {name} is on {owner}; see `csvctl events`");
         }
         if Instant::now() >= deadline {
-            bail!("{name} is {} for {} s; `csvctl events` says why", volume.state, MOVE_LIMIT.as_secs());
+            bail!("{name} is still {} after {} s; see `csvctl events`", volume.state, MOVE_LIMIT.as_secs());
         }
         std::thread::sleep(MOVE_LOOK);
     }
@@ -303,7 +302,7 @@ fn print_list(db: &ClusterDb, json: bool) -> anyhow::Result<()> {
         println!("{}", serde_json::to_string_pretty(&rows)?);
         return Ok(());
     }
-    let head = ["VOLUME", "FS", "STATE", "OWNER", "EPOCH", "SINCE", "MAY WRITE", "REASON"];
+    let head = ["VOLUME", "FS", "STATE", "OWNER", "EPOCH", "SINCE", "WRITERS", "REASON"];
     let mut cells = vec![head.map(str::to_owned).to_vec()];
     for volume in db.volumes.values() {
         let members = volume.members.iter().map(|(node, member)| match member.state {
@@ -345,10 +344,10 @@ fn choose(names: &[&str], name: Option<String>) -> anyhow::Result<String> {
         (None, [only]) => Ok((*only).to_owned()),
         (None, []) => {
             bail!(
-                "the cluster has no volume; make one with `csvctl volume create` and add it with `csvctl volume add`"
+                "the cluster has no volumes; create one with `csvctl volume create` and add it with `csvctl volume add`"
             )
         }
-        (None, names) => bail!("there are several volumes ({}); say which with --volume", names.join(", ")),
+        (None, names) => bail!("there are several volumes ({}); select one with --volume", names.join(", ")),
     }
 }
 
@@ -357,7 +356,9 @@ fn print_state(config: &LocalConfig, volume: Option<String>, json: bool) -> anyh
     let db = admin::database(config)?;
     let volume = volume.map(|name| only_volume(&db, Some(name))).transpose()?;
     let Answer::State { mut rows } = admin::ask(config, &Request::State { volume })? else {
-        bail!("csvd answered something else than a state; csvctl and csvd must be of one version");
+        bail!(
+            "unexpected response from csvd (expected a volume state); csvctl and csvd must be the same version"
+        );
     };
     rows.sort_by(|a, b| (&a.volume, &a.node).cmp(&(&b.volume, &b.node)));
     if json {
@@ -429,7 +430,9 @@ fn trim(config: &LocalConfig, volume: Option<String>, json: bool) -> anyhow::Res
         let request = Request::Trim { volume: volume.clone(), from: at };
         let answer = admin::ask(config, &request).inspect_err(|_| bar.clear())?;
         let Answer::Trimmed { bytes, next, size } = answer else {
-            bail!("csvd answered something else than a trim; csvctl and csvd must be of one version");
+            bail!(
+                "unexpected response from csvd (expected a trim result); csvctl and csvd must be the same version"
+            );
         };
         (told, from) = (told + bytes, next);
         let percent = next.and_then(|next| (next * 100).checked_div(size));
@@ -448,16 +451,18 @@ fn trim(config: &LocalConfig, volume: Option<String>, json: bool) -> anyhow::Res
 }
 
 fn told_free(bytes: u64) -> String {
-    format!("the LUN was told of {} MiB of free space", bytes >> 20)
+    format!("discarded {} MiB of free space", bytes >> 20)
 }
 
 fn map(config: &LocalConfig, path: &Path, volume: Option<String>, json: bool) -> anyhow::Result<()> {
     let db = admin::database(config)?;
     let names: Vec<&str> = db.volumes.keys().map(String::as_str).collect();
     let (volume, path) = split_path(&config.mount_dir, &names, path, volume)?;
-    let path = path.to_str().context("the protocol takes only paths in UTF-8")?.to_owned();
+    let path = path.to_str().context("the path must be valid UTF-8")?.to_owned();
     let Answer::Map { extents } = admin::ask(config, &Request::Map { volume, path })? else {
-        bail!("csvd answered something else than a map; csvctl and csvd must be of one version");
+        bail!(
+            "unexpected response from csvd (expected an extent map); csvctl and csvd must be the same version"
+        );
     };
     if json {
         println!("{}", serde_json::to_string_pretty(&extents)?);

@@ -16,10 +16,10 @@ use uuid::Uuid;
 
 const CONFIG_DEFAULT: &str = "/etc/csv/csv.toml";
 
-/// Make a volume on a LUN.
+/// Create a volume on a LUN.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Block device of the LUN; a file serves in a lab. What is on it is lost, unless --keep-data is given.
+    /// Block device of the LUN, or a file in a lab. Its contents are lost unless --keep-data is given.
     #[arg(long, value_name = "DEVICE")]
     lun: PathBuf,
     /// Name of the volume: its directory under /ClusterStorage.
@@ -28,16 +28,17 @@ pub(crate) struct Args {
     /// File system: ext4 or xfs.
     #[arg(long, value_name = "FS", default_value = "ext4")]
     fs: FsKind,
-    /// With --fs xfs: keep up to 1 GiB of zeroed blocks ready for first writes. Every node needs Linux 6.10 or later then.
+    /// With --fs xfs, keep up to 1 GiB of zeroed blocks ready for first writes. Requires Linux 6.10 or later
+    /// on every node.
     #[arg(long)]
     xfs_exchange: bool,
-    /// Cluster that the volume belongs to; this node's when absent.
+    /// Cluster that the volume belongs to [default: this node's cluster].
     #[arg(long, value_name = "UUID")]
     cluster_id: Option<Uuid>,
     /// Keep the file system on the LUN: a copy (snapshot, clone) of a volume, or a removed volume that lost its label.
     #[arg(long, conflicts_with_all = ["force", "fs", "xfs_exchange"])]
     keep_data: bool,
-    /// Overwrite what is on the LUN. A LUN in use is refused all the same.
+    /// Overwrite existing data on the LUN. A LUN that is in use is still refused.
     #[arg(long)]
     force: bool,
     /// Configuration file of the node.
@@ -76,12 +77,12 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
 fn own_cluster(path: &Path) -> anyhow::Result<Uuid> {
     let text = fs::read_to_string(path).with_context(|| {
         format!(
-            "cannot read {}; name the cluster with --cluster-id or the file with --config",
+            "cannot read {}; specify the cluster with --cluster-id or the file with --config",
             path.display()
         )
     })?;
     let config = NodeFile::parse(&text).with_context(|| format!("in {}", path.display()))?.local;
-    Ok(crate::admin::database(&config).context("the cluster is not known; name it with --cluster-id")?.id)
+    Ok(crate::admin::database(&config).context("the cluster is not known; specify it with --cluster-id")?.id)
 }
 
 fn as_json(label: &Label, lun: &Path) -> String {
@@ -99,7 +100,7 @@ fn as_json(label: &Label, lun: &Path) -> String {
 
 fn as_text(label: &Label, lun: &Path) -> String {
     format!(
-        "Volume {0} ({1}) is on {2}: {3}, {4} MiB.\nNext: `csvctl volume add {0}` on a node of its cluster.",
+        "Created volume {0} ({1}) on {2}: {3}, {4} MiB.\nNext: run `csvctl volume add {0}` on a node of its cluster.",
         label.name,
         label.volume_id,
         lun.display(),
@@ -157,7 +158,9 @@ mod tests {
         assert_eq!(value["fs_bytes"], json!(63 << 20));
         let text = as_text(&label, file.path());
         assert!(
-            text.contains("is on") && text.contains("ext4, 63 MiB") && text.contains("`csvctl volume add V`"),
+            text.contains("Created")
+                && text.contains("ext4, 63 MiB")
+                && text.contains("`csvctl volume add V`"),
             "{text}"
         );
         let error = run(parse(&words).unwrap()).unwrap_err().to_string();

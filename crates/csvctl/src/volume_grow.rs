@@ -39,14 +39,14 @@ pub(crate) fn run(config: &LocalConfig, volume: Option<String>, json: bool) -> a
     let grown = grow(config, &name, &bar);
     bar.clear();
     let Some(Seen { lun_bytes, room_bytes }) = grown? else {
-        let text = format!("{name} has grown, as had been ordered before");
+        let text = format!("{name} has grown as previously requested");
         println!("{}", if json { json!({ "volume": name }).to_string() } else { text });
         return Ok(());
     };
     if json {
         println!("{}", json!({ "volume": name, "lun_bytes": lun_bytes, "grown_by_bytes": room_bytes }));
     } else {
-        println!("{name} has grown by {}; its LUN has {}", mib(room_bytes), mib(lun_bytes));
+        println!("{name} has grown by {}; its LUN size is {}", mib(room_bytes), mib(lun_bytes));
     }
     Ok(())
 }
@@ -56,12 +56,12 @@ fn grow(config: &LocalConfig, name: &str, bar: &Bar) -> anyhow::Result<Option<Se
     let db = admin::database(config)?;
     if db.feature_level < TAKES_ANEW_LEVEL {
         bail!(
-            "volumes grow from feature level {TAKES_ANEW_LEVEL} on, and this cluster has {}: update all nodes, then run `csvctl cluster \
-             update-level`",
+            "growing a volume requires feature level {TAKES_ANEW_LEVEL}, but this cluster is at {}: \
+             upgrade all nodes, then run `csvctl cluster update-level`",
             db.feature_level
         );
     }
-    let volume = db.volumes.get(name).with_context(|| format!("volume {name} is gone"))?;
+    let volume = db.volumes.get(name).with_context(|| format!("volume {name} no longer exists"))?;
     if let Some(Growth::Wanted { after, .. }) = db.growth(name)
         && volume.epoch > after
     {
@@ -93,11 +93,11 @@ fn agree(config: &LocalConfig, name: &str, bar: &Bar) -> anyhow::Result<Seen> {
 /// Has the owner take the volume anew, and let it grow.
 fn begin(config: &LocalConfig, name: &str, seen: Seen, bar: &Bar) -> anyhow::Result<()> {
     let db = admin::database(config)?;
-    let volume = db.volumes.get(name).with_context(|| format!("volume {name} is gone"))?;
+    let volume = db.volumes.get(name).with_context(|| format!("volume {name} no longer exists"))?;
     let owner = volume.owner.with_context(|| format!("{name} has no owner; bring it online first"))?;
     let wanted = Growth::Wanted { after: volume.epoch, lun_bytes: seen.lun_bytes };
     set(config, grow_key(name), Some(&wanted))?;
-    bar.show(format!("{} mounts {name} anew", db.node_name(owner)), None);
+    bar.show(format!("{} is remounting {name}", db.node_name(owner)), None);
     if let Err(error) = release(config, volume, owner, "its LUN has grown") {
         // Somebody else may have been faster, or the volume has just moved: the new owner lets it grow as well.
         if !is_taken_anew(&admin::database(config)?, volume) {
@@ -123,7 +123,7 @@ fn all_answers(config: &LocalConfig, name: &str, bar: &Bar) -> anyhow::Result<BT
         for node in db.nodes.values().filter(|node| node.state == NodeState::Up) {
             match answer(&db, name, node.id) {
                 Some(Ok(answer)) => drop(seen.insert(node.name.clone(), answer)),
-                Some(Err(why)) => bail!("{name} cannot grow while {} is as it is: {why}", node.name),
+                Some(Err(why)) => bail!("cannot grow {name} because of a problem on {}: {why}", node.name),
                 None => silent.push(node.name.clone()),
             }
         }
@@ -133,11 +133,12 @@ fn all_answers(config: &LocalConfig, name: &str, bar: &Bar) -> anyhow::Result<BT
         let silent = silent.join(", ");
         if Instant::now() >= deadline {
             bail!(
-                "{silent}: no word of how large the LUN is there, after {} s; `csvctl events --local` there says why. Nothing was changed",
+                "{silent}: no LUN size reported within {} s; run `csvctl events --local` there for the \
+                 cause. Nothing was changed",
                 LOOK_LIMIT.as_secs()
             );
         }
-        bar.show(format!("{silent}: looking at the LUN"), None);
+        bar.show(format!("{silent}: checking the LUN size"), None);
         std::thread::sleep(LOOK_EVERY);
     }
 }
@@ -161,14 +162,14 @@ fn agreed(seen: &BTreeMap<String, Seen>) -> anyhow::Result<Seen> {
         let sizes: Vec<_> =
             with_path().map(|(node, seen)| format!("{node} {}", mib(seen.lun_bytes))).collect();
         bail!(
-            "the nodes see different sizes of the LUN ({}): have the storage show the new one to all of them, and try again. Nothing \
-             was changed",
+            "the nodes see different sizes of the LUN ({}): make the storage present the new size to all \
+             of them, and try again. Nothing was changed",
             sizes.join(", ")
         );
     }
     if first.room_bytes < GROWTH_BYTES_MIN {
         bail!(
-            "the LUN has {} on all nodes, and the volume uses all of it: let the LUN grow on the storage first",
+            "the LUN size is {} on all nodes, and the volume uses all of it: expand the LUN on the storage first",
             mib(first.lun_bytes)
         );
     }
@@ -176,14 +177,14 @@ fn agreed(seen: &BTreeMap<String, Seen>) -> anyhow::Result<Seen> {
 }
 
 fn wait_grown(config: &LocalConfig, name: &str, bar: &Bar) -> anyhow::Result<()> {
-    bar.show(format!("the file system of {name} grows"), None);
+    bar.show(format!("growing the file system of {name}"), None);
     let deadline = Instant::now() + GROW_LIMIT;
     loop {
         match admin::database(config)?.growth(name) {
             Some(Growth::Wanted { .. }) if Instant::now() < deadline => std::thread::sleep(LOOK_EVERY),
             Some(Growth::Wanted { .. }) => {
                 bail!(
-                    "{name} still grows after {} s; run this again to wait for it, or look at `csvctl events`",
+                    "{name} is still growing after {} s; run this command again to keep waiting, or see `csvctl events`",
                     GROW_LIMIT.as_secs()
                 )
             }
@@ -192,9 +193,11 @@ fn wait_grown(config: &LocalConfig, name: &str, bar: &Bar) -> anyhow::Result<()>
             None => return Ok(()),
             Some(Growth::Failed(why)) => {
                 set(config, grow_key(name), None)?;
-                bail!("{name} has not grown: {why}. When that is mended, run this again")
+                bail!("{name} has not grown: {why}. Fix the cause and run this command again")
             }
-            Some(Growth::Asked) => bail!("somebody else has begun to let {name} grow anew; run this again"),
+            Some(Growth::Asked) => {
+                bail!("another request to grow {name} has started; run this command again")
+            }
         }
     }
 }

@@ -23,12 +23,12 @@ pub(crate) fn run(
             let names: Vec<&str> = db.volumes.keys().map(String::as_str).collect();
             let (volume, below) = split_path(&config.mount_dir, &names, &path, volume)?;
             let file = config.mount_dir.join(&volume).join(below);
-            let found = file.metadata().with_context(|| format!("cannot look at {}", file.display()))?;
+            let found = file.metadata().with_context(|| format!("cannot access {}", file.display()))?;
             (volume, Some(found.ino()))
         }
     };
     let Answer::Locks { mut rows, silent } = admin::ask(config, &Request::Locks { volume })? else {
-        bail!("csvd answered something else than locks; csvctl and csvd must be of one version");
+        bail!("unexpected response from csvd (expected locks); csvctl and csvd must be the same version");
     };
     rows.retain(|row| inode.is_none_or(|inode| inode == row.inode));
     rows.sort_by(|a, b| (&a.file, a.waits, a.start, &a.node).cmp(&(&b.file, b.waits, b.start, &b.node)));
@@ -38,13 +38,13 @@ pub(crate) fn run(
         print!("{}", lock_table(&rows));
     }
     for node in silent {
-        eprintln!("note: the locks of this node are missing: {node}");
+        eprintln!("note: the list omits the locks of this node: {node}");
     }
     Ok(())
 }
 
 fn lock_table(rows: &[LockRow]) -> String {
-    let head = ["FILE", "NODE", "PID", "PROGRAM", "KIND", "MODE", "BYTES", "STATE"];
+    let head = ["FILE", "NODE", "PID", "PROCESS", "KIND", "MODE", "BYTES", "STATE"];
     let mut cells = vec![head.map(str::to_owned).to_vec()];
     for row in rows {
         let bytes = match (row.flock, row.start, row.end) {

@@ -24,7 +24,7 @@ pub(crate) fn run(config: &LocalConfig, names: &[String], limit: Duration) -> an
     loop {
         knows_all = knows_all || admin::ask_cluster(config, request::CatchUp {}).is_ok();
         let missing = match admin::database(config) {
-            Ok(_) if !knows_all => vec!["word from the cluster's leader".to_owned()],
+            Ok(_) if !knows_all => vec!["a response from the cluster leader".to_owned()],
             Ok(db) => missing(config, &wanted(&db, names)?, deadline),
             // csvd has an answer: this machine is in no cluster, say.
             Err(error) if matches!(error.downcast_ref(), Some(ClientError::Refused(_))) => return Err(error),
@@ -36,7 +36,7 @@ pub(crate) fn run(config: &LocalConfig, names: &[String], limit: Duration) -> an
         }
         if Instant::now() >= deadline {
             bail!(
-                "after {} s not to be used here: {}; `csvctl volume list` and `csvctl events` say why",
+                "not available on this node after {} s: {}; see `csvctl volume list` and `csvctl events`",
                 limit.as_secs(),
                 missing.join(", ")
             );

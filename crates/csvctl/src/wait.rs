@@ -56,13 +56,13 @@ fn looks(config: &LocalConfig, mut watch: Watch, bar: &Bar) -> anyhow::Result<Cl
             Err(error) if heard.elapsed() >= AWAY_MAX => {
                 return Err(error).with_context(|| {
                     format!(
-                        "what was ordered of group {0} goes on, but it cannot be seen from here any more; \
-                         see `csvctl group show {0}` later or on another node",
+                        "the operation on group {0} continues, but this node can no longer follow it; run \
+                         `csvctl group show {0}` later or on another node",
                         watch.group
                     )
                 });
             }
-            Err(_) => bar.show("csvd does not answer; it may be starting anew".to_owned(), None),
+            Err(_) => bar.show("csvd is not responding; it may be restarting".to_owned(), None),
         }
         std::thread::sleep(LOOK_EVERY);
     }

@@ -13,62 +13,64 @@ const PATH: &str = "/v1/web";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum WebCommand {
-    /// Have every node serve API and console, or change how. What is not named stays as it is.
+    /// Serve the API and the web console on every node, or change their configuration. Omitted options keep
+    /// their values.
     Enable(EnableArgs),
-    /// Serve them no more, which ends all sessions.
+    /// Stop serving the API and the web console on the network, and close all sessions.
     Disable,
-    /// How they are served, and who may sign in.
+    /// Show the web configuration and who may sign in.
     Show,
-    /// Print the certificate, for clients that are to trust it.
+    /// Print the TLS certificate, so that clients can trust it.
     Certificate,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct EnableArgs {
-    /// A free address, which the cluster keeps on a node that works.
+    /// Unused IP address that the cluster keeps on a healthy node.
     #[arg(long, value_name = "IP/PREFIX")]
     address: Option<String>,
-    /// A name for the cluster's own certificate, besides those of its nodes.
+    /// DNS name to add to the cluster's own certificate, in addition to the node names.
     #[arg(long, value_name = "DNS", conflicts_with = "certificate")]
     name: Option<Vec<String>>,
-    /// The port; 7443 at first.
+    /// HTTPS port; initially 7443.
     #[arg(long)]
     port: Option<u16>,
-    /// A certificate of your own with its chain, in PEM.
+    /// Custom certificate with its chain, in PEM format.
     #[arg(long, value_name = "FILE", requires = "key")]
     certificate: Option<PathBuf>,
-    /// Its key, in PEM.
+    /// Private key of the certificate, in PEM format.
     #[arg(long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
-    /// Give the members of a group a role: read, operate, administer, or none. A group of the provider has `oidc:` in front.
+    /// Assign a role to the members of a group: read, operate, administer or none. Prefix OpenID Connect
+    /// groups with `oidc:`.
     #[arg(long, value_name = "GROUP=ROLE", value_parser = key_value)]
     role: Vec<(String, String)>,
-    /// A session ends so many seconds after its sign-in.
+    /// Session lifetime in seconds, counted from sign-in.
     #[arg(long)]
     session_s: Option<u32>,
-    /// A provider of OpenID Connect: JSON with issuer, client_id and client_secret.
+    /// OpenID Connect provider: a JSON file with issuer, client_id and client_secret.
     #[arg(long, value_name = "FILE")]
     oidc: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token, and print it this once.
+    /// Create an API token and print it. It is shown only once.
     Create {
-        /// The audit trail calls it so.
+        /// Name of the token, as shown in the audit trail.
         name: String,
-        /// read, operate or administer.
+        /// Role: read, operate or administer.
         #[arg(long, value_parser = role)]
         role: Role,
-        /// For how long it is valid.
+        /// Lifetime in days.
         #[arg(long, default_value_t = 365)]
         days: u16,
     },
-    /// All tokens.
+    /// List the API tokens.
     List,
-    /// End a token.
+    /// Revoke an API token.
     Revoke {
-        /// `csvctl token list` shows the names.
+        /// Name of the token, from `csvctl token list`.
         name: String,
     },
 }
@@ -76,7 +78,7 @@ pub(crate) enum TokenCommand {
 fn role(text: &str) -> Result<Role> {
     serde_json::from_value(text.into())
         .ok()
-        .with_context(|| format!("{text:?} is no role; there are read, operate and administer"))
+        .with_context(|| format!("unknown role {text:?}; expected read, operate or administer"))
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -115,7 +117,10 @@ pub(crate) fn run(command: WebCommand, api: &Api) -> Result<()> {
         WebCommand::Disable => WebSpec { enabled: Some(false), ..WebSpec::default() },
         WebCommand::Show => return show(api, web),
         WebCommand::Certificate => {
-            ensure!(!web.certificate_pem.is_empty(), "there is none yet; `csvctl web enable` makes one");
+            ensure!(
+                !web.certificate_pem.is_empty(),
+                "there is no certificate yet; `csvctl web enable` creates one"
+            );
             println!("{}", web.certificate_pem.trim_end());
             return Ok(());
         }
@@ -129,18 +134,18 @@ fn show(api: &Api, web: Web) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&web)?);
     } else if web.enabled {
         println!(
-            "every node serves API and console by HTTPS on port {}; a session lasts {} s",
+            "every node serves the API and the console over HTTPS on port {}; sessions last {} s",
             web.port, web.session_s
         );
         println!(
-            "the certificate ends at {}; its SHA-256 is {}",
+            "the certificate expires at {}; its SHA-256 fingerprint is {}",
             rfc3339(web.certificate_ends_unix_ms),
             web.certificate_sha256
         );
         println!("OpenID Connect: {}\n", web.oidc_issuer.as_deref().unwrap_or("none"));
         api.print(web.roles.into_iter().collect(), ["GROUP", "ROLE"], |(group, role)| [group, word(role)])?;
     } else {
-        println!("API and console are not served to the network; `csvctl web enable` changes that");
+        println!("network access to the API and the console is disabled; enable it with `csvctl web enable`");
     }
     Ok(())
 }
@@ -153,7 +158,7 @@ pub(crate) fn run_token(command: TokenCommand, api: &Api) -> Result<()> {
             println!("{}", if api.json { serde_json::to_string(&made)? } else { made.token });
         }
         TokenCommand::List => {
-            api.print(api.get("/v1/tokens")?, ["TOKEN", "ROLE", "ENDS"], |token: Token| {
+            api.print(api.get("/v1/tokens")?, ["TOKEN", "ROLE", "EXPIRES"], |token: Token| {
                 [token.name, word(token.role), rfc3339(token.expires_unix_ms)]
             })?
         }

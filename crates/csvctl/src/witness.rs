@@ -14,10 +14,10 @@ const TOKEN_VALID_S: u64 = 3600;
 /// Arguments of `csvctl cluster start`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Start this node alone although there is no quorum.
+    /// Start this node alone, without quorum.
     #[arg(long, required = true)]
     force: bool,
-    /// The cluster's name, instead of being asked for it.
+    /// Confirm with the cluster name instead of at the prompt.
     #[arg(long, value_name = "CLUSTER")]
     yes_i_know: Option<String>,
 }
@@ -26,19 +26,20 @@ pub(crate) struct StartArgs {
 pub(crate) fn set_disk(config: &LocalConfig, device: &Path, name: &str, force: bool) -> anyhow::Result<()> {
     // csvd opens it, and has another directory.
     let device: PathBuf = std::path::absolute(device)?;
-    let bar = crate::cluster::waiting("making the disk witness");
+    let bar = crate::cluster::waiting("creating the disk witness");
     let request = request::MakeDiskWitness { device: device.clone(), name: name.to_owned(), force };
     let made = admin::ask_cluster(config, request);
     bar.finish_and_clear();
     let warnings = made?;
-    println!("{} is the disk witness {name} now", device.display());
+    println!("{} is now the disk witness {name}", device.display());
     for warning in &warnings {
         eprintln!("WARNING: {warning}");
     }
     if !warnings.is_empty() {
         eprintln!(
-            "a node that cannot see the witness LUN cannot go on with it alone: give the node a path to the LUN, or name its \
-             device as \"{name}\" in [local.luns] of its /etc/csv/csv.toml and start its csvd again"
+            "a node that cannot see the witness LUN cannot use it to keep quorum: give the node a path to \
+             the LUN, or set its device as \"{name}\" in [local.luns] of its /etc/csv/csv.toml and \
+             restart its csvd"
         );
     }
     Ok(())
@@ -49,7 +50,8 @@ pub(crate) fn set_node(config: &LocalConfig, addr: IpAddr, name: &str) -> anyhow
     let request = request::SetWitnessNode { name: name.to_owned(), addr, valid_s: TOKEN_VALID_S };
     let token = admin::ask_cluster(config, request)?;
     println!(
-        "the witness node is {name} ({addr}). There, with node = \"{name}\" and addr = \"{addr}\" in /etc/csv/csv.toml:"
+        "the witness node is {name} ({addr}). On that host, set node = \"{name}\" and addr = \"{addr}\" \
+         in /etc/csv/csv.toml, then run:"
     );
     println!("  csvd --witness");
     println!("  csvctl cluster join {token}");
@@ -57,13 +59,13 @@ pub(crate) fn set_node(config: &LocalConfig, addr: IpAddr, name: &str) -> anyhow
 }
 
 const WARNING: &str = "\
-FORCED START. This node becomes the cluster all by itself.
+FORCED START. This node will form the cluster alone.
 
-  * What the other nodes have decided and this node has not heard is LOST.
-  * If any other node of the cluster runs, or will be started before this one can reach it, there are TWO clusters that
-    fight for the same LUNs. Make sure that every other node is switched off, or is cut off from the storage.
-  * Afterwards the others come back by themselves when they are started and reach this node. One that has decided
-    anything meanwhile stops instead, and comes in again with `csvctl cluster rejoin`.
+  * Changes that the other nodes committed and this node has not received are LOST.
+  * If another node of the cluster is running, or starts before this one can reach it, TWO clusters will compete for
+    the same LUNs (split brain). Make sure that every other node is powered off or disconnected from the storage.
+  * The other nodes rejoin automatically when they start and reach this node. A node that has committed changes in
+    the meantime stops instead, and must rejoin with `csvctl cluster rejoin`.
 ";
 
 /// Starts this node without quorum, after a warning.
@@ -75,15 +77,15 @@ pub(crate) fn start(config: &LocalConfig, args: &StartArgs) -> anyhow::Result<()
         None => ask_name()?,
     };
     admin::ask_cluster(config, request::ForceStart { name: name.clone() })?;
-    println!("{name} is being started on this node alone; see `csvctl cluster status`");
+    println!("starting {name} on this node alone; see `csvctl cluster status`");
     Ok(())
 }
 
 fn ask_name() -> anyhow::Result<String> {
     if !std::io::stdin().is_terminal() {
-        bail!("nobody can be asked: repeat with --yes-i-know CLUSTER if it is meant");
+        bail!("cannot ask for confirmation without a terminal; to confirm, repeat with --yes-i-know CLUSTER");
     }
-    eprint!("Type the name of the cluster to go on: ");
+    eprint!("Type the name of the cluster to continue: ");
     std::io::stderr().flush()?;
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;

@@ -25,20 +25,20 @@ pub(crate) struct Told<'a> {
 }
 
 /// Reason of what an administrator orders.
-pub(crate) const ORDERED: &str = "an administrator ordered it";
+pub(crate) const ORDERED: &str = "requested by an administrator";
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
-    /// All groups: state, owner, and why.
+    /// List the groups with their state, owner and reason.
     List,
-    /// Everything about a group: resources, what depends on what, failures, policy, where it could go.
+    /// Show a group's resources, dependencies, failures, policy and candidate nodes.
     Show {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
         name: String,
     },
-    /// Make a group. It has no resources yet, and is offline.
+    /// Create an empty group, initially offline.
     Add {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
@@ -46,7 +46,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         policy: PolicyArgs,
     },
-    /// Change the policy of a group; what is not named stays.
+    /// Change the policy of a group. Omitted options keep their values.
     Set {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
@@ -60,7 +60,7 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "GROUP")]
         name: String,
     },
-    /// Bring a group online, and forget its failures.
+    /// Bring a group online and clear its failure history.
     Online {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
@@ -69,7 +69,7 @@ pub(crate) enum GroupCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Take a group offline, and keep it so.
+    /// Take a group offline and keep it offline.
     Offline {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
@@ -78,7 +78,7 @@ pub(crate) enum GroupCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Move a group to another node, by default while its virtual machines run.
+    /// Move a group to another node, by default with live migration of its virtual machines.
     Move {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
@@ -86,7 +86,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         options: MoveOptions,
     },
-    /// Leave a group alone, whatever happens to it: nothing is watched, restarted, or moved for failure.
+    /// Turn maintenance mode on or off. In maintenance, a group is not monitored, restarted or failed over.
     Maintenance {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
@@ -94,7 +94,7 @@ pub(crate) enum GroupCommand {
         /// On or off.
         switch: Switch,
     },
-    /// Which nodes could have a group, best first, and which rule stops the others.
+    /// List the nodes that can own a group, best first, and the rule that excludes each other node.
     Candidates {
         /// Name of the group.
         #[arg(value_name = "GROUP")]
@@ -113,7 +113,7 @@ pub(crate) fn run(command: GroupCommand, target: &Target, json: bool) -> anyhow:
             let policy = policy.applied(&admin::database(&config)?, GroupPolicy::default())?;
             admin::command(&config, &Command::GroupAdd { name: name.clone(), policy })?;
             println!(
-                "group {name} is there; `csvctl resource add R --group {name} --type T` gives it a resource"
+                "group {name} created; add a resource with `csvctl resource add R --group {name} --type T`"
             );
             Ok(())
         }
@@ -131,7 +131,7 @@ pub(crate) fn run(command: GroupCommand, target: &Target, json: bool) -> anyhow:
 
 fn set(config: &LocalConfig, name: &str, policy: PolicyArgs) -> anyhow::Result<()> {
     if policy.is_empty() {
-        bail!("nothing is to be changed: give at least one option, `csvctl group set --help` lists them");
+        bail!("nothing to change: specify at least one option (see `csvctl group set --help`)");
     }
     let db = admin::database(config)?;
     let before = names::group(&db, name)?.policy.clone();
@@ -145,7 +145,8 @@ pub(crate) fn online(config: &LocalConfig, name: &str, no_wait: bool, told: Told
     let group = names::group(&db, name)?;
     if !names::resources_of(&db, name).any(|resource| resource.want_online) {
         eprintln!(
-            "note: group {name} has no resource that is to be online; see `csvctl resource add` and `csvctl resource online`"
+            "note: group {name} has no resource that is set to be online; see `csvctl resource add` and \
+             `csvctl resource online`"
         );
     }
     let applied = admin::give(config, &Command::GroupOnline { name: name.to_owned() })?;

@@ -15,12 +15,12 @@ use csv_types::config::LocalConfig;
 /// Options of every command that moves a group.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct MoveOptions {
-    /// Node to move it to; without, the best of the others.
+    /// Destination node [default: the best other node].
     #[arg(long, value_name = "NODE")]
     pub(crate) to: Option<String>,
     #[command(flatten)]
     how: How,
-    /// Do not wait until it is there.
+    /// Do not wait for the move to finish.
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
@@ -28,13 +28,13 @@ pub(crate) struct MoveOptions {
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 #[group(multiple = false)]
 struct How {
-    /// Virtual machines go on running (default). Where that cannot be, as --quick.
+    /// Live-migrate virtual machines (default). Falls back to --quick if that is not possible.
     #[arg(long)]
     live: bool,
-    /// Virtual machines are saved to a file and resumed from there.
+    /// Save virtual machines to a file and resume them on the destination.
     #[arg(long)]
     quick: bool,
-    /// Virtual machines are shut down and started there.
+    /// Shut down virtual machines and start them on the destination.
     #[arg(long)]
     shutdown: bool,
 }
@@ -81,7 +81,7 @@ pub(crate) fn run(
     // Only now: a node that is down is refused.
     if let Some(why) = unfit(&db, to, &rows) {
         eprintln!(
-            "WARNING: {why}; it is moved there all the same, as you order, and may be moved away again"
+            "WARNING: {why}; moving the group there anyway as requested, but it may be moved away again"
         );
     }
     if options.no_wait {
@@ -123,19 +123,23 @@ fn target(db: &ClusterDb, group: &Group, to: Option<&str>, rows: &[Candidate]) -
             | GroupState::Releasing { .. } => "",
         };
         let first = match to {
-            Some(node) => format!("; `csvctl group set {name} --preferred {node}` has it start there"),
+            Some(node) => {
+                format!("; to start it on that node, first run `csvctl group set {name} --preferred {node}`")
+            }
             None => String::new(),
         };
         bail!(
-            "no node has group {name} ({reason}), so there is nothing to move; `csvctl group online {name}` starts it on the \
-             best node{first}"
+            "cannot move group {name}: it has no owner ({reason}); `csvctl group online {name}` starts it \
+             on the best node{first}"
         );
     };
     let owner_name = db.node_name(owner);
     if let Some(to) = to {
         let to = names::node_id(db, to)?;
         if to == owner {
-            bail!("{owner_name} has group {name} already; `csvctl group candidates {name}` lists the others");
+            bail!(
+                "group {name} is already on {owner_name}; `csvctl group candidates {name}` lists the other nodes"
+            );
         }
         return Ok(to);
     }
@@ -148,7 +152,7 @@ fn target(db: &ClusterDb, group: &Group, to: Option<&str>, rows: &[Candidate]) -
     if others.is_empty() {
         bail!("group {name} stays on {owner_name}: the cluster has no other node");
     }
-    bail!("group {name} stays on {owner_name}, no other node can have it: {}", others.join("; "))
+    bail!("group {name} stays on {owner_name} because no other node is eligible: {}", others.join("; "))
 }
 
 /// The rule that stops the node, if one does.
@@ -201,7 +205,7 @@ mod tests {
         assert_eq!(target(&bed.db, group, None, &rows).unwrap(), n(3));
         assert_eq!(target(&bed.db, group, Some("n2"), &rows).unwrap(), n(2));
         let error = |to, rows: &[Candidate]| target(&bed.db, group, to, rows).unwrap_err().to_string();
-        assert!(error(Some("n1"), &rows).contains("n1 has group vm already"));
+        assert!(error(Some("n1"), &rows).contains("group vm is already on n1"));
         assert!(error(Some("n9"), &rows).contains("nodes: n1, n2, n3"));
         let none = [row("n1", true, ""), row("n2", false, "n2 is down"), row("n3", false, "n3 is paused")];
         assert!(error(None, &none).contains("n2 is down; n3 is paused"));

@@ -14,11 +14,11 @@ const PRIORITIES: [(&str, u32); 4] = [("high", 3000), ("medium", 2000), ("low", 
 /// How virtual machines go to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
-    /// Running, without a pause that anybody notices.
+    /// Live migration, without noticeable downtime.
     Live,
-    /// Saved to a file, resumed from there.
+    /// Save to a file and resume on the destination.
     Quick,
-    /// Shut down, started there.
+    /// Shut down and start on the destination.
     Shutdown,
 }
 
@@ -36,32 +36,35 @@ impl From<Kind> for MoveKind {
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Policy")]
 pub(crate) struct PolicyArgs {
-    /// Owners by preference, best first; others may have it too. '' for none.
+    /// Preferred owners, best first; other nodes remain eligible. '' for none.
     #[arg(long, value_name = "NODE,...", value_parser = name_list)]
     pub(crate) preferred: Option<Names>,
-    /// After a start of the whole cluster, go to the node where it was last.
+    /// After a restart of the whole cluster, start the group on its last owner.
     #[arg(long, value_name = "on|off")]
     persistent: Option<Switch>,
-    /// Start order: high (3000), medium (2000), low (1000) or any number up to 10000. no-auto-start (0): it is not started by
-    /// itself after it lost its node.
+    /// Start priority: high (3000), medium (2000), low (1000) or any number up to 10000. With no-auto-start
+    /// (0), the group is not started automatically after its node fails.
     #[arg(long, value_name = "PRIORITY", value_parser = priority)]
     priority: Option<u32>,
-    /// Groups that are online before this one starts. '' for none.
+    /// Groups that must be online before this one starts. '' for none.
     #[arg(long, value_name = "GROUP,...", value_parser = name_list)]
     start_after: Option<Names>,
-    /// Moves for failure within the period; the next failure leaves it failed. default: one less than there are nodes.
+    /// Maximum number of failovers within the failover period; the next failure leaves the group failed.
+    /// `default` is the number of nodes minus one.
     #[arg(long, value_name = "COUNT|default", value_parser = number_or_default)]
     failover_threshold: Option<OrDefault<u32>>,
-    /// For --failover-threshold, such as 6h.
+    /// Period for --failover-threshold, such as 6h.
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     failover_period: Option<u64>,
-    /// When it goes back to its most preferred owner that it had to leave: never, at-once, or only in a part of the day.
+    /// When to fail back to the most preferred owner that the group had to leave: never, at-once, or within a
+    /// daily time window.
     #[arg(long, value_name = "never|at-once|HH:MM-HH:MM", value_parser = failback)]
     failback: Option<Failback>,
-    /// Keep away from groups of the same class; with :hard rather offline than on one node with them. '' for none.
+    /// Avoid nodes that run a group of the same class; with :hard, stay offline rather than share a node. ''
+    /// for none.
     #[arg(long, value_name = "CLASS[:hard],...", value_parser = anti_affinity)]
     anti_affinity: Option<Classes>,
-    /// How its virtual machines leave a node that is drained, and go by failback.
+    /// How virtual machines move during a drain or failback.
     #[arg(long, value_name = "KIND")]
     move_kind: Option<Kind>,
 }
@@ -123,7 +126,7 @@ fn priority(text: &str) -> Result<u32, String> {
         return Ok(*priority);
     }
     let number = text.parse().ok().filter(|number| *number <= PRIORITY_MAX);
-    number.ok_or_else(|| format!("it must be high, medium, low, no-auto-start or 0 to {PRIORITY_MAX}"))
+    number.ok_or_else(|| format!("expected high, medium, low, no-auto-start or 0 to {PRIORITY_MAX}"))
 }
 
 fn failback(text: &str) -> Result<Failback, String> {
@@ -133,9 +136,11 @@ fn failback(text: &str) -> Result<Failback, String> {
         window => {
             let minutes = window.split_once('-').and_then(|(from, to)| Some((minute(from)?, minute(to)?)));
             let (from_minute, to_minute) =
-                minutes.ok_or("it must be never, at-once or a part of the day such as 22:00-04:00")?;
+                minutes.ok_or("expected never, at-once or a time window such as 22:00-04:00")?;
             if from_minute == to_minute {
-                return Err("it begins when it ends; at-once is the whole day".to_owned());
+                return Err(
+                    "the window starts and ends at the same time; use at-once for the whole day".to_owned()
+                );
             }
             Ok(Failback::Window { from_minute, to_minute })
         }
@@ -158,7 +163,7 @@ fn anti_affinity(text: &str) -> Result<Classes, String> {
         None => Ok(AntiAffinity { class: text, hard: false }),
         Some((class, "hard")) => Ok(AntiAffinity { class: class.to_owned(), hard: true }),
         Some((class, "soft")) => Ok(AntiAffinity { class: class.to_owned(), hard: false }),
-        Some((_, other)) => Err(format!("after the colon stands hard, not \"{other}\"")),
+        Some((_, other)) => Err(format!("expected hard or soft after the colon, not \"{other}\"")),
     };
     name_list(text)?.0.into_iter().map(class).collect::<Result<_, _>>().map(Classes)
 }

@@ -73,17 +73,17 @@ pub(crate) fn reason(db: &ClusterDb, group: &Group, waiting: &Waiting) -> String
     }
     match &group.state {
         GroupState::Offline { reason } => waits.unwrap_or(reason).clone(),
-        GroupState::Pending if !group.want_online => "it is to be offline".to_owned(),
+        GroupState::Pending if !group.want_online => "requested to be offline".to_owned(),
         GroupState::Pending | GroupState::Online => String::new(),
         GroupState::Partial { reason } => reason.clone(),
         GroupState::Failed { reason } => match &group.given_up {
-            Some(why) => format!("{reason}; not moved any more: {why}"),
+            Some(why) => format!("{reason}; failover stopped: {why}"),
             None => reason.clone(),
         },
         GroupState::Releasing { to: Some(to), how, reason, .. } => {
             format!("to {} ({how}): {reason}", db.node_name(*to))
         }
-        GroupState::Releasing { to: None, reason, .. } => format!("goes offline: {reason}"),
+        GroupState::Releasing { to: None, reason, .. } => format!("going offline: {reason}"),
     }
 }
 
@@ -170,7 +170,7 @@ fn facts(db: &ClusterDb, group: &Group, waiting: &Waiting) -> Vec<Vec<String>> {
         ("group", group.name.clone()),
         ("state", format!("{} since {}", state_word(group), since(group.since_unix_ms))),
         ("owner", owner(db, group)),
-        ("wanted", if group.want_online { "online" } else { "offline" }.to_owned()),
+        ("requested", if group.want_online { "online" } else { "offline" }.to_owned()),
     ];
     let reason = reason(db, group, waiting);
     if !reason.is_empty() {
@@ -183,9 +183,11 @@ fn facts(db: &ClusterDb, group: &Group, waiting: &Waiting) -> Vec<Vec<String>> {
     if let Some(first) =
         first.filter(|first| group.displaced && group.owner.is_some_and(|owner| owner != **first))
     {
-        let text =
-            format!("not its most preferred ({}); when it goes back says failback", db.node_name(*first));
-        facts.push(("place", text));
+        let text = format!(
+            "not on its most preferred owner ({}); the failback policy decides when it returns",
+            db.node_name(*first)
+        );
+        facts.push(("placement", text));
     }
     facts.into_iter().map(|(key, value)| vec![key.to_owned(), value]).collect()
 }
@@ -195,14 +197,14 @@ pub(crate) fn place(db: &ClusterDb, group: &Group, rows: &[Candidate]) -> String
     let mut text = String::new();
     let name = &group.name;
     if resources_of(db, name).next().is_none() {
-        text += &format!("\nno resources; `csvctl resource add R --group {name} --type T` makes one\n");
+        text += &format!("\nno resources; add one with `csvctl resource add R --group {name} --type T`\n");
     } else {
         text += &format!("\nresources\n{}", indented(&resources::of_group_table(db, name)));
-        text += &format!("\nwhat depends on what\n{}", indented(&(tree::lines(db, name).join("\n") + "\n")));
+        text += &format!("\ndependencies\n{}", indented(&(tree::lines(db, name).join("\n") + "\n")));
     }
     text += &format!("\n{}", settled_policy(db, group));
     text += &failures(db, group);
-    text + &format!("\nwhere it could be\n{}", indented(&candidates_table(rows)))
+    text + &format!("\ncandidate nodes\n{}", indented(&candidates_table(rows)))
 }
 
 /// Policy, and how much of it is used up.
@@ -218,7 +220,7 @@ fn failures(db: &ClusterDb, group: &Group) -> String {
         let last: Vec<String> = group.failovers.iter().map(|at| since(*at)).collect();
         let threshold = policy::threshold(db, &group.policy);
         text += &format!(
-            "\nmoved for failure ({threshold} allowed within {})\n{}",
+            "\nfailovers ({threshold} allowed within {})\n{}",
             crate::args::duration_text(group.policy.failover_period_ms),
             indented(&(last.join("\n") + "\n"))
         );
@@ -229,12 +231,12 @@ fn failures(db: &ClusterDb, group: &Group) -> String {
             .iter()
             .map(|failure| vec![since(failure.at_unix_ms), db.node_name(failure.node), failure.why.clone()])
             .collect();
-        text += &format!("\nfailed since it was last online\n{}", indented(&table(&rows)));
+        text += &format!("\nfailures since it was last online\n{}", indented(&table(&rows)));
     }
     if let Some(why) = &group.given_up {
         let name = &group.name;
         text += &format!(
-            "\nnot moved any more: {why}\n  mend what failed, then `csvctl group online {name}` starts it again\n"
+            "\nfailover stopped: {why}\n  fix the cause, then restart the group with `csvctl group online {name}`\n"
         );
     }
     text
@@ -256,7 +258,7 @@ pub(super) fn candidates(config: &LocalConfig, name: &str, json: bool) -> anyhow
 }
 
 fn candidates_table(rows: &[Candidate]) -> String {
-    let mut cells = vec![["NODE", "CAN", "WHY"].map(str::to_owned).to_vec()];
+    let mut cells = vec![["NODE", "ELIGIBLE", "REASON"].map(str::to_owned).to_vec()];
     for row in rows {
         let can = if row.fit { "yes" } else { "no" };
         cells.push(vec![row.node.clone(), can.to_owned(), row.why.clone()]);

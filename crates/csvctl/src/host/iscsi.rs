@@ -34,26 +34,26 @@ struct Way {
 pub(crate) fn set_up(portals: &[String], yes: bool) -> anyhow::Result<()> {
     let mut ways = BTreeSet::new();
     for portal in portals {
-        println!("asking {portal} for its targets");
+        println!("discovering targets at {portal}");
         match iscsiadm(&["-m", "discovery", "-t", "sendtargets", "-o", "nonpersistent", "-p", portal]) {
             Ok(said) => ways.extend(said.lines().filter_map(way)),
-            Err(why) => println!("{portal} does not tell them: {why}"),
+            Err(why) => println!("discovery failed at {portal}: {why}"),
         }
     }
     ensure!(
         !ways.is_empty(),
-        "no portal has told of a target for this host: look at the cables, and whether the array knows the name in \
-         /etc/iscsi/initiatorname.iscsi"
+        "no portal reported a target for this host; check the cabling, and that the array allows the \
+         initiator name in /etc/iscsi/initiatorname.iscsi"
     );
     let has_multipath = Path::new(MULTIPATH_FILE).exists();
     for Way { portal, target } in &ways {
-        println!("{target} by {portal}: log in now and at each boot");
+        println!("{target} via {portal}: log in now and at each boot");
     }
     if !has_multipath {
-        println!("{MULTIPATH_FILE}: make it, so that all ways to a disk become one device");
+        println!("{MULTIPATH_FILE}: create it, so that all paths to a LUN form one device");
     }
     if !yes && !is_wanted()? {
-        bail!("nothing was changed; `--yes` changes it without a question");
+        bail!("nothing was changed; use `--yes` to apply the changes without confirmation");
     }
     if !has_multipath {
         fs::write(MULTIPATH_FILE, MULTIPATH_TEXT)
@@ -67,7 +67,7 @@ pub(crate) fn set_up(portals: &[String], yes: bool) -> anyhow::Result<()> {
     show_luns(&ways)?;
     ensure!(
         failed == 0,
-        "{failed} of {} logins failed, see above; run this again when that is mended",
+        "{failed} of {} logins failed (see above); fix the cause and run this command again",
         ways.len()
     );
     Ok(())
@@ -99,8 +99,8 @@ fn log_in(way: &Way) -> bool {
         .and_then(|()| with(&["-o", "update", "-n", "node.startup", "-v", "automatic"]))
         .and_then(|()| if is_logged_in(way) { Ok(()) } else { with(&["--login"]) });
     match &done {
-        Ok(()) => println!("logged in to {target} by {portal}"),
-        Err(why) => println!("no login to {target} by {portal}: {why}"),
+        Ok(()) => println!("logged in to {target} via {portal}"),
+        Err(why) => println!("cannot log in to {target} via {portal}: {why}"),
     }
     done.is_ok()
 }
@@ -129,12 +129,12 @@ fn show_luns(ways: &BTreeSet<Way>) -> anyhow::Result<()> {
             break luns;
         }
         if waited >= SILENT_MAX && !std::mem::replace(&mut is_told, true) {
-            println!("waiting until the disks are there and multipath has combined the ways to each");
+            println!("waiting for the LUNs to appear and for multipath to combine their paths");
         }
         std::thread::sleep(LOOK_EVERY);
     };
-    ensure!(!luns.is_empty(), "the array gives this host no disk: look at its access lists");
-    let mut rows = vec![["DEVICE", "SIZE", "WAYS", "MODEL"].map(str::to_owned).to_vec()];
+    ensure!(!luns.is_empty(), "the array presents no LUN to this host; check its access lists");
+    let mut rows = vec![["DEVICE", "SIZE", "PATHS", "MODEL"].map(str::to_owned).to_vec()];
     for lun in &luns {
         let device = lun.device().map_or_else(|| "-".to_owned(), |device| device.display().to_string());
         let size = format!("{} MiB", lun.bytes >> 20);
@@ -143,12 +143,12 @@ fn show_luns(ways: &BTreeSet<Way>) -> anyhow::Result<()> {
     print!("{}", table(&rows));
     let portals = ways.iter().map(|way| &way.portal).collect::<BTreeSet<_>>().len();
     if portals == 1 {
-        println!("there is one way only: when it is gone, data goes through another node");
+        println!("there is only one path: if it fails, I/O is redirected through another node");
     }
     ensure!(
         luns.iter().all(is_combined),
-        "multipath has not combined the ways within {} s: `csvctl cluster validate` says what {MULTIPATH_FILE} lacks, \
-         `journalctl -u multipathd` what it waits for",
+        "multipath did not combine the paths within {} s; run `csvctl cluster validate` to check \
+         {MULTIPATH_FILE}, and see `journalctl -u multipathd`",
         FOUND_LIMIT.as_secs()
     );
     Ok(())

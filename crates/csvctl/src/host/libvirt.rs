@@ -43,23 +43,21 @@ pub(crate) fn look(dir: &Path) -> anyhow::Result<Standing> {
 /// `csvctl host setup libvirt`.
 pub(crate) fn set_up(dir: &Path, yes: bool) -> anyhow::Result<()> {
     let text = match look(dir)? {
-        Standing::Absent => bail!("{CONFIG} is not there: install libvirt first (libvirt-daemon-system)"),
+        Standing::Absent => bail!("{CONFIG} does not exist; install libvirt first (libvirt-daemon-system)"),
         Standing::Shared => {
-            println!("{CONFIG} names {} as shared already; nothing to do", dir.display());
+            println!("{CONFIG} already lists {} as shared; nothing to do", dir.display());
             return Ok(());
         }
         Standing::TooOld => bail!(
-            "this libvirt cannot be told which directories are shared; Debian 13 has one that can. Until then \
-             `virsh migrate --live --unsafe` moves guests, which does no harm on a cluster volume if their disks have cache='none'"
+            "this libvirt version cannot be configured with shared directories; the one in Debian 13 can. \
+             Until you upgrade, migrate guests with `virsh migrate --live --unsafe`, which is safe on a \
+             cluster volume if their disks have cache='none'"
         ),
         Standing::ToChange(text) => text,
     };
-    println!(
-        "{CONFIG} gets {} among its {SHARED_KEY}, and libvirt reads it again; guests go on.",
-        dir.display()
-    );
+    println!("{CONFIG}: add {} to {SHARED_KEY} and restart libvirt; guests keep running.", dir.display());
     if !yes && !is_wanted()? {
-        bail!("nothing was changed; `--yes` changes it without a question");
+        bail!("nothing was changed; use `--yes` to apply the changes without confirmation");
     }
     let new = format!("{CONFIG}.csvfs");
     let permissions = fs::metadata(CONFIG)?.permissions();
@@ -73,12 +71,10 @@ pub(crate) fn set_up(dir: &Path, yes: bool) -> anyhow::Result<()> {
     // One of them is there, and runs while somebody needs it.
     for service in SERVICES {
         if systemctl(&["is-active", "--quiet", service])? && !systemctl(&["restart", service])? {
-            bail!(
-                "{CONFIG} is changed, but {service} does not start anew; `journalctl -u {service}` says why"
-            );
+            bail!("{CONFIG} was changed, but {service} failed to restart; see `journalctl -u {service}`");
         }
     }
-    println!("done; every node that guests move to needs the same");
+    println!("done; repeat this on every node that guests can migrate to");
     Ok(())
 }
 

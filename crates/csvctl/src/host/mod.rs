@@ -12,7 +12,7 @@ use std::process::Command;
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
-    /// Set a program up for cluster volumes. Shows what would change, and asks before it does.
+    /// Configure host software for cluster volumes. Shows the changes and asks for confirmation first.
     #[command(subcommand)]
     Setup(Program),
 }
@@ -20,18 +20,19 @@ pub(crate) enum HostCommand {
 /// What can be set up, and how.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Program {
-    /// iSCSI: log in to all portals of an array, now and at each boot, and have multipath make one device of all ways to a LUN.
+    /// Log in to all iSCSI portals of an array, now and at each boot, and configure multipath to combine the
+    /// paths to each LUN.
     Iscsi {
-        /// Address of a portal. One is enough where the array tells of the others.
+        /// Portal address. One is enough if the array advertises the others.
         #[arg(required = true)]
         portals: Vec<String>,
-        /// Change it without a question.
+        /// Apply the changes without confirmation.
         #[arg(long)]
         yes: bool,
     },
-    /// libvirt: guests whose disks are on cluster volumes can move to other nodes while they run.
+    /// Configure libvirt for live migration of guests whose disks are on cluster volumes.
     Libvirt {
-        /// Change it without a question.
+        /// Apply the changes without confirmation.
         #[arg(long)]
         yes: bool,
     },
@@ -56,7 +57,7 @@ fn is_wanted() -> anyhow::Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(false);
     }
-    print!("Change it? [y/N] ");
+    print!("Apply these changes? [y/N] ");
     io::stdout().flush()?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;

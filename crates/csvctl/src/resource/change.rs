@@ -16,17 +16,17 @@ pub(crate) struct AddArgs {
     /// Name of the resource, unique in the cluster.
     #[arg(value_name = "RESOURCE")]
     name: String,
-    /// Its group.
+    /// Group to add the resource to.
     #[arg(long, value_name = "GROUP")]
     group: String,
-    /// Its type; `csvctl resource types` lists them.
+    /// Resource type; `csvctl resource types` lists the types.
     #[arg(long = "type", value_name = "TYPE")]
     kind: String,
-    /// A property; may be repeated. `csvctl resource types TYPE` lists them. `-` as the value of a password or secret
-    /// reads it from standard input.
+    /// Set a property; may be repeated. `csvctl resource types TYPE` lists the properties. For a password or
+    /// secret, `-` reads the value from standard input.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = key_value)]
     properties: Vec<(String, String)>,
-    /// It stays offline until it is ordered online.
+    /// Keep the resource offline until it is explicitly brought online.
     #[arg(long)]
     offline: bool,
     #[command(flatten)]
@@ -39,13 +39,13 @@ pub(crate) struct SetArgs {
     /// Name of the resource.
     #[arg(value_name = "RESOURCE")]
     name: String,
-    /// A property and its new value; may be repeated. `-` as the value of a password or secret reads it from standard input.
+    /// Set a property; may be repeated. For a password or secret, `-` reads the value from standard input.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = key_value)]
     properties: Vec<(String, String)>,
-    /// A property that goes back to its default; may be repeated.
+    /// Reset a property to its default; may be repeated.
     #[arg(long, value_name = "KEY")]
     unset: Vec<String>,
-    /// Another group; the resource must be offline.
+    /// Move the resource to this group; the resource must be offline.
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
     #[command(flatten)]
@@ -58,14 +58,15 @@ struct CommonArgs {
     #[arg(
         long,
         value_name = "EXPR",
-        help = "What of its group must be online before it, such as \"[Disk] and ([Address1] or [Address2])\". '' for nothing"
+        help = "Resources of the same group that must be online first, such as \"[Disk] and ([Address1] or \
+         [Address2])\". '' for none"
     )]
     depends: Option<String>,
-    /// Nodes that may have it, and so its group. '' for all.
+    /// Possible owners of the resource, and therefore of its group. '' for all nodes.
     #[arg(long, value_name = "NODE,...", value_parser = name_list)]
     possible: Option<Names>,
-    /// A file outside the volumes that follows it to the next node, by its absolute path, or a kernel setting, such as
-    /// sysctl:net.core.somaxconn; may be repeated. '' for none.
+    /// Replicate a file outside the volumes (absolute path) or a kernel setting (such as
+    /// sysctl:net.core.somaxconn) to the resource's next node; may be repeated. '' for none.
     #[arg(long = "checkpoint", value_name = "PATH|sysctl:NAME")]
     checkpoints: Vec<String>,
     #[command(flatten)]
@@ -120,17 +121,15 @@ impl SetArgs {
         }
         for key in self.unset {
             if change.properties.contains_key(&key) {
-                bail!("{key} is given to --set and to --unset; give it to one of them");
+                bail!("{key} is passed to both --set and --unset; use only one of them");
             }
             if !old.properties.contains_key(&key) {
-                bail!("{key} is not set; `csvctl resource show {}` shows what is", old.name);
+                bail!("{key} is not set; `csvctl resource show {}` lists the properties", old.name);
             }
             change.properties.insert(key, None);
         }
         if change == ResourceChange::default() {
-            bail!(
-                "nothing is to be changed: give at least one option, `csvctl resource set --help` lists them"
-            );
+            bail!("nothing to change: specify at least one option (see `csvctl resource set --help`)");
         }
         Ok(change)
     }
@@ -145,10 +144,10 @@ pub(super) fn add(config: &LocalConfig, args: AddArgs) -> anyhow::Result<()> {
     admin::command(config, &Command::ResourceAdd { resource })?;
     let online = db.groups.get(&group).is_some_and(|group| group.want_online);
     println!(
-        "resource {name} is in group {group}; {}",
+        "resource {name} added to group {group}; {}",
         match (wanted, online) {
             (false, _) => format!("`csvctl resource online {name}` brings it online"),
-            (true, true) => format!("it comes online now, see `csvctl resource show {name}`"),
+            (true, true) => format!("it is coming online, see `csvctl resource show {name}`"),
             (true, false) => format!("`csvctl group online {group}` brings it online with its group"),
         }
     );
@@ -173,8 +172,8 @@ pub(super) fn set(config: &LocalConfig, args: SetArgs) -> anyhow::Result<()> {
         let later = later(&keys, info.as_ref().and_then(|types| types.first()));
         if !later.is_empty() {
             println!(
-                "{later} takes effect when {0} goes online the next time: `csvctl resource offline {0}`, then \
-                 `csvctl resource online {0}`",
+                "the change to {later} takes effect the next time {0} comes online: run `csvctl resource \
+                 offline {0}`, then `csvctl resource online {0}`",
                 old.name
             );
         }
@@ -276,7 +275,7 @@ mod tests {
         let policy = set(&bed, &["--restart-delay", "3s"]).unwrap().policy.unwrap();
         assert_eq!((policy.restart_delay_ms, policy.restart_threshold), (3_000, 1));
         let error = |words: &[&str]| set(&bed, words).unwrap_err().to_string();
-        assert!(error(&[]).contains("nothing is to be changed"));
+        assert!(error(&[]).contains("nothing to change"));
         assert!(error(&["--unset", "label"]).contains("label is not set"));
         assert!(error(&["--unset", "address", "--set", "address=x"]).contains("one of them"));
     }

@@ -18,29 +18,29 @@ pub(crate) use state::{offline, online};
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ResourceCommand {
-    /// Resources: state, node, and why.
+    /// List the resources with their state, node and reason.
     List {
-        /// Only those of this group.
+        /// List only the resources of this group.
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
-    /// Everything about a resource, its properties with their defaults.
+    /// Show the details of a resource, including its properties and their defaults.
     Show {
         /// Name of the resource.
         #[arg(value_name = "RESOURCE")]
         name: String,
     },
-    /// Make a resource in a group. It goes online with its group.
+    /// Create a resource in a group. It comes online with the group.
     Add(change::AddArgs),
-    /// Change a resource; what is not named stays.
+    /// Change a resource. Omitted options keep their values.
     Set(change::SetArgs),
-    /// Remove a resource that is offline and that no other depends on.
+    /// Remove a resource that is offline and has no dependents.
     Remove {
         /// Name of the resource.
         #[arg(value_name = "RESOURCE")]
         name: String,
     },
-    /// Bring a resource online in its group, and forget its failures.
+    /// Bring a resource online in its group and clear its failure history.
     Online {
         /// Name of the resource.
         #[arg(value_name = "RESOURCE")]
@@ -49,7 +49,7 @@ pub(crate) enum ResourceCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Take a resource offline, with all that depends on it, and keep it so.
+    /// Take a resource and its dependents offline, and keep it offline.
     Offline {
         /// Name of the resource.
         #[arg(value_name = "RESOURCE")]
@@ -58,7 +58,7 @@ pub(crate) enum ResourceCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Have a resource do something; `csvctl resource types TYPE` lists what.
+    /// Run an action on a resource; `csvctl resource types TYPE` lists the verbs.
     Control {
         /// Name of the resource.
         #[arg(value_name = "RESOURCE")]
@@ -66,15 +66,15 @@ pub(crate) enum ResourceCommand {
         #[command(flatten)]
         verb: VerbArgs,
     },
-    /// Types of resources, or properties and verbs of one.
+    /// List the resource types, or show the properties and verbs of one type.
     Types {
         /// Name of the type.
         #[arg(value_name = "TYPE")]
         kind: Option<String>,
     },
-    /// Make a type known that is in a shared library, or change it.
+    /// Register or update a resource type that a shared library implements.
     TypeAdd(types::TypeAdd),
-    /// Forget a type from a shared library that no resource has.
+    /// Unregister a shared-library resource type that no resource uses.
     TypeRemove {
         /// Name of the type.
         #[arg(value_name = "NAME")]
@@ -85,20 +85,20 @@ pub(crate) enum ResourceCommand {
 /// What `control` is to do.
 #[derive(Debug, clap::Args)]
 pub(crate) struct VerbArgs {
-    /// What to do.
+    /// Action to run.
     #[arg(value_name = "VERB")]
     verb: String,
-    /// With what: a JSON object such as '{"path": "/tmp/screen.ppm"}'.
+    /// Arguments as a JSON object, such as '{"path": "/tmp/screen.ppm"}'.
     #[arg(value_name = "JSON", value_parser = object, default_value = "{}")]
     arguments: Value,
 }
 
 fn object(text: &str) -> Result<Value, String> {
-    let value: Value = serde_json::from_str(text).map_err(|error| format!("it is no JSON: {error}"))?;
+    let value: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
     if value.is_object() {
         Ok(value)
     } else {
-        Err("it must be a JSON object, such as {\"key\": \"value\"}".to_owned())
+        Err("expected a JSON object, such as {\"key\": \"value\"}".to_owned())
     }
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn run(command: ResourceCommand, target: &Target, json: bool) -> anyh
 
 /// Has a resource do something and prints its answer.
 pub(crate) fn control(config: &LocalConfig, name: &str, verb: VerbArgs) -> anyhow::Result<()> {
-    let bar = crate::cluster::waiting("asking the resource");
+    let bar = crate::cluster::waiting("waiting for the resource");
     let answer = ask(config, name, &verb.verb, verb.arguments);
     bar.finish_and_clear();
     println!("{}", serde_json::to_string_pretty(&answer?)?);
@@ -143,6 +143,6 @@ mod tests {
     fn verbs_take_objects() {
         assert!(object("{}").unwrap().is_object());
         assert!(object("[1]").unwrap_err().contains("object"));
-        assert!(object("{").unwrap_err().contains("no JSON"));
+        assert!(object("{").unwrap_err().contains("invalid JSON"));
     }
 }

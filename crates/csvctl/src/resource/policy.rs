@@ -7,34 +7,35 @@ use csv_cluster::db::ResourcePolicy;
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Policy")]
 pub(crate) struct PolicyArgs {
-    /// Restarts on the same node within the period, before it has failed there; 0 for none.
+    /// Maximum number of restarts on the same node within the restart period before the resource counts as
+    /// failed there; 0 for none.
     #[arg(long, value_name = "COUNT")]
     restart_threshold: Option<u32>,
-    /// For --restart-threshold, such as 15m.
+    /// Period for --restart-threshold, such as 15m.
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     restart_period: Option<u64>,
-    /// Wait before a restart.
+    /// Delay before a restart.
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     restart_delay: Option<u64>,
-    /// After its group has failed with it: try again after so long.
+    /// Delay before retrying after the resource has caused its group to fail.
     #[arg(long, value_name = "DURATION|never", value_parser = duration_or_never)]
     retry_after: Option<u64>,
-    /// Its group fails, and moves, when it has failed. If not, the group is partially online then.
+    /// Fail over the group when this resource fails. If off, the group becomes partially online instead.
     #[arg(long, value_name = "on|off")]
     affects_group: Option<Switch>,
-    /// Between two quick looks. default: as its type has it.
+    /// Interval between basic health checks. `default` uses the interval of the resource type.
     #[arg(long, value_name = "DURATION|default", value_parser = duration_or_default)]
     looks_alive: Option<OrDefault<u64>>,
-    /// Between two thorough looks. default: as its type has it.
+    /// Interval between thorough health checks. `default` uses the interval of the resource type.
     #[arg(long, value_name = "DURATION|default", value_parser = duration_or_default)]
     is_alive: Option<OrDefault<u64>>,
-    /// For going online or offline, counted from the last progress.
+    /// Timeout for going online or offline, measured from the last reported progress.
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     pending_timeout: Option<u64>,
-    /// An entry point that does not return for so long hangs, and its resource host is ended.
+    /// Time after which a call to an entry point counts as hung and its resource host is killed.
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     deadlock_timeout: Option<u64>,
-    /// A resource host of its own, so that it cannot harm others.
+    /// Run the resource in a separate resource host, so that it cannot affect others.
     #[arg(long, value_name = "on|off")]
     separate_monitor: Option<Switch>,
 }

@@ -54,7 +54,7 @@ pub(crate) fn of_group_table(db: &ClusterDb, group: &str) -> String {
 
 fn status_cells(of: &Resource) -> [String; 3] {
     let reason = if of.status.why.is_empty() && !of.want_online {
-        "it is to stay offline".to_owned()
+        "requested to stay offline".to_owned()
     } else {
         of.status.why.clone()
     };
@@ -132,7 +132,7 @@ pub(crate) fn properties(set: &BTreeMap<String, String>, of_type: Option<&TypeIn
 }
 
 pub(crate) fn properties_table(rows: &[Shown]) -> String {
-    let mut cells = vec![["PROPERTY", "VALUE", "IS"].map(str::to_owned).to_vec()];
+    let mut cells = vec![["PROPERTY", "VALUE", "SOURCE"].map(str::to_owned).to_vec()];
     for row in rows {
         let from = if row.set { "set" } else { "default" }.to_owned();
         let value = row.value.clone().unwrap_or_else(|| "-".to_owned());
@@ -154,7 +154,7 @@ pub(super) fn show(config: &LocalConfig, name: &str, json: bool) -> anyhow::Resu
     }
     print!("{}", text(&db, of, &waiting, info));
     if let Err(error) = known {
-        println!("\nits type is not known on this node: {error:#}");
+        println!("\nthe resource type is not known on this node: {error:#}");
     }
     Ok(())
 }
@@ -193,7 +193,7 @@ fn text(db: &ClusterDb, of: &Resource, waiting: &Waiting, info: Option<&TypeInfo
     let mut text = table(&pairs);
     if !rows.is_empty() {
         text += &format!("\n{}", properties_table(&rows));
-        text += &format!("`csvctl resource types {}` says what each does\n", of.kind);
+        text += &format!("`csvctl resource types {}` describes the properties\n", of.kind);
     }
     let policy: Vec<Vec<String>> = policy_rows(of, info);
     text + &format!("\npolicy\n{}", table(&policy))
@@ -241,13 +241,13 @@ fn facts(
     if let Some(group) = db.groups.get(&of.group) {
         let reason = crate::group::show::reason(db, group, waiting);
         let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
-        facts.push(("its group is", format!("{}{reason}", crate::wait::place(db, group))));
+        facts.push(("group state", format!("{}{reason}", crate::wait::place(db, group))));
     }
     facts.push(("depends on", dash(of.depends.clone())));
     facts.push(("needed by", dash(dependents(db, of).join(","))));
     let possible = if of.possible.is_empty() { "any".to_owned() } else { node_names(db, &of.possible) };
     facts.push(("possible owners", possible));
-    facts.push(("files and settings that follow it", dash(files(db, of))));
+    facts.push(("checkpointed files and settings", dash(files(db, of))));
     facts
 }
 
@@ -304,7 +304,7 @@ mod tests {
         let line = |name: &str| text.lines().find(|line| line.starts_with(name)).unwrap().to_owned();
         assert!(line("ip").contains("fs") && line("ip").contains("n2") && line("ip").contains("failed"));
         assert!(line("ip").ends_with("10.0.0.5 is in use"), "{text}");
-        assert!(line("share").ends_with("it is to stay offline"), "{text}");
+        assert!(line("share").ends_with("requested to stay offline"), "{text}");
         let object = row(&bed.db, &bed.db.resources["ip"]);
         assert_eq!((&object["state"], &object["node"]), (&json!("failed"), &json!("n2")));
         assert!(of_group_table(&bed.db, "fs").lines().count() == 3);

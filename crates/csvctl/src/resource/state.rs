@@ -22,8 +22,8 @@ pub(crate) fn online(config: &LocalConfig, name: &str, no_wait: bool, json: bool
     }
     if !group.want_online {
         bail!(
-            "{name} is to be online from now on when its group is, but group {0} is to be offline; \
-             `csvctl group online {0}` brings both online",
+            "{name} is now set to be online with its group, but group {0} is set to be offline; `csvctl \
+             group online {0}` brings both online",
             group.name
         );
     }

@@ -17,13 +17,13 @@ pub(crate) struct TypeAdd {
     /// Name of the type.
     #[arg(value_name = "NAME")]
     name: String,
-    /// Shared library that has it, by the same absolute path on every node.
+    /// Shared library that implements the type. The absolute path must be the same on every node.
     #[arg(long, value_name = "PATH")]
     library: PathBuf,
-    /// A property that it takes; may be repeated.
+    /// Optional property of the type; may be repeated.
     #[arg(long = "property", value_name = "NAME")]
     properties: Vec<String>,
-    /// A property that must be given; may be repeated.
+    /// Required property of the type; may be repeated.
     #[arg(long = "required", value_name = "NAME")]
     required: Vec<String>,
 }
@@ -72,10 +72,10 @@ pub(super) fn print(config: &LocalConfig, kind: Option<&str>, json: bool) -> any
 }
 
 fn all(types: &[TypeInfo]) -> String {
-    let mut cells = vec![["TYPE", "WHAT"].map(str::to_owned).to_vec()];
+    let mut cells = vec![["TYPE", "DESCRIPTION"].map(str::to_owned).to_vec()];
     cells.extend(types.iter().map(|of| vec![of.name.clone(), of.help.clone()]));
     let more = [
-        ("systemd:UNIT", "A unit of systemd, such as systemd:nginx"),
+        ("systemd:UNIT", "A systemd unit, such as systemd:nginx"),
         (
             "ocf:PROVIDER:AGENT",
             "An OCF resource agent that is installed on the nodes, such as ocf:heartbeat:nginx",
@@ -89,19 +89,19 @@ fn one(of: &TypeInfo) -> String {
     let mut text = format!("{}: {}\n", of.name, of.help);
     let (quick, thorough) = (of.looks_alive.as_millis(), of.is_alive.as_millis());
     let shown = |ms: u128| crate::args::duration_text(u64::try_from(ms).unwrap_or(u64::MAX));
-    text += &format!("looked at every {}, thoroughly every {}\n", shown(quick), shown(thorough));
+    text += &format!("basic health check every {}, thorough check every {}\n", shown(quick), shown(thorough));
     if of.shared {
-        text += "several nodes may have it online at once, so it goes along with a group that moves while it runs\n";
+        text += "can be online on several nodes concurrently, so it supports live migration of its group\n";
     }
     if of.properties.is_empty() {
-        text += "\nit has no properties\n";
+        text += "\nthis type has no properties\n";
     } else {
-        let mut cells = vec![["PROPERTY", "TAKES", "DEFAULT", "WHAT"].map(str::to_owned).to_vec()];
+        let mut cells = vec![["PROPERTY", "VALUES", "DEFAULT", "DESCRIPTION"].map(str::to_owned).to_vec()];
         cells.extend(of.properties.iter().map(property_row));
         text += &format!("\n{}", table(&cells));
     }
     if !of.verbs.is_empty() {
-        let mut cells = vec![["VERB", "WHAT"].map(str::to_owned).to_vec()];
+        let mut cells = vec![["VERB", "DESCRIPTION"].map(str::to_owned).to_vec()];
         cells.extend(of.verbs.iter().map(|(verb, help)| vec![verb.clone(), help.clone()]));
         text += &format!("\n`csvctl resource control R VERB [JSON]`:\n{}", table(&cells));
     }
@@ -111,7 +111,7 @@ fn one(of: &TypeInfo) -> String {
 fn property_row(property: &Property) -> Vec<String> {
     let name = if property.numbered { format!("{}[N]", property.name) } else { property.name.clone() };
     let default = match (&property.default, property.required) {
-        (_, true) => "(must be given)".to_owned(),
+        (_, true) => "(required)".to_owned(),
         (Some(default), false) => default.clone(),
         (None, false) => "-".to_owned(),
     };
@@ -177,6 +177,6 @@ mod tests {
             text.contains("disk[N]") && text.contains("16 to 16777216") && text.contains("q35|pc"),
             "{text}"
         );
-        assert!(one(types.iter().find(|of| of.name == "IPAddress").unwrap()).contains("(must be given)"));
+        assert!(one(types.iter().find(|of| of.name == "IPAddress").unwrap()).contains("(required)"));
     }
 }

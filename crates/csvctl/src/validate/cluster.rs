@@ -23,18 +23,19 @@ pub(super) fn run(run: &mut Run, db: &ClusterDb, facts: &ClusterFacts) {
         .collect();
     for (name, answer) in &facts.others {
         let verdict = match answer {
-            Ok(_) => passed("its csvd answers"),
+            Ok(_) => passed("csvd responds"),
             Err(why) => failed(
                 why.clone(),
                 format!(
-                    "look whether {name} and its csvd run; a node that is gone for good is removed with `csvctl cluster evict {name}`"
+                    "check that {name} and its csvd are running; remove a permanently lost node with \
+                     `csvctl cluster evict {name}`"
                 ),
             ),
         };
         run.add(NODES, name.clone(), verdict);
     }
     for node in &answered {
-        run.add(NODES, format!("{} takes part", node.name), part(node));
+        run.add(NODES, format!("{} membership", node.name), part(node));
         run.add(NODES, format!("{} feature level", node.name), level(db, node));
         run.add(NODES, format!("{} kernel", node.name), super::host::kernel(&node.kernel));
     }
@@ -80,31 +81,31 @@ fn hosts(run: &mut Run, nodes: &[&NodeFacts]) {
 
 fn closed(port: &ClosedPort) -> Verdict {
     let text = format!("TCP port {} for {} is closed: {}", port.port, port.used_for, port.why);
-    let next = "open the ports of csvfs between all nodes in their firewalls: TCP and UDP 7440, and TCP 7445 and 7450 for the first \
-        volume, each 10 higher for each further one, and TCP 49152 to 49215 for virtual machines that move (`ufw allow from ADDRESS`, \
-        or `firewall-cmd --permanent --add-port`)";
+    let next = "open the csvfs ports between all nodes in their firewalls: TCP and UDP 7440; TCP 7445 and 7450 for \
+     the first volume, plus 10 for each further volume; and TCP 49152 to 49215 for migrating virtual \
+     machines (`ufw allow from ADDRESS`, or `firewall-cmd --permanent --add-port`)";
     if port.is_needed { failed(text, next) } else { warning(text, next) }
 }
 
 fn part(node: &NodeFacts) -> Verdict {
     match &node.cut_off {
-        None => passed(format!("its database is at {}", node.applied)),
+        None => passed(format!("its database is at index {}", node.applied)),
         Some(why) => failed(
-            format!("it is cut off: {why}"),
-            "look at `csvctl quorum show`, its network and its csvd's log",
+            format!("the node is partitioned: {why}"),
+            "check `csvctl quorum show`, the node's network and its csvd log",
         ),
     }
 }
 
 fn level(db: &ClusterDb, node: &NodeFacts) -> Verdict {
     if node.feature_level < db.feature_level {
-        let next = format!("update csvd on {}", node.name);
+        let next = format!("upgrade csvd on {}", node.name);
         return failed(
-            format!("it knows {}, the cluster is at {}", node.feature_level, db.feature_level),
+            format!("the node supports level {}, the cluster is at {}", node.feature_level, db.feature_level),
             next,
         );
     }
-    passed(format!("it knows {}, the cluster is at {}", node.feature_level, db.feature_level))
+    passed(format!("the node supports level {}, the cluster is at {}", node.feature_level, db.feature_level))
 }
 
 fn versions(nodes: &[&NodeFacts]) -> Verdict {
@@ -114,10 +115,10 @@ fn versions(nodes: &[&NodeFacts]) -> Verdict {
     if versions.len() > 1 {
         return warning(
             format!("different versions of csvd: {list}"),
-            "update the older ones, then run `csvctl cluster update-level`",
+            "upgrade the older nodes, then run `csvctl cluster update-level`",
         );
     }
-    passed(format!("every node runs csvd {}", versions.first().copied().unwrap_or("of no version")))
+    passed(format!("every node runs csvd {}", versions.first().copied().unwrap_or("(unknown version)")))
 }
 
 fn samba(nodes: &[&NodeFacts]) -> Verdict {
@@ -133,13 +134,13 @@ fn samba(nodes: &[&NodeFacts]) -> Verdict {
     if !without.is_empty() {
         return failed(
             format!("smbd cannot be run on {}", without.join(", ")),
-            "install the package samba there",
+            "install the package samba on these nodes",
         );
     }
     let versions: BTreeSet<&str> = nodes.iter().filter_map(|node| node.samba.as_deref()).collect();
     let list = versions.iter().copied().collect::<Vec<_>>().join(", ");
     if versions.len() > 1 {
-        return warning(format!("different versions: {list}"), "bring the nodes to one version of Samba");
+        return warning(format!("different versions: {list}"), "install the same Samba version on all nodes");
     }
     passed(list)
 }
@@ -148,7 +149,8 @@ fn link(link: &LinkFacts, heartbeat_ms: u64) -> Verdict {
     match link {
         LinkFacts::Bad(why) => failed(
             why.clone(),
-            "check the network between them in this direction: cable, address, firewall (TCP and UDP, the cluster's port)",
+            "check the network between the nodes in this direction: cabling, addresses and firewall (TCP \
+             and UDP on the cluster port)",
         ),
         LinkFacts::Good { rtt_us, rtt_us_max, beats_by_tcp, .. } => {
             let ms = |us: u64| format!("{}.{:02} ms", us / 1000, us % 1000 / 10);
@@ -156,13 +158,13 @@ fn link(link: &LinkFacts, heartbeat_ms: u64) -> Verdict {
             if *rtt_us > RTT_GOOD_US || *rtt_us_max / 1000 > heartbeat_ms {
                 return warning(
                     text,
-                    "a slow network makes every change slow; raise heartbeat_ms if it cannot be made faster",
+                    "network latency slows down every cluster change; raise heartbeat_ms if the latency cannot be reduced",
                 );
             }
             if *beats_by_tcp {
                 return warning(
-                    format!("{text}; heartbeats go by TCP, since they do not arrive by UDP"),
-                    "open UDP for the cluster's port too: with many nodes TCP costs each of them processor time",
+                    format!("{text}; heartbeats use TCP because UDP does not get through"),
+                    "open the cluster port for UDP too: in a large cluster, TCP heartbeats cost CPU time on every node",
                 );
             }
             passed(text)
@@ -195,7 +197,7 @@ fn seen_by(name: &str, nodes: &[&NodeFacts]) -> Verdict {
         }
     }
     if right.is_empty() {
-        let text = format!("no node sees it; {}", wrong.join(", "));
+        let text = format!("no node sees the LUN; {}", wrong.join(", "));
         return failed(text.trim_end_matches("; ").to_owned(), "check the storage and the paths to it");
     }
     if !wrong.is_empty() {
@@ -207,7 +209,7 @@ fn seen_by(name: &str, nodes: &[&NodeFacts]) -> Verdict {
     if !none.is_empty() {
         return warning(
             format!("seen by {}, not by {}", right.join(", "), none.join(", ")),
-            "nodes without a path send their data through the coordinator; give them one for direct I/O",
+            "nodes without a path redirect their I/O through the coordinator; add a path to enable direct I/O",
         );
     }
     passed(format!("seen by {}", right.join(", ")))
@@ -233,10 +235,10 @@ pub(super) fn ports(run: &mut Run, db: &ClusterDb, cluster_port: u16) {
 fn served(addr: IpAddr, port: u16, who: &str) -> Verdict {
     let at = SocketAddr::new(addr, port);
     match TcpStream::connect_timeout(&at, CONNECT_LIMIT) {
-        Ok(_) => passed(format!("{at} is served")),
+        Ok(_) => passed(format!("{at} accepts connections")),
         Err(error) => failed(
             format!("{at}: {error}"),
-            format!("look whether {who} runs, and whether a firewall is between"),
+            format!("check that {who} is running and that no firewall blocks the port"),
         ),
     }
 }

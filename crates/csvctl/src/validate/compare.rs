@@ -46,31 +46,28 @@ fn initiators(hosts: &[Host<'_>]) -> Vec<Verdict> {
         let (what, next) = match initiator.kind {
             InitiatorKind::Iscsi => (
                 "iSCSI initiator name",
-                "on all of them but one run `echo InitiatorName=$(iscsi-iname) > \
-                 /etc/iscsi/initiatorname.iscsi`, let the \
-                 storage know the new name, and reboot",
+                "on all but one of these nodes, run `echo InitiatorName=$(iscsi-iname) > \
+                 /etc/iscsi/initiatorname.iscsi`, register the new name on the storage, and reboot",
             ),
             InitiatorKind::NvmeHost | InitiatorKind::NvmeHostId => (
                 "NVMe host identity",
-                "on all of them but one run `nvme gen-hostnqn > /etc/nvme/hostnqn` and `uuidgen > \
-                 /etc/nvme/hostid`, let the \
-                 storage know the new name, and reboot",
+                "on all but one of these nodes, run `nvme gen-hostnqn > /etc/nvme/hostnqn` and `uuidgen > \
+                 /etc/nvme/hostid`, register the new name on the storage, and reboot",
             ),
             InitiatorKind::FibreChannel | InitiatorKind::Other => {
-                ("port name", "give each of them a port name (WWPN) of its own")
+                ("port name", "give each node a unique port name (WWPN)")
             }
         };
         let text = format!(
-            "{} have one {what}, {}: the storage takes them for one host, ends one's sessions for the \
-             other's, and cannot \
-             fence them apart",
+            "{} have the same {what}, {}: the storage treats them as one host, drops one node's sessions \
+             when another logs in, and cannot fence them separately",
             nodes.join(" and "),
             initiator.name
         );
         failed(text, next)
     };
     let wrong: Vec<Verdict> = twins.map(verdict).collect();
-    if wrong.is_empty() { vec![passed("the storage can tell the nodes apart")] } else { wrong }
+    if wrong.is_empty() { vec![passed("every node has a unique initiator identity")] } else { wrong }
 }
 
 /// LUNs by identity, each with the hosts that see it. Where one host sees two under one identity, which is
@@ -119,10 +116,9 @@ fn luns(hosts: &[Host<'_>]) -> Vec<Verdict> {
     vec![match shared.len() {
         0 => warning(
             "no node sees a LUN that could be shared",
-            "give the nodes access to one at the storage, and log in to it; a volume needs a LUN that all of \
-             them see",
+            "map a LUN to the nodes on the storage and log in to it; a volume needs a LUN that all nodes see",
         ),
-        count => passed(format!("all nodes see {count} LUN(s), each by the same number of ways")),
+        count => passed(format!("all nodes see {count} LUN(s), each through the same number of paths")),
     }]
 }
 
@@ -133,8 +129,8 @@ fn registrations(by: &[(&str, &Lun)]) -> Option<Verdict> {
     let (other, _) = read.find(|(_, other)| *other != found)?;
     Some(warning(
         format!("{first} and {other} read different registrations: these may be two LUNs under one identity"),
-        "run it again, since a node may have registered meanwhile; if it stays so, give each LUN an identity \
-         of its own at the storage",
+        "run the validation again, since a node may have registered in the meantime; if the difference \
+         persists, give each LUN a unique identity on the storage",
     ))
 }
 
@@ -144,10 +140,13 @@ fn multipath(by: &[(&str, &Lun)]) -> Option<Verdict> {
     let names =
         |list: Vec<&(&str, &Lun)>| list.into_iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
     (!with.is_empty() && !without.is_empty()).then(|| {
-        let text = format!("multipath has it on {}, not on {}", names(with), names(without));
+        let text = format!("managed by multipath on {}, not on {}", names(with), names(without));
         failed(
             text,
-            format!("there run `systemctl enable --now multipathd`, write the same /etc/multipath.conf, then {RESTART}"),
+            format!(
+                "on the nodes without it, run `systemctl enable --now multipathd`, install the same \
+             /etc/multipath.conf, then {RESTART}"
+            ),
         )
     })
 }
@@ -161,8 +160,11 @@ fn write_cache(by: &[(&str, &Lun)]) -> Option<Verdict> {
     let (with, without) = (nodes(true), nodes(false));
     (!with.is_empty() && !without.is_empty()).then(|| {
         failed(
-            format!("its write cache is flushed by {with} but not by {without}, where fsync may not be durable"),
-            "there run `echo 1 > /sys/block/DISK/device/rescan` for each path, then `multipathd reload map NAME`",
+            format!(
+                "its write cache is flushed by {with} but not by {without}, where fsync may not be durable"
+            ),
+            "on the nodes that do not flush, run `echo 1 > /sys/block/DISK/device/rescan` for each path, \
+             then `multipathd reload map NAME`",
         )
     })
 }
@@ -173,10 +175,9 @@ fn ways(by: &[(&str, &Lun)]) -> Option<Verdict> {
     let list: Vec<String> = by.iter().map(|(name, lun)| format!("{name} {}", count(lun))).collect();
     by.iter().any(|(_, lun)| count(lun) < most).then(|| {
         warning(
-            format!("some nodes have fewer ways that work than others: {}", list.join(", ")),
-            "there log in by all portals (`iscsiadm -m discovery -t sendtargets -p PORTAL`, `iscsiadm -m \
-             node --login`), or look at \
-             cables and zoning",
+            format!("some nodes have fewer working paths than others: {}", list.join(", ")),
+            "on these nodes, log in to all portals (`iscsiadm -m discovery -t sendtargets -p PORTAL`, \
+             `iscsiadm -m node --login`), or check cabling and zoning",
         )
     })
 }
@@ -188,7 +189,7 @@ fn unseen(hosts: &[Host<'_>], by: &[(&str, &Lun)]) -> Option<Verdict> {
     (!without.is_empty()).then(|| {
         warning(
             format!("not seen by {}", without.join(", ")),
-            "give these nodes access to it at the storage, if it is to carry a volume",
+            "if the LUN is meant for a volume, map it to these nodes on the storage",
         )
     })
 }
@@ -229,7 +230,7 @@ mod tests {
 
     #[test]
     fn two_hosts_with_one_name_are_named() {
-        names(Outcome::Failed, &["n1 and n2 have one iSCSI initiator name, iqn.x:1"], |two| {
+        names(Outcome::Failed, &["n1 and n2 have the same iSCSI initiator name, iqn.x:1"], |two| {
             two.initiators[0].name = "iqn.x:1".into();
         });
     }
@@ -260,10 +261,12 @@ mod tests {
 
     #[test]
     fn a_host_with_other_ways_is_named() {
-        names(Outcome::Failed, &["multipath has it on n1, n3, not on n2"], |two| {
+        names(Outcome::Failed, &["managed by multipath on n1, n3, not on n2"], |two| {
             two.luns[0].paths.iter_mut().for_each(|path| path.multipath = None);
         });
-        names(Outcome::Warning, &["fewer ways", "n1 2, n2 1, n3 2"], |two| drop(two.luns[0].paths.pop()));
+        names(Outcome::Warning, &["fewer working paths", "n1 2, n2 1, n3 2"], |two| {
+            drop(two.luns[0].paths.pop())
+        });
         names(Outcome::Warning, &["not seen by n2"], |two| drop(two.luns.pop()));
         // A disk that the host has for itself is nobody else's affair.
         let own = |two: &mut HostFacts| two.luns[0].used_by = Some("it is mounted at /".into());

@@ -14,7 +14,7 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-pub(super) const AREA: &str = "this machine";
+pub(super) const AREA: &str = "this host";
 /// The first one with all that csvfs cannot do without: `FSCONFIG_CMD_CREATE_EXCL` and
 /// `FUSE_DIRECT_IO_ALLOW_MMAP`, and cachestat(2) from the release before.
 const KERNEL_MIN: (u32, u32) = (6, 6);
@@ -77,13 +77,15 @@ pub(super) fn run(run: &mut Run, configuration: &Configuration) {
 
 /// Can its guests move while they run?
 fn libvirt(volumes: &Path) -> Verdict {
-    let refused = "it refuses to move running guests whose disks are on volumes";
+    let refused = "libvirt refuses live migration of guests whose disks are on volumes";
     match libvirt::look(volumes) {
-        Ok(Standing::Absent) => passed("is not here, and not needed"),
-        Ok(Standing::Shared) => passed("guests on volumes can move"),
+        Ok(Standing::Absent) => passed("not installed, and not needed"),
+        Ok(Standing::Shared) => passed("guests on volumes can be migrated"),
         Ok(Standing::ToChange(_)) => warning(refused, "run `csvctl host setup libvirt` on every node"),
-        Ok(Standing::TooOld) => warning(refused, "use that of Debian 13, or `virsh migrate --live --unsafe`"),
-        Err(error) => warning(format!("{error:#}"), "look at that file"),
+        Ok(Standing::TooOld) => {
+            warning(refused, "upgrade to the libvirt of Debian 13, or use `virsh migrate --live --unsafe`")
+        }
+        Err(error) => warning(format!("{error:#}"), "check that file"),
     }
 }
 
@@ -92,34 +94,37 @@ pub(super) fn kernel(release: &str) -> Verdict {
     let (Some(major), Some(minor)) = (numbers.next(), numbers.next()) else {
         return warning(
             format!("Linux {release}"),
-            "its version is not understood; csvfs needs Linux 6.6 or later",
+            "cannot parse the kernel version; csvfs needs Linux 6.6 or later",
         );
     };
     if (major, minor) < KERNEL_MIN {
         return failed(
             format!("Linux {release} is too old"),
-            "install Linux 6.6 or later; for Debian 12 it is in the backports",
+            "install Linux 6.6 or later (for Debian 12, from backports)",
         );
     }
     if (major, minor) < KERNEL_RESENDS {
         return warning(
-            format!("with Linux {release} programs and guests lose their open files if csvfs crashes"),
+            format!("with Linux {release}, applications and guests lose their open files if csvfs crashes"),
             "install Linux 6.9 or later; for Ubuntu 24.04 that is linux-generic-hwe-24.04",
         );
     }
-    passed(format!("Linux {release} has what csvfs uses of FUSE"))
+    passed(format!("Linux {release} has all FUSE features that csvfs uses"))
 }
 
 fn fuse() -> Verdict {
     let known = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     if !known.lines().any(|line| line.split_whitespace().last() == Some("fuse")) {
-        return failed("the kernel does not know FUSE", "load it with `modprobe fuse`, at each boot");
+        return failed(
+            "the kernel has no FUSE support loaded",
+            "run `modprobe fuse`, and load the module at each boot",
+        );
     }
     match OpenOptions::new().read(true).write(true).open("/dev/fuse") {
         Ok(file) if file.metadata().is_ok_and(|meta| meta.file_type().is_char_device()) => {
             passed("/dev/fuse can be opened")
         }
-        Ok(_) => failed("/dev/fuse is no device", "remove it and run `modprobe fuse`"),
+        Ok(_) => failed("/dev/fuse is not a character device", "remove it and run `modprobe fuse`"),
         Err(error) => failed(
             format!("/dev/fuse cannot be opened: {error}"),
             "run `modprobe fuse`; in a container, pass the device in",
@@ -130,10 +135,10 @@ fn fuse() -> Verdict {
 fn io_uring(disabled: Option<&str>) -> Verdict {
     match disabled.map(str::trim) {
         Some("2") => failed(
-            "io_uring is switched off: no direct I/O",
-            "set `sysctl kernel.io_uring_disabled=0`, or 1 to leave it to root",
+            "io_uring is disabled: no direct I/O",
+            "set `sysctl kernel.io_uring_disabled=0`, or 1 to restrict it to root",
         ),
-        Some("1") => passed("io_uring is for root, which is enough"),
+        Some("1") => passed("io_uring is restricted to root, which is sufficient"),
         _ => passed("io_uring can be used"),
     }
 }
@@ -153,12 +158,12 @@ fn version(program: &str, argument: &str, package: &str, needed: bool) -> Verdic
     };
     let text = if said.stdout.is_empty() { &said.stderr } else { &said.stdout };
     let line = text.lines().next().unwrap_or_default().trim().to_owned();
-    if said.success { passed(line) } else { missing(format!("{program} {argument} fails: {line}")) }
+    if said.success { passed(line) } else { missing(format!("{program} {argument} failed: {line}")) }
 }
 
 fn own_programs() -> Verdict {
     let Some(dir) = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_path_buf)) else {
-        return failed("csvctl does not know where it is", "run it by its full path");
+        return failed("cannot determine the path of csvctl", "run it by its full path");
     };
     let missing: Vec<&str> = ["csvd", "csvfs", "csv-smbc", "csv-rhs"]
         .into_iter()
@@ -169,7 +174,7 @@ fn own_programs() -> Verdict {
     }
     failed(
         format!("{} missing in {}", missing.join(", "), dir.display()),
-        "install them beside csvctl, of the same version",
+        "install the same version of them in the directory of csvctl",
     )
 }
 
@@ -177,15 +182,16 @@ fn clock(status: io::Result<ClockStatus>) -> Verdict {
     match status {
         Ok(status) if status.synchronised => {
             let error_ms = status.error_us_max / 1000;
-            passed(format!("a time service keeps it right, to {error_ms} ms at worst"))
+            passed(format!("synchronized by a time service, maximum error {error_ms} ms"))
         }
         Ok(_) => warning(
-            "no time service keeps the clock right",
-            "run chrony, ntpd or systemd-timesyncd: a node whose clock is far off cannot join, and events lie in wrong order",
+            "the clock is not synchronized by a time service",
+            "run chrony, ntpd or systemd-timesyncd: a node with a large clock offset cannot join, and \
+             events appear out of order",
         ),
         Err(error) => warning(
-            format!("the kernel does not say: {error}"),
-            "look with `timedatectl` or `chronyc tracking`",
+            format!("cannot read the clock status from the kernel: {error}"),
+            "check with `timedatectl` or `chronyc tracking`",
         ),
     }
 }
@@ -200,7 +206,7 @@ fn open_files(limit: Option<u64>) -> Verdict {
             format!("a process can open {limit} files at most"),
             "raise LimitNOFILE of csvd's service to 65536 or more, if many files are open at once",
         ),
-        Some(limit) => passed(format!("a process can open {limit}")),
+        Some(limit) => passed(format!("a process can open {limit} files")),
         None => passed("no limit"),
     }
 }
@@ -208,7 +214,7 @@ fn open_files(limit: Option<u64>) -> Verdict {
 fn configured(configuration: &Configuration) -> Verdict {
     let path = configuration.path.display();
     if let Some(problem) = &configuration.problem {
-        let next = format!("correct {path}; an empty file is enough where the defaults fit");
+        let next = format!("correct {path}; an empty file is enough if the defaults are suitable");
         return if configuration.missing {
             warning(problem.clone(), next)
         } else {
@@ -224,8 +230,8 @@ fn configured(configuration: &Configuration) -> Verdict {
     match UdpSocket::bind((addr, 0)) {
         Ok(_) => passed(format!("this is {} at {addr}", configuration.local.node)),
         Err(error) => failed(
-            format!("{addr} is no address of this machine: {error}"),
-            format!("correct `addr` in the section [local] of {path}, or give the address to an interface"),
+            format!("{addr} is not an address of this host: {error}"),
+            format!("correct `addr` in the section [local] of {path}, or assign the address to an interface"),
         ),
     }
 }
@@ -239,12 +245,15 @@ fn free_space(dir: &Path) -> Verdict {
     let stat = match statvfs(dir) {
         Ok(stat) => stat,
         Err(error) => {
-            return failed(format!("{} cannot be read: {error}", dir.display()), "repair or mount it");
+            return failed(
+                format!("{} cannot be read: {error}", dir.display()),
+                "repair or mount the file system",
+            );
         }
     };
     let free = stat.blocks_available().saturating_mul(stat.fragment_size());
     let text = format!("{} MiB in {}", free / MIB, dir.display());
-    let next = "free some: a node whose database finds no space stops";
+    let next = "free up space: a node stops if its database runs out of space";
     match free {
         0..FREE_BYTES_MIN => failed(text, next),
         FREE_BYTES_MIN..FREE_BYTES_GOOD => warning(text, next),
@@ -255,9 +264,10 @@ fn free_space(dir: &Path) -> Verdict {
 fn fsync(dir: &Path) -> Verdict {
     match sync_times(dir) {
         Ok(times) => judge_fsync(&times),
-        Err(error) => {
-            failed(format!("no file can be written in {}: {error}", dir.display()), "repair or mount it")
-        }
+        Err(error) => failed(
+            format!("cannot write a file in {}: {error}", dir.display()),
+            "repair or mount the file system",
+        ),
     }
 }
 
@@ -287,17 +297,17 @@ fn judge_fsync(times: &[Duration]) -> Verdict {
     let at =
         |percent: usize| times.get((times.len() * percent / 100).min(times.len().saturating_sub(1))).copied();
     let (Some(median), Some(p99), Some(most)) = (at(50), at(99), times.last()) else {
-        return failed("not a single write was synced", "look at the disk of the state directory");
+        return failed("no write could be synced", "check the disk of the state directory");
     };
     let ms = |time: Duration| time.as_secs_f64() * 1000.0;
     let text = format!(
-        "median {:.2} ms, 99% {:.2} ms, longest {:.2} ms of {}",
+        "median {:.2} ms, 99% {:.2} ms, maximum {:.2} ms in {} samples",
         ms(median),
         ms(p99),
         ms(*most),
         times.len()
     );
-    let next = "put the state directory on a faster disk: every change of the cluster waits for it";
+    let next = "put the state directory on a faster disk: every cluster change waits for it";
     if p99 > SYNC_MAX {
         failed(text, next)
     } else if p99 > SYNC_GOOD {
@@ -312,10 +322,12 @@ pub(super) fn ports_free(run: &mut Run, configuration: &Configuration, ports: &[
     for (port, what) in ports {
         let addr = configuration.local.addr.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into());
         let verdict = match TcpListener::bind((addr, *port)) {
-            Ok(_) => passed(format!("it is free for {what}")),
+            Ok(_) => passed(format!("available for {what}")),
             Err(error) => failed(
-                format!("it is needed for {what}: {error}"),
-                format!("end what uses it (`ss -ltnp sport = :{port}`), or choose another port"),
+                format!("needed for {what}: {error}"),
+                format!(
+                    "stop the process that uses the port (`ss -ltnp sport = :{port}`), or choose another port"
+                ),
             ),
         };
         run.add("network", format!("TCP port {port}"), verdict);

@@ -29,15 +29,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// How a node lets go of its LUNs and finds them again. The restart alone would not wait for guests, and a start would find
 /// the former csvd still there.
-const RESTART: &str = "move its guests away, and run `csvctl node stop && systemctl restart csvd`";
+const RESTART: &str = "move the node's guests away and run `csvctl node stop && systemctl restart csvd`";
 
 /// Arguments of `csvctl cluster validate`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ValidateArgs {
-    /// Check this LUN too; may be given several times. In a cluster the LUNs of its volumes are checked anyhow.
+    /// Also check this LUN; may be repeated. In a cluster, the LUNs of its volumes are always checked.
     #[arg(long = "lun", value_name = "DEVICE")]
     luns: Vec<PathBuf>,
-    /// Write the report into this file as well.
+    /// Also write the report to this HTML file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
 }
@@ -71,13 +71,15 @@ impl Configuration {
 /// Runs the checks, prints the report.
 pub(crate) fn run(args: &ValidateArgs, target: &Target, json: bool) -> anyhow::Result<ExitCode> {
     if !rustix::process::geteuid().is_root() {
-        bail!("validation opens devices and asks csvd; run it as root (sudo csvctl cluster validate ...)");
+        bail!(
+            "validation requires root to open devices and query csvd; run `sudo csvctl cluster validate ...`"
+        );
     }
     target.enter_named()?;
     let configuration = Configuration::load(&target.config);
     let mut run = Run::new(host::COUNT + setup::COUNT);
     host::run(&mut run, &configuration);
-    run.begin("storage of this machine");
+    run.begin("storage of this host");
     setup::run(&mut run, host::AREA, &csv_admin::host::facts(), true);
     let database = || admin::database(&configuration.local).ok();
     let db = join_in(&mut run, &configuration);
@@ -126,12 +128,12 @@ fn join_in(run: &mut Run, configuration: &Configuration) -> Option<ClusterDb> {
             let verdict = if error.is::<NotStarted>() {
                 failed(
                     text,
-                    "mend it as it says, or run `csvctl cluster rejoin` with a token from another node",
+                    "fix the problem as described, or run `csvctl cluster rejoin` with a token from another node",
                 )
             } else {
                 warning(
                     text,
-                    "nothing, if this machine is checked before it joins; LUNs are checked with --lun",
+                    "no action is needed if this host has yet to join a cluster; use --lun to check LUNs",
                 )
             };
             run.add(AREA, "membership", verdict);
@@ -149,7 +151,7 @@ fn ask_nodes(configuration: &Configuration) -> anyhow::Result<ClusterFacts> {
 fn check_cluster(run: &mut Run, configuration: &Configuration, db: &ClusterDb, luns: &mut BTreeSet<PathBuf>) {
     let nodes = u64::try_from(db.nodes.len()).unwrap_or(0);
     run.more(nodes * (nodes + 4));
-    run.begin("asking every node");
+    run.begin("querying every node");
     match ask_nodes(configuration) {
         Ok(facts) => {
             cluster::run(run, db, &facts);
@@ -158,8 +160,8 @@ fn check_cluster(run: &mut Run, configuration: &Configuration, db: &ClusterDb, l
             );
         }
         Err(error) => {
-            let next = "csvctl and csvd must be of one version";
-            run.add("nodes", "all", failed(format!("they cannot be asked: {error:#}"), next));
+            let next = "csvctl and csvd must be the same version";
+            run.add("nodes", "all", failed(format!("cannot query the nodes: {error:#}"), next));
         }
     }
     run.begin("ports");

@@ -25,7 +25,7 @@ pub(super) fn run(run: &mut Run, area: &str, host: &HostFacts, all: bool) {
         ("kernel modules", modules(host.missing_modules.as_deref())),
         ("multipath settings", multipath(&host.multipath)),
         ("iSCSI settings", iscsi(host)),
-        ("ways to LUNs", luns(&host.luns)),
+        ("paths to LUNs", luns(&host.luns)),
     ];
     for (name, verdicts) in results {
         for verdict in verdicts.into_iter().filter(|verdict| all || verdict.outcome != Outcome::Passed) {
@@ -45,13 +45,10 @@ fn unless_wrong(mut wrong: Vec<Verdict>, good: impl Into<String>) -> Vec<Verdict
 fn silent(host: &HostFacts) -> Vec<Verdict> {
     let programs: Vec<String> = host.silent.iter().map(|program| format!("`{program}`")).collect();
     let wrong = warning(
-        format!("no answer in time from {}: what depends on it was not checked", programs.join(", ")),
-        "run it by hand; if it answers, run this check again when the host has less to do",
+        format!("timed out waiting for {}: the dependent items were not checked", programs.join(", ")),
+        "run the command manually; if it responds, repeat the validation when the host is less busy",
     );
-    unless_wrong(
-        if programs.is_empty() { Vec::new() } else { vec![wrong] },
-        "all that were asked have answered",
-    )
+    unless_wrong(if programs.is_empty() { Vec::new() } else { vec![wrong] }, "all queried programs responded")
 }
 
 fn services(host: &HostFacts) -> Vec<Verdict> {
@@ -64,14 +61,14 @@ fn services(host: &HostFacts) -> Vec<Verdict> {
     if !multipathd.is_installed {
         let next = format!("install multipath-tools (device-mapper-multipath), then {RESTART}");
         wrong.push(if several_ways {
-            failed("multipath is not installed, and there are several ways to a LUN", next)
+            failed("multipath is not installed, but a LUN has several paths", next)
         } else {
-            let next = format!("{next}; not needed for NVMe, or where there is one way only");
-            warning("multipath is not installed: a LUN is gone when one way to it is", next)
+            let next = format!("{next}; not needed for NVMe or with a single path");
+            warning("multipath is not installed: a single path failure makes a LUN unavailable", next)
         });
     } else if !(multipathd.is_active && multipathd.is_enabled) {
         wrong.push(failed(
-            format!("multipathd {}: a LUN is gone when one way to it is", state(multipathd)),
+            format!("multipathd {}: a single path failure makes a LUN unavailable", state(multipathd)),
             format!("run `systemctl enable --now multipathd`, then {RESTART}"),
         ));
     }
@@ -83,13 +80,13 @@ fn services(host: &HostFacts) -> Vec<Verdict> {
         ));
     } else if iscsi.is_installed && uses_iscsi && !iscsi.is_enabled {
         wrong.push(failed(
-            format!("{} is not started at boot: the LUNs are gone after it", iscsi.name),
+            format!("{} is not started at boot: the LUNs will be missing after a reboot", iscsi.name),
             format!("run `systemctl enable {}`", iscsi.name.trim_end_matches(".service")),
         ));
     }
     if let Some(csvd) = unit(&["csvd.service"]).filter(|csvd| csvd.is_installed && !csvd.is_enabled) {
         wrong.push(warning(
-            format!("{} is not started at boot: the node does not come back", csvd.name),
+            format!("{} is not started at boot: the node will not rejoin after a reboot", csvd.name),
             "run `systemctl enable csvd csv-volumes csv-groups`",
         ));
     }
@@ -97,7 +94,7 @@ fn services(host: &HostFacts) -> Vec<Verdict> {
 }
 
 fn state(unit: &Unit) -> &'static str {
-    if unit.is_active { "is not started at boot" } else { "does not run" }
+    if unit.is_active { "is not started at boot" } else { "is not running" }
 }
 
 /// A csvd that was there before the programs that it works with may hold what they were to manage: one path
@@ -108,7 +105,7 @@ fn packages(host: &HostFacts) -> Vec<Verdict> {
         && own.state != "installed"
     {
         wrong.push(failed(
-            format!("the package csvfs is {}, not installed: one that it needs was missing", own.state),
+            format!("the package csvfs is {}, not installed: a dependency was missing", own.state),
             "run `apt --fix-broken install`",
         ));
     }
@@ -120,31 +117,34 @@ fn packages(host: &HostFacts) -> Vec<Verdict> {
         if !late.is_empty() {
             wrong.push(warning(
                 format!(
-                    "{} came after csvd had started, which may hold single paths of LUNs",
+                    "{} was installed after csvd started, so csvd may hold individual paths of LUNs open",
                     late.join(", ")
                 ),
                 RESTART,
             ));
         }
     }
-    let good =
-        if host.packages.is_empty() { return wrong } else { "csvd was started after what it works with" };
+    let good = if host.packages.is_empty() {
+        return wrong;
+    } else {
+        "csvd was started after its dependencies were installed"
+    };
     unless_wrong(wrong, good)
 }
 
 fn modules(missing: Option<&[String]>) -> Vec<Verdict> {
     let Some(missing) = missing else { return Vec::new() };
     let used_for = |module: &str| match module {
-        "fuse" => "nothing goes without it",
+        "fuse" => "required for all volumes",
         "ext4" => "volumes with ext4",
         "xfs" => "volumes with XFS",
-        "dm_multipath" => "several ways to a LUN",
-        "iscsi_tcp" => "LUNs by iSCSI",
+        "dm_multipath" => "multiple paths to a LUN",
+        "iscsi_tcp" => "iSCSI LUNs",
         _ => "shared storage",
     };
     let list: Vec<String> = missing.iter().map(|module| format!("{module} ({})", used_for(module))).collect();
     if list.is_empty() {
-        return vec![passed("the kernel has file systems, multipath and iSCSI")];
+        return vec![passed("the kernel supports the file systems, multipath and iSCSI")];
     }
     let text = format!("the running kernel lacks {}", list.join(", "));
     let next = "install your distribution's full kernel (linux-image-amd64, not -cloud), and boot it";
@@ -167,19 +167,17 @@ fn multipath(facts: &MultipathFacts) -> Vec<Verdict> {
     let mut wrong = Vec::new();
     if let None | Some("strict") = get("find_multipaths") {
         wrong.push(warning(
-            "find_multipaths is strict: multipath leaves a new LUN alone, and one of its ways is taken for \
-             it",
-            "write `find_multipaths yes` into `defaults` of /etc/multipath.conf, then `systemctl restart \
-             multipathd`",
+            "find_multipaths is strict: multipath ignores a new LUN, so a single path is used in place of \
+             the multipath device",
+            "set `find_multipaths yes` in `defaults` of /etc/multipath.conf, then run `systemctl restart multipathd`",
         ));
     }
     if get("reservation_key") != Some("file") {
         wrong.push(warning(
-            "reservation_key is not `file`: a way that comes later is not registered, and its first use \
-             looks like a fence",
-            "take reservation_key out of /etc/multipath.conf, see that /etc/multipath/conf.d/csvfs.conf of \
-             the package is \
-             there, then `multipathd reconfigure`",
+            "reservation_key is not `file`: a path that is added later is not registered, and its first \
+             use looks like a fence",
+            "remove reservation_key from /etc/multipath.conf, check that the package's \
+             /etc/multipath/conf.d/csvfs.conf exists, then run `multipathd reconfigure`",
         ));
     }
     for setting in &facts.settings {
@@ -192,25 +190,25 @@ fn multipath(facts: &MultipathFacts) -> Vec<Verdict> {
             // csvd sets the time of iSCSI sessions then.
             ("fast_io_fail_tmo", "off") if setting.section == ISCSI_PROTOCOL => {}
             ("fast_io_fail_tmo", "off") => wrong.push(failed(
-                format!("fast_io_fail_tmo is off{of}: I/O hangs on a way that is gone"),
-                "take it out of /etc/multipath.conf (5 s is the default), then `multipathd reconfigure`",
+                format!("fast_io_fail_tmo is off{of}: I/O hangs when a path fails"),
+                "remove the setting from /etc/multipath.conf (the default is 5 s), then run `multipathd reconfigure`",
             )),
             ("fast_io_fail_tmo", value) if value.parse().is_ok_and(|value: i64| value > PAUSE_GOOD_S) => {
                 wrong.push(warning(
                     format!(
-                        "fast_io_fail_tmo is {value} s{of}: so long programs stand still when a way is gone"
+                        "fast_io_fail_tmo is {value} s{of}: I/O can stall for that long when a path fails"
                     ),
-                    "take it out of /etc/multipath.conf (5 s is the default), then `multipathd reconfigure`",
+                    "remove the setting from /etc/multipath.conf (the default is 5 s), then run `multipathd reconfigure`",
                 ));
             }
             ("reservation_key", value) if !is_general && value != "file" => wrong.push(warning(
-                format!("reservation_key is {value}{of}: a way that comes later looks like a fence"),
-                "take it out of /etc/multipath.conf, then `multipathd reconfigure`",
+                format!("reservation_key is {value}{of}: the first use of a path that is added later looks like a fence"),
+                "remove the setting from /etc/multipath.conf, then run `multipathd reconfigure`",
             )),
             _ => {}
         }
     }
-    unless_wrong(wrong, format!("as csvfs wants them, by {}", facts.source))
+    unless_wrong(wrong, format!("suitable for csvfs, according to {}", facts.source))
 }
 
 fn iscsi(host: &HostFacts) -> Vec<Verdict> {
@@ -222,7 +220,10 @@ fn iscsi(host: &HostFacts) -> Vec<Verdict> {
         known.iter().filter(|target| !target.starts_at_boot).map(|target| target.portal.as_str()).collect();
     if !manual.is_empty() {
         wrong.push(failed(
-            format!("the host does not log in to {} at boot: the LUN is gone after it", manual.join(", ")),
+            format!(
+                "the host does not log in to {} at boot: the LUN will be missing after a reboot",
+                manual.join(", ")
+            ),
             format!("run `{all} --name node.startup --value automatic`"),
         ));
     }
@@ -236,8 +237,8 @@ fn iscsi(host: &HostFacts) -> Vec<Verdict> {
         for (setting, text, value) in timeouts(target, counts) {
             if told.insert(setting) {
                 let next = format!(
-                    "run `{all} --name '{setting}' --value {value}`, set the same in /etc/iscsi/iscsid.conf, \
-                    and log in anew by one portal after the other"
+                    "run `{all} --name '{setting}' --value {value}`, set the same in \
+                     /etc/iscsi/iscsid.conf, and log in again, one portal at a time"
                 );
                 wrong.push(warning(format!("{setting} is {text}"), next));
             }
@@ -246,7 +247,7 @@ fn iscsi(host: &HostFacts) -> Vec<Verdict> {
     if host.iscsi_targets.is_empty() {
         wrong
     } else {
-        unless_wrong(wrong, "a way that is gone is noticed in time")
+        unless_wrong(wrong, "path failures are detected in time")
     }
 }
 
@@ -258,11 +259,13 @@ fn timeouts(target: &IscsiTarget, replacement_counts: bool) -> Vec<(&'static str
         ("node.conn[0].timeo.noop_out_timeout", target.noop_timeout_s),
     ] {
         match value {
-            Some(0) => {
-                wrong.push((name, "0: nobody notices that a way is gone, and I/O on it hangs".to_owned(), 5))
-            }
+            Some(0) => wrong.push((
+                name,
+                "0: a path failure is not detected, and I/O on that path hangs".to_owned(),
+                5,
+            )),
             Some(value) if value > PAUSE_GOOD_S => {
-                wrong.push((name, format!("{value} s: so long nobody notices that a way is gone"), 5));
+                wrong.push((name, format!("{value} s: a path failure can go undetected for that long"), 5));
             }
             _ => {}
         }
@@ -272,15 +275,15 @@ fn timeouts(target: &IscsiTarget, replacement_counts: bool) -> Vec<(&'static str
         Some(value) if value < 0 => {
             wrong.push((
                 name,
-                "negative: when the only way is gone, programs hang until it is back".to_owned(),
+                "negative: if the only path fails, I/O hangs until the path is restored".to_owned(),
                 15,
             ));
         }
         Some(value) if value > PAUSE_GOOD_S => wrong.push((
             name,
             format!(
-                "{value} s, and no multipath shortens it: so long programs hang before data goes through \
-                the coordinator"
+                "{value} s, and multipath does not override it: I/O can stall for that long before it is \
+                 redirected through the coordinator"
             ),
             15,
         )),
@@ -342,7 +345,7 @@ fn luns(luns: &[Lun]) -> Vec<Verdict> {
     let count = luns.iter().filter(|lun| may_be_shared(lun)).count();
     let good = match count {
         0 => return by_verdict(wrong),
-        _ => format!("{count} LUN(s), each by all its ways, with persistent reservations"),
+        _ => format!("{count} LUN(s), all paths working, with persistent reservations"),
     };
     unless_wrong(by_verdict(wrong), good)
 }
@@ -353,9 +356,11 @@ fn ways_alone(lun: &Lun) -> Option<Verdict> {
     let (count, all) = (alone.len(), lun.paths.len());
     (count > 0 && all > 1).then(|| {
         failed(
-            format!("{count} of {all} ways stand alone ({}), not in a multipath device", alone.join(", ")),
-            format!("write `find_multipaths yes` into `defaults` of /etc/multipath.conf and see that no `blacklist` \
-             has the LUN, `systemctl restart multipathd`, then {RESTART}"),
+            format!("{count} of {all} paths ({}) are not part of a multipath device", alone.join(", ")),
+            format!(
+                "set `find_multipaths yes` in `defaults` of /etc/multipath.conf, check that no `blacklist` \
+             matches the LUN, run `systemctl restart multipathd`, then {RESTART}"
+            ),
         )
     })
 }
@@ -365,8 +370,8 @@ fn dead_ways(lun: &Lun) -> Option<Verdict> {
     let (count, all) = (dead.len(), lun.paths.len());
     (count > 0).then(|| {
         warning(
-            format!("{count} of {all} ways do not work ({})", dead.join(", ")),
-            "look at cable, switch and port of the storage; `multipath -ll` shows which",
+            format!("{count} of {all} paths have failed ({})", dead.join(", ")),
+            "check the cable, switch and storage port; `multipath -ll` shows the affected paths",
         )
     })
 }
@@ -380,11 +385,10 @@ pub(super) fn without_reservations(why: &str) -> Verdict {
     let why = why.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')).map_or(why, |(why, _)| why);
     warning(
         format!(
-            "the LUN has no persistent reservations ({why}): a failed node is fenced by waiting, and nothing \
-             stops one that was frozen"
+            "the LUN has no persistent reservations ({why}): a failed node is fenced only by a timeout, \
+             which does not stop a frozen node that resumes"
         ),
-        "switch SCSI-3 persistent reservations on at the storage (for a virtual disk: shared, as a whole \
-         LUN), or take other storage",
+        "enable SCSI-3 persistent reservations on the storage (share a virtual disk as a whole LUN), or use other storage",
     )
 }
 
@@ -396,9 +400,9 @@ fn two_luns(one: &Lun, other: &Lun) -> Verdict {
 }
 
 /// What to do about two LUNs with one identity.
-pub(super) const DUPLICATE_NEXT: &str = "give each LUN an identity (WWN, serial number) of its own at the \
-    storage before any volume is made; \
-    multipath would mix their data. If the LUN has only grown, rescan it: `iscsiadm -m session --rescan`";
+pub(super) const DUPLICATE_NEXT: &str = "give each LUN a unique identity (WWN, serial number) on the storage \
+     before creating a volume; otherwise \
+ multipath mixes their data. If the LUN was only expanded, rescan it: `iscsiadm -m session --rescan`";
 
 /// By what two LUNs with one identity show that they are not the same, if they do.
 pub(super) fn difference(one: &Lun, other: &Lun) -> Option<String> {
@@ -521,14 +525,20 @@ pub(super) mod tests {
             &["not installed", "install multipath-tools"],
             multipathd(|unit| unit.is_installed = false),
         );
-        names(Outcome::Failed, &["does not run", "enable --now"], multipathd(|unit| unit.is_active = false));
+        names(
+            Outcome::Failed,
+            &["is not running", "enable --now"],
+            multipathd(|unit| unit.is_active = false),
+        );
         names(Outcome::Failed, &["not started at boot"], multipathd(|unit| unit.is_enabled = false));
-        names(Outcome::Failed, &["open-iscsi", "gone after it"], |host| host.units[2].is_enabled = false);
+        names(Outcome::Failed, &["open-iscsi", "missing after a reboot"], |host| {
+            host.units[2].is_enabled = false
+        });
         names(Outcome::Warning, &["no LUNs", "install open-iscsi"], |host| {
             host.luns.clear();
             host.units[2].is_installed = false;
         });
-        names(Outcome::Warning, &["does not come back"], |host| host.units[0].is_enabled = false);
+        names(Outcome::Warning, &["will not rejoin"], |host| host.units[0].is_enabled = false);
     }
 
     #[test]
@@ -538,7 +548,7 @@ pub(super) mod tests {
 
     #[test]
     fn packages_in_the_wrong_order_are_named() {
-        names(Outcome::Warning, &["multipath-tools came after csvd", "csvctl node stop"], |host| {
+        names(Outcome::Warning, &["multipath-tools was installed after csvd", "csvctl node stop"], |host| {
             host.packages[0].first_installed_unix_s = Some(1_001);
         });
         names(Outcome::Failed, &["unpacked", "--fix-broken"], |host| {
@@ -557,7 +567,7 @@ pub(super) mod tests {
             |host: &mut HostFacts| host.missing_modules = Some(vec![module])
         };
         names(Outcome::Failed, &["ext4", "full kernel"], lacks("ext4"));
-        names(Outcome::Warning, &["dm_multipath (several ways to a LUN)"], lacks("dm_multipath"));
+        names(Outcome::Warning, &["dm_multipath (multiple paths to a LUN)"], lacks("dm_multipath"));
     }
 
     #[test]
@@ -600,12 +610,12 @@ pub(super) mod tests {
 
     #[test]
     fn luns_are_judged_by_their_ways() {
-        names(Outcome::Failed, &["2 of 2 ways stand alone (sda, sdb)", "find_multipaths yes"], |host| {
+        names(Outcome::Failed, &["2 of 2 paths (sda, sdb) are not part", "find_multipaths yes"], |host| {
             host.luns[0].paths.iter_mut().for_each(|path| path.multipath = None);
         });
         names(
             Outcome::Warning,
-            &["360014015f5000000004000800000000 (100 MiB): 1 of 2 ways do not work (sdb)"],
+            &["360014015f5000000004000800000000 (100 MiB): 1 of 2 paths have failed (sdb)"],
             |host| {
                 host.luns[0].paths[1].is_working = false;
             },

@@ -41,7 +41,7 @@ pub(super) fn run(
     let label = match label(device) {
         Ok(label) => label,
         Err(why) => {
-            run.add(&area, "open", failed(why, "check the path to the storage, and the name of the device"));
+            run.add(&area, "open", failed(why, "check the path to the storage and the device name"));
             return;
         }
     };
@@ -50,7 +50,7 @@ pub(super) fn run(
         db.volumes.values().find(|volume| volume.id == id).map(|volume| volume.name.clone())
     });
     if let Some(name) = volume {
-        run.add(&area, "label", passed(format!("it is volume {name} of this cluster; it is only read")));
+        run.add(&area, "label", passed(format!("volume {name} of this cluster; running read-only checks")));
         run.begin(&format!("{area}: keys and reservation"));
         run.add(&area, "reservations", in_use(device, &name, database));
         if let Some(verdict) = persistence(device) {
@@ -63,12 +63,12 @@ pub(super) fn run(
                 "label",
                 passed(format!("volume {} of cluster {}", label.name, label.cluster_id)),
             ),
-            None => run.add(&area, "label", passed("it carries no csvfs volume")),
+            None => run.add(&area, "label", passed("the LUN contains no csvfs volume")),
         }
         try_reservations(run, &area, device);
-        run.begin(&format!("{area}: asking every node"));
+        run.begin(&format!("{area}: querying every node"));
         if let Some(verdict) = one_for_all(device, nodes) {
-            run.add(&area, "one LUN for all", verdict);
+            run.add(&area, "same LUN on all nodes", verdict);
         }
     }
     run.begin(&format!("{area}: read latency"));
@@ -84,13 +84,13 @@ fn try_reservations(run: &mut Run, area: &str, device: &Path) {
     match is_mounted(device) {
         Ok(None) => {}
         Ok(Some(user)) => {
-            let text = format!("not tried, because the LUN is in use: {user}");
-            run.add(area, "reservations", skipped(text, "end what uses it, then check it again"));
+            let text = format!("not tested because the LUN is in use: {user}");
+            run.add(area, "reservations", skipped(text, "stop using the LUN, then run the validation again"));
             return;
         }
         Err(error) => {
-            let text = format!("not tried, because nobody can say whether the LUN is in use: {error}");
-            run.add(area, "reservations", skipped(text, "check it when that can be read"));
+            let text = format!("not tested: cannot determine whether the LUN is in use: {error}");
+            run.add(area, "reservations", skipped(text, "fix that error, then run the validation again"));
             return;
         }
     }
@@ -100,13 +100,14 @@ fn try_reservations(run: &mut Run, area: &str, device: &Path) {
     for CheckResult { name, outcome, text } in results {
         let verdict = match outcome {
             check::Outcome::Passed => passed(text),
-            check::Outcome::Warning => {
-                warning(text, "it works; see the documentation of the storage whether it can be switched on")
-            }
+            check::Outcome::Warning => warning(
+                text,
+                "the LUN is usable; check the storage documentation for how to enable this feature",
+            ),
             check::Outcome::Failed => {
-                failed(text, "do not use this LUN for a volume before its storage can do that")
+                failed(text, "do not use this LUN for a volume until the storage supports this operation")
             }
-            check::Outcome::Skipped => skipped(text, "nothing; use two nodes to see it"),
+            check::Outcome::Skipped => skipped(text, "no action is needed; testing this requires two nodes"),
         };
         run.add(area, name, verdict);
     }
@@ -123,8 +124,8 @@ fn one_for_all(device: &Path, nodes: &dyn Fn() -> Option<ClusterFacts>) -> Optio
     let facts = nodes();
     if let Err(error) = lun.unregister(KEY) {
         let next =
-            format!("take it away: `sg_persist --out --register --param-rk={KEY:#x} {}`", device.display());
-        return Some(failed(format!("the key of this check is still registered: {error}"), next));
+            format!("remove the key: `sg_persist --out --register --param-rk={KEY:#x} {}`", device.display());
+        return Some(failed(format!("the test key is still registered: {error}"), next));
     }
     who_finds_the_key(&facts?)
 }
@@ -148,13 +149,13 @@ fn who_finds_the_key(facts: &ClusterFacts) -> Option<Verdict> {
     if !other.is_empty() {
         return Some(failed(
             format!(
-                "{} see(s) another LUN under the same identity: a key registered here is not there",
+                "{} see(s) another LUN under the same identity: a key registered on this node is not visible there",
                 other.join(", ")
             ),
             DUPLICATE_NEXT,
         ));
     }
-    (!same.is_empty()).then(|| passed(format!("{} see(s) the same one", same.join(", "))))
+    (!same.is_empty()).then(|| passed(format!("{} see(s) the same LUN", same.join(", "))))
 }
 
 /// A LUN whose nodes are at work: looked at, again and again while it does not fit.
@@ -164,29 +165,30 @@ fn in_use(device: &Path, name: &str, database: &dyn Fn() -> Option<ClusterDb>) -
         Err(error) if error.is_unsupported() => {
             return warning(
                 format!("the LUN has no reservations: {error}"),
-                "nodes are fenced by waiting for their leases; use storage with persistent reservations if it must be faster",
+                "nodes are fenced by waiting for their leases to expire; for faster failover, use storage \
+                 with persistent reservations",
             );
         }
         Err(error) => return failed(error.to_string(), "check the path to the storage"),
     };
-    let mut verdict = skipped("not looked at", "run it again");
+    let mut verdict = skipped("not checked", "run the validation again");
     for _ in 0..LOOKS {
         let found = lun.read_keys().and_then(|keys| Ok((keys.keys, lun.read_reservation()?)));
         verdict = match (found, database()) {
             (Ok((keys, holder)), Some(db)) => match db.volumes.get(name) {
                 Some(volume) => judge(&db, volume, &keys, holder),
-                None => skipped("the volume was removed meanwhile", "run it again"),
+                None => skipped("the volume was removed during the check", "run the validation again"),
             },
             (Err(error), _) if error.is_unsupported() => {
                 return failed(
-                    format!("keys cannot be read, so nobody can see whether a node is fenced: {error}"),
+                    format!("cannot read the keys, so fencing cannot be verified: {error}"),
                     "use the whole SCSI, NVMe or multipath device, or Linux 6.19",
                 );
             }
             (Err(error), _) => {
                 failed(format!("the keys cannot be read: {error}"), "check the path to the storage")
             }
-            (_, None) => skipped("the database cannot be asked", "run it again"),
+            (_, None) => skipped("cannot query the cluster database", "run the validation again"),
         };
         if verdict.outcome == Outcome::Passed {
             break;
@@ -225,7 +227,7 @@ fn judge(db: &ClusterDb, volume: &Volume, keys: &[u64], holder: Option<Holder>) 
         keys.into_iter()
             .map(|key| match parse_own_key(db.id, *key) {
                 Some((node, generation)) => format!("{} (generation {generation})", db.node_name(node)),
-                None => format!("{key:#x}, which is not of this cluster"),
+                None => format!("{key:#x}, which does not belong to this cluster"),
             })
             .collect::<Vec<_>>()
             .join(", ")
@@ -234,31 +236,31 @@ fn judge(db: &ClusterDb, volume: &Volume, keys: &[u64], holder: Option<Holder>) 
     let foreign: Vec<&u64> = found.difference(&wanted).collect();
     if !foreign.is_empty() {
         return failed(
-            format!("keys are registered that the database does not know: {}", list(foreign)),
-            "find out who uses the LUN; keys of this cluster's nodes go at the volume's next failover",
+            format!("registered keys are not in the cluster database: {}", list(foreign)),
+            "find out which host uses the LUN; keys of this cluster's nodes are removed at the volume's next failover",
         );
     }
     if !missing.is_empty() {
         return failed(
             format!("keys are not registered: {}", list(missing)),
-            "look at `csvctl events`: these nodes cannot write the LUN",
+            "these nodes cannot write to the LUN; see `csvctl events`",
         );
     }
     if wanted.is_empty() {
-        return passed("no node may write the LUN, and none has a key");
+        return passed("no node is allowed to write to the LUN, and none has a key");
     }
     let right = ReservationType::WriteExclusiveRegistrantsOnly;
     match holder {
         Some(holder) if holder.kind == right && (holder.key == 0 || found.contains(&holder.key)) => passed(
-            format!("the keys of {} node(s) and the reservation are as the database says", wanted.len()),
+            format!("the keys of {} node(s) and the reservation match the cluster database", wanted.len()),
         ),
         Some(holder) => failed(
             format!("the reservation is {} of key {:#x}", holder.kind, holder.key),
-            "move the volume to another node; that makes it anew",
+            "move the volume to another node to re-create the reservation",
         ),
         None => failed(
-            "the LUN is not reserved: a node without a key could write it",
-            "move the volume to another node; that makes it anew",
+            "the LUN is not reserved: a node without a key could write to it",
+            "move the volume to another node to re-create the reservation",
         ),
     }
 }
@@ -287,9 +289,10 @@ fn latency(device: &Path) -> Verdict {
     match try_run("fio", &args, FIO_LIMIT) {
         Err(error @ RunError::NotStarted { .. }) => skipped(error.to_string(), "install the package fio"),
         Err(error) => failed(error.to_string(), "check the path to the storage"),
-        Ok(said) if !said.success => {
-            failed(format!("fio cannot read it: {}", said.stderr.trim()), "check the path to the storage")
-        }
+        Ok(said) if !said.success => failed(
+            format!("fio cannot read the LUN: {}", said.stderr.trim()),
+            "check the path to the storage",
+        ),
         Ok(said) => judge_latency(&said.stdout),
     }
 }
@@ -300,10 +303,10 @@ fn judge_latency(text: &str) -> Verdict {
     let read = &json["jobs"][0]["read"];
     let percentile = |at: &str| read["lat_ns"]["percentile"][at].as_f64().map(|ns| ns / 1000.0);
     let (Some(median), Some(p99)) = (percentile("50.000000"), percentile("99.000000")) else {
-        return skipped("fio's answer is not understood", "measure it by hand with fio");
+        return skipped("cannot parse the output of fio", "measure the latency manually with fio");
     };
-    let text = format!("4 KiB read at random: median {median:.0} µs, 99% {p99:.0} µs");
-    let next = "look at the storage and at the network to it";
+    let text = format!("4 KiB random read: median {median:.0} µs, 99% {p99:.0} µs");
+    let next = "check the storage and the storage network";
     if p99 > P99_MAX_US {
         failed(text, next)
     } else if p99 > P99_GOOD_US {
@@ -374,7 +377,7 @@ mod tests {
         };
         assert_eq!(judge(&db, volume, &[key, key], good).outcome, Outcome::Passed);
         fails(&[], None, "not registered: n1 (generation 1)");
-        fails(&[key, 7], good, "0x7, which is not of this cluster");
+        fails(&[key, 7], good, "0x7, which does not belong to this cluster");
         fails(&[key, reservation_key(db.id, NodeId(2), 4)], good, "node 2 (generation 4)");
         fails(&[key], None, "not reserved");
         fails(&[key], Some(Holder { key, kind: ReservationType::WriteExclusive }), "the reservation is");

@@ -16,26 +16,27 @@ pub(crate) struct AddArgs {
     /// Name of the virtual machine and of its group.
     #[arg(value_name = "VM")]
     name: String,
-    /// A disk: an image on a volume or a block device, with options behind commas
+    /// Add a disk: an image on a volume or a block device, followed by comma-separated options
     /// (format=raw|qcow2, bus=virtio|scsi|sata, readonly=on, attach=off); may be repeated.
     #[arg(long = "disk", value_name = "PATH[,OPTION...]")]
     disks: Vec<String>,
-    /// Memory, in MiB; 1024 without.
+    /// Memory in MiB [default: 1024].
     #[arg(long, value_name = "MIB")]
     memory: Option<u64>,
-    /// Virtual processors; 1 without.
+    /// Number of virtual CPUs [default: 1].
     #[arg(long, value_name = "COUNT")]
     cpus: Option<u64>,
-    /// Any other property, such as nic=tap,bridge=br0; may be repeated. `csvctl resource types VirtualMachine` lists them.
+    /// Set any other property, such as nic=tap,bridge=br0; may be repeated. `csvctl resource types
+    /// VirtualMachine` lists the properties.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = key_value)]
     properties: Vec<(String, String)>,
-    /// Node that should have it; the same as --preferred with one node.
+    /// Preferred node; the same as --preferred with one node.
     #[arg(long, value_name = "NODE", conflicts_with = "preferred")]
     node: Option<String>,
-    /// Start it at once, and wait until it runs.
+    /// Start the virtual machine immediately and wait until it is running.
     #[arg(long)]
     start: bool,
-    /// With --start: do not wait until it runs.
+    /// With --start, do not wait until it is running.
     #[arg(long, requires = "start")]
     no_wait: bool,
     #[command(flatten)]
@@ -55,7 +56,7 @@ impl AddArgs {
         let properties = unique(pairs)?;
         if !properties.keys().any(|key| key.starts_with("disk") || key == "kernel") {
             bail!(
-                "{} has nothing to start from: give a disk with --disk, or a kernel with --set kernel=PATH",
+                "{} has nothing to boot from: specify a disk with --disk, or a kernel with --set kernel=PATH",
                 self.name
             );
         }
@@ -106,17 +107,17 @@ pub(super) fn run(config: &LocalConfig, args: AddArgs, json: bool) -> anyhow::Re
         let left = match undone {
             Ok(()) => "nothing was added".to_owned(),
             Err(why) => format!(
-                "its group is there and could not be removed again ({why:#}); look with `csvctl group show {name}`, and remove \
-                 it with `csvctl group remove {name}`"
+                "its group was created and could not be removed ({why:#}); check it with `csvctl group \
+                 show {name}`, and remove it with `csvctl group remove {name}`"
             ),
         };
-        return Err(error.context(format!("the virtual machine {name} cannot be made ({left})")));
+        return Err(error.context(format!("cannot create virtual machine {name} ({left})")));
     }
     if args.start {
         let told = Told { json, machine: Some(&name) };
         return group::online(config, &name, args.no_wait, told);
     }
-    println!("virtual machine {name} is there; `csvctl vm start {name}` starts it");
+    println!("virtual machine {name} created; start it with `csvctl vm start {name}`");
     Ok(())
 }
 

@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 /// Arguments of `csvctl vm import`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ImportArgs {
-    /// libvirt's name for the guest, which runs on this node. It keeps it.
+    /// Name of a libvirt guest that is running on this node. The virtual machine keeps this name.
     #[arg(value_name = "DOMAIN")]
     domain: String,
-    /// Its group, which is on this node; without, a new one of its name.
+    /// Existing group on this node to add it to [default: a new group with the guest's name].
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
 }
@@ -31,7 +31,10 @@ pub(crate) struct ImportArgs {
 /// Beside the disk, as all that belongs to a virtual machine.
 fn definition_path(of: &Definition) -> anyhow::Result<PathBuf> {
     let disk = of.disks.first().with_context(|| {
-        format!("{} has no disk that it writes, so there is no place for its definition on a volume", of.name)
+        format!(
+            "{} has no writable disk, so its definition cannot be stored next to one on a volume",
+            of.name
+        )
     })?;
     let mut path = disk.as_os_str().to_owned();
     path.push(".xml");
@@ -43,11 +46,10 @@ fn refuse_known(db: &ClusterDb, of: &Definition) -> anyhow::Result<()> {
     let name = &of.name;
     if let Some(known) = db.resources.get(name) {
         if known.kind == DOMAIN {
-            bail!("{name} is in the cluster already; see `csvctl vm show {name}`");
+            bail!("{name} is already in the cluster; see `csvctl vm show {name}`");
         }
         bail!(
-            "the cluster has a resource {name} already ({}); give the guest another name, with `virsh domrename` \
-             while it is off",
+            "the cluster already has a resource {name} ({}); shut down the guest and rename it with `virsh domrename`",
             known.kind
         );
     }
@@ -60,11 +62,7 @@ fn refuse_known(db: &ClusterDb, of: &Definition) -> anyhow::Result<()> {
                 .any(|value| Path::new(value.split(',').next().unwrap_or_default()) == disk)
         };
         if let Some(disk) = of.disks.iter().find(|disk| has(disk)) {
-            bail!(
-                "the disk {} of {name} is that of the virtual machine {} already",
-                disk.display(),
-                known.name
-            );
+            bail!("the disk {} of {name} already belongs to virtual machine {}", disk.display(), known.name);
         }
     }
     Ok(())
@@ -79,8 +77,8 @@ fn refuse_elsewhere(db: &ClusterDb, group: &str, me: NodeId) -> anyhow::Result<(
     }
     match of.owner {
         Some(owner) => bail!(
-            "group {group} is on {}, and the guest runs on {here}; `csvctl group move {group} --to {here}` brings \
-             it here",
+            "group {group} is on {}, but the guest runs on {here}; move the group with `csvctl group move \
+             {group} --to {here}`",
             db.node_name(owner)
         ),
         None => {
@@ -112,7 +110,7 @@ fn new_resource(of: &Definition, definition: &Path, group: &str, me: NodeId) -> 
 /// Takes a guest in. It runs on, whatever fails.
 pub(super) fn import(config: &LocalConfig, args: &ImportArgs, json: bool) -> anyhow::Result<()> {
     let (definition, text) = libvirt::find_running(&args.domain, &config.mount_dir)
-        .with_context(|| format!("{} cannot be taken into the cluster", args.domain))?;
+        .with_context(|| format!("cannot import {} into the cluster", args.domain))?;
     let name = &definition.name;
     let db = admin::database(config)?;
     let me = node_id(&db, &config.node)?;
@@ -133,7 +131,7 @@ pub(super) fn import(config: &LocalConfig, args: &ImportArgs, json: bool) -> any
             // Its error would hide the first one; an empty group harms nobody.
             let _ = admin::command(config, &Command::GroupRemove { name: group.clone() });
         }
-        return Err(error.context(format!("{name} cannot be taken into the cluster; it runs on as before")));
+        return Err(error.context(format!("cannot import {name} into the cluster; the guest keeps running")));
     }
     let online = if args.group.is_none() {
         group::online(config, group, false, Told { json, machine: Some(name) })
@@ -141,11 +139,11 @@ pub(super) fn import(config: &LocalConfig, args: &ImportArgs, json: bool) -> any
         resource::online(config, name, false, json)
     };
     online.with_context(|| {
-        format!("{name} is in the cluster, and not looked after yet; `csvctl vm start {name}` tries it again")
+        format!("{name} was imported but is not monitored yet; retry with `csvctl vm start {name}`")
     })?;
     let change = ResourceChange { possible: Some(Vec::new()), ..ResourceChange::default() };
     admin::command(config, &Command::ResourceSet { name: name.clone(), change }).with_context(|| {
-        format!("{name} can be on this node only; `csvctl resource set {name} --possible ''` changes that")
+        format!("{name} is restricted to this node; allow all nodes with `csvctl resource set {name} --possible ''`")
     })
 }
 
@@ -153,13 +151,13 @@ pub(super) fn import(config: &LocalConfig, args: &ImportArgs, json: bool) -> any
 fn runs_on(db: &ClusterDb, of: &Resource) -> anyhow::Result<String> {
     let name = &of.name;
     if of.kind != DOMAIN {
-        bail!("{name} is a virtual machine of the cluster's own ({}), which libvirt does not know", of.kind);
+        bail!("{name} is a native virtual machine of the cluster ({}), not a libvirt guest", of.kind);
     }
     let owner = names::group(db, &of.group)?.owner.filter(|_| of.status.state == ResourceState::Online);
     let Some(owner) = owner else {
         bail!(
-            "{name} does not run ({}); start it first with `csvctl vm start {name}`, or take it out with `csvctl vm \
-             remove {name}` and give libvirt its definition with `virsh define {}`",
+            "{name} is not running ({}); start it first with `csvctl vm start {name}`, or remove it with \
+             `csvctl vm remove {name}` and define it in libvirt with `virsh define {}`",
             of.status.state,
             of.properties.get("definition").map_or("FILE", String::as_str)
         );
@@ -175,7 +173,7 @@ pub(super) fn export(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
     let group = names::group(&db, &machine.group)?;
     let alone = resources_of(&db, &group.name).count() == 1;
     resource::ask(config, name, "give-back", json!({}))
-        .with_context(|| format!("{name} cannot be given back to libvirt, and stays in the cluster"))?;
+        .with_context(|| format!("cannot export {name} to libvirt; it stays in the cluster"))?;
     let (order, goal) = if alone {
         let (name, reason) = (group.name.clone(), ORDERED.to_owned());
         (Command::GroupOffline { name, reason }, Goal::Offline)
@@ -186,7 +184,7 @@ pub(super) fn export(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
     wait::until(config, Watch::new(&db, group, goal, applied != Applied::Unchanged))?;
     power::take_out(config, name)?;
     println!(
-        "{name} is libvirt's again, and runs on {node}; `virsh autostart {name}` there has it start at boot"
+        "{name} was exported to libvirt and is running on {node}; run `virsh autostart {name}` there to start it at boot"
     );
     Ok(())
 }
@@ -225,7 +223,7 @@ mod tests {
         let mut bed = Bed::nodes(2);
         bed.group("g", &[("web1", DOMAIN, ""), ("ip", "IPAddress", ""), ("vm", names::MACHINE, "")]);
         let error = |db: &ClusterDb, guest: &Definition| refuse_known(db, guest).unwrap_err().to_string();
-        assert!(error(&bed.db, &guest("web1")).contains("in the cluster already"));
+        assert!(error(&bed.db, &guest("web1")).contains("already in the cluster"));
         assert!(error(&bed.db, &guest("ip")).contains("IPAddress"));
         assert!(refuse_known(&bed.db, &guest("web2")).is_ok());
         let disk = "/ClusterStorage/V/web2.img,bus=scsi".to_owned();
@@ -251,7 +249,7 @@ mod tests {
         bed.group("g", &[("web1", DOMAIN, "")]);
         let error =
             |bed: &Bed, name: &str| runs_on(&bed.db, &bed.db.resources[name]).unwrap_err().to_string();
-        assert!(error(&bed, "vm").contains("the cluster's own"));
+        assert!(error(&bed, "vm").contains("not a libvirt guest"));
         assert!(error(&bed, "web1").contains("virsh define"));
         bed.want("g");
         bed.assign("g", 1);

@@ -19,26 +19,26 @@ pub(crate) use show::tell;
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum VmCommand {
-    /// All virtual machines: node, state, size, what they do.
+    /// List the virtual machines with their node, state, size and status.
     List,
-    /// Everything about a virtual machine: guest, hardware, properties, where it could go.
+    /// Show a virtual machine's guest state, hardware, properties and candidate nodes.
     Show {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
         name: String,
     },
-    /// Make a virtual machine of a disk image on a volume, in a group of its name.
+    /// Create a virtual machine from a disk image on a volume, in a group of the same name.
     Add(add::AddArgs),
-    /// Take a guest of libvirt that runs on this node into the cluster. It goes on, and virsh and
-    /// virt-manager show it as before.
+    /// Import a libvirt guest that is running on this node into the cluster. It keeps running and remains
+    /// visible in virsh and virt-manager.
     Import(libvirt::ImportArgs),
-    /// Give a guest of libvirt back: the cluster forgets it, and it goes on.
+    /// Return an imported guest to libvirt. It keeps running, but the cluster no longer manages it.
     Export {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
         name: String,
     },
-    /// Remove a virtual machine that is stopped. Its disks stay.
+    /// Remove a stopped virtual machine. Its disks are kept.
     Remove {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
@@ -49,11 +49,12 @@ pub(crate) enum VmCommand {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
         name: String,
-        /// Do not wait until it runs.
+        /// Do not wait until it is running.
         #[arg(long)]
         no_wait: bool,
     },
-    /// Stop a virtual machine, by default as its property offline_action says (its power button), and keep it so.
+    /// Stop a virtual machine and keep it stopped. By default, use its offline_action property (the power
+    /// button).
     Stop {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
@@ -64,7 +65,7 @@ pub(crate) enum VmCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Move a virtual machine to another node, by default while it runs; its whole group goes along.
+    /// Move a virtual machine and its whole group to another node, by default with live migration.
     Move {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
@@ -72,8 +73,8 @@ pub(crate) enum VmCommand {
         #[command(flatten)]
         options: MoveOptions,
     },
-    /// Have a virtual machine do something, such as pause, resume, reset, powerdown or screendump; `csvctl resource
-    /// types VirtualMachine` lists all.
+    /// Run an action on a virtual machine, such as pause, resume, reset, powerdown or screendump; `csvctl
+    /// resource types VirtualMachine` lists all verbs.
     Control {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]

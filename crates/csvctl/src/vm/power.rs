@@ -13,10 +13,10 @@ use serde_json::json;
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 #[group(multiple = false)]
 pub(crate) struct StopHow {
-    /// Save the guest to a file beside its first disk; the next start goes on from there.
+    /// Save the guest's state to a file next to its first disk; the next start resumes from it.
     #[arg(long)]
     save: bool,
-    /// End the guest at once, as a power cut.
+    /// Power off the guest immediately, as in a power cut.
     #[arg(long)]
     kill: bool,
 }
@@ -65,12 +65,12 @@ pub(super) fn stop(
     if let Some(verb) = how.verb() {
         if !runs(&db, machine) {
             bail!(
-                "{name} does not run ({}), so there is nothing to {verb}; `csvctl vm stop {name}` keeps it stopped",
+                "{name} is not running ({}), so there is nothing to {verb}; `csvctl vm stop {name}` keeps it stopped",
                 machine.status.state
             );
         }
         resource::ask(config, name, verb, json!({}))
-            .with_context(|| format!("{name} cannot be stopped by --{verb}, and goes on"))?;
+            .with_context(|| format!("cannot stop {name} with --{verb}; it keeps running"))?;
     }
     if neighbour(&db, machine).is_some() {
         return resource::offline(config, name, no_wait, json);
@@ -112,7 +112,7 @@ pub(super) fn take_out(config: &LocalConfig, name: &str) -> anyhow::Result<Resou
     if alone {
         admin::command(config, &Command::GroupRemove { name: group.clone() }).with_context(|| {
             format!(
-                "{name} was removed, but its group {group} is left; `csvctl group remove {group}` removes it"
+                "{name} was removed, but its group {group} remains; remove it with `csvctl group remove {group}`"
             )
         })?;
     }
@@ -131,7 +131,7 @@ pub(super) fn remove(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
     if files.is_empty() {
         println!("virtual machine {name} was removed");
     } else {
-        println!("virtual machine {name} was removed; these files are left: {}", files.join("; "));
+        println!("virtual machine {name} was removed; these files were kept: {}", files.join("; "));
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ fn moves_of(config: &LocalConfig, db: &ClusterDb) -> Moves {
 }
 
 fn list_table(db: &ClusterDb, waiting: &Waiting, moves: &Moves) -> String {
-    let head = ["VM", "NODE", "STATE", "MEMORY", "CPUS", "WHAT IT DOES"];
+    let head = ["VM", "NODE", "STATE", "MEMORY", "CPUS", "STATUS"];
     let mut cells = vec![head.map(str::to_owned).to_vec()];
     for of in machines(db) {
         cells.push(vec![
@@ -110,7 +110,7 @@ fn doing(db: &ClusterDb, of: &Resource, waiting: &Waiting, moves: &Moves) -> Str
         return of.status.why.clone();
     }
     if !of.want_online {
-        return "it is to stay off".to_owned();
+        return "requested to stay off".to_owned();
     }
     let Some(group) = group_of(db, of) else { return String::new() };
     let maintenance = if group.maintenance { "its group is in maintenance" } else { "" };
@@ -196,7 +196,7 @@ pub(super) fn show(config: &LocalConfig, name: &str, json: bool) -> anyhow::Resu
     print!("{}", head(&db, of, &asked));
     print!("{}", pending_table(&pending.unwrap_or_default()));
     print!("\n{}", resources::properties_table(&properties));
-    println!("`csvctl resource types {}` says what each does", of.kind);
+    println!("`csvctl resource types {}` describes the properties", of.kind);
     print!("{}", groups::place(&db, group, &asked.candidates));
     Ok(())
 }
@@ -226,10 +226,10 @@ fn head(db: &ClusterDb, of: &Resource, asked: &Asked) -> String {
     if of.group != of.name {
         facts.push(("group", of.group.clone()));
     }
-    facts.push(("size", format!("{} MiB, processors: {}", of.memory_mib(), of.cpus())));
+    facts.push(("size", format!("{} MiB, CPUs: {}", of.memory_mib(), of.cpus())));
     match &asked.guest {
         Some(Ok(guest)) => facts.extend(guest_facts(guest)),
-        Some(Err(why)) => facts.push(("guest", format!("cannot be asked: {why}"))),
+        Some(Err(why)) => facts.push(("guest", format!("cannot be queried: {why}"))),
         None => {}
     }
     table(&facts.into_iter().map(|(key, value)| vec![key.to_owned(), value]).collect::<Vec<_>>())
@@ -241,16 +241,16 @@ fn guest_facts(guest: &Value) -> Vec<(&'static str, String)> {
     let mut facts = Vec::new();
     facts.extend(word(&guest["status"]).map(|status| ("guest", status)));
     facts.extend(word(&guest["why"]).map(|why| ("", why)));
-    facts.extend(word(&guest["last_failure"]).map(|why| ("started again after", why)));
+    facts.extend(word(&guest["last_failure"]).map(|why| ("restarted after", why)));
     let hardware = &guest["hardware"];
     let parts: Vec<String> =
         ["machine", "accelerator", "cpu"].iter().filter_map(|key| word(&hardware[*key])).collect();
     if !parts.is_empty() {
         facts.push(("hardware", parts.join(", ")));
     }
-    facts.extend(guest["pid"].as_u64().map(|pid| ("QEMU's process", pid.to_string())));
+    facts.extend(guest["pid"].as_u64().map(|pid| ("QEMU process", pid.to_string())));
     if guest["saved_state"] == true {
-        facts.push(("saved state", "there; the next start goes on from it".to_owned()));
+        facts.push(("saved state", "present; the next start resumes from it".to_owned()));
     }
     facts
 }

@@ -14,9 +14,9 @@ use uuid::Uuid;
 /// Arguments of `volume check`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CheckArgs {
-    /// Volume; may be left out when there is only one.
+    /// Name of the volume; optional if there is only one.
     volume: Option<String>,
-    /// Its device on this node, if the node has not found it.
+    /// Device of the volume on this node, if it is not found automatically.
     #[arg(long, value_name = "DEVICE")]
     lun: Option<PathBuf>,
 }
@@ -26,7 +26,8 @@ pub(crate) struct CheckArgs {
 pub(crate) struct RepairArgs {
     #[command(flatten)]
     target: CheckArgs,
-    /// Save the metadata and the tools' output here; `repair` in the node's state directory when absent.
+    /// Directory for the metadata backup and the tools' output [default: `repair` in the node's state
+    /// directory].
     #[arg(long, value_name = "DIR")]
     backup_dir: Option<PathBuf>,
     /// Repair without saving the metadata first.
@@ -97,9 +98,7 @@ fn print(report: &Report) {
     };
     println!("{}: {summary}", report.volume);
     report.findings.iter().for_each(|finding| println!("  {finding}"));
-    for (what, path) in
-        [("Saved metadata", &report.metadata_backup), ("Output of the tools", &report.transcript)]
-    {
+    for (what, path) in [("Saved metadata", &report.metadata_backup), ("Tool output", &report.transcript)] {
         path.iter().for_each(|path| println!("{what}: {}", path.display()));
     }
     report.next.iter().for_each(|next| println!("Next: {next}"));

@@ -76,16 +76,16 @@ fn show_has_everything() {
     let shown = text(&bed.db, &bed.db.groups["db"], &waiting, &rows);
     for word in [
         "failed since",
-        "[disk] reserved by n9; not moved any more: no other",
+        "[disk] reserved by n9; failover stopped: no other",
         "app (GenericApplication): offline",
         "└─ disk (PhysicalDisk): failed",
         "waits for [disk]",
         "preferred           n2,n1",
         "failover-threshold  default (2)",
-        "failed since it was last online",
+        "failures since it was last online",
         "csvctl group online db",
         "n3 is paused",
-        "not its most preferred (n2)",
+        "not on its most preferred owner (n2)",
     ] {
         assert!(shown.contains(word), "{word}: {shown}");
     }
@@ -115,7 +115,7 @@ fn failovers_are_counted_against_what_is_allowed() {
     });
     let group = &bed.db.groups["vm"];
     let shown = text(&bed.db, group, &Waiting::new(), &[]);
-    assert!(shown.contains("moved for failure (2 allowed within 6h)"), "{shown}");
+    assert!(shown.contains("failovers (2 allowed within 6h)"), "{shown}");
     assert_eq!(object(&bed.db, group, &Waiting::new(), &[])["moving_to"], "n3");
     assert_eq!(bed.db.resources["vm"].kind, MACHINE);
 }

@@ -79,10 +79,10 @@ fn a_guest_is_told_by_its_own_word() {
         "saved_state": true,
     });
     let text = head(&bed.db, of, &asked(Some(Ok(status))));
-    for word in ["paused", "pc-q35-7.2, kvm, Westmere", "4711", "the next start goes on from it"] {
+    for word in ["paused", "pc-q35-7.2, kvm, Westmere", "4711", "the next start resumes from it"] {
         assert!(text.contains(word), "{word}: {text}");
     }
     let text = head(&bed.db, of, &asked(Some(Err("its host ended".into()))));
-    assert!(text.contains("cannot be asked: its host ended"), "{text}");
+    assert!(text.contains("cannot be queried: its host ended"), "{text}");
     assert!(!head(&bed.db, of, &asked(None)).contains("guest"));
 }
