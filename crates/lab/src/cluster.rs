@@ -62,12 +62,12 @@ fn settings(lab: &Lab) -> Vec<(String, String)> {
 
 /// Makes the cluster of nodes that run.
 pub(crate) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
-    let [first, others @ ..] = lab.nodes.as_slice() else { bail!("a lab has at least one node") };
+    let [first, others @ ..] = lab.nodes.as_slice() else { bail!("a lab needs at least one node") };
     wait_socket(lab, first)?;
-    tell(format!("cluster on {}", first.name));
+    tell(format!("creating the cluster on {}", first.name));
     let (name, id) = (lab.name.clone(), Some(lab.cluster_id));
     ask(lab, &first.name, request::Create { name, id, settings: settings(lab) })
-        .context("the cluster cannot be made")?;
+        .context("cannot create the cluster")?;
     if others.is_empty() {
         return Ok(());
     }
@@ -75,7 +75,7 @@ pub(crate) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
     let token = ask(lab, &first.name, request::Token { valid_s: TOKEN_VALID_S, uses })?;
     for other in others {
         wait_socket(lab, other)?;
-        tell(format!("{} joins", other.name));
+        tell(format!("joining {}", other.name));
         ask(lab, &other.name, request::Join { token: token.clone() })
             .with_context(|| format!("{} cannot join", other.name))?;
     }
@@ -95,10 +95,10 @@ pub(crate) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
 
 /// Makes the lab's disk witness and waits until a node runs it and, where it is of use, it votes.
 pub(crate) fn add_witness(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
-    let [first, ..] = lab.nodes.as_slice() else { bail!("a lab has at least one node") };
+    let [first, ..] = lab.nodes.as_slice() else { bail!("a lab needs at least one node") };
     let device = first.witness_lun.clone().context("the first node has no path to the witness LUN")?;
     let request = request::MakeDiskWitness { device, name: WITNESS.to_owned(), force: false };
-    let warnings = ask(lab, &first.name, request).context("the disk witness cannot be made")?;
+    let warnings = ask(lab, &first.name, request).context("cannot create the disk witness")?;
     if !warnings.is_empty() {
         bail!("not every node sees the disk witness: {}", warnings.join("; "));
     }
@@ -129,7 +129,7 @@ pub(crate) fn add_volume(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
         }
         // Whoever was ready first has it.
         if !moved {
-            let (reason, epoch) = ("the lab wants it there".to_owned(), volume.epoch);
+            let (reason, epoch) = ("requested by the lab setup".to_owned(), volume.epoch);
             let release = Command::VolumeRelease { name: name.clone(), epoch, to: Some(wanted), reason };
             moved = command(lab, &owner, &release).is_ok();
         }

@@ -26,8 +26,9 @@ const TOKEN_DAYS: u16 = 7;
 
 pub(crate) fn run(lab: &Lab, json: bool) -> Result<()> {
     let socket = lab.nodes.iter().find_map(|node| super::node::path_of(lab, node, "/run/csv").ok());
-    let socket =
-        socket.context("no node of the lab runs; `csvctl lab restart n1` starts one")?.join(rest::SOCKET);
+    let socket = socket
+        .context("no node of the lab is running; start one with `csvctl lab restart n1`")?
+        .join(rest::SOCKET);
     let [a, b, c] = lab.subnet;
     let address = Ipv4Addr::new(a, b, c, CLUSTER_HOST);
     let names = Some(vec![Ipv4Addr::LOCALHOST.to_string(), "localhost".to_owned()]);
@@ -50,7 +51,7 @@ pub(crate) fn run(lab: &Lab, json: bool) -> Result<()> {
         println!("{}", serde_json::json!({ "url": url, "token": token }));
     } else {
         println!(
-            "The console has a certificate of the lab's own, of which a browser warns. This address signs you in:"
+            "The console uses the lab's own certificate, so your browser will show a warning. This address signs you in:"
         );
         println!("  {url}/#token={token}");
     }
@@ -82,7 +83,7 @@ fn forwarder(lab: &Lab, to: SocketAddr) -> Result<SocketAddr> {
     let said = command.spawn().context("cannot run nsenter (package util-linux)")?.stdout;
     ensure!(
         said.and_then(|said| BufReader::new(said).lines().next()).is_some(),
-        "nothing answers at {to}; `csvctl events` may tell why"
+        "no response from {to}; see `csvctl events`"
     );
     std::fs::write(note, address.to_string())?;
     Ok(address)
@@ -93,7 +94,7 @@ pub(crate) fn forward(to: SocketAddr) -> Result<()> {
     let listener = TcpListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     ensure!(
         wait_until(START_LIMIT, || TcpStream::connect_timeout(&to, CONNECT_LIMIT).is_ok()),
-        "nothing answers at {to}"
+        "no response from {to}"
     );
     println!("ready");
     // Each connection holds a reference, which counts them.

@@ -48,7 +48,7 @@ pub(crate) fn run(name: &str) -> anyhow::Result<()> {
     }
     let failures: Vec<String> = failures.iter().map(|e| format!("{e:#}")).collect();
     bail!(
-        "lab {name} is not wholly removed, repeat `csvctl lab down --name {name}`:\n  {}",
+        "lab {name} was not completely removed; repeat `csvctl lab down --name {name}`:\n  {}",
         failures.join("\n  ")
     )
 }
@@ -101,7 +101,7 @@ fn kill_all(namespaces: &[String]) -> anyhow::Result<()> {
     fuse::abort(&connections);
     if !gone {
         let pids: Vec<String> = members(&inodes).iter().map(|pid| pid.as_raw_nonzero().to_string()).collect();
-        bail!("processes {} do not die; they hang in the kernel", pids.join(", "));
+        bail!("cannot kill processes {}; they are blocked in the kernel", pids.join(", "));
     }
     Ok(())
 }
@@ -115,7 +115,7 @@ fn remove_dir(dir: &Path) -> anyhow::Result<()> {
     if dir.exists() && !is_lab_dir(dir) {
         // Not more than the empty directory of a lab that failed before its first file.
         return fs::remove_dir(dir).with_context(|| {
-            format!("{} does not look like a lab's directory; remove it by hand", dir.display())
+            format!("{} does not look like a lab directory; remove it manually", dir.display())
         });
     }
     match fs::remove_dir_all(dir) {

@@ -18,7 +18,7 @@ const SI_KERNEL: i32 = 0x80;
 /// Arguments of `csvctl lab exec`.
 #[derive(Debug, clap::Args)]
 pub struct ExecArgs {
-    /// Lab; may be left out when only one runs.
+    /// Name of the lab; optional if there is only one.
     #[arg(long)]
     pub(crate) name: Option<String>,
     /// Node, for example n1.
@@ -53,7 +53,7 @@ fn enter(lab: &Lab, name: &str) -> anyhow::Result<()> {
 
 /// Runs this program with other arguments as on a node, and returns its exit status.
 pub fn exec_csvctl(lab: &Lab, node: &str, args: &[OsString]) -> anyhow::Result<u8> {
-    let own = std::env::current_exe().context("csvctl does not find itself")?;
+    let own = std::env::current_exe().context("cannot find csvctl's own path")?;
     let words: Vec<OsString> = std::iter::once(own.into()).chain(args.iter().cloned()).collect();
     exec(lab, node, &words)
 }

@@ -134,7 +134,7 @@ pub(crate) fn partition(
     }
     let node = lab.node(name)?;
     let others: Vec<&LabNode> = match from {
-        Some(other) if other == name => bail!("{name} cannot be cut off from itself"),
+        Some(other) if other == name => bail!("cannot partition {name} from itself"),
         Some(other) => vec![lab.node(other)?],
         None => lab.nodes.iter().filter(|other| other.name != name).collect(),
     };
@@ -152,7 +152,7 @@ pub(crate) fn block_control(lab: &Lab, name: &str) -> anyhow::Result<()> {
 pub(crate) fn path_fault(lab: &Lab, name: &str, fault: PathFault, witness: bool) -> anyhow::Result<()> {
     let node = lab.node(name)?;
     if witness && !lab.witness {
-        bail!("this lab has no disk witness; `csvctl lab up --witness` makes one");
+        bail!("this lab has no disk witness; create a lab with one using `csvctl lab up --witness`");
     }
     if !witness && !node.path {
         bail!("{name} has no path to the LUN in this lab");

@@ -28,7 +28,7 @@ pub(crate) fn abort(connections: &[u32]) {
     if !connections.is_empty()
         && let Err(error) = run_command(&mut command)
     {
-        eprintln!("FUSE connections of killed nodes were not ended: {error:#}");
+        eprintln!("cannot abort the FUSE connections of killed nodes: {error:#}");
     }
 }
 

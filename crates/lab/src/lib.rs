@@ -30,44 +30,44 @@ use std::process::ExitCode;
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub enum LabCommand {
-    /// Make a lab and wait until every node serves the volume.
+    /// Create a lab and wait until every node serves the volume.
     Up(up::UpArgs),
-    /// Remove a lab and everything it made.
+    /// Remove a lab and everything that it created.
     Down {
-        /// Lab; may be left out when only one runs.
+        /// Name of the lab; optional if there is only one.
         #[arg(long)]
         name: Option<String>,
-        /// Remove every lab of this machine.
+        /// Remove every lab on this host.
         #[arg(long, conflicts_with = "name")]
         all: bool,
     },
-    /// List the labs of this machine.
+    /// List the labs on this host.
     List,
-    /// Serve the console of a lab to this machine, and print its address and a way to sign in.
+    /// Serve a lab's web console on this host, and print a sign-in address.
     Console {
-        /// Lab; may be left out when only one runs.
+        /// Name of the lab; optional if there is only one.
         #[arg(long)]
         name: Option<String>,
     },
-    /// Carry connections from the socket on standard input into the lab; started by `lab console`.
+    /// Forward connections from the socket on standard input into the lab; started by `lab console`.
     #[command(hide = true)]
     Forward {
-        /// Where they go.
+        /// Destination address.
         to: std::net::SocketAddr,
     },
-    /// Run a command as on a node.
+    /// Run a command on a lab node.
     Exec(enter::ExecArgs),
-    /// Power cut: nothing of the node's unwritten data reaches the LUN.
+    /// Simulate a power cut: none of the node's unwritten data reaches the LUN.
     Crash(NodeArg),
-    /// Stop nodes cleanly (all of them when none is named); their LUN and state stay.
+    /// Stop nodes gracefully, keeping their LUN and state.
     Stop {
-        /// Lab; may be left out when only one runs.
+        /// Name of the lab; optional if there is only one.
         #[arg(long)]
         name: Option<String>,
-        /// Nodes.
+        /// Nodes to stop [default: all].
         nodes: Vec<String>,
     },
-    /// Start a node again after a crash or a stop; one that runs is stopped cleanly first.
+    /// Restart a node. A running node is stopped gracefully first.
     Restart {
         #[command(flatten)]
         node: NodeArg,
@@ -75,73 +75,73 @@ pub enum LabCommand {
         #[arg(long, default_value_t = 60)]
         wait_s: u64,
     },
-    /// Cut a node's network, silently, from all others or from one.
+    /// Partition a node from one or all other nodes by silently dropping packets.
     Partition {
         #[command(flatten)]
         node: NodeArg,
-        /// The other node; all when absent.
+        /// Partition only from this node [default: all other nodes].
         #[arg(long)]
         from: Option<String>,
-        /// Number of the network, from 1 on; all when absent.
+        /// Network number, starting at 1 [default: all networks].
         #[arg(long)]
         network: Option<u8>,
     },
-    /// Block a node's control port for the others; metadata then goes by SMB.
+    /// Block a node's control port, so that other nodes send metadata requests over SMB.
     BlockControl(NodeArg),
-    /// Undo every partition of the lab and open every blocked port.
+    /// Remove all network partitions and unblock all ports.
     Heal {
-        /// Lab; may be left out when only one runs.
+        /// Name of the lab; optional if there is only one.
         #[arg(long)]
         name: Option<String>,
     },
-    /// Make every I/O of a node to the LUN fail.
+    /// Fail all I/O from a node to the LUN.
     FailPath {
         #[command(flatten)]
         node: NodeArg,
-        /// To the witness LUN.
+        /// Apply to the witness LUN instead.
         #[arg(long)]
         witness: bool,
     },
-    /// Make the I/O of a node to some bytes of the LUN fail, as a damaged block does.
+    /// Fail a node's I/O to a byte range of the LUN, simulating a bad block.
     DamagePath {
         #[command(flatten)]
         node: NodeArg,
-        /// Where they begin on the LUN, in bytes; `csvctl volume map FILE` tells.
+        /// Start offset on the LUN, in bytes; see `csvctl volume map FILE`.
         #[arg(long)]
         at: u64,
-        /// How many they are.
+        /// Length in bytes.
         #[arg(long, default_value_t = 4096)]
         len: u64,
     },
-    /// Make the I/O of a node to the LUN, or to some bytes of it, stand still until heal-path.
+    /// Stall a node's I/O to the LUN, or to a byte range of it, until heal-path.
     HangPath {
         #[command(flatten)]
         node: NodeArg,
-        /// Where they begin on the LUN, in bytes; `csvctl volume map FILE` tells.
+        /// Start offset on the LUN, in bytes; see `csvctl volume map FILE`.
         #[arg(long, default_value_t = 0)]
         at: u64,
-        /// How many they are; the whole LUN when absent.
+        /// Length in bytes [default: the whole LUN].
         #[arg(long, default_value_t = u64::MAX, hide_default_value = true)]
         len: u64,
     },
-    /// Make the next flush of a node fail, as that of a LUN which has lost its cache.
+    /// Fail a node's next flush, simulating a LUN that has lost its write cache.
     LoseCache(NodeArg),
     /// Undo fail-path, delay-path, damage-path and hang-path.
     HealPath {
         #[command(flatten)]
         node: NodeArg,
-        /// To the witness LUN.
+        /// Apply to the witness LUN instead.
         #[arg(long)]
         witness: bool,
     },
-    /// Make every I/O of a node to the LUN slower.
+    /// Add latency to all I/O from a node to the LUN.
     DelayPath {
         #[command(flatten)]
         node: NodeArg,
-        /// Milliseconds for each I/O.
+        /// Delay per I/O, in milliseconds.
         ms: u64,
     },
-    /// First process of a node; started by `lab up`.
+    /// Run the init process of a node; started by `lab up`.
     #[command(hide = true)]
     NodeInit(node::InitArgs),
 }
@@ -149,7 +149,7 @@ pub enum LabCommand {
 /// A node of a lab.
 #[derive(Debug, clap::Args)]
 pub struct NodeArg {
-    /// Lab; may be left out when only one runs.
+    /// Name of the lab; optional if there is only one.
     #[arg(long)]
     name: Option<String>,
     /// Node, for example n1.
@@ -208,7 +208,7 @@ impl LabCommand {
 pub fn run(mut command: LabCommand, lab: Option<&str>, json: bool) -> anyhow::Result<ExitCode> {
     command.mean(lab);
     if !rustix::process::geteuid().is_root() {
-        bail!("labs are made of namespaces, mounts and loop devices; run this as root (sudo csvctl lab ...)");
+        bail!("labs need namespaces, mounts and loop devices; run this as root (sudo csvctl lab ...)");
     }
     match command {
         LabCommand::Up(args) => {
@@ -283,7 +283,7 @@ fn list(json: bool) -> anyhow::Result<()> {
     let mut objects = Vec::new();
     for name in names()? {
         let Ok(lab) = Lab::load(&name) else {
-            table.push(vec![name, "?".into(), "?".into(), "?".into(), "not finished; remove it".into()]);
+            table.push(vec![name, "?".into(), "?".into(), "?".into(), "incomplete; remove it".into()]);
             continue;
         };
         let running = down::running_nodes(&lab);
@@ -302,7 +302,7 @@ fn list(json: bool) -> anyhow::Result<()> {
     if json {
         println!("{}", serde_json::to_string_pretty(&objects)?);
     } else if table.len() == 1 {
-        println!("no labs; `csvctl lab up` makes one");
+        println!("no labs; create one with `csvctl lab up`");
     } else {
         print!("{}", csv_admin::text::table(&table));
     }

@@ -25,7 +25,7 @@ pub(crate) fn create_image(path: &Path, bytes: u64) -> anyhow::Result<()> {
             free >> 20,
         );
     }
-    file.set_len(bytes).with_context(|| format!("cannot give {} its size", path.display()))
+    file.set_len(bytes).with_context(|| format!("cannot set the size of {}", path.display()))
 }
 
 /// Writes every block of an image that no node uses yet with what it holds, so that no later write is a first
@@ -55,12 +55,13 @@ fn free(path: &Path) -> Option<u64> {
 pub(crate) fn attach(image: &Path) -> anyhow::Result<PathBuf> {
     let mut command = Command::new("losetup");
     command.args(["--find", "--show", "--direct-io=on", "--sector-size", "512"]).arg(image);
-    let device = run_command(&mut command)
-        .context("cannot attach the LUN; the lab's directory must be on a file system that takes O_DIRECT")?;
+    let device = run_command(&mut command).context(
+        "cannot attach the LUN; the lab's directory must be on a file system that supports O_DIRECT",
+    )?;
     let device = PathBuf::from(device.trim());
     if !is_direct(&device) {
         let _ = run("losetup", &["-d".as_ref(), device.as_os_str()]);
-        bail!("{} refuses O_DIRECT; put the lab on ext4 or XFS with --dir", image.display());
+        bail!("{} does not support O_DIRECT; put the lab on ext4 or XFS with --dir", image.display());
     }
     Ok(device)
 }
@@ -101,7 +102,7 @@ pub(crate) fn detach(device: &Path) -> anyhow::Result<()> {
         gone
     };
     if !wait_until(DETACH_LIMIT, gone) {
-        bail!("{} is still in use; `fuser -vm {0}` may tell by whom", device.display());
+        bail!("{} is still in use; run `fuser -vm {0}` to find the process", device.display());
     }
     Ok(())
 }
@@ -157,7 +158,9 @@ pub(crate) fn parse_disk(text: &str) -> Result<(u64, Option<String>), String> {
     if let Some(name) = name {
         let fine = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
         if name.is_empty() || name.len() > 64 || !name.bytes().all(fine) {
-            return Err(format!("\"{name}\" cannot be a disk's name: 1 to 64 of a-z, A-Z, 0-9, - and _"));
+            return Err(format!(
+                "invalid disk name \"{name}\": use 1 to 64 characters from a-z, A-Z, 0-9, - and _"
+            ));
         }
     }
     Ok((parse_size(size)?, name.map(str::to_owned)))

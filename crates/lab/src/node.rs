@@ -181,7 +181,7 @@ fn start_holder(lab: &Lab, name: &str) -> anyhow::Result<i32> {
 fn start_csvd(lab: &Lab, name: &str, holder: i32) -> anyhow::Result<()> {
     let csvd = std::env::current_exe().context("cannot find csvctl's own path")?.with_file_name("csvd");
     if !csvd.is_file() {
-        bail!("{} is not there; build it (make build) or install csvd beside csvctl", csvd.display());
+        bail!("{} does not exist; build it (make build) or install csvd next to csvctl", csvd.display());
     }
     let log = log_file(lab, name, "csvd.log")?;
     let mut command = Command::new("nsenter");
@@ -208,7 +208,7 @@ pub(crate) fn kill(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
     let connections = fuse::connections(pid);
     run_command(Command::new("kill").args(["-KILL", &pid.to_string()]))?;
     if !wait_until(KILL_LIMIT, || running(lab, node).is_none()) {
-        bail!("node {} does not die; a process of it hangs in the kernel", node.name);
+        bail!("cannot kill node {}; one of its processes is blocked in the kernel", node.name);
     }
     // Only now: programs of the node would be told of an error before they die.
     fuse::abort(&connections);

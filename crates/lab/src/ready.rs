@@ -36,7 +36,7 @@ fn wait_for(
     limit: Duration,
     mut check: impl FnMut() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut last = anyhow!("nothing was tried");
+    let mut last = anyhow!("no check was run");
     let ready = wait_until(limit, || match check() {
         Ok(()) => true,
         Err(e) => {
@@ -71,7 +71,7 @@ fn state(lab: &Lab, node: &LabNode) -> anyhow::Result<Vec<VolumeState>> {
     let socket = node::path_of(lab, node, "/run/csv/csvd.sock")?;
     let request = Request::State { volume: Some(lab.volume.clone()) };
     let Answer::State { rows } = client::ask_socket(&socket, &request, ASK_LIMIT)? else {
-        bail!("csvd did not answer with a state");
+        bail!("unexpected response from csvd (expected a volume state)");
     };
     Ok(rows)
 }

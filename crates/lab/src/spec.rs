@@ -83,7 +83,7 @@ impl RegistryLock {
     /// Waits for other commands.
     pub(crate) fn take() -> anyhow::Result<RegistryLock> {
         // The directory above: it stays, so nobody can wait for a lock on a file that is being removed.
-        let parent = Path::new(REGISTRY).parent().context("the registry has a parent")?;
+        let parent = Path::new(REGISTRY).parent().context("the lab registry has no parent directory")?;
         let file = File::open(parent).with_context(|| format!("cannot open {}", parent.display()))?;
         flock(&file, FlockOperation::LockExclusive)?;
         fs::create_dir_all(REGISTRY).with_context(|| format!("cannot create {REGISTRY}"))?;
@@ -174,8 +174,10 @@ pub fn names() -> anyhow::Result<Vec<String>> {
 pub(crate) fn dir_of(name: &str) -> anyhow::Result<PathBuf> {
     fs::read_link(link(name)).map_err(|_| {
         let names = names().unwrap_or_default();
-        let known = if names.is_empty() { "none runs".to_owned() } else { names.join(", ") };
-        anyhow::anyhow!("there is no lab \"{name}\" (labs: {known}); `csvctl lab up --name {name}` makes one")
+        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        anyhow::anyhow!(
+            "there is no lab \"{name}\" (labs: {known}); create it with `csvctl lab up --name {name}`"
+        )
     })
 }
 
@@ -192,8 +194,8 @@ pub fn choose(name: Option<&str>) -> anyhow::Result<String> {
     let names = names()?;
     match names.as_slice() {
         [only] => Ok(only.clone()),
-        [] => bail!("no lab runs; `csvctl lab up` makes one"),
-        several => bail!("several labs run ({}); say which with --name", several.join(", ")),
+        [] => bail!("no lab is running; create one with `csvctl lab up`"),
+        several => bail!("several labs are running ({}); select one with --name", several.join(", ")),
     }
 }
 
@@ -210,7 +212,7 @@ pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     bail!(
-        "\"{name}\" cannot be a lab's name: 1 to 15 of a-z, 0-9 and -, not starting with -, not ending in -n1"
+        "invalid lab name \"{name}\": use 1 to 15 characters from a-z, 0-9 and -, not starting with - and not ending in -n1"
     )
 }
 
@@ -219,7 +221,7 @@ impl Lab {
         let path = dir_of(name)?.join("lab.json");
         let text = fs::read_to_string(&path).with_context(|| {
             format!(
-                "cannot read {}; lab {name} was not finished, remove it with `csvctl lab down --name {name}`",
+                "cannot read {}; lab {name} is incomplete, remove it with `csvctl lab down --name {name}`",
                 path.display()
             )
         })?;

@@ -21,7 +21,7 @@ pub(crate) fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> anyhow::Result<
 pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<String> {
     let shown = show(command);
     let output = command.output().with_context(|| {
-        format!("cannot run {shown}; is the package that holds it installed? (scripts/deps.sh)")
+        format!("cannot run {shown}; check that its package is installed (scripts/deps.sh)")
     })?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);

@@ -26,7 +26,7 @@ pub struct UpArgs {
     /// Number of nodes; they are called n1, n2, ...
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
     nodes: u32,
-    /// Networks that the nodes have in common.
+    /// Number of networks that the nodes share.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=4))]
     networks: u8,
     /// Size of the LUN.
@@ -35,7 +35,7 @@ pub struct UpArgs {
     /// File system of the volume.
     #[arg(long, default_value = "ext4", value_parser = ["ext4", "xfs"])]
     fs: String,
-    /// As for `csvctl volume create`: the XFS keeps zeroed blocks ready for first writes.
+    /// Keep zeroed XFS blocks ready for first writes, as in `csvctl volume create`.
     #[arg(long)]
     xfs_exchange: bool,
     /// Node that coordinates the volume [default: n2, or n1 when there is only one].
@@ -44,7 +44,7 @@ pub struct UpArgs {
     /// Nodes without a path to the LUN [default: n3, when there are three or more].
     #[arg(long, value_delimiter = ',', conflicts_with = "all_paths")]
     no_path: Vec<String>,
-    /// Every node has a path to the LUN.
+    /// Give every node a path to the LUN.
     #[arg(long)]
     all_paths: bool,
     /// Directory of the lab [default: /var/tmp/csv-lab/NAME]. Must not exist.
@@ -53,29 +53,30 @@ pub struct UpArgs {
     /// Name of the volume.
     #[arg(long, default_value = "Volume1")]
     volume: String,
-    /// Lease of the layouts in milliseconds; the recall time is half of it.
+    /// Lease duration in milliseconds; the layout recall timeout is half of it.
     #[arg(long, value_parser = clap::value_parser!(u64).range(500..=600_000))]
     lease_ms: Option<u64>,
     /// How long an operation waits for an unreachable coordinator, in milliseconds.
     #[arg(long)]
     op_timeout_ms: Option<u64>,
-    /// Encrypt SMB besides signing it.
+    /// Encrypt SMB traffic in addition to signing it.
     #[arg(long)]
     smb_encrypt: bool,
-    /// A setting of the cluster.
+    /// Set a cluster setting; may be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = csv_admin::text::key_value)]
     settings: Vec<(String, String)>,
-    /// With a disk witness: a second small LUN, to which every node has a path.
+    /// Add a disk witness: a second, small LUN to which every node has a path.
     #[arg(long)]
     witness: bool,
-    /// A shared disk besides, such as 1G or 1G:data, to which every node has a path; nodes know it by its name [default: disk1,
-    /// disk2, ...].
+    /// Add a shared disk, such as 1G or 1G:data, to which every node has a path; nodes refer to it by name
+    /// [default: disk1, disk2, ...].
     #[arg(long = "disk", value_name = "SIZE[:NAME]", value_parser = lun::parse_disk)]
     disks: Vec<(u64, Option<String>)>,
-    /// Write the whole LUN once, so that benchmarks see no first writes of the host's file system.
+    /// Write the whole LUN once, so that first-write costs of the host's file system do not affect
+    /// benchmarks.
     #[arg(long)]
     prealloc: bool,
-    /// Leave everything there when it fails, to look at.
+    /// Keep the lab for inspection if setup fails.
     #[arg(long)]
     keep: bool,
     /// How long to wait for each node, in seconds.
@@ -100,7 +101,7 @@ pub(crate) fn run(args: &UpArgs) -> anyhow::Result<Lab> {
             bail!("{} exists already; remove it or choose another --dir", lab.dir.display());
         }
         if !net::namespaces(&lab.name).is_empty() {
-            bail!("there are remains of a lab {name}; `csvctl lab down --name {name}` removes them");
+            bail!("leftovers of lab {name} exist; remove them with `csvctl lab down --name {name}`");
         }
         lock.register(&lab.name, &lab.dir)?;
         prepare(&lock, lab, args, &progress)
@@ -115,14 +116,16 @@ pub(crate) fn run(args: &UpArgs) -> anyhow::Result<Lab> {
 
 fn clean_up(name: &str, keep: bool, error: anyhow::Error) -> anyhow::Error {
     if keep {
-        return error
-            .context(format!("lab {name} is left as it is; `csvctl lab down --name {name}` removes it"));
+        return error.context(format!(
+            "lab {name} was kept for inspection; remove it with `csvctl lab down --name {name}`"
+        ));
     }
     match down::run(name) {
-        Ok(()) => {
-            error.context(format!("lab {name} could not be made and was removed again (--keep leaves it)"))
+        Ok(()) => error
+            .context(format!("lab {name} could not be created and was removed (use --keep to inspect it)")),
+        Err(e) => {
+            error.context(format!("lab {name} could not be created, and was not completely removed: {e:#}"))
         }
-        Err(e) => error.context(format!("lab {name} could not be made, and not wholly removed: {e:#}")),
     }
 }
 
@@ -137,7 +140,7 @@ fn plan(args: &UpArgs) -> anyhow::Result<Lab> {
     }
     for name in no_path.iter().chain([&coordinator]) {
         if !names.contains(name) {
-            bail!("there will be no node \"{name}\"; nodes are {}", names.join(", "));
+            bail!("the lab would have no node \"{name}\"; its nodes are {}", names.join(", "));
         }
     }
     if no_path.contains(&coordinator) {
@@ -185,7 +188,7 @@ fn disk_names(args: &UpArgs) -> anyhow::Result<Vec<String>> {
     for (number, (_, name)) in args.disks.iter().enumerate() {
         let name = name.clone().unwrap_or_else(|| format!("disk{}", number + 1));
         if names.contains(&name) || name == args.volume || name == WITNESS {
-            bail!("there is a LUN named \"{name}\" already; choose another name for the disk");
+            bail!("a LUN named \"{name}\" already exists; choose another name for the disk");
         }
         names.push(name);
     }
@@ -216,7 +219,7 @@ fn prepare(lock: &RegistryLock, mut lab: Lab, args: &UpArgs, progress: &Progress
     for (name, (bytes, _)) in lab.disks.iter().zip(&args.disks) {
         lun::create_image(&lab.disk_image(name), *bytes)?;
     }
-    progress.set_message(format!("{} on the LUN", args.fs));
+    progress.set_message(format!("creating {} on the LUN", args.fs));
     // Through a device of its own, so that no node's device has seen the LUN before the volume was on it.
     let device = lun::attach(&lab.lun_image())?;
     let created = create_volume(&lab, &device, args);
