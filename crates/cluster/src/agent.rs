@@ -184,7 +184,7 @@ fn cut_off(db: &ClusterDb, local: &Local) -> Option<String> {
         return Some(reason.clone());
     }
     let Some(node) = db.nodes.get(&local.me) else {
-        return Some("this node is not in the cluster any more".into());
+        return Some("this node is no longer a member of the cluster".into());
     };
     let up = matches!(node.state, NodeState::Up | NodeState::Isolated);
     (!up || node.incarnation != local.incarnation)
@@ -201,7 +201,7 @@ fn lost(volume: &Volume, local: &Local) -> Option<String> {
         Role::Nobody | Role::Follower(..) => None,
     };
     if local.fenced {
-        return Some("the LUN refuses this node: it was fenced".into());
+        return Some("the LUN rejects this node: it was fenced".into());
     }
     if let Some(member) = volume.members.get(&local.me).filter(|_| local.path)
         && (member.state != MemberState::Admitted
@@ -209,7 +209,7 @@ fn lost(volume: &Volume, local: &Local) -> Option<String> {
             // It was fenced and given the volume again before this was looked at.
             || local.registered.is_some_and(|registered| registered != member.generation))
     {
-        return Some(format!("the cluster has this node fenced (generation {})", member.generation));
+        return Some(format!("the cluster has fenced this node (generation {})", member.generation));
     }
     // The same node under a later epoch takes anew, which ends the old ownership.
     (epoch.is_some_and(|epoch| volume.epoch >= epoch) && volume.owner != Some(local.me))

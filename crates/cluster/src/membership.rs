@@ -315,7 +315,7 @@ fn silent_verdict(
     let (id, incarnation) = (node.id, node.incarnation);
     let isolation_ms = db.settings.isolation_ms;
     let reason = match is_awaited {
-        true => format!("its csvd has ended ({silent_ms} ms ago); the next one is waited for"),
+        true => format!("its csvd exited ({silent_ms} ms ago); waiting for it to restart"),
         false => format!("no heartbeat for {silent_ms} ms"),
     };
     let over = match node.state {

@@ -121,10 +121,10 @@ pub fn target_voters(
     let goal = goal(db, up, current, witness_up);
     let keep = |reason: &str| Decision { voters: current.clone(), reason: reason.into() };
     if goal == *current {
-        return keep("the voters are as they should be");
+        return keep("the voters need no change");
     }
     if !has_quorum(current, &live) {
-        return keep("the present voters have no majority: nothing can be changed");
+        return keep("the current voters have no quorum: nothing can be changed");
     }
     let joins = goal.difference(current).map(|&voter| (voter, true));
     let leaves = current.difference(&goal).map(|&voter| (voter, false));
@@ -153,7 +153,7 @@ pub fn target_voters(
         Some(((margin, order, Reverse((since, voter))), joins, voters))
     });
     let Some(((.., Reverse((_, voter))), joins, voters)) = steps.max_by_key(|(rank, ..)| *rank) else {
-        return keep("every change would cost the majority");
+        return keep("any change would lose quorum");
     };
     Decision { voters, reason: reason(db, voter, joins, live.contains(&voter)) }
 }
@@ -217,11 +217,13 @@ fn reason(db: &ClusterDb, voter: VoterId, joins: bool, live: bool) -> String {
     } else if joins {
         format!("{name} gets a vote")
     } else if !known {
-        format!("{name} loses its vote: it is no node of the cluster any more")
+        format!("{name} loses its vote: it is no longer a member of the cluster")
     } else if live {
-        format!("{name} gives up its vote, so that the number of votes is odd or because it is to have none")
+        format!(
+            "{name} loses its vote, to keep the number of votes odd or because it is configured to have none"
+        )
     } else {
-        format!("{name} loses its vote: it is not heard")
+        format!("{name} loses its vote: it is unreachable")
     }
 }
 

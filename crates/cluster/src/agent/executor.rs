@@ -263,7 +263,7 @@ impl Executor {
             }
             Step::Close { epoch } => {
                 let (epoch, broken) = (*epoch, seen.broken);
-                let why = if broken { "the file system failed" } else { "csvfs ended" }.to_owned();
+                let why = if broken { "the file system failed" } else { "csvfs exited" }.to_owned();
                 let mut effects = vec![Effect::SeeClosed { epoch }];
                 if broken {
                     effects.push(to_check(seen, true));
@@ -359,10 +359,10 @@ impl Executor {
                 Next::Done
             }
             (Then::Use(generation, Since::Now), _) => {
-                self.give_key_back(seen, generation, "this node was fenced while it registered".into())
+                self.give_key_back(seen, generation, "this node was fenced while it was registering".into())
             }
             // Whoever fences it finds the key.
-            (Then::Use(_, Since::Before), _) => Next::Failed("this node is to be fenced".into()),
+            (Then::Use(_, Since::Before), _) => Next::Failed("this node is pending fencing".into()),
             (Then::Preempt(fence, what), Outcome::NoReservations) => self.wait_for_leases(seen, fence, what),
             (Then::Preempt(fence, what), outcome) => {
                 let keys = if let Outcome::Keys(keys) = outcome { keys } else { Vec::new() };
@@ -386,7 +386,7 @@ impl Executor {
 
     fn register(&mut self, seen: &Seen<'_>, generation: u32) -> Next {
         if !seen.is_admitted(generation) {
-            return Next::Failed("this node is not admitted any more".into());
+            return Next::Failed("this node is no longer admitted".into());
         }
         let (this, key) = ((seen.incarnation, generation), seen.key(generation));
         if seen.noted == Some(this) {
@@ -394,7 +394,7 @@ impl Executor {
         }
         // A csvd that has just started may not have the whole log yet. The older key would take the place of the one that is in use.
         if seen.noted.is_some_and(|(life, later)| life == seen.incarnation && later > generation) {
-            return Next::Failed("the database of this node is behind".into());
+            return Next::Failed("the database of this node is out of date".into());
         }
         // It is noted before it is there: a csvd that ends in between has its successor ask for the next one.
         let register = Effect::Register { key, generation };
@@ -421,7 +421,7 @@ impl Executor {
         let own = seen.db.key_of(seen.volume, seen.me).filter(|own| !victims.contains(own));
         let Some(own) = own else {
             self.registered = None;
-            return Next::Failed("this node is to be fenced itself".into());
+            return Next::Failed("this node is itself pending fencing".into());
         };
         self.run([Effect::Preempt { own, victims }], Then::GoOn(fence, what, true))
     }
@@ -438,7 +438,7 @@ impl Executor {
         match self.waiting.values().map(over).max().unwrap_or(0) {
             0 => self.go_on(seen, fence, what, false),
             left_ms => Next::Failed(format!(
-                "the lease of a node that cannot be fenced is over in {} s",
+                "the lease of a node that cannot be fenced expires in {} s",
                 left_ms.div_ceil(1000)
             )),
         }
@@ -453,7 +453,7 @@ impl Executor {
         match what {
             For::Take(epoch) => {
                 if seen.volume.epoch != epoch || pending.iter().any(|member| !fence.contains(member)) {
-                    return Next::Failed("somebody else is to be fenced meanwhile".into());
+                    return Next::Failed("another node now needs to be fenced".into());
                 }
                 let down = down_and_out(seen.db, seen.volume);
                 let gone: BTreeSet<NodeId> = down.iter().map(|(node, _)| *node).chain(fenced).collect();
@@ -522,5 +522,5 @@ fn down_and_out(db: &ClusterDb, volume: &Volume) -> BTreeSet<(NodeId, u64)> {
 
 /// A node whose path has failed gives nothing up by itself. Its key stays, so that whoever takes the volume has its writes aborted.
 fn await_fence() -> Next {
-    Next::Failed("the path to the LUN failed, and what was written last may still be on its way".into())
+    Next::Failed("the path to the LUN failed, and the last writes may still be in flight".into())
 }

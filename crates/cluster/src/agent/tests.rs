@@ -273,7 +273,7 @@ fn a_csvfs_that_ended_is_told_before_it_is_started_again() {
         name: V.into(),
         epoch,
         node: N1,
-        why: "csvfs ended".into(),
+        why: "csvfs exited".into(),
         broken: false,
     });
     assert!(bed.volume().to_fence().is_empty(), "nothing is left that could write");

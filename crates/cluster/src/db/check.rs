@@ -47,23 +47,23 @@ impl ClusterDb {
             format!("it is {} and its owner is {:?}", group.state, group.owner)
         })?;
         let known = |id: &NodeId| self.nodes.contains_key(id);
-        ensure(group.owner.is_none_or(|owner| known(&owner)), || "its owner is no node".into())?;
-        ensure(group.policy.preferred.iter().all(known), || "a preferred owner is no node".into())?;
+        ensure(group.owner.is_none_or(|owner| known(&owner)), || "its owner is not a node".into())?;
+        ensure(group.policy.preferred.iter().all(known), || "a preferred owner is not a node".into())?;
         if let GroupState::Releasing { to, .. } = &group.state {
             ensure(to.is_none() || *to != group.owner, || "it is released to its owner".into())?;
         }
         ensure(group.policy.start_after.iter().all(|before| self.groups.contains_key(before)), || {
-            "it starts after a group that is not there".into()
+            "it starts after a group that does not exist".into()
         })
     }
 
     fn check_resource_record(&self, name: &str, resource: &Resource) -> Result<(), String> {
         ensure(*name == resource.name, || format!("it is called {}", resource.name))?;
-        ensure(self.groups.contains_key(&resource.group), || "its group is not there".into())?;
+        ensure(self.groups.contains_key(&resource.group), || "its group does not exist".into())?;
         let depends = Expr::parse(&resource.depends).map_err(|error| error.to_string())?;
         let there =
             |other: &&str| self.resources.get(*other).is_some_and(|other| other.group == resource.group);
-        ensure(depends.names().iter().all(there), || "it depends on something that is not there".into())
+        ensure(depends.names().iter().all(there), || "it depends on a resource that does not exist".into())
     }
 
     fn check_nodes(&self) -> Result<(), String> {
@@ -76,13 +76,13 @@ impl ClusterDb {
         for (id, node) in &self.nodes {
             ensure(node.id == *id, || format!("node {id} has number {}", node.id))?;
             ensure((1..=NODE_ID_MAX).contains(&id.0) && id.0 < self.next_node_id, || {
-                format!("node number {} was never given out", id.0)
+                format!("node number {} was never assigned", id.0)
             })?;
             ensure(node.feature_level >= self.feature_level, || {
-                format!("{} does not know the cluster's feature level", node.name)
+                format!("{} does not support the cluster's feature level", node.name)
             })?;
             ensure(!node.is_up() || node.incarnation > 0, || {
-                format!("{} is up without incarnation", node.name)
+                format!("{} is up without an incarnation", node.name)
             })?;
         }
         ensure(self.nodes.values().any(|node| node.vote), || "no node has a vote".into())
@@ -98,10 +98,12 @@ impl ClusterDb {
             })?;
             match self.nodes.get(id) {
                 None => ensure(member.state == MemberState::FencePending, || {
-                    format!("member {id} is no node and not to be fenced")
+                    format!("member {id} is not a node and is not pending fencing")
                 })?,
                 Some(node) => {
-                    ensure(member.incarnation <= node.incarnation, || format!("{id} comes from the future"))?;
+                    ensure(member.incarnation <= node.incarnation, || {
+                        format!("{id} has an incarnation that is too new")
+                    })?;
                     let may_write = member.state == MemberState::Admitted;
                     let current = member.incarnation == node.incarnation;
                     ensure(!may_write || current, || format!("{id} may write in an old incarnation"))?;
@@ -111,8 +113,8 @@ impl ClusterDb {
             }
         }
         if let Some(owner) = volume.owner {
-            ensure(self.nodes.contains_key(&owner), || format!("its owner {owner} is no node"))?;
-            ensure(volume.members.contains_key(&owner), || format!("its owner {owner} is no member"))?;
+            ensure(self.nodes.contains_key(&owner), || format!("its owner {owner} is not a node"))?;
+            ensure(volume.members.contains_key(&owner), || format!("its owner {owner} is not a member"))?;
             ensure(volume.epoch.0 > 0, || "it has an owner in epoch 0".into())?;
         }
         if let VolumeState::Releasing { to, .. } = &volume.state {
@@ -120,7 +122,7 @@ impl ClusterDb {
             ensure(may_be, || "it is released to its owner".into())?;
         }
         let known = |id| self.nodes.contains_key(id);
-        ensure(volume.preferred.iter().all(known), || "a preferred owner is no node".into())
+        ensure(volume.preferred.iter().all(known), || "a preferred owner is not a node".into())
     }
 
     fn check_events(&self) -> Result<(), String> {

@@ -176,7 +176,8 @@ impl fmt::Debug for Secrets {
 pub enum SnapshotError {
     /// Made by newer software.
     #[error(
-        "the cluster database has format {found}, this csvd reads up to {known}: install a csvd on this node that is as new as the others'"
+        "the cluster database has format {found}, but this csvd reads only up to {known}: upgrade csvd on \
+         this node to the version of the other nodes"
     )]
     Newer {
         /// Its format.
@@ -190,7 +191,7 @@ pub enum SnapshotError {
     )]
     Damaged(String),
     /// It contradicts itself.
-    #[error("the cluster database contradicts itself ({0}): restore a backup or run `csvctl cluster rejoin`")]
+    #[error("the cluster database is inconsistent ({0}): restore a backup or run `csvctl cluster rejoin`")]
     Inconsistent(String),
 }
 

@@ -11,16 +11,18 @@ pub enum Refused {
     #[error("there is no cluster on this node yet: run `csvctl cluster create` or `csvctl cluster join`")]
     NoCluster,
     /// `Init` on a database in use.
-    #[error("this node belongs to cluster {cluster} already: run `csvctl cluster leave` first")]
+    #[error("this node already belongs to cluster {cluster}: run `csvctl cluster leave` first")]
     ClusterExists { cluster: String },
     /// The cluster's level is lower than the command's.
     #[error(
-        "this needs feature level {needed}, the cluster is at {level}: update csvd on every node, then run `csvctl cluster update-level`"
+        "this needs feature level {needed}, but the cluster is at {level}: upgrade csvd on every node, \
+         then run `csvctl cluster update-level`"
     )]
     FeatureLevel { needed: u32, level: u32 },
     /// A node's software is too old.
     #[error(
-        "wrong version: csvd on {node} knows feature level {has}, the cluster is at {level}; install a csvd on {node} that is as new as the others'"
+        "wrong version: csvd on {node} supports feature level {has}, but the cluster is at {level}; \
+         upgrade csvd on {node} to the version of the other nodes"
     )]
     WrongVersion { node: String, has: u32, level: u32 },
     /// A level that not every node knows, or not above the present one.
@@ -42,26 +44,27 @@ pub enum Refused {
     #[error("no more than {max} {what} are possible; remove one first")]
     TooMany { what: String, max: u64 },
     /// The join token is not good.
-    #[error("the join token is {why}: make a new one on a node of the cluster with `csvctl cluster token`")]
+    #[error("the join token is {why}: create a new one on a cluster node with `csvctl cluster token`")]
     Token { why: String },
     /// Somebody else got the number first.
-    #[error("the node would become number {next}, its certificate was made for {expected}: try again")]
+    #[error("the node would become number {next}, but its certificate was issued for {expected}: try again")]
     OtherNodeId { next: u32, expected: u32 },
     /// About an incarnation that is not the node's.
     #[error(
-        "stale: this is about incarnation {got} of {node}, which is at {current}; the node must start anew to come back"
+        "stale: this is about incarnation {got} of {node}, which is at {current}; the node must rejoin with a new incarnation"
     )]
     StaleIncarnation { node: String, got: u64, current: u64 },
     /// Kept out.
     #[error(
-        "{node} is quarantined for another {left_s} s after {failures} failures; find out why it fails, then run `csvctl node clear-quarantine {node}` to let it in at once"
+        "{node} is quarantined for another {left_s} s after {failures} failures; find out why it fails, \
+         then run `csvctl node clear-quarantine {node}` to let it rejoin immediately"
     )]
     Quarantined { node: String, left_s: u64, failures: u64 },
     /// The node's state does not allow it.
     #[error("{node} is {state}: {why}")]
     NodeState { node: String, state: String, why: String },
     /// The last node cannot go.
-    #[error("{node} is the cluster's last node: run `csvctl cluster destroy` to end the cluster")]
+    #[error("{node} is the cluster's last node: run `csvctl cluster destroy` to delete the cluster")]
     LastNode { node: String },
     /// The node owns volumes.
     #[error("{node} owns {volumes}: move them first with `csvctl node drain {node}`")]

@@ -126,7 +126,7 @@ pub enum SettingError {
         key: String,
     },
     /// Not a value of its type or outside its range.
-    #[error("{key} cannot be \"{value}\": it takes {takes}")]
+    #[error("{key} cannot be \"{value}\": expected {takes}")]
     Value {
         /// The setting.
         key: String,
@@ -231,13 +231,14 @@ macro_rules! settings {
 
 settings! {
     numbers {
-        heartbeat_ms: u64 = 300, 50..=60_000, "ms", "Time between two heartbeats.";
-        heartbeat_misses: u64 = 5, 2..=100, "heartbeats", "Heartbeats missed in a row before a node counts as silent.";
-        isolation_ms: u64 = 0, 0..=600_000, "ms", "How long a silent node stays Isolated and keeps its volumes before it is Down; 0: Down at once, since reservations fence it.";
-        quarantine_failures: u64 = 3, 0..=100, "failures", "Failures within quarantine_window_ms that keep a node out; 0: never.";
+        heartbeat_ms: u64 = 300, 50..=60_000, "ms", "Interval between heartbeats.";
+        heartbeat_misses: u64 = 5, 2..=100, "heartbeats", "Consecutive missed heartbeats after which a node is considered unreachable.";
+        isolation_ms: u64 = 0, 0..=600_000, "ms", "How long an unreachable node stays Isolated and keeps its volumes before it is \
+         declared Down; 0: Down immediately, since reservations fence it.";
+        quarantine_failures: u64 = 3, 0..=100, "failures", "Number of failures within quarantine_window_ms after which a node is quarantined; 0: never.";
         quarantine_window_ms: u64 = 3_600_000, 60_000..=604_800_000, "ms", "Window in which failures of a node are counted.";
-        quarantine_ms: u64 = 7_200_000, 1_000..=604_800_000, "ms", "How long a node is kept out.";
-        lease_ms: u64 = 20_000, 1_000..=600_000, "ms", "A layout may be used for this long after the coordinator was last heard.";
+        quarantine_ms: u64 = 7_200_000, 1_000..=604_800_000, "ms", "How long a node stays quarantined.";
+        lease_ms: u64 = 20_000, 1_000..=600_000, "ms", "How long a layout stays valid after the last contact with the coordinator.";
         recall_ms: u64 = 10_000, 500..=300_000, "ms", "A recalled layout must be returned within this time; less than lease_ms.";
         op_timeout_ms: u64 = 60_000, 1_000..=3_600_000, "ms", "How long an operation waits for a coordinator before it fails with EIO.";
         witness_renew_ms: u64 = 3_000, 100..=60_000, "ms", "How often the holder of the disk witness renews its reservation.";
@@ -245,27 +246,27 @@ settings! {
         control_port: u16 = 7450, 1..=65_535, "TCP port", "Port of the control protocol on every node.";
         smb_port: u16 = 7445, 1..=65_535, "TCP port", "Port of the private smbd on a coordinator.";
         smb_workers: u64 = 8, 1..=64, "processes", "SMB worker processes per volume and node.";
-        clock_skew_max_ms: u64 = 60_000, 1_000..=86_400_000, "ms", "Difference of clocks beyond which a node cannot join.";
-        max_parallel_moves: u64 = 4, 1..=64, "volumes", "Planned moves under way at once while a node is drained.";
+        clock_skew_max_ms: u64 = 60_000, 1_000..=86_400_000, "ms", "Maximum clock difference with which a node can join.";
+        max_parallel_moves: u64 = 4, 1..=64, "volumes", "Maximum concurrent planned moves while a node is drained.";
         start_failures_max: u64 = 3, 1..=16, "failures", "Failed starts on each possible owner before a volume is Failed.";
-        start_backoff_ms: u64 = 1_000, 10..=60_000, "ms", "Wait after the first failed start when every possible owner has failed; doubles, at most 60 s.";
-        start_timeout_ms: u64 = 60_000, 1_000..=3_600_000, "ms", "A start that takes longer is given to another node.";
-        release_timeout_ms: u64 = 120_000, 1_000..=3_600_000, "ms", "A planned move that takes longer is turned into a forced one.";
-        failed_retry_ms: u64 = 900_000, 0..=604_800_000, "ms", "A Failed volume is tried again after this time; 0: never.";
-        settle_ms: u64 = 30_000, 0..=3_600_000, "ms", "Quiet time after a join or a move before volumes are rebalanced.";
-        report_grace_ms: u64 = 3_000, 100..=60_000, "ms", "How old a state must be before a node's report that contradicts it counts.";
-        max_parallel_starts: u64 = 8, 1..=256, "groups", "Groups that come online on one node at once.";
-        group_start_wait_ms: u64 = 120_000, 0..=3_600_000, "ms", "A group waits at most this long for one of higher priority that starts.";
-        group_settle_ms: u64 = 20_000, 0..=600_000, "ms", "After a start of the whole cluster, groups wait this long for their last or a preferred owner.";
-        balance_period_ms: u64 = 1_800_000, 60_000..=604_800_000, "ms", "Time between two looks at whether virtual machines are to be balanced.";
-        trim_period_ms: u64 = 604_800_000, 0..=31_536_000_000, "ms", "How often free space is given back to thin LUNs; 0: only by csvctl volume trim.";
+        start_backoff_ms: u64 = 1_000, 10..=60_000, "ms", "Delay before the first retry after a start has failed on every possible owner; doubles up to 60 s.";
+        start_timeout_ms: u64 = 60_000, 1_000..=3_600_000, "ms", "Time after which a volume that is still starting is assigned to another node.";
+        release_timeout_ms: u64 = 120_000, 1_000..=3_600_000, "ms", "Time after which a planned move becomes a forced move.";
+        failed_retry_ms: u64 = 900_000, 0..=604_800_000, "ms", "Time after which a Failed volume is retried; 0: never.";
+        settle_ms: u64 = 30_000, 0..=3_600_000, "ms", "Delay after a join or a move before volumes are rebalanced.";
+        report_grace_ms: u64 = 3_000, 100..=60_000, "ms", "Minimum age of a state before a node's report that contradicts it is accepted.";
+        max_parallel_starts: u64 = 8, 1..=256, "groups", "Maximum number of groups that start concurrently on one node.";
+        group_start_wait_ms: u64 = 120_000, 0..=3_600_000, "ms", "Maximum time that a group waits for a higher-priority group to start.";
+        group_settle_ms: u64 = 20_000, 0..=600_000, "ms", "How long groups wait for their last or a preferred owner after the whole cluster starts.";
+        balance_period_ms: u64 = 1_800_000, 60_000..=604_800_000, "ms", "Interval between load-balancing checks for virtual machines.";
+        trim_period_ms: u64 = 604_800_000, 0..=31_536_000_000, "ms", "How often free space is discarded on thin LUNs; 0: only by csvctl volume trim.";
     }
     words {
         balance: BalanceMode = BalanceMode::Always, "off, on-join or always", "Move virtual machines to nodes that are less busy.";
-        balance_level: BalanceLevel = BalanceLevel::Low, "low, medium or high", "How readily: away from nodes that are loaded more than 80, 70 or 60 %.";
+        balance_level: BalanceLevel = BalanceLevel::Low, "low, medium or high", "Balancing level: move VMs off nodes whose load exceeds 80, 70 or 60 %.";
         rebalance: Rebalance = Rebalance::OnJoin, "off or on-join", "Move volumes to a node that joined.";
         last_man_standing: bool = false, "true or false", "Let dynamic quorum shrink below three voters. The last node may then outlive all others, but the cluster cannot restart without it.";
-        smb_encrypt: bool = false, "true or false", "Encrypt SMB traffic besides signing it.";
+        smb_encrypt: bool = false, "true or false", "Encrypt SMB traffic in addition to signing it.";
     }
 }
 
@@ -288,15 +289,16 @@ impl Settings {
             format!("control_port and smb_port ({}) must differ", next.smb_port)
         } else if next.lease_over_ms() < next.contact_limit_ms() {
             format!(
-                "a lease counts as over after lease_ms and {LEASE_MARGIN_MS} ms ({}), which must not be before a node that \
-                 is cut off stops: four times heartbeat_ms * heartbeat_misses and {ELECTION_MS} ms ({})",
+                "a lease expires after lease_ms plus {LEASE_MARGIN_MS} ms ({}), which must not be before \
+                 a partitioned node stops: four times heartbeat_ms * heartbeat_misses plus {ELECTION_MS} \
+                 ms ({})",
                 next.lease_over_ms(),
                 next.contact_limit_ms()
             )
         } else if next.lease_over_ms() >= next.start_timeout_ms {
             format!(
-                "start_timeout_ms ({}) must be more than lease_ms and {LEASE_MARGIN_MS} ms ({}), for which a start may have \
-                 to wait",
+                "start_timeout_ms ({}) must be more than lease_ms plus {LEASE_MARGIN_MS} ms ({}), which a \
+                 start may have to wait for",
                 next.start_timeout_ms,
                 next.lease_over_ms()
             )

@@ -79,7 +79,7 @@ impl<'a> Planner<'a> {
         }
         let Some(report) = self.report(node.id) else { return Err(Unfit::Silent) };
         let Some(report) = report.volumes.get(&volume.name) else {
-            return Err(Unfit::Because("has not taken the volume up yet"));
+            return Err(Unfit::Because("has not set up the volume yet"));
         };
         match report.path {
             PathState::Good => {}
@@ -90,14 +90,14 @@ impl<'a> Planner<'a> {
             PathState::Failed => return Err(Unfit::Because("lost its path to the LUN")),
         }
         if !report.csvfs {
-            return Err(Unfit::Because("does not run csvfs of the volume"));
+            return Err(Unfit::Because("does not run csvfs for the volume"));
         }
         let member = volume.members.get(&node.id).filter(|member| member.incarnation == node.incarnation);
         match member.map(|member| member.state) {
             Some(MemberState::FencePending) => Err(Unfit::Fencing),
             // It asks for a new key as soon as nothing of what it had is left.
             Some(MemberState::Fenced) => {
-                Err(Unfit::Because("was fenced and has not asked for a new key yet"))
+                Err(Unfit::Because("was fenced and has not requested a new key yet"))
             }
             Some(MemberState::Admitted) | None => Ok(()),
         }

@@ -215,7 +215,7 @@ fn take_offline(planner: &mut Planner<'_>, volume: &Volume) {
     };
     let left = || left_behind(planner.db, volume);
     if trouble.as_ref().is_some_and(|trouble| trouble.let_go) {
-        let why = format!("it was taken offline, and its owner is gone; {}", left());
+        let why = format!("it was taken offline, and its owner is missing; {}", left());
         planner.unown(volume, &why);
     } else if let Some(trouble) = given_up {
         let why = format!("it was taken offline, and {}; {}", trouble.reason, left());
@@ -231,7 +231,7 @@ fn left_behind(db: &ClusterDb, volume: &Volume) -> String {
     nodes.extend(volume.owner);
     let names: Vec<String> = nodes.into_iter().map(|node| db.node_name(node)).collect();
     format!(
-        "its file system was not closed, and the keys of {} stay on its LUN until somebody reaches it",
+        "its file system was not closed, and the keys of {} stay on its LUN until a node can reach it",
         names.join(", ")
     )
 }
@@ -240,7 +240,7 @@ fn retry_failed(planner: &mut Planner<'_>, volume: &Volume) {
     let retry_ms = planner.db.settings.failed_retry_ms;
     if retry_ms > 0 && planner.age_ms(volume.since_unix_ms) >= retry_ms {
         planner.commands.push(Command::VolumeBringOnline { name: volume.name.clone() });
-        let state = VolumeState::Offline { reason: "it is tried again".into() };
+        let state = VolumeState::Offline { reason: "it is being retried".into() };
         place_unowned(planner, &Volume { state, failures: Vec::new(), ..volume.clone() });
     }
 }
@@ -268,8 +268,9 @@ fn place_unowned(planner: &mut Planner<'_>, volume: &Volume) {
     let settings = &planner.db.settings;
     if rounds >= usize::try_from(settings.start_failures_max).unwrap_or(usize::MAX) {
         let last = volume.failures.last().map_or("", |failure| failure.why.as_str());
-        let reason =
-            format!("it could not be brought online on any node, {rounds} times on each; last: {last}");
+        let reason = format!(
+            "it could not be brought online on any node after {rounds} attempts on each; last error: {last}"
+        );
         planner.commands.push(Command::VolumeFail {
             name: volume.name.clone(),
             from_epoch: volume.epoch,
@@ -298,13 +299,13 @@ impl Planner<'_> {
         let owner = volume.owner?;
         let name = self.db.node_name(owner);
         let Some(node) = self.db.nodes.get(&owner) else {
-            let reason = format!("its owner {name} is gone");
+            let reason = format!("its owner {name} is missing");
             return Some(Trouble { reason, owner_again: false, let_go: true, helpless: false });
         };
         if !self.db.owner_stands(volume) {
             let reason = match node.state {
                 NodeState::Down | NodeState::Joining => format!("{name} is down: {}", node.down_reason),
-                NodeState::Up | NodeState::Isolated => format!("{name} lost the volume or started again"),
+                NodeState::Up | NodeState::Isolated => format!("{name} lost the volume or restarted"),
             };
             return Some(Trouble { reason, owner_again: true, let_go: true, helpless: false });
         }
@@ -323,7 +324,7 @@ impl Planner<'_> {
         };
         let is_lost = waits_for_csvd && self.view.reports.values().any(lost);
         is_lost.then(|| Trouble {
-            reason: format!("csvd and csvfs of {name} have ended"),
+            reason: format!("csvd and csvfs of {name} have exited"),
             owner_again: true,
             let_go: true,
             helpless: false,
@@ -351,7 +352,7 @@ impl Planner<'_> {
         };
         let start_ms = Timers::of(self.db).volume_start_ms;
         if starting && age_ms >= start_ms {
-            let reason = format!("{name} did not get it online within {} s", start_ms / 1000);
+            let reason = format!("{name} did not bring it online within {} s", start_ms / 1000);
             // One without a problem may be at a long check of the file system.
             return lasting(reason, no_path || no_csvfs || has_problem);
         }
@@ -368,11 +369,11 @@ impl Planner<'_> {
             return None;
         }
         if no_csvfs {
-            return lasting(format!("csvfs of {name} ended"), true);
+            return lasting(format!("csvfs of {name} exited"), true);
         }
         // An owner that releases ends its role before the release is known.
         if !releasing && report?.role_epoch < volume.epoch.0 {
-            let reason = format!("csvfs of {name} does not coordinate it any more");
+            let reason = format!("csvfs of {name} no longer coordinates it");
             return Some(Trouble { reason, owner_again: true, let_go: false, helpless: false });
         }
         None

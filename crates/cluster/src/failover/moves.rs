@@ -89,9 +89,9 @@ fn better_owner(planner: &Planner<'_>, volume: &Volume, to: NodeId) -> Option<Be
     let (rank, owner_rank) = (Planner::rank(volume, to), Planner::rank(volume, owner));
     let (owned, owner_owned) = (planner.owned_by(to), planner.owned_by(owner));
     let reason = if rank < owner_rank {
-        "it goes to an owner that is preferred"
+        "it is moving to a preferred owner"
     } else if rank == owner_rank && owner_owned >= owned + 2 {
-        "ownership is spread evenly"
+        "ownership is being rebalanced"
     } else {
         return None;
     };

@@ -34,8 +34,8 @@ impl Planner<'_> {
             return false;
         }
         let text = format!(
-            "{why}, as did the owner before: moving {} does not mend that, so it stays on {shown}, and the next move is \
-             tried {} s after it came there",
+            "{why}, as did the previous owner: moving {} does not fix that, so it stays on {shown}, and \
+             the next move is tried {} s after it arrived there",
             volume.name,
             wait_ms / 1000
         );
@@ -69,7 +69,7 @@ impl Planner<'_> {
         }
         if !self.db.properties.contains_key(&stays_key(&volume.name)) {
             let text = format!(
-                "{}, as on the owner before: another node does not mend that, so the next one tries to recover {} {} s later",
+                "{}, as on the previous owner: another node does not fix that, so the next one tries to recover {} {} s later",
                 volume.state.reason(),
                 volume.name,
                 wait_ms / 1000

@@ -137,7 +137,7 @@ fn nodes_get_a_moment_to_take_a_new_volume_up() {
     case.bed.add_volume("A", &[]);
     case.report(1, "A").csvfs = false;
     assert_eq!(case.after(2_999).plan(), [""; 0]);
-    assert_eq!(case.after(1).plan(), ["A: no node can own it: n1 does not run csvfs of the volume"]);
+    assert_eq!(case.after(1).plan(), ["A: no node can own it: n1 does not run csvfs for the volume"]);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn who_cannot_own_a_volume() {
     assert_eq!(case.plan(), ["A -> n6"]);
     case.bed.down(6);
     let why = "A: no node can own it: n1 is not up; n2 is paused or leaving; n3 has no path to the LUN; \
-               n4 lost its path to the LUN; n5 does not run csvfs of the volume; n6 is not up";
+               n4 lost its path to the LUN; n5 does not run csvfs for the volume; n6 is not up";
     assert_eq!(case.plan(), [why]);
     assert_eq!(case.after(MINUTE_MS).plan(), [""; 0], "said once");
     case.report(4, "A").path = PathState::Good;
@@ -233,7 +233,7 @@ fn a_lost_path_moves_the_volume_if_others_have_one() {
     assert_eq!(case.plan(), [still]);
     let withdraw = Command::VolumeWithdraw { name: "A".into(), node: n(1), incarnation: 1, generation: 1 };
     case.bed.ok(withdraw);
-    let still = "A: no node can own it: n1 was fenced and has not asked for a new key yet; n2 is not up";
+    let still = "A: no node can own it: n1 was fenced and has not requested a new key yet; n2 is not up";
     assert_eq!(case.plan(), [still]);
     case.bed.admit("A", 1);
     assert_eq!(case.plan(), ["A -> n1"]);
@@ -438,6 +438,6 @@ fn what_nobody_wants_online_is_closed() {
     case.bed.online("A", &[]);
     assert_eq!(case.plan(), ["A closes"]);
     case.bed.down(2);
-    let left = "its file system was not closed, and the keys of n2 stay on its LUN until somebody reaches it";
-    assert_eq!(case.plan(), [format!("B: it was taken offline, and its owner is gone; {left}")]);
+    let left = "its file system was not closed, and the keys of n2 stay on its LUN until a node can reach it";
+    assert_eq!(case.plan(), [format!("B: it was taken offline, and its owner is missing; {left}")]);
 }

@@ -213,13 +213,13 @@ impl Look {
             while self.loads[&from].permille() > self.level {
                 if !planner.room_to_move() {
                     let what = db.node_name(from);
-                    let why = format!("{}; as many moves as allowed are under way", self.shown(from));
+                    let why = format!("{}; the limit of concurrent moves is reached", self.shown(from));
                     balance.kept.push(Kept { what, why });
                     break;
                 }
                 let mut kept = Vec::new();
                 let Some(best) = self.best_move(planner, from, trigger, &mut kept) else {
-                    let why = format!("{}; no move makes it better", self.shown(from));
+                    let why = format!("{}; no move improves the balance", self.shown(from));
                     balance.kept.push(Kept { what: db.node_name(from), why });
                     balance.kept.append(&mut kept);
                     break;
@@ -241,7 +241,7 @@ impl Look {
         let (percent, level) = (load.permille() / 10, self.level / 10);
         let than = if load.permille() > self.level { "more" } else { "no more" };
         format!(
-            "{percent} % loaded (memory {} %, processors {} %), {than} than {level} %",
+            "{percent} % loaded (memory {} %, CPU {} %), {than} than {level} %",
             load.memory_permille() / 10,
             load.cpu_permille() / 10
         )
@@ -291,7 +291,7 @@ impl Look {
         let Some(node) = db.nodes.get(&to) else { return Err(String::new()) };
         planner.fit(group, node).map_err(|unfit| unfit.about(node))?;
         if group.rank(to) > group.rank(from) {
-            return Err(format!("{} is preferred less than its owner", node.name));
+            return Err(format!("{} is less preferred than its owner", node.name));
         }
         let company = |node| planner.company(group, node, false).count();
         if company(to) > company(from) {
@@ -338,20 +338,20 @@ impl Look {
 fn may_move(planner: &Planner<'_>, group: &Group) -> Result<(), &'static str> {
     let resources = planner.resources(&group.name);
     if !resources.iter().any(|resource| resource.is_machine()) {
-        return Err("it is no virtual machine");
+        return Err("it is not a virtual machine");
     }
     if !resources.iter().all(|resource| resource.is_machine() || resource.kind == "ClusterSharedVolume") {
-        return Err("it has resources that do not move while they run");
+        return Err("it has resources that cannot be live-migrated");
     }
     if group.maintenance {
         return Err("it is in maintenance");
     }
     let preferred_less = group.owner.is_some_and(|owner| group.rank(owner) > 0);
     if group.displaced && group.policy.failback != Failback::Never && preferred_less {
-        return Err("it waits to go back to its own place");
+        return Err("it is waiting to fail back");
     }
     if group.policy.move_kind != MoveKind::Live {
-        return Err("its policy does not move it while it runs");
+        return Err("its policy does not allow live migration");
     }
     if group.state != GroupState::Online {
         return Err("it is not online");

@@ -73,9 +73,9 @@ impl Unfit<'_> {
     pub(super) fn about(&self, node: &Node) -> String {
         let name = &node.name;
         match self {
-            Unfit::Silent => format!("{name} does not report"),
+            Unfit::Silent => format!("{name} is not reporting"),
             Unfit::State(is) => format!("{name} {is}"),
-            Unfit::NotPossible(resource) => format!("{name} is no possible owner of resource {resource}"),
+            Unfit::NotPossible(resource) => format!("{name} is not a possible owner of resource {resource}"),
             Unfit::Together { group, class } => {
                 format!("{name} has group {group} of the same class '{class}' (hard anti-affinity)")
             }
@@ -124,7 +124,7 @@ impl Key {
             words.push(format!("groups of its classes there: {}", self.company));
         }
         words.push(format!(
-            "promised with it: memory {} %, processors {} %; other groups: {}",
+            "committed with it: memory {} %, CPU {} %; other groups: {}",
             self.memory_permille / 10,
             self.cpu_permille / 10,
             self.groups
@@ -394,7 +394,7 @@ impl<'a> Planner<'a> {
             }
         }
         if why.is_empty() {
-            why.push_str("there is no other");
+            why.push_str("there is no other node");
         }
         Blocked::NoNode(why)
     }

@@ -34,7 +34,7 @@ pub enum Expr {
 pub enum ExprError {
     /// Not by the grammar.
     #[error(
-        "\"{text}\" is no dependency expression: {why}; write for example \"[Disk] and ([Address1] or [Address2])\""
+        "\"{text}\" is not a valid dependency expression: {why}; for example, write \"[Disk] and ([Address1] or [Address2])\""
     )]
     Syntax {
         /// What was given.
@@ -43,7 +43,9 @@ pub enum ExprError {
         why: String,
     },
     /// Too long or too deep.
-    #[error("a dependency expression can have {NAMES_MAX} resources and {DEPTH_MAX} levels of parentheses")]
+    #[error(
+        "a dependency expression is limited to {NAMES_MAX} resources and {DEPTH_MAX} levels of parentheses"
+    )]
     TooBig,
 }
 
@@ -74,7 +76,7 @@ impl Expr {
         let expr = parser.any(0).map_err(|why| why.map_or(ExprError::TooBig, syntax))?;
         match parser.tokens.get(parser.at) {
             None => Ok(expr),
-            Some(token) => Err(syntax(format!("{token} is too much"))),
+            Some(token) => Err(syntax(format!("unexpected {token}"))),
         }
     }
 
@@ -276,9 +278,9 @@ mod tests {
         for (text, why) in [
             ("a and", "missing at the end"),
             ("and b", "missing before \"and\""),
-            ("a b", "\"b\" is too much"),
+            ("a b", "unexpected \"b\""),
             ("(a or b", "without \")\""),
-            ("a)", "too much"),
+            ("a)", "unexpected"),
             ("[a", "without \"]\""),
             ("a]", "without \"[\""),
             ("[]", "one name"),

@@ -100,7 +100,7 @@ fn take_offline<'a>(planner: &mut Planner<'a>, group: &'a Group) {
             planner.release(group, None, how, "it is to be offline".into());
         }
     } else if planner.has_stopped(group) {
-        planner.unplaced(group, "it is to be offline, and its owner is gone".into());
+        planner.unplaced(group, "it is to be offline, and its owner is missing".into());
     }
 }
 

@@ -127,7 +127,7 @@ fn the_dead_go_before_the_living_give_up() {
     follow(&mut bed, &ups);
     let decision = target_voters(&bed.db, &ups, &voters(&[1, 2, 3]), false);
     assert_eq!(decision.voters, voters(&[1, 3]));
-    assert_eq!(decision.reason, "n2 loses its vote: it is not heard");
+    assert_eq!(decision.reason, "n2 loses its vote: it is unreachable");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_change_that_would_stop_the_cluster_waits() {
     bed.ok(Command::NodeVote { node: n(2), vote: false });
     let decision = target_voters(&bed.db, &up(&[1, 2]), &voters(&[1, 2, 3]), false);
     assert_eq!(decision.voters, voters(&[1, 2, 3]), "n1 alone is no majority of n1 and n3");
-    assert_eq!(decision.reason, "every change would cost the majority");
+    assert_eq!(decision.reason, "any change would lose quorum");
     bed.up(3);
     let decision = target_voters(&bed.db, &up(&[1, 2, 3]), &voters(&[1, 2, 3]), false);
     assert_eq!(decision.voters, voters(&[1, 3]));

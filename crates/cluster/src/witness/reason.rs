@@ -7,10 +7,10 @@ pub enum Reason {
     #[error("another node holds it and is alive")]
     HolderAlive,
     /// The preemption met a conflict.
-    #[error("another node was faster")]
+    #[error("another node acquired it first")]
     LostRace,
     /// The reservation that was read back is not this node's.
-    #[error("the reservation is another node's after all")]
+    #[error("the reservation is held by another node")]
     NotReserved,
     /// A renewal or a verify met a conflict.
     #[error("another node has taken the reservation")]
@@ -19,19 +19,19 @@ pub enum Reason {
     #[error("the witness LUN cannot be reached: {0}")]
     Unreachable(String),
     /// An operation timed out.
-    #[error("the witness LUN does not answer")]
+    #[error("the witness LUN does not respond")]
     TimedOut,
     /// The challenger's second read took too long to act on.
-    #[error("the last look at the holder is too long ago")]
+    #[error("the holder was last checked too long ago")]
     StaleRead,
     /// The defender missed its deadline.
     #[error("the reservation was not renewed in time")]
     RenewalLate,
     /// This node released it.
-    #[error("it was given up in good order")]
+    #[error("it was released gracefully")]
     Yielded,
     /// The outcome does not fit the operation.
-    #[error("the driver answered another question")]
+    #[error("the driver replied to a different request")]
     WrongOutcome,
 }
 

@@ -141,7 +141,7 @@ fn the_second_challenger_loses() {
     assert_eq!(effects, [Effect::TakeOver { op: 3, victim: Some(OTHER) }]);
     bed.lun.holder = Some(3);
     let outcome = bed.lun.act(ME, &effects[0]);
-    assert!(lost(&bed.feed(Input::Done { op: 3, outcome }), "faster"));
+    assert!(lost(&bed.feed(Input::Done { op: 3, outcome }), "acquired it first"));
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn what_is_read_back_decides() {
     let slot = |holder| Outcome::Slot(Slot { counter: 40, holder });
     bed.feed(Input::Done { op: 2, outcome: slot(Some(OTHER)) });
     assert_eq!(bed.feed(Input::Done { op: 3, outcome: Outcome::Ok }), [Effect::ReadKeys { op: 4 }]);
-    assert!(lost(&bed.feed(Input::Done { op: 4, outcome: slot(Some(3)) }), "after all"));
+    assert!(lost(&bed.feed(Input::Done { op: 4, outcome: slot(Some(3)) }), "held by another node"));
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_lun_that_fails_or_hangs_ends_the_challenge() {
     assert_eq!(bed.feed(Input::Challenge), [Effect::ReadSlot { op: 2 }]);
     assert_eq!(bed.feed(Input::Challenge), [], "one at a time");
     bed.now_ms += 6_000;
-    assert!(lost(&bed.feed(Input::Tick), "does not answer"));
+    assert!(lost(&bed.feed(Input::Tick), "does not respond"));
     let late = Outcome::Slot(Slot { counter: 40, holder: None });
     assert_eq!(bed.feed(Input::Done { op: 2, outcome: late }), [], "nobody waits for it");
 }
@@ -262,7 +262,7 @@ fn yielding_stops_denies_and_releases() {
     let mut bed = Bed::defender();
     bed.feed(Input::Request { id: 1 });
     let effects = bed.feed(Input::Yield);
-    assert!(stopped(&effects, "good order"));
+    assert!(stopped(&effects, "gracefully"));
     assert_eq!(effects[1..], [Effect::Deny { id: 1 }, Effect::Release]);
     assert_eq!(bed.feed(Input::Yield), []);
 }

@@ -109,7 +109,7 @@ fn a_key_that_has_gone_is_not_registered_again() {
 fn a_database_that_is_behind_puts_no_older_key_in_place_of_the_present_one() {
     let (bed, register) = to_register();
     let mut next = Node { noted: Some((7, bed.generation(N1) + 1)), in_use: true, ..Node::new() };
-    assert!(matches!(next.until(&bed, &register, never), Next::Failed(why) if why.contains("behind")));
+    assert!(matches!(next.until(&bed, &register, never), Next::Failed(why) if why.contains("out of date")));
     let mut later = Node { noted: Some((6, bed.generation(N1) + 1)), ..Node::new() };
     let notes = |effect: &Effect| matches!(effect, Effect::NoteKey { .. });
     assert!(matches!(later.until(&bed, &register, notes), Next::Do(_)), "in another life");

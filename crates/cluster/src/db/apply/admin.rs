@@ -36,7 +36,10 @@ impl ClusterDb {
             // An idle node that is drained again is drained at once; the manager says so.
             (EventKind::NodeDraining, format!("{name} is being drained"))
         } else {
-            (EventKind::NodePaused, format!("{name} is paused: it keeps its volumes and gets no more"))
+            (
+                EventKind::NodePaused,
+                format!("{name} is paused: it keeps its volumes but is assigned no new ones"),
+            )
         };
         let owns = !self.volumes_of(id).is_empty() || !self.groups_of(id).is_empty();
         let wanted = AdminState::paused(drain && (owns || node.admin == AdminState::Active));
@@ -59,7 +62,7 @@ impl ClusterDb {
         if !groups.is_empty() {
             return Err(Refused::OwnsGroups { node: node.name.clone(), groups: groups.join(", ") });
         }
-        let message = format!("{} is drained: it owns no volume and no group any more", node.name);
+        let message = format!("{} is drained: it no longer owns any volume or group", node.name);
         self.change_node(at, id, EventKind::NodeDrained, message, |node| {
             set_admin(node, at, AdminState::Paused)
         })
@@ -70,7 +73,7 @@ impl ClusterDb {
         if node.admin == AdminState::Active && !node.leaving {
             return unchanged();
         }
-        let message = format!("{} takes volumes again", node.name);
+        let message = format!("{} accepts volumes again", node.name);
         self.change_node(at, id, EventKind::NodeResumed, message, |node| {
             set_admin(node, at, AdminState::Active);
             node.leaving = false;
@@ -82,7 +85,7 @@ impl ClusterDb {
         if node.quarantined_until_unix_ms.is_none() && node.failures.is_empty() {
             return unchanged();
         }
-        let message = format!("{} may come back; its failures are forgotten", node.name);
+        let message = format!("{} may rejoin; its failure count was reset", node.name);
         self.change_node(at, id, EventKind::NodeQuarantineCleared, message, |node| {
             node.quarantined_until_unix_ms = None;
             node.failures.clear();
@@ -143,7 +146,7 @@ impl ClusterDb {
             let why = "it has the only vote; give another node a vote first";
             return Err(Self::node_state(node, at, why));
         }
-        let message = format!("{} {}", node.name, if vote { "has a vote" } else { "has no vote any more" });
+        let message = format!("{} {}", node.name, if vote { "has a vote" } else { "no longer has a vote" });
         self.change_node(at, id, EventKind::NodeVoteChanged, message, |node| node.vote = vote)
     }
 
@@ -157,7 +160,7 @@ impl ClusterDb {
         {
             // Both would be the same voter, with different memories.
             return Err(Refused::Invalid(format!(
-                "the cluster has the {}: take it away first with `csvctl quorum set --no-witness`",
+                "the cluster uses the {}: remove it first with `csvctl quorum set --no-witness`",
                 self.quorum.witness
             )));
         }
@@ -176,7 +179,7 @@ impl ClusterDb {
                 if let Some(node) = self.nodes.values().find(|node| node.addr == *addr || node.name == *name)
                 {
                     return Err(Refused::Invalid(format!(
-                        "the witness must be on another machine: {name} ({addr}) is node {} of the cluster",
+                        "the witness must be on a host outside the cluster: {name} ({addr}) is node {} of the cluster",
                         node.name
                     )));
                 }
@@ -207,9 +210,9 @@ impl ClusterDb {
         // csvfs reads it when it starts. Whoever waits for a lease must not believe it to be shorter than it is.
         if next.lease_ms < self.settings.lease_ms && !self.volumes.is_empty() {
             let why = format!(
-                "it is {}, and nodes go on with that for the volumes that they have: take the volumes out with `csvctl \
-                 volume offline` and `csvctl volume remove`, which leaves their data alone, then lower it, then `csvctl \
-                 volume add` them",
+                "it is {}, and nodes keep using that value for their current volumes: remove the volumes \
+                 with `csvctl volume offline` and `csvctl volume remove`, which preserves their data, \
+                 lower the setting, then add them back with `csvctl volume add`",
                 self.settings.lease_ms
             );
             return Err(SettingError::Contradiction { key: key.into(), value: value.into(), why }.into());
@@ -217,7 +220,7 @@ impl ClusterDb {
         let before = Timers::of(self);
         self.settings = next;
         self.previous_limit = PreviousLimit::after_change(self, before, at);
-        self.emit(at, EventKind::SettingChanged, None, key, format!("{key} is {value} now"));
+        self.emit(at, EventKind::SettingChanged, None, key, format!("{key} is now {value}"));
         done()
     }
 
@@ -227,11 +230,11 @@ impl ClusterDb {
         }
         let cannot = |why: String| Err(Refused::CannotRaise { to, why });
         if to < self.feature_level {
-            return cannot(format!("it is at {} and never goes down", self.feature_level));
+            return cannot(format!("it is at {} and cannot be lowered", self.feature_level));
         }
         if let Some(node) = self.nodes.values().find(|node| node.feature_level < to) {
             return cannot(format!(
-                "csvd on {} knows only level {}; update it first",
+                "csvd on {} supports only level {}; upgrade it first",
                 node.name, node.feature_level
             ));
         }

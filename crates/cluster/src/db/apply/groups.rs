@@ -45,9 +45,9 @@ impl ClusterDb {
             return Ok(group);
         }
         let owner = match group.owner {
-            Some(owner) if owner == node => "nobody any more (it was given up)".into(),
+            Some(owner) if owner == node => "no node (its owner was declared down)".into(),
             Some(owner) => self.node_name(owner),
-            None => "nobody".into(),
+            None => "no node".into(),
         };
         Err(Refused::NotGroupOwner { group: name.into(), node: self.node_name(node), owner })
     }
@@ -60,19 +60,22 @@ impl ClusterDb {
         self.check_nodes_once("preferred owners", &policy.preferred)?;
         let invalid = |text: String| Err(Refused::Invalid(text));
         if policy.priority > PRIORITY_MAX {
-            return invalid(format!("a group's priority is 0 to {PRIORITY_MAX}, not {}", policy.priority));
+            return invalid(format!(
+                "a group's priority must be 0 to {PRIORITY_MAX}, not {}",
+                policy.priority
+            ));
         }
         if !PERIOD_MS.contains(&policy.failover_period_ms) {
-            return invalid("the failover period is 1 minute to 30 days".into());
+            return invalid("the failover period must be 1 minute to 30 days".into());
         }
         if policy.failover_threshold.is_some_and(|threshold| threshold > THRESHOLD_MAX) {
-            return invalid(format!("the failover threshold is 0 to {THRESHOLD_MAX}"));
+            return invalid(format!("the failover threshold must be 0 to {THRESHOLD_MAX}"));
         }
         if let Failback::Window { from_minute, to_minute } = policy.failback {
             let minute = |minute: u16| minute < MINUTES_PER_DAY;
             if !minute(from_minute) || !minute(to_minute) || from_minute == to_minute {
                 return invalid(
-                    "a failback window is from one minute of the day to another, such as 22:00-04:00".into(),
+                    "a failback window must be a range between two times of day, such as 22:00-04:00".into(),
                 );
             }
         }
@@ -119,7 +122,7 @@ impl ClusterDb {
         for &id in nodes {
             let name = &self.need_node(id)?.name;
             if !seen.insert(id) {
-                return Err(Refused::Invalid(format!("{name} stands twice among the {what}")));
+                return Err(Refused::Invalid(format!("{name} is listed twice among the {what}")));
             }
         }
         Ok(())
@@ -232,12 +235,16 @@ impl ClusterDb {
     fn check_group_target(&self, at: At, group: &Group, to: NodeId) -> Result<u64, Refused> {
         let node = self.need_node(to)?;
         if !node.takes_volumes() {
-            return Err(Self::node_state(node, at, "it cannot be given a group; choose a node that is Up"));
+            return Err(Self::node_state(
+                node,
+                at,
+                "it cannot be assigned a group; choose a node that is Up",
+            ));
         }
         for resource in self.resources.values().filter(|resource| resource.group == group.name) {
             if !resource.possible.is_empty() && !resource.possible.contains(&to) {
                 return Err(Refused::Invalid(format!(
-                    "{} is no possible owner of resource {} of group {}",
+                    "{} is not a possible owner of resource {} of group {}",
                     node.name, resource.name, group.name
                 )));
             }
@@ -274,7 +281,7 @@ impl ClusterDb {
             return Err(Self::group_state(group, &why));
         }
         if self.group_owner_stands(group) {
-            let why = "its owner has it and must release it first";
+            let why = "its owner must release it first";
             return Err(Self::group_state(group, why));
         }
         let incarnation = self.check_group_target(at, group, to)?;
@@ -284,7 +291,7 @@ impl ClusterDb {
         }
         self.set_resources(at, name, ResourceState::Unknown, "");
         let shown = self.node_name(to);
-        let message = format!("group {name} goes to {shown}: {reason}");
+        let message = format!("group {name} is assigned to {shown}: {reason}");
         self.emit(at, EventKind::GroupAssigned, Some(to), name, message);
         done()
     }
@@ -298,7 +305,7 @@ impl ClusterDb {
     ) -> Answer {
         let group = self.need_group_owner(name, generation, node)?;
         if let Some(GroupState::Offline { .. } | GroupState::Releasing { .. }) = state {
-            return Err(Refused::Invalid("this state of a group is not its owner's to tell".into()));
+            return Err(Refused::Invalid("a group's owner cannot report this state".into()));
         }
         let moving = matches!(group.state, GroupState::Releasing { .. });
         let mut changed = false;
@@ -397,14 +404,17 @@ impl ClusterDb {
         match (&group.state, group.owner) {
             (GroupState::Releasing { to: already, .. }, _) if *already == to => return unchanged(),
             (GroupState::Releasing { .. }, _) => {
-                return Err(Self::group_state(group, "wait until it has arrived, then move it again"));
+                return Err(Self::group_state(
+                    group,
+                    "wait until the current move has finished, then move it again",
+                ));
             }
             (_, None) => {
-                let why = format!("no node has it; `csvctl group online {name}` starts it");
+                let why = format!("it has no owner; start it with `csvctl group online {name}`");
                 return Err(Self::group_state(group, &why));
             }
             (_, Some(owner)) if Some(owner) == to => {
-                return Err(Self::group_state(group, &format!("{} has it already", self.node_name(owner))));
+                return Err(Self::group_state(group, &format!("{} already owns it", self.node_name(owner))));
             }
             _ => {}
         }
@@ -413,8 +423,8 @@ impl ClusterDb {
         }
         let owner = group.owner;
         let goes = to.map_or_else(
-            || "is taken offline".into(),
-            |to| format!("goes to {} ({how})", self.node_name(to)),
+            || "is being taken offline".into(),
+            |to| format!("is moving to {} ({how})", self.node_name(to)),
         );
         let Some(group) = self.groups.get_mut(name) else { return unchanged() };
         if cause == MoveCause::Failure {
@@ -441,7 +451,7 @@ impl ClusterDb {
         let message = match target {
             Some((to, incarnation)) => {
                 self.give_group(at, name, to, incarnation);
-                format!("group {name} was released by {shown} and goes to {}", self.node_name(to))
+                format!("group {name} was released by {shown} and is assigned to {}", self.node_name(to))
             }
             None => {
                 self.ungive_group(at, name, &format!("{shown} released it"));
@@ -471,20 +481,20 @@ impl ClusterDb {
     pub(super) fn group_migrated(&mut self, at: At, name: &str, generation: u64, node: NodeId) -> Answer {
         let group = self.need_group_owner(name, generation, node)?;
         let GroupState::Releasing { to: Some(to), cause, .. } = &group.state else {
-            return Err(Self::group_state(group, "its owner was not asked to give it to another node"));
+            return Err(Self::group_state(group, "its owner was not asked to hand it over to another node"));
         };
         let (to, cause) = (*to, *cause);
         let (from, shown) = (self.node_name(node), self.node_name(to));
         let there = self.nodes.get(&to).filter(|node| node.is_up()).map(|node| node.incarnation);
         let Some(incarnation) = there else {
             // The owner has the guests still, and takes them back.
-            return Err(Self::group_state(group, &format!("{shown}, which it was to go to, is down")));
+            return Err(Self::group_state(group, &format!("the target node {shown} is down")));
         };
         self.give_group(at, name, to, incarnation);
         if let Some(group) = self.groups.get_mut(name) {
             group.displaced = !cause.settles();
         }
-        let message = format!("group {name} went from {from} to {shown} while it ran");
+        let message = format!("group {name} was live-migrated from {from} to {shown}");
         self.emit(at, EventKind::GroupMigrated, Some(to), name, message);
         done()
     }
@@ -516,7 +526,7 @@ impl ClusterDb {
     pub(super) fn group_unplaced(&mut self, at: At, name: &str, from: u64, reason: &str) -> Answer {
         let group = self.need_generation(name, from)?;
         if self.group_owner_stands(group) {
-            return Err(Self::group_state(group, "its owner has it and must release it first"));
+            return Err(Self::group_state(group, "its owner must release it first"));
         }
         if matches!(&group.state, GroupState::Offline { reason: already } if already == reason) {
             return unchanged();
@@ -541,7 +551,7 @@ impl ClusterDb {
         let owner = group.owner;
         let Some(group) = self.groups.get_mut(name) else { return unchanged() };
         group.given_up = Some(reason.into());
-        self.emit(at, EventKind::GroupGivenUp, owner, name, format!("group {name} stays failed: {reason}"));
+        self.emit(at, EventKind::GroupGivenUp, owner, name, format!("group {name} remains failed: {reason}"));
         done()
     }
 

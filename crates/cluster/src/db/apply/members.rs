@@ -37,7 +37,7 @@ impl ClusterDb {
                 // that write again.
                 MemberState::Fenced => {
                     let why = format!(
-                        "it was fenced from volume {} and has not asked to be admitted again; wait for that",
+                        "it was fenced from volume {} and has not requested readmission yet; wait until it does",
                         volume.name
                     );
                     Err(Self::node_state(node, at, &why))
@@ -84,7 +84,7 @@ impl ClusterDb {
 
     pub(super) fn emit_fenced(&mut self, at: At, name: &str, gone: &[String]) {
         if !gone.is_empty() {
-            let message = format!("{} can write volume {name} no more", gone.join(", "));
+            let message = format!("{} can no longer write to volume {name}", gone.join(", "));
             self.emit(at, EventKind::Fenced, None, name, message);
         }
     }
@@ -99,7 +99,7 @@ impl ClusterDb {
     ) -> Answer {
         let volume = self.need_epoch(name, epoch)?;
         if volume.owner.is_none() || volume.owner == Some(id) {
-            return Err(Self::volume_state(volume, "only an owner can have other nodes fenced"));
+            return Err(Self::volume_state(volume, "only the owner can request fencing of other nodes"));
         }
         let node = self.node_name(id);
         let Some(member) = volume.members.get(&id) else {
@@ -129,7 +129,7 @@ impl ClusterDb {
     ) -> Answer {
         let volume = self.need_epoch(name, epoch)?;
         if volume.owner.is_none() {
-            return Err(Self::volume_state(volume, "only an owner fences"));
+            return Err(Self::volume_state(volume, "only the owner can fence"));
         }
         let gone = self.mark_fenced(name, fenced);
         if gone.is_empty() {
@@ -168,7 +168,7 @@ impl ClusterDb {
         if let Some(member) = self.volumes.get_mut(name).and_then(|volume| volume.members.get_mut(&id)) {
             member.state = MemberState::Fenced;
         }
-        let message = format!("{shown} has given up its way to the LUN of volume {name}");
+        let message = format!("{shown} has released its access to the LUN of volume {name}");
         self.emit(at, EventKind::MemberWithdrawn, Some(id), &shown, message);
         done()
     }
@@ -210,7 +210,7 @@ impl ClusterDb {
         if let Some(volume) = self.volumes.get_mut(name) {
             volume.members.insert(id, next);
         }
-        let message = format!("{shown} may write volume {name} (generation {})", next.generation);
+        let message = format!("{shown} may write to volume {name} (generation {})", next.generation);
         self.emit(at, EventKind::MemberAdmitted, Some(id), &shown, message);
         Ok(Applied::Member { generation: next.generation, key })
     }

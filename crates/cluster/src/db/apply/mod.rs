@@ -219,7 +219,7 @@ impl ClusterDb {
         if volume.owner == Some(node) {
             return Ok(volume);
         }
-        let owner = volume.owner.map_or_else(|| "nobody".into(), |owner| self.node_name(owner));
+        let owner = volume.owner.map_or_else(|| "no node".into(), |owner| self.node_name(owner));
         Err(Refused::NotOwner { volume: name.into(), node: self.node_name(node), owner })
     }
 
@@ -248,7 +248,7 @@ fn check_long_name(what: &str, name: &str, bytes_max: usize) -> Result<(), Refus
     } else if name.starts_with(['.', '-']) {
         "it must not begin with a dot or a dash"
     } else if name.contains(|c: char| c == '/' || c == '\\' || c.is_control() || c.is_whitespace()) {
-        "it must not have slashes, blanks or control characters"
+        "it must not contain slashes, spaces or control characters"
     } else {
         return Ok(());
     };

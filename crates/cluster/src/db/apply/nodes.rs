@@ -26,7 +26,7 @@ impl ClusterDb {
         check_name("node", &init.node.name)?;
         let level = init.node.feature_level;
         if level == 0 {
-            return Err(Refused::Invalid("feature levels begin with 1".into()));
+            return Err(Refused::Invalid("feature levels start at 1".into()));
         }
         let mut settings = Settings::default();
         settings.set_all(&init.settings)?;
@@ -123,7 +123,7 @@ impl ClusterDb {
             hint: hint.into(),
         };
         if self.node_by_name(&new.name).is_some_and(|node| Some(node.id) != old) {
-            let hint = ": give the machine another host name, or evict the old node first";
+            let hint = ": give the host another host name, or evict the old node first";
             return Err(duplicate("node", new.name.clone(), hint));
         }
         if let Some(other) = self.nodes.values().find(|node| node.addr == new.addr && Some(node.id) != old) {
@@ -135,7 +135,7 @@ impl ClusterDb {
         }
         if self.next_node_id > NODE_ID_MAX {
             return Err(Refused::TooMany {
-                what: "nodes in the life of a cluster (numbers are not used twice)".into(),
+                what: "nodes over the lifetime of a cluster (node numbers are not reused)".into(),
                 max: u64::from(NODE_ID_MAX),
             });
         }
@@ -163,14 +163,14 @@ impl ClusterDb {
     ) -> Answer {
         let gone = self.need_node(old)?.clone();
         if gone.name != new.name {
-            let why = format!("{} cannot take the place of {}", new.name, gone.name);
+            let why = format!("{} cannot replace {}", new.name, gone.name);
             return Err(Refused::Invalid(why));
         }
         self.check_new(at, new, (token, Some(expect_id)), Some(old))?;
         match gone.state {
             NodeState::Joining | NodeState::Down => {}
             NodeState::Up | NodeState::Isolated => {
-                let why = "another machine of that name is in the cluster; if it is this one, wait until it is down";
+                let why = "another host with that name is in the cluster; if it is this host, wait until it is declared down";
                 return Err(Self::node_state(&gone, at, why));
             }
         }
@@ -179,9 +179,9 @@ impl ClusterDb {
             return Err(Refused::OwnsVolumes { node: gone.name, volumes: owned.join(", ") });
         }
         self.use_token(token);
-        self.order_fences(at, old, &format!("{} begins anew", gone.name));
+        self.order_fences(at, old, &format!("{} is rejoining as a new node", gone.name));
         self.remove_node(old, Some(expect_id));
-        let message = format!("{} lost its database and begins anew as node number {expect_id}", gone.name);
+        let message = format!("{} lost its database and rejoins as node number {expect_id}", gone.name);
         self.emit(at, EventKind::NodeEvicted, Some(old), &gone.name, message);
         let id = self.insert_node(at, new);
         if let Some(node) = self.nodes.get_mut(&id) {
@@ -212,7 +212,7 @@ impl ClusterDb {
                 }
             }
             NodeState::Up | NodeState::Isolated => {
-                let (leaving, reason) = (node.leaving, "it started again without having been missed");
+                let (leaving, reason) = (node.leaving, "it restarted before it was declared down");
                 self.take_down((at, by), id, reason, leaving);
                 if self.need_node(id)?.quarantined(at) {
                     return done();
@@ -314,7 +314,7 @@ impl ClusterDb {
         self.emit(at, kind, Some(id), &name, format!("{name} is down: {reason}"));
         if quarantined {
             let message = format!(
-                "{name} failed {count} times within {} min and is kept out for {} min",
+                "{name} failed {count} times within {} min and is quarantined for {} min",
                 window_ms / 60_000,
                 quarantine_ms / 60_000
             );
@@ -326,7 +326,7 @@ impl ClusterDb {
     pub(super) fn node_leave(&mut self, at: At, id: NodeId, incarnation: u64) -> Answer {
         let node = self.need_incarnation(id, incarnation)?;
         if !node.is_up() {
-            return Err(Self::node_state(node, at, "only a node that is up can leave in good order"));
+            return Err(Self::node_state(node, at, "only a node that is up can leave gracefully"));
         }
         if node.leaving {
             return unchanged();
@@ -334,7 +334,7 @@ impl ClusterDb {
         let Some(node) = self.nodes.get_mut(&id) else { return unchanged() };
         node.leaving = true;
         let name = node.name.clone();
-        let message = format!("{name} is about to stop; its volumes and its vote move away first");
+        let message = format!("{name} is about to stop; its volumes and its vote are moved first");
         self.emit(at, EventKind::NodeLeaving, Some(id), &name, message);
         done()
     }
@@ -357,7 +357,8 @@ impl ClusterDb {
         let may_run_ms = self.may_run_for_ms(node, by, at);
         if node.state == NodeState::Down && !groups.is_empty() && may_run_ms > 0 {
             let (groups, seconds) = (groups.join(", "), may_run_ms.div_ceil(1_000));
-            let why = format!("its groups ({groups}) may run there for {seconds} s more; evict it then");
+            let why =
+                format!("its groups ({groups}) may still run there for {seconds} s; evict it after that");
             return Err(Self::node_state(node, at, &why));
         }
         let in_use = match node.state {

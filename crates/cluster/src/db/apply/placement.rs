@@ -16,7 +16,7 @@ impl ClusterDb {
     fn check_target(&self, at: At, volume: &Volume, to: NodeId) -> Result<Member, Refused> {
         let node = self.need_node(to)?;
         if !node.takes_volumes() {
-            let why = "it cannot be given a volume; choose a node that is Up";
+            let why = "it cannot be assigned a volume; choose a node that is Up";
             return Err(Self::node_state(node, at, why));
         }
         self.admission(at, volume, node)
@@ -70,7 +70,7 @@ impl ClusterDb {
         volume.state = VolumeState::Starting { reason: reason.into() };
         volume.since_unix_ms = at;
         let epoch = volume.epoch;
-        let message = format!("volume {name} goes to {shown} (epoch {epoch}): {reason}");
+        let message = format!("volume {name} is assigned to {shown} (epoch {epoch}): {reason}");
         self.emit(at, EventKind::VolumeAssigned, Some(to), name, message);
         Ok(Applied::Epoch(epoch))
     }
@@ -81,7 +81,7 @@ impl ClusterDb {
         let Some(last) = volume.owner.take() else { return };
         let started = matches!(volume.state, VolumeState::Starting { .. });
         if started {
-            remember_failure(volume, last, at, "it did not get the volume online");
+            remember_failure(volume, last, at, "it failed to bring the volume online");
         }
         let Some(member) = volume.members.get_mut(&last) else { return };
         if member.state != MemberState::Admitted {
@@ -139,7 +139,10 @@ impl ClusterDb {
             }
         }
         if !self.owner_stands(volume) {
-            return Err(Self::volume_state(volume, "its owner was given up and may not write it any more"));
+            return Err(Self::volume_state(
+                volume,
+                "its owner was declared down and may no longer write to it",
+            ));
         }
         let left = volume.to_fence().into_iter().find(|pending| !fenced.contains(pending));
         if let Some((node, generation)) = left {
@@ -211,14 +214,15 @@ impl ClusterDb {
         }
         match to {
             None if volume.want_online => {
-                let why =
-                    format!("it is wanted online; run `csvctl volume offline {name}` to take it offline");
+                let why = format!(
+                    "its requested state is online; run `csvctl volume offline {name}` to take it offline"
+                );
                 return Err(Self::volume_state(volume, &why));
             }
             None => {}
             // Earlier software refuses it, and all nodes must come to one result.
             Some(to) if volume.owner == Some(to) && self.feature_level < TAKES_ANEW_LEVEL => {
-                return Err(Self::volume_state(volume, &format!("{} owns it already", self.node_name(to))));
+                return Err(Self::volume_state(volume, &format!("{} already owns it", self.node_name(to))));
             }
             Some(to) => {
                 if let Some(why) = move_refusal(self, volume).filter(|_| self.feature_level >= REPAIR_LEVEL) {
@@ -232,14 +236,14 @@ impl ClusterDb {
     }
 
     pub(super) fn begin_release(&mut self, at: At, name: &str, to: Option<NodeId>, reason: &str) {
-        let target = to.map_or_else(|| "nobody".into(), |to| self.node_name(to));
+        let target = to.map_or_else(|| "no node".into(), |to| self.node_name(to));
         self.online_ends(at, name);
         let Some(volume) = self.volumes.get_mut(name) else { return };
         volume.state = VolumeState::Releasing { to, reason: reason.into() };
         volume.since_unix_ms = at;
         let owner = volume.owner;
         let from = owner.map_or_else(String::new, |owner| self.node_name(owner));
-        let message = format!("volume {name} moves from {from} to {target}: {reason}");
+        let message = format!("volume {name} is moving from {from} to {target}: {reason}");
         self.emit(at, EventKind::VolumeReleasing, owner, name, message);
     }
 
@@ -319,7 +323,10 @@ impl ClusterDb {
             }
         }
         if !self.owner_stands(volume) {
-            return Err(Self::volume_state(volume, "its owner was given up and may not write it any more"));
+            return Err(Self::volume_state(
+                volume,
+                "its owner was declared down and may no longer write to it",
+            ));
         }
         if let Some(volume) = self.volumes.get_mut(name) {
             volume.state = VolumeState::Online;
@@ -335,7 +342,7 @@ impl ClusterDb {
         match &volume.state {
             VolumeState::Offline { reason: already } if already == reason => return unchanged(),
             VolumeState::Failed { .. } => {
-                return Err(Self::volume_state(volume, "it has no owner already"));
+                return Err(Self::volume_state(volume, "it already has no owner"));
             }
             VolumeState::Offline { .. }
             | VolumeState::Starting { .. }

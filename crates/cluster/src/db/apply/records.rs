@@ -68,7 +68,9 @@ impl ClusterDb {
             return Err(Refused::Invalid("a token's SHA-256 must be 64 lower-case hex digits".into()));
         }
         if uses == 0 || expires_unix_ms <= at {
-            return Err(Refused::Invalid("a token must be good for at least one node and some time".into()));
+            return Err(Refused::Invalid(
+                "a token must be valid for at least one node and a nonzero time".into(),
+            ));
         }
         let good = |token: &Token| token.uses_left > 0 && token.expires_unix_ms > at;
         let others = self.tokens.iter().filter(|(key, token)| *key != sha256 && good(token)).count();
@@ -79,7 +81,13 @@ impl ClusterDb {
         self.tokens.retain(|_, token| good(token));
         self.tokens.insert(sha256.into(), Token { expires_unix_ms, uses_left: uses });
         let name = self.name.clone();
-        self.emit(at, EventKind::TokenAdded, None, &name, format!("a join token for {uses} nodes was made"));
+        self.emit(
+            at,
+            EventKind::TokenAdded,
+            None,
+            &name,
+            format!("a join token for {uses} nodes was created"),
+        );
         done()
     }
 
@@ -167,7 +175,7 @@ pub(super) fn check_bytes(what: &str, bytes: usize, max: usize) -> Result<(), Re
     if bytes <= max {
         return Ok(());
     }
-    Err(Refused::Invalid(format!("{what} can have {max} bytes, this one has {bytes}")))
+    Err(Refused::Invalid(format!("{what} is limited to {max} bytes, but this one has {bytes}")))
 }
 
 /// Is there room for one more, or is it there already?

@@ -31,11 +31,11 @@ impl ClusterDb {
         let invalid = |text: String| Err(Refused::Invalid(text));
         let word = resource.name.eq_ignore_ascii_case("and") || resource.name.eq_ignore_ascii_case("or");
         if word || resource.name.contains(['[', ']', '(', ')']) {
-            let why = "it must have no brackets or parentheses, and not be \"and\" or \"or\"".into();
+            let why = "it must not contain brackets or parentheses, or be \"and\" or \"or\"".into();
             return Err(Refused::BadName { what: "resource".into(), name: resource.name.clone(), why });
         }
         if resource.kind.is_empty() || resource.kind.len() > KIND_BYTES_MAX {
-            return invalid(format!("a resource type has 1 to {KIND_BYTES_MAX} bytes"));
+            return invalid(format!("a resource type must have 1 to {KIND_BYTES_MAX} bytes"));
         }
         self.need_group(&resource.group)?;
         check_bytes("a resource", resource_bytes(resource), PROPERTY_BYTES_MAX)?;
@@ -47,8 +47,8 @@ impl ClusterDb {
         }
         if let Some(path) = resource.checkpoints.iter().find(|path| Followed::parse(path).is_none()) {
             return invalid(format!(
-                "a checkpoint is a file by its absolute path, without \"..\", or a kernel setting such as \
-                 sysctl:net.core.somaxconn; not \"{path}\""
+                "a checkpoint must be an absolute path to a file, without \"..\", or a kernel setting \
+                 such as sysctl:net.core.somaxconn; not \"{path}\""
             ));
         }
         self.check_dependencies(resource)
@@ -228,11 +228,12 @@ impl ClusterDb {
         let name = &resource_type.name;
         check_name("resource type", name)?;
         if name.contains(':') {
-            let why = "it must have no colon: such names are those of OCF agents and systemd units".into();
+            let why = "it must not contain a colon: such names are reserved for OCF agents and systemd units"
+                .into();
             return Err(Refused::BadName { what: "resource type".into(), name: name.clone(), why });
         }
         if !is_plain_path(&resource_type.library) {
-            return Err(Refused::Invalid("a type's library is a file by its absolute path".into()));
+            return Err(Refused::Invalid("a type's library must be an absolute path to a file".into()));
         }
         if self.types.get(name) == Some(resource_type) {
             return unchanged();
@@ -267,14 +268,14 @@ fn check_resource_policy(policy: &ResourcePolicy) -> Result<(), Refused> {
         if (min..=max).contains(&value) {
             return Ok(());
         }
-        Err(Refused::Invalid(format!("{what} is {min} to {max} ms, not {value}")))
+        Err(Refused::Invalid(format!("{what} must be {min} to {max} ms, not {value}")))
     };
     if policy.restart_threshold > 1000 {
-        return Err(Refused::Invalid("the restart threshold is 0 to 1000".into()));
+        return Err(Refused::Invalid("the restart threshold must be 0 to 1000".into()));
     }
     within("the restart period", policy.restart_period_ms, 1_000, 30 * DAY_MS)?;
     within("the restart delay", policy.restart_delay_ms, 0, DAY_MS)?;
-    within("the wait before another try", policy.retry_after_ms, 0, 30 * DAY_MS)?;
+    within("the retry interval", policy.retry_after_ms, 0, 30 * DAY_MS)?;
     within("looks-alive", policy.looks_alive_ms.unwrap_or(5_000), 100, DAY_MS)?;
     within("is-alive", policy.is_alive_ms.unwrap_or(60_000), 100, DAY_MS)?;
     within("the pending time-out", policy.pending_timeout_ms, 100, DAY_MS)?;

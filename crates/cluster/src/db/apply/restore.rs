@@ -36,7 +36,7 @@ impl ClusterDb {
     /// changed then.
     pub fn restore_on(&mut self, at: At, node: &NewNode) -> Result<NodeId, Refused> {
         if !self.initialised() {
-            return Err(Refused::Invalid("the backup is of no cluster".into()));
+            return Err(Refused::Invalid("the backup contains no cluster".into()));
         }
         check_name("node", &node.name)?;
         if node.feature_level < self.feature_level || FEATURE_LEVEL < self.feature_level {
@@ -51,8 +51,8 @@ impl ClusterDb {
         let Some(me) = self.node_by_name(&node.name).map(|node| node.id) else {
             let names: Vec<&str> = self.nodes.values().map(|node| node.name.as_str()).collect();
             return Err(Refused::Invalid(format!(
-                "the backup has no node {}; its nodes are {}: restore it on one of them, or call this machine so in the \
-                 section [local] of /etc/csv/csv.toml",
+                "the backup has no node {}; its nodes are {}: restore it on one of them, or set one of \
+                 these names in the [local] section of /etc/csv/csv.toml",
                 node.name,
                 names.join(", ")
             )));
@@ -111,7 +111,7 @@ impl ClusterDb {
         self.reset_volumes(at, me, &reason);
         self.reset_groups(at, RESTORE_EPOCHS, &reason);
         let message = format!(
-            "{name} was started by force without quorum; what other nodes had decided alone is given up"
+            "{name} was started by force without quorum; changes that only other nodes had committed are discarded"
         );
         let cluster = self.name.clone();
         self.emit(at, EventKind::QuorumForced, Some(me), &cluster, message);

@@ -20,7 +20,7 @@ impl ClusterDb {
             let node = self.need_node(id)?;
             if !seen.insert(id) {
                 return Err(Refused::Invalid(format!(
-                    "{} stands twice among the preferred owners",
+                    "{} is listed twice among the preferred owners",
                     node.name
                 )));
             }
@@ -50,7 +50,7 @@ impl ClusterDb {
             return Err(duplicate("volume", name.into(), ": choose another name"));
         }
         if let Some(other) = self.volumes.values().find(|volume| volume.id == id) {
-            let hint = format!(" as {}: a LUN can be one volume only", other.name);
+            let hint = format!(" as {}: a LUN can hold only one volume", other.name);
             return Err(duplicate("volume with id", id.to_string(), &hint));
         }
         if self.volumes.len() >= VOLUMES_MAX {

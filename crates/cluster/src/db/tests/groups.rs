@@ -30,7 +30,7 @@ fn bad_policies_and_resources_are_refused() {
     bed.refused(Command::GroupAdd { name: "g".into(), policy: GroupPolicy::default() }, "exists already");
     bed.refused(Command::GroupAdd { name: "g/h".into(), policy: GroupPolicy::default() }, "cannot be used");
     policy_refused(&mut bed, |policy| policy.preferred = vec![n(9)], "no node number 9");
-    policy_refused(&mut bed, |policy| policy.preferred = vec![n(1), n(1)], "stands twice");
+    policy_refused(&mut bed, |policy| policy.preferred = vec![n(1), n(1)], "is listed twice");
     policy_refused(&mut bed, |policy| policy.priority = PRIORITY_MAX + 1, "0 to 10000");
     policy_refused(&mut bed, |policy| policy.failover_period_ms = 5, "1 minute to 30 days");
     policy_refused(&mut bed, |policy| policy.failover_threshold = Some(5000), "0 to 1000");
@@ -49,9 +49,9 @@ fn bad_policies_and_resources_are_refused() {
     bed.refused(add("x", "g", "nobody"), "no resource nobody");
     bed.refused(add("x", "g", "c"), "only resources of one group");
     bed.refused(add("x", "g", "x"), "on itself");
-    bed.refused(add("x", "g", "a and"), "no dependency expression");
-    bed.refused(add("x(1)", "g", ""), "no brackets");
-    bed.refused(add("or", "g", ""), "no brackets");
+    bed.refused(add("x", "g", "a and"), "not a valid dependency expression");
+    bed.refused(add("x(1)", "g", ""), "must not contain brackets");
+    bed.refused(add("or", "g", ""), "must not contain brackets");
     let set = |change| Command::ResourceSet { name: "a".into(), change };
     let depends = ResourceChange { depends: Some("b".into()), ..ResourceChange::default() };
     bed.refused(set(depends), "in a circle: a depends on b");
@@ -81,11 +81,11 @@ fn a_group_comes_online_moves_and_goes_offline() {
     let mut bed = Bed::nodes(3);
     bed.online_group("g", 1);
     assert!(bed.db.groups["g"].displaced);
-    bed.refused(release(&bed, "g", Some(1), MoveCause::Order), "n1 has it already");
+    bed.refused(release(&bed, "g", Some(1), MoveCause::Order), "n1 already owns it");
     bed.refused(released(&bed, "g"), "was not asked");
     bed.ok(release(&bed, "g", Some(2), MoveCause::Order));
     assert_eq!(bed.ok(release(&bed, "g", Some(2), MoveCause::Order)), Applied::Unchanged);
-    bed.refused(release(&bed, "g", Some(3), MoveCause::Order), "wait until it has arrived");
+    bed.refused(release(&bed, "g", Some(3), MoveCause::Order), "wait until the current move has finished");
     let late = bed.group_status_command("g", GroupState::Online, ResourceState::Online);
     bed.ok(released(&bed, "g"));
     let group = &bed.db.groups["g"];
@@ -120,7 +120,7 @@ fn a_group_goes_to_the_next_owner_only_when_the_last_is_gone_or_let_go() {
         "must release it first",
     );
     bed.down(1);
-    bed.refused(bed.group_status_command("g", GroupState::Online, ResourceState::Online), "given up");
+    bed.refused(bed.group_status_command("g", GroupState::Online, ResourceState::Online), "declared down");
     bed.refused(assign(0), "stale");
     bed.ok(assign(1));
     bed.refused(assign(1), "stale");
@@ -221,17 +221,20 @@ fn nodes_with_groups_are_not_drained_and_those_that_go_are_forgotten() {
     bed.ok(Command::GroupPolicy { name: "g".into(), policy });
     let possible = ResourceChange { possible: Some(vec![n(2)]), ..ResourceChange::default() };
     bed.ok(Command::ResourceSet { name: "g-r".into(), change: possible });
-    bed.refused(release(&bed, "g", Some(3), MoveCause::Order), "n3 is no possible owner of resource g-r");
+    bed.refused(release(&bed, "g", Some(3), MoveCause::Order), "n3 is not a possible owner of resource g-r");
     bed.ok(Command::NodePause { node: n(2), drain: true });
     bed.refused(Command::NodeDrained { node: n(2) }, "has the groups g");
     bed.down(2);
     let evict = Command::NodeEvict { node: n(2) };
-    bed.refused(evict.clone(), "n2 is Down: its groups (g) may run there for 11 s more; evict it then");
+    bed.refused(
+        evict.clone(),
+        "n2 is Down: its groups (g) may still run there for 11 s; evict it after that",
+    );
     let mut other = bed.db.clone();
     bed.now += bed.db.may_run_for_ms(&bed.db.nodes[&n(2)], n(1), bed.now);
     // By another clock it is not over yet.
     let envelope = crate::db::Envelope { at_unix_ms: bed.now, by: n(3), command: evict.clone() };
-    assert!(other.apply(&envelope).unwrap_err().to_string().contains("for 60 s more"));
+    assert!(other.apply(&envelope).unwrap_err().to_string().contains("for 60 s;"));
     bed.ok(evict);
     let group = &bed.db.groups["g"];
     assert_eq!((group.owner, group.policy.preferred.as_slice()), (None, [n(3)].as_slice()));
@@ -245,7 +248,7 @@ fn types_and_wants() {
     let put = |name: &str, library: &str| Command::TypePut {
         resource_type: LibraryType { name: name.into(), library: library.into(), ..LibraryType::default() },
     };
-    bed.refused(put("ocf:x", "/a"), "no colon");
+    bed.refused(put("ocf:x", "/a"), "must not contain a colon");
     bed.refused(put("T", "a.so"), "absolute path");
     bed.ok(put("T", "/a.so"));
     assert_eq!(bed.ok(put("T", "/a.so")), Applied::Unchanged);

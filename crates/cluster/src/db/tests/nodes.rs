@@ -80,11 +80,11 @@ fn the_feature_level_is_what_all_know_and_rises_only_when_told() {
     let raise = |level| Command::RaiseFeatureLevel { level };
     let next = FEATURE_LEVEL + 1;
     bed.ok(version(1, next + 1));
-    bed.refused(raise(next), &format!("n2 knows only level {FEATURE_LEVEL}"));
+    bed.refused(raise(next), &format!("n2 supports only level {FEATURE_LEVEL}"));
     bed.ok(version(2, next));
-    bed.refused(raise(next + 1), &format!("n2 knows only level {next}"));
+    bed.refused(raise(next + 1), &format!("n2 supports only level {next}"));
     bed.ok(raise(next));
-    bed.refused(raise(FEATURE_LEVEL), "never goes down");
+    bed.refused(raise(FEATURE_LEVEL), "cannot be lowered");
     bed.refused(version(2, FEATURE_LEVEL), "wrong version");
     bed.refused(add(3), "wrong version");
 }
@@ -128,7 +128,7 @@ fn a_node_comes_back_only_in_a_new_incarnation() {
     bed.refused(down(2, 7, false), "stale");
     bed.ok(down(2, 1, false));
     assert_eq!(bed.ok(down(2, 1, false)), Applied::Unchanged);
-    bed.refused(Command::NodeUp { node: n(2), incarnation: 1 }, "start anew");
+    bed.refused(Command::NodeUp { node: n(2), incarnation: 1 }, "rejoin with a new incarnation");
     bed.ok(Command::NodeUp { node: n(2), incarnation: 5 });
     assert_eq!(bed.ok(Command::NodeUp { node: n(2), incarnation: 5 }), Applied::Unchanged);
     bed.refused(down(2, 1, false), "stale");

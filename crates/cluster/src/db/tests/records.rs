@@ -44,7 +44,7 @@ fn settings_quorum_and_votes() {
     bed.setting("heartbeat_ms", "500");
     let quorum =
         |name: &str, addr| QuorumConfig { witness: Witness::Node { name: name.into(), addr }, dynamic: true };
-    bed.refused(Command::QuorumSet { config: quorum("w", addr(2)) }, "another machine");
+    bed.refused(Command::QuorumSet { config: quorum("w", addr(2)) }, "outside the cluster");
     bed.ok(Command::QuorumSet { config: quorum("w", addr(200)) });
     assert_eq!(bed.ok(Command::QuorumSet { config: quorum("w", addr(200)) }), Applied::Unchanged);
     bed.refused(Command::QuorumSet { config: quorum("v", addr(201)) }, "--no-witness");

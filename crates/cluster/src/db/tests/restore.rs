@@ -13,7 +13,7 @@ fn a_node_without_its_database_takes_its_own_place_when_it_is_down() {
     bed.ok(Command::VolumeAdmit { name: "V".into(), node: n(3), incarnation: 1, from_generation: 0 });
     bed.refused(replace(3, 3, 4), "n3 is Up");
     bed.down(3);
-    bed.refused(replace(3, 2, 4), "cannot take the place");
+    bed.refused(replace(3, 2, 4), "cannot replace");
     bed.refused(replace(3, 3, 9), "try again");
     let Command::NodeReplace { old, node, expect_id, .. } = replace(3, 3, 4) else { unreachable!() };
     let wrong = Command::NodeReplace { old, node, token_sha256: "00".repeat(32), expect_id };

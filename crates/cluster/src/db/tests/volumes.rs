@@ -102,7 +102,7 @@ fn an_owner_can_keep_what_it_was_to_release() {
     assert_eq!(bed.db.volumes["V"].state, VolumeState::Online);
     bed.ok(release(&bed, 2));
     bed.down(1);
-    bed.refused(cancel(1), "given up");
+    bed.refused(cancel(1), "declared down");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn volumes_go_only_to_nodes_that_take_them() {
         node: n(1),
         fenced: Vec::new(),
     });
-    bed.refused(release(&bed, 1), "n1 owns it already");
+    bed.refused(release(&bed, 1), "n1 already owns it");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn who_was_fenced_gets_no_volume_before_it_has_asked_for_a_new_key() {
     bed.admit("V", 2);
     bed.assign("V", 2);
     bed.online("V", &[(1, 1)]);
-    let why = "n1 is Up: it was fenced from volume V and has not asked to be admitted again";
+    let why = "n1 is Up: it was fenced from volume V and has not requested readmission";
     bed.refused(bed.assign_command("V", 1), why);
     bed.refused(release(&bed, 1), why);
     assert_eq!(bed.member("V", 1), (1, MemberState::Fenced));
@@ -276,7 +276,7 @@ fn failed_starts_are_counted_until_it_is_online() {
         why: "mount: bad superblock".into(),
     };
     bed.ok(failed(1));
-    bed.refused(failed(1), "nobody does");
+    bed.refused(failed(1), "no node does");
     assert_eq!(bed.db.volumes["V"].failures_on(n(1)), 1);
     bed.assign("V", 1);
     bed.assign("V", 2);
@@ -306,7 +306,7 @@ fn offline_is_a_release_to_nobody_and_stays() {
     bed.volume("V", 1);
     let to_nobody =
         Command::VolumeRelease { name: "V".into(), epoch: Epoch(1), to: None, reason: "x".into() };
-    bed.refused(to_nobody, "wanted online");
+    bed.refused(to_nobody, "requested state is online");
     bed.refused(Command::VolumeRemove { name: "V".into() }, "csvctl volume offline V");
     bed.ok(Command::VolumeOffline { name: "V".into(), reason: "maintenance".into() });
     bed.ok(released(&bed, 1));
@@ -338,7 +338,7 @@ fn epochs_and_keys_outlive_a_volume() {
     dead.ok(Command::VolumeRemove { name: "V".into() });
     assert_eq!(dead.db.generation_floor, 1, "what is left on its LUN is older than what comes");
     let fenced = Command::VolumeFenced { name: "V".into(), epoch: Epoch(1), fenced: vec![(n(2), 1)] };
-    bed.refused(fenced, "only an owner fences");
+    bed.refused(fenced, "only the owner can fence");
     bed.ok(Command::VolumeBringOnline { name: "V".into() });
     bed.assign("V", 1);
     bed.online("V", &[(2, 1)]);
@@ -383,9 +383,9 @@ fn bad_volumes_are_refused() {
     bed.refused(add("a/b", 1, "ext4", &[]), "cannot be used");
     bed.refused(add("W", 1, "btrfs", &[]), "ext4, xfs");
     bed.refused(add("W", 1, "xfs", &[5]), "no node number 5");
-    bed.refused(add("W", 1, "xfs", &[1, 1]), "stands twice");
+    bed.refused(add("W", 1, "xfs", &[1, 1]), "is listed twice");
     let same = bed.db.volumes["V"].id.0.as_u128();
-    bed.refused(add("W", same, "xfs", &[]), "as V: a LUN can be one volume only");
+    bed.refused(add("W", same, "xfs", &[]), "as V: a LUN can hold only one volume");
     bed.ok(add("W", 1, "xfs", &[1]));
     bed.assign("W", 1);
     assert_eq!(bed.db.volumes["W"].epoch, Epoch(8), "above what its label says");

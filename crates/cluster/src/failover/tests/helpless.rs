@@ -56,7 +56,7 @@ fn a_helpless_owner_lets_go_when_only_the_fenced_could_take_it() {
         let mut case = only_the_fenced_could(state, |report| report.csvfs = false);
         assert_eq!(case.after(2_999).plan(), [""; 0], "{state}: the report may be from before");
         case.after(if state == "Starting" { MINUTE_MS } else { 1 });
-        let why = "A: no node can own it: n1 is still to be fenced; n2 does not run csvfs of the volume";
+        let why = "A: no node can own it: n1 is still to be fenced; n2 does not run csvfs for the volume";
         assert_eq!(case.plan(), [why], "{state}");
         the_fenced_gets_it(&mut case);
     }
@@ -78,8 +78,8 @@ fn an_owner_that_cannot_close_it_does_not_keep_it_from_going_offline() {
     assert_eq!(case.plan(), ["A -> n1"]);
     case.bed.ok(Command::VolumeOffline { name: "A".into(), reason: "test".into() });
     assert_eq!(case.after(10 * MINUTE_MS).plan(), [""; 0], "it starts, and is closed then");
-    let left = "its file system was not closed, and the keys of n1 stay on its LUN until somebody reaches it";
-    let no_start = format!("A: it was taken offline, and n1 did not get it online within 60 s; {left}");
+    let left = "its file system was not closed, and the keys of n1 stay on its LUN until a node can reach it";
+    let no_start = format!("A: it was taken offline, and n1 did not bring it online within 60 s; {left}");
     let mut no_keys = case.clone();
     no_keys.report(1, "A").problem = Some("the keys on the LUN cannot be read".into());
     assert_eq!(no_keys.plan(), [no_start.as_str()]);

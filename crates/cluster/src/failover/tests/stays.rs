@@ -30,9 +30,9 @@ fn a_failure_that_goes_along_stops_the_carousel() {
     assert_eq!(path_lost(&mut case, 1), ["A -> n2"], "the first time it may be the node");
     assert_eq!(path_lost(case.after(2_000), 2), ["A stays", "why A stays"], "the second time it is not");
     let why = case.bed.db.properties[&stays_key("A")].clone();
-    assert!(why.starts_with("n2 lost its path to the LUN, as did the owner before"), "{why}");
+    assert!(why.starts_with("n2 lost its path to the LUN, as did the previous owner"), "{why}");
     assert_eq!(case.after(2_999).plan(), [""; 0]);
-    assert_eq!(case.after(1).plan(), ["A -> n1"], "5 s after it came there");
+    assert_eq!(case.after(1).plan(), ["A -> n1"], "5 s after it arrived there");
     assert!(!case.bed.db.properties.contains_key(&stays_key("A")));
 
     // An hour of the same: each wait is twice as long, up to ten minutes.

@@ -58,9 +58,9 @@ impl LocalGroup {
                 unit.excused_until_ms = None;
                 match unit.trouble.take() {
                     Some(Trouble::Restart { why, .. } | Trouble::Outage { why }) => {
-                        unit.because = format!("started again after: {why}")
+                        unit.because = format!("restarted after: {why}")
                     }
-                    Some(Trouble::Final { why, .. }) => unit.because = format!("another try after: {why}"),
+                    Some(Trouble::Final { why, .. }) => unit.because = format!("retrying after: {why}"),
                     Some(Trouble::Noted { .. }) | None => {}
                 }
                 if fresh {
@@ -140,8 +140,8 @@ impl LocalGroup {
             _ => ("offline", false),
         };
         let last = unit.call.as_ref().map_or("", |call| &call.text);
-        let last = if last.is_empty() { String::new() } else { format!(" (last heard of it: {last})") };
-        let why = format!("it did not go {way}, nor get on, within {}{last}", span(timeout_ms));
+        let last = if last.is_empty() { String::new() } else { format!(" (last status: {last})") };
+        let why = format!("it did not go {way} or make progress within {}{last}", span(timeout_ms));
         self.cancel(name, out);
         if starting {
             self.fail(name, Failure::passing(why), out);
@@ -182,8 +182,9 @@ impl LocalGroup {
         if retry && number <= threshold {
             let at_ms = now_ms.saturating_add(policy.restart_delay_ms);
             let period = span(policy.restart_period_ms);
-            let text =
-                format!("resource {name} is started again ({number} of {threshold} within {period}): {why}");
+            let text = format!(
+                "resource {name} is being restarted ({number} of {threshold} within {period}): {why}"
+            );
             out.push(Effect::Event { kind: EventKind::ResourceRestarted, resource: name.into(), text });
             unit.trouble = Some(Trouble::Restart { why, at_ms, number });
         } else {

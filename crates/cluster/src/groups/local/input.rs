@@ -25,7 +25,8 @@ impl LocalGroup {
             }
             Input::Hung { resource, mut resources, why } => {
                 if self.units.contains_key(&resource) {
-                    let text = format!("resource {resource} hangs, and its host is ended: {why}");
+                    let text =
+                        format!("resource {resource} hangs, so its resource host is terminated: {why}");
                     let (kind, resource) = (EventKind::ResourceHung, resource.clone());
                     out.push(Effect::Event { kind, resource, text });
                 }
@@ -151,7 +152,7 @@ impl LocalGroup {
         unit.presence = Presence::Dirty;
         if expected {
             unit.initial = false;
-            let why = if why.is_empty() { "it is not online any more".into() } else { why };
+            let why = if why.is_empty() { "it is no longer online".into() } else { why };
             self.fail(name, Failure::passing(why), out);
         }
     }
@@ -184,7 +185,7 @@ impl LocalGroup {
                 unit.opening = Some(back_off(unit.opening.take(), failure.why, now_ms));
             }
             (Doing::Open, Some(failure)) => {
-                let text = format!("resource {name} goes on with its former settings: {}", failure.why);
+                let text = format!("resource {name} continues with its previous settings: {}", failure.why);
                 out.push(Effect::Event { kind: EventKind::ResourceNote, resource: name.into(), text });
             }
             (Doing::Online, None) => {

@@ -63,15 +63,15 @@ impl LocalGroup {
         }
         if !unit.is_gone() {
             if let Some(ending) = &unit.ending {
-                return Some((Failed, format!("could not be ended, which is tried again: {}", ending.why)));
+                return Some((Failed, format!("could not be terminated, retrying: {}", ending.why)));
             }
             if let Some(opening) = unit.opening.as_ref().filter(|opening| opening.lasts()) {
-                let why = format!("cannot be looked after, which is tried again: {}", opening.why);
+                let why = format!("cannot be monitored, retrying: {}", opening.why);
                 return Some((if unit.initial { ResourceState::Unknown } else { Failed }, why));
             }
         }
         if let Some(Trouble::Noted { why }) = &unit.trouble {
-            return Some((Failed, format!("failed during maintenance and is left alone: {why}")));
+            return Some((Failed, format!("failed during maintenance and is not restarted: {why}")));
         }
         let coming = self.wanted(unit) && (self.starts() || unit.doing() == Some(Doing::Online));
         match (unit.presence, unit.doing()) {
@@ -91,7 +91,7 @@ impl LocalGroup {
             Some(Trouble::Final { why, elsewhere, .. }) => (Failed, no_help(why, *elsewhere)),
             Some(Trouble::Restart { why, number, .. }) => {
                 let of = unit.spec.policy.restart_threshold;
-                (OnlinePending, format!("is started again ({number} of {of}): {why}"))
+                (OnlinePending, format!("is being restarted ({number} of {of}): {why}"))
             }
             Some(Trouble::Outage { why }) => {
                 (OnlinePending, format!("restarts after an outage of its volume: {why}"))
@@ -134,7 +134,7 @@ impl LocalGroup {
                 {
                     ", which has failed"
                 }
-                Some(_) if !hopeful.contains(*on) => ", which waits itself",
+                Some(_) if !hopeful.contains(*on) => ", which is also waiting",
                 Some(_) => "",
             };
             format!("[{on}]{reason}")
@@ -147,7 +147,7 @@ impl LocalGroup {
     fn why_down(&self) -> String {
         match &self.mode {
             Mode::Run => String::new(),
-            Mode::Release => "the group leaves this node".into(),
+            Mode::Release => "the group is leaving this node".into(),
             Mode::Stop(reason) => reason.clone(),
         }
     }
@@ -204,7 +204,7 @@ impl LocalGroup {
 }
 
 fn no_help(why: &str, elsewhere: bool) -> String {
-    if elsewhere { why.into() } else { format!("{why} (on another node it would be the same)") }
+    if elsewhere { why.into() } else { format!("{why} (it would also fail on another node)") }
 }
 
 fn with_progress(unit: &Unit, text: String) -> String {

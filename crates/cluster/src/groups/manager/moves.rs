@@ -66,7 +66,7 @@ fn exhausted(planner: &Planner<'_>, group: &Group) -> Option<String> {
     let period =
         if minutes.is_multiple_of(60) { format!("{} h", minutes / 60) } else { format!("{minutes} min") };
     let times = if threshold == 1 { "once".into() } else { format!("{threshold} times") };
-    Some(format!("it was moved for failure {times} within {period}, more its policy does not allow"))
+    Some(format!("it failed over {times} within {period}, the most that its policy allows"))
 }
 
 /// Moves groups away from draining and leaving nodes. One that no other node can take stays on a draining node, and is
@@ -133,7 +133,7 @@ pub(super) fn hard_rules(planner: &mut Planner<'_>) {
 
 fn broken_rule<'a>(planner: &Planner<'a>, group: &'a Group, owner: &Node) -> Option<String> {
     if let Some(resource) = planner.impossible(group, owner.id) {
-        return Some(format!("{} is no possible owner of resource {resource} any more", owner.name));
+        return Some(format!("{} is no longer a possible owner of resource {resource}", owner.name));
     }
     // Of two that must not be together, the lesser goes.
     let yields_to = |name: &str| {
@@ -172,7 +172,7 @@ pub(super) fn failback(planner: &mut Planner<'_>) {
             continue;
         }
         busy.extend([to, owner.id]);
-        let reason = format!("it goes back to {}, a preferred owner", db.node_name(to));
+        let reason = format!("it is failing back to {}, a preferred owner", db.node_name(to));
         planner.release(group, Some(to), (how(group), MoveCause::Failback), reason);
     }
 }

@@ -154,10 +154,10 @@ fn lost_reason(planner: &Planner<'_>, group: &Group) -> Option<String> {
     let owner = group.owner?;
     let name = planner.db.node_name(owner);
     Some(match planner.db.nodes.get(&owner) {
-        None => format!("{name} is gone"),
+        None => format!("{name} is missing"),
         Some(node) => match node.state {
             NodeState::Down | NodeState::Joining => format!("{name} is down: {}", node.down_reason),
-            NodeState::Up | NodeState::Isolated => format!("{name} started again"),
+            NodeState::Up | NodeState::Isolated => format!("{name} restarted"),
         },
     })
 }

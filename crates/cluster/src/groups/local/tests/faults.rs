@@ -14,10 +14,10 @@ fn what_fails_is_terminated_and_started_again_after_its_dependents_are_down() {
     let mut world = World::online(&[("a", ""), ("b", "a"), ("c", "b"), ("x", "")]);
     world.breaks("a", Alive::Partly);
     assert_eq!(world.did(), "offline c");
-    assert_eq!(world.events, ["resource a is started again (1 of 1 within 15 min): it broke"]);
+    assert_eq!(world.events, ["resource a is being restarted (1 of 1 within 15 min): it broke"]);
     assert_eq!(
         world.shown("a"),
-        (ResourceState::OnlinePending, "is started again (1 of 1): it broke".into())
+        (ResourceState::OnlinePending, "is being restarted (1 of 1): it broke".into())
     );
     assert_eq!(world.group.state(), GroupState::Pending);
     world.obey();
@@ -27,7 +27,7 @@ fn what_fails_is_terminated_and_started_again_after_its_dependents_are_down() {
     world.now_ms += 1;
     world.feed(Input::Tick);
     assert_eq!(world.did(), "online a");
-    assert_eq!(world.shown("a"), (ResourceState::OnlinePending, "started again after: it broke".into()));
+    assert_eq!(world.shown("a"), (ResourceState::OnlinePending, "restarted after: it broke".into()));
     world.obey();
     assert_eq!(world.did(), "online b, online c");
     assert_eq!(world.group.state(), GroupState::Online);
@@ -163,7 +163,7 @@ fn an_administrator_is_obeyed_at_once_and_with_fresh_counts() {
 
 #[test]
 fn some_failures_are_not_tried_again_here_and_some_not_elsewhere() {
-    for (elsewhere, end) in [(true, ""), (false, " (on another node it would be the same)")] {
+    for (elsewhere, end) in [(true, ""), (false, " (it would also fail on another node)")] {
         let mut world = World::online(&[("a", "")]);
         world.breaks("a", Alive::No);
         world.pass(499);
@@ -206,7 +206,7 @@ fn going_online_has_its_time_which_progress_extends() {
     assert_eq!(world.did(), "");
     world.pass(1);
     assert_eq!(world.did(), "cancel a, terminate a");
-    let why = "it did not go online, nor get on, within 10 s (last heard of it: step 5)";
+    let why = "it did not go online or make progress within 10 s (last status: step 5)";
     assert_eq!(world.shown("a"), (ResourceState::Failed, why.into()));
     world.held.clear();
     world.obey();
@@ -245,7 +245,7 @@ fn what_cannot_be_ended_stays_and_is_tried_again_ever_less_often() {
         assert!(!world.group.is_quiet() && !world.group.release_done());
     }
     assert!((10..20).contains(&tries), "{tries}");
-    let why = "could not be ended, which is tried again: Terminate failed";
+    let why = "could not be terminated, retrying: Terminate failed";
     assert_eq!(world.shown("b"), (ResourceState::Failed, why.into()));
     // What it stands on is left to it.
     assert_eq!(world.shown("a").0, ResourceState::OfflinePending);
@@ -263,7 +263,7 @@ fn what_cannot_be_ended_does_not_make_the_group_move() {
     world.held.insert("b".into());
     world.breaks("b", Alive::Partly);
     world.fails("b");
-    let reason = "[b] could not be ended, which is tried again: Terminate failed".into();
+    let reason = "[b] could not be terminated, retrying: Terminate failed".into();
     assert_eq!(world.group.state(), GroupState::Partial { reason });
     // A failed resource underneath is ended all the same, but not started.
     world.did();

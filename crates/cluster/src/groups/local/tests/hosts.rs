@@ -18,7 +18,7 @@ fn when_a_host_ends_what_is_still_there_stays_without_a_word() {
     assert_eq!((world.did(), world.group.statuses()), (String::new(), before));
     world.done("c");
     assert_eq!(world.did(), "terminate c");
-    assert_eq!(world.shown("c").1, "is started again (1 of 1): it is gone");
+    assert_eq!(world.shown("c").1, "is being restarted (1 of 1): it is gone");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_stop_ends_what_a_dead_host_left_without_taking_it_over_first() {
 fn who_ended_its_host_has_failed_and_gets_one_of_its_own() {
     let mut world = World::online(&[("a", ""), ("b", "")]);
     world.host_ends("shared", Some("a"), true);
-    assert_eq!(world.events[0], "resource a hangs, and its host is ended: the host ended");
+    assert_eq!(world.events[0], "resource a hangs, so its resource host is terminated: the host ended");
     world.pass(1_000);
     assert_eq!(world.did(), "adopt a, adopt b, terminate a, online a");
     assert_eq!((world.things["a"].host.as_str(), world.things["b"].host.as_str()), ("a", "shared"));
@@ -149,7 +149,7 @@ fn one_that_cannot_be_opened_fails_but_is_not_taken_for_gone_when_it_was_there()
     world.fails("a");
     world.release();
     assert!(!world.group.is_quiet() && !world.group.release_done());
-    let why = "cannot be looked after, which is tried again: Adopt failed";
+    let why = "cannot be monitored, retrying: Adopt failed";
     assert_eq!(world.shown("a"), (ResourceState::Failed, why.into()));
     world.held.clear();
     world.pass(2_000);
@@ -165,7 +165,7 @@ fn in_maintenance_failures_are_noted_and_count_when_it_is_over() {
     world.breaks("a", Alive::Partly);
     world.pass(1_000_000);
     assert_eq!((world.did(), world.events.len()), (String::new(), 0));
-    let why = "failed during maintenance and is left alone: it broke";
+    let why = "failed during maintenance and is not restarted: it broke";
     assert_eq!(world.shown("a"), (ResourceState::Failed, why.into()));
     assert_eq!(world.shown("b").0, ResourceState::Online);
     assert_eq!(world.group.state(), GroupState::Partial { reason: format!("[a] {why}") });
@@ -179,7 +179,7 @@ fn in_maintenance_failures_are_noted_and_count_when_it_is_over() {
     assert_eq!(world.did(), "polls b on, offline b");
     world.pass(1_000);
     assert_eq!(world.did(), "adopt a, terminate a, online a, online b");
-    assert_eq!(world.events, ["resource a is started again (1 of 1 within 15 min): it broke"]);
+    assert_eq!(world.events, ["resource a is being restarted (1 of 1 within 15 min): it broke"]);
 }
 
 #[test]

@@ -59,7 +59,10 @@ fn taking_one_offline_takes_its_dependents_first_but_not_those_with_another_way(
     world.resource("a").want_online = false;
     world.configure();
     assert_eq!(world.did(), "offline c");
-    assert_eq!(world.shown("c"), (ResourceState::OfflinePending, "waits for [b], which waits itself".into()));
+    assert_eq!(
+        world.shown("c"),
+        (ResourceState::OfflinePending, "waits for [b], which is also waiting".into())
+    );
     world.obey();
     assert_eq!(world.did(), "offline b, offline a");
     assert_eq!(world.shown("d").0, ResourceState::Online);
@@ -100,7 +103,7 @@ fn release_goes_backwards_and_closes_everything() {
     let mut world = World::online(&[("a", ""), ("b", "a"), ("c", "a")]);
     world.release();
     assert_eq!(world.did(), "offline b, offline c");
-    assert_eq!(world.shown("b"), (ResourceState::OfflinePending, "the group leaves this node".into()));
+    assert_eq!(world.shown("b"), (ResourceState::OfflinePending, "the group is leaving this node".into()));
     world.done("b");
     assert_eq!(world.did(), "close b");
     assert!(!world.group.release_done());
@@ -209,7 +212,7 @@ fn changed_properties_go_to_the_host_and_to_those_of_dependents_without_a_restar
     world.fails("a");
     world.obey();
     assert_eq!(world.did(), "");
-    assert_eq!(world.events, ["resource a goes on with its former settings: Open failed"]);
+    assert_eq!(world.events, ["resource a continues with its previous settings: Open failed"]);
     assert_eq!(world.group.statuses(), since);
     // Of what the host need not know it hears nothing.
     world.resource("a").checkpoints.push("/etc/x".into());
@@ -264,7 +267,7 @@ fn what_a_new_csvd_does_not_find_has_failed() {
     assert_eq!(world.did(), "adopt a, adopt b, offline b, terminate a");
     assert_eq!(
         world.shown("a"),
-        (ResourceState::OnlinePending, "is started again (1 of 1): it is gone".into())
+        (ResourceState::OnlinePending, "is being restarted (1 of 1): it is gone".into())
     );
     world.pass(500);
     assert_eq!(world.did(), "online a, online b");
