@@ -24,7 +24,7 @@ pub fn of_node(config: &LocalConfig) -> Result<IpAddr> {
     let named: Vec<IpAddr> = named.map(|addr| addr.ip()).collect();
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     choose(&own, &named, default_interface(&routes)).map_err(|why| {
-        anyhow!("{why}: set `addr` in the section [local] of /etc/csv/csv.toml and start csvd again")
+        anyhow!("{why}: set `addr` in the [local] section of /etc/csv/csv.toml and restart csvd")
     })
 }
 
@@ -86,7 +86,7 @@ fn choose(
         .or_else(|| only(&|_| true))
         .or_else(|| only(&|(name, addr)| Some(name.as_str()) == default_interface && addr.is_ipv4()))
         .ok_or_else(|| match own {
-            [] => "this node has no address in any network".to_owned(),
+            [] => "this node has no address on any network".to_owned(),
             several => {
                 let list: Vec<_> = several.iter().map(|(name, addr)| format!("{addr} ({name})")).collect();
                 format!("this node has several addresses, {}", list.join(", "))

@@ -70,7 +70,7 @@ pub fn of_cluster(request: &ClusterRequest, db: Option<&ClusterDb>) -> Option<St
         Is::SetWitnessNode(ask) => format!("quorum set --node {}", ask.addr),
         Is::Control(ask) if ask.verb == crate::guest::STATUS => return None,
         Is::Control(ask) => format!("resource control {} {}", ask.resource, ask.verb),
-        Is::GiveUpMove(ask) => format!("give up the move of {}", ask.group),
+        Is::GiveUpMove(ask) => format!("abort the move of {}", ask.group),
         Is::Command(ask) => of_command(&ask.command, db?),
         Is::Status(_)
         | Is::CatchUp(_)
@@ -123,7 +123,7 @@ fn of_command(command: &Command, db: &ClusterDb) -> String {
         Command::ResourceOffline { name } => format!("resource offline {name}"),
         Command::TypePut { resource_type } => format!("resource type-add {}", resource_type.name),
         Command::TypeRemove { name } => format!("resource type-remove {name}"),
-        _ => "a command for the database".to_owned(),
+        _ => "a database command".to_owned(),
     }
 }
 

@@ -25,7 +25,7 @@ pub enum ClientError {
         source: io::Error,
     },
     /// The request may have been carried out.
-    #[error("no answer from {}: {source}", path.display())]
+    #[error("no response from {}: {source}", path.display())]
     Unknown {
         /// The socket.
         path: PathBuf,
@@ -33,7 +33,7 @@ pub enum ClientError {
         source: io::Error,
     },
     /// The other side answered with something else than the protocol says.
-    #[error("answer from {} is not understood ({why}); csvctl, csvd and csvfs must be of one version", path.display())]
+    #[error("response from {} is not understood ({why}); csvctl, csvd and csvfs must be the same version", path.display())]
     Protocol {
         /// The socket.
         path: PathBuf,
@@ -161,15 +161,15 @@ pub fn ask_cluster<R: Ask>(
 pub fn advise(error: ClientError) -> anyhow::Error {
     let advice = match &error {
         ClientError::Connect { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-            "only root may ask csvd; run csvctl as root"
+            "only root can send requests to csvd; run csvctl as root"
         }
         ClientError::Connect { .. } => {
             "csvd is not running; start it with `csvd --config FILE`, in a lab \
              with `csvctl lab restart NODE`"
         }
         ClientError::Unknown { .. } => {
-            "the request may have been carried out; look with `csvctl volume state` or `csvctl group list`, and repeat it if \
-             need be"
+            "the request may have been applied; check with `csvctl volume state` or `csvctl group list`, \
+             and repeat it if necessary"
         }
         ClientError::Protocol { .. } | ClientError::Refused(_) => return error.into(),
     };

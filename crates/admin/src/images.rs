@@ -40,8 +40,8 @@ impl Finding {
     pub fn next(&self) -> &'static str {
         match self.flaw {
             Flaw::Missing => {
-                "Do not stop or move the VM: the data of a deleted image is lost then. Rename the file back, or copy the data out \
-                 from inside the guest."
+                "Do not stop or move the VM, or the data of a deleted image will be lost. Rename the file \
+                 back, or copy the data out from inside the guest."
             }
             Flaw::NotShared => {
                 "Stop the VM, copy the image to a cluster volume (`csvctl volume list`) and set the new path."

@@ -35,7 +35,9 @@ pub fn group<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Group> {
             bail!("there is no group \"{name}\"; resource {name} is in group {}", resource.group);
         }
         if db.groups.is_empty() {
-            bail!("there is no group \"{name}\"; the cluster has none, `csvctl group add {name}` makes one");
+            bail!(
+                "there is no group \"{name}\"; the cluster has none, create one with `csvctl group add {name}`"
+            );
         }
         bail!("there is no group \"{name}\"; groups: {}", told(db.groups.keys().map(String::as_str)));
     };
@@ -46,7 +48,7 @@ pub fn resource<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Resourc
     let Some(resource) = db.resources.get(name) else {
         if db.resources.is_empty() {
             bail!(
-                "there is no resource \"{name}\"; the cluster has none, `csvctl resource add` makes one in a group"
+                "there is no resource \"{name}\"; the cluster has none, create one in a group with `csvctl resource add`"
             );
         }
         bail!(
@@ -68,13 +70,15 @@ pub fn machine<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Resource
             return Ok(resource);
         }
         bail!(
-            "{name} is no virtual machine but a resource of type {}; see `csvctl resource show {name}`",
+            "{name} is not a virtual machine but a resource of type {}; see `csvctl resource show {name}`",
             resource.kind
         );
     }
     let names = told(machines(db).map(|machine| machine.name.as_str()));
     if names.is_empty() {
-        bail!("there is no virtual machine \"{name}\"; the cluster has none, `csvctl vm add` makes one");
+        bail!(
+            "there is no virtual machine \"{name}\"; the cluster has none, create one with `csvctl vm add`"
+        );
     }
     bail!("there is no virtual machine \"{name}\"; virtual machines: {names}")
 }

@@ -25,7 +25,7 @@ const FOLLOW_EVERY: Duration = Duration::from_millis(200);
 pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Result<String> {
     anyhow::ensure!(
         path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()),
-        "{path:?} is no path of the API, such as /v1/nodes"
+        "{path:?} is not an API path, such as /v1/nodes"
     );
     let mut stream = UnixStream::connect(socket)
         .map_err(|source| advise(ClientError::Connect { path: socket.into(), source }))?;
@@ -41,11 +41,11 @@ pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Resu
         }
     };
     exchange().map_err(|source| advise(ClientError::Unknown { path: socket.into(), source }))?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("csvd's answer was cut off")?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("csvd's response was truncated")?;
     if head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
         return Ok(body.to_owned());
     }
-    Err(serde_json::from_str::<Problem>(body).with_context(|| format!("csvd answered {head}"))?.into())
+    Err(serde_json::from_str::<Problem>(body).with_context(|| format!("csvd returned {head}"))?.into())
 }
 
 /// As [`text`], with types. The body `()` is none.
@@ -60,7 +60,7 @@ pub fn call<T: DeserializeOwned>(
 ) -> anyhow::Result<T> {
     let body = Some(serde_json::to_string(body)?).filter(|body| body != "null").unwrap_or_default();
     serde_json::from_str(&text(socket, method, path, &body)?)
-        .context("csvd's answer is not understood; csvctl and csvd must be of one version")
+        .context("csvd's response is not understood; csvctl and csvd must be the same version")
 }
 
 /// A name as a part of a path.

@@ -48,5 +48,7 @@ pub struct PasswordCheck {
 /// The node has neither account, and csv-web must not stay root.
 pub fn account() -> anyhow::Result<nix::unistd::User> {
     let found = ["csv-web", "nobody"].into_iter().find_map(|name| nix::unistd::User::from_name(name).ok()?);
-    found.ok_or_else(|| anyhow::anyhow!("there is no user csv-web; make one with `useradd --system csv-web`"))
+    found.ok_or_else(|| {
+        anyhow::anyhow!("user csv-web does not exist; create it with `useradd --system csv-web`")
+    })
 }

@@ -33,7 +33,7 @@ impl Said {
             return Ok(self.stdout);
         }
         let all = [self.stderr, self.stdout];
-        Err(all.iter().flat_map(|text| text.lines()).next().unwrap_or("it failed without a word").to_owned())
+        Err(all.iter().flat_map(|text| text.lines()).next().unwrap_or("it failed with no output").to_owned())
     }
 }
 
@@ -49,7 +49,7 @@ pub enum RunError {
         error: std::io::Error,
     },
     /// It did not exit in time, and was killed.
-    #[error("{command} does not answer within {} s", limit.as_secs())]
+    #[error("{command} did not respond within {} s", limit.as_secs())]
     TimedOut {
         /// The program and its arguments.
         command: String,
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(sh("echo no such thing >&2; exit 3", LONG).unwrap().ok().unwrap_err(), "no such thing");
         assert_eq!(sh("head -c 300000 /dev/zero", LONG).unwrap().stdout.len(), 300_000);
         let began = Instant::now();
-        assert!(sh("sleep 60", Duration::from_millis(50)).unwrap_err().contains("does not answer"));
+        assert!(sh("sleep 60", Duration::from_millis(50)).unwrap_err().contains("did not respond"));
         assert!(sh("exec >&- 2>&-; sleep 60", Duration::from_millis(50)).is_err());
         assert!(began.elapsed() < LONG);
         let asker = Asker::default();

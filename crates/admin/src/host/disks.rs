@@ -156,7 +156,7 @@ fn user(device: &Value) -> Option<String> {
     }
     let kind = device["type"].as_str().unwrap_or_default();
     if !matches!(kind, "disk" | "part" | "mpath") {
-        return Some(format!("{kind} device {} lies on it", device["name"].as_str().unwrap_or_default()));
+        return Some(format!("{kind} device {} uses it", device["name"].as_str().unwrap_or_default()));
     }
     device["children"].as_array()?.iter().find_map(user)
 }
@@ -292,7 +292,7 @@ mod tests {
             "children": [{"name": "sda1", "type": "part", "mountpoint": null,
                 "children": [{"name": "vg-root", "type": "lvm", "mountpoint": null}]}]}]}"#;
         let luns = parse(json, &BTreeSet::new(), described);
-        assert_eq!(luns[0].used_by.as_deref(), Some("lvm device vg-root lies on it"));
+        assert_eq!(luns[0].used_by.as_deref(), Some("lvm device vg-root uses it"));
         assert_eq!(luns[0].bytes, 512);
     }
 }

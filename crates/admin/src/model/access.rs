@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Who operates may also start, stop, move and drain, and use the screens of guests. Who administers is as good as root on all nodes.
+/// Operators can also start, stop, move and drain, and use guest screens. Administrators are equivalent to root on all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
@@ -13,7 +13,7 @@ pub enum Role {
     Administer,
 }
 
-/// The API tells a client whom it takes him for, so that he knows what he may do.
+/// The authenticated user and the role that determines the user's permissions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Session {
     pub user: String,
@@ -21,13 +21,13 @@ pub struct Session {
     pub expires_unix_ms: Option<u64>,
 }
 
-/// How somebody proves who he is.
+/// Credentials for signing in.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum SignIn {
-    /// An account of the node, checked by PAM.
+    /// An account on the node, checked by PAM.
     Password { user: String, password: String },
-    /// csv-web has it from the provider of OpenID Connect, and takes it from nobody else.
+    /// An identity that csv-web received from the OpenID Connect provider. Not accepted from any other source.
     Provider { user: String, groups: Vec<String> },
 }
 
@@ -37,13 +37,13 @@ impl std::fmt::Debug for SignIn {
     }
 }
 
-/// What is sent as `Authorization: Bearer`. It is told this once.
+/// The secret to send as `Authorization: Bearer`. Returned only once.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Credential {
     pub token: String,
 }
 
-/// A token for a program.
+/// An API token for an application.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Token {
     pub name: String,
@@ -61,16 +61,16 @@ pub struct NewToken {
     pub valid_days: u16,
 }
 
-/// How every node serves API and console to the network.
+/// How every node serves the API and the console on the network.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Web {
     pub enabled: bool,
     pub port: u16,
-    /// The role of the members of each group, of the node; or, with `oidc:` in front of its name, of the provider.
+    /// The role for the members of each group: a group on the node, or a group at the provider if prefixed with `oidc:`.
     pub roles: BTreeMap<String, Role>,
-    /// A session ends so long after its sign-in.
+    /// Session lifetime, counted from sign-in.
     pub session_s: u32,
-    /// The chain that is served.
+    /// The certificate chain that is served.
     pub certificate_pem: String,
     pub certificate_sha256: String,
     pub certificate_ends_unix_ms: u64,
@@ -83,16 +83,16 @@ pub struct WebSpec {
     pub enabled: Option<bool>,
     #[schema(minimum = 1)]
     pub port: Option<u16>,
-    /// An address with its prefix length, which the group `console` keeps on a node that works.
+    /// A floating address with its prefix length, which the group `console` keeps on a healthy node.
     pub address: Option<String>,
     pub roles: Option<BTreeMap<String, Role>>,
     #[schema(minimum = 1, maximum = 604800)]
     pub session_s: Option<u32>,
-    /// Has the cluster use a certificate of its own, for these names besides those of its nodes. It is made anew when they
+    /// Use a cluster-generated certificate for these names in addition to those of the nodes. It is regenerated when they
     /// change, and in its last 30 days.
     pub names: Option<Vec<String>>,
     pub certificate: Option<Certificate>,
-    /// An empty issuer turns it off.
+    /// An empty issuer disables OpenID Connect.
     pub oidc: Option<Oidc>,
 }
 
@@ -103,17 +103,17 @@ pub struct Certificate {
     pub key_pem: String,
 }
 
-/// A provider of OpenID Connect, which has to know `https://HOST:PORT/auth/callback` of this client.
+/// An OpenID Connect provider. Register `https://HOST:PORT/auth/callback` there as this client's redirect URI.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Oidc {
     pub issuer: String,
     pub client_id: String,
     pub client_secret: String,
-    /// `openid profile groups` when absent.
+    /// Defaults to `openid profile groups`.
     pub scope: Option<String>,
-    /// The claim of the ID token that lists the user's groups; `groups` when absent.
+    /// The ID token claim that lists the user's groups. Defaults to `groups`.
     pub groups_claim: Option<String>,
-    /// The authority of the provider's certificate, where the node does not trust it.
+    /// The CA of the provider's certificate, if the node does not already trust it.
     pub ca_pem: Option<String>,
 }

@@ -3,15 +3,15 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Is everything all right, and if not, what comes first?
+/// A summary of the cluster's health, with its alerts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Cluster {
     pub name: String,
-    /// The node that answers.
+    /// The node that handled the request.
     pub node: String,
-    /// That node reaches no majority, and all that it tells is as it was then.
+    /// Set if that node has no quorum; the response shows the state at this time.
     pub stale_since_unix_ms: Option<u64>,
-    /// The worst comes first.
+    /// Most severe first.
     pub alerts: Vec<Alert>,
     pub nodes: Tally,
     pub volumes: Tally,
@@ -19,24 +19,24 @@ pub struct Cluster {
     pub quorum: Quorum,
 }
 
-/// So many of all are up, online or running.
+/// How many of the total are up, online or running.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Tally {
     pub working: usize,
     pub all: usize,
 }
 
-/// The cluster that this machine is to be in.
+/// The cluster that this host should belong to.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSpec {
     #[schema(min_length = 1, max_length = 15)]
     pub name: String,
-    /// With one it joins that cluster; without, it makes it.
+    /// With a token the host joins the cluster; without one, it creates the cluster.
     pub join_token: Option<String>,
 }
 
-/// Lets one machine join, within an hour.
+/// Allows one host to join within an hour.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct JoinToken {
     pub join_token: String,
@@ -53,9 +53,9 @@ pub struct Node {
     pub version: String,
     /// The volumes that it coordinates.
     pub volumes: Vec<String>,
-    /// How many groups it has.
+    /// Number of groups that it owns.
     pub groups: usize,
-    /// Of all its processors; absent while it is not heard.
+    /// Load across all its CPUs; absent while the node is unreachable.
     pub cpu_percent: Option<u32>,
     pub memory_used_mib: Option<u64>,
 }
@@ -66,7 +66,7 @@ pub struct NodeSpec {
     pub state: NodeUse,
 }
 
-/// A paused node gets nothing new; a drained one also gives away what it has.
+/// A paused node is assigned nothing new; a drained node also hands over its volumes and groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeUse {
@@ -75,27 +75,27 @@ pub enum NodeUse {
     Drained,
 }
 
-/// Something that a drain would move, as things are now.
+/// A volume or group that a drain would move in the current state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedMove {
     /// volume or group.
     pub kind: String,
     pub name: String,
-    /// Where it can go; nowhere when this is empty.
+    /// Eligible target nodes; empty if there are none.
     pub to: Vec<String>,
-    /// How it goes, or why it cannot.
+    /// How it would be moved, or why it cannot be.
     pub note: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Quorum {
     pub voters: Vec<String>,
-    /// The voters that answer.
+    /// The voters that respond.
     pub live: Vec<String>,
-    /// So many more may fail at one time; absent without a majority.
+    /// How many more voters can fail at the same time; absent without quorum.
     pub tolerates: Option<usize>,
     pub witness: String,
-    /// Votes follow the nodes that are up.
+    /// Adjust votes automatically to the nodes that are up.
     pub dynamic: bool,
 }
 
@@ -103,7 +103,7 @@ pub struct Quorum {
 #[serde(deny_unknown_fields)]
 pub struct QuorumSpec {
     pub dynamic: Option<bool>,
-    /// An empty device that every node sees becomes the witness; the empty text means no witness.
+    /// An empty device, visible to every node, to use as the witness. An empty string means no witness.
     pub witness_disk: Option<String>,
 }
 
@@ -113,7 +113,7 @@ pub struct Setting {
     pub value: String,
     pub default: String,
     pub unit: String,
-    /// Its range, or the words that it takes.
+    /// The valid range or values.
     pub takes: String,
     pub help: String,
 }
@@ -132,53 +132,53 @@ pub enum Severity {
     Error,
 }
 
-/// An entry of the cluster's log.
+/// An entry in the cluster's event log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// It grows without gaps.
+    /// Sequence number; increases without gaps.
     pub number: u64,
-    /// The code of its kind, see docs/reference/events.md. From 7000 on they are the audit trail.
+    /// The event code; see docs/reference/events.md. Codes from 7000 are the audit trail.
     pub code: u32,
     pub at_unix_ms: u64,
     pub severity: Severity,
     pub node: Option<String>,
     pub subject: String,
     pub message: String,
-    /// What events of this kind mean.
+    /// Description of this kind of event.
     pub meaning: String,
 }
 
 /// Which events are wanted.
 #[derive(Debug, Clone, Default, Deserialize, utoipa::IntoParams)]
 pub struct EventFilter {
-    /// Only those with a greater number.
+    /// Only events with a higher sequence number.
     pub after: Option<u64>,
-    /// Only those that are at least so bad.
+    /// Only events of at least this severity.
     #[param(inline)]
     pub severity: Option<Severity>,
-    /// Only those with this text in node, subject or message, in whatever case.
+    /// Only events with this text in the node, subject or message (case-insensitive).
     pub text: Option<String>,
     /// Only the audit trail, or everything else.
     pub audit: Option<bool>,
-    /// Only the newest so many.
+    /// Return at most this many of the newest events.
     pub limit: Option<u16>,
 }
 
-/// Something that needs an administrator.
+/// A condition that needs an administrator's attention.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Alert {
     pub kind: AlertKind,
-    /// The name of a node, volume, group or machine, or of the cluster.
+    /// The name of a node, volume, group or VM, or of the cluster.
     pub subject: String,
     pub severity: Severity,
     pub text: String,
-    /// What to do about it.
+    /// Recommended action.
     pub next: String,
-    /// It has not lasted long enough yet for anybody to be notified.
+    /// The alert has not lasted long enough yet to trigger a notification.
     pub pending: bool,
 }
 
-/// In the order in which they should be seen to.
+/// In order of urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AlertKind {
@@ -199,14 +199,14 @@ pub enum AlertKind {
     Test,
 }
 
-/// Whom the cluster tells of alerts. A PUT replaces all of it.
+/// Recipients of alert notifications. A PUT replaces the whole configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Notifications {
     pub mail: Option<Mail>,
     /// A URL to which a `Notice` is posted.
     pub webhook: Option<String>,
-    /// A volume may be redirected for so long before anybody is told; 300 when absent.
+    /// How long a volume can be redirected before a notification is sent. Defaults to 300.
     pub redirected_after_s: Option<u32>,
 }
 
@@ -220,14 +220,14 @@ pub struct Mail {
     pub to: Vec<String>,
 }
 
-/// What a webhook is sent.
+/// The payload sent to a webhook.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Notice {
     pub cluster: String,
-    /// All of it in words, as chat systems expect it.
+    /// The whole notification as text, as chat systems expect it.
     pub text: String,
     pub begun: Vec<Alert>,
-    /// Kind and subject of the alerts that are over.
+    /// Kind and subject of the resolved alerts.
     pub ended: Vec<String>,
 }
 

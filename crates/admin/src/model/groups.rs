@@ -11,28 +11,28 @@ pub struct Group {
     pub state: String,
     pub reason: String,
     pub node: Option<String>,
-    /// It is wanted online.
+    /// Its requested state is online.
     pub online: bool,
     pub preferred: Vec<String>,
     pub priority: u32,
     pub moving: Option<Movement>,
 }
 
-/// A move that is under way. Lists tell only where it goes.
+/// A move in progress. Lists report only its target.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Movement {
     pub to: String,
     pub progress: String,
-    /// Of a guest's memory, 0 to 100.
+    /// Percentage of the guest's memory transferred, 0 to 100.
     pub percent: Option<u8>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GroupSpec {
-    /// Nodes that should have it, best first.
+    /// Preferred owner nodes, in order of preference.
     pub preferred: Option<Vec<String>>,
-    /// Higher ones start first; 2000 is usual.
+    /// Groups with a higher priority start first; the usual value is 2000.
     #[schema(maximum = 10000)]
     pub priority: Option<u32>,
     pub online: Option<bool>,
@@ -41,13 +41,13 @@ pub struct GroupSpec {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Move {
-    /// The best of the other nodes when absent.
+    /// Defaults to the most suitable other node.
     pub to: Option<String>,
-    /// Live when absent.
+    /// Defaults to live.
     pub how: Option<MoveHow>,
 }
 
-/// Virtual machines go on running, are saved and resumed, or are shut down and started.
+/// Whether virtual machines keep running, are saved and resumed, or are shut down and restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveHow {
@@ -64,7 +64,7 @@ pub struct Resource {
     pub state: String,
     pub reason: String,
     pub depends: String,
-    /// They are told to administrators only, and without the secrets among them.
+    /// Returned only to administrators, and without secrets.
     pub properties: BTreeMap<String, String>,
 }
 
@@ -74,10 +74,10 @@ pub struct ResourceSpec {
     /// Its type, as `csvctl resource types` lists them.
     pub kind: String,
     pub group: String,
-    /// Null removes one.
+    /// Null removes a property.
     #[serde(default)]
     pub properties: BTreeMap<String, Option<String>>,
-    /// What must be online before it, such as `[address] and [disk]`.
+    /// Resources that must be online first, such as `[address] and [disk]`.
     pub depends: Option<String>,
 }
 
@@ -109,7 +109,7 @@ pub struct PendingChange {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmSpec {
-    /// As `csvctl resource types VirtualMachine` lists them, such as `disk`, `memory_mib`, `cpus` and `nic`. Null removes one.
+    /// As listed by `csvctl resource types VirtualMachine`, such as `disk`, `memory_mib`, `cpus` and `nic`. Null removes a property.
     #[serde(default)]
     pub properties: BTreeMap<String, Option<String>>,
     pub preferred: Option<Vec<String>>,
@@ -119,11 +119,11 @@ pub struct VmSpec {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmStop {
-    /// As its property `offline_action` says when absent.
+    /// Defaults to the VM's `offline_action` property.
     pub how: Option<StopHow>,
 }
 
-/// A guest is saved to a file, or ended as by a power cut.
+/// Save the guest to a file, or power it off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum StopHow {
@@ -137,7 +137,7 @@ pub struct NewLine {
     pub kind: LineKind,
 }
 
-/// A guest's screen speaks VNC (RFC 6143).
+/// A guest's screen uses VNC (RFC 6143).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum LineKind {
@@ -145,7 +145,7 @@ pub enum LineKind {
     Serial,
 }
 
-/// A connection to a guest. It ends when nobody has read from it for half a minute, and when the guest moves.
+/// A connection to a guest. It closes after 30 seconds without a read, and when the guest moves.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Line {
     pub id: String,

@@ -4,13 +4,13 @@ use csv_cluster::db::Refused;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Why a request was not carried out (RFC 9457).
+/// Why a request failed (RFC 9457).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// The meaning of the status, in a few words.
     pub title: String,
     pub status: u16,
-    /// What happened, and to what.
+    /// What failed, and on which object.
     pub detail: String,
     /// What to do next.
     pub next: String,
@@ -46,7 +46,7 @@ impl Problem {
     pub fn no_json(error: serde_json::Error) -> Problem {
         Problem::new(
             400,
-            format!("the body is no object of JSON: {error}"),
+            format!("the body is not a JSON object: {error}"),
             "Correct the request; nothing was changed.",
         )
     }
@@ -57,28 +57,32 @@ impl Problem {
     }
 
     pub fn not_found(detail: impl std::fmt::Display) -> Problem {
-        Problem::new(404, detail, "Check the name; somebody may have removed it.")
+        Problem::new(404, detail, "Check the name; the object may have been removed.")
     }
 
     /// The cluster's state does not allow it now.
     pub fn conflict(detail: impl std::fmt::Display) -> Problem {
-        Problem::new(409, detail, "Mend that and ask again. The events may tell more.")
+        Problem::new(409, detail, "Fix the cause and try again. The event log may have details.")
     }
 
     pub fn no_majority(detail: impl std::fmt::Display) -> Problem {
         Problem::new(
             503,
             detail,
-            "Nothing was changed. Ask another node, or bring back nodes until they are a majority.",
+            "Nothing was changed. Try another node, or bring nodes back up until the cluster has quorum.",
         )
     }
 
     pub fn internal(detail: impl std::fmt::Display) -> Problem {
-        Problem::new(500, detail, "Look at the node's log; `csvctl diagnose` collects it for a report.")
+        Problem::new(500, detail, "Check the node's log; `csvctl diagnose` collects it for a report.")
     }
 
     pub fn too_large() -> Problem {
-        Problem::new(413, format!("a request may have {BODY_BYTES_MAX} bytes"), "Send a smaller one.")
+        Problem::new(
+            413,
+            format!("a request is limited to {BODY_BYTES_MAX} bytes"),
+            "Send a smaller request.",
+        )
     }
 
     pub fn not_signed_in(detail: &str) -> Problem {
@@ -109,12 +113,12 @@ impl From<Refused> for Problem {
     }
 }
 
-/// The answer to an order.
+/// The response to a change request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Change {
-    /// False when everything was so already.
+    /// False if the requested state already applied.
     pub changed: bool,
-    /// What goes on after the answer, if anything does.
+    /// The task that continues after the response, if any.
     pub task: Option<Task>,
 }
 
@@ -124,7 +128,7 @@ impl From<bool> for Change {
     }
 }
 
-/// An order that takes its time. Only the node that took it knows the task; the order outlives both.
+/// A long-running request. Only the node that accepted it knows the task; the requested change outlives both.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Task {
     pub id: String,
@@ -132,12 +136,12 @@ pub struct Task {
     pub user: String,
     pub begun_unix_ms: u64,
     pub state: TaskState,
-    /// What it does now, in words.
+    /// Description of the current step.
     pub progress: String,
-    /// 0 to 100, where that can be said.
+    /// Progress from 0 to 100, if known.
     pub percent: Option<u8>,
     pub can_cancel: bool,
-    /// Why it has failed.
+    /// Why the task failed.
     pub problem: Option<Problem>,
 }
 

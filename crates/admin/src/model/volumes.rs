@@ -12,34 +12,34 @@ pub struct Volume {
     pub reason: String,
     pub coordinator: Option<String>,
     pub preferred: Vec<String>,
-    /// Absent while nobody coordinates it.
+    /// Absent while the volume has no coordinator.
     pub size_bytes: Option<u64>,
     pub free_bytes: Option<u64>,
     pub modes: Vec<NodeMode>,
 }
 
-/// How one node reaches the data of a volume.
+/// How one node accesses the data of a volume.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeMode {
     pub node: String,
     /// direct, block-redirected, fs-redirected, paused or unavailable.
     pub mode: String,
-    /// Why not directly, in words.
+    /// Why I/O is not direct.
     pub reason: String,
-    /// 0 when that is not known.
+    /// 0 if unknown.
     pub since_unix_ms: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSpec {
-    /// For a volume that the cluster does not have: its device on the node that answers. That is formatted only if it is empty.
+    /// For a volume that is not in the cluster yet: its device on the node that handles the request. Formatted only if empty.
     pub lun: Option<String>,
-    /// The node on which `lun` was chosen. Any other refuses, since the name may mean another disk there.
+    /// The node on which `lun` was chosen. Other nodes refuse the request, since the name may refer to another disk there.
     pub lun_node: Option<String>,
-    /// For a new volume; ext4 when absent.
+    /// File system for a new volume. Defaults to ext4.
     pub fs: Option<FileSystem>,
-    /// Nodes that should coordinate it, best first.
+    /// Preferred coordinator nodes, in order of preference.
     pub preferred: Option<Vec<String>>,
     pub online: Option<bool>,
 }
@@ -51,7 +51,7 @@ pub enum FileSystem {
     Xfs,
 }
 
-/// What an administrator orders of the way of a volume's data, on all nodes.
+/// The I/O mode that an administrator sets for a volume on all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ModeSpec {
@@ -67,27 +67,27 @@ pub struct VolumeMove {
     pub to: String,
 }
 
-/// The I/O of all nodes on a volume since the sample before. That of attached disks passes csvfs by, and is not in it.
+/// The I/O of all nodes on a volume since the previous sample. I/O of attached disks bypasses csvfs and is not included.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Sample {
     pub at_unix_ms: u64,
     pub reads_per_s: f64,
     pub writes_per_s: f64,
-    /// The mean; absent without any I/O.
+    /// The mean; absent if there was no I/O.
     pub read_latency_ms: Option<f64>,
     pub write_latency_ms: Option<f64>,
     pub used_bytes: Option<u64>,
 }
 
-/// A disk of the node that answers.
+/// A disk of the node that handled the request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Lun {
     pub node: String,
     pub device: String,
     pub size_bytes: u64,
-    /// What tells it from others: its name in the node's configuration, model, WWN.
+    /// Identifying details: its name in the node's configuration, model, WWN.
     pub about: String,
-    /// What is on it; absent when nothing is known to be.
+    /// What uses the disk; absent if no use is known.
     pub used_by: Option<String>,
 }
 
@@ -105,6 +105,6 @@ pub struct Disk {
 pub struct DiskSpec {
     #[schema(minimum = 64)]
     pub size_mib: u32,
-    /// It takes space as it is written, and is slower for that.
+    /// Allocate space on first write, which is slower.
     pub sparse: Option<bool>,
 }

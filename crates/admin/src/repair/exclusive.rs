@@ -88,7 +88,7 @@ fn wait_offline(target: &Target<'_>, device: &Path) -> Result<ClusterDb> {
             Some(user) => format!("{} is in use: {user}", device.display()),
             None => return Ok(db),
         };
-        ensure!(Instant::now() < deadline, "cannot repair {name}: {why}; try again when that has ended");
+        ensure!(Instant::now() < deadline, "cannot repair {name}: {why}; try again when that is resolved");
         (target.progress)("waiting for the volume to go offline");
         std::thread::sleep(POLL);
     }

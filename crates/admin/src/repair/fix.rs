@@ -180,7 +180,7 @@ fn advise(error: FsckError) -> anyhow::Error {
         return error.into();
     }
     anyhow!(
-        "{error}; see the kernel log. The log was kept. To give up those changes, take a snapshot of the LUN and repeat \
-         with --discard-log"
+        "{error}; see the kernel log. The log was kept. To discard those changes, take a snapshot of the \
+         LUN and repeat with --discard-log"
     )
 }

@@ -119,7 +119,7 @@ impl Watch {
     /// Is it as ordered?
     pub fn look(&mut self, look: Look<'_>) -> Verdict {
         let Some(group) = look.db.groups.get(&self.group) else {
-            return Verdict::Not(format!("group {} was removed meanwhile", self.group));
+            return Verdict::Not(format!("group {} was removed in the meantime", self.group));
         };
         let now = (Print::of(look.db, group), look.moving.cloned());
         if now != self.last {
@@ -214,13 +214,13 @@ impl Watch {
             .filter(|event| event.id == EventKind::GroupMoveCancelled.id() && event.subject == group.name);
         Verdict::Not(match cancelled.last() {
             Some(event) => {
-                format!("the move was given up: {}\n{}", event.message, report::move_again(group))
+                format!("the move was aborted: {}\n{}", event.message, report::move_again(group))
             }
             None if !group.want_online => {
-                format!("group {}: somebody ordered it offline meanwhile", group.name)
+                format!("group {}: another request took it offline in the meantime", group.name)
             }
             None => format!(
-                "group {} does not go to {} any more; it is {}{}\n{}",
+                "group {} is no longer moving to {}; it is {}{}\n{}",
                 group.name,
                 db.node_name(to),
                 report::place(db, group),
@@ -233,14 +233,14 @@ impl Watch {
     fn resource_online(&self, look: Look<'_>, group: &Group, name: &str) -> Verdict {
         let db = look.db;
         let Some(resource) = db.resources.get(name) else {
-            return Verdict::Not(format!("resource {name} was removed meanwhile"));
+            return Verdict::Not(format!("resource {name} was removed in the meantime"));
         };
         let online = resource.status.state == ResourceState::Online;
         if online && resource.want_online && db.group_owner_stands(group) {
             return Verdict::Reached;
         }
         if !resource.want_online {
-            return Verdict::Not(format!("resource {name}: somebody ordered it offline meanwhile"));
+            return Verdict::Not(format!("resource {name}: another request took it offline in the meantime"));
         }
         if is_pending(resource.status.state) {
             return Verdict::Wait;
@@ -254,7 +254,9 @@ impl Watch {
     fn resource_offline(&self, look: Look<'_>, group: &Group, name: &str) -> Verdict {
         let Some(resource) = look.db.resources.get(name) else { return Verdict::Reached };
         if resource.want_online {
-            return Verdict::Not(format!("resource {name}: somebody ordered it online meanwhile"));
+            return Verdict::Not(format!(
+                "resource {name}: another request brought it online in the meantime"
+            ));
         }
         match resource.status.state {
             ResourceState::Offline => Verdict::Reached,
@@ -275,7 +277,7 @@ impl Watch {
     fn bad_end(&self, look: Look<'_>, group: &Group) -> Option<String> {
         let db = look.db;
         if !group.want_online {
-            return Some(format!("group {}: somebody ordered it offline meanwhile", group.name));
+            return Some(format!("group {}: another request took it offline in the meantime", group.name));
         }
         let calm = self.calm(look);
         let at_rest = self.settled(look) && (calm || !pending(db, group));
@@ -293,7 +295,10 @@ impl Watch {
 
 fn offline(group: &Group) -> Verdict {
     if group.want_online {
-        return Verdict::Not(format!("group {}: somebody ordered it online meanwhile", group.name));
+        return Verdict::Not(format!(
+            "group {}: another request brought it online in the meantime",
+            group.name
+        ));
     }
     if group.owner.is_none() { Verdict::Reached } else { Verdict::Wait }
 }

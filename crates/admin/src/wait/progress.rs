@@ -13,18 +13,20 @@ pub fn text(look: Look<'_>, group: &Group) -> (String, Option<u8>) {
             let to = db.node_name(*to);
             match look.moving {
                 Some(moving) if moving.text.is_empty() => {
-                    (format!("{name} goes to {to}: {}", moving.resource), moving.percent)
+                    (format!("{name} is moving to {to}: {}", moving.resource), moving.percent)
                 }
-                Some(moving) => (format!("{name} goes to {to}: {}", moving.text), moving.percent),
-                None => (format!("{name} leaves {} for {to}{}", node(group.owner), going(db, group)), None),
+                Some(moving) => (format!("{name} is moving to {to}: {}", moving.text), moving.percent),
+                None => {
+                    (format!("{name} is leaving {} for {to}{}", node(group.owner), going(db, group)), None)
+                }
             }
         }
         GroupState::Releasing { to: None, .. } => {
-            (format!("{name} goes offline on {}{}", node(group.owner), going(db, group)), None)
+            (format!("{name} is going offline on {}{}", node(group.owner), going(db, group)), None)
         }
         GroupState::Offline { reason } => match look.waits {
-            Some(waits) => (format!("{name} waits: {waits}"), None),
-            None if group.want_online => (format!("{name} gets a node ({reason})"), None),
+            Some(waits) => (format!("{name} is waiting: {waits}"), None),
+            None if group.want_online => (format!("{name} is being assigned a node ({reason})"), None),
             None => (format!("{name} is offline"), None),
         },
         GroupState::Pending | GroupState::Online | GroupState::Partial { .. } | GroupState::Failed { .. } => {

@@ -56,18 +56,18 @@ pub(super) fn trouble(db: &ClusterDb, group: &Group) -> String {
     text.push('\n');
     if group.owner.is_none() {
         text += &format!(
-            "next: `csvctl group candidates {name}` says of each node why not; the group starts by itself as soon as a node \
-             can have it"
+            "next: `csvctl group candidates {name}` shows why each node is ineligible; the group starts \
+             automatically as soon as a node is eligible"
         );
         return text;
     }
     text += &lacking(db, group);
     if let Some(why) = &group.given_up {
-        text += &format!("it is not moved any more: {why}\n");
+        text += &format!("failover has stopped: {why}\n");
     }
     if group.maintenance {
         text += &format!(
-            "it is in maintenance, in which nothing is restarted or moved; `csvctl group maintenance {name} off` ends that\n"
+            "it is in maintenance, so nothing is restarted or moved; end maintenance with `csvctl group maintenance {name} off`\n"
         );
     }
     let failed: Vec<&str> = resources_of(db, name)
@@ -76,12 +76,12 @@ pub(super) fn trouble(db: &ClusterDb, group: &Group) -> String {
         .collect();
     text += &match failed.as_slice() {
         _ if matches!(group.state, GroupState::Failed { .. }) => {
-            format!("next: mend what the reasons name, then `csvctl group online {name}`")
+            format!("next: fix the causes above, then run `csvctl group online {name}`")
         }
-        [] => format!("next: `csvctl group show {name}` has what depends on what"),
-        [one] => format!("next: mend what the reason names, then `csvctl resource online {one}`"),
+        [] => format!("next: `csvctl group show {name}` lists the dependencies"),
+        [one] => format!("next: fix the cause above, then run `csvctl resource online {one}`"),
         [first, ..] => {
-            format!("next: mend what the reasons name, then `csvctl resource online {first}`, and so on")
+            format!("next: fix the causes above, then run `csvctl resource online {first}`, and so on")
         }
     };
     text
@@ -91,16 +91,16 @@ pub(super) fn trouble(db: &ClusterDb, group: &Group) -> String {
 pub(super) fn stuck(look: Look<'_>, group: &Group, still: Duration) -> String {
     let db = look.db;
     let mut text = with_reason(db, group);
-    text += &format!(", without any change for {}", duration_text(still.as_secs() * 1000));
+    text += &format!(", with no progress for {}", duration_text(still.as_secs() * 1000));
     if let Some(waits) = look.waits {
-        text += &format!("; it waits: {waits}");
+        text += &format!("; it is waiting: {waits}");
     }
     text.push('\n');
     if group.want_online {
         text += &lacking(db, group);
     }
     text + &format!(
-        "what was ordered goes on without csvctl; `csvctl group show {}` tells how it is, `csvctl events` what happened",
+        "the operation continues without csvctl; `csvctl group show {}` shows its state, `csvctl events` its history",
         group.name
     )
 }
@@ -120,7 +120,7 @@ pub(super) fn what_happened(db: &ClusterDb, group: &Group, after: u64) -> String
 pub(super) fn move_again(group: &Group) -> String {
     let name = &group.name;
     format!(
-        "next: mend what it says and move it again; `csvctl group candidates {name}` says which nodes can have it, and --quick \
-         or --shutdown moves what cannot go while it runs"
+        "next: fix the cause and retry the move; `csvctl group candidates {name}` lists the eligible \
+         nodes, and --quick or --shutdown moves a group that cannot be live-migrated"
     )
 }

@@ -88,7 +88,7 @@ fn a_database_that_has_not_heard_of_the_order_says_nothing() {
     );
     assert_eq!(watched.look(&old, 20_000), Verdict::Wait, "a busy node may lag for that long");
     bed.ok(Command::GroupOnline { name: "vm".into() });
-    assert!(watched.no(&bed, 200).contains("somebody ordered it online"));
+    assert!(watched.no(&bed, 200).contains("another request brought it online"));
     let mut watched = Watched::moved(&mut bed, "vm", 2);
     assert_eq!(watched.look(&old, 200), Verdict::Wait);
     assert_eq!(watched.look(&bed, 200), Verdict::Wait);
@@ -210,7 +210,7 @@ fn a_wait_ends_when_nothing_changes_and_not_before_the_slowest_may_take() {
     assert_eq!(watched.look(&bed, 650_000), Verdict::Wait);
     let why = watched.no(&bed, 20_000);
     assert!(
-        why.contains("pending on n1") && why.contains("20 %") && why.contains("goes on without csvctl"),
+        why.contains("pending on n1") && why.contains("20 %") && why.contains("continues without csvctl"),
         "{why}"
     );
     for i in 0..40 {
@@ -317,7 +317,7 @@ fn a_resource_is_watched_in_its_group() {
     assert!(bad_watched.no(&bad, 200).contains("no config"));
     bed.ok(Command::ResourceOffline { name: "b".into() });
     bed.tell("g", &[("b", ResourceState::Offline, "")], None);
-    assert!(watched.no(&bed, 200).contains("somebody ordered it offline"));
+    assert!(watched.no(&bed, 200).contains("another request took it offline"));
 }
 
 #[test]
@@ -329,7 +329,7 @@ fn progress_tells_how_far_it_is() {
         progress::text(Look { db: &bed.db, waits, moving, at: Duration::ZERO }, &bed.db.groups[name])
     };
     let waits = text(&bed, Some("group db starts first"), None, "g");
-    assert_eq!(waits, ("g waits: group db starts first".to_owned(), None));
+    assert_eq!(waits, ("g is waiting: group db starts first".to_owned(), None));
     bed.assign("g", 1);
     let states = [("a", ResourceState::Online, ""), ("b", ResourceState::OnlinePending, "reads its log")];
     bed.tell("g", &states, Some(GroupState::Pending));
@@ -338,12 +338,12 @@ fn progress_tells_how_far_it_is() {
     bed.machine("vm", 1);
     bed.release("vm", 2);
     let (leaving, _) = text(&bed, None, None, "vm");
-    assert_eq!(leaving, "vm leaves n1 for n2");
+    assert_eq!(leaving, "vm is leaving n1 for n2");
     let moving =
         MoveProgress { resource: "vm".into(), text: "sends the guest: 40 %".into(), percent: Some(40) };
     assert_eq!(
         text(&bed, None, Some(&moving), "vm"),
-        ("vm goes to n2: sends the guest: 40 %".to_owned(), Some(40))
+        ("vm is moving to n2: sends the guest: 40 %".to_owned(), Some(40))
     );
     assert_eq!(bed.db.resources["vm"].kind, MACHINE);
 }
