@@ -71,7 +71,7 @@ impl Access {
         } else {
             let settings = Settings::of(node);
             let signed = verified(&key(&db, &settings), bearer)
-                .ok_or_else(|| Problem::not_signed_in("nobody is signed in"))?;
+                .ok_or_else(|| Problem::not_signed_in("no user is signed in"))?;
             let has_ended = self.ended.lock().contains_key(&signed.id)
                 || values(&db, ENDED_KEY).any(|ids| ids.contains(&signed.id));
             let role = role_of(&settings, &signed.groups).filter(|_| !has_ended);
@@ -96,8 +96,8 @@ impl Access {
         if ended.len() >= ENDED_MAX {
             return Err(Problem::new(
                 429,
-                "too many sessions were signed out here lately",
-                "It ends by itself in its time.",
+                "too many sessions were signed out on this node recently",
+                "The session will expire automatically.",
             ));
         }
         ended.insert(signed.id, signed.expires_unix_ms);
@@ -110,15 +110,15 @@ impl Access {
 
 /// Has csv-pam check a password, and returns the user's groups that have a role.
 fn check_password(check: &PasswordCheck) -> Result<Vec<String>> {
-    let next = "Try again with an account of this node that is in a group with a role; `csvctl web show` lists them.";
-    let wrong = || Problem::new(401, "the name or the password is wrong", next);
+    let next = "Try again with an account on this node that belongs to a group with a role; `csvctl web show` lists the groups.";
+    let wrong = || Problem::new(401, "the user name or password is wrong", next);
     if check.user.len() > USER_BYTES_MAX {
         return Err(wrong());
     }
     let said = programs::start(&mut programs::within(PAM_LIMIT_S, programs::beside("csv-pam")), check)
         .and_then(programs::finish)
         .map_err(|problem| {
-            tracing::info!(user = ?check.user, why = problem.detail, "PAM lets somebody not in");
+            tracing::info!(user = ?check.user, why = problem.detail, "PAM rejected a sign-in");
             wrong()
         })?;
     serde_json::from_slice(&said).map_err(Problem::internal)
@@ -142,15 +142,15 @@ pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn, from: &str) -> Result<
             groups.iter().map(|group| format!("oidc:{group}")).collect(),
         ),
         SignIn::Provider { .. } => {
-            return Err(Problem::not_signed_in("the cluster has no provider of OpenID Connect"));
+            return Err(Problem::not_signed_in("the cluster has no OpenID Connect provider"));
         }
     };
     groups.retain(|group| settings.roles.contains_key(group));
     if groups.is_empty() {
         return Err(Problem::new(
             403,
-            format!("{user} has no role here"),
-            "Ask to be put into a group that has one; `csvctl web show` lists them.",
+            format!("{user} has no role in this cluster"),
+            "Ask to be added to a group that has a role; `csvctl web show` lists the groups.",
         ));
     }
     let expires_unix_ms = unix_ms() + u64::from(settings.session_s) * 1000;
@@ -212,14 +212,14 @@ pub(crate) fn make_token(
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if !is_plain || !(1..=TOKEN_NAME_BYTES_MAX).contains(&name.len()) || valid_days == 0 {
         return Err(Problem::invalid(format!(
-            "a token has a name of 1 to {TOKEN_NAME_BYTES_MAX} letters, digits, - and _, and is valid for a day at least"
+            "a token needs a name of 1 to {TOKEN_NAME_BYTES_MAX} letters, digits, - and _, and must be valid for at least one day"
         )));
     }
     let others = tokens(&*node.fresh_db()?);
     if others.len() >= TOKENS_MAX || others.iter().any(|other| other.name == name) {
         return Err(Problem::new(
             409,
-            format!("there is a token {name} already, or there are {TOKENS_MAX}"),
+            format!("token {name} already exists, or the limit of {TOKENS_MAX} tokens is reached"),
             "Revoke one first.",
         ));
     }

@@ -48,10 +48,10 @@ pub(crate) fn in_words(reason: &Reason) -> String {
         Reason::NoDiskConnectivity => "it has no path to the LUN".to_owned(),
         Reason::WrongDisk(why) => format!("its disk is not the volume's LUN: {why}"),
         Reason::PathFailed(why) => format!("its path to the LUN has failed: {why}"),
-        Reason::UserRequest => "an administrator has asked for it".to_owned(),
-        Reason::IncompatibleFile => "a file cannot be lent block by block".to_owned(),
+        Reason::UserRequest => "an administrator requested it".to_owned(),
+        Reason::IncompatibleFile => "no block layout can be granted for a file".to_owned(),
         Reason::Maintenance => "the volume is in maintenance".to_owned(),
-        Reason::CoordinatorUnreachable(why) => format!("it is not in contact with the coordinator: {why}"),
+        Reason::CoordinatorUnreachable(why) => format!("it cannot reach the coordinator: {why}"),
         Reason::Fenced(why) => format!("it is fenced: {why}"),
         Reason::DeviceError(why) => format!("the device has failed: {why}"),
     }
@@ -62,7 +62,7 @@ impl Facts {
     pub(crate) fn alerts(&self) -> Vec<Alert> {
         if let Some(why) = &self.status.cut_off {
             let text = format!(
-                "{} reaches no majority of the cluster, and has stopped its I/O: {why}. {}",
+                "{} has no quorum and has stopped its I/O: {why}. {}",
                 self.status.node,
                 self.status.quorum_advice()
             );
@@ -108,7 +108,7 @@ impl Facts {
     fn of_nodes(&self) -> Vec<Alert> {
         let down =
             self.db.nodes.values().filter(|node| matches!(node.state, NodeState::Down | NodeState::Isolated));
-        let next = "Look at its power, its network and its csvd. If it is gone for good, evict it.";
+        let next = "Check its power, its network and its csvd. If it is permanently lost, evict it.";
         down.map(|node| Alert {
             severity: if node.stopped { Severity::Warning } else { Severity::Error },
             ..alert(
@@ -135,11 +135,12 @@ impl Facts {
 
     fn certificate(&self) -> Option<Alert> {
         let ends = self.certificate_ends_unix_ms.filter(|ends| *ends < self.view.wall_unix_ms + ENDING_MS)?;
-        let next = "Run `csvctl web enable` again; with --certificate and --key, if it is your own.";
+        let next =
+            "Run `csvctl web enable` again; add --certificate and --key if you use your own certificate.";
         Some(alert(
             AlertKind::CertificateEnding,
             &self.db.name,
-            format!("The console's certificate ends at {}", rfc3339(ends)),
+            format!("The console's certificate expires at {}", rfc3339(ends)),
             next,
         ))
     }
@@ -154,7 +155,7 @@ impl Facts {
             }
             GroupState::Pending | GroupState::Online | GroupState::Releasing { .. } => None,
         });
-        let next = "Mend what its events name, and start it again.";
+        let next = "Fix the cause shown in its events, then start it again.";
         trouble
             .map(|(group, why)| {
                 alert(
@@ -186,15 +187,10 @@ impl Facts {
         let restarted = running.filter_map(|machine| {
             Some((&machine.name, failed.get(&machine.name).or(placed.get(&machine.group))?))
         });
-        let next = "See that the guest's programs have come up again.";
+        let next = "Check that the applications in the guest are running again.";
         restarted
             .map(|(name, event)| {
-                alert(
-                    AlertKind::VmRestarted,
-                    name,
-                    format!("{name} was started anew: {}", event.message),
-                    next,
-                )
+                alert(AlertKind::VmRestarted, name, format!("{name} was restarted: {}", event.message), next)
             })
             .collect()
     }
@@ -209,7 +205,7 @@ impl Facts {
             AlertKind::VolumeDown,
             &volume.name,
             text,
-            "See that a node is up and reaches the LUN; then bring it online.",
+            "Make sure that a node is up and can reach the LUN, then bring the volume online.",
         ))
     }
 
@@ -221,7 +217,7 @@ impl Facts {
         is_lost.then(|| {
             let text = format!("No node reaches the LUN of {}", volume.name);
             let next =
-                "Look at the storage and its fabrics. The volume goes on by itself when a path is back.";
+                "Check the storage and its fabrics. The volume resumes automatically when a path is restored.";
             alert(AlertKind::VolumeDown, &volume.name, text, next)
         })
     }
@@ -248,15 +244,15 @@ impl Facts {
         Some(alert(
             AlertKind::VolumeStalled,
             &volume.name,
-            format!("{} does no I/O on {who}", volume.name),
-            "Look at the events of these nodes.",
+            format!("{} cannot perform I/O on {who}", volume.name),
+            "Check the events of these nodes.",
         ))
     }
 
     fn redirected(&self, volume: &Volume) -> Option<Alert> {
         let (who, for_s) = self.in_mode(volume, [ModeKind::BlockRedirected, ModeKind::FsRedirected])?;
         let next =
-            "Data takes the slow way over the network. Mend the path to the LUN, or end the redirection.";
+            "I/O goes over the network, which is slower. Fix the path to the LUN, or turn redirection off.";
         let text = format!("{} is redirected on {who}", volume.name);
         Some(Alert {
             pending: for_s < self.redirected_after_s,
@@ -294,11 +290,16 @@ impl Facts {
 
     fn unfenced(&self, volume: &Volume) -> Option<Alert> {
         let text = format!(
-            "The LUN of {} has no persistent reservations, so nothing keeps a failed node from writing",
+            "The LUN of {} has no persistent reservations, so a failed node cannot be prevented from writing",
             volume.name
         );
         self.cannot_fence(&volume.name).then(|| {
-            alert(AlertKind::NoFencing, &volume.name, text, "Turn them on in the storage, and validate.")
+            alert(
+                AlertKind::NoFencing,
+                &volume.name,
+                text,
+                "Enable them on the storage system, then validate the cluster.",
+            )
         })
     }
 }

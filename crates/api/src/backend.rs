@@ -50,7 +50,7 @@ impl dyn Backend {
             let status = self.status()?;
             // A csvd that has just started counts as cut off until it has heard the leader.
             let why = match status.cut_off {
-                Some(why) => format!("{} reaches no majority of the cluster: {why}", status.node),
+                Some(why) => format!("{} has no quorum: {why}", status.node),
                 None => match self.ask(request::CatchUp {}) {
                     Ok(()) => return self.db(),
                     Err(problem) => problem.detail,
@@ -81,7 +81,7 @@ impl dyn Backend {
             changed |= self.order(command).inspect_err(|_| {
                 if let Some(Err(problem)) = undo.take().map(|name| self.order(Command::GroupRemove { name }))
                 {
-                    tracing::warn!(%problem, "an empty group is left");
+                    tracing::warn!(%problem, "an empty group was left behind");
                 }
             })?;
             undo = made;

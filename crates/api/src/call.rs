@@ -78,7 +78,7 @@ impl Call {
 
     /// The reason that events give for what this call orders.
     pub(crate) fn reason(&self) -> String {
-        format!("on request of {}", self.session.user)
+        format!("requested by {}", self.session.user)
     }
 
     /// Goes on with `work` after the answer.

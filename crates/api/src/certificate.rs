@@ -32,17 +32,17 @@ pub(crate) fn check(certificate: &Certificate) -> Result<()> {
     let wrong = |what: &str, error: &dyn std::fmt::Display| Problem::invalid(format!("{what}: {error}"));
     // The chain is shown to whoever asks for the settings.
     if certificate.chain_pem.contains("PRIVATE KEY") {
-        return Err(Problem::invalid("the chain has a private key in it; give the certificates alone"));
+        return Err(Problem::invalid("the chain contains a private key; provide only the certificates"));
     }
     let chain = CertificateDer::pem_slice_iter(certificate.chain_pem.as_bytes())
         .collect::<std::result::Result<Vec<_>, _>>();
-    let chain = chain.map_err(|error| wrong("the certificate is not PEM", &error))?;
+    let chain = chain.map_err(|error| wrong("the certificate is not in PEM format", &error))?;
     let key = PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes())
-        .map_err(|error| wrong("the key is not PEM, or has a passphrase", &error))?;
+        .map_err(|error| wrong("the key is not in PEM format, or has a passphrase", &error))?;
     CertifiedKey::from_der(chain, key, &crypto::ring::default_provider())
         .map_err(|error| wrong("the certificate is not for this key", &error))?;
     if ends_unix_ms(certificate) <= Some(unix_ms()) {
-        return Err(Problem::invalid("the certificate has ended"));
+        return Err(Problem::invalid("the certificate has expired"));
     }
     Ok(())
 }

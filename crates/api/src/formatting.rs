@@ -35,10 +35,10 @@ fn check(db: &ClusterDb, me: &str, now_unix_ms: u64) -> Result<()> {
     let claims = |node: &&str| {
         *node != me && since(node).is_some_and(|since| now_unix_ms < since + u64::from(LIMIT_S) * 1000)
     };
-    let next = "Ask again when it has ended, or ask that node. If it has died, use `csvctl volume create`.";
+    let next = "Try again when it has finished, or send the request to that node. If that node has failed, use `csvctl volume create`.";
     let rival = db.nodes.values().map(|node| node.name.as_str()).find(claims);
     rival.map_or(Ok(()), |node| {
-        Err(Problem::new(409, format!("{node} is formatting a LUN, perhaps this one"), next))
+        Err(Problem::new(409, format!("{node} is formatting a LUN, possibly this one"), next))
     })
 }
 

@@ -10,14 +10,14 @@ use std::fmt::{Display, Write as _};
 
 /// Counters of events: name, kind, help.
 const COUNTED: [(&str, EventKind, &str); 4] = [
-    ("node_failures_total", EventKind::NodeDown, "Nodes that the majority has given up."),
+    ("node_failures_total", EventKind::NodeDown, "Nodes that the cluster declared down."),
     (
         "volume_owner_changes_total",
         EventKind::VolumeOnline,
         "Times that a volume came online on a coordinator, by failover or by a move.",
     ),
     ("fences_total", EventKind::Fenced, "Nodes that were fenced from a LUN."),
-    ("resource_failures_total", EventKind::ResourceFailed, "Failures of resources."),
+    ("resource_failures_total", EventKind::ResourceFailed, "Resource failures."),
 ];
 
 #[derive(Debug, Default)]
@@ -73,9 +73,9 @@ impl Page {
 
 pub(crate) fn page(facts: &Facts, event_counts: &BTreeMap<u32, u64>) -> String {
     let mut page = Page::default();
-    page.family("quorate", "1 while this node reaches a majority.")
+    page.family("quorate", "1 while this node has quorum.")
         .put(&[], u8::from(facts.status.cut_off.is_none()));
-    page.family("alert", "1 for each alert of the cluster's own.");
+    page.family("alert", "1 for each of the cluster's own alerts.");
     for alert in facts.alerts().iter().filter(|alert| !alert.pending) {
         page.put(&[("kind", &word(alert.kind)), ("subject", &alert.subject)], 1);
     }
@@ -97,14 +97,20 @@ pub(crate) fn page(facts: &Facts, event_counts: &BTreeMap<u32, u64>) -> String {
 }
 
 fn cluster(page: &mut Page, Facts { db, status, certificate_ends_unix_ms, .. }: &Facts) {
-    page.family("quorum_voters", "Voters of the cluster.").put(&[], status.quorum.voters.len());
-    page.family("quorum_tolerates", "Voters that may fail at one time.")
-        .put(&[], status.quorum.tolerates.unwrap_or(0));
-    page.family("certificate_end_timestamp_seconds", "When the console's certificate ends.");
+    page.family("quorum_voters", "Voters in the cluster.").put(&[], status.quorum.voters.len());
+    page.family(
+        "quorum_tolerates",
+        "Number of voters that can fail at the same time without loss of quorum.",
+    )
+    .put(&[], status.quorum.tolerates.unwrap_or(0));
+    page.family("certificate_end_timestamp_seconds", "Expiry time of the console's certificate.");
     certificate_ends_unix_ms.iter().for_each(|ends| page.put(&[], ends / 1000));
     page.family("node_up", "1 while the node is up.");
     db.nodes.values().for_each(|node| page.put(&[("node", &node.name)], u8::from(node.is_up())));
-    page.family("resource_online", "1 while the resource is online; only of those that should be.");
+    page.family(
+        "resource_online",
+        "1 while the resource is online; reported only for resources that should be online.",
+    );
     for resource in db
         .resources
         .values()
@@ -119,22 +125,25 @@ fn cluster(page: &mut Page, Facts { db, status, certificate_ends_unix_ms, .. }: 
 
 fn volumes(page: &mut Page, facts: &Facts) {
     let wanted = || facts.db.volumes.values().filter(|volume| volume.want_online);
-    page.family("volume_online", "1 while the volume is online; only of those that should be.");
+    page.family(
+        "volume_online",
+        "1 while the volume is online; reported only for volumes that should be online.",
+    );
     wanted().for_each(|volume| {
         page.put(&[("volume", &volume.name)], u8::from(volume.state == VolumeState::Online))
     });
-    page.family("volume_can_fence", "1 when its LUN has persistent reservations.");
+    page.family("volume_can_fence", "1 if the volume's LUN has persistent reservations.");
     wanted().for_each(|volume| {
         page.put(&[("volume", &volume.name)], u8::from(!facts.cannot_fence(&volume.name)))
     });
-    page.family("volume_mode", "1 for the way by which a node reaches the data.");
+    page.family("volume_mode", "1 for the I/O mode that a node uses for the volume.");
     for row in facts.rows.values().flat_map(|rows| rows.iter()) {
         page.put(&[("volume", &row.volume), ("node", &row.node), ("mode", &row.mode.kind.to_string())], 1);
     }
     let spaces = || facts.rows.iter().filter_map(|(name, rows)| Some((name, space(rows)?)));
     page.family("volume_size_bytes", "Size of the file system.");
     spaces().for_each(|(name, space)| page.put(&[("volume", name)], space.size_bytes));
-    page.family("volume_free_bytes", "Free space of the file system.");
+    page.family("volume_free_bytes", "Free space in the file system.");
     spaces().for_each(|(name, space)| page.put(&[("volume", name)], space.free_bytes));
 }
 
@@ -143,15 +152,15 @@ fn io(page: &mut Page, own: &[&admin::VolumeState]) {
         page.family(name, help);
         own.iter().for_each(|row| page.put(&[("volume", &row.volume), ("node", &row.node)], value(row)));
     };
-    each("queue_depth", "Reads, writes and flushes that wait for their answer.", |row| row.load.in_flight);
-    each("open_files", "Files that programs have open.", |row| row.io.open_files);
-    each("direct_read_bytes_total", "Bytes read straight from the LUN.", |row| row.io.direct_read_bytes);
-    each("direct_written_bytes_total", "Bytes written straight to the LUN.", |row| row.io.direct_write_bytes);
-    each("redirected_bytes_total", "Bytes of data that went over SMB.", |row| row.io.smb_bytes);
+    each("queue_depth", "Reads, writes and flushes in flight.", |row| row.load.in_flight);
+    each("open_files", "Files that applications have open.", |row| row.io.open_files);
+    each("direct_read_bytes_total", "Bytes read directly from the LUN.", |row| row.io.direct_read_bytes);
+    each("direct_written_bytes_total", "Bytes written directly to the LUN.", |row| row.io.direct_write_bytes);
+    each("redirected_bytes_total", "Bytes of data transferred over SMB.", |row| row.io.smb_bytes);
     each("control_calls_total", "Calls to the coordinator.", |row| row.io.control_calls);
-    each("layouts_granted_total", "Layouts lent to this node.", |row| row.io.layouts_granted);
+    each("layouts_granted_total", "Layouts granted to this node.", |row| row.io.layouts_granted);
     each("layouts_recalled_total", "Layouts recalled from this node.", |row| row.io.layouts_recalled);
-    page.family("io_duration_seconds", "From a request of the kernel to its answer.");
+    page.family("io_duration_seconds", "Latency from a kernel request to its reply.");
     for row in own {
         for (op, latencies) in
             [("read", &row.load.reads), ("write", &row.load.writes), ("flush", &row.load.flushes)]

@@ -54,7 +54,7 @@ pub(crate) fn notice(cluster: &str, begun: Vec<Alert>, ended: Vec<String>) -> No
     let lines = begun
         .iter()
         .map(|alert| format!("{}.\n    {}", alert.text, alert.next))
-        .chain(ended.iter().map(|name| format!("Over: {name}")));
+        .chain(ended.iter().map(|name| format!("Resolved: {name}")));
     Notice {
         cluster: cluster.to_owned(),
         text: format!("[{cluster}] {}", lines.collect::<Vec<_>>().join("\n")),
@@ -128,7 +128,7 @@ pub(crate) fn run(api: &Api) -> ! {
                 api.node.event(
                     "notify-failed",
                     format!(
-                        "alerts cannot be told by {}, which is tried each minute: {}",
+                        "cannot send alerts by {}; retrying every minute: {}",
                         word(*way),
                         problem.detail
                     ),

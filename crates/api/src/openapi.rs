@@ -56,7 +56,7 @@ impl Description {
             "paths": self.paths,
             "components": {
                 "schemas": self.schemas,
-                "responses": { "Problem": { "description": "It was not carried out; after 504 that is not known.", "content": problem } },
+                "responses": { "Problem": { "description": "Not applied; after 504 the outcome is unknown.", "content": problem } },
                 "securitySchemes": { "bearer": { "type": "http", "scheme": "bearer" } },
             },
         })

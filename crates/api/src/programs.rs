@@ -45,7 +45,7 @@ pub(crate) fn finish(child: Child) -> Result<Vec<u8>> {
 
 pub(crate) fn complaint(output: &Output) -> Problem {
     match String::from_utf8_lossy(&output.stderr).trim() {
-        "" => Problem::conflict(format!("a helper has ended with {}", output.status)),
+        "" => Problem::conflict(format!("a helper process exited with {}", output.status)),
         said => Problem::conflict(said.trim_start_matches("csvctl: ")),
     }
 }

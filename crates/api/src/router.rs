@@ -63,7 +63,7 @@ impl Router {
     fn add(&mut self, route: Route, answer: Value, handler: Handler) -> &mut Value {
         let (method, path) = route.at.split_once(' ').unwrap_or_default();
         let filter = method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
-        let filter = filter.unwrap_or_else(|| panic!("{} begins with no method", route.at));
+        let filter = filter.unwrap_or_else(|| panic!("{} does not begin with a method", route.at));
         let serve = move |State(api): State<Arc<Api>>,
                           ConnectInfo(peer): ConnectInfo<Peer>,
                           request: Request| async move {
@@ -71,7 +71,7 @@ impl Router {
         };
         self.routes = std::mem::take(&mut self.routes).route(path, on(filter, serve));
         let operation = self.description.operation(method, path, route.needs, route.summary);
-        operation["responses"]["200"] = json!({ "description": "It is done." });
+        operation["responses"]["200"] = json!({ "description": "The request succeeded." });
         operation["responses"]["200"]["content"] = answer;
         operation
     }
@@ -149,8 +149,8 @@ impl Router {
             call.api.tasks.check_room().and_then(|()| handler(call, body)).map(Reply::Change)
         };
         let operation = self.add(route, answer.clone(), Arc::new(checked));
-        operation["responses"]["202"] = json!({ "description": "Its task runs.", "content": answer });
-        let about = "`wait=SECONDS` has the answer wait for the task (RFC 7240).";
+        operation["responses"]["202"] = json!({ "description": "The task is running.", "content": answer });
+        let about = "`wait=SECONDS` delays the response until the task finishes (RFC 7240).";
         add_parameters(
             operation,
             [
@@ -166,11 +166,13 @@ impl Router {
 
     pub(crate) fn finish(self, api: Arc<Api>) -> axum::Router {
         let unknown = |status, what: &'static str| {
-            move || async move { refusal(&Problem::new(status, what, "/v1/openapi.json lists what there is.")) }
+            move || async move {
+                refusal(&Problem::new(status, what, "/v1/openapi.json lists all paths and methods."))
+            }
         };
         let routes = self.routes.fallback(unknown(404, "the API has no such path"));
         routes
-            .method_not_allowed_fallback(unknown(405, "this path does not take that method"))
+            .method_not_allowed_fallback(unknown(405, "this path does not support that method"))
             .with_state(api)
     }
 }
@@ -262,9 +264,13 @@ fn permit(Call { session, needs, .. }: &Call) -> Result<()> {
     if session.role >= *needs {
         return Ok(());
     }
-    let detail =
-        format!("{} may only {}, and this needs the role {}", session.user, word(session.role), word(needs));
-    Err(Problem::new(403, detail, "Ask somebody who has that role; nothing was changed."))
+    let detail = format!(
+        "{} has the role {}, but this request needs the role {}",
+        session.user,
+        word(session.role),
+        word(needs)
+    );
+    Err(Problem::new(403, detail, "Ask a user who has that role; nothing was changed."))
 }
 
 fn audit(call: &Call, method: &Method, body: &[u8], reply: &Result<Reply>) {

@@ -38,117 +38,120 @@ pub(crate) fn all() -> Router {
     }
     // It writes its own line into the audit trail, since only it knows who has asked.
     router.exchange(
-        Route { at: "POST /v1/session", needs: None, is_audited: false, summary: "Signs in." },
+        Route { at: "POST /v1/session", needs: None, is_audited: false, summary: "Sign in." },
         access::sign_in,
     );
     let filter = || {
         EventFilter::into_params(|| Some(ParameterIn::Query)).into_iter().map(|parameter| json!(parameter))
     };
     add_parameters(
-        router.list(read("GET /v1/events", "The cluster's log, oldest first."), watch::events),
+        router.list(read("GET /v1/events", "List the cluster's events, oldest first."), watch::events),
         filter(),
     );
-    let stream = read("GET /v1/events/stream", "Events as they come, as server-sent events.");
+    let stream = read("GET /v1/events/stream", "Stream new events as server-sent events.");
     add_parameters(router.other(stream, "text/event-stream", watch::stream), filter());
-    router.other(read("GET /metrics", "Metrics for Prometheus."), "text/plain", watch::metrics);
-    router.other(read("GET /v1/openapi.json", "This description."), "application/json", |_| {
+    router.other(read("GET /metrics", "Get Prometheus metrics."), "text/plain", watch::metrics);
+    router.other(read("GET /v1/openapi.json", "Get this OpenAPI description."), "application/json", |_| {
         Ok(as_json(&description()))
     });
     router
 }
 
 fn of_cluster(router: &mut Router) {
-    router.one(read("GET /v1/cluster", "The cluster at a glance, with its alerts."), cluster::get);
-    router.change(
-        administer("PUT /v1/cluster", "Makes a cluster on this machine, or joins one."),
-        cluster::put,
-    );
-    router.one(
-        administer("POST /v1/join-tokens", "Makes a token with which one machine joins."),
-        cluster::join_token,
-    );
-    router.one(read("GET /v1/quorum", "Who votes, and how many may fail."), cluster::quorum);
-    router.change(administer("PUT /v1/quorum", "Sets the witness and dynamic quorum."), cluster::put_quorum);
-    router.list(read("GET /v1/settings", "All settings."), cluster::settings);
-    router.change(administer("PUT /v1/settings/{name}", "Changes a setting."), cluster::put_setting);
-    router.one(read("GET /v1/validation", "The last validation on this node."), cluster::validation);
-    router.order(operate("POST /v1/validation", "Validates nodes, networks and LUNs."), cluster::validate);
-    router.list(read("GET /v1/nodes", "All nodes."), nodes::list);
-    router.one(read("GET /v1/nodes/{name}", "One node."), nodes::get);
-    router.change(operate("PUT /v1/nodes/{name}", "Pauses, drains or resumes a node."), nodes::put);
-    router.order(administer("DELETE /v1/nodes/{name}", "Evicts a node that is gone for good."), nodes::evict);
-    router.list(read("GET /v1/nodes/{name}/drain-plan", "What a drain would move."), nodes::drain_plan);
+    router.one(read("GET /v1/cluster", "Get the cluster's summary and alerts."), cluster::get);
+    router.change(administer("PUT /v1/cluster", "Create a cluster on this host, or join one."), cluster::put);
+    router.one(administer("POST /v1/join-tokens", "Create a join token for one host."), cluster::join_token);
+    router.one(read("GET /v1/quorum", "Get the voters and how many can fail."), cluster::quorum);
+    router.change(administer("PUT /v1/quorum", "Set the witness and dynamic quorum."), cluster::put_quorum);
+    router.list(read("GET /v1/settings", "List the settings."), cluster::settings);
+    router.change(administer("PUT /v1/settings/{name}", "Change a setting."), cluster::put_setting);
+    router.one(read("GET /v1/validation", "Get this node's last validation report."), cluster::validation);
+    router.order(operate("POST /v1/validation", "Validate nodes, networks and LUNs."), cluster::validate);
+    router.list(read("GET /v1/nodes", "List the nodes."), nodes::list);
+    router.one(read("GET /v1/nodes/{name}", "Get a node."), nodes::get);
+    router.change(operate("PUT /v1/nodes/{name}", "Pause, drain or resume a node."), nodes::put);
+    router.order(administer("DELETE /v1/nodes/{name}", "Evict a permanently lost node."), nodes::evict);
+    router
+        .list(read("GET /v1/nodes/{name}/drain-plan", "Preview what a drain would move."), nodes::drain_plan);
 }
 
 fn of_storage(router: &mut Router) {
-    router.list(read("GET /v1/volumes", "All volumes, with the mode of each node."), volumes::list);
-    router.one(read("GET /v1/volumes/{name}", "One volume."), volumes::get);
-    router.change(administer("PUT /v1/volumes/{name}", "Makes, adds or changes a volume."), volumes::put);
+    router.list(read("GET /v1/volumes", "List the volumes with each node's I/O mode."), volumes::list);
+    router.one(read("GET /v1/volumes/{name}", "Get a volume."), volumes::get);
+    router.change(administer("PUT /v1/volumes/{name}", "Create, add or change a volume."), volumes::put);
     router.order(
-        administer("DELETE /v1/volumes/{name}", "Takes an offline volume out; its data stays."),
+        administer("DELETE /v1/volumes/{name}", "Remove an offline volume; keep its data."),
         volumes::remove,
     );
-    router
-        .change(operate("POST /v1/volumes/{name}/move", "Has another node coordinate it."), volumes::move_to);
     router.change(
-        operate("PUT /v1/volumes/{name}/mode", "Sets redirection and maintenance."),
+        operate("POST /v1/volumes/{name}/move", "Move a volume to another coordinator."),
+        volumes::move_to,
+    );
+    router.change(
+        operate("PUT /v1/volumes/{name}/mode", "Set redirection and maintenance."),
         volumes::put_mode,
     );
     router.list(
-        read("GET /v1/volumes/{name}/history", "Its I/O and space in the last hour."),
+        read("GET /v1/volumes/{name}/history", "Get the last hour's I/O and space usage."),
         volumes::history,
     );
     router.change(
-        administer("PUT /v1/volumes/{name}/disks/{file}", "Makes an image, unless it is there."),
+        administer("PUT /v1/volumes/{name}/disks/{file}", "Create a disk image unless it exists."),
         disks::put,
     );
-    router.list(read("GET /v1/disks", "The disks of QEMU's virtual machines."), disks::list);
-    router.list(administer("GET /v1/luns", "The disks of the node that answers."), disks::luns);
+    router.list(read("GET /v1/disks", "List the disks of QEMU virtual machines."), disks::list);
+    router.list(administer("GET /v1/luns", "List this node's disks."), disks::luns);
 }
 
 fn of_workloads(router: &mut Router) {
-    router.list(read("GET /v1/groups", "All groups."), groups::list);
-    router.one(read("GET /v1/groups/{name}", "One group."), groups::get);
-    router.change(administer("PUT /v1/groups/{name}", "Makes or changes a group."), groups::put);
-    router.order(administer("DELETE /v1/groups/{name}", "Removes an empty group."), groups::remove);
-    router.order(operate("POST /v1/groups/{name}/start", "Brings it online."), groups::start);
-    router.order(operate("POST /v1/groups/{name}/stop", "Takes it offline."), groups::stop);
-    router.change(operate("POST /v1/groups/{name}/move", "Moves it to another node."), groups::move_to);
-    router.list(read("GET /v1/resources", "All resources."), resources::list);
-    router.one(read("GET /v1/resources/{name}", "One resource."), resources::get);
-    router.change(administer("PUT /v1/resources/{name}", "Makes or changes a resource."), resources::put);
-    router
-        .order(administer("DELETE /v1/resources/{name}", "Removes an offline resource."), resources::remove);
-    router.list(read("GET /v1/vms", "All virtual machines."), vms::list);
-    router.one(read("GET /v1/vms/{name}", "One virtual machine."), vms::get);
-    router.change(administer("PUT /v1/vms/{name}", "Makes or changes a virtual machine."), vms::put);
-    router.order(administer("DELETE /v1/vms/{name}", "Removes a stopped one; its disks stay."), vms::remove);
-    router.order(operate("POST /v1/vms/{name}/start", "Starts it."), vms::start);
-    router.change(operate("POST /v1/vms/{name}/stop", "Stops it."), vms::stop);
-    router.change(operate("POST /v1/vms/{name}/move", "Moves it, with its group."), vms::move_to);
+    router.list(read("GET /v1/groups", "List the groups."), groups::list);
+    router.one(read("GET /v1/groups/{name}", "Get a group."), groups::get);
+    router.change(administer("PUT /v1/groups/{name}", "Create or change a group."), groups::put);
+    router.order(administer("DELETE /v1/groups/{name}", "Remove an empty group."), groups::remove);
+    router.order(operate("POST /v1/groups/{name}/start", "Bring a group online."), groups::start);
+    router.order(operate("POST /v1/groups/{name}/stop", "Take a group offline."), groups::stop);
+    router.change(operate("POST /v1/groups/{name}/move", "Move a group to another node."), groups::move_to);
+    router.list(read("GET /v1/resources", "List the resources."), resources::list);
+    router.one(read("GET /v1/resources/{name}", "Get a resource."), resources::get);
+    router.change(administer("PUT /v1/resources/{name}", "Create or change a resource."), resources::put);
+    router.order(administer("DELETE /v1/resources/{name}", "Remove an offline resource."), resources::remove);
+    router.list(read("GET /v1/vms", "List the virtual machines."), vms::list);
+    router.one(read("GET /v1/vms/{name}", "Get a virtual machine."), vms::get);
+    router.change(administer("PUT /v1/vms/{name}", "Create or change a virtual machine."), vms::put);
+    router.order(administer("DELETE /v1/vms/{name}", "Remove a stopped VM; keep its disks."), vms::remove);
+    router.order(operate("POST /v1/vms/{name}/start", "Start a virtual machine."), vms::start);
+    router.change(operate("POST /v1/vms/{name}/stop", "Stop a virtual machine."), vms::stop);
+    router.change(operate("POST /v1/vms/{name}/move", "Move a VM with its group."), vms::move_to);
     router.exchange(
-        operate("POST /v1/vms/{name}/lines", "Connects to its screen or serial line."),
+        operate("POST /v1/vms/{name}/lines", "Connect to a VM's screen or serial line."),
         lines::open,
     );
-    router.one(on_line("POST /v1/lines/{id}/read", "What the guest sends within ten seconds."), lines::read);
-    router.exchange(on_line("POST /v1/lines/{id}/write", "Sends to the guest."), lines::write);
-    router.one(on_line("DELETE /v1/lines/{id}", "Ends the connection."), lines::close);
+    router
+        .one(on_line("POST /v1/lines/{id}/read", "Read guest output; wait up to ten seconds."), lines::read);
+    router.exchange(on_line("POST /v1/lines/{id}/write", "Send input to the guest."), lines::write);
+    router.one(on_line("DELETE /v1/lines/{id}", "Close the connection."), lines::close);
 }
 
 fn of_people(router: &mut Router) {
-    router.one(read("GET /v1/session", "Who asks, and his role."), access::session);
-    router.at_once(read("DELETE /v1/session", "Signs out."), access::sign_out);
-    router.list(administer("GET /v1/tokens", "The tokens for programs."), access::tokens);
-    router.exchange(administer("POST /v1/tokens", "Makes a token."), access::make_token);
-    router.at_once(administer("DELETE /v1/tokens/{name}", "Revokes a token."), access::revoke_token);
-    router.one(administer("GET /v1/web", "How API and console are served."), access::web);
-    router.change(administer("PUT /v1/web", "Changes that."), access::put_web);
-    router.one(administer("GET /v1/notifications", "Who is told of alerts."), watch::notifications);
-    router.change(administer("PUT /v1/notifications", "Changes that."), watch::put_notifications);
-    router.order(administer("POST /v1/notifications/test", "Sends a test."), watch::test_notifications);
-    router.list(read("GET /v1/tasks", "The tasks of this node."), watch::tasks);
-    router.one(read("GET /v1/tasks/{id}", "One task."), watch::task);
-    router.one(operate("POST /v1/tasks/{id}/cancel", "Stops a task, and undoes what it can."), watch::cancel);
+    router.one(read("GET /v1/session", "Get the current user and role."), access::session);
+    router.at_once(read("DELETE /v1/session", "Sign out."), access::sign_out);
+    router.list(administer("GET /v1/tokens", "List the API tokens."), access::tokens);
+    router.exchange(administer("POST /v1/tokens", "Create an API token."), access::make_token);
+    router.at_once(administer("DELETE /v1/tokens/{name}", "Revoke an API token."), access::revoke_token);
+    router.one(administer("GET /v1/web", "Get the API and console settings."), access::web);
+    router.change(administer("PUT /v1/web", "Set the alert recipients."), access::put_web);
+    router.one(administer("GET /v1/notifications", "Get the alert recipients."), watch::notifications);
+    router.change(administer("PUT /v1/notifications", "Set the alert recipients."), watch::put_notifications);
+    router.order(
+        administer("POST /v1/notifications/test", "Send a test notification."),
+        watch::test_notifications,
+    );
+    router.list(read("GET /v1/tasks", "List this node's tasks."), watch::tasks);
+    router.one(read("GET /v1/tasks/{id}", "Get a task."), watch::task);
+    router.one(
+        operate("POST /v1/tasks/{id}/cancel", "Cancel a task and undo what can be undone."),
+        watch::cancel,
+    );
 }
 
 #[cfg(test)]

@@ -68,8 +68,8 @@ impl Tasks {
         }
         Err(Problem::new(
             429,
-            format!("{RUNNING_MAX} tasks run on this node"),
-            "Wait for some of them, or cancel them.",
+            format!("this node already runs the maximum of {RUNNING_MAX} tasks"),
+            "Wait for some of them to finish, or cancel them.",
         ))
     }
 
@@ -122,8 +122,9 @@ impl Tasks {
 
     fn find(&self, id: &str) -> Result<Arc<Running>> {
         let found = self.0.lock().iter().find(|running| running.task.borrow().id == id).cloned();
-        let next = "Only the node that took an order knows its task, until csvd ends there. Look at what the order was about.";
-        found.ok_or_else(|| Problem::new(404, format!("this node knows no task {id}"), next))
+        let next = "A task is known only to the node that accepted the request, and only until its csvd exits. Check \
+                    the state of the affected object.";
+        found.ok_or_else(|| Problem::new(404, format!("there is no task {id} on this node"), next))
     }
 
     pub(crate) fn get(&self, id: &str) -> Result<Task> {
@@ -147,8 +148,8 @@ impl Tasks {
             ));
         }
         if !task.can_cancel {
-            let detail = format!("\"{}\" has ended, or cannot be stopped half way", task.title);
-            return Err(Problem::new(409, detail, "Let it end, and order the opposite."));
+            let detail = format!("\"{}\" has finished, or cannot be interrupted", task.title);
+            return Err(Problem::new(409, detail, "Wait for it to finish, then reverse the change."));
         }
         running.is_cancelled.store(true, Ordering::Relaxed);
         Ok(task)

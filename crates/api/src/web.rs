@@ -84,7 +84,7 @@ impl WebServer {
             };
             let why = outcome.err().map(|problem| problem.detail);
             if let Some(why) = why.as_ref().filter(|_| why != told || begun.elapsed() > START_EVERY) {
-                node.event("web-failed", format!("csv-web has ended, and is started again: {why}"));
+                node.event("web-failed", format!("csv-web exited and is being restarted: {why}"));
             }
             told = why;
             while begun.elapsed() < START_EVERY && wanted(node) == serve {

@@ -12,7 +12,7 @@ pub(super) fn alerts(db: &ClusterDb) -> Vec<Alert> {
         .map(|(name, what)| {
             let text = format!("The file system of {name} is damaged: {what}");
             let next = format!(
-                "The volume cannot be moved, and a failover may fail. Soon, {}.",
+                "The volume cannot be moved, and a failover may fail. As soon as possible, {}.",
                 repair_advice(name)
             );
             alert(AlertKind::VolumeDamaged, name, text, &next)

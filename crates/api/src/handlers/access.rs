@@ -27,9 +27,10 @@ pub(crate) fn sign_in(call: &Call, proof: SignIn) -> Result<Credential> {
     };
     let who = format!("{:?} from {}", user.chars().take(USER_CHARS_MAX).collect::<String>(), call.from);
     access::sign_in(call.node(), &proof, &call.from)
-        .inspect(|_| call.node().event("signed-in", format!("{who} has signed in by {by}")))
+        .inspect(|_| call.node().event("signed-in", format!("{who} has signed in using {by}")))
         .inspect_err(|problem| {
-            call.node().event("sign-in-refused", format!("{who} was not let in by {by}: {}", problem.title))
+            call.node()
+                .event("sign-in-refused", format!("{who} was denied sign-in using {by}: {}", problem.title))
         })
 }
 
@@ -102,11 +103,11 @@ fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {
     }
     if settings.port == 0 || !(1..=SESSION_S_MAX).contains(&settings.session_s) {
         return Err(Problem::invalid(format!(
-            "the port is 1 at least, and a session lasts 1 to {SESSION_S_MAX} s"
+            "the port must be at least 1, and the session lifetime 1 to {SESSION_S_MAX} s"
         )));
     }
     if settings.oidc.as_ref().is_some_and(|oidc| !oidc.issuer.starts_with("https://")) {
-        return Err(Problem::invalid("the issuer has to begin with https://"));
+        return Err(Problem::invalid("the issuer must begin with https://"));
     }
     Ok(settings)
 }

@@ -46,7 +46,7 @@ pub(crate) fn put(call: &Call, ClusterSpec { name, join_token }: ClusterSpec) ->
     if let Some(token) = &join_token {
         let of = csv_net::Token::parse(token).map_err(Problem::invalid)?.cluster_name;
         if of != name {
-            return Err(Problem::invalid(format!("the token is one of cluster {of}, not of {name}")));
+            return Err(Problem::invalid(format!("the token belongs to cluster {of}, not {name}")));
         }
     }
     match join_token {
@@ -118,7 +118,7 @@ pub(crate) fn validate(call: &Call) -> Result<Change> {
         return Ok(Change { changed: false, task: Some(task) });
     }
     call.task(TITLE.to_owned(), Cancel::Impossible, |api, task| {
-        task.show("asking every node, and trying the LUNs".to_owned(), None);
+        task.show("querying all nodes and testing the LUNs".to_owned(), None);
         // It ends with a failure when a check has failed, and that is a report too.
         let output = programs::csvctl(&*api.node, VALIDATION_LIMIT_S)
             .args(["cluster", "validate"])

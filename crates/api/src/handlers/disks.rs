@@ -21,7 +21,7 @@ pub(super) fn device(path: &str) -> Result<PathBuf> {
     if is_device {
         Ok(path.into())
     } else {
-        Err(Problem::invalid(format!("{path} is no block device of the node that answers")))
+        Err(Problem::invalid(format!("{path} is not a block device on the node that handles this request")))
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
         || spec.size_mib < SIZE_MIB_MIN
     {
         return Err(Problem::invalid(format!(
-            "an image has {SIZE_MIB_MIN} MiB at least, and a name without a slash that does not begin with a dot"
+            "an image needs at least {SIZE_MIB_MIN} MiB, and a name that has no slash and does not begin with a dot"
         )));
     }
     let run = |command: &mut std::process::Command| programs::finish(programs::start(command, &())?);
@@ -151,10 +151,10 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
             said
         };
         let size = String::from_utf8_lossy(said.trim_ascii());
-        let other = || Problem::conflict(format!("{} is there already, with {size} bytes", path.display()));
+        let other = || Problem::conflict(format!("{} already exists, with {size} bytes", path.display()));
         return if size == bytes.to_string() { Ok(false.into()) } else { Err(other()) };
     }
-    call.task(format!("Make {}", path.display()), Cancel::Possible, move |api, task| {
+    call.task(format!("Create {}", path.display()), Cancel::Possible, move |api, task| {
         let mut command = programs::csvctl(&*api.node, CREATE_LIMIT_S);
         command
             .args(["disk", "create"])

@@ -129,7 +129,7 @@ pub(super) fn best_other(db: &ClusterDb, view: &GroupView, group: &db::Group) ->
         }
         reasons.push(why);
     }
-    Err(Problem::conflict(format!("no other node can have {}: {}", group.name, reasons.join("; "))))
+    Err(Problem::conflict(format!("no other node can host {}: {}", group.name, reasons.join("; "))))
 }
 
 pub(super) fn move_group(call: &Call, db: &ClusterDb, name: &str, order: Move) -> Result<Change> {

@@ -13,7 +13,7 @@ pub(crate) fn open(call: &Call, NewLine { kind }: NewLine) -> Result<Line> {
     let machine = super::vms::named(&db, call)?;
     let owner = super::groups::named(&db, &machine.group)?.owner;
     let node =
-        owner.ok_or_else(|| Problem::new(409, format!("{} does not run", machine.name), "Start it."))?;
+        owner.ok_or_else(|| Problem::new(409, format!("{} is not running", machine.name), "Start it."))?;
     call.node()
         .ask(request::Line { node, step: LineStep::Open { id, machine: machine.name.clone(), kind } })?;
     Ok(Line { id: format!("{}-{id}", node.0) })
@@ -24,7 +24,7 @@ fn take(call: &Call, step: impl FnOnce(Uuid) -> LineStep) -> Result<String> {
         .name()
         .split_once('-')
         .and_then(|(node, id)| Some((NodeId(node.parse().ok()?), id.parse().ok()?)));
-    let (node, id) = parts.ok_or_else(|| Problem::not_found("there is no such line"))?;
+    let (node, id) = parts.ok_or_else(|| Problem::not_found("there is no such guest connection"))?;
     call.node().ask(request::Line { node, step: step(id) })
 }
 

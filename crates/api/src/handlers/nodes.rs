@@ -70,8 +70,9 @@ fn held(db: &ClusterDb, node: NodeId) -> Vec<&str> {
 
 /// Why a drain is at its end, when the node holds nothing but volumes that must not move.
 fn only_damaged_left(db: &ClusterDb, node: NodeId) -> Option<String> {
-    let refusal =
-        |name: &str| Some(format!("{name} stays, because {}", move_refusal(db, db.volumes.get(name)?)?));
+    let refusal = |name: &str| {
+        Some(format!("{name} is not moved, because {}", move_refusal(db, db.volumes.get(name)?)?))
+    };
     let reasons: Vec<String> = db.volumes_of(node).into_iter().map(refusal).collect::<Option<_>>()?;
     (db.groups_of(node).is_empty() && !reasons.is_empty()).then(|| reasons.join("; "))
 }
@@ -91,8 +92,8 @@ fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()
         if db.nodes.get(&node).is_none_or(|node| node.admin != AdminState::Draining) {
             return Err(Problem::new(
                 409,
-                format!("{name} is not being drained any more"),
-                "What was on its way goes on. Resume the node, or drain it again.",
+                format!("{name} is no longer being drained"),
+                "Moves in progress continue. Resume the node, or drain it again.",
             ));
         }
         if let Some(why) = only_damaged_left(&db, node) {
@@ -107,20 +108,18 @@ fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()
         let of_next = moving.as_ref().and_then(|(_, moving)| moving.percent).unwrap_or(0);
         let percent = (100 * (all - left.len()) + usize::from(of_next)) / all;
         let moving =
-            moving.map(|(group, moving)| format!("; {group} goes to {} {}", moving.to, moving.progress));
+            moving.map(|(group, moving)| format!("; {group} is moving to {} {}", moving.to, moving.progress));
         let text = format!("{name} still has {}{}", left.join(", "), moving.unwrap_or_default());
         if text != last.0 {
             task.show(text.clone(), u8::try_from(percent).ok());
             last = (text, Instant::now());
         } else if last.1.elapsed() > STILL_MAX {
-            let detail = format!(
-                "{text}, and nothing has moved for {} s; it goes on being drained",
-                STILL_MAX.as_secs()
-            );
+            let detail =
+                format!("{text}, and nothing has moved for {} s; the drain continues", STILL_MAX.as_secs());
             return Err(Problem::new(
                 409,
                 detail,
-                &format!("`csvctl node drain {name} --dry-run` says what has nowhere to go, and why."),
+                &format!("`csvctl node drain {name} --dry-run` shows what cannot be moved, and why."),
             ));
         }
         std::thread::sleep(LOOK_EVERY);
@@ -157,7 +156,7 @@ pub(crate) fn drain_plan(call: &Call) -> Result<Vec<PlannedMove>> {
                     if has_machines {
                         format!("{how} migration")
                     } else {
-                        "stopped here and started there".to_owned()
+                        "stopped, then started on the target node".to_owned()
                     },
                 )
             }
@@ -179,7 +178,7 @@ pub(crate) fn drain_plan(call: &Call) -> Result<Vec<PlannedMove>> {
         let note = if to.is_empty() {
             "no other active node has a path to its LUN"
         } else {
-            "handed over while I/O goes on"
+            "handed over while I/O continues"
         };
         plan.push(PlannedMove {
             kind: "volume".to_owned(),

@@ -54,7 +54,7 @@ pub(super) fn difference(db: &ClusterDb, name: &str, spec: ResourceSpec) -> Resu
     };
     if before.kind != kind {
         return Err(Problem::conflict(format!(
-            "{name} is there already, as a resource of type {}",
+            "{name} already exists as a resource of type {}",
             before.kind
         )));
     }

@@ -25,7 +25,7 @@ fn shown(db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
         // The coordinator keeps the last word of a node for as long as its lease runs.
         let row: Option<&admin::VolumeState> =
             rows.iter().find(|row| row.node == node.name).filter(|_| node.is_up());
-        let silent = if node.is_up() { "the node does not report" } else { "the node is not up" };
+        let silent = if node.is_up() { "the node is not reporting" } else { "the node is not up" };
         NodeMode {
             node: node.name.clone(),
             mode: row.map_or(csv_types::ModeKind::Unavailable, |row| row.mode.kind).to_string(),
@@ -79,7 +79,7 @@ pub(crate) fn put(call: &Call, spec: VolumeSpec) -> Result<Change> {
         .map_err(Problem::invalid)?;
     let Some(volume) = db.volumes.get(&name) else { return make(call, &db, spec) };
     if spec.fs.is_some_and(|fs| word(fs) != volume.fs) {
-        return Err(Problem::conflict(format!("{name} is there already, with {}", volume.fs)));
+        return Err(Problem::conflict(format!("{name} already exists, with {}", volume.fs)));
     }
     let mut commands = Vec::from_iter(
         preferred
@@ -108,17 +108,17 @@ pub(crate) fn put(call: &Call, spec: VolumeSpec) -> Result<Change> {
 fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
     let (name, here, cluster) = (call.name().to_owned(), &call.node().config().node, db.id);
     let lun = spec.lun.ok_or_else(|| {
-        Problem::not_found(format!("there is no volume \"{name}\", and no LUN is named for a new one"))
+        Problem::not_found(format!("there is no volume \"{name}\", and no LUN was specified to create it"))
     })?;
     if let Some(there) = spec.lun_node.filter(|there| there != here) {
         return Err(Problem::new(
             409,
-            format!("{lun} was chosen on {there}, and {here} answers now"),
+            format!("{lun} was chosen on {there}, but {here} is handling this request"),
             "Choose the LUN again.",
         ));
     }
     if spec.online == Some(false) {
-        return Err(Problem::invalid("a new volume begins online"));
+        return Err(Problem::invalid("a new volume cannot be created offline"));
     }
     let (lun, fs, preferred) = (
         super::disks::device(&lun)?,
@@ -133,7 +133,7 @@ fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
         label_epoch: csv_types::Epoch(0),
     };
     db.clone().apply(&trial.by(csv_types::NodeId(0), 0))?;
-    let title = format!("Make volume {name}");
+    let title = format!("Create volume {name}");
     if let Some(task) = call.api.tasks.running(&title) {
         return Ok(Change { changed: false, task: Some(task) });
     }
@@ -144,13 +144,13 @@ fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
                 &(),
             )?)
         };
-        task.show("waiting for other volumes that are being made".to_owned(), None);
+        task.show("waiting for other volumes to be created".to_owned(), None);
         api.formatting.alone(&*api.node, || {
             if has_label(&lun) {
                 return Ok(());
             }
             let (cluster, lun) = (cluster.to_string(), lun.to_string_lossy());
-            task.show(format!("making {fs} on {lun}"), None);
+            task.show(format!("creating {fs} on {lun}"), None);
             let args = ["create", "--name", &name, "--fs", &fs, "--cluster-id", &cluster, "--lun", &lun];
             csvctl(formatting::LIMIT_S, &args).map(drop)
         })?;
@@ -208,7 +208,7 @@ pub(crate) fn move_to(call: &Call, order: VolumeMove) -> Result<Change> {
     call.task(format!("Move {name} to {}", order.to), Cancel::Impossible, move |api, task| {
         match until(&*api.node, &name, task, |volume| volume.state == VolumeState::Online)?.owner {
             Some(other) if Some(other) != to => {
-                Err(Problem::conflict(format!("{name} is on {}: the move was given up", db.node_name(other))))
+                Err(Problem::conflict(format!("{name} is on {}: the move was aborted", db.node_name(other))))
             }
             Some(_) | None => Ok(()),
         }

@@ -72,7 +72,11 @@ pub(crate) fn events(call: &Call) -> Result<Vec<Event>> {
 pub(crate) fn stream(call: &Call) -> Result<Response> {
     static STREAMS: Semaphore = Semaphore::const_new(STREAMS_MAX);
     let place = STREAMS.try_acquire().map_err(|_| {
-        Problem::new(429, format!("this node sends {STREAMS_MAX} streams already"), "Close one.")
+        Problem::new(
+            429,
+            format!("this node already serves the maximum of {STREAMS_MAX} streams"),
+            "Close one.",
+        )
     })?;
     let (mut filter, api, bearer): (EventFilter, _, _) =
         (call.query()?, call.api.clone(), call.bearer.clone());
@@ -126,7 +130,7 @@ pub(crate) fn notifications(call: &Call) -> Result<Notifications> {
 pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change> {
     let begins = |url: &str, schemes: [&str; 2]| schemes.iter().any(|scheme| url.starts_with(scheme));
     if to.webhook.as_ref().is_some_and(|url| !begins(url, ["https://", "http://"])) {
-        return Err(Problem::invalid("a webhook begins with https:// or http://"));
+        return Err(Problem::invalid("a webhook URL must begin with https:// or http://"));
     }
     if let Some(mail) = &to.mail
         && (!begins(&mail.server_url, ["smtp://", "smtps://"])
@@ -134,7 +138,7 @@ pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change
             || !mail.to.iter().chain([&mail.from]).all(|who| who.contains('@')))
     {
         return Err(Problem::invalid(
-            "mail needs a server that begins with smtp:// or smtps://, and the addresses of a sender and a receiver",
+            "mail needs a server URL that begins with smtp:// or smtps://, a sender address and a recipient address",
         ));
     }
     call.node().fresh_db()?;
@@ -146,11 +150,11 @@ pub(crate) fn test_notifications(call: &Call) -> Result<Change> {
     if !Way::ALL.iter().any(|way| way.is_set(&to)) {
         return Err(Problem::new(
             409,
-            "nobody is to be told of alerts",
-            "Name somebody with `csvctl alert notify`.",
+            "no alert recipient is configured",
+            "Configure one with `csvctl alert notify`.",
         ));
     }
-    let (text, next) = (format!("This is a test, {}", call.reason()), "Nothing is to be done.".to_owned());
+    let (text, next) = (format!("This is a test, {}", call.reason()), "No action is required.".to_owned());
     let alert = Alert {
         kind: AlertKind::Test,
         subject: cluster.clone(),
