@@ -52,7 +52,7 @@ impl Assets {
                 "Install the package, or run `make build`.",
             ),
             false => {
-                Problem::new(404, "there is no such page", "The console is at /, and the API below /v1.")
+                Problem::new(404, "there is no such page", "The console is at /, and the API is under /v1.")
             }
         })?;
         let headers = [

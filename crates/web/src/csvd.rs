@@ -17,7 +17,7 @@ pub(crate) struct Csvd(pub(crate) PathBuf);
 
 fn request(method: &Method, path: &str, from: IpAddr, token: &str) -> Result<Builder> {
     if !token.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
-        return Err(Problem::not_signed_in("that is no token"));
+        return Err(Problem::not_signed_in("the token is malformed"));
     }
     Ok(Request::builder()
         .method(method)
@@ -67,14 +67,14 @@ impl Csvd {
             Problem::new(
                 503,
                 format!("csvd of this node cannot be reached: {error}"),
-                "Nothing was changed. Ask again, or ask another node.",
+                "Nothing was changed. Try again, or use another node.",
             )
         })?;
         let unknown = |error| {
             Problem::new(
                 504,
-                format!("csvd of this node has not answered: {error}"),
-                "It may have been carried out. Look, and ask again if need be.",
+                format!("csvd of this node did not respond: {error}"),
+                "The request may have been applied. Check, and repeat it if necessary.",
             )
         };
         let (mut sender, connection) =

@@ -24,7 +24,7 @@ pub(crate) fn bind(port: u16) -> Result<std::net::TcpListener> {
     let anywhere: [SocketAddr; 2] =
         [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
     let listener = std::net::TcpListener::bind(&anywhere[..]).with_context(|| {
-        format!("cannot listen on port {port}; `csvctl web enable --port` chooses another")
+        format!("cannot listen on port {port}; choose another with `csvctl web enable --port`")
     })?;
     listener.set_nonblocking(true)?;
     Ok(listener)

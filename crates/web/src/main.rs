@@ -19,10 +19,12 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<()> {
-    let line =
-        std::io::stdin().lines().next().context("csvd starts this program after `csvctl web enable`")??;
+    let line = std::io::stdin()
+        .lines()
+        .next()
+        .context("this program is started by csvd after `csvctl web enable`")??;
     let _the_first = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    match serde_json::from_str(&line).context("csvd and csv-web must be of one version")? {
+    match serde_json::from_str(&line).context("csvd and csv-web must be the same version")? {
         Job::Serve(job) => serve(*job),
         Job::Mail { mail, notice } => give_up_root().and_then(|()| outbound::mail(&mail, &notice)),
         Job::Webhook { url, notice } => give_up_root().and_then(|()| outbound::webhook(&url, &notice)),

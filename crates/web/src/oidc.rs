@@ -24,7 +24,7 @@ struct Tokens {
 
 pub(crate) fn new_secret() -> Result<String> {
     let random = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new())
-        .map_err(|_| anyhow!("the kernel gives no random numbers"))?;
+        .map_err(|_| anyhow!("cannot get random numbers from the kernel"))?;
     Ok(BASE64.encode(random.expose()))
 }
 
@@ -33,8 +33,8 @@ fn discover(provider: &Oidc) -> Result<(ureq::Agent, Metadata)> {
     let url = format!("{issuer}/.well-known/openid-configuration");
     let metadata: Metadata =
         serde_json::from_slice(&agent.get(&url).call().context(url)?.body_mut().read_to_vec()?)?;
-    ensure!(metadata.issuer.trim_end_matches('/') == issuer, "it calls itself {}", metadata.issuer);
-    ensure!(metadata.token_endpoint.starts_with("https://"), "it gives its tokens without TLS");
+    ensure!(metadata.issuer.trim_end_matches('/') == issuer, "it reports its issuer as {}", metadata.issuer);
+    ensure!(metadata.token_endpoint.starts_with("https://"), "its token endpoint does not use TLS");
     Ok((agent, metadata))
 }
 
@@ -108,11 +108,14 @@ impl Attempt {
             claims["iss"] == issuer && is_for_us && claims["nonce"] == self.nonce(),
             "its ID token is for another sign-in"
         );
-        ensure!(claims["exp"].as_f64() > Some(now_unix_s), "its ID token has ended; do the clocks agree?");
+        ensure!(
+            claims["exp"].as_f64() > Some(now_unix_s),
+            "its ID token has expired; check that the clocks are synchronized"
+        );
         let user = ["preferred_username", "email", "sub"]
             .iter()
             .find_map(|claim| claims[claim].as_str())
-            .context("its ID token names nobody")?;
+            .context("its ID token names no user")?;
         Ok(SignIn::Provider {
             user: user.to_owned(),
             groups: texts(&claims[provider.groups_claim.as_deref().unwrap_or("groups")]),

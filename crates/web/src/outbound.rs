@@ -13,7 +13,7 @@ const SUBJECT_CHARS_MAX: usize = 150;
 /// A client that trusts that authority, or else those of the node.
 pub(crate) fn agent(ca_pem: Option<&str>) -> Result<ureq::Agent> {
     let roots = match ca_pem {
-        Some(pem) => vec![Certificate::from_pem(pem.as_bytes()).context("ca_pem is no certificate")?],
+        Some(pem) => vec![Certificate::from_pem(pem.as_bytes()).context("ca_pem is not a certificate")?],
         None => rustls_native_certs::load_native_certs()
             .certs
             .iter()
@@ -34,13 +34,13 @@ pub(crate) fn webhook(url: &str, notice: &Notice) -> Result<()> {
     if let Err(ureq::Error::BadUri(_)) = sent {
         bail!("the webhook's URL is not understood");
     }
-    let status = sent.context("the webhook does not take it")?.status();
-    ensure!(status.is_success(), "the webhook answers {status}");
+    let status = sent.context("cannot deliver to the webhook")?.status();
+    ensure!(status.is_success(), "the webhook returned {status}");
     Ok(())
 }
 
 pub(crate) fn mail(mail: &Mail, notice: &Notice) -> Result<()> {
-    let address = |text: &String| text.parse().with_context(|| format!("{text:?} is no address"));
+    let address = |text: &String| text.parse().with_context(|| format!("{text:?} is not a mail address"));
     let subject: String = notice.text.chars().take_while(|c| *c != '\n').take(SUBJECT_CHARS_MAX).collect();
     let mut message = Message::builder()
         .from(address(&mail.from)?)
@@ -54,5 +54,5 @@ pub(crate) fn mail(mail: &Mail, notice: &Notice) -> Result<()> {
         .context("the mail server's URL is not understood")?
         .timeout(Some(LIMIT))
         .build();
-    server.send(&message.body(notice.text.clone())?).map(drop).context("the mail server does not take it")
+    server.send(&message.body(notice.text.clone())?).map(drop).context("cannot deliver to the mail server")
 }

@@ -43,7 +43,7 @@ impl Site {
         let proof @ SignIn::Password { .. } = asked.json()? else {
             return Err(Problem::new(
                 403,
-                "only the provider says who has signed in there",
+                "only the provider can confirm an OpenID Connect sign-in",
                 "Open /auth/oidc in a browser.",
             ));
         };
@@ -89,11 +89,11 @@ impl Site {
             asked.cookie(ATTEMPT_COOKIE).map(|secret| Attempt::new(secret.to_owned(), &asked.origin()));
         let attempt = attempt.filter(|attempt| query.get("state") == Some(&attempt.state()));
         let attempt =
-            attempt.ok_or_else(|| refused("this sign-in was begun too long ago, or in another browser"))?;
+            attempt.ok_or_else(|| refused("this sign-in was started too long ago, or in another browser"))?;
         let error = query.remove("error").unwrap_or_default();
         let code = query
             .remove("code")
-            .ok_or_else(|| refused(&format!("the provider has not let you in: {error}")))?;
+            .ok_or_else(|| refused(&format!("the provider denied the sign-in: {error}")))?;
         let credential = self
             .sign_in(asked, self.ask_provider(401, move |provider| attempt.finish(provider, &code)))
             .await?;
@@ -106,16 +106,14 @@ impl Site {
         status: u16,
         work: impl FnOnce(&Oidc) -> anyhow::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let next =
-            "Sign in with a password, or have the provider's settings checked (`csvctl web enable --oidc`).";
+        let next = "Sign in with a password, or ask an administrator to check the provider's settings (`csvctl web enable --oidc`).";
         let provider = self
             .oidc
             .clone()
-            .ok_or_else(|| Problem::new(404, "the cluster has no provider of OpenID Connect", next))?;
+            .ok_or_else(|| Problem::new(404, "the cluster has no OpenID Connect provider", next))?;
         let outcome =
             tokio::task::spawn_blocking(move || work(&provider)).await.map_err(Problem::internal)?;
-        outcome.map_err(|error| {
-            Problem::new(status, error.context("the sign-in at the provider has failed"), next)
-        })
+        outcome
+            .map_err(|error| Problem::new(status, error.context("the sign-in at the provider failed"), next))
     }
 }

@@ -126,9 +126,11 @@ impl Site {
         let answer = match tokio::time::timeout(CLIENT_LIMIT, read(body)).await {
             Ok(Some(body)) => self.route(&Asked { from, head, body }).await,
             Ok(None) => Err(Problem::too_large()),
-            Err(_) => {
-                Err(Problem::new(408, "the body has not come in time", "Send it again; nothing was changed."))
-            }
+            Err(_) => Err(Problem::new(
+                408,
+                "the request body did not arrive in time",
+                "Send it again; nothing was changed.",
+            )),
         };
         let mut response = answer.unwrap_or_else(|problem| {
             (status_of(&problem), [(header::CONTENT_TYPE, Problem::JSON)], as_json(&problem)).into_response()
@@ -145,7 +147,7 @@ impl Site {
         if asked.is_cross_site() {
             return Err(Problem::new(
                 403,
-                "this request comes from the page of another site",
+                "this request comes from a page on another site",
                 "Use the console, or a token; nothing was changed.",
             ));
         }

@@ -40,7 +40,10 @@ fn groups_of(user: &str, groups: &[String]) -> anyhow::Result<Vec<String>> {
 }
 
 fn main() -> anyhow::Result<()> {
-    let line = std::io::stdin().lines().next().context("csvd starts this program")??;
+    let line = std::io::stdin()
+        .lines()
+        .next()
+        .context("this program is started by csvd; do not run it directly")??;
     let PasswordCheck { user, password, from, groups } = serde_json::from_str(&line)?;
     // Else the network could try passwords of every account, root's too, and have each of them locked.
     if groups_of(&user, &groups)?.is_empty() {
