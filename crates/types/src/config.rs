@@ -251,7 +251,7 @@ impl Config {
                 return invalid(format!("node {}: id {} is outside 1 to 64", node.name, node.id.0));
             }
             if self.nodes[..i].iter().any(|n| n.name == node.name || n.id == node.id) {
-                return invalid(format!("node {} (id {}) stands twice", node.name, node.id.0));
+                return invalid(format!("node {} (id {}) is listed twice", node.name, node.id.0));
             }
         }
         if self.node(&self.local.node).is_none() {
@@ -265,7 +265,7 @@ impl Config {
                 return invalid(format!("volume name \"{}\" cannot be a directory name", volume.name));
             }
             if self.volumes[..i].iter().any(|v| v.name == volume.name) {
-                return invalid(format!("volume {} stands twice", volume.name));
+                return invalid(format!("volume {} is listed twice", volume.name));
             }
         }
         if self.cluster.recall_ms >= self.cluster.lease_ms {
