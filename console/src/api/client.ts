@@ -47,8 +47,8 @@ export async function request<T>(method: Method, at: string, body?: object): Pro
     const next =
       method === "GET"
         ? "The console keeps trying; what it shows may be out of date."
-        : "The request may have been carried out. Look before you repeat it.";
-    throw new Failure(0, "the node does not answer", next);
+        : "The request may have been applied. Check before you repeat it.";
+    throw new Failure(0, "the node does not respond", next);
   } finally {
     clearTimeout(timer);
   }

@@ -40,7 +40,7 @@ export function fetchByCockpit(path: string, { method, headers, body, signal }: 
         if (error.status) return resolve(new Response(text, { status: error.status }));
         if (error.problem !== "access-denied") return reject(error);
         const problem = {
-          detail: "only root may ask csvd",
+          detail: "only root can send requests to csvd",
           next: "Turn on administrative access in Cockpit.",
         };
         resolve(new Response(JSON.stringify(problem), { status: 403 }));

@@ -33,7 +33,7 @@ export function Guest({ vm }: { vm: Vm }) {
           {choice("serial", "Serial line")}
         </ToggleGroup>
         <span className="subtle">
-          {kind ? "Shift+F2 takes the keyboard back from the guest." : "Choose one to connect."}
+          {kind ? "Shift+F2 releases the keyboard from the guest." : "Choose one to connect."}
         </span>
       </div>
       {kind && <Connection key={`${kind} ${vm.node}`} vm={vm} kind={kind} />}

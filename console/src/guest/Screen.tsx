@@ -25,9 +25,9 @@ export function Screen({ vm, onFailure }: { vm: string; onFailure: (failure: Fai
     on("connect", () => setState("connected"));
     on("credentialsrequired", () => setState("locked"));
     on("securityfailure", () =>
-      fail(new Failure(403, "the screen refuses this password", "It asks for the machine's `vnc_password`.")),
+      fail(new Failure(403, "the screen rejected this password", "Enter the VM's `vnc_password`.")),
     );
-    on("disconnect", () => fail(new Failure(0, "the connection to the screen has ended", "Connect again.")));
+    on("disconnect", () => fail(new Failure(0, "the connection to the screen was closed", "Connect again.")));
     return () => {
       ended.abort();
       channel.close();
@@ -44,7 +44,7 @@ export function Screen({ vm, onFailure }: { vm: string; onFailure: (failure: Fai
             client.current?.sendCredentials({ password });
           }}
         >
-          <label htmlFor="screen-password">Password of the screen</label>
+          <label htmlFor="screen-password">Screen password</label>
           <div>
             <TextInput
               id="screen-password"

@@ -19,7 +19,7 @@ export function Events() {
             <TextInput
               id="text"
               type="search"
-              placeholder="A name, or any text"
+              placeholder="Name or any text"
               value={text}
               onChange={(_, to) => setText(to)}
             />

@@ -27,10 +27,10 @@ export function JoinNode() {
         >
           <WizardStep id="prepare" name="Prepare">
             <Content>
-              <p>On the new machine:</p>
+              <p>On the new host:</p>
               <ol>
-                <li>Install the package csvfs, in the version that the other nodes have.</li>
-                <li>Give it the host name by which the cluster shall know it.</li>
+                <li>Install the same version of the csvfs package as on the other nodes.</li>
+                <li>Set the host name, which becomes its name in the cluster.</li>
                 <li>
                   Connect it to the LUNs; for iSCSI, with <code>csvctl host setup iscsi PORTAL</code>.
                 </li>
@@ -39,10 +39,10 @@ export function JoinNode() {
           </WizardStep>
           <WizardStep id="join" name="Join" footer={{ isNextDisabled: !token }}>
             <div className="stack">
-              <p>A token lets one machine join, within an hour. Keep it as secret as the password of root.</p>
+              <p>A token lets one host join within an hour. Protect it like the root password.</p>
               {token ? (
                 <>
-                  <p>Run this on the new machine, as root:</p>
+                  <p>Run this on the new host, as root:</p>
                   <ClipboardCopy
                     isReadOnly
                     isCode
@@ -52,7 +52,7 @@ export function JoinNode() {
               ) : (
                 <div>
                   <Button variant="secondary" onClick={makeToken}>
-                    Make a token
+                    Create a token
                   </Button>
                 </div>
               )}

@@ -24,11 +24,11 @@ export function NewVolume() {
 
   async function make() {
     const spec: VolumeSpec = { lun: lun?.device, lun_node: lun?.node, fs };
-    if (await order(`Make ${name}`, "PUT", path`/v1/volumes/${name}`, spec)) leave();
+    if (await order(`Create ${name}`, "PUT", path`/v1/volumes/${name}`, spec)) leave();
   }
 
   return (
-    <Page title="Make a volume">
+    <Page title="Create a volume">
       <Panel>
         <Wizard navAriaLabel="Steps" shouldFocusContent onClose={leave} onSave={make}>
           <WizardStep id="lun" name="LUN" footer={{ isNextDisabled: !lun }}>
@@ -41,7 +41,7 @@ export function NewVolume() {
               </FormGroup>
               {isTaken && (
                 <Trouble
-                  problem={{ detail: `there is a volume ${name} already`, next: "Choose another name." }}
+                  problem={{ detail: `volume ${name} already exists`, next: "Choose another name." }}
                 />
               )}
               <Choice
@@ -72,7 +72,7 @@ export function NewVolume() {
                   variant="warning"
                   isInline
                   component="p"
-                  title={`${lun.device} will be formatted, and whatever is on it is lost.`}
+                  title={`${lun.device} will be formatted, and all data on it will be lost.`}
                 />
               </div>
             )}

@@ -85,7 +85,7 @@ function DrainDialog({ name, onClose }: { name: string; onClose: () => void }) {
       onClose={onClose}
       onConfirm={() => put("Drain", name, { state: "drained" })}
     >
-      <p>{name} gives away what it has, and gets nothing new until it is resumed. As things are now:</p>
+      <p>{name} hands over its volumes and groups, and gets no new ones until resumed. Current plan:</p>
       <Loaded from={plan}>
         {(rows) => (
           <List
@@ -93,12 +93,12 @@ function DrainDialog({ name, onClose }: { name: string; onClose: () => void }) {
             rows={[...rows].sort((a, b) => a.to.length - b.to.length)}
             keyOf={(move) => `${move.kind} ${move.name}`}
             columns={{
-              What: (move) => `${move.kind} ${move.name}`,
+              Name: (move) => `${move.kind} ${move.name}`,
               To: ({ to }) =>
                 to.length > NAMED_TARGETS_MAX
                   ? `one of ${to.length} nodes`
-                  : to.join(" or ") || <State is="error" text="nowhere" />,
-              How: ({ note }) => note,
+                  : to.join(" or ") || <State is="error" text="no eligible node" />,
+              Method: ({ note }) => note,
             }}
           />
         )}

@@ -33,7 +33,7 @@ export function Overview({ cluster }: { cluster: Polled<Cluster> }) {
           <>
             {alerts.length > 0 && <Alerts alerts={alerts} />}
             {alerts.length === 0 && !cluster.failure && (
-              <Alert variant="success" isInline component="h2" title="Everything is all right" />
+              <Alert variant="success" isInline component="h2" title="The cluster is healthy" />
             )}
             <div className="tiles">
               <Count of={nodes} href="#/nodes" text="nodes up" />
@@ -57,7 +57,7 @@ export function Overview({ cluster }: { cluster: Polled<Cluster> }) {
 function Alerts({ alerts }: Pick<Cluster, "alerts">) {
   const [showsAll, showAll] = useState(false);
   return (
-    <section className="stack tight" aria-label="Alerts, the most urgent first" aria-live="polite">
+    <section className="stack tight" aria-label="Alerts, most urgent first" aria-live="polite">
       {alerts
         .slice(0, showsAll ? undefined : ALERTS_AT_FIRST)
         .map(({ kind, subject, severity, text, next }) => (
@@ -103,7 +103,7 @@ function Votes({ quorum: { live, voters, tolerates, witness } }: { quorum: Quoru
         <p className="figure">
           {live.length} of {voters.length}
         </p>
-        voters answer; {tolerates == null ? "no majority" : `${tolerates || "none"} may fail`}{" "}
+        voters respond; {tolerates == null ? "no quorum" : `${tolerates || "none"} may fail`}{" "}
         <span className="subtle">(witness: {witness})</span>
       </div>
     </Panel>

@@ -26,7 +26,7 @@ export function ValidationPage() {
               <Report {...report} />
             ) : (
               <p>
-                This node has no report yet. A validation compares the nodes, and tries their networks and
+                This node has no report yet. A validation compares the nodes and tests their networks and
                 LUNs.
               </p>
             )

@@ -13,7 +13,7 @@ import { VolumeActions } from "../parts/VolumeActions";
 import { Space } from "../parts/VolumeList";
 
 const WAYS: Record<string, string> = {
-  direct: "Straight to the LUN",
+  direct: "Directly to the LUN",
   "block-redirected": "Over the network, to the coordinator's path",
   "fs-redirected": "Over the network, through the coordinator's file system",
   paused: "Reads and writes wait",
@@ -37,7 +37,7 @@ export function VolumePage({ name }: { name: string }) {
                 }}
               />
             </Panel>
-            <Panel title="How each node reaches it">
+            <Panel title="I/O mode per node">
               <Modes modes={volume.modes} />
             </Panel>
             <History of={volume} />
@@ -61,8 +61,8 @@ function Modes({ modes }: { modes: NodeMode[] }) {
       columns={{
         Node: ({ node }) => node,
         Mode: ({ mode }) => <State is={mode} />,
-        Why: ({ reason }) => sentence(reason) || NOTHING,
-        "Way of the data": ({ mode }) => WAYS[mode] ?? NOTHING,
+        Reason: ({ reason }) => sentence(reason) || NOTHING,
+        "Data path": ({ mode }) => WAYS[mode] ?? NOTHING,
         Since: ({ since_unix_ms }) => dateTime(since_unix_ms),
       }}
     />

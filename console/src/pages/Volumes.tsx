@@ -9,7 +9,7 @@ export function Volumes() {
       title="Volumes"
       actions={
         <Button component="a" href="#/new-volume">
-          Make a volume
+          Create a volume
         </Button>
       }
     >

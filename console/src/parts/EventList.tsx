@@ -30,7 +30,7 @@ export function EventList(filter: Filter) {
             Time: ({ at_unix_ms }) => <span className="unbroken">{dateTime(at_unix_ms)}</span>,
             Severity: ({ severity }) => <State is={severity} />,
             About: ({ subject }) => subject,
-            "What happened": ({ message, meaning, code }) => (
+            Message: ({ message, meaning, code }) => (
               <>
                 <Prose text={message} />
                 <Prose isSubtle text={`${sentence(meaning)} (${code})`} />

@@ -53,7 +53,7 @@ function MoveDialog({ kind, it, onClose }: DialogProps) {
           label="To node"
           value={to}
           onChange={setTo}
-          options={{ "": "The best of the others", ...targets }}
+          options={{ "": "Best available node", ...targets }}
         />
         <Choice
           label="Virtual machines"
@@ -61,8 +61,8 @@ function MoveDialog({ kind, it, onClose }: DialogProps) {
           onChange={setHow}
           options={{
             live: "Keep running (live migration)",
-            quick: "Are saved and resumed",
-            shutdown: "Are shut down and started",
+            quick: "Save and resume",
+            shutdown: "Shut down and restart",
           }}
         />
       </Form>
@@ -81,7 +81,7 @@ function StopDialog({ kind, it, onClose }: DialogProps) {
       onClose={onClose}
       onConfirm={(title) => order(title, "POST", path`/v1/${kind}/${it.name}/stop`, body)}
     >
-      <p>{it.name} stays off until somebody starts it.</p>
+      <p>{it.name} stays off until it is started again.</p>
       {kind === "vms" && (
         <Form>
           <Choice
@@ -89,9 +89,9 @@ function StopDialog({ kind, it, onClose }: DialogProps) {
             value={how}
             onChange={setHow}
             options={{
-              "": "As configured for this machine",
+              "": "As configured for this VM",
               save: "Save its memory to a file",
-              kill: "Cut its power; unsaved data is lost",
+              kill: "Power off; unsaved data is lost",
             }}
           />
         </Form>

@@ -57,8 +57,8 @@ export function Frame({ session, onSignOut }: { session: Session; onSignOut: () 
         {cluster.data?.stale_since_unix_ms != null && (
           <Trouble
             problem={{
-              detail: `${cluster.data.node} reaches no majority`,
-              next: `You see the cluster as it was at ${dateTime(cluster.data.stale_since_unix_ms)}, and orders are refused.`,
+              detail: `${cluster.data.node} has no quorum`,
+              next: `You see the cluster as it was at ${dateTime(cluster.data.stale_since_unix_ms)}, and changes are refused.`,
             }}
           />
         )}

@@ -10,8 +10,8 @@ import { Prose } from "../parts/Prose";
 
 const SUCCESS_SHOWN_MS = 8_000;
 const LOST = {
-  detail: "the node that followed this order no longer answers here",
-  next: "The order itself may have gone on. The events tell what came of it.",
+  detail: "the node that ran this task no longer responds here",
+  next: "The operation may have continued. Check the events for its outcome.",
 };
 const VARIANTS = {
   running: "info",
@@ -24,7 +24,7 @@ const VARIANTS = {
 
 export function Orders() {
   return (
-    <section className="orders" aria-label="Orders" aria-live="polite">
+    <section className="orders" aria-label="Tasks" aria-live="polite">
       {useOrders().map((given) => (
         <Followed key={given.key} given={given} />
       ))}
@@ -76,7 +76,9 @@ function Followed({ given }: { given: Order }) {
       actionLinks={
         runs &&
         task?.can_cancel && (
-          <AlertActionLink onClick={() => order("Ask to cancel", "POST", path`/v1/tasks/${task.id}/cancel`)}>
+          <AlertActionLink
+            onClick={() => order("Request cancellation", "POST", path`/v1/tasks/${task.id}/cancel`)}
+          >
             Cancel
           </AlertActionLink>
         )

@@ -38,7 +38,7 @@ export const SECTIONS: Section[] = [
 const UNKNOWN: Section = {
   at: "",
   All: () => (
-    <Page title="There is no such page">
+    <Page title="Page not found">
       <a href="#/">Go to the overview</a>
     </Page>
   ),
