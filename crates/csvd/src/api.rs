@@ -26,7 +26,7 @@ pub(crate) fn start(daemon: &Arc<Daemon>, server: &Arc<Server>, config_path: &Pa
         snapshot: Mutex::default(),
     };
     if let Err(error) = csv_api::start(Arc::new(node)) {
-        daemon.event("web-failed", format!("the API is not served until csvd is started again: {error:#}"));
+        daemon.event("web-failed", format!("the API is unavailable until csvd is restarted: {error:#}"));
     }
 }
 
@@ -100,8 +100,8 @@ fn problem(error: anyhow::Error) -> Problem {
         Ok(Failed::NoLeader(why)) => Problem::no_majority(why),
         Ok(Failed::Unknown(why)) => Problem::new(
             504,
-            format!("it is not known whether this was carried out: {why}"),
-            "Look, and ask again if need be.",
+            format!("it is not known whether the request was applied: {why}"),
+            "Check the current state and retry if necessary.",
         ),
         Err(error) if error.is::<BadProperties>() => Problem::invalid(error),
         Err(error) => Problem::conflict(error),

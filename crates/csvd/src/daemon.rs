@@ -132,12 +132,13 @@ impl Daemon {
         }
         if self.as_witness {
             bail!(
-                "{} is no witness yet: name it with `csvctl quorum set --node` on a node of the cluster, and give the token to `csvctl cluster join` here",
+                "{} is not a witness yet: run `csvctl quorum set --node` on a cluster node, then pass the \
+                 token to `csvctl cluster join` here",
                 self.config.node
             );
         }
         bail!(
-            "{} is in no cluster: make one with `csvctl cluster create NAME`, or join one with `csvctl cluster join TOKEN`",
+            "{} is in no cluster: create one with `csvctl cluster create NAME`, or join one with `csvctl cluster join TOKEN`",
             self.config.node
         )
     }
@@ -150,7 +151,7 @@ impl Daemon {
     fn not_in_cluster(&self) -> Result<()> {
         if let Ok(engine) = self.engine() {
             bail!(
-                "{} is in cluster {} already; `csvctl cluster leave` takes it out",
+                "{} is in cluster {} already; run `csvctl cluster leave` to remove it",
                 self.config.node,
                 engine.identity.cluster_name
             );
@@ -160,7 +161,7 @@ impl Daemon {
         }
         if let Some(witness) = &*self.witness.lock().unwrap_or_else(PoisonError::into_inner) {
             bail!(
-                "this machine is the witness node of cluster {} already; `csvctl cluster leave` ends that",
+                "this host is already the witness node of cluster {}; run `csvctl cluster leave` to remove it",
                 witness.identity.cluster_name
             );
         }
@@ -172,11 +173,14 @@ impl Daemon {
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         self.not_in_cluster()?;
         if self.as_witness {
-            bail!("this csvd runs as a witness; start it without --witness");
+            bail!("this csvd is running as a witness; start it without --witness");
         }
         let made = lifecycle::create(&self.config, self.events.clone(), name, id, settings);
         let engine = self.runtime.block_on(made)?;
-        self.event("cluster-created", format!("cluster {name} was created with this node as its first"));
+        self.event(
+            "cluster-created",
+            format!("cluster {name} was created with this node as its first member"),
+        );
         self.set(Some(engine));
         Ok(())
     }
@@ -187,8 +191,7 @@ impl Daemon {
         self.not_in_cluster()?;
         if self.as_witness {
             let witness = self.runtime.block_on(node::join(&self.config, token))?;
-            let text =
-                format!("this machine is the witness node of cluster {}", witness.identity.cluster_name);
+            let text = format!("this host is the witness node of cluster {}", witness.identity.cluster_name);
             self.event("cluster-joined", text);
             *self.witness.lock().unwrap_or_else(PoisonError::into_inner) = Some(witness);
             return Ok(());
@@ -220,13 +223,13 @@ impl Daemon {
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let engine = self.engine()?;
         if engine.db.read().nodes.len() > 1 {
-            bail!("the cluster has other nodes: let them leave first, or evict them");
+            bail!("the cluster has other nodes: run `csvctl cluster leave` on them first, or evict them");
         }
         self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
         engine.volumes.stop_all();
         // Nobody is left who would take them off, and another cluster could not write the LUNs.
         let back = engine.give_keys_back(&[], Reservation::Ends);
-        tracing::info!(volumes = back.len(), "the keys of the cluster are off its LUNs");
+        tracing::info!(volumes = back.len(), "the cluster's keys were removed from its LUNs");
         self.end(&engine);
         self.forget_cluster(None)
     }
@@ -237,8 +240,9 @@ impl Daemon {
         let former = self.engine().ok();
         if let Some(engine) = former.as_ref().filter(|engine| !discard && engine.cut_off().is_none()) {
             bail!(
-                "{} is in cluster {} and its database is in order; `csvctl cluster leave` takes it out. If that cluster was \
-                 restored or forced elsewhere and this node goes on by itself, `--discard` gives up what it has",
+                "{} is in cluster {} and its database is intact; run `csvctl cluster leave` to remove it. If \
+                 that cluster was restored or force-started elsewhere and this node is running separately, use \
+                 `--discard` to discard its database",
                 self.config.node,
                 engine.identity.cluster_name
             );
@@ -255,7 +259,7 @@ impl Daemon {
         end_leftovers(&self.config.run_dir);
         let settled = lifecycle::settle(&self.config, self.events.clone(), &admitted);
         match self.runtime.block_on(settled) {
-            Ok(engine) => self.take_part(engine, "cluster-rejoined", "joined again"),
+            Ok(engine) => self.take_part(engine, "cluster-rejoined", "rejoined"),
             Err(error) => {
                 self.note_broken(&error);
                 return Err(error);
@@ -273,7 +277,7 @@ impl Daemon {
         let db = backup::read(path)?;
         let made = backup::restore(&self.config, self.events.clone(), db, others_are_down);
         let engine = self.runtime.block_on(made)?;
-        self.take_part(engine, "cluster-restored", "was restored as the only one of");
+        self.take_part(engine, "cluster-restored", "was restored as the only node of");
         Ok(())
     }
 
@@ -292,10 +296,10 @@ impl Daemon {
             bail!("this node is in cluster {}, not in {name}", engine.identity.cluster_name);
         }
         if engine.cut_off().is_none() || engine.in_contact() {
-            bail!("cluster {name} has quorum, as this node sees it: a forced start is not needed");
+            bail!("cluster {name} has quorum according to this node: a forced start is not needed");
         }
         forced::note(&self.config.state_dir)?;
-        self.event("start-forced", format!("cluster {name} is started by force on this node alone"));
+        self.event("start-forced", format!("cluster {name} is being started by force on this node alone"));
         forced::start_anew();
         Ok(())
     }
@@ -311,7 +315,7 @@ impl Daemon {
         let aside = aside
             .filter(|_| others_have.is_none())
             .map_or_else(String::new, |aside| format!("; the old database is {}", aside.display()));
-        self.event("cluster-left", format!("this node is in no cluster any more{aside}"));
+        self.event("cluster-left", format!("this node is no longer in a cluster{aside}"));
         csv_net::remove_secrets(&self.config.secrets_dir);
         others_have.map_or(Ok(()), |cluster| identity::wipe(&self.config.state_dir, cluster))
     }

@@ -47,7 +47,7 @@ struct Args {
     /// Configuration file of the node.
     #[arg(long, default_value = "/etc/csv/csv.toml")]
     config: PathBuf,
-    /// Be the witness node of a cluster: a voter on a third machine that is no node.
+    /// Run as the witness node of a cluster: a voter on a third host that is not a cluster node.
     #[arg(long)]
     witness: bool,
 }
@@ -62,7 +62,7 @@ fn main() -> anyhow::Result<()> {
 
 fn run(args: &Args) -> anyhow::Result<()> {
     let text = fs::read_to_string(&args.config).with_context(|| {
-        format!("cannot read {}; give the right file with --config", args.config.display())
+        format!("cannot read {}; specify the correct file with --config", args.config.display())
     })?;
     let config = NodeFile::parse(&text).with_context(|| format!("in {}", args.config.display()))?.local;
     make_dirs(&config)?;
@@ -82,10 +82,10 @@ fn run(args: &Args) -> anyhow::Result<()> {
     let server = Arc::new(Server::new(Arc::clone(&daemon)));
     api::start(&daemon, &server, &args.config);
     std::thread::spawn(move || server.serve(&listener, &stopped));
-    stop.recv().context("the admin server ended")?;
+    stop.recv().context("the admin server stopped")?;
     watchdog.put_out();
     let _ = fs::remove_file(daemon.config.run_dir.join("csvd.sock"));
-    daemon.event("csvd-ended", "csvd ended".into());
+    daemon.event("csvd-ended", "csvd stopped".into());
     daemon.events.lock().unwrap_or_else(PoisonError::into_inner).flush();
     Ok(())
 }
@@ -120,7 +120,7 @@ fn lock_run_dir(run_dir: &Path) -> anyhow::Result<File> {
     let path = run_dir.join("csvd.lock");
     let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).with_context(|| {
-        format!("csvd runs already in {}; stop it first, or use another run_dir", run_dir.display())
+        format!("csvd is already running in {}; stop it first, or use another run_dir", run_dir.display())
     })?;
     Ok(file)
 }

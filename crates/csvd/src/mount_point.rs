@@ -28,7 +28,8 @@ pub(crate) fn prepare(mount_point: &Path) -> Result<Option<String>> {
     }
     if let Err(error) = set_immutable(mount_point, true) {
         let path = mount_point.display();
-        tracing::warn!(%path, %error, "it takes files while the volume is not mounted: it cannot be made immutable");
+        tracing::warn!(%path, %error, "cannot make the mount point immutable; files can be written to it while \
+             the volume is not mounted");
     }
     hidden(mount_point)
 }
@@ -40,7 +41,7 @@ pub(crate) fn remove(mount_point: &Path) {
     }
     let removed = set_immutable(mount_point, false).and_then(|()| rustix::fs::rmdir(mount_point));
     if let Err(error) = removed {
-        tracing::warn!(path = %mount_point.display(), %error, "the mount point of a removed volume stays");
+        tracing::warn!(path = %mount_point.display(), %error, "cannot remove the mount point of a removed volume");
     }
 }
 
@@ -54,7 +55,7 @@ fn detach_dead_mount(mount_point: &Path) {
         .count();
     for _ in 0..fuse_mounts {
         if let Err(e) = unmount(mount_point, UnmountFlags::DETACH) {
-            tracing::warn!(path = %mount_point.display(), error = %e, "cannot detach the dead mount");
+            tracing::warn!(path = %mount_point.display(), error = %e, "cannot detach the stale mount");
         }
     }
 }
@@ -66,7 +67,7 @@ pub(crate) fn end_connection(mount_point: &Path) {
     match unmount(mount_point, UnmountFlags::FORCE | UnmountFlags::DETACH) {
         Ok(()) | Err(Errno::INVAL) => {}
         Err(error) => {
-            tracing::warn!(path = %mount_point.display(), %error, "cannot end the connection of a dead csvfs");
+            tracing::warn!(path = %mount_point.display(), %error, "cannot abort the connection of a dead csvfs");
         }
     }
 }
@@ -89,7 +90,7 @@ fn set_immutable(dir: &Path, wanted: bool) -> Result<(), Errno> {
 
 fn hidden(mount_point: &Path) -> Result<Option<String>> {
     let entries = fs::read_dir(mount_point)
-        .with_context(|| format!("cannot look into the mount point {}", mount_point.display()))?;
+        .with_context(|| format!("cannot read the mount point {}", mount_point.display()))?;
     let mut names: Vec<String> =
         entries.filter_map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned())).collect();
     if names.is_empty() {
@@ -102,9 +103,9 @@ fn hidden(mount_point: &Path) -> Result<Option<String>> {
     let parent = mount_point.parent().unwrap_or(mount_point).display();
     let name = mount_point.file_name().unwrap_or_default().to_string_lossy();
     Ok(Some(format!(
-        "{path} had {count} files of this node's own disk in it ({}{more}), which the volume now hides. They were written while \
-         it was not mounted, and other nodes never saw them. To get at them: `mount --bind {parent} /mnt`, `chattr -i \
-         /mnt/{name}`, move them away, `umount /mnt`",
+        "{path} contained {count} files on this node's local disk ({}{more}), which the volume now hides. They \
+         were written while it was not mounted, and other nodes never saw them. To recover them: `mount --bind \
+         {parent} /mnt`, `chattr -i /mnt/{name}`, move them elsewhere, `umount /mnt`",
         names.join(", ")
     )))
 }

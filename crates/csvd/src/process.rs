@@ -46,7 +46,11 @@ impl Process {
         stdin: Option<OwnedFd>,
         stdout: Option<OwnedFd>,
     ) -> anyhow::Result<Process> {
-        anyhow::ensure!(program.is_file(), "{} is not there; install csvfs beside csvd", program.display());
+        anyhow::ensure!(
+            program.is_file(),
+            "{} does not exist; install csvfs in the same directory as csvd",
+            program.display()
+        );
         let child = Command::new("setsid")
             .arg(program)
             .args(args)
@@ -109,7 +113,7 @@ impl Process {
             .find(|path| is_device(path))
             .and_then(|path| path.file_name()?.to_str()?.parse().ok())?;
         pidfd_getfd(&self.pidfd, number, PidfdGetfdFlags::empty())
-            .inspect_err(|error| tracing::warn!(%error, "open files would not outlive this csvfs"))
+            .inspect_err(|error| tracing::warn!(%error, "open files will not survive a csvfs restart"))
             .ok()
     }
 
@@ -125,10 +129,10 @@ impl Process {
     pub(crate) fn outcome(&mut self) -> String {
         match self.child.as_mut().map(Child::try_wait) {
             None => "ended".to_owned(),
-            Some(Err(e)) => format!("ended (status unknown: {e})"),
-            Some(Ok(None)) => "does not end, it hangs in the kernel".to_owned(),
+            Some(Err(e)) => format!("exited (status unknown: {e})"),
+            Some(Ok(None)) => "does not exit; it hangs in the kernel".to_owned(),
             Some(Ok(Some(status))) => match (status.code(), status.signal()) {
-                (Some(code), _) => format!("ended with exit status {code}"),
+                (Some(code), _) => format!("exited with status {code}"),
                 (None, Some(signal)) => format!("was killed by signal {signal}"),
                 (None, None) => "ended".to_owned(),
             },
@@ -150,7 +154,7 @@ pub(crate) fn end_leftovers(run_dir: &Path) {
             tracing::warn!(
                 volume,
                 pid = process.pid(),
-                "csvfs is ended: this node takes no part in its cluster"
+                "stopping csvfs: this node is not participating in its cluster"
             );
             process.signal(Signal::TERM);
             ended.push(process);

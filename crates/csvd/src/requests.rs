@@ -83,7 +83,7 @@ fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Resul
 fn order(daemon: &Daemon, command: Command) -> Result<Applied> {
     let engine = daemon.engine()?;
     if !is_for_administrators(&command, &engine.db.read()) {
-        bail!("this command is the engine's own");
+        bail!("this command is internal to the engine");
     }
     let command = crate::engine::groups::properties::complete_edit(&engine.db.read(), command);
     daemon.block_on(engine.check_resource(&command)).map_err(BadProperties)?;
@@ -152,14 +152,15 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
     let device = match lun.or_else(|| daemon.config.luns.get(name).cloned()) {
         Some(device) => device,
         None if !daemon.config.scan_luns => bail!(
-            "this node does not look at its disks (scan_luns = false): say where {name} is in [local.luns] of \
-             /etc/csv/csv.toml and start csvd again"
+            "this node does not scan its disks (scan_luns = false): set the device of {name} in [local.luns] \
+             of /etc/csv/csv.toml and restart csvd"
         ),
         None => labelled(&daemon.config, name, cluster)?,
     };
     let lun = Lun::open(&device, LunOptions::default())?;
-    let label = csv_lun::label::read_label(&lun)?
-        .with_context(|| format!("{} carries no csvfs volume; {}", device.display(), relabel_advice(name)))?;
+    let label = csv_lun::label::read_label(&lun)?.with_context(|| {
+        format!("{} contains no csvfs volume; {}", device.display(), relabel_advice(name))
+    })?;
     if label.cluster_id != cluster {
         bail!("{} belongs to another cluster (id {})", device.display(), label.cluster_id);
     }
@@ -197,7 +198,7 @@ fn labelled(config: &LocalConfig, name: &str, cluster: Uuid) -> Result<PathBuf> 
     }
     // Of several paths to one LUN, and of its copies, the right one is taken.
     let device = Looker::default().find(config, &[(name.to_owned(), only_one(name, &found)?)]).remove(name);
-    device.with_context(|| format!("the disk of volume {name} does not answer any more"))
+    device.with_context(|| format!("the disk of volume {name} is no longer responding"))
 }
 
 fn relabel_advice(name: &str) -> String {
@@ -211,7 +212,7 @@ fn only_one(name: &str, found: &BTreeMap<VolumeId, Vec<PathBuf>>) -> Result<Volu
     match (ids.next(), ids.next()) {
         (Some(id), None) => Ok(*id),
         (None, _) => bail!(
-            "no disk of this node carries a label of volume {name} of this cluster; {}",
+            "no disk of this node has the label of volume {name} of this cluster; {}",
             relabel_advice(name)
         ),
         (Some(_), Some(_)) => {
@@ -222,7 +223,7 @@ fn only_one(name: &str, found: &BTreeMap<VolumeId, Vec<PathBuf>>) -> Result<Volu
             };
             let shown: Vec<String> = found.iter().map(shown).collect();
             bail!(
-                "{} volumes are called {name}: {}; say which with `csvctl volume add {name} --lun DEVICE`",
+                "{} volumes are named {name}: {}; select one with `csvctl volume add {name} --lun DEVICE`",
                 found.len(),
                 shown.join(" and ")
             )
@@ -278,7 +279,7 @@ fn witness_at(engine: &Engine) -> Option<String> {
     Some(match holder {
         Ok(Some(node)) => engine.db.read().node_name(node),
         Ok(None) => "nobody".to_owned(),
-        Err(error) => format!("not known here: {error:#}"),
+        Err(error) => format!("unknown on this node: {error:#}"),
     })
 }
 

@@ -56,7 +56,7 @@ pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     let listener =
         UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("cannot restrict {}", path.display()))?;
+        .with_context(|| format!("cannot restrict access to {}", path.display()))?;
     Ok(listener)
 }
 
@@ -125,7 +125,7 @@ impl Server {
     ) -> anyhow::Result<Answered<Value>> {
         let asked = serde_json::from_str::<Value>(line).ok().filter(|asked| asked["request"] == "cluster");
         let Asked { what } =
-            asked.ok_or(not_a_volume).and_then(serde_json::from_value).context("request not understood")?;
+            asked.ok_or(not_a_volume).and_then(serde_json::from_value).context("cannot parse the request")?;
         let order = match self.daemon.engine() {
             Ok(engine) => audit::of_cluster(&what, Some(&engine.db.read())),
             Err(_) => audit::of_cluster(&what, None),
@@ -201,7 +201,7 @@ impl Server {
                     | PathFault::Damaged { .. }
                     | PathFault::LoseCache
                     | PathFault::Hang { .. } => {
-                        bail!("the path to a disk witness can be failed and healed only")
+                        bail!("the path to a disk witness can only be failed or healed")
                     }
                 };
                 self.daemon.engine()?.disk_witness.set_failed(failed);
@@ -272,21 +272,21 @@ impl Server {
             ClientError::Refused(message) => message.clone(),
             ClientError::Connect { .. } => match volume.pid() {
                 None if self.daemon.engine().is_ok_and(|engine| !engine.is_up()) => format!(
-                    "csvfs of {} is not running on {node}; csvd starts it when {node} is up in the cluster, see csvctl node list",
+                    "csvfs of {} is not running on {node}; csvd starts it when {node} is up in the cluster; see csvctl node list",
                     volume.name,
                     node = self.daemon.config.node
                 ),
                 None => format!(
-                    "csvfs of {} is not running on {}; csvd starts it again, see csvctl events for the reason",
+                    "csvfs of {} is not running on {}; csvd will restart it; see csvctl events for the reason",
                     volume.name, self.daemon.config.node
                 ),
                 Some(pid) => format!(
-                    "csvfs of {} (process {pid}) does not listen yet; try again in a moment",
+                    "csvfs of {} (process {pid}) is not listening yet; try again in a moment",
                     volume.name
                 ),
             },
             ClientError::Unknown { .. } | ClientError::Protocol { .. } => {
-                format!("{error}; it may have been carried out, look at csvctl volume state")
+                format!("{error}; the request may have been applied; check with csvctl volume state")
             }
         }
     }
@@ -320,7 +320,7 @@ impl Server {
             match volume.ask(&request, STATE_LIMIT) {
                 Ok(Answer::State { rows: more }) => rows.extend(more),
                 Ok(other) => {
-                    rows.push(self.unavailable(&engine, volume, format!("unexpected answer {other:?}")))
+                    rows.push(self.unavailable(&engine, volume, format!("unexpected reply {other:?}")))
                 }
                 Err(e) => rows.push(self.unavailable(&engine, volume, self.explain(volume, &e))),
             }

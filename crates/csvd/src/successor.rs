@@ -50,7 +50,7 @@ impl Successor {
         let read = BufReader::new(&successor.socket).take(REASON_BYTES_MAX).read_line(&mut answer);
         read.with_context(|| format!("it was not ready within {} s", READY_LIMIT.as_secs()))?;
         let answer = answer.trim();
-        ensure!(!answer.is_empty(), "it ended at once; see the journal of csvd");
+        ensure!(!answer.is_empty(), "it exited immediately; see the journal of csvd");
         ensure!(answer == SUCCESSOR_READY, "{answer}");
         Ok(successor)
     }
@@ -106,7 +106,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let why = |script| start(dir.path(), script).unwrap_err().to_string();
         assert_eq!(why("echo 'the book is of another release'; sleep 600"), "the book is of another release");
-        assert!(why("exit 1").contains("ended at once"));
+        assert!(why("exit 1").contains("exited immediately"));
     }
 
     #[test]

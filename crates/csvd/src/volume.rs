@@ -297,14 +297,14 @@ impl Volume {
                 Order::Run => {
                     if self.connection.left(started.elapsed()) {
                         let text = format!(
-                            "no other csvfs of {} can go on with the files that programs have open; they are lost to them",
+                            "no other csvfs of {} can take over the open files; applications lose access to them",
                             self.name
                         );
                         lock(log).add(&self.name, "files-lost", text);
                     }
                     match &*lock(&self.successor) {
-                        Some(_) => "the next one is ready".to_owned(),
-                        None if backoff.is_zero() => "the next one is started".to_owned(),
+                        Some(_) => "its replacement is ready".to_owned(),
+                        None if backoff.is_zero() => "starting its replacement".to_owned(),
                         None => format!("next start in {} ms", backoff.as_millis()),
                     }
                 }
@@ -442,8 +442,8 @@ impl Volume {
         while let Err(error) = csv_lun::disk::fall_back_all(&self.name) {
             if pause == BACKOFF_MIN {
                 let text = format!(
-                    "attached disks of {} may still write its LUN ({error}); no csvfs is started before that has ended, by `csvctl disk detach` if \
-                     need be",
+                    "attached disks of {} may still write to its LUN ({error}); csvfs will not start until \
+                     they have stopped; run `csvctl disk detach` if necessary",
                     self.name
                 );
                 lock(log).add(&self.name, "disk-stuck", text);
@@ -466,11 +466,11 @@ impl Volume {
         let has_to_stop = silence.look(now, SILENT_LIMIT, why.is_some(), || answers);
         let hangs = hung.look(now, HUNG_LIMIT, true, || answers);
         let why = match why {
-            Some(why) if has_to_stop => format!(", and I/O has to stop here ({why})"),
+            Some(why) if has_to_stop => format!(", and I/O must stop on this node ({why})"),
             _ if hangs => format!(" for {} s", HUNG_LIMIT.as_secs()),
             _ => return,
         };
-        let text = format!("csvfs of {} does not answer{why}; it is killed", self.name);
+        let text = format!("csvfs of {} is not responding{why}; killing it", self.name);
         lock(log).add(&self.name, "csvfs-silent", text);
         process.signal(Signal::KILL);
     }
@@ -489,7 +489,7 @@ impl Volume {
         self.connection.leave();
         process.signal(Signal::TERM);
         if !matches!(process.wait(None, Some(STOP_LIMIT)), Ok(Woken::Exited)) {
-            tracing::warn!(volume = self.name, "csvfs did not end within 20 s of SIGTERM; killing it");
+            tracing::warn!(volume = self.name, "csvfs did not exit within 20 s of SIGTERM; killing it");
             process.signal(Signal::KILL);
             if !matches!(process.wait(None, Some(LOOK_EVERY)), Ok(Woken::Exited)) && process.is_held_dead() {
                 mount_point::end_connection(&self.paths.mount_point);
@@ -554,7 +554,7 @@ impl Volume {
     /// A csvfs that an earlier csvd started. One that lives but does not listen is killed.
     fn adopt(&self, log: &Mutex<EventLog>) -> Option<Process> {
         if let Some(process) = self.listener() {
-            let text = format!("csvfs of {} runs already as process {}", self.name, process.pid());
+            let text = format!("csvfs of {} is already running as process {}", self.name, process.pid());
             lock(log).add(&self.name, "csvfs-adopted", text);
             self.connection.follow(&process);
             return Some(process);
@@ -574,7 +574,7 @@ impl Volume {
                 return Some(process);
             }
         }
-        let text = format!("csvfs of {} (process {number}) does not listen; killed", self.name);
+        let text = format!("csvfs of {} (process {number}) was not listening and was killed", self.name);
         lock(log).add(&self.name, "csvfs-stuck", text);
         process.signal(Signal::KILL);
         let _ = process.wait(None, Some(STOP_LIMIT));

@@ -40,7 +40,7 @@ impl Watchdog {
     pub(crate) fn start(daemon: &Arc<Daemon>) -> Result<Watchdog> {
         let device = daemon.config.watchdog.as_deref().map(Device::open).transpose()?;
         if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
-            tracing::warn!(%error, "systemd could not be told that csvd is ready");
+            tracing::warn!(%error, "cannot notify systemd that csvd is ready");
         }
         let timeouts = [sd_notify::watchdog_enabled(), device.as_ref().map(|device| device.timeout)];
         let every =
@@ -85,7 +85,7 @@ fn feed(daemon: &Daemon, mut device: Option<Device>, every: Duration, stopped: &
                 }
             }
             Err(why) if why != told => {
-                daemon.event("watchdog-hungry", format!("the watchdog is not fed any more: {why}"));
+                daemon.event("watchdog-hungry", format!("the watchdog is no longer being fed: {why}"));
                 told = why;
             }
             Err(_) => {}
@@ -104,7 +104,7 @@ impl Device {
     fn open(path: &Path) -> Result<Device> {
         let file = OpenOptions::new().write(true).open(path).with_context(|| {
             format!(
-                "cannot open the watchdog {}; load its driver, or take `watchdog` out of the node's file",
+                "cannot open the watchdog {}; load its driver, or remove `watchdog` from csv.toml",
                 path.display()
             )
         })?;
@@ -117,7 +117,7 @@ impl Device {
 
     fn put_out(mut self) {
         if let Err(error) = self.file.write_all(b"V") {
-            tracing::error!(%error, "the watchdog could not be put out: it will reset this machine");
+            tracing::error!(%error, "cannot disarm the watchdog: it will reset this host");
         }
     }
 }

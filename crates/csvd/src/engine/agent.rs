@@ -157,7 +157,7 @@ impl Agent {
                     // Without this thread nobody would stop csvfs when this node is fenced. A new csvd finds everything as it is.
                     tracing::error!(
                         volume = agent.volume.name,
-                        "a fault in csvd (above); it ends, and is started anew"
+                        "internal error in csvd (see above); csvd exits and will be restarted"
                     );
                     std::process::exit(FAULT);
                 }
@@ -513,7 +513,7 @@ impl Agent {
             if let Err(error) =
                 fencing.keep_reserved(key).and_then(|()| self.fence_returned(engine, fencing, key))
             {
-                tracing::warn!(volume = self.volume.name, "the keys on the LUN are not looked at: {error:#}");
+                tracing::warn!(volume = self.volume.name, "cannot check the keys on the LUN: {error:#}");
             }
         }
     }
@@ -528,8 +528,7 @@ impl Agent {
         if returned.is_empty() {
             return Ok(());
         }
-        let text =
-            format!("{} keys that were fenced are on the LUN again; they are taken away", returned.len());
+        let text = format!("{} fenced keys have reappeared on the LUN; removing them", returned.len());
         engine.event(&self.volume.name, "fence", text);
         fencing.preempt(own, &returned).map(drop)
     }
@@ -545,7 +544,7 @@ impl Agent {
         let registers = matches!(step, Step::Register { .. });
         if registers || matches!(step, Step::Admit { .. }) {
             if let Some(owner) = engine.untold(&self.volume.name) {
-                bail!("{owner} has not said yet how far the volume has come");
+                bail!("{owner} has not reported the volume's state yet");
             }
             if self.refuse_wrong_disk(engine) {
                 return Ok(());
@@ -574,7 +573,7 @@ impl Agent {
             return;
         }
         if memory.not_registered == REGISTER_TRIES {
-            let text = format!("the LUN is done without until it can be registered on: {error:#}");
+            let text = format!("continuing without the LUN until registration succeeds: {error:#}");
             engine.event(&self.volume.name, "not-registered", text);
         }
         memory.without = Some(Instant::now());
@@ -615,7 +614,7 @@ impl Agent {
         let db = engine.db.read();
         let seen = Seen {
             db: &db,
-            volume: db.volumes.get(&self.volume.name).context("the volume is gone")?,
+            volume: db.volumes.get(&self.volume.name).context("the volume no longer exists")?,
             me: engine.me(),
             incarnation: engine.incarnation.get(),
             now_ms: engine.now_ms(),
@@ -695,7 +694,7 @@ impl Agent {
         let outcome = memory.fencing.as_ref().context(NOT_REGISTERED)?.preempt(own, victims)?;
         if outcome == (Outcome::Preempted { landed: false }) {
             let text = format!(
-                "the storage may not have aborted what was under way; {} s are waited for it",
+                "the storage may not have aborted in-flight I/O; waiting {} s for it",
                 NO_ABORT_WAIT_MS / 1000
             );
             engine.event(&self.volume.name, "fence", text);
@@ -706,7 +705,7 @@ impl Agent {
     fn order(&self, order: RoleOrder) -> Result<()> {
         let request = Request::Role { volume: self.volume.name.clone(), order };
         let answer = self.volume.ask(&request, ORDER_LIMIT)?;
-        let Answer::Ok = answer else { bail!("csvfs answered {answer:?}") };
+        let Answer::Ok = answer else { bail!("unexpected reply from csvfs: {answer:?}") };
         Ok(())
     }
 
@@ -730,7 +729,7 @@ impl Agent {
         if matches!(error.downcast_ref::<ClientError>(), Some(ClientError::Refused(_))) {
             return Outcome::Refused(why);
         }
-        Outcome::Failed(format!("it is not known what became of an order to csvfs: {why}"))
+        Outcome::Failed(format!("the outcome of a command sent to csvfs is unknown: {why}"))
     }
 
     fn propose(&self, engine: &Engine, command: Command) -> Result<()> {
@@ -743,7 +742,7 @@ impl Agent {
             let nodes = engine.node_configs(&engine.db.read());
             (nodes.iter().find(|node| node.id == owner).cloned(), nodes)
         };
-        let owner = owner.context("the owner is no node of the cluster")?;
+        let owner = owner.context("the owner is not a member of the cluster")?;
         let (key, wrong_disk) = (self.key(engine), self.wrong_disk());
         self.order(RoleOrder::Follow { epoch, owner, nodes, key, unregistered, wrong_disk })
     }
@@ -755,7 +754,7 @@ impl Agent {
         let Some(WrongDisk { what, to_do, stands_at }) = engine.wrong_disk(&volume, device) else {
             return false;
         };
-        let text = format!("{what}: {to_do}. Until then data of this node goes through the owner");
+        let text = format!("{what}: {to_do}. Until then, this node's I/O is redirected through the owner");
         engine.event(&self.volume.name, "wrong-disk", text);
         self.state.lock().wrong_disk = Some(what);
         if let Some(sign) = stands_at {
@@ -871,7 +870,7 @@ impl Agent {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
                     Err(error) => {
                         return Err(error).with_context(|| {
-                            format!("cannot see whether {} is in use here", device.display())
+                            format!("cannot determine whether {} is in use on this node", device.display())
                         });
                     }
                 };
@@ -994,9 +993,9 @@ fn name_of(step: &Step) -> &'static str {
         Step::Suspend { .. } => "stopping I/O",
         Step::Admit { .. } => "being admitted",
         Step::Register { .. } => "registering on the LUN",
-        Step::Take { .. } => "taking the volume",
+        Step::Take { .. } => "taking ownership of the volume",
         Step::TellOnline { .. } => "reporting the volume online",
-        Step::Withdraw { .. } => "giving the key back",
+        Step::Withdraw { .. } => "unregistering the key",
         Step::Fence { .. } => "fencing",
         Step::HandOver { .. } => "handing the volume over",
         Step::Close { .. } => "closing the file system",

@@ -120,19 +120,17 @@ impl Volumes {
         }
         // Its agent would start the next one without the LUN.
         agent.end();
-        let found = format!("the LUN of {name} is there now ({})", device.display());
+        let found = format!("the LUN of {name} is now available ({})", device.display());
         let renewal = Request::Renew { volume: name.clone() };
         let renewed = match agent.volume.pid() {
             Some(_) => agent.volume.ask(&renewal, RENEW_LIMIT).map(drop),
             None => Ok(()),
         };
         let text = match renewed {
-            Ok(()) => format!("{found}; the next csvfs goes on with it"),
+            Ok(()) => format!("{found}; the next csvfs will use it"),
             Err(error) => {
                 let again_s = RESTART_EVERY.as_secs();
-                format!(
-                    "{found}, and csvfs cannot be replaced yet: {error}. That is tried again in {again_s} s"
-                )
+                format!("{found}, but csvfs cannot be replaced yet: {error}. Retrying in {again_s} s")
             }
         };
         engine.event(name, "lun-found", text);

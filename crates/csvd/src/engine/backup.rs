@@ -55,20 +55,20 @@ fn encode(db: &ClusterDb) -> Result<Vec<u8>> {
 
 /// What `encode` made; the error says what is wrong with the file.
 fn decode(file: &[u8]) -> Result<ClusterDb> {
-    let end = file.iter().take(1024).position(|byte| *byte == b'\n').context("it is no backup of csvfs")?;
-    let head: Head = serde_json::from_slice(&file[..end]).ok().context("it is no backup of csvfs")?;
+    let end = file.iter().take(1024).position(|byte| *byte == b'\n').context("it is not a csvfs backup")?;
+    let head: Head = serde_json::from_slice(&file[..end]).ok().context("it is not a csvfs backup")?;
     if head.csvfs_backup > FORMAT {
         bail!(
-            "it has format {}, this csvd reads up to {FORMAT}: install a csvd that is as new as the backup",
+            "it has format {}, but this csvd supports up to {FORMAT}: install a csvd at least as new as the backup",
             head.csvfs_backup
         );
     }
     let body = &file[end + 1..];
     if body.len() < head.bytes {
-        bail!("it is cut off: {} bytes of {} are there; take another backup", body.len(), head.bytes);
+        bail!("it is truncated: only {} bytes of {} are present; use another backup", body.len(), head.bytes);
     }
     if body.len() > head.bytes || crc32fast::hash(body) != head.crc32 {
-        bail!("it is damaged: its checksum is wrong; take another backup");
+        bail!("it is damaged: checksum mismatch; use another backup");
     }
     Ok(ClusterDb::decode_snapshot(body)?)
 }
@@ -78,7 +78,7 @@ pub(crate) fn write(engine: &Engine, path: &Path) -> Result<()> {
     let bytes = encode(&engine.db.read())?;
     let mut file =
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).with_context(|| {
-            format!("cannot create {}; an existing file is not written over", path.display())
+            format!("cannot create {}; an existing file is never overwritten", path.display())
         })?;
     let written = file.write_all(&bytes).and_then(|()| file.sync_all());
     if written.is_err() {
@@ -92,7 +92,7 @@ pub(crate) fn write(engine: &Engine, path: &Path) -> Result<()> {
 pub(crate) fn read(path: &Path) -> Result<ClusterDb> {
     let bytes = std::fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?.len();
     if bytes > BYTES_MAX {
-        bail!("{} is too long for a backup ({bytes} bytes)", path.display());
+        bail!("{} is too large to be a backup ({bytes} bytes)", path.display());
     }
     let file = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     decode(&file).with_context(|| format!("{} cannot be restored", path.display()))
@@ -112,9 +112,9 @@ pub(crate) async fn restore(
     if !others.is_empty() && !others_are_down {
         let names: Vec<&str> = others.keys().map(String::as_str).collect();
         bail!(
-            "cluster {} has other nodes: {}. If one of them is alive, join it again with `csvctl cluster rejoin`; two \
-             clusters on the same LUNs destroy the volumes. If all of them are down and stay so, say it with \
-             --others-are-down",
+            "cluster {} has other nodes: {}. If one of them is running, rejoin it with `csvctl cluster \
+             rejoin`; two clusters on the same LUNs destroy the volumes. If all of them are permanently down, \
+             confirm with --others-are-down",
             db.name,
             names.join(", ")
         );
@@ -170,7 +170,7 @@ async fn nobody_lives(cluster: Uuid, others: BTreeMap<String, SocketAddr>) -> Re
         return Ok(());
     }
     bail!(
-        "{} of that cluster answers, so nothing was lost: join it again with `csvctl cluster rejoin` and a token from there",
+        "{} of that cluster is responding, so nothing was lost: run `csvctl cluster rejoin` with a token from that node",
         alive.join(", ")
     )
 }
@@ -186,9 +186,9 @@ mod tests {
         assert_eq!(decode(&file).unwrap(), db);
         let error = |file: &[u8]| format!("{:#}", decode(file).unwrap_err());
         for end in [0, 1, 20] {
-            assert!(error(&file[..end]).contains("no backup"), "{end}");
+            assert!(error(&file[..end]).contains("not a csvfs backup"), "{end}");
         }
-        assert!(error(&file[..file.len() - 1]).contains("cut off"));
+        assert!(error(&file[..file.len() - 1]).contains("truncated"));
         let last = file.len() - 1;
         for at in [last, last / 2] {
             let mut bad = file.clone();

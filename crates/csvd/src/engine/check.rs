@@ -132,7 +132,7 @@ impl Engine {
         let ask = move || agent.volume.ask(&Request::Locks { volume }, LOCKS_LIMIT);
         match tokio::task::spawn_blocking(ask).await {
             Ok(Ok(Answer::Locks { rows, .. })) => Ok(rows),
-            Ok(Ok(other)) => Err(format!("csvfs answered {other:?}")),
+            Ok(Ok(other)) => Err(format!("unexpected reply from csvfs: {other:?}")),
             Ok(Err(error)) => Err(error.to_string()),
             Err(error) => Err(error.to_string()),
         }
@@ -152,7 +152,7 @@ impl Engine {
     ) -> Result<T, String> {
         let json = to_bytes(&request)?;
         let answer = self.peers().admin(node, json, limit).await.map_err(|error| error.to_string())?;
-        serde_json::from_slice(&answer).map_err(|error| format!("its answer is not understood: {error}"))
+        serde_json::from_slice(&answer).map_err(|error| format!("cannot parse its reply: {error}"))
     }
 
     async fn facts(self: &Arc<Self>) -> NodeFacts {
@@ -219,7 +219,7 @@ impl Engine {
                     Ok(Ok(_)) => return None,
                     Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return None,
                     Ok(Err(error)) => error.to_string(),
-                    Err(_) => "no answer".to_owned(),
+                    Err(_) => "no response".to_owned(),
                 };
                 Some(ClosedPort { port: addr.port(), used_for, is_needed, why })
             });
@@ -248,7 +248,7 @@ impl Engine {
         }
         ports.push((
             SocketAddr::new(node.addr, MIGRATION_PORT),
-            "virtual machines that move".to_owned(),
+            "live migration of virtual machines".to_owned(),
             false,
         ));
         ports
@@ -301,7 +301,7 @@ fn lun_facts(device: &Path, id: VolumeId) -> LunFacts {
     match label {
         Ok(Some(label)) if label.volume_id == id => LunFacts::Right,
         Ok(Some(label)) => LunFacts::Other(format!("volume {} ({})", label.name, label.volume_id)),
-        Ok(None) => LunFacts::Other("no csvfs volume".to_owned()),
+        Ok(None) => LunFacts::Other("not a csvfs volume".to_owned()),
         Err(error) => LunFacts::Failed(error),
     }
 }

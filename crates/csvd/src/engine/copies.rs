@@ -106,23 +106,24 @@ impl Engine {
         // What cannot be read is for csvfs to complain about.
         let (disk, name) = (device.display(), &volume.name);
         let Some((label, sign)) = csv_lun::label::read_sign(&lun).ok()? else {
-            let what = format!("{disk} carries no label of a volume");
+            let what = format!("{disk} has no volume label");
             let to_do = format!(
-                "if the LUN of {name} has grown, this node does not see its new size yet, and looks again by itself; if the \
-                 label was lost, run `csvctl volume offline {name}` and `csvctl volume repair {name}`; else correct [local.luns] of \
-                 this node"
+                "if the LUN of {name} has grown, this node has not detected the new size yet and will rescan \
+                 automatically; if the label was lost, run `csvctl volume offline {name}` and `csvctl volume \
+                 repair {name}`; otherwise correct [local.luns] on this node"
             );
             return Some(WrongDisk { what, to_do, stands_at: None });
         };
         if label.volume_id != volume.id {
             let what = format!("{disk} is another volume (\"{}\", {})", label.name, label.volume_id);
-            let to_do = "correct [local.luns] of this node".to_owned();
+            let to_do = "correct [local.luns] on this node".to_owned();
             return Some(WrongDisk { what, to_do, stands_at: None });
         }
         let known = known.filter(|known| sign < *known)?;
         let to_do = format!(
-            "it carries the label of {name}, but stands at {sign}, and the volume was at {known} before. Take it away from this node or \
-             correct [local.luns]; `csvctl volume create --keep-data` makes a volume of its own of it"
+            "it has the label of {name} but is at {sign}, whereas the volume was previously at {known}. Remove \
+             it from this node or correct [local.luns]; to use it as a separate volume, run `csvctl volume \
+             create --keep-data`"
         );
         let what = format!("{disk} is a copy of the LUN (snapshot or clone)");
         Some(WrongDisk { what, to_do, stands_at: Some(sign) })

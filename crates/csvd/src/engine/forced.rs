@@ -42,7 +42,7 @@ pub(crate) fn start_anew() {
             Ok(program) => std::process::Command::new(program).args(args).exec(),
             Err(error) => error,
         };
-        tracing::error!(%error, "csvd cannot start anew; start it by hand");
+        tracing::error!(%error, "csvd cannot restart itself; start it manually");
         std::process::exit(1);
     });
 }

@@ -102,7 +102,7 @@ impl Repeats {
             }
             repeat.passed_unix_ms = now_unix_ms;
             let message = format!(
-                "{held_back} times more within {} s, last: {}",
+                "{held_back} more times within {} s, most recently: {}",
                 REPEAT_MS / 1000,
                 repeat.last.message
             );
@@ -177,7 +177,7 @@ impl Engine {
         // The log here may be behind, since the system disk is slow, and know nothing of the key that the node has by now.
         if !self.comes_back(self.next_mark()).await {
             bail!(
-                "it is not known which key node {node} has: the majority does not answer, or the log here is behind"
+                "cannot determine the key of node {node}: a quorum is not responding, or the local log lags behind"
             );
         }
         let mut changes = self.db.changes();
@@ -185,7 +185,7 @@ impl Engine {
             let db = self.db.read();
             let volume = db.volumes.get(name).with_context(|| format!("there is no volume {name}"))?;
             if volume.owner != Some(self.me()) {
-                bail!("{name} is not coordinated here any more");
+                bail!("this node no longer coordinates {name}");
             }
             // Without a key it cannot write the LUN by itself.
             let Some(member) = volume.members.get(&node) else { return Ok(()) };
@@ -203,7 +203,7 @@ impl Engine {
                 }
             }
             if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                bail!("it was decided to fence node {node}, and it is not done within {} s", limit.as_secs());
+                bail!("fencing of node {node} was ordered but did not complete within {} s", limit.as_secs());
             }
         }
     }
@@ -239,7 +239,7 @@ mod tests {
         assert!(repeats.due(1_000 + REPEAT_MS - 1).is_empty());
         let sums = repeats.due(2_000 + REPEAT_MS);
         assert_eq!(sums.len(), 1, "nothing was held back of B");
-        assert_eq!(sums[0].message, "1000 times more within 60 s, last: at 2999");
+        assert_eq!(sums[0].message, "1000 more times within 60 s, most recently: at 2999");
         assert!(!repeats.pass(&event("io-error", "A", 3_000 + REPEAT_MS)), "it goes on");
         assert!(repeats.pass(&event("io-error", "B", 3_000 + REPEAT_MS)), "it begins again");
         assert_eq!(repeats.due(3_000 + 2 * REPEAT_MS).len(), 1);

@@ -69,7 +69,7 @@ pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>, status: Option<&Rol
         let answered = match size(&agent, is_old) {
             Ok(size) => tell(&engine, &agent.volume.name, &question, &size).then_some(question),
             Err(error) => {
-                let text = format!("the size of the LUN cannot be seen, and is looked at again: {error:#}");
+                let text = format!("cannot read the size of the LUN; will retry: {error:#}");
                 engine.event(&agent.volume.name, "lun-size", text);
                 None
             }
@@ -77,7 +77,7 @@ pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>, status: Option<&Rol
         agent.looks.end(answered);
     };
     if let Err(error) = std::thread::Builder::new().name("lun-size".into()).spawn(answer) {
-        tracing::error!(%error, "the size of the LUN is not looked at");
+        tracing::error!(%error, "cannot check the size of the LUN");
         agent.looks.end(None);
     }
 }
@@ -86,9 +86,11 @@ pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>, status: Option<&Rol
 fn size(agent: &Agent, is_old: bool) -> Result<String> {
     let (bytes, room) = agent.device.as_deref().map_or(Ok((0, 0)), rescan)?;
     if is_old && bytes > 0 {
-        return Ok("- its csvfs is of a former release, and would not see what is new: `csvctl node stop` and a start of csvd \
-                   exchange it"
-            .to_owned());
+        return Ok(
+            "- its csvfs is from an earlier release and would not detect the new space: run `csvctl node \
+             stop` and start csvd to replace it"
+                .to_owned(),
+        );
     }
     Ok(format!("{bytes} {room}"))
 }
@@ -104,7 +106,7 @@ fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
     };
     let told = engine.runtime.block_on(engine.propose(command, PROPOSE_LIMIT));
     if let Err(error) = &told {
-        tracing::warn!(%error, volume, "the cluster is told again how large the LUN is");
+        tracing::warn!(%error, volume, "will report the LUN size to the cluster again");
     }
     told.is_ok()
 }
@@ -138,7 +140,7 @@ fn rescan(device: &Path) -> Result<(u64, u64)> {
         rescan_path(&blocks.join(name));
     }
     let lun = Lun::open(&device, LunOptions { read_only: true, ..LunOptions::default() })?;
-    let room = csv_lun::label::room(&lun)?.context("the LUN carries no label")?;
+    let room = csv_lun::label::room(&lun)?.context("the LUN has no label")?;
     Ok((lun.capacity_bytes(), room))
 }
 
@@ -148,7 +150,7 @@ fn rescan_path(disk: &Path) {
     if file.exists()
         && let Err(error) = fs::write(&file, "1")
     {
-        tracing::warn!(%error, file = %file.display(), "a path does not look how large the LUN is");
+        tracing::warn!(%error, file = %file.display(), "cannot rescan the LUN size on a path");
     }
 }
 

@@ -155,7 +155,7 @@ impl Handler for NodeHandler {
                         engine.volumes.wake_all();
                     }
                 }
-                Err(error) => tracing::warn!(node = %peer.node_id, %error, "a report cannot be read"),
+                Err(error) => tracing::warn!(node = %peer.node_id, %error, "cannot parse a report"),
             }
         }
     }
@@ -164,7 +164,7 @@ impl Handler for NodeHandler {
         let refuse = |text: String| ProposeRefusal::Refused(Refusal::new(RefusalKind::Failed, text));
         let decoded = Envelope::decode(&envelope).map_err(|error| refuse(error.to_string()))?;
         if decoded.by != peer.node_id {
-            return Err(refuse(format!("{peer} cannot give commands of {}", decoded.by)));
+            return Err(refuse(format!("{peer} is not allowed to send commands for {}", decoded.by)));
         }
         match self.0.give(decoded, PROPOSE_LIMIT).await {
             Ok(answer) => Ok(answer.into()),
@@ -241,6 +241,6 @@ impl BeatSource for Beats {
     }
 
     fn refused(&self, peer: NodeId, error: &CallError) {
-        tracing::warn!(%peer, %error, "the beats of this node are refused");
+        tracing::warn!(%peer, %error, "this node's heartbeats are being rejected");
     }
 }

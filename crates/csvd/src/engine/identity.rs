@@ -120,7 +120,7 @@ pub(crate) fn set_aside(state_dir: &Path, unix_ms: u64) -> Result<Option<PathBuf
 
 /// Removes what was put aside of a cluster's databases: they hold passwords, and what resources are told.
 pub(crate) fn wipe(state_dir: &Path, cluster_id: Uuid) -> Result<()> {
-    let failed = || format!("the cluster's database is not off this machine: {}", state_dir.display());
+    let failed = || format!("the cluster database was not removed from this host: {}", state_dir.display());
     let is_of_it = |dir: &Path| {
         let text = fs::read(dir.join(FILE)).unwrap_or_default();
         serde_json::from_slice::<Identity>(&text).is_ok_and(|identity| identity.cluster_id == cluster_id)

@@ -172,16 +172,17 @@ impl Watch {
         for connection in dead {
             let text = match sock_diag::end(&connection) {
                 Ok(()) => format!(
-                    "the storage {} has acknowledged nothing for {} ms ({}, {}), and the LUN can be reached another way: the \
-                     connection is ended, so that I/O does not wait for it. Look at the cable and the switch",
+                    "the storage {} has acknowledged nothing for {} ms ({}, {}), and the LUN is reachable by \
+                     another path: closing the connection so that I/O does not stall. Check the cable and the \
+                     switch",
                     portal.ip(),
                     connection.silent_ms,
                     path.volume,
                     path.disk
                 ),
                 Err(why) => format!(
-                    "the storage {} does not answer, and I/O waits until open-iscsi gives it up: the connection cannot be \
-                     ended ({why})",
+                    "the storage {} is not responding, and I/O will stall until open-iscsi times out: cannot \
+                     close the connection ({why})",
                     portal.ip()
                 ),
             };
@@ -257,7 +258,7 @@ fn portal(session: u32) -> Option<SocketAddr> {
 /// The connections to a portal by which nothing is acknowledged any more.
 fn dead_connections(portal: SocketAddr, silent: Duration) -> Vec<Connection> {
     let mut found = sock_diag::connections_to(portal).unwrap_or_else(|error| {
-        tracing::warn!(%error, %portal, "the kernel does not tell how the connections to a storage are");
+        tracing::warn!(%error, %portal, "cannot get the state of the storage connections from the kernel");
         Vec::new()
     });
     found.retain(|connection| is_dead(connection.backoff, connection.silent_ms, silent));

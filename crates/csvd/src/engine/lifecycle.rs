@@ -61,7 +61,7 @@ pub(crate) async fn create(
     let engine = Engine::start(config.clone(), identity.clone(), events).await?;
     let at = SocketAddr::new(addr, config.cluster_port).to_string();
     let members = BTreeMap::from([(1, RaftNode { name: config.node.clone(), addr: at })]);
-    engine.raft().initialize(members).await.context("the database cannot be made")?;
+    engine.raft().initialize(members).await.context("cannot create the database")?;
     let first = NewNode {
         name: config.node.clone(),
         addr,
@@ -82,7 +82,7 @@ pub(crate) async fn create(
 /// A database is never written over.
 pub(crate) fn aside_remains(config: &LocalConfig) -> Result<()> {
     if let Some(aside) = identity::set_aside(&config.state_dir, unix_ms())? {
-        tracing::warn!(aside = %aside.display(), "what was there was put aside");
+        tracing::warn!(aside = %aside.display(), "the existing data was moved aside");
     }
     Ok(())
 }
@@ -145,7 +145,8 @@ impl Engine {
             let db = self.db.read();
             if db.feature_level < KEYS_LEVEL {
                 bail!(
-                    "no node can join while the cluster has feature level {}: update csvd on every node, then run `csvctl cluster update-level`",
+                    "no node can join while the cluster has feature level {}: upgrade csvd on every node, then \
+                     run `csvctl cluster update-level`",
                     db.feature_level
                 );
             }
@@ -193,7 +194,7 @@ impl Engine {
         };
         let node = match self.propose(command, LIMIT).await {
             Ok(Applied::Node(node)) => node,
-            Ok(other) => return Err(failed(format!("unexpected answer {other:?}"))),
+            Ok(other) => return Err(failed(format!("unexpected reply {other:?}"))),
             Err(error @ super::propose::Failed::Unknown(_)) => {
                 return Err(Refusal::new(RefusalKind::UnknownOutcome, error.to_string()));
             }
@@ -260,7 +261,8 @@ impl Engine {
         let node = self.me();
         if self.db.read().nodes.len() == 1 {
             bail!(
-                "this is the cluster's last node; `csvctl cluster destroy` ends the cluster, the data on its LUNs stays"
+                "this is the cluster's last node; run `csvctl cluster destroy` to delete the cluster, which \
+                 keeps the data on its LUNs"
             );
         }
         self.propose(Command::NodePause { node, drain: true }, LIMIT).await?;
@@ -292,12 +294,12 @@ impl Engine {
             let resumed = self.propose(Command::NodeResume { node }, LIMIT).await;
             let state = resumed.map_or_else(
                 |error| {
-                    format!("; run `csvctl node resume` to have it take volumes and vote again ({error})")
+                    format!("; run `csvctl node resume` so that it can own volumes and vote again ({error})")
                 },
                 |_| String::new(),
             );
             bail!(
-                "the other nodes have no majority without this one, and would stand still: see `csvctl quorum show` and \
+                "the other nodes would lose quorum without this one and stall: see `csvctl quorum show` and \
                  `csvctl node list`, bring the others up, then try again{state}"
             );
         }
@@ -305,7 +307,7 @@ impl Engine {
             && self.raft().step_down(VOTE_LIMIT).await.is_err()
         {
             // Its last commands are committed by the others all the same; they elect one of them when it is silent.
-            tracing::warn!("nobody has taken the lead over yet");
+            tracing::warn!("no other node has become leader yet");
         }
         Ok(())
     }

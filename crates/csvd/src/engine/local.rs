@@ -52,7 +52,8 @@ impl Engine {
                 }
                 Output::Slept { ms } => {
                     self.slept.lock().begin(self.next_mark());
-                    let text = format!("this node stood still for {ms} ms; the others may have given it up");
+                    let text =
+                        format!("this node stalled for {ms} ms; the other nodes may have declared it down");
                     self.event("", "slept", text);
                 }
             }
@@ -91,14 +92,14 @@ impl Engine {
                 Some(Stop::Shutdown) | None => "the database of this node has stopped".to_owned(),
             }),
             _ if disk_is_lost(&metrics) => Some(format!(
-                "the system disk of this node has not finished a write of the cluster's database for {DISK_LIMIT_MS} ms"
+                "the system disk of this node has not completed a write to the cluster database for {DISK_LIMIT_MS} ms"
             )),
             _ if !self.db.read().initialised() => Some("this node has no database yet".to_owned()),
             _ if contact_ms.is_some_and(|at| now_ms.saturating_sub(at) <= limit_ms) => None,
-            _ if slept => Some("this node stood still, and has not reached a majority since".to_owned()),
-            Role::Leader | Role::Learner | Role::Follower | Role::Candidate => {
-                Some(format!("no quorum: this node has not reached a majority for {limit_ms} ms"))
-            }
+            _ if slept => Some("this node stalled and has not reached a quorum since".to_owned()),
+            Role::Leader | Role::Learner | Role::Follower | Role::Candidate => Some(format!(
+                "no quorum: this node has not reached a majority of the voters for {limit_ms} ms"
+            )),
         };
         // csvfs may have been running all the time; that csvd was away for a moment is no reason to stop it.
         if why.is_some() && now_ms <= limit_ms && self.is_starting() {
@@ -121,8 +122,8 @@ impl Engine {
         match &why {
             // Before the first contact there is no I/O to stop.
             Some(why) if cut_off.is_some() => tracing::info!("{why}"),
-            Some(why) => self.event("", "cut-off", format!("{why}; I/O stops here")),
-            None => self.event("", "contact", "this node is in contact with the majority".to_owned()),
+            Some(why) => self.event("", "cut-off", format!("{why}; I/O stops on this node")),
+            None => self.event("", "contact", "this node is in contact with a quorum".to_owned()),
         }
         self.cut_off_at_ms.store(now_ms, Ordering::Relaxed);
         *cut_off = why;
@@ -133,24 +134,27 @@ impl Engine {
     pub(crate) fn in_control(&self) -> Result<(), String> {
         let ago = |at_ms: &AtomicU64| self.now_ms().saturating_sub(at_ms.load(Ordering::Relaxed));
         if ago(&self.looked_at_ms) > LOOK_LIMIT_MS {
-            return Err(format!("the engine has stood still for {} ms", ago(&self.looked_at_ms)));
+            return Err(format!("the engine has been stalled for {} ms", ago(&self.looked_at_ms)));
         }
         let grace_ms = Timers::of(&self.db.read()).watchdog_grace_ms;
         let must_stop =
             !self.is_starting() && self.cut_off().is_some() && ago(&self.cut_off_at_ms) > grace_ms;
         if must_stop && !self.groups.is_quiet() {
-            return Err("resources are online here although they must not be".to_owned());
+            return Err("resources are online on this node although they must be stopped".to_owned());
         }
         for agent in self.volumes.all() {
             if let Some(silence) = agent.stands_still() {
                 return Err(format!(
-                    "the agent of {} has stood still for {} s",
+                    "the agent of {} has been stalled for {} s",
                     agent.volume.name,
                     silence.as_secs()
                 ));
             }
             if must_stop && agent.does_io() {
-                return Err(format!("csvfs of {} does I/O although it must not", agent.volume.name));
+                return Err(format!(
+                    "csvfs of {} is performing I/O although it must be suspended",
+                    agent.volume.name
+                ));
             }
         }
         Ok(())
@@ -174,11 +178,11 @@ impl Engine {
         match self.incarnation.renew(known) {
             Ok(number) => {
                 let text =
-                    format!("the cluster had given this node up; it comes back as incarnation {number}");
+                    format!("the cluster had declared this node down; it comes back as incarnation {number}");
                 self.event("", "new-life", text);
                 self.volumes.wake_all();
             }
-            Err(error) => tracing::error!(%error, "no new incarnation"),
+            Err(error) => tracing::error!(%error, "cannot start a new incarnation"),
         }
     }
 

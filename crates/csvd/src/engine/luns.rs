@@ -108,7 +108,7 @@ impl Looker {
                 let _told = tell.send((its_disk, found));
             });
             if let Err(error) = started {
-                tracing::warn!(disk = %disk.display(), %error, "it cannot be looked at");
+                tracing::warn!(disk = %disk.display(), %error, "it cannot be inspected");
                 self.asked.lock().remove(disk);
             }
         }

@@ -342,7 +342,7 @@ impl Engine {
             }
         });
         if let Err(error) = started {
-            tracing::error!(%error, name, "a thread cannot be started, and nobody does its work");
+            tracing::error!(%error, name, "cannot start a thread; its work will not be done");
         }
     }
 
@@ -401,7 +401,7 @@ impl Engine {
         }
         if let Err(error) = csv_net::write_shared(&self.config.secrets_dir, &now.0, &now.1) {
             let text = format!(
-                "csvfs is not told who the nodes are now: {error}; make room there, or mend the disk"
+                "cannot pass the current node list to csvfs: {error}; free space there or repair the disk"
             );
             self.event("", "secrets-not-written", text);
             return;
@@ -442,7 +442,7 @@ impl Engine {
             let engine = self.clone();
             let done = tokio::task::spawn_blocking(move || engine.volumes.reconcile(&engine)).await;
             if done.is_err() {
-                tracing::error!("a fault in csvd (above); it is tried again at the next change");
+                tracing::error!("internal error in csvd (see above); will retry at the next change");
             }
             if self.is_stopping() {
                 return;
@@ -519,13 +519,13 @@ impl Engine {
             self.event(
                 "",
                 "vote-kept",
-                "this node stops with its vote; the others may have to do without".to_owned(),
+                "this node is stopping while still a voter; the other nodes may be one vote short".to_owned(),
             );
         }
         if self.raft.metrics().role == csv_raft::Role::Leader
             && self.raft.step_down(VOTE_LIMIT).await.is_err()
         {
-            tracing::warn!("nobody has taken the lead over yet");
+            tracing::warn!("no other node has become leader yet");
         }
     }
 
@@ -547,7 +547,7 @@ impl Engine {
         if let Err(error) =
             self.insist(Command::NodeDown { node, incarnation, reason, planned: true }, limit).await
         {
-            tracing::info!(%error, "the other nodes learn of this stop by the silence");
+            tracing::info!(%error, "the other nodes will detect this stop only by missed heartbeats");
         }
     }
 
@@ -565,10 +565,13 @@ impl Engine {
             match unregister(device, key, reservation) {
                 Ok(true) => back.push((name, generation)),
                 Ok(false) => {
-                    let text = "this node's key holds the LUN's reservation, and is left to the volume's owner to take away";
+                    let text =
+                        "this node's key holds the LUN's reservation; the volume's owner will remove it";
                     self.event(&name, "reservation", text.to_owned());
                 }
-                Err(error) => tracing::warn!(volume = name, "the key stays on the LUN: {error:#}"),
+                Err(error) => {
+                    tracing::warn!(volume = name, "cannot remove the key, which stays on the LUN: {error:#}")
+                }
             }
         }
         back

@@ -175,9 +175,9 @@ fn tell_keys(engine: &Engine, told: &mut Told) {
                 Ok(()) => continue,
                 failed => failed,
             },
-            Ok(false) => {
-                Err(format!("multipath's configuration does not say `{REMEMBERS}`, as {SNIPPET} does"))
-            }
+            Ok(false) => Err(format!(
+                "the multipath configuration does not contain `{REMEMBERS}`, as set in {SNIPPET}"
+            )),
             Err(error) => Err(error),
         };
         let Err(why) = done else {
@@ -185,7 +185,7 @@ fn tell_keys(engine: &Engine, told: &mut Told) {
             continue;
         };
         let text = format!(
-            "a path of {name} that comes later is not registered, and its first use would look like a fence: {why}"
+            "a path of {name} that is added later is not registered, and its first use would look like fencing: {why}"
         );
         if told.texts.insert(text.clone()) {
             engine.event(&volume, "multipath", text);
@@ -249,14 +249,15 @@ fn look(engine: &Weak<Engine>, queueing: &Queueing, told: &mut Told) -> Option<(
             Ok(()) => (
                 "multipath-set",
                 format!(
-                    "{name} fails now when all its paths are gone, so that data can go another way; multipath would have let it wait"
+                    "{name} now fails I/O when all its paths are down, so that I/O can be redirected; \
+                     multipath would have queued it"
                 ),
             ),
             Err(error) => (
                 "multipath",
                 format!(
-                    "{name} waits when all its paths are gone, and cannot be told to fail ({error}): set no_path_retry to fail in \
-                     multipath.conf, or I/O hangs until a path is back"
+                    "{name} queues I/O when all its paths are down and cannot be set to fail ({error}): set \
+                     no_path_retry to fail in multipath.conf, or I/O will hang until a path is restored"
                 ),
             ),
         };

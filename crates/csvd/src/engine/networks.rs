@@ -100,9 +100,11 @@ impl Own {
                 return Some(Command::NodeAddr { node: engine.me(), addr });
             }
             Ok(addr) => {
-                format!("{addr}, which its file names as this node's address, is none of its addresses")
+                format!("{addr}, the node address set in csv.toml, is not assigned to this node")
             }
-            Err(error) => format!("the address by which the cluster knows this node is gone: {error:#}"),
+            Err(error) => {
+                format!("this node no longer has the address that the cluster knows it by: {error:#}")
+            }
         };
         if self.problem.as_ref() != Some(&problem) {
             engine.event("", "address-gone", problem.clone());
@@ -174,11 +176,11 @@ impl Engine {
         for (node, before, addr) in &news {
             let name = self.db.read().node_name(*node);
             let why = if datagrams.is_heard_at(*node, *before) {
-                "since that network is the better one, and works again".to_owned()
+                "because that network is preferred and has recovered".to_owned()
             } else {
-                format!("since nothing is heard from {before}")
+                format!("because no heartbeats arrive from {before}")
             };
-            self.event("", "network-way", format!("data goes to {name} by {addr} now, {why}"));
+            self.event("", "network-way", format!("data traffic to {name} now uses {addr} {why}"));
         }
         if !news.is_empty() {
             self.volumes.wake_all();

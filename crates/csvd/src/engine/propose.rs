@@ -31,7 +31,7 @@ pub(crate) enum Failed {
     Refused(Refused),
     /// It may have happened.
     #[error(
-        "it is not known whether this was carried out: {0}; look with `csvctl cluster status`, and repeat it if need be"
+        "it is not known whether the request was applied: {0}; check with `csvctl cluster status` and retry if necessary"
     )]
     Unknown(String),
     /// Nobody could be asked; nothing happened.
@@ -62,8 +62,8 @@ impl Engine {
             };
             if Instant::now() + AGAIN >= deadline {
                 return Err(Failed::NoLeader(format!(
-                    "the cluster has no leader that can be reached ({why}): without a majority nothing can be changed, \
-                     see `csvctl quorum show`"
+                    "the cluster has no leader that can be reached ({why}): no changes are possible without \
+                     quorum; see `csvctl quorum show`"
                 )));
             }
             if hint.is_none() {
@@ -106,7 +106,7 @@ impl Engine {
         if leader == u64::from(self.me().0) {
             return Ok(());
         }
-        let leader = VoterId(leader).node().ok_or("the witness leads for a moment")?;
+        let leader = VoterId(leader).node().ok_or("the witness is temporarily the leader")?;
         let is_here = match self.ask_node::<Option<u64>>(leader, NodeRequest::Applied, limit).await {
             Ok(there) => self.raft().wait_for(limit, |metrics| metrics.applied >= there).await.is_ok(),
             // During an update the leader may be of an earlier release, which only the log can tell about.
@@ -122,7 +122,7 @@ impl Engine {
         let deadline = Instant::now() + limit;
         let nodes: Vec<NodeId> =
             self.db.read().nodes.keys().copied().filter(|node| *node != self.me()).collect();
-        let mut why = "it is alone".to_owned();
+        let mut why = "there is no other node".to_owned();
         for node in nodes {
             let mut hint = Some(u64::from(node.0));
             // Whoever is asked knows who leads.
@@ -143,12 +143,12 @@ impl Engine {
         match leader {
             Some(leader) if leader != u64::from(self.me().0) => {
                 let Some(node) = VoterId(leader).node() else {
-                    return Try::Elsewhere(None, "the witness leads for a moment".to_owned());
+                    return Try::Elsewhere(None, "the witness is temporarily the leader".to_owned());
                 };
                 self.ask_leader(node, envelope.encode(), limit).await
             }
             Some(_) => self.lead(envelope.clone(), limit).await,
-            None => Try::Elsewhere(None, "none is known".to_owned()),
+            None => Try::Elsewhere(None, "no leader is known".to_owned()),
         }
     }
 
@@ -180,7 +180,7 @@ impl Engine {
         match self.give(envelope, limit).await {
             Ok(answer) => Try::Done(decoded(&answer)),
             Err(ProposeError::NotLeader { leader }) => {
-                Try::Elsewhere(leader.map(|(id, _)| id), "this node does not lead any more".to_owned())
+                Try::Elsewhere(leader.map(|(id, _)| id), "this node is no longer the leader".to_owned())
             }
             Err(ProposeError::Rejected(why)) => Try::Elsewhere(None, why),
             Err(ProposeError::Unknown(why) | ProposeError::Fatal(why)) => {
@@ -193,7 +193,7 @@ impl Engine {
         match self.peers().propose(node, envelope.into(), limit).await {
             Ok(Ok(answer)) => Try::Done(decoded(&answer)),
             Ok(Err(ProposeRefusal::NotLeader { leader })) => {
-                Try::Elsewhere(leader, format!("{node} does not lead any more"))
+                Try::Elsewhere(leader, format!("{node} is no longer the leader"))
             }
             Ok(Err(ProposeRefusal::Refused(refusal))) => match refusal.kind {
                 RefusalKind::UnknownOutcome => Try::Done(Err(Failed::Unknown(refusal.text))),

@@ -52,7 +52,7 @@ impl Engine {
             if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
                 let mut left: Vec<String> = left.into_values().collect();
                 left.push(format!(
-                    "it is not known yet whether the LUN of {name} is free; `csvctl events` will say"
+                    "it is not known yet whether the LUN of {name} is free; check `csvctl events` for the result"
                 ));
                 return Ok(left);
             }
@@ -96,7 +96,7 @@ impl Engine {
         } else {
             format!("the keys of {} and ", members.join(", "))
         };
-        format!("no node reaches the LUN of {}: {keys}its label stay there", volume.name)
+        format!("no node can reach the LUN of {}: {keys}its label will remain on it", volume.name)
     }
 
     async fn tell_left(&self, name: &str, kind: EventKind, message: String) {
@@ -109,7 +109,7 @@ impl Engine {
             message,
         };
         if let Err(error) = self.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await {
-            tracing::warn!(%error, name, "the cluster is not told whether the LUN is free");
+            tracing::warn!(%error, name, "cannot report to the cluster whether the LUN is free");
         }
     }
 }
@@ -141,7 +141,7 @@ pub(super) fn leave(engine: &Arc<Engine>, agent: Arc<Agent>, generation_max: u32
             Err(error) => {
                 let (node, device) = (&engine.identity.name, device.display());
                 let text = format!(
-                    "{node} cannot free the LUN of {name} ({device}), and keys may stay there: {error:#}"
+                    "{node} cannot free the LUN of {name} ({device}), and keys may remain on it: {error:#}"
                 );
                 (EventKind::LunNotFree, text)
             }
@@ -153,7 +153,7 @@ pub(super) fn leave(engine: &Arc<Engine>, agent: Arc<Agent>, generation_max: u32
         }
     };
     if let Err(error) = std::thread::Builder::new().name("free-lun".into()).spawn(thread) {
-        tracing::error!(%error, "the keys on the LUN of a removed volume are left to other nodes");
+        tracing::error!(%error, "leaving the keys on a removed volume's LUN for other nodes to remove");
     }
 }
 
@@ -173,7 +173,7 @@ fn free(engine: &Engine, device: &Path, generation_max: u32) -> Result<()> {
         // Opened anew each time: a path may have gone.
         let mut fencing = Fencing::open(device)?;
         let Outcome::Keys(keys) = fencing.read_keys()? else { return Ok(()) };
-        "keys of this cluster come back".clone_into(&mut why);
+        "keys of this cluster keep reappearing".clone_into(&mut why);
         let old = old_keys(id, &keys, generation_max);
         if old.is_empty() {
             return Ok(());
@@ -196,7 +196,7 @@ fn free(engine: &Engine, device: &Path, generation_max: u32) -> Result<()> {
         if !others.is_empty() && matches!(fencing.preempt(own, &others)?, Outcome::Out(_)) {
             continue;
         }
-        fencing.unregister(own).context("this node's own key")?;
+        fencing.unregister(own).context("unregistering this node's key")?;
     }
     bail!(why)
 }

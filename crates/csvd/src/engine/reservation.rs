@@ -25,7 +25,7 @@ impl Fencing {
                 Ok(Fencing::Leases)
             }
             // It may have them: to go on without would be to write without a key.
-            Err(error) => Err(error).context("the reservations of the LUN cannot be looked at"),
+            Err(error) => Err(error).context("cannot read the LUN's reservations"),
         }
     }
 
@@ -46,7 +46,7 @@ impl Fencing {
         let device = reservations.path().display();
         match reservations.restore_persistence(key) {
             Ok(true) => {
-                tracing::warn!(%device, "persistence of reservations (APTPL) was off, and is on again")
+                tracing::warn!(%device, "persistence of reservations (APTPL) was off and has been re-enabled")
             }
             Ok(false) => {}
             Err(error) => tracing::warn!(%device, %error, "cannot check whether reservations are persistent"),
@@ -63,13 +63,13 @@ impl Fencing {
             Err(error) if error.is_unsupported() => {
                 *self = Fencing::Leases;
                 return Ok(Some(format!(
-                    "the LUN has no reservations, nodes are fenced by waiting: {error}"
+                    "the LUN does not support reservations; nodes are fenced by timeout: {error}"
                 )));
             }
             other => other.context("the node's key cannot be registered on the LUN")?,
         };
         reservations.ensure_reserved(key).context("the LUN cannot be reserved")?;
-        let note = "the storage forgets reservations when it loses power (no APTPL)";
+        let note = "the storage does not keep reservations across a power loss (no APTPL)";
         Ok((!registered.aptpl).then(|| note.to_owned()))
     }
 

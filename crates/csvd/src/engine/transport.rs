@@ -68,7 +68,7 @@ impl Net {
             Some(handle) => {
                 handle.serve(rpc, payload).await.map_err(|error| CallError::Remote(error.to_string()))
             }
-            None => Err(CallError::Unreachable("this node's voter does not run".to_owned())),
+            None => Err(CallError::Unreachable("this node's voter is not running".to_owned())),
         }
     }
 
@@ -112,7 +112,7 @@ impl Transport for Net {
                 return limited.await.unwrap_or(Err(CallError::TimedOut));
             }
             let Some(node) = Voter(target).node() else {
-                return Err(CallError::Unreachable(format!("voter {target} is no node")));
+                return Err(CallError::Unreachable(format!("voter {target} is not a node")));
             };
             if node == self.node {
                 // The witness's voter on this node calls the node's own.

@@ -73,11 +73,11 @@ fn trim(engine: &Weak<Engine>, agent: &Agent) {
     match told {
         Ok(0) => {}
         Ok(bytes) => {
-            let text = format!("the LUN was told of {} MiB of free space", bytes >> 20);
+            let text = format!("discarded {} MiB of free space on the LUN", bytes >> 20);
             engine.event(name, "trimmed", text);
         }
         // Most often the LUN takes no discards, which is no trouble.
-        Err(error) => tracing::info!(volume = name, "free space is not given back: {error:#}"),
+        Err(error) => tracing::info!(volume = name, "cannot discard free space: {error:#}"),
     }
     note(&engine, name);
 }
@@ -88,7 +88,7 @@ fn trim_pieces(engine: &Weak<Engine>, agent: &Agent) -> Result<u64> {
         let began = Instant::now();
         let request = Request::Trim { volume: agent.volume.name.clone(), from: at };
         let answer = agent.volume.ask(&request, PIECE_LIMIT)?;
-        let Answer::Trimmed { bytes, next, .. } = answer else { bail!("csvfs answered something else") };
+        let Answer::Trimmed { bytes, next, .. } = answer else { bail!("unexpected reply from csvfs") };
         (told, from) = (told + bytes, next);
         std::thread::sleep(began.elapsed() * PAUSE_FACTOR);
         if engine.upgrade().is_none_or(|engine| engine.is_stopping()) {

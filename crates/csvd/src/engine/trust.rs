@@ -80,8 +80,9 @@ impl Introduced {
                 }
             }
             let why = format!(
-                "node {} calls, which this one does not know, and none of those answers that it knows; if they were replaced \
-                 while this one was off, run `csvctl cluster rejoin` here with a token of theirs",
+                "unknown node {} is connecting, and none of the known nodes responds; if they were replaced \
+                 while this node was off, run `csvctl cluster rejoin` here with a token from one of the new \
+                 nodes",
                 wanted.0
             );
             if answers == 0

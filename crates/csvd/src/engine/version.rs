@@ -30,7 +30,8 @@ impl Engine {
                 Some(news) => match self.propose(news, LIMIT).await {
                     Ok(_) => return,
                     Err(Failed::Refused(why)) => {
-                        let text = format!("the cluster does not take note of this node's software: {why}");
+                        let text =
+                            format!("cannot record this node's software version in the cluster: {why}");
                         return self.event("", "version-refused", text);
                     }
                     Err(error) => tracing::debug!(%error, "this node's software is not known yet"),

@@ -248,11 +248,11 @@ fn dispossessed(db: &ClusterDb, me: NodeId, incarnation: u64, name: &str, path: 
         return Some("this node is not in the cluster any more".to_owned());
     };
     if !matches!(node.state, NodeState::Up | NodeState::Isolated) || node.incarnation != incarnation {
-        return Some("the cluster has given this node up".to_owned());
+        return Some("the cluster has declared this node down".to_owned());
     }
     let member = db.volumes.get(name).filter(|_| path)?.members.get(&me)?;
     let fenced = member.state != MemberState::Admitted || member.incarnation != incarnation;
-    fenced.then(|| format!("the cluster has this node fenced (generation {})", member.generation))
+    fenced.then(|| format!("the cluster has fenced this node (generation {})", member.generation))
 }
 
 /// csvfs's configuration as the database has it.

@@ -37,12 +37,12 @@ impl Server {
         let node = &self.daemon.config.node;
         ensure!(
             self.daemon.engine()?.is_up(),
-            "{node} is not up in the cluster, which would not let a new csvfs start there: see csvctl node list"
+            "{node} is not up in the cluster, so a new csvfs cannot start there: see csvctl node list"
         );
         agent.volume.start_successor().with_context(|| {
             format!(
-                "csvfs of {name} stays as it is, since the one that is installed on {node} cannot take its place; drain the node, and \
-                 run `csvctl node stop` and `systemctl start csvd`"
+                "csvfs of {name} was not restarted because the version installed on {node} cannot take over \
+                 from it; drain the node, then run `csvctl node stop` and `systemctl start csvd`"
             )
         })?;
         let before = agent.volume.pid();
@@ -52,7 +52,7 @@ impl Server {
             return Err(error);
         }
         let state = Request::State { volume: Some(name.to_owned()) };
-        wait(&format!("the new csvfs of {name} on {node} does not answer"), || {
+        wait(&format!("the new csvfs of {name} on {node} is not responding"), || {
             agent.volume.pid() != before && agent.volume.ask(&state, STATE_LIMIT).is_ok()
         })?;
         Ok(Answer::Ok)
@@ -73,7 +73,7 @@ impl Server {
         {
             self.daemon.block_on(self.daemon.engine()?.order(release, STATE_LIMIT))?;
             // While there is a successor csvd gives the present one no volume.
-            wait(&format!("csvfs of {name} on {node} does not hand the volume over"), || {
+            wait(&format!("csvfs of {name} on {node} has not handed the volume over"), || {
                 status().is_some_and(|status| !owns(&status))
             })?;
         }

@@ -82,7 +82,7 @@ impl Watched {
         let result = match answer.try_recv() {
             Ok(result) => result,
             Err(TryRecvError::Empty) => return,
-            Err(TryRecvError::Disconnected) => Err("csvd cannot run a thread to check it".to_owned()),
+            Err(TryRecvError::Disconnected) => Err("csvd cannot start a thread to check it".to_owned()),
         };
         self.probed = Some((*instance, result, Instant::now()));
         self.probe = None;
@@ -96,7 +96,7 @@ impl Watched {
                 at.elapsed() >= PROBE_AGAIN,
             ),
             // A volume that is paused or in its grace period is as slow on the other nodes.
-            None => (Outage::Everywhere("has not answered yet".into()), true),
+            None => (Outage::Everywhere("has not responded yet".into()), true),
         };
         if is_due && self.probe.is_none() {
             let (engine, name, (tell, answer)) = (engine.clone(), seen.volume.name.clone(), channel());

@@ -64,8 +64,8 @@ pub(super) fn restore(engine: &Arc<Engine>, local: &Local, resource: &str, files
 }
 
 fn restore_one(name: &str, kept: &[u8], me: NodeId) -> Result<(), String> {
-    let (head, bytes) = FileHead::decode(kept)
-        .ok_or_else(|| format!("what the cluster keeps of {name} is not understood"))?;
+    let (head, bytes) =
+        FileHead::decode(kept).ok_or_else(|| format!("cannot parse the cluster's saved copy of {name}"))?;
     if head.path != name {
         return Ok(());
     }
@@ -93,7 +93,7 @@ fn read_setting(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 fn restore_file(path: &Path, head: &FileHead, bytes: &[u8], me: NodeId) -> Result<(), String> {
-    let cannot = |error: std::io::Error| format!("{} cannot be put in place: {error}", path.display());
+    let cannot = |error: std::io::Error| format!("cannot install {}: {error}", path.display());
     // This node's own file is as new as what it saved, or newer.
     if head.node == me && path.exists() {
         return Ok(());
@@ -143,7 +143,7 @@ fn look_file(path: &Path, seen: Option<&Seen>, me: NodeId) -> Result<Option<(See
     }
     if meta.len() > FILE_BYTES_MAX {
         return Err(format!(
-            "{} has {} bytes, and only files of up to {FILE_BYTES_MAX} bytes can follow a resource",
+            "{} has {} bytes, but only files of up to {FILE_BYTES_MAX} bytes can move with a resource",
             path.display(),
             meta.len()
         ));
@@ -179,8 +179,8 @@ pub(super) fn save_before(
         while let Err(why) = engine.save_files(&resource, &files, &owner, &mut seen).await {
             if engine.is_stopping() || tokio::time::Instant::now() >= until {
                 let text = format!(
-                    "the files of resource {resource} could not be saved before it leaves this node, and the next one may get \
-                     older ones: {why}"
+                    "the files of resource {resource} could not be saved before it left this node; the next \
+                     node may get older versions: {why}"
                 );
                 engine.event(&resource, "resource-warning", text);
                 break;
@@ -249,7 +249,7 @@ impl Engine {
                     Err(Failed::Refused(refused)) => {
                         seen.insert(name, now);
                         if self.owns_still(owner) {
-                            let text = format!("resource {resource}: {path} cannot follow it: {refused}");
+                            let text = format!("resource {resource}: {path} cannot move with it: {refused}");
                             self.event(resource, "resource-warning", text);
                         }
                     }
@@ -324,7 +324,7 @@ mod tests {
         let file = fs::File::create(&path).unwrap();
         file.set_len(FILE_BYTES_MAX + 1).unwrap();
         assert!(look(name, None, NodeId(1)).unwrap_err().contains("500001 bytes"));
-        assert!(restore_one(name, b"no line", NodeId(1)).unwrap_err().contains("not understood"));
+        assert!(restore_one(name, b"no line", NodeId(1)).unwrap_err().contains("cannot parse"));
         file.set_len(FILE_BYTES_MAX).unwrap();
         let (_, value) = look(name, None, NodeId(64)).unwrap().unwrap();
         assert!(value.len() <= csv_cluster::db::CHECKPOINT_BYTES_MAX);

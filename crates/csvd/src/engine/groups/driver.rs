@@ -193,7 +193,7 @@ impl Driver {
         if self.engine.is_up() {
             Standing::In
         } else {
-            Standing::Out("the cluster has given this node up".into())
+            Standing::Out("the cluster has declared this node down".into())
         }
     }
 
@@ -211,7 +211,7 @@ impl Driver {
             Standing::Starting | Standing::Out(_) => self.hosts.ping(),
         }
         for id in self.hosts.silent() {
-            self.lose(id, "it does not answer");
+            self.lose(id, "it is not responding");
         }
     }
 
@@ -251,7 +251,7 @@ impl Driver {
 
     fn ask(&mut self, what: What, reply: super::Reply) {
         if self.standing != Standing::In {
-            let _gone = reply.send(Err("this node is not in the cluster at the moment".to_owned()));
+            let _gone = reply.send(Err("this node is currently not in the cluster".to_owned()));
             return;
         }
         match what {
@@ -314,7 +314,7 @@ impl Driver {
             .map(|(name, _)| name.clone())
             .collect();
         for name in gone {
-            self.stop(&name, "this node does not have the group any more");
+            self.stop(&name, "this node no longer owns the group");
         }
         self.check_incoming();
         self.find_incoming();
@@ -490,7 +490,7 @@ impl Driver {
         };
         let Some(spec) = spec else {
             let outcome = Outcome::Failed {
-                why: "it is not in the database any more".into(),
+                why: "it is no longer in the database".into(),
                 retry: true,
                 elsewhere: false,
             };

@@ -82,7 +82,7 @@ impl Driver {
             (Doing::Adopt, protocol::Outcome::Done(value)) => {
                 let found: Found = serde_json::from_value(value).unwrap_or_else(|error| Found {
                     online: false,
-                    why: format!("its resource host answers what is not understood: {error}"),
+                    why: format!("cannot parse the reply from its resource host: {error}"),
                 });
                 if !found.online && self.arrived_before(local, resource, &found.why) {
                     return;
@@ -150,12 +150,13 @@ impl Driver {
     /// The host has ended everything, since it was not told for too long that it may go on. This csvd stood still, or was away.
     fn lease_over(&mut self, id: HostId, left: &[(String, String)]) {
         for (resource, why) in left {
-            let text =
-                format!("resource {resource} could not be ended when this node was out of contact: {why}");
+            let text = format!(
+                "resource {resource} could not be stopped when this node lost contact with the cluster: {why}"
+            );
             self.event(resource, EventKind::ResourceWarning, text);
         }
         let of_host = self.hosts.resources_of(id);
-        let why = "its resource host ended it, since csvd did not tell it in time that it may go on";
+        let why = "its resource host stopped it because csvd did not renew its lease in time";
         self.tell_gone(&of_host, why, None, false, &[]);
     }
 
@@ -192,11 +193,11 @@ impl Driver {
         }
         if !lost.resources.is_empty() {
             let what = match &lost.culprit {
-                Some(culprit) => format!(", while resource {culprit} was at work"),
+                Some(culprit) => format!(", during a call to resource {culprit}"),
                 None => String::new(),
             };
             let text = format!(
-                "resource host {} ended{what}: {why}; what it looked after is taken over by another one",
+                "resource host {} exited{what}: {why}; another one takes over its resources",
                 lost.name
             );
             self.event(lost.culprit.as_deref().unwrap_or(""), EventKind::ResourceHostEnded, text);
@@ -214,7 +215,7 @@ impl Driver {
             host = lost.name,
             calls = lost.calls.len(),
             why,
-            "calls are lost with their resource host"
+            "pending calls were lost with their resource host"
         );
     }
 
@@ -225,7 +226,7 @@ impl Driver {
         self.forget_calls(&lost, &why);
         let hanging: Vec<(String, u64)> = self.groups_of(&stuck.name);
         if hanging.is_empty() {
-            let text = format!("resource {} hangs, and its host is ended: {why}", stuck.name);
+            let text = format!("resource {} hangs, so its resource host is being killed: {why}", stuck.name);
             self.event(&stuck.name, EventKind::ResourceHung, text);
         }
         for (group, generation) in &hanging {
@@ -235,7 +236,7 @@ impl Driver {
             let input = Input::Hung { resource: stuck.name.clone(), resources, why: why.clone() };
             self.later(&Local { group: group.clone(), generation: *generation, call: 0 }, input);
         }
-        let why = format!("its resource host was ended, since resource {} hung in it", stuck.name);
+        let why = format!("its resource host was killed because resource {} hung in it", stuck.name);
         self.tell_gone(&neighbours, &why, Some(&stuck.name), true, &hanging);
     }
 }

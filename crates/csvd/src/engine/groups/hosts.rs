@@ -138,7 +138,7 @@ impl Hosts {
                 Err(
                     error @ (ClientError::NoWelcome { .. } | ClientError::Io { .. } | ClientError::Gone(_)),
                 ) => {
-                    wrong.push(format!("resource host {name} is of no use any more: {error}"));
+                    wrong.push(format!("resource host {name} is no longer usable: {error}"));
                 }
                 Err(error @ (ClientError::Version { .. } | ClientError::Exists(_))) => {
                     wrong.push(format!("resource host {name} cannot be taken over: {error}"));
@@ -236,7 +236,7 @@ impl Hosts {
             for host in &ended {
                 host.kill();
                 if !host.wait_for_end(GONE_LIMIT) {
-                    tracing::warn!(host = host.name(), "a killed resource host is still there");
+                    tracing::warn!(host = host.name(), "a killed resource host has not exited");
                 }
             }
             let started = Host::start(&program, &run_dir, &name, node, hears);
@@ -331,7 +331,7 @@ impl Hosts {
     /// Calls an entry point.
     pub(super) fn call(&mut self, resource: &str, entry: Entry, asker: Asker) {
         let Some(id) = self.places.get(resource).copied() else {
-            let why = format!("resource {resource} is open in no resource host of this node");
+            let why = format!("resource {resource} is not open in any resource host on this node");
             self.failed.push_back(Failed { resource: resource.to_owned(), asker, why });
             return;
         };

@@ -61,9 +61,9 @@ impl Driver {
             comes(&db, &group, generation, self.engine.me()).then(|| names.collect())
         };
         let answer = match resources {
-            None => Err(format!("group {group} is not on its way to this node")),
+            None => Err(format!("group {group} is not moving to this node")),
             Some(_) if self.driven.contains_key(&group) => {
-                Err(format!("this node still ends what it had of group {group} before"))
+                Err(format!("this node is still stopping its previous instance of group {group}"))
             }
             Some(resources) => {
                 for resource in &resources {

@@ -34,7 +34,7 @@ impl Driver {
         let open = self.hosts.open_resources().cloned().collect();
         let begun = self.leftovers.begin(Self::now().now_ms, &open, |resource| driven.contains(resource));
         for (resource, step) in begun {
-            tracing::info!(resource, "ending what no group here looks after");
+            tracing::info!(resource, "stopping a resource that no group on this node manages");
             self.ask_leftover(&resource, step);
         }
     }
@@ -81,9 +81,7 @@ impl Driver {
             Next::Ended => self.hosts.left(resource),
             Next::Failed => {
                 let why = if let Outcome::Failed { why, .. } = outcome { why } else { "" };
-                let text = format!(
-                    "what is left of resource {resource} on this node cannot be ended: {why}; it is tried again"
-                );
+                let text = format!("cannot clean up resource {resource} on this node: {why}; retrying");
                 self.event(resource, EventKind::ResourceWarning, text);
             }
             Next::Nothing => {}

@@ -28,7 +28,7 @@ const LINES_MAX: usize = 32;
 const READ_BYTES_MAX: usize = 128 << 10;
 /// The port of VNC's display 0 (RFC 6143, 2).
 const VNC_PORT: u16 = 5900;
-const ENDED: &str = "the connection to the guest has ended; it may have moved or stopped";
+const ENDED: &str = "the connection to the guest was closed; it may have moved or stopped";
 
 #[derive(Debug)]
 struct Line {
@@ -109,14 +109,14 @@ impl Groups {
                 let (key, lack) = match kind {
                     LineKind::Screen => (
                         "screen",
-                        "screen; the property vnc gives it one, or in libvirt graphics of the type vnc",
+                        "screen; to add one, set the property vnc or, in libvirt, add graphics of type vnc",
                     ),
                     LineKind::Serial => ("serial", "serial line"),
                 };
                 let address = paths[key].as_str().with_context(|| format!("{machine} has no {lack}"))?;
                 let fd = timeout(STEP_LIMIT, connect(address))
                     .await?
-                    .with_context(|| format!("{machine} does not answer at {address}"))?;
+                    .with_context(|| format!("{machine} is not responding at {address}"))?;
                 self.lines.add(id, fd)?;
             }
             LineStep::Read { id } => {
@@ -125,10 +125,10 @@ impl Groups {
                 );
             }
             LineStep::Write { id, base64 } => {
-                let bytes = BASE64.decode(base64).context("what is sent is no Base64")?;
+                let bytes = BASE64.decode(base64).context("the input is not valid Base64")?;
                 timeout(STEP_LIMIT, self.lines.get(id)?.write(&bytes))
                     .await
-                    .context("the guest takes no input")??;
+                    .context("the guest is not accepting input")??;
             }
             LineStep::Close { id } => self.lines.close(id),
         }
@@ -145,13 +145,13 @@ async fn connect(address: &str) -> Result<OwnedFd> {
     if address.starts_with('/') {
         // A guest that has broken into its QEMU could put a link to one of root's sockets there.
         let held = File::from(open(OFlags::PATH)?);
-        ensure!(held.metadata()?.file_type().is_socket(), "that is no socket");
+        ensure!(held.metadata()?.file_type().is_socket(), "not a socket");
         return Ok(UnixStream::connect(format!("/proc/self/fd/{}", held.as_raw_fd()))
             .await?
             .into_std()?
             .into());
     }
-    let Some(place) = vnc_place(address) else { bail!("that is no display of VNC") };
+    let Some(place) = vnc_place(address) else { bail!("not a VNC display") };
     let stream = TcpStream::connect(place).await?;
     stream.set_nodelay(true)?;
     Ok(stream.into_std()?.into())

@@ -172,7 +172,7 @@ impl Engine {
         for machine in &order.machines {
             let progress = MoveProgress {
                 resource: machine.clone(),
-                text: format!("{} gets ready for {machine}", self.node_name(order.to)),
+                text: format!("{} is preparing to receive {machine}", self.node_name(order.to)),
                 percent: None,
             };
             self.groups.moving.lock().insert(order.group.clone(), progress);
@@ -204,7 +204,7 @@ impl Engine {
         let there = self
             .ask_about_groups(order.to, prepare, PREPARE_LIMIT)
             .await
-            .map_err(|why| format!("{} cannot take it: {why}", self.node_name(order.to)))?;
+            .map_err(|why| format!("{} cannot accept it: {why}", self.node_name(order.to)))?;
         if there["keeps_configuration"] != true && has_pending_hardware(&self.db.read(), machine, &status) {
             return Err(format!(
                 "it has pending changes, which {} would apply to the running guest since it runs an earlier release; choose an \
@@ -219,13 +219,13 @@ impl Engine {
             biased;
             _ = given_up.wait_for(|groups| groups.contains(&order.group)) => {
                 self.groups.wake();
-                return Err("an administrator has cancelled that".to_owned());
+                return Err("an administrator cancelled the move".to_owned());
             }
             account = self.groups.control(machine, "migrate", arguments, SEND_LIMIT) => account?,
             () = self.is_gone(order.to) => {
                 // Nobody waits for it any more, which ends it; a connection to a machine without power lasts for long.
                 self.groups.wake();
-                return Err(format!("{} is not up any more", self.node_name(order.to)));
+                return Err(format!("{} is no longer up", self.node_name(order.to)));
             }
         };
         tracing::info!(machine, %account, "sent");
@@ -256,12 +256,14 @@ impl Engine {
         for machine in &order.machines {
             let status = self.groups.control(machine, "status", json!({}), QUICK).await?;
             if status["phase"] != "migrated" {
-                return Err(format!("{machine} was started here again while others of its group moved"));
+                return Err(format!(
+                    "{machine} was restarted on this node while other VMs in its group moved"
+                ));
             }
             let arrived = GroupRequest::HasArrived { machine: machine.clone() };
             if self.ask_about_groups(order.to, arrived, QUICK).await? != Value::Bool(true) {
                 let shown = self.node_name(order.to);
-                return Err(format!("{machine} is not on {shown} any more"));
+                return Err(format!("{machine} is no longer on {shown}"));
             }
         }
         Ok(())
@@ -309,7 +311,11 @@ impl Engine {
             if status.is_ok_and(|status| status["phase"] == "migrated") {
                 let back = self.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await;
                 if let Err(why) = back {
-                    self.event(machine, "resource-warning", format!("{machine} does not go on here: {why}"));
+                    self.event(
+                        machine,
+                        "resource-warning",
+                        format!("{machine} cannot resume on this node: {why}"),
+                    );
                 }
             }
         }
@@ -389,7 +395,7 @@ impl Engine {
     async fn expect_group(&self, name: &str, generation: u64, paused: Option<String>) -> Result<(), String> {
         self.see(|db| comes(db, name, generation, self.me()))
             .await
-            .map_err(|()| format!("this node does not know of a move of group {name} to it"))?;
+            .map_err(|()| format!("this node has no record of an incoming move of group {name}"))?;
         let (reply, answer) = tokio::sync::oneshot::channel();
         self.groups.send(News::Expect { group: name.to_owned(), generation, paused, reply })?;
         super::answered(answer, QUICK).await.map(drop)

@@ -218,7 +218,7 @@ impl Groups {
     fn send(&self, news: News) -> Result<(), String> {
         self.news
             .try_send(news)
-            .map_err(|_| "csvd has too much to do with its resources; try again".to_owned())
+            .map_err(|_| "csvd is too busy with resource operations; try again".to_owned())
     }
 
     async fn ask(&self, what: What, limit: Duration) -> Result<Value, String> {
@@ -259,7 +259,8 @@ impl Groups {
         let orderly =
             released && tokio::time::timeout(REST_LIMIT, quiet.wait_for(|quiet| *quiet)).await.is_ok();
         if !orderly {
-            let _sent = self.send(News::Stop("csvd stops, and going offline takes too long".to_owned()));
+            let _sent =
+                self.send(News::Stop("csvd is stopping, and taking resources offline timed out".to_owned()));
             let _in_time = tokio::time::timeout(STOP_LIMIT, quiet.wait_for(|quiet| *quiet)).await;
         }
     }
@@ -271,10 +272,8 @@ async fn answered(
 ) -> Result<Value, String> {
     match tokio::time::timeout(limit, answer).await {
         Ok(Ok(answer)) => answer,
-        Ok(Err(_)) => {
-            Err("its resource host ended meanwhile; it is not known whether it was done".to_owned())
-        }
-        Err(_) => Err(format!("there is no answer after {} s; it may still be done", limit.as_secs())),
+        Ok(Err(_)) => Err("its resource host exited during the operation; the outcome is unknown".to_owned()),
+        Err(_) => Err(format!("no response after {} s; the operation may still complete", limit.as_secs())),
     }
 }
 

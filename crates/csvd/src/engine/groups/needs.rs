@@ -136,7 +136,7 @@ impl Lookup {
             engine.groups.wake();
         });
         if let Err(error) = started {
-            tracing::warn!(%error, "cannot start a thread to find the volumes of a resource; it does not wait for them");
+            tracing::warn!(%error, "cannot start a thread to find a resource's volumes; the resource will not wait for them");
         }
         Lookup { number, began: Instant::now(), reached, volumes: BTreeSet::new() }
     }

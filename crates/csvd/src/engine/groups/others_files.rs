@@ -90,7 +90,7 @@ impl Place {
 fn trusted_link(link: &OwnedFd, name: &OsStr) -> Result<std::path::PathBuf> {
     let uid = fstat(link)?.st_uid;
     if uid != 0 {
-        let text = format!("{} is a link that user {uid} has made, and is not followed", name.display());
+        let text = format!("{} is a link created by user {uid} and is not followed", name.display());
         return Err(Error::new(ErrorKind::PermissionDenied, text));
     }
     let target = readlinkat(link, "", Vec::new())?;

@@ -81,10 +81,10 @@ impl Engine {
             let of = of.with_context(|| {
                 format!("there is no resource \"{resource}\"; see `csvctl resource list`")
             })?;
-            let group = db.groups.get(&of.group).context("its group is gone")?;
+            let group = db.groups.get(&of.group).context("its group no longer exists")?;
             group.owner.with_context(|| {
                 format!(
-                    "group {} is on no node now; start it with `csvctl group online {}`",
+                    "group {} is not on any node; start it with `csvctl group online {}`",
                     of.group, of.group
                 )
             })?
@@ -147,7 +147,7 @@ pub(crate) fn end_hosts_of_a_former_life(run_dir: &Path) {
             match heard.recv_timeout(left) {
                 Ok(HostEvent::Said(FromHost::LeaseOver { left })) => {
                     for (resource, why) in left {
-                        tracing::error!(resource, "could not be ended: {why}");
+                        tracing::error!(resource, "could not be stopped: {why}");
                     }
                     break;
                 }

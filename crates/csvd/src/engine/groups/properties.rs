@@ -134,7 +134,7 @@ impl Engine {
         }
         let (kind_here, here) = (kind.clone(), properties.clone());
         let checked = tokio::task::spawn_blocking(move || check_here(&kind_here, &here)).await;
-        let why = match checked.context("a fault in csvd while the properties were checked")? {
+        let why = match checked.context("internal error in csvd while validating the properties")? {
             Checked::NotHere(why) => why,
             checked @ (Checked::Good | Checked::Wrong(_)) => return told(checked),
         };

@@ -35,12 +35,12 @@ fn machines(config: &Config) -> Result<Vec<String>, String> {
             return Err(format!("virtual machine {name} is {}", resource.status.state));
         } else {
             return Err(format!(
-                "resource {name} ({}) can be on one node only, and the machines depend on what is in their group",
+                "resource {name} ({}) can be on one node only, and the VMs depend on the other resources in their group",
                 resource.kind
             ));
         }
     }
-    if machines.is_empty() { Err("no virtual machine of it is online".to_owned()) } else { Ok(machines) }
+    if machines.is_empty() { Err("none of its virtual machines is online".to_owned()) } else { Ok(machines) }
 }
 
 impl Driver {
@@ -73,7 +73,7 @@ impl Driver {
             Some((to, Ok(_) | Err(_))) => {
                 if let Some((_, Err(why))) = &live {
                     let text = format!(
-                        "group {name} cannot go while it runs: {why}; its machines are saved and resumed"
+                        "group {name} cannot be live-migrated: {why}; its VMs are saved and resumed instead"
                     );
                     self.event(name, EventKind::ResourceNote, text);
                 }

@@ -41,7 +41,7 @@ impl Recovery {
             entries(&lun.join("block")).iter().any(is_volume) || NO_DATA.contains(&&*read(&lun.join("type")))
         };
         if !luns(&session).iter().all(is_ours) {
-            tracing::info!(session = %session.display(), "{RECOVERY} is not shortened: other LUNs share the session");
+            tracing::info!(session = %session.display(), "{RECOVERY} was not reduced because other LUNs share the session");
             return;
         }
         let previous = read(&session.join(RECOVERY));

@@ -54,8 +54,8 @@ pub(super) fn register_all(paths: &impl Paths, key: u64) -> Vec<String> {
                  storage's controllers and its limit on registrations"
             )),
             (Err(why), Err(error)) => problems.push(format!(
-                "path {disk} is not registered ({why}) and cannot be taken out of use ({error}): a write on it would \
-                 look like a fence. Run `multipathd fail path {disk}`"
+                "path {disk} is not registered ({why}) and cannot be disabled ({error}): a write on it would \
+                 look like fencing. Run `multipathd fail path {disk}`"
             )),
         }
     }

@@ -206,11 +206,15 @@ impl Seat {
     /// A challenge came to nothing.
     pub(super) fn lost(&mut self, engine: &Engine, reason: Reason) {
         self.not_before = self.not_before.max(Instant::now() + PAUSE);
-        tracing::info!(%reason, "the disk witness was not taken");
+        tracing::info!(%reason, "the disk witness was not acquired");
         let held = reason.is_held_elsewhere();
         *engine.disk_witness.problem.lock() = (!held).then(|| reason.to_string());
         if !held && self.last_lost.as_ref() != Some(&reason) {
-            engine.event("", "witness-failed", format!("the disk witness cannot be taken here: {reason}"));
+            engine.event(
+                "",
+                "witness-failed",
+                format!("cannot acquire the disk witness on this node: {reason}"),
+            );
         }
         self.last_lost = Some(reason);
     }
@@ -383,7 +387,10 @@ pub(crate) fn find(
 ) -> Result<(PathBuf, csv_ondisk::WitnessHeader)> {
     if let Some(device) = local.luns.get(name) {
         let header = is_witness(device, id).with_context(|| {
-            format!("{}, which is to be the disk witness {name} on this node, is not", device.display())
+            format!(
+                "{} is configured as the disk witness {name} on this node, but is not that witness",
+                device.display()
+            )
         })?;
         return Ok((device.clone(), header));
     }

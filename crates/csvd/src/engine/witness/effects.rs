@@ -77,7 +77,11 @@ impl Seat {
                 Effect::StartVoter => self.start_voter(engine),
                 Effect::StopVoter { reason } => {
                     self.stop_voter(engine);
-                    engine.event("", "witness-lost", format!("the disk witness stops here: {reason}"));
+                    engine.event(
+                        "",
+                        "witness-lost",
+                        format!("the disk witness is stopping on this node: {reason}"),
+                    );
                 }
                 Effect::Answer { id } => self.answer(id, true),
                 Effect::Deny { id } => self.answer(id, false),
@@ -103,7 +107,7 @@ impl Seat {
     ) {
         let (lun, messages) = (self.lun.clone(), self.messages.clone());
         let Some(counted) = Counted::enter(&self.running.operations) else {
-            let outcome = Outcome::Failed("earlier operations hang".to_owned());
+            let outcome = Outcome::Failed("earlier operations are hung".to_owned());
             let _ended = messages.send(Message::Done { op, outcome, storage: None });
             return;
         };
@@ -123,7 +127,7 @@ impl Seat {
         let runtime = engine.runtime.clone();
         self.operate(engine, op, move |lun| {
             if runtime.block_on(async { tokio::time::timeout(ENDING_LIMIT, ending).await }).is_err() {
-                return (Outcome::Failed("the former voter does not end".to_owned()), None);
+                return (Outcome::Failed("the previous voter has not stopped".to_owned()), None);
             }
             (lun.take_over(victim), None)
         });
@@ -186,7 +190,7 @@ impl Seat {
                 let _late = runtime.block_on(async { tokio::time::timeout(ENDING_LIMIT, ending).await });
             }
             if let Err(error) = lun.release() {
-                tracing::info!("the witness LUN was not given back: {error:#}");
+                tracing::info!("cannot release the witness LUN: {error:#}");
             }
         }));
     }

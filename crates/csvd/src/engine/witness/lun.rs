@@ -125,7 +125,10 @@ impl WitnessLun {
         let holder = self.with_reservations(Reservations::read_reservation)?;
         match holder {
             Some(holder) if holder.key == 0 => {
-                bail!("{} has a reservation of a type that no node holds alone", self.device.display())
+                bail!(
+                    "{} has a reservation of a type that is not exclusive to one node",
+                    self.device.display()
+                )
             }
             other => Ok(other.map(|holder| holder.key)),
         }
@@ -206,7 +209,7 @@ impl WitnessLun {
 
     fn writer(&self) -> Result<Writer> {
         self.check_path()?;
-        self.writer.lock().clone().context("the witness LUN is not this node's")
+        self.writer.lock().clone().context("this node does not hold the witness LUN")
     }
 
     /// `Verify`: is it still ours?
@@ -264,7 +267,7 @@ pub(crate) struct Region {
 impl Region {
     fn check(&self) -> io::Result<()> {
         if self.revoked.as_ref().is_some_and(|revoked| revoked.load(Ordering::Acquire)) {
-            return Err(io::Error::other("the witness LUN is not this node's any more"));
+            return Err(io::Error::other("this node no longer holds the witness LUN"));
         }
         if self.failed.load(Ordering::Acquire) {
             return Err(io::Error::other("the path to the witness LUN has failed"));

@@ -89,7 +89,9 @@ impl Engine {
             let db = self.db.read();
             let good = db.tokens.get(&joining.token_sha256);
             if good.is_none_or(|token| token.uses_left == 0 || token.expires_unix_ms < self.cluster_ms()) {
-                return Err(failed("the token of the witness node is used up or out of date".into()));
+                return Err(failed(
+                    "the witness node's token has already been used or is out of date".into(),
+                ));
             }
             match &db.quorum.witness {
                 Witness::Node { name, addr } if *name == request.name && *addr == request.addr => {}
@@ -133,7 +135,8 @@ pub(crate) async fn join(config: &LocalConfig, token: &str) -> Result<Arc<Witnes
     let admitted = ask_to_join(config, token, false).await?;
     if admitted.grant.node != WITNESS_NODE {
         bail!(
-            "this token is for a node, and this csvd runs as a witness: use one of `csvctl quorum set --node`, and evict {} ({})",
+            "this token is for a node, but this csvd is running as a witness: use a token from `csvctl quorum \
+             set --node`, and evict {} ({})",
             config.node,
             admitted.grant.node
         );
@@ -145,7 +148,7 @@ pub(crate) async fn join(config: &LocalConfig, token: &str) -> Result<Arc<Witnes
 pub(crate) async fn start(config: &LocalConfig, identity: Identity) -> Result<Arc<WitnessNode>> {
     if identity.node != WITNESS_NODE {
         bail!(
-            "{} is a node of cluster {}, start csvd without --witness",
+            "{} is a node of cluster {}; start csvd without --witness",
             identity.name,
             identity.cluster_name
         );
@@ -239,7 +242,7 @@ impl Handler for WitnessHandler {
 /// Says why nothing but joining is to be asked here.
 pub(crate) fn only_a_witness(node: &WitnessNode) -> anyhow::Error {
     anyhow::anyhow!(
-        "this machine is the witness node {} of cluster {}; ask one of the cluster's nodes",
+        "this host is the witness node {} of cluster {}; run the command on a cluster node",
         node.identity.name,
         node.identity.cluster_name
     )

@@ -45,7 +45,7 @@ impl Engine {
         let at = device.clone();
         tokio::task::spawn_blocking(move || format(&at, &made, key, force))
             .await
-            .context("making the witness was broken off")??;
+            .context("creating the witness was interrupted")??;
         let warnings = self.who_cannot_see(&name, header.witness_id, &device).await;
         let witness = Witness::Disk { name, lun_id: header.witness_id, device: device.display().to_string() };
         self.set_witness(witness).await?;
@@ -55,7 +55,9 @@ impl Engine {
     pub(crate) fn no_witness_yet(&self) -> Result<()> {
         let witness = self.db.read().quorum.witness.clone();
         if witness != Witness::None {
-            bail!("the cluster has the {witness}; take it away first with `csvctl quorum set --no-witness`");
+            bail!(
+                "the cluster already has the {witness}; remove it first with `csvctl quorum set --no-witness`"
+            );
         }
         Ok(())
     }
@@ -87,18 +89,16 @@ impl Engine {
         let json = serde_json::to_vec(&request).unwrap_or_default();
         for (node, called, state) in others {
             if !matches!(state, NodeState::Up | NodeState::Isolated) {
-                warnings.push(format!("{called} is not up and was not asked"));
+                warnings.push(format!("{called} is not up and was not queried"));
                 continue;
             }
             match self.peers().admin(node, json.clone().into(), LOOK_LIMIT).await {
                 Ok(answer) => match serde_json::from_slice::<Option<String>>(&answer) {
                     Ok(None) => {}
                     Ok(Some(why)) => warnings.push(format!("{called}: {why}")),
-                    Err(error) => {
-                        warnings.push(format!("{called} gave no answer that is understood: {error}"))
-                    }
+                    Err(error) => warnings.push(format!("cannot parse the reply from {called}: {error}")),
                 },
-                Err(error) => warnings.push(format!("{called} could not be asked: {error}")),
+                Err(error) => warnings.push(format!("cannot query {called}: {error}")),
             }
         }
         warnings
@@ -111,7 +111,7 @@ impl Engine {
             return Ok(());
         }
         if self.raft().metrics().nodes.contains_key(&Voter::WITNESS.0) {
-            return Err("the former witness is still a member".to_owned());
+            return Err("the previous witness is still a member".to_owned());
         }
         Ok(())
     }
@@ -131,13 +131,13 @@ fn check_reservations(device: &Path, key: u64, force: bool) -> Result<()> {
     let reservations = Reservations::open(device)?;
     let kind = reservations.exclusive_type();
     let held = reservations.read_reservation().with_context(|| {
-        format!("{} cannot be a disk witness: it does not show its reservations", device.display())
+        format!("{} cannot be a disk witness: it does not report its reservations", device.display())
     })?;
     if let Some(holder) = held
         && !force
     {
         bail!(
-            "{} is reserved (key {:#x}, {}); nothing was changed. If whoever did that is gone, repeat with --force",
+            "{} is reserved (key {:#x}, {}); nothing was changed. If the reservation holder no longer exists, retry with --force",
             device.display(),
             holder.key,
             holder.kind
@@ -152,7 +152,7 @@ fn check_reservations(device: &Path, key: u64, force: bool) -> Result<()> {
     let seen = tried.and_then(|()| reservations.read_reservation());
     let given_back = reservations.unregister(key);
     if seen?.is_none_or(|holder| holder.key != key) {
-        bail!("{} cannot be a disk witness: a reservation does not stay on it", device.display());
+        bail!("{} cannot be a disk witness: it does not retain a reservation", device.display());
     }
     Ok(given_back?)
 }

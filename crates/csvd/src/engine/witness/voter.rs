@@ -87,7 +87,7 @@ impl WitnessVoter {
     /// Processes a call of another voter.
     pub(crate) async fn serve(&self, rpc: Rpc, payload: &[u8]) -> Result<Vec<u8>, String> {
         if rpc == Rpc::Vote && !self.is_named() {
-            return Err("this witness is new and has not heard yet that it is one".to_owned());
+            return Err("this witness is new and has not been notified of its membership yet".to_owned());
         }
         self.handle.serve(rpc, payload).await.map_err(|error| error.to_string())
     }
@@ -133,7 +133,7 @@ impl WitnessVoter {
 
     async fn step_down(self) {
         if self.handle.step_down(STEP_DOWN_LIMIT).await.is_err() {
-            tracing::warn!("nobody has taken the lead from the witness");
+            tracing::warn!("no node has taken over leadership from the witness");
         }
         self.stepping_down.store(false, Ordering::Release);
     }
