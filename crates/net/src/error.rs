@@ -12,10 +12,10 @@ pub enum CallError {
     #[error("cannot be reached: {0}")]
     Unreachable(String),
     /// It was sent, and no answer came in time. It may have happened.
-    #[error("no answer in time")]
+    #[error("no response in time")]
     TimedOut,
     /// It was sent, then the connection broke. It may have happened.
-    #[error("the connection broke in the midst: {0}")]
+    #[error("the connection was lost during the call: {0}")]
     Lost(String),
     /// The peer looked at it and refused. Nothing happened, except with [`RefusalKind::UnknownOutcome`].
     #[error("refused: {0}")]
@@ -79,8 +79,8 @@ pub(crate) fn with_sources(error: &dyn Error) -> String {
 fn broken(text: &str) -> CallError {
     if text.contains("received fatal alert") {
         return CallError::NotAllowed(format!(
-            "the peer does not accept this node's certificate ({text}); it is of another cluster, or one of the \
-             clocks is wrong"
+            "the peer does not accept this node's certificate ({text}); it belongs to another cluster, or one \
+             of the clocks is wrong"
         ));
     }
     CallError::Lost(text.to_owned())
@@ -91,7 +91,7 @@ pub(crate) fn explain_tls(error: &std::io::Error) -> String {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
     match tls {
         Some(TlsError::AlertReceived(AlertDescription::CertificateExpired)) => {
-            "it holds this node's certificate for expired or not yet valid; compare the clocks".to_owned()
+            "it considers this node's certificate expired or not yet valid; compare the clocks".to_owned()
         }
         Some(TlsError::AlertReceived(AlertDescription::UnknownCA | AlertDescription::BadCertificate)) => {
             "it does not accept this node's certificate; the two belong to different clusters".to_owned()

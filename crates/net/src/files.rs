@@ -76,7 +76,9 @@ fn read_members(dir: &Path) -> io::Result<Vec<Known>> {
 pub fn node_of(dir: &Path, peer: &Peer) -> Result<NodeId, String> {
     let members = read_members(dir).map_err(|error| error.to_string())?;
     let found = members.iter().find(|known| peer.has(&known.key_sha256));
-    found.map(|known| known.node).ok_or_else(|| format!("{peer} has a key that is no node's of this cluster"))
+    found
+        .map(|known| known.node)
+        .ok_or_else(|| format!("{peer} has a key that belongs to no node of this cluster"))
 }
 
 fn write(dir: &Path, files: &[(&str, &str)]) -> io::Result<()> {

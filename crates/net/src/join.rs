@@ -42,22 +42,22 @@ pub enum JoinError {
     #[error("{0}")]
     Request(String),
     /// No member could be asked. Nothing happened.
-    #[error("no member of the cluster could be asked: {}", attempts(.0))]
+    #[error("no member of the cluster could be contacted: {}", attempts(.0))]
     NoAnswer(Vec<(SocketAddr, String)>),
     /// What answers is not the token's cluster. Nothing happened.
-    #[error("what answers is not the cluster of this token: {}", attempts(.0))]
+    #[error("the responding host is not the cluster of this token: {}", attempts(.0))]
     OtherCluster(Vec<(SocketAddr, String)>),
     /// The cluster refused.
     #[error("the cluster refused: {0}")]
     Refused(Refusal),
     /// It may have happened.
     #[error(
-        "{0} was asked, and it is not known whether it added this node: {1}; look with csvctl cluster status on a \
-         member, and evict the node there before it tries again"
+        "the request was sent to {0}, but it is not known whether this node was added: {1}; check with csvctl \
+         cluster status on a member, and evict the node there before retrying"
     )]
     Unknown(SocketAddr, String),
     /// The cluster added this node, but what it gave cannot be used.
-    #[error("the cluster's answer cannot be used: {0}; evict the node on a member before it tries again")]
+    #[error("the cluster's reply is invalid: {0}; evict the node on a member before retrying")]
     Answer(String),
 }
 
@@ -85,7 +85,9 @@ pub async fn join(
     for door in &token.doors {
         match ask(token, door, &tls, &request, options).await {
             Ok(grant) if grant.cluster_id == token.cluster_id => return Ok(grant),
-            Ok(grant) => return Err(JoinError::Answer(format!("it is of cluster {}", grant.cluster_id))),
+            Ok(grant) => {
+                return Err(JoinError::Answer(format!("it belongs to cluster {}", grant.cluster_id)));
+            }
             Err(Asked::Final(error)) => return Err(error),
             Err(Asked::Elsewhere(why)) => failed.push((door.addr, why)),
             Err(Asked::OtherCluster(why)) => {
@@ -131,7 +133,7 @@ async fn ask(
     let opened = socket::open(addr, Arc::clone(tls), options.connect_timeout).await;
     let (conn, peer) = opened.map_err(Asked::Elsewhere)?;
     if !door.is(&peer) {
-        let why = format!("there is {peer} of cluster {}, whose key is not the token's", peer.cluster_id);
+        let why = format!("found {peer} of cluster {}, whose key is not the token's", peer.cluster_id);
         return Err(Asked::OtherCluster(why));
     }
     let call = request.clone().into_wire(&token.secret);

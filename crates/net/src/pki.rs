@@ -44,15 +44,18 @@ pub enum PkiError {
         reason: String,
     },
     /// A node name that cannot stand in a certificate.
-    #[error("\"{0}\" cannot be a node's name: 1 to 63 letters, digits, hyphens and dots, as in a DNS name")]
+    #[error(
+        "\"{0}\" is not a valid node name: use 1 to 63 letters, digits, hyphens and dots, as in a DNS name"
+    )]
     Name(String),
     /// A certificate that names no node.
     #[error(
-        "the certificate names no node of a cluster (no URI csv://<cluster id>/<node id>); it was made for something else"
+        "the certificate does not identify a cluster node (no URI csv://<cluster id>/<node id>); it was issued \
+         for another purpose"
     )]
     NotANode,
     /// No random numbers.
-    #[error("the kernel gives no random numbers")]
+    #[error("cannot get random numbers from the kernel")]
     Random,
 }
 

@@ -32,7 +32,7 @@ use tokio_rustls::rustls::{
 #[derive(Debug, thiserror::Error)]
 pub enum SecretsError {
     /// A file cannot be read.
-    #[error("{file}: {reason}; let the node join the cluster again")]
+    #[error("{file}: {reason}; rejoin the node to the cluster")]
     File {
         /// Which.
         file: String,
@@ -130,7 +130,7 @@ pub async fn shake_hands<S: AsyncRead + AsyncWrite + Unpin>(
     // TLS wants a name. Nobody looks at it.
     let stream = TlsConnector::from(tls).connect(ServerName::from(Ipv4Addr::LOCALHOST), stream).await?;
     let peer = peer_in(stream.get_ref().1.peer_certificates()).map_err(io::Error::other)?;
-    let peer = peer.ok_or_else(|| io::Error::other("it shows no certificate"))?;
+    let peer = peer.ok_or_else(|| io::Error::other("it presented no certificate"))?;
     Ok((stream, peer))
 }
 

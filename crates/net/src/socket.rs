@@ -91,7 +91,7 @@ impl Line {
 
     fn check(&self) -> io::Result<()> {
         if self.is_killed() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "given up, the peer was silent"));
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "timed out waiting for the peer"));
         }
         Ok(())
     }
@@ -229,7 +229,8 @@ pub(crate) async fn open_any(
         return Err(format!("no connection to {} within {} ms", addrs.join(" or "), reach_max.as_millis()));
     };
     let (addr, stream) = reached?;
-    let is_mute = || format!("{addr} took the connection, and said nothing for {} ms", shake_max.as_millis());
+    let is_mute =
+        || format!("{addr} accepted the connection but sent nothing for {} ms", shake_max.as_millis());
     timeout(shake_max, shake(addr, stream, tls)).await.unwrap_or_else(|_| Err(is_mute()))
 }
 

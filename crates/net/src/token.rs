@@ -83,30 +83,33 @@ impl fmt::Debug for Token {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// Something else.
-    #[error("this is no join token: one begins with csvj2-; get one with csvctl cluster token on a member")]
+    #[error(
+        "this is not a join token: tokens begin with csvj2-; get one with csvctl cluster token on a member"
+    )]
     WrongKind,
     /// Of an earlier version.
     #[error(
-        "this join token is of an older version of csv than the one here; upgrade the cluster first, or install its version here"
+        "this join token is from an older version of csv than this node's; upgrade the cluster first, or \
+         install its version on this node"
     )]
     Older,
     /// Of a later version.
-    #[error("this join token is of a newer version of csv than the one here; upgrade this node first")]
+    #[error("this join token is from a newer version of csv than this node's; upgrade this node first")]
     Newer,
     /// Damaged on the way.
-    #[error("the join token has a typing error, or a part of it is missing; copy it again as a whole")]
+    #[error("the join token is mistyped or incomplete; copy the whole token again")]
     Typo,
     /// Too late.
     #[error(
-        "the join token has expired {ago} ago by this node's clock; get a new one with csvctl cluster token, or set \
-         the clock if it is wrong"
+        "the join token expired {ago} ago by this node's clock; get a new one with csvctl cluster token, or \
+         set the clock if it is wrong"
     )]
     Expired {
         /// How long ago, for people.
         ago: String,
     },
     /// More than a token can carry.
-    #[error("a token takes a cluster name of at most 255 bytes and 1 to 8 members")]
+    #[error("a token requires a cluster name of at most 255 bytes and 1 to 8 members")]
     TooLarge,
 }
 

@@ -139,7 +139,7 @@ async fn stream(slot: &Arc<Slot>, plan: &Plan) -> CallError {
         match answers.message().await {
             // A later version may say something.
             Ok(Some(_)) => {}
-            Ok(None) => return CallError::Lost("the peer ended the stream".to_owned()),
+            Ok(None) => return CallError::Lost("the peer closed the stream".to_owned()),
             Err(status) => return slot.refusal(&conn, &status),
         }
     }

@@ -263,7 +263,7 @@ impl Peers {
         Fut: Future<Output = Result<Response<A>, Status>>,
     {
         let deadline = Instant::now() + timeout;
-        let unknown = || CallError::Unreachable(format!("{target} is no other node of this cluster"));
+        let unknown = || CallError::Unreachable(format!("{target} is not another node of this cluster"));
         let slot = self.slot(target).ok_or_else(unknown)?;
         let conn: Arc<Conn> = match timeout_at(deadline, slot.connection()).await {
             Ok(conn) => conn?,

@@ -139,7 +139,7 @@ impl Slot {
         let state = self.state.lock();
         let (connected, problem) = match &state.link {
             Link::Up(conn) if conn.is_live() => (true, None),
-            Link::Up(_) => (false, Some("the connection broke".to_owned())),
+            Link::Up(_) => (false, Some("the connection was lost".to_owned())),
             Link::Down { why, .. } => (false, Some(why.clone())),
             Link::Connecting(_) => (false, Some("connecting".to_owned())),
             Link::Closed => (false, Some("no longer a peer".to_owned())),
@@ -165,7 +165,7 @@ impl Slot {
             Ok(outcome) => outcome.clone(),
             Err(_) => None,
         };
-        outcome.unwrap_or_else(|| Err(CallError::Unreachable("connecting was broken off".to_owned())))
+        outcome.unwrap_or_else(|| Err(CallError::Unreachable("connecting was aborted".to_owned())))
     }
 
     fn look(self: &Arc<Self>) -> Result<Found, CallError> {
@@ -187,7 +187,7 @@ impl Slot {
         if dead == Some(false) {
             // It broke before the peer had answered anything: counts as a failed attempt, so that a peer that
             // drops each connection at once is not tried in a tight loop.
-            let why = "the peer ended the connection at once".to_owned();
+            let why = "the peer closed the connection immediately".to_owned();
             self.down(&mut state, why.clone());
             return Err(CallError::Unreachable(why));
         }
@@ -236,7 +236,7 @@ impl Slot {
         let (conn, peer) = socket::open_any(addrs, self.secrets.client(), reach_max, shake_max).await?;
         if !peer.has(&target.key_sha256) {
             return Err(format!(
-                "at {} is {peer} of cluster {}, and not {} as this cluster knows it",
+                "the host at {} is {peer} of cluster {}, not {} as this cluster knows it",
                 target.addr, peer.cluster_id, target.name
             ));
         }
@@ -261,7 +261,7 @@ impl Slot {
         if is_heard(conn.addr) || !target.all().any(is_heard) {
             self.silent_beats.store(0, Ordering::Relaxed);
         } else if self.silent_beats.fetch_add(1, Ordering::Relaxed) + 1 == SILENT_BEATS {
-            tracing::info!(peer = target.name, from = %conn.addr, "the connection goes by another network");
+            tracing::info!(peer = target.name, from = %conn.addr, "the connection is switching to another network");
             conn.line().kill();
         }
     }

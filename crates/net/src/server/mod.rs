@@ -92,13 +92,13 @@ pub trait Handler: Send + Sync + 'static {
     /// A request of csvctl that another node's csvd passes on.
     async fn admin(&self, peer: Peer, request_json: Bytes) -> Result<Bytes, Refusal> {
         let _unwanted = (peer, request_json);
-        Err(not_here("no administration"))
+        Err(not_here("no administration service"))
     }
 
     /// A machine that wants to become a node. It has proved nothing but that it knows the token's secret.
     async fn join(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
         let _unwanted = joining;
-        Err(not_here("no joining"))
+        Err(not_here("no join service"))
     }
 
     /// Does a node of the cluster have this address? Its calls have places of their own.
@@ -111,13 +111,13 @@ pub trait Handler: Send + Sync + 'static {
     fn refused(&self, from: SocketAddr, why: &str) {
         static REFUSALS: LazyLock<Refusals> = LazyLock::new(Refusals::default);
         if let Some(why) = REFUSALS.tell_of(from.ip(), why, Instant::now()) {
-            tracing::warn!(%from, why, "a caller was refused");
+            tracing::warn!(%from, why, "refused a client connection");
         }
     }
 }
 
 fn not_here(what: &str) -> Refusal {
-    Refusal::new(RefusalKind::NotHere, format!("there is {what} on this node; ask a full member"))
+    Refusal::new(RefusalKind::NotHere, format!("there is {what} on this node; contact a full member"))
 }
 
 /// What a server needs.
@@ -143,7 +143,8 @@ impl fmt::Debug for ServerOptions {
 pub enum ServeError {
     /// The listening socket.
     #[error(
-        "the cluster service cannot listen on {addr}: {reason}; is another csvd running, or the address not this node's?"
+        "the cluster service cannot listen on {addr}: {reason}; check that the address belongs to this node \
+         and is not used by another csvd"
     )]
     Listen {
         /// Where.
@@ -217,7 +218,7 @@ impl Door {
             let taken = move |peer: &Peer, beat| take_beat(handler.as_ref(), &hears, peer, beat);
             let opened = datagrams.open(addr, taken);
             let told =
-                |error| tracing::warn!(%addr, %error, "heartbeats go by TCP, for the UDP port cannot be used");
+                |error| tracing::warn!(%addr, %error, "sending heartbeats over TCP because the UDP port cannot be used");
             opened.map_err(told).ok()
         });
         let task = tokio::spawn(accept(listener, Arc::clone(shared)));
@@ -308,7 +309,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 
 async fn connection(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr) {
     let Some(place) = shared.places.enter(from, |addr| shared.handler.is_node(addr)) else {
-        return shared.handler.refused(from, "too many connections have shown no certificate");
+        return shared.handler.refused(from, "too many connections have not presented a certificate");
     };
     let tls = match handshake(&shared, stream).await {
         Ok(tls) => tls,
@@ -341,7 +342,7 @@ async fn handshake(shared: &Shared, stream: TcpStream) -> Result<TlsStream<TcpSt
         Ok(accepted) => {
             accepted.map_err(|error| Some(format!("the TLS handshake failed: {}", explain_tls(&error))))
         }
-        Err(_) => Err(Some("the TLS handshake took too long".to_owned())),
+        Err(_) => Err(Some("the TLS handshake timed out".to_owned())),
     }
 }
 

@@ -43,8 +43,9 @@ impl Service {
             return Err(Status::unauthenticated(text));
         };
         if !self.handler.allowed(peer) {
-            let text =
-                format!("{peer} is not a node of this cluster, or not any more; it can join with a token");
+            let text = format!(
+                "{peer} is not a node of this cluster, or was removed from it; it can join with a token"
+            );
             self.handler.refused(self.from, &text);
             return Err(Status::permission_denied(text));
         }
@@ -62,7 +63,7 @@ impl Service {
     }
 
     fn other(&self, peer: &Peer, who: &str) -> Status {
-        let text = format!("{peer} spoke for {who}; it was refused");
+        let text = format!("{peer} sent a request as {who}; it was refused");
         self.handler.refused(self.from, &text);
         Status::permission_denied(text)
     }
@@ -92,7 +93,9 @@ fn malformed(error: Malformed) -> Status {
 
 /// Runs to its end even when the caller goes away.
 async fn to_the_end<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Result<T, Status> {
-    tokio::spawn(work).await.map_err(|error| Status::internal(format!("it may have happened: {error}")))
+    tokio::spawn(work)
+        .await
+        .map_err(|error| Status::internal(format!("the request may have been applied: {error}")))
 }
 
 #[tonic::async_trait]

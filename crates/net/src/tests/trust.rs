@@ -113,7 +113,7 @@ async fn an_evicted_node_is_shut_out_at_once() {
     peers.raft(NodeId(2), raft_call(1, "x"), LONG).await.unwrap();
     let known = std::mem::take(&mut *nodes[1].handler.known.lock());
     let error = peers.raft(NodeId(2), raft_call(1, "x"), LONG).await.unwrap_err();
-    assert!(matches!(&error, CallError::NotAllowed(why) if why.contains("not any more")), "{error}");
+    assert!(matches!(&error, CallError::NotAllowed(why) if why.contains("was removed")), "{error}");
     *nodes[1].handler.known.lock() = known;
     peers.raft(NodeId(2), raft_call(1, "x"), LONG).await.unwrap();
 }
