@@ -123,7 +123,7 @@ impl<'a> Decoder<'a> {
 
     fn take(&mut self, len: usize) -> Result<&'a [u8]> {
         let Some((head, rest)) = self.0.split_at_checked(len) else {
-            return Err(Malformed(format!("{len} bytes wanted, {} left", self.0.len())));
+            return Err(Malformed(format!("expected {len} bytes, {} left", self.0.len())));
         };
         self.0 = rest;
         Ok(head)
@@ -155,7 +155,7 @@ impl<'a> Decoder<'a> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            other => Err(Malformed(format!("{other} where 0 or 1 must stand"))),
+            other => Err(Malformed(format!("expected 0 or 1, found {other}"))),
         }
     }
 
@@ -199,7 +199,7 @@ impl<'a> Decoder<'a> {
             0 => EntryPayload::Blank,
             1 => EntryPayload::Normal(Command::new(self.bytes()?)),
             2 => EntryPayload::Membership(self.membership()?),
-            other => return Err(Malformed(format!("entry kind {other} is not known"))),
+            other => return Err(Malformed(format!("unknown entry kind {other}"))),
         };
         Ok(Entry { log_id, payload })
     }
@@ -219,7 +219,11 @@ impl<'a> Decoder<'a> {
 
     /// Nothing may be left.
     pub(crate) fn finish(self) -> Result<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed(format!("{} bytes too many", self.0.len()))) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Malformed(format!("{} unexpected trailing bytes", self.0.len())))
+        }
     }
 }
 

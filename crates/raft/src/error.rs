@@ -10,7 +10,7 @@ pub type Leader = Option<(VoterId, RaftNode)>;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The timing is not possible.
-    #[error("the timing of the consensus is not possible: {0}")]
+    #[error("invalid consensus timing: {0}")]
     Timing(String),
     /// The storage cannot be opened.
     #[error(transparent)]
@@ -32,14 +32,14 @@ pub enum StartError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Nothing happened: this voter does not lead.
-    #[error("this node does not lead the cluster; {}", leader_text(.leader))]
+    #[error("this node is not the cluster leader; {}", leader_text(.leader))]
     NotLeader {
         /// Who does.
         leader: Leader,
     },
     /// It may have happened, now or later. The caller finds out by reading, or makes the command such that
     /// repeating it does no harm.
-    #[error("it is not known whether this was carried out: {0}")]
+    #[error("it is not known whether the request was applied: {0}")]
     Unknown(String),
     /// Nothing happened.
     #[error("refused: {0}")]
@@ -53,13 +53,13 @@ pub enum ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// This voter does not lead.
-    #[error("this node does not lead the cluster; {}", leader_text(.leader))]
+    #[error("this node is not the cluster leader; {}", leader_text(.leader))]
     NotLeader {
         /// Who does.
         leader: Leader,
     },
     /// Not enough voters confirmed in time that this one leads.
-    #[error("a majority of the voters does not answer: {0}")]
+    #[error("a majority of the voters is not responding: {0}")]
     NoQuorum(String),
     /// This instance has stopped for good.
     #[error("the database of this node has stopped: {0}")]
@@ -69,7 +69,7 @@ pub enum ReadError {
 fn leader_text(leader: &Leader) -> String {
     match leader {
         Some((_, node)) => format!("{} does", node.name),
-        None => "it is not known who does".to_owned(),
+        None => "the leader is unknown".to_owned(),
     }
 }
 
@@ -77,7 +77,7 @@ fn leader_text(leader: &Leader) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
     /// The gate did not let the answer out; this instance stops.
-    #[error("this instance may not answer any more")]
+    #[error("this instance is no longer allowed to respond")]
     Gated,
     /// This instance has stopped for good.
     #[error("the database of this node has stopped: {0}")]

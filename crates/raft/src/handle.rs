@@ -153,18 +153,18 @@ impl Handle {
             return Err(ProposeError::Rejected(text));
         }
         let Ok(_permit) = self.inner.proposals.try_acquire() else {
-            return Err(ProposeError::Rejected(format!("{PROPOSALS_MAX} commands are waiting already")));
+            return Err(ProposeError::Rejected(format!("{PROPOSALS_MAX} commands are already queued")));
         };
         let (command, appended) = Command::watched(command);
         let write = self.inner.raft.client_write(command);
         let Ok(result) = tokio::time::timeout(timeout, write).await else {
-            return Err(ProposeError::Unknown(format!("no answer within {} ms", timeout.as_millis())));
+            return Err(ProposeError::Unknown(format!("no response within {} ms", timeout.as_millis())));
         };
         match result {
             Ok(response) => Ok(response.data.0),
             // An entry that this leader lost to another one can still come back by a third.
             Err(RaftError::APIError(_)) if appended.load(Ordering::Acquire) => {
-                Err(ProposeError::Unknown("another node took the lead meanwhile".to_owned()))
+                Err(ProposeError::Unknown("another node became leader in the meantime".to_owned()))
             }
             Err(e) => Err(self.propose_error(e)),
         }
@@ -177,7 +177,7 @@ impl Handle {
     /// See [`ReadError`].
     pub async fn linearizable_read(&self, timeout: Duration) -> Result<Option<u64>, ReadError> {
         let Ok(result) = tokio::time::timeout(timeout, self.inner.raft.ensure_linearizable()).await else {
-            return Err(ReadError::NoQuorum(format!("no answer within {} ms", timeout.as_millis())));
+            return Err(ReadError::NoQuorum(format!("no response within {} ms", timeout.as_millis())));
         };
         match result {
             // The metrics may be a moment behind what was waited for.
@@ -241,7 +241,7 @@ impl Handle {
     /// See [`ProposeError`]; `Rejected` when one of them votes.
     pub async fn remove_nodes(&self, ids: BTreeSet<VoterId>, timeout: Duration) -> Result<(), ProposeError> {
         if let Some(voter) = self.metrics().voter_ids().intersection(&ids).next() {
-            return Err(ProposeError::Rejected(format!("{voter} still votes: take its vote away first")));
+            return Err(ProposeError::Rejected(format!("{voter} is still a voter: remove its vote first")));
         }
         self.change(ChangeMembers::RemoveNodes(ids), timeout).await
     }
@@ -254,13 +254,13 @@ impl Handle {
         let led = self.metrics().role == Role::Leader;
         let changed = self.inner.raft.change_membership(change, true);
         let Ok(result) = tokio::time::timeout(timeout, changed).await else {
-            return Err(ProposeError::Unknown(format!("no answer within {} ms", timeout.as_millis())));
+            return Err(ProposeError::Unknown(format!("no response within {} ms", timeout.as_millis())));
         };
         match result {
             Ok(_) => Ok(()),
             // Half of the change may be done.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) if led => {
-                Err(ProposeError::Unknown("another node took the lead meanwhile".to_owned()))
+                Err(ProposeError::Unknown("another node became leader in the meantime".to_owned()))
             }
             Err(e) => Err(self.propose_error(e)),
         }
@@ -274,7 +274,7 @@ impl Handle {
             RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => {
                 ProposeError::Rejected(match e {
                     ChangeMembershipError::InProgress(_) => {
-                        "another change of the members is under way: try again when it is over".to_owned()
+                        "another membership change is in progress: try again when it has finished".to_owned()
                     }
                     e @ (ChangeMembershipError::EmptyMembership(_)
                     | ChangeMembershipError::LearnerNotFound(_)) => e.to_string(),
@@ -467,7 +467,7 @@ async fn supervise(
     // Whether it stopped, failed or panicked stands in the metrics.
     let _ = raft.shutdown().await;
     match &raft.metrics().borrow().running_state {
-        Ok(()) => store.fail("the consensus ended by an error in itself"),
+        Ok(()) => store.fail("consensus stopped because of an internal error"),
         Err(Fatal::Stopped) => {}
         Err(e @ (Fatal::StorageError(_) | Fatal::Panicked)) => store.fail(&e.to_string()),
     }

@@ -88,7 +88,7 @@ impl Record {
             5 => Record::Purge { upto: input.log_id()? },
             6 => Record::Snapshot(StoredSnapshot::decode(&mut input)?),
             other => {
-                return Err(Malformed(format!("record kind {other} is not known; a newer version wrote it")));
+                return Err(Malformed(format!("unknown record kind {other}; a newer version wrote it")));
             }
         };
         input.finish()?;
@@ -213,7 +213,7 @@ impl Image {
             && first.log_id.index != self.purged.next_index()
         {
             return Err(Malformed(format!(
-                "the first entry is {}, but {} must follow what was purged: the log has a gap",
+                "the first entry is {}, but {} must follow the purged entries: the log has a gap",
                 first.log_id.index,
                 self.purged.next_index()
             )));
@@ -221,11 +221,11 @@ impl Image {
         let last_leader = self.last_log_id().map_or(0, |id| id.leader_id.term);
         if last_leader > 0 && self.vote.is_none_or(|vote| vote.leader_id.term < last_leader) {
             return Err(Malformed(format!(
-                "an entry is of term {last_leader}, but no vote of that term is there"
+                "an entry has term {last_leader}, but no vote is recorded for that term"
             )));
         }
         if self.committed.next_index() > self.last_log_id().next_index().max(snapshot_last.next_index()) {
-            return Err(Malformed("the commit index lies behind the end of the log".to_owned()));
+            return Err(Malformed("the commit index is past the end of the log".to_owned()));
         }
         Ok(())
     }

@@ -122,7 +122,7 @@ impl Peer {
                         failures = 0;
                         continue;
                     }
-                    CallError::Remote(format!("the transfer was thrown back to byte {have}"))
+                    CallError::Remote(format!("the transfer was reset to byte {have}"))
                 }
                 Err(error) => error,
             };

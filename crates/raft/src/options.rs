@@ -87,7 +87,7 @@ impl Timing {
             || self.election_min_ms > self.election_max_ms
         {
             let text =
-                "the longest election time must be at least four heartbeats and not below the shortest";
+                "the maximum election timeout must be at least four heartbeats and not less than the minimum";
             return Err(StartError::Timing(text.to_owned()));
         }
         // openraft waits lease + (min..max) where its lease is max, and gives a vote `min` to arrive.

@@ -25,7 +25,7 @@ impl Handle {
         if let Some(gate) = &self.inner.gate
             && !gate.verify().await
         {
-            self.inner.store.fail("the gate is closed: this instance may not answer any more");
+            self.inner.store.fail("the gate is closed: this instance is no longer allowed to respond");
             return Err(ServeError::Gated);
         }
         match &*self.inner.store.failed().borrow() {
@@ -43,7 +43,7 @@ impl Handle {
         };
         if !self.inner.era.admit(vote.leader_id.term) {
             return Ok(wire::encode_refusal(
-                "the cluster was started by force since the caller last took part",
+                "the cluster was started by force since the caller last participated",
             ));
         }
         self.inner.update_elections();

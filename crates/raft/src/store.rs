@@ -83,7 +83,7 @@ impl Store {
         self.failed.send_if_modified(|failed| {
             let first = failed.is_none();
             if first {
-                tracing::error!("the database of this voter stops for good: {why}");
+                tracing::error!("the database of this voter has stopped permanently: {why}");
                 *failed = Some(why.to_owned());
             }
             first
@@ -116,8 +116,8 @@ impl Store {
     /// What was applied here was given up: this instance must not go on.
     pub(crate) fn fail_given_up(&self, from: u64) -> String {
         self.latch(format!(
-            "the leader has other entries than this node from entry {from} on, which this node knew to be committed: after a \
-             forced start of the cluster run `csvctl cluster rejoin` on this node"
+            "the leader's log differs from this node's committed entries, starting at entry {from}: after a \
+             forced start of the cluster, run `csvctl cluster rejoin` on this node"
         ))
     }
 
@@ -177,7 +177,7 @@ impl Store {
         let store = self.clone();
         tokio::task::spawn_blocking(move || store.write_blocking(record))
             .await
-            .map_err(|e| AnyError::error(self.latch(format!("the writer of the database ended: {e}"))))?
+            .map_err(|e| AnyError::error(self.latch(format!("the database writer stopped: {e}"))))?
             .map_err(AnyError::error)
     }
 

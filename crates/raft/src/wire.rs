@@ -89,13 +89,11 @@ pub(crate) fn decode_request(
     let mut input = Decoder::new(payload);
     let version = input.u8()?;
     if version != VERSION {
-        return Err(Malformed(format!(
-            "message version {version} is not known here; this node speaks {VERSION}"
-        )));
+        return Err(Malformed(format!("unsupported message version {version}; this node uses {VERSION}")));
     }
     let (cluster, from, to) = (input.uuid()?, input.u64()?, input.u64()?);
     if cluster != me.cluster {
-        return Err(Malformed(format!("this node is of cluster {}, not of {cluster}", me.cluster)));
+        return Err(Malformed(format!("this node belongs to cluster {}, not to {cluster}", me.cluster)));
     }
     if to != me.voter {
         return Err(Malformed(format!("this is voter {}, not {to}", me.voter)));
@@ -176,7 +174,7 @@ fn open_answer(bytes: &[u8]) -> Result<Decoder<'_>, Malformed> {
     let mut input = Decoder::new(bytes);
     let version = input.u8()?;
     if version != VERSION {
-        return Err(Malformed(format!("answer of version {version}; this node speaks {VERSION}")));
+        return Err(Malformed(format!("the reply has version {version}; this node uses {VERSION}")));
     }
     if input.flag()? { Err(Malformed(input.string()?)) } else { Ok(input) }
 }
@@ -188,7 +186,7 @@ pub(crate) fn decode_append_answer(bytes: &[u8]) -> Result<AppendEntriesResponse
         1 => AppendEntriesResponse::PartialSuccess(input.option(Decoder::log_id)?),
         2 => AppendEntriesResponse::Conflict,
         3 => AppendEntriesResponse::HigherVote(input.vote()?),
-        other => return Err(Malformed(format!("answer kind {other} is not known"))),
+        other => return Err(Malformed(format!("unknown reply kind {other}"))),
     };
     input.finish()?;
     Ok(response)
@@ -233,7 +231,7 @@ impl Incoming {
     /// Takes a piece. Pieces that are late, doubled or of another transfer change nothing.
     pub(crate) fn take(&mut self, chunk: Chunk) -> Result<Received, Malformed> {
         if chunk.total > SNAPSHOT_BYTES_MAX {
-            return Err(Malformed(format!("a snapshot of {} bytes is too long", chunk.total)));
+            return Err(Malformed(format!("a snapshot of {} bytes is too large", chunk.total)));
         }
         let same = self
             .0

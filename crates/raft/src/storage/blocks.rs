@@ -168,7 +168,7 @@ impl Blocks {
     fn full(&self) -> StorageFailure {
         StorageFailure::Full {
             what: format!(
-                "{}: the {} slots of an area do not hold log and snapshot",
+                "{}: the log and snapshot do not fit in the {} slots of an area",
                 self.store.place(),
                 self.area_slots
             ),
@@ -257,7 +257,7 @@ pub fn open(mut store: Box<dyn BlockStore>, identity: Identity) -> Result<OpenSt
     let mut image = Image::default();
     let next = replay(&area, &place, generation, &mut image)?;
     if next < newest.start_slots {
-        let problem = format!("{} slots were written before the area was taken into use", newest.start_slots);
+        let problem = format!("{} slots were written before the area was activated", newest.start_slots);
         return Err(OpenError::damaged(&place, format!("slot {next} of generation {generation}"), problem));
     }
     image.check().map_err(|e| OpenError::damaged(&place, format!("generation {generation}"), e))?;
@@ -271,11 +271,11 @@ pub fn open(mut store: Box<dyn BlockStore>, identity: Identity) -> Result<OpenSt
             generation,
         )
         .map_err(failed)?;
-        warnings.push(format!("{place}: one copy of the superblock was missing and is written anew"));
+        warnings.push(format!("{place}: one copy of the superblock was missing and is being rewritten"));
     }
     if area_slots < self::area_slots(REGION_BYTES_MIN) {
         warnings.push(format!(
-            "{place} is smaller than a full database and its log need ({REGION_BYTES_MIN} bytes): give the cluster another witness"
+            "{place} is too small for a full database and its log ({REGION_BYTES_MIN} bytes): configure another witness"
         ));
     }
     let used = usize::try_from(next).unwrap_or(usize::MAX) * SLOT;
@@ -285,8 +285,8 @@ pub fn open(mut store: Box<dyn BlockStore>, identity: Identity) -> Result<OpenSt
         zero(&mut *store, area_offset(generation, area_slots, next), (dirty * SLOT) as u64)
             .map_err(failed)?;
         warnings.push(format!(
-            "{place}: {dirty} slots from slot {next} of generation {generation} are a record that a crash cut off; \
-             it was never acknowledged and is dropped"
+            "{place}: {dirty} slots from slot {next} of generation {generation} hold a record truncated by a \
+             crash; it was never acknowledged and is dropped"
         ));
     }
     let backend = Blocks { store, identity, generation, area_slots, next, other_dirty: area_slots };
@@ -354,7 +354,7 @@ fn check_no_later_area(
         matches!(slot::decode(bytes), Content::Slot(s) if s.generation > generation && s.flags & slot::LIVE != 0)
     });
     if later {
-        let problem = "its two copies cannot be read, and records were written under it";
+        let problem = "neither copy can be read, but records were written under it";
         return Err(OpenError::damaged(
             place,
             format!("superblock of generation {}", generation + 1),
@@ -382,7 +382,7 @@ fn replay(area: &[u8], place: &str, generation: u64, image: &mut Image) -> Resul
         let slot = match slot::decode(bytes) {
             Content::Slot(slot) if slot.generation == generation && slot.number == at as u64 => slot,
             Content::Slot(slot) => {
-                let problem = format!("slot {} of generation {} stands here", slot.number, slot.generation);
+                let problem = format!("found slot {} of generation {} instead", slot.number, slot.generation);
                 return Err(damaged(at, problem));
             }
             Content::Damaged => return Err(damaged(at, "its checksum is wrong".to_owned())),
@@ -403,7 +403,7 @@ fn replay(area: &[u8], place: &str, generation: u64, image: &mut Image) -> Resul
         }
     }
     if free == 0 {
-        return Err(damaged(0, "the area has no first record".to_owned()));
+        return Err(damaged(0, "the first record of the area is missing".to_owned()));
     }
     Ok(free as u64)
 }

@@ -322,7 +322,7 @@ pub(crate) fn open_with(
             OpenError::damaged(
                 &reader.path(MANIFEST),
                 "the whole file",
-                "it is missing, though others are there",
+                "it is missing, although other files exist",
             )
         } else {
             OpenError::NotFormatted { place: reader.place }
@@ -376,12 +376,12 @@ impl Reader {
         match frame::decode(file, 0) {
             Ok(frame) if frame.kind == kind && frame.len == file.len() => Ok(frame.body),
             Ok(_) => {
-                Err(OpenError::damaged(&self.path(name), "its only record", "it is not what must stand here"))
+                Err(OpenError::damaged(&self.path(name), "its only record", "it is not the expected record"))
             }
             Err(Unreadable::Torn) => Err(OpenError::damaged(
                 &self.path(name),
                 "its only record",
-                "it is cut off, though it was synced",
+                "it is truncated although it was synced",
             )),
             Err(Unreadable::Damaged(why)) => {
                 Err(OpenError::damaged(&self.path(name), "its only record", why))
@@ -426,7 +426,7 @@ impl Reader {
                 self.disk
                     .remove(name)
                     .map_err(|e| OpenError::io(format!("cannot remove {}", self.path(name)), &e))?;
-                self.warnings.push(format!("{}: removed, a crash left it over", self.path(name)));
+                self.warnings.push(format!("{}: removed a file left over from a crash", self.path(name)));
             }
         }
         Ok(())
@@ -470,7 +470,7 @@ impl Reader {
                     return Err(OpenError::damaged(
                         &self.path(&name),
                         record,
-                        "it is cut off, though more follows",
+                        "it is truncated although more data follows",
                     ));
                 }
                 Err(Unreadable::Damaged(why)) => {
@@ -478,7 +478,7 @@ impl Reader {
                 }
             };
             if frame.number != *next_frame {
-                let problem = format!("record {} stands where {next_frame} must stand", frame.number);
+                let problem = format!("found record {} where {next_frame} was expected", frame.number);
                 return Err(OpenError::damaged(&self.path(&name), record, problem));
             }
             self.replay(&name, at, frame.kind, frame.body, &mut segment).map_err(|e| match e {
@@ -503,9 +503,10 @@ impl Reader {
         segment: &mut Segment,
     ) -> Result<(), Replay> {
         if (kind == KIND_SEGMENT) != (at == 0) {
-            return Err(
-                Malformed("the beginning of a segment must stand there, and only there".to_owned()).into()
-            );
+            return Err(Malformed(
+                "a segment header must be the first record, and must not appear elsewhere".to_owned(),
+            )
+            .into());
         }
         if kind == KIND_SEGMENT {
             let mut input = Decoder::new(body);
@@ -524,11 +525,11 @@ impl Reader {
     /// Takes away what a crash in mid append left, so that the next record does not stand behind it.
     fn cut(&mut self, name: &str, at: usize, len: usize) -> Result<(), OpenError> {
         let path = self.path(name);
-        let failed = |e: io::Error| OpenError::io(format!("cannot cut {path}"), &e);
+        let failed = |e: io::Error| OpenError::io(format!("cannot truncate {path}"), &e);
         self.disk.truncate(name, at as u64).map_err(failed)?;
         self.disk.sync(name).map_err(failed)?;
         self.warnings.push(format!(
-            "{path}: {} bytes at the end (from byte {at}) are a record that a crash cut off; it was never \
+            "{path}: the last {} bytes (from byte {at}) hold a record truncated by a crash; it was never \
              acknowledged and is dropped",
             len - at
         ));

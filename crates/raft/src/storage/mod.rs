@@ -33,7 +33,7 @@ pub(crate) const FORMAT: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageFailure {
     /// No room.
-    #[error("{what}: no space left: free space there, then restart csvd; what was acknowledged is safe")]
+    #[error("{what}: no space left: free space there, then restart csvd; acknowledged changes are safe")]
     Full {
         /// What was done to which file.
         what: String,
@@ -72,13 +72,13 @@ pub enum OpenError {
         place: String,
     },
     /// Something is there already.
-    #[error("{place} is not empty: a database is never written over; remove it by hand if it is not needed")]
+    #[error("{place} is not empty: a database is never overwritten; remove it manually if it is not needed")]
     NotEmpty {
         /// Directory or region.
         place: String,
     },
     /// It belongs to somebody else.
-    #[error("{place} belongs to {found}, not to {wanted}: it is left alone")]
+    #[error("{place} belongs to {found}, not to {wanted}: it was not modified")]
     Foreign {
         /// File or region.
         place: String,
@@ -97,8 +97,8 @@ pub enum OpenError {
     },
     /// It is damaged.
     #[error(
-        "{place}, {record}: {problem}. This node must not vote with a damaged database: \
-         run `csvctl cluster rejoin` to take a fresh one from the other nodes"
+        "{place}, {record}: {problem}. This node must not vote with a damaged database: run `csvctl cluster \
+         rejoin` to get a fresh copy from the other nodes"
     )]
     Damaged {
         /// File or region.
