@@ -143,7 +143,7 @@ impl Refusals {
         Some(if untold == 0 {
             why.to_owned()
         } else {
-            format!("{why}; {untold} refusals before were not told")
+            format!("{why}; {untold} earlier refusals were not logged")
         })
     }
 

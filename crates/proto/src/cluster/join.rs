@@ -167,7 +167,7 @@ pub fn answer_from_wire(answer: wire::JoinAnswer) -> Result<Result<JoinGrant, Re
     match answer.outcome {
         Some(Outcome::Grant(grant)) => JoinGrant::from_wire(grant).map(Ok),
         Some(Outcome::Refusal(refusal)) => Ok(Err(Refusal::from_wire(refusal))),
-        None => Err(Malformed("answer to a join")),
+        None => Err(Malformed("join reply")),
     }
 }
 

@@ -270,7 +270,7 @@ pub fn raft_answer_from_wire(answer: wire::RaftAnswer) -> Result<Result<Bytes, R
     match answer.outcome {
         Some(Outcome::Payload(payload)) => Ok(Ok(payload)),
         Some(Outcome::Refusal(refusal)) => Ok(Err(Refusal::from_wire(refusal))),
-        None => Err(Malformed("answer of Raft")),
+        None => Err(Malformed("Raft reply")),
     }
 }
 
@@ -295,7 +295,7 @@ pub fn admin_answer_from_wire(answer: wire::AdminAnswer) -> Result<Result<Bytes,
     match answer.outcome {
         Some(Outcome::AnswerJson(json)) => Ok(Ok(json)),
         Some(Outcome::Refusal(refusal)) => Ok(Err(Refusal::from_wire(refusal))),
-        None => Err(Malformed("answer to an administrator's request")),
+        None => Err(Malformed("reply to an administrator's request")),
     }
 }
 
@@ -323,7 +323,7 @@ pub fn propose_answer_from_wire(answer: wire::ProposeAnswer) -> Result<Proposed,
             Ok(Err(ProposeRefusal::NotLeader { leader: (hint.leader != 0).then_some(hint.leader) }))
         }
         Some(Outcome::Refusal(refusal)) => Ok(Err(ProposeRefusal::Refused(Refusal::from_wire(refusal)))),
-        None => Err(Malformed("answer to a proposal")),
+        None => Err(Malformed("reply to a proposal")),
     }
 }
 
