@@ -139,21 +139,23 @@ pub enum LabelError {
     #[error("no csvfs label")]
     NotALabel,
     /// The magic is there, but the checksum does not fit.
-    #[error("a csvfs label is damaged: its checksum does not fit its contents")]
+    #[error("a csvfs label is damaged: checksum mismatch")]
     Damaged,
     /// Written by a newer csvfs.
-    #[error("the csvfs label has version {0}, this program knows version 1; use the csvfs that wrote it")]
+    #[error(
+        "the csvfs label has version {0}, but this release supports version 1; use the csvfs release that wrote it"
+    )]
     UnknownVersion(u32),
     /// The checksum fits, but a field makes no sense.
-    #[error("the csvfs label has an impossible {0}; use the csvfs that wrote it")]
+    #[error("the csvfs label has an invalid {0}; use the csvfs release that wrote it")]
     BadField(&'static str),
     /// A volume name that cannot be one.
     #[error(
-        "\"{0}\" cannot be a volume name: it has to be 1 to 64 bytes, not . or .., without / and control characters"
+        "\"{0}\" cannot be a volume name: it must be 1 to 64 bytes, not . or .., and contain no / or control characters"
     )]
     BadName(String),
     /// A file system that csvfs does not know.
-    #[error("\"{0}\" is no file system for a volume; choose ext4 or xfs")]
+    #[error("\"{0}\" is not a supported file system for a volume; choose ext4 or xfs")]
     UnknownFs(String),
     /// A slot is exactly [`SLOT_BYTES`] long.
     #[error("a csvfs label slot has 4096 bytes, not {0}")]

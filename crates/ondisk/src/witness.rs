@@ -91,19 +91,23 @@ pub struct Beat {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WitnessError {
     /// The magic is not there: something else, or nothing.
-    #[error("no disk witness of csvfs")]
+    #[error("not a csvfs disk witness")]
     NotAWitness,
     /// The magic is there, but the checksum does not fit.
-    #[error("a record of the disk witness is damaged: its checksum does not fit its contents")]
+    #[error("a record of the disk witness is damaged: checksum mismatch")]
     Damaged,
     /// Written by a newer csvfs.
-    #[error("the disk witness has version {0}, this program knows version 1; use the csvfs that wrote it")]
+    #[error(
+        "the disk witness has version {0}, but this release supports version 1; use the csvfs release that wrote it"
+    )]
     UnknownVersion(u32),
     /// The checksum fits, but a field makes no sense.
-    #[error("the disk witness has an impossible {0}; use the csvfs that wrote it")]
+    #[error("the disk witness has an invalid {0}; use the csvfs release that wrote it")]
     BadField(&'static str),
     /// A name that cannot be stored.
-    #[error("\"{0}\" cannot be the name of a disk witness: 1 to 64 bytes, without / and control characters")]
+    #[error(
+        "\"{0}\" cannot be the name of a disk witness: it must be 1 to 64 bytes and contain no / or control characters"
+    )]
     BadName(String),
 }
 
