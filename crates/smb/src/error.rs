@@ -31,7 +31,7 @@ pub enum SmbError {
     },
     /// Connection lost or no answer in time.
     #[error(
-        "outcome of {op} on {path} at server {server} is unknown ({reason}); repeat it when the server is back"
+        "outcome of {op} on {path} at server {server} is unknown ({reason}); retry when the server is available"
     )]
     Unknown {
         /// Address and port.

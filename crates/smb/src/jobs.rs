@@ -377,7 +377,7 @@ impl Receiver {
             Ok((events, _)) => &*events,
             Err(error) => {
                 if error != Errno::INTR {
-                    tracing::error!(%error, "looking for SMB replies");
+                    tracing::error!(%error, "polling for SMB replies");
                 }
                 &[]
             }

@@ -414,11 +414,11 @@ impl SmbPool {
                 Err(CallError::NotSent(reason)) => tracing::debug!(reason, path, "opening again"),
                 Err(CallError::Broken(reason)) => return Err(self.unknown(op, path, reason)),
                 Err(CallError::TimedOut(after)) => {
-                    return Err(self.unknown(op, path, format!("no answer within {after:?}")));
+                    return Err(self.unknown(op, path, format!("no response within {after:?}")));
                 }
             }
         }
-        Err(self.unknown(op, path, "tried too often".to_owned()))
+        Err(self.unknown(op, path, "too many retries".to_owned()))
     }
 
     fn refused(&self, op: Op, path: &str, errno: i32) -> SmbError {

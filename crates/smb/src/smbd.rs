@@ -244,7 +244,7 @@ impl Keeper {
             .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let Some(pidfd) = pidfd else {
             end_group(&mut child);
-            return Some("it cannot be watched: the kernel gave no pidfd".to_owned());
+            return Some("cannot monitor it: the kernel returned no pidfd".to_owned());
         };
         let mut strangers = Strangers::of(&self.config.path);
         let woken = loop {
@@ -252,11 +252,11 @@ impl Keeper {
                 Woken::Time => {
                     if self.password_changes() {
                         let ended = strangers.end_all(child.id());
-                        tracing::info!(ended, "the password of smbd has changed; everybody logs in anew");
+                        tracing::info!(ended, "the smbd password has changed; all clients must log in again");
                     }
                     let ended = strangers.look(child.id(), Instant::now());
                     if ended > 0 {
-                        tracing::info!(ended, "connections to smbd on which nobody has logged in were ended");
+                        tracing::info!(ended, "closed unauthenticated connections to smbd");
                     }
                 }
                 woken @ (Woken::Stop | Woken::Exit) => break woken,
@@ -289,7 +289,7 @@ impl Keeper {
                 true
             }
             Err(error) => {
-                tracing::warn!(%error, "smbd keeps its password");
+                tracing::warn!(%error, "cannot change the smbd password");
                 false
             }
         }
@@ -297,7 +297,7 @@ impl Keeper {
 
     /// A new child after a pause; `None` when it is stopped.
     fn start_again(&mut self, status: &str) -> Option<Child> {
-        let mut why = format!("smbd ended ({status}): {}", last_lines(&self.layout.log));
+        let mut why = format!("smbd exited ({status}): {}", last_lines(&self.layout.log));
         loop {
             self.exits += 1;
             let pause = if self.exits <= RESTARTS_MAX {
@@ -308,7 +308,8 @@ impl Keeper {
                 // What goes on for long is told once.
                 if self.exits == RESTARTS_MAX + 1 {
                     (self.on_event)(format!(
-                        "{why}; it has ended {RESTARTS_MAX} times in a row, redirected I/O by SMB fails, and it is started every {RARELY:?}"
+                        "{why}; it has exited {RESTARTS_MAX} times in a row, so redirected I/O over SMB fails; \
+                         restarting it every {RARELY:?}"
                     ));
                 }
                 RARELY

@@ -45,7 +45,7 @@ impl std::fmt::Debug for SmbdConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum SmbdError {
     /// A setting cannot be used.
-    #[error("unusable setting for smbd: {what}")]
+    #[error("invalid setting for smbd: {what}")]
     Invalid {
         /// Which.
         what: String,
@@ -89,7 +89,7 @@ pub enum SmbdError {
         addr: SocketAddr,
     },
     /// The address cannot be listened on.
-    #[error("cannot listen on {addr}: {source}; is it an address of this node?")]
+    #[error("cannot listen on {addr}: {source}; check that it is an address of this node")]
     Address {
         /// Address and port.
         addr: SocketAddr,
@@ -97,7 +97,7 @@ pub enum SmbdError {
         source: std::io::Error,
     },
     /// smbd ended before it served.
-    #[error("smbd ended at once ({status}); the end of its log {}: {lines}", log.display())]
+    #[error("smbd exited immediately ({status}); last lines of its log {}: {lines}", log.display())]
     Exited {
         /// How it ended.
         status: String,
@@ -107,7 +107,7 @@ pub enum SmbdError {
         lines: String,
     },
     /// smbd runs but does not answer.
-    #[error("smbd does not answer on {addr} after {waited:?}; see its log {}", log.display())]
+    #[error("smbd is not responding on {addr} after {waited:?}; see its log {}", log.display())]
     NotReady {
         /// Address and port.
         addr: SocketAddr,

@@ -125,7 +125,7 @@ fn end_leftovers(layout: &Layout) {
         // The descriptor first: then what is looked at and what is killed are the same process.
         let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
         if has_open_below(pid, &layout.lock) {
-            tracing::info!(pid = pid.as_raw_nonzero().get(), "ending an smbd process of an earlier run");
+            tracing::info!(pid = pid.as_raw_nonzero().get(), "stopping an smbd process from an earlier run");
             let _ = pidfd_send_signal(&pidfd, Signal::KILL);
             crate::smbd::wait_gone(&pidfd, std::time::Duration::from_secs(2));
         }

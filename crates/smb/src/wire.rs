@@ -143,7 +143,7 @@ impl Request {
         let payload = u32::from_le_bytes(fields.take());
         let op = *Op::ALL.get(usize::from(op)).ok_or_else(|| damage("unknown operation"))?;
         if len as usize > DATA_BYTES_MAX || payload as usize > DATA_BYTES_MAX || slot >= SLOTS_MAX {
-            return Err(damage("length or slot beyond the bound"));
+            return Err(damage("length or slot out of range"));
         }
         Ok(Request { id, offset, op, flags, slot, len, payload })
     }
@@ -180,7 +180,7 @@ impl Reply {
         let flags = u32::from_le_bytes(fields.take());
         let payload = u32::from_le_bytes(fields.take());
         if payload as usize > DATA_BYTES_MAX {
-            return Err(damage("payload beyond the bound"));
+            return Err(damage("payload too large"));
         }
         Ok(Reply { id, value, errno, flags, payload })
     }

@@ -158,7 +158,7 @@ impl Worker {
                 Err(SmbError::Unavailable { server, reason })
             }
             Err(CallError::TimedOut(after)) => {
-                Err(SmbError::Unavailable { server, reason: format!("no answer within {after:?}") })
+                Err(SmbError::Unavailable { server, reason: format!("no response within {after:?}") })
             }
         }
     }
@@ -234,7 +234,7 @@ impl Worker {
                 let decoded = Reply::decode(&header)?;
                 wanted = HEADER_BYTES + decoded.payload as usize;
                 if decoded.payload as usize > out.len() {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "reply larger than asked for"));
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, "reply larger than requested"));
                 }
                 reply = Some(decoded);
             }
@@ -249,8 +249,8 @@ impl Worker {
             return CallError::TimedOut(self.timeout);
         }
         match self.child.try_wait() {
-            Ok(Some(status)) => CallError::Broken(format!("worker process ended: {status}")),
-            Ok(None) | Err(_) => CallError::Broken(format!("worker process does not answer: {error}")),
+            Ok(Some(status)) => CallError::Broken(format!("worker process exited: {status}")),
+            Ok(None) | Err(_) => CallError::Broken(format!("worker process is not responding: {error}")),
         }
     }
 
@@ -294,7 +294,7 @@ impl Worker {
         let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
         match epoll::add(poll, &*self.socket, data, flags) {
             Ok(()) => self.watched = true,
-            Err(error) => tracing::error!(%error, "an SMB worker cannot be watched"),
+            Err(error) => tracing::error!(%error, "cannot monitor an SMB worker"),
         }
         self.watched
     }
@@ -315,7 +315,7 @@ impl Worker {
         let request = Request { slot, flags, ..self.request(Op::Open) };
         self.call(request, path.as_bytes(), &mut []).map_err(|error| match error {
             CallError::Broken(reason) => CallError::NotSent(reason),
-            CallError::TimedOut(after) => CallError::NotSent(format!("no answer within {after:?}")),
+            CallError::TimedOut(after) => CallError::NotSent(format!("no response within {after:?}")),
             CallError::Refused(_) | CallError::NotSent(_) => error,
         })?;
         self.files.insert(0, OpenFile { path: path.into(), write, slot });

@@ -188,7 +188,7 @@ fn a_server_that_hangs_ends_jobs_in_time_and_a_dead_one_at_once() {
         }
     }
     let event = server.events.recv_timeout(Duration::from_secs(10)).unwrap();
-    assert!(event.contains("smbd ended"), "{event}");
+    assert!(event.contains("smbd exited"), "{event}");
 }
 
 #[test]

@@ -287,7 +287,7 @@ fn operations_go_on_after_smbd_was_killed() {
         kill_process_group(group(first), Signal::KILL).unwrap();
     });
     let event = server.events.recv_timeout(Duration::from_secs(10)).unwrap();
-    assert!(event.contains("smbd ended") && event.contains("starting it again"), "{event}");
+    assert!(event.contains("smbd exited") && event.contains("starting it again"), "{event}");
     server.smbd.wait_ready(Duration::from_secs(10)).unwrap();
     assert_ne!(server.smbd.pid(), Some(first));
     assert!(pool.counters().kills > 0);

@@ -9,6 +9,6 @@ fn main() -> anyhow::Result<()> {
     let socket = std::io::stdin()
         .as_fd()
         .try_clone_to_owned()
-        .context("cannot take the socket on standard input; csv-smbc is started by csvfs, not by hand")?;
-    csv_smb::serve::serve(UnixStream::from(socket)).context("conversation with csvfs broke off")
+        .context("cannot use the socket on standard input; csv-smbc is started by csvfs, not manually")?;
+    csv_smb::serve::serve(UnixStream::from(socket)).context("the connection to csvfs was lost")
 }

@@ -66,7 +66,7 @@ pub(super) fn run(args: &Args, config: &Config, process: u64) -> anyhow::Result<
 fn connect(args: &Args, config: &Config) -> anyhow::Result<SmbClient> {
     let volume =
         config.volume(&args.volume).with_context(|| format!("csv.toml has no volume {}", args.volume))?;
-    let node = config.node(&args.coordinator).context("the coordinator is no node")?;
+    let node = config.node(&args.coordinator).context("the coordinator is not a configured node")?;
     let secret = config.local.secrets_dir.join("smb.password");
     let password =
         std::fs::read_to_string(&secret).with_context(|| format!("cannot read {}", secret.display()))?;

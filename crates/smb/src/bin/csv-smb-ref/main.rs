@@ -17,7 +17,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// Measures libsmbclient against a volume's share.
+/// Benchmark libsmbclient against a volume's share.
 #[derive(Debug, Clone, Parser)]
 #[command(version)]
 struct Args {
@@ -33,19 +33,19 @@ struct Args {
     /// File to read or write, or directory of files to create, stat or unlink; from the volume's root.
     #[arg(long)]
     path: String,
-    /// What to do.
+    /// Operation to measure.
     #[arg(long, value_enum)]
     op: load::Kind,
     /// Bytes per read or write.
     #[arg(long, default_value_t = 4096)]
     block_bytes: u64,
-    /// Requests on their way at one time; each is a process.
+    /// Number of requests in flight; each uses one process.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64))]
     depth: u64,
-    /// Where the stretch of the file begins, in bytes.
+    /// Start of the range within the file, in bytes.
     #[arg(long, default_value_t = 0)]
     offset: u64,
-    /// Length of the stretch, in bytes.
+    /// Length of the range, in bytes.
     #[arg(long, default_value_t = 0)]
     len: u64,
     /// How long to read or write, in seconds.
@@ -54,7 +54,7 @@ struct Args {
     /// How many files to create, stat or unlink.
     #[arg(long, default_value_t = 1000)]
     files: u64,
-    /// This is one of the processes; its number.
+    /// Run as the worker process with this number.
     #[arg(long, hide = true)]
     process: Option<u64>,
 }
@@ -63,7 +63,7 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     ensure!(
         args.op.is_metadata() || (args.block_bytes > 0 && args.len / args.block_bytes >= args.depth),
-        "the stretch of {} bytes has fewer than {} blocks of {} bytes; give a longer --len",
+        "the range of {} bytes has fewer than {} blocks of {} bytes; specify a larger --len",
         args.len,
         args.depth,
         args.block_bytes
@@ -103,15 +103,18 @@ fn lead(args: &Args, config: &Config) -> anyhow::Result<()> {
         home.display(),
         args.volume
     );
-    let program = std::env::current_exe().context("cannot find own program")?;
+    let program = std::env::current_exe().context("cannot find own executable")?;
     let mut processes = Vec::new();
     for number in 0..args.depth {
         let mut command = Command::new(&program);
         command.args(std::env::args_os().skip(1)).args(["--process", &number.to_string()]);
         // libsmbclient reads $HOME/.smb/smb.conf.
         command.env("HOME", &home).env("SMB_CONF_PATH", home.join(".smb/smb.conf"));
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start itself")?;
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot start a child process")?;
         let stdout = child.stdout.take().context("no pipe to a process")?;
         processes.push(Process { child, stdout: BufReader::new(stdout) });
     }
@@ -119,7 +122,7 @@ fn lead(args: &Args, config: &Config) -> anyhow::Result<()> {
         let mut line = String::new();
         process.stdout.read_line(&mut line)?;
         if line.trim() != load::READY {
-            bail!("a process did not get ready; its message stands above");
+            bail!("a process did not become ready; see its message above");
         }
     }
     let before = result::busy_us()?;
@@ -131,7 +134,7 @@ fn lead(args: &Args, config: &Config) -> anyhow::Result<()> {
     for process in &mut processes {
         let mut text = String::new();
         process.stdout.read_to_string(&mut text)?;
-        parts.push(result::Part::parse(&text).context("a process failed; its message stands above")?);
+        parts.push(result::Part::parse(&text).context("a process failed; see its message above")?);
     }
     let busy_us = result::busy_us()?.saturating_sub(before);
     let line = result::whole(&parts, busy_us)?;
