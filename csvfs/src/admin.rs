@@ -34,7 +34,7 @@ const TRIM_PIECE: Duration = Duration::from_secs(1);
 pub(crate) fn serve(app: &Arc<App>, path: &Path) -> Result<()> {
     if UnixStream::connect(path).is_ok() {
         anyhow::bail!(
-            "another csvfs already serves this volume here (its socket {} answers)",
+            "another csvfs already serves this volume here (its socket {} responds)",
             path.display()
         );
     }
@@ -42,7 +42,7 @@ pub(crate) fn serve(app: &Arc<App>, path: &Path) -> Result<()> {
     let listener =
         UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("cannot protect {}", path.display()))?;
+        .with_context(|| format!("cannot restrict access to {}", path.display()))?;
     let app = app.clone();
     let open = Arc::new(AtomicUsize::new(0));
     std::thread::Builder::new()
@@ -78,8 +78,8 @@ pub(crate) fn ask_csvd(socket: &Path, request: &Request, limit: Duration) -> Res
     line.push(b'\n');
     stream.write_all(&line)?;
     let mut answer = String::new();
-    BufReader::new(stream).read_line(&mut answer).context("csvd does not answer")?;
-    match serde_json::from_str(&answer).context("csvd's answer is not understood")? {
+    BufReader::new(stream).read_line(&mut answer).context("csvd is not responding")?;
+    match serde_json::from_str(&answer).context("cannot parse the reply from csvd")? {
         Answer::Ok => Ok(()),
         Answer::Error { message } => anyhow::bail!(message),
         other @ (Answer::Role { .. }
@@ -88,7 +88,7 @@ pub(crate) fn ask_csvd(socket: &Path, request: &Request, limit: Duration) -> Res
         | Answer::Trimmed { .. }
         | Answer::Locks { .. }
         | Answer::Events { .. }) => {
-            anyhow::bail!("csvd answered {other:?}")
+            anyhow::bail!("unexpected reply from csvd: {other:?}")
         }
     }
 }
@@ -104,7 +104,7 @@ fn talk(app: &Arc<App>, stream: UnixStream) -> Result<()> {
         }
         let answer = match serde_json::from_slice::<Request>(&line) {
             Ok(request) => answer(app, request),
-            Err(error) => Answer::Error { message: format!("not a request: {error}") },
+            Err(error) => Answer::Error { message: format!("invalid request: {error}") },
         };
         let mut text = serde_json::to_vec(&answer)?;
         text.push(b'\n');
@@ -146,8 +146,8 @@ fn handle(app: &Arc<App>, request: Request) -> Result<Answer> {
         Request::Events { after } => Ok(Answer::Events { events: app.client.events.after(after) }),
         Request::Role { order, .. } => app.role_order(order).map(|()| Answer::Ok),
         Request::RoleStatus { .. } => Ok(Answer::Role { status: app.role_status() }),
-        Request::Fence { .. } => anyhow::bail!("csvfs fences nobody; ask csvd"),
-        Request::News { .. } => anyhow::bail!("news are for csvd"),
+        Request::Fence { .. } => anyhow::bail!("csvfs does not fence nodes; send the request to csvd"),
+        Request::News { .. } => anyhow::bail!("news requests must be sent to csvd"),
         Request::Stop => {
             app.stop_soon();
             Ok(Answer::Ok)
@@ -167,7 +167,7 @@ fn order(app: &Arc<App>, order: proto::AdminOrder) -> Result<Answer> {
     app.client
         .chan
         .call(Default::default(), Op::AdminOrder(order))
-        .map_err(|error| anyhow::anyhow!("the coordinator did not take the order: {error}"))?;
+        .map_err(|error| anyhow::anyhow!("the coordinator did not accept the command: {error}"))?;
     Ok(Answer::Ok)
 }
 
@@ -225,16 +225,18 @@ fn trim(app: &Arc<App>, from: u64) -> Result<Answer> {
         // The last piece ended with the file system.
         Err(Errno::INVAL) if from > 0 => Ok(Answer::Trimmed { bytes: 0, next: None, size }),
         Err(Errno::OPNOTSUPP) => anyhow::bail!(
-            "the LUN of {} takes no discards, so nothing can be given back; thin provisioning with discard (UNMAP) is set up in \
-             the storage system",
+            "the LUN of {} does not support discard, so no space can be reclaimed; enable thin provisioning \
+             with discard (UNMAP) on the storage system",
             app.volume.name
         ),
         Err(Errno::NOSYS) => {
-            anyhow::bail!("the volume's owner runs an older release that cannot do this; update it first")
+            anyhow::bail!(
+                "the volume's owner runs an older release that does not support this; upgrade it first"
+            )
         }
-        Err(error) => anyhow::bail!(
-            "free space cannot be given back: {error}; csvctl volume state says how the volume is"
-        ),
+        Err(error) => {
+            anyhow::bail!("cannot discard free space: {error}; check the volume with csvctl volume state")
+        }
     }
 }
 
@@ -245,7 +247,7 @@ fn map(app: &Arc<App>, path: &str) -> Result<Answer> {
         .chan
         .call(Default::default(), op)
         .map_err(|error| anyhow::anyhow!("{path} cannot be mapped: {error}"))?;
-    let Some(Body::Map(map)) = reply.body else { anyhow::bail!("the coordinator answered something else") };
+    let Some(Body::Map(map)) = reply.body else { anyhow::bail!("unexpected reply from the coordinator") };
     let extents = map
         .extents
         .iter()

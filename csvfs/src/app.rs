@@ -150,7 +150,7 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
     let mount_point = config.local.mount_dir.join(&volume.name);
     let socket = config.local.run_dir.join(format!("{}.sock", volume.name));
     if std::os::unix::net::UnixStream::connect(&socket).is_ok() {
-        bail!("another csvfs already serves volume {} here ({} answers)", volume.name, socket.display());
+        bail!("another csvfs already serves volume {} here ({} responds)", volume.name, socket.display());
     }
     let device = Arc::new(Device::open(&volume.name, &mount_point, &config.local, &events)?);
     let client = Arc::new(VolumeClient::new(ClientOptions {
@@ -205,7 +205,10 @@ fn open_lun(config: &Config, volume: &VolumeConfig, events: &Events) -> Result<O
         Ok(lun) => Ok(Some(lun)),
         // A data server works without a path, by redirection, and says why.
         Err(error) => {
-            events.report("no-lun", format!("the LUN cannot be used here, I/O is redirected: {error:#}"));
+            events.report(
+                "no-lun",
+                format!("the LUN cannot be used on this node, so I/O is redirected: {error:#}"),
+            );
             Ok(None)
         }
     }
@@ -295,7 +298,8 @@ impl App {
                     // What goes on for long has been told often enough.
                     if pause < SMBD_PAUSE_MAX {
                         let text = format!(
-                            "no SMB export, redirected I/O of other nodes fails; tried again in {} s, later every {} s: {error:#}",
+                            "no SMB export, so redirected I/O from other nodes fails; retrying in {} s, then \
+                             every {} s: {error:#}",
                             pause.as_secs(),
                             SMBD_PAUSE_MAX.as_secs()
                         );
@@ -448,8 +452,8 @@ impl App {
     pub(crate) fn renew(self: &Arc<Self>) -> Result<()> {
         if !self.client.book.is_kept() {
             bail!(
-                "no other csvfs can go on with the files that programs have open, since this one was not started by csvd; \
-                 drain the node, and run `csvctl node stop` and `systemctl start csvd`"
+                "no other csvfs can take over the open files because this one was not started by csvd; drain \
+                 the node, then run `csvctl node stop` and `systemctl start csvd`"
             );
         }
         // What is not committed is in the book. There may be no coordinator now: the volume waits for the next csvfs.
@@ -466,7 +470,7 @@ impl App {
             );
         } else if !self.device.quiet(QUIET_LIMIT) {
             bail!(
-                "some program waits for something, a lock perhaps, and this kernel is older than Linux 6.9; try later"
+                "an application is blocked, possibly on a lock, and this kernel is older than Linux 6.9; try again later"
             );
         }
         self.renewed.store(true, Ordering::Release);

@@ -120,7 +120,7 @@ impl Book {
         let _former = std::fs::remove_file(path);
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).open(path);
-        let file = file.with_context(|| format!("cannot make {}", path.display()))?;
+        let file = file.with_context(|| format!("cannot create {}", path.display()))?;
         let book = Book { kept: Some(Kept { file, path: path.to_owned() }), places: Mutex::default() };
         book.put(Key(Kind::Format, Default::default()), value([FORMAT]));
         Ok(book)
@@ -131,8 +131,9 @@ impl Book {
     /// # Errors
     /// There is none, or it is of another release.
     pub(crate) fn go_on(path: &Path) -> Result<Book> {
-        let file = File::options().read(true).write(true).open(path).context("it has left no book")?;
-        let bytes = std::fs::read(path).context("its book cannot be read")?;
+        let file =
+            File::options().read(true).write(true).open(path).context("it left no restart state file")?;
+        let bytes = std::fs::read(path).context("its restart state file cannot be read")?;
         let mut places = Places::default();
         for record in bytes.chunks_exact(RECORD_BYTES) {
             let place = places.end;
@@ -140,12 +141,12 @@ impl Book {
             match parse(record) {
                 Some((key, value)) => drop(places.by_key.insert(key, (place, value))),
                 None if record.iter().all(|byte| *byte == 0) => places.free.push(place),
-                None => bail!("its book is of another release"),
+                None => bail!("its restart state file is from another release"),
             }
         }
         let format = places.by_key.get(&Key(Kind::Format, Default::default())).map(|(_, value)| value[0]);
         if format != Some(FORMAT) {
-            bail!("its book is of another release");
+            bail!("its restart state file is from another release");
         }
         let kept = Some(Kept { file, path: path.to_owned() });
         Ok(Book { kept, places: Mutex::new(places) })
@@ -164,9 +165,7 @@ impl Book {
             let is_other =
                 kind == Kind::Format as u64 && parse(record).is_none_or(|(_, value)| value[0] != FORMAT);
             if !is_known || is_other {
-                bail!(
-                    "the files that programs have open are noted by another release in a way that it does not know"
-                );
+                bail!("another release recorded the open files in an unsupported format");
             }
         }
         Ok(())
@@ -230,7 +229,7 @@ impl Book {
 impl Kept {
     fn write(&self, place: u64, record: &[u8; RECORD_BYTES]) {
         if let Err(error) = self.file.write_all_at(record, place * RECORD_BYTES as u64) {
-            tracing::warn!(%error, "open files would not outlive this csvfs: its book cannot be written");
+            tracing::warn!(%error, "cannot write the restart state file; open files will not survive a csvfs restart");
             self.end();
         }
     }

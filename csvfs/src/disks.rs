@@ -34,33 +34,33 @@ enum Obstacle {
     Mounted,
     #[error("the volume is {0} on this node")]
     Mode(ModeKind),
-    #[error("this node has no lease of the coordinator")]
+    #[error("this node has no lease from the coordinator")]
     NoLease,
-    #[error("the LUN has no reservations, or the coordinator is of an earlier release")]
+    #[error("the LUN has no reservations, or the coordinator runs an earlier release")]
     NoFence,
-    #[error("it was attached with smaller blocks than the LUN has; attach it anew")]
+    #[error("it was attached with a smaller block size than the LUN's; reattach it")]
     BlockSize,
-    #[error("a write of this node may still be on its way")]
+    #[error("a write from this node may still be in flight")]
     Doubts,
-    #[error("another node has had the image while this one was away; all I/O fails")]
+    #[error("another node used the image while this node was disconnected; all I/O fails")]
     LockLost,
-    #[error("data may be lost, which the guest's next flush has to be told")]
+    #[error("data may be lost, and the guest's next flush must report the error")]
     DataLost,
     #[error("something else on this node uses the LUN")]
     NotClaimed,
-    #[error("somebody else needs blocks of the image")]
+    #[error("another user of the image needs its blocks")]
     Recalled,
     #[error(
-        "its blocks are not lent: another node takes them, or it is shorter than it was, or it shares blocks with another file"
+        "no layout was granted: another node is using its blocks, or it has shrunk, or it shares blocks with another file"
     )]
     NotLent,
-    #[error("its blocks cannot be had: {0}")]
+    #[error("cannot get its layout: {0}")]
     Refused(Errno),
-    #[error("the image lies in more than {0} pieces; a copy of it would lie in fewer")]
+    #[error("the image has more than {0} extents; copy it to reduce fragmentation")]
     Fragmented(usize),
     #[error("an I/O on the LUN has failed")]
     PathFailed,
-    #[error("the device-mapper says: {0}")]
+    #[error("device-mapper error: {0}")]
     Mapper(#[from] std::io::Error),
 }
 
@@ -69,7 +69,7 @@ enum Obstacle {
 /// # Errors
 /// Some of them may still write the LUN.
 pub(crate) fn inherit(client: &Arc<VolumeClient>) -> Result<()> {
-    for disk in disk::fall_back_all(&client.volume).context("attached disks may still write the LUN")? {
+    for disk in disk::fall_back_all(&client.volume).context("attached disks may still write to the LUN")? {
         // Without the open file its loop device leads into a mount that has ended.
         let image = client.handles.lock().values().map(|open| open.file).find(|file| file.ino == disk.inode);
         if let Some(inode) = image.and_then(|file| client.inodes.by_file(file)) {
@@ -264,7 +264,7 @@ impl Keeper {
         self.tell(
             "disk-direct",
             &format!(
-                "straight to the LUN; its table of {} extents took {} ms",
+                "directly to the LUN; its table of {} extents took {} ms",
                 runs.len(),
                 began.elapsed().as_millis()
             ),
@@ -293,7 +293,7 @@ impl Keeper {
     /// Does not return before the table is gone. Whoever waits for that too long has this node fenced, or ends csvfs.
     fn fall_back(&self) {
         while let Err(error) = self.disk.fall_back() {
-            tracing::error!(%error, disk = %self.disk.path().display(), "its direct table cannot be taken away");
+            tracing::error!(%error, disk = %self.disk.path().display(), "cannot remove its direct table");
             std::thread::sleep(LOOK_EVERY);
         }
     }
@@ -320,7 +320,7 @@ impl Keeper {
         if way != self.told && !self.disk.is_gone() {
             self.client
                 .events
-                .report(kind, format!("the disk of {} goes {way}", self.disk.image().display()));
+                .report(kind, format!("the disk of {} sends I/O {way}", self.disk.image().display()));
             way.clone_into(&mut self.told);
         }
     }

@@ -48,7 +48,7 @@ pub(crate) fn control_pool(config: &Config, node: &NodeConfig, volume: &VolumeCo
 }
 
 fn pool_config(config: &Config, node: &NodeConfig, volume: &VolumeConfig) -> Result<PoolConfig> {
-    let program = std::env::current_exe().context("cannot find own program")?.with_file_name("csv-smbc");
+    let program = std::env::current_exe().context("cannot find own executable")?.with_file_name("csv-smbc");
     Ok(PoolConfig {
         workers: config.cluster.smb_workers,
         server: config.smb_addr(node, volume).ip(),
@@ -143,7 +143,7 @@ fn listen(
     smb: tokio::sync::mpsc::Receiver<tokio::io::DuplexStream>,
 ) -> Result<()> {
     let listener = TcpListener::bind(addr).with_context(|| {
-        format!("cannot listen on {addr} (control_port in csv.toml): is the port in use?")
+        format!("cannot listen on {addr} (control_port in csv.toml): check whether the port is in use")
     })?;
     let secrets_dir = config.local.secrets_dir.clone();
     let (_keep, shutdown) = tokio::sync::watch::channel(false);
@@ -151,7 +151,7 @@ fn listen(
         let _keep = _keep;
         let doors = grpc::Doors { port: listener, smb };
         if let Err(error) = grpc::serve(place, doors, &secrets_dir, shutdown).await {
-            tracing::error!(%error, "the control service ended");
+            tracing::error!(%error, "the control service stopped");
         }
     });
     Ok(())

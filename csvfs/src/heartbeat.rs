@@ -236,9 +236,9 @@ impl Heartbeat {
             Standing::NoLun(error) if !client.lun_lost(&error) && !held.has_failed() => return true,
             Standing::NoLun(error) => error.to_string(),
             Standing::Taken(error) => error.to_string(),
-            Standing::Broken(errno) => format!("the file system takes no writes: {errno}"),
+            Standing::Broken(errno) => format!("the file system rejects writes: {errno}"),
         };
-        client.events.report("disk-lost", format!("nobody is answered here any more: {why}"));
+        client.events.report("disk-lost", format!("this node has stopped responding to requests: {why}"));
         self.state.lock().mute = Some(held.epoch);
         self.soon();
         false
@@ -266,14 +266,14 @@ impl App {
         let Some(lun) = self.client.modes.lun() else { return };
         match self.heartbeat.standing(&lun, &held, number, HiddenFs::beat) {
             Standing::Good if self.heartbeat.is_mute(held.epoch) => {
-                let text = "calls were left without an answer; the next owner answers them".to_owned();
+                let text = "some calls got no reply; the next owner will handle them".to_owned();
                 self.end_ownership(held.epoch, "disk-lost", text, false);
             }
             Standing::Good => {
                 if self.heartbeat.told(&held)
                     && let Err(error) = note_mount(&self.config, &self.volume.name)
                 {
-                    tracing::warn!(%error, "the next owner will take unsynced data for lost");
+                    tracing::warn!(%error, "the next owner will treat unsynced data as lost");
                 }
             }
             // The file system here uses the same path: another node must take the volume, and learns of it by the mode.
@@ -281,13 +281,14 @@ impl App {
                 self.client.lun_lost(&error);
             }
             Standing::Taken(error) => {
-                let text = format!("{error}; the file system here ends without writing");
+                let text = format!("{error}; shutting down the file system on this node without writing");
                 self.end_ownership(held.epoch, "volume-lost", text, false);
             }
             Standing::Broken(errno) => {
                 let text = format!(
-                    "the file system of {} takes no writes any more ({errno}), although the LUN can be reached; this \
-                     node gives the volume up, and the next owner recovers it. The kernel's log says what happened",
+                    "the file system of {} no longer accepts writes ({errno}), although the LUN is reachable; \
+                     this node releases the volume, and the next owner will recover it. See the kernel log for \
+                     the cause",
                     self.volume.name
                 );
                 self.end_ownership(held.epoch, "file-system-failed", text, true);

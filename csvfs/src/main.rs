@@ -28,7 +28,7 @@ use clap::Parser;
 use csv_types::config::Config;
 use std::path::{Path, PathBuf};
 
-/// Serves one cluster shared volume on this node. Started by csvd.
+/// Serve one cluster shared volume on this node. Started by csvd.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Args {
@@ -38,7 +38,7 @@ struct Args {
     /// Name of the volume.
     #[arg(long)]
     volume: String,
-    /// Gets ready, and serves when csvd says so.
+    /// Prepare to take over, and start serving when csvd requests it.
     #[arg(long, hide = true)]
     successor: bool,
 }

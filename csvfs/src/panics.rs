@@ -28,12 +28,12 @@ fn message(info: &PanicHookInfo<'_>, contained: bool) -> String {
     let text = payload.downcast_ref::<String>().map(String::as_str);
     let what = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message");
     let place = info.location().map(ToString::to_string).unwrap_or_default();
-    let thread = std::thread::current().name().unwrap_or("without a name").to_owned();
+    let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
     let then = match contained {
-        true => "the call that it belongs to fails with EIO",
-        false => "csvfs ends, and csvd starts it again",
+        true => "the affected call fails with EIO",
+        false => "csvfs exits, and csvd restarts it",
     };
-    format!("a fault of the program, please report it: \"{what}\" at {place}, thread {thread}; {then}")
+    format!("internal error, please report it: \"{what}\" at {place}, thread {thread}; {then}")
 }
 
 fn report(events: &Arc<Events>, message: String) {

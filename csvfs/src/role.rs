@@ -137,7 +137,7 @@ impl App {
                 self.client.set_offline(on);
                 Ok(())
             }
-            RoleOrder::Suspend { reason } => bail!("{reason}: not in its turn"),
+            RoleOrder::Suspend { reason } => bail!("{reason}: command out of sequence"),
         }
     }
 
@@ -152,17 +152,17 @@ impl App {
 
     /// Another node may write soon: this node's I/O stops before anything else is waited for.
     fn suspend(&self, reason: String) -> Result<()> {
-        let text = format!("direct I/O stops, and so does a coordinator here: {reason}");
+        let text = format!("stopping direct I/O and any coordinator on this node: {reason}");
         let before = self.client.is_suspended();
         let _stop = self.gate.close(|| self.client.suspend(reason));
         if !before {
             self.client.events.report("suspended", text);
         }
         let Some(mut role) = self.role.try_lock_for(RELEASE_LIMIT) else {
-            let text = "an order does not end, and I/O has to stop; csvfs ends".into();
+            let text = "a command is hung and I/O must stop; csvfs is exiting".into();
             self.client.events.report("order-stuck", text);
             self.end_now();
-            bail!("csvfs ends");
+            bail!("csvfs is exiting");
         };
         let left = self.leave(&mut role, End::Lost);
         if left.is_ok() {
@@ -175,7 +175,7 @@ impl App {
     /// Direct I/O may go on; not so when it was stopped since the order came.
     fn resume(&self) -> Result<()> {
         if !self.gate.open(|| self.client.resume()) {
-            bail!("I/O has to stop on this node");
+            bail!("I/O must stop on this node");
         }
         Ok(())
     }
@@ -206,7 +206,8 @@ impl App {
         let coordinator = takeover.run(order)?;
         self.seen(order.epoch);
         let lost = !self.heartbeat.mounted(&coordinator);
-        let resumed = if lost { Err(anyhow!("another node has taken the volume")) } else { self.resume() };
+        let resumed =
+            if lost { Err(anyhow!("another node has taken over the volume")) } else { self.resume() };
         if let Err(error) = resumed {
             self.forget_mount();
             self.heartbeat.lose(order.epoch);
@@ -232,8 +233,7 @@ impl App {
         };
         self.place.set(&coordinator);
         *role = Role::Owner(Owner { coordinator, open, local });
-        let text =
-            format!("this node coordinates {} from now on, in epoch {}", self.volume.name, order.epoch);
+        let text = format!("this node now coordinates {} in epoch {}", self.volume.name, order.epoch);
         self.client.events.report("coordinator-here", text);
         Ok(())
     }
@@ -341,14 +341,16 @@ impl App {
             coordinator.crash();
         }
         if !self.hidden.close(&open, DRAIN_LIMIT) {
-            self.client.events.report("hand-over", "I/O of other nodes is not over in time".into());
+            self.client.events.report("hand-over", "I/O from other nodes did not complete in time".into());
         }
         let synced = match how {
             End::HandOver => {
                 let went = coordinator.hand_over(DRAIN_LIMIT);
                 if went.unfinished > 0 {
-                    let text =
-                        format!("{} calls are not over in time; they are asked about later", went.unfinished);
+                    let text = format!(
+                        "{} calls did not complete in time; their outcome will be queried later",
+                        went.unfinished
+                    );
                     self.client.events.report("hand-over", text);
                 }
                 Some(went.synced)
@@ -381,7 +383,7 @@ impl App {
             End::HandOver | End::Stopped => {
                 format!("handed over after {} ms, epoch {epoch}", began.elapsed().as_millis())
             }
-            End::Lost => format!("this node coordinates {} no more, epoch {epoch}", self.volume.name),
+            End::Lost => format!("this node no longer coordinates {}, epoch {epoch}", self.volume.name),
         };
         self.client.events.report("coordinator-left", text);
         Ok(())
@@ -398,7 +400,7 @@ impl App {
         let deadline = Instant::now() + RELEASE_LIMIT;
         while !self.client.is_quiet() {
             if Instant::now() >= deadline {
-                let text = "I/O on the LUN does not end; csvfs ends, which the kernel waits for".into();
+                let text = "I/O on the LUN does not complete; csvfs is exiting, and the kernel will wait for the I/O".into();
                 self.client.events.report("io-stuck", text);
                 self.end_now();
             }
@@ -446,7 +448,7 @@ impl App {
     fn wait_unmounted(&self, coordinator: &Weak<Coordinator>) {
         let Some(device) = &self.volume.lun else { return };
         if !wait_unmounted(device, || coordinator.strong_count() > 0) {
-            let text = "the file system cannot be unmounted in time; csvfs ends, which unmounts it".into();
+            let text = "cannot unmount the file system in time; csvfs is exiting, which unmounts it".into();
             self.client.events.report("unmount-stuck", text);
             self.end_now();
         }
@@ -455,7 +457,7 @@ impl App {
     fn not_late(&self, epoch: Epoch) -> Result<()> {
         let last = *self.last_epoch.lock();
         if epoch < last {
-            bail!("an order of epoch {epoch} comes too late, the volume is in epoch {last}");
+            bail!("a command for epoch {epoch} arrived too late; the volume is in epoch {last}");
         }
         Ok(())
     }

@@ -23,10 +23,10 @@ pub(crate) fn wait(config: Result<Config>, volume: &str) -> Result<bool> {
     // What an update has just installed may not be in memory.
     io::copy(&mut File::open("/proc/self/exe")?, &mut io::sink())?;
     if let Err(why) = checked {
-        writeln!(csvd, "{}", format!("{why:#}").replace('\n', " ")).context("csvd has ended")?;
+        writeln!(csvd, "{}", format!("{why:#}").replace('\n', " ")).context("csvd has exited")?;
         return Ok(false);
     }
-    writeln!(csvd, "{SUCCESSOR_READY}").context("csvd has ended")?;
+    writeln!(csvd, "{SUCCESSOR_READY}").context("csvd has exited")?;
     Ok(csvd.read(&mut [0])? == 1)
 }
 

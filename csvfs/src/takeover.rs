@@ -50,8 +50,8 @@ pub(crate) fn open_labelled(config: &Config, volume: &VolumeConfig, path: &Path)
     })?;
     if label.cluster_id != config.cluster.id {
         bail!(
-            "{} belongs to another cluster (id {}); this cluster is {}. If that cluster is gone, `csvctl volume create --lun {} --name {} \
-             --keep-data` takes the volume into this one with all that is on it",
+            "{} belongs to another cluster (id {}); this cluster is {}. If that cluster no longer exists, run \
+             `csvctl volume create --lun {} --name {} --keep-data` to import the volume with all its data",
             path.display(),
             label.cluster_id,
             config.cluster.id,
@@ -61,7 +61,7 @@ pub(crate) fn open_labelled(config: &Config, volume: &VolumeConfig, path: &Path)
     }
     if label.name != volume.name {
         bail!(
-            "{} is volume {}, not {}; correct [local.luns] in /etc/csv/csv.toml of this node and start csvd again",
+            "{} is volume {}, not {}; correct [local.luns] in /etc/csv/csv.toml on this node and restart csvd",
             path.display(),
             label.name,
             volume.name
@@ -96,7 +96,7 @@ impl Takeover<'_> {
         let me = self.client.node;
         let device = self.volume.lun.clone().context("no LUN")?;
         if let Some(user) = csv_lun::is_mounted(&device)? {
-            bail!("{} is in use: {user}; end that first, csvfs mounts it itself", device.display());
+            bail!("{} is in use: {user}; stop that first, because csvfs mounts it itself", device.display());
         }
         let label = self.label()?;
         if label.in_use && label.owner != me && !order.certain {
@@ -137,7 +137,7 @@ impl Takeover<'_> {
         let coordinator = self
             .mount(&device, &label, order.epoch)
             .and_then(|fs| Ok(Coordinator::start(fs, options)?))
-            .with_context(|| format!("volume {name} cannot be taken"))?;
+            .with_context(|| format!("cannot take ownership of volume {name}"))?;
         self.heartbeat.health.watch(order.epoch, coordinator.fs().damage().clone(), was_checked);
         if let Some(end) = grows_to {
             self.grow(&coordinator, end);
@@ -158,7 +158,8 @@ impl Takeover<'_> {
         if label.fs == csv_ondisk::FsKind::Ext4 {
             return Ok(Some(end));
         }
-        self.without_writes(|| bare_mount::grow_xfs(device, end)).context("the file system refuses")?;
+        self.without_writes(|| bare_mount::grow_xfs(device, end))
+            .context("the file system rejected the request")?;
         Ok(None)
     }
 
@@ -175,7 +176,7 @@ impl Takeover<'_> {
     fn may_grow(&self, label: &Label, lun_bytes: u64) -> Result<()> {
         let here = self.lun.check_capacity()?;
         if here != lun_bytes {
-            bail!("the LUN has {here} bytes on this node by now, and all had agreed on {lun_bytes}");
+            bail!("the LUN now has {here} bytes on this node, but all nodes had agreed on {lun_bytes}");
         }
         if let Some(group_bytes) = csv_lun::probe::xfs_group_bytes(self.lun)? {
             let most_bytes = group_bytes.saturating_mul(XFS_NEW_GROUPS_MAX);
@@ -193,9 +194,7 @@ impl Takeover<'_> {
         }
         // capabilities(7); a container or a unit may have taken it away.
         if !rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE) {
-            bail!(
-                "the kernel lets an ext4 grow only with CAP_SYS_RESOURCE, which csvfs does not have on this node"
-            );
+            bail!("growing ext4 requires CAP_SYS_RESOURCE, which csvfs does not have on this node");
         }
         if csv_lun::probe::ext4_has_errors(self.lun)? == Some(true) {
             bail!(
@@ -224,7 +223,7 @@ impl Takeover<'_> {
             client.events.report("volume-grown", text);
         };
         if let Err(error) = std::thread::Builder::new().name("grow".into()).spawn(grow) {
-            tracing::error!(%error, "the volume does not grow");
+            tracing::error!(%error, "cannot grow the volume");
         }
     }
 
@@ -239,13 +238,14 @@ impl Takeover<'_> {
         let text = match &corrected {
             Corrected::Yes(said) => format!("the file system of {name} had failed, and was checked: {said}"),
             Corrected::Late => format!(
-                "the file system of {name} has errors, and correcting them takes longer than {} s: it is mounted as it is. \
-                 When nobody needs it, take it offline and run `csvctl volume repair {name}`",
+                "the file system of {name} has errors, and correcting them takes longer than {} s: it is \
+                 mounted unrepaired. When it is not in use, take it offline and run `csvctl volume repair \
+                 {name}`",
                 CORRECT_LIMIT.as_secs()
             ),
             Corrected::No(said) => bail!(
-                "the file system of {name} has errors that e2fsck does not correct by itself ({said}): take the volume \
-                 offline, run `csvctl volume repair {name}`, and bring it online again"
+                "the file system of {name} has errors that e2fsck cannot correct automatically ({said}): take \
+                 the volume offline, run `csvctl volume repair {name}`, and bring it online again"
             ),
         };
         self.client.events.report("file-system-checked", text);
@@ -262,7 +262,7 @@ impl Takeover<'_> {
         }
         drop(fs);
         if !wait_unmounted(device, || false) {
-            bail!("{} is not unmounted in time", device.display());
+            bail!("{} was not unmounted in time", device.display());
         }
         self.lun.allow_writes();
         csv_lun::label::set_alive_at(self.lun, epoch, alive_at)?;
@@ -293,8 +293,8 @@ impl Takeover<'_> {
             let name = order.nodes.iter().find(|node| node.id == now.owner);
             let name = name.map_or_else(|| now.owner.to_string(), |node| node.name.clone());
             bail!(
-                "volume {0} is mounted on node {name} right now (epoch {1}); stop csvd there, or its \
-                 csvfs if csvd is gone, then `csvctl volume online {0}` has it taken again",
+                "volume {0} is currently mounted on node {name} (epoch {1}); stop csvd there, or its csvfs if \
+                 csvd is not running, then run `csvctl volume online {0}`",
                 now.name,
                 now.epoch
             );
@@ -336,7 +336,7 @@ impl Takeover<'_> {
                 Ok(()) => true,
                 Err(error) => {
                     let text = format!(
-                        "node {node} cannot be fenced now: {error:#}; it keeps what it holds for the time being"
+                        "node {node} cannot be fenced now: {error:#}; it keeps its locks and layouts for now"
                     );
                     events.report("fence", text);
                     false
@@ -360,7 +360,7 @@ impl Growth {
         while at < end.0 {
             at = at.saturating_add(GROW_STEP_BYTES).min(end.0);
             let Some(coordinator) = self.coordinator.upgrade() else { return Ok(None) };
-            coordinator.fs().grow(LunOffset(at)).context("the file system refuses")?;
+            coordinator.fs().grow(LunOffset(at)).context("the file system rejected the request")?;
         }
         Ok(Some(()))
     }

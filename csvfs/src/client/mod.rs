@@ -351,8 +351,9 @@ impl VolumeClient {
         let Some(lun) = self.modes.lun().filter(|_| !is_left_alone) else { return };
         if let Err(error) = self.claim.make(&lun) {
             let text = format!(
-                "{} cannot be kept for this volume alone ({error}): something else on this node uses it. If that writes, the \
-                 volume is damaged; see `lsblk`, `fuser -v` and `dmsetup ls --tree`, and end it",
+                "cannot get exclusive access to {} for this volume ({error}): something else on this node uses \
+                 it, and would damage the volume by writing to it. Find it with `lsblk`, `fuser -v` and \
+                 `dmsetup ls --tree`, and stop it",
                 lun.path().display()
             );
             self.events.report("lun-used", text);

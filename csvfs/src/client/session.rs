@@ -86,7 +86,7 @@ impl VolumeClient {
         }
         self.renew_lease(hello_ms);
         if !first {
-            let what = if keep_layouts { "layouts are reclaimed" } else { "layouts are gone" };
+            let what = if keep_layouts { "layouts are reclaimed" } else { "layouts are lost" };
             self.events.report("session-new", format!("new session in epoch {epoch}; {what}"));
         }
         let client = self.clone();
@@ -124,7 +124,9 @@ impl VolumeClient {
                 self.chan.post(Out::ReclaimDone(proto::ReclaimDone {}));
                 self.chan.open(false);
             }
-            Err(error) => tracing::warn!(%error, "the reclaim ends early; the next session starts it again"),
+            Err(error) => {
+                tracing::warn!(%error, "the reclaim was interrupted; the next session will restart it")
+            }
         }
     }
 
@@ -185,8 +187,8 @@ impl VolumeClient {
         let processes = processes.into_iter().collect();
         self.lost.add(Lost { file, flock, owner, handles, processes });
         let text = format!(
-            "process {pid} ({program}) has lost its lock on {path}: another node has had it while this one was cut off. What \
-             it writes fails with EIO until it closes the file"
+            "process {pid} ({program}) has lost its lock on {path}: another node held it while this node was \
+             partitioned. Its writes fail with EIO until it closes the file"
         );
         self.events.report("lock-lost", text);
         if let Some(inode) = self.inodes.by_file(file) {
@@ -285,10 +287,12 @@ impl VolumeClient {
                 self.end_lease();
                 self.meta.clear();
                 self.drop_layouts();
-                self.events
-                    .report("revoked", format!("the coordinator took everything back: {}", revoked.reason));
+                self.events.report(
+                    "revoked",
+                    format!("the coordinator revoked all state of this node: {}", revoked.reason),
+                );
             }
-            In::Welcome(_) => tracing::warn!("a second Welcome is ignored"),
+            In::Welcome(_) => tracing::warn!("ignoring a duplicate Welcome"),
         }
     }
 

@@ -49,7 +49,7 @@ impl Aside {
             .stdin(Stdio::from(theirs))
             .stdout(Stdio::from(device.as_fd().try_clone_to_owned()?))
             .spawn()
-            .context("cannot start a process beside csvfs")?;
+            .context("cannot start a csvfs helper process")?;
         Ok(Aside { socket: Mutex::new(ours), process })
     }
 

@@ -77,7 +77,7 @@ impl Device {
         let book = match go_on(&path) {
             Ok(book) => book,
             Err(why) => {
-                let text = format!("the files that programs have open are lost to them: {why:#}");
+                let text = format!("applications lose access to their open files: {why:#}");
                 events.report("files-lost", text);
                 end_connection(file, mount_point);
                 let given = (open_fuse()?, Book::begin(&path)?);
@@ -124,7 +124,7 @@ impl Device {
             true => with_disk(&source, &local.run_dir, || {
                 mount_as("fuseblk.csvfs", &format!("{options},blksize={DISK_BLOCK_BYTES}"))
             }),
-            false => Err(anyhow!("the mount namespace may end with csvfs")),
+            false => Err(anyhow!("the mount namespace may be destroyed when csvfs exits")),
         };
         on_disk
             .or_else(|error| {
@@ -336,7 +336,7 @@ fn is_alive(file: &File) -> bool {
 /// Nobody can go on with this connection: whoever has files open there is told ENOTCONN. csvd still has it open.
 fn end_connection(connection: File, mount_point: &Path) {
     if let Err(error) = nix::mount::umount2(mount_point, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH) {
-        tracing::warn!(%error, "cannot end the connection of a former csvfs");
+        tracing::warn!(%error, "cannot abort the connection of a previous csvfs");
     }
     drop(connection);
 }
@@ -345,7 +345,7 @@ fn go_on(path: &Path) -> Result<Book> {
     let book = Book::go_on(path)?;
     handshake::check(&book)?;
     if book.get(BARRED).is_some() {
-        bail!("a program there had lost a lock to another node and was kept from writing");
+        bail!("an application had lost a lock to another node and was blocked from writing");
     }
     Ok(book)
 }
@@ -394,7 +394,7 @@ fn clear_dead_mount(mount_point: &Path) -> Result<()> {
         // ENOTCONN: the connection of an earlier csvfs is dead.
         Err(error) if error.raw_os_error() == Some(nix::libc::ENOTCONN) => {
             nix::mount::umount2(mount_point, MntFlags::MNT_DETACH)
-                .with_context(|| format!("cannot take the dead mount off {}", mount_point.display()))
+                .with_context(|| format!("cannot remove the stale mount from {}", mount_point.display()))
         }
         Ok(_) if is_mounted(mount_point)? => bail!(
             "{} is a mount point already: another csvfs serves this volume here, or something else is mounted; \

@@ -30,7 +30,7 @@ pub(super) struct Flight {
 impl Flight {
     pub(super) fn new(lun: Arc<Lun>) -> Flight {
         let ring = Ring::new(lun, RING_ENTRIES).inspect_err(
-            |error| tracing::warn!(%error, "no io_uring: direct I/O is slower than it could be"),
+            |error| tracing::warn!(%error, "io_uring is unavailable: direct I/O performance is reduced"),
         );
         Flight { ring: ring.ok(), ..Flight::default() }
     }

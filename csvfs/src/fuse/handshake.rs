@@ -59,12 +59,12 @@ pub(super) fn is_quiet(book: &Book) {
 /// It had not begun, or this kernel does not send requests again that were not answered.
 pub(super) fn check(book: &Book) -> Result<()> {
     if book.get(INIT).is_none() || book.get(REPLY).is_none() {
-        bail!("it had only begun");
+        bail!("it had not finished initializing");
     }
     let was_quiet = book.get(QUIET).is_some();
     book.remove(QUIET);
     if !was_quiet && !sends_again(book) {
-        bail!("this kernel does not send requests again that were not answered; from 6.9 on it does");
+        bail!("this kernel cannot resend unanswered requests; that requires Linux 6.9 or later");
     }
     Ok(())
 }
@@ -74,10 +74,10 @@ pub(super) fn check(book: &Book) -> Result<()> {
 /// # Errors
 /// fuser's socket is closed.
 pub(super) fn play(book: &Book, fuser: impl AsFd) -> Result<()> {
-    let init = book.get(INIT).context("the connection had not begun")?;
+    let init = book.get(INIT).context("the connection was not initialized")?;
     let mut message = abi::in_header(abi::INIT, BODY_BYTES).to_vec();
     message.extend(init.iter().take(BODY_BYTES / 8).flat_map(|word| word.to_ne_bytes()));
-    send(fuser, &message, SendFlags::NOSIGNAL).context("fuser is gone")?;
+    send(fuser, &message, SendFlags::NOSIGNAL).context("the fuser session has exited")?;
     Ok(())
 }
 
@@ -101,7 +101,7 @@ pub(super) fn answered(book: &Book, message: &[u8], goes_on: bool) -> Result<boo
     if !goes_on {
         book.put(REPLY, answer);
     } else if book.get(REPLY).map(flags_and_limits) != Some(flags_and_limits(answer)) {
-        bail!("this release works with other features of the kernel");
+        bail!("this release uses different kernel features");
     }
     Ok(!goes_on)
 }

@@ -56,7 +56,7 @@ impl Lanes {
         let mut lanes = Lanes::default();
         if let Err(error) = (0..wanted.min(LANES_MAX)).try_for_each(|_| lanes.add(lun.clone(), ends.clone()))
         {
-            tracing::warn!(%error, "cannot start a thread: deep queues of direct I/O are slower than they could be");
+            tracing::warn!(%error, "cannot start a thread: direct I/O performance at high queue depths is reduced");
         }
         lanes
     }

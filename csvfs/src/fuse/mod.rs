@@ -54,7 +54,7 @@ const QUEUE_BYTES: usize = 8 << 20;
 pub(crate) fn serve(device: Arc<Device>, client: Arc<VolumeClient>, hidden: Arc<Hidden>) -> Result<()> {
     let flags = SocketFlags::CLOEXEC;
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
-        .context("cannot make a socket pair")?;
+        .context("cannot create a socket pair")?;
     for end in [&ours, &theirs] {
         sockopt::set_socket_send_buffer_size_force(end, QUEUE_BYTES)
             .context("cannot enlarge a socket buffer")?;
@@ -128,7 +128,7 @@ fn pass_replies(socket: &OwnedFd, device: &Device, client: &VolumeClient) {
                     Ok(true) => device.send_raw(&buf[..size]),
                     Ok(false) => {}
                     Err(why) => {
-                        let text = format!("the files that programs have open are lost to them: {why:#}");
+                        let text = format!("applications lose access to their open files: {why:#}");
                         client.events.report("files-lost", text);
                         // csvd ends the connection before it starts the next one.
                         device.book.end();

@@ -176,7 +176,7 @@ impl Pump {
         std::thread::scope(|threads| {
             let second = std::thread::Builder::new().name("fuse-pump-2".into());
             if let Err(error) = second.spawn_scoped(threads, || Pump::work(&standby, None)) {
-                tracing::warn!(%error, "nobody can take the pump over: direct I/O is slower than it could be");
+                tracing::warn!(%error, "no standby thread for the FUSE request loop: direct I/O performance is reduced");
             }
             Pump::work(&standby, Some(Box::new(self)));
         });
@@ -285,7 +285,7 @@ impl Pump {
             }
         }
         again.sort_by_key(|(order, ..)| *order);
-        tracing::info!(requests = again.len(), "goes on with the files that programs have open");
+        tracing::info!(requests = again.len(), "resuming with the files that applications have open");
         for (_, head, mut data, size) in again {
             self.start_deferred_async();
             self.request(&head, &mut data, size);
@@ -301,7 +301,7 @@ impl Pump {
 
     fn over(&mut self, error: Errno) {
         if error != Errno::NODEV {
-            tracing::error!(%error, "reading /dev/fuse failed; the mount ends");
+            tracing::error!(%error, "reading /dev/fuse failed; the mount is shutting down");
         }
         self.start_deferred_async();
         self.flight.drain(&self.ends);
@@ -397,7 +397,7 @@ impl Pump {
         let parts = [IoSlice::new(&head[..in_head]), IoSlice::new(&payload[..size - in_head])];
         let sent = sendmsg(&self.fuser, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL);
         if let Err(error) = sent {
-            tracing::error!(%error, opcode = header.opcode, "a request could not be handed on");
+            tracing::error!(%error, opcode = header.opcode, "cannot forward a request");
             self.device.error(header.unique, Errno::IO);
         }
     }

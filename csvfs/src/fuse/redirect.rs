@@ -92,7 +92,7 @@ impl Redirect {
         let pool = self.slow.client.smb_pool().ok()?;
         if !self.receiver.as_ref().is_some_and(|receiver| Arc::ptr_eq(receiver.pool(), &pool)) {
             self.receiver = Receiver::new(pool.clone())
-                .inspect_err(|error| tracing::error!(%error, "redirected I/O is slower than it could be"))
+                .inspect_err(|error| tracing::error!(%error, "redirected I/O performance is reduced"))
                 .ok();
         }
         Some(pool)

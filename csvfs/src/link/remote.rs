@@ -112,7 +112,7 @@ async fn run(
     let hello_ms = now_ms();
     out.send(proto::ClientMessage { epoch: 0, body: Some(Out::Hello(hello)) });
     let reply = tokio::time::timeout(ANSWER_MAX, stub.session(queue));
-    let mut stream = reply.await.context("no answer to the session request")??.into_inner();
+    let mut stream = reply.await.context("no response to the session request")??.into_inner();
     let first = tokio::time::timeout(ANSWER_MAX, stream.message()).await.context("no Welcome")??;
     let Some(proto::ServerMessage { body: Some(In::Welcome(welcome)), .. }) = first else {
         bail!("the coordinator did not begin with a Welcome");
@@ -128,7 +128,9 @@ async fn run(
     };
     client.chan.unlinked();
     if !matches!(ended, Ok(Ended::Left)) {
-        client.events.report("link-lost", format!("the link to {} broke; reconnecting", target.name));
+        client
+            .events
+            .report("link-lost", format!("the connection to {} was lost; reconnecting", target.name));
     }
     ended
 }
@@ -144,7 +146,7 @@ async fn receive(
             biased;
             message = stream.message() => message,
             () = &mut silence => {
-                tracing::warn!("the coordinator is silent; the link is given up");
+                tracing::warn!("the coordinator is not responding; closing the connection");
                 return Ok(());
             }
         };
@@ -156,7 +158,7 @@ async fn receive(
             }
             Ok(None) => return Ok(()),
             Err(status) => {
-                tracing::warn!(%status, "the session stream broke");
+                tracing::warn!(%status, "the session stream failed");
                 return Ok(());
             }
         }

@@ -77,9 +77,11 @@ impl Control {
     pub(crate) fn goes(&self, way: ControlWay, why: &str) -> Option<String> {
         let (before, _) = std::mem::replace(&mut *self.now.lock(), (way, why.to_owned()));
         match way {
-            ControlWay::Smb if before != way => Some(format!("the control protocol goes by SMB now: {why}")),
+            ControlWay::Smb if before != way => {
+                Some(format!("the control protocol now runs over SMB: {why}"))
+            }
             ControlWay::Port if before == ControlWay::Smb => {
-                Some("the control protocol goes by its own port again".to_owned())
+                Some("the control protocol uses its own port again".to_owned())
             }
             ControlWay::Port | ControlWay::Smb | ControlWay::Local | ControlWay::None => None,
         }
@@ -155,7 +157,7 @@ impl Ways {
             Err(error) if choice == ControlChoice::Port => Err(error),
             Err(error) => match self.by_smb(format!("{error:#}")).await {
                 Ok(reached) => Ok(reached),
-                Err(smb) => bail!("{error:#}; nor by SMB: {smb:#}"),
+                Err(smb) => bail!("{error:#}; over SMB: {smb:#}"),
             },
         }
     }
@@ -212,7 +214,7 @@ fn by_port(channel: Channel) -> Reached {
 async fn dial(addr: SocketAddr, limit: Duration) -> Result<TcpStream> {
     match tokio::time::timeout(limit, callers::connect(addr)).await {
         Ok(connected) => connected.with_context(|| format!("{addr} cannot be reached")),
-        Err(_) => bail!("{addr} does not answer"),
+        Err(_) => bail!("{addr} is not responding"),
     }
 }
 
@@ -225,7 +227,7 @@ pub(crate) async fn try_port(of: (NodeId, SocketAddr), secrets_dir: &Path) -> Re
     match dial(server.port, DIAL_ONLY_MAX).await {
         Ok(stream) => {
             let shaken = server.shake_hands(Carrier::Tcp(stream)).await;
-            shaken.map(drop).with_context(|| format!("it gets no connection to {}", server.port))
+            shaken.map(drop).with_context(|| format!("cannot connect to {}", server.port))
         }
         Err(error) => {
             tracing::debug!("{error:#}");
@@ -251,17 +253,17 @@ impl Server {
         stream.set_nodelay(true)?;
         sockopt::set_tcp_user_timeout(&stream, UNACKED_MAX_MS)?;
         let shaken = self.shake_hands(Carrier::Tcp(stream)).await;
-        shaken.with_context(|| format!("{} takes connections, but none works", self.port))
+        shaken.with_context(|| format!("{} accepts connections, but none works", self.port))
     }
 
     async fn shake_hands(&self, carrier: Carrier) -> Result<Channel> {
         let is_it = |peer: &Peer| match csv_net::node_of(&self.secrets_dir, peer) {
             Ok(node) if node == self.node => Ok(()),
-            Ok(node) => Err(format!("there is node {node}, not {}", self.node)),
+            Ok(node) => Err(format!("reached node {node} instead of {}", self.node)),
             Err(why) => Err(why),
         };
         let connected = carrier.connect(&self.endpoint, self.tls.clone(), is_it);
-        Ok(tokio::time::timeout(HANDSHAKE_MAX, connected).await.context("no answer to the handshake")??)
+        Ok(tokio::time::timeout(HANDSHAKE_MAX, connected).await.context("no response to the handshake")??)
     }
 
     async fn port_again(&self) -> Channel {

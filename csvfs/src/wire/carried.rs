@@ -77,7 +77,7 @@ async fn receive(pool: &Arc<SmbPool>, path: &Arc<str>, mut pipe: WriteHalf<Duple
         })
         .await?;
         let Some(Frame::Data(data)) = Frame::decode(&answer[..got]) else {
-            bail!("the coordinator has ended it")
+            bail!("the coordinator closed it")
         };
         pipe.write_all(data).await?;
         at += data.len() as u64;

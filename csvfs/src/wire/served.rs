@@ -72,7 +72,7 @@ impl Wires {
             if let Some(found) = found
                 && !found.write(offset, &data).await
             {
-                tracing::warn!(%wire, offset, "bytes are missing in a control connection by SMB; it ends");
+                tracing::warn!(%wire, offset, "data is missing from a control connection over SMB; closing it");
                 wires.open.lock().remove(&wire);
             }
             done();
@@ -106,12 +106,12 @@ impl Wires {
             return None;
         }
         if open.len() >= WIRES_MAX {
-            tracing::warn!("{WIRES_MAX} control connections by SMB are open; one more is refused");
+            tracing::warn!("{WIRES_MAX} control connections over SMB are already open; refusing another");
             return None;
         }
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         if let Err(error) = self.service.try_send(theirs) {
-            tracing::warn!(%error, "the control service takes no connection by SMB now");
+            tracing::warn!(%error, "the control service is not accepting connections over SMB");
             return None;
         }
         let (from, to) = tokio::io::split(ours);

@@ -139,7 +139,7 @@ impl VolumeClient {
     pub(super) fn smb_useless(&self, error: &csv_smb::pool::SmbError) {
         let (now, until) = (now_ms(), &self.smb_hold_until_ms);
         if until.swap(now + SMB_HOLD_MS, Ordering::AcqRel) < now {
-            let text = format!("redirected I/O goes by the control protocol, which is slower: {error}");
+            let text = format!("redirected I/O is using the slower control protocol: {error}");
             self.events.report("smb-error", text);
         }
     }

@@ -200,8 +200,8 @@ impl VolumeClient {
             return Ok(());
         }
         let text = format!(
-            "I/O on file {} fails although the LUN can be reached: a damaged block, or a thin LUN that is full; the \
-             kernel's log says which, and the program is told EIO",
+            "I/O on file {} fails although the LUN is reachable: a block is damaged, or a thin LUN is full; \
+             see the kernel log. The application receives EIO",
             inode.file
         );
         self.events.report("io-error", text);

@@ -124,7 +124,7 @@ impl VolumeClient {
         };
         if tell == Tell::New {
             let text = format!(
-                "data written to file {} may be lost; fsync or close reports EIO to each program that has it open",
+                "data written to file {} may be lost; fsync or close returns EIO to each process that has it open",
                 inode.file
             );
             self.events.report("data-lost", text);
@@ -137,7 +137,7 @@ impl VolumeClient {
         // The guest has stopped at an error. Under a direct table that error came from the LUN itself, past csvfs,
         // and may have been that of a flush.
         if self.attached.has_written_directly(inode.file) {
-            let text = format!("the LUN has failed a request of the attached disk of file {}", inode.file);
+            let text = format!("the LUN has failed a request from the attached disk of file {}", inode.file);
             self.events.report("data-lost", format!("{text}; writes that were not flushed may be lost"));
             self.has_lost(inode.file, &mut inode.io.lock());
             self.attached.ring(Some(inode.file));
