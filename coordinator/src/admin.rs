@@ -71,7 +71,7 @@ impl Coordinator {
 
     /// The state that nodes reported, for a call.
     pub(crate) fn order_from(&self, node: NodeId, order: csv_proto::AdminOrder) -> Done {
-        tracing::info!(%node, ?order, "order by the control protocol");
+        tracing::info!(%node, ?order, "received a command over the control protocol");
         self.order(crate::options::Order {
             redirect: order.redirect,
             maintenance: order.maintenance,

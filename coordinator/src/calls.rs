@@ -194,7 +194,7 @@ impl Coordinator {
         } else if moving {
             Some(moved(call.id))
         } else if session.calls() >= max && !waits_for_lock {
-            let reason = format!("more than {max} calls at once");
+            let reason = format!("more than {max} concurrent calls");
             Some(Reply { id: call.id, errno: Errno::AGAIN.raw_os_error(), reason, ..Reply::default() })
         } else {
             None
@@ -301,7 +301,7 @@ impl Coordinator {
                     && !(self.options.confirm)() =>
             {
                 call.answered = true;
-                return self.end("the volume is not this node's to serve any more");
+                return self.end("this node no longer serves the volume");
             }
             Err(fail) if is_device_error(fail.errno) => {
                 Answer { errno: Errno::IO.raw_os_error(), reason: fail.reason, ..Answer::default() }

@@ -29,7 +29,7 @@ impl Coordinator {
             nodes.iter().filter(|node| self.options.gone.contains(node) || unknown(node)).copied().collect();
         for gone in gone {
             if nodes.remove(&gone) {
-                self.event("grace-gone", format!("{} is not waited for", self.name(gone)));
+                self.event("grace-gone", format!("not waiting for {}", self.name(gone)));
                 self.spawn(|co| async move { co.delist(gone) });
             }
         }
@@ -45,7 +45,7 @@ impl Coordinator {
             return Ok(());
         }
         let names: Vec<String> = nodes.iter().map(|node| self.name(*node)).collect();
-        self.event("grace-begin", format!("waiting for {} to reclaim what they hold", names.join(", ")));
+        self.event("grace-begin", format!("waiting for {} to reclaim their state", names.join(", ")));
         let until = Instant::now() + self.lease_over();
         core.grace = Some(Grace {
             until,
@@ -69,7 +69,7 @@ impl Coordinator {
         if let Some(grace) = core.grace.as_mut().filter(|_| !doomed) {
             grace.waiting.remove(&node);
             if grace.waiting.is_empty() && grace.ending.is_empty() {
-                self.end_grace(core, "every node has reclaimed what it held");
+                self.end_grace(core, "every node has reclaimed its state");
             }
         }
     }
@@ -79,7 +79,7 @@ impl Coordinator {
         let core = &mut *self.core.lock();
         for node in nodes {
             if core.sessions.contains_key(node) {
-                self.event("fenced", format!("{} can write the LUN no more", self.name(*node)));
+                self.event("fenced", format!("{} can no longer write to the LUN", self.name(*node)));
                 self.end_session(core, *node, "it was fenced");
             } else if core.grace.as_ref().is_none_or(|grace| !grace.members.contains(node)) {
                 continue;
@@ -96,7 +96,7 @@ impl Coordinator {
         grace.ending.remove(&node);
         self.spawn(|co| async move { co.delist(node) });
         if grace.waiting.is_empty() && grace.ending.is_empty() {
-            self.end_grace(core, "every node that is left has reclaimed what it held");
+            self.end_grace(core, "every node that is left has reclaimed its state");
         }
     }
 
@@ -119,7 +119,7 @@ impl Coordinator {
                 grace.members.remove(&node);
                 grace.ending.insert(node, session);
             }
-            self.give_up(core, node, "it did not finish to reclaim what it held before");
+            self.give_up(core, node, "it did not finish reclaiming its previous state");
         }
         let Some(grace) = core.grace.as_mut() else { return };
         let sessions = &core.sessions;
@@ -129,7 +129,7 @@ impl Coordinator {
             let missing: Vec<NodeId> =
                 grace.waiting.iter().copied().filter(|node| self.can_fence(*node)).collect();
             if missing.is_empty() {
-                self.end_grace(core, "its time is over");
+                self.end_grace(core, "it timed out");
             }
             missing.into_iter().for_each(|node| self.fence_missing(core, node));
         }
@@ -142,7 +142,10 @@ impl Coordinator {
             if is_waited_for && !core.sessions.contains_key(&node) {
                 co.event(
                     "grace-missed",
-                    format!("{} did not come back and is fenced; what it held is free", co.name(node)),
+                    format!(
+                        "{} did not reconnect and is fenced; its locks and layouts are released",
+                        co.name(node)
+                    ),
                 );
                 co.not_waited_for(core, node);
             }
@@ -179,7 +182,7 @@ impl Coordinator {
         for node in silent {
             self.event(
                 "grace-missed",
-                format!("{} did not come back; what it held is free", self.name(node)),
+                format!("{} did not reconnect; its locks and layouts are released", self.name(node)),
             );
             self.spawn(|co| async move { co.delist(node) });
         }

@@ -55,7 +55,7 @@ fn open_outcomes(fs: &HiddenFs, options: &Options) -> OutcomeLog {
     let members: Vec<_> = options.nodes.iter().map(|(node, _)| *node).collect();
     OutcomeLog::open(fs, ownership, &members).unwrap_or_else(|errno| {
         let text = format!(
-            "cannot open the outcome log of {}: {errno}. Operations that the next failover interrupts will fail \
+            "cannot open the outcome log of {}: {errno}. Operations interrupted by the next failover will fail \
              with EIO. Free some space or run `csvctl volume check`, then move the volume",
             options.volume_name
         );
@@ -149,7 +149,8 @@ impl Coordinator {
         if wait.recv_timeout(limit).is_err() {
             self.event(
                 "stop",
-                "not every layout came back in time; the next coordinator settles the files".to_owned(),
+                "not all layouts were returned in time; the next coordinator will recover the files"
+                    .to_owned(),
             );
         }
         let synced = if self.options.read_only { Ok(()) } else { self.fs.syncfs() };
@@ -203,13 +204,14 @@ impl Coordinator {
         let volume = &self.options.volume_name;
         if let Some(why) = loss {
             let text = format!(
-                "files that other nodes made on {volume} in the last second of its former coordinator may be missing or \
-                 incomplete: {why}. Check what was being copied or unpacked then"
+                "files that other nodes created on {volume} in the last second before its previous coordinator \
+                 stopped may be missing or incomplete: {why}. Check files that were being copied or unpacked \
+                 at that time"
             );
             self.event("intents-lost", text);
         } else if found > 0 {
             let text =
-                format!("{found} changes that the former coordinator of {volume} had logged are replayed");
+                format!("{found} changes that the previous coordinator of {volume} had logged are replayed");
             self.event("intents-replayed", text);
         }
     }
@@ -218,7 +220,7 @@ impl Coordinator {
     fn tend_log(&self) -> Option<Duration> {
         let is_ending = *self.moved.borrow() || self.core.lock().stopping;
         if !is_ending && let Err(error) = self.fs.end_log_period() {
-            tracing::warn!(%error, "the intent log cannot be emptied");
+            tracing::warn!(%error, "cannot clear the intent log");
         }
         Some(self.options.limits.intent_period)
     }
@@ -233,7 +235,7 @@ impl Coordinator {
             Ok(true) => begun.elapsed(),
             Ok(false) => IDLE_TICK,
             Err(error) => {
-                tracing::warn!(%error, "the store of zeroed blocks cannot be filled; first writes wait for their zeros");
+                tracing::warn!(%error, "cannot fill the pool of zeroed blocks; first writes will wait for blocks to be zeroed");
                 IDLE_TICK
             }
         }

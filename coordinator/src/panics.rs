@@ -75,7 +75,7 @@ impl<T> DerefMut for Held<'_, T> {
 impl<T> Drop for Held<'_, T> {
     fn drop(&mut self) {
         if panicking() && !self.cleaning {
-            tracing::error!("a panic in the middle of a change to shared state: the process ends");
+            tracing::error!("panic while modifying shared state; the process is exiting");
             std::process::abort();
         }
     }

@@ -166,7 +166,7 @@ impl Task {
         let mut poll = || work.as_mut().poll(&mut Context::from_waker(&waker));
         let polled = if self.call { costs_one_call(poll) } else { Some(poll()) };
         if polled.is_none() {
-            tracing::error!("a call panicked; it is answered with EIO");
+            tracing::error!("a call panicked and returns EIO");
         }
         let done = polled != Some(Poll::Pending);
         if done {
@@ -219,7 +219,7 @@ impl Shared {
             let shared = Arc::clone(self);
             let spawned = thread::Builder::new().name(self.name.clone()).spawn(move || shared.thread());
             if let Err(error) = spawned {
-                tracing::warn!(%error, "cannot start another coordinator thread; the others go on");
+                tracing::warn!(%error, "cannot start another coordinator thread; continuing with the existing threads");
                 self.queue.lock().threads -= 1;
             }
         }

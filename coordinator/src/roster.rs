@@ -47,7 +47,7 @@ impl Coordinator {
         if let Err(errno) = self.write_roster(&roster.nodes) {
             self.event(
                 "sessions",
-                format!("cannot write the list of sessions: {errno}; the next start waits for {node}"),
+                format!("cannot write the session list: {errno}; the next start will wait for {node}"),
             );
         }
     }

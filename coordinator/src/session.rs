@@ -36,12 +36,10 @@ impl Coordinator {
         // Held until the session stands, so that the end of a former one does not take the node off the list.
         let mut roster = self.roster.lock();
         self.enlist(&mut roster, node)
-            .map_err(|errno| refuse(errno, "the list of sessions cannot be written to the volume"))?;
+            .map_err(|errno| refuse(errno, "cannot write the session list to the volume"))?;
         let history = hello.history.unwrap_or(CallHistory { epoch: hello.last_epoch, last_call: None });
         if self.outcomes.connect(node, session_key(&hello.session), history) {
-            self.fs
-                .commit()
-                .map_err(|errno| refuse(errno, "the outcome log cannot be written to the volume"))?;
+            self.fs.commit().map_err(|errno| refuse(errno, "cannot write the outcome log to the volume"))?;
         }
         let core = &mut *self.core.lock();
         if core.stopping || core.stopped || core.moving {
@@ -50,10 +48,10 @@ impl Coordinator {
         let same = core.sessions.get(&node).map(|session| (session.bytes == hello.session, session.doomed));
         match same {
             Some((_, true)) => {
-                return Err(refuse(Errno::AGAIN, "the node is being fenced; wait until its lease is over"));
+                return Err(refuse(Errno::AGAIN, "the node is being fenced; wait until its lease expires"));
             }
             Some((true, false)) => return Ok(self.resume(core, node, hello, outbox)),
-            Some((false, false)) => self.end_session(core, node, "the node's csvfs was started anew"),
+            Some((false, false)) => self.end_session(core, node, "the node's csvfs was restarted"),
             None => {}
         }
         self.free_left_locks(core, node);
@@ -63,7 +61,7 @@ impl Coordinator {
         core.send(node, server_message::Body::Welcome(welcome));
         if hello.last_epoch != 0 && !grace {
             // It had something at this coordinator or a former one, and all of it is gone.
-            core.send(node, revoked("the session is over: its lease ran out or the grace period has passed"));
+            core.send(node, revoked("the session has ended: its lease or the grace period expired"));
         }
         self.event(
             "session-open",
@@ -81,7 +79,7 @@ impl Coordinator {
             found.outbox = None;
             self.event(
                 "session-lost",
-                format!("the connection of {} is lost; its lease runs", self.name(session.node)),
+                format!("the connection to {} was lost; its lease is still valid", self.name(session.node)),
             );
         }
     }
@@ -89,7 +87,7 @@ impl Coordinator {
     fn check_hello(&self, node: NodeId, hello: &Hello) -> Result<(), Refusal> {
         if hello.protocol_version != csv_proto::PROTOCOL_VERSION {
             let text = format!(
-                "protocol version {} is not {}: install the same release on all nodes",
+                "protocol version {} does not match {}: install the same release on all nodes",
                 hello.protocol_version,
                 csv_proto::PROTOCOL_VERSION
             );
@@ -102,14 +100,17 @@ impl Coordinator {
         if hello.node != node.0 || !self.is_known(node) {
             return Err(refuse(
                 Errno::ACCESS,
-                "the node in Hello is not the one of the connection, or is not configured",
+                "the node named in Hello does not match the connection or is not configured",
             ));
         }
         if hello.session.len() != SESSION_BYTES {
-            return Err(refuse(Errno::INVAL, "session bytes must be 16"));
+            return Err(refuse(Errno::INVAL, "the session ID must be 16 bytes"));
         }
         if hello.last_epoch > self.options.epoch.0 {
-            return Err(refuse(Errno::STALE, "the node knows a later coordinator: this one must stop"));
+            return Err(refuse(
+                Errno::STALE,
+                "the node knows of a newer coordinator; this coordinator must stop",
+            ));
         }
         Ok(())
     }
@@ -157,14 +158,14 @@ impl Coordinator {
             session.replays_intents = hello.replays_intents;
             session.heard = Instant::now();
             if let Some(old) = session.outbox.replace(outbox) {
-                old.close("the node has connected anew");
+                old.close("the node has reconnected");
             }
         }
         core.send(node, server_message::Body::Welcome(welcome));
         for push in core.pushes.values().filter(|push| push.node == node) {
             core.send(node, push.body.clone());
         }
-        self.event("session-resume", format!("{} has connected again", self.name(node)));
+        self.event("session-resume", format!("{} has reconnected", self.name(node)));
         session_ref
     }
 
@@ -194,15 +195,15 @@ impl Coordinator {
             core.sessions.iter().filter(|(_, s)| s.heard.elapsed() > limit).map(|(node, _)| *node).collect();
         for node in over {
             if self.needs_fence(core, node) {
-                self.give_up(core, node, "its lease ran out, and it may hold blocks for writing");
+                self.give_up(core, node, "its lease expired, and it may hold write layouts");
                 self.end_by_fence(core, node);
                 continue;
             }
-            self.end_session(core, node, "its lease ran out");
+            self.end_session(core, node, "its lease expired");
             self.event(
                 "session-expired",
                 format!(
-                    "{} was not heard for its lease and a margin; everything it held is free",
+                    "no heartbeat from {} for its lease time plus a margin; its locks and layouts are released",
                     self.name(node)
                 ),
             );
@@ -240,7 +241,7 @@ impl Coordinator {
         let Some(id) = core.sessions.get(&node).map(|session| session.id) else { return };
         self.fence(core, node, move |co, core| {
             if core.session(node, id).is_some() {
-                co.event("fenced", format!("{} can write the LUN no more", co.name(node)));
+                co.event("fenced", format!("{} can no longer write to the LUN", co.name(node)));
                 co.end_session(core, node, "it was fenced");
             }
         });

@@ -55,11 +55,12 @@ pub enum ServeError {
     Socket(std::io::Error),
     /// Certificate or key.
     #[error(
-        "{0}: correct `secrets_dir` in /etc/csv/csv.toml, or run `csvctl cluster rejoin` with a token of another node, which makes the node's key anew"
+        "{0}: correct `secrets_dir` in /etc/csv/csv.toml, or run `csvctl cluster rejoin` with a token from \
+         another node to generate a new node key"
     )]
     Secrets(#[from] csv_net::SecretsError),
     /// The HTTP/2 server.
-    #[error("the control service has ended: {0}")]
+    #[error("the control service has stopped: {0}")]
     Server(#[from] tonic::transport::Error),
 }
 
@@ -141,7 +142,7 @@ impl Service {
     fn peer(&self, request: &Request<Streaming<ClientMessage>>) -> Result<NodeId, Status> {
         let certs = request.peer_certs();
         tls::node_of(certs.as_ref().map(|certs| certs.as_slice()), &self.secrets_dir).map_err(|why| {
-            self.place.refused(&why, &format!("{why}; it was refused"));
+            self.place.refused(&why, &format!("{why}; the connection was refused"));
             Status::permission_denied(why)
         })
     }
@@ -150,13 +151,14 @@ impl Service {
 async fn hello(place: &Place, node: NodeId, inbound: &mut Streaming<ClientMessage>) -> Result<Hello, Status> {
     let first = tokio::time::timeout(HELLO_MAX, inbound.message())
         .await
-        .map_err(|_| Status::deadline_exceeded("no Hello came"))??;
+        .map_err(|_| Status::deadline_exceeded("no Hello message received"))??;
     let Some(ClientMessage { body: Some(client_message::Body::Hello(hello)), .. }) = first else {
-        return Err(Status::invalid_argument("a stream begins with Hello"));
+        return Err(Status::invalid_argument("a stream must begin with Hello"));
     };
     if hello.node != node.0 {
         let name = place.get().map_or_else(|| node.to_string(), |coordinator| coordinator.name(node));
-        let text = format!("the key is {name}'s, but Hello says node {}; it was refused", hello.node);
+        let text =
+            format!("the key is {name}'s, but Hello names node {}; the connection was refused", hello.node);
         place.refused(&name, &text);
         return Err(Status::permission_denied(text));
     }
@@ -192,13 +194,13 @@ async fn receive(
             Err(status) => {
                 let name = coordinator.name(session.node());
                 coordinator
-                    .event("stream-broken", format!("the stream of {name} broke: {}", status.message()));
+                    .event("stream-broken", format!("the stream from {name} failed: {}", status.message()));
                 break;
             }
         }
     }
     // Ends the stream to the node too, which then connects anew.
-    outbox.close("the stream is over");
+    outbox.close("the stream is closed");
     if let Some(coordinator) = coordinator.upgrade() {
         coordinator.disconnected(&session);
     }

@@ -177,7 +177,7 @@ fn what_comes_by_smb_is_served_and_refused_alike() {
         let welcome = served.next(&mut streams).unwrap();
         assert!(matches!(welcome.body, Some(server_message::Body::Welcome(_))), "{welcome:?}");
         served.connect_by(by_smb(), &stranger(), 2).unwrap_err();
-        assert!(rig.event("peer-refused").contains("no node's"));
+        assert!(rig.event("peer-refused").contains("belongs to no node"));
     });
 }
 
@@ -192,7 +192,7 @@ fn who_has_no_nodes_key_is_refused() {
     on(crate::FsKind::Ext4, |rig| {
         let served = served(rig);
         served.connect(&stranger(), 2).unwrap_err();
-        assert!(rig.event("peer-refused").contains("no node's"));
+        assert!(rig.event("peer-refused").contains("belongs to no node"));
         let masked = served.connect(&served.nodes[&3], 2).unwrap_err();
         assert!(masked.contains("key is n3's"), "{masked}");
         assert!(rig.co().core.lock().sessions.is_empty());

@@ -51,11 +51,13 @@ pub(super) fn accept(
             };
             let (acceptor, connections) = (acceptor.clone(), connections.clone());
             let (place, secrets_dir) = (place.clone(), secrets_dir.clone());
-            let who = from.map_or_else(|| "a node by SMB".to_owned(), |from| from.ip().to_string());
+            let who = from.map_or_else(|| "a node over SMB".to_owned(), |from| from.ip().to_string());
             let taken = from.and_then(|from| Places::enter(&places, from, |addr| place.is_node(addr)));
             if from.is_some() && taken.is_none() {
-                place
-                    .refused(&who, &format!("too many callers have shown no certificate; {who} was refused"));
+                place.refused(
+                    &who,
+                    &format!("too many connections have not presented a certificate; {who} was refused"),
+                );
                 continue;
             }
             tokio::spawn(async move {
@@ -68,7 +70,9 @@ pub(super) fn accept(
                         return tracing::debug!(%who, %error, "a caller left during the TLS handshake");
                     }
                     Err(error) => {
-                        let why = format!("the TLS handshake of {who} failed: {error}; it was refused");
+                        let why = format!(
+                            "the TLS handshake with {who} failed: {error}; the connection was refused"
+                        );
                         return place.refused(&who, &why);
                     }
                 };
@@ -86,7 +90,7 @@ pub(super) fn accept(
 /// The node that has shown these certificates.
 pub(super) fn node_of(certs: Option<&[CertificateDer<'_>]>, secrets_dir: &Path) -> Result<NodeId, String> {
     let peer = peer_in(certs).map_err(|error| error.to_string())?;
-    csv_net::node_of(secrets_dir, &peer.ok_or("a node's certificate is needed")?)
+    csv_net::node_of(secrets_dir, &peer.ok_or("a node certificate is needed")?)
 }
 
 /// Did the caller go away by itself?
@@ -107,6 +111,6 @@ async fn handshake(acceptor: &TlsAcceptor, stream: Carrier) -> std::io::Result<T
     }
     match tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await {
         Ok(accepted) => accepted,
-        Err(_) => Err(std::io::Error::new(std::io::ErrorKind::TimedOut, "it took too long")),
+        Err(_) => Err(std::io::Error::new(std::io::ErrorKind::TimedOut, "it timed out")),
     }
 }

@@ -80,7 +80,7 @@ impl HiddenFs {
             self.latch.pass(rustix::fs::fsync(&alive.fd))?;
             tracing::warn!(
                 ?written,
-                "the block of /.csvfs/alive cannot be written; nobody sees that this node is alive"
+                "cannot write the block of /.csvfs/alive; other nodes cannot see this node's disk heartbeat"
             );
         }
         Ok(written == Ok(ALIVE_BYTES))

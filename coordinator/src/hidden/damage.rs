@@ -33,7 +33,7 @@ impl Damage {
             _ if errno == Errno::BADMSG.raw_os_error() => "a bad metadata checksum (EBADMSG)",
             _ => return,
         };
-        self.first.get_or_init(|| format!("an operation met {what}"));
+        self.first.get_or_init(|| format!("an operation encountered {what}"));
     }
 
     /// The first damage that was seen.

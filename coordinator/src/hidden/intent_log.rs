@@ -107,7 +107,7 @@ impl Log {
     fn wipe(&mut self) {
         match intents::wipe(&self.fd, self.used) {
             Ok(()) => self.used = 0,
-            Err(error) => tracing::warn!(%error, "file contents cannot be wiped from the intent log"),
+            Err(error) => tracing::warn!(%error, "cannot wipe file contents from the intent log"),
         }
     }
 }

@@ -17,7 +17,7 @@ impl Latch {
             && is_device_error(error)
             && !self.has_failed.swap(true, Ordering::SeqCst)
         {
-            tracing::error!(%error, "a flush of the volume's file system failed; every flush fails from now on");
+            tracing::error!(%error, "a flush of the volume's file system failed; all further flushes will fail");
         }
         if self.has_failed() { Err(Errno::IO) } else { result }
     }

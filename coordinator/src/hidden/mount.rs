@@ -44,13 +44,13 @@ impl fmt::Display for FsKind {
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
     /// The kernel lacks the file system.
-    #[error("the kernel does not know {kind}: load or build its module")]
+    #[error("the kernel does not support {kind}: load or build its module")]
     NoSuchFs {
         /// What was asked for.
         kind: FsKind,
     },
     /// Not a block device.
-    #[error("{device} is not a block device: give the LUN's device node, or a loop device for a file")]
+    #[error("{device} is not a block device: specify the LUN's device node, or a loop device for a file")]
     NotBlockDevice {
         /// The path.
         device: PathBuf,
@@ -75,7 +75,8 @@ pub enum MountError {
     },
     /// Multiple-mount protection saw another node.
     #[error(
-        "{device} is mounted on another node (ext4 mmp): make sure that the former coordinator is down or fenced, then try again {log}"
+        "{device} is mounted on another node (ext4 mmp): make sure that the previous coordinator is down or \
+         fenced, then try again {log}"
     )]
     InUseElsewhere {
         /// The path.
@@ -85,7 +86,7 @@ pub enum MountError {
     },
     /// The journal holds changes and the mount may not write.
     #[error(
-        "{device}: the journal needs recovery, which a read-only mount may not do: mount it read-write once {log}"
+        "{device}: the journal needs recovery, which a read-only mount cannot perform: mount it read-write once {log}"
     )]
     NeedsRecovery {
         /// The path.
@@ -119,7 +120,8 @@ pub enum MountError {
     },
     /// Made by other means than `csvctl volume create`.
     #[error(
-        "{device} has a file system with blocks of {block_bytes} bytes, and a volume has {FS_BLOCK_BYTES}: copy its files to a volume on another LUN"
+        "{device} has a file system with a block size of {block_bytes} bytes, but a volume requires \
+         {FS_BLOCK_BYTES}: copy its files to a volume on another LUN"
     )]
     BlockSize {
         /// The path.
@@ -170,7 +172,7 @@ impl HiddenFs {
             rustix::fs::openat(&mount, c".", flags, Mode::empty()).map_err(setup("opening the root"))?;
         let (handle_type, bytes) =
             sys::name_to_handle(&root_dir, c"").map_err(errno).map_err(setup("reading the root's handle"))?;
-        let root = decode_handle(handle_type, &bytes).map_err(setup("understanding the root's handle"))?;
+        let root = decode_handle(handle_type, &bytes).map_err(setup("parsing the root's handle"))?;
         let statvfs = rustix::fs::fstatvfs(&root_dir).map_err(setup("statfs"))?;
         if statvfs.f_bsize != FS_BLOCK_BYTES {
             return Err(MountError::BlockSize { device: device.to_owned(), block_bytes: statvfs.f_bsize });
@@ -216,9 +218,9 @@ impl HiddenFs {
                 Ok(alive) => fs.alive = Some(alive),
                 // A full volume must be mounted all the same, or nobody could make room on it.
                 Err(Errno::NOSPC | Errno::DQUOT) => {
-                    tracing::warn!(device = %device.display(), "no room for /.csvfs/alive");
+                    tracing::warn!(device = %device.display(), "no space for /.csvfs/alive");
                 }
-                Err(errno) => return Err(setup("making /.csvfs/alive")(errno)),
+                Err(errno) => return Err(setup("creating /.csvfs/alive")(errno)),
             }
         }
         Ok(fs)

@@ -89,7 +89,7 @@ impl HiddenFs {
                     }
                     None if matches!(entry.name.as_ref(), b"." | b"..") => {}
                     None => {
-                        tracing::warn!(name = %entry.name.escape_ascii(), "unknown name among the orphans; left alone");
+                        tracing::warn!(name = %entry.name.escape_ascii(), "ignoring an unknown name in the orphan directory");
                     }
                 }
                 cookie = entry.cookie;

@@ -26,7 +26,7 @@ pub(crate) enum Loss {
     #[error("replaying them failed with {0}")]
     Failed(Errno),
     /// The files may have changed since, so nothing is replayed.
-    #[error("a node with an earlier release has served the volume since")]
+    #[error("a node with an earlier release has served the volume in the meantime")]
     TooLate,
 }
 
@@ -50,7 +50,7 @@ impl HiddenFs {
         // A node may have seen a spare under a name that never was logged. It has to find the file gone, and
         // must not be lent it.
         if let Err(error) = Spares::sweep(self) {
-            tracing::warn!(%error, "the spares of the former coordinator stay");
+            tracing::warn!(%error, "cannot remove the previous coordinator's spare files");
         }
         Ok(replayed)
     }
@@ -98,7 +98,7 @@ impl HiddenFs {
             Head::closed(committed, true).write(&fd)
         });
         if let Err(error) = wiped {
-            tracing::warn!(%error, "file contents cannot be wiped from the intent log");
+            tracing::warn!(%error, "cannot wipe file contents from the intent log");
         }
     }
 

@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MapError {
     /// The file system keeps this file in a way that nobody else may touch; go through the coordinator.
-    #[error("the file cannot be lent: {0}")]
+    #[error("cannot grant a layout for the file: {0}")]
     NotLendable(&'static str),
     /// The file system failed.
     #[error("mapping failed: {0}")]
@@ -199,7 +199,7 @@ fn give_back(fd: &OwnedFd, gaps: &[Gap], size: u64) {
         if !inside.is_empty()
             && let Err(error) = rustix::fs::fallocate(fd, punch, inside.start, inside.len())
         {
-            tracing::warn!(%error, range = %inside, "space of a failed allocation stays allocated");
+            tracing::warn!(%error, range = %inside, "cannot free the space of a failed allocation");
         }
     }
     // Cutting a file, also to the size that it has, reads its last block into the page cache and writes it from there
@@ -207,7 +207,7 @@ fn give_back(fd: &OwnedFd, gaps: &[Gap], size: u64) {
     if gaps.iter().any(|gap| gap.range.end > size)
         && let Err(error) = rustix::fs::ftruncate(fd, size)
     {
-        tracing::warn!(%error, size, "space behind the end of a file stays allocated");
+        tracing::warn!(%error, size, "cannot free the space past the end of a file");
     }
 }
 
@@ -224,12 +224,14 @@ fn reason_not_lendable(flags: u32) -> Option<&'static str> {
         return None;
     }
     Some(match flags {
-        flags if flags & sys::EXTENT_DATA_INLINE != 0 => "its data lies inside the inode",
+        flags if flags & sys::EXTENT_DATA_INLINE != 0 => "its data is stored inline in the inode",
         flags if flags & sys::EXTENT_DATA_ENCRYPTED != 0 => "it is encrypted",
         flags if flags & sys::EXTENT_ENCODED != 0 => "it is compressed",
         flags if flags & sys::EXTENT_SHARED != 0 => "it shares blocks with another file",
-        flags if flags & (sys::EXTENT_DELALLOC | sys::EXTENT_UNKNOWN) != 0 => "its place is not known yet",
-        _ => "the file system keeps it in a special way",
+        flags if flags & (sys::EXTENT_DELALLOC | sys::EXTENT_UNKNOWN) != 0 => {
+            "its blocks are not allocated yet"
+        }
+        _ => "the file system stores it in an unsupported format",
     })
 }
 

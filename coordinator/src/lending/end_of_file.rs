@@ -85,7 +85,7 @@ impl Coordinator {
         {
             self.event(
                 "settle",
-                format!("cutting file {file} to its logical size failed: {errno}; space stays allocated"),
+                format!("truncating file {file} to its logical size failed: {errno}; space stays allocated"),
             );
         }
         let core = &mut *self.core.lock();
@@ -207,7 +207,7 @@ impl Coordinator {
         if let Err(errno) = self.settle_locked(&lock, file)
             && errno != Errno::STALE
         {
-            self.event("settle", format!("cutting file {file} to its logical size failed: {errno}"));
+            self.event("settle", format!("truncating file {file} to its logical size failed: {errno}"));
         }
     }
 

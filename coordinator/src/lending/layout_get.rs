@@ -87,7 +87,7 @@ impl Coordinator {
                 Tried::Redirect(reason) => return Ok(redirect(reason, true)),
                 Tried::BehindEnd(attr) => {
                     let reason =
-                        format!("the range starts at or behind the end of the file ({} bytes)", attr.size);
+                        format!("the range starts at or past the end of the file ({} bytes)", attr.size);
                     let body = Some(reply::Body::Attr(attr));
                     return Ok(Answer {
                         errno: Errno::NXIO.raw_os_error(),
@@ -247,7 +247,7 @@ impl Coordinator {
     fn note_size(&self, file: FileId, size: u64) -> Result<(), MapError> {
         match self.fs.set_logical_size(file, size) {
             Err(Errno::NOSPC | Errno::DQUOT) => {
-                Err(MapError::NotLendable("its extended attributes leave no room"))
+                Err(MapError::NotLendable("its extended attributes leave no free space"))
             }
             other => {
                 self.core.lock().file(file).zeros_behind_end = other.is_ok();
@@ -316,7 +316,7 @@ impl Coordinator {
         let Attr { size, nlink, mode, .. } = self.fs.attr(want.file)?;
         let orphan = self.core.lock().files.get(&want.file).is_some_and(|state| state.unlinked);
         if nlink == 0 && !orphan {
-            return Err(Fail::new(Errno::STALE, "the file was removed meanwhile"));
+            return Err(Fail::new(Errno::STALE, "the file was removed in the meantime"));
         }
         let mapped = if want.extend {
             self.map_tail(want, asked, limit, size, node)

@@ -139,7 +139,7 @@ impl Coordinator {
                 core.fails(node, why);
             }
             Effect::ReclaimRefused { node, file } => {
-                let why = format!("its reclaim of file {file} contradicts what another node holds");
+                let why = format!("its reclaim of file {file} conflicts with state held by another node");
                 core.send(node, revoked(&why));
                 core.fails(node, why);
             }

@@ -68,7 +68,7 @@ impl Coordinator {
             Err(errno) => {
                 self.event(
                     "orphan",
-                    format!("deleting orphan {file} failed: {errno}; the next start tries again"),
+                    format!("deleting orphan {file} failed: {errno}; it will be retried at the next start"),
                 );
             }
         }

@@ -59,7 +59,7 @@ impl Coordinator {
         let late = core.pushes.values().take_while(|push| push.since.elapsed() > limit);
         let nodes: BTreeSet<NodeId> = late.map(|push| push.node).collect();
         for node in nodes {
-            core.fails(node, "it leaves questions of the coordinator unanswered");
+            core.fails(node, "it does not respond to the coordinator's requests");
         }
     }
 
@@ -124,7 +124,7 @@ impl Coordinator {
             nodes.dedup();
             nodes.into_iter().filter_map(|node| self.push(core, node, |id| query(id, file, false))).collect()
         };
-        self.answered(waits, "did not tell a file's size").await;
+        self.answered(waits, "did not report a file's size").await;
     }
 
     /// Waits until these nodes have told of every file that was closed there by now, for as long as that may take a node that is

@@ -125,7 +125,10 @@ impl Coordinator {
         may_reclaim(core, call)?;
         self.step(core, Input::Reclaim { node, file, range, access, seq: grant.seq });
         if !core.table.holds(node, file, range, access) {
-            return Err(Fail::new(Errno::STALE, "another node holds a part of this; everything is revoked"));
+            return Err(Fail::new(
+                Errno::STALE,
+                "another node holds conflicting state; all reclaimed state is revoked",
+            ));
         }
         if let Some(session) = core.session(node, call.at.session) {
             session.pieces.granted(file, range, grant.seq, &extents);
@@ -149,5 +152,5 @@ fn may_reclaim(core: &mut Core, call: &Call) -> Result<(), Fail> {
     {
         return Ok(());
     }
-    Err(Fail::new(Errno::STALE, "the grace period is over; what was held is gone"))
+    Err(Fail::new(Errno::STALE, "the grace period has expired; the previous state is lost"))
 }

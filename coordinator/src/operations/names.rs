@@ -128,7 +128,9 @@ impl Coordinator {
     async fn made_before(&self, call: &Call, file: FileId) -> Result<Done, Fail> {
         match self.attr_answer(call.at.node, file, vec![None]).await {
             // At ESTALE the kernel would create it a second time.
-            Err(Errno::STALE) => Err(Fail::new(Errno::IO, "it was created, and removed during the failover")),
+            Err(Errno::STALE) => {
+                Err(Fail::new(Errno::IO, "the file was created and then removed during the failover"))
+            }
             other => Ok(other?.into()),
         }
     }
@@ -233,17 +235,17 @@ impl Coordinator {
         let core = &mut *self.core.lock();
         let max = self.options.limits.opens_per_session_max;
         let Some(session) = core.session(call.at.node, call.at.session) else {
-            return Err(Fail::new(Errno::STALE, "the session is over"));
+            return Err(Fail::new(Errno::STALE, "the session has ended"));
         };
         if session.opens.len() >= max {
-            return Err(Fail::new(Errno::NFILE, "too many open files of one node"));
+            return Err(Fail::new(Errno::NFILE, "too many open files for one node"));
         }
         match session.opens.insert(handle, file) {
             // Sent twice.
             Some(old) if old == file => {}
             Some(old) => {
                 session.opens.insert(handle, old);
-                return Err(Fail::new(Errno::INVAL, "the handle stands for another file"));
+                return Err(Fail::new(Errno::INVAL, "the handle refers to another file"));
             }
             None => core.file(file).opens += 1,
         }

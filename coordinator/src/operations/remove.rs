@@ -123,7 +123,10 @@ impl Coordinator {
         self.fs.orphan_keep(file)?;
         if let Err(fail) = rename() {
             if !kept_before && let Err(undo) = self.fs.orphan_delete(file) {
-                self.event("orphan", format!("file {file} keeps an orphan name beside its own: {undo}"));
+                self.event(
+                    "orphan",
+                    format!("file {file} still has an orphan link in addition to its own name: {undo}"),
+                );
             }
             return Err(fail);
         }

@@ -202,7 +202,7 @@ fn data_inside_the_inode_is_not_lent() {
     let file = rig.file(b"f");
     fs.write(file, 0, b"tiny").unwrap();
     let refused = fs.map(file, ByteRange::new(0, 4096)).unwrap_err();
-    assert_eq!(refused, MapError::NotLendable("its data lies inside the inode"));
+    assert_eq!(refused, MapError::NotLendable("its data is stored inline in the inode"));
     // Blocks bring it out of the inode.
     fs.make_written(file, ByteRange::new(0, 8192)).unwrap();
     let extents = fs.map(file, ByteRange::new(0, 8192)).unwrap();
