@@ -73,7 +73,7 @@ impl Lun {
         let fd = rustix::fs::open(&*path, flags, Mode::empty()).map_err(|errno| match errno {
             Errno::INVAL if options.direct => LunError::Unsuitable {
                 path: Arc::clone(&path),
-                why: "its file system cannot do direct I/O; put it on ext4, XFS or a block device",
+                why: "its file system does not support direct I/O; use ext4, XFS or a block device",
                 errno,
             },
             Errno::ISDIR => LunError::Unsuitable { path: Arc::clone(&path), why: "it is a directory", errno },

@@ -51,7 +51,7 @@ pub enum LunError {
         errno: Errno,
     },
     /// A reservation of another node keeps this one out. No path error: stop all I/O on the LUN.
-    #[error("{op} of LUN {path} met a reservation conflict: this node is fenced off; rejoin the cluster", path = path.display())]
+    #[error("{op} of LUN {path} failed with a reservation conflict: this node is fenced; rejoin the cluster", path = path.display())]
     Fenced {
         /// What was being done.
         op: IoOp,
@@ -119,7 +119,7 @@ pub enum LunError {
         now_bytes: u64,
     },
     /// Neither a block device nor a regular file, or of a shape that cannot serve.
-    #[error("{path} cannot be a LUN: {why}", path = path.display())]
+    #[error("{path} cannot be used as a LUN: {why}", path = path.display())]
     Unsuitable {
         /// The path.
         path: Arc<Path>,

@@ -74,7 +74,7 @@ pub enum CreateError {
     #[error(transparent)]
     Label(#[from] LabelIoError),
     /// Whether it is in use could not be found out.
-    #[error("cannot find out whether {lun} is in use: {error}", lun = lun.display())]
+    #[error("cannot determine whether {lun} is in use: {error}", lun = lun.display())]
     InUseUnknown {
         /// The LUN.
         lun: PathBuf,
@@ -90,7 +90,7 @@ pub enum CreateError {
         by: String,
     },
     /// There is no volume to keep.
-    #[error("{lun} holds no ext4 or XFS file system that could be kept; nothing was changed. Check that it is the right LUN", lun = lun.display())]
+    #[error("{lun} holds no ext4 or XFS file system to keep; nothing was changed. Check that it is the right LUN", lun = lun.display())]
     NoVolume {
         /// The disk.
         lun: PathBuf,
@@ -105,7 +105,7 @@ pub enum CreateError {
     },
     /// mkfs lacks a feature that was requested.
     #[error(
-        "{program} does not know the feature `exchange`, which needs XFS and xfsprogs 6.10 or later; nothing was changed"
+        "{program} does not support the feature `exchange`, which needs XFS and xfsprogs 6.10 or later; nothing was changed"
     )]
     NoExchange {
         /// The program.
@@ -146,9 +146,7 @@ pub enum CreateError {
         package: &'static str,
     },
     /// The program failed. The LUN holds no volume now.
-    #[error(
-        "{program} failed ({why}); the LUN holds no volume now, repeat with --force when the cause is gone"
-    )]
+    #[error("{program} failed ({why}); the LUN holds no volume now. Fix the cause, then repeat with --force")]
     MkfsFailed {
         /// The program.
         program: &'static str,
@@ -157,7 +155,7 @@ pub enum CreateError {
     },
     /// What mkfs made is not on the LUN.
     #[error(
-        "the file system on {lun} is not the one that was just made; is another create running on this LUN?",
+        "the file system on {lun} is not the one that was just created; check whether another create is running on this LUN",
         lun = lun.display()
     )]
     NotOurs {
@@ -172,7 +170,7 @@ pub enum CreateError {
 /// Up to `TooSmall` and `MkfsMissing` the LUN is untouched; after any other it holds no volume.
 pub fn create_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) -> Result<Label, CreateError> {
     check_volume_name(&request.name).map_err(CreateError::Name)?;
-    progress("looking at the LUN");
+    progress("inspecting the LUN");
     refuse_in_use(request)?;
     let lun = Lun::open(&request.lun, LunOptions::default())?;
     let fs_end = check_size(request, &lun)?;
@@ -193,9 +191,9 @@ pub fn create_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) ->
     // Before anything is wiped.
     mkfs.program()?;
 
-    progress("wiping earlier contents");
+    progress("wiping previous contents");
     wipe(&lun)?;
-    progress(&format!("making an {} file system", request.fs));
+    progress(&format!("creating an {} file system", request.fs));
     mkfs.run()?;
     progress("writing the label");
     let made = probe_fs(&lun)?.filter(|fs| fs.uuid == volume_id.0 && fs.fs_bytes <= fs_end.0);
@@ -281,7 +279,7 @@ fn refuse_alive(
         return Ok(());
     }
     // The mark outlives a crash, so only a heartbeat that moves proves that someone has the volume.
-    let says = || progress("the volume on it is marked as in use; watching its heartbeat");
+    let says = || progress("the volume on it is marked as in use; checking its heartbeat");
     if !is_alive(lun, HEARTBEAT_WATCH, says)? {
         return Ok(());
     }

@@ -45,7 +45,7 @@ pub enum FsckError {
         status: ExitStatus,
     },
     /// The log holds changes that the kernel cannot replay. It was kept.
-    #[error("the file system's log holds changes that cannot be replayed ({0})")]
+    #[error("the file system journal contains changes that cannot be replayed ({0})")]
     LogNotReplayed(Errno),
 }
 

@@ -58,13 +58,13 @@ pub(crate) fn read_geometry(fd: BorrowedFd<'_>) -> Result<Geometry, GeometryErro
     };
     if !LOGICAL_BLOCK_BYTES.contains(&logical_block_bytes) || !logical_block_bytes.is_power_of_two() {
         return Err(GeometryError::Unsuitable(
-            "its logical blocks are larger than 4096 bytes or not a power of two",
+            "its logical block size is larger than 4096 bytes or not a power of two",
             Errno::OPNOTSUPP,
         ));
     }
     if usize::try_from(memory_align).is_ok_and(|align| align > ALIGN_BYTES) {
         return Err(GeometryError::Unsuitable(
-            "direct I/O on it needs memory aligned to more than 4096 bytes",
+            "it requires a memory alignment of more than 4096 bytes for direct I/O",
             Errno::OPNOTSUPP,
         ));
     }

@@ -49,7 +49,7 @@ fn loop_device_on(path: &Path) -> io::Result<Option<String>> {
         let Ok(backing) = fs::read_to_string(entry.path().join("loop/backing_file")) else { continue };
         if path == Path::new(backing.trim_end_matches('\n')) {
             let name = entry.file_name().to_string_lossy().into_owned();
-            return Ok(Some(format!("loop device /dev/{name} stands on it; use that device instead")));
+            return Ok(Some(format!("it backs loop device /dev/{name}; use that device instead")));
         }
     }
     Ok(None)

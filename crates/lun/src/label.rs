@@ -52,7 +52,7 @@ pub enum LabelIoError {
     TooSmall,
     /// Another node has taken the volume.
     #[error(
-        "the label carries epoch {found}, owned by node {owner}, not epoch {expected}; this node has lost the volume"
+        "the label has epoch {found} (owner node {owner}) instead of epoch {expected}; this node has lost the volume"
     )]
     Stale {
         /// Epoch that the caller believes in.

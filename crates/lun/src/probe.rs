@@ -43,7 +43,7 @@ impl Probe {
             None => {}
         }
         parts.extend(self.signatures.iter().map(|name| (*name).to_string()));
-        if parts.is_empty() { "nothing known".into() } else { parts.join(" and ") }
+        if parts.is_empty() { "no known signature".into() } else { parts.join(" and ") }
     }
 }
 

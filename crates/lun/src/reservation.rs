@@ -248,7 +248,7 @@ impl Reservations {
 
     fn key(&self, op: PrOp, key: u64) -> Result<u64, ReservationError> {
         if key == 0 {
-            return Err(self.errors.rejected(op, "0 is no key"));
+            return Err(self.errors.rejected(op, "0 is not a valid key"));
         }
         Ok(key)
     }

@@ -53,7 +53,7 @@ pub enum WitnessIoError {
         have_bytes: u64,
     },
     /// Blocks that do not fit into a slot.
-    #[error("{lun} has blocks of {have_bytes} bytes; a disk witness needs blocks of at most 4096 bytes", lun = lun.display())]
+    #[error("{lun} has a block size of {have_bytes} bytes; a disk witness supports at most 4096 bytes", lun = lun.display())]
     Blocks {
         /// The LUN.
         lun: PathBuf,

@@ -78,25 +78,29 @@ pub enum Sharing {
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error(
-        "it is no file on a cluster volume, or the csvfs of this node is of an earlier release (`csvctl volume renew`)"
+        "it is not a file on a cluster volume, or this node runs csvfs from an earlier release (run `csvctl volume renew`)"
     )]
     NotOnVolume,
-    #[error("this kernel has no device-mapper; use the file itself")]
+    #[error("this kernel has no device-mapper support; use the file directly")]
     NoMapper,
-    #[error("its size is {0} bytes, and has to be a multiple of 4096; `truncate -s %4096` rounds it up")]
+    #[error("its size ({0} bytes) must be a multiple of 4096; round it up with `truncate -s %4096`")]
     Size(u64),
-    #[error("it is sparse, and an attached disk takes all of its space; `fallocate -l {0}` gives it that")]
+    #[error(
+        "it is sparse, but an attached disk must be fully allocated; allocate it with `fallocate -l {0}`"
+    )]
     Sparse(u64),
-    #[error("it is in use, or attached on another node; `csvctl volume locks` says where")]
+    #[error("it is in use or attached on another node; run `csvctl volume locks` to see where")]
     InUse,
     #[error(
-        "its disk here is of a former mount or size, or another node has had it since; `csvctl disk detach` removes that"
+        "its block device is stale: the mount or size has changed, or another node has had it attached \
+         since; remove the device with `csvctl disk detach`"
     )]
     Stale,
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error(
-        "the kernel makes no devices for it ({0}); it needs the modules loop, dm-multipath and dm-round-robin, and `dmesg` says more"
+        "the kernel cannot create its block devices ({0}); check `dmesg` and that the modules loop, \
+         dm-multipath and dm-round-robin are available"
     )]
     Devices(io::Error),
 }

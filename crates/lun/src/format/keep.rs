@@ -18,7 +18,7 @@ use csv_types::FS_BLOCK_BYTES;
 /// `NoVolume` when the disk has neither a label nor a file system, `InUse` when somebody has the volume on it mounted; nothing was changed then.
 pub fn keep_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) -> Result<Label, CreateError> {
     check_volume_name(&request.name).map_err(CreateError::Name)?;
-    progress("looking at the disk");
+    progress("inspecting the disk");
     refuse_in_use(request)?;
     let lun = Lun::open(&request.lun, LunOptions::default())?;
     if lun.is_read_only() {
@@ -71,7 +71,7 @@ fn adopt(request: &CreateRequest, lun: &Lun, progress: &mut dyn FnMut(&str)) -> 
 pub fn check_room_for_label(lun: &Lun, fs: &FsInfo) -> Result<(), CreateError> {
     let why = if u64::from(fs.block_bytes) != FS_BLOCK_BYTES {
         format!(
-            "its file system has blocks of {} bytes, and a volume needs {FS_BLOCK_BYTES}. Copy the files to a volume on another LUN",
+            "its file system has a block size of {} bytes, but a volume needs {FS_BLOCK_BYTES}. Copy the files to a volume on another LUN",
             fs.block_bytes
         )
     } else if label_area_at(lun.capacity_bytes()).is_none_or(|area| area.0 < fs.fs_bytes) {

@@ -101,7 +101,7 @@ impl Run<'_> {
             Ok(()) => self.end(
                 name,
                 Outcome::Failed,
-                "the storage took a wrong key; it does not check reservations, do not use it for csvfs",
+                "the storage accepted a wrong key, so it does not enforce reservations; do not use it for csvfs",
             ),
         }
     }
@@ -117,7 +117,7 @@ pub fn validate(path: &Path, progress: &mut dyn FnMut(Step)) -> Vec<CheckResult>
     let opened = run.check(
         "open",
         || Reservations::open(path),
-        |lun| (Outcome::Passed, format!("reservations are made by {}", lun.kind())),
+        |lun| (Outcome::Passed, format!("reservations use {}", lun.kind())),
     );
     let Some(lun) = opened else { return run.results };
     check_capabilities(&mut run, &lun);
@@ -133,15 +133,15 @@ pub fn validate(path: &Path, progress: &mut dyn FnMut(Step)) -> Vec<CheckResult>
         run.end(
             "reservations",
             Outcome::Skipped,
-            "without reading keys nothing was tried: they may be in use",
+            "skipped because the keys cannot be read and reservations may be in use",
         );
         return run.results;
     };
     if !keys.keys.is_empty() || !matches!(lun.read_reservation(), Ok(None)) {
         let list: Vec<_> = keys.keys.iter().map(|key| format!("{key:#x}")).collect();
         let text = format!(
-            "the LUN is in use by reservations (keys {}), so nothing was changed; check it before it joins a cluster, or \
-             after every node has left",
+            "the LUN has active reservations (keys {}), so nothing was changed; check it before adding it \
+             to a cluster, or after every node has left",
             if list.is_empty() { "none".into() } else { list.join(", ") }
         );
         run.end("reservations", Outcome::Skipped, text);
@@ -154,7 +154,7 @@ pub fn validate(path: &Path, progress: &mut dyn FnMut(Step)) -> Vec<CheckResult>
     run.end(
         "second node",
         Outcome::Skipped,
-        "that the storage refuses another node's writes shows only when two nodes check it together",
+        "verifying that the storage rejects another node's writes requires a check from two nodes",
     );
     run.results
 }
@@ -166,17 +166,17 @@ fn check_capabilities(run: &mut Run<'_>, lun: &Reservations) {
         || lun.capabilities(),
         |found| {
             if found.types.as_ref().is_some_and(|types| !types.contains(&KIND)) {
-                return (Outcome::Failed, format!("the storage has no reservation of the type {KIND}"));
+                return (Outcome::Failed, format!("the storage does not support the reservation type {KIND}"));
             }
             if !found.read_back {
                 return (Outcome::Failed, UNPROVABLE.into());
             }
             if found.preempt_and_abort == Some(false) {
                 let text =
-                    "no PREEMPT AND ABORT: fencing takes longer, because writes under way have to run out";
+                    "PREEMPT AND ABORT is not supported: fencing takes longer because it must wait for in-flight writes";
                 return (Outcome::Warning, text.into());
             }
-            passed("the storage says that it can do what is needed, or does not say")
+            passed("the storage reports the required capabilities, or does not report capabilities")
         },
     );
 }
@@ -193,8 +193,8 @@ fn check_register(run: &mut Run<'_>, lun: &Reservations) -> bool {
         if outcome.aptpl {
             passed("a key was replaced; registrations survive a power loss of the storage (APTPL)")
         } else {
-            let text = "a key was replaced; registrations do not survive a power loss of the storage (no APTPL): \
-                        the nodes register again afterwards";
+            let text = "a key was replaced; registrations do not survive a power loss of the storage (no APTPL), so \
+                the nodes re-register afterwards";
             (Outcome::Warning, text.into())
         }
     });
@@ -203,9 +203,12 @@ fn check_register(run: &mut Run<'_>, lun: &Reservations) -> bool {
         || lun.read_keys(),
         |found| match found.keys.as_slice() {
             keys if keys.contains(&FIRST_KEY) && keys.iter().all(|key| *key == FIRST_KEY) => {
-                passed("the registered key is there")
+                passed("the registered key was read back")
             }
-            _ => (Outcome::Failed, "the registered key is not there, or others came meanwhile".into()),
+            _ => (
+                Outcome::Failed,
+                "the registered key is missing, or other keys were registered during the check".into(),
+            ),
         },
     );
     replaced.is_some() && seen.is_some()
@@ -221,7 +224,7 @@ fn check_reservation(run: &mut Run<'_>, lun: &Reservations) {
             if *held {
                 passed(text)
             } else {
-                (Outcome::Failed, "the storage accepted it, but the reservation is not there".into())
+                (Outcome::Failed, "the storage accepted the command, but the reservation is missing".into())
             }
         }
     };
@@ -242,13 +245,11 @@ fn check_reservation(run: &mut Run<'_>, lun: &Reservations) {
     let name = "preempt";
     run.begin(name);
     match preempt() {
-        Ok(true) if aborted => run.end(name, Outcome::Passed, "PREEMPT AND ABORT was carried out"),
-        Ok(true) => run.end(
-            name,
-            Outcome::Warning,
-            "only PREEMPT was carried out: after a fence, writes under way have to run out",
-        ),
-        Ok(false) => run.end(name, Outcome::Failed, "after a preemption the reservation is not there"),
+        Ok(true) if aborted => run.end(name, Outcome::Passed, "PREEMPT AND ABORT succeeded"),
+        Ok(true) => {
+            run.end(name, Outcome::Warning, "only PREEMPT succeeded: fencing must wait for in-flight writes")
+        }
+        Ok(false) => run.end(name, Outcome::Failed, "the reservation is missing after a preemption"),
         Err(error) => run.end(name, Outcome::Failed, error.to_string()),
     }
     run.conflict("preempt conflict", || lun.preempt(FIRST_KEY, SECOND_KEY, KIND, true).map(drop));
@@ -258,7 +259,9 @@ fn check_reservation(run: &mut Run<'_>, lun: &Reservations) {
     };
     run.check("release", release, |gone| match gone {
         true => passed("the reservation was released"),
-        false => (Outcome::Failed, "the reservation was released, but is still there".into()),
+        false => {
+            (Outcome::Failed, "the storage accepted the release, but still reports the reservation".into())
+        }
     });
 }
 
@@ -271,7 +274,7 @@ fn clean_up(run: &mut Run<'_>, lun: &Reservations) {
         }
         Ok(())
     };
-    run.check("unregister", clean, |()| passed("the keys of this check are gone"));
+    run.check("unregister", clean, |()| passed("the test keys were removed"));
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ const ROUNDS_MAX: u32 = 5;
 const READ_BACK_MAX: u32 = 20;
 const READ_BACK_PAUSE: Duration = Duration::from_millis(100);
 /// Why a device with reservations is of no use.
-pub(super) const UNPROVABLE: &str = "registered keys cannot be read there, so nobody could see whether a node is fenced; LVM volumes, crypt devices \
-                          and partitions need Linux 6.19 for that: use the whole SCSI, NVMe or multipath device";
+pub(super) const UNPROVABLE: &str = "registered keys cannot be read on this device, so fencing cannot be verified; LVM volumes, crypt \
+    devices and partitions need Linux 6.19 for that: use the whole SCSI, NVMe or multipath device";
 
 /// How one victim fared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl Reservations {
         match self.verify(key) {
             Ok(true) => Ok(outcome),
             Ok(false) => {
-                let why = "the key is not there; another node may have preempted it";
+                let why = "the key is missing; another node may have preempted it";
                 Err(self.errors.unknown(PrOp::RegisterIgnore, why))
             }
             Err(error) if error.is_unsupported() => {
@@ -99,7 +99,7 @@ impl Reservations {
                 Ok(Some(holder)) if holder.key == key => self.release(key, holder.kind)?,
                 Ok(Some(holder)) => {
                     let why = format!(
-                        "key {:#x} holds a reservation of type {}; release it there, or clear it",
+                        "key {:#x} holds a reservation of type {}; release it on the host that holds it, or clear it",
                         holder.key, holder.kind
                     );
                     return Err(self.errors.rejected(PrOp::Reserve, why));
@@ -116,7 +116,7 @@ impl Reservations {
                 Err(error) => return Err(error),
             }
         }
-        Err(last.unwrap_or_else(|| self.errors.unknown(PrOp::Reserve, "the reservation keeps going away")))
+        Err(last.unwrap_or_else(|| self.errors.unknown(PrOp::Reserve, "the reservation was lost repeatedly")))
     }
 
     /// Makes sure that the victims can write no more: takes the registration of each, reads the keys back until they are
@@ -128,7 +128,7 @@ impl Reservations {
     pub fn fence(&self, own_key: u64, victim_keys: &[u64]) -> Result<FenceReport, ReservationError> {
         let op = PrOp::Fence;
         if victim_keys.iter().any(|victim| *victim == own_key || *victim == 0) {
-            return Err(self.errors.rejected(op, "a node cannot fence itself, nor a node without a key"));
+            return Err(self.errors.rejected(op, "a node cannot fence itself or a node without a key"));
         }
         match self.verify(own_key) {
             Ok(true) => {}
@@ -192,8 +192,8 @@ impl Reservations {
             }
         }
         if last.as_ref().is_some_and(ReservationError::is_conflict) {
-            let why = "this node's key is there, but the storage does not take this node for the initiator that registered \
-                       it, as after a restart when an initiator comes back with another session id; register anew";
+            let why = "this node's key is registered, but the storage does not recognize this node as the initiator \
+                that registered it (the session ID can change after a restart); register the key again";
             return Err(self.errors.fatal(PrOp::Fence, why));
         }
         let why = last.map_or_else(String::new, |error| error.to_string());
@@ -208,7 +208,8 @@ impl Reservations {
             }
             std::thread::sleep(READ_BACK_PAUSE);
         }
-        let why = "a victim's key is still registered, or registered again; fence again";
+        let why =
+            "the key of a node being fenced is still registered, or was registered again; repeat the fence";
         Err(self.errors.unknown(PrOp::Fence, why))
     }
 

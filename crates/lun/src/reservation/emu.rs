@@ -49,11 +49,11 @@ impl Emulated {
         let device =
             loopdev::open(index).map_err(|error| rejected(format!("cannot open loop{index}: {error}")))?;
         let stat = std::fs::metadata(&backing).map_err(|error| {
-            rejected(format!("the file behind loop{index}, {}, cannot be found: {error}", backing.display()))
+            rejected(format!("cannot find {}, the backing file of loop{index}: {error}", backing.display()))
         })?;
         if (stat.dev(), stat.ino()) != (device.info.device, device.info.inode) {
             return Err(rejected(format!(
-                "{} is another file here than the one behind loop{index}; look from the same mount namespace",
+                "{} is not the backing file of loop{index} in this mount namespace; use the namespace in which it was attached",
                 backing.display()
             )));
         }
@@ -61,7 +61,7 @@ impl Emulated {
             return Err(errors.unsupported(
                 op,
                 format!(
-                    "loop{index} stands on {}, which is no file; use that device itself",
+                    "loop{index} is backed by {}, which is not a regular file; use that device directly",
                     backing.display()
                 ),
             ));
@@ -92,8 +92,8 @@ impl Emulated {
     fn refused(&self, op: PrOp, refusal: Refusal) -> ReservationError {
         match refusal {
             Refusal::Conflict => self.errors().conflict(op),
-            Refusal::WrongType => self.errors().rejected(op, "the reservation has another type"),
-            Refusal::InvalidKey => self.errors().rejected(op, "0 is no key"),
+            Refusal::WrongType => self.errors().rejected(op, "the reservation has a different type"),
+            Refusal::InvalidKey => self.errors().rejected(op, "0 is not a valid key"),
             Refusal::Full => self.errors().rejected(op, "there is no room for another registration"),
         }
     }

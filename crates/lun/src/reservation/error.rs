@@ -74,7 +74,7 @@ pub enum ErrorKind {
 pub enum ReservationError {
     /// RESERVATION CONFLICT (status 0x18). `Rejected`.
     #[error(
-        "{op} on {path}: reservation conflict; read the keys to see whether this node's is still registered",
+        "{op} on {path}: reservation conflict; read the keys to check whether this node's key is still registered",
         path = path.display()
     )]
     Conflict {
@@ -104,7 +104,7 @@ pub enum ReservationError {
         why: String,
     },
     /// It may have happened.
-    #[error("{op} on {path} may or may not have been done: {why}; read the keys before going on", path = path.display())]
+    #[error("{op} on {path} has an unknown outcome: {why}; read the keys before continuing", path = path.display())]
     Unknown {
         /// What was asked for.
         op: PrOp,

@@ -143,7 +143,7 @@ impl Nvme {
                 bytes = report.whole_bytes.next_multiple_of(4).min(REPORT_BYTES_MAX);
             }
         }
-        Err(self.errors.rejected(op, "the controller takes neither format of host identifier"))
+        Err(self.errors.rejected(op, "the controller accepts neither host identifier format"))
     }
 }
 
@@ -170,7 +170,7 @@ impl Backend for Nvme {
             Err(error) => return Err(self.errors.rejected(op, error.to_string())),
         }
         let mut found = wire::parse_rescap(data[wire::RESCAP_AT])
-            .ok_or_else(|| self.errors.unsupported(op, "the namespace has no reservations"))?;
+            .ok_or_else(|| self.errors.unsupported(op, "the namespace does not support reservations"))?;
         found.aptpl_active = Some(self.report(op)?.persist);
         Ok(found)
     }
@@ -189,7 +189,10 @@ impl Backend for Nvme {
         if !self.no_aptpl.load(Ordering::Relaxed) {
             match self.register_key(op, old, new, ignore, Persist::Set) {
                 Err(ReservationError::Unsupported { why, .. }) => {
-                    tracing::info!(why, "the namespace refuses persistence; registering without");
+                    tracing::info!(
+                        why,
+                        "the namespace rejects persistence through power loss; registering without it"
+                    );
                 }
                 other => return other.map(|()| RegisterOutcome { aptpl: true }),
             }
@@ -217,7 +220,7 @@ impl Backend for Nvme {
         if abort {
             match self.order(PrOp::PreemptAbort, wire::acquire(Acquire::PreemptAbort, own, victim, kind)) {
                 Err(ReservationError::Unsupported { why, .. }) => {
-                    tracing::warn!(why, "the namespace has no preempt and abort; using preempt");
+                    tracing::warn!(why, "the namespace does not support preempt and abort; using preempt");
                 }
                 other => return other.map(|()| PreemptOutcome { aborted: true }),
             }

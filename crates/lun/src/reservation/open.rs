@@ -50,7 +50,8 @@ pub(super) fn backend(path: &Path, errors: &Errors) -> Result<Box<dyn Backend>, 
     if !stat.file_type().is_block_device() {
         return Err(errors.unsupported(PrOp::Open, "it is neither a block device nor a file"));
     }
-    let dir = sysfs_of(&stat).ok_or_else(|| rejected("sysfs does not know it; is /sys mounted?".into()))?;
+    let dir = sysfs_of(&stat)
+        .ok_or_else(|| rejected("it is not listed in sysfs; check that /sys is mounted".into()))?;
     if let Some(index) = loop_index(&stat) {
         return Ok(Box::new(Emulated::on_loop(index, errors.clone())?));
     }

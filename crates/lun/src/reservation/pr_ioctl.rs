@@ -56,7 +56,7 @@ impl PrIoctl {
                 self.errors.unsupported(op, error.to_string())
             }
             Some(libc::EPERM | libc::EACCES) => {
-                self.errors.rejected(op, format!("{error}; it needs root, and the whole device"))
+                self.errors.rejected(op, format!("{error}; this requires root and a whole device"))
             }
             _ => self.errors.unknown(op, error.to_string()),
         }
@@ -74,13 +74,13 @@ impl PrIoctl {
                 Answer::Conflict => return Err(self.errors.conflict(op)),
                 Answer::Again => {}
                 Answer::Unknown => {
-                    return Err(self.errors.unknown(op, format!("the device answered {status:#x}")));
+                    return Err(self.errors.unknown(op, format!("the device returned status {status:#x}")));
                 }
             }
         }
         Err(self.errors.rejected(
             op,
-            "the device answered CHECK CONDITION each time; it may refuse APTPL, which the kernel always asks for",
+            "the device returned CHECK CONDITION on every attempt; it may not support APTPL, which the kernel always requests",
         ))
     }
 
@@ -135,7 +135,7 @@ impl Backend for PrIoctl {
             match self.request(PrOp::PreemptAbort, request(true)) {
                 // Refused or unknown to the device or the kernel: nothing was done.
                 Err(ReservationError::Unsupported { why, .. } | ReservationError::Rejected { why, .. }) => {
-                    tracing::warn!(why, "no preempt and abort; using preempt");
+                    tracing::warn!(why, "preempt and abort is not supported; using preempt");
                 }
                 other => return other.map(|()| PreemptOutcome { aborted: true }),
             }
@@ -168,12 +168,12 @@ impl Backend for PrIoctl {
             return Ok(None);
         }
         let kind = u8::try_from(kind).ok().and_then(ReservationType::from_nvme);
-        let kind = kind.ok_or_else(|| self.errors.rejected(op, "an unknown type of reservation"))?;
+        let kind = kind.ok_or_else(|| self.errors.rejected(op, "unknown reservation type"))?;
         Ok(Some(Holder { key, kind }))
     }
 
     fn read_full_status(&self) -> Result<Vec<FullStatus>, ReservationError> {
-        Err(self.errors.unsupported(PrOp::ReadFullStatus, "the kernel has no call for it"))
+        Err(self.errors.unsupported(PrOp::ReadFullStatus, "the kernel has no ioctl for this operation"))
     }
 }
 

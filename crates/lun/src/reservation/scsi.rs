@@ -89,7 +89,7 @@ fn classify_sense(sense: Sense) -> Answer {
         (1, _, _) => Answer::Good,
         (6, _, _) => Answer::Again(sense),
         (5, 0x20 | 0x24 | 0x26, 0) => Answer::Unsupported(sense),
-        (5, 0x26, 4) => Answer::Refused("the reservation has another type".into()),
+        (5, 0x26, 4) => Answer::Refused("the reservation has a different type".into()),
         (5, 0x55, 4) => Answer::Refused("the storage has no room for another registration".into()),
         (2, 0x08, 0) => Answer::NoCommunication(format!("the LUN is not ready ({})", text())),
         (2, _, _) => Answer::Refused(format!("the LUN is not ready ({})", text())),
@@ -168,7 +168,7 @@ impl<P: Transport> Scsi<P> {
                 Answer::Conflict => return Err(self.errors.conflict(op)),
                 Answer::Again(sense) => {
                     last = format!("unit attention {:02x}/{:02x}", sense.code, sense.qualifier);
-                    tracing::debug!(%op, last, "the device reports an earlier event; repeating the command");
+                    tracing::debug!(%op, last, "the device reported a unit attention; retrying the command");
                 }
                 Answer::Busy => {
                     last = "the device is busy".into();
@@ -280,13 +280,13 @@ impl<P: Transport> Scsi<P> {
                 let mut data = vec![0; usize::from(bytes)];
                 let cdb = wire::in_cdb(action, bytes);
                 let came = self.command(op, path, &cdb, SgData::FromDevice(&mut data))?;
-                let parsed = data.get(..came).ok_or(Malformed("more than asked for")).and_then(&parse);
+                let parsed = data.get(..came).ok_or(Malformed("more data than requested")).and_then(&parse);
                 let parsed = parsed.map_err(|error| self.errors.rejected(op, error.to_string()))?;
                 if parsed.whole_bytes <= usize::from(bytes) {
                     return Ok(parsed.value);
                 }
                 if bytes == DATA_BYTES_MAX {
-                    return Err(self.errors.rejected(op, "the device's answer is longer than 64 KiB"));
+                    return Err(self.errors.rejected(op, "the device's response is longer than 64 KiB"));
                 }
                 bytes = DATA_BYTES_MAX;
             }
@@ -306,7 +306,7 @@ impl<P: Transport> Scsi<P> {
             let list = wire::out_parameters(old, new, true);
             match self.command(op, path, &cdb, SgData::ToDevice(&list)) {
                 Err(ReservationError::Unsupported { why, .. }) => {
-                    tracing::info!(why, "the storage refuses APTPL; registering without");
+                    tracing::info!(why, "the storage rejects APTPL; registering without it");
                 }
                 other => return other.map(drop),
             }
@@ -378,7 +378,7 @@ impl<P: Transport> Backend for Scsi<P> {
             // A path that was down while its node registered has nothing to take back.
             Some(ReservationError::Conflict { .. }) if registered > 0 && new == 0 => {}
             Some(ReservationError::Conflict { .. }) if registered > 0 => {
-                return Err(self.errors.unknown(op, "some paths have another key than others"));
+                return Err(self.errors.unknown(op, "the paths have different keys"));
             }
             Some(error) => return Err(error),
             None => {}
@@ -438,7 +438,7 @@ impl<P: Transport> Backend for Scsi<P> {
         if abort {
             match self.out(PrOp::PreemptAbort, OutAction::PreemptAbort, Some(kind), (own, victim)) {
                 Err(ReservationError::Unsupported { why, .. }) => {
-                    tracing::warn!(why, "the storage has no PREEMPT AND ABORT; using PREEMPT");
+                    tracing::warn!(why, "the storage does not support PREEMPT AND ABORT; using PREEMPT");
                 }
                 other => return other.map(|()| PreemptOutcome { aborted: true }),
             }

@@ -116,7 +116,7 @@ impl fmt::Display for Kind {
         f.write_str(match self {
             Kind::Scsi => "SCSI-3 persistent reservations",
             Kind::Nvme => "NVMe reservations",
-            Kind::Ioctl => "the kernel's reservation calls",
+            Kind::Ioctl => "the kernel's reservation ioctls",
             Kind::Emulated => "the lab's emulation",
         })
     }

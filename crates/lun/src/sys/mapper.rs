@@ -191,7 +191,7 @@ fn put_text(place: &mut [u8], text: &str) -> io::Result<()> {
 
 fn field<const N: usize>(answer: &[u8], at: usize) -> io::Result<[u8; N]> {
     let bytes = answer.get(at..).and_then(<[u8]>::first_chunk);
-    bytes.copied().ok_or_else(|| io::Error::other("the device-mapper's answer is too short"))
+    bytes.copied().ok_or_else(|| io::Error::other("the device-mapper response is too short"))
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ impl Store {
         }
         let by = self.lock_owner().map_or_else(|| "another process".into(), |pid| format!("process {pid}"));
         let why = format!(
-            "{} has been locked for {} s by {by}; if that is stopped, continue or kill it",
+            "{} has been locked for {} s by {by}; if that process is stopped, resume or kill it",
             self.backing.display(),
             self.patience.as_secs()
         );

@@ -124,9 +124,7 @@ pub(crate) fn parse_report(data: &[u8], extended: bool) -> Result<Report, Malfor
     };
     let kind = match header[4] {
         0 => None,
-        number => {
-            Some(ReservationType::from_nvme(number).ok_or(Malformed("an unknown type of reservation"))?)
-        }
+        number => Some(ReservationType::from_nvme(number).ok_or(Malformed("unknown reservation type"))?),
     };
     let count = usize::from(u16::from_le_bytes([header[5], header[6]]));
     let registrations = entries

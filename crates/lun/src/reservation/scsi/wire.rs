@@ -37,7 +37,7 @@ const STATUS_DESCRIPTOR_BYTES: usize = 24;
 
 /// What a device sent does not make sense.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the device's answer makes no sense ({0})")]
+#[error("invalid response from the device ({0})")]
 pub(crate) struct Malformed(pub(crate) &'static str);
 
 /// Parsed data, and how long the device says that all of it is.
@@ -120,7 +120,7 @@ fn list(data: &[u8]) -> Result<(u32, &[u8], usize), Malformed> {
 pub(crate) fn parse_keys(data: &[u8]) -> Result<Parsed<Keys>, Malformed> {
     let (generation, list, whole_bytes) = list(data)?;
     if !(whole_bytes - HEADER_BYTES).is_multiple_of(8) && whole_bytes != usize::MAX {
-        return Err(Malformed("a list of keys that is no multiple of 8 bytes"));
+        return Err(Malformed("key list length is not a multiple of 8 bytes"));
     }
     let keys = list.chunks_exact(8).filter_map(|key| be64(key, 0)).collect();
     Ok(Parsed { value: Keys { generation, keys }, whole_bytes })
@@ -128,9 +128,9 @@ pub(crate) fn parse_keys(data: &[u8]) -> Result<Parsed<Keys>, Malformed> {
 
 fn scope_and_type(byte: u8) -> Result<ReservationType, Malformed> {
     if byte >> 4 != 0 {
-        return Err(Malformed("a reservation whose scope is not the whole LUN"));
+        return Err(Malformed("reservation scope is not the whole LUN"));
     }
-    ReservationType::from_scsi(byte & 15).ok_or(Malformed("an unknown type of reservation"))
+    ReservationType::from_scsi(byte & 15).ok_or(Malformed("unknown reservation type"))
 }
 
 pub(crate) fn parse_reservation(data: &[u8]) -> Result<Option<Holder>, Malformed> {
@@ -139,14 +139,14 @@ pub(crate) fn parse_reservation(data: &[u8]) -> Result<Option<Holder>, Malformed
         return Ok(None);
     }
     let (Some(key), Some(scope_type)) = (be64(list, 0), list.get(13)) else {
-        return Err(Malformed("a reservation that is cut short"));
+        return Err(Malformed("truncated reservation data"));
     };
     Ok(Some(Holder { key, kind: scope_and_type(*scope_type)? }))
 }
 
 pub(crate) fn parse_capabilities(data: &[u8]) -> Result<Capabilities, Malformed> {
     let Some(bytes) = array::<6>(data, 0) else {
-        return Err(Malformed("capabilities that are cut short"));
+        return Err(Malformed("truncated capabilities data"));
     };
     // TMV: is the mask of types valid?
     let types = (bytes[3] & 0x80 != 0).then(|| {
@@ -185,7 +185,7 @@ pub(crate) fn parse_full_status(data: &[u8]) -> Result<Parsed<Vec<FullStatus>>, 
         rest = rest.get(end..).unwrap_or_default();
     }
     if !rest.is_empty() && whole_bytes <= data.len() {
-        return Err(Malformed("a full status whose lengths contradict each other"));
+        return Err(Malformed("inconsistent lengths in the full status"));
     }
     Ok(Parsed { value: found, whole_bytes })
 }
