@@ -36,7 +36,7 @@ pub enum Failure {
     #[error("{0}")]
     Unsupported(String),
     /// Given up because nobody waits for it any more.
-    #[error("given up, since nobody waits for it any more")]
+    #[error("cancelled because the result is no longer needed")]
     Cancelled,
 }
 
@@ -298,7 +298,7 @@ pub trait Resource: Send {
     /// `Unsupported` for a verb that the type does not know; else what failed.
     fn control(&mut self, verb: &str, arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         let _ = arguments;
-        Err(Failure::Unsupported(format!("this resource type cannot \"{verb}\"")))
+        Err(Failure::Unsupported(format!("this resource type does not support \"{verb}\"")))
     }
 }
 
@@ -311,13 +311,13 @@ pub fn check_properties(info: &TypeInfo, properties: &BTreeMap<String, String>) 
     for (name, value) in properties {
         match info.properties.iter().find(|known| known.names(name)) {
             None => wrong.push(format!(
-                "{} has no property \"{name}\"; it knows {}",
+                "{} has no property \"{name}\"; valid properties: {}",
                 info.name,
                 info.properties.iter().map(|known| known.name.as_str()).collect::<Vec<_>>().join(", ")
             )),
             Some(known) => {
                 if let Err(takes) = known.form.check(value) {
-                    wrong.push(format!("{name} cannot be \"{value}\": it takes {takes}"));
+                    wrong.push(format!("{name} cannot be \"{value}\": expected {takes}"));
                 }
             }
         }

@@ -43,7 +43,7 @@ pub enum ClientError {
         source: io::Error,
     },
     /// A host of that name is there already.
-    #[error("a resource host {0} is there already")]
+    #[error("resource host {0} already exists")]
     Exists(String),
     /// It said something else than `Welcome`, or ended.
     #[error("resource host {name} does not answer: {why}")]
@@ -54,9 +54,7 @@ pub enum ClientError {
         why: String,
     },
     /// It speaks another version of the protocol.
-    #[error(
-        "resource host {name} (process {pid}) speaks version {version} of the protocol, this is {VERSION}"
-    )]
+    #[error("resource host {name} (process {pid}) uses protocol version {version}, expected {VERSION}")]
     Version {
         /// Host.
         name: String,
@@ -66,7 +64,7 @@ pub enum ClientError {
         version: u32,
     },
     /// The connection is lost.
-    #[error("the connection to resource host {0} is lost")]
+    #[error("the connection to resource host {0} was lost")]
     Gone(String),
 }
 
@@ -194,7 +192,7 @@ impl Host {
     pub fn say(&self, said: &ToHost) -> Result<(), ClientError> {
         let stream = self.stream.lock();
         write_line(&stream, said).map_err(|e| {
-            tracing::warn!(host = self.name, "cannot tell the resource host anything: {e}");
+            tracing::warn!(host = self.name, "cannot send to the resource host: {e}");
             // Half a line may be on its way: nothing can follow it.
             let _ = stream.shutdown(Shutdown::Both);
             ClientError::Gone(self.name.clone())
@@ -255,8 +253,8 @@ impl Host {
         let first = lines.next_line().map_err(|e| no_welcome(e.to_string()))?;
         let (version, pid, welcome) = match first {
             Some(FromHost::Welcome { version, pid, resources }) => (version, pid, resources),
-            Some(other) => return Err(no_welcome(format!("it says {other:?}"))),
-            None => return Err(no_welcome("it has ended".to_owned())),
+            Some(other) => return Err(no_welcome(format!("unexpected message {other:?}"))),
+            None => return Err(no_welcome("it has exited".to_owned())),
         };
         if version != VERSION {
             return Err(ClientError::Version { name: name.to_owned(), pid, version });
@@ -264,7 +262,7 @@ impl Host {
         stream.set_read_timeout(None).map_err(|e| no_welcome(e.to_string()))?;
         let pidfd = match pidfd {
             Some(pidfd) => pidfd,
-            None => Arc::new(hold(pid).map_err(|e| failed(format!("holding process {pid}"), e))?),
+            None => Arc::new(hold(pid).map_err(|e| failed(format!("opening process {pid}"), e))?),
         };
         let held = Arc::clone(&pidfd);
         thread::Builder::new()
@@ -272,7 +270,7 @@ impl Host {
             .spawn(move || {
                 let why = read_all(&mut lines, &on_event);
                 let ended = processes::poll_one(&*held, GONE_LIMIT);
-                let why = if ended { "its process has ended".to_owned() } else { why };
+                let why = if ended { "its process has exited".to_owned() } else { why };
                 on_event(HostEvent::Gone { why });
             })
             .map_err(|e| failed("starting a thread".to_owned(), e))?;
@@ -304,7 +302,7 @@ fn failed(what: String, source: io::Error) -> ClientError {
 
 fn hold(pid: u32) -> io::Result<OwnedFd> {
     let number = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let number = number.ok_or_else(|| io::Error::other("no process number"))?;
+    let number = number.ok_or_else(|| io::Error::other("no process ID"))?;
     Ok(pidfd_open(number, PidfdFlags::empty())?)
 }
 

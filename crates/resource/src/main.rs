@@ -21,11 +21,11 @@ fn main() -> ExitCode {
         .init();
     // csvd has a higher priority, which its resources are not to have.
     if let Err(error) = rustix::process::setpriority_process(None, 0) {
-        tracing::warn!(%error, "resources keep the priority of csvd");
+        tracing::warn!(%error, "resources inherit the scheduling priority of csvd");
     }
     // Nor is a resource that leaks to be spared when memory is short, at the cost of everything else on the node.
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "0") {
-        tracing::warn!(%error, "resources are spared as csvd is when memory is short");
+        tracing::warn!(%error, "resources inherit the out-of-memory protection of csvd");
     }
     let name = first.unwrap_or_default().to_string_lossy().into_owned();
     match csv_resource::host::run(&name) {

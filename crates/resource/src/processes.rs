@@ -182,7 +182,7 @@ pub(crate) fn poll_one(fd: impl AsFd, limit: Duration) -> bool {
 /// How a process ended, in words.
 pub(crate) fn ended_how(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
-        (Some(code), _) => format!("ended with exit status {code}"),
+        (Some(code), _) => format!("exited with status {code}"),
         (None, Some(signal)) => format!("was killed by signal {signal}"),
         (None, None) => "ended".to_owned(),
     }
@@ -240,7 +240,7 @@ pub(crate) fn kill_all(session: Option<Identity>, mark: &str, known: &[Identity]
         if Instant::now() >= until {
             let numbers: Vec<String> = left.iter().map(|process| process.pid.to_string()).collect();
             return Err(Failure::new(format!(
-                "process {} was killed and does not end; it hangs in the kernel, probably on storage",
+                "process {} was killed but has not exited; it hangs in the kernel, probably on storage I/O",
                 numbers.join(", ")
             )));
         }

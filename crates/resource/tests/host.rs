@@ -200,15 +200,15 @@ fn a_cancelled_call_gives_up_and_terminate_follows() {
     let call = rhs.begin("a", Entry::Online);
     let waits = rhs.begin("a", Entry::Offline);
     rhs.say(ToHost::Cancel { call: waits });
-    assert!(rhs.why_not(waits).contains("given up"));
+    assert!(rhs.why_not(waits).contains("cancelled"));
     rhs.say(ToHost::Cancel { call });
-    assert!(rhs.why_not(call).contains("given up"));
+    assert!(rhs.why_not(call).contains("cancelled"));
     // Terminate cancels what runs, and what waits is not begun.
     let call = rhs.begin("a", Entry::Online);
     let waits = rhs.begin("a", Entry::Offline);
     rhs.call("a", Entry::Terminate);
-    assert!(rhs.why_not(call).contains("given up"));
-    assert!(rhs.why_not(waits).contains("given up"));
+    assert!(rhs.why_not(call).contains("cancelled"));
+    assert!(rhs.why_not(waits).contains("cancelled"));
 }
 
 /// A resource that failed is ended before it is brought online again. A terminate that comes meanwhile ends
@@ -221,11 +221,11 @@ fn an_online_that_ends_what_is_left_gives_up_too() {
     rhs.open(&misbehaving(&node, "a", "wait", "terminate"));
     rhs.call("a", Entry::Online);
     fs::remove_file(node.path("run/test/a")).unwrap();
-    assert!(rhs.why_not(rhs.begin("a", Entry::IsAlive)).contains("is gone"));
+    assert!(rhs.why_not(rhs.begin("a", Entry::IsAlive)).contains("is missing"));
     let online = rhs.begin("a", Entry::Online);
     until("it ends what is left", || rhs.lease(LEASE_MS).iter().any(|stuck| stuck.entry == "terminate"));
     let terminate = rhs.begin("a", Entry::Terminate);
-    assert!(rhs.why_not(online).contains("given up"));
+    assert!(rhs.why_not(online).contains("cancelled"));
     fs::remove_file(node.path("when")).unwrap();
     rhs.done(terminate);
 }
@@ -243,7 +243,7 @@ fn polls_find_what_failed() {
     rhs.lease(LEASE_MS);
     fs::remove_file(node.path("run/test/a")).unwrap();
     rhs.say(ToHost::Polls { name: "a".to_owned(), on: true });
-    assert!(rhs.failed("a").contains("is gone"));
+    assert!(rhs.failed("a").contains("is missing"));
     // One that failed goes online again.
     rhs.call("a", Entry::Online);
     assert_eq!(rhs.control("a", "count"), 2);
@@ -295,7 +295,7 @@ fn a_crash_ends_the_host_and_a_new_one_takes_over() {
     fs::write(node.path("when"), "").unwrap();
     rhs.open(&misbehaving(&node, "bad", "crash", "online"));
     rhs.begin("bad", Entry::Online);
-    assert!(rhs.gone().contains("has ended"));
+    assert!(rhs.gone().contains("has exited"));
     assert!(!rhs.host.is_running());
     assert!(node.adopt("shared").is_none());
     assert!(Host::list(&node.run_dir()).is_empty());
@@ -305,7 +305,7 @@ fn a_crash_ends_the_host_and_a_new_one_takes_over() {
     assert_eq!(next.control("good", "count"), 1, "it was not started again");
     // What is not there is not taken over, and can be ended all the same.
     let why = next.adopt(&spec("bad", "Test", &[])).unwrap_err();
-    assert!(why.contains("gone"), "{why}");
+    assert!(why.contains("is missing"), "{why}");
     next.call("bad", Entry::Terminate);
 }
 
@@ -325,7 +325,7 @@ fn a_lost_connection_changes_nothing_and_news_are_kept() {
     let rhs = node.adopt("shared").unwrap();
     assert_eq!(rhs.host.pid(), pid);
     assert_eq!(rhs.state("a"), Some(HostState::Online));
-    assert!(rhs.failed("b").contains("is gone"));
+    assert!(rhs.failed("b").contains("is missing"));
     rhs.call("a", Entry::Online);
     assert_eq!(rhs.control("a", "count"), 1);
 }

@@ -97,7 +97,7 @@ fn an_application_that_ignores_sigterm_is_killed() {
     until("it runs", || node.path("up").exists());
     let pid = rhs.control("app", "pid").as_u64().unwrap();
     rhs.call("app", Entry::Offline);
-    rhs.event("did not end by SIGTERM");
+    rhs.event("did not exit after SIGTERM");
     assert!(!is_there(pid));
 }
 
@@ -129,9 +129,9 @@ fn an_application_that_cannot_run_here_says_so() {
     let node = Node::new();
     let rhs = node.start("shared");
     for (property, value, has) in [
-        ("command", "/nonsense/program", "no program on this node"),
-        ("directory", "/nonsense", "is not there"),
-        ("user", "nonsense-user", "no user"),
+        ("command", "/nonsense/program", "not an executable on this node"),
+        ("directory", "/nonsense", "does not exist"),
+        ("user", "nonsense-user", "user nonsense-user does not exist"),
     ] {
         let mut properties = vec![("command", "sleep 1000"), (property, value)];
         properties.sort();
@@ -247,7 +247,7 @@ fn a_script_that_hangs_is_killed_when_cancelled_and_by_the_next_host() {
     until("it hangs", || hanging().is_some());
     let first = hanging().unwrap();
     rhs.call("s", Entry::Terminate);
-    assert!(rhs.why_not(call).contains("given up"));
+    assert!(rhs.why_not(call).contains("cancelled"));
     assert!(!is_there(first));
     fs::remove_file(node.path("hanging")).unwrap();
     rhs.begin("s", Entry::Online);

@@ -148,7 +148,7 @@ fn a_saved_machine_goes_on_where_it_was() {
     let beside = json!({ "vm": name, "hardware": hardware }).to_string();
     std::fs::write(lab.path("disk.img.vmstate.json"), beside).unwrap();
     vm.online().unwrap();
-    n2.event_with("put aside");
+    n2.event_with("was renamed to");
     assert!(lab.path("disk.img.vmstate.bad").exists() && !state.exists());
     verb(&mut *vm, "kill", &none());
     vm.offline().unwrap();
@@ -356,7 +356,7 @@ fn a_guest_whose_storage_is_lost_waits_and_goes_on() {
             std::thread::sleep(Duration::from_millis(100));
         }
         vm.is_alive().unwrap();
-        node.event_with("storage answers again");
+        node.event_with("storage is available again");
         assert_eq!(node.events().iter().filter(|event| event.contains("storage lost")).count(), 1);
         vm.terminate().unwrap();
     }
@@ -581,7 +581,7 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
         assert!(target.control("migrate", &back).is_err());
     });
     source.online().unwrap();
-    n1.event_with("did not arrive");
+    n1.event_with("did not complete");
     console.counts_on(2);
     source.offline().unwrap();
     let counts = counts_on_disk(&raw);

@@ -66,7 +66,7 @@ struct Reader {
 impl Reader {
     fn run(mut self) {
         if let Err(e) = self.read_all() {
-            tracing::warn!("connection of csvd: {e}");
+            tracing::warn!("connection from csvd: {e}");
         }
         let _ = self.stream.shutdown(Shutdown::Both);
         self.shared.outbox.disconnect(self.number);
@@ -93,7 +93,7 @@ impl Reader {
                     stream.set_read_timeout(None)?;
                     self.hello(version, node);
                 }
-                Ok(_) if !self.greeted => return Err(std::io::Error::other("no hello")),
+                Ok(_) if !self.greeted => return Err(std::io::Error::other("no hello message received")),
                 // A newer connection has taken over between two lines.
                 Ok(_) if !self.shared.outbox.is_current(self.number) => return Ok(()),
                 Ok(said) => self.handle(said),
@@ -106,14 +106,14 @@ impl Reader {
         self.shared.outbox.tell(FromHost::Event {
             name: String::new(),
             level: EventLevel::Error,
-            text: format!("the resource host does not understand what csvd says: {e}"),
+            text: format!("the resource host received an invalid message from csvd: {e}"),
         });
     }
 
     fn hello(&mut self, version: u32, node: NodeInfo) {
         self.greeted = true;
         if version != VERSION {
-            tracing::warn!(version, "csvd speaks another version of the protocol");
+            tracing::warn!(version, "csvd uses a different protocol version");
         }
         *self.shared.node.lock() = Some(Arc::new(node));
         self.shared.outbox.connect(self.number, Arc::clone(&self.stream));
@@ -174,7 +174,9 @@ impl Reader {
         let workers = self.shared.workers.lock();
         match workers.get(name) {
             Some(worker) => worker.submit(job, &self.shared),
-            None => self.refuse(call, name, format!("resource {name} is not open in this host"), true),
+            None => {
+                self.refuse(call, name, format!("resource {name} is not open in this resource host"), true)
+            }
         }
     }
 
@@ -184,13 +186,18 @@ impl Reader {
             return self.refuse(
                 call,
                 &name,
-                "the host has no lease, so it takes nothing over".to_owned(),
+                "the resource host has no lease and cannot take over resources".to_owned(),
                 true,
             );
         }
         let Some(node) = self.shared.node.lock().clone() else { return };
         if self.shared.is_full() && !self.shared.workers.lock().contains_key(&name) {
-            return self.refuse(call, &name, "the host has as many resources as it can".to_owned(), false);
+            return self.refuse(
+                call,
+                &name,
+                "the resource host has reached its resource limit".to_owned(),
+                false,
+            );
         }
         let asked = self.asked(call);
         let mut workers = self.shared.workers.lock();

@@ -85,7 +85,7 @@ impl Lease {
     pub(crate) fn watch_forever(&self, shared: &Shared) -> ! {
         loop {
             self.wait_until_over();
-            tracing::warn!("the lease is over, everything is terminated");
+            tracing::warn!("the lease expired; terminating all resources");
             let names = shared.names_to_end();
             {
                 let mut inner = self.inner.lock();
@@ -104,7 +104,7 @@ impl Lease {
             let left: Vec<(String, String)> = ending
                 .map(|(name, why)| (name.clone(), why.clone().unwrap_or_else(|| reason(name))))
                 .collect();
-            tracing::warn!(?left, "the lease is over, everything was terminated");
+            tracing::warn!(?left, "the lease expired; all resources were terminated");
             inner.over = Some(left.clone());
             shared.outbox.tell(FromHost::LeaseOver { left });
         }
@@ -139,7 +139,10 @@ impl Lease {
         drop(inner);
         let reason = |name: &str| {
             let entry = shared.running_entry(name);
-            entry.map_or_else(|| "it is not ended yet".to_owned(), |entry| format!("it is still in {entry}"))
+            entry.map_or_else(
+                || "it has not stopped yet".to_owned(),
+                |entry| format!("it is still in {entry}"),
+            )
         };
         late.into_iter().map(|name| (name.clone(), reason(&name))).collect()
     }

@@ -68,7 +68,7 @@ pub fn run(name: &str) -> anyhow::Result<()> {
     let listener = UnixListener::from(listener);
     listener
         .local_addr()
-        .context("standard input is no listening Unix socket; csv-rhs is started by csvd")?;
+        .context("standard input is not a listening Unix socket; csv-rhs must be started by csvd")?;
     let null = File::open("/dev/null").context("/dev/null")?;
     // Programs of resources must not get hold of the socket.
     rustix::stdio::dup2_stdin(&null).context("standard input")?;
@@ -83,7 +83,7 @@ pub fn run(name: &str) -> anyhow::Result<()> {
     })?;
     spawn("writer", &shared, |shared| shared.outbox.write_forever())?;
     spawn("lease", &shared, |shared| shared.lease.watch_forever(&shared))?;
-    tracing::info!(host = name, "resource host is there");
+    tracing::info!(host = name, "resource host started");
     connection::accept_forever(&listener, &shared)
 }
 
@@ -104,7 +104,7 @@ impl Shared {
     /// Ends the host. Whatever is online goes on.
     fn end(&self) -> ! {
         self.outbox.flush(END_LIMIT);
-        tracing::info!("resource host ends, what is online goes on");
+        tracing::info!("resource host exiting; online resources keep running");
         std::process::exit(0)
     }
 

@@ -129,7 +129,7 @@ impl Outbox {
             let mut inner = self.inner.lock();
             inner.writing = false;
             if let Err(e) = written {
-                tracing::warn!("the connection to csvd is lost: {e}");
+                tracing::warn!("the connection to csvd was lost: {e}");
                 // Told twice does no harm, not at all might.
                 batch.into_iter().for_each(|said| inner.keep(said));
                 if inner.current == connection {
@@ -164,7 +164,10 @@ impl Inner {
         self.waiting.push_back(said);
         if self.waiting.len() > WAITING_MAX {
             let dropped = self.dropped;
-            tracing::warn!(dropped, "csvd does not read what the host says, its connection is closed");
+            tracing::warn!(
+                dropped,
+                "csvd is not reading messages from the resource host; closing the connection"
+            );
             self.lose();
         }
     }
@@ -200,7 +203,7 @@ fn write_batch(mut stream: &UnixStream, batch: &[FromHost]) -> std::io::Result<(
                 call: *call,
                 name: name.clone(),
                 outcome: Outcome::Failed {
-                    why: format!("the answer is too long: {} bytes", line.len()),
+                    why: format!("the reply is too long: {} bytes", line.len()),
                     retry: false,
                     elsewhere: false,
                 },

@@ -57,14 +57,14 @@ impl Services for Offered {
         write_state(&path, state).map_err(|e| {
             if forgets {
                 return Failure::new(format!(
-                    "nothing of {} is here any more, but {} could not be removed: {e}; remove it",
+                    "{} is no longer on this node, but {} could not be removed: {e}; remove it manually",
                     self.name,
                     path.display()
                 ));
             }
             Failure::new(format!(
-                "what a next resource host must know of {} could not be kept in {}: {e}; make room on the file system of the \
-                 run directory, or see why it cannot be written",
+                "the recovery state of {} could not be kept in {}: {e}; check that the file system of the \
+                 run directory is writable and has free space",
                 self.name,
                 path.display()
             ))
@@ -74,7 +74,7 @@ impl Services for Offered {
     fn saved(&self) -> Option<Value> {
         let bytes = fs::read(self.state_file()).ok()?;
         let damaged = |e: &serde_json::Error| {
-            let text = format!("what an earlier resource host kept is damaged: {e}");
+            let text = format!("the state saved by the previous resource host is damaged: {e}");
             self.event(EventLevel::Error, &text);
         };
         serde_json::from_slice(&bytes).inspect_err(damaged).ok()

@@ -85,7 +85,7 @@ impl Worker {
         if matches!(job.kind, Kind::Terminate) {
             self.put_in_front(&mut inner, job, shared);
         } else if inner.waiting.len() >= WAITING_MAX {
-            let why = "too many calls wait for this resource".to_owned();
+            let why = "too many calls are queued for this resource".to_owned();
             self.answer(job.asked, Err(Outcome::Failed { why, retry: true, elsewhere: false }), shared);
         } else {
             inner.waiting.push_back(job);

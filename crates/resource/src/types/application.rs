@@ -41,22 +41,22 @@ impl ResourceType for GenericApplication {
         };
         TypeInfo {
             name: "GenericApplication".to_owned(),
-            help: "Any program that stays in the foreground; online while it runs".to_owned(),
+            help: "An application that stays in the foreground; online while it runs".to_owned(),
             properties: vec![
                 Property {
                     required: true,
-                    ..text("command", "program and arguments, quoted as in a shell; nothing is expanded")
+                    ..text("command", "executable and arguments, quoted as in a shell but without expansion")
                 },
-                Property { form: Form::Path, ..text("directory", "where it starts; \"/\" without") },
-                text("user", "user that it runs as; that of csvd without"),
-                Property { numbered: true, ..text("env", "NAME=VALUE for its environment") },
+                Property { form: Form::Path, ..text("directory", "working directory; \"/\" if not set") },
+                text("user", "user to run as; the user of csvd if not set"),
+                Property { numbered: true, ..text("env", "environment variable, as NAME=VALUE") },
                 Property {
                     form: Form::Number { min: 0, max: 3_600_000 },
                     default: Some(STOP_TIMEOUT_MS.to_string()),
                     ..text("stop_timeout_ms", "milliseconds between SIGTERM and SIGKILL when it goes offline")
                 },
             ],
-            verbs: vec![("pid".to_owned(), "number of its process".to_owned())],
+            verbs: vec![("pid".to_owned(), "show the process ID".to_owned())],
             looks_alive: Duration::from_secs(5),
             is_alive: Duration::from_secs(60),
             shared: false,
@@ -67,7 +67,7 @@ impl ResourceType for GenericApplication {
         let command = properties.get("command").map(String::as_str).unwrap_or_default();
         let words = shell_words::split(command).map_err(|e| format!("command: {e}"))?;
         if words.first().is_none_or(String::is_empty) {
-            return Err("command: names no program".to_owned());
+            return Err("command: no executable specified".to_owned());
         }
         let is_variable = |value: &str| value.split_once('=').is_some_and(|(name, _)| !name.is_empty());
         match properties.iter().find(|(name, value)| name.starts_with("env") && !is_variable(value)) {
@@ -127,7 +127,7 @@ impl Application {
         let identity = Identity::of(pid);
         let Some((identity, pidfd)) = identity.and_then(|identity| Some((identity, identity.hold()?))) else {
             let how = child.wait().map_or_else(|e| e.to_string(), processes::ended_how);
-            return Err(Failure::new(format!("its process {how} at once; see its log")));
+            return Err(Failure::new(format!("its process {how} immediately after starting; see its log")));
         };
         if let Err(failure) = keep(&self.context, &identity) {
             let ended = processes::kill_all(Some(identity), &self.mark, &[]);
@@ -145,12 +145,12 @@ impl Application {
         let (program, args) = words.split_first().ok_or(Failure::Config("command: empty".to_owned()))?;
         let directory = property(&self.spec, "directory").unwrap_or("/");
         if !Path::new(directory).is_dir() {
-            return Err(Failure::NotHere(format!("directory {directory} is not there")));
+            return Err(Failure::NotHere(format!("directory {directory} does not exist")));
         }
         let program = find_program(program, Path::new(directory))?;
         let user = property(&self.spec, "user").unwrap_or_default();
         if !user.is_empty() && !matches!(nix::unistd::User::from_name(user), Ok(Some(_))) {
-            return Err(Failure::NotHere(format!("there is no user {user} on this node")));
+            return Err(Failure::NotHere(format!("user {user} does not exist on this node")));
         }
         // What is running, even when it was replaced on disk by an update.
         let mut run = Command::new("/proc/self/exe");
@@ -219,7 +219,7 @@ impl Resource for Application {
     fn adopt(&mut self) -> Result<(), Failure> {
         let saved = self.context.saved().ok_or_else(|| Failure::new("no process of it is known"))?;
         let identity: Identity = serde_json::from_value(saved).map_err(Failure::new)?;
-        let gone = || Failure::new(format!("process {} has ended", identity.pid));
+        let gone = || Failure::new(format!("process {} has exited", identity.pid));
         let pidfd = identity.hold().ok_or_else(gone)?;
         self.watch(identity, pidfd, None)
     }
@@ -242,7 +242,7 @@ impl Resource for Application {
             running.identity.signal_group(Signal::TERM);
             let limit = property_ms(&self.spec, "stop_timeout_ms", STOP_TIMEOUT_MS);
             if !processes::wait_for_end(&running.pidfd, Some(limit), || self.context.cancelled()) {
-                let text = format!("process {} did not end by SIGTERM and is killed", running.identity.pid);
+                let text = format!("process {} did not exit after SIGTERM; killing it", running.identity.pid);
                 self.context.event(EventLevel::Warning, &text);
             }
         }
@@ -267,13 +267,13 @@ impl Resource for Application {
             self.see_family();
             return Ok(());
         }
-        Err(Failure::new(format!("process {} has ended", running.identity.pid)))
+        Err(Failure::new(format!("process {} has exited", running.identity.pid)))
     }
 
     fn control(&mut self, verb: &str, _arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         match verb {
             "pid" => Ok(self.look()?.identity.pid.into()),
-            _ => Err(Failure::Unsupported(format!("GenericApplication cannot \"{verb}\""))),
+            _ => Err(Failure::Unsupported(format!("GenericApplication does not support \"{verb}\""))),
         }
     }
 }
@@ -288,11 +288,11 @@ fn find_program(program: &str, directory: &Path) -> Result<PathBuf, Failure> {
         if is_program(&path) {
             return Ok(path);
         }
-        return Err(Failure::NotHere(format!("{} is no program on this node", path.display())));
+        return Err(Failure::NotHere(format!("{} is not an executable on this node", path.display())));
     }
     let paths = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
     std::env::split_paths(&paths)
         .map(|place| place.join(program))
         .find(|path| is_program(path))
-        .ok_or_else(|| Failure::NotHere(format!("there is no program {program} on this node")))
+        .ok_or_else(|| Failure::NotHere(format!("executable {program} was not found on this node")))
 }

@@ -29,9 +29,9 @@ impl ResourceType for ClusterSharedVolume {
         let tolerate = Form::Number { min: 0, max: 3_600_000 };
         TypeInfo {
             name: "ClusterSharedVolume".into(),
-            help: "A volume that every node has mounted; others depend on it".into(),
+            help: "A volume mounted on every node, which other resources can depend on".into(),
             properties: vec![
-                required("volume", Form::Text, "name of the volume, as csvctl volume list shows it"),
+                required("volume", Form::Text, "volume name, as shown by csvctl volume list"),
                 optional(
                     "tolerate_ms",
                     tolerate,
@@ -49,7 +49,7 @@ impl ResourceType for ClusterSharedVolume {
     fn check(&self, properties: &BTreeMap<String, String>) -> Result<(), String> {
         let volume = text(properties, "volume").unwrap_or_default();
         if volume.is_empty() || volume.contains('/') || volume == "." || volume == ".." {
-            return Err(format!("volume \"{volume}\" is no name of a volume; give the name without a path"));
+            return Err(format!("\"{volume}\" is not a valid volume name; specify the name without a path"));
         }
         Ok(())
     }
@@ -89,7 +89,7 @@ struct Volume {
 impl Volume {
     fn mounted(&self) -> Result<(), Failure> {
         let mount = mounts::at(&self.point)
-            .map_err(|error| Failure::new(format!("mounts of this node cannot be read: {error}")))?;
+            .map_err(|error| Failure::new(format!("cannot read this node's mount table: {error}")))?;
         match mount {
             Some(mount) if mount.fs == self.fs => Ok(()),
             Some(mount) => Err(Failure::new(format!(
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!((volume.is_alive(), volume.looks_alive()), (Ok(()), Ok(())));
         volume.tolerate = Duration::ZERO;
         let error = volume.looks_alive().unwrap_err();
-        assert!(error.to_string().contains("hangs since"), "{error}");
+        assert!(error.to_string().contains("has been hanging"), "{error}");
         sh("umount", &["--lazy", volume.point.to_str().unwrap()]);
         // The thread that waits returns with an error now.
         drop(fuse);

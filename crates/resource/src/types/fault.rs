@@ -38,23 +38,23 @@ impl ResourceType for FaultType {
         let entry = || Form::Words(ENTRIES.map(str::to_owned).to_vec());
         TypeInfo {
             name: "Test".to_owned(),
-            help: "Misbehaves as it is told".to_owned(),
+            help: "A test resource that injects faults on request".to_owned(),
             properties: vec![
                 property("hang", entry(), "entry point that does not return"),
                 property("wait", entry(), "entry point that does not return before it is cancelled"),
-                property("crash", entry(), "entry point that aborts the host"),
+                property("crash", entry(), "entry point that aborts the resource host"),
                 property("panic", entry(), "entry point that panics"),
                 property("fail", entry(), "entry point that fails"),
-                property("when", Form::Path, "misbehaves only while this file is there"),
+                property("when", Form::Path, "inject faults only while this file exists"),
                 property(
                     "slow_ms",
                     Form::Number { min: 0, max: 3_600_000 },
-                    "milliseconds for online and offline",
+                    "duration of online and offline, in milliseconds",
                 ),
             ],
             verbs: vec![
-                ("count".to_owned(), "how often it went online on this node".to_owned()),
-                ("arrive".to_owned(), "is online as if it had been sent here".to_owned()),
+                ("count".to_owned(), "show how often it went online on this node".to_owned()),
+                ("arrive".to_owned(), "go online as if migrated to this node".to_owned()),
             ],
             looks_alive: Duration::from_secs(5),
             is_alive: Duration::from_secs(60),
@@ -130,7 +130,7 @@ impl Fault {
         if self.file.exists() {
             Ok(())
         } else {
-            Err(Failure::new(format!("{} is gone", self.file.display())))
+            Err(Failure::new(format!("{} is missing", self.file.display())))
         }
     }
 
@@ -199,7 +199,7 @@ impl Resource for Fault {
                 self.arrived = true;
                 Ok(serde_json::Value::Null)
             }
-            _ => Err(Failure::Unsupported(format!("Test cannot \"{verb}\""))),
+            _ => Err(Failure::Unsupported(format!("Test does not support \"{verb}\""))),
         }
     }
 }

@@ -67,8 +67,7 @@ pub(super) fn describe(point: &Path) -> String {
         inside.map(|mount| format!("a mount at {}", mount.point.display())).collect();
     found.extend(processes(point).iter().map(Holder::to_string));
     if found.is_empty() {
-        return "nobody that /proc shows; perhaps the kernel itself (NFS server, loop device, swap)"
-            .to_owned();
+        return "no process visible in /proc; possibly the kernel (NFS server, loop device, swap)".to_owned();
     }
     list(found)
 }
@@ -101,7 +100,9 @@ pub(super) fn mounts_of(number: &str) -> Option<String> {
 /// What of the file system a process uses.
 fn uses(process: &Path, point: &Path) -> Option<String> {
     let on_it = |path: &Path| fs::read_link(path).ok().filter(|target| target.starts_with(point));
-    for (link, what) in [("cwd", "works in"), ("root", "has its root at"), ("exe", "runs")] {
+    for (link, what) in
+        [("cwd", "has its working directory in"), ("root", "has its root at"), ("exe", "runs")]
+    {
         if let Some(target) = on_it(&process.join(link)) {
             return Some(format!("{what} {}", target.display()));
         }

@@ -16,7 +16,7 @@ pub const LAUNCH: &str = "--launch";
 pub fn launch(mut args: impl Iterator<Item = OsString>) -> String {
     let user = args.next().unwrap_or_default();
     let directory = args.next().unwrap_or_default();
-    let Some(program) = args.next() else { return "no program to launch".to_owned() };
+    let Some(program) = args.next() else { return "no executable specified".to_owned() };
     if let Err(e) = nix::unistd::setsid() {
         return format!("setsid: {e}");
     }
@@ -37,9 +37,10 @@ fn become_user(name: &str) -> Result<(), String> {
         return Ok(());
     }
     let user = nix::unistd::User::from_name(name).map_err(|e| format!("user {name}: {e}"))?;
-    let user = user.ok_or_else(|| format!("there is no user {name} on this node"))?;
+    let user = user.ok_or_else(|| format!("user {name} does not exist on this node"))?;
     let c_name = CString::new(name).map_err(|e| format!("user {name}: {e}"))?;
-    nix::unistd::initgroups(&c_name, user.gid).map_err(|e| format!("groups of user {name}: {e}"))?;
-    nix::unistd::setgid(user.gid).map_err(|e| format!("group of user {name}: {e}"))?;
-    nix::unistd::setuid(user.uid).map_err(|e| format!("becoming user {name}: {e}"))
+    nix::unistd::initgroups(&c_name, user.gid)
+        .map_err(|e| format!("cannot set the groups of user {name}: {e}"))?;
+    nix::unistd::setgid(user.gid).map_err(|e| format!("cannot set the primary group of user {name}: {e}"))?;
+    nix::unistd::setuid(user.uid).map_err(|e| format!("cannot switch to user {name}: {e}"))
 }

@@ -131,7 +131,7 @@ struct LibraryType {
 pub(super) fn load(kind: &str, path: &Path) -> Result<Box<dyn ResourceType>, String> {
     let wrong = |what: &str| format!("resource library {}: {what}", path.display());
     if !path.is_absolute() {
-        return Err(wrong("its path has to be absolute"));
+        return Err(wrong("its path must be absolute"));
     }
     // SAFETY: the administrator named this library to be run as part of the host; its initialisers are its business.
     let library = unsafe { libloading::Library::new(path) }.map_err(|e| wrong(&e.to_string()))?;
@@ -143,13 +143,15 @@ pub(super) fn load(kind: &str, path: &Path) -> Result<Box<dyn ResourceType>, Str
     // SAFETY: as above; it takes a number.
     let raw = unsafe { get(ABI) };
     if raw.is_null() {
-        return Err(wrong(&format!("it does not know version {ABI} of the interface")));
+        return Err(wrong(&format!("it does not support interface version {ABI}")));
     }
     // SAFETY: not null; every version of the structure begins with these two numbers.
     let (abi, size) = unsafe { ((*raw).abi, (*raw).size) };
     let expected = std::mem::size_of::<RawType>();
     if abi != ABI || usize::try_from(size).unwrap_or(0) < expected {
-        return Err(wrong(&format!("version {abi}, {size} bytes, and not version {ABI}, {expected} bytes")));
+        return Err(wrong(&format!(
+            "found version {abi} ({size} bytes), expected version {ABI} ({expected} bytes)"
+        )));
     }
     // SAFETY: version and size say that this is one, and by csv_resource.h it lives as long as the process.
     let raw: &'static RawType = unsafe { &*raw };
@@ -177,7 +179,7 @@ fn entries(raw: &RawType) -> Option<Entries> {
 
 fn describe(raw: &'static RawType) -> Result<TypeInfo, String> {
     if raw.properties_count > PROPERTIES_MAX {
-        return Err(format!("{} properties, at most {PROPERTIES_MAX} can be", raw.properties_count));
+        return Err(format!("it has {} properties; the maximum is {PROPERTIES_MAX}", raw.properties_count));
     }
     let listed: &[RawProperty] = if raw.properties.is_null() {
         &[]
@@ -300,7 +302,7 @@ impl Resource for LibraryResource {
     }
 
     fn control(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
-        let unsupported = || Failure::Unsupported(format!("this resource type cannot \"{verb}\""));
+        let unsupported = || Failure::Unsupported(format!("this resource type does not support \"{verb}\""));
         let control = self.entries.control.ok_or_else(unsupported)?;
         let (verb, arguments) = (c_string(verb)?, c_string(&arguments.to_string())?);
         let (mut answer, mut why) = (Buffer::new(ANSWER_BYTES), Buffer::new(WHY_BYTES));
@@ -321,7 +323,7 @@ impl Resource for LibraryResource {
         if answer.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_str(&answer).map_err(|e| Failure::new(format!("its answer is no JSON: {e}")))
+        serde_json::from_str(&answer).map_err(|e| Failure::new(format!("its reply is not valid JSON: {e}")))
     }
 }
 
@@ -340,12 +342,12 @@ fn outcome(status: c_int, why: &Buffer) -> Result<(), Failure> {
     };
     match status {
         0 => Ok(()),
-        1 => Err(Failure::Failed(said("it failed and does not say why"))),
-        2 => Err(Failure::NotHere(said("it cannot work on this node and does not say why"))),
-        3 => Err(Failure::Config(said("it is not configured well and does not say why"))),
-        4 => Err(Failure::Unsupported(said("it cannot do that"))),
+        1 => Err(Failure::Failed(said("it failed (no reason given)"))),
+        2 => Err(Failure::NotHere(said("it cannot run on this node (no reason given)"))),
+        3 => Err(Failure::Config(said("its configuration is invalid (no reason given)"))),
+        4 => Err(Failure::Unsupported(said("it does not support this operation"))),
         5 => Err(Failure::Cancelled),
-        other => Err(Failure::Failed(said(&format!("it answered {other}, which means nothing")))),
+        other => Err(Failure::Failed(said(&format!("it returned the unknown status {other}")))),
     }
 }
 
@@ -424,7 +426,7 @@ impl Strings {
 }
 
 fn c_string(text: &str) -> Result<CString, Failure> {
-    CString::new(text).map_err(|_| Failure::Config("a text contains NUL".to_owned()))
+    CString::new(text).map_err(|_| Failure::Config("a string contains NUL".to_owned()))
 }
 
 fn size_of_u32<T>() -> u32 {

@@ -23,7 +23,7 @@ pub(super) fn open(node: &NodeInfo, name: &str) -> Result<File, Failure> {
     };
     open().map_err(|error| {
         Failure::new(format!(
-            "its log {} cannot be opened: {error}; see to the node's state directory",
+            "its log {} cannot be opened: {error}; check the node's state directory",
             path.display()
         ))
     })

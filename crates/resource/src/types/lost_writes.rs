@@ -12,11 +12,12 @@ use std::time::Duration;
 pub(crate) fn check_nothing_lost(hanging: &mut Bounded, images: Vec<PathBuf>) -> Result<(), Failure> {
     const ASK_LIMIT: Duration = Duration::from_secs(5);
     let is_lost = |image: &PathBuf| csv_lun::disk::has_lost_data(image).unwrap_or(false);
-    let lost = hanging
-        .call(ASK_LIMIT, "asking about the guest's images", move || Ok(images.into_iter().find(is_lost)));
+    let lost =
+        hanging.call(ASK_LIMIT, "checking the guest's images", move || Ok(images.into_iter().find(is_lost)));
     let Ok(Some(image)) = lost else { return Ok(()) };
     Err(Failure::new(format!(
-        "what the guest had written to {} and not yet flushed may be lost, as in a power cut; `csvctl events --local` says why",
+        "data that the guest had written to {} and not yet flushed may be lost, as in a power failure; \
+         see `csvctl events --local` for the cause",
         image.display()
     )))
 }

@@ -76,7 +76,7 @@ pub fn find(kind: &str, library: Option<&Path>) -> Result<Box<dyn ResourceType>,
     }
     Err(format!(
         "there is no resource type \"{kind}\"; there are {}, systemd:UNIT (such as systemd:nginx), \
-         ocf:PROVIDER:AGENT (such as ocf:heartbeat:Filesystem), and types with a shared library of their own",
+         ocf:PROVIDER:AGENT (such as ocf:heartbeat:Filesystem), and types provided by a shared library",
         names.join(", ")
     ))
 }

@@ -90,7 +90,7 @@ impl Volumes {
                 && now.device != *device
             {
                 return Err(Failure::new(format!(
-                    "the volume at {} was mounted anew, since its csvfs had ended, and files that were open there are lost",
+                    "the volume at {} was remounted after its csvfs exited; files that were open on it are no longer valid",
                     point.display()
                 )));
             }
@@ -100,7 +100,7 @@ impl Volumes {
 }
 
 fn unreadable(error: io::Error) -> Failure {
-    Failure::new(format!("mounts of this node cannot be read: {error}"))
+    Failure::new(format!("cannot read this node's mount table: {error}"))
 }
 
 fn parse(line: &str) -> Option<Mount> {
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(volumes.compare(&[mount("0:50")]), Ok(()));
         assert_eq!(volumes.compare(&[]), Ok(()), "between two mounts");
         let error = volumes.compare(&[mount("0:50"), mount("0:51")]).unwrap_err().to_string();
-        assert!(error.contains("/ClusterStorage/V was mounted anew"), "{error}");
+        assert!(error.contains("/ClusterStorage/V was remounted"), "{error}");
         assert_eq!(Volumes::below(["/etc/passwd"]).unwrap(), Volumes::default(), "no volume of a cluster");
     }
 

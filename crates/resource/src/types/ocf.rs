@@ -58,8 +58,7 @@ impl OcfAgent {
         let path = root.join("resource.d").join(provider).join(name);
         if !path.is_file() {
             return Err(format!(
-                "OCF agent ocf:{agent} is not installed on this node: there is no {}; Debian has agents in the \
-                 package resource-agents",
+                "OCF agent ocf:{agent} is not installed on this node: {} does not exist; on Debian, install the package resource-agents",
                 path.display()
             ));
         }
@@ -70,7 +69,7 @@ impl OcfAgent {
         let ran = processes::run(command, None, Some(METADATA_LIMIT), None, |_| Ok(()))
             .map_err(|e| e.to_string())?;
         let metadata = Metadata::parse(&ran.stdout)
-            .map_err(|e| format!("{} does not say what it is: {e} {}", agent.kind, ran.last_words()))?;
+            .map_err(|e| format!("{} returned no valid metadata: {e} {}", agent.kind, ran.last_words()))?;
         Ok(OcfAgent { agent, metadata })
     }
 }
@@ -96,8 +95,12 @@ impl ResourceType for OcfAgent {
         };
         let stop = self.metadata.stop_timeout.as_millis().to_string();
         for own in [
-            number(CHECK_LEVEL, Some("0".to_owned()), "how deep the thorough look goes (OCF_CHECK_LEVEL)"),
-            number(STOP_TIMEOUT, Some(stop), "milliseconds for the agent's stop when it is terminated"),
+            number(CHECK_LEVEL, Some("0".to_owned()), "depth of the thorough health check (OCF_CHECK_LEVEL)"),
+            number(
+                STOP_TIMEOUT,
+                Some(stop),
+                "timeout of the agent's stop action when the resource is terminated, in milliseconds",
+            ),
         ] {
             if !properties.iter().any(|known| known.name == own.name) {
                 properties.push(own);
@@ -107,7 +110,10 @@ impl ResourceType for OcfAgent {
             name: self.agent.kind.clone(),
             help: self.metadata.help.clone(),
             properties,
-            verbs: vec![("validate-all".to_owned(), "lets the agent check its parameters here".to_owned())],
+            verbs: vec![(
+                "validate-all".to_owned(),
+                "have the agent validate its parameters on this node".to_owned(),
+            )],
             looks_alive: self.metadata.monitor_interval,
             is_alive: self.metadata.monitor_interval,
             shared: false,
@@ -194,13 +200,13 @@ impl OcfResource {
             // 8: it runs in its promoted role, which nobody here gave it, but it runs.
             Some(0 | 8) => Ok(()),
             Some(190 | 191) => {
-                self.context.event(EventLevel::Warning, &why("it runs and is about to fail"));
+                self.context.event(EventLevel::Warning, &why("it is running but degraded"));
                 Ok(())
             }
-            Some(2) => Err(Failure::Config(why("wrong parameters"))),
-            Some(3) => Err(Failure::Unsupported(why("the agent does not know the action"))),
-            Some(4) => Err(Failure::NotHere(why("not enough rights"))),
-            Some(5) => Err(Failure::NotHere(why("what it needs is not installed on this node"))),
+            Some(2) => Err(Failure::Config(why("invalid parameters"))),
+            Some(3) => Err(Failure::Unsupported(why("the agent does not implement the action"))),
+            Some(4) => Err(Failure::NotHere(why("insufficient permissions"))),
+            Some(5) => Err(Failure::NotHere(why("a required component is not installed on this node"))),
             Some(6) => Err(Failure::Config(why("not configured"))),
             Some(7) => Err(Failure::Failed(why("it does not run"))),
             Some(9) => Err(Failure::Failed(why("it failed in its promoted role"))),
@@ -216,7 +222,7 @@ impl OcfResource {
         match ran.status.code() {
             // Not installed means not running as well.
             Some(5 | 7) => Ok(()),
-            Some(0 | 8 | 190 | 191) => Err(Failure::new(format!("{} still runs", self.agent.kind))),
+            Some(0 | 8 | 190 | 191) => Err(Failure::new(format!("{} is still running", self.agent.kind))),
             Some(_) | None => self.ended("monitor", &ran),
         }
     }
@@ -254,7 +260,7 @@ impl Resource for OcfResource {
 
     fn control(&mut self, verb: &str, _arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         if verb != "validate-all" {
-            return Err(Failure::Unsupported(format!("an OCF agent cannot \"{verb}\"")));
+            return Err(Failure::Unsupported(format!("an OCF agent does not support \"{verb}\"")));
         }
         let command = self.command("validate-all", None, self.monitor_timeout);
         let ran =

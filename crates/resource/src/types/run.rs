@@ -57,8 +57,8 @@ impl Output {
         let from = lines.len().saturating_sub(6);
         match (lines.is_empty(), self.code) {
             (false, _) => lines[from..].join(" | "),
-            (true, Some(code)) => format!("it ended with code {code} and said nothing"),
-            (true, None) => "a signal ended it".to_owned(),
+            (true, Some(code)) => format!("it exited with code {code} and no output"),
+            (true, None) => "it was killed by a signal".to_owned(),
         }
     }
 }
@@ -105,7 +105,7 @@ impl<'a> Program<'a> {
             if self.wait(&mut child, KILL_LIMIT, None).is_err() {
                 // It hangs in the kernel, as on a disk that does not answer. A thread takes note of its end.
                 std::thread::spawn(move || drop(child.wait()));
-                return Err(Failure::new(format!("{error}; it hangs in the kernel and cannot be ended",)));
+                return Err(Failure::new(format!("{error}; it hangs in the kernel and cannot be killed",)));
             }
             let _ = child.wait();
             return Err(error);
@@ -147,7 +147,7 @@ impl<'a> Program<'a> {
         spawned.map_err(|error| {
             if error.kind() == ErrorKind::NotFound {
                 return Failure::NotHere(format!(
-                    "the program {} is not on this node; install the package {}",
+                    "{} was not found on this node; install the package {}",
                     self.name, self.package
                 ));
             }
@@ -156,10 +156,9 @@ impl<'a> Program<'a> {
     }
 
     fn wait(&self, child: &mut Child, limit: Duration, context: Option<&Context>) -> Result<(), Failure> {
-        let failed =
-            |error: std::io::Error| Failure::new(format!("{} cannot be watched: {error}", self.name));
+        let failed = |error: std::io::Error| Failure::new(format!("cannot monitor {}: {error}", self.name));
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| Failure::new(format!("{} has no process number", self.name)))?;
+        let pid = pid.ok_or_else(|| Failure::new(format!("{} has no process ID", self.name)))?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty()).map_err(|errno| failed(errno.into()))?;
         let deadline = Instant::now() + limit;
         loop {
@@ -175,7 +174,7 @@ impl<'a> Program<'a> {
             }
             if left.is_zero() {
                 return Err(Failure::new(format!(
-                    "{} did not end within {} s and was killed",
+                    "{} did not finish within {} s and was killed",
                     self.name,
                     limit.as_secs_f32()
                 )));
@@ -269,7 +268,10 @@ impl Bounded {
         if let Some((done, since)) = &self.left {
             while matches!(done.recv_timeout(tick), Err(RecvTimeoutError::Timeout)) {
                 if give_up().is_some() {
-                    return Err(Failure::new(format!("{what} hangs since {} s", since.elapsed().as_secs())));
+                    return Err(Failure::new(format!(
+                        "{what} has been hanging for {} s",
+                        since.elapsed().as_secs()
+                    )));
                 }
             }
             self.left = None;
@@ -281,7 +283,7 @@ impl Bounded {
             let _ = answer.send(call());
             drop(finish);
         });
-        spawned.map_err(|error| Failure::new(format!("{what}: no thread for it: {error}")))?;
+        spawned.map_err(|error| Failure::new(format!("{what}: cannot start a thread: {error}")))?;
         loop {
             match answered.recv_timeout(tick) {
                 Ok(result) => return result.map_err(Failure::Failed),
@@ -343,7 +345,10 @@ mod tests {
         });
         assert!(hang.is_err());
         let second = bounded.call(limit, "the disk", || -> Result<(), String> { panic!("must not run") });
-        assert!(matches!(&second, Err(Failure::Failed(text)) if text.contains("hangs since")), "{second:?}");
+        assert!(
+            matches!(&second, Err(Failure::Failed(text)) if text.contains("has been hanging")),
+            "{second:?}"
+        );
         drop(release);
         assert_eq!(bounded.call(Duration::from_secs(30), "the disk", || Ok(7)), Ok(7));
     }

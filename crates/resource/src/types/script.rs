@@ -19,16 +19,16 @@ pub(super) struct GenericScript;
 
 impl ResourceType for GenericScript {
     fn info(&self) -> TypeInfo {
-        let help = "A program that is called with online, offline, terminate, looks_alive, is_alive or close; its \
-                    environment has CSV_RESOURCE_NAME, CSV_GROUP_NAME, CSV_NODE_NAME, and CSV_PROPERTY_x for every \
-                    other property";
+        let help = "A script that is called with online, offline, terminate, looks_alive, is_alive or close; its \
+            environment has CSV_RESOURCE_NAME, CSV_GROUP_NAME, CSV_NODE_NAME, and CSV_PROPERTY_x for every \
+            other property";
         let script = Property {
             name: "script".to_owned(),
             numbered: false,
             required: true,
             default: None,
             form: Form::Path,
-            help: "the program, on every node".to_owned(),
+            help: "the script; must exist on every node".to_owned(),
             live: false,
         };
         let parameter = Property {
@@ -36,7 +36,7 @@ impl ResourceType for GenericScript {
             numbered: true,
             required: false,
             form: Form::Text,
-            help: "anything that the script wants to know".to_owned(),
+            help: "any other property, passed to the script".to_owned(),
             ..script.clone()
         };
         TypeInfo {
@@ -53,7 +53,7 @@ impl ResourceType for GenericScript {
     fn open(&self, spec: Spec, context: Context) -> Result<Box<dyn Resource>, Failure> {
         let script = property(&spec, "script").unwrap_or_default().to_owned();
         if script.is_empty() {
-            return Err(Failure::Config("script: names no program".to_owned()));
+            return Err(Failure::Config("script: no executable specified".to_owned()));
         }
         Ok(Box::new(Script { spec, context, script }))
     }

@@ -48,9 +48,9 @@ impl ResourceType for GenericService {
         let name = self.unit.as_ref().map(|unit| format!("systemd:{unit}"));
         TypeInfo {
             name: name.unwrap_or_else(|| "GenericService".to_owned()),
-            help: "A unit of systemd, which should be installed and not enabled on every node".to_owned(),
+            help: "A systemd unit, which should be installed but not enabled on every node".to_owned(),
             properties: if self.unit.is_some() { Vec::new() } else { vec![unit] },
-            verbs: vec![("show".to_owned(), "state of the unit, as systemd has it".to_owned())],
+            verbs: vec![("show".to_owned(), "show the unit's state as reported by systemd".to_owned())],
             // A look is a process of its own; the end of the main process is seen without.
             looks_alive: Duration::from_secs(15),
             is_alive: Duration::from_secs(60),
@@ -69,7 +69,7 @@ impl ResourceType for GenericService {
         let unit = match (&self.unit, property(&spec, "unit")) {
             (Some(unit), _) => unit.clone(),
             (None, Some(unit)) => full_name(unit).map_err(Failure::Config)?,
-            (None, None) => return Err(Failure::Config("unit: not given".to_owned())),
+            (None, None) => return Err(Failure::Config("unit: not set".to_owned())),
         };
         Ok(Box::new(Service { systemctl: Systemctl::new(context, unit), watch: Arc::default() }))
     }
@@ -79,7 +79,7 @@ impl ResourceType for GenericService {
 fn full_name(unit: &str) -> Result<String, String> {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, ':' | '-' | '_' | '.' | '\\' | '@');
     if unit.is_empty() || unit.starts_with(['-', '.']) || !unit.chars().all(good) || unit.len() > 255 {
-        return Err(format!("\"{unit}\" is no name of a systemd unit"));
+        return Err(format!("\"{unit}\" is not a valid systemd unit name"));
     }
     Ok(if unit.contains('.') { unit.to_owned() } else { format!("{unit}.service") })
 }
@@ -282,7 +282,7 @@ impl Resource for Service {
 
     fn control(&mut self, verb: &str, _arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         if verb != "show" {
-            return Err(Failure::Unsupported(format!("a unit of systemd cannot \"{verb}\"")));
+            return Err(Failure::Unsupported(format!("a systemd unit does not support \"{verb}\"")));
         }
         let shown = self.systemctl.show()?;
         Ok(serde_json::json!({

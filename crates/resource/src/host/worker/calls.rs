@@ -118,7 +118,7 @@ impl Thread {
         let adopted = if self.shared.lease.holds() {
             self.enter(|| resource.adopt())
         } else {
-            Err(Failure::new("the host has no lease, so it takes nothing over").into())
+            Err(Failure::new("the resource host has no lease and cannot take over resources").into())
         };
         let adopted = self.is_online(adopted);
         self.done(asked, Ok(found(adopted.map_err(|broken| broken.failure))));
@@ -133,7 +133,10 @@ impl Thread {
             // Something of it may be left.
             self.stage("terminate", HostState::OfflinePending);
             if let Err(broken) = self.enter(|| resource.terminate()) {
-                let failure = Failure::new(format!("what is left of it cannot be ended: {}", broken.failure));
+                let failure = Failure::new(format!(
+                    "cannot terminate what remains of the resource: {}",
+                    broken.failure
+                ));
                 return self.went_online(asked, Err(failure.into()));
             }
         }
@@ -141,7 +144,7 @@ impl Thread {
         // After the state: whoever ends the lease now sees it.
         if !self.shared.lease.holds() {
             self.set(HostState::Offline, "");
-            let failure = Failure::new("the host has no lease, so it brings nothing online");
+            let failure = Failure::new("the resource host has no lease and cannot bring resources online");
             return self.done(asked, Err(failure.into()));
         }
         self.shared.lease.used();
@@ -365,5 +368,5 @@ pub(super) fn outcome_of(failure: &Failure) -> Outcome {
 
 fn panic_text(payload: &(dyn Any + Send)) -> &str {
     let text = payload.downcast_ref::<&str>().copied();
-    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }

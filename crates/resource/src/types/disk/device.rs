@@ -39,17 +39,17 @@ pub(super) fn resolve(context: &Context, given: &str) -> Result<PathBuf, Failure
         luns.get(given).cloned().ok_or_else(|| {
             let names: Vec<&str> = luns.keys().map(String::as_str).collect();
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            Failure::NotHere(format!("this node has no device named {given}; its file has {names}"))
+            Failure::NotHere(format!("this node has no device named {given}; its csv.toml lists {names}"))
         })?
     };
     let stat = fs::metadata(&path).map_err(|error| {
         Failure::NotHere(format!(
-            "the disk {} is not on this node: {error}; check its cable, zoning or iSCSI session",
+            "the disk {} was not found on this node: {error}; check its cable, zoning or iSCSI session",
             path.display()
         ))
     })?;
     if !stat.file_type().is_block_device() {
-        return Err(Failure::Config(format!("{} is no block device", path.display())));
+        return Err(Failure::Config(format!("{} is not a block device", path.display())));
     }
     Ok(path)
 }
@@ -62,7 +62,8 @@ pub(super) fn number(device: &Path) -> std::io::Result<String> {
 
 /// The mount at the point, if it is that of the device.
 pub(super) fn mounted(device: &str, point: &Path) -> Result<Option<Mount>, Failure> {
-    let mount = mounts::at(point).map_err(|error| Failure::new(format!("mounts cannot be read: {error}")))?;
+    let mount =
+        mounts::at(point).map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
     Ok(mount.filter(|mount| mount.device == device))
 }
 
@@ -70,7 +71,7 @@ pub(super) fn mounted(device: &str, point: &Path) -> Result<Option<Mount>, Failu
 pub(super) fn make_point(point: &Path) -> Result<PathBuf, Failure> {
     fs::create_dir_all(point)
         .and_then(|()| fs::canonicalize(point))
-        .map_err(|error| Failure::new(format!("the mount point {} cannot be made: {error}", point.display())))
+        .map_err(|error| Failure::new(format!("cannot create the mount point {}: {error}", point.display())))
 }
 
 fn open_lun(path: &Path) -> Result<Lun, Failure> {
@@ -81,22 +82,24 @@ fn open_lun(path: &Path) -> Result<Lun, Failure> {
 pub(super) fn examine(device: &Path, fs: &str) -> Result<(), Failure> {
     let shown = device.display();
     let user = csv_lun::is_mounted(device)
-        .map_err(|error| Failure::new(format!("who uses {shown} cannot be found out: {error}")))?;
+        .map_err(|error| Failure::new(format!("cannot determine whether {shown} is in use: {error}")))?;
     if let Some(user) = user {
-        return Err(Failure::new(format!("the disk {shown} is in use on this node: {user}; end that first")));
+        return Err(Failure::new(format!(
+            "the disk {shown} is in use on this node: {user}; release it first"
+        )));
     }
     // In the lab this node sees nothing of it before it has registered.
     let found = probe(&open_lun(&reservation::read_path(device))?).map_err(Failure::new)?;
     if found.label.is_some() {
         return Err(Failure::Config(format!(
-            "the disk {shown} carries {}; use a ClusterSharedVolume, or another disk",
+            "the disk {shown} contains {}; use a ClusterSharedVolume, or another disk",
             found.describe()
         )));
     }
     match found.fs {
         Some(info) if info.kind.as_str() == fs => Ok(()),
         _ => Err(Failure::Config(format!(
-            "the disk {shown} holds {}, not {fs}; make the file system (mkfs.{fs}) or correct the property fs",
+            "the disk {shown} holds {}, not {fs}; create the file system (mkfs.{fs}) or correct the property fs",
             found.describe()
         ))),
     }
@@ -117,7 +120,7 @@ pub(super) fn check(context: &Context, device: &Path, fs: &str, how: &str) -> Re
     let shown = device.to_string_lossy();
     if fs == "xfs" {
         let what = format!(
-            "the XFS on {shown} has errors, or a log to be replayed: mount it once by hand, then xfs_repair"
+            "the XFS file system on {shown} has errors or a log that needs replay; mount it once manually, then run xfs_repair"
         );
         let program = Program::new("xfs_repair", "xfsprogs", CHECK_LIMIT).args(["-n", &shown]);
         return program.succeed(context, &what).map(drop);
@@ -155,10 +158,13 @@ pub(super) fn mount(
     options: &str,
 ) -> Result<(), Failure> {
     let shown = point.display();
-    let there = mounts::at(point).map_err(|error| Failure::new(format!("mounts cannot be read: {error}")))?;
+    let there =
+        mounts::at(point).map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
     if let Some(there) = there {
-        let text =
-            format!("{shown} is a mount of {} ({}) already; choose another mount", there.device, there.fs);
+        let text = format!(
+            "{shown} is already a mount of {} ({}); choose another mount point",
+            there.device, there.fs
+        );
         return Err(Failure::new(text));
     }
     context.progress(&format!("mounting {} at {shown}", device.display()));
@@ -171,19 +177,18 @@ pub(super) fn mount(
     Program::new("mount", "mount", MOUNT_LIMIT).args(args).succeed(context, &what)?;
     // A mount that is not found again would count as gone, and its disk as free.
     mounted(number, point)?.map(drop).ok_or_else(|| {
-        Failure::new(format!("{what}: mount says it is, but {number} is not there in mountinfo"))
+        Failure::new(format!("{what}: mount reported success, but {number} is missing from mountinfo"))
     })
 }
 
 /// Unmounts in good order.
 pub(super) fn unmount(context: &Context, calls: &mut Bounded, point: &Path) -> Result<(), Failure> {
     let shown = point.display();
-    context.progress(&format!("writing {shown} to its disk"));
+    context.progress(&format!("flushing {shown} to disk"));
     let path = point.to_owned();
-    calls.long(context, &format!("writing {shown} to its disk"), move || {
+    calls.long(context, &format!("flushing {shown} to disk"), move || {
         let root = File::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        rustix::fs::syncfs(&root)
-            .map_err(|errno| format!("{} was not written to its disk: {errno}", path.display()))
+        rustix::fs::syncfs(&root).map_err(|errno| format!("cannot flush {} to disk: {errno}", path.display()))
     })?;
     for _ in 0..BUSY_TRIES {
         let path = point.to_owned();
@@ -197,7 +202,7 @@ pub(super) fn unmount(context: &Context, calls: &mut Bounded, point: &Path) -> R
         }
     }
     Err(Failure::new(format!(
-        "{shown} cannot be unmounted, it is kept busy by {}; end them, or let this resource's dependents end them",
+        "{shown} cannot be unmounted, it is kept busy by {}; stop those processes, or manage them as resources that depend on this one",
         holders::describe(point)
     )))
 }
@@ -211,7 +216,7 @@ pub(super) fn used_by(calls: &mut Bounded, device: &Path, number: &str) -> Resul
             return Ok(None);
         }
         let path = device.to_owned();
-        let what = format!("finding out who uses {}", device.display());
+        let what = format!("checking what uses {}", device.display());
         let user = calls.call(FORCE_LIMIT, &what, move || {
             csv_lun::is_mounted(&path).map_err(|error| format!("{}: {error}", path.display()))
         })?;
@@ -266,7 +271,7 @@ pub(super) fn take_down(
     let path = point.to_owned();
     // A call of its own, since the one before may hang for as long as the disk does.
     let mut force = Bounded::default();
-    force.call(FORCE_LIMIT, &format!("shutting the file system at {shown} down"), move || {
+    force.call(FORCE_LIMIT, &format!("shutting down the file system at {shown}"), move || {
         let root = File::open(&path).map_err(|error| error.to_string())?;
         sys::fs_shutdown(&root, flags).map_err(|error| error.to_string())
     })?;
@@ -294,9 +299,9 @@ pub(super) fn shut_down(device: &Path, fs: &str, is_ours: bool) -> Result<(), Fa
     let flags = if is_ours { sys::SHUTDOWN_LOGFLUSH } else { sys::SHUTDOWN_NOLOGFLUSH };
     let (path, kind) = (device.to_owned(), fs.to_owned());
     let mut force = Bounded::default();
-    force.call(FORCE_LIMIT, &format!("shutting the file system on {shown} down"), move || {
+    force.call(FORCE_LIMIT, &format!("shutting down the file system on {shown}"), move || {
         let root = mount_apart(&path, &kind)
-            .map_err(|errno| format!("{} cannot be reached to be shut down: {errno}", path.display()))?;
+            .map_err(|errno| format!("cannot access {} to shut it down: {errno}", path.display()))?;
         sys::fs_shutdown(&root, flags).map_err(|error| error.to_string())
     })?;
     if is_ours {

@@ -35,36 +35,37 @@ impl ResourceType for PhysicalDisk {
     fn info(&self) -> TypeInfo {
         TypeInfo {
             name: "PhysicalDisk".into(),
-            help: "A shared disk that one node at a time has mounted".into(),
+            help: "A shared disk mounted on one node at a time".into(),
             properties: vec![
                 required(
                     "device",
                     Form::Text,
-                    "name of a device in the node's file, or a path such as /dev/disk/by-id/...",
+                    "device name from csv.toml, or a path such as /dev/disk/by-id/...",
                 ),
-                required("fs", words(&["ext4", "xfs"]), "the file system on it"),
-                required("mount", Form::Path, "where it is mounted"),
-                optional("options", Form::Text, None, "mount options, with commas"),
+                required("fs", words(&["ext4", "xfs"]), "file system type"),
+                required("mount", Form::Path, "mount point"),
+                optional("options", Form::Text, None, "comma-separated mount options"),
                 optional(
                     "check",
                     words(&["auto", "always", "never"]),
                     Some("auto"),
-                    "check before mounting: auto corrects what is needed after an unclean end, always reads all of it",
+                    "file system check before mounting: auto repairs as needed after an unclean shutdown, always runs a full check",
                 ),
                 optional(
                     "reservations",
                     words(&["required", "off"]),
                     Some("required"),
-                    "off only for a disk that no other node can reach: nothing keeps two nodes from mounting it then",
+                    "use off only for a disk that no other node can reach: without reservations, nothing \
+                     prevents two nodes from mounting it",
                 ),
                 optional(
                     "break_foreign",
                     Form::Bool,
                     Some("false"),
-                    "take the disk also from another cluster, or from a later owner: for disaster recovery",
+                    "take over the disk even from another cluster or a later owner; for disaster recovery",
                 ),
             ],
-            verbs: vec![("holders".into(), "who has files open on it".into())],
+            verbs: vec![("holders".into(), "list the processes that have files open on the disk".into())],
             looks_alive: Duration::from_secs(5),
             is_alive: Duration::from_secs(60),
             shared: false,
@@ -80,7 +81,7 @@ impl ResourceType for PhysicalDisk {
         let plain = mount.components().all(|part| !matches!(part, std::path::Component::ParentDir));
         if mount.parent().is_none() || !plain {
             return Err(format!(
-                "mount \"{}\" cannot be a mount point; give a directory of its own",
+                "mount \"{}\" cannot be a mount point; specify a dedicated directory",
                 mount.display()
             ));
         }
@@ -89,7 +90,7 @@ impl ResourceType for PhysicalDisk {
             if matches!(option, "bind" | "rbind" | "remount" | "move" | "loop")
                 || option.contains(char::is_whitespace)
             {
-                return Err(format!("options: \"{option}\" is no option for a disk of the cluster"));
+                return Err(format!("options: \"{option}\" is not allowed for a cluster disk"));
             }
         }
         Ok(())
@@ -162,11 +163,13 @@ impl Disk {
         }
         let shown = saved.mount.display();
         let Some(mount) = device::mounted(&saved.number, &saved.mount)? else {
-            return Err(Failure::new(format!("{shown} is not mounted any more; somebody has unmounted it")));
+            return Err(Failure::new(format!(
+                "{shown} is not mounted any more; it was unmounted outside the cluster"
+            )));
         };
         if mount.read_only && !self.options.split(',').any(|option| option.trim() == "ro") {
             return Err(Failure::new(format!(
-                "the file system at {shown} has become read-only after an error; see the kernel's log of this node"
+                "the file system at {shown} has become read-only after an error; see this node's kernel log"
             )));
         }
         Ok(saved)
@@ -193,7 +196,7 @@ impl Disk {
             (None, Some(key)) => {
                 let claim = self.claim(saved.device.clone(), key);
                 let look = move || claim.is_held().map_err(|error| error.to_string());
-                self.calls.call(device::LOOK_LIMIT, "looking at the reservation", look) == Ok(true)
+                self.calls.call(device::LOOK_LIMIT, "checking the reservation", look) == Ok(true)
             }
         }
     }
@@ -212,7 +215,7 @@ impl Disk {
         device::shut_down(device, &self.fs, is_ours)
             .map_err(|error| Failure::new(format!("the disk {shown} is still in use: {user}; {error}")))?;
         let text = format!(
-            "the disk {shown} was still in use: {user}; its file system was shut down, and whatever uses it there gets errors"
+            "the disk {shown} was still in use: {user}; its file system was shut down, and processes that use it will get I/O errors"
         );
         self.context.event(EventLevel::Warning, &text);
         Ok(())
@@ -222,7 +225,7 @@ impl Disk {
         let Some(key) = saved.key else { return Ok(()) };
         let claim = self.claim(saved.device.clone(), key);
         // By a call of its own: an earlier one may hang.
-        Bounded::default().call(reserve::COMMAND_LIMIT, "giving the reservation back", move || {
+        Bounded::default().call(reserve::COMMAND_LIMIT, "releasing the reservation", move || {
             claim.give_back().map_err(|error| error.to_string())
         })
     }
@@ -231,7 +234,7 @@ impl Disk {
 impl Resource for Disk {
     fn adopt(&mut self) -> Result<(), Failure> {
         let Some(saved) = self.saved() else {
-            return Err(Failure::new(format!("the disk {} was not online here", self.device)));
+            return Err(Failure::new(format!("the disk {} was not online on this node", self.device)));
         };
         if let Some(key) = saved.key {
             let claim = self.claim(saved.device, key);
@@ -265,8 +268,8 @@ impl Resource for Disk {
         if let Some(user) = device::used_by(&mut self.calls, &saved.device, &saved.number)? {
             let shown = saved.device.display();
             return Err(Failure::new(format!(
-                "the disk {shown} is still in use on this node and is not given back: {user}; end that (umount, or end \
-                 the programs) and take this resource offline again"
+                "the disk {shown} is still in use on this node and was not released: {user}; unmount it \
+                 or stop those processes, then take this resource offline again"
             )));
         }
         self.keeper = None;
@@ -290,7 +293,7 @@ impl Resource for Disk {
         left.extend(self.give_back(&saved).err());
         for error in left {
             // The next owner takes the disk by force: from then on nothing of this node reaches it, whatever hangs here.
-            let text = format!("{} was not let go in order: {error}", saved.device.display());
+            let text = format!("{} was not released cleanly: {error}", saved.device.display());
             self.context.event(EventLevel::Warning, &text);
         }
         self.context.forget();
@@ -309,7 +312,7 @@ impl Resource for Disk {
     fn control(&mut self, verb: &str, _arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         if verb != "holders" {
             return Err(Failure::Unsupported(format!(
-                "a PhysicalDisk cannot \"{verb}\"; it can \"holders\""
+                "PhysicalDisk does not support \"{verb}\"; supported verb: \"holders\""
             )));
         }
         let saved = self.state()?;

@@ -39,7 +39,7 @@ fn open(device: &Path) -> Result<Reservations, Failure> {
     Reservations::open(device).map_err(|error| {
         if error.is_unsupported() {
             Failure::NotHere(format!(
-                "{error}; a disk that only this node can reach may be used with the property reservations set to off"
+                "{error}; if only this node can reach the disk, you can set the property reservations to off"
             ))
         } else {
             Failure::new(error)
@@ -52,7 +52,7 @@ impl Claim {
     fn whose(context: &Context, key: u64) -> String {
         match key::owner(context.node(), key) {
             Some(owner) => format!("node {} (ownership {})", owner.node, owner.generation),
-            None => format!("somebody outside this cluster (key {key:#018x})"),
+            None => format!("a host outside this cluster (key {key:#018x})"),
         }
     }
 
@@ -68,7 +68,8 @@ impl Claim {
         // key, so it is for this node to see theirs.
         let victims = self.victims(context, &reservations).inspect_err(|_| {
             if let Err(error) = reservations.unregister(self.key) {
-                let text = format!("this node's key stays on {}: {error}", self.device.display());
+                let text =
+                    format!("this node's key remains registered on {}: {error}", self.device.display());
                 context.event(EventLevel::Warning, &text);
             }
         })?;
@@ -78,7 +79,7 @@ impl Claim {
             // Nobody knows when the last of its commands ends, but it is no later than that.
             let who = Self::whose(context, victim.key);
             context.progress(&format!(
-                "the storage cannot abort writes of {who}; waiting until they have ended"
+                "the storage cannot abort in-flight writes from {who}; waiting for them to complete"
             ));
             pause(context, COMMAND_LIMIT)?;
         }
@@ -109,12 +110,12 @@ impl Claim {
             match key::owner(context.node(), *key) {
                 None => {
                     return Err(Failure::new(format!(
-                        "the disk {device} is registered by {who}; end its use there, or set break_foreign to take it by force"
+                        "the disk {device} is registered by {who}; release it there, or set break_foreign to take it by force"
                     )));
                 }
                 Some(owner) if key::is_later(owner, self.generation) => {
                     return Err(Failure::new(format!(
-                        "the disk {device} is held by {who}, which is later than this node's ownership {}; it is not taken back",
+                        "the disk {device} is held by {who}, which is later than this node's ownership {}; this node will not reclaim it",
                         self.generation
                     )));
                 }
@@ -137,9 +138,9 @@ impl Claim {
     fn lost(&self, context: &Context, reservations: &Reservations) -> String {
         let keys = reservations.read_keys().map(|keys| keys.keys).unwrap_or_default();
         let who: Vec<String> = keys.iter().map(|key| Self::whose(context, *key)).collect();
-        let who = if who.is_empty() { "nobody; they were cleared".to_owned() } else { who.join(", ") };
+        let who = if who.is_empty() { "none (the keys were cleared)".to_owned() } else { who.join(", ") };
         format!(
-            "this node's reservation of {} is gone: the disk was taken; registered now: {who}",
+            "this node lost its reservation of {}: the disk was taken; registered now: {who}",
             self.device.display()
         )
     }
@@ -198,7 +199,9 @@ impl Keeper {
         std::thread::Builder::new()
             .name("disk-keeper".into())
             .spawn(move || keep(&claim, &context, &reservations, &of_thread))
-            .map_err(|error| Failure::new(format!("no thread to keep the reservation: {error}")))?;
+            .map_err(|error| {
+                Failure::new(format!("cannot start the thread that maintains the reservation: {error}"))
+            })?;
         Ok(Keeper { shared })
     }
 
@@ -213,7 +216,7 @@ impl Keeper {
         }
         let age = look.good.elapsed();
         if age > STALE {
-            return Err(Failure::new(format!("the disk has not answered for {} s", age.as_secs())));
+            return Err(Failure::new(format!("the disk has not responded for {} s", age.as_secs())));
         }
         Ok(())
     }

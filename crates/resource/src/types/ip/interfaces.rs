@@ -132,10 +132,10 @@ pub(super) fn choose(all: &[Interface], name: Option<&str>, addr: IpAddr) -> Res
         (Some(found), Some(_)) => Ok(found.clone()),
         (Some(found), None) if found.subnet_of(addr).is_some() => Ok(found.clone()),
         (_, Some(name)) => {
-            Err(format!("there is no interface {name} on this node; it has {}", there.join(", ")))
+            Err(format!("there is no interface {name} on this node; available: {}", there.join(", ")))
         }
         (_, None) => Err(format!(
-            "no interface of this node has a subnet with {addr}; it has {}; give the property interface",
+            "no interface of this node has a subnet with {addr}; available: {}; set the property interface",
             there.join(", ")
         )),
     }

@@ -59,7 +59,7 @@ impl ResourceType for IpAddress {
                     "interface",
                     Form::Text,
                     Some("the interface whose subnet holds the address"),
-                    "interface that gets the address",
+                    "interface to add the address to",
                 ),
                 optional(
                     "label",
@@ -71,18 +71,18 @@ impl ResourceType for IpAddress {
                     "duplicate_check",
                     Form::Bool,
                     Some("true"),
-                    "refuse an address that another host answers for, and fail when one begins to",
+                    "refuse an address that another host is using, and fail if another host starts using it",
                 ),
                 optional(
                     "arp_count",
                     Form::Number { min: 1, max: 20 },
                     Some("3"),
-                    "how often the network is asked before, and told after, the address is added (300 ms apart)",
+                    "number of probes before, and announcements after, adding the address (300 ms apart)",
                 ),
             ],
             verbs: vec![(
                 "announce".into(),
-                "tells the network again which MAC address has the address".into(),
+                "announce the address and its MAC address to the network again".into(),
             )],
             looks_alive: Duration::from_secs(5),
             is_alive: Duration::from_secs(60),
@@ -92,8 +92,9 @@ impl ResourceType for IpAddress {
 
     fn check(&self, properties: &BTreeMap<String, String>) -> Result<(), String> {
         let given = text(properties, "address").unwrap_or_default();
-        let (addr, _) = address_with_prefix(given)
-            .ok_or_else(|| format!("address \"{given}\" is no address with prefix, such as 10.0.0.5/24"))?;
+        let (addr, _) = address_with_prefix(given).ok_or_else(|| {
+            format!("address \"{given}\" is not an address with prefix, such as 10.0.0.5/24")
+        })?;
         let broadcast = matches!(addr, IpAddr::V4(addr) if addr.is_broadcast());
         if addr.is_unspecified() || addr.is_multicast() || broadcast {
             return Err(format!("address {addr} cannot be the address of a host"));
@@ -101,15 +102,15 @@ impl ResourceType for IpAddress {
         let plain = |name: &str| name.chars().all(|c| c.is_ascii_graphic() && c != '/' && c != ':');
         let interface = text(properties, "interface").unwrap_or_default();
         if !plain(interface) || interface.starts_with('-') || interface.len() > LABEL_BYTES_MAX {
-            return Err(format!("interface \"{interface}\" is no name of an interface"));
+            return Err(format!("interface \"{interface}\" is not a valid interface name"));
         }
         if let Some(label) = text(properties, "label") {
             if addr.is_ipv6() {
-                return Err("label is for IPv4 addresses only; leave it out".into());
+                return Err("label applies to IPv4 addresses only; remove it".into());
             }
             if !plain(label) || label.len() + interface.len() + 1 > LABEL_BYTES_MAX {
                 return Err(format!(
-                    "label \"{label}\" is too long or has odd characters: interface, colon and label have {LABEL_BYTES_MAX} characters at most"
+                    "label \"{label}\" is too long or has invalid characters; INTERFACE:LABEL can have at most {LABEL_BYTES_MAX} characters"
                 ));
             }
         }
@@ -164,7 +165,7 @@ impl Drop for Address {
 
 fn interfaces() -> Result<Vec<Interface>, Failure> {
     interfaces::all()
-        .map_err(|errno| Failure::new(format!("interfaces of this node cannot be read: {errno}")))
+        .map_err(|errno| Failure::new(format!("cannot list this node's network interfaces: {errno}")))
 }
 
 impl Address {
@@ -175,14 +176,15 @@ impl Address {
 
     /// The interface that has our address now.
     fn ours(&self) -> Result<Interface, Failure> {
-        let saved = self.saved().ok_or_else(|| Failure::new(format!("{} was not added here", self.addr)))?;
+        let saved =
+            self.saved().ok_or_else(|| Failure::new(format!("{} was not added on this node", self.addr)))?;
         let all = interfaces()?;
         let found = all.into_iter().find(|interface| interface.name == saved.interface);
-        let found =
-            found.ok_or_else(|| Failure::new(format!("the interface {} has gone", saved.interface)))?;
+        let found = found
+            .ok_or_else(|| Failure::new(format!("the interface {} no longer exists", saved.interface)))?;
         if !found.has(saved.addr) || saved.addr != self.addr {
             return Err(Failure::new(format!(
-                "the address {} is not on {} any more; somebody has removed it",
+                "the address {} is no longer on {}; it was removed outside the cluster",
                 self.addr, found.name
             )));
         }
@@ -194,8 +196,7 @@ impl Address {
 
     fn in_use(&self, what: impl std::fmt::Display) -> Failure {
         Failure::new(format!(
-            "the address {} is in use on the network: {what}; find that host (ip neigh, the switch) or choose another \
-             address",
+            "the address {} is in use on the network: {what}; locate that host (ip neigh, or the switch) or choose another address",
             self.addr
         ))
     }
@@ -219,7 +220,7 @@ impl Address {
             let setting = format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries");
             if let Err(error) = std::fs::write(&setting, "1") {
                 let text = format!(
-                    "{setting} cannot be set to 1: {error}; other addresses of the subnet may go with this one"
+                    "cannot set {setting} to 1: {error}; removing this address may also remove other addresses in the subnet"
                 );
                 self.context.event(EventLevel::Warning, &text);
             }
@@ -257,11 +258,13 @@ impl Address {
                     );
                 }
                 Detection::Absent => {
-                    return Err(Failure::new(format!("the address {addr} went away while it was checked")));
+                    return Err(Failure::new(format!(
+                        "the address {addr} disappeared during duplicate address detection"
+                    )));
                 }
                 Detection::Runs if Instant::now() >= deadline => {
                     return Err(Failure::new(format!(
-                        "duplicate address detection for {addr} did not end within {} s",
+                        "duplicate address detection for {addr} did not finish within {} s",
                         DETECTION_LIMIT.as_secs()
                     )));
                 }
@@ -309,7 +312,7 @@ impl Address {
             // It may have gone by itself with its interface.
             if !output.success() && there(interfaces()?) {
                 return Err(Failure::new(format!(
-                    "the address {address} could not be removed from {}: {}; remove it by hand before it is used elsewhere",
+                    "the address {address} could not be removed from {}: {}; remove it manually before it is used elsewhere",
                     saved.interface,
                     output.said()
                 )));
@@ -331,8 +334,9 @@ impl Resource for Address {
         if let Some(holder) = holder {
             if self.saved().is_none_or(|saved| saved.addr != self.addr || saved.interface != holder.name) {
                 return Err(Failure::new(format!(
-                    "the address {} is on {} of this node already, and the cluster has not put it there; remove it \
-                     (ip address delete, and the node's network configuration) or choose another address",
+                    "the address {} is already on {} of this node, and the cluster did not add it; remove \
+                     it (with ip address delete, and from the node's network configuration) or choose \
+                     another address",
                     self.addr, holder.name
                 )));
             }
@@ -343,10 +347,7 @@ impl Resource for Address {
             interfaces::choose(&all, self.interface.as_deref(), self.addr).map_err(Failure::NotHere)?;
         if !interface.is_up() {
             let (name, why) = (&interface.name, interface.why_down());
-            return Err(Failure::new(format!(
-                "the interface {name} {why}; {} is not added to it",
-                self.addr
-            )));
+            return Err(Failure::new(format!("the interface {name} {why}; cannot add {} to it", self.addr)));
         }
         self.refuse_duplicate(&interface, self.arp_count, true)?;
         let saved = Saved { interface: interface.name.clone(), addr: self.addr, prefix: self.prefix };
@@ -386,7 +387,9 @@ impl Resource for Address {
 
     fn control(&mut self, verb: &str, _arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         if verb != "announce" {
-            return Err(Failure::Unsupported(format!("an IPAddress cannot \"{verb}\"; it can \"announce\"")));
+            return Err(Failure::Unsupported(format!(
+                "IPAddress does not support \"{verb}\"; supported verb: \"announce\""
+            )));
         }
         let interface = self.ours()?;
         self.announce(&interface)?;

@@ -39,7 +39,7 @@ impl Neighbours {
         let name = interface.name.clone();
         let failed = |error: std::io::Error| {
             Failure::new(format!(
-                "no packet socket on {name}, which is needed to talk to neighbours: {error}"
+                "cannot open a packet socket on {name} for ARP and neighbor discovery: {error}"
             ))
         };
         let protocol = if addr.is_ipv4() { eth::ARP } else { eth::IPV6 };
@@ -54,7 +54,7 @@ impl Neighbours {
     fn send(&self, frame: &[u8]) -> Result<(), Failure> {
         send(&self.socket, frame, SendFlags::empty())
             .map(drop)
-            .map_err(|errno| Failure::new(format!("nothing can be sent on {}: {errno}", self.name)))
+            .map_err(|errno| Failure::new(format!("cannot send on {}: {errno}", self.name)))
     }
 
     /// Tells everybody on the link.
@@ -118,6 +118,6 @@ impl Neighbours {
     }
 
     fn lost(&self, errno: rustix::io::Errno) -> Failure {
-        Failure::new(format!("nothing can be received on {}: {errno}", self.name))
+        Failure::new(format!("cannot receive on {}: {errno}", self.name))
     }
 }

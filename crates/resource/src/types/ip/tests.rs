@@ -80,7 +80,7 @@ fn contradictions_are_refused() {
         ([("address", "224.0.0.1/24"), ("label", "x")], "cannot be the address of a host"),
         ([("address", "fd00::1/64"), ("label", "x")], "IPv4"),
         ([("address", "10.0.0.1/24"), ("label", "a-label-that-is-long")], "too long"),
-        ([("address", "10.0.0.1/24"), ("interface", "-x")], "no name of an interface"),
+        ([("address", "10.0.0.1/24"), ("interface", "-x")], "not a valid interface name"),
         ([("address", "10.0.0.1"), ("interface", "eth0")], "with prefix"),
     ];
     for (pairs, expected) in bad {
@@ -189,7 +189,7 @@ fn addresses_of_one_subnet_come_and_go_by_themselves() {
         second.is_alive().unwrap();
         sh("ip", &["address", "delete", "10.88.0.6/24", "dev", "eth0"]);
         let error = second.looks_alive().unwrap_err();
-        assert!(error.to_string().contains("somebody has removed it"), "{error}");
+        assert!(error.to_string().contains("removed outside the cluster"), "{error}");
         second.terminate().unwrap();
         assert!(second_bed.saved().is_none());
     });

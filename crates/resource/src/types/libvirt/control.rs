@@ -6,25 +6,25 @@ use serde_json::{Value, json};
 
 /// Verbs, with what they do.
 pub(super) const VERBS: [(&str, &str); 16] = [
-    ("paths", "where its screen and its serial line are: {}"),
-    ("status", "what the domain does: {}"),
-    ("pause", "stops the guest's processors; the resource stays online: {}"),
-    ("resume", "lets a paused guest go on: {}"),
-    ("reset", "the reset button: {}"),
-    ("powerdown", "the power button, pressed once: {}"),
-    ("start", "starts a guest again that shut itself down (on_guest_shutdown=stay): {}"),
-    ("kill", "the next offline ends the guest at once: {}"),
+    ("paths", "show the addresses of the display and serial console: {}"),
+    ("status", "show the state of the domain: {}"),
+    ("pause", "pause the guest's CPUs; the resource stays online: {}"),
+    ("resume", "resume a paused guest: {}"),
+    ("reset", "reset the guest: {}"),
+    ("powerdown", "press the power button once: {}"),
+    ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
+    ("kill", "make the next offline power off the guest immediately: {}"),
     (
         "give-back",
-        "libvirt gets the domain back: the next offline, within a minute, leaves the guest running: {}",
+        "return the domain to libvirt; the next offline, if within a minute, leaves the guest running: {}",
     ),
-    ("incoming", "target of a live migration: waits for the guest: {listen}"),
-    ("migrate", "source: sends the guest: {uri}"),
-    ("arrived", "target: waits until the guest is there, and lets it go on: {wait_ms, paused}"),
-    ("hold", "source: the guest that was sent away is not lost, its move goes on: {}"),
-    ("take-back", "source: has a guest sent back that goes on nowhere: {}"),
-    ("migrated", "source: forgets a guest that goes on elsewhere: {}"),
-    ("cancel-incoming", "target: no longer waits: {}"),
+    ("incoming", "live migration target: wait for the guest: {listen}"),
+    ("migrate", "source: send the guest: {uri}"),
+    ("arrived", "target: wait for the guest to arrive, then resume it: {wait_ms, paused}"),
+    ("hold", "source: confirm that the migration of the sent guest is still in progress: {}"),
+    ("take-back", "source: migrate back a guest that was not resumed on any node: {}"),
+    ("migrated", "source: forget a guest that now runs on another node: {}"),
+    ("cancel-incoming", "target: stop waiting for the guest: {}"),
 ];
 
 /// Verbs that are virsh's, under its name for them.
@@ -57,14 +57,14 @@ impl Domain {
             "migrate" => return self.migrate(arguments),
             "arrived" => return self.arrived(arguments),
             "hold" if self.phase() == Some(Phase::Migrated) => self.enter_phase(Phase::Migrated)?,
-            "hold" => return Err(Failure::new("the guest has not been sent away from this node")),
+            "hold" => return Err(Failure::new("the guest has not been migrated from this node")),
             "take-back" => self.take_back()?,
             "migrated" => return self.leave(Phase::Migrated),
             "cancel-incoming" => return self.leave(Phase::Incoming),
             other => {
                 let known: Vec<&str> = VERBS.iter().map(|(verb, _)| *verb).collect();
                 return Err(Failure::Unsupported(format!(
-                    "a guest of libvirt cannot \"{other}\"; it can {}",
+                    "a libvirt guest does not support \"{other}\"; supported verbs: {}",
                     known.join(", ")
                 )));
             }

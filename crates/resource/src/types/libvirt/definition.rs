@@ -9,11 +9,11 @@ use std::path::{Component, Path, PathBuf};
 
 /// Parts of a domain that tie it to a node, by the name of their element.
 const TIES: [(&str, &str); 5] = [
-    ("hostdev", "a device of this node is given to it (<hostdev>)"),
+    ("hostdev", "a host device is passed through to it (<hostdev>)"),
     ("filesystem", "it uses a directory of this node (<filesystem>)"),
-    ("shmem", "it shares memory with a program of this node (<shmem>)"),
-    ("tpm", "its TPM is kept on this node (<tpm>)"),
-    ("commandline", "its arguments for QEMU (<qemu:commandline>) may name anything on this node"),
+    ("shmem", "it shares memory with a process on this node (<shmem>)"),
+    ("tpm", "its TPM state is stored on this node (<tpm>)"),
+    ("commandline", "its arguments for QEMU (<qemu:commandline>) may refer to node-local resources"),
 ];
 
 /// Files beside the disks that a start needs.
@@ -40,15 +40,16 @@ impl Definition {
     /// # Errors
     /// It is no definition of a domain, or something of it is on one node only: everything that is wrong.
     pub fn read(text: &str, mount_dir: &Path) -> Result<Definition, String> {
-        let document = Document::parse(text).map_err(|error| format!("it is no XML: {error}"))?;
+        let document = Document::parse(text).map_err(|error| format!("it is not valid XML: {error}"))?;
         let root = document.root_element();
         if !root.has_tag_name("domain") {
-            return Err(format!("it says <{}>, not <domain>", root.tag_name().name()));
+            return Err(format!("its root element is <{}>, not <domain>", root.tag_name().name()));
         }
         let word = |name: &str| child(root, name).and_then(|node| node.text()).map(str::trim);
         let name = word("name").filter(|name| !name.is_empty()).ok_or("it has no <name>")?;
         let uuid = word("uuid").map(str::to_ascii_lowercase).filter(|uuid| is_uuid(uuid));
-        let uuid = uuid.ok_or("it has no <uuid>, by which nodes know it; `virsh dumpxml` writes one")?;
+        let uuid =
+            uuid.ok_or("it has no <uuid>, which identifies it across nodes; `virsh dumpxml` includes one")?;
         let mut wrong = ties(root, mount_dir);
         let mut disks = Vec::new();
         for disk in root.descendants().filter(|node| node.has_tag_name("disk")) {
@@ -62,7 +63,8 @@ impl Definition {
         }
         let memory = child(root, "memory");
         let unit = memory.and_then(|node| node.attribute("unit")).unwrap_or("KiB");
-        let memory = memory.and_then(|node| bytes(node.text()?, unit)).ok_or("its <memory> is no size")?;
+        let memory =
+            memory.and_then(|node| bytes(node.text()?, unit)).ok_or("its <memory> is not a valid size")?;
         let cpus = word("vcpu").and_then(|count| count.parse().ok()).unwrap_or(1);
         Ok(Definition { name: name.to_owned(), uuid, memory_mib: memory >> 20, cpus, disks })
     }
@@ -87,7 +89,7 @@ fn ties(root: Node<'_, '_>, mount_dir: &Path) -> Vec<String> {
     let is_given =
         |node: &Node<'_, '_>| node.has_tag_name("interface") && node.attribute("type") == Some("hostdev");
     if root.descendants().any(|node| is_given(&node)) {
-        wrong.push("a network card of this node is given to it (<interface type='hostdev'>)".to_owned());
+        wrong.push("a host network card is passed through to it (<interface type='hostdev'>)".to_owned());
     }
     let Some(os) = child(root, "os") else { return wrong };
     for node in FILES.iter().filter_map(|name| child(os, name)) {
@@ -96,13 +98,13 @@ fn ties(root: Node<'_, '_>, mount_dir: &Path) -> Vec<String> {
         if !is_on_volume(Path::new(file), mount_dir) {
             let name = node.tag_name().name();
             wrong.push(format!(
-                "its {name} \"{file}\" is on no cluster volume; move it there while it is off"
+                "its {name} \"{file}\" is not on a cluster volume; move it to one while the guest is off"
             ));
         }
     }
     if os.attribute("firmware") == Some("efi") && child(os, "nvram").is_none() {
         wrong.push(
-            "its UEFI variables have no place on a cluster volume: name a file there in <nvram>".to_owned(),
+            "its UEFI variables are not stored on a cluster volume; set <nvram> to a file on one".to_owned(),
         );
     }
     wrong
@@ -113,15 +115,15 @@ fn file_of(disk: Node<'_, '_>, mount_dir: &Path) -> Result<Option<PathBuf>, Stri
     let target = child(disk, "target").and_then(|target| target.attribute("dev")).unwrap_or("without a name");
     let Some(source) = child(disk, "source") else { return Ok(None) };
     let file = source.attribute("file").ok_or_else(|| {
-        format!("its disk {target} is no file; only images on a cluster volume are locked on every node")
+        format!("its disk {target} is not a file; only images on a cluster volume are locked on every node")
     })?;
     // With the images that it is based on, where the definition names them.
     let images = disk.descendants().filter(|node| node.has_tag_name("source"));
     for image in images.filter_map(|source| source.attribute("file")) {
         if !is_on_volume(Path::new(image), mount_dir) {
             return Err(format!(
-                "its disk {target} ({image}) is on no cluster volume; copy it there while the guest is off, or take \
-                 it out (virsh change-media, virsh detach-disk)"
+                "its disk {target} ({image}) is not on a cluster volume; copy it to one while the guest \
+                 is off, or remove it (virsh change-media, virsh detach-disk)"
             ));
         }
     }
@@ -129,7 +131,9 @@ fn file_of(disk: Node<'_, '_>, mount_dir: &Path) -> Result<Option<PathBuf>, Stri
         return Ok(None);
     }
     if child(disk, "shareable").is_some() {
-        return Err(format!("its disk {target} is <shareable/>, so nothing keeps two nodes from writing it"));
+        return Err(format!(
+            "its disk {target} is <shareable/>, so nothing prevents two nodes from writing to it"
+        ));
     }
     Ok(Some(PathBuf::from(file)))
 }
@@ -219,8 +223,8 @@ mod tests {
         };
         for (devices, why) in [
             (disk("/var/lib/libvirt/images/a", ""), "/var/lib/libvirt/images/a"),
-            (disk("/ClusterStorage/../etc/a", ""), "on no cluster volume"),
-            (disk("/ClusterStorage/a", ""), "on no cluster volume"),
+            (disk("/ClusterStorage/../etc/a", ""), "not on a cluster volume"),
+            (disk("/ClusterStorage/a", ""), "not on a cluster volume"),
             (disk("/ClusterStorage/V/b", "<shareable/>"), "shareable"),
             (disk("/ClusterStorage/V/b", "<backingStore><source file='/base'/></backingStore>"), "/base"),
             (

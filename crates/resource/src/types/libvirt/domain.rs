@@ -104,7 +104,8 @@ impl Domain {
     pub(super) fn open(name: &str, context: Context, settings: Settings, place: Place) -> Domain {
         let here = context.saved().map(serde_json::from_value).and_then(|here| {
             let senseless = |error: &serde_json::Error| {
-                let text = format!("what an earlier host kept of the domain makes no sense: {error}");
+                let text =
+                    format!("the domain state saved by the previous resource host is invalid: {error}");
                 context.event(EventLevel::Error, &text);
             };
             here.inspect_err(senseless).ok()
@@ -170,7 +171,9 @@ impl Domain {
             Failure::NotHere(format!("the domain's definition {shown} cannot be read on this node: {error}"))
         })?;
         Definition::read(&text, &mount_dir).map_err(|wrong| {
-            Failure::Config(format!("the domain cannot run on every node by its definition {shown}: {wrong}"))
+            Failure::Config(format!(
+                "the domain's definition {shown} prevents it from running on every node: {wrong}"
+            ))
         })
     }
 
@@ -215,7 +218,7 @@ impl Domain {
             .map_err(|error| Failure::new(format!("{} cannot be written: {error}", aside.display())))?;
         self.virsh.undefine(&of.uuid)?;
         let text = format!(
-            "libvirt had a definition of {} of its own, which is in {} now; the cluster's counts",
+            "libvirt had its own definition of {}, which was saved to {}; the cluster's definition is used instead",
             of.name,
             aside.display()
         );
@@ -248,7 +251,7 @@ impl Domain {
             Some(_) | None => return Err(Failure::new("the domain does not run here")),
         }
         self.expect(&definition, Phase::Running)?;
-        let text = format!("{} runs here already, and is looked after from now on", definition.name);
+        let text = format!("{} is already running on this node; the cluster now manages it", definition.name);
         self.context.event(EventLevel::Info, &text);
         self.follow_changes();
         self.follow_disks_or_warn();
@@ -329,7 +332,7 @@ impl Domain {
             Ok(()) => self.follow_changes(),
             Err(failure) if qemu.is_none() => return Err(failure),
             Err(failure) => {
-                self.context.event(EventLevel::Warning, &format!("the guest has ended; but {failure}"));
+                self.context.event(EventLevel::Warning, &format!("the guest has stopped, but {failure}"));
             }
         }
         self.forget();
@@ -341,7 +344,7 @@ impl Domain {
         while self.virsh.state(uuid)?.is_some_and(|state| state.is_active()) {
             if Instant::now() >= until {
                 let limit = LET_GO_LIMIT.as_secs();
-                return Err(Failure::new(format!("libvirt has the domain still after {limit} s")));
+                return Err(Failure::new(format!("the domain is still active in libvirt after {limit} s")));
             }
             std::thread::sleep(LOOK);
         }
@@ -370,8 +373,8 @@ impl Domain {
         let shown = path.display().to_string();
         let changed = Definition::read(&text, &self.context.node().mount_dir).map_err(|wrong| {
             Failure::Config(format!(
-                "the domain was changed in libvirt so that it cannot run on every node, and starts as before: \
-                 {wrong}; change it again with virsh edit"
+                "the domain was changed in libvirt so that it cannot run on every node, and will start \
+                 with its previous definition: {wrong}; correct it with virsh edit"
             ))
         })?;
         let write =
@@ -381,10 +384,10 @@ impl Domain {
         self.virsh.undefine(&uuid)?;
         let Settings { memory_mib, cpus, .. } = self.settings;
         let mut text =
-            format!("libvirt's definition of {} is in {shown} now, for the next start", changed.name);
+            format!("libvirt's definition of {} was saved to {shown} for the next start", changed.name);
         if (changed.memory_mib, changed.cpus) != (memory_mib, cpus) {
             text += &format!(
-                "; the cluster counts {memory_mib} MiB and {cpus} processors for it, not {} MiB and {}: change \
+                "; the cluster accounts for {memory_mib} MiB and {cpus} CPUs, not {} MiB and {}: change \
                  memory_mib and cpus with `csvctl resource set`",
                 changed.memory_mib, changed.cpus
             );
@@ -440,7 +443,7 @@ impl Domain {
             }
         }
         let text = format!(
-            "the guest did not shut down within {} s (shutdown_timeout_s) and is ended",
+            "the guest did not shut down within {} s (shutdown_timeout_s); powering it off",
             limit.as_secs()
         );
         self.context.event(EventLevel::Warning, &text);
@@ -462,7 +465,7 @@ impl Domain {
             Phase::Off => Ok(true),
             Phase::Incoming => Err(Failure::new("the guest has not arrived here")),
             Phase::Migrated if self.phase_since.elapsed() > MIGRATED_LIMIT => {
-                Err(Failure::new("the guest was sent to another node, where nobody has let it go on"))
+                Err(Failure::new("the guest was migrated to another node but was not resumed there"))
             }
             Phase::Migrated => Ok(true),
             Phase::Starting | Phase::Sending | Phase::Running => {
@@ -499,7 +502,7 @@ impl Domain {
             Err(Failure::Cancelled) => Err(Failure::Cancelled),
             // It may be on its way back: guests go on while libvirt is updated.
             Err(failure) if self.qemu_is_there() => {
-                let text = format!("libvirt does not answer, and the guest goes on: {failure}");
+                let text = format!("libvirt does not answer; the guest keeps running: {failure}");
                 self.tell(EventLevel::Warning, text);
                 Ok(())
             }
@@ -511,9 +514,9 @@ impl Domain {
     fn judge(&mut self, uuid: &str, state: &State) -> Result<(), Failure> {
         match (state.word.as_str(), state.reason.as_str()) {
             ("crashed", _) | ("paused", "crashed") => {
-                Err(Failure::new("the guest's kernel panicked; its console tells more"))
+                Err(Failure::new("the guest's kernel panicked; see its console for details"))
             }
-            ("paused", "watchdog") => Err(Failure::new("the guest's watchdog stopped it: the guest hangs")),
+            ("paused", "watchdog") => Err(Failure::new("the guest hangs and was stopped by its watchdog")),
             ("paused", "I/O error") => {
                 let mount_dir = &self.context.node().mount_dir;
                 let text = self.virsh.definition(uuid).unwrap_or_default();
@@ -526,7 +529,7 @@ impl Domain {
                 Ok(())
             }
             ("running", _) if self.told == STORAGE_LOST => {
-                self.tell(EventLevel::Info, "storage answers again; the guest goes on".to_owned());
+                self.tell(EventLevel::Info, "storage is available again; the guest has resumed".to_owned());
                 Ok(())
             }
             _ => Ok(()),
@@ -545,20 +548,20 @@ impl Domain {
             }
             Some("shutdown") => "the guest shut itself down".to_owned(),
             Some("destroyed") => {
-                "somebody ended the guest with virsh; `csvctl vm stop` keeps it off".to_owned()
+                "the guest was stopped with virsh, outside the cluster; use `csvctl vm stop` to keep it off".to_owned()
             }
             Some("migrated") => {
-                "somebody moved the guest with virsh; `csvctl vm move` has the cluster follow it".to_owned()
+                "the guest was migrated with virsh, outside the cluster; use `csvctl vm move` so that the cluster tracks it".to_owned()
             }
             Some("saved") => {
-                "somebody saved the guest with virsh; that state is void once the guest was started again"
+                "the guest was saved with virsh, outside the cluster; that saved state is invalid once the guest is restarted"
                     .to_owned()
             }
             Some("crashed") => {
-                "QEMU has crashed or was killed; libvirt's log of the domain tells more".to_owned()
+                "QEMU has crashed or was killed; see libvirt's domain log for details".to_owned()
             }
-            Some(other) => format!("the guest has ended ({other}, by libvirt's log)"),
-            None => "the guest has ended, and libvirt does not say why".to_owned(),
+            Some(other) => format!("the guest has stopped (reason in libvirt's log: {other})"),
+            None => "the guest has stopped; libvirt reported no reason".to_owned(),
         };
         Err(Failure::Failed(why))
     }
@@ -570,7 +573,7 @@ fn explain(failure: Failure) -> Failure {
     let image = why.split_once("using the image [").and_then(|(_, rest)| rest.split_once(']'));
     image.map_or(failure, |(image, _)| {
         Failure::new(format!(
-            "the image {image} is in use; `csvctl volume locks {image}` says by whom, and on which node: {why}"
+            "the image {image} is in use; run `csvctl volume locks {image}` to see the process and node: {why}"
         ))
     })
 }
@@ -615,7 +618,7 @@ impl Resource for Domain {
         }
         // It can neither write what it has nor be waited for.
         if let Err(lost) = self.look() {
-            self.context.event(EventLevel::Warning, &format!("the guest is ended at once: {lost}"));
+            self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
         } else {
             self.follow_disks_or_warn();
             if !self.kills_next {

@@ -86,11 +86,11 @@ impl Settings {
         let uri = text(properties, "migration_uri").unwrap_or(URI).to_owned();
         if !uri.contains("NODE") && !uri.contains("ADDRESS") {
             return Err(format!(
-                "migration_uri \"{uri}\" is the same for every node: write NODE or ADDRESS in it"
+                "migration_uri \"{uri}\" is the same for every node; include NODE or ADDRESS in it"
             ));
         }
         Ok(Settings {
-            definition: path(properties, "definition").ok_or("definition: not given")?,
+            definition: path(properties, "definition").ok_or("definition: not set")?,
             memory_mib: number(properties, "memory_mib", 1024),
             cpus: number(properties, "cpus", 1),
             shutdown_timeout: Duration::from_secs(number(properties, "shutdown_timeout_s", 120)),
@@ -110,47 +110,45 @@ impl ResourceType for LibvirtDomain {
             required(
                 "definition",
                 Form::Path,
-                "the domain's XML, a file on a cluster volume; what is changed with virsh edit is written there",
+                "domain XML file on a cluster volume; changes made with virsh edit are saved to it",
             ),
-            sized("memory_mib", 16 << 20, "1024", "memory that the cluster counts for it, in MiB"),
-            sized("cpus", 512, "1", "processors that the cluster counts for it"),
+            sized("memory_mib", 16 << 20, "1024", "memory that the cluster accounts for, in MiB"),
+            sized("cpus", 512, "1", "number of CPUs that the cluster accounts for"),
             optional(
                 "shutdown_timeout_s",
                 Form::Number { min: 0, max: 86_400 },
                 Some("120"),
-                "how long the guest may take to shut down before it is ended, in seconds",
+                "how long the guest may take to shut down before it is powered off, in seconds",
             ),
             optional(
                 "on_guest_shutdown",
                 words(&["restart", "stay"]),
                 Some("restart"),
-                "a guest that shuts itself down: restart counts it as failed, so that it is started again; stay \
-                 leaves it off, with the resource online until it is taken offline",
+                "action when the guest shuts itself down: restart treats it as failed and restarts it; \
+                 stay leaves it off, with the resource online until it is taken offline",
             ),
             optional(
                 "migration_uri",
                 Form::Text,
                 Some(URI),
-                "how a node reaches the libvirt of another one; NODE and ADDRESS stand for that node's name and \
-                 address",
+                "URI for connecting to libvirt on another node; NODE and ADDRESS are replaced by that node's name and address",
             ),
             optional(
                 "migration_tls",
                 Form::Bool,
                 Some("false"),
-                "encrypts the guest's memory on its way; QEMU's certificates for it have to be on every node \
-                 (/etc/pki/qemu)",
+                "encrypt guest memory during migration; requires QEMU's certificates on every node (/etc/pki/qemu)",
             ),
             optional(
                 "migration_bandwidth_mib",
                 Form::Number { min: 0, max: 1 << 20 },
                 Some("0"),
-                "most that a live migration may send, in MiB/s; 0 leaves it to libvirt",
+                "bandwidth limit for live migration, in MiB/s; 0 uses libvirt's default",
             ),
         ];
         TypeInfo {
             name: "LibvirtDomain".into(),
-            help: "A guest of libvirt that fails over and moves while it runs".into(),
+            help: "A libvirt guest with failover and live migration".into(),
             properties,
             verbs: control::VERBS.iter().map(|(verb, help)| ((*verb).into(), (*help).into())).collect(),
             // Checks a process and a file's time, and bounds how long a new disk is missing from the definition. A thorough
@@ -192,8 +190,8 @@ pub fn find_running(domain: &str, mount_dir: &Path) -> Result<(Definition, Strin
     let state = virsh.state(domain)?.filter(virsh::State::is_active);
     if state.is_none() {
         return Err(Failure::new(format!(
-            "libvirt runs no domain \"{domain}\" on this node; `virsh list --all` shows those that there are, and \
-             `virsh start {domain}` starts one"
+            "libvirt runs no domain \"{domain}\" on this node; list the domains with `virsh list --all`, \
+             or start it with `virsh start {domain}`"
         )));
     }
     let text = virsh.definition(domain)?;

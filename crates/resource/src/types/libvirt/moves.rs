@@ -54,7 +54,7 @@ impl Domain {
     pub(super) fn incoming(&mut self, arguments: &Value) -> Result<Value, Failure> {
         let addr = arguments["listen"].as_str().unwrap_or(&self.context.node().addr).to_owned();
         if self.phase() == Some(Phase::Running) && self.look_closely().is_ok() {
-            return Err(Failure::new("the domain runs on this node already"));
+            return Err(Failure::new("the domain is already running on this node"));
         }
         // Of an earlier attempt.
         self.terminate()?;
@@ -72,13 +72,13 @@ impl Domain {
     /// Source: sends the guest. It stands still at the other end, and is taken back from there if need be.
     pub(super) fn migrate(&mut self, arguments: &Value) -> Result<Value, Failure> {
         let to = Way::deserialize(&arguments["uri"]).map_err(|error| {
-            Failure::Config(format!("uri is not what \"incoming\" has answered: {error}"))
+            Failure::Config(format!("uri is not the value returned by \"incoming\": {error}"))
         })?;
         let here = self.here()?.clone();
         let state = self.virsh.state(&here.uuid)?;
         let state = state.filter(|state| matches!(state.word.as_str(), "running" | "paused"));
         let Some(state) = state.filter(|state| here.phase == Phase::Running && !state.is_between()) else {
-            return Err(Failure::new("the guest does not run here, so it cannot be sent away"));
+            return Err(Failure::new("the guest does not run here, so it cannot be migrated"));
         };
         // A failover during the move starts from the definition.
         self.follow_disks()?;
@@ -93,7 +93,9 @@ impl Domain {
                 Ok(json!({ "status": "completed", "total_time_ms": began.elapsed().as_secs_f64() * 1000.0 }))
             }
             (_, Err(failure)) => Err(failure),
-            (_, Ok(())) => Err(Failure::new("libvirt says that the guest was sent, and has it here still")),
+            (_, Ok(())) => Err(Failure::new(
+                "libvirt reported a successful migration, but the guest is still on this node",
+            )),
         }
     }
 
@@ -125,7 +127,7 @@ impl Domain {
         }
         if !is_sent && virsh.end(&here.domain, here.log_from).as_deref() != Some("migrated") {
             self.enter_phase(Phase::Running)?;
-            return Err(Failure::new("the guest has ended while it was sent to another node"));
+            return Err(Failure::new("the guest stopped during migration to another node"));
         }
         self.enter(Here { phase: Phase::Migrated, qemu: None, ..here })?;
         Ok(Phase::Migrated)
@@ -140,8 +142,7 @@ impl Domain {
         }
         if why.contains("shared storage") && self.virsh.knows_shared_directories() {
             return Err(Failure::NotHere(format!(
-                "libvirt does not know that all nodes have the same files below {}; tell it on every node with \
-                 `csvctl host setup libvirt`: {why}",
+                "libvirt is not configured to treat {} as shared storage; run `csvctl host setup libvirt` on every node: {why}",
                 self.context.node().mount_dir.display()
             )));
         }
@@ -173,7 +174,8 @@ impl Domain {
                 let said = from.ask(&["domjobinfo", uuid]).unwrap_or_default();
                 self.context.progress(&in_words(&said));
             }
-            let sent = sending.join().unwrap_or_else(|_| Err(Failure::new("a fault while virsh ran")));
+            let sent =
+                sending.join().unwrap_or_else(|_| Err(Failure::new("internal error while running virsh")));
             sent.map(drop)
         })
     }
@@ -186,7 +188,7 @@ impl Domain {
             return Ok(json!({}));
         }
         if here.phase != Phase::Incoming {
-            return Err(Failure::new("this node does not wait for the guest"));
+            return Err(Failure::new("this node is not expecting an incoming migration of the guest"));
         }
         let wait = Duration::from_millis(arguments["wait_ms"].as_u64().unwrap_or(ARRIVE_MS));
         let until = Instant::now() + wait;
@@ -210,9 +212,9 @@ impl Domain {
     pub(super) fn take_back(&mut self) -> Result<(), Failure> {
         let here = self.here()?.clone();
         let Some(sent) = here.sent.filter(|_| here.phase == Phase::Migrated) else {
-            return Err(Failure::new("the guest has not been sent away from this node"));
+            return Err(Failure::new("the guest has not been migrated from this node"));
         };
-        self.context.event(EventLevel::Info, "the guest that was sent away is taken back");
+        self.context.event(EventLevel::Info, "returning the migrated guest to this node");
         let node = self.context.node();
         let own = Way { libvirt: HERE.to_owned(), memory: memory_uri(&node.addr), node: node.node.clone() };
         let there = self.virsh.at(&sent.to.libvirt);
@@ -224,7 +226,7 @@ impl Domain {
         });
         // One that does not come back goes on nowhere: it is not to stand still until somebody looks.
         back.inspect_err(|failure| {
-            self.context.report(Err(format!("the guest that was sent away cannot be taken back: {failure}")));
+            self.context.report(Err(format!("cannot return the migrated guest to this node: {failure}")));
         })
     }
 
@@ -244,7 +246,7 @@ impl Domain {
         match self.phase() {
             None => {}
             Some(now) if now == phase => self.terminate()?,
-            Some(_) => return Err(Failure::new("this node has no part in a move of the guest")),
+            Some(_) => return Err(Failure::new("this node is not involved in a migration of the guest")),
         }
         Ok(json!({}))
     }

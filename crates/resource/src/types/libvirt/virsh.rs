@@ -267,7 +267,7 @@ pub(super) fn kill(qemu: Identity) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "QEMU (process {}) was killed and does not end; it hangs in the kernel, probably on storage",
+        "QEMU (process {}) was killed but has not exited; it hangs in the kernel, probably on storage I/O",
         qemu.pid
     )))
 }

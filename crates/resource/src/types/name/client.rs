@@ -33,7 +33,7 @@ pub(super) enum DnsError {
         why: String,
     },
     /// Answered with this code.
-    #[error("the DNS server {server} answers {code}")]
+    #[error("the DNS server {server} returned {code}")]
     Code {
         /// The server.
         server: SocketAddr,
@@ -42,8 +42,8 @@ pub(super) enum DnsError {
     },
     /// The key or its secret is not the server's, or the clocks differ.
     #[error(
-        "the DNS server {server} does not accept the TSIG key \"{key}\" ({why}); compare tsig_key, tsig_secret and \
-         tsig_algorithm with the server's, and the clocks"
+        "the DNS server {server} does not accept the TSIG key \"{key}\" ({why}); check that tsig_key, \
+         tsig_secret and tsig_algorithm match the server's and that the clocks are synchronized"
     )]
     Key {
         /// The server.
@@ -54,7 +54,7 @@ pub(super) enum DnsError {
         why: String,
     },
     /// An answer that cannot be believed or read.
-    #[error("the DNS server {server} sends an answer that cannot be used: {why}")]
+    #[error("the DNS server {server} sent an invalid response: {why}")]
     Nonsense {
         /// The server.
         server: SocketAddr,
@@ -84,7 +84,8 @@ pub(super) const ALGORITHMS: [&str; 3] = ["hmac-sha256", "hmac-sha384", "hmac-sh
 /// # Errors
 /// What is wrong with it, in words.
 pub(super) fn signer(key: &str, algorithm: &str, secret: Vec<u8>) -> Result<TSigner, String> {
-    let name = Name::from_ascii(key).map_err(|error| format!("tsig_key \"{key}\" is no name: {error}"))?;
+    let name =
+        Name::from_ascii(key).map_err(|error| format!("tsig_key \"{key}\" is not a valid name: {error}"))?;
     let algorithm = match algorithm {
         "hmac-sha384" => TsigAlgorithm::HmacSha384,
         "hmac-sha512" => TsigAlgorithm::HmacSha512,
@@ -180,7 +181,7 @@ impl Client {
             answer = self.parse(&bytes, id)?;
         }
         if answer.queries.first().is_none_or(|query| query.name() != name || query.query_type() != kind) {
-            return Err(self.nonsense("it answers another question"));
+            return Err(self.nonsense("it is for a different query"));
         }
         let code = answer.metadata.response_code;
         let is_answer = matches!(code, ResponseCode::NoError | ResponseCode::NXDomain);
@@ -190,7 +191,7 @@ impl Client {
     fn parse(&self, bytes: &[u8], id: u16) -> Result<Message, DnsError> {
         let message = Message::from_vec(bytes).map_err(|error| self.nonsense(error))?;
         if message.metadata.id != id || message.metadata.message_type != MessageType::Response {
-            return Err(self.nonsense("it belongs to another question"));
+            return Err(self.nonsense("it belongs to a different request"));
         }
         Ok(message)
     }
@@ -206,7 +207,7 @@ impl Client {
                 Err(error) => last = Some(self.silent(error)),
             }
         }
-        Err(last.unwrap_or_else(|| self.silent("it was not asked")))
+        Err(last.unwrap_or_else(|| self.silent("no request was sent")))
     }
 
     fn udp_once(&self, request: &[u8]) -> io::Result<Vec<u8>> {

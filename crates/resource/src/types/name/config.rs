@@ -22,14 +22,14 @@ pub(super) fn properties() -> Vec<Property> {
 
 fn key_properties() -> Vec<Property> {
     vec![
-        required("name", Form::Text, "the name, alone or with its zone"),
-        required("zone", Form::Text, "zone of the name; the server must take dynamic updates for it"),
+        required("name", Form::Text, "DNS name, with or without its zone"),
+        required("zone", Form::Text, "DNS zone of the name; the server must accept dynamic updates for it"),
         required("server", Form::Text, "the zone's primary server: IP address, with :port if it is not 53"),
         optional(
             "tsig_key",
             Form::Text,
             None,
-            "name of the key that signs updates; without one they are not signed",
+            "name of the TSIG key that signs updates; updates are unsigned if not set",
         ),
         optional("tsig_secret", Form::Text, None, "the key's secret in base64, kept in the cluster database"),
         optional("tsig_secret_file", Form::Path, None, "file with the secret in base64, on every node"),
@@ -44,34 +44,44 @@ fn record_properties() -> Vec<Property> {
         optional(
             "addresses",
             Form::Text,
-            Some("those of the IPAddress resources that it depends on"),
-            "IP addresses, with commas",
+            Some("those of the IPAddress resources it depends on"),
+            "comma-separated IP addresses",
         ),
         optional(
             "reregister_hours",
             number(8760),
             Some("24"),
-            "registered again so often, in hours; 0: never",
+            "interval for re-registering the name, in hours; 0 disables it",
         ),
-        optional("reverse", Form::Bool, Some("false"), "also registers the name for the addresses (PTR)"),
+        optional(
+            "reverse",
+            Form::Bool,
+            Some("false"),
+            "also register reverse (PTR) records for the addresses",
+        ),
         optional(
             "reverse_zone",
             Form::Text,
-            Some("the one that the server names"),
+            Some("the zone reported by the server"),
             "zone of the PTR records",
         ),
         optional(
             "require_dns",
             Form::Bool,
             Some("true"),
-            "fails when the DNS server does not answer; else it warns and tries again",
+            "fail if the DNS server does not respond; otherwise warn and retry",
         ),
-        optional("remove_on_offline", Form::Bool, Some("false"), "removes the records when it goes offline"),
+        optional(
+            "remove_on_offline",
+            Form::Bool,
+            Some("false"),
+            "remove the records when the resource goes offline",
+        ),
         optional(
             "replace_foreign",
             Form::Bool,
             Some("false"),
-            "takes the name even when its records are not this cluster's",
+            "take over the name even if its records do not belong to this cluster",
         ),
     ]
 }
@@ -85,12 +95,12 @@ pub(super) fn check(properties: &Properties) -> Result<(), String> {
     let (secret, file) = (text(properties, "tsig_secret"), text(properties, "tsig_secret_file"));
     match (key, secret, file) {
         (Some(_), None, None) => {
-            return Err("tsig_key needs its secret: give tsig_secret or tsig_secret_file".into());
+            return Err("tsig_key needs its secret: set tsig_secret or tsig_secret_file".into());
         }
         (None, Some(_), _) | (None, None, Some(_)) => {
-            return Err("there is a TSIG secret, but tsig_key does not say whose; give the key's name".into());
+            return Err("a TSIG secret is set without a key name; set tsig_key".into());
         }
-        (_, Some(_), Some(_)) => return Err("give tsig_secret or tsig_secret_file, not both".into()),
+        (_, Some(_), Some(_)) => return Err("set tsig_secret or tsig_secret_file, not both".into()),
         (Some(key), Some(secret), None) => drop(client::signer(key, "", decode(secret)?)?),
         (Some(key), None, Some(_)) => drop(client::signer(key, "", vec![0])?),
         (None, None, None) => {}
@@ -98,18 +108,20 @@ pub(super) fn check(properties: &Properties) -> Result<(), String> {
     if let Some(zone) = text(properties, "reverse_zone") {
         parse_name("reverse_zone", zone)?;
         if !flag(properties, "reverse", false) {
-            return Err("reverse_zone is given, but reverse is false; set reverse to true".into());
+            return Err("reverse_zone is set, but reverse is false; set reverse to true".into());
         }
     }
     Ok(())
 }
 
 pub(super) fn parse_name(property: &str, value: &str) -> Result<Name, String> {
-    let mut name =
-        Name::from_ascii(value).map_err(|error| format!("{property} \"{value}\" is no DNS name: {error}"))?;
+    let mut name = Name::from_ascii(value)
+        .map_err(|error| format!("{property} \"{value}\" is not a valid DNS name: {error}"))?;
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '/');
     if name.is_root() || !value.chars().all(plain) {
-        return Err(format!("{property} \"{value}\" is no DNS name: letters, digits, hyphens and dots"));
+        return Err(format!(
+            "{property} \"{value}\" is not a valid DNS name: use letters, digits, hyphens and dots"
+        ));
     }
     name.set_fqdn(true);
     Ok(name.to_lowercase())
@@ -139,11 +151,12 @@ fn server(properties: &Properties) -> Result<SocketAddr, String> {
     let addr = given.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().ok();
     with_port
         .or_else(|| addr.map(|addr| SocketAddr::new(addr, PORT)))
-        .ok_or_else(|| format!("server \"{given}\" is no IP address, with or without :port"))
+        .ok_or_else(|| format!("server \"{given}\" is not an IP address with an optional :port"))
 }
 
 fn listed_addresses(properties: &Properties) -> Result<BTreeSet<IpAddr>, String> {
-    let parse = |text: String| text.parse().map_err(|_| format!("addresses: \"{text}\" is no IP address"));
+    let parse =
+        |text: String| text.parse().map_err(|_| format!("addresses: \"{text}\" is not an IP address"));
     list(properties, "addresses").into_iter().map(parse).collect()
 }
 
@@ -155,7 +168,7 @@ pub(super) fn addresses(spec: &Spec) -> Result<BTreeSet<IpAddr>, String> {
     }
     if addresses.is_empty() {
         return Err(format!(
-            "the name {} has no address: let it depend on an IPAddress, or give the property addresses",
+            "the name {} has no address: make it depend on an IPAddress, or set the property addresses",
             text(&spec.properties, "name").unwrap_or_default()
         ));
     }
@@ -163,8 +176,9 @@ pub(super) fn addresses(spec: &Spec) -> Result<BTreeSet<IpAddr>, String> {
 }
 
 fn decode(secret: &str) -> Result<Vec<u8>, String> {
-    let bytes =
-        STANDARD.decode(secret.trim()).map_err(|error| format!("the TSIG secret is no base64: {error}"))?;
+    let bytes = STANDARD
+        .decode(secret.trim())
+        .map_err(|error| format!("the TSIG secret is not valid base64: {error}"))?;
     if bytes.is_empty() { Err("the TSIG secret is empty".into()) } else { Ok(bytes) }
 }
 
@@ -174,7 +188,7 @@ pub(super) fn open_client(properties: &Properties) -> Result<Client, Failure> {
     let secret = match path(properties, "tsig_secret_file") {
         Some(file) => std::fs::read_to_string(&file).map_err(|error| {
             let file = file.display();
-            Failure::NotHere(format!("tsig_secret_file {file} cannot be read: {error}; put it on this node"))
+            Failure::NotHere(format!("tsig_secret_file {file} cannot be read: {error}; copy it to this node"))
         })?,
         None => text(properties, "tsig_secret").unwrap_or_default().to_owned(),
     };

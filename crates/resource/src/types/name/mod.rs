@@ -36,11 +36,11 @@ impl ResourceType for NetworkName {
     fn info(&self) -> TypeInfo {
         TypeInfo {
             name: "NetworkName".into(),
-            help: "A name in the DNS for the group's IP addresses".into(),
+            help: "A DNS name for the group's IP addresses".into(),
             properties: config::properties(),
             verbs: vec![
-                ("register".into(), "registers the name again now".into()),
-                ("lookup".into(), "what the server says of the name".into()),
+                ("register".into(), "re-register the name now".into()),
+                ("lookup".into(), "query the DNS server for the name".into()),
             ],
             looks_alive: Duration::from_secs(5),
             is_alive: Duration::from_secs(60),
@@ -188,16 +188,17 @@ impl Registered {
             let says: Vec<String> = says.iter().map(IpAddr::to_string).collect();
             let says = if says.is_empty() { "no address".to_owned() } else { says.join(", ") };
             format!(
-                "the name {name} is held by somebody else: {server} has records for it ({says}) without this cluster's \
-                 owner record; choose another name, remove those records, or set replace_foreign"
+                "the name {name} is already in use: {server} has records for it ({says}) without this \
+                 cluster's owner record; choose another name, remove those records, or set \
+                 replace_foreign"
             )
         } else if matches!(code, ResponseCode::Refused | ResponseCode::NotAuth) {
             format!(
-                "{server} answers {code} to the update of {name}: it is not the primary server of {zone}, or does not \
-                 allow this key (or this node's address) to update it"
+                "{server} returned {code} for the update of {name}: it is not the primary server of \
+                 {zone}, or does not allow this key (or this node's address) to update it"
             )
         } else if *code == ResponseCode::NotZone {
-            format!("{server} answers {code}: the name {name} is not in its zone {zone}")
+            format!("{server} returned {code}: the name {name} is not in its zone {zone}")
         } else {
             format!("the name {name} could not be registered: {error}")
         };
@@ -211,7 +212,7 @@ impl Registered {
         if self.require_dns || !is_outage(&error) {
             return Err(failure);
         }
-        self.warn(format!("{failure}; it is tried again with every thorough look"));
+        self.warn(format!("{failure}; retrying at every thorough health check"));
         Ok(())
     }
 
@@ -253,7 +254,7 @@ impl Registered {
             // Not ours any more: nothing to remove.
             Ok(()) | Err(DnsError::Code { code: ResponseCode::NXRRSet, .. }) => Ok(()),
             Err(error) => {
-                Err(Failure::new(format!("the records of {} are still there: {error}", self.name())))
+                Err(Failure::new(format!("the records of {} could not be removed: {error}", self.name())))
             }
         }
     }
@@ -309,7 +310,9 @@ impl Resource for Registered {
             }
             "lookup" => {}
             _ => {
-                let text = format!("a NetworkName cannot \"{verb}\"; it can \"register\" and \"lookup\"");
+                let text = format!(
+                    "NetworkName does not support \"{verb}\"; supported verbs: \"register\", \"lookup\""
+                );
                 return Err(Failure::Unsupported(text));
             }
         }

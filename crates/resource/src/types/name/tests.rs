@@ -112,10 +112,10 @@ fn contradictions_are_refused() {
     assert_eq!(NetworkName.check(&properties(&base)), Ok(()));
     let bad = [
         (("tsig_key", "k"), "needs its secret"),
-        (("tsig_secret", SECRET), "whose"),
-        (("server", "dns.example"), "no IP address"),
+        (("tsig_secret", SECRET), "without a key name"),
+        (("server", "dns.example"), "not an IP address"),
         (("name", "web.other.test."), "not in the zone"),
-        (("name", "we b"), "no DNS name"),
+        (("name", "we b"), "not a valid DNS name"),
         (("name", "lab.test"), "the zone itself"),
         (("addresses", "10.0.0.1, x"), "\"x\""),
         (("reverse_zone", "10.in-addr.arpa"), "reverse is false"),
@@ -174,7 +174,7 @@ fn a_foreign_name_is_refused_unless_it_may_be_replaced() {
     let mut ours = named.name(&Bed::new(), &[]);
     ours.online().unwrap();
     let error = named.name(&Bed::changed(1, cluster), &[]).online().unwrap_err();
-    assert!(error.to_string().contains("held by somebody else"), "{error}");
+    assert!(error.to_string().contains("already in use"), "{error}");
     named.name(&Bed::new(), &[("name", "foreign"), ("replace_foreign", "true")]).online().unwrap();
     assert_eq!(named.dig(&["foreign.lab.test", "A"]), "10.77.0.5");
 }

@@ -55,7 +55,7 @@ impl Metadata {
         let document = roxmltree::Document::parse_with_options(text, options).map_err(|e| e.to_string())?;
         let root = document.root_element();
         if !root.has_tag_name("resource-agent") {
-            return Err(format!("it says <{}>, not <resource-agent>", root.tag_name().name()));
+            return Err(format!("its root element is <{}>, not <resource-agent>", root.tag_name().name()));
         }
         let tags = |name: &'static str| root.descendants().filter(move |node| node.has_tag_name(name));
         let monitors: Vec<roxmltree::Node<'_, '_>> = tags("action")

@@ -227,21 +227,21 @@ pub(super) fn check(properties: &Properties) -> Result<(), String> {
     if share.is_empty() || share.chars().count() > SHARE_CHARS_MAX || share.contains(odd) || !is_plain(share)
     {
         return Err(format!(
-            "share \"{share}\" is no name for a share: at most 80 characters, none of \\/[]:|<>+=;,?*\"%"
+            "share \"{share}\" is not a valid share name: use at most 80 characters, none of \\/[]:|<>+=;,?*\"%"
         ));
     }
     if RESERVED.contains(&share.to_lowercase().as_str()) {
-        return Err(format!("share \"{share}\" is a name that SMB keeps for itself; choose another"));
+        return Err(format!("share \"{share}\" is a name reserved by SMB; choose another"));
     }
     let path = Path::new(text(properties, "path").unwrap_or_default());
     let climbs = path.components().any(|part| matches!(part, std::path::Component::ParentDir));
     if !path.is_absolute() || climbs || path.to_str().is_none_or(|path| !is_plain(path)) {
-        return Err(format!("path \"{}\" is not absolute or has odd characters", path.display()));
+        return Err(format!("path \"{}\" is not absolute or has invalid characters", path.display()));
     }
     for name in ["comment", "workgroup", "monitor_user"] {
         if !is_plain(text(properties, name).unwrap_or_default()) {
             return Err(format!(
-                "{name} has characters that smb.conf cannot hold (%, a line break, a backslash at the end)"
+                "{name} has characters that are not allowed in smb.conf (%, a line break, a trailing backslash)"
             ));
         }
     }
@@ -249,7 +249,7 @@ pub(super) fn check(properties: &Properties) -> Result<(), String> {
     for name in ["read_users", "write_users", "full_users"] {
         for user in list(properties, name) {
             if user.contains('"') || !is_plain(&user) || user.trim_start_matches(['@', '+', '&']).is_empty() {
-                return Err(format!("{name}: \"{user}\" is no user and no @group"));
+                return Err(format!("{name}: \"{user}\" is not a valid user or @group"));
             }
             users += 1;
         }
@@ -262,16 +262,16 @@ fn contradictions(properties: &Properties, has_users: bool) -> Result<(), String
     let writers = !list(properties, "write_users").is_empty() || !list(properties, "full_users").is_empty();
     if is_set("guest") && has_users {
         return Err(
-            "guest lets everybody in, but there are lists of users; set guest to false or empty the lists"
+            "guest allows access for everyone, but user lists are set; set guest to false or empty the lists"
                 .into(),
         );
     }
     if is_set("guest") && is_set("encrypt") {
-        return Err("guest and encrypt exclude each other: a guest has no key to encrypt with".into());
+        return Err("guest and encrypt are mutually exclusive: a guest session has no encryption key".into());
     }
     if is_set("read_only") && writers {
         return Err(
-            "read_only is true, but write_users or full_users are given; move them to read_users".into()
+            "read_only is true, but write_users or full_users are set; move them to read_users".into()
         );
     }
     match (text(properties, "monitor_user"), text(properties, "monitor_password_file")) {
@@ -353,8 +353,8 @@ mod tests {
     #[test]
     fn contradictions_are_refused() {
         let bad: [(&[(&str, &str)], &str); 5] = [
-            (&[("guest", "true"), ("read_users", "ann")], "guest lets everybody in"),
-            (&[("guest", "true"), ("encrypt", "true")], "exclude"),
+            (&[("guest", "true"), ("read_users", "ann")], "guest allows access for everyone"),
+            (&[("guest", "true"), ("encrypt", "true")], "mutually exclusive"),
             (&[("read_only", "true"), ("full_users", "ann")], "read_only"),
             (&[("monitor_user", "m")], "monitor_password_file"),
             (&[("monitor_password_file", "/x")], "monitor_user"),

@@ -51,37 +51,38 @@ fn properties() -> Vec<Property> {
         required(
             "path",
             Form::Path,
-            "directory, on a volume of the cluster or on a PhysicalDisk that the share depends on",
+            "directory on a cluster volume, or on a PhysicalDisk that the share depends on",
         ),
         users(
             "read_users",
-            "users and @groups that may read, with commas; with all three lists empty everyone who logs on may write",
+            "comma-separated users and @groups with read access; if all three lists are empty, every authenticated user can write",
         ),
-        users("write_users", "users and @groups that may read and write"),
+        users("write_users", "users and @groups with read and write access"),
         users("full_users", "users and @groups with full control: they act as root in the share"),
-        switch("guest", "also lets in who has no account, as the system's user nobody"),
-        switch("read_only", "nobody writes"),
-        switch("hidden", "not shown in the list of shares"),
+        switch("guest", "allow access without an account, as the system user nobody"),
+        switch("read_only", "make the share read-only"),
+        switch("hidden", "hide the share from the list of shares"),
         switch(
             "access_based_enumeration",
-            "shows everyone only the shares, files and directories that he may read",
+            "show users only the shares, files and directories that they can read",
         ),
-        switch("encrypt", "refuses connections without encryption (SMB 3)"),
+        switch("encrypt", "refuse unencrypted connections (SMB 3)"),
         optional(
             "durable_handles",
             words(&["auto", "true", "false"]),
             Some("auto"),
-            "clients keep open files over a short loss of the connection; auto: on a disk only, since programs of other nodes do not see \
-             SMB locks then. Samba has no handles that survive a failover: clients open their files again",
+            "keep clients' files open across a brief disconnection; auto: only on a PhysicalDisk, because \
+             applications on other nodes would not see SMB locks. Samba handles do not survive a \
+             failover: clients must reopen their files",
         ),
         optional(
             "write_through",
             Form::Bool,
             Some("true"),
-            "what a client was told to be written is on the disk, so that a failover loses nothing of it; false is faster, and loses \
-             what clients have not flushed",
+            "write data to disk before acknowledging it, so that a failover loses none; false is faster, \
+             but a failover loses data that clients have not flushed",
         ),
-        optional("comment", Form::Text, None, "shown beside the share"),
+        optional("comment", Form::Text, None, "description shown next to the share"),
         optional("port", port, Some("445"), "TCP port; the same for all shares of a group"),
         optional(
             "workgroup",
@@ -92,14 +93,14 @@ fn properties() -> Vec<Property> {
         optional(
             "passdb_dir",
             Form::Path,
-            Some("<state_dir>/fileserver/<group>/private, to be named in the group's checkpoints"),
-            "directory of passdb.tdb and secrets.tdb, when they are to lie on the group's disk; the same for all shares of a group",
+            Some("<state_dir>/fileserver/<group>/private; add it to the group's checkpoints"),
+            "directory of passdb.tdb and secrets.tdb, to store them on the group's disk; the same for all shares of a group",
         ),
         optional(
             "monitor_user",
             Form::Text,
             None,
-            "user that a thorough look logs on as; without one, being asked for a password counts as alive",
+            "user that the thorough health check logs on as; if not set, a request for a password counts as healthy",
         ),
         optional("monitor_password_file", Form::Path, None, "file with that user's password, on every node"),
     ]
@@ -110,13 +111,13 @@ impl ResourceType for FileShare {
         let verb = |name: &str, help: &str| (name.to_owned(), help.to_owned());
         TypeInfo {
             name: "FileShare".into(),
-            help: "A directory shared by SMB with clients outside the cluster".into(),
+            help: "A directory shared over SMB with clients outside the cluster".into(),
             properties: properties(),
             verbs: vec![
-                verb("users", "names of the users that have a password for the group's server"),
-                verb("set-user", "gives a user of the system a password: {\"user\": ..., \"password\": ...}"),
-                verb("remove-user", "takes a user's password away: {\"user\": ...}"),
-                verb("sessions", "who is connected, and which files are open"),
+                verb("users", "list the users that have a password on the group's file server"),
+                verb("set-user", "set the SMB password of a system user: {\"user\": ..., \"password\": ...}"),
+                verb("remove-user", "remove a user's SMB password: {\"user\": ...}"),
+                verb("sessions", "list connected clients and open files"),
             ],
             looks_alive: Duration::from_secs(5),
             is_alive: Duration::from_secs(60),
@@ -168,7 +169,7 @@ fn server_of(spec: &Spec, context: &Context) -> Result<Server, Failure> {
     let addresses: Vec<String> = addresses.map(str::to_owned).collect();
     if addresses.is_empty() {
         let text =
-            format!("the share {} has no address to be served on: let it depend on an IPAddress", spec.name);
+            format!("the share {} has no address to listen on: make it depend on an IPAddress", spec.name);
         return Err(Failure::Config(text));
     }
     let group = escape(&spec.group);
@@ -209,7 +210,7 @@ impl Share {
         let volumes = self.context.node().mount_dir.clone();
         let shown = self.path.display().to_string();
         let mounts =
-            mounts::all().map_err(|error| Failure::new(format!("mounts cannot be read: {error}")))?;
+            mounts::all().map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
         let place = self.place;
         let disks: Vec<PathBuf> = of_dependencies(&self.spec, "PhysicalDisk", "mount")
             .map(|mount| Path::new(mount).components().collect())
@@ -229,7 +230,9 @@ impl Share {
         let path = self.path.clone();
         self.calls.call(LISTING, &format!("listing {shown}"), move || match std::fs::read_dir(&path) {
             Ok(mut entries) => entries.next().transpose().map(drop).map_err(|error| error.to_string()),
-            Err(error) => Err(format!("the directory {} cannot be shared: {error}; make it", path.display())),
+            Err(error) => {
+                Err(format!("the directory {} cannot be shared: {error}; create it", path.display()))
+            }
         })
     }
 
@@ -277,7 +280,8 @@ impl Share {
         if password.is_empty() || password.contains(['\n', '\0']) {
             return Err(Failure::Config("set-user needs \"password\", without line breaks".into()));
         }
-        let what = format!("the password of {user} could not be set (is there such a user on this node?)");
+        let what =
+            format!("the password of {user} could not be set (check that the user exists on this node)");
         self.tool("smbpasswd", "samba-common-bin")
             .args(["-s", "-a", user])
             .input(format!("{password}\n{password}\n"))
@@ -289,7 +293,7 @@ impl Share {
 fn user_of(arguments: &serde_json::Value) -> Result<&str, Failure> {
     let user = arguments["user"].as_str().unwrap_or_default();
     if user.is_empty() || user.starts_with('-') || user.contains(|c: char| c.is_control() || c == ':') {
-        return Err(Failure::Config("\"user\" is missing or no name of a user".into()));
+        return Err(Failure::Config("\"user\" is missing or not a valid user name".into()));
     }
     Ok(user)
 }
@@ -332,8 +336,9 @@ impl Resource for Share {
 
     fn control(&mut self, verb: &str, arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         if !matches!(verb, "users" | "set-user" | "remove-user" | "sessions") {
-            let text =
-                format!("a FileShare cannot \"{verb}\"; it can users, set-user, remove-user, sessions");
+            let text = format!(
+                "FileShare does not support \"{verb}\"; supported verbs: users, set-user, remove-user, sessions"
+            );
             return Err(Failure::Unsupported(text));
         }
         self.looks_alive()?;

@@ -74,7 +74,7 @@ impl Server {
         let socket = self.layout.lock().join("msg.sock/4194304");
         if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             return Err(Failure::Config(format!(
-                "the directory {} is too long for sockets in it; give the group a shorter name",
+                "the path {} is too long for Unix sockets; give the group a shorter name",
                 self.layout.run.display()
             )));
         }
@@ -96,7 +96,11 @@ impl Server {
                 Ok(()) => return Ok(file),
                 Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => pause(context, TICK)?,
                 Err(errno) => {
-                    let text = format!("another share of the group {} keeps {}", self.group, path.display());
+                    let text = format!(
+                        "another share of the group {} holds the lock on {}",
+                        self.group,
+                        path.display()
+                    );
                     return Err(Failure::new(format!("{text}: {errno}")));
                 }
             }
@@ -147,7 +151,7 @@ impl Server {
             let other_text = fs::read_to_string(other).unwrap_or_default();
             if other_text.lines().next().is_some_and(|line| line.to_lowercase() == head) {
                 return Err(Failure::Config(format!(
-                    "the group {} has a share \"{name}\" already; choose another name",
+                    "the group {} already has a share \"{name}\"; choose another name",
                     self.group
                 )));
             }
@@ -155,8 +159,9 @@ impl Server {
         let running = self.running();
         if let Some(running) = running.as_ref().filter(|running| running.settings != self.settings) {
             return Err(Failure::Config(format!(
-                "the file server of the group {} runs as {} on {} port {} with passwords in {}; all its shares must have the \
-                 same addresses, name, port, workgroup and passdb_dir, and changes need all of them offline once",
+                "the file server of the group {} runs as {} on {} port {} with passwords in {}; all its \
+                 shares must have the same addresses, name, port, workgroup and passdb_dir. To change \
+                 these, take all its shares offline first",
                 self.group,
                 running.settings.server,
                 running.settings.addresses.join(" "),
@@ -201,7 +206,7 @@ impl Server {
 
     fn smbcontrol(&self, context: &Context, args: &[&str]) -> Result<(), Failure> {
         let conf = format!("--configfile={}", self.layout.conf().display());
-        let what = format!("the file server of the group {} could not be told", self.group);
+        let what = format!("cannot notify the file server of the group {}", self.group);
         let program = Program::new("smbcontrol", "samba-common-bin", TOOL_LIMIT);
         program.args([&conf, "smbd"]).args(args.iter().copied()).succeed(context, &what).map(drop)
     }
@@ -246,7 +251,7 @@ impl Server {
             }
             let ended = seen.is_some() && process.is_none();
             if ended || Instant::now() >= deadline {
-                let how = if ended { "ended at once" } else { "does not listen" };
+                let how = if ended { "exited immediately" } else { "is not listening" };
                 return Err(Failure::new(format!(
                     "smbd of the group {} {how}; the end of its log {}: {}",
                     self.group,
@@ -292,8 +297,8 @@ impl Server {
                 let pids: Vec<String> = left.iter().map(|process| process.pid.to_string()).collect();
                 let pids = pids.join(", ");
                 let text =
-                    format!("processes of the file server of the group {} do not end: {pids}", self.group);
-                return Err(Failure::new(format!("{text}; they hang in the kernel, perhaps on a disk")));
+                    format!("file server processes of the group {} have not exited: {pids}", self.group);
+                return Err(Failure::new(format!("{text}; they hang in the kernel, possibly on disk I/O")));
             }
             for process in left {
                 signal(process, Signal::KILL);
@@ -312,7 +317,7 @@ impl Server {
         }
         let Some(running) = self.running() else {
             return Err(Failure::new(format!(
-                "smbd of the group {} has ended; its log: {}",
+                "smbd of the group {} has exited; its log: {}",
                 self.group,
                 self.last_lines()
             )));
@@ -322,7 +327,7 @@ impl Server {
             Some(addr) => {
                 let pid = running.process.pid;
                 Err(Failure::new(format!(
-                    "smbd of the group {} (pid {pid}) does not listen on {addr}",
+                    "smbd of the group {} (pid {pid}) is not listening on {addr}",
                     self.group
                 )))
             }
@@ -333,13 +338,13 @@ impl Server {
 fn cannot_listen(addr: SocketAddr, error: &std::io::Error) -> Failure {
     Failure::new(if error.kind() == ErrorKind::AddrInUse {
         format!(
-            "{addr} is in use by another program (the machine's own smbd?); stop it, bind it to other addresses \
-             (interfaces, bind interfaces only), or choose another port"
+            "{addr} is in use by another program (possibly the host's own smbd); stop it, bind it to \
+             other addresses (interfaces, bind interfaces only), or choose another port"
         )
     } else if error.kind() == ErrorKind::AddrNotAvailable {
-        format!("{addr} is no address of this node; is its IPAddress online?")
+        format!("{addr} is not an address of this node; check that its IPAddress is online")
     } else {
-        format!("nothing can listen on {addr}: {error}")
+        format!("cannot listen on {addr}: {error}")
     })
 }
 

@@ -49,7 +49,7 @@ impl Heartbeat {
             Err(why) => {
                 if let Some(silent) = self.last.map(|last| last.elapsed()).filter(|time| *time >= timeout) {
                     return Err(Failure::new(format!(
-                        "the guest's agent has been silent for {} s ({why}): the guest hangs",
+                        "the guest agent has been silent for {} s ({why}); the guest is considered hung",
                         silent.as_secs()
                     )));
                 }
@@ -84,12 +84,12 @@ fn ask(socket: &Path, command: &Value) -> Result<(), String> {
     stream.write_all(&sync).map_err(said)?;
     let answer = read_line(&mut stream, deadline, true).map_err(said)?;
     if answer["return"].as_u64() != Some(id) {
-        return Err("it answers out of order".into());
+        return Err("its replies are out of order".into());
     }
     stream.write_all(format!("{command}\n").as_bytes()).map_err(said)?;
     let answer = read_line(&mut stream, deadline, false).map_err(said)?;
     if let Some(error) = answer.get("error") {
-        return Err(error["desc"].as_str().unwrap_or("it refused").to_owned());
+        return Err(error["desc"].as_str().unwrap_or("it rejected the request").to_owned());
     }
     Ok(())
 }

@@ -52,7 +52,7 @@ pub(crate) fn attach(
             }
             Err(error) if sharing == Sharing::Shared => {
                 return Err(Failure::NotHere(format!(
-                    "the image {path} is attached where the guest runs, and cannot be on this node: {error}"
+                    "the image {path} is attached as a block device on the source node, but cannot be attached on this node: {error}"
                 )));
             }
             Err(error @ (AttachError::Io(_) | AttachError::Devices(_))) => {

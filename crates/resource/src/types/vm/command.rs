@@ -71,8 +71,8 @@ impl Place {
         let longest = place.serial().as_os_str().len().max(place.admin().as_os_str().len());
         if longest > SOCKET_PATH_MAX {
             return Err(Failure::NotHere(format!(
-                "the run directory {} of this node is too long for sockets: {longest} bytes with a socket's name, {SOCKET_PATH_MAX} \
-                 are possible",
+                "this node's run directory {} is too long for Unix sockets: a socket path needs {longest} \
+                 bytes, and the limit is {SOCKET_PATH_MAX}",
                 node.run_dir.display()
             )));
         }
@@ -269,9 +269,8 @@ impl Args<'_> {
 
     /// A socket that QEMU can answer on, and not put another one in the place of.
     fn socket(&mut self, id: &str, path: &Path) -> Result<(), Failure> {
-        let listener = UnixListener::bind(path).map_err(|error| {
-            Failure::new(format!("the socket {} cannot be made: {error}", path.display()))
-        })?;
+        let listener = UnixListener::bind(path)
+            .map_err(|error| Failure::new(format!("cannot create the socket {}: {error}", path.display())))?;
         let number = self.line.give(listener);
         self.add(["-chardev", &format!("socket,id={id},fd={number},server=on,wait=off")]);
         Ok(())

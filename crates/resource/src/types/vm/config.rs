@@ -192,23 +192,23 @@ impl Config {
 
     fn fits_together(&self) -> Result<(), String> {
         if self.kernel.is_none() && (self.initrd.is_some() || self.cmdline.is_some()) {
-            return Err(
-                "initrd and cmdline are for a kernel that is started directly: give kernel too".into()
-            );
+            return Err("initrd and cmdline require direct kernel boot; set kernel too".into());
         }
         if self.kernel.is_none() && self.disks.is_empty() {
-            return Err("a virtual machine needs a disk or a kernel to start from".into());
+            return Err("a virtual machine needs a disk or a kernel to boot from".into());
         }
         for (index, disk) in self.disks.iter().enumerate() {
             if self.disks.iter().skip(index + 1).any(|other| other.path == disk.path) {
-                return Err(format!("{} is named twice as a disk", disk.path.display()));
+                return Err(format!("{} is specified twice as a disk", disk.path.display()));
             }
         }
         if self.offline_action == OfflineAction::Save && self.save_dir.is_none() && self.disks.is_empty() {
-            return Err("offline_action=save needs save_dir, since there is no disk to save beside".into());
+            return Err("offline_action=save needs save_dir because the VM has no disk to store the saved state next to".into());
         }
         if self.firmware != Firmware::Bios && self.nvram.is_none() && self.disks.is_empty() {
-            return Err("firmware needs nvram, since there is no disk to keep the variables beside".into());
+            return Err(
+                "firmware needs nvram because the VM has no disk to store the UEFI variables next to".into(),
+            );
         }
         if self.vnc.as_deref().is_some_and(|vnc| !vnc.contains(':')) {
             return Err("vnc takes ADDRESS:DISPLAY, such as 127.0.0.1:1, or unix:PATH".into());
@@ -229,7 +229,7 @@ fn numbered<'a>(properties: &'a Properties, prefix: &str) -> Result<Vec<(&'a str
         .collect();
     found.sort_unstable();
     if found.len() > NUMBERED_MAX {
-        return Err(format!("{prefix} is there {} times; {NUMBERED_MAX} are possible", found.len()));
+        return Err(format!("{prefix} is specified {} times; the maximum is {NUMBERED_MAX}", found.len()));
     }
     Ok(found.into_iter().map(|(_, name, value)| (name, value)).collect())
 }
@@ -280,7 +280,7 @@ fn split_arguments(text: &str) -> Result<Vec<String>, String> {
         }
     }
     words.extend(word);
-    if quote.is_some() { Err("extra_args has a quote that is not closed".into()) } else { Ok(words) }
+    if quote.is_some() { Err("extra_args has an unclosed quote".into()) } else { Ok(words) }
 }
 
 #[cfg(test)]

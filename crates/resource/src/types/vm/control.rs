@@ -15,32 +15,29 @@ const QMP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Verbs, with what they do.
 pub(crate) const VERBS: [(&str, &str); 20] = [
-    ("status", "what the machine does, and what its hardware is: {}"),
-    ("pause", "stops the guest's processors; the resource stays online: {}"),
-    ("resume", "lets a paused guest go on: {}"),
-    ("reset", "the reset button: {}"),
-    ("powerdown", "the power button, pressed once: {}"),
-    ("start", "starts a guest again that shut itself down (on_guest_shutdown=stay): {}"),
-    ("shutdown", "the next offline shuts the guest down, whatever offline_action says: {}"),
-    ("save", "the next offline saves the guest: {}"),
-    ("kill", "the next offline ends the guest at once: {}"),
-    ("discard-saved", "throws the saved state away, so that the next start is a cold one: {}"),
-    ("screendump", "writes a picture of the screen (PPM; needs vnc): {path}"),
-    ("qmp", "a command of QEMU's monitor, as given: {execute, arguments}"),
-    (
-        "incoming",
-        "target of a live migration: waits for the guest: {listen, hardware, tls, with_key, channels}",
-    ),
+    ("status", "show the VM's state and hardware: {}"),
+    ("pause", "pause the guest's CPUs; the resource stays online: {}"),
+    ("resume", "resume a paused guest: {}"),
+    ("reset", "reset the guest: {}"),
+    ("powerdown", "press the power button once: {}"),
+    ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
+    ("shutdown", "make the next offline shut the guest down, overriding offline_action: {}"),
+    ("save", "make the next offline save the guest: {}"),
+    ("kill", "make the next offline power off the guest immediately: {}"),
+    ("discard-saved", "discard the saved state, so that the next start is a cold boot: {}"),
+    ("screendump", "write a screenshot (PPM; needs vnc): {path}"),
+    ("qmp", "run a QEMU monitor (QMP) command unchanged: {execute, arguments}"),
+    ("incoming", "live migration target: wait for the guest: {listen, hardware, tls, with_key, channels}"),
     (
         "migrate",
-        "source: sends the guest: {uri, tls, key, tls_hostname, bandwidth_mib, downtime_ms, channels, timeout_s}",
+        "source: send the guest: {uri, tls, key, tls_hostname, bandwidth_mib, downtime_ms, channels, timeout_s}",
     ),
-    ("arrived", "target: waits until the guest is there, and lets it go on: {wait_ms, paused}"),
-    ("hold", "source: the guest that was sent away is not lost, its move goes on: {}"),
-    ("take-back", "source: lets a guest go on here that was sent away and goes on nowhere: {}"),
-    ("migrated", "source: ends what is left of a guest that goes on elsewhere: {}"),
-    ("cancel-incoming", "target: no longer waits: {}"),
-    ("paths", "sockets and files of the running machine: {}"),
+    ("arrived", "target: wait for the guest to arrive, then resume it: {wait_ms, paused}"),
+    ("hold", "source: confirm that the migration of the sent guest is still in progress: {}"),
+    ("take-back", "source: resume a sent guest locally if it was not resumed on any node: {}"),
+    ("migrated", "source: clean up after a guest that now runs on another node: {}"),
+    ("cancel-incoming", "target: stop waiting for the guest: {}"),
+    ("paths", "list the sockets and files of the running VM: {}"),
 ];
 
 impl Machine {
@@ -72,7 +69,7 @@ impl Machine {
             "save" => {
                 if self.state_path().is_none() {
                     return Err(Failure::Config(
-                        "the machine has no disk to save beside: give save_dir".into(),
+                        "the VM has no disk to store the saved state next to; set save_dir".into(),
                     ));
                 }
                 Ok(self.offline_by(OfflineAction::Save))
@@ -96,7 +93,7 @@ impl Machine {
             other => {
                 let known: Vec<&str> = VERBS.iter().map(|(verb, _)| *verb).collect();
                 Err(Failure::Unsupported(format!(
-                    "a virtual machine cannot \"{other}\"; it can {}",
+                    "a virtual machine does not support \"{other}\"; supported verbs: {}",
                     known.join(", ")
                 )))
             }

@@ -104,8 +104,9 @@ impl Disk {
                 "attach=off" => disk.attach = false,
                 other => {
                     return Err(format!(
-                        "{name} does not take \"{other}\" after the path: it takes format=raw|qcow2, bus=virtio|scsi|sata, \
-                         readonly=on|off and attach=auto|off (a comma within the path is written as two)"
+                        "{name} does not accept \"{other}\" after the path; valid options are \
+                         format=raw|qcow2, bus=virtio|scsi|sata, readonly=on|off and attach=auto|off \
+                         (double any comma in the path)"
                     ));
                 }
             }
@@ -122,7 +123,7 @@ impl Disk {
         let path = self.path.display();
         let meta = std::fs::metadata(&self.path).map_err(|error| {
             Failure::NotHere(format!(
-                "the image {path} cannot be found on this node: {error}; is its volume mounted, and the path right?"
+                "the image {path} cannot be found on this node: {error}; check the path and that its volume is mounted"
             ))
         })?;
         let block = meta.file_type().is_block_device();
@@ -132,9 +133,9 @@ impl Disk {
         if block && !self.readonly && !allow_block_devices {
             // Not even opened.
             return Err(Failure::Config(format!(
-                "{path} is a block device, on which QEMU's locks count on one node only: nothing but the cluster would keep two \
-                 machines, or a node that was frozen, from writing it; put an image on a cluster volume, give readonly=on, or \
-                 accept that by allow_block_devices=true"
+                "{path} is a block device, where QEMU's locks apply to one node only: only the cluster \
+                 would prevent two VMs, or a node that was frozen, from writing to it; use an image on a \
+                 cluster volume, set readonly=on, or accept the risk with allow_block_devices=true"
             )));
         }
         if !block && meta.size() == 0 {
@@ -148,8 +149,8 @@ impl Disk {
             base = below;
             if layers.len() > BASES_MAX {
                 return Err(Failure::Config(format!(
-                    "the image {path} is based on more than {BASES_MAX} others, or on itself; put it together by qemu-img commit or \
-                     qemu-img convert"
+                    "the image {path} has more than {BASES_MAX} backing files, or a loop in its backing \
+                     chain; flatten it with qemu-img commit or qemu-img convert"
                 )));
             }
         }
@@ -187,13 +188,13 @@ impl Layer {
         let base = match (format, header.starts_with(&qcow2::MAGIC)) {
             (Format::Qcow2, false) => {
                 return Err(Failure::Config(format!(
-                    "the image {name} is not in the format qcow2; give format=raw if it is a raw image"
+                    "the image {name} is not in the format qcow2; set format=raw if it is a raw image"
                 )));
             }
             (Format::Raw, true) => {
                 return Err(Failure::Config(format!(
-                    "the image {name} is in the format qcow2, but the disk is format=raw, so that the guest would see qcow2's own \
-                     tables as its disk; give format=qcow2"
+                    "the image {name} is in the format qcow2, but the disk is format=raw, so the guest \
+                     would see qcow2 metadata as its disk; set format=qcow2"
                 )));
             }
             (Format::Qcow2, true) => qcow2::base(&header)
@@ -206,7 +207,7 @@ impl Layer {
         let file = rustix::fs::open(path, access | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty());
         let file = file.map_err(|errno| match std::io::Error::from(errno) {
             error if error.kind() == ErrorKind::InvalidInput => Failure::NotHere(format!(
-                "the image {name} lies on a file system that cannot be used past the page cache (O_DIRECT); put it on a cluster volume"
+                "the image {name} is on a file system that does not support direct I/O (O_DIRECT); move it to a cluster volume"
             )),
             error => not_here(error),
         })?;
@@ -221,7 +222,7 @@ fn place_of_base(image: &Path, name: &str) -> Result<PathBuf, Failure> {
     let real = |path: &Path| {
         path.canonicalize().map_err(|error| {
             Failure::NotHere(format!(
-                "{}, which the image {} is based on, cannot be found on this node: {error}",
+                "{}, the backing file of the image {}, cannot be found on this node: {error}",
                 path.display(),
                 image.display()
             ))
@@ -233,7 +234,7 @@ fn place_of_base(image: &Path, name: &str) -> Result<PathBuf, Failure> {
     let is_public = std::fs::metadata(&base).is_ok_and(|meta| meta.is_file() && meta.mode() & 0o004 != 0);
     if !is_public {
         return Err(Failure::Config(format!(
-            "the image {} is based on {}, which is no file that everybody may read; if it may be a base, run chmod o+r",
+            "the image {} is based on {}, which is not a world-readable file; to allow it as a backing file, run chmod o+r",
             image.display(),
             base.display()
         )));
@@ -242,7 +243,7 @@ fn place_of_base(image: &Path, name: &str) -> Result<PathBuf, Failure> {
         return Ok(base);
     }
     Err(Failure::Config(format!(
-        "the image {} is based on {}, which is neither on a cluster volume nor beside the image; put it there (qemu-img rebase)",
+        "the image {} is based on {}, which is neither on a cluster volume nor next to the image; move it there (qemu-img rebase)",
         image.display(),
         base.display()
     )))
@@ -341,7 +342,9 @@ mod tests {
         assert_eq!(names, ["top", "middle", "base"]);
         // An image on itself.
         std::fs::write(&middle, qcow2::header("top", Some("qcow2"), 0)).unwrap();
-        assert!(matches!(disk.open(false), Err(Failure::Config(text)) if text.contains("on itself")));
+        assert!(
+            matches!(disk.open(false), Err(Failure::Config(text)) if text.contains("a loop in its backing chain"))
+        );
         // The guest's own disk says so after a break-out.
         std::fs::write(&middle, qcow2::header("base", Some("raw"), 0)).unwrap();
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);

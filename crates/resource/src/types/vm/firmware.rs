@@ -30,13 +30,15 @@ pub(crate) fn find(config: &Config) -> Result<Option<Files>, Failure> {
             let there = CODE.iter().map(PathBuf::from).find(|path| path.is_file());
             there.ok_or_else(|| {
                 Failure::NotHere(
-                    "UEFI firmware is not on this node; install the package ovmf, or give its path in firmware".into(),
+                    "UEFI firmware was not found on this node; install the package ovmf, or set firmware to its path".into(),
                 )
             })?
         }
     };
     let variables = config.nvram_path().ok_or_else(|| {
-        Failure::Config("firmware needs nvram, since there is no disk to keep the variables beside".into())
+        Failure::Config(
+            "firmware needs nvram because the VM has no disk to store the UEFI variables next to".into(),
+        )
     })?;
     Ok(Some(Files { code, variables }))
 }
@@ -58,7 +60,7 @@ impl Files {
         let created = self.prepare(previous)?;
         let open = |path: &Path, flags| {
             rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::empty()).map_err(|errno| {
-                Failure::NotHere(format!("the firmware's file {} cannot be opened: {errno}", path.display()))
+                Failure::NotHere(format!("the firmware file {} cannot be opened: {errno}", path.display()))
             })
         };
         let code = open(&self.code, OFlags::RDONLY)?;
@@ -70,7 +72,7 @@ impl Files {
     fn prepare(&self, previous: &[PathBuf]) -> Result<Option<(EventLevel, String)>, Failure> {
         if !self.code.is_file() {
             return Err(Failure::NotHere(format!(
-                "the firmware {} is not on this node",
+                "the firmware {} was not found on this node",
                 self.code.display()
             )));
         }
@@ -97,7 +99,7 @@ impl Files {
         let template = self.code.with_file_name(name.replace("CODE", "VARS"));
         if template == self.code || !template.is_file() {
             return Err(Failure::Config(format!(
-                "the variables {} of the firmware are not there, and no template of them is beside {}; make them",
+                "the UEFI variables {} do not exist, and there is no template next to {}; create the file",
                 self.variables.display(),
                 self.code.display()
             )));

@@ -31,8 +31,9 @@ pub(crate) fn refuse(disk: &Disk) -> Result<(), Failure> {
     let found = found.map_err(|error| Failure::new(format!("the image {path} cannot be read: {error}")))?;
     let Some((name, driver)) = found else { return Ok(()) };
     Err(Failure::Config(format!(
-        "the image {path} is in the format {name}, which is not supported; convert it with `qemu-img convert -p -f {driver} \
-         -O raw {path} NEW.img` and use the new file, or give format=raw if the guest is to see the file as it is"
+        "the image {path} is in the format {name}, which is not supported; convert it with `qemu-img \
+         convert -p -f {driver} -O raw {path} NEW.img` and use the new file, or set format=raw to present \
+         the file to the guest as it is"
     )))
 }
 

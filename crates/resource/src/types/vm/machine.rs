@@ -211,7 +211,7 @@ impl Machine {
         self.attached.clear();
         let user = self.user(&hardware);
         self.make_place(user)
-            .map_err(|error| Failure::new(format!("{} cannot be made: {error}", self.place.dir.display())))?;
+            .map_err(|error| Failure::new(format!("cannot create {}: {error}", self.place.dir.display())))?;
         let mut opened =
             preflight::check(&self.config, &hardware, start, user, &self.context, &mut self.hanging)?;
         opened.disks = self.attach_disks(std::mem::take(&mut opened.disks), &mut hardware, start)?;
@@ -277,8 +277,7 @@ impl Machine {
         let (mount_dir, disks) = (self.context.node().mount_dir.clone(), self.config.disks.clone());
         let work =
             move || Ok(attach(&mount_dir, &disks, &mut opened, &choice).map(|attached| (attached, opened)));
-        let (attached, opened) =
-            self.hanging.long(&self.context, "attaching the machine's disks", work)??;
+        let (attached, opened) = self.hanging.long(&self.context, "attaching the VM's disks", work)??;
         attached.warnings.iter().for_each(|text| self.context.event(EventLevel::Warning, text));
         self.attached.clone_from(&attached.disks);
         hardware.attached = attached.disks;
@@ -343,14 +342,14 @@ impl Machine {
             return Ok(());
         }
         let Some(password) = &self.config.vnc_password else {
-            let text = "the guest's screen (vnc) lets nobody in without a password: give vnc_password, or take unix:PATH, which only root \
-                        can open";
+            let text = "the VNC display refuses all connections until a password is set; set vnc_password, or use \
+                unix:PATH, which only root can open";
             self.context.event(EventLevel::Warning, text);
             return Ok(());
         };
         let arguments = json!({ "protocol": "vnc", "password": password });
         self.running()?.ask("set_password", arguments).map(drop).map_err(|error| {
-            Failure::new(format!("the password of the screen (vnc_password) could not be set: {error}"))
+            Failure::new(format!("the VNC password (vnc_password) could not be set: {error}"))
         })
     }
 
@@ -390,8 +389,10 @@ impl Machine {
     fn end_leftovers(&self) -> Result<(), Failure> {
         let own = self.running.as_ref().map(|running| running.process.pid());
         for process in leftovers(&self.place, own) {
-            let text =
-                format!("ending QEMU (process {}), which was started for this machine before", process.pid());
+            let text = format!(
+                "killing QEMU (process {}), left over from an earlier start of this VM",
+                process.pid()
+            );
             self.context.event(EventLevel::Warning, &text);
             process.kill()?;
         }
@@ -402,7 +403,7 @@ impl Machine {
     fn take_what_is_here(&mut self) -> Result<bool, Failure> {
         let Some(running) = &self.running else { return Ok(false) };
         let not_arrived = || {
-            let text = "a migration to this node did not arrive; the machine is started from its disks";
+            let text = "an incoming migration did not complete; booting the VM from its disks";
             self.context.event(EventLevel::Warning, text);
         };
         if running.process.has_ended() {
@@ -471,7 +472,7 @@ impl Machine {
         }
         if !running.process.has_ended() {
             let text = format!(
-                "the guest did not shut down within {} s (shutdown_timeout_s) and is killed",
+                "the guest did not shut down within {} s (shutdown_timeout_s); powering it off",
                 limit.as_secs()
             );
             self.context.event(EventLevel::Warning, &text);
@@ -485,18 +486,20 @@ impl Machine {
             // A host died while it sent the guest; QEMU has sent it to its end.
             self.enter(Phase::Migrated);
         }
-        let running = self.running.as_ref().ok_or_else(|| Failure::new("QEMU is gone"))?;
+        let running = self.running.as_ref().ok_or_else(|| Failure::new("QEMU has exited"))?;
         match (running.phase, status) {
             (_, "internal-error") => {
-                Err(Failure::new("QEMU stopped the guest by an internal error; see its log"))
+                Err(Failure::new("QEMU stopped the guest because of an internal error; see its log"))
             }
-            (_, "guest-panicked") => Err(Failure::new("the guest's kernel panicked; its console tells more")),
-            (_, "watchdog") => Err(Failure::new("the guest's watchdog stopped it: the guest hangs")),
+            (_, "guest-panicked") => {
+                Err(Failure::new("the guest's kernel panicked; see its console for details"))
+            }
+            (_, "watchdog") => Err(Failure::new("the guest hangs and was stopped by its watchdog")),
             (_, "shutdown") => Err(Failure::new("the guest shut itself down")),
             (Phase::Starting, _) => Err(Failure::new("the guest was never started")),
             (Phase::Incoming, _) => Err(Failure::new("the guest has not arrived here")),
             (Phase::Migrated, _) if running.phase_since.elapsed() > MIGRATED_LIMIT => {
-                Err(Failure::new("the guest was sent to another node, where nobody has let it go on"))
+                Err(Failure::new("the guest was migrated to another node but was not resumed there"))
             }
             (_, "running") => {
                 running.watch.io_runs();
@@ -526,7 +529,7 @@ impl Machine {
     fn retry_storage(&mut self, what: &str) -> Result<(), Failure> {
         let paths: Vec<_> = self.config.disks.iter().map(|disk| disk.path.clone()).collect();
         lost_writes::check_nothing_lost(&mut self.hanging, paths.clone())?;
-        let served = self.hanging.call(READ_LIMIT, "reading the machine's images", move || {
+        let served = self.hanging.call(READ_LIMIT, "reading the VM's images", move || {
             let read = paths.iter().try_for_each(|path| read_first_block(path));
             match read {
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTCONN) => Ok(false),
@@ -541,13 +544,13 @@ impl Machine {
                 if let Ok(running) = self.running()
                     && let Err(error) = running.resume()
                 {
-                    let text = format!("the guest ({what}) could not go on yet: {error}");
+                    let text = format!("the guest ({what}) could not be resumed yet: {error}");
                     self.context.event(EventLevel::Warning, &text);
                 }
             }
             Ok(false) if self.dead_since.get_or_insert_with(Instant::now).elapsed() >= DEAD_LIMIT => {
                 return Err(Failure::new(format!(
-                    "the csvfs of its volume has ended, and is not back after {} s ({what})",
+                    "the csvfs of its volume exited and has not restarted after {} s ({what})",
                     DEAD_LIMIT.as_secs()
                 )));
             }
@@ -564,7 +567,7 @@ impl Machine {
         let running = self.running()?;
         let Some(why) = running.watch.end() else {
             if running.process.has_ended() {
-                return Err(Failure::new("QEMU has ended"));
+                return Err(Failure::new("QEMU has exited"));
             }
             return running.volumes.check();
         };
@@ -607,15 +610,17 @@ impl Resource for Machine {
         if let Some(running) = &self.running {
             // csvd is another one, the host is the same: it has the monitor, which takes one connection only.
             if running.process.has_ended() {
-                return Err(Failure::new(running.watch.end().unwrap_or_else(|| "QEMU has ended".to_owned())));
+                return Err(Failure::new(
+                    running.watch.end().unwrap_or_else(|| "QEMU has exited".to_owned()),
+                ));
             }
             let status = running.status()?;
             return self.judge(&status);
         }
-        let gone = || Failure::new("there is no virtual machine of an earlier host");
+        let gone = || Failure::new("the previous resource host left no virtual machine to take over");
         let saved = self.context.saved().ok_or_else(gone)?;
         let mut saved: Saved = serde_json::from_value(saved).map_err(|error| {
-            Failure::new(format!("what an earlier host kept of the virtual machine makes no sense: {error}"))
+            Failure::new(format!("the VM state saved by the previous resource host is invalid: {error}"))
         })?;
         if saved.phase == Phase::Off {
             self.off = true;
@@ -623,7 +628,8 @@ impl Resource for Machine {
         }
         let process = Process::find(saved.pid, saved.start_ticks);
         let process = Arc::new(
-            process.ok_or_else(|| Failure::new("QEMU has ended while no resource host looked after it"))?,
+            process
+                .ok_or_else(|| Failure::new("QEMU has exited while no resource host was monitoring it"))?,
         );
         if saved.hardware.properties.is_none() {
             saved.hardware.properties = Some(self.recover(&process)?);
@@ -695,7 +701,7 @@ impl Resource for Machine {
         }
         // It can neither write what it has nor be saved.
         if let Err(lost) = running.volumes.check() {
-            self.context.event(EventLevel::Warning, &format!("the guest is ended at once: {lost}"));
+            self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
             self.last_failure = Some(lost.to_string());
             return self.end();
         }

@@ -130,11 +130,11 @@ impl Machine {
     pub(crate) fn incoming(&mut self, arguments: &Value) -> Result<Value, Failure> {
         let wanted: Incoming = read("incoming", arguments)?;
         if wanted.channels > CHANNELS_MAX {
-            return Err(Failure::Config(format!("channels can be {CHANNELS_MAX} at most")));
+            return Err(Failure::Config(format!("channels must be at most {CHANNELS_MAX}")));
         }
         if let Some(running) = self.running.as_ref().filter(|running| !running.process.has_ended()) {
             if running.phase == Phase::Running {
-                return Err(Failure::new("the virtual machine runs on this node already"));
+                return Err(Failure::new("the virtual machine is already running on this node"));
             }
             // Of an earlier attempt.
             self.end()?;
@@ -179,31 +179,31 @@ impl Machine {
         let uri = format!("tcp:{}:{first},to={last}", in_uri(wanted.listen));
         running.ask("migrate-incoming", json!({ "uri": uri })).map_err(|failure| {
             Failure::new(format!(
-                "no migration can be awaited on {} (ports {first}-{last}): {failure}",
+                "cannot listen for a migration on {} (ports {first}-{last}): {failure}",
                 wanted.listen
             ))
         })?;
         let account = running.ask("query-migrate", json!({}))?;
         let port = account["socket-address"][0]["port"].as_str().and_then(|port| port.parse().ok());
-        port.ok_or_else(|| Failure::new("QEMU does not tell on which port it waits for the guest"))
+        port.ok_or_else(|| Failure::new("QEMU did not report its migration port"))
     }
 
     /// Source: sends the guest away. It can be taken back until it goes on at the other end.
     pub(crate) fn migrate(&mut self, arguments: &Value) -> Result<Value, Failure> {
         let wanted: Migrate = read("migrate", arguments)?;
         if wanted.channels > CHANNELS_MAX {
-            return Err(Failure::Config(format!("channels can be {CHANNELS_MAX} at most")));
+            return Err(Failure::Config(format!("channels must be at most {CHANNELS_MAX}")));
         }
         if !wanted.uri.starts_with("tcp:") || wanted.uri.contains(',') {
             return Err(Failure::Config(format!(
-                "\"{}\" is no address of a waiting machine, such as tcp:10.0.0.2:49152",
+                "\"{}\" is not a valid migration address, such as tcp:10.0.0.2:49152",
                 wanted.uri
             )));
         }
         let running = self.running()?;
         let was = running.status()?;
         if running.phase != Phase::Running || !matches!(was.as_str(), "running" | "paused") {
-            return Err(Failure::new(format!("the guest cannot be sent away while it is \"{was}\"")));
+            return Err(Failure::new(format!("the guest cannot be migrated while it is \"{was}\"")));
         }
         let tls = if wanted.tls {
             self.credentials("client", wanted.key.as_deref())?;
@@ -249,7 +249,7 @@ impl Machine {
             }
             Phase::Incoming => {}
             Phase::Starting | Phase::Migrated | Phase::Off => {
-                return Err(Failure::new("this node does not wait for the guest"));
+                return Err(Failure::new("this node is not expecting an incoming migration of the guest"));
             }
         }
         transfer::arrive(running, &self.context, Duration::from_millis(wanted.wait_ms))?;
@@ -271,7 +271,7 @@ impl Machine {
                 self.forget();
             }
             Some(Phase::Starting | Phase::Running | Phase::Incoming | Phase::Off) => {
-                return Err(Failure::new("the guest has not been sent away from this node"));
+                return Err(Failure::new("the guest has not been migrated from this node"));
             }
         }
         Ok(json!({}))
@@ -283,7 +283,7 @@ impl Machine {
             None => {}
             Some(Phase::Incoming) => self.end()?,
             Some(Phase::Starting | Phase::Running | Phase::Migrated | Phase::Off) => {
-                return Err(Failure::new("this node does not wait for the guest"));
+                return Err(Failure::new("this node is not expecting an incoming migration of the guest"));
             }
         }
         Ok(json!({}))
@@ -292,9 +292,9 @@ impl Machine {
     /// Source: takes back a guest that was sent away and does not go on at the other end.
     pub(crate) fn take_back(&mut self) -> Result<(), Failure> {
         if self.running()?.phase != Phase::Migrated {
-            return Err(Failure::new("the guest has not been sent away from this node"));
+            return Err(Failure::new("the guest has not been migrated from this node"));
         }
-        self.context.event(EventLevel::Info, "the guest that was sent away is taken back");
+        self.context.event(EventLevel::Info, "returning the migrated guest to this node");
         // A guest that was saved to its end counts as sent away, too, when the host died then.
         let was_paused = self.sent_paused;
         let back = self.unsave().and_then(|()| {
@@ -304,7 +304,7 @@ impl Machine {
         });
         // One that cannot go on here goes on nowhere: it is not to stand still until somebody looks.
         back.inspect_err(|failure| {
-            self.context.report(Err(format!("the guest that was sent away cannot be taken back: {failure}")));
+            self.context.report(Err(format!("cannot return the migrated guest to this node: {failure}")));
         })
     }
 
@@ -312,7 +312,7 @@ impl Machine {
     pub(crate) fn hold(&mut self) -> Result<Value, Failure> {
         match &mut self.running {
             Some(running) if running.phase == Phase::Migrated => running.enter(Phase::Migrated),
-            Some(_) | None => return Err(Failure::new("the guest has not been sent away from this node")),
+            Some(_) | None => return Err(Failure::new("the guest has not been migrated from this node")),
         }
         Ok(json!({}))
     }
@@ -348,9 +348,7 @@ impl Machine {
             let _ = std::fs::remove_dir_all(&dir);
         }
         made.map(drop).map_err(|failure| {
-            Failure::NotHere(format!(
-                "QEMU does not take the key or certificate for the migration: {failure}"
-            ))
+            Failure::NotHere(format!("QEMU rejected the key or certificate for the migration: {failure}"))
         })
     }
 }
@@ -360,7 +358,7 @@ pub(crate) fn new_key() -> Result<String, Failure> {
     let mut bytes = [0; KEY_BYTES];
     std::fs::File::open("/dev/urandom")
         .and_then(|mut file| std::io::Read::read_exact(&mut file, &mut bytes))
-        .map_err(|error| Failure::new(format!("/dev/urandom gives no random numbers: {error}")))?;
+        .map_err(|error| Failure::new(format!("cannot read /dev/urandom: {error}")))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -369,7 +367,7 @@ fn new_dir(dir: &Path) -> Result<(), Failure> {
     let _ = std::fs::remove_dir_all(dir);
     let made = std::fs::DirBuilder::new().mode(0o700).create(dir);
     let made = made.and_then(|()| write_private(&dir.join(GROUP_FILE.0), GROUP_FILE.1));
-    made.map_err(|error| Failure::new(format!("{} cannot be made: {error}", dir.display())))
+    made.map_err(|error| Failure::new(format!("cannot create {}: {error}", dir.display())))
 }
 
 fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {

@@ -101,7 +101,7 @@ impl Monitor {
         let stream = loop {
             match UnixStream::connect(path) {
                 Ok(stream) => break stream,
-                Err(_) if process.wait(TRY_AGAIN) => return Err("QEMU has ended".into()),
+                Err(_) if process.wait(TRY_AGAIN) => return Err("QEMU has exited".into()),
                 Err(error) if Instant::now() > deadline => {
                     return Err(format!("QEMU's monitor {} cannot be reached: {error}", path.display()));
                 }
@@ -120,7 +120,7 @@ impl Monitor {
         let thread = std::thread::Builder::new()
             .name("qmp".into())
             .spawn(move || hear.run(&tell))
-            .map_err(|error| format!("no thread for QEMU's monitor: {error}"))?;
+            .map_err(|error| format!("cannot start a thread for QEMU's monitor: {error}"))?;
         let monitor = Monitor { writer: stream, waiting, thread: Some(thread), wake: Some(wake) };
         // The greeting needs no answer of its own: this is answered after it.
         let left = deadline.saturating_duration_since(Instant::now());
@@ -150,9 +150,7 @@ impl Monitor {
     /// See [`QmpError`].
     pub(crate) fn add(&self, file: &impl AsFd, limit: Duration) -> Result<u64, QmpError> {
         let added = self.send("add-fd", json!({}), Some(file), limit)?;
-        added["fdset-id"]
-            .as_u64()
-            .ok_or_else(|| QmpError::Refused("QEMU does not tell the file's set".into()))
+        added["fdset-id"].as_u64().ok_or_else(|| QmpError::Refused("QEMU did not return an fdset ID".into()))
     }
 
     fn send(

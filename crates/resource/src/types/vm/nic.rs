@@ -88,7 +88,7 @@ pub(crate) fn tap_name(cluster: &str, vm: &str, run_dir: &str, index: usize) -> 
 /// Makes a tap, which is there for as long as somebody has it open.
 pub(crate) fn open_tap(name: &str) -> Result<OwnedFd, Failure> {
     let failed = |error: std::io::Error| {
-        Failure::NotHere(format!("a network card (/dev/net/tun) cannot be made: {error}"))
+        Failure::NotHere(format!("cannot create a tap device (/dev/net/tun): {error}"))
     };
     let tun = File::options().read(true).write(true).open("/dev/net/tun").map_err(failed)?;
     // SAFETY: a structure of numbers, for which zero is a value.
@@ -108,11 +108,11 @@ pub(crate) fn open_tap(name: &str) -> Result<OwnedFd, Failure> {
 pub(crate) fn attach(context: &Context, tap: &str, bridge: &str) -> Result<(), Failure> {
     if !std::path::Path::new("/sys/class/net").join(bridge).join("bridge").exists() {
         return Err(Failure::NotHere(format!(
-            "this node has no bridge \"{bridge}\" for the virtual machine's network card; make it (ip link add {bridge} type \
-             bridge) or name another"
+            "this node has no bridge \"{bridge}\" for the virtual machine's network card; create it (ip \
+             link add {bridge} type bridge) or specify another"
         )));
     }
-    let what = format!("the network card could not be put on the bridge {bridge}");
+    let what = format!("the network card could not be added to the bridge {bridge}");
     Program::new("ip", "iproute2", IP_LIMIT)
         .args(["link", "set", "dev", tap, "master", bridge, "up"])
         .succeed(context, &what)
@@ -134,7 +134,7 @@ fn checked_mac(name: &str, text: &str) -> Result<String, String> {
         Some(first) if bytes.len() == 6 && text.len() == 17 && first & 1 == 0 => {
             Ok(text.to_ascii_lowercase())
         }
-        _ => Err(format!("{name}: \"{text}\" is no address of a network card, such as 52:54:00:12:34:56")),
+        _ => Err(format!("{name}: \"{text}\" is not a valid MAC address, such as 52:54:00:12:34:56")),
     }
 }
 

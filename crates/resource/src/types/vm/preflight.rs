@@ -41,14 +41,14 @@ pub(crate) fn check(
         let device = std::fs::File::options().read(true).write(true).open("/dev/kvm");
         device.map_err(|error| {
             Failure::NotHere(format!(
-                "this node has no KVM (/dev/kvm: {error}); switch virtualization on in its firmware, or give accelerator=tcg"
+                "this node has no KVM (/dev/kvm: {error}); enable virtualization in its firmware, or set accelerator=tcg"
             ))
         })?;
     }
     memory(config.memory_mib, available_mib(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default()))?;
     let (config, state_dir) = (config.clone(), context.node().state_dir.clone());
     let work = move || Ok(open(&config, start, &state_dir, user));
-    let opened = hanging.long(context, "opening the machine's files", work)??;
+    let opened = hanging.long(context, "opening the VM's files", work)??;
     if let Some((level, text)) = opened.firmware.as_ref().and_then(|firmware| firmware.created.as_ref()) {
         context.event(*level, text);
     }
@@ -60,7 +60,7 @@ fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> 
         let copied = from.as_ref().map(|from| {
             copy(from, state_dir, user).map_err(|error| {
                 Failure::NotHere(format!(
-                    "{}, which the machine starts from, cannot be used on this node: {error}",
+                    "{}, which the VM boots from, cannot be used on this node: {error}",
                     from.display()
                 ))
             })
@@ -73,15 +73,16 @@ fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> 
     if start == Start::Cold {
         config.disks.iter().try_for_each(foreign::refuse)?;
     }
-    let console = match &config.serial {
-        Serial::File(path) => {
-            let console = File::options().append(true).create(true).mode(0o600).open(path);
-            Some(console.map_err(|error| {
-                Failure::NotHere(format!("the file of the serial port, {}: {error}", path.display()))
-            })?)
-        }
-        Serial::Socket | Serial::None => None,
-    };
+    let console =
+        match &config.serial {
+            Serial::File(path) => {
+                let console = File::options().append(true).create(true).mode(0o600).open(path);
+                Some(console.map_err(|error| {
+                    Failure::NotHere(format!("serial port file {}: {error}", path.display()))
+                })?)
+            }
+            Serial::Socket | Serial::None => None,
+        };
     Ok(Opened {
         disks,
         kernel: copied(&config.kernel)?,
@@ -99,7 +100,7 @@ fn copy(from: &Path, state_dir: &Path, user: Option<User>) -> std::io::Result<Ow
     let mut from = File::open(from)?;
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let copy = rustix::fs::open(state_dir, flags, Mode::RUSR | Mode::RGRP).map_err(|errno| {
-        std::io::Error::other(format!("no copy can be made in {}: {errno}", state_dir.display()))
+        std::io::Error::other(format!("cannot create a copy in {}: {errno}", state_dir.display()))
     })?;
     let mut copy = File::from(copy);
     std::io::copy(&mut from, &mut copy)?;
@@ -112,8 +113,8 @@ fn copy(from: &Path, state_dir: &Path, user: Option<User>) -> std::io::Result<Ow
 fn memory(wanted_mib: u64, available_mib: Option<u64>) -> Result<(), Failure> {
     match available_mib {
         Some(available) if available < wanted_mib => Err(Failure::NotHere(format!(
-            "the virtual machine needs {wanted_mib} MiB of memory, and this node has {available} MiB left; give it less \
-             (memory_mib), or move another machine away"
+            "the virtual machine needs {wanted_mib} MiB of memory, but this node has {available} MiB \
+             available; reduce memory_mib, or move another VM off this node"
         ))),
         Some(_) | None => Ok(()),
     }
@@ -134,22 +135,22 @@ pub(crate) fn explain(said: &[String], how: &str) -> Failure {
     }
     if has(&["Cannot allocate memory", "cannot set up guest memory"]) {
         return Failure::NotHere(format!(
-            "this node cannot give the virtual machine its memory; give it less (memory_mib) or move another away: {text}"
+            "this node cannot allocate the virtual machine's memory; reduce memory_mib, or move another VM off this node: {text}"
         ));
     }
     if has(&["Permission denied"]) {
         return Failure::Config(format!(
-            "QEMU may open nothing of this node by itself; if that is what extra_args want, give user=root: {text}"
+            "QEMU runs unprivileged and cannot open files on this node; if extra_args needs that, set user=root: {text}"
         ));
     }
     if has(&["KVM", "kvm"]) {
         return Failure::NotHere(format!(
-            "KVM does not work on this node; accelerator=tcg does without: {text}"
+            "KVM does not work on this node; set accelerator=tcg to run without it: {text}"
         ));
     }
     if has(&["unsupported machine type"]) {
         return Failure::NotHere(format!(
-            "this node's QEMU is older than the one that the machine was started with: {text}"
+            "this node's QEMU is older than the one that the VM was started with: {text}"
         ));
     }
     if has(&["Could not open", "/dev/net/tun", "could not load", "Address already in use"]) {
@@ -163,13 +164,13 @@ pub(crate) fn explain(said: &[String], how: &str) -> Failure {
         "not found",
     ]) {
         return Failure::Config(format!(
-            "QEMU does not take the machine as it is configured (cpu, extra_args): {text}"
+            "QEMU rejected the VM's configuration (check cpu and extra_args): {text}"
         ));
     }
     if text.is_empty() {
         return Failure::new(format!("QEMU did not start: {how}"));
     }
-    Failure::new(format!("QEMU did not start: {how}; it said: {text}"))
+    Failure::new(format!("QEMU did not start: {how}; output: {text}"))
 }
 
 /// An image that another process has locked. On another node it would be locked as well.
@@ -180,12 +181,12 @@ fn in_use(text: &str) -> Failure {
     };
     let here = holders(Path::new(image));
     let who = if here.is_empty() {
-        format!("by a process on another node, which `csvctl volume locks {image}` names")
+        format!("by a process on another node (see `csvctl volume locks {image}`)")
     } else {
         format!("on this node by {}", here.join(", "))
     };
     Failure::new(format!(
-        "the image {image} is in use {who}; end what uses it, or give this machine an image of its own"
+        "the image {image} is in use {who}; stop that process, or give this VM its own image"
     ))
 }
 
@@ -199,7 +200,7 @@ mod tests {
         assert_eq!(available_mib("nothing"), None);
         assert_eq!(memory(2048, Some(2048)), Ok(()));
         let error = memory(4096, Some(100)).unwrap_err();
-        assert!(matches!(&error, Failure::NotHere(text) if text.contains("100 MiB left")), "{error}");
+        assert!(matches!(&error, Failure::NotHere(text) if text.contains("100 MiB available")), "{error}");
     }
 
     #[test]

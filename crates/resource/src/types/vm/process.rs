@@ -66,7 +66,7 @@ impl Process {
         let again = file.try_clone().map_err(|error| failed("its log", &error))?;
         if !is_installed(program) {
             return Err(Failure::NotHere(format!(
-                "{program} is not on this node; install the package qemu-system-x86"
+                "{program} was not found on this node; install the package qemu-system-x86"
             )));
         }
         // setsid(1) execs without a fork here, so the child's number is QEMU's.
@@ -85,10 +85,12 @@ impl Process {
         }
         let given = std::mem::take(&mut line.given).into_iter().zip(GIVEN_FIRST..);
         let given = given.map(|(parent_fd, child_fd)| FdMapping { parent_fd, child_fd }).collect();
-        command.fd_mappings(given).map_err(|error| failed("what it is given", &error))?;
+        command.fd_mappings(given).map_err(|error| failed("passing file descriptors", &error))?;
         let child = command.spawn().map_err(|error| {
             if error.kind() == ErrorKind::NotFound {
-                return Failure::NotHere("setsid is not on this node; install the package util-linux".into());
+                return Failure::NotHere(
+                    "setsid was not found on this node; install the package util-linux".into(),
+                );
             }
             failed("setsid", &error)
         })?;
@@ -154,8 +156,9 @@ impl Process {
             return Ok(());
         }
         Err(Failure::new(format!(
-            "QEMU (process {}) was killed but does not end: it hangs in the kernel, as with storage that does not answer; \
-             the virtual machine must not be started elsewhere before this node is off",
+            "QEMU (process {}) was killed but has not exited: it hangs in the kernel, possibly on \
+             unresponsive storage; do not start the virtual machine elsewhere until this node is powered \
+             off",
             self.pid()
         )))
     }
@@ -168,8 +171,8 @@ impl Process {
         let status = waitid(WaitId::PidFd(rustix::fd::AsFd::as_fd(&self.pidfd)), options).ok().flatten();
         match status.map(|status| (status.exit_status(), status.terminating_signal())) {
             Some((_, Some(signal))) => format!("it was killed by signal {signal}"),
-            Some((Some(code), None)) => format!("it ended with exit status {code}"),
-            Some((None, None)) | None => "it ended".to_owned(),
+            Some((Some(code), None)) => format!("it exited with status {code}"),
+            Some((None, None)) | None => "it exited".to_owned(),
         }
     }
 }

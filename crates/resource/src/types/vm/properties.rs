@@ -13,7 +13,7 @@ pub(crate) fn info() -> TypeInfo {
     properties.extend(records());
     TypeInfo {
         name: "VirtualMachine".into(),
-        help: "A virtual machine (QEMU) that fails over and moves while it runs".into(),
+        help: "A QEMU virtual machine with failover and live migration".into(),
         properties,
         verbs: verbs.iter().map(|(verb, help)| ((*verb).to_owned(), (*help).to_owned())).collect(),
         looks_alive: Duration::from_secs(5),
@@ -32,36 +32,39 @@ fn hardware() -> Vec<Property> {
         several(
             "disk",
             None,
-            "disk, disk1, ..: PATH[,format=raw|qcow2][,bus=virtio|scsi|sata][,readonly=on][,attach=off]; PATH is an image (on a cluster \
-             volume, where its lock counts on all nodes) or a block device (see allow_block_devices), a comma in it is written twice; read-only on sata it is a CD; format by default qcow2 for a name that ends so, else raw",
+            "disk, disk1, ..: PATH[,format=raw|qcow2][,bus=virtio|scsi|sata][,readonly=on][,attach=off]; \
+             PATH is an image (on a cluster volume, where its lock applies to all nodes) or a block \
+             device (see allow_block_devices); double any comma in it. A read-only sata disk is a CD-ROM. \
+             The format defaults to qcow2 for names with that extension, otherwise raw",
         ),
         optional(
             "allow_block_devices",
             Form::Bool,
             Some("false"),
-            "lets a disk that can be written be a block device: QEMU's locks on it count on one node only, so nothing but the \
-             cluster keeps two machines, or a node that was frozen and goes on, from writing it at the same time",
+            "allow a block device as a writable disk; QEMU's locks on it apply to one node only, so only \
+             the cluster prevents concurrent writes by two VMs, or by a frozen node that resumes",
         ),
         optional("memory_mib", number(16, 16 << 20), Some("1024"), "memory, in MiB; 64 KiB less without KVM"),
-        optional("cpus", number(1, 512), Some("1"), "virtual processors"),
+        optional("cpus", number(1, 512), Some("1"), "number of virtual CPUs"),
         optional(
             "machine",
             words(&["q35", "pc"]),
             Some("q35"),
-            "the chipset; its version is that of the QEMU that starts it",
+            "chipset; its version is that of the QEMU that starts the VM",
         ),
         optional(
             "accelerator",
             words(&["auto", "kvm", "tcg"]),
             Some("auto"),
-            "auto: KVM where the node has it, else emulation (tcg); a machine that moves keeps what it has",
+            "auto: KVM if the node supports it, otherwise emulation (tcg); a migrated VM keeps its accelerator",
         ),
         optional(
             "cpu",
             Form::Text,
             Some("max (tcg), Westmere (kvm)"),
-            "processor model; the default for KVM is one that every x86-64 server of the last decade has, so that the machine can \
-             move between unlike nodes; \"host\" gives all the node has and moves only between like ones",
+            "CPU model; the KVM default is supported by every x86-64 server of the last decade, so the VM \
+             can migrate between different CPUs; \"host\" exposes all CPU features and allows migration \
+             only between identical CPUs",
         ),
     ]
 }
@@ -72,22 +75,22 @@ fn devices() -> Vec<Property> {
             "firmware",
             Form::Text,
             Some("bios"),
-            "bios, uefi (OVMF of the distribution) or the path of a UEFI image",
+            "bios, uefi (the distribution's OVMF) or the path of a UEFI image",
         ),
         optional(
             "nvram",
             Form::Path,
             Some("<disk>.nvram"),
-            "where UEFI keeps its variables; made at the first start",
+            "file for the UEFI variables; created at the first start",
         ),
-        optional("kernel", Form::Path, None, "a kernel to start directly, without a boot loader"),
-        optional("initrd", Form::Path, None, "its initial RAM disk"),
-        optional("cmdline", Form::Text, None, "its command line"),
+        optional("kernel", Form::Path, None, "kernel to boot directly, without a boot loader"),
+        optional("initrd", Form::Path, None, "initial RAM disk for direct kernel boot"),
+        optional("cmdline", Form::Text, None, "kernel command line for direct kernel boot"),
         several(
             "nic",
             Some("none"),
-            "nic, nic1, ..: tap,bridge=NAME[,mac=..], user[,mac=..] (out only) or none; mac is made from the names of cluster \
-             and machine by default, so it is always the same",
+            "nic, nic1, ..: tap,bridge=NAME[,mac=..], user[,mac=..] (outbound only) or none; the default \
+             MAC address is derived from the cluster and VM names, so it is stable",
         ),
         optional(
             "serial",
@@ -99,37 +102,42 @@ fn devices() -> Vec<Property> {
             "vnc",
             Form::Text,
             Some("none"),
-            "screen by VNC: ADDRESS:DISPLAY, which lets nobody in without vnc_password, or unix:PATH, which only root can open; gives \
-             the guest a VGA card",
+            "VNC display: ADDRESS:DISPLAY, which refuses connections unless vnc_password is set, or \
+             unix:PATH, which only root can open; adds a VGA card to the guest",
         ),
         optional(
             "vnc_password",
             Form::Text,
             None,
-            "what VNC asks for; it looks at the first 8 characters only",
+            "VNC password; only the first 8 characters are significant",
         ),
         optional(
             "guest_agent",
             Form::Bool,
             Some("false"),
-            "a channel for QEMU's guest agent, and its heartbeat watched",
+            "add a channel for the QEMU guest agent and monitor its heartbeat",
         ),
-        optional("qemu", Form::Text, Some("qemu-system-x86_64"), "QEMU's program, by name or path"),
+        optional("qemu", Form::Text, Some("qemu-system-x86_64"), "QEMU executable, by name or path"),
         optional(
             "sandbox",
             Form::Bool,
             Some("true"),
-            "keeps QEMU from starting programs, gaining rights and obsolete system calls; for a QEMU that was built without seccomp: \
-             false",
+            "prevent QEMU from spawning processes, gaining privileges and using obsolete system calls; \
+             set to false if QEMU was built without seccomp",
         ),
         optional(
             "user",
             words(&["own", "root"]),
             Some("own"),
-            "whom QEMU runs as: own is a user that no other machine has, and that gets nothing but this machine's files; root is for \
-             extra_args that name files or devices of the node",
+            "user that QEMU runs as: own is a dedicated user that can access only this VM's files; use \
+             root if extra_args refers to files or devices on the node",
         ),
-        optional("extra_args", Form::Text, None, "more arguments for QEMU, as given; quotes keep blanks"),
+        optional(
+            "extra_args",
+            Form::Text,
+            None,
+            "extra arguments for QEMU, passed unchanged; use quotes to preserve spaces",
+        ),
     ]
 }
 
@@ -160,7 +168,7 @@ fn behaviour() -> Vec<Property> {
             "agent_timeout_s",
             number(5, 86_400),
             Some("60"),
-            "silence of a guest agent that has answered before, after which the machine has failed, in seconds",
+            "how long a previously responsive guest agent may be silent before the VM counts as failed, in seconds",
         ),
         optional(
             "shutdown_timeout_s",
@@ -172,38 +180,34 @@ fn behaviour() -> Vec<Property> {
             "offline_action",
             words(&["shutdown", "save", "kill"]),
             Some("shutdown"),
-            "how going offline ends the guest: by its power button, saved to a file to go on from there, or at once",
+            "how the guest is stopped when it goes offline: shut down with the power button, saved to a \
+             file to resume later, or powered off immediately",
         ),
         optional(
             "on_guest_shutdown",
             words(&["restart", "stay"]),
             Some("restart"),
-            "a guest that shuts itself down: restart counts it as failed, so that it is started again; stay leaves it off, with the \
-             resource online until it is taken offline",
+            "action when the guest shuts itself down: restart treats it as failed and restarts it; stay \
+             leaves it off, with the resource online until it is taken offline",
         ),
         optional(
             "save_dir",
             Form::Path,
-            Some("beside the first disk"),
-            "directory of the saved state; on storage that all nodes have",
+            Some("next to the first disk"),
+            "directory for the saved state; must be on storage shared by all nodes",
         ),
         optional(
             "migration_bandwidth_mib",
             number(0, 1 << 20),
             Some("0"),
-            "most that a live migration may send, in MiB/s; 0 is no limit",
+            "bandwidth limit for live migration, in MiB/s; 0 means unlimited",
         ),
         optional(
             "migration_downtime_ms",
             number(1, 60_000),
             Some("300"),
-            "pause of the guest that a live migration aims at, in ms",
+            "target downtime of the guest during live migration, in ms",
         ),
-        optional(
-            "migration_ports",
-            Form::Text,
-            Some("49152-49215"),
-            "TCP ports on which a migration is awaited",
-        ),
+        optional("migration_ports", Form::Text, Some("49152-49215"), "TCP ports for incoming migrations"),
     ]
 }

@@ -33,7 +33,7 @@ pub(crate) struct Base {
 /// # Errors
 /// What is wrong, as the end of a sentence about the image.
 pub(crate) fn base(header: &[u8]) -> Result<Option<Base>, String> {
-    let cut = || "has a header that is cut off".to_owned();
+    let cut = || "has a truncated header".to_owned();
     let number = |at: usize| -> Result<u32, String> {
         let bytes = header.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
         bytes.map(u32::from_be_bytes).ok_or_else(cut)
@@ -63,14 +63,14 @@ pub(crate) fn base(header: &[u8]) -> Result<Option<Base>, String> {
             (BASE_FORMAT, other) => {
                 let other = String::from_utf8_lossy(other);
                 return Err(format!(
-                    "is based on {name} of the format {other}; only raw and qcow2 are possible"
+                    "is based on {name} in the format {other}; only raw and qcow2 are supported"
                 ));
             }
             _ => at += 8 + bytes.next_multiple_of(8),
         }
     }
     Err(format!(
-        "is based on {name} and does not say of which format that is; write it down: qemu-img rebase -u -b {name} -F raw|qcow2 IMAGE"
+        "is based on {name} but does not record its format; set it with qemu-img rebase -u -b {name} -F raw|qcow2 IMAGE"
     ))
 }
 

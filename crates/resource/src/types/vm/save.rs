@@ -192,7 +192,9 @@ impl Machine {
     /// Saves the guest and ends its QEMU. On failure the guest goes on, unless its state may have been saved nevertheless.
     pub(crate) fn save(&mut self) -> Result<(), Failure> {
         let path = self.state_path().ok_or_else(|| {
-            Failure::Config("there is no place to save the machine: it has no disk; give save_dir".into())
+            Failure::Config(
+                "cannot save the VM: it has no disk to store the saved state next to; set save_dir".into(),
+            )
         })?;
         let running = self.running()?;
         running.watch.quiet(true);
@@ -210,7 +212,9 @@ impl Machine {
                 && !running.process.has_ended()
                 && let Err(error) = running.resume()
             {
-                return Err(Failure::new(format!("{failure}; and the guest does not go on: {error}")));
+                return Err(Failure::new(format!(
+                    "{failure}; the guest could not be resumed either: {error}"
+                )));
             }
             return Err(failure);
         }
@@ -231,8 +235,9 @@ impl Machine {
         };
         removed.map_err(|error| {
             Failure::new(format!(
-                "the guest is kept paused, since a next start would go on from the saved state {}, which cannot be removed: \
-                 {error}; remove it, then let the guest go on (verb resume), or end it (verb kill, then offline)",
+                "the guest is kept paused because the next start would resume from the saved state {}, \
+                 which cannot be removed: {error}; remove it, then resume the guest (verb resume) or stop \
+                 it (verb kill, then offline)",
                 path.display()
             ))
         })?;
@@ -242,7 +247,7 @@ impl Machine {
 
     fn write_state(&mut self, path: &Path) -> Result<(), Failure> {
         let failed = |error: std::io::Error| {
-            Failure::new(format!("the machine could not be saved to {}: {error}", path.display()))
+            Failure::new(format!("the VM could not be saved to {}: {error}", path.display()))
         };
         let running = self.running()?;
         let part = with(path, ".part");
@@ -269,7 +274,7 @@ impl Machine {
         }
         let hardware = running.hardware.clone();
         let join = move || copying.join().map_err(|_| "writing the saved state panicked".to_owned());
-        self.hanging.long(&self.context, "the saved state is being written out", join)?.map_err(failed)?;
+        self.hanging.long(&self.context, "flushing the saved state to disk", join)?.map_err(failed)?;
         let images = Some(self.stamps(&self.config.disks.clone())?);
         let beside = Beside { vm: self.name.clone(), hardware, images };
         beside.write(path).and_then(|()| rename(&part, path)).map_err(failed)
@@ -280,8 +285,7 @@ impl Machine {
         let Some(path) = self.find_state().or_else(|| self.state_path()) else { return Ok(false) };
         let resumed = with(&path, ".resumed");
         if fs::remove_file(&resumed).is_ok() {
-            let text =
-                "a start from the saved state was cut off after its use; the machine starts from its disks";
+            let text = "an earlier start was interrupted after it used the saved state; booting the VM from its disks";
             self.context.event(EventLevel::Warning, text);
         }
         let unreadable = |error: io::Error| {
@@ -292,10 +296,10 @@ impl Machine {
             opened => opened.map_err(unreadable)?,
         };
         let Some(beside) = Beside::read(&path).map_err(unreadable)? else {
-            return self.put_aside(&path, "what belongs beside it (.json) is missing");
+            return self.put_aside(&path, "its metadata file (.json) is missing");
         };
         if beside.vm != self.name {
-            return self.put_aside(&path, &format!("it is of the machine \"{}\"", beside.vm));
+            return self.put_aside(&path, &format!("it belongs to the VM \"{}\"", beside.vm));
         }
         // QEMU would wait forever on a pipe that is closed before its first byte.
         if file.read_at(&mut [0], 0).map_err(unreadable)? == 0 {
@@ -379,10 +383,10 @@ impl Machine {
     fn put_aside(&self, path: &Path, why: &str) -> Result<bool, Failure> {
         let bad = with(path, ".bad");
         rename(path, &bad).map_err(|error| {
-            Failure::new(format!("the saved state {} cannot be put aside: {error}", path.display()))
+            Failure::new(format!("the saved state {} cannot be renamed: {error}", path.display()))
         })?;
         let text = format!(
-            "the saved state cannot be used ({why}) and is put aside as {}; the machine starts from its disks",
+            "the saved state cannot be used ({why}) and was renamed to {}; booting the VM from its disks",
             bad.display()
         );
         self.context.event(EventLevel::Error, &text);
@@ -392,7 +396,7 @@ impl Machine {
     /// Throws a saved state away.
     pub(crate) fn discard_saved(&self) -> Result<bool, Failure> {
         if self.running.as_ref().is_some_and(|running| running.phase == Phase::Starting) {
-            return Err(Failure::new("the machine is being started"));
+            return Err(Failure::new("the VM is starting"));
         }
         let Some(path) = self.find_state() else { return Ok(false) };
         match fs::remove_file(&path) {

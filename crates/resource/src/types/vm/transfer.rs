@@ -90,7 +90,7 @@ fn follow(running: &Running, context: &Context, transfer: &Transfer) -> Result<V
         match account["status"].as_str().unwrap_or("none") {
             "completed" => return whole_account(running, account),
             "failed" | "cancelled" => {
-                let why = account["error-desc"].as_str().unwrap_or("QEMU gives no reason");
+                let why = account["error-desc"].as_str().unwrap_or("QEMU reported no reason");
                 return Err(Failure::new(format!("{} failed: {why}", transfer.doing)));
             }
             _ => {}
@@ -102,14 +102,10 @@ fn follow(running: &Running, context: &Context, transfer: &Transfer) -> Result<V
         let why = if context.cancelled() {
             Failure::Cancelled
         } else if moved.elapsed() > STALLED {
-            Failure::new(format!(
-                "{} is given up: nothing has moved for {} s",
-                transfer.doing,
-                STALLED.as_secs()
-            ))
+            Failure::new(format!("{} was aborted: no progress for {} s", transfer.doing, STALLED.as_secs()))
         } else if began.elapsed() > transfer.limit {
             let text = format!(
-                "{} is given up after {} s: the guest changes its memory faster than it can be sent",
+                "{} was aborted after {} s: the guest changes its memory faster than it can be sent",
                 transfer.doing,
                 transfer.limit.as_secs()
             );
@@ -177,9 +173,9 @@ fn back(running: &Running, before: &str, doing: &str, failure: Failure) -> Failu
     }
     match running.resume() {
         Ok(()) => failure,
-        Err(error) => {
-            Failure::new(format!("{failure}; and the guest does not go on here after {doing}: {error}"))
-        }
+        Err(error) => Failure::new(format!(
+            "{failure}; the guest could not be resumed on this node after {doing}: {error}"
+        )),
     }
 }
 
@@ -195,7 +191,7 @@ pub(crate) fn arrive(running: &Running, context: &Context, limit: Duration) -> R
         match account["status"].as_str().unwrap_or("none") {
             "completed" if running.status()? != "inmigrate" => return Ok(()),
             "failed" => {
-                let why = account["error-desc"].as_str().unwrap_or("QEMU gives no reason");
+                let why = account["error-desc"].as_str().unwrap_or("QEMU reported no reason");
                 return Err(Failure::new(format!("the guest did not arrive: {why}")));
             }
             _ => {}

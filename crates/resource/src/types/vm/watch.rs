@@ -86,7 +86,7 @@ impl Watch {
             "RESET" => seen.resets += 1,
             "GUEST_PANICKED" => {
                 return (!seen.quiet)
-                    .then(|| "the guest's kernel panicked; its console tells more".to_owned());
+                    .then(|| "the guest's kernel panicked; see its console for details".to_owned());
             }
             "MIGRATION" => seen.migration = data["status"].as_str().map(str::to_owned),
             "BLOCK_IO_ERROR" if data["action"] == "stop" => {
@@ -141,7 +141,7 @@ impl Watch {
         }
         if !std::mem::replace(&mut io.told, true) {
             drop(seen);
-            self.context.event(EventLevel::Info, "storage answers again; the guest goes on");
+            self.context.event(EventLevel::Info, "storage is available again; the guest has resumed");
         }
     }
 
@@ -196,12 +196,12 @@ impl Watch {
         if seen.shut_itself_down {
             return "the guest shut itself down".to_owned();
         }
-        let how = seen.exited.as_deref().unwrap_or("it ended");
+        let how = seen.exited.as_deref().unwrap_or("it exited");
         let said = log_tail(&self.log);
         if said.is_empty() {
-            format!("QEMU is gone: {how}")
+            format!("QEMU is no longer running: {how}")
         } else {
-            format!("QEMU is gone: {how}; it said: {}", said.join(" | "))
+            format!("QEMU is no longer running: {how}; output: {}", said.join(" | "))
         }
     }
 }

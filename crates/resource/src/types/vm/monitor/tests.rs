@@ -59,7 +59,7 @@ fn a_process_that_ends_before_its_monitor_is_there_is_not_waited_for() {
     let process = sleeper(dir.path());
     process.kill().unwrap();
     let error = Monitor::connect(&dir.path().join("none"), &process, PATIENCE, drop).unwrap_err();
-    assert!(error.contains("has ended"), "{error}");
+    assert!(error.contains("has exited"), "{error}");
 }
 
 #[test]
