@@ -3,16 +3,17 @@
 Name:           csvfs
 Version:        0.1.0
 Release:        1%{?dist}
-Summary:        Cluster volumes on shared disks, and failover of what lies on them
+Summary:        Cluster shared volumes with high availability for VMs and services
 License:        (MIT OR Apache-2.0) AND GPL-3.0-or-later AND MIT AND MPL-2.0 AND OFL-1.1
 Requires:       samba e2fsprogs xfsprogs fuse3 iproute util-linux systemd pam
 Requires(post): systemd
 Recommends:     ca-certificates qemu-kvm device-mapper-multipath chrony
 
 %description
-Every node of a cluster sees the same volumes under /ClusterStorage. One node has the volume's ext4 or XFS mounted and makes
-every change of metadata; data goes straight from each node to the shared LUN, or through the other when a node has lost its
-path. Beside it runs a cluster engine with membership, quorum, persistent reservations, failover and live migration.
+Every node of a cluster sees the same volumes under /ClusterStorage. One node mounts the volume's ext4 or XFS file system and
+performs all metadata changes. Each node reads and writes data directly on the shared LUN, or redirects its I/O through that
+node if it loses its storage path. The included cluster engine provides membership, quorum, persistent reservations, failover
+and live migration.
 
 %install
 make -C %{source_dir} install DESTDIR=%{buildroot} PAM_STYLE=redhat
@@ -62,7 +63,7 @@ systemctl enable --now --no-block csv-groups.service >/dev/null 2>&1 || :
 
 %preun
 if [ $1 -eq 0 ] && grep -q -E ' fuse(blk)?\.csvfs ' /proc/self/mounts; then
-    echo "csvfs: this machine has cluster volumes mounted; take it out of the cluster first (csvctl cluster leave)" >&2
+    echo "csvfs: this node has cluster volumes mounted; remove it from the cluster first (csvctl cluster leave)" >&2
     exit 1
 fi
 if [ $1 -eq 0 ]; then

@@ -15,17 +15,17 @@
     ansible.builtin.uri:
       {unix_socket: /run/csv/api.http, use_proxy: false, method: PUT, body_format: json, headers: {Prefer: wait=3600}, timeout: 3700}
   tasks:
-    - name: Make the cluster
+    - name: Create the cluster
       ansible.builtin.uri: {url: "{{ api }}/cluster", body: {name: "{{ cluster }}"}}
       when: inventory_hostname == first
       register: answer
       changed_when: answer.json.changed | default(false)
 
-    - name: See who is in it
+    - name: List the cluster's nodes
       ansible.builtin.uri: {url: "{{ api }}/cluster", method: GET, status_code: [200, 409]}
       register: member
 
-    - name: Let the others in
+    - name: Join the other nodes
       when: member.json.name | default("") != cluster
       block:
         - name: Get a token
@@ -38,7 +38,7 @@
           throttle: 1
           changed_when: true
 
-    - name: Make volume, disk and machine
+    - name: Create the volume, disk and VM
       ansible.builtin.uri: {url: "{{ api }}/{{ item.path }}", body: "{{ item.body }}"}
       when: inventory_hostname == first and answer is not failed
       register: answer

@@ -8,14 +8,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} gives no metrics"
-          description: See that the node runs, and that token and certificate are still valid.
+          summary: "{{ $labels.instance }} cannot be scraped"
+          description: Check that the node is running and that the token and certificate are still valid.
       - alert: CsvNoMajority
         expr: csv_quorate == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reaches no majority, and has stopped its I/O"
+          summary: "{{ $labels.instance }} has lost quorum and stopped its I/O"
           description: Check its network, and start the nodes that are down.
       - alert: CsvNodeDown
         expr: max by (cluster, node) (csv_node_up) == 0
@@ -23,14 +23,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} is down"
-          description: Look at its power, its network and its csvd.
+          description: Check its power, its network and its csvd.
       - alert: CsvVolumeDown
         expr: max by (cluster, volume) (csv_volume_online) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.volume }} is not online"
-          description: See that a node is up and reaches the LUN.
+          description: Check that a node is up and can reach the LUN.
       - alert: CsvVolumeDamaged
         expr: max by (cluster, subject) (csv_alert{kind="volume-damaged"})
         labels: {severity: critical}
@@ -42,22 +42,22 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.subject }} does no I/O on some node"
+          summary: "I/O on {{ $labels.subject }} is stalled on at least one node"
           description: Run csvctl volume state to see where and why.
       - alert: CsvResourceDown
         expr: max by (cluster, resource) (csv_resource_online) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.resource }} should be online, and is not"
-          description: Mend what its events name, and start it again.
+          summary: "{{ $labels.resource }} should be online but is not"
+          description: Check its events, fix the cause, and start it again.
       - alert: CsvRedirected
         expr: max by (cluster, volume, node) (csv_volume_mode{mode=~".*-redirected"})
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.volume }} is redirected on {{ $labels.node }}"
-          description: Mend the path to the LUN, or end the redirection.
+          description: Restore the path to the LUN, or turn off redirected I/O.
       - alert: CsvQuorumAtRisk
         expr: max by (cluster) (csv_alert{kind="quorum-at-risk"})
         for: 5m
@@ -71,7 +71,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The LUN of {{ $labels.volume }} has no persistent reservations"
-          description: Turn them on in the storage, and validate.
+          description: Enable them on the storage, then run csvctl validate.
       - alert: CsvVolumeFilling
         expr: min by (cluster, volume) (csv_volume_free_bytes / csv_volume_size_bytes) < 0.15
         for: 5m
@@ -89,17 +89,17 @@ groups:
         expr: max by (cluster, subject) (csv_alert{kind="disk-not-shared"})
         labels: {severity: warning}
         annotations:
-          summary: "A disk of {{ $labels.subject }} is on no cluster volume, so the VM may be unable to fail over"
+          summary: "A disk of {{ $labels.subject }} is not on a cluster volume, so the VM may be unable to fail over"
           description: Stop the VM, copy the image to a cluster volume and set the new path.
       - alert: CsvVmRestarted
         expr: max by (cluster, subject) (csv_alert{kind="vm-restarted"})
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.subject }} was started anew"
-          description: See that the guest's programs have come up again.
+          summary: "{{ $labels.subject }} was restarted"
+          description: Check that the applications in the guest are running again.
       - alert: CsvCertificateEnding
         expr: min by (cluster) (csv_certificate_end_timestamp_seconds) - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The console's certificate ends within 30 days"
-          description: Run csvctl web enable again; with --certificate and --key, if it is your own.
+          summary: "The console's certificate expires within 30 days"
+          description: Run csvctl web enable again. To use your own certificate, add --certificate and --key.

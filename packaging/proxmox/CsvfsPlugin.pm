@@ -63,7 +63,7 @@ sub properties {
     my @others = grep { $_ ne $class } values %{ $class->private()->{plugins} };
     my %own = (
         volume => { description => 'Name of the volume.', type => 'string' },
-        'csvfs-attach' => { description => 'Give guests raw images as block devices of the kernel.', type => 'boolean' },
+        'csvfs-attach' => { description => 'Attach raw images to guests as kernel block devices.', type => 'boolean' },
     );
     delete $own{volume} if grep { $_->properties()->{volume} } @others;
     return \%own;
@@ -99,8 +99,8 @@ sub volume_name {
     my ($name) = @_;
 
     return $1 if $name =~ m/\A([A-Za-z0-9_\@][A-Za-z0-9_\@.-]{0,63})\z/;
-    die "'$name' cannot be a volume here: Proxmox VE takes up to 64 letters, digits, '-', '_', '.' and '\@', and no"
-        . " '-' or '.' in front\n";
+    die "'$name' cannot be a volume here: Proxmox VE allows up to 64 letters, digits, '-', '_', '.' and '\@', and no"
+        . " leading '-' or '.'\n";
 }
 
 sub activate_storage {
@@ -193,7 +193,7 @@ sub ask {
     my ($scfg) = @_;
 
     my $mounts = PVE::ProcFSTools::parse_proc_mounts();
-    die "volume $scfg->{volume} is not mounted at $scfg->{path}; `csvctl volume list` says why\n"
+    die "volume $scfg->{volume} is not mounted at $scfg->{path}; run `csvctl volume list` to see why\n"
         if !grep { $_->[1] eq $scfg->{path} && $_->[2] =~ /^fuse(blk)?\.csvfs$/ } @$mounts;
 
     my $script = <<'END';
