@@ -335,7 +335,11 @@ fn strangers_are_refused() -> anyhow::Result<()> {
     lab.ctl("n3", &["cluster", "leave"])?;
     let answer = call(&own)?;
     ensure!(matches!(answer, Err(CallError::NotAllowed(_))), "with the key of a node that left: {answer:?}");
-    refused("n3", "-cert /run/csv/kept/node.pem -key /run/csv/kept/node.key", "no node's of this cluster")?;
+    refused(
+        "n3",
+        "-cert /run/csv/kept/node.pem -key /run/csv/kept/node.key",
+        "belongs to no node of this cluster",
+    )?;
     wait::until("the password that n3 knows to be refused", DEADLINE, || {
         Ok((!smb("n3", "$(cat /run/csv/kept/smb.password)")?).then_some(()))
     })?;

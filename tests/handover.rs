@@ -145,7 +145,7 @@ fn a_csvfs_stays_when_its_successor_cannot_use_the_certificate() -> anyhow::Resu
     let before = lab.sh("n1", &pid)?;
     lab.sh("n1", "cd /etc/csv/secrets; mv node.pem kept; echo nonsense > node.pem")?;
     let said = lab.exec("n1", &["sh", "-c", &renew], DEADLINE)?.failed("a renewal")?;
-    ensure!(said.contains("stays as it is") && said.contains("certificate"), "{said}");
+    ensure!(said.contains("was not restarted") && said.contains("certificate"), "{said}");
     ensure!(lab.sh("n1", &pid)? == before, "csvfs has ended");
     lab.sh("n1", &format!("mkdir {MOUNT}/still; cd /etc/csv/secrets; mv kept node.pem"))?;
     replace_csvfs(&lab, "n1", &renew)?;

@@ -136,7 +136,7 @@ fn other_clusters(lab: &Lab) -> anyhow::Result<()> {
     lab.ctl("n2", &["cluster", "leave"])?;
     refused(lab, "n2", &["cluster", "join", &stranger], &["not the cluster of this token"], "n3")?;
     lab.ctl("n3", &["cluster", "destroy"])?;
-    refused(lab, "n2", &["cluster", "join", &stranger], &["no member", "could be asked"], "n1")?;
+    refused(lab, "n2", &["cluster", "join", &stranger], &["no member", "could be contacted"], "n1")?;
     lab.ctl("n2", &["cluster", "join", &token(lab, "n1", 1)?])?;
     wait_state(lab, "n1", "n2", "Up")?;
     lab.wait_mode("n2", "direct").map(drop)
@@ -263,7 +263,7 @@ fn evicted_while_away(lab: &Lab) -> anyhow::Result<()> {
     ensure!(!numbers(lab, "n1")?.contains_key("n3"), "n3 is still there");
     lab.lab("restart", &["n3", "--wait-s", "0"])?;
     wait::until("n3 to be cut off", DEADLINE, || {
-        Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS CUT OFF").then_some(()))
+        Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS PARTITIONED").then_some(()))
     })?;
     lab.ctl("n3", &["cluster", "rejoin", &token(lab, "n1", 1)?])?;
     wait_state(lab, "n1", "n3", "Up")?;
@@ -321,7 +321,7 @@ fn damaged(lab: &Lab, what: &str, damage: &str, words: &[&str]) -> anyhow::Resul
     wait_state(lab, "n1", "n3", "Up")?;
     ensure!(numbers(lab, "n1")?["n3"] > number, "a node without its database came back under its old number");
     lab.wait_mode("n3", "block-redirected")?;
-    refused(lab, "n3", &["cluster", "rejoin", &token(lab, "n1", 1)?], &["in order"], "n1")
+    refused(lab, "n3", &["cluster", "rejoin", &token(lab, "n1", 1)?], &["is intact"], "n1")
 }
 
 /// The disk under a node's database is full: the node stops and says so, the others go on, and it comes back.
@@ -336,7 +336,7 @@ fn full_disk(lab: &Lab) -> anyhow::Result<()> {
         let value = lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", "--json"])?;
         let now = if value.contains("50000") { "45000" } else { "50000" };
         lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", now])?;
-        Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS CUT OFF").then_some(()))
+        Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS PARTITIONED").then_some(()))
     })?;
     let status = lab.ctl("n3", &["cluster", "status"])?;
     ensure!(status.contains("no space left"), "the reason is missing:\n{status}");
@@ -361,7 +361,7 @@ fn a_lost_cluster_is_restored() -> anyhow::Result<()> {
     let file = |name: &str| dir.path().join(name).display().to_string();
     lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", "45000"])?;
     lab.ctl("n1", &["cluster", "backup", &file("backup")])?;
-    refused(&lab, "n1", &["cluster", "backup", &file("backup")], &["not written over"], "n1")?;
+    refused(&lab, "n1", &["cluster", "backup", &file("backup")], &["never overwritten"], "n1")?;
     lab.sh("n1", &format!("echo after > {MOUNT}/after; sync {MOUNT}/after"))?;
     // What the backup does not know: ownerships after it.
     lab.move_volume("n1")?;
@@ -374,10 +374,10 @@ fn a_lost_cluster_is_restored() -> anyhow::Result<()> {
     std::fs::rename(lab.dir().join("n3/state/cluster"), lab.dir().join("n3/state/lost"))?;
     lab.lab("restart", &["n3", "--wait-s", "0"])?;
     spoiled(dir.path())?;
-    restore("n3", "cut", &["cut off"])?;
+    restore("n3", "cut", &["truncated"])?;
     restore("n3", "flipped", &["damaged"])?;
     restore("n3", "newer", &["format 9"])?;
-    restore("n3", "foreign", &["no backup"])?;
+    restore("n3", "foreign", &["not a csvfs backup"])?;
     restore("n3", "none", &["cannot read"])?;
     refused(&lab, "n3", &["cluster", "restore", &file("backup")], &["n1, n2", "--others-are-down"], "n1")?;
     restore("n3", "backup", &["n1, n2", "answers"])?;
@@ -397,7 +397,7 @@ fn a_lost_cluster_is_restored() -> anyhow::Result<()> {
     lab.lab("restart", &["n1", "--wait-s", "0"])?;
     // When the only vote of the former cluster was its own it goes on by itself, and meets the new owner's label.
     wait::until("n1 to stand aside", DEADLINE, || {
-        let cut_off = lab.ctl("n1", &["cluster", "status"])?.contains("IS CUT OFF");
+        let cut_off = lab.ctl("n1", &["cluster", "status"])?.contains("IS PARTITIONED");
         let lost = || anyhow::Ok(lab.ctl("n1", &["events"])?.contains("this node has lost the volume"));
         Ok((cut_off || lost()?).then_some(()))
     })?;
@@ -428,7 +428,7 @@ fn a_cluster_without_quorum_is_started_by_force() -> anyhow::Result<()> {
             Err(_) => anyhow::bail!("the crashing thread panicked"),
         })
     })?;
-    let cut_off = || anyhow::Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS CUT OFF"));
+    let cut_off = || anyhow::Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS PARTITIONED"));
     wait::until("n3 to be cut off", DEADLINE, || Ok(cut_off()?.then_some(())))?;
     let status = lab.ctl("n3", &["cluster", "status"])?;
     ensure!(status.contains("Quorum needs 1 of n1, n2"), "the needed nodes are not named:\n{status}");
@@ -439,7 +439,7 @@ fn a_cluster_without_quorum_is_started_by_force() -> anyhow::Result<()> {
     );
     lab.exec("n3", &["sh", "-ec", &killed], Duration::from_secs(10))?.ok("a program that waits is killed")?;
     refused(&lab, "n3", &["cluster", "start"], &["--force"], "n3")?;
-    refused(&lab, "n3", &force[..3], &["nobody can be asked", "--yes-i-know"], "n3")?;
+    refused(&lab, "n3", &force[..3], &["cannot ask for confirmation", "--yes-i-know"], "n3")?;
     let other = ["cluster", "start", "--force", "--yes-i-know", "other"];
     refused(&lab, "n3", &other, &[&cluster, "other"], "n3")?;
 

@@ -83,7 +83,9 @@ fn networks_fail(lab: &Lab) -> anyhow::Result<()> {
     }
     let events = lab.ctl("n2", &["events"])?;
     // csvfs learns of the second network while it starts smbd for the first one.
-    for word in ["given up", "isolated", "fenced", "no SMB export"] {
+    for word in
+        ["given up", "declared down", "aborted", "released its access", "isolated", "fenced", "no SMB export"]
+    {
         ensure!(!events.contains(word), "the events say {word:?}:\n{events}");
     }
     Ok(())

@@ -178,7 +178,7 @@ fn with_blocked_ports(name: &str) -> anyhow::Result<Lab> {
     }
     for node in ["n1", "n3"] {
         let row = lab.wait_control(node, ControlWay::Smb)?;
-        ensure!(row.control_reason.contains("does not answer"), "{row:?}");
+        ensure!(row.control_reason.contains("is not responding"), "{row:?}");
     }
     Ok(lab)
 }

@@ -121,7 +121,7 @@ fn a_file_system_that_shut_down_is_recovered() -> anyhow::Result<()> {
         {
             // It may have been given up in between.
             shut_down(&lab, owner).ok();
-        } else if now.reason.contains("as on the owner before") {
+        } else if now.reason.contains("as on the previous owner") {
             said = now.reason;
         }
     }
@@ -248,7 +248,8 @@ fn a_node_that_stops_with_io_under_way_is_fenced() -> anyhow::Result<()> {
     // The node that has made the cluster holds the reservation, and is fenced at its first stop for that reason.
     lab.lab("restart", &["n1"])?;
     let count = |event: &str| anyhow::Ok(lab.ctl("n2", &["events"])?.matches(event).count());
-    for (hangs, event) in [(false, "n1 has given up its way"), (true, "n1 can write volume")] {
+    for (hangs, event) in [(false, "n1 has released its access"), (true, "n1 can no longer write to volume")]
+    {
         lab.wait_mode("n1", "direct")?;
         let mut program = NodeAgent::start(&lab, "n1", MOUNT)?;
         let how = How { create: true, direct: true, ..How::default() };

@@ -168,7 +168,7 @@ fn csvfs_ends(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     machine.console.check(2)?;
     let (shown, events) = (lab.ctl("n1", &["vm", "show", name])?, lab.ctl("n1", &["events"])?);
     for text in [shown, events] {
-        ensure!(text.contains("was mounted anew, since its csvfs had ended"), "no reason in:\n{text}");
+        ensure!(text.contains("was remounted after its csvfs exited"), "no reason in:\n{text}");
     }
     Ok(())
 }

@@ -186,7 +186,7 @@ fn remove_from_dead_lun(fail_paths: impl FnOnce(&Lab) -> anyhow::Result<()>) -> 
     wait_volume(&lab, "Offline")?;
     is_told_at_once(&lab, "n3")?;
     let events = lab.ctl("n1", &["events"])?;
-    ensure!(events.contains("stay on its LUN until somebody reaches it"), "{events}");
+    ensure!(events.contains("stay on its LUN until a node can reach it"), "{events}");
     let removed = csvctl(&lab, "n2", &["volume", "remove", VOLUME])?;
     ensure!(removed.stderr.contains("the volume is removed, but"), "it says {:?}", removed.stderr);
     ensure!(volume_row(&lab)?.is_none(), "it is still there");

@@ -18,7 +18,7 @@ export const test = base.extend({
 
 export const button = (page: Page, name: string) => page.getByRole("button", { name, exact: true });
 export const heading = (page: Page) => page.getByRole("heading", { level: 1 });
-export const orders = (page: Page) => page.getByRole("region", { name: "Orders" });
+export const orders = (page: Page) => page.getByRole("region", { name: "Tasks" });
 export const row = (page: Page, table: string, text: string | RegExp) =>
   page.getByRole("table", { name: table }).getByRole("row").filter({ hasText: text }).first();
 export const go = (page: Page, to: string) => page.evaluate((to) => location.assign(`#/${to}`), to);

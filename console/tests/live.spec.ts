@@ -64,7 +64,7 @@ test("n3 is redirected and says why, and a failed path shows", async ({ page }) 
   await checkAccess(page);
   await picture(page, "overview");
   await page.getByRole("link", { name: "Volume1", exact: true }).click();
-  await expect(row(page, "nodes", /^n1/)).toContainText("Straight to the LUN");
+  await expect(row(page, "nodes", /^n1/)).toContainText("Directly to the LUN");
   await lab("fail-path", "n1");
   await timed("a failed path shows after", () =>
     page.waitForFunction(() => /n1\w+-redirected/.test(document.querySelector("table")!.textContent!), null, {
@@ -73,7 +73,7 @@ test("n3 is redirected and says why, and a failed path shows", async ({ page }) 
   );
   await expect(row(page, "nodes", /^n1/)).toContainText("has failed");
   await lab("heal-path", "n1");
-  await expect(row(page, "nodes", /^n1/)).toContainText("Straight to the LUN");
+  await expect(row(page, "nodes", /^n1/)).toContainText("Directly to the LUN");
 });
 
 test("a guest has a screen and a serial line, and the keyboard gets out of both", async ({ page }) => {
@@ -105,7 +105,7 @@ test("a guest has a screen and a serial line, and the keyboard gets out of both"
 test("a reader is refused, and the audit trail has it", async ({ page }) => {
   await signIn(page, "rita", "nodes");
   await button(page, "Pause n1").click();
-  await expect(orders(page)).toContainText("rita may only read");
+  await expect(orders(page)).toContainText("rita has the role read");
   await checkAccess(page);
   await expect(row(page, "nodes", /^n1/).getByText("up", { exact: true })).toBeVisible();
   await go(page, "events");
@@ -151,7 +151,7 @@ test("a volume is made by steps", async ({ page }) => {
 
 test("a volume is redirected and moved", async ({ page }) => {
   await signIn(page, "alice", "volumes/Volume2");
-  for (const [mode, way] of Object.entries({ redirected: "fs-redirected", usual: "Straight to the LUN" })) {
+  for (const [mode, way] of Object.entries({ redirected: "fs-redirected", usual: "Directly to the LUN" })) {
     await button(page, "Set mode of Volume2").click();
     await page.getByLabel("On all nodes").selectOption(mode);
     await button(page, "Set mode").click();
@@ -181,7 +181,7 @@ test("validation, history, groups and the token for a new node", async ({ page }
     await checkAccess(page);
   }
   await button(page, "Next").click();
-  await button(page, "Make a token").click();
+  await button(page, "Create a token").click();
   await expect(page.getByLabel("Command")).toHaveValue(/^csvctl cluster join \S{20}/);
   await go(page, "volumes/Volume1");
   await expect(page.getByText(/Used: .*iB/)).toBeVisible();
@@ -199,7 +199,7 @@ test("the node that serves and coordinates crashes, and the events tell the stor
   await go(page, "events");
   await page.getByLabel("Severity").selectOption("Warnings and errors");
   await page.getByLabel("Containing").fill("n2");
-  await expect(row(page, "events", "(1004)")).toContainText("A node failed or is not heard");
+  await expect(row(page, "events", "(1004)")).toContainText("A node failed or is unreachable");
   await expect(row(page, "events", /fenced from .*Volume1/)).toBeVisible();
   await checkAccess(page);
   await picture(page, "events");

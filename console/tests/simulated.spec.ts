@@ -73,7 +73,7 @@ async function pressByKeyboard(page: Page, target: Locator) {
 
 test("64 nodes and 1,000 machines", async ({ page }) => {
   await open(page, "");
-  await expect(page.getByText("Everything is all right")).toBeVisible();
+  await expect(page.getByText("The cluster is healthy")).toBeVisible();
   await expect(row(page, "volumes", "Volume1")).toContainText("64 of 64 direct");
   await timed("1,000 machines are listed after", () =>
     go(page, "vms").then(() => page.getByText("vm25").waitFor()),
@@ -127,7 +127,7 @@ test("a node joins", async ({ page }) => {
   // The page must know the old nodes before the new one comes.
   const [answers] = await Promise.all([open(page, "join-node"), page.waitForResponse("**/v1/nodes")]);
   answers["join-tokens"] = { join_token: "token" };
-  for (const name of ["Next", "Make a token", "Next"]) await button(page, name).click();
+  for (const name of ["Next", "Create a token", "Next"]) await button(page, name).click();
   await expect(page.getByText("Waiting for the new node")).toBeVisible();
   answers.nodes = many(65, node);
   await expect(page.getByText("n65 is in the cluster")).toBeVisible();
@@ -137,9 +137,9 @@ test("a lost majority and a silent node are told, and what was known stays", asy
   const answers = await open(page, "");
   await expect(row(page, "volumes", "Volume1")).toBeVisible();
   answers.cluster = { ...answers.cluster, stale_since_unix_ms: 1 };
-  await expect(page.getByText("n1 reaches no majority")).toBeVisible();
+  await expect(page.getByText("n1 has no quorum")).toBeVisible();
   await page.route("**/v1/cluster", () => {});
-  await expect(page.getByText("The node does not answer")).toBeVisible();
-  await expect(page.getByText("Everything is all right")).toBeHidden();
+  await expect(page.getByText("The node does not respond")).toBeVisible();
+  await expect(page.getByText("The cluster is healthy")).toBeHidden();
   await expect(page.getByText("1000 of 1000")).toBeVisible();
 });

@@ -19,14 +19,14 @@ const FAULTS: [Fault; 5] = [
         host: 2,
         make: "sed -i.old s/:h3/:h1/ /etc/iscsi/initiatorname.iscsi",
         mend: "mv /etc/iscsi/initiatorname.iscsi.old /etc/iscsi/initiatorname.iscsi",
-        named: "h1 and h3 have one iSCSI initiator name",
+        named: "h1 and h3 have the same iSCSI initiator name",
     },
     Fault { host: 1, make: "date -s '+1 hour'", mend: "date -s '-1 hour'", named: "clock of h2" },
     Fault {
         host: 2,
         make: "systemctl stop multipathd.socket multipathd.service",
         mend: "systemctl start multipathd.service",
-        named: "a LUN is gone when one way to it is",
+        named: "a single path failure makes a LUN unavailable",
     },
     // A firewall that lets no answer of the cluster's port out.
     Fault {
@@ -39,7 +39,7 @@ const FAULTS: [Fault; 5] = [
         host: 2,
         make: "ip rule add ipproto tcp sport 49152-49215 blackhole",
         mend: "ip rule del ipproto tcp sport 49152-49215 blackhole",
-        named: "for virtual machines that move is closed",
+        named: "for live migration of virtual machines is closed",
     },
 ];
 

@@ -18,7 +18,7 @@ def test_a_node_that_is_down_and_then_a_lost_majority(web):
 
     lab("partition", "n1")
     until(lambda: alerts() == ["no-majority"])
-    refused(admin().put("/v1/groups/lonely", json={}), 503, "majority")
+    refused(admin().put("/v1/groups/lonely", json={}), 503, "quorum")
     assert admin().ask("GET", "/v1/cluster")["stale_since_unix_ms"]
     assert "\ncsv_quorate 0\n" in admin().get("/metrics").text
 
