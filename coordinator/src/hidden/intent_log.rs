@@ -339,7 +339,8 @@ impl HiddenFs {
         self.data_fd(file).and_then(|fd| change(&fd)).map(|intent| log.queue(intent)).is_ok()
     }
 
-    fn has_room(&self) -> bool {
+    /// Is the volume far enough from full to hold some space back?
+    pub(crate) fn has_room(&self) -> bool {
         self.statfs().is_ok_and(|space| {
             space.bavail.saturating_mul(space.frsize.into()) >= FREE_BYTES_MIN
                 && space.ffree >= FREE_INODES_MIN

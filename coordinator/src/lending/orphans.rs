@@ -19,8 +19,11 @@ impl Coordinator {
                 .is_some_and(|state| state.opens > 0 || state.mapping > 0 || state.eof.is_some())
     }
 
-    /// Holds a file open for a moment, if it is small ([`super::lingering`]).
+    /// Holds a file open for a moment, if it is small and the volume has room ([`super::lingering`]).
     pub(crate) fn linger(&self, file: FileId, attr: &Attr) {
+        if !self.fs.has_room() {
+            return;
+        }
         let core = &mut *self.core.lock();
         if core.lingering.add(Instant::now(), file, attr.blocks.saturating_mul(512)) {
             core.file(file).opens += 1;

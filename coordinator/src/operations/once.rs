@@ -43,9 +43,10 @@ impl<'a> Once<'a> {
     pub(crate) fn run(self, change: impl FnOnce() -> Result<Applied, Errno>) -> Result<Applied, Fail> {
         let Once { coordinator: Coordinator { fs, outcomes, options, core, .. }, call, .. } = self;
         // A call of an expired session may still get here, while its node is sending it again.
-        if core.lock().session(call.at.node, call.at.session).is_none() {
-            return Err(Errno::INTR.into());
-        }
+        let oldest = core.lock().session(call.at.node, call.at.session).map(|session| {
+            session.running.keys().filter(|id| !session.lock_waits.contains(id)).min().copied()
+        });
+        outcomes.set_oldest_running(call.at.node, oldest.ok_or(Errno::INTR)?.unwrap_or(call.at.id));
         let is_buffered = self.data.is_some() && call.at.node == options.own_node;
         let to_sync = self.data.filter(|_| !is_buffered);
         // A replay of the intent log must not come after the recovery of this change.
@@ -57,6 +58,10 @@ impl<'a> Once<'a> {
             to_sync.map_or(Ok(()), |file| fs.write_back(file))?;
             Ok(applied)
         });
+        if result.is_err() && fs.has_lost_data() {
+            // This coordinator is about to end. The next one resolves the started entry.
+            return Err(Errno::IO.into());
+        }
         let state = result.map_or_else(|errno| State::Failed(errno.raw_os_error()), State::Applied);
         outcomes.finish(call.key, state, is_buffered);
         if to_sync.is_some() {

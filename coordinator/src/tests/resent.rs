@@ -296,6 +296,23 @@ fn the_log_is_bounded_and_forgotten_calls_fail() {
 }
 
 #[test]
+fn a_call_that_waits_long_is_not_forgotten() {
+    on(crate::FsKind::Ext4, |rig| {
+        let (a, b) = (rig.node(N1), rig.node(N2));
+        let file = a.create("f", 1);
+        let lock = rig.lock_of(file).try_write_owned().unwrap();
+        let waiting = unsent(&a, append(file, "x"));
+        a.start_as(waiting.clone());
+        (0..1600).for_each(|number| drop(sent(&a, mkdir(&a, &number.to_string()))));
+        rig.co().fs().commit().unwrap();
+        let [a, _b] = fail_over(rig, [a, b]);
+        drop(lock);
+        assert_eq!(again(&a, &waiting), 0);
+        assert_eq!(a.read(file, 0, 10), b"x");
+    });
+}
+
+#[test]
 fn a_full_volume_still_deletes_and_never_repeats() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));

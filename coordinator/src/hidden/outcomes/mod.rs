@@ -36,6 +36,8 @@ use std::os::fd::OwnedFd;
 const KEPT_MIN: usize = 1024;
 /// The floor rises past this many entries at a time.
 const REUSED_AT_ONCE: usize = 256;
+/// While a call waits, the floor stays below it and the log grows, up to this many entries of one node.
+const ENTRIES_MAX: usize = 16_384;
 
 /// What earlier coordinators did with a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +84,8 @@ struct NodeLog {
     /// The last epoch in which it connected to a coordinator with this log.
     seen_in: u64,
     floor: u64,
+    /// The lowest number among its calls that are not answered.
+    oldest_running: u64,
     /// The stored entry that covers the session.
     cover: Option<Entry>,
     /// By session and call number.
@@ -165,6 +169,11 @@ impl OutcomeLog {
         }
     }
 
+    /// Tells which of a node's calls has waited longest for its reply.
+    pub(crate) fn set_oldest_running(&self, node: NodeId, id: u64) {
+        self.nodes.lock().entry(node.0).or_default().oldest_running = id;
+    }
+
     /// Records that a change starts. Returns false, and records nothing, if the call has started before.
     #[must_use]
     pub(crate) fn start(&self, key: CallKey, change: State, is_buffered: bool) -> bool {
@@ -193,14 +202,19 @@ impl OutcomeLog {
     fn store(&self, log: &mut NodeLog, entry: Entry) {
         let place = (entry.key.session, entry.key.id);
         let old = log.entries.remove(&place).or_else(|| self.take_oldest(entry.key.node, log));
-        if self.replace(old.as_ref(), &entry) {
-            log.entries.insert(place, entry);
-        } else if log.session == Some(entry.key.session) {
-            log.floor = log.floor.max(entry.key.id);
-        }
-        // This also covers a session again whose own entry could not be written.
-        if log.session == Some(entry.key.session) && log.cover.is_none_or(|cover| cover.key.id != log.floor) {
+        let is_stored = self.replace(old.as_ref(), &entry);
+        if log.session == Some(entry.key.session) {
+            if !is_stored {
+                log.floor = log.floor.max(entry.key.id);
+            }
+            // This also covers a session again whose own entry could not be written.
             self.store_cover(entry.key.node, log);
+        }
+        if is_stored {
+            log.entries.insert(place, entry);
+        } else {
+            // Only now that the floor is above it, or the call would read as not applied.
+            self.discard(old);
         }
     }
 
@@ -213,8 +227,10 @@ impl OutcomeLog {
         if let Some(of_old_session) = ends.find(|(session, _)| Some(*session) != log.session) {
             return log.entries.remove(&of_old_session);
         }
+        let keep_from = if log.entries.len() < ENTRIES_MAX { log.oldest_running } else { u64::MAX };
         let has_ended = |entry: &&Entry| !entry.state.is_some_and(recover::is_started);
-        let mut ended = log.entries.values().filter(has_ended).map(|entry| entry.key.id);
+        let mut ended =
+            log.entries.values().filter(has_ended).map(|entry| entry.key.id).take_while(|id| *id < keep_from);
         let oldest = ended.next()?;
         if oldest > log.floor {
             log.floor = ended.take(REUSED_AT_ONCE - 1).last().unwrap_or(oldest);
@@ -227,24 +243,30 @@ impl OutcomeLog {
         let Some(session) = log.session else { return };
         let cover =
             Entry { epoch: log.seen_in, ..self.entry(CallKey { node, session, id: log.floor }, None, false) };
-        if log.cover != Some(cover) {
-            log.cover = self.replace(log.cover.as_ref(), &cover).then_some(cover);
+        if log.cover == Some(cover) {
+            return;
+        }
+        let old = log.cover.take();
+        if self.replace(old.as_ref(), &cover) {
+            log.cover = Some(cover);
+        } else {
+            self.discard(old);
         }
     }
 
-    /// Puts `new` in the place of `old`. If that fails, neither is left: removing needs no space.
+    /// Puts `new` in the place of `old`. Returns false if nothing has changed.
     fn replace(&self, old: Option<&Entry>, new: &Entry) -> bool {
         let Some(dir) = &self.dir else { return false };
         let stored = match old {
             Some(old) => rustix::fs::renameat(dir, old.name(), dir, new.name()),
             None => link(dir, new),
         };
-        if let Err(error) = stored {
-            tracing::debug!(%error, "the outcome of a call is not recorded");
-            // If this fails too, the file system has stopped and commits nothing that follows.
-            let _removed = old.map(|old| self.remove(old));
-        }
-        stored.is_ok()
+        stored.inspect_err(|error| tracing::debug!(%error, "the outcome of a call is not recorded")).is_ok()
+    }
+
+    /// Removing needs no space. If it fails anyway, the file system has stopped and commits nothing that follows.
+    fn discard(&self, outdated: Option<Entry>) {
+        let _removed = outdated.map(|entry| self.remove(&entry));
     }
 
     fn remove(&self, entry: &Entry) -> Result<()> {
