@@ -430,6 +430,7 @@ impl App {
             control: Some(self.client.control.choice()),
             tells_news: true,
             outlives: self.device.outlives(),
+            records_outcomes: true,
             link_broken_ms: self.client.chan.broken_for_ms(),
             health: self.heartbeat.health.status(&self.client.events),
         }

@@ -345,6 +345,9 @@ pub struct RoleStatus {
     /// Another csvfs can go on with its open files after any end, so it may hand the volume over to that one.
     #[serde(default)]
     pub outlives: bool,
+    /// As coordinator it keeps an outcome log. False for earlier releases.
+    #[serde(default)]
+    pub records_outcomes: bool,
     /// For how many milliseconds it has been without the coordinator that it had; `None` when it has one.
     #[serde(default)]
     pub link_broken_ms: Option<u64>,
