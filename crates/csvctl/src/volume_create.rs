@@ -5,6 +5,8 @@
 
 use crate::output::tick;
 use anyhow::Context;
+use csv_cluster::db::ClusterDb;
+use csv_lun::format::Adoption;
 use csv_lun::{CreateRequest, create_volume, keep_volume};
 use csv_ondisk::{FsKind, Label};
 use csv_types::config::NodeFile;
@@ -38,6 +40,10 @@ pub(crate) struct Args {
     /// Keep the file system on the LUN: a copy (snapshot, clone) of a volume, or a removed volume that lost its label.
     #[arg(long, conflicts_with_all = ["force", "fs", "xfs_exchange"])]
     keep_data: bool,
+    /// With --keep-data, remove the reservation keys from a LUN that lost its label. The cluster that registered them
+    /// must be shut down for good.
+    #[arg(long, requires = "keep_data")]
+    clear_keys: bool,
     /// Overwrite existing data on the LUN. A LUN that is in use is still refused.
     #[arg(long)]
     force: bool,
@@ -51,10 +57,15 @@ pub(crate) struct Args {
 
 /// Makes the volume and says what was made.
 pub(crate) fn run(args: Args) -> anyhow::Result<()> {
-    let cluster_id = match args.cluster_id {
-        Some(id) => id,
-        None => own_cluster(args.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT)))?,
+    let config = args.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT));
+    let (cluster_id, db) = match args.cluster_id {
+        // This node need not be in a cluster then.
+        Some(id) => (id, args.keep_data.then(|| own_cluster(config).ok()).flatten()),
+        None => own_cluster(config).map(|db| (db.id, Some(db)))?,
     };
+    let volumes = db.iter().flat_map(|db| db.volumes.values());
+    let listed = volumes.map(|volume| (volume.name.clone(), volume.id)).collect();
+    let adoption = Adoption { listed, clear_keys: args.clear_keys };
     let request = CreateRequest {
         lun: args.lun,
         name: args.name,
@@ -65,8 +76,12 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
     };
     let spinner = ProgressBar::new_spinner();
     tick(&spinner);
-    let make = if args.keep_data { keep_volume } else { create_volume };
-    let made = make(&request, &mut |step| spinner.set_message(step.to_string()));
+    let progress = &mut |step: &str| spinner.set_message(step.to_string());
+    let made = if args.keep_data {
+        keep_volume(&request, &adoption, progress)
+    } else {
+        create_volume(&request, progress)
+    };
     spinner.finish_and_clear();
     let label = made?;
     println!("{}", if args.json { as_json(&label, &request.lun) } else { as_text(&label, &request.lun) });
@@ -74,7 +89,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// The cluster of the node that runs here.
-fn own_cluster(path: &Path) -> anyhow::Result<Uuid> {
+fn own_cluster(path: &Path) -> anyhow::Result<ClusterDb> {
     let text = fs::read_to_string(path).with_context(|| {
         format!(
             "cannot read {}; specify the cluster with --cluster-id or the file with --config",
@@ -82,7 +97,7 @@ fn own_cluster(path: &Path) -> anyhow::Result<Uuid> {
         )
     })?;
     let config = NodeFile::parse(&text).with_context(|| format!("in {}", path.display()))?.local;
-    Ok(crate::admin::database(&config).context("the cluster is not known; specify it with --cluster-id")?.id)
+    crate::admin::database(&config).context("the cluster is not known; specify it with --cluster-id")
 }
 
 fn as_json(label: &Label, lun: &Path) -> String {

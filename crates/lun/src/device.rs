@@ -231,6 +231,12 @@ impl Lun {
         }
     }
 
+    /// Closes the descriptor for writing unless a write is under way; the next write opens it again. Some kernels do not
+    /// mount a device that is open for writing.
+    pub fn close_idle_writer(&self) {
+        self.writer.lock().close_if_idle();
+    }
+
     /// The file system on the LUN is not mounted on this node any more.
     pub fn allow_writes(&self) {
         let mut writer = self.writer.lock();

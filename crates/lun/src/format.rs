@@ -8,9 +8,9 @@
 mod keep;
 mod mkfs;
 
-pub use keep::{check_room_for_label, keep_volume};
-pub(crate) use mkfs::find_program;
+pub use keep::{Adoption, check_room_for_label, keep_volume};
 pub use mkfs::{Corrected, clear_mmp, correct_ext4};
+pub(crate) use mkfs::{ends_within, find_program};
 
 use crate::buf::AlignedBuf;
 use crate::device::{Lun, LunOptions};
@@ -102,6 +102,14 @@ pub enum CreateError {
         lun: PathBuf,
         /// The reason, and what to do.
         why: String,
+    },
+    /// The keys of a previous cluster could not be removed.
+    #[error("cannot remove the reservation keys from {lun}: {error}; no label was written. Check the paths and repeat", lun = lun.display())]
+    KeysNotCleared {
+        /// The LUN.
+        lun: PathBuf,
+        /// What went wrong.
+        error: crate::reservation::ReservationError,
     },
     /// mkfs lacks a feature that was requested.
     #[error(

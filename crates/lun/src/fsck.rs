@@ -5,7 +5,7 @@
 use crate::bare_mount::replay_log;
 use crate::device::{Lun, LunOptions};
 use crate::error::LunError;
-use crate::format::{clear_mmp, find_program};
+use crate::format::{clear_mmp, ends_within, find_program};
 use crate::probe::ext4_needs_recovery;
 use csv_ondisk::FsKind;
 use rustix::io::Errno;
@@ -13,7 +13,8 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 /// e2fsck(8): errors were left uncorrected.
 const E2FSCK_UNCORRECTED: i32 = 4;
@@ -21,6 +22,22 @@ const E2FSCK_UNCORRECTED: i32 = 4;
 const XFS_CORRUPT: i32 = 1;
 /// xfs_repair(8): the log is dirty or unreadable, and the repair did not start.
 const XFS_DIRTY_LOG: i32 = 2;
+/// How often the [`Supervisor`] of a running tool is asked.
+const SUPERVISE_EVERY: Duration = Duration::from_secs(2);
+
+/// Keeps a tool from outlasting the exclusive use of the LUN.
+pub trait Supervisor {
+    /// The [repair lock](crate::repair_lock). Each tool inherits it as its standard input.
+    fn lock(&self) -> &File;
+    /// Why a running tool must be killed, if it must.
+    fn reason_to_stop(&self) -> Option<String>;
+}
+
+impl std::fmt::Debug for dyn Supervisor + '_ {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Supervisor")
+    }
+}
 
 /// Why a tool did not do its work.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +64,20 @@ pub enum FsckError {
     /// The log holds changes that the kernel cannot replay. It was kept.
     #[error("the file system journal contains changes that cannot be replayed ({0})")]
     LogNotReplayed(Errno),
+    /// The mount that replays the log failed for a reason other than damage. The log was kept.
+    #[error(
+        "cannot mount the file system to replay its log ({0}); the log was kept. Check the kernel log, the paths to the \
+         LUN and whether a program has the device open, then repeat"
+    )]
+    NotMounted(Errno),
+    /// The tool was killed.
+    #[error("{program} was stopped: {why}; run the repair again")]
+    Stopped {
+        /// The tool.
+        program: &'static str,
+        /// The reason.
+        why: String,
+    },
 }
 
 /// What became of the journal or log in a repair.
@@ -67,6 +98,19 @@ pub struct Fsck<'a> {
     pub fs: FsKind,
     /// Receives each command line and its output.
     pub transcript: &'a File,
+    /// Absent for a check, which takes no lock.
+    pub supervisor: Option<&'a dyn Supervisor>,
+}
+
+/// Whether a mount that failed with `errno` justifies going on without the kernel's replay.
+fn may_be_damage(fs: FsKind, errno: Errno) -> bool {
+    match errno {
+        Errno::UCLEAN | Errno::BADMSG => true,
+        // ext4 reports a bad journal superblock and the MMP mark of an interrupted e2fsck in this way. e2fsck replays
+        // a healthy journal itself, whereas `xfs_repair -L` destroys any log.
+        Errno::INVAL | Errno::BUSY => fs == FsKind::Ext4,
+        _ => false,
+    }
 }
 
 impl Fsck<'_> {
@@ -116,10 +160,11 @@ impl Fsck<'_> {
     /// Replays the log and corrects everything that the tool can. [`Fsck::is_clean`] tells whether that was enough.
     ///
     /// # Errors
-    /// `LogNotReplayed` unless `may_discard_log`; the tool failed.
+    /// `LogNotReplayed` unless `may_discard_log`; `NotMounted`; the tool failed.
     pub fn repair(&self, may_discard_log: bool) -> Result<LogFate, FsckError> {
         let replay = || match replay_log(self.device, self.fs) {
             Ok(()) => Ok(LogFate::Kept),
+            Err(errno) if !may_be_damage(self.fs, errno) => Err(FsckError::NotMounted(errno)),
             Err(_) if may_discard_log => Ok(LogFate::Discarded),
             Err(errno) => Err(FsckError::LogNotReplayed(errno)),
         };
@@ -177,17 +222,43 @@ impl Fsck<'_> {
         self.note(&format!("$ {program} {} {}", args.join(" "), self.device.display()));
         let path = find_program(program);
         let start = || {
+            let stdin = match self.supervisor {
+                Some(supervisor) => supervisor.lock().try_clone()?.into(),
+                None => Stdio::null(),
+            };
             Command::new(path.as_deref().map_or(OsStr::new(program), Path::as_os_str))
                 .args(args)
                 .arg(self.device)
                 .args(output)
                 .env("LC_ALL", "C")
-                .stdin(Stdio::null())
+                .stdin(stdin)
                 .stdout(self.transcript.try_clone()?)
                 .stderr(self.transcript.try_clone()?)
-                .status()
+                .spawn()
         };
-        start().map(|status| (program, status)).map_err(|error| FsckError::Start { program, error })
+        let mut child = start().map_err(|error| FsckError::Start { program, error })?;
+        let stopped = self.supervise(&child);
+        if stopped.is_some() {
+            // It may have exited meanwhile.
+            let _killed = child.kill();
+        }
+        let status = child.wait().map_err(|error| FsckError::Start { program, error })?;
+        stopped.map_or(Ok((program, status)), |why| Err(FsckError::Stopped { program, why }))
+    }
+
+    /// Waits until a supervised tool exits, or returns why it must be killed.
+    fn supervise(&self, child: &Child) -> Option<String> {
+        let supervisor = self.supervisor?;
+        loop {
+            match ends_within(child, SUPERVISE_EVERY) {
+                Ok(true) => return None,
+                Ok(false) => {}
+                Err(error) => return Some(format!("it cannot be monitored: {error}")),
+            }
+            if let Some(why) = supervisor.reason_to_stop() {
+                return Some(why);
+            }
+        }
     }
 
     fn note(&self, line: &str) {
@@ -204,7 +275,7 @@ mod tests {
     #[test]
     fn damage_to_ext4_is_found_saved_and_repaired() {
         let (file, transcript) = (lun_file(64 << 20), tempfile::tempfile().unwrap());
-        let fsck = Fsck { device: file.path(), fs: FsKind::Ext4, transcript: &transcript };
+        let fsck = Fsck { device: file.path(), fs: FsKind::Ext4, transcript: &transcript, supervisor: None };
         run("mkfs.ext4", &["-q", "-F", "-b", "4096"], file.path());
         run("debugfs", &["-w", "-R", "mkdir bad"], file.path());
         assert!(fsck.is_clean().unwrap());
@@ -215,6 +286,35 @@ mod tests {
         assert!(saved.as_file().metadata().unwrap().len() > 0);
         assert_eq!(fsck.repair(false).unwrap(), LogFate::Kept);
         assert!(fsck.is_clean().unwrap());
+    }
+
+    #[test]
+    fn only_damage_justifies_discarding_a_log() {
+        for fs in [FsKind::Ext4, FsKind::Xfs] {
+            assert!(may_be_damage(fs, Errno::UCLEAN) && may_be_damage(fs, Errno::BADMSG));
+            for errno in [Errno::IO, Errno::PERM, Errno::NOMEM, Errno::NODEV, Errno::TIMEDOUT, Errno::BADE] {
+                assert!(!may_be_damage(fs, errno), "{fs} {errno}");
+            }
+        }
+        assert!(!may_be_damage(FsKind::Xfs, Errno::BUSY) && !may_be_damage(FsKind::Xfs, Errno::INVAL));
+    }
+
+    #[test]
+    fn a_tool_is_killed_when_its_supervisor_says_so() {
+        struct Lost(File);
+        impl Supervisor for Lost {
+            fn lock(&self) -> &File {
+                &self.0
+            }
+            fn reason_to_stop(&self) -> Option<String> {
+                Some("the claim is lost".into())
+            }
+        }
+        let (lost, transcript) = (Lost(tempfile::tempfile().unwrap()), tempfile::tempfile().unwrap());
+        let device = Path::new("/dev/null");
+        let fsck = Fsck { device, fs: FsKind::Ext4, transcript: &transcript, supervisor: Some(&lost) };
+        let error = fsck.run("sh", &["-c", "exec sleep 600"], None).unwrap_err();
+        assert!(matches!(error, FsckError::Stopped { .. }), "{error}");
     }
 
     /// An XFS whose log holds the file `kept`.
@@ -232,7 +332,7 @@ mod tests {
     fn a_dirty_log_is_replayed_even_if_it_may_be_discarded() {
         let Some(device) = xfs_after_a_power_cut() else { return };
         let transcript = tempfile::tempfile().unwrap();
-        let fsck = Fsck { device: device.path(), fs: FsKind::Xfs, transcript: &transcript };
+        let fsck = Fsck { device: device.path(), fs: FsKind::Xfs, transcript: &transcript, supervisor: None };
         fsck.save_metadata(tempfile::NamedTempFile::new().unwrap().path()).unwrap();
         assert_eq!(fsck.repair(true).unwrap(), LogFate::Kept);
         assert!(fsck.is_clean().unwrap());
@@ -243,7 +343,7 @@ mod tests {
     fn a_log_that_cannot_be_replayed_is_discarded_only_on_request() {
         let Some(device) = xfs_after_a_power_cut() else { return };
         let transcript = tempfile::tempfile().unwrap();
-        let fsck = Fsck { device: device.path(), fs: FsKind::Xfs, transcript: &transcript };
+        let fsck = Fsck { device: device.path(), fs: FsKind::Xfs, transcript: &transcript, supervisor: None };
         // The replay has to change the block of the root inode.
         let trash = ["-x", "-c", "sb 0", "-c", "addr rootino", "-c", "type data", "-c", "write fill 0 0 512"];
         run("xfs_db", &trash, device.path());

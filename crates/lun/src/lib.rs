@@ -29,6 +29,7 @@ pub mod multipath;
 mod pending_writes;
 mod place;
 pub mod probe;
+pub mod repair_lock;
 pub mod reservation;
 mod ring;
 pub mod sys;

@@ -123,6 +123,13 @@ impl Writer {
         Ok(writer)
     }
 
+    /// Closes the device unless a write is under way, which [`Writer::withhold`] must still be able to wait for.
+    pub(crate) fn close_if_idle(&mut self) {
+        if matches!(self, Writer::Open(writer, _) if Arc::strong_count(writer) == 1) {
+            *self = Writer::Closed;
+        }
+    }
+
     /// Nothing is written from now on. What ends with the last write that is under way.
     pub(crate) fn withhold(&mut self) -> Option<Receiver<Infallible>> {
         match std::mem::replace(self, Writer::Withheld) {

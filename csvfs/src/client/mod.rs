@@ -260,6 +260,10 @@ impl VolumeClient {
             self.inodes.wake();
             self.attached.ring(None);
         }
+        // A repair mounts the file system to replay its log.
+        if on && let Some(lun) = self.modes.lun() {
+            lun.close_idle_writer();
+        }
     }
 
     /// Waits until the volume's root is known.

@@ -46,7 +46,8 @@ fn offline(target: &Target<'_>, db: &ClusterDb, volume: &Volume) -> Result<Repor
     let found = identify(db, volume, &lun)?;
     (target.progress)("checking the file system");
     let transcript = tempfile::tempfile().context("cannot create a temporary file")?;
-    let is_clean = Fsck { device: &device, fs: fs_of(volume)?, transcript: &transcript }.is_clean()?;
+    let is_clean =
+        Fsck { device: &device, fs: fs_of(volume)?, transcript: &transcript, supervisor: None }.is_clean()?;
     ensure_untouched(target, &target.cluster.fresh_db()?, volume)?;
 
     // XFS has no flag for a dirty log; xfs_repair reports one as an inconsistency.

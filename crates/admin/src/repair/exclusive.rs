@@ -6,6 +6,7 @@
 //! | another repair on this node | a file lock |
 //! | a repair on another node | each writes its claim and then looks for others, so at least one backs off |
 //! | a node that is down, with a mount or a repair | its reservation key is preempted |
+//! | such a repair when its node returns | csvd registers no new key while the repair runs, and its tool is killed |
 //! | a node that still holds layouts | its lease is waited out, after which it drops them |
 //!
 //! If the process dies, the claim stays and keeps the half-repaired volume offline until a repair is run again.
@@ -15,9 +16,11 @@ use anyhow::{Context, Result, bail, ensure};
 use csv_cluster::agent::NO_ABORT_WAIT_MS;
 use csv_cluster::db::volume::health::{REPAIR_LEVEL, repair_key, repairers};
 use csv_cluster::db::{ClusterDb, NodeState, Volume, parse_own_key, reservation_key};
+use csv_cluster::timers::Timers;
+use csv_lun::fsck::Supervisor;
 use csv_lun::reservation::{Reservations, VictimOutcome};
-use csv_types::{LEASE_MARGIN_MS, NodeId};
-use rustix::fs::FlockOperation;
+use csv_types::NodeId;
+use std::cell::Cell;
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,6 +31,9 @@ pub(super) struct Exclusive<'a> {
     me: NodeId,
     /// The database just after the claim.
     pub(super) db: ClusterDb,
+    lock: File,
+    /// When the claim was last seen in a current database.
+    confirmed: Cell<Instant>,
     leases_end: Instant,
     /// A key that was registered only for this repair.
     borrowed_key: Option<(Reservations, u64)>,
@@ -40,20 +46,26 @@ pub(super) fn with_exclusive<T>(
     work: impl FnOnce(&Exclusive<'_>) -> Result<T>,
 ) -> Result<T> {
     let (name, node) = (target.volume, &target.config.node);
-    let path = target.config.run_dir.join(format!("{name}.repair-lock"));
-    let lock = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-    rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)
+    let run_dir = &target.config.run_dir;
+    let lock = csv_lun::repair_lock::take(run_dir, name)
+        .with_context(|| format!("cannot create the repair lock in {}", run_dir.display()))?
         .with_context(|| format!("another repair of {name} is running on {node}; wait for it"))?;
     let db = wait_offline(target, device)?;
     let me = db.node_by_name(node).with_context(|| format!("{node} is not in the cluster"))?.id;
     let was_interrupted = repairers(&db, name).contains(&me);
-    let mut exclusive = Exclusive { target, me, db, leases_end: Instant::now(), borrowed_key: None };
+    let now = Instant::now();
+    let mut exclusive =
+        Exclusive { target, me, db, lock, confirmed: Cell::new(now), leases_end: now, borrowed_key: None };
     let acquired = target
         .cluster
         .set_property(repair_key(name, me), Some(node.clone()))
         .and_then(|()| exclusive.acquire(device));
     let keeps_claim = was_interrupted && acquired.is_err();
     let done = acquired.and_then(|()| work(&exclusive));
+    // A killed tool leaves dirty pages, which must not be written after this node has a new key.
+    if let Err(error) = File::open(device).and_then(|device| device.sync_all()) {
+        tracing::warn!(%error, "cannot flush the LUN after the repair");
+    }
     if let Some((lun, key)) =
         exclusive.borrowed_key.as_ref().filter(|(_, key)| !exclusive.is_admitted_with(*key))
         && let Err(error) = lun.unregister(*key)
@@ -110,17 +122,41 @@ fn dead_rivals(db: &ClusterDb, volume: &Volume, me: NodeId) -> Result<Vec<NodeId
     Ok(rivals)
 }
 
+/// The time after which no other node uses its layouts, and no node that is down does any I/O.
+fn lease_wait_ms(db: &ClusterDb, volume: &Volume) -> u64 {
+    let down = volume.to_fence().into_iter().filter_map(|(node, _)| db.nodes.get(&node));
+    down.map(|node| Timers::assumed_of(db, node).fence_wait_ms).fold(Timers::of(db).fence_wait_ms, u64::max)
+}
+
+impl Supervisor for Exclusive<'_> {
+    fn lock(&self) -> &File {
+        &self.lock
+    }
+
+    /// An election or a restart of csvd does not interrupt the tool; a loss of quorum that fences the node does.
+    fn reason_to_stop(&self) -> Option<String> {
+        let limit = Duration::from_millis(Timers::of(&self.db).self_fence_ms);
+        match self.target.cluster.fresh_db() {
+            Ok(db) => self.confirm_in(&db).err().map(|error| error.to_string()),
+            Err(error) => (self.confirmed.get().elapsed() > limit)
+                .then(|| format!("this node has lost contact with the cluster: {error:#}")),
+        }
+    }
+}
+
 impl Exclusive<'_> {
     fn acquire(&mut self, device: &Path) -> Result<()> {
         let target = self.target;
         self.db = target.cluster.fresh_db()?;
         let volume = target.volume_in(&self.db)?.clone();
         let rivals = dead_rivals(&self.db, &volume, self.me)?;
-        self.leases_end = Instant::now() + Duration::from_millis(self.db.settings.lease_ms + LEASE_MARGIN_MS);
+        self.leases_end = Instant::now() + Duration::from_millis(lease_wait_ms(&self.db, &volume));
         let opened = Reservations::open(device).and_then(|lun| Ok((lun.read_keys()?.keys, lun)));
         match opened {
-            Ok((keys, lun)) => self.fence(&volume, lun, &keys)?,
-            Err(error) if error.is_unsupported() => {
+            Ok((keys, lun)) if !keys.is_empty() => self.fence(&volume, lun, &keys, &rivals)?,
+            Err(error) if !error.is_unsupported() => return Err(error.into()),
+            // A LUN without keys is not reserved, so every node can write to it.
+            Ok(_) | Err(_) => {
                 if let Some(rival) = rivals.iter().find_map(|rival| self.db.nodes.get(rival)) {
                     bail!(
                         "{0} went down while repairing {1}, and the LUN has no reservations to fence it with; repeat the \
@@ -133,7 +169,6 @@ impl Exclusive<'_> {
                     self.wait_for_leases();
                 }
             }
-            Err(error) => return Err(error.into()),
         }
         rivals
             .into_iter()
@@ -141,13 +176,17 @@ impl Exclusive<'_> {
     }
 
     /// Makes sure that this node can write, and that nodes which the cluster has given up cannot.
-    fn fence(&mut self, volume: &Volume, lun: Reservations, keys: &[u64]) -> Result<()> {
-        if keys.is_empty() {
-            return Ok(());
-        }
+    fn fence(&mut self, volume: &Volume, lun: Reservations, keys: &[u64], rivals: &[NodeId]) -> Result<()> {
         let is_mine = |key: &u64| parse_own_key(self.db.id, *key).is_some_and(|(node, _)| node == self.me);
-        let victims: Vec<u64> =
-            self.db.stale_keys(volume, keys).into_iter().filter(|key| !is_mine(key)).collect();
+        // The database does not know a key that a rival registered only for its repair.
+        let is_rivals =
+            |key: &u64| parse_own_key(self.db.id, *key).is_some_and(|(node, _)| rivals.contains(&node));
+        let stale = self.db.stale_keys(volume, keys);
+        let victims: Vec<u64> = keys
+            .iter()
+            .copied()
+            .filter(|key| !is_mine(key) && (stale.contains(key) || is_rivals(key)))
+            .collect();
         let registered = keys.iter().copied().filter(is_mine).find(|key| lun.verify(*key).unwrap_or(false));
         let (lun, own) = match registered {
             Some(key) => (&lun, key),
@@ -186,9 +225,13 @@ impl Exclusive<'_> {
 
     /// Checks that the claim still holds; call it before writing to the LUN.
     pub(super) fn confirm(&self) -> Result<()> {
-        let db = self.target.cluster.fresh_db()?;
+        self.confirm_in(&self.target.cluster.fresh_db()?)
+    }
+
+    fn confirm_in(&self, db: &ClusterDb) -> Result<()> {
         let name = self.target.volume;
-        ensure!(repairers(&db, name).contains(&self.me), "another node has taken over the repair of {name}");
+        ensure!(repairers(db, name).contains(&self.me), "another node has taken over the repair of {name}");
+        self.confirmed.set(Instant::now());
         Ok(())
     }
 }
@@ -198,6 +241,17 @@ mod tests {
     use super::*;
     use crate::testbed::{Bed, n};
     use csv_cluster::db::Command;
+
+    #[test]
+    fn the_wait_covers_self_fencing_that_is_longer_than_a_lease() {
+        let mut bed = Bed::nodes(3);
+        bed.volume("V", 1);
+        assert_eq!(lease_wait_ms(&bed.db, &bed.db.volumes["V"]), bed.db.settings.lease_over_ms());
+        bed.db.settings.heartbeat_ms = 10_000;
+        let self_fence_ms = Timers::of(&bed.db).self_fence_ms;
+        assert!(self_fence_ms > bed.db.settings.lease_over_ms());
+        assert_eq!(lease_wait_ms(&bed.db, &bed.db.volumes["V"]), self_fence_ms);
+    }
 
     #[test]
     fn only_one_claim_gives_the_volume_and_only_while_it_is_offline() {

@@ -64,7 +64,8 @@ impl Repair<'_> {
         let path = dir.join("transcript.txt");
         let transcript = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let fs = fs_of(self.target.volume_in(&self.exclusive.db)?)?;
-        let fsck = Fsck { device: self.device, fs, transcript: &transcript };
+        let fsck =
+            Fsck { device: self.device, fs, transcript: &transcript, supervisor: Some(self.exclusive) };
         self.repair_fs(&fsck, &dir, &mut report)
             .with_context(|| format!("cannot repair {name} (the tools' output is in {})", path.display()))?;
         report.transcript = Some(path);

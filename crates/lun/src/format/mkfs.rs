@@ -184,7 +184,7 @@ pub fn correct_ext4(device: &Path, limit: Duration) -> std::io::Result<Corrected
     Ok(if matches!(status.code(), Some(0..=3)) { Corrected::Yes(last) } else { Corrected::No(last) })
 }
 
-fn ends_within(child: &Child, limit: Duration) -> std::io::Result<bool> {
+pub(crate) fn ends_within(child: &Child, limit: Duration) -> std::io::Result<bool> {
     let pid = Pid::from_child(child);
     let pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
     let limit = Timespec::try_from(limit).map_err(std::io::Error::other)?;

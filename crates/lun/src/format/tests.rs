@@ -206,7 +206,7 @@ fn a_copy_becomes_a_volume_of_its_own_with_its_data() {
     let original = create(&request(file.path(), FsKind::Ext4)).unwrap();
     bump_epoch(&open(file.path()), NodeId(2)).unwrap();
     let request = CreateRequest { name: "Copy".into(), ..request(file.path(), FsKind::Xfs) };
-    let kept = keep_volume(&request, &mut |_| {}).unwrap();
+    let kept = keep_volume(&request, &Adoption::default(), &mut |_| {}).unwrap();
     assert_ne!(kept.volume_id, original.volume_id);
     assert_eq!((kept.name.as_str(), kept.fs, kept.fs_bytes), ("Copy", FsKind::Ext4, original.fs_bytes));
     assert_eq!((kept.epoch, kept.in_use), (Epoch(0), false));
@@ -216,7 +216,10 @@ fn a_copy_becomes_a_volume_of_its_own_with_its_data() {
 
     let blank = lun_file(EXT4_LUN_BYTES_MIN);
     let request = CreateRequest { lun: blank.path().into(), ..request };
-    assert!(matches!(keep_volume(&request, &mut |_| {}), Err(CreateError::NoVolume { .. })));
+    assert!(matches!(
+        keep_volume(&request, &Adoption::default(), &mut |_| {}),
+        Err(CreateError::NoVolume { .. })
+    ));
 }
 
 #[test]
@@ -231,7 +234,14 @@ fn a_file_system_whose_label_is_lost_or_damaged_is_kept() {
             file.as_file().write_all_at(b"x", len - AREA_BYTES + offset).unwrap();
             let error = create(&ask).unwrap_err().to_string();
             assert!(error.contains("--keep-data") && !error.contains("--force"), "{error}");
-            let kept = keep_volume(&ask, &mut |_| {}).unwrap();
+            for listed in
+                [("Other".to_owned(), original.volume_id), (ask.name.clone(), VolumeId(Uuid::nil()))]
+            {
+                let adoption = Adoption { listed: vec![listed], clear_keys: true };
+                let error = keep_volume(&ask, &adoption, &mut |_| {}).unwrap_err().to_string();
+                assert!(error.contains("volume repair"), "{error}");
+            }
+            let kept = keep_volume(&ask, &Adoption::default(), &mut |_| {}).unwrap();
             assert_eq!((kept.fs, kept.fs_bytes), (fs, original.fs_bytes));
             assert_eq!(read_label(&open(file.path())).unwrap(), Some(kept));
         }
@@ -243,10 +253,15 @@ fn a_file_system_whose_label_is_lost_or_damaged_is_kept() {
 fn no_label_is_written_into_a_file_system_or_under_registered_nodes() {
     let file = lun_file(EXT4_LUN_BYTES_MIN);
     let _registry = crate::testutil::RegistryFile::of(file.path());
-    let keep = || keep_volume(&request(file.path(), FsKind::Ext4), &mut |_| {});
+    let keep = || keep_volume(&request(file.path(), FsKind::Ext4), &Adoption::default(), &mut |_| {});
     run("mkfs.ext4", &["-q", "-F", "-b", "4096"], file.path());
     assert!(matches!(keep(), Err(CreateError::CannotLabel { .. })));
     file.as_file().set_len(EXT4_LUN_BYTES_MIN + AREA_BYTES).unwrap();
-    crate::reservation::Reservations::open(file.path()).unwrap().register(None, 7).unwrap();
+    let reservations = crate::reservation::Reservations::open(file.path()).unwrap();
+    reservations.register(None, 7).unwrap();
     assert!(matches!(keep(), Err(CreateError::InUse { .. })));
+    let confirmed = Adoption { clear_keys: true, ..Adoption::default() };
+    let kept = keep_volume(&request(file.path(), FsKind::Ext4), &confirmed, &mut |_| {}).unwrap();
+    assert_eq!(read_label(&open(file.path())).unwrap(), Some(kept));
+    assert!(reservations.read_keys().unwrap().keys.is_empty());
 }
