@@ -11,12 +11,19 @@
 use crate::image::Image;
 use parking_lot::Mutex;
 
-/// Terms in one era. Two elections a second would need 15,000 years to use them up.
-const TERMS: u64 = 1_000_000_000_000;
+/// Terms in one era: three years of one election a second.
+const TERMS: u64 = 100_000_000;
+/// The clock counts eras from 2025-01-01, one every [`CLOCK_STEP_MS`].
+const CLOCK_START_UNIX_MS: u64 = 1_735_689_600_000;
+const CLOCK_STEP_MS: u64 = 10_000;
+/// Keeps terms below 2^53, which JSON readers represent exactly. A correct clock reaches it in 2053.
+const CLOCK_ERA_MAX: u64 = 90_000_000;
 
-/// The first term of the era after that of `term`.
-pub(crate) fn first_term_after(term: u64) -> u64 {
-    (term / TERMS + 1).saturating_mul(TERMS)
+/// The first term of an era after that of `term`. This voter may have missed a forced start of another one, so only the
+/// clock can put the new era after that one's too.
+pub(crate) fn first_term_after(term: u64, now_unix_ms: u64) -> u64 {
+    let by_clock = (now_unix_ms.saturating_sub(CLOCK_START_UNIX_MS) / CLOCK_STEP_MS).min(CLOCK_ERA_MAX);
+    (term / TERMS + 1).max(by_clock).saturating_mul(TERMS)
 }
 
 /// The latest era that this voter knows of.
@@ -41,5 +48,19 @@ impl Era {
         let term = image.last_log_id().max(snapshot).map_or(0, |id| id.leader_id.term);
         let era = self.0.lock();
         apply(term / TERMS >= *era)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_forced_start_gets_a_later_era_without_knowing_of_the_earlier() {
+        let now_ms = 1_800_000_000_000;
+        let first = first_term_after(7, now_ms);
+        assert_eq!(first_term_after(5, now_ms + CLOCK_STEP_MS), first + TERMS);
+        assert_eq!(first_term_after(first + 3, 0), first + TERMS, "a clock that is behind does no harm");
+        assert!(first_term_after(7, u64::MAX) + 1000 * TERMS < 1 << 53);
     }
 }

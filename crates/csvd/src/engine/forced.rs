@@ -55,8 +55,15 @@ pub(super) fn carry_out(config: &LocalConfig, identity: &Identity, me: csv_raft:
     }
     let addr = config.addr.map(|addr| std::net::SocketAddr::new(addr, config.cluster_port).to_string());
     let node = RaftNode { name: identity.name.clone(), addr: addr.unwrap_or_default() };
-    let command = Command::ForceStart { node: identity.node }.by(identity.node, super::unix_ms()).encode();
-    csv_raft::storage::force::sole_voter(&identity::raft_dir(&config.state_dir), me, node, &command)?;
+    let now_unix_ms = super::unix_ms();
+    let command = Command::ForceStart { node: identity.node }.by(identity.node, now_unix_ms).encode();
+    csv_raft::storage::force::sole_voter(
+        &identity::raft_dir(&config.state_dir),
+        me,
+        node,
+        &command,
+        now_unix_ms,
+    )?;
     tracing::warn!("cluster {} was started by force on this node alone", identity.cluster_name);
     fs::remove_file(&path)
         .and_then(|()| File::open(identity::dir(&config.state_dir))?.sync_all())

@@ -137,6 +137,6 @@ async fn a_former_voter_does_not_campaign_in_the_new_era_with_its_old_log() {
 fn force(cluster: &Cluster, path: &Path, id: VoterId) {
     let me = Identity { cluster: cluster.id, voter: id };
     let foreign = Identity { voter: id + 1, ..me };
-    assert!(sole_voter(path, foreign, node(id), b"forced").is_err(), "not another's");
-    sole_voter(path, me, node(id), b"forced").unwrap();
+    assert!(sole_voter(path, foreign, node(id), b"forced", 0).is_err(), "not another's");
+    sole_voter(path, me, node(id), b"forced", 0).unwrap();
 }

@@ -16,11 +16,17 @@ use std::path::Path;
 ///
 /// # Errors
 /// As [`directory::open`], and when it cannot be written; then nothing or only the new term is there.
-pub fn sole_voter(path: &Path, me: Identity, node: RaftNode, command: &[u8]) -> Result<(), OpenError> {
+pub fn sole_voter(
+    path: &Path,
+    me: Identity,
+    node: RaftNode,
+    command: &[u8],
+    now_unix_ms: u64,
+) -> Result<(), OpenError> {
     let OpenStorage { mut backend, mut image, .. } = directory::open(path, me)?;
     let last = image.last_log_id();
     let term = image.vote.map_or(0, |vote| vote.leader_id.term).max(last.map_or(0, |id| id.leader_id.term));
-    let term = crate::era::first_term_after(term);
+    let term = crate::era::first_term_after(term, now_unix_ms);
     let index = last.map_or(0, |id| id.index + 1);
     let membership = Membership::new(vec![BTreeSet::from([me.voter])], BTreeMap::from([(me.voter, node)]));
     let entry =
