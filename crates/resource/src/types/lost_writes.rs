@@ -2,10 +2,33 @@
 
 use super::run::Bounded;
 use crate::api::Failure;
+use serde_json::Value;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// The images of the disks that QEMU's `query-block` reports as failed; `None` if that cannot be determined.
+pub(crate) fn failed_in_qemu(blocks: &Value, images: &[PathBuf]) -> Option<Vec<PathBuf>> {
+    let has_failed = |block: &&Value| block["io-status"].as_str().is_some_and(|status| status != "ok");
+    let image = |block: &Value| {
+        let index: usize = block["inserted"]["node-name"].as_str()?.strip_prefix("disk")?.parse().ok()?;
+        images.get(index).cloned()
+    };
+    let failed: Vec<PathBuf> =
+        blocks.as_array()?.iter().filter(has_failed).map(image).collect::<Option<_>>()?;
+    (!failed.is_empty()).then_some(failed)
+}
+
+/// The same from the output of `virsh domblkerror`, with the `sources` of the disks by target.
+pub(crate) fn failed_in_libvirt(errors: &str, sources: &BTreeMap<String, String>) -> Option<Vec<PathBuf>> {
+    let targets = errors.lines().filter_map(|line| Some(line.split_once(':')?.0.trim()));
+    let failed: Vec<PathBuf> =
+        targets.map(|target| sources.get(target).map(PathBuf::from)).collect::<Option<_>>()?;
+    (!failed.is_empty()).then_some(failed)
+}
+
 /// Looks whether a guest that stands at a failed request may go on. When an image does not answer it may: its flushes fail as before.
+/// Pass only the `images` that have failed, where known: csvfs takes the question as the report of an error on an attached disk.
 ///
 /// # Errors
 /// What it wrote and had not flushed may be lost. That is a power cut to it, which only a start anew tells it of.
@@ -20,4 +43,24 @@ pub(crate) fn check_nothing_lost(hanging: &mut Bounded, images: Vec<PathBuf>) ->
          see `csvctl events --local` for the cause",
         image.display()
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_failed_disks_are_named_unless_they_are_unknown() {
+        let (images, second) = (["/a", "/b"].map(PathBuf::from), Some(vec![PathBuf::from("/b")]));
+        let block =
+            |node: &str, status: &str| json!({ "inserted": { "node-name": node }, "io-status": status });
+        let qemu = |other: Value| failed_in_qemu(&json!([{}, block("disk0", "ok"), other]), &images);
+        assert_eq!(qemu(block("disk1", "nospace")), second);
+        assert_eq!((qemu(block("disk1", "ok")), qemu(block("extra", "failed"))), (None, None));
+        let sources = BTreeMap::from([("vda".into(), "/a".into()), ("vdb".into(), "/b".into())]);
+        let libvirt = |errors: &str| failed_in_libvirt(errors, &sources);
+        assert_eq!(libvirt("vdb: no space\n\n"), second);
+        assert_eq!((libvirt("No errors found\n"), libvirt("sda: unspecified error\n")), (None, None));
+    }
 }

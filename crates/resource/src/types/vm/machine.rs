@@ -528,7 +528,9 @@ impl Machine {
     /// again if it fails. Fails when a volume's csvfs has ended and does not come back, or when the guest's data may be lost.
     fn retry_storage(&mut self, what: &str) -> Result<(), Failure> {
         let paths: Vec<_> = self.config.disks.iter().map(|disk| disk.path.clone()).collect();
-        lost_writes::check_nothing_lost(&mut self.hanging, paths.clone())?;
+        let blocks = self.running()?.ask("query-block", serde_json::json!({})).unwrap_or_default();
+        let failed = lost_writes::failed_in_qemu(&blocks, &paths).unwrap_or_else(|| paths.clone());
+        lost_writes::check_nothing_lost(&mut self.hanging, failed)?;
         let served = self.hanging.call(READ_LIMIT, "reading the VM's images", move || {
             let read = paths.iter().try_for_each(|path| read_first_block(path));
             match read {
