@@ -88,7 +88,7 @@ impl Domain {
             "pid": here.qemu.map(|qemu| qemu.pid),
             "domain": here.domain,
             "uuid": here.uuid,
-            "hardware": { "disks": here.disks },
+            "hardware": { "disks": here.disks, "superseded": here.superseded },
         }))
     }
 }

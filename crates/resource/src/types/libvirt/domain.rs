@@ -13,7 +13,7 @@
 //! without a state is none of the cluster's, and nothing is ended then.
 
 use super::definition::{self, Definition};
-use super::live::{self, Disks, Sources};
+use super::live::{self, Disks, Sources, Superseded};
 use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
 use crate::api::{Context, EventLevel, Failure, Resource};
@@ -77,6 +77,9 @@ pub(super) struct Here {
     /// The live disks when the definition last followed them. Empty if unknown: then the live disks override the definition's.
     #[serde(default)]
     pub(super) disks: Sources,
+    /// The files that these disks have replaced since the guest started.
+    #[serde(default)]
+    pub(super) superseded: Superseded,
 }
 
 /// See the module's text.
@@ -189,6 +192,7 @@ impl Domain {
             log_from: self.virsh.log_end(&of.name),
             sent: None,
             disks: Sources::new(),
+            superseded: Superseded::default(),
         })
     }
 
@@ -275,7 +279,8 @@ impl Domain {
             // The first record keeps the volumes, so that a remount since the start is still noticed.
             let volumes =
                 if here.disks.is_empty() { here.volumes.clone() } else { Volumes::below(sources.values())? };
-            self.enter(Here { disks: sources, volumes, ..here })?;
+            let superseded = here.superseded.after(&here.disks, &sources);
+            self.enter(Here { disks: sources, superseded, volumes, ..here })?;
         }
         (self.followed, self.followed_disks) = (revision, Some(disks));
         if !changes.is_empty() {
@@ -377,10 +382,23 @@ impl Domain {
                  with its previous definition: {wrong}; correct it with virsh edit"
             ))
         })?;
-        let write =
-            move || definition::write(&path, &text).map_err(|error| format!("{}: {error}", path.display()));
+        let superseded = self.here()?.superseded.clone();
+        let write = move || {
+            let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+            let (text, kept) =
+                superseded.correct(&text, || std::fs::read_to_string(&path).map_err(failed))?;
+            definition::write(&path, &text).map(|()| kept).map_err(failed)
+        };
         // Also when the domain is ended because the volume is out of reach.
-        self.hanging.call(WRITE_LIMIT, "writing the domain's definition", write)?;
+        let kept = self.hanging.call(WRITE_LIMIT, "writing the domain's definition", write)?;
+        if !kept.is_empty() {
+            let text = format!(
+                "libvirt's definition names files that the guest has stopped writing, so its changes to these disks were ignored: \
+                 {}; to return to an older file, stop the guest and edit {shown}",
+                kept.join(", ")
+            );
+            self.context.event(EventLevel::Warning, &text);
+        }
         self.virsh.undefine(&uuid)?;
         let Settings { memory_mib, cpus, .. } = self.settings;
         let mut text =
@@ -518,10 +536,11 @@ impl Domain {
             }
             ("paused", "watchdog") => Err(Failure::new("the guest hangs and was stopped by its watchdog")),
             ("paused", "I/O error") => {
-                let mount_dir = &self.context.node().mount_dir;
-                let text = self.virsh.definition(uuid).unwrap_or_default();
-                let images =
-                    Definition::read(&text, mount_dir).map(|domain| domain.disks).unwrap_or_default();
+                let live = self.virsh.live_definition(uuid).ok().and_then(|text| Disks::read(&text).ok());
+                let sources = live.map_or(self.here()?.disks.clone(), |live| live.sources());
+                let errors = self.virsh.ask(&["domblkerror", uuid]).unwrap_or_default();
+                let images = lost_writes::failed_in_libvirt(&errors, &sources)
+                    .unwrap_or_else(|| sources.values().map(Into::into).collect());
                 lost_writes::check_nothing_lost(&mut self.hanging, images)?;
                 self.tell(EventLevel::Warning, STORAGE_LOST.to_owned());
                 // The request is tried again, and stops the guest again if it fails.

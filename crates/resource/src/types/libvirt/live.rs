@@ -10,6 +10,7 @@
 use super::definition;
 use crate::types::vm::backing_file;
 use roxmltree::{Document, Node};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -18,6 +19,51 @@ use std::path::{Path, PathBuf};
 
 /// The source of each writable disk, by its target (`vda`).
 pub(super) type Sources = BTreeMap<String, String>;
+
+/// Superseded sources that are remembered for one disk.
+const SUPERSEDED_MAX: usize = 64;
+
+/// The sources that each disk of the running guest has left, newest first. A definition that names one is out of date.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Superseded(BTreeMap<String, Vec<String>>);
+
+impl Superseded {
+    /// The record after the live disks have changed from `before` to `now`.
+    pub(super) fn after(&self, before: &Sources, now: &Sources) -> Superseded {
+        let left = |(target, source): (&String, &String)| {
+            let earlier = before.get(target).into_iter().chain(self.0.get(target).into_iter().flatten());
+            (target.clone(), earlier.filter(|old| *old != source).take(SUPERSEDED_MAX).cloned().collect())
+        };
+        Superseded(now.iter().map(left).collect())
+    }
+
+    /// Replaces each superseded disk in the definition `text` with that of the `stored` one. Also returns a description of each.
+    pub(super) fn correct(
+        &self,
+        text: &str,
+        stored: impl FnOnce() -> Result<String, String>,
+    ) -> Result<(String, Vec<String>), String> {
+        let mut stale = Vec::from_iter(Disks::read(text)?.by_target);
+        stale.retain(|(target, disk)| self.0.get(target).is_some_and(|left| left.contains(&disk.source)));
+        let (mut text, mut kept) = (text.to_owned(), Vec::new());
+        if stale.is_empty() {
+            return Ok((text, kept));
+        }
+        let stored = Disks::read(&stored()?)?;
+        stale.sort_by_key(|(_, disk)| std::cmp::Reverse(disk.range.start));
+        for (target, old) in stale {
+            let current = stored.by_target.get(&target).ok_or_else(|| {
+                format!(
+                    "the guest has stopped writing {}; correct the disk {target} with virsh edit",
+                    old.source
+                )
+            })?;
+            text.replace_range(old.range, &current.element);
+            kept.push(format!("{target} stays {}, not {}", current.source, old.source));
+        }
+        Ok((text, kept))
+    }
+}
 
 /// A `<disk>` that the guest can write.
 #[derive(Debug, Clone)]
@@ -239,5 +285,20 @@ mod tests {
         assert!(check_current(&stored, &disks).unwrap_err().contains("a.night"));
         fs::write(&stored, "touched").unwrap();
         assert_eq!(check_current(&stored, &disks), Ok(()));
+    }
+
+    #[test]
+    fn a_definition_from_before_a_pivot_keeps_the_current_disk() {
+        let with = |file: &str| domain(&[element("vda", file, "")]);
+        let on = |file: &str| Disks::read(&with(file)).unwrap().sources();
+        let taken = |left: &Superseded, new: &str, stored: &str| {
+            left.correct(&with(new), || Ok(with(stored))).unwrap().0
+        };
+        let left = Superseded::default().after(&on("/a"), &on("/b")).after(&on("/b"), &on("/c"));
+        assert_eq!(taken(&left, "/a", "/c"), with("/c"));
+        assert_eq!(taken(&left, "/other", "/c"), with("/other"));
+        let committed = left.after(&on("/c"), &on("/a"));
+        assert_eq!(taken(&committed, "/a", "/other"), with("/a"));
+        assert_eq!(taken(&committed, "/c", "/a"), with("/a"));
     }
 }

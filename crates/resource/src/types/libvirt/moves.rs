@@ -6,7 +6,7 @@
 
 use super::definition::bytes;
 use super::domain::{Domain, Here, Phase};
-use super::live::Sources;
+use super::live::{Sources, Superseded};
 use super::virsh::{HERE, Virsh};
 use crate::api::{EventLevel, Failure, Resource};
 use crate::types::vm::in_uri;
@@ -62,7 +62,8 @@ impl Domain {
         self.put_aside(&definition)?;
         self.expect(&definition, Phase::Incoming)?;
         let disks = Sources::deserialize(&arguments["hardware"]["disks"]).unwrap_or_default();
-        self.enter(Here { disks, ..self.here()?.clone() })?;
+        let superseded = Superseded::deserialize(&arguments["hardware"]["superseded"]).unwrap_or_default();
+        self.enter(Here { disks, superseded, ..self.here()?.clone() })?;
         let (node, memory) = (self.context.node().node.clone(), memory_uri(&addr));
         let host = memory.trim_start_matches("tcp://");
         let libvirt = self.settings.uri.replace("NODE", &node).replace("ADDRESS", host);
