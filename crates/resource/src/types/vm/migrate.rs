@@ -1,7 +1,8 @@
 //! Live migration: verbs of both ends. The sequence stands in [`super`].
 
 use super::command::{Hardware, Start, given};
-use super::disk::Disk;
+use super::config::{Config, Serial};
+use super::disk::{Disk, Format};
 use super::machine::Machine;
 use super::running::Phase;
 use super::transfer::{self, Transfer};
@@ -60,21 +61,45 @@ struct Source {
 }
 
 impl Source {
-    /// Verifies that the source has these disks open, in this order.
-    fn check_disks(&self, disks: &[Disk]) -> Result<(), Failure> {
+    /// Verifies that the source has exactly these `images` open as its disks; see [`image_files`].
+    fn check_disks(&self, config: &Config, images: &[PathBuf]) -> Result<(), Failure> {
         let file =
             |set: &Value| Some((set["fdset-id"].as_u64()?, PathBuf::from(set["fds"][0]["opaque"].as_str()?)));
-        let open: BTreeMap<u64, PathBuf> = self.fdsets.iter().filter_map(file).collect();
-        let mut files = open.values();
-        match disks.iter().find(|disk| !open.is_empty() && !files.any(|file| *file == disk.path)) {
-            None => Ok(()),
-            Some(disk) => Err(Failure::Config(format!(
-                "the guest was not started with the disk {}, and its node runs an earlier release, which cannot migrate a VM \
-                 with pending changes; undo the change or restart the VM first",
-                disk.path.display()
-            ))),
+        let by_number: BTreeMap<u64, PathBuf> = self.fdsets.iter().filter_map(file).collect();
+        if by_number.is_empty() {
+            return Ok(());
+        }
+        let mut open: Vec<PathBuf> = by_number.into_values().collect();
+        // Its other files are the serial log, and the UEFI variables with the firmware's code before them.
+        open.retain(|path| !matches!(&config.serial, Serial::File(log) if log == path));
+        let variables = config.nvram_path();
+        if let Some(at) = open.iter().position(|path| Some(path) == variables.as_ref()) {
+            open.drain(at.saturating_sub(1)..=at);
+        }
+        if open == images {
+            return Ok(());
+        }
+        let list =
+            |paths: &[PathBuf]| Vec::from_iter(paths.iter().map(|path| path.to_string_lossy())).join(", ");
+        Err(Failure::Config(format!(
+            "the guest was not started with the disk files {} but with {}, and its node runs an earlier release, which cannot \
+             migrate a VM with pending changes; undo the change or restart the VM first",
+            list(images),
+            list(&open)
+        )))
+    }
+}
+
+/// The files of the disks in the order in which QEMU gets them: each image after its backing files. May hang with their storage.
+fn image_files(disks: &[Disk]) -> Result<Vec<PathBuf>, Failure> {
+    let mut files = Vec::new();
+    for disk in disks {
+        match disk.format {
+            Format::Raw => files.push(disk.path.clone()),
+            Format::Qcow2 => files.extend(disk.open(true)?.into_iter().rev().map(|layer| layer.path)),
         }
     }
+    Ok(files)
 }
 
 /// Arguments of `migrate`.
@@ -140,7 +165,13 @@ impl Machine {
             self.end()?;
         }
         self.forget();
-        wanted.hardware.check_disks(&self.configured.disks)?;
+        if !wanted.hardware.fdsets.is_empty() {
+            let disks = self.configured.disks.clone();
+            let images = self
+                .hanging
+                .long(&self.context, "checking the VM's images", move || Ok(image_files(&disks)))??;
+            wanted.hardware.check_disks(&self.configured, &images)?;
+        }
         self.launch(Some(wanted.hardware.hardware.clone()), Start::Incoming)?;
         let key = if wanted.tls && wanted.with_key { Some(new_key()?) } else { None };
         let listening = self.listen(&wanted, key.as_deref());
@@ -426,14 +457,17 @@ mod tests {
     #[test]
     fn a_source_of_an_earlier_release_must_have_the_configured_disks() {
         let set = |id: u64, path: &str| json!({ "fdset-id": id, "fds": [{ "fd": 30, "opaque": path }] });
-        let hardware = json!({
-            "machine": "q35", "accelerator": "tcg", "cpu": "max", "attached": [0], "fdsets": [set(7, "/b"), set(6, "/a")],
-        });
+        let sets = [set(7, "/b"), set(6, "/a"), set(8, "/log"), set(4, "/code"), set(5, "/vars")];
+        let hardware =
+            json!({ "machine": "q35", "accelerator": "tcg", "cpu": "max", "attached": [0], "fdsets": sets });
         let source: Source = read("incoming", &hardware).unwrap();
+        let configured = [("disk", "/a"), ("firmware", "uefi"), ("nvram", "/vars"), ("serial", "file:/log")];
+        let config = Config::read(&crate::types::testbed::properties(&configured)).unwrap();
         let check =
-            |paths: [&str; 2]| source.check_disks(&paths.map(|path| Disk::parse("disk", path).unwrap()));
-        assert_eq!(check(["/a", "/b"]), Ok(()));
-        assert!(check(["/b", "/a"]).is_err() && check(["/a", "/new"]).is_err());
+            |paths: &[&str]| source.check_disks(&config, &Vec::from_iter(paths.iter().map(PathBuf::from)));
+        assert_eq!(check(&["/a", "/b"]), Ok(()));
+        assert!(check(&["/b", "/a"]).is_err() && check(&["/a", "/new"]).is_err());
+        assert!(check(&["/a"]).is_err(), "a backing file is not the disk");
     }
 
     #[test]
