@@ -6,6 +6,7 @@
 //! A [`Locator`] reads file systems, which blocks while a volume has no coordinator: use it in a thread that may block.
 
 use super::mounts::{self, VOLUME_FS};
+use super::vm;
 use rustix::fs::{Mode, OFlags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -21,7 +22,7 @@ const LINKS_MAX: u32 = 40;
 const BACKING_FILES_MAX: usize = 64;
 /// The longest name of a backing file (QEMU's docs/interop/qcow2).
 const BACKING_NAME_BYTES_MAX: usize = 1023;
-/// The part of a libvirt definition that is read.
+/// The part of a libvirt definition, or of the metadata of a saved state, that is read.
 const DEFINITION_BYTES_MAX: u64 = 1 << 20;
 
 const MACHINE: &str = "VirtualMachine";
@@ -129,9 +130,11 @@ impl<'a> Locator<'a> {
         })
     }
 
-    /// Follows every path that a resource is known to use.
+    /// Follows every path that a resource is known to use, except those of [`Locator::visit_saved`].
     pub fn visit(&self, kind: &str, properties: &Properties, checkpoints: &[String]) {
-        let mut paths = named_paths(kind, properties, &self.mount_dir);
+        let mut current = properties.clone();
+        current.retain(|name, _| kind != MACHINE || !vm::EARLIER_PATHS.contains(&name.as_str()));
+        let mut paths = named_paths(kind, &current, &self.mount_dir);
         paths.extend(checkpoints.iter().map(PathBuf::from).filter(|path| path.is_absolute()));
         let definition = self.definition(kind, properties).unwrap_or_default();
         if let Ok(document) = roxmltree::Document::parse(&definition) {
@@ -146,6 +149,18 @@ impl<'a> Locator<'a> {
             let chain = std::iter::successors(Some(image.path), |path| self.backing_file(path));
             chain.take(BACKING_FILES_MAX + 1).for_each(drop);
         }
+    }
+
+    /// Follows the paths at which the VM `name` may have left UEFI variables or a saved state, also before an edit. Returns the
+    /// properties with which it was saved, whose files a resume needs.
+    #[must_use]
+    pub fn visit_saved(&self, name: &str, kind: &str, properties: &Properties) -> Option<Properties> {
+        let (variables, states) = (kind == MACHINE).then(|| vm::kept_files(name, properties))??;
+        variables.iter().for_each(|path| drop(self.locate(path)));
+        states.iter().find_map(|state| {
+            self.open(state)?;
+            vm::saved_properties(name, self.open(&vm::metadata_path(state))?.take(DEFINITION_BYTES_MAX))
+        })
     }
 
     /// The disk images of a VM, without their backing files. Empty for other resources.
@@ -359,5 +374,23 @@ mod tests {
         let disk = format!("<disk><driver type='qcow2'/><source file='{}'/></disk>", top.display());
         fs::write(tree.at("cs/A/vm.xml"), format!("<domain><devices>{disk}</devices></domain>")).unwrap();
         assert_eq!(tree.volumes(DOMAIN, "definition", "@/cs/A/vm.xml"), "A B Down");
+    }
+
+    #[test]
+    fn earlier_paths_are_followed_separately_and_lead_to_the_saved_configuration() {
+        let tree = Tree::new();
+        let at = |path: &str| tree.at(path).to_str().unwrap().to_owned();
+        let earlier = serde_json::json!([at("cs/B/a.vmstate")]).to_string();
+        let edited = properties(&[("disk", &at("cs/A/a")), ("previous_saved_state", &earlier)]);
+        assert_eq!(tree.with(|locator| locator.visit(MACHINE, &edited, &[])).1, "A");
+        let saved = properties(&[("disk", &at("cs/B/a")), ("disk1", &at("cs/Down/b"))]);
+        let metadata = serde_json::json!({
+            "vm": "vm", "hardware": { "machine": "q35", "accelerator": "tcg", "cpu": "max", "attached": [], "properties": saved },
+        });
+        fs::write(at("cs/B/a.vmstate.json"), metadata.to_string()).unwrap();
+        let found = |name: &str| tree.with(|locator| locator.visit_saved(name, MACHINE, &edited));
+        assert_eq!(found("vm"), (None, "A B".into()), "metadata without a state");
+        fs::write(at("cs/B/a.vmstate"), "memory").unwrap();
+        assert_eq!((found("vm").0, found("other").0), (Some(saved), None));
     }
 }

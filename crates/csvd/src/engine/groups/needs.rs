@@ -132,6 +132,16 @@ impl Lookup {
             let report = |volume: &str| drop(tell.send(volume.to_owned()));
             let locator = Locator::new(&engine.config.mount_dir, &volumes, &report);
             locator.visit(&resource.kind, &resource.properties, &resource.checkpoints);
+            // A volume that a VM has left must not hold its start after it was taken offline.
+            let report_if_wanted = |volume: &str| {
+                if engine.db.read().volumes.get(volume).is_some_and(|volume| volume.want_online) {
+                    report(volume);
+                }
+            };
+            let earlier = Locator::new(&engine.config.mount_dir, &volumes, &report_if_wanted);
+            if let Some(saved) = earlier.visit_saved(&resource.name, &resource.kind, &resource.properties) {
+                locator.visit(&resource.kind, &saved, &[]);
+            }
             drop(tell);
             engine.groups.wake();
         });

@@ -10,8 +10,10 @@ use std::path::PathBuf;
 
 /// Earlier paths of the UEFI variables, newest first.
 pub(crate) const PREVIOUS_NVRAM: &str = "previous_nvram";
-/// Earlier paths of the saved state, newest first.
+/// Paths that the saved state had at an edit of its path or of any disk's path, newest first.
 pub(crate) const PREVIOUS_SAVED_STATE: &str = "previous_saved_state";
+/// Both of them.
+pub(crate) const EARLIER_PATHS: [&str; 2] = [PREVIOUS_NVRAM, PREVIOUS_SAVED_STATE];
 /// Paths in each of these lists.
 const PATHS_MAX: usize = 16;
 
@@ -24,6 +26,19 @@ pub(crate) fn paths(properties: &Properties, name: &str) -> Result<Vec<PathBuf>,
     )
 }
 
+/// The earlier paths of the UEFI variables of the VM `name`, and the paths at which a start looks for its saved state, in order.
+pub(crate) fn kept_files(name: &str, properties: &Properties) -> Option<(Vec<PathBuf>, Vec<PathBuf>)> {
+    let config = Config::read(properties).ok()?;
+    let states = config.state_path(name).into_iter().chain(config.previous_states).collect();
+    Some((config.previous_nvram, states))
+}
+
+/// Has an edit that may have changed the disks been recorded? Edits below feature level 5 are not.
+#[must_use]
+pub fn may_have_edited_disks(properties: &Properties) -> bool {
+    properties.contains_key(PREVIOUS_SAVED_STATE)
+}
+
 /// The properties to set together with an edit of the VM `name` from `before` to `after`. Values that the edit sets itself win.
 #[must_use]
 pub fn preserved_by_edit(name: &str, before: &Properties, after: &Properties) -> Properties {
@@ -34,9 +49,12 @@ pub fn preserved_by_edit(name: &str, before: &Properties, after: &Properties) ->
         added.insert(ADDRESSES.to_owned(), addresses.to_string());
     }
     let nvram = old.nvram_path().filter(|_| old.firmware != Firmware::Bios);
+    // A state of an earlier release does not name its disks, so this record is all that keeps it from resuming on others.
+    let same_disks = old.disks.iter().map(|disk| &disk.path).eq(new.disks.iter().map(|disk| &disk.path));
+    let state = new.state_path(name).filter(|_| same_disks);
     for (key, from, to, earlier) in [
         (PREVIOUS_NVRAM, nvram, new.nvram_path(), &old.previous_nvram),
-        (PREVIOUS_SAVED_STATE, old.state_path(name), new.state_path(name), &old.previous_states),
+        (PREVIOUS_SAVED_STATE, old.state_path(name), state, &old.previous_states),
     ] {
         let Some(from) = from.filter(|from| Some(from) != to.as_ref()) else { continue };
         let older = earlier.iter().filter(|path| **path != from);
@@ -87,5 +105,13 @@ mod tests {
         assert_eq!(third.previous_states, ["/b.vmstate", "/a.vmstate"].map(PathBuf::from));
         let bios = edit(&properties(&[("disk", "/a")]), &[("save_dir", "/s")]);
         assert!(bios.contains_key(PREVIOUS_SAVED_STATE) && !bios.contains_key(PREVIOUS_NVRAM));
+    }
+
+    #[test]
+    fn an_edit_of_any_disk_is_recorded_although_the_state_keeps_its_path() {
+        let first = properties(&[("disk", "/a"), ("disk1", "/b")]);
+        assert!(!may_have_edited_disks(&edit(&first, &[("disk1", "/b,attach=off")])));
+        let swapped = edit(&first, &[("disk1", "/c")]);
+        assert_eq!(Config::read(&swapped).unwrap().previous_states, [PathBuf::from("/a.vmstate")]);
     }
 }

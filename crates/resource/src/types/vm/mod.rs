@@ -99,10 +99,12 @@ mod watch;
 
 use crate::api::{Context, Failure, Resource, ResourceType, Spec, TypeInfo};
 use config::Config;
-pub use edit::preserved_by_edit;
+pub(crate) use edit::{EARLIER_PATHS, kept_files};
+pub use edit::{may_have_edited_disks, preserved_by_edit};
 pub(crate) use migrate::in_uri;
 pub use pending::{Difference, differences};
 pub(crate) use qcow2::backing_file;
+pub(crate) use save::{metadata_path, saved_properties};
 use std::collections::BTreeMap;
 
 /// The type.

@@ -6,6 +6,7 @@
 //! <disk>.vmstate            the next start goes on from it
 //!   renamed, synced before the guest runs -->  <disk>.vmstate.resumed   removed once it runs
 //!   cannot be loaded, or an image changed -->  <disk>.vmstate.bad       for somebody to look at; cold start
+//! <disk>.vmstate.skipped    earlier paths that a start could not read; a state found there later is out of date
 //! ```
 //!
 //! A state is used once: memory that is older than the disks would destroy the guest's file systems. So it loses its name
@@ -21,6 +22,7 @@ use super::running::{Phase, QUICK, Running};
 use super::stamp::{self, Stamp};
 use super::transfer::{self, Transfer};
 use crate::api::{EventLevel, Failure};
+use crate::types::settings::Properties;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -78,6 +80,38 @@ impl Beside {
         };
         found.map(|stamp| stamp.path.as_path())
     }
+}
+
+/// The file that describes a state.
+pub(crate) fn metadata_path(state: &Path) -> PathBuf {
+    with(state, ".json")
+}
+
+/// The properties in such a file, if it belongs to the VM `name` and records them.
+pub(crate) fn saved_properties(name: &str, metadata: impl Read) -> Option<Properties> {
+    let beside: Beside = serde_json::from_reader(io::BufReader::new(metadata)).ok()?;
+    beside.hardware.properties.filter(|_| beside.vm == name)
+}
+
+/// The earlier paths that a start with the state path `state` could not read.
+fn skipped(state: &Path) -> Vec<PathBuf> {
+    let text = fs::read(with(state, ".skipped")).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
+/// Durably adds those of the `earlier` paths that cannot be read now, for example because their volume is offline.
+fn note_skipped(state: &Path, earlier: &[PathBuf]) -> io::Result<()> {
+    let known = skipped(state);
+    let paths =
+        Vec::from_iter(earlier.iter().filter(|path| known.contains(path) || path.try_exists().is_err()));
+    if paths.iter().all(|path| known.contains(path)) {
+        return Ok(());
+    }
+    let part = with(state, ".skipped.part");
+    let mut file = File::create(&part)?;
+    file.write_all(&serde_json::to_vec(&paths)?)?;
+    file.sync_all()?;
+    rename(&part, &with(state, ".skipped"))
 }
 
 /// The thread that copies between the pipe and the file.
@@ -148,13 +182,8 @@ impl Machine {
     pub(crate) fn find_state(&self) -> Option<PathBuf> {
         // After an I/O error, opening it reports the reason.
         let current = self.state_path().filter(|path| path.try_exists().unwrap_or(true));
-        // A state without its configuration would be resumed on the new disks.
         let is_own = |path: &&PathBuf| {
-            path.exists()
-                && Beside::read(path)
-                    .ok()
-                    .flatten()
-                    .is_some_and(|beside| beside.vm == self.name && beside.hardware.properties.is_some())
+            path.exists() && Beside::read(path).ok().flatten().is_some_and(|beside| beside.vm == self.name)
         };
         current.or_else(|| self.config.previous_states.iter().find(is_own).cloned())
     }
@@ -283,6 +312,16 @@ impl Machine {
     /// Goes on from a saved state, if there is one that can be used; is the guest online now?
     pub(crate) fn resume_saved(&mut self) -> Result<bool, Failure> {
         let Some(path) = self.find_state().or_else(|| self.state_path()) else { return Ok(false) };
+        let current = self.state_path();
+        let earlier = self.config.previous_states.iter().filter(|path| Some(*path) != current.as_ref());
+        let earlier = Vec::from_iter(earlier.cloned());
+        if let Some(Err(error)) = current.as_ref().map(|current| note_skipped(current, &earlier)) {
+            let text = format!(
+                "an earlier path of the saved state cannot be read, and this cannot be recorded: {error}; unset \
+                 previous_saved_state, or a later start may resume an outdated state"
+            );
+            self.context.event(EventLevel::Warning, &text);
+        }
         let resumed = with(&path, ".resumed");
         if fs::remove_file(&resumed).is_ok() {
             let text = "an earlier start was interrupted after it used the saved state; booting the VM from its disks";
@@ -300,6 +339,13 @@ impl Machine {
         };
         if beside.vm != self.name {
             return self.put_aside(&path, &format!("it belongs to the VM \"{}\"", beside.vm));
+        }
+        if beside.hardware.properties.is_none() && self.config.previous_states.contains(&path) {
+            let why = "an earlier release saved it without its configuration, and the VM's disks or save_dir were edited since";
+            return self.put_aside(&path, why);
+        }
+        if earlier.contains(&path) && current.iter().chain(&earlier).any(|at| skipped(at).contains(&path)) {
+            return self.put_aside(&path, "the VM was started without it while it could not be read");
         }
         // QEMU would wait forever on a pipe that is closed before its first byte.
         if file.read_at(&mut [0], 0).map_err(unreadable)? == 0 {
@@ -434,5 +480,17 @@ mod tests {
         assert_eq!(beside.modified(&stamps(), 0), None);
         fs::write(&image, b"DISK").unwrap();
         assert_eq!(beside.modified(&stamps(), i64::MAX), Some(&*image));
+    }
+
+    #[test]
+    fn an_earlier_path_that_could_not_be_read_is_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let [state, absent, broken] = ["state", "absent", "loop"].map(|name| dir.path().join(name));
+        let earlier = [absent, broken.clone()];
+        std::os::unix::fs::symlink(&broken, &broken).unwrap();
+        note_skipped(&state, &earlier).unwrap();
+        fs::remove_file(&broken).unwrap();
+        note_skipped(&state, &earlier).unwrap();
+        assert_eq!(skipped(&state), [broken]);
     }
 }
