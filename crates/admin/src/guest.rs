@@ -19,6 +19,29 @@ pub fn pending_changes(machine: &Resource, status: &Value) -> Option<Vec<Pending
     Some(vm::differences(&running, &machine.properties).into_iter().map(change).collect())
 }
 
+/// Why a group with these resources cannot be live-migrated, so that a live move becomes a quick one.
+pub fn live_obstacle<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Option<String> {
+    let is_shared = |kind: &str| {
+        csv_resource::types::builtin()
+            .iter()
+            .map(|known| known.info())
+            .any(|info| info.name == kind && info.shared)
+    };
+    resources.into_iter().find_map(|resource| {
+        let (name, state) = (&resource.name, resource.status.state);
+        if resource.is_machine() {
+            let is_settled = matches!(state, ResourceState::Online | ResourceState::Offline);
+            return (!is_settled).then(|| format!("virtual machine {name} is {state}"));
+        }
+        (state != ResourceState::Offline && !is_shared(&resource.kind)).then(|| {
+            format!(
+                "resource {name} ({}) can be on one node only, and the VMs depend on the other resources in their group",
+                resource.kind
+            )
+        })
+    })
+}
+
 /// The boot IDs of the guests that a move is to keep running, by VM.
 #[derive(Debug, Default)]
 pub struct Boots(BTreeMap<String, String>);
@@ -50,6 +73,11 @@ impl Boots {
                 return Err(format!(
                     "{name} is a libvirt guest, which the cluster cannot save, so a quick move would restart it; use a live \
                      move, or a move with shutdown"
+                ));
+            } else if at_rest && let Some(why) = live_obstacle(resources_of(db, group)) {
+                return Err(format!(
+                    "group {group} cannot be live-migrated: {why}; {name} is a libvirt guest, which the cluster cannot save, so \
+                     the move would restart it; use a move with shutdown, or take that resource offline first"
                 ));
             }
         }
@@ -98,5 +126,10 @@ mod tests {
         assert_eq!(boots(&bed.db, MoveKind::Shutdown).unwrap().check(status("second")), Ok(()));
         bed.db.resources.get_mut("vm").unwrap().kind = crate::names::DOMAIN.to_owned();
         assert!(boots(&bed.db, MoveKind::Quick).is_err() && boots(&bed.db, MoveKind::Live).is_ok());
+        let address =
+            Resource { name: "ip".into(), kind: "IPAddress".into(), ..bed.db.resources["vm"].clone() };
+        bed.db.resources.insert("ip".into(), address);
+        assert!(boots(&bed.db, MoveKind::Live).unwrap_err().contains("resource ip"));
+        assert!(boots(&bed.db, MoveKind::Shutdown).is_ok());
     }
 }

@@ -9,7 +9,6 @@
 //! another try, its machines are saved.
 
 use super::driver::Driver;
-use super::spec::is_shared;
 use super::{Asker, migrate};
 use csv_admin::groups::MoveProgress;
 use csv_cluster::db::{EventKind, GroupState, MoveCause, MoveKind, ResourceState};
@@ -24,22 +23,12 @@ const AGAIN: Duration = Duration::from_secs(30);
 
 /// Virtual machines of a group that can move while they run, or why the group cannot.
 fn machines(config: &Config) -> Result<Vec<String>, String> {
-    let mut machines = Vec::new();
-    for (name, resource) in &config.resources {
-        let online = resource.status.state == ResourceState::Online;
-        if resource.is_machine() && online {
-            machines.push(name.clone());
-        } else if is_shared(&resource.kind) || resource.status.state == ResourceState::Offline {
-            // It is brought online there, or is not online here.
-        } else if resource.is_machine() {
-            return Err(format!("virtual machine {name} is {}", resource.status.state));
-        } else {
-            return Err(format!(
-                "resource {name} ({}) can be on one node only, and the VMs depend on the other resources in their group",
-                resource.kind
-            ));
-        }
+    if let Some(why) = csv_admin::guest::live_obstacle(config.resources.values()) {
+        return Err(why);
     }
+    let running =
+        config.resources.values().filter(|of| of.is_machine() && of.status.state == ResourceState::Online);
+    let machines: Vec<String> = running.map(|machine| machine.name.clone()).collect();
     if machines.is_empty() { Err("none of its virtual machines is online".to_owned()) } else { Ok(machines) }
 }
 
@@ -73,7 +62,8 @@ impl Driver {
             Some((to, Ok(_) | Err(_))) => {
                 if let Some((_, Err(why))) = &live {
                     let text = format!(
-                        "group {name} cannot be live-migrated: {why}; its VMs are saved and resumed instead"
+                        "group {name} cannot be live-migrated: {why}; its VMs are saved and resumed instead, and any \
+                         libvirt guest is restarted"
                     );
                     self.event(name, EventKind::ResourceNote, text);
                 }
