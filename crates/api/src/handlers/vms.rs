@@ -3,10 +3,11 @@
 use super::{groups, resources};
 use crate::call::Call;
 use crate::{Backend, Result};
-use csv_admin::model::{Change, GroupSpec, Move, Problem, ResourceSpec, Vm, VmSpec, VmStop};
+use csv_admin::model::{Change, GroupSpec, Move, Problem, ResourceSpec, Role, Vm, VmSpec, VmStop};
 use csv_admin::text::word;
 use csv_admin::wait::Goal;
 use csv_admin::{guest, names, request};
+use csv_cluster::db::redact::is_secret_property;
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
 
 fn shown(node: Option<&dyn Backend>, db: &ClusterDb, machine: &Resource) -> Result<Vm> {
@@ -49,7 +50,16 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
 
 pub(crate) fn get(call: &Call) -> Result<Vm> {
     let db = call.node().db()?;
-    shown(Some(call.node()), &db, named(&db, call)?)
+    let mut vm = shown(Some(call.node()), &db, named(&db, call)?)?;
+    // As with the properties of a resource, any value may hold a secret.
+    for change in vm.pending_changes.iter_mut().flatten() {
+        for value in [&mut change.running, &mut change.configured] {
+            value.take_if(|value| {
+                call.session.role != Role::Administer || is_secret_property(&change.property, value)
+            });
+        }
+    }
+    Ok(vm)
 }
 
 pub(crate) fn put(call: &Call, VmSpec { properties, preferred, running }: VmSpec) -> Result<Change> {
