@@ -1,8 +1,10 @@
 //! Problems with the disk images of VMs, for warnings and alerts.
 
 use crate::names;
-use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState, VolumeState};
+use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceState, VolumeState};
 use csv_resource::types::files::{Location, Locator};
+use csv_resource::types::vm::may_have_edited_disks;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -62,6 +64,34 @@ pub fn check(db: &ClusterDb, mount_dir: &Path, vm: &Resource) -> Vec<Finding> {
         }
     }
     flawed.into_iter().map(|(flaw, paths)| Finding { vm: vm.name.clone(), flaw, paths }).collect()
+}
+
+/// As [`check`], but looks for missing images among the disks that the guest runs with. `status` runs that verb of a VM, and is
+/// called only if an image seems to be missing or the disks may have been edited.
+pub fn check_running(
+    db: &ClusterDb,
+    mount_dir: &Path,
+    vm: &Resource,
+    status: impl Fn(&str) -> Option<Value>,
+) -> Vec<Finding> {
+    let mut findings = check(db, mount_dir, vm);
+    let is_missing = |finding: &Finding| finding.flaw == Flaw::Missing;
+    // A VM that is being moved replies only afterwards.
+    let replies = db.groups.get(&vm.group).is_some_and(|group| {
+        db.group_owner_stands(group) && !matches!(group.state, GroupState::Releasing { .. })
+    });
+    if replies
+        && vm.kind == names::MACHINE
+        && vm.status.state == ResourceState::Online
+        && (findings.iter().any(is_missing) || may_have_edited_disks(&vm.properties))
+        && let Some(status) = status(&vm.name)
+        && let Ok(properties) = serde_json::from_value(status["properties"].clone())
+    {
+        findings.retain(|finding| !is_missing(finding));
+        let running = Resource { properties, ..vm.clone() };
+        findings.extend(check(db, mount_dir, &running).into_iter().filter(is_missing));
+    }
+    findings
 }
 
 /// Can the command give a VM another disk?

@@ -33,11 +33,13 @@ impl Api {
 
     pub(crate) fn facts(&self) -> Result<Facts> {
         let (db, web) = (self.node.db()?, Settings::of(&*self.node));
+        let node = self.node.clone();
+        let guest_status = move |name: &str| crate::handlers::groups::guest_status(&*node, name);
         Ok(Facts {
             status: self.node.status()?,
             view: self.node.view()?,
             rows: self.monitor.rows(&self.node, &db),
-            image_alerts: self.images.alerts(&db, &self.node.config().mount_dir),
+            image_alerts: self.images.alerts(&db, &self.node.config().mount_dir, guest_status),
             db,
             certificate_ends_unix_ms: crate::certificate::ends_unix_ms(&web.certificate)
                 .filter(|_| web.enabled),

@@ -8,6 +8,7 @@ use csv_admin::model::{Alert, AlertKind, Severity};
 use csv_admin::names;
 use csv_cluster::db::{ClusterDb, Resource};
 use parking_lot::{Condvar, Mutex};
+use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,14 +39,20 @@ struct Checked {
 }
 
 impl ImageWatch {
-    pub(crate) fn alerts(self: &Arc<Self>, db: &Arc<ClusterDb>, mount_dir: &Path) -> Vec<Alert> {
+    /// `status` runs that verb of a VM.
+    pub(crate) fn alerts(
+        self: &Arc<Self>,
+        db: &Arc<ClusterDb>,
+        mount_dir: &Path,
+        status: impl Fn(&str) -> Option<Value> + Send + 'static,
+    ) -> Vec<Alert> {
         if names::machines(db).next().is_none() {
             return Vec::new();
         }
         let mut state = self.state.lock();
         let is_fresh = |last: &Checked| last.at.elapsed() < FRESH && last.vms.iter().eq(names::machines(db));
         if state.running.is_none() && !state.last.as_ref().is_some_and(is_fresh) {
-            state.running = self.start(db.clone(), mount_dir.to_owned()).then(Instant::now);
+            state.running = self.start(db.clone(), mount_dir.to_owned(), status).then(Instant::now);
         }
         if let Some(began) = state.running {
             self.checked.wait_while_until(&mut state, |state| state.running.is_some(), began + WAIT);
@@ -54,11 +61,17 @@ impl ImageWatch {
         findings.filter(|finding| db.resources.contains_key(&finding.vm)).map(alert).collect()
     }
 
-    fn start(self: &Arc<Self>, db: Arc<ClusterDb>, mount_dir: PathBuf) -> bool {
+    fn start(
+        self: &Arc<Self>,
+        db: Arc<ClusterDb>,
+        mount_dir: PathBuf,
+        status: impl Fn(&str) -> Option<Value> + Send + 'static,
+    ) -> bool {
         let watch = self.clone();
         let check = move || {
             let vms: Vec<Resource> = names::machines(&db).cloned().collect();
-            let findings = vms.iter().flat_map(|vm| images::check(&db, &mount_dir, vm)).collect();
+            let findings =
+                vms.iter().flat_map(|vm| images::check_running(&db, &mount_dir, vm, &status)).collect();
             *watch.state.lock() =
                 State { running: None, last: Some(Checked { at: Instant::now(), vms, findings }) };
             watch.checked.notify_all();
@@ -89,10 +102,10 @@ mod tests {
         let mut kinds = |disk: &str| {
             bed.db.resources.get_mut("vm").unwrap().properties.insert("disk".into(), disk.into());
             let (db, mount_dir) = (Arc::new(bed.db.clone()), Path::new("/no/cs"));
-            watch.alerts(&db, mount_dir);
+            watch.alerts(&db, mount_dir, |_| None);
             // On a busy host the check can take longer than a request waits.
             watch.checked.wait_while(&mut watch.state.lock(), |state| state.running.is_some());
-            watch.alerts(&db, mount_dir).iter().map(|alert| alert.kind).collect::<Vec<_>>()
+            watch.alerts(&db, mount_dir, |_| None).iter().map(|alert| alert.kind).collect::<Vec<_>>()
         };
         assert_eq!(kinds("/no/cs/web.img"), [AlertKind::DiskNotShared]);
         assert_eq!(kinds("/no/cs/A/web.img"), []);

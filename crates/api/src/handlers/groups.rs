@@ -198,7 +198,7 @@ pub(super) fn pursue(
 }
 
 /// The reply of a VM to the verb `status`.
-pub(super) fn guest_status(node: &dyn Backend, name: &str) -> Option<serde_json::Value> {
+pub(crate) fn guest_status(node: &dyn Backend, name: &str) -> Option<serde_json::Value> {
     let (resource, verb) = (name.to_owned(), guest::STATUS.to_owned());
     node.ask(request::Control { resource, verb, arguments: serde_json::json!({}) }).ok()
 }
