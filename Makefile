@@ -113,7 +113,7 @@ check-links:
 
 # Without CSV_TEST_UPDATE, the same unit tests fail when a generated file is out of date.
 reference: deps
-	CSV_TEST_UPDATE=1 $(CARGO) test --workspace --lib --bins -- reference:: routes::
+	CSV_TEST_UPDATE=1 $(CARGO) test --workspace --lib --bin csvctl -- reference:: routes::
 
 deb: build
 	@scripts/package.sh deb
