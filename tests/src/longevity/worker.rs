@@ -6,6 +6,7 @@
 use super::slow_lun::MARK;
 use crate::aio;
 use anyhow::{Context as _, Result, bail, ensure};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
@@ -48,14 +49,17 @@ impl Switch {
     /// Returns whether this call changed the directory.
     fn turn(self, dir: &Path, on: bool) -> io::Result<bool> {
         let (name, parked) = (dir.join(self.name()), dir.join(Switch::PARKED));
-        let (result, lost_race) = match (self, on) {
-            (Switch::Link, true) => (std::os::unix::fs::symlink("nowhere", name), ErrorKind::AlreadyExists),
-            (Switch::Link, false) => (std::fs::remove_file(name), ErrorKind::NotFound),
-            (Switch::Rename, true) => (std::fs::rename(parked, name), ErrorKind::NotFound),
-            (Switch::Rename, false) => (std::fs::rename(name, parked), ErrorKind::NotFound),
+        // A plain rename also returns 0 if the kernel finds the file under both names, because another node
+        // has moved it between the two lookups (docs/semantics.md).
+        let rename = |from, to| Ok(renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE)?);
+        let result = match (self, on) {
+            (Switch::Link, true) => std::os::unix::fs::symlink("nowhere", name),
+            (Switch::Link, false) => std::fs::remove_file(name),
+            (Switch::Rename, true) => rename(parked, name),
+            (Switch::Rename, false) => rename(name, parked),
         };
         match result {
-            Err(error) if error.kind() == lost_race => Ok(false),
+            Err(error) if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotFound) => Ok(false),
             other => other.map(|()| true),
         }
     }
