@@ -34,7 +34,7 @@ done
 echo "$i" > /run/csv/rounds
 "#;
 
-fn work(lab: &Lab, node: &str) -> anyhow::Result<Child> {
+pub(crate) fn work(lab: &Lab, node: &str) -> anyhow::Result<Child> {
     lab.sh(node, &format!("mkdir {MOUNT}/{node}; rm -f /run/csv/stop /run/csv/failed"))?;
     let mut command = lab.command(node);
     command.args(["sh", "-c", &format!("dir={MOUNT}/{node}; {WORKER}")]);
@@ -42,7 +42,7 @@ fn work(lab: &Lab, node: &str) -> anyhow::Result<Child> {
 }
 
 /// The worker has seen no error, and its file has each number once.
-fn check_work(lab: &Lab, node: &str, mut worker: Child) -> anyhow::Result<()> {
+pub(crate) fn check_work(lab: &Lab, node: &str, mut worker: Child) -> anyhow::Result<()> {
     let other = if node == "n1" { "n2" } else { "n1" };
     let lock = format!("flock -n {MOUNT}/{node}/grows true");
     lab.exec(other, &["sh", "-c", &lock], DEADLINE)?.failed("the lock of a file that is still open")?;

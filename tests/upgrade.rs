@@ -2,11 +2,12 @@
 //! on, and so do the programs on the nodes that stay. `make test-upgrade` builds the earlier release and
 //! names its csvctl in `CSV_TEST_OLD_CSVCTL`.
 
+use crate::handover;
 use anyhow::{Context as _, ensure};
-use csv_cluster::db::{FEATURE_LEVEL, KEYS_LEVEL};
+use csv_cluster::db::{FEATURE_LEVEL, KEYS_LEVEL, TAKES_ANEW_LEVEL};
 use csv_tests::groups::Groups;
-use csv_tests::lab::{Lab, MOUNT};
-use csv_tests::membership::wait_state;
+use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::membership::{kill_csvd, replace_csvfs, start_csvd, wait_state};
 use csv_tests::vmguest::{Guest, Machine};
 use csv_tests::{tools, wait};
 use std::path::PathBuf;
@@ -113,5 +114,31 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
         still_writes(&lab, node)?;
     }
     groups.offline("vm")?;
+    lab.finish()
+}
+
+/// Upgrades each node without a drain, under a process whose every operation fails if it is repeated or lost.
+#[test]
+#[ignore = "needs the programs of an earlier release: make test-upgrade"]
+fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
+    let old = std::env::var_os("CSV_TEST_OLD_CSVCTL").context("CSV_TEST_OLD_CSVCTL names no csvctl")?;
+    let mut lab =
+        Lab::up_by(&PathBuf::from(old), "in-place", "ext4", &["--size", "512M", "--all-paths"], &[])?;
+    if Groups::of(&lab, "n1").db()?.feature_level < TAKES_ANEW_LEVEL {
+        println!("SKIPPED: the earlier release cannot be upgraded in place");
+        return lab.finish();
+    }
+    let nodes = ["n2", "n1", "n3"];
+    let workers = nodes.map(|node| handover::work(&lab, node));
+    lab.use_programs(&tools::csvctl()?);
+    for node in nodes {
+        kill_csvd(&lab, node)?;
+        start_csvd(&lab, node)?;
+        wait_state(&lab, node, node, "Up")?;
+        replace_csvfs(&lab, node, &format!("{} volume renew {VOLUME}", lab.csvctl().display()))?;
+    }
+    for (node, worker) in nodes.into_iter().zip(workers) {
+        handover::check_work(&lab, node, worker?)?;
+    }
     lab.finish()
 }

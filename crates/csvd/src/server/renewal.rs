@@ -91,16 +91,18 @@ impl Server {
         self.pass_on(name, request).map(drop)
     }
 
-    /// Moves the volume to the first other node that can take it. False if there is none.
+    /// Moves the volume to the first other node that has a key on its LUN and can take it. False if there is none.
     fn move_away(&self, name: &str) -> anyhow::Result<bool> {
         let engine = self.daemon.engine()?;
         let db = engine.db.read().clone();
         let Some(volume) = db.volumes.get(name) else { return Ok(false) };
-        Ok(db.nodes.keys().filter(|node| **node != engine.me()).any(|node| {
-            let (name, reason) = (name.to_owned(), "its csvfs is upgraded".to_owned());
-            let release = Command::VolumeRelease { name, epoch: volume.epoch, to: Some(*node), reason };
-            self.daemon.block_on(engine.order(release, STATE_LIMIT)).is_ok()
-        }))
+        Ok(db.nodes.keys().filter(|node| **node != engine.me() && volume.admitted(**node).is_some()).any(
+            |node| {
+                let (name, reason) = (name.to_owned(), "its csvfs is upgraded".to_owned());
+                let release = Command::VolumeRelease { name, epoch: volume.epoch, to: Some(*node), reason };
+                self.daemon.block_on(engine.order(release, STATE_LIMIT)).is_ok()
+            },
+        ))
     }
 
     /// The order by which the volume goes from this node to this node.
