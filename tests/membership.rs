@@ -380,7 +380,7 @@ fn a_lost_cluster_is_restored() -> anyhow::Result<()> {
     restore("n3", "foreign", &["not a csvfs backup"])?;
     restore("n3", "none", &["cannot read"])?;
     refused(&lab, "n3", &["cluster", "restore", &file("backup")], &["n1, n2", "--others-are-down"], "n1")?;
-    restore("n3", "backup", &["n1, n2", "answers"])?;
+    restore("n3", "backup", &["n1, n2", "is responding"])?;
     let before = dump(&lab, "n1")?;
     lab.lab("crash", &["n1"])?;
     lab.lab("crash", &["n2"])?;

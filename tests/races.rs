@@ -22,7 +22,7 @@ fn during(
 }
 
 pub(crate) fn a_moved_directory_is_found_by_its_new_path(lab: &Lab) -> anyhow::Result<()> {
-    let dir = format!("{MOUNT}/moved");
+    let dir = format!("{MOUNT}/moved-directories");
     lab.sh("n2", &format!("mkdir {dir}; cd {dir}; mkdir x y new done; touch x/f"))?;
     lab.sh("n2", &format!("cd {dir}; for i in $(seq 40); do mkdir new/$i; touch new/$i/file; done"))?;
     // These renames keep the kernel's rename lock busy.

@@ -164,7 +164,7 @@ pub fn advise(error: ClientError) -> anyhow::Error {
             "only root can send requests to csvd; run csvctl as root"
         }
         ClientError::Connect { .. } => {
-            "csvd is not running; start it with `csvd --config FILE`, in a lab \
+            "csvd is not running; start it with `systemctl start csvd`, or in a lab \
              with `csvctl lab restart NODE`"
         }
         ClientError::Unknown { .. } => {

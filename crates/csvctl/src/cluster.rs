@@ -36,7 +36,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long = "set", value_name = "KEY=VALUE", value_parser = key_value)]
         settings: Vec<(String, String)>,
         /// Cluster ID, for volumes that were created before the cluster.
-        #[arg(long, value_name = "UUID", hide = true)]
+        #[arg(long, value_name = "UUID")]
         id: Option<uuid::Uuid>,
     },
     /// Print a token that lets hosts join the cluster.

@@ -229,7 +229,7 @@ mod tests {
             (disk("/ClusterStorage/V/b", "<backingStore><source file='/base'/></backingStore>"), "/base"),
             (
                 "<disk type='block'><source dev='/dev/sda'/><target dev='vdb'/></disk>".into(),
-                "vdb is no file",
+                "vdb is not a file",
             ),
             ("<hostdev mode='subsystem' type='pci'/>".into(), "hostdev"),
             ("<interface type='hostdev'/>".into(), "network card"),

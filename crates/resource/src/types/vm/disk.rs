@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(Disk::parse("disk", "/a/b.qcow2").unwrap().format, Format::Qcow2);
         assert_eq!(Disk::parse("disk", "/a,,b,format=qcow2").unwrap().path, Path::new("/a,b"));
         let error = Disk::parse("disk", "/a,b.img").unwrap_err();
-        assert!(error.contains("b.img") && error.contains("two"), "{error}");
+        assert!(error.contains("b.img") && error.contains("double any comma"), "{error}");
         assert!(Disk::parse("disk", "a.img").is_err());
     }
 
