@@ -170,7 +170,7 @@ async fn nobody_lives(cluster: Uuid, others: BTreeMap<String, SocketAddr>) -> Re
         return Ok(());
     }
     bail!(
-        "{} of that cluster is responding, so nothing was lost: run `csvctl cluster rejoin` with a token from that node",
+        "that cluster is responding on {}, so nothing was lost: run `csvctl cluster rejoin` with a token from one of its nodes",
         alive.join(", ")
     )
 }
