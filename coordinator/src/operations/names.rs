@@ -66,7 +66,7 @@ impl Coordinator {
         if let Some(applied) = call.applied {
             return self.made_before(call, id_in(applied.file)?).await;
         }
-        let file = {
+        let made = {
             let _names = self.exclusive(parent).await;
             if self.existing(parent, name)?.is_some() {
                 return Err(Errno::EXIST.into());
@@ -76,7 +76,11 @@ impl Coordinator {
         let mut changes = vec![Change::directory_told(parent)];
         changes.extend(link.map(Change::attr));
         self.changed(call.at.node, &changes).await;
-        self.named_answer(call.at.node, parent, file).await
+        match self.named_answer(call.at.node, parent, id_in(made.file)?).await {
+            // Another node has removed it already. At ESTALE the kernel would create it a second time.
+            Err(fail) if fail.errno == Errno::STALE => Ok(reply::Body::Attr(made).into()),
+            other => other,
+        }
     }
 
     fn make_one(&self, call: &Call, parent: FileId, name: &[u8], op: &Make) -> Result<Attr, Errno> {
@@ -118,9 +122,13 @@ impl Coordinator {
         parent: FileId,
         name: &[u8],
         make: impl FnOnce() -> Result<Attr, Errno>,
-    ) -> Result<FileId, Fail> {
-        let once = Once::new(self, call, Some(State::ChangingName(Slot::new(parent, name, 0))));
-        Ok(id_in(once.run(|| Ok(Applied { file: make()?.file, count: 0 }))?.file)?)
+    ) -> Result<Attr, Fail> {
+        let mut made = Attr::default();
+        Once::new(self, call, Some(State::ChangingName(Slot::new(parent, name, 0)))).run(|| {
+            made = make()?;
+            Ok(Applied { file: made.file, count: 0 })
+        })?;
+        Ok(made)
     }
 
     /// The reply to a call whose earlier attempt has created `file`. It carries no lease, since the name may have
@@ -177,7 +185,8 @@ impl Coordinator {
                 }
                 (file_id(attr.file)?, true)
             } else {
-                let file = self.add_name(call, parent, name, || self.create_one(call, parent, &create))?;
+                let made = self.add_name(call, parent, name, || self.create_one(call, parent, &create))?;
+                let file = id_in(made.file)?;
                 self.register(call, create.handle, file)?;
                 (file, false)
             }

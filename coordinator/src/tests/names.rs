@@ -23,6 +23,21 @@ fn chmod(file: FileId, mode: u32) -> Op {
 }
 
 #[test]
+fn a_name_that_is_removed_before_the_reply_was_still_created() {
+    on_each_fs(|rig| {
+        let (a, slow, root) = (rig.node(N1), rig.node(N2), rig.co().fs().root());
+        slow.call(slow.lookup("d"));
+        slow.answers.store(false, Ordering::SeqCst);
+        let call = a.start(Op::Mkdir(MkDir { parent: a.root(), name: "d".into(), mode: 0o755 }));
+        let id = slow.wait_invalidated(root).id;
+        rig.co().fs().rmdir(root, b"d").unwrap();
+        slow.send(csv_proto::client_message::Body::InvalidateAck(csv_proto::InvalidateAck { id }));
+        let reply = a.finish(call);
+        assert_eq!((reply.errno, reply.lease), (0, false));
+    });
+}
+
+#[test]
 fn an_open_file_lives_without_its_name() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
