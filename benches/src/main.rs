@@ -32,7 +32,7 @@ use std::process::ExitCode;
 
 pub(crate) use jobs::{Job, ModeName};
 
-/// Measures every way to the data against the raw LUN, in a lab of csvctl.
+/// Measure each I/O mode against the raw LUN, in a lab.
 #[derive(Debug, clap::Parser)]
 #[command(version)]
 struct Args {

@@ -375,7 +375,7 @@ fn ways(lab: &BenchLab, plan: &Plan, smb_reference: bool) -> Vec<(ModeName, Stri
 fn parse_result(text: &str, block_bytes: u64) -> anyhow::Result<(Sample, f64)> {
     let result: MetaResult =
         serde_json::from_str(text.trim()).with_context(|| format!("reading {text:?}"))?;
-    let busy_us = result.busy_us.context("a helper says no processor time; build all programs anew")?;
+    let busy_us = result.busy_us.context("a helper reported no CPU time; rebuild all programs")?;
     Ok((sample_of(&result, block_bytes), per_io(busy_us, result.ops)))
 }
 

@@ -330,7 +330,7 @@ impl Takeover<'_> {
         let socket = self.config.local.run_dir.join("csvd.sock");
         let (volume, events) = (self.volume.name.clone(), self.client.events.clone());
         Arc::new(move |node: NodeId| {
-            let reason = "it did not give back what it was lent".to_owned();
+            let reason = "it did not return its layouts in time".to_owned();
             let request = Request::Fence { volume: volume.clone(), epoch, node, reason };
             match ask_csvd(&socket, &request, FENCE_LIMIT) {
                 Ok(()) => true,

@@ -290,7 +290,7 @@ impl Csvd {
         let name = volume_name(volume);
         let Some(record) = self.db.volumes.get(&name) else { return };
         let epoch = record.epoch;
-        let reason = "it did not give back what it was lent".to_owned();
+        let reason = "it did not return its layouts in time".to_owned();
         match record.members.get(&node) {
             Some(member) if member.state == MemberState::Admitted => {
                 let generation = member.generation;
