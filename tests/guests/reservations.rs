@@ -279,7 +279,7 @@ pub(crate) fn persist_after_path_flap(rig: &Rig) -> anyhow::Result<()> {
     let [key, second] = before.as_slice() else { anyhow::bail!("two paths have the keys {before:?}") };
     ensure!(key == second, "{before:?}");
 
-    // csvd would register the path, and turn persistence on again, by itself.
+    // csvd would register the path, and turn persistence on again, automatically.
     g1.sh("kill -STOP $(pidof csvd)")?;
     g1.sh("multipathd fail path sdb")?;
     wait_path(g1, "sdb failed faulty")?;

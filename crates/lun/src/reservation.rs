@@ -155,7 +155,7 @@ impl Reservations {
         self.backend.register(op, 0, self.key(op, new)?, true)
     }
 
-    /// SCSI only: replaces `key` by itself, which shows whether this node is registered and whether the storage accepts
+    /// SCSI only: replaces `key` with the same key, which shows whether this node is registered and whether the storage accepts
     /// APTPL. It cannot undo a fence. `None` for other kinds of device.
     ///
     /// # Errors

@@ -27,7 +27,7 @@ pub struct Adoption {
 /// `progress` is told each step in a few words.
 ///
 /// # Errors
-/// `NoVolume` when the disk has neither a label nor a file system, `InUse` when somebody has the volume on it mounted; nothing was changed then.
+/// `NoVolume` when the disk has neither a label nor a file system, `InUse` when a node has the volume on it mounted; nothing was changed then.
 pub fn keep_volume(
     request: &CreateRequest,
     adoption: &Adoption,

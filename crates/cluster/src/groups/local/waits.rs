@@ -3,7 +3,7 @@
 //! * A resource is not started while one of its volumes is unavailable. It waits, for any length of time, and that is no failure.
 //! * A resource that runs is left alone: its I/O waits for the next coordinator.
 //! * A failure during an outage, or before the first thorough poll after it, uses no restart and no failover. That is at most one
-//!   free restart for each outage, so a resource that is broken by itself still reaches its limits.
+//!   free restart for each outage, so a resource with a fault of its own still reaches its limits.
 //! * A resource that had failed before the outage was noticed is started again when the volume is back.
 
 use super::LocalGroup;

@@ -5,7 +5,7 @@
 //! <disk>.vmstate.part       being written      --synced, renamed-->  <disk>.vmstate
 //! <disk>.vmstate            the next start goes on from it
 //!   renamed, synced before the guest runs -->  <disk>.vmstate.resumed   removed once it runs
-//!   cannot be loaded, or an image changed -->  <disk>.vmstate.bad       for somebody to look at; cold start
+//!   cannot be loaded, or an image changed -->  <disk>.vmstate.bad       kept for inspection; cold start
 //! <disk>.vmstate.skipped    earlier paths that a start could not read; a state found there later is out of date
 //! ```
 //!
@@ -117,7 +117,7 @@ fn note_skipped(state: &Path, earlier: &[PathBuf]) -> io::Result<()> {
 /// The thread that copies between the pipe and the file.
 type Copying = JoinHandle<io::Result<u64>>;
 
-/// Lends QEMU one end of a pipe during `transfer`, while a thread runs `copy` on the other end. QEMU 11 rejects a regular file here.
+/// Gives QEMU one end of a pipe during `transfer`, while a thread runs `copy` on the other end. QEMU 11 rejects a regular file here.
 fn piped(
     running: &Running,
     qemu_end: impl std::os::fd::AsFd,
@@ -135,7 +135,7 @@ fn piped(
     Ok((transferred, copying))
 }
 
-/// The error of a copy that has ended by itself, which explains a failed transfer better than QEMU's broken pipe.
+/// The error of a copy that has already stopped, which explains a failed transfer better than QEMU's broken pipe.
 fn copy_error(copying: Copying) -> Option<io::Error> {
     let error = copying.is_finished().then(|| copying.join())?.ok()?.err();
     error.filter(|error| error.kind() != ErrorKind::BrokenPipe)
