@@ -32,7 +32,7 @@ help:
 	@echo "  make check-links    Check the links in the repository and in the installed documentation"
 	@echo "  make test-unit      Run only the unit tests and the simulation"
 	@echo "  make test-e2e       Run only the end-to-end tests; TESTS=NAME selects some"
-	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (hours)"
+	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (90 minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (10 minutes)"
@@ -204,15 +204,20 @@ test-unit: deps
 test-e2e: deps
 	@TESTS='$(TESTS)' $(RUN_TESTS) quick long
 
-# tests/src/longevity/mod.rs lists the variables. Each shape gets its own run, also after another has failed.
+# tests/src/longevity/mod.rs lists the variables. The shapes mostly wait, so they run side by side, each with its own log.
 CSV_TEST_SHAPE ?= two three four
 
-test-soak: test-build
-	@failed=; for shape in $(CSV_TEST_SHAPE); do \
-		CSV_TEST_SHAPE=$$shape $(SUDO) $(CARGO) test --workspace --test lab -- longevity::soak --ignored --nocapture \
-			|| failed="$$failed $$shape"; \
+test-soak: build
+	@scripts/deps.sh tests
+	$(CARGO) test --release --workspace --test lab --no-run
+	@mkdir -p out; declare -A runs; failed=; for shape in $(CSV_TEST_SHAPE); do \
+		echo "test-soak: shape $$shape writes to out/soak-$$shape.log"; \
+		CSV_TEST_SHAPE=$$shape $(SUDO) $(CARGO) test --release --workspace --test lab -- longevity::soak --ignored --nocapture \
+			> out/soak-$$shape.log 2>&1 & runs[$$shape]=$$!; \
 	done; \
-	[[ -z $$failed ]] || { echo "test-soak failed on these shapes:$$failed" >&2; exit 1; }
+	trap 'kill $${runs[@]}; exit 130' INT TERM; \
+	for shape in $(CSV_TEST_SHAPE); do wait $${runs[$$shape]} || failed="$$failed $$shape"; done; \
+	[[ -z $$failed ]] || { echo "test-soak failed on these shapes:$$failed; see their logs in out/" >&2; exit 1; }
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Says so where it cannot run.
 test-vm: build

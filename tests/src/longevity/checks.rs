@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// From the return of quorum and storage until every VM runs again.
 const RECOVERY: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(200);
+const POLL: Duration = Duration::from_millis(300);
+const GUEST_POLL: Duration = Duration::from_millis(30);
 
 /// Waits until CLI, API and the processes on the nodes all agree with the model, and every running guest has synced a new
 /// record. Sends no command that changes anything.
@@ -22,11 +23,18 @@ pub(super) fn settle(world: &mut World<'_>) -> Result<()> {
     world.model.vms.iter_mut().for_each(|vm| vm.fresh_records = 0);
     loop {
         let is_last_try = Instant::now() >= end;
+        follow_guests(world)?;
+        let written = guests_write(world);
+        // The queries start a dozen processes, so they wait for the guests.
+        if written.is_err() && !is_last_try {
+            std::thread::sleep(GUEST_POLL);
+            continue;
+        }
         let shown = nodes(world, &observer)
             .and_then(|()| volume(world, &observer))
             .and_then(|()| vms(world, &observer));
         follow_guests(world)?;
-        match shown.and_then(|()| guests_write(world)) {
+        match shown.and(written) {
             Ok(()) => return Ok(()),
             Err(error) if is_last_try => {
                 return Err(error.context(format!(

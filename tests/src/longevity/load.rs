@@ -41,8 +41,9 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Creates the step's directory and waits until every worker has its files open.
-    pub(super) fn start(lab: &Lab, nodes: &[String], step: u64) -> Result<Load> {
+    /// Creates the step's directory and waits until every worker has its files open. A worker's thread pauses for
+    /// `pause_ms` between two requests.
+    pub(super) fn start(lab: &Lab, nodes: &[String], step: u64, pause_ms: u64) -> Result<Load> {
         let dir = format!("{MOUNT}/load-{step}");
         let mailboxes: Vec<String> = nodes.iter().map(|node| mailbox(node)).collect();
         let files = format!("{} {} {}", LOGS.join(" "), Switch::PARKED, mailboxes.join(" "));
@@ -55,7 +56,7 @@ impl Load {
             let mut command = lab.command(node);
             command
                 .arg(tools::agent()?)
-                .args(["longevity", "load", &dir, node, neighbour])
+                .args(["longevity", "load", &dir, node, neighbour, &pause_ms.to_string()])
                 .stdin(Stdio::piped());
             command.stdout(File::create(&output)?).stderr(File::create(output.with_extension("errors"))?);
             workers.insert(node.clone(), Worker { process: command.spawn()?, output });

@@ -173,7 +173,12 @@ fn step(world: &mut World<'_>, plan: &Plan, number: u64) -> Result<()> {
     }
     world.record(&format!("step {number}: {}", operation.name));
     if plan.has_load {
-        world.load = Some(Load::start(world.lab, &world.model.nodes_that_are(Node::Up), number)?);
+        world.load = Some(Load::start(
+            world.lab,
+            &world.model.nodes_that_are(Node::Up),
+            number,
+            operation.load_pause_ms,
+        )?);
     }
     (operation.run)(world).and_then(|()| check(world)).context(operation.name)
 }

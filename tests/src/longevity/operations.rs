@@ -11,6 +11,10 @@ use anyhow::{Context as _, Result};
 
 /// A guest spins while its disk stalls, so more would starve a small host.
 const VMS_MAX: usize = 3;
+/// A request is still in flight at every failover, because it waits for the new coordinator.
+const LOAD_PAUSE_MS: u64 = 25;
+/// The full load costs most of a run's CPU time, and tests little while the volume is left alone.
+const LIGHT_LOAD_PAUSE_MS: u64 = 150;
 
 #[derive(Debug)]
 pub(super) struct Operation {
@@ -18,6 +22,8 @@ pub(super) struct Operation {
     pub(super) name: &'static str,
     /// Its relative frequency. Slow operations are rare, so that a step takes about four seconds on average.
     pub(super) weight: usize,
+    /// Between two requests of each thread of the file load.
+    pub(super) load_pause_ms: u64,
     pub(super) is_possible: fn(&Model) -> bool,
     pub(super) run: fn(&mut World<'_>) -> Result<()>,
 }
@@ -28,19 +34,34 @@ const fn entry(
     is_possible: fn(&Model) -> bool,
     run: fn(&mut World<'_>) -> Result<()>,
 ) -> Operation {
-    Operation { name, weight, is_possible, run }
+    Operation { name, weight, load_pause_ms: LOAD_PAUSE_MS, is_possible, run }
+}
+
+/// An operation that concerns only a VM.
+const fn vm_entry(
+    name: &'static str,
+    weight: usize,
+    is_possible: fn(&Model) -> bool,
+    run: fn(&mut World<'_>) -> Result<()>,
+) -> Operation {
+    Operation { load_pause_ms: LIGHT_LOAD_PAUSE_MS, ..entry(name, weight, is_possible, run) }
 }
 
 pub(super) const OPERATIONS: &[Operation] = &[
-    entry("add-vm", 6, |model| model.vms.len() < VMS_MAX, admin::add_vm),
-    entry("remove-vm", 3, |model| model.vms.len() > 1 && has(model, &[Running, Stopped]), admin::remove_vm),
-    entry("edit-disk", 8, |model| has(model, &[Running, Stopped]), admin::edit_disk),
-    entry("edit-memory", 6, |model| has(model, &[Running, Stopped]), admin::edit_memory),
-    entry("stop-vm", 4, |model| has(model, &[Running]), admin::stop_vm),
-    entry("save-vm", 5, |model| has(model, &[Running]), admin::save_vm),
-    entry("start-vm", 25, |model| has(model, &[Stopped, Saved]), admin::start_vm),
-    entry("migrate-live", 12, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_live),
-    entry("migrate-quick", 5, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_quick),
+    vm_entry("add-vm", 6, |model| model.vms.len() < VMS_MAX, admin::add_vm),
+    vm_entry(
+        "remove-vm",
+        3,
+        |model| model.vms.len() > 1 && has(model, &[Running, Stopped]),
+        admin::remove_vm,
+    ),
+    vm_entry("edit-disk", 8, |model| has(model, &[Running, Stopped]), admin::edit_disk),
+    vm_entry("edit-memory", 6, |model| has(model, &[Running, Stopped]), admin::edit_memory),
+    vm_entry("stop-vm", 4, |model| has(model, &[Running]), admin::stop_vm),
+    vm_entry("save-vm", 5, |model| has(model, &[Running]), admin::save_vm),
+    vm_entry("start-vm", 25, |model| has(model, &[Stopped, Saved]), admin::start_vm),
+    vm_entry("migrate-live", 12, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_live),
+    vm_entry("migrate-quick", 5, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_quick),
     entry("drain", 5, has_two_up, admin::drain),
     entry("renew", 6, always, admin::renew),
     entry("move-volume", 8, has_two_up, admin::move_volume),

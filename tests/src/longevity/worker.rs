@@ -18,8 +18,6 @@ use std::time::Duration;
 /// Files to which all nodes append.
 pub(super) const LOGS: [&str; 2] = ["log-a", "log-b"];
 const APPENDS_PER_SYNC: u64 = 8;
-/// Between two requests of a thread. A request is still in flight at every failover, because it waits for the new coordinator.
-const PAUSE: Duration = Duration::from_millis(25);
 /// Size of the held write. csvfs always submits a write this large through io_uring.
 pub(super) const HELD_BYTES: usize = 128 << 10;
 /// The data that replaces the held write.
@@ -102,15 +100,17 @@ fn note(note: &Note) -> io::Result<()> {
     io::stdout().lock().write_all(format!("{}\n", serde_json::to_string(note)?).as_bytes())
 }
 
-/// Runs `load DIR NODE NEIGHBOUR` until standard input ends, or `overwrite FILE`.
+/// Runs `load DIR NODE NEIGHBOUR PAUSE_MS` until standard input ends, or `overwrite FILE`.
 ///
 /// # Errors
 /// Wrong arguments, a file that cannot be opened, or a failed write of `overwrite`.
 pub fn main(args: &[&str]) -> Result<()> {
     match args {
-        ["load", dir, node, neighbour] => load(dir.as_ref(), node, neighbour),
+        ["load", dir, node, neighbour, pause_ms] => {
+            load(dir.as_ref(), node, neighbour, Duration::from_millis(pause_ms.parse()?))
+        }
         ["overwrite", file] => overwrite(file.as_ref()),
-        _ => bail!("usage: csv-test-agent longevity load DIR NODE NEIGHBOUR | overwrite FILE"),
+        _ => bail!("usage: csv-test-agent longevity load DIR NODE NEIGHBOUR PAUSE_MS | overwrite FILE"),
     }
 }
 
@@ -170,7 +170,7 @@ fn rounds<'a>(dir: &'a Path, node: &'a str, neighbour: &'a str) -> Result<Vec<(S
     Ok(rounds)
 }
 
-fn load(dir: &Path, node: &str, neighbour: &str) -> Result<()> {
+fn load(dir: &Path, node: &str, neighbour: &str, pause: Duration) -> Result<()> {
     let rounds = rounds(dir, node, neighbour)?;
     let stop = &AtomicBool::new(false);
     note(&Note::Ready)?;
@@ -181,7 +181,7 @@ fn load(dir: &Path, node: &str, neighbour: &str) -> Result<()> {
                     if let Err(error) = round(number) {
                         return note(&Note::Failed { doing, errno: error.raw_os_error() });
                     }
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(pause);
                 }
                 Ok(())
             });
