@@ -8,6 +8,7 @@ use super::spec::{self, Lab, RegistryLock};
 use super::sys::wait_until;
 use super::{fuse, lun, net};
 use anyhow::{Context, bail};
+use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs;
 use std::io;
@@ -118,6 +119,8 @@ fn remove_dir(dir: &Path) -> anyhow::Result<()> {
             format!("{} does not look like a lab directory; remove it manually", dir.display())
         });
     }
+    // A test that was killed may have left a mount over the LUN. Usually there is none, and this fails.
+    let _ = unmount(dir.join(spec::LUN_IMAGE), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
     match fs::remove_dir_all(dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
             Err(e).with_context(|| format!("cannot remove {}", dir.display()))

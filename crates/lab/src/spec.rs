@@ -17,6 +17,8 @@ use std::path::{Path, PathBuf};
 const REGISTRY: &str = "/run/csv-lab";
 /// Where labs lie unless `--dir` says otherwise.
 const DEFAULT_PARENT: &str = "/var/tmp/csv-lab";
+/// The file behind the LUN, in the directory of a lab.
+pub(crate) const LUN_IMAGE: &str = "lun.img";
 /// Name of the lab's disk witness.
 pub(crate) const WITNESS: &str = "witness";
 /// Directories of the node that are private to it. The host must have them as mount points.
@@ -268,7 +270,7 @@ impl Lab {
     }
 
     pub(crate) fn lun_image(&self) -> PathBuf {
-        self.dir.join("lun.img")
+        self.dir.join(LUN_IMAGE)
     }
 
     pub(crate) fn witness_image(&self) -> PathBuf {
