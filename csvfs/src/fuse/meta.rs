@@ -204,12 +204,17 @@ impl Meta {
     /// Answers a lookup that has found `inode`.
     fn found(&self, header: &InHeader, at: InDir<'_>, inode: &Inode, attr: &proto::Attr) {
         let is_dir = attr.mode & libc::S_IFMT == libc::S_IFDIR && !matches!(at.name, b"." | b"..");
-        let Some(old) = is_dir.then(|| inode.set_name(header.nodeid, at.name)).flatten() else {
+        let (nodeid, old) = (inode.nodeid, is_dir.then(|| inode.set_name(header.nodeid, at.name)).flatten());
+        let is_moved = old.is_some() || (is_dir && self.moved_dirs.is_dropping(nodeid));
+        if !is_moved {
             return self.device.reply(header.unique, &self.entry(at, inode, attr, header.pid));
-        };
+        }
         let entry = abi::entry_out(&self.shown(inode, attr), NOT_KEPT);
         self.in_pool(&self.pool, header.unique, move |meta| {
-            meta.moved_dirs.drop_name(old);
+            match old {
+                Some(old) => meta.moved_dirs.drop_name(nodeid, old),
+                None => meta.moved_dirs.await_drop(nodeid),
+            }
             Ok(entry)
         });
     }
