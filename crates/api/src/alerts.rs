@@ -8,7 +8,7 @@ use csv_admin::model::{Alert, AlertKind, Severity};
 use csv_admin::status::ClusterStatus;
 use csv_admin::text::rfc3339;
 use csv_cluster::db::{ClusterDb, EventKind, GroupState, NodeState, Volume, VolumeState};
-use csv_cluster::failover::{NodeReport, PathState};
+use csv_cluster::failover::{NodeReport, PathState, times_failed};
 use csv_cluster::groups::manager::GroupView;
 use csv_types::{ModeKind, Reason};
 use std::collections::{BTreeMap, BTreeSet};
@@ -196,7 +196,9 @@ impl Facts {
     }
 
     fn down(&self, volume: &Volume) -> Option<Alert> {
-        let is_passing = self.age_ms(volume.since_unix_ms) < PASSING_MS;
+        // The retry of a failed volume does not end the alert.
+        let is_passing =
+            self.age_ms(volume.since_unix_ms) < PASSING_MS && times_failed(&self.db, volume) == 0;
         if volume.state == VolumeState::Online || volume.state.owned() && is_passing {
             return None;
         }

@@ -252,7 +252,7 @@ settings! {
         start_backoff_ms: u64 = 1_000, 10..=60_000, "ms", "Delay before the first retry after a start has failed on every possible owner; doubles up to 60 s.";
         start_timeout_ms: u64 = 60_000, 1_000..=3_600_000, "ms", "Time after which a volume that is still starting is assigned to another node.";
         release_timeout_ms: u64 = 120_000, 1_000..=3_600_000, "ms", "Time after which a planned move becomes a forced move.";
-        failed_retry_ms: u64 = 900_000, 0..=604_800_000, "ms", "Time after which a Failed volume is retried; 0: never.";
+        failed_retry_ms: u64 = 900_000, 0..=604_800_000, "ms", "Longest time after which a Failed volume is retried; the first 30 retries wait at most 20 s. 0: never.";
         settle_ms: u64 = 30_000, 0..=3_600_000, "ms", "Delay after a join or a move before volumes are rebalanced.";
         report_grace_ms: u64 = 3_000, 100..=60_000, "ms", "Minimum age of a state before a node's report that contradicts it is accepted.";
         max_parallel_starts: u64 = 8, 1..=256, "groups", "Maximum number of groups that start concurrently on one node.";

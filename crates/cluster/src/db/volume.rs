@@ -98,7 +98,7 @@ pub enum VolumeState {
         /// Why.
         reason: String,
     },
-    /// Could not be brought online; waits for the administrator or for `failed_retry_ms`.
+    /// Could not be brought online; waits for the administrator or for its next retry, at most `failed_retry_ms`.
     Failed {
         /// Why.
         reason: String,

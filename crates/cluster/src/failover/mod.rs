@@ -12,6 +12,7 @@
 //!   themselves still to be fenced: nobody. They withdraw as soon as nobody owns it, and the next plan chooses among them.
 //! * A start that takes too long: another node. One that failed: a node where it did not fail yet, at once; when it
 //!   failed everywhere, again after a wait that doubles; after `start_failures_max` on each, `Failed`.
+//! * A `Failed` volume is retried, soon at first and then rarely (`retries.rs`).
 //! * An owner that is draining or leaving: planned moves, at most `max_parallel_moves` at a time. A merely paused owner keeps
 //!   what it has, as in Windows.
 //! * A new volume waits a moment for a better owner whose csvfs is still starting; the node that added it is always ready first.
@@ -26,6 +27,7 @@
 
 mod candidates;
 mod moves;
+mod retries;
 #[cfg(test)]
 mod simulated;
 mod stays;
@@ -36,6 +38,7 @@ use crate::db::{AdminState, ClusterDb, Command, NodeState, Volume, VolumeState};
 use crate::timers::Timers;
 use candidates::{Blocked, Planner};
 use csv_types::{LifeSign, NodeId};
+pub use retries::times_failed;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -160,6 +163,7 @@ pub fn plan(db: &ClusterDb, view: &View) -> Vec<Command> {
 
 /// Gives a volume an owner when it needs one.
 fn place(planner: &mut Planner<'_>, volume: &Volume) {
+    planner.reset_retries(volume);
     if !volume.want_online {
         take_offline(planner, volume);
         return;
@@ -237,8 +241,7 @@ fn left_behind(db: &ClusterDb, volume: &Volume) -> String {
 }
 
 fn retry_failed(planner: &mut Planner<'_>, volume: &Volume) {
-    let retry_ms = planner.db.settings.failed_retry_ms;
-    if retry_ms > 0 && planner.age_ms(volume.since_unix_ms) >= retry_ms {
+    if planner.is_retry_due(volume) {
         planner.commands.push(Command::VolumeBringOnline { name: volume.name.clone() });
         let state = VolumeState::Offline { reason: "it is being retried".into() };
         place_unowned(planner, &Volume { state, failures: Vec::new(), ..volume.clone() });
@@ -266,16 +269,13 @@ fn place_unowned(planner: &mut Planner<'_>, volume: &Volume) {
     }
     let rounds = volume.failures_on(to);
     let settings = &planner.db.settings;
-    if rounds >= usize::try_from(settings.start_failures_max).unwrap_or(usize::MAX) {
+    if rounds >= planner.attempts_max(volume) {
         let last = volume.failures.last().map_or("", |failure| failure.why.as_str());
+        let attempts = if rounds == 1 { "1 attempt".to_owned() } else { format!("{rounds} attempts") };
         let reason = format!(
-            "it could not be brought online on any node after {rounds} attempts on each; last error: {last}"
+            "it could not be brought online on any node after {attempts} on each; last error: {last}"
         );
-        planner.commands.push(Command::VolumeFail {
-            name: volume.name.clone(),
-            from_epoch: volume.epoch,
-            reason,
-        });
+        planner.fail(volume, reason);
         return;
     }
     if rounds > 0 {

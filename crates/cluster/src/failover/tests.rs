@@ -1,6 +1,7 @@
 //! Small cases: state in, decision out. In all of them plans are idempotent: `Case::plan` applies what it gets and plans again.
 
 mod helpless;
+mod retries;
 mod stays;
 
 use super::*;
@@ -79,6 +80,8 @@ fn short(command: &Command) -> String {
         Command::Property { key, value } => {
             let name = key.split('.').nth(1).unwrap_or_default();
             match value {
+                Some(times) if key.ends_with(".times-failed") => format!("{name}: count {times}"),
+                None if key.ends_with(".times-failed") => format!("{name}: count reset"),
                 Some(_) if key.ends_with(".stays") => format!("why {name} stays"),
                 Some(_) => format!("since when {name} is well"),
                 None => format!("{name} is well again"),
@@ -267,7 +270,7 @@ fn a_report_from_before_it_came_online_does_not_count_against_the_owner() {
 #[test]
 fn failed_starts_go_round_then_wait_then_fail() {
     let mut case = Case::new(2, &["A"]);
-    case.bed.setting("failed_retry_ms", "600000");
+    case.bed.setting("failed_retry_ms", "10000");
     case.bed.add_volume("A", &[2]);
     assert_eq!(case.plan(), ["A -> n2"]);
     case.start_failed("A");
@@ -284,8 +287,8 @@ fn failed_starts_go_round_then_wait_then_fail() {
     case.start_failed("A");
     assert_eq!(case.after(2_000).plan(), ["A -> n1"]);
     case.start_failed("A");
-    assert_eq!(case.plan(), ["A fails"], "three times on each");
-    assert_eq!(case.after(599_999).plan(), [""; 0]);
+    assert_eq!(case.plan(), ["A fails", "A: count 1"], "three times on each");
+    assert_eq!(case.after(9_999).plan(), [""; 0]);
     assert_eq!(case.after(1).plan(), ["A again", "A -> n2"]);
 }
 
