@@ -115,6 +115,7 @@ impl LocalGroup {
                 unit.presence = Presence::Dirty;
                 unit.initial = false;
                 unit.excused_until_ms = None;
+                unit.lost_lease = false;
                 Effect::Online { resource, call }
             }
             Doing::Offline => Effect::Offline { resource, call },
@@ -174,6 +175,13 @@ impl LocalGroup {
             );
             out.push(Effect::Event { kind: EventKind::ResourceRestarted, resource: name.into(), text });
             unit.trouble = Some(Trouble::Outage { why });
+            return;
+        }
+        if unit.lost_lease && unit.presence != Presence::Gone {
+            let text = format!("resource {name} is being restarted because its lease expired: {why}");
+            out.push(Effect::Event { kind: EventKind::ResourceRestarted, resource: name.into(), text });
+            unit.lost_lease = false;
+            unit.because = "restarted after its lease expired".into();
             return;
         }
         let number = unit.recent_restarts(now_ms) + 1;

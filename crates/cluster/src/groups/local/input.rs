@@ -144,6 +144,7 @@ impl LocalGroup {
         if online {
             unit.presence = Presence::Here;
             unit.initial = false;
+            unit.lost_lease = false;
             if matches!(unit.trouble, Some(Trouble::Noted { .. })) {
                 unit.trouble = None;
             }

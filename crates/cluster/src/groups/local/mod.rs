@@ -19,6 +19,7 @@
 //! * At most one call of a resource is under way, besides `Terminate` behind one that was cancelled. Answers to other calls are ignored.
 //! * Restarts of a resource: at most `restart_threshold` within `restart_period_ms`. Every other repetition has a growing wait.
 //!   An outage of a volume that holds its files delays its start and allows one more restart (see [`Wait`]).
+//!   So does an expired lease (see [`LocalGroup::lease_expired`]).
 //! * [`LocalGroup::is_quiet`] and [`LocalGroup::release_done`] are true only when every resource is known to be Gone.
 //!
 //! What the driver owes: every call is answered (a host that cannot be started counts as `Failed`), or the end of its host
@@ -278,6 +279,14 @@ impl LocalGroup {
         self.take(input, out);
         self.settle(out);
         self.refresh();
+    }
+
+    /// The host of this resource has stopped it because csvd did not renew the lease. Call it before handing in `HostGone`: if the
+    /// resource is then found stopped, it is restarted, and that restart is not counted.
+    pub fn lease_expired(&mut self, resource: &str) {
+        if let Some(unit) = self.units.get_mut(resource).filter(|unit| !unit.is_gone()) {
+            unit.lost_lease = true;
+        }
     }
 
     /// When (by [`Now::now_ms`]) to call with `Tick`, if nothing else happens before; always later than the last step.

@@ -79,6 +79,8 @@ pub(super) struct Unit {
     pub(super) wait: Option<Wait>,
     /// A volume had an outage while it ran: a failure before this time (ms) is attributed to that.
     pub(super) excused_until_ms: Option<u64>,
+    /// Its host stopped it because the lease expired, so its next failure is not its own.
+    pub(super) lost_lease: bool,
     /// Restarts within the period (ms), oldest first; at most `restart_threshold` matter.
     pub(super) restarts: VecDeque<u64>,
     /// `Terminate` failed.
@@ -114,6 +116,7 @@ impl Unit {
             trouble: None,
             wait: None,
             excused_until_ms: None,
+            lost_lease: false,
             restarts: VecDeque::new(),
             ending: None,
             opening: None,

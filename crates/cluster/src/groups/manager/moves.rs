@@ -23,6 +23,14 @@ pub(super) fn failures(planner: &mut Planner<'_>) {
             Ok(_) if owner.gives_volumes_up() => {}
             Err(_) if owner.leaving => {}
             Err(Blocked::Wait) => {}
+            Ok(best) if may_follow_volume(planner, group, best.node()) => {
+                // Only a recorded failover keeps failback from returning the group to this node.
+                let would_return =
+                    group.policy.failback != Failback::Never && group.policy.preferred.contains(&owner.id);
+                let cause = if would_return { MoveCause::Failure } else { MoveCause::Rule };
+                let reason = format!("it cannot start on {}: {reason}", owner.name);
+                planner.release(group, Some(best.node()), (MoveKind::Shutdown, cause), reason);
+            }
             Ok(best) => match exhausted(planner, group) {
                 None => {
                     let reason = format!("it failed on {}: {reason}", owner.name);
@@ -37,6 +45,14 @@ pub(super) fn failures(planner: &mut Planner<'_>) {
             }
         }
     }
+}
+
+/// True if the group failed because its owner lacks a volume, and may move regardless of its failover count. It tries each node
+/// once until it has been online again. A policy that allows no failover still holds.
+fn may_follow_volume(planner: &Planner<'_>, group: &Group, to: NodeId) -> bool {
+    planner.waits_for_volume(group)
+        && !planner.failed_there(group, to)
+        && group.policy.failover_threshold != Some(0)
 }
 
 fn give_up<'a>(planner: &mut Planner<'a>, group: &'a Group, reason: String) {

@@ -156,6 +156,9 @@ impl Driver {
             self.event(resource, EventKind::ResourceWarning, text);
         }
         let of_host = self.hosts.resources_of(id);
+        for driven in self.driven.values_mut() {
+            of_host.iter().for_each(|resource| driven.local.lease_expired(resource));
+        }
         let why = "its resource host stopped it because csvd did not renew its lease in time";
         self.tell_gone(&of_host, why, None, false, &[]);
     }

@@ -22,6 +22,23 @@ fn when_a_host_ends_what_is_still_there_stays_without_a_word() {
 }
 
 #[test]
+fn an_expired_lease_uses_no_restart() {
+    let mut world = World::online(&[("a", "")]);
+    world.had_outage = true;
+    // In the last round the resource survives, so the failure that follows is its own.
+    for alive in [Alive::No, Alive::No, Alive::No, Alive::Yes] {
+        world.group.lease_expired("a");
+        world.thing("a").alive = alive;
+        world.host_ends("shared", None, false);
+        world.obey();
+        assert_eq!(world.group.state(), GroupState::Online);
+    }
+    assert_eq!(world.did().matches("online a").count(), 3);
+    world.breaks("a", Alive::No);
+    assert_eq!(world.shown("a").1, "is being restarted (1 of 1): it broke");
+}
+
+#[test]
 fn what_an_earlier_host_found_does_not_count() {
     let mut world = World::online(&[("a", "")]);
     world.host_ends("shared", None, false);

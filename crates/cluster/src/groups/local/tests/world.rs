@@ -40,7 +40,7 @@ pub(super) struct World {
     /// Answered only by hand.
     pub(super) held: BTreeSet<String>,
     pub(super) mail: VecDeque<Input>,
-    /// A volume was unavailable, so there may be more restarts than the policy allows.
+    /// A volume was unavailable or a lease expired, so there may be more restarts than the policy allows.
     pub(super) had_outage: bool,
     calls: BTreeSet<u64>,
 }
