@@ -43,13 +43,14 @@ impl Attached {
         }
     }
 
-    /// Has the image's guest written or flushed under a direct table that is still in force?
-    pub(crate) fn has_written_directly(&self, image: FileId) -> bool {
+    /// May the error at which the image's guest has stopped be that of a flush under a direct table?
+    pub(crate) fn may_have_failed_flush(&self, image: FileId) -> bool {
         let disks = self.by_uuid.lock();
         let direct = disks.values().find(|entry| entry.image == image).and_then(|entry| entry.direct.clone());
         drop(disks);
         direct.is_some_and(|(disk, before)| {
-            disk.counts().is_ok_and(|now| now.writes > before) && disk.is_direct().unwrap_or(false)
+            let has_written = disk.counts().map(|now| now.writes > before);
+            may_have_failed_flush(disk.is_direct().ok(), disk.sends_flushes().ok(), has_written.ok())
         })
     }
 
@@ -68,5 +69,32 @@ impl Attached {
             disks.get_mut(uuid).is_none_or(|entry| !std::mem::take(&mut entry.has_news))
         };
         self.rung.wait_while_for(&mut self.by_uuid.lock(), is_quiet, limit);
+    }
+}
+
+/// Each fact is `None` if it could not be read, which rules nothing out.
+///
+/// After a path error the kernel fails the direct path and repeats the request through csvfs, which sees its outcome. Only errors
+/// of the LUN itself (no space, medium error, reservation conflict) reach the guest and leave the path active. A flush counts as a write.
+fn may_have_failed_flush(
+    is_direct: Option<bool>,
+    sends_flushes: Option<bool>,
+    has_written: Option<bool>,
+) -> bool {
+    ![is_direct, sends_flushes, has_written].contains(&Some(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lun_error_loses_data_unless_a_failed_flush_is_ruled_out() {
+        let (yes, no) = (Some(true), Some(false));
+        assert!(may_have_failed_flush(yes, yes, yes));
+        assert!(!may_have_failed_flush(no, yes, yes), "csvfs has repeated the request");
+        assert!(!may_have_failed_flush(yes, no, yes), "every completed write is durable");
+        assert!(!may_have_failed_flush(yes, yes, no), "the guest has only read");
+        assert!(may_have_failed_flush(None, None, None));
     }
 }

@@ -210,6 +210,11 @@ impl Disk {
         Ok(is_active(&self.upper.mapped.target_status()?, self.lower.device))
     }
 
+    /// Do flushes reach the LUN under a direct table? The kernel completes them itself for a LUN without a volatile write cache.
+    pub fn sends_flushes(&self) -> io::Result<bool> {
+        Ok(attribute(self.lower.device, "queue/write_cache")? != "write through")
+    }
+
     /// Reads the counts of the lower device (the kernel's Documentation/block/stat.rst).
     pub fn counts(&self) -> io::Result<IoCounts> {
         let text = attribute(self.lower.device, "stat")?;

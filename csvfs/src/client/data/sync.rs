@@ -136,10 +136,14 @@ impl VolumeClient {
     pub(crate) fn has_guest_lost(&self, inode: &Inode) -> bool {
         // The guest has stopped at an error. Under a direct table that error came from the LUN itself, past csvfs,
         // and may have been that of a flush.
-        if self.attached.has_written_directly(inode.file) {
+        if self.attached.may_have_failed_flush(inode.file) {
             let text = format!("the LUN has failed a request from the attached disk of file {}", inode.file);
             self.events.report("data-lost", format!("{text}; writes that were not flushed may be lost"));
-            self.has_lost(inode.file, &mut inode.io.lock());
+            let mut io = inode.io.lock();
+            self.has_lost(inode.file, &mut io);
+            // This answer reports the loss. Otherwise the restarted guest would be told of it, and be restarted again.
+            io.losses.tell(0);
+            drop(io);
             self.attached.ring(Some(inode.file));
             return true;
         }
