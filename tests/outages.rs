@@ -144,6 +144,14 @@ fn a_disk_on_no_volume_and_a_deleted_image_raise_alerts() -> anyhow::Result<()> 
     groups.online("vm")?;
     wait_alert(&lab, "n1", DELETED, false)?;
     let other = if groups.owner("vm")? == "n2" { "n1" } else { "n2" };
+    lab.sh(other, &format!("truncate -s 16M {image}.new && mv {image}.new {image}"))?;
+    NODES.iter().try_for_each(|node| wait_alert(&lab, node, DELETED, true))?;
+    let said = lab.sh("n1", &format!("! csvctl group move vm --to {other} --live 2>&1"))?;
+    ensure!(said.contains("was replaced"), "the migration failed for another reason: {said}");
+    groups.offline("vm")?;
+    groups.online("vm")?;
+    NODES.iter().try_for_each(|node| wait_alert(&lab, node, DELETED, false))?;
+
     lab.sh(other, &format!("rm {image}"))?;
     NODES.iter().try_for_each(|node| wait_alert(&lab, node, DELETED, true))?;
     groups.offline("vm")?;

@@ -1,17 +1,20 @@
 //! Problems with the disk images of VMs, for warnings and alerts.
 
 use crate::names;
+use crate::replaced::OpenImages;
 use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceState, VolumeState};
 use csv_resource::types::files::{Location, Locator};
 use csv_resource::types::vm::may_have_edited_disks;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 /// What is wrong with an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Flaw {
-    /// Its VM runs, and it does not exist on its volume.
+    /// Its VM runs, and it does not exist on its volume, or another file has taken its name.
     Missing,
     /// It is on no cluster volume.
     NotShared,
@@ -42,8 +45,8 @@ impl Finding {
     pub fn next(&self) -> &'static str {
         match self.flaw {
             Flaw::Missing => {
-                "Do not stop or move the VM, or the data of a deleted image will be lost. Rename the file \
-                 back, or copy the data out from inside the guest."
+                "Do not stop or move the VM, or the data of a deleted image will be lost. A new file of the same name is not \
+                 the guest's disk. Rename the original back, or copy the data out from inside the guest."
             }
             Flaw::NotShared => {
                 "Stop the VM, copy the image to a cluster volume (`csvctl volume list`) and set the new path."
@@ -54,8 +57,7 @@ impl Finding {
 
 /// Checks the images of a VM as this node sees them. Reads the volumes that are online, which can block.
 pub fn check(db: &ClusterDb, mount_dir: &Path, vm: &Resource) -> Vec<Finding> {
-    let volumes: BTreeMap<String, bool> =
-        db.volumes.iter().map(|(name, volume)| (name.clone(), volume.state == VolumeState::Online)).collect();
+    let volumes = readable(db);
     let locator = Locator::new(mount_dir, &volumes, &|_| {});
     let mut flawed: BTreeMap<Flaw, Vec<PathBuf>> = BTreeMap::new();
     for image in locator.images(&vm.kind, &vm.properties) {
@@ -66,12 +68,17 @@ pub fn check(db: &ClusterDb, mount_dir: &Path, vm: &Resource) -> Vec<Finding> {
     flawed.into_iter().map(|(flaw, paths)| Finding { vm: vm.name.clone(), flaw, paths }).collect()
 }
 
-/// As [`check`], but looks for missing images among the disks that the guest runs with. `status` runs that verb of a VM, and is
-/// called only if an image seems to be missing or the disks may have been edited.
+fn readable(db: &ClusterDb) -> BTreeMap<String, bool> {
+    db.volumes.iter().map(|(name, volume)| (name.clone(), volume.state == VolumeState::Online)).collect()
+}
+
+/// As [`check`], but looks for missing and replaced images among the disks that the guest runs with. `status` runs that verb of a
+/// VM. `open` is kept from one check of the VM to the next.
 pub fn check_running(
     db: &ClusterDb,
     mount_dir: &Path,
     vm: &Resource,
+    open: &mut OpenImages,
     status: impl Fn(&str) -> Option<Value>,
 ) -> Vec<Finding> {
     let mut findings = check(db, mount_dir, vm);
@@ -80,9 +87,11 @@ pub fn check_running(
     let replies = db.groups.get(&vm.group).is_some_and(|group| {
         db.group_owner_stands(group) && !matches!(group.state, GroupState::Releasing { .. })
     });
-    if replies
-        && vm.kind == names::MACHINE
-        && vm.status.state == ResourceState::Online
+    if !replies || vm.status.state != ResourceState::Online {
+        *open = OpenImages::default();
+        return findings;
+    }
+    if vm.kind == names::MACHINE
         && (findings.iter().any(is_missing) || may_have_edited_disks(&vm.properties))
         && let Some(status) = status(&vm.name)
         && let Ok(properties) = serde_json::from_value(status["properties"].clone())
@@ -90,6 +99,18 @@ pub fn check_running(
         findings.retain(|finding| !is_missing(finding));
         let running = Resource { properties, ..vm.clone() };
         findings.extend(check(db, mount_dir, &running).into_iter().filter(is_missing));
+    }
+    let volumes = readable(db);
+    let locator = Locator::new(mount_dir, &volumes, &|_| {});
+    let inode = |path: &Path| {
+        let Location::OnVolume(path) = locator.locate(path) else { return None };
+        Some(path.metadata().ok()?.ino())
+    };
+    let paths = open.replaced(Instant::now(), inode, || status(&vm.name));
+    if let Some(missing) = findings.iter_mut().find(|finding| is_missing(finding)) {
+        missing.paths.extend(paths);
+    } else if !paths.is_empty() {
+        findings.push(Finding { vm: vm.name.clone(), flaw: Flaw::Missing, paths });
     }
     findings
 }

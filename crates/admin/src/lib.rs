@@ -11,6 +11,7 @@ pub mod images;
 pub mod model;
 pub mod names;
 pub mod repair;
+pub mod replaced;
 pub mod request;
 pub mod rest;
 pub mod status;

@@ -1,4 +1,4 @@
-//! Alerts about the disk images of VMs: one that is on no cluster volume, and one that was deleted while its VM runs.
+//! Alerts about the disk images of VMs: one that is on no cluster volume, and one that was deleted or replaced while its VM runs.
 //!
 //! Every node checks the images through its own mounts, when alerts are asked for. A volume can block, so the check runs in a thread,
 //! one at a time, and a request gets the newest result after a short wait.
@@ -6,9 +6,11 @@
 use csv_admin::images::{self, Finding, Flaw};
 use csv_admin::model::{Alert, AlertKind, Severity};
 use csv_admin::names;
+use csv_admin::replaced::OpenImages;
 use csv_cluster::db::{ClusterDb, Resource};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +24,8 @@ const WAIT: Duration = Duration::from_millis(500);
 pub(crate) struct ImageWatch {
     state: Mutex<State>,
     checked: Condvar,
+    /// By VM. Only the running check uses it.
+    open: Mutex<BTreeMap<String, OpenImages>>,
 }
 
 #[derive(Debug, Default)]
@@ -70,8 +74,13 @@ impl ImageWatch {
         let watch = self.clone();
         let check = move || {
             let vms: Vec<Resource> = names::machines(&db).cloned().collect();
-            let findings =
-                vms.iter().flat_map(|vm| images::check_running(&db, &mount_dir, vm, &status)).collect();
+            let (mut open, mut findings) = (watch.open.lock(), Vec::new());
+            open.retain(|name, _| db.resources.contains_key(name));
+            for vm in &vms {
+                let open = open.entry(vm.name.clone()).or_default();
+                findings.extend(images::check_running(&db, &mount_dir, vm, open, &status));
+            }
+            drop(open);
             *watch.state.lock() =
                 State { running: None, last: Some(Checked { at: Instant::now(), vms, findings }) };
             watch.checked.notify_all();

@@ -81,6 +81,7 @@ impl Domain {
             Some(state) => state.word.as_str(),
             None => "off",
         };
+        let inodes = here.qemu.map(|qemu| super::inodes::open_in(qemu.pid, here.disks.values()));
         Ok(json!({
             "status": word,
             "why": state.as_ref().filter(|state| state.is_paused()).map(|state| &state.reason),
@@ -88,7 +89,7 @@ impl Domain {
             "pid": here.qemu.map(|qemu| qemu.pid),
             "domain": here.domain,
             "uuid": here.uuid,
-            "hardware": { "disks": here.disks, "superseded": here.superseded },
+            "hardware": { "disks": here.disks, "superseded": here.superseded, "inodes": inodes },
         }))
     }
 }

@@ -44,6 +44,7 @@
 mod control;
 mod definition;
 mod domain;
+mod inodes;
 mod live;
 mod moves;
 #[cfg(test)]

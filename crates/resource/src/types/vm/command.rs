@@ -56,6 +56,9 @@ pub(crate) struct Hardware {
     /// Changes with every cold start, and with nothing else.
     #[serde(default)]
     pub(crate) boot_id: Option<String>,
+    /// The files that QEMU has open, see [`super::inodes`].
+    #[serde(default)]
+    pub(crate) inodes: super::inodes::Inodes,
 }
 
 /// Files of a running machine, in the run directory.

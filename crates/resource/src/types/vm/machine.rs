@@ -5,6 +5,7 @@ use super::attach::{Choice, attach};
 use super::command::{self, Hardware, Place, Start};
 use super::config::{Config, OfflineAction};
 use super::disk::Layer;
+use super::inodes;
 use super::monitor::Monitor;
 use super::nic::{self, Link};
 use super::pending;
@@ -265,7 +266,7 @@ impl Machine {
         self.lock_screen().and_then(|()| self.attach_cards()).inspect_err(|_| drop(self.end()))
     }
 
-    /// Puts block devices in the place of images, and notes in `hardware` of which.
+    /// Puts block devices in the place of images, and notes in `hardware` of which, and which files the images are.
     fn attach_disks(
         &mut self,
         mut opened: Vec<Vec<Layer>>,
@@ -275,12 +276,18 @@ impl Machine {
         let choice =
             if start == Start::Incoming { Choice::Same(hardware.attached.clone()) } else { Choice::Fitting };
         let (mount_dir, disks) = (self.context.node().mount_dir.clone(), self.config.disks.clone());
-        let work =
-            move || Ok(attach(&mount_dir, &disks, &mut opened, &choice).map(|attached| (attached, opened)));
-        let (attached, opened) = self.hanging.long(&self.context, "attaching the VM's disks", work)??;
+        let source = if start == Start::Incoming { hardware.inodes.clone() } else { inodes::Inodes::new() };
+        let work = move || {
+            let found = inodes::of(&mount_dir, &opened);
+            let attached = inodes::check_same(&source, &found)
+                .and_then(|()| attach(&mount_dir, &disks, &mut opened, &choice));
+            Ok(attached.map(|attached| (attached, found, opened)))
+        };
+        let (attached, found, opened) =
+            self.hanging.long(&self.context, "attaching the VM's disks", work)??;
         attached.warnings.iter().for_each(|text| self.context.event(EventLevel::Warning, text));
         self.attached.clone_from(&attached.disks);
-        hardware.attached = attached.disks;
+        (hardware.attached, hardware.inodes) = (attached.disks, found);
         Ok(opened)
     }
 

@@ -80,6 +80,7 @@ mod disk;
 mod edit;
 mod firmware;
 mod foreign;
+mod inodes;
 mod machine;
 mod migrate;
 mod monitor;
