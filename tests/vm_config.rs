@@ -92,6 +92,9 @@ fn edits_wait_for_a_cold_start() -> anyhow::Result<()> {
     let moved = ctl(&lab, &format!("vm move a --to {to} --quick"));
     ensure!(moved.is_err(), "a quick move that lost the guest's memory succeeded");
     Groups::of(&lab, "n1").wait_online("a", DEADLINE)?;
+    ctl(&lab, "group set a --move-kind quick")?;
+    let said = lab.sh("n1", &format!("! csvctl node drain {to} 2>&1"))?;
+    ensure!(said.contains("restarted from their disks"), "the drain did not report the restart: {said}");
     ctl(&lab, "vm stop a --kill")?;
     lab.finish()
 }

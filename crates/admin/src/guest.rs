@@ -84,14 +84,19 @@ impl Boots {
         Ok(boots)
     }
 
+    /// The VMs that report another boot ID now.
+    pub fn restarted(&self, status: impl Fn(&str) -> Option<Value>) -> Vec<&str> {
+        let restarted =
+            self.0.iter().filter(|(name, boot)| boot_id(status(name)).is_some_and(|now| now != **boot));
+        restarted.map(|(name, _)| name.as_str()).collect()
+    }
+
     /// Queries them again after the move.
     ///
     /// # Errors
     /// A guest has lost its memory.
     pub fn check(&self, status: impl Fn(&str) -> Option<Value>) -> Result<(), String> {
-        let restarted =
-            self.0.iter().filter(|(name, boot)| boot_id(status(name)).is_some_and(|now| now != **boot));
-        let names: Vec<&str> = restarted.map(|(name, _)| name.as_str()).collect();
+        let names = self.restarted(status);
         if names.is_empty() {
             return Ok(());
         }

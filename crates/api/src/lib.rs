@@ -13,6 +13,7 @@ mod alerts;
 mod backend;
 mod call;
 mod certificate;
+mod drained;
 mod formatting;
 mod handlers;
 mod images;

@@ -1,7 +1,8 @@
 //! Nodes, and their draining.
 
-use super::groups::{best_other, movement};
+use super::groups::{best_other, guest_status, movement};
 use crate::call::Call;
+use crate::drained::Guests;
 use crate::tasks::{Cancel, LOOK_EVERY, Running};
 use crate::{Backend, Result};
 use csv_admin::model::{Change, Node, NodeSpec, NodeUse, PlannedMove, Problem};
@@ -55,9 +56,11 @@ pub(crate) fn put(call: &Call, spec: NodeSpec) -> Result<Change> {
         NodeUse::Paused => Ok(call.node().order(Command::NodePause { node, drain: false })?.into()),
         NodeUse::Drained if admin == AdminState::Paused && held(&db, node).is_empty() => Ok(false.into()),
         NodeUse::Drained => {
+            let guests = Guests::before_drain(&db, node, |name| guest_status(call.node(), name));
             let changed = call.node().order(Command::NodePause { node, drain: true })?;
             let task = call.task(format!("Drain {}", call.name()), Cancel::Possible, move |api, task| {
-                watch_drain(&*api.node, node, task)
+                watch_drain(&*api.node, node, task)?;
+                check_guests(&*api.node, node, guests, task)
             })?;
             Ok(Change { changed, ..task })
         }
@@ -122,6 +125,24 @@ fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()
                 &format!("`csvctl node drain {name} --dry-run` shows what cannot be moved, and why."),
             ));
         }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+/// A saved guest resumes only after its group has left the node, so this waits for the groups first.
+fn check_guests(backend: &dyn Backend, node: NodeId, mut guests: Guests, task: &Running) -> Result<()> {
+    let emptied = Instant::now();
+    loop {
+        let db = backend.db()?;
+        let arriving = guests.arriving(&db, emptied.elapsed()).join(", ");
+        if arriving.is_empty() || task.is_cancelled() {
+            return guests.interrupted(&db, |name| guest_status(backend, name)).map_or(Ok(()), |why| {
+                let next =
+                    "The drain need not be repeated. Check these VMs; `csvctl events` shows the cause.";
+                Err(Problem::new(409, format!("{} is drained, but {why}", db.node_name(node)), next))
+            });
+        }
+        task.show(format!("waiting for {arriving} to start"), None);
         std::thread::sleep(LOOK_EVERY);
     }
 }

@@ -1,0 +1,123 @@
+//! Finds the guests that a drain has restarted although their groups' policies move them with their memory.
+
+use csv_admin::guest::Boots;
+use csv_admin::names;
+use csv_admin::wait::{Goal, Look, Verdict, Watch};
+use csv_cluster::db::{ClusterDb, MoveKind, Resource, ResourceState};
+use csv_types::NodeId;
+use serde_json::Value;
+use std::time::Duration;
+
+/// The guests that ran on a node before its drain.
+#[derive(Debug)]
+pub(crate) struct Guests {
+    /// Their groups, until these have started or failed elsewhere.
+    arriving: Vec<Watch>,
+    names: Vec<String>,
+    boots: Vec<Boots>,
+    /// libvirt guests that cannot be live-migrated. The cluster cannot save them.
+    unsaved: Vec<String>,
+}
+
+impl Guests {
+    /// `status` runs that verb of a VM.
+    pub(crate) fn before_drain(
+        db: &ClusterDb,
+        node: NodeId,
+        status: impl Fn(&str) -> Option<Value>,
+    ) -> Guests {
+        let mut guests =
+            Guests { arriving: Vec::new(), names: Vec::new(), boots: Vec::new(), unsaved: Vec::new() };
+        for group in db.groups.values().filter(|group| group.owner == Some(node)) {
+            let is_running = |of: &&Resource| of.is_machine() && of.status.state == ResourceState::Online;
+            let running: Vec<&Resource> = names::resources_of(db, &group.name).filter(is_running).collect();
+            let how = group.policy.move_kind;
+            if running.is_empty() || how == MoveKind::Shutdown {
+                continue;
+            }
+            guests.arriving.push(Watch::new(db, group, Goal::Online, false));
+            guests.names.extend(running.iter().map(|of| of.name.clone()));
+            if let Ok(boots) = Boots::before_move(db, &group.name, how, &status) {
+                guests.boots.push(boots);
+            } else {
+                let domains = running.iter().filter(|of| of.kind == names::DOMAIN);
+                guests.unsaved.extend(domains.map(|of| of.name.clone()));
+            }
+        }
+        guests
+    }
+
+    /// The groups that are still starting, `at` that time after the node became empty.
+    pub(crate) fn arriving(&mut self, db: &ClusterDb, at: Duration) -> Vec<&str> {
+        self.arriving
+            .retain_mut(|watch| watch.look(Look { db, waits: None, moving: None, at }) == Verdict::Wait);
+        self.arriving.iter().map(|watch| watch.group.as_str()).collect()
+    }
+
+    /// Describes the guests that did not keep running, once no group is arriving.
+    pub(crate) fn interrupted(
+        &self,
+        db: &ClusterDb,
+        status: impl Fn(&str) -> Option<Value>,
+    ) -> Option<String> {
+        let has_failed =
+            |name: &&str| db.resources.get(*name).is_some_and(|of| of.status.state == ResourceState::Failed);
+        let failed: Vec<&str> = self.names.iter().map(String::as_str).filter(has_failed).collect();
+        let restarted = self.boots.iter().flat_map(|boots| boots.restarted(&status)).collect();
+        let unsaved = self.unsaved.iter().map(String::as_str).collect();
+        let lists: [(&str, Vec<&str>); 3] = [
+            ("were restarted from their disks, because their memory could not be moved", restarted),
+            ("were restarted, because they are libvirt guests that could not be live-migrated", unsaved),
+            ("have failed", failed),
+        ];
+        let lists = lists.iter().filter(|(_, names)| !names.is_empty());
+        let texts: Vec<String> =
+            lists.map(|(what, names)| format!("these VMs {what}: {}", names.join(", "))).collect();
+        (!texts.is_empty()).then(|| texts.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_admin::testbed::{Bed, n};
+    use csv_cluster::db::GroupState;
+    use serde_json::json;
+
+    fn status(boot: &'static str) -> impl Fn(&str) -> Option<Value> {
+        move |_| Some(json!({ "hardware": { "boot_id": boot } }))
+    }
+
+    fn bed(how: MoveKind, kind: &str) -> (Bed, Guests) {
+        let mut bed = Bed::nodes(2);
+        bed.machine("vm", 1);
+        bed.db.groups.get_mut("vm").unwrap().policy.move_kind = how;
+        kind.clone_into(&mut bed.db.resources.get_mut("vm").unwrap().kind);
+        let guests = Guests::before_drain(&bed.db, n(1), status("first"));
+        (bed, guests)
+    }
+
+    #[test]
+    fn a_restart_is_reported_unless_the_policy_asks_for_it() {
+        let after = |how, kind, boot| {
+            let (bed, guests) = bed(how, kind);
+            guests.interrupted(&bed.db, status(boot))
+        };
+        assert_eq!(after(MoveKind::Live, names::MACHINE, "first"), None);
+        assert!(after(MoveKind::Quick, names::MACHINE, "second").unwrap().ends_with("moved: vm"));
+        assert_eq!(after(MoveKind::Shutdown, names::MACHINE, "second"), None);
+        assert_eq!(after(MoveKind::Live, names::DOMAIN, "first"), None);
+        assert!(after(MoveKind::Quick, names::DOMAIN, "first").unwrap().ends_with("live-migrated: vm"));
+    }
+
+    #[test]
+    fn a_guest_is_judged_when_its_group_has_started_or_failed() {
+        let (mut bed, mut guests) = bed(MoveKind::Quick, names::MACHINE);
+        bed.db.groups.get_mut("vm").unwrap().state = GroupState::Pending;
+        assert_eq!(guests.arriving(&bed.db, Duration::ZERO), ["vm"]);
+        bed.db.groups.get_mut("vm").unwrap().state = GroupState::Online;
+        assert!(guests.arriving(&bed.db, Duration::ZERO).is_empty());
+        bed.db.resources.get_mut("vm").unwrap().status.state = ResourceState::Failed;
+        assert_eq!(guests.interrupted(&bed.db, |_| None).unwrap(), "these VMs have failed: vm");
+    }
+}
