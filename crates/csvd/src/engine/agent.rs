@@ -15,7 +15,7 @@ use csv_cluster::agent::{
     Effect, Executor, Local, NO_ABORT_WAIT_MS, Next, Order, Outcome, Role, Seen, Step, is_settled, may_start,
     next_step,
 };
-use csv_cluster::db::volume::health::repairers;
+use csv_cluster::db::volume::health::may_register;
 use csv_cluster::db::{ClusterDb, Command, Growth, check_key, control_key, parse_own_key};
 use csv_cluster::failover::{PathState, VolumeReport};
 use csv_lun::{Lun, LunOptions};
@@ -566,13 +566,12 @@ impl Agent {
         done
     }
 
-    /// A repair that another node has taken over was fenced, and a new key would let it write again. The other node's claim
-    /// precedes this node's admission in the log, so the local database shows it.
+    /// The other node's claim precedes this node's admission in the log, so the local database shows it.
     fn has_superseded_repair(&self, engine: &Engine) -> Result<bool> {
         let name = &self.volume.name;
         let is_running = csv_lun::repair_lock::is_held(&engine.config.run_dir, name)
             .context("cannot determine whether a repair is running on this node")?;
-        Ok(is_running && repairers(&engine.db.read(), name) != [engine.me()])
+        Ok(!may_register(&engine.db.read(), name, engine.me(), is_running))
     }
 
     /// A LUN that cannot be registered on is done without for a while.

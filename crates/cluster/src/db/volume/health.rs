@@ -60,6 +60,13 @@ pub fn repairers(db: &ClusterDb, volume: &str) -> Vec<NodeId> {
     nodes.filter_map(|node| node.parse().ok().map(NodeId)).collect()
 }
 
+/// Whether the node may register a reservation key. A repair that another node has taken over was fenced, and a new key
+/// would let it write again.
+#[must_use]
+pub fn may_register(db: &ClusterDb, volume: &str, node: NodeId, runs_repair: bool) -> bool {
+    !runs_repair || repairers(db, volume) == [node]
+}
+
 /// Why the volume must stay offline and in the cluster.
 #[must_use]
 pub fn repair_refusal(db: &ClusterDb, volume: &str) -> Option<String> {
@@ -102,6 +109,25 @@ mod tests {
         let mut bed = damaged();
         bed.db.feature_level = REPAIR_LEVEL - 1;
         bed.ok(release(&bed, 2));
+    }
+
+    #[test]
+    fn a_node_that_runs_a_repair_registers_only_while_it_has_the_only_claim() {
+        let mut bed = damaged();
+        let claim = |node, is_held: bool| Command::Property {
+            key: repair_key("V", n(node)),
+            value: is_held.then(String::new),
+        };
+        for (command, expected, when) in [
+            (claim(1, true), true, "it has the only claim"),
+            (claim(2, true), false, "n2 is fencing it"),
+            (claim(1, false), false, "n2 has taken over"),
+            (claim(2, false), false, "n2 has finished, and the volume may be mounted"),
+        ] {
+            bed.ok(command);
+            assert_eq!(may_register(&bed.db, "V", n(1), true), expected, "{when}");
+            assert!(may_register(&bed.db, "V", n(1), false), "its repair has exited, and {when}");
+        }
     }
 
     #[test]
