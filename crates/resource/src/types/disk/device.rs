@@ -98,6 +98,10 @@ pub(super) fn examine(device: &Path, fs: &str) -> Result<(), Failure> {
     }
     match found.fs {
         Some(info) if info.kind.as_str() == fs => Ok(()),
+        _ if !found.is_blank() => Err(Failure::Config(format!(
+            "the disk {shown} holds {}, not {fs}; correct the property fs or device",
+            found.describe()
+        ))),
         _ => Err(Failure::Config(format!(
             "the disk {shown} holds {}, not {fs}; create the file system (mkfs.{fs}) or correct the property fs",
             found.describe()

@@ -200,6 +200,7 @@ fn a_disk_that_is_not_what_it_should_be_is_refused() {
     let refused = |bed: &Bed, more: &[(&str, &str)]| disk(bed, 1, more).online().unwrap_err();
     let error = refused(&bed, &[("fs", "xfs")]);
     assert!(matches!(&error, Failure::Config(text) if text.contains("ext4")), "{error}");
+    assert!(!error.to_string().contains("mkfs"), "{error}");
     let error = refused(&bed, &[("device", "other")]);
     assert!(matches!(&error, Failure::NotHere(text) if text.contains("data")), "{error}");
     let error = refused(&bed, &[("device", "/dev/disk/by-id/none")]);
