@@ -1,9 +1,10 @@
-//! Short mounts that serve no client: to replay a log, and to grow an XFS.
+//! Short mounts that serve no client: to replay a log, to grow an XFS, and to list files around a repair.
 //!
 //! The mount is detached, so it ends with its descriptor or with the process. The caller must be the only node that
 //! may mount the file system.
 
-use crate::sys;
+use crate::probe::ext4_needs_recovery;
+use crate::{Lun, LunOptions, sys};
 use csv_ondisk::FsKind;
 use csv_types::{FS_BLOCK_BYTES, LunOffset};
 use rustix::fs::{Mode, OFlags};
@@ -40,13 +41,42 @@ pub fn grow_xfs(device: &Path, end: LunOffset) -> Result<(), Errno> {
     while_mounted(device, FsKind::Xfs, |root| sys::grow_xfs(root, end.0 / FS_BLOCK_BYTES))
 }
 
+/// Calls `read` with the root directory of a read-only mount that does not replay the log. XFS writes nothing; ext4 may
+/// record damage in its superblock.
+///
+/// # Errors
+/// As [`replay_log`]; `EUCLEAN` for an ext4 whose journal has not been replayed.
+pub fn inspect<T>(device: &Path, fs: FsKind, read: impl FnOnce(&OwnedFd) -> T) -> Result<T, Errno> {
+    // Even a read-only ext4 deletes its orphans, which must not precede the replay.
+    let options = LunOptions { read_only: true, ..LunOptions::default() };
+    let is_dirty = Lun::open(device, options).and_then(|lun| ext4_needs_recovery(&lun));
+    if is_dirty.map_err(|_| Errno::IO)? == Some(true) {
+        return Err(Errno::UCLEAN);
+    }
+    let root = mount(device, fs, Access::Inspect)?;
+    let found = read(&root);
+    unmount(device, root)?;
+    Ok(found)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Write,
+    Inspect,
+}
+
 fn while_mounted(
     device: &Path,
     fs: FsKind,
     work: impl FnOnce(&OwnedFd) -> Result<(), Errno>,
 ) -> Result<(), Errno> {
-    let root = mount(device, fs)?;
+    let root = mount(device, fs, Access::Write)?;
     let done = work(&root).and_then(|()| rustix::fs::syncfs(&root));
+    unmount(device, root)?;
+    done
+}
+
+fn unmount(device: &Path, root: OwnedFd) -> Result<(), Errno> {
     drop(root);
     let deadline = Instant::now() + UNMOUNT_LIMIT;
     while !matches!(crate::is_mounted(device), Ok(None)) {
@@ -55,16 +85,24 @@ fn while_mounted(
         }
         std::thread::sleep(UNMOUNT_POLL);
     }
-    done
+    Ok(())
 }
 
 /// Returns the root directory.
-fn mount(device: &Path, fs: FsKind) -> Result<OwnedFd, Errno> {
+fn mount(device: &Path, fs: FsKind, access: Access) -> Result<OwnedFd, Errno> {
     let context = fsopen(fs.as_str(), FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, c"source", device)?;
     if fs == FsKind::Xfs {
         // A volume created from a copy has the UUID of the original, which may be mounted here too.
         fsconfig_set_flag(&context, c"nouuid")?;
+    }
+    if access == Access::Inspect {
+        fsconfig_set_flag(&context, c"ro")?;
+        fsconfig_set_flag(&context, c"norecovery")?;
+        if fs == FsKind::Ext4 {
+            // One damaged inode must not hide the others.
+            fsconfig_set_string(&context, c"errors", c"continue")?;
+        }
     }
     fsconfig_create_exclusive(&context)?;
     let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NOATIME)?;
@@ -76,7 +114,6 @@ mod tests {
     use super::*;
     use crate::probe::probe_fs;
     use crate::testutil::{LoopDevice, run};
-    use crate::{Lun, LunOptions};
 
     #[test]
     fn a_grown_xfs_survives_a_power_cut_after_changes_in_the_new_space() {
@@ -89,7 +126,7 @@ mod tests {
 
         assert_eq!(crate::probe::xfs_group_bytes(&lun), Ok(Some(80 << 20)));
 
-        let root = mount(device.path(), FsKind::Xfs).unwrap();
+        let root = mount(device.path(), FsKind::Xfs, Access::Write).unwrap();
         // XFS puts each new directory into the next allocation group.
         for number in 0..20 {
             rustix::fs::mkdirat(&root, number.to_string(), Mode::RWXU).unwrap();

@@ -159,25 +159,38 @@ impl Fsck<'_> {
 
     /// Replays the log and corrects everything that the tool can. [`Fsck::is_clean`] tells whether that was enough.
     ///
+    /// `observe` may read the file system. Its last call is after the replay and before the first correction.
+    ///
     /// # Errors
     /// `LogNotReplayed` unless `may_discard_log`; `NotMounted`; the tool failed.
-    pub fn repair(&self, may_discard_log: bool) -> Result<LogFate, FsckError> {
+    pub fn repair(&self, may_discard_log: bool, observe: &mut dyn FnMut()) -> Result<LogFate, FsckError> {
         let replay = || match replay_log(self.device, self.fs) {
             Ok(()) => Ok(LogFate::Kept),
             Err(errno) if !may_be_damage(self.fs, errno) => Err(FsckError::NotMounted(errno)),
             Err(_) if may_discard_log => Ok(LogFate::Discarded),
             Err(errno) => Err(FsckError::LogNotReplayed(errno)),
         };
+        // Observing can take long, and the exclusive use may end meanwhile.
+        let observe = |program| {
+            observe();
+            let why = self.supervisor.and_then(Supervisor::reason_to_stop);
+            why.map_or(Ok(()), |why| Err(FsckError::Stopped { program, why }))
+        };
         match self.fs {
-            FsKind::Ext4 => self.repair_ext4(replay),
-            FsKind::Xfs => self.repair_xfs(replay),
+            FsKind::Ext4 => self.repair_ext4(replay, observe),
+            FsKind::Xfs => self.repair_xfs(replay, observe),
         }
     }
 
-    fn repair_ext4(&self, replay: impl Fn() -> Result<LogFate, FsckError>) -> Result<LogFate, FsckError> {
+    fn repair_ext4(
+        &self,
+        replay: impl Fn() -> Result<LogFate, FsckError>,
+        mut observe: impl FnMut(&'static str) -> Result<(), FsckError>,
+    ) -> Result<LogFate, FsckError> {
         // tune2fs and e2fsck both drop a journal that they cannot replay, so the kernel goes first.
         let is_dirty = ext4_needs_recovery(&self.open()?)? == Some(true);
         let fate = if is_dirty { replay()? } else { LogFate::Kept };
+        observe("e2fsck")?;
         // An interrupted e2fsck leaves a mark that keeps the next one out. Other failures are for e2fsck to correct.
         if let Err(error) = clear_mmp(self.device) {
             self.note(&error.to_string());
@@ -190,10 +203,16 @@ impl Fsck<'_> {
         }
     }
 
-    fn repair_xfs(&self, replay: impl Fn() -> Result<LogFate, FsckError>) -> Result<LogFate, FsckError> {
+    fn repair_xfs(
+        &self,
+        replay: impl Fn() -> Result<LogFate, FsckError>,
+        mut observe: impl FnMut(&'static str) -> Result<(), FsckError>,
+    ) -> Result<LogFate, FsckError> {
+        observe("xfs_repair")?;
         let (mut fate, mut ran) = (LogFate::Kept, self.xfs_repair(&[])?);
         if ran.1.code() == Some(XFS_DIRTY_LOG) {
             let replayed = replay();
+            observe("xfs_repair")?;
             // A mount can fail on damage after it has emptied the log.
             ran = self.xfs_repair(&[])?;
             if ran.1.code() == Some(XFS_DIRTY_LOG) && replayed? == LogFate::Discarded {
@@ -284,7 +303,7 @@ mod tests {
         let saved = tempfile::NamedTempFile::new().unwrap();
         fsck.save_metadata(saved.path()).unwrap();
         assert!(saved.as_file().metadata().unwrap().len() > 0);
-        assert_eq!(fsck.repair(false).unwrap(), LogFate::Kept);
+        assert_eq!(fsck.repair(false, &mut || ()).unwrap(), LogFate::Kept);
         assert!(fsck.is_clean().unwrap());
     }
 
@@ -334,7 +353,13 @@ mod tests {
         let transcript = tempfile::tempfile().unwrap();
         let fsck = Fsck { device: device.path(), fs: FsKind::Xfs, transcript: &transcript, supervisor: None };
         fsck.save_metadata(tempfile::NamedTempFile::new().unwrap().path()).unwrap();
-        assert_eq!(fsck.repair(true).unwrap(), LogFate::Kept);
+        let mut seen = Vec::new();
+        let has_file = |root: &std::os::fd::OwnedFd| {
+            rustix::fs::statat(root, "kept", rustix::fs::AtFlags::empty()).is_ok()
+        };
+        let mut observe = || seen.push(crate::bare_mount::inspect(device.path(), FsKind::Xfs, has_file));
+        assert_eq!(fsck.repair(true, &mut observe).unwrap(), LogFate::Kept);
+        assert_eq!(seen.last(), Some(&Ok(true)), "the last observation follows the replay");
         assert!(fsck.is_clean().unwrap());
         assert!(Mounted::new(device.path()).point().join("kept").exists());
     }
@@ -348,9 +373,9 @@ mod tests {
         let trash = ["-x", "-c", "sb 0", "-c", "addr rootino", "-c", "type data", "-c", "write fill 0 0 512"];
         run("xfs_db", &trash, device.path());
         for _attempt in 0..2 {
-            let error = fsck.repair(false).unwrap_err();
+            let error = fsck.repair(false, &mut || ()).unwrap_err();
             assert!(matches!(error, FsckError::LogNotReplayed(_)), "{error}");
         }
-        assert_eq!(fsck.repair(true).unwrap(), LogFate::Discarded);
+        assert_eq!(fsck.repair(true, &mut || ()).unwrap(), LogFate::Discarded);
     }
 }

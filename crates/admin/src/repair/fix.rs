@@ -2,7 +2,7 @@
 
 use super::exclusive::{Exclusive, with_exclusive};
 use super::identity::{Found, identify, open_read_only, rebuild_label};
-use super::{Condition, Report, Target, fs_of};
+use super::{Condition, Report, Target, fs_of, impact};
 use anyhow::{Context, Result, anyhow};
 use csv_cluster::db::volume::health::{damage, damage_key, sign_key};
 use csv_lun::fsck::{Fsck, FsckError, LogFate};
@@ -131,11 +131,17 @@ impl Repair<'_> {
                 .set_property(damage_key(name), Some("a repair has not been completed".into()))?;
         }
         report.condition = Condition::Damaged;
-        for _pass in 0..PASSES_MAX {
+        let mut before = Err(anyhow!("the repair tool did not run"));
+        for pass in 0..PASSES_MAX {
             self.exclusive.confirm()?;
             progress("repairing the file system");
+            let mut record = || {
+                if pass == 0 {
+                    before = impact::before(fsck);
+                }
+            };
             report.log_discarded |=
-                fsck.repair(self.options.discard_log).map_err(advise)? == LogFate::Discarded;
+                fsck.repair(self.options.discard_log, &mut record).map_err(advise)? == LogFate::Discarded;
             progress("verifying the repair");
             if self.is_sound(fsck)? {
                 report.condition = Condition::Repaired;
@@ -145,9 +151,9 @@ impl Repair<'_> {
         if report.log_discarded {
             report.findings.push("the log could not be replayed; the changes in it may be lost".into());
         }
-        let note = "files may have been truncated, removed or moved to lost+found; check the disk images before \
-                    starting their VMs";
-        report.findings.push(note.into());
+        progress("finding the changed files");
+        self.exclusive.confirm()?;
+        impact::report(fsck, &self.exclusive.db, &self.target.config.mount_dir, before, report);
         Ok(())
     }
 

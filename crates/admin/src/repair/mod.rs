@@ -6,9 +6,12 @@ mod check;
 mod exclusive;
 mod fix;
 mod identity;
+mod impact;
+mod inventory;
 
 pub use check::check;
 pub use fix::{RepairOptions, repair};
+pub use inventory::Change;
 
 use anyhow::{Context, Result};
 use csv_cluster::db::{ClusterDb, Volume};
@@ -67,6 +70,13 @@ pub enum Condition {
     Unknown,
 }
 
+/// A file or directory that a repair has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ChangedFile {
+    pub path: String,
+    pub change: Change,
+}
+
 /// The outcome of a check or repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Report {
@@ -76,6 +86,10 @@ pub struct Report {
     pub findings: Vec<String>,
     pub label_rewritten: bool,
     pub log_discarded: bool,
+    /// `None` if they cannot be determined.
+    pub changed_files: Option<Vec<ChangedFile>>,
+    /// The VMs whose configuration names a changed file or a missing image. `None` if they cannot be determined.
+    pub affected_vms: Option<Vec<String>>,
     pub metadata_backup: Option<PathBuf>,
     /// The file with everything that the tools printed.
     pub transcript: Option<PathBuf>,
@@ -91,6 +105,8 @@ impl Report {
             findings: Vec::new(),
             label_rewritten: false,
             log_discarded: false,
+            changed_files: Some(Vec::new()),
+            affected_vms: Some(Vec::new()),
             metadata_backup: None,
             transcript: None,
             next: None,

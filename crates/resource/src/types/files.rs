@@ -23,10 +23,11 @@ const BACKING_FILES_MAX: usize = 64;
 /// The longest name of a backing file (QEMU's docs/interop/qcow2).
 const BACKING_NAME_BYTES_MAX: usize = 1023;
 /// The part of a libvirt definition, or of the metadata of a saved state, that is read.
-const DEFINITION_BYTES_MAX: u64 = 1 << 20;
+pub const DEFINITION_BYTES_MAX: u64 = 1 << 20;
 
 const MACHINE: &str = "VirtualMachine";
-const DOMAIN: &str = "LibvirtDomain";
+/// The resource type of a libvirt guest.
+pub const DOMAIN: &str = "LibvirtDomain";
 
 type Properties = BTreeMap<String, String>;
 
@@ -251,7 +252,9 @@ fn machine_images(kind: &str, properties: &Properties) -> Vec<Image> {
     properties.iter().filter(|(name, _)| is_disk(name)).map(|(_, value)| image(value)).collect()
 }
 
-fn domain_images(definition: &str) -> Vec<Image> {
+/// The disk images that a libvirt definition names.
+#[must_use]
+pub fn domain_images(definition: &str) -> Vec<Image> {
     let Ok(document) = roxmltree::Document::parse(definition) else { return Vec::new() };
     let image = |disk: roxmltree::Node<'_, '_>| {
         let attribute = |element: &str, name: &str| {
