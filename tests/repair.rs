@@ -124,6 +124,8 @@ fn is_reported_and_repaired(fs: &str) -> anyhow::Result<()> {
         repair.join().ok().context("the repair's thread panicked")?
     })?;
     ensure!(repaired["label_rewritten"] == true && repaired["log_discarded"] == false, "{repaired}");
+    let changed = repaired["changed_files"].to_string();
+    ensure!(changed.contains(&format!("{MOUNT}/bad")) && !changed.contains("/good"), "{repaired}");
     lab.sh("n1", &format!("test -s {}", repaired["metadata_backup"]))?;
     wait_alert(&lab, false)?;
     online(&lab)?;
@@ -139,6 +141,26 @@ fn damage_to_ext4_is_reported_and_repaired() -> anyhow::Result<()> {
 #[test]
 fn damage_to_xfs_is_reported_and_repaired() -> anyhow::Result<()> {
     is_reported_and_repaired("xfs")
+}
+
+#[test]
+fn a_label_that_is_lost_online_is_reported_and_prevents_a_move() -> anyhow::Result<()> {
+    let lab = lab("ext4")?;
+    let owner = lab.owner("n1")?;
+    lose_label(&lab)?;
+    wait_alert(&lab, true)?;
+    refused(&lab, &["volume", "move", VOLUME, if owner == "n1" { "n2" } else { "n1" }], "volume repair")?;
+    offline(&lab)?;
+    report(&lab, "check", "damaged")?;
+    wait_alert(&lab, true)?;
+    let repaired = report(&lab, "repair", "repaired")?;
+    ensure!(
+        repaired["label_rewritten"] == true && repaired["changed_files"] == serde_json::json!([]),
+        "{repaired}"
+    );
+    wait_alert(&lab, false)?;
+    online(&lab)?;
+    lab.finish()
 }
 
 #[test]

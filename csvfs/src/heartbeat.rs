@@ -20,6 +20,7 @@ use csv_coordinator::Coordinator;
 use csv_coordinator::hidden::HiddenFs;
 use csv_lun::label::HEARTBEAT_PERIOD;
 use csv_lun::{IoOp, LabelIoError, Lun, LunError};
+use csv_ondisk::LabelError;
 use csv_types::{Epoch, LifeSign, LunOffset};
 use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
@@ -193,6 +194,9 @@ impl Heartbeat {
             Ok(()) => {}
             Err(error @ LabelIoError::Stale { .. }) => return Standing::Taken(error),
             Err(LabelIoError::Lun(error)) => return Standing::NoLun(error),
+            Err(LabelIoError::NoLabel | LabelIoError::Label(LabelError::Damaged)) => {
+                self.health.note_lost_label(held.epoch);
+            }
             // Nothing that this node could mend while the file system is mounted.
             Err(error) => tracing::warn!(%error, "the label of the volume"),
         }

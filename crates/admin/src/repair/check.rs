@@ -61,7 +61,8 @@ fn offline(target: &Target<'_>, db: &ClusterDb, volume: &Volume) -> Result<Repor
             .push("the file system was not unmounted cleanly, and its log may hold changes".into());
         report.next = Some(format!("run `csvctl volume repair {name}`, which replays the log first"));
     } else if is_clean {
-        target.cluster.set_property(damage_key(name), None)?;
+        let damage = matches!(found, Found::Unlabeled(_)).then(|| NO_LABEL.to_owned());
+        target.cluster.set_property(damage_key(name), damage)?;
     } else {
         report.condition = Condition::Damaged;
         target.cluster.set_property(damage_key(name), Some("an offline check found errors".into()))?;
