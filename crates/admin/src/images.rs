@@ -106,7 +106,10 @@ pub fn check_running(
         let Location::OnVolume(path) = locator.locate(path) else { return None };
         Some(path.metadata().ok()?.ino())
     };
-    let paths = open.replaced(Instant::now(), inode, || status(&vm.name));
+    // In a resource host of an earlier release, the verb waits for the volume and delays the end of the VM.
+    let mut images = locator.images(&vm.kind, &vm.properties).into_iter();
+    let is_readable = images.any(|image| inode(&image.path).is_some());
+    let paths = open.replaced(Instant::now(), inode, || is_readable.then(|| status(&vm.name)).flatten());
     if let Some(missing) = findings.iter_mut().find(|finding| is_missing(finding)) {
         missing.paths.extend(paths);
     } else if !paths.is_empty() {

@@ -142,10 +142,9 @@ impl Machine {
     }
 
     fn tell_status(&self) -> Result<Value, Failure> {
-        let saved = match self.running {
-            Some(_) => self.state_path().is_some_and(|path| path.exists()),
-            None => self.find_state().is_some(),
-        };
+        // Starting consumes the saved state. The status of a running guest must not wait for a volume, since a `Terminate` would
+        // wait behind it.
+        let saved = self.running.is_none() && self.find_state().is_some();
         let Some(running) = &self.running else {
             return Ok(json!({ "status": "off", "saved_state": saved }));
         };
