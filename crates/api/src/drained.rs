@@ -6,7 +6,34 @@ use csv_admin::wait::{Goal, Look, Verdict, Watch};
 use csv_cluster::db::{ClusterDb, MoveKind, Resource, ResourceState};
 use csv_types::NodeId;
 use serde_json::Value;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+/// A drain is often the response to a node that hangs, so it waits only this long for the replies of all its VMs.
+const REPLIES_LIMIT: Duration = Duration::from_secs(2);
+
+/// The status of each running VM of `node` that replies in time. `status` runs that verb.
+pub(crate) fn replies(
+    db: &ClusterDb,
+    node: NodeId,
+    status: impl Fn(&str) -> Option<Value> + Send + 'static,
+) -> BTreeMap<String, Value> {
+    let is_there = |vm: &&Resource| {
+        vm.kind == names::MACHINE
+            && vm.status.state == ResourceState::Online
+            && db.groups.get(&vm.group).is_some_and(|group| group.owner == Some(node))
+    };
+    let vms: Vec<String> = names::machines(db).filter(is_there).map(|vm| vm.name.clone()).collect();
+    let (sender, receiver) = mpsc::channel();
+    let ask = move || vms.into_iter().try_for_each(|name| sender.send((status(&name), name)));
+    // Without the thread there are no replies, and the drain only cannot report restarts.
+    let _detached = std::thread::Builder::new().name("drain-status".into()).spawn(ask);
+    let end = Instant::now() + REPLIES_LIMIT;
+    std::iter::from_fn(|| receiver.recv_timeout(end.saturating_duration_since(Instant::now())).ok())
+        .filter_map(|(status, name)| Some((name, status?)))
+        .collect()
+}
 
 /// The guests that ran on a node before its drain.
 #[derive(Debug)]
@@ -64,7 +91,9 @@ impl Guests {
             |name: &&str| db.resources.get(*name).is_some_and(|of| of.status.state == ResourceState::Failed);
         let failed: Vec<&str> = self.names.iter().map(String::as_str).filter(has_failed).collect();
         let restarted = self.boots.iter().flat_map(|boots| boots.restarted(&status)).collect();
-        let unsaved = self.unsaved.iter().map(String::as_str).collect();
+        let is_online =
+            |name: &&str| db.resources.get(*name).is_some_and(|of| of.status.state == ResourceState::Online);
+        let unsaved = self.unsaved.iter().map(String::as_str).filter(is_online).collect();
         let lists: [(&str, Vec<&str>); 3] = [
             ("were restarted from their disks, because their memory could not be moved", restarted),
             ("were restarted, because they are libvirt guests that could not be live-migrated", unsaved),
@@ -108,6 +137,17 @@ mod tests {
         assert_eq!(after(MoveKind::Shutdown, names::MACHINE, "second"), None);
         assert_eq!(after(MoveKind::Live, names::DOMAIN, "first"), None);
         assert!(after(MoveKind::Quick, names::DOMAIN, "first").unwrap().ends_with("live-migrated: vm"));
+    }
+
+    #[test]
+    fn a_guest_that_hangs_does_not_hold_up_the_drain() {
+        let mut bed = Bed::nodes(2);
+        for (name, node) in [("a", 1), ("b", 2), ("c", 1)] {
+            bed.machine(name, node);
+        }
+        let (_release, released) = mpsc::channel::<Value>();
+        let status = move |name: &str| if name == "c" { released.recv().ok() } else { Some(json!({})) };
+        assert_eq!(Vec::from_iter(replies(&bed.db, n(1), status).into_keys()), ["a"]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::groups::{best_other, guest_status, movement};
 use crate::call::Call;
-use crate::drained::Guests;
+use crate::drained::{self, Guests};
 use crate::tasks::{Cancel, LOOK_EVERY, Running};
 use crate::{Backend, Result};
 use csv_admin::model::{Change, Node, NodeSpec, NodeUse, PlannedMove, Problem};
@@ -56,7 +56,9 @@ pub(crate) fn put(call: &Call, spec: NodeSpec) -> Result<Change> {
         NodeUse::Paused => Ok(call.node().order(Command::NodePause { node, drain: false })?.into()),
         NodeUse::Drained if admin == AdminState::Paused && held(&db, node).is_empty() => Ok(false.into()),
         NodeUse::Drained => {
-            let guests = Guests::before_drain(&db, node, |name| guest_status(call.node(), name));
+            let backend = call.api.node.clone();
+            let replies = drained::replies(&db, node, move |name| guest_status(&*backend, name));
+            let guests = Guests::before_drain(&db, node, |name| replies.get(name).cloned());
             let changed = call.node().order(Command::NodePause { node, drain: true })?;
             let task = call.task(format!("Drain {}", call.name()), Cancel::Possible, move |api, task| {
                 watch_drain(&*api.node, node, task)?;
