@@ -42,7 +42,7 @@ pub fn grow_xfs(device: &Path, end: LunOffset) -> Result<(), Errno> {
 }
 
 /// Calls `read` with the root directory of a read-only mount that does not replay the log. XFS writes nothing; ext4 may
-/// record damage in its superblock.
+/// record damage in its superblock, and free orphaned inodes.
 ///
 /// # Errors
 /// As [`replay_log`]; `EUCLEAN` for an ext4 whose journal has not been replayed.

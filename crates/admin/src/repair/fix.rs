@@ -152,7 +152,7 @@ impl Repair<'_> {
             report.findings.push("the log could not be replayed; the changes in it may be lost".into());
         }
         progress("finding the changed files");
-        self.exclusive.confirm()?;
+        let before = self.exclusive.confirm().and(before);
         impact::report(fsck, &self.exclusive.db, &self.target.config.mount_dir, before, report);
         Ok(())
     }
