@@ -32,7 +32,7 @@ help:
 	@echo "  make check-links    Check the links in the repository and in the installed documentation"
 	@echo "  make test-unit      Run only the unit tests and the simulation"
 	@echo "  make test-e2e       Run only the end-to-end tests; TESTS=NAME selects some"
-	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (90 minutes)"
+	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (10 minutes)"
