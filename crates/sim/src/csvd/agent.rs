@@ -211,6 +211,8 @@ impl Csvd {
                 if step != Step::Wait {
                     ctx.note(format!("{} volume {volume}: {step:?}", self.me));
                 }
+                // The victims of a preemption that has failed are not fenced.
+                agent.victims.clear();
                 let next = agent.executor.begin(&step, &seen);
                 agent.step = step;
                 if agent.step == Step::Wait && next == Next::Done {
