@@ -139,6 +139,49 @@ fn a_file_system_that_shut_down_is_recovered() -> anyhow::Result<()> {
     lab.finish()
 }
 
+/// The coordinator's own programs are answered before the commit. They outlive a fence, and their changes do not.
+#[test]
+fn fsync_reports_what_a_fenced_coordinator_lost() -> anyhow::Result<()> {
+    const PROGRAM: &str = r#"
+import os, sys, time
+os.chdir(sys.argv[1])
+os.mkdir("changed"); os.mkdir("old")
+files = [os.open("data", os.O_RDWR | os.O_CREAT | os.O_APPEND)]
+files += [os.open(name, os.O_RDONLY) for name in ("changed", "old")]
+def errno(call, *args):
+    try: return call(*args) or 0
+    except OSError as error: return error.errno
+os.symlink("x", "old/link"); os.write(files[0], b"x")
+time.sleep(2.5)
+open(sys.argv[2] + "/ready", "w").close()
+made = 0
+while not os.path.exists(sys.argv[2] + "/go"):
+    made += errno(os.symlink, "x", "changed/%d" % made) == 0
+    time.sleep(0.01)
+first, again = [[errno(os.fsync, file) for file in files] for _ in range(2)]
+assert first[0] == 5 and first[2] == 0 and again == [0, 0, 0], (first, again)
+assert first[1] == 5 or len(os.listdir("changed")) >= made, "fsync succeeded for lost names"
+"#;
+    let lab = Lab::up_with("fsyncdir", "xfs", &["--size", "512M", "--all-paths"])?;
+    let owner = lab.owner("n1")?;
+    let others: Vec<&String> = lab.nodes().iter().filter(|node| **node != owner).collect();
+    let (dir, argv) = (lab.dir().display().to_string(), ["/usr/bin/python3", "-c", PROGRAM, MOUNT]);
+    let mut program = lab.command(&owner).args(argv).arg(&dir).spawn()?;
+    wait::until("the changes", DEADLINE, || Ok(lab.dir().join("ready").exists().then_some(())))?;
+    lab.lab("partition", &[&owner])?;
+    let next = wait::until("another coordinator", DEADLINE, || {
+        lab.sh(others[0], &format!("ls {MOUNT}"))?;
+        Ok(Some(lab.owner(others[0])?).filter(|next| others.contains(&next)))
+    })?;
+    // The ownership that the node hears of last has ended cleanly.
+    lab.move_volume(others.iter().find(|node| ***node != next).context("there is no third node")?)?;
+    lab.lab("heal", &[])?;
+    std::fs::write(lab.dir().join("go"), "")?;
+    let status = wait::exit_within(&mut program, 2 * DEADLINE)?.context("fsync hangs")?;
+    ensure!(status.success(), "the program's checks failed");
+    lab.finish()
+}
+
 /// Longest that metadata may take while a LUN stands still, on a busy machine.
 const BESIDE_MAX: Duration = Duration::from_secs(5);
 /// Readers of a file that hangs: more than a small pool has threads.

@@ -343,6 +343,11 @@ impl App {
             app.client.look_at_path();
             app.client.look_at_space();
         })?;
+        self.repeat("journal", TICK, |app| {
+            let commit =
+                |epoch| app.heartbeat.coordinator(epoch).is_some_and(|local| local.fs().commit().is_ok());
+            app.client.chan.commit_changes(commit);
+        })?;
         // Commits wait for the coordinator; reports must not wait behind them.
         self.repeat("commit", TICK, |app| app.client.commit_all())
     }

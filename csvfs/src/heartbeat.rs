@@ -228,6 +228,17 @@ impl Heartbeat {
         Standing::Good
     }
 
+    /// The coordinator of this node, while it has the volume in `epoch`.
+    pub(crate) fn coordinator(&self, epoch: Epoch) -> Option<Arc<Coordinator>> {
+        self.state
+            .lock()
+            .held
+            .as_ref()
+            .filter(|held| held.epoch == epoch && !held.lost)?
+            .coordinator
+            .upgrade()
+    }
+
     /// Is the volume still this node's to serve? Asked when a call fails in the file system, before anybody
     /// is told. After a no the ownership ends; the thread sees to that.
     pub(crate) fn confirm(&self, client: &VolumeClient, lun: &Lun) -> bool {

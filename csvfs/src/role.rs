@@ -368,6 +368,9 @@ impl App {
         self.client.chan.unlinked();
         if synced == Some(Ok(())) {
             self.client.written_back(epoch);
+        } else {
+            // The next Welcome may speak of a later ownership, which ended cleanly.
+            self.client.unsynced_lost(Epoch(epoch.0 + 1));
         }
         self.unmount(coordinator);
         let marked = match self.client.modes.lun().filter(|_| synced == Some(Ok(()))) {

@@ -97,7 +97,10 @@ impl HiddenFs {
     }
 
     /// Writes the journal with everything that has been changed so far.
-    pub(crate) fn commit(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// As `beat`.
+    pub fn commit(&self) -> Result<()> {
         let Some(alive) = &self.alive else { return self.latch.pass(rustix::fs::syncfs(&self.root_dir)) };
         self.name_changes.commit(|| {
             touch(alive)?;

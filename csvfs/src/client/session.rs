@@ -59,6 +59,8 @@ impl VolumeClient {
         }
         let epoch = Epoch(welcome.epoch);
         let first = self.chan.epoch() == Epoch::default();
+        // A node that was cut off for a whole ownership cannot know how the one before it ended.
+        let has_missed = !first && !lease_was_alive && self.chan.epoch().0 + 1 < welcome.epoch;
         if !welcome.unsynced_lost {
             // The Welcome speaks of the last ownership only, which need not be the last one that
             // this node has known.
@@ -67,7 +69,7 @@ impl VolumeClient {
         self.chan.linked(link, epoch);
         self.tell_left(resumed);
         self.smb_session(String::from_utf8_lossy(&welcome.smb_token).into_owned());
-        if welcome.unsynced_lost {
+        if welcome.unsynced_lost || has_missed {
             self.unsynced_lost(epoch);
         }
         self.look_for_logged(welcome);

@@ -3,7 +3,7 @@
 use super::guest::USED_BYTES;
 use super::model::{Node, Power, Vm};
 use super::world::World;
-use crate::lab::VOLUME;
+use crate::lab::{MOUNT, VOLUME};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use std::fmt::Write as _;
@@ -164,6 +164,12 @@ fn vms(world: &mut World<'_>, observer: &str) -> Result<()> {
 /// No synced record is missing from any image or shared file, and no image holds a record of another guest.
 pub(super) fn data(world: &mut World<'_>) -> Result<()> {
     let (lab, reader) = (world.lab, world.up_node()?);
+    // A coordinator that was fenced may have lost names in the root directory, and reports that to the next fsync.
+    for node in
+        world.model.nodes_that_are(Node::Up).iter().filter(|node| world.model.affected.contains(*node))
+    {
+        lab.sh(node, &format!("sync {MOUNT} || sync {MOUNT}"))?;
+    }
     let images = || world.model.vms.iter().flat_map(|vm| &vm.images);
     let copy = |id: u32| lab.dir().join(format!("image-{id}"));
     let mut script = String::new();

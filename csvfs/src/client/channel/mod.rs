@@ -149,6 +149,7 @@ struct WaiterSlot {
 
 #[derive(Default)]
 struct State {
+    changes: unsynced::UnsyncedChanges,
     link: Option<Arc<dyn Link>>,
     /// Calls may go out: the session is welcomed and, in a grace period, everything is reclaimed.
     open: bool,
@@ -709,7 +710,14 @@ impl Channel {
         touched
     }
 
-    fn take_reply(&self, mut state: MutexGuard<'_, State>, reply: proto::Reply) {
+    fn take_reply(&self, mut state: MutexGuard<'_, State>, mut reply: proto::Reply) {
+        let (is_local, next_call) = (!state.answerer().is_remote, self.next_call.load(Ordering::Relaxed));
+        let State { calls, changes, .. } = &mut *state;
+        if let Some(pending) = calls.get(&reply.id).filter(|_| reply.errno == 0)
+            && !changes.answered(&pending.call, is_local, next_call)
+        {
+            reply.errno = Errno::IO.raw_os_error();
+        }
         let Some(pending) = state.calls.get_mut(&reply.id) else { return };
         if reply.errno == proto::MOVED {
             // It was not carried out. The link is going to break; on the next one the call is as good as new.
@@ -754,12 +762,39 @@ impl Channel {
         waiter.changed.notify_all();
     }
 
+    /// Calls `commit` if this node's coordinator has answered changes that are not known to be durable. It returns whether
+    /// the coordinator of that epoch has committed them. Without this, a loss would be reported for changes that the file system
+    /// committed long ago.
+    pub(crate) fn commit_changes(&self, commit: impl FnOnce(Epoch) -> bool) {
+        let state = self.state.lock();
+        let (epoch, is_due) = (state.epoch, state.changes.any() && !state.answerer().is_remote);
+        // A number of its own lies between the changes that were answered before and those that follow.
+        let begun = is_due.then(|| self.next_call.fetch_add(1, Ordering::Relaxed));
+        drop(state);
+        if let Some(begun) = begun
+            && commit(epoch)
+        {
+            let mut state = self.state.lock();
+            if state.epoch == epoch {
+                state.changes.committed(begun);
+            }
+        }
+    }
+
+    /// The coordinator of `epoch` has committed all the changes that it answered.
+    pub(crate) fn written_back(&self, epoch: Epoch) {
+        self.state.lock().changes.written_back(epoch);
+    }
+
     /// A link is up and the coordinator has said Welcome. Calls stay back until [`Channel::open`].
     pub(crate) fn linked(&self, link: Arc<dyn Link>, epoch: Epoch) {
         let mut state = self.state.lock();
         state.link = Some(link);
         self.broken_at_ms.store(0, Ordering::Release);
-        state.epoch = epoch;
+        let previous = std::mem::replace(&mut state.epoch, epoch);
+        if previous != epoch {
+            state.changes.ended(previous);
+        }
         state.open = false;
         self.open.store(false, Ordering::Release);
     }
@@ -870,3 +905,4 @@ pub(crate) fn unix_ms() -> u64 {
 
 #[cfg(test)]
 mod tests;
+mod unsynced;

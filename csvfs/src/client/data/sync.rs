@@ -187,6 +187,7 @@ impl VolumeClient {
         if self.chan.epoch() != epoch {
             return;
         }
+        self.chan.written_back(epoch);
         for inode in self.inodes.all() {
             let mut io = inode.io.lock();
             // A size that was given back may not have arrived; it is told to the next coordinator.
