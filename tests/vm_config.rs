@@ -95,6 +95,7 @@ fn edits_wait_for_a_cold_start() -> anyhow::Result<()> {
     ctl(&lab, "group set a --move-kind quick")?;
     let said = lab.sh("n1", &format!("! csvctl node drain {to} 2>&1"))?;
     ensure!(said.contains("restarted from their disks"), "the drain did not report the restart: {said}");
+    ctl(&lab, &format!("node resume {to}"))?;
     ctl(&lab, "vm stop a --kill")?;
     lab.finish()
 }
