@@ -45,18 +45,20 @@ impl ClusterClock {
     /// This node leads: see whether the time is to be set to that of the wall clock.
     pub fn lead(&mut self, db: &ClusterDb, wall_unix_ms: u64, mono_ms: u64) {
         let now = self.now(mono_ms);
-        if now.abs_diff(wall_unix_ms) > LATE_MS && now.abs_diff(last_change(db)) > QUIET_MS {
+        // After a start with a wall clock that was behind, the greatest time is not that of the last change.
+        let is_quiet = || changes(db).all(|at| now.abs_diff(at) > QUIET_MS);
+        if now.abs_diff(wall_unix_ms) > LATE_MS && is_quiet() {
             *self = ClusterClock::new(wall_unix_ms, mono_ms);
         }
     }
 }
 
-/// When a node, a volume or a group last changed its state (Unix ms).
-fn last_change(db: &ClusterDb) -> u64 {
+/// When each node, volume and group last changed its state (Unix ms).
+fn changes(db: &ClusterDb) -> impl Iterator<Item = u64> {
     let nodes = db.nodes.values().map(|node| node.since_unix_ms);
     let volumes = db.volumes.values().map(|volume| volume.since_unix_ms);
     let groups = db.groups.values().map(|group| group.since_unix_ms);
-    nodes.chain(volumes).chain(groups).max().unwrap_or(0)
+    nodes.chain(volumes).chain(groups)
 }
 
 #[cfg(test)]
@@ -67,12 +69,24 @@ mod tests {
     #[test]
     fn a_step_of_the_wall_clock_waits_until_all_is_quiet() {
         let bed = Bed::nodes(1);
-        let changed = last_change(&bed.db);
+        let changed = changes(&bed.db).max().unwrap();
         let mut clock = ClusterClock::new(changed, 0);
         clock.lead(&bed.db, changed + 163_000, 2_000);
         assert_eq!(clock.now(2_000), changed + 2_000, "something has just changed");
         clock.lead(&bed.db, changed + 163_000, QUIET_MS + 1);
         assert_eq!(clock.now(QUIET_MS + 2), changed + 163_001);
+    }
+
+    #[test]
+    fn a_change_under_a_clock_that_is_behind_also_delays_a_step() {
+        let mut bed = Bed::nodes(2);
+        let (behind, correct) = (10 * QUIET_MS, 20 * QUIET_MS);
+        for (node, since) in bed.db.nodes.values_mut().zip([correct, behind]) {
+            node.since_unix_ms = since;
+        }
+        let mut clock = ClusterClock::new(behind, 0);
+        clock.lead(&bed.db, correct + 60_000, 2_000);
+        assert_eq!(clock.now(2_000), behind + 2_000);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seeds that found something once.
-const FIXED: [u64; 24] = [
+const FIXED: [u64; 25] = [
     0,
     6,
     20,
@@ -32,6 +32,7 @@ const FIXED: [u64; 24] = [
     10_031_383,
     10_051_143,
     7_700_001_909,
+    7_700_017_458,
 ];
 const FRESH: u64 = 60;
 
