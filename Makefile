@@ -35,7 +35,7 @@ help:
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
-	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (10 minutes)"
+	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
 	@echo "  make test-hosts     Test the packages on three emulated Debian hosts (90 minutes without KVM)"
 	@echo "  make fuzz           Fuzz the message parsers and network listeners for FUZZ_SECONDS ($(FUZZ_SECONDS))"
 	@echo "Measure"
