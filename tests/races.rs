@@ -1,4 +1,4 @@
-//! Path operations that race with another node's renames, and permission bits. No fault is injected.
+//! Path operations that race with renames and commits, and permission bits. No fault is injected.
 
 use anyhow::{Context as _, ensure};
 use csv_tests::lab::{Lab, MOUNT};
@@ -40,6 +40,30 @@ pub(crate) fn a_file_that_is_being_replaced_can_always_be_read(lab: &Lab) -> any
     during(lab, ("n2", &dir, "open('next', 'w').write('whole'); os.rename('next', 'file')"), || {
         ["n1", "n2"].iter().try_for_each(|node| lab.sh(node, &format!("python3 -c \"{reader}\"")).map(drop))
     })
+}
+
+pub(crate) fn stat_never_forgets_a_write(lab: &Lab) -> anyhow::Result<()> {
+    let dir = format!("{MOUNT}/overtaken");
+    lab.sh("n2", &format!("mkdir {dir}; head -c 1M /dev/zero > {dir}/file"))?;
+    let writer = format!(
+        "
+import mmap, os
+fd, block, last = os.open('{dir}/file', os.O_RDWR | os.O_DIRECT), mmap.mmap(-1, 131072), 0
+for _ in range(400):
+    os.pwrite(fd, block, 0)
+    for _ in range(4):
+        now = os.stat('{dir}/file').st_mtime_ns
+        assert now >= last, f'the time went back by {{last - now}} ns'
+        last = now"
+    );
+    for node in ["n1", "n2"] {
+        // Each close commits the writer's time.
+        during(lab, (node, &dir, "os.close(os.open('file', os.O_RDWR))"), || {
+            lab.sh(node, &format!("python3 -c \"{writer}\"")).map(drop)
+        })?;
+        lab.sh(node, &format!("rm {dir}/stop"))?;
+    }
+    Ok(())
 }
 
 pub(crate) fn only_group_members_keep_set_group_id(lab: &Lab) -> anyhow::Result<()> {

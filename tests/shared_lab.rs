@@ -14,6 +14,7 @@ const CASES: &[(&str, Case)] = &[
     ("QEMU's image locks", locks::qemu_refuses_an_image_open_on_another_node),
     ("moved directories", races::a_moved_directory_is_found_by_its_new_path),
     ("replaced files", races::a_file_that_is_being_replaced_can_always_be_read),
+    ("stat during commits", races::stat_never_forgets_a_write),
     ("set-group-id", races::only_group_members_keep_set_group_id),
 ];
 

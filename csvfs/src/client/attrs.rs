@@ -1,8 +1,8 @@
 //! Attributes as this node shows them: what the coordinator says, and over it what this node knows better.
 
 use super::VolumeClient;
-use super::inode::Inode;
-use super::meta::{InDir, Known};
+use super::inode::{FileIo, Inode};
+use super::meta::{Asked, InDir, Known};
 use csv_proto as proto;
 use proto::call::Op;
 use proto::reply::Body;
@@ -46,15 +46,10 @@ impl VolumeClient {
             // Attributes may be older than a grant that says so; a write that is told wrongly only asks once too often.
             inode.setid.fetch_or(attr.mode & 0o6000 != 0, Ordering::Relaxed);
             let mut io = inode.io.lock();
-            match io.cache.eof() {
-                Some(eof) => shown.size = eof.size,
-                None => io.known_size = attr.size,
+            if io.cache.eof().is_none() {
+                io.known_size = attr.size;
             }
-            let last_write = io.last_write();
-            if last_write.is_some() {
-                shown.mtime = later(shown.mtime, last_write);
-                shown.ctime = later(shown.ctime, last_write);
-            }
+            add_untold(&io, &mut shown);
         }
         shown
     }
@@ -78,7 +73,7 @@ impl VolumeClient {
     }
 
     /// Takes the reply to a write that was sent at `asked`.
-    pub(crate) fn got_written(&self, inode: &Inode, asked: super::meta::Asked, reply: &proto::Reply) {
+    pub(crate) fn got_written(&self, inode: &Inode, asked: Asked, reply: &proto::Reply) {
         let attr = if let Some(Body::Count(count)) = &reply.body { count.attr } else { None };
         // Earlier releases do not say which extended attributes there are, and each would have to be asked for.
         let leased = attr.filter(|attr| reply.lease && attr.xattr_bits.is_some() && !knows_better(inode));
@@ -107,7 +102,7 @@ impl VolumeClient {
     pub(crate) fn got_attr(
         &self,
         inode: &Inode,
-        asked: super::meta::Asked,
+        asked: Asked,
         reply: &proto::Reply,
     ) -> Result<proto::Attr, Errno> {
         let attr = match attr_of(reply) {
@@ -121,8 +116,27 @@ impl VolumeClient {
         if reply.lease && !knows_better(inode) {
             self.meta.learn_attr(asked, inode.file, &attr);
         }
-        Ok(attr)
+        Ok(with_own_writes(inode, asked, attr))
     }
+}
+
+/// The attributes in a reply to a request made at `asked`, with the writes of this node that the reply may not include.
+pub(crate) fn with_own_writes(inode: &Inode, asked: Asked, mut attr: proto::Attr) -> proto::Attr {
+    if attr.mode & S_IFMT == S_IFREG {
+        let io = inode.io.lock();
+        io.told.complete(asked, &mut attr);
+        add_untold(&io, &mut attr);
+    }
+    attr
+}
+
+/// Adds the size and time that only this node knows.
+fn add_untold(io: &FileIo, attr: &mut proto::Attr) {
+    if let Some((_, eof)) = io.cache.eof_until_returned() {
+        attr.size = eof.size;
+    }
+    attr.mtime = later(attr.mtime, io.last_write());
+    attr.ctime = later(attr.ctime, io.last_write());
 }
 
 /// A directory that was removed, for those who still have it open. (Files are kept until they are closed.)
@@ -135,7 +149,7 @@ pub(crate) fn knows_better(inode: &Inode) -> bool {
     inode.io.lock().has_uncommitted()
 }
 
-fn later(a: Option<proto::Time>, b: Option<proto::Time>) -> Option<proto::Time> {
+pub(super) fn later(a: Option<proto::Time>, b: Option<proto::Time>) -> Option<proto::Time> {
     let key = |time: &Option<proto::Time>| time.map(|time| (time.s, time.ns));
     if key(&a) < key(&b) { b } else { a }
 }

@@ -75,6 +75,7 @@ pub(crate) struct FileIo {
     pub(crate) wrote_at: Option<proto::Time>,
     /// The time that the coordinator is being told.
     pub(crate) telling: Option<proto::Time>,
+    pub(crate) told: super::told::Told,
     /// Bytes written by small writes through the coordinator since the last grant.
     pub(crate) small_written: u64,
     /// Reads answered by the coordinator since the last grant.

@@ -129,7 +129,7 @@ pub(crate) struct MetaCache {
 }
 
 /// Change number at the time of asking.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Asked(u64);
 
 /// What is known of a name.

@@ -44,6 +44,7 @@ pub(crate) mod modes;
 pub(crate) mod reach;
 pub(crate) mod session;
 pub(crate) mod smb_right;
+mod told;
 pub(crate) mod trim;
 pub(crate) mod turns;
 pub(crate) mod unanswered;
@@ -474,6 +475,7 @@ impl VolumeClient {
             self.note_left(file, back);
             io.note(&self.book, file);
             self.send_return(file, back, mtime);
+            io.told.note(self.meta.ask(), back.size, mtime);
         }
     }
 

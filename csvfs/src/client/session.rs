@@ -337,6 +337,7 @@ impl VolumeClient {
         io.wrote_at = None;
         io.note(&self.book, inode.file);
         self.tell_change(inode.file, Out::CommitAnswer(answer));
+        io.told.note(self.meta.ask(), None, answer.mtime);
     }
 
     /// Tells the coordinator how this node is, and asks for a longer lease.

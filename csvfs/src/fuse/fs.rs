@@ -6,7 +6,7 @@
 
 use super::hidden::{Hidden, HiddenAttr};
 use crate::client::VolumeClient;
-use crate::client::attrs::attr_of;
+use crate::client::attrs::{attr_of, with_own_writes};
 use crate::client::channel::{Caller, check};
 use crate::client::inode::{Inode, ROOT};
 use crate::client::meta::InDir;
@@ -133,7 +133,7 @@ impl CsvFs {
         self.client.meta.named(asked, at.dir, at.name, outcome.as_ref().ok(), file);
         let attr = attr_of(&outcome?)?;
         let inode = self.client.enter(&attr)?;
-        Ok(file_attr(&self.client.note(&inode, &attr)))
+        Ok(file_attr(&self.client.note(&inode, &with_own_writes(&inode, asked, attr))))
     }
 }
 

@@ -18,7 +18,7 @@
 //! [`Hidden::close`].
 
 use crate::client::VolumeClient;
-use crate::client::attrs::attr_of;
+use crate::client::attrs::{attr_of, with_own_writes};
 use crate::client::channel::Caller;
 use crate::client::data::{WriteAt, write_through_file};
 use crate::client::inode::Inode;
@@ -394,8 +394,9 @@ impl Hidden {
 impl Owner {
     fn size(&self, file: FileId) -> Result<u64, Errno> {
         let inode = self.client.inodes.by_file(file).ok_or(Errno::STALE)?;
+        let asked = self.client.meta.ask();
         let reply = self.client.chan.call(FOR_OTHER, VolumeClient::getattr_op(&inode))?;
-        Ok(self.client.note(&inode, &attr_of(&reply)?).size)
+        Ok(self.client.note(&inode, &with_own_writes(&inode, asked, attr_of(&reply)?)).size)
     }
 
     fn read_block(&self, right: &SmbRight, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {

@@ -21,7 +21,7 @@ use super::hidden::{self, Hidden, HiddenAttr};
 use super::locks;
 use super::moved_dirs::MovedDirs;
 use super::waiting::Waiting;
-use crate::client::attrs::{attr_of, knows_better};
+use crate::client::attrs::{attr_of, knows_better, with_own_writes};
 use crate::client::channel::{Caller, NotStarted, OnDone, check};
 use crate::client::inode::{Inode, ROOT};
 use crate::client::kernel_names::{KEEP, KEPT_MAX};
@@ -299,6 +299,7 @@ impl Meta {
         } else {
             known.saw(dir, name, inode.file);
         }
+        let attr = with_own_writes(&inode, asked, attr);
         Ok((inode, attr))
     }
 
@@ -497,7 +498,7 @@ impl Meta {
             let attr = attr_of(&outcome?)?;
             let inode = meta.client.enter(&attr)?;
             meta.opened(&inode, handle, flags, pid);
-            let shown = meta.shown(&inode, &attr);
+            let shown = meta.shown(&inode, &with_own_writes(&inode, asked, attr));
             Ok([&abi::entry_out(&shown, NOT_KEPT)[..], &abi::open_out(handle, flags)].concat())
         });
         Ok(())

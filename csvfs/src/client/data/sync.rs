@@ -56,6 +56,7 @@ impl VolumeClient {
                 if let Some(size) = size {
                     io.cache.size_committed(size);
                 }
+                io.told.note(self.meta.ask(), None, mtime);
                 io.note(&self.book, inode.file);
                 Ok(())
             }
