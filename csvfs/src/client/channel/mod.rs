@@ -21,6 +21,7 @@
 mod doubts;
 mod offline;
 mod signals;
+mod unsynced;
 
 pub(crate) use signals::Signal;
 
@@ -713,12 +714,10 @@ impl Channel {
     fn take_reply(&self, mut state: MutexGuard<'_, State>, mut reply: proto::Reply) {
         let (is_local, next_call) = (!state.answerer().is_remote, self.next_call.load(Ordering::Relaxed));
         let State { calls, changes, .. } = &mut *state;
-        if let Some(pending) = calls.get(&reply.id).filter(|_| reply.errno == 0)
-            && !changes.answered(&pending.call, is_local, next_call)
-        {
+        let Some(pending) = calls.get_mut(&reply.id) else { return };
+        if reply.errno == 0 && !changes.answered(&pending.call, is_local, next_call) {
             reply.errno = Errno::IO.raw_os_error();
         }
-        let Some(pending) = state.calls.get_mut(&reply.id) else { return };
         if reply.errno == proto::MOVED {
             // It was not carried out. The link is going to break; on the next one the call is as good as new.
             pending.sent = false;
@@ -905,4 +904,3 @@ pub(crate) fn unix_ms() -> u64 {
 
 #[cfg(test)]
 mod tests;
-mod unsynced;
