@@ -99,6 +99,8 @@ pub struct Watch {
     before: Print,
     last: (Print, Option<MoveProgress>),
     last_change: Duration,
+    /// The start was waiting for something at the last look.
+    waits: bool,
 }
 
 impl Watch {
@@ -113,6 +115,7 @@ impl Watch {
             last: (before.clone(), None),
             before,
             last_change: Duration::ZERO,
+            waits: false,
         }
     }
 
@@ -122,7 +125,9 @@ impl Watch {
             return Verdict::Not(format!("group {} was removed in the meantime", self.group));
         };
         let now = (Print::of(look.db, group), look.moving.cloned());
-        if now != self.last {
+        // A start that has stopped waiting needs a moment to get its owner.
+        let has_waited = std::mem::replace(&mut self.waits, look.waits.is_some());
+        if now != self.last || has_waited && !self.waits {
             self.last = now;
             self.last_change = look.at;
         }

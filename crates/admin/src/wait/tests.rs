@@ -189,7 +189,8 @@ fn a_group_that_no_node_can_have_is_told_after_a_while() {
     bed.ok(Command::GroupUnplaced { name: "g".into(), from_generation: 0, reason });
     assert_eq!(watched.look(&bed, 200), Verdict::Wait);
     assert_eq!(watched.look_waiting(&bed, 10_000, Some("group db starts first")), Verdict::Wait);
-    let why = watched.no(&bed, 200);
+    assert_eq!(watched.look(&bed, 200), Verdict::Wait, "its assignment may be about to be committed");
+    let why = watched.no(&bed, 5_000);
     assert!(why.contains("n1 is paused") && why.contains("`csvctl group candidates g`"), "{why}");
 }
 
