@@ -1,4 +1,4 @@
-//! What people read and type: tables, times, durations.
+//! What people read and type: tables and times.
 
 /// Columns as wide as their widest cell; the first row is the head.
 pub fn table(rows: &[Vec<String>]) -> String {
@@ -40,44 +40,6 @@ fn civil(days: u64) -> (u64, u64, u64) {
     let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
     let year = era * 400 + year_of_era + u64::from(month <= 2);
     (year, month, day)
-}
-
-/// Units of a duration, greatest first.
-const UNITS_MS: [(&str, u64); 5] =
-    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-
-/// A duration such as `500ms`, `5s`, `3m`, `1h30m`, in milliseconds.
-pub fn duration_ms(text: &str) -> Result<u64, String> {
-    let wrong = || "it must be a number with its unit, such as 500ms, 5s, 3m or 1h".to_owned();
-    let mut rest = text;
-    let mut sum_ms: u64 = 0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-        let (number, tail) = rest.split_at(digits);
-        let letters = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, after) = tail.split_at(letters);
-        let of_unit = UNITS_MS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?.1;
-        let part: u64 = number.parse().map_err(|_| wrong())?;
-        let added = part.checked_mul(of_unit).and_then(|part| sum_ms.checked_add(part));
-        sum_ms = added.ok_or("it is too long")?;
-        rest = after;
-    }
-    if text.is_empty() { Err(wrong()) } else { Ok(sum_ms) }
-}
-
-/// As [`duration_ms`] reads it.
-pub fn duration_text(mut ms: u64) -> String {
-    if ms == 0 {
-        return "0s".to_owned();
-    }
-    let mut text = String::new();
-    for (unit, of_unit) in UNITS_MS {
-        if ms >= of_unit {
-            text += &format!("{}{unit}", ms / of_unit);
-            ms %= of_unit;
-        }
-    }
-    text
 }
 
 /// The word by which JSON names a variant without fields.

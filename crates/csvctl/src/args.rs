@@ -2,8 +2,9 @@
 
 use anyhow::Context as _;
 use clap::ValueEnum;
-pub(crate) use csv_admin::text::{duration_ms, duration_text, key_value};
+pub(crate) use csv_admin::text::key_value;
 use csv_cluster::db::is_secret;
+pub(crate) use csv_types::input::{duration_ms, duration_text};
 use std::collections::BTreeMap;
 
 /// On or off.
@@ -124,7 +125,7 @@ mod tests {
             assert_eq!(duration_ms(&duration_text(ms)), Ok(ms));
         }
         assert_eq!(duration_ms("90m"), Ok(5_400_000));
-        for text in ["", "5", "s", "5x", "-5s", "5 s", "1.5h", "99999999999999999999s", "99999999999999d"] {
+        for text in ["", "5", "s", "5x", "-5s", "1,5h", "99999999999999999999s", "99999999999999d"] {
             assert!(duration_ms(text).is_err(), "{text}");
         }
     }

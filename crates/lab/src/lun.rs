@@ -132,18 +132,8 @@ pub(crate) fn attach_nodes(lab: &mut Lab) -> anyhow::Result<()> {
 
 /// Bytes from `8G`, `512M`, `65536`.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("\"{text}\" is not a size; write for example 8G or 512M");
-    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let shift = match unit.to_ascii_uppercase().trim_end_matches("IB").trim_end_matches('B') {
-        "" => 0,
-        "K" => 10,
-        "M" => 20,
-        "G" => 30,
-        "T" => 40,
-        _ => return Err(wrong()),
-    };
-    let bytes = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(1 << shift)).ok_or_else(wrong)?;
-    if !(64 << 20..=64 << 40).contains(&bytes) || bytes % 4096 != 0 {
+    let bytes: u64 = csv_types::input::Unit::Bytes.parse(text)?;
+    if !(64 << 20..=64 << 40).contains(&bytes) || !bytes.is_multiple_of(4096) {
         return Err(format!("\"{text}\" must be 64M to 64T and a multiple of 4096 bytes"));
     }
     Ok(bytes)

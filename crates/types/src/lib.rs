@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod config;
 pub mod ids;
+pub mod input;
 pub mod mode;
 pub mod range;
 

@@ -2,9 +2,9 @@
 
 use super::Look;
 use crate::names::resources_of;
-use crate::text::duration_text;
 use crate::text::table;
 use csv_cluster::db::{ClusterDb, Event, Group, GroupState, Level, ResourceState};
+use csv_types::input::duration_text;
 use std::time::Duration;
 
 /// Events and resources that a text names at most.

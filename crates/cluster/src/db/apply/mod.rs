@@ -17,13 +17,12 @@ use super::events::{EventKind, NewEvent};
 use super::node::Node;
 use super::refused::Refused;
 use super::volume::Volume;
+use csv_types::input::{self, NAME_BYTES_MAX};
 use csv_types::{Epoch, NodeId};
 
 /// The time of the command that is being applied (Unix ms).
 type At = u64;
 
-/// Bytes of a name.
-const NAME_BYTES_MAX: usize = 64;
 /// Bytes of a property's name, which may have that of a volume in it.
 const PROPERTY_NAME_BYTES_MAX: usize = NAME_BYTES_MAX + 32;
 
@@ -239,20 +238,11 @@ fn check_name(what: &str, name: &str) -> Result<(), Refused> {
 }
 
 fn check_long_name(what: &str, name: &str, bytes_max: usize) -> Result<(), Refused> {
-    let why = if name.is_empty() || name.len() > bytes_max {
-        return Err(Refused::BadName {
-            what: what.into(),
-            name: name.into(),
-            why: format!("it must have 1 to {bytes_max} bytes"),
-        });
-    } else if name.starts_with(['.', '-']) {
-        "it must not begin with a dot or a dash"
-    } else if name.contains(|c: char| c == '/' || c == '\\' || c.is_control() || c.is_whitespace()) {
-        "it must not contain slashes, spaces or control characters"
-    } else {
-        return Ok(());
-    };
-    Err(Refused::BadName { what: what.into(), name: name.into(), why: why.into() })
+    input::check_name(name, bytes_max).map_err(|why| Refused::BadName {
+        what: what.into(),
+        name: name.into(),
+        why,
+    })
 }
 
 /// SHA-256 as lower-case hex.
