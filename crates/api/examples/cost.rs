@@ -92,7 +92,7 @@ fn main() -> anyhow::Result<()> {
     (1..=VOLUMES).for_each(|number| bed.volume(&format!("Volume{number}"), number));
     (0..MACHINES).for_each(|number| bed.machine(&format!("vm{number}"), 1 + number % NODES));
     let config =
-        NodeFile::parse(&format!("[local]\nnode = 'n1'\nrun_dir = '{}'", dir.path().display()))?.local;
+        NodeFile::parse(format!("[local]\nnode = 'n1'\nrun_dir = '{}'", dir.path().display()))?.local;
     csv_api::start(Arc::new(Simulated {
         config,
         copy: (Instant::now(), Arc::new(bed.db.clone())).into(),

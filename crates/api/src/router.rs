@@ -178,8 +178,9 @@ impl Router {
 }
 
 fn parse<B: DeserializeOwned>(body: &[u8]) -> Result<B> {
-    let body = if body.is_empty() { b"{}" } else { body };
-    let object: serde_json::Map<String, Value> = serde_json::from_slice(body).map_err(Problem::no_json)?;
+    let body = csv_types::input::decode(body).map_err(Problem::no_json)?;
+    let body = if body.is_empty() { "{}" } else { &body };
+    let object: serde_json::Map<String, Value> = serde_json::from_str(body).map_err(Problem::no_json)?;
     serde_json::from_value(object.into()).map_err(Problem::invalid)
 }
 
@@ -275,9 +276,9 @@ fn permit(Call { session, needs, .. }: &Call) -> Result<()> {
 
 fn audit(call: &Call, method: &Method, body: &[u8], reply: &Result<Reply>) {
     // A body that was refused may have a secret in a field with a wrong name.
-    let body = serde_json::from_slice(body)
+    let body = parse(body)
         .ok()
-        .filter(|_| reply.is_ok())
+        .filter(|_| reply.is_ok() && !body.is_empty())
         .map(|body| format!(" {}", without_secrets(body)));
     let what: String = format!("{method} {}{}", call.uri.path().escape_debug(), body.unwrap_or_default())
         .chars()

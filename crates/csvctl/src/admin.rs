@@ -76,7 +76,7 @@ impl Target {
 }
 
 fn load_config(path: &Path) -> anyhow::Result<LocalConfig> {
-    let text = fs::read_to_string(path).map_err(|e| {
+    let text = fs::read(path).map_err(|e| {
         if e.kind() != ErrorKind::NotFound {
             return anyhow!("cannot read {}: {e}; run csvctl as root", path.display());
         }

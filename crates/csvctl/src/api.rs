@@ -1,7 +1,7 @@
 //! The REST API of this node for other commands; `csvctl api` and `csvctl task`.
 
 use crate::output::{Bar, table};
-use anyhow::Result;
+use anyhow::{Context, Result};
 use csv_admin::model::{Change, Task, TaskState};
 use csv_admin::rest::{self, segment};
 use csv_admin::text::word;
@@ -88,7 +88,7 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
         "this route streams indefinitely; use `csvctl events --follow` or curl"
     );
     let body = if args.body.as_deref() == Some("-") {
-        std::io::read_to_string(std::io::stdin())?
+        crate::args::read_text(std::io::stdin()).context("cannot read the body from standard input")?
     } else {
         args.body.unwrap_or_default()
     };

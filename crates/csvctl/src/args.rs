@@ -4,8 +4,13 @@ use anyhow::Context as _;
 use clap::ValueEnum;
 pub(crate) use csv_admin::text::key_value;
 use csv_cluster::db::is_secret;
+use csv_types::input;
 pub(crate) use csv_types::input::{duration_ms, duration_text};
 use std::collections::BTreeMap;
+use std::io::{BufRead, Read};
+
+/// Limit for files and standard input; more than any request can carry.
+const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// On or off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -37,11 +42,27 @@ pub(crate) fn secret(given: String) -> anyhow::Result<String> {
     if given != "-" {
         return Ok(given);
     }
-    let mut line = String::new();
-    if std::io::stdin().read_line(&mut line).context("reading standard input")? == 0 {
+    let mut line = Vec::new();
+    if std::io::stdin()
+        .lock()
+        .take(TEXT_BYTES_MAX as u64)
+        .read_until(b'\n', &mut line)
+        .context("reading standard input")?
+        == 0
+    {
         anyhow::bail!("\"-\" reads a line from standard input, but standard input is empty");
     }
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    // A password may end with a space.
+    Ok(input::decode(&line).context("reading standard input")?.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// Reads a text that the user supplies, such as a certificate or a request body.
+pub(crate) fn read_text(from: impl Read) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    if from.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > TEXT_BYTES_MAX {
+        return Err(std::io::Error::other(format!("it has more than {TEXT_BYTES_MAX} bytes")));
+    }
+    Ok(input::decode(&bytes)?)
 }
 
 /// Pairs as a map. What is a secret may be given as `-`, see [`secret`].

@@ -90,7 +90,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
 
 /// The cluster of the node that runs here.
 fn own_cluster(path: &Path) -> anyhow::Result<ClusterDb> {
-    let text = fs::read_to_string(path).with_context(|| {
+    let text = fs::read(path).with_context(|| {
         format!(
             "cannot read {}; specify the cluster with --cluster-id or the file with --config",
             path.display()

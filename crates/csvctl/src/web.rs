@@ -82,7 +82,9 @@ fn role(text: &str) -> Result<Role> {
 }
 
 fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    std::fs::File::open(path)
+        .and_then(crate::args::read_text)
+        .with_context(|| format!("cannot read {}", path.display()))
 }
 
 fn spec(args: EnableArgs, Web { mut roles, .. }: Web) -> Result<WebSpec> {

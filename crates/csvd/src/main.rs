@@ -61,7 +61,7 @@ fn main() -> anyhow::Result<()> {
 }
 
 fn run(args: &Args) -> anyhow::Result<()> {
-    let text = fs::read_to_string(&args.config).with_context(|| {
+    let text = fs::read(&args.config).with_context(|| {
         format!("cannot read {}; specify the correct file with --config", args.config.display())
     })?;
     let config = NodeFile::parse(&text).with_context(|| format!("in {}", args.config.display()))?.local;

@@ -174,7 +174,8 @@ impl Token {
     /// # Errors
     /// [`TokenError::WrongKind`], [`TokenError::Older`], [`TokenError::Newer`] or [`TokenError::Typo`].
     pub fn parse(text: &str) -> Result<Token, TokenError> {
-        let text: String = text.chars().filter(|char| !char.is_whitespace()).collect();
+        let text: String =
+            csv_types::input::trim(text).chars().filter(|char| !char.is_whitespace()).collect();
         let Some(body) = text.strip_prefix(PREFIX) else {
             return Err(other_kind(&text));
         };

@@ -3,6 +3,7 @@
 //! is written by csvd from the cluster's database, for csvfs: who is in the cluster, and which volumes there are.
 
 use crate::ids::NodeId;
+use crate::input::{self, Unit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,8 +23,8 @@ impl NodeFile {
     ///
     /// # Errors
     /// What is wrong, in words that name the key.
-    pub fn parse(text: &str) -> Result<NodeFile, ConfigError> {
-        Ok(toml::from_str(text)?)
+    pub fn parse(file: impl AsRef<[u8]>) -> Result<NodeFile, ConfigError> {
+        Ok(toml::from_str(&input::decode(file.as_ref())?)?)
     }
 }
 
@@ -93,7 +94,7 @@ pub struct LocalConfig {
     #[serde(default = "default_cluster_port")]
     pub cluster_port: u16,
     /// Scan the labels of all disks for volumes that `luns` does not name. Multipath devices are preferred to their paths.
-    #[serde(default = "default_true")]
+    #[serde(default = "default_true", deserialize_with = "switch")]
     pub scan_luns: bool,
     /// Directory for sockets and runtime state. Must be empty after a reboot.
     #[serde(default = "default_run_dir")]
@@ -107,7 +108,7 @@ pub struct LocalConfig {
     pub mount_dir: PathBuf,
     /// Honor set-id bits, file capabilities and device files on volumes. Root on any node can create them, so by default
     /// volumes are mounted `nosuid,nodev`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "switch")]
     pub allow_suid_dev: bool,
     /// Directory in which csvd stores this node's key, the key hashes of the other nodes and the SMB password.
     #[serde(default = "default_secrets_dir")]
@@ -116,9 +117,9 @@ pub struct LocalConfig {
     /// used by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog: Option<PathBuf>,
-    /// Total memory that VMs may use on this node, in MiB. By default the host keeps a tenth of its memory, and at least
-    /// 512 MiB.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Total memory that VMs may use on this node, in MiB or as a size such as `"96G"`. By default the host keeps a tenth
+    /// of its memory, and at least 512 MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "mib")]
     pub memory_mib: Option<u64>,
     /// Table that maps the name of a volume, disk or disk witness to its device. Use multipath devices or names below
     /// `/dev/disk/by-id`, never `/dev/sdX`.
@@ -181,6 +182,15 @@ impl Default for LocalConfig {
     }
 }
 
+fn mib<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    Unit::Mib.deserialize(from)
+}
+
+fn switch<'de, D: serde::Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+    let value = serde_json::Value::deserialize(from)?;
+    input::switch(value.as_str().unwrap_or(&value.to_string())).map_err(serde::de::Error::custom)
+}
+
 fn default_node() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.trim().split('.').next().unwrap_or_default().to_owned()
@@ -228,6 +238,9 @@ pub enum ConfigError {
     /// Not TOML, or an unknown or missing key.
     #[error("{0}")]
     Syntax(#[from] toml::de::Error),
+    /// Not UTF-8.
+    #[error(transparent)]
+    Encoding(#[from] input::EncodingError),
     /// Well-formed but contradictory; the text says what to change.
     #[error("{0}")]
     Invalid(String),
@@ -363,5 +376,15 @@ lun = "/dev/loop0"
             let error = Config::parse(&text).unwrap_err().to_string();
             assert!(error.contains(word), "{from} -> {to}: {error}");
         }
+    }
+
+    #[test]
+    fn the_node_file_takes_typed_values_as_windows_saves_them() {
+        let plain = NodeFile::parse("[local]\nmemory_mib = 1536\nscan_luns = false\n").unwrap();
+        assert_eq!((plain.local.memory_mib, plain.local.scan_luns), (Some(1536), false));
+        let typed = "\u{feff}[local] \r\nmemory_mib = '1.5 GB'\r\nscan_luns = 'Off'\r\n";
+        assert_eq!(NodeFile::parse(typed).unwrap(), plain);
+        assert!(NodeFile::parse(b"\xff\xfe[\0").unwrap_err().to_string().contains("UTF-16"));
+        assert!(NodeFile::parse("[local]\nmemory_mib = 'lots'").unwrap_err().to_string().contains("a size"));
     }
 }

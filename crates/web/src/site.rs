@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
 use csv_admin::model::{BODY_BYTES_MAX, Oidc, Problem};
+use csv_types::input;
 use serde::{Serialize, de::DeserializeOwned};
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -64,16 +65,18 @@ impl Asked {
     }
 
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        serde_json::from_slice(&self.body).map_err(|error| match error.is_data() {
-            true => Problem::invalid(error),
-            false => Problem::no_json(error),
+        serde_json::from_str(&input::decode(&self.body).map_err(Problem::no_json)?).map_err(|error| {
+            match error.is_data() {
+                true => Problem::invalid(error),
+                false => Problem::no_json(error),
+            }
         })
     }
 
     /// The client's credential. Without any, csvd hears nothing of the request.
     pub(crate) fn token(&self) -> Result<&str> {
-        let token = match self.header(header::AUTHORIZATION) {
-            Some(header) => header.strip_prefix("Bearer "),
+        let token = match self.head.headers.get(header::AUTHORIZATION) {
+            Some(header) => bearer(header),
             None => self.cookie(SESSION_COOKIE),
         };
         token.ok_or_else(|| Problem::not_signed_in("you are not signed in"))
@@ -87,6 +90,12 @@ impl Asked {
                 None => self.header(header::AUTHORIZATION).is_none() && self.cookie(SESSION_COOKIE).is_some(),
             }
     }
+}
+
+/// The scheme ignores case (RFC 9110, section 11.1).
+fn bearer(authorization: &HeaderValue) -> Option<&str> {
+    let (scheme, token) = std::str::from_utf8(authorization.as_bytes()).ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| input::trim(token))
 }
 
 pub(crate) fn as_json(value: &impl Serialize) -> Response {

@@ -1,5 +1,6 @@
 //! Who may do what, and how csv-web lets people in.
 
+use super::typed::{self, Quantity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -40,6 +41,7 @@ impl std::fmt::Debug for SignIn {
 /// The secret to send as `Authorization: Bearer`. Returned only once.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Credential {
+    #[serde(deserialize_with = "typed::trimmed")]
     pub token: String,
 }
 
@@ -56,6 +58,7 @@ pub struct Token {
 pub struct NewToken {
     #[schema(pattern = "^[A-Za-z0-9_-]{1,40}$")]
     pub name: String,
+    #[serde(deserialize_with = "typed::keyword")]
     pub role: Role,
     #[schema(minimum = 1)]
     pub valid_days: u16,
@@ -85,8 +88,11 @@ pub struct WebSpec {
     pub port: Option<u16>,
     /// A floating address with its prefix length, which the group `console` keeps on a healthy node.
     pub address: Option<String>,
+    #[serde(default, deserialize_with = "typed::keyword")]
     pub roles: Option<BTreeMap<String, Role>>,
-    #[schema(minimum = 1, maximum = 604800)]
+    /// Session lifetime, from 1 second to 7 days.
+    #[serde(default, deserialize_with = "typed::seconds")]
+    #[schema(value_type = Option<Quantity>)]
     pub session_s: Option<u32>,
     /// Use a cluster-generated certificate for these names in addition to those of the nodes. It is regenerated when they
     /// change, and in its last 30 days.
@@ -99,7 +105,9 @@ pub struct WebSpec {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Certificate {
+    #[serde(deserialize_with = "typed::pem")]
     pub chain_pem: String,
+    #[serde(deserialize_with = "typed::pem")]
     pub key_pem: String,
 }
 
@@ -107,6 +115,7 @@ pub struct Certificate {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Oidc {
+    #[serde(deserialize_with = "typed::trimmed")]
     pub issuer: String,
     pub client_id: String,
     pub client_secret: String,
@@ -115,5 +124,6 @@ pub struct Oidc {
     /// The ID token claim that lists the user's groups. Defaults to `groups`.
     pub groups_claim: Option<String>,
     /// The CA of the provider's certificate, if the node does not already trust it.
+    #[serde(default, deserialize_with = "typed::pem")]
     pub ca_pem: Option<String>,
 }

@@ -1,5 +1,6 @@
 //! The cluster as a whole: nodes, quorum, settings, events, alerts, validation.
 
+use super::typed::{self, Quantity, Scalar};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -63,6 +64,7 @@ pub struct Node {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSpec {
+    #[serde(deserialize_with = "typed::keyword")]
     pub state: NodeUse,
 }
 
@@ -121,6 +123,8 @@ pub struct Setting {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SettingSpec {
+    #[serde(deserialize_with = "typed::scalar")]
+    #[schema(value_type = Scalar)]
     pub value: String,
 }
 
@@ -155,10 +159,12 @@ pub struct EventFilter {
     pub after: Option<u64>,
     /// Only events of at least this severity.
     #[param(inline)]
+    #[serde(default, deserialize_with = "typed::keyword")]
     pub severity: Option<Severity>,
     /// Only events with this text in the node, subject or message (case-insensitive).
     pub text: Option<String>,
     /// Only the audit trail, or everything else.
+    #[serde(default, deserialize_with = "typed::switch")]
     pub audit: Option<bool>,
     /// Return at most this many of the newest events.
     pub limit: Option<u16>,
@@ -205,8 +211,11 @@ pub enum AlertKind {
 pub struct Notifications {
     pub mail: Option<Mail>,
     /// A URL to which a `Notice` is posted.
+    #[serde(default, deserialize_with = "typed::trimmed")]
     pub webhook: Option<String>,
     /// How long a volume can be redirected before a notification is sent. Defaults to 300.
+    #[serde(default, deserialize_with = "typed::seconds")]
+    #[schema(value_type = Option<Quantity>)]
     pub redirected_after_s: Option<u32>,
 }
 
@@ -214,7 +223,9 @@ pub struct Notifications {
 #[serde(deny_unknown_fields)]
 pub struct Mail {
     /// `smtp://HOST`, `smtps://USER:PASSWORD@HOST`, or `smtp://USER:PASSWORD@HOST?tls=required` for STARTTLS.
+    #[serde(deserialize_with = "typed::trimmed")]
     pub server_url: String,
+    #[serde(deserialize_with = "typed::trimmed")]
     pub from: String,
     #[schema(min_items = 1)]
     pub to: Vec<String>,

@@ -1,5 +1,6 @@
 //! Groups, their resources, and virtual machines.
 
+use super::typed::{self, Scalar};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -44,6 +45,7 @@ pub struct Move {
     /// Defaults to the most suitable other node.
     pub to: Option<String>,
     /// Defaults to live.
+    #[serde(default, deserialize_with = "typed::keyword")]
     pub how: Option<MoveHow>,
 }
 
@@ -75,7 +77,8 @@ pub struct ResourceSpec {
     pub kind: String,
     pub group: String,
     /// Null removes a property.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::scalar")]
+    #[schema(value_type = BTreeMap<String, Option<Scalar>>)]
     pub properties: BTreeMap<String, Option<String>>,
     /// Resources that must be online first, such as `[address] and [disk]`.
     pub depends: Option<String>,
@@ -110,7 +113,8 @@ pub struct PendingChange {
 #[serde(deny_unknown_fields)]
 pub struct VmSpec {
     /// As listed by `csvctl resource types VirtualMachine`, such as `disk`, `memory_mib`, `cpus` and `nic`. Null removes a property.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::scalar")]
+    #[schema(value_type = BTreeMap<String, Option<Scalar>>)]
     pub properties: BTreeMap<String, Option<String>>,
     pub preferred: Option<Vec<String>>,
     pub running: Option<bool>,
@@ -120,6 +124,7 @@ pub struct VmSpec {
 #[serde(deny_unknown_fields)]
 pub struct VmStop {
     /// Defaults to the VM's `offline_action` property.
+    #[serde(default, deserialize_with = "typed::keyword")]
     pub how: Option<StopHow>,
 }
 
@@ -134,6 +139,7 @@ pub enum StopHow {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewLine {
+    #[serde(deserialize_with = "typed::keyword")]
     pub kind: LineKind,
 }
 

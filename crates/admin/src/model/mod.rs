@@ -6,10 +6,12 @@ mod access;
 mod cluster;
 mod groups;
 mod outcome;
+mod typed;
 mod volumes;
 
 pub use access::*;
 pub use cluster::*;
 pub use groups::*;
 pub use outcome::*;
+pub use typed::{PropertyValue, Quantity, Scalar};
 pub use volumes::*;

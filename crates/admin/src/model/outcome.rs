@@ -43,7 +43,7 @@ impl Problem {
     }
 
     /// csv-web and csvd both read bodies, and refuse them in the same words.
-    pub fn no_json(error: serde_json::Error) -> Problem {
+    pub fn no_json(error: impl std::fmt::Display) -> Problem {
         Problem::new(
             400,
             format!("the body is not a JSON object: {error}"),

@@ -1,5 +1,6 @@
 //! Volumes, the LUNs below them and the disks on them.
 
+use super::typed::{self, Quantity};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -38,6 +39,7 @@ pub struct VolumeSpec {
     /// The node on which `lun` was chosen. Other nodes refuse the request, since the name may refer to another disk there.
     pub lun_node: Option<String>,
     /// File system for a new volume. Defaults to ext4.
+    #[serde(default, deserialize_with = "typed::keyword")]
     pub fs: Option<FileSystem>,
     /// Preferred coordinator nodes, in order of preference.
     pub preferred: Option<Vec<String>>,
@@ -103,7 +105,9 @@ pub struct Disk {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiskSpec {
-    #[schema(minimum = 64)]
+    /// At least 64 MiB.
+    #[serde(deserialize_with = "typed::mib")]
+    #[schema(value_type = Quantity)]
     pub size_mib: u32,
     /// Allocate space on first write, which is slower.
     pub sparse: Option<bool>,

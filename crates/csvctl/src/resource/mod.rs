@@ -94,7 +94,8 @@ pub(crate) struct VerbArgs {
 }
 
 fn object(text: &str) -> Result<Value, String> {
-    let value: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let value: Value = serde_json::from_str(csv_types::input::trim(text))
+        .map_err(|error| format!("invalid JSON: {error}"))?;
     if value.is_object() {
         Ok(value)
     } else {

@@ -53,7 +53,7 @@ pub(crate) struct Configuration {
 
 impl Configuration {
     fn load(path: &Path) -> Configuration {
-        let read = fs::read_to_string(path);
+        let read = fs::read(path);
         let missing = read.is_err();
         let parsed = read
             .with_context(|| format!("cannot read {}", path.display()))

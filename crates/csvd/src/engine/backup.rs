@@ -55,6 +55,9 @@ fn encode(db: &ClusterDb) -> Result<Vec<u8>> {
 
 /// What `encode` made; the error says what is wrong with the file.
 fn decode(file: &[u8]) -> Result<ClusterDb> {
+    // The body is one line of JSON, so what an editor adds around lines is never part of it. The checksum confirms that.
+    let text = csv_types::input::decode(file)?;
+    let file = text.trim_start().as_bytes();
     let end = file.iter().take(1024).position(|byte| *byte == b'\n').context("it is not a csvfs backup")?;
     let head: Head = serde_json::from_slice(&file[..end]).ok().context("it is not a csvfs backup")?;
     if head.csvfs_backup > FORMAT {
@@ -63,7 +66,7 @@ fn decode(file: &[u8]) -> Result<ClusterDb> {
             head.csvfs_backup
         );
     }
-    let body = &file[end + 1..];
+    let body = file[end + 1..].trim_ascii();
     if body.len() < head.bytes {
         bail!("it is truncated: only {} bytes of {} are present; use another backup", body.len(), head.bytes);
     }
@@ -199,5 +202,15 @@ mod tests {
         assert!(error(&long).contains("damaged"));
         let newer = String::from_utf8(file).unwrap().replacen("\"csvfs_backup\":1", "\"csvfs_backup\":2", 1);
         assert!(error(newer.as_bytes()).contains("format 2"));
+    }
+
+    #[test]
+    fn a_backup_that_was_saved_on_windows_is_restored() {
+        let db = ClusterDb::default();
+        let text = String::from_utf8(encode(&db).unwrap()).unwrap();
+        let saved = format!("\u{feff}{} \r\n\r\n", text.replace('\n', " \r\n"));
+        assert_eq!(decode(saved.as_bytes()).unwrap(), db);
+        let wide: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert!(decode(&wide).unwrap_err().to_string().contains("UTF-16"));
     }
 }

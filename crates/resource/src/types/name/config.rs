@@ -186,10 +186,14 @@ pub(super) fn open_client(properties: &Properties) -> Result<Client, Failure> {
     let server = server(properties).map_err(Failure::Config)?;
     let Some(key) = text(properties, "tsig_key") else { return Ok(Client::new(server, None)) };
     let secret = match path(properties, "tsig_secret_file") {
-        Some(file) => std::fs::read_to_string(&file).map_err(|error| {
-            let file = file.display();
-            Failure::NotHere(format!("tsig_secret_file {file} cannot be read: {error}; copy it to this node"))
-        })?,
+        Some(file) => {
+            std::fs::read(&file).and_then(|bytes| Ok(csv_types::input::decode(&bytes)?)).map_err(|error| {
+                let file = file.display();
+                Failure::NotHere(format!(
+                    "tsig_secret_file {file} cannot be read: {error}; copy it to this node"
+                ))
+            })?
+        }
         None => text(properties, "tsig_secret").unwrap_or_default().to_owned(),
     };
     let secret = decode(&secret).map_err(Failure::Config)?;
