@@ -18,7 +18,7 @@ export function NewVolume() {
   const [fs, setFs] = useState<FileSystem>("ext4");
   // A PUT with the name of an existing volume would succeed, and make nothing.
   const isTaken = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely).data?.some(
-    (volume) => volume.name === name,
+    (volume) => volume.name.toLowerCase() === name.toLowerCase(),
   );
   const isComplete = lun && name && !isTaken;
 

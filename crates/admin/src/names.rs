@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use csv_cluster::db::{ClusterDb, Group, Resource};
 use csv_types::NodeId;
+use csv_types::input;
 
 /// Type of a virtual machine that `csvctl vm add` makes.
 pub const MACHINE: &str = "VirtualMachine";
@@ -13,14 +14,20 @@ pub const DOMAIN: &str = "LibvirtDomain";
 const TOLD_MAX: usize = 20;
 
 pub fn node_id(db: &ClusterDb, name: &str) -> anyhow::Result<NodeId> {
-    db.node_by_name(name).map(|node| node.id).with_context(|| {
-        let names = db.nodes.values().map(|node| node.name.as_str());
-        format!("there is no node \"{name}\"; nodes: {}", told(names))
-    })
+    let names = db.nodes.values().map(|node| node.name.as_str());
+    input::find(names.clone(), name)
+        .and_then(|name| db.node_by_name(name))
+        .map(|node| node.id)
+        .with_context(|| format!("there is no node \"{name}\"; nodes: {}", told(names)))
 }
 
 pub fn node_ids(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<NodeId>> {
     names.iter().map(|name| node_id(db, name)).collect()
+}
+
+/// The name of the volume that `typed` refers to, or `typed` itself if there is none.
+pub fn volume_name(db: &ClusterDb, typed: &str) -> String {
+    input::find(db.volumes.keys(), typed).unwrap_or(typed).to_owned()
 }
 
 /// Names of nodes with commas, or `-`.

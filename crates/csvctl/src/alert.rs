@@ -4,6 +4,7 @@ use crate::api::Api;
 use crate::args::secret;
 use csv_admin::model::{Cluster, Mail, Notifications};
 use csv_admin::text::word;
+use csv_types::input::Unit;
 
 const PATH: &str = "/v1/notifications";
 
@@ -34,7 +35,7 @@ pub(crate) struct NotifyArgs {
     #[arg(long, value_name = "ADDRESS", requires = "smtp", num_args = 1..)]
     to: Vec<String>,
     /// Seconds that a volume may use redirected I/O before a notification is sent [default: 300].
-    #[arg(long, requires = "way")]
+    #[arg(long, requires = "way", value_parser = Unit::Seconds.parser::<u32>())]
     redirected_after_s: Option<u32>,
     /// Turn off all notifications.
     #[arg(long, conflicts_with = "way")]

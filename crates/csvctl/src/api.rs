@@ -92,7 +92,7 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
     } else {
         args.body.unwrap_or_default()
     };
-    println!("{}", rest::text(&api.socket, &args.method, &args.path, &body)?.trim_end());
+    println!("{}", rest::text(&api.socket, &args.method.to_uppercase(), &args.path, &body)?.trim_end());
     Ok(())
 }
 

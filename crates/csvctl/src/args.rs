@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use clap::ValueEnum;
+use clap::builder::PossibleValue;
 pub(crate) use csv_admin::text::key_value;
 use csv_cluster::db::is_secret;
 use csv_types::input;
@@ -13,7 +14,7 @@ use std::io::{BufRead, Read};
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// On or off.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Switch {
     On,
     Off,
@@ -25,13 +26,24 @@ impl Switch {
     }
 }
 
-/// As [`Switch`] has it.
-pub(crate) fn on_off(text: &str) -> Result<bool, String> {
-    match text {
-        "on" => Ok(true),
-        "off" => Ok(false),
-        _ => Err("expected on or off".to_owned()),
+impl ValueEnum for Switch {
+    fn value_variants<'a>() -> &'a [Switch] {
+        &[Switch::On, Switch::Off]
     }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let [name, aliases @ ..] = if self.is_on() { input::ON } else { input::OFF };
+        Some(PossibleValue::new(name).aliases(aliases))
+    }
+}
+
+/// Makes the keywords of all arguments ignore case, also in subcommands.
+pub(crate) fn ignoring_case(command: clap::Command) -> clap::Command {
+    let relax = |argument: clap::Arg| {
+        let takes_values = argument.get_action().takes_values();
+        argument.ignore_case(takes_values)
+    };
+    command.mut_args(relax).mut_subcommands(ignoring_case)
 }
 
 /// A secret as an argument, which everybody on the machine can read, or `-` for a line of standard input.
@@ -101,7 +113,7 @@ pub(crate) struct OrDefault<T>(pub(crate) Option<T>);
 
 /// See [`OrDefault`].
 pub(crate) fn duration_or_default(text: &str) -> Result<OrDefault<u64>, String> {
-    if text == "default" {
+    if input::keyword(text) == "default" {
         return Ok(OrDefault(None));
     }
     duration_ms(text).map(|ms| OrDefault(Some(ms))).map_err(|why| format!("{why}, or \"default\""))
@@ -109,7 +121,7 @@ pub(crate) fn duration_or_default(text: &str) -> Result<OrDefault<u64>, String> 
 
 /// A duration, or the word `never`, which is 0.
 pub(crate) fn duration_or_never(text: &str) -> Result<u64, String> {
-    if text == "never" {
+    if input::keyword(text) == "never" {
         return Ok(0);
     }
     duration_ms(text).map_err(|why| format!("{why}, or \"never\""))
@@ -117,7 +129,7 @@ pub(crate) fn duration_or_never(text: &str) -> Result<u64, String> {
 
 /// A number, or the word `default`.
 pub(crate) fn number_or_default(text: &str) -> Result<OrDefault<u32>, String> {
-    if text == "default" {
+    if input::keyword(text) == "default" {
         return Ok(OrDefault(None));
     }
     let number = text.parse().map_err(|_| "expected a number or \"default\"")?;

@@ -2,7 +2,7 @@
 
 use crate::admin::{self, Target};
 use crate::api::Api;
-use crate::args::{key_value, on_off, secret};
+use crate::args::{key_value, secret};
 use crate::balance;
 use crate::drain;
 use crate::open_files;
@@ -18,6 +18,7 @@ use csv_admin::status::ClusterStatus;
 use csv_cluster::db::{Command, Settings, Witness, redact};
 use csv_types::admin::Request;
 use csv_types::config::LocalConfig;
+use csv_types::input::{self, Unit};
 use indicatif::ProgressBar;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -42,7 +43,7 @@ pub(crate) enum ClusterCommand {
     /// Print a token that lets hosts join the cluster.
     Token {
         /// Lifetime of the token, in minutes.
-        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=525_600))]
+        #[arg(long, default_value_t = 60, value_parser = Unit::Minutes.parser_within(1, 525_600))]
         minutes: u64,
         /// Number of hosts that can join with the token.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -178,7 +179,7 @@ pub(crate) struct QuorumSet {
     force: bool,
     /// Dynamic quorum: reassign votes to the nodes that are up. Three voters remain unless the setting
     /// last_man_standing is true.
-    #[arg(long, value_name = "on|off", value_parser = on_off)]
+    #[arg(long, value_name = "on|off", value_parser = input::switch)]
     dynamic: Option<bool>,
     /// Assign or remove a node's vote: NODE=on or NODE=off.
     #[arg(long, value_name = "NODE=on|off", value_parser = key_value)]
@@ -328,7 +329,7 @@ pub(crate) fn run_quorum(command: QuorumCommand, target: &Target, json: bool) ->
         QuorumCommand::Set(set) => {
             let db = admin::database(&config)?;
             for (node, vote) in set.vote {
-                let vote = on_off(&vote).map_err(anyhow::Error::msg)?;
+                let vote = input::switch(&vote).map_err(anyhow::Error::msg)?;
                 admin::command(&config, &Command::NodeVote { node: node_id(&db, &node)?, vote })?;
             }
             let mut quorum = db.quorum.clone();
@@ -439,7 +440,7 @@ fn print_quorum(status: &ClusterStatus, json: bool) -> anyhow::Result<()> {
 fn print_settings(settings: &Settings, key: Option<&str>, json: bool) -> anyhow::Result<()> {
     let mut entries = settings.entries();
     if let Some(key) = key {
-        entries.retain(|entry| entry.key == key);
+        entries.retain(|entry| entry.key == input::keyword(key));
         if entries.is_empty() {
             bail!("unknown setting \"{key}\"; `csvctl cluster settings` lists all settings");
         }

@@ -34,7 +34,7 @@ mod web;
 mod witness;
 
 use admin::Target;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -129,7 +129,8 @@ enum Command {
 
 fn main() -> ExitCode {
     output::end_with_the_reader();
-    match run(Cli::parse()) {
+    let matches = args::ignoring_case(Cli::command()).get_matches();
+    match run(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("csvctl: {error:#}");
@@ -180,7 +181,8 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Command, clap::Error> {
-        Cli::try_parse_from(line.split(' ')).map(|cli| cli.command)
+        Cli::from_arg_matches(&args::ignoring_case(Cli::command()).try_get_matches_from(line.split(' '))?)
+            .map(|cli| cli.command)
     }
 
     #[test]
@@ -260,6 +262,31 @@ mod tests {
             ["--anti-affinity", "maintenance", "type-add", "--separate-monitor", "live quick shutdown"]
         {
             assert!(script.contains(word), "{word}");
+        }
+    }
+
+    #[test]
+    fn typed_forms_parse_like_the_plain_ones() {
+        args::ignoring_case(Cli::command()).debug_assert();
+        for (command, typed, plain) in [
+            ("vm add v --memory", "4G", "4096"),
+            ("disk create x", "1.5T", "1536G"),
+            ("group set g --priority", "High", "3000"),
+            ("group set g --failover-period", "1.5h", "90m"),
+            ("group set g --failback", "Never", "never"),
+            ("group set g --move-kind", "Quick", "quick"),
+            ("group set g --anti-affinity", "DC:Hard", "DC:hard"),
+            ("group maintenance g", "True", "on"),
+            ("quorum set --dynamic", "No", "off"),
+            ("resource set r --retry-after", "NEVER", "never"),
+            ("volume create --lun x --name v --fs", "XFS", "xfs"),
+            ("volume control", "SMB", "smb"),
+            ("volume wait --timeout-s", "2min", "120"),
+            ("cluster token --minutes", "2h", "120"),
+            ("token create t --role", "Read", "read"),
+        ] {
+            let parsed = |value| format!("{:?}", parse(&format!("csvctl {command} {value}")).unwrap());
+            assert_eq!(parsed(typed), parsed(plain));
         }
     }
 }

@@ -52,7 +52,7 @@ pub(crate) fn run(command: NetworkCommand, target: &Target, json: bool) -> anyho
                 What::Data => Traffic::Data,
                 What::Migration => Traffic::Migration,
             };
-            let value = if network == "any" {
+            let value = if csv_types::input::keyword(&network) == "any" {
                 None
             } else {
                 Some(known(&networks(&config)?, &network)?.network.clone())

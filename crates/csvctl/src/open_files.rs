@@ -7,6 +7,7 @@ use csv_cluster::db::volume::health::move_refusal;
 use csv_resource::types::holders::{self, Holder};
 use csv_resource::types::libvirt;
 use csv_types::config::LocalConfig;
+use csv_types::input::Unit;
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -15,7 +16,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
     /// Seconds to wait for processes to close their files on volumes.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=3600))]
+    #[arg(long, default_value_t = 10, value_parser = Unit::Seconds.parser_within(0, 3600))]
     wait_s: u64,
     /// Stop anyway after the wait, even if this node owns a damaged volume. Processes with open files get I/O
     /// errors.

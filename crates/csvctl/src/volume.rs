@@ -8,12 +8,13 @@ use crate::output::{Bar, rfc3339, table};
 use crate::{volume_create, volume_grow, volume_locks, volume_wait};
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use csv_admin::names::{node_id, node_ids};
+use csv_admin::names::{node_id, node_ids, volume_name};
 use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Command, Volume, VolumeState as DbState, control_key, stays_key};
 use csv_types::NodeId;
 use csv_types::admin::{Answer, ControlChoice, Request, VolumeState};
 use csv_types::config::LocalConfig;
+use csv_types::input::{self, Unit};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -103,7 +104,7 @@ pub(crate) enum VolumeCommand {
         /// Names of the volumes [default: all that are not offline].
         volumes: Vec<String>,
         /// Timeout in seconds.
-        #[arg(long, default_value_t = 120)]
+        #[arg(long, default_value_t = 120, value_parser = Unit::Seconds.parser::<u64>())]
         timeout_s: u64,
     },
     /// Take a volume offline on all nodes.
@@ -169,9 +170,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         VolumeCommand::Redirect { switch, node, volume } => {
             let config = target.enter()?;
             let db = admin::database(&config)?;
-            if let Some(name) = &node {
-                node_id(&db, name)?;
-            }
+            let node = node.map(|name| node_id(&db, &name).map(|id| db.node_name(id))).transpose()?;
             let volume = only_volume(&db, volume)?;
             admin::ask(&config, &Request::Redirect { volume, on: switch.is_on(), node }).map(drop)
         }
@@ -238,14 +237,15 @@ fn remove(config: &LocalConfig, name: String) -> anyhow::Result<()> {
 }
 
 fn control_choice(word: &str) -> Result<ControlChoice, String> {
-    ControlChoice::from_word(word).ok_or_else(|| "expected auto, port or smb".to_owned())
+    ControlChoice::from_word(&input::keyword(word)).ok_or_else(|| "expected auto, port or smb".to_owned())
 }
 
 /// Orders the move and waits until the volume is online there, or elsewhere.
 fn move_to(config: &LocalConfig, name: &str, node: &str, no_wait: bool) -> anyhow::Result<()> {
     let db = admin::database(config)?;
     let to = node_id(&db, node)?;
-    let volume = db.volumes.get(name).with_context(|| format!("there is no volume \"{name}\""))?;
+    let volume =
+        db.volumes.get(&volume_name(&db, name)).with_context(|| format!("there is no volume \"{name}\""))?;
     if volume.owner == Some(to) {
         bail!("{node} already owns {name}");
     }
@@ -337,8 +337,10 @@ pub(crate) fn only_volume(db: &ClusterDb, name: Option<String>) -> anyhow::Resul
 }
 
 fn choose(names: &[&str], name: Option<String>) -> anyhow::Result<String> {
+    if let Some(found) = name.as_ref().and_then(|name| input::find(names, name)) {
+        return Ok(found.to_owned());
+    }
     match (name, names) {
-        (Some(name), names) if names.contains(&name.as_str()) => Ok(name),
         (Some(name), []) => bail!("there is no volume \"{name}\": the cluster has none"),
         (Some(name), names) => bail!("there is no volume \"{name}\"; volumes: {}", names.join(", ")),
         (None, [only]) => Ok((*only).to_owned()),

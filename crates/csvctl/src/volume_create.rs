@@ -10,6 +10,7 @@ use csv_lun::format::Adoption;
 use csv_lun::{CreateRequest, create_volume, keep_volume};
 use csv_ondisk::{FsKind, Label};
 use csv_types::config::NodeFile;
+use csv_types::input;
 use indicatif::ProgressBar;
 use serde_json::json;
 use std::fs;
@@ -28,7 +29,7 @@ pub(crate) struct Args {
     #[arg(long)]
     name: String,
     /// File system: ext4 or xfs.
-    #[arg(long, value_name = "FS", default_value = "ext4")]
+    #[arg(long, value_name = "FS", default_value = "ext4", value_parser = |text: &str| input::keyword(text).parse::<FsKind>())]
     fs: FsKind,
     /// With --fs xfs, keep up to 1 GiB of zeroed blocks ready for first writes. Requires Linux 6.10 or later
     /// on every node.

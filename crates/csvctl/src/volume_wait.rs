@@ -51,13 +51,14 @@ fn wanted(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<String>> {
         let online = db.volumes.values().filter(|volume| volume.want_online);
         return Ok(online.map(|volume| volume.name.clone()).collect());
     }
-    for name in names {
+    let names: Vec<String> = names.iter().map(|name| csv_admin::names::volume_name(db, name)).collect();
+    for name in &names {
         let volume = db.volumes.get(name).with_context(|| format!("there is no volume \"{name}\""))?;
         if !volume.want_online {
             bail!("{name} is offline; bring it online with `csvctl volume online {name}`");
         }
     }
-    Ok(names.to_vec())
+    Ok(names)
 }
 
 /// Those whose mount does not answer yet. One that waits for its coordinator keeps whoever asks waiting, too.

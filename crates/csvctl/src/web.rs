@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use csv_admin::model::{Certificate, Credential, NewToken, Role, Token, Web, WebSpec};
 use csv_admin::rest::segment;
 use csv_admin::text::word;
+use csv_types::input::{self, Unit};
 use std::path::{Path, PathBuf};
 
 const PATH: &str = "/v1/web";
@@ -46,7 +47,7 @@ pub(crate) struct EnableArgs {
     #[arg(long, value_name = "GROUP=ROLE", value_parser = key_value)]
     role: Vec<(String, String)>,
     /// Session lifetime in seconds, counted from sign-in.
-    #[arg(long)]
+    #[arg(long, value_parser = Unit::Seconds.parser::<u32>())]
     session_s: Option<u32>,
     /// OpenID Connect provider: a JSON file with issuer, client_id and client_secret.
     #[arg(long, value_name = "FILE")]
@@ -63,7 +64,7 @@ pub(crate) enum TokenCommand {
         #[arg(long, value_parser = role)]
         role: Role,
         /// Lifetime in days.
-        #[arg(long, default_value_t = 365)]
+        #[arg(long, default_value_t = 365, value_parser = Unit::Days.parser::<u16>())]
         days: u16,
     },
     /// List the API tokens.
@@ -76,7 +77,7 @@ pub(crate) enum TokenCommand {
 }
 
 fn role(text: &str) -> Result<Role> {
-    serde_json::from_value(text.into())
+    serde_json::from_value(input::keyword(text).into())
         .ok()
         .with_context(|| format!("unknown role {text:?}; expected read, operate or administer"))
 }
@@ -89,7 +90,7 @@ fn read(path: &Path) -> Result<String> {
 
 fn spec(args: EnableArgs, Web { mut roles, .. }: Web) -> Result<WebSpec> {
     for (group, given) in args.role {
-        if given == "none" {
+        if input::keyword(&given) == "none" {
             roles.remove(&group)
         } else {
             roles.insert(group, role(&given)?)

@@ -6,6 +6,7 @@
 //! csvd stays away, the others give this node up. `csvctl node stop` moves the volumes away and ends the csvfs processes too.
 
 mod api;
+mod canonical;
 mod connection;
 mod daemon;
 mod engine;

@@ -1,10 +1,12 @@
 //! Requests of `csvctl cluster`, `node`, `quorum` and the like.
 
+use crate::canonical;
 use crate::daemon::Daemon;
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
 use crate::engine::{Engine, backup};
 use anyhow::{Context, Result, bail};
+use csv_admin::names;
 use csv_admin::request::{Ask, ClusterRequest};
 use csv_admin::status::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_cluster::db::{Applied, ClusterDb, Command, Witness};
@@ -13,6 +15,7 @@ use csv_lun::{Lun, LunOptions};
 use csv_raft::{Metrics, Role};
 use csv_types::VolumeId;
 use csv_types::config::LocalConfig;
+use csv_types::input;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,7 +37,13 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
     use ClusterRequest as Is;
     let engine = || daemon.engine();
     match request {
-        Is::Create(ask) => reply(ask, |ask| daemon.create(&ask.name, ask.id, ask.settings)),
+        Is::Create(ask) => reply(ask, |ask| {
+            let settings = ask
+                .settings
+                .iter()
+                .map(|(key, value)| canonical::setting(key, value, daemon.config.cluster_port));
+            daemon.create(&ask.name, ask.id, settings.collect::<Result<_>>()?)
+        }),
         Is::Join(ask) => reply(ask, |ask| daemon.join(&ask.token)),
         Is::Leave(ask) => reply(ask, |_| daemon.leave()),
         Is::StopGroups(ask) => reply(ask, |_| daemon.stop_groups()),
@@ -68,7 +77,10 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         }
         Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
         Is::AddVolume(ask) => reply(ask, |ask| add_volume(daemon, &ask.name, &ask.preferred, ask.lun)),
-        Is::RemoveVolume(ask) => reply(ask, |ask| daemon.block_on(engine()?.remove_volume(&ask.name))),
+        Is::RemoveVolume(ask) => reply(ask, |ask| {
+            let name = names::volume_name(&engine()?.db.read(), &ask.name);
+            daemon.block_on(engine()?.remove_volume(&name))
+        }),
         Is::Backup(ask) => reply(ask, |ask| backup::write(&*engine()?, &ask.path)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
         Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(engine()?.check_cluster()))),
@@ -80,11 +92,14 @@ fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Resul
     Ok(serde_json::to_value(work(request)?)?)
 }
 
-fn order(daemon: &Daemon, command: Command) -> Result<Applied> {
+fn order(daemon: &Daemon, mut command: Command) -> Result<Applied> {
     let engine = daemon.engine()?;
     if !is_for_administrators(&command, &engine.db.read()) {
         bail!("this command is internal to the engine");
     }
+    canonical::names(&engine.db.read(), &mut command)?;
+    let kind_of = |name: &str| engine.db.read().resources.get(name).map(|resource| resource.kind.clone());
+    canonical::values(&mut command, daemon.config.cluster_port, kind_of).map_err(BadProperties)?;
     let command = crate::engine::groups::properties::complete_edit(&engine.db.read(), command);
     daemon.block_on(engine.check_resource(&command)).map_err(BadProperties)?;
     Ok(daemon.block_on(engine.order(command, LIMIT))?)
@@ -143,11 +158,8 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
     let cluster = engine.identity.cluster_id;
     let preferred = {
         let db = engine.db.read();
-        let find = |name: &String| {
-            let node = db.node_by_name(name).map(|node| node.id);
-            node.with_context(|| format!("there is no node \"{name}\""))
-        };
-        preferred.iter().map(find).collect::<Result<Vec<_>>>()?
+        input::check_not_taken("volume", db.volumes.keys(), name).map_err(anyhow::Error::msg)?;
+        names::node_ids(&db, preferred)?
     };
     let device = match lun.or_else(|| daemon.config.luns.get(name).cloned()) {
         Some(device) => device,

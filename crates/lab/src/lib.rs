@@ -25,6 +25,7 @@ pub use lun::parse_size;
 use anyhow::bail;
 use clap::Subcommand;
 use csv_types::admin::PathFault;
+use csv_types::input::Unit;
 use std::process::ExitCode;
 
 /// See the module's text.
@@ -72,7 +73,7 @@ pub enum LabCommand {
         #[command(flatten)]
         node: NodeArg,
         /// Wait this many seconds for the node to serve the volume; 0 waits for its csvd only.
-        #[arg(long, default_value_t = 60)]
+        #[arg(long, default_value_t = 60, value_parser = Unit::Seconds.parser::<u64>())]
         wait_s: u64,
     },
     /// Partition a node from one or all other nodes by silently dropping packets.

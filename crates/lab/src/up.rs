@@ -6,6 +6,7 @@ use super::spec::{self, Lab, LabNode, NODE_DIRS, RegistryLock, WITNESS};
 use super::sys::run_command;
 use super::{cluster, down, lun, net, node, ready};
 use anyhow::{Context, bail};
+use csv_types::input::Unit;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -54,10 +55,10 @@ pub struct UpArgs {
     #[arg(long, default_value = "Volume1")]
     volume: String,
     /// Lease duration in milliseconds; the layout recall timeout is half of it.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(500..=600_000))]
+    #[arg(long, value_parser = Unit::Milliseconds.parser_within(500, 600_000))]
     lease_ms: Option<u64>,
     /// How long an operation waits for an unreachable coordinator, in milliseconds.
-    #[arg(long)]
+    #[arg(long, value_parser = Unit::Milliseconds.parser::<u64>())]
     op_timeout_ms: Option<u64>,
     /// Encrypt SMB traffic in addition to signing it.
     #[arg(long)]
@@ -80,7 +81,7 @@ pub struct UpArgs {
     #[arg(long)]
     keep: bool,
     /// How long to wait for each node, in seconds.
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = 60, value_parser = Unit::Seconds.parser::<u64>())]
     timeout_s: u64,
 }
 

@@ -15,6 +15,7 @@
 #![deny(unsafe_code)]
 
 pub mod api;
+pub mod canonical;
 pub mod client;
 pub mod host;
 pub mod protocol;

@@ -9,7 +9,7 @@ use csv_admin::model::{
 };
 use csv_admin::status::QuorumStatus;
 use csv_admin::{names, request};
-use csv_cluster::db::{Command, ResourceState, SettingEntry, VolumeState, Witness};
+use csv_cluster::db::{Command, ResourceState, SettingEntry, Settings, VolumeState, Witness};
 
 const JOIN_TOKEN_VALID_S: u64 = 3600;
 const VALIDATION_LIMIT_S: u32 = 900;
@@ -102,10 +102,9 @@ pub(crate) fn settings(call: &Call) -> Result<Vec<Setting>> {
 pub(crate) fn put_setting(call: &Call, SettingSpec { value }: SettingSpec) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let mut wanted = db.settings.clone();
-    wanted.set(call.name(), &value).map_err(Problem::invalid)?;
-    Ok((wanted != db.settings
-        && call.node().order(Command::Setting { key: call.name().to_owned(), value })?)
-    .into())
+    let (key, value) = Settings::canonical(call.name(), &value).map_err(Problem::invalid)?;
+    wanted.set(&key, &value).map_err(Problem::invalid)?;
+    Ok((wanted != db.settings && call.node().order(Command::Setting { key, value })?).into())
 }
 
 pub(crate) fn validation(call: &Call) -> Result<Validation> {

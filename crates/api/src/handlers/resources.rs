@@ -52,7 +52,7 @@ pub(super) fn difference(db: &ClusterDb, name: &str, spec: ResourceSpec) -> Resu
         };
         return Ok(Some(Command::ResourceAdd { resource }));
     };
-    if before.kind != kind {
+    if !before.kind.eq_ignore_ascii_case(&kind) {
         return Err(Problem::conflict(format!(
             "{name} already exists as a resource of type {}",
             before.kind

@@ -12,6 +12,7 @@ use csv_admin::text::word;
 use csv_admin::{names, request};
 use csv_cluster::db::{self, ClusterDb, Command, VolumeState, stays_key};
 use csv_types::admin::{self, Request};
+use csv_types::input;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -51,7 +52,9 @@ fn shown(db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
 }
 
 pub(super) fn named<'a>(db: &'a ClusterDb, name: &str) -> Result<&'a db::Volume> {
-    db.volumes.get(name).ok_or_else(|| Problem::not_found(format!("there is no volume \"{name}\"")))
+    db.volumes
+        .get(&names::volume_name(db, name))
+        .ok_or_else(|| Problem::not_found(format!("there is no volume \"{name}\"")))
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Volume>> {
@@ -70,13 +73,17 @@ pub(crate) fn history(call: &Call) -> Result<Vec<Sample>> {
 }
 
 pub(crate) fn put(call: &Call, spec: VolumeSpec) -> Result<Change> {
-    let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
+    let db = call.node().fresh_db()?;
+    let name = names::volume_name(&db, call.name());
     let preferred = spec
         .preferred
         .as_ref()
         .map(|nodes| names::node_ids(&db, nodes))
         .transpose()
         .map_err(Problem::invalid)?;
+    if spec.lun.is_some() {
+        input::check_not_taken("volume", db.volumes.keys(), call.name()).map_err(Problem::conflict)?;
+    }
     let Some(volume) = db.volumes.get(&name) else { return make(call, &db, spec) };
     if spec.fs.is_some_and(|fs| word(fs) != volume.fs) {
         return Err(Problem::conflict(format!("{name} already exists, with {}", volume.fs)));
@@ -189,7 +196,7 @@ fn until(
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    let is_there = call.node().fresh_db()?.volumes.contains_key(call.name());
+    let is_there = named(&*call.node().fresh_db()?, call.name()).is_ok();
     if is_there {
         // What is left on the LUN is told by an event too.
         call.node().ask(request::RemoveVolume { name: call.name().to_owned() })?;
@@ -198,7 +205,8 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
 }
 
 pub(crate) fn move_to(call: &Call, order: VolumeMove) -> Result<Change> {
-    let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
+    let db = call.node().fresh_db()?;
+    let name = names::volume_name(&db, call.name());
     let (&db::Volume { epoch, owner, .. }, to) =
         (named(&db, &name)?, Some(names::node_id(&db, &order.to).map_err(Problem::invalid)?));
     if owner == to {

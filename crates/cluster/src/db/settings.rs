@@ -1,7 +1,8 @@
-//! Cluster-wide settings: typed, each with a default, a unit and a range. `set` takes the text that an administrator types.
+//! Cluster-wide settings: typed, each with a default, a unit and a range. `canonical` reads what an administrator types.
 
 use crate::timers::ELECTION_MS;
 use csv_types::LEASE_MARGIN_MS;
+use csv_types::input::{self, Unit};
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::str::FromStr;
@@ -271,6 +272,27 @@ settings! {
 }
 
 impl Settings {
+    /// Converts a key and value as typed to the form that [`Settings::set`] reads. Do this before proposing them: `set` runs on
+    /// every node, and must decide alike in all releases.
+    ///
+    /// # Errors
+    /// The setting is a duration, and the value is not.
+    pub fn canonical(key: &str, typed: &str) -> Result<(String, String), SettingError> {
+        let key = input::keyword(key);
+        let value = match Unit::of_key(&key) {
+            Some(unit) => unit.parse::<u64>(typed).map(|number| number.to_string()).map_err(|why| {
+                SettingError::Contradiction { key: key.clone(), value: format!("{typed:?}"), why }
+            })?,
+            None => {
+                let switch = input::switch(typed).ok().map(|on| on.to_string());
+                switch
+                    .filter(|on| Settings::default().set_one(&key, on).is_ok())
+                    .unwrap_or_else(|| input::keyword(typed))
+            }
+        };
+        Ok((key, value))
+    }
+
     /// Takes a value. On an error nothing changes.
     ///
     /// # Errors
@@ -408,5 +430,19 @@ mod tests {
         assert_eq!(settings.heartbeat_ms, 500);
         assert_eq!(settings.lease_ms, 20_000);
         assert_eq!(settings.silence_ms(), 2_500);
+    }
+
+    #[test]
+    fn typed_values_are_converted_before_they_are_replicated() {
+        for (key, typed, value) in [
+            ("Settle_MS", "30s", "30000"),
+            ("smb_encrypt", "On", "true"),
+            ("balance", "Off", "off"),
+            ("smb_workers", "1", "1"),
+        ] {
+            assert_eq!(Settings::canonical(key, typed), Ok((key.to_lowercase(), value.to_owned())));
+        }
+        assert!(Settings::default().set("settle_ms", "30s").is_err(), "earlier releases refuse this command");
+        assert!(Settings::canonical("settle_ms", "1,5s").unwrap_err().to_string().contains("comma"));
     }
 }

@@ -6,6 +6,7 @@ use crate::args::{
 use clap::ValueEnum;
 use csv_admin::names::{dash, node_ids, node_names};
 use csv_cluster::db::{AntiAffinity, ClusterDb, Failback, GroupPolicy, MoveKind, PRIORITY_MAX};
+use csv_types::input::keyword;
 use serde_json::{Value, json};
 
 /// Words for priorities.
@@ -122,7 +123,7 @@ impl PolicyArgs {
 }
 
 fn priority(text: &str) -> Result<u32, String> {
-    if let Some((_, priority)) = PRIORITIES.iter().find(|(word, _)| *word == text) {
+    if let Some((_, priority)) = PRIORITIES.iter().find(|(word, _)| *word == keyword(text)) {
         return Ok(*priority);
     }
     let number = text.parse().ok().filter(|number| *number <= PRIORITY_MAX);
@@ -130,7 +131,7 @@ fn priority(text: &str) -> Result<u32, String> {
 }
 
 fn failback(text: &str) -> Result<Failback, String> {
-    match text {
+    match keyword(text).as_str() {
         "never" => Ok(Failback::Never),
         "at-once" => Ok(Failback::AtOnce),
         window => {
@@ -161,8 +162,12 @@ fn minute(text: &str) -> Option<u16> {
 fn anti_affinity(text: &str) -> Result<Classes, String> {
     let class = |text: String| match text.split_once(':') {
         None => Ok(AntiAffinity { class: text, hard: false }),
-        Some((class, "hard")) => Ok(AntiAffinity { class: class.to_owned(), hard: true }),
-        Some((class, "soft")) => Ok(AntiAffinity { class: class.to_owned(), hard: false }),
+        Some((class, how)) if keyword(how) == "hard" => {
+            Ok(AntiAffinity { class: class.to_owned(), hard: true })
+        }
+        Some((class, how)) if keyword(how) == "soft" => {
+            Ok(AntiAffinity { class: class.to_owned(), hard: false })
+        }
         Some((_, other)) => Err(format!("expected hard or soft after the colon, not \"{other}\"")),
     };
     name_list(text)?.0.into_iter().map(class).collect::<Result<_, _>>().map(Classes)

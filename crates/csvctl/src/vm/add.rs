@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use csv_admin::names::{MACHINE, node_id};
 use csv_cluster::db::{ClusterDb, Command, GroupPolicy, NewResource, ResourcePolicy};
 use csv_types::config::LocalConfig;
+use csv_types::input::Unit;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -20,8 +21,8 @@ pub(crate) struct AddArgs {
     /// (format=raw|qcow2, bus=virtio|scsi|sata, readonly=on, attach=off); may be repeated.
     #[arg(long = "disk", value_name = "PATH[,OPTION...]")]
     disks: Vec<String>,
-    /// Memory in MiB [default: 1024].
-    #[arg(long, value_name = "MIB")]
+    /// Memory in MiB, or with a unit such as 4G [default: 1024].
+    #[arg(long, value_name = "MIB", value_parser = Unit::Mib.parser::<u64>())]
     memory: Option<u64>,
     /// Number of virtual CPUs [default: 1].
     #[arg(long, value_name = "COUNT")]

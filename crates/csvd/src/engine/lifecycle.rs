@@ -176,6 +176,8 @@ impl Engine {
         let request = &joining.request;
         let (next, skew_max_ms) = {
             let db = self.db.read();
+            let names = db.nodes.values().map(|node| &node.name);
+            csv_types::input::check_not_taken("node", names, &request.name).map_err(failed)?;
             (db.next_node_id, db.settings.clock_skew_max_ms)
         };
         csv_net::join::check_clocks(request.now_unix_ms, unix_ms(), skew_max_ms).map_err(failed)?;

@@ -1,0 +1,115 @@
+//! Converts an administrator's command to its canonical form before it is proposed, for csvctl and the API alike.
+//!
+//! The database cannot do this itself: nodes of different releases would then apply one command differently.
+
+use anyhow::{Error, Result, ensure};
+use csv_cluster::db::{ClusterDb, Command, Settings};
+use csv_resource::api::TypeInfo;
+use csv_resource::{canonical, types};
+use csv_types::input;
+use std::collections::BTreeMap;
+
+/// Resolves the names of existing objects, and refuses a new name that is taken in another case.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other commands carry no name that ignores case")]
+pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
+    let checked = match command {
+        Command::VolumeOffline { name, .. }
+        | Command::VolumeBringOnline { name }
+        | Command::VolumePreferred { name, .. } => {
+            *name = csv_admin::names::volume_name(db, name);
+            Ok(())
+        }
+        Command::GroupAdd { name, .. } => input::check_not_taken("group", db.groups.keys(), name),
+        Command::ResourceAdd { resource } => {
+            let builtin: Vec<String> = types::builtin().iter().map(|known| known.info().name).collect();
+            if let Some(kind) = input::find(builtin.iter().chain(db.types.keys()), &resource.kind) {
+                kind.clone_into(&mut resource.kind);
+            }
+            input::check_not_taken("resource", db.resources.keys(), &resource.name)
+        }
+        _ => Ok(()),
+    };
+    checked.map_err(Error::msg)
+}
+
+/// Converts settings and properties. `kind_of` returns the type of an existing resource. May run an OCF agent.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other commands carry no typed values")]
+pub(crate) fn values(
+    command: &mut Command,
+    cluster_port: u16,
+    kind_of: impl Fn(&str) -> Option<String>,
+) -> Result<()> {
+    let info = |kind: &str| types::find(kind, None).ok().map(|found| found.info());
+    match command {
+        Command::Setting { key, value } => (*key, *value) = setting(key, value, cluster_port)?,
+        Command::ResourceAdd { resource } => {
+            properties(info(&resource.kind), &mut resource.properties, |value| Some(value))?;
+        }
+        Command::ResourceSet { name, change } if !change.properties.is_empty() => {
+            properties(kind_of(name).and_then(|kind| info(&kind)), &mut change.properties, Option::as_mut)?;
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Converts a setting, and refuses the port that csvd itself listens on.
+pub(crate) fn setting(key: &str, value: &str, cluster_port: u16) -> Result<(String, String)> {
+    let (key, value) = Settings::canonical(key, value)?;
+    ensure!(
+        !key.ends_with("_port") || value.parse() != Ok(cluster_port),
+        "{key} cannot be {value}: the cluster service uses that port; choose another one"
+    );
+    Ok((key, value))
+}
+
+fn properties<V>(
+    info: Option<TypeInfo>,
+    all: &mut BTreeMap<String, V>,
+    text: fn(&mut V) -> Option<&mut String>,
+) -> Result<()> {
+    let Some(info) = info else { return Ok(()) };
+    for (name, mut value) in std::mem::take(all) {
+        let name = canonical::name(&info, &name);
+        if let Some(text) = text(&mut value) {
+            *text = canonical::value(&info, &name, text).map_err(Error::msg)?;
+        }
+        ensure!(all.insert(name.clone(), value).is_none(), "{name} is given twice; give it once");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_cluster::db::ResourceChange;
+
+    fn edit(pairs: &[(&str, Option<&str>)]) -> Command {
+        let properties =
+            pairs.iter().map(|(key, value)| (key.to_string(), value.map(String::from))).collect();
+        Command::ResourceSet {
+            name: "web".into(),
+            change: ResourceChange { properties, ..Default::default() },
+        }
+    }
+
+    #[test]
+    fn an_edit_is_converted_unless_two_spellings_conflict() {
+        let convert =
+            |mut command| values(&mut command, 7440, |_| Some("VirtualMachine".into())).map(|()| command);
+        let converted = convert(edit(&[("Memory_MiB", Some("2G")), ("NIC", None)])).unwrap();
+        assert_eq!(converted, edit(&[("memory_mib", Some("2048")), ("nic", None)]));
+        assert!(
+            convert(edit(&[("cpus", Some("1")), ("CPUs", Some("2"))]))
+                .unwrap_err()
+                .to_string()
+                .contains("twice")
+        );
+    }
+
+    #[test]
+    fn a_setting_cannot_take_the_port_of_csvd() {
+        assert!(setting("smb_port", "7440", 7440).is_err());
+        assert!(setting("smb_port", "7446", 7440).is_ok() && setting("settle_ms", "7440", 7440).is_ok());
+    }
+}
