@@ -53,7 +53,7 @@ fn pool_config(config: &Config, node: &NodeConfig, volume: &VolumeConfig) -> Res
         workers: config.cluster.smb_workers,
         server: config.smb_addr(node, volume).ip(),
         port: config.smb_addr(node, volume).port(),
-        share: volume.name.clone(),
+        share: csv_smb::names::share_of(&volume.name),
         user: SMB_USER.to_owned(),
         password_file: password_file(config),
         encrypt: config.cluster.smb_encrypt,
@@ -80,7 +80,7 @@ pub(crate) fn smbd(
     }
     let smbd = Smbd::start(
         SmbdConfig {
-            share: volume.name.clone(),
+            share: csv_smb::names::share_of(&volume.name),
             path: config.local.mount_dir.join(&volume.name),
             addr: addrs.first().copied().unwrap_or(config.me().addr),
             more_addrs: addrs.into_iter().skip(1).collect(),

@@ -58,6 +58,7 @@ pub(crate) struct Args {
 
 /// Makes the volume and says what was made.
 pub(crate) fn run(args: Args) -> anyhow::Result<()> {
+    input::check_new_volume_name(&args.name).map_err(anyhow::Error::msg)?;
     let config = args.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT));
     let (cluster_id, db) = match args.cluster_id {
         // This node need not be in a cluster then.
@@ -65,6 +66,8 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
         None => own_cluster(config).map(|db| (db.id, Some(db)))?,
     };
     let volumes = db.iter().flat_map(|db| db.volumes.values());
+    input::check_not_taken("volume", volumes.clone().map(|volume| &volume.name), &args.name)
+        .map_err(anyhow::Error::msg)?;
     let listed = volumes.map(|volume| (volume.name.clone(), volume.id)).collect();
     let adoption = Adoption { listed, clear_keys: args.clear_keys };
     let request = CreateRequest {

@@ -19,6 +19,21 @@ fn is_stand_in(c: char) -> bool {
     u32::from(c).checked_sub(PRIVATE_BASE).and_then(char::from_u32).is_some_and(is_reserved)
 }
 
+/// Whether smb.conf and an SMB URL take the text as it is.
+pub(crate) fn is_plain(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+/// The name of a volume's share. It is the volume's own name wherever that works, because earlier releases expect it.
+#[must_use]
+pub fn share_of(volume: &str) -> String {
+    const SPECIAL_SECTIONS: [&str; 4] = ["global", "globals", "homes", "printers"];
+    if is_plain(volume) && !SPECIAL_SECTIONS.iter().any(|section| section.eq_ignore_ascii_case(volume)) {
+        return volume.to_owned();
+    }
+    format!("volume-{:08x}", crc32fast::hash(volume.as_bytes()))
+}
+
 /// The form of a file name on the share; `None` when it has none.
 #[must_use]
 pub fn to_share(name: &[u8]) -> Option<Cow<'_, str>> {
@@ -99,5 +114,14 @@ mod tests {
             let shared = to_share(name.as_bytes());
             prop_assert_eq!(shared.map(|shared| from_share(&shared)), Some(name));
         }
+    }
+
+    #[test]
+    fn every_volume_has_a_share_name() {
+        assert_eq!(share_of("Volume1"), "Volume1");
+        for volume in ["Daten_ä", "ssd+hdd", "[a]", "Global", "homes"] {
+            assert!(is_plain(&share_of(volume)) && share_of(volume) != volume, "{volume}");
+        }
+        assert_ne!(share_of("ä"), share_of("ö"));
     }
 }

@@ -1,6 +1,7 @@
 //! What has to be right before an smbd is started: directories, configuration, the user, a free port, and nothing
 //! left of an earlier run.
 
+use crate::names::is_plain;
 use crate::pool_config::read_password;
 use crate::smbd::{SmbdConfig, SmbdError};
 use crate::smbd_conf::{Layout, smb_conf};
@@ -38,13 +39,11 @@ pub(crate) fn prepare(config: &SmbdConfig, layout: &Layout) -> Result<String, Sm
 
 /// Values that would change the meaning of the configuration file are refused.
 fn check(config: &SmbdConfig, layout: &Layout) -> Result<(), SmbdError> {
-    let plain =
-        |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     let path_ok = |path: &Path| {
         path.is_absolute() && path.to_str().is_some_and(|path| !path.contains(['\n', '%', '"', ';', '#']))
     };
     let invalid = |what: String| Err(SmbdError::Invalid { what });
-    if !plain(&config.share) || !plain(&config.user) {
+    if !is_plain(&config.share) || !is_plain(&config.user) {
         return invalid(format!("share {:?} or user {:?}", config.share, config.user));
     }
     for path in [&config.path, &config.base_dir, &config.run_dir] {

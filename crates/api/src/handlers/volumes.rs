@@ -12,6 +12,7 @@ use csv_admin::text::word;
 use csv_admin::{names, request};
 use csv_cluster::db::{self, ClusterDb, Command, VolumeState, stays_key};
 use csv_types::admin::{self, Request};
+use csv_types::config::LocalConfig;
 use csv_types::input;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -140,6 +141,7 @@ fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
         label_epoch: csv_types::Epoch(0),
     };
     db.clone().apply(&trial.by(csv_types::NodeId(0), 0))?;
+    check_findable(call.node().config(), &name, &lun)?;
     let title = format!("Create volume {name}");
     if let Some(task) = call.api.tasks.running(&title) {
         return Ok(Change { changed: false, task: Some(task) });
@@ -165,6 +167,21 @@ fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
         until(&*api.node, &name, task, |volume| volume.state == VolumeState::Online)?;
         csvctl(MOUNT_LIMIT_S, &["wait", &name]).map(drop)
     })
+}
+
+/// Refuses a LUN that this node would not use for the volume after formatting it.
+fn check_findable(config: &LocalConfig, name: &str, lun: &Path) -> Result<()> {
+    let why = match config.luns.get(name) {
+        None if config.scan_luns => return Ok(()),
+        None => "it does not scan its disks (scan_luns = false)".to_owned(),
+        Some(device) if device.canonicalize().ok() == lun.canonicalize().ok() => return Ok(()),
+        Some(device) => format!("its configuration assigns {} to that name", device.display()),
+    };
+    Err(Problem::new(
+        409,
+        format!("{} would not find volume {name} on {}: {why}", config.node, lun.display()),
+        "Use the name that the device has in [local.luns] of csv.toml, or add the volume there and restart csvd. Nothing was changed.",
+    ))
 }
 
 fn has_label(device: &Path) -> bool {
@@ -236,4 +253,19 @@ pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
         call.node().volume(&Request::Maintenance { volume: volume.clone(), on })?;
     }
     Ok(redirect.or(maintenance).is_some().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lun_that_would_not_be_found_is_not_formatted() {
+        let is_found = |scan_luns, name, lun: &str| {
+            let luns = [("spare".to_owned(), "/dev/null".into())].into();
+            check_findable(&LocalConfig { scan_luns, luns, ..Default::default() }, name, lun.as_ref()).is_ok()
+        };
+        assert!(is_found(true, "new", "/dev/null") && is_found(false, "spare", "/dev/../dev/null"));
+        assert!(!is_found(false, "new", "/dev/null") && !is_found(true, "spare", "/dev/zero"));
+    }
 }

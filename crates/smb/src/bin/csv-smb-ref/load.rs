@@ -73,7 +73,7 @@ fn connect(args: &Args, config: &Config) -> anyhow::Result<SmbClient> {
     let server = config.smb_addr(node, volume);
     let credentials = SmbCredentials::default()
         .server(format!("smb://{server}"))
-        .share(format!("/{}", volume.name))
+        .share(format!("/{}", csv_smb::names::share_of(&volume.name)))
         .username("csvnode")
         .password(password.trim())
         .workgroup("CSVFS");
