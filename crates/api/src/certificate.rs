@@ -47,6 +47,13 @@ pub(crate) fn check(certificate: &Certificate) -> Result<()> {
     Ok(())
 }
 
+/// Refuses a CA certificate that csv-web could not load.
+pub(crate) fn check_authority(pem: &str) -> Result<()> {
+    CertificateDer::from_pem_slice(pem.as_bytes())
+        .map(drop)
+        .map_err(|error| Problem::invalid(format!("ca_pem is not a certificate in PEM format: {error}")))
+}
+
 fn leaf(certificate: &Certificate) -> Option<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(certificate.chain_pem.as_bytes()).ok()
 }

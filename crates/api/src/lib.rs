@@ -22,6 +22,7 @@ mod monitor;
 mod notify;
 mod openapi;
 mod programs;
+mod recipients;
 #[cfg(test)]
 mod reference;
 mod router;

@@ -139,7 +139,7 @@ fn of_people(router: &mut Router) {
     router.exchange(administer("POST /v1/tokens", "Create an API token."), access::make_token);
     router.at_once(administer("DELETE /v1/tokens/{name}", "Revoke an API token."), access::revoke_token);
     router.one(administer("GET /v1/web", "Get the API and console settings."), access::web);
-    router.change(administer("PUT /v1/web", "Set the alert recipients."), access::put_web);
+    router.change(administer("PUT /v1/web", "Change the API and console settings."), access::put_web);
     router.one(administer("GET /v1/notifications", "Get the alert recipients."), watch::notifications);
     router.change(administer("PUT /v1/notifications", "Set the alert recipients."), watch::put_notifications);
     router.order(

@@ -67,6 +67,10 @@ pub(crate) fn web(call: &Call) -> Result<Web> {
 
 pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
     let (db, address) = (call.node().fresh_db()?, spec.address.clone());
+    let reserved = [call.node().config().cluster_port, db.settings.control_port, db.settings.smb_port];
+    if let Some(port) = spec.port.filter(|port| reserved.contains(port)) {
+        return Err(Problem::invalid(format!("port {port} is used for traffic between the nodes")));
+    }
     let mut settings = changed(Settings::of(call.node()), spec)?;
     let kept = db.resources.get(ADDRESS).and_then(|resource| resource.properties.get("address"));
     renew_certificate(&mut settings, &db, address.as_ref().or(kept))?;
@@ -95,6 +99,10 @@ fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {
     settings.port = spec.port.unwrap_or(settings.port);
     settings.roles = spec.roles.unwrap_or(settings.roles);
     settings.session_s = spec.session_s.unwrap_or(settings.session_s);
+    if let Some(oidc) = spec.oidc.as_ref().filter(|oidc| !oidc.issuer.is_empty()) {
+        crate::recipients::check_url("the issuer", &oidc.issuer, &["https"])?;
+        oidc.ca_pem.as_deref().map(certificate::check_authority).transpose()?;
+    }
     settings.oidc = spec.oidc.or(settings.oidc).filter(|oidc| !oidc.issuer.is_empty());
     settings.names = spec.names.or(settings.names);
     if let Some(own) = spec.certificate {
@@ -106,9 +114,7 @@ fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {
             "the port must be at least 1, and the session lifetime 1 to {SESSION_S_MAX} s"
         )));
     }
-    if settings.oidc.as_ref().is_some_and(|oidc| !oidc.issuer.starts_with("https://")) {
-        return Err(Problem::invalid("the issuer must begin with https://"));
-    }
+
     Ok(settings)
 }
 

@@ -128,19 +128,7 @@ pub(crate) fn notifications(call: &Call) -> Result<Notifications> {
 }
 
 pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change> {
-    let begins = |url: &str, schemes: [&str; 2]| schemes.iter().any(|scheme| url.starts_with(scheme));
-    if to.webhook.as_ref().is_some_and(|url| !begins(url, ["https://", "http://"])) {
-        return Err(Problem::invalid("a webhook URL must begin with https:// or http://"));
-    }
-    if let Some(mail) = &to.mail
-        && (!begins(&mail.server_url, ["smtp://", "smtps://"])
-            || mail.to.is_empty()
-            || !mail.to.iter().chain([&mail.from]).all(|who| who.contains('@')))
-    {
-        return Err(Problem::invalid(
-            "mail needs a server URL that begins with smtp:// or smtps://, a sender address and a recipient address",
-        ));
-    }
+    let to = crate::recipients::checked(to)?;
     call.node().fresh_db()?;
     Ok((to != call.api.notifications() && call.node().store(NOTIFICATIONS_KEY, &to)?).into())
 }
