@@ -18,11 +18,19 @@ const LIMIT: Duration = Duration::from_secs(180);
 
 const FOLLOW_EVERY: Duration = Duration::from_millis(200);
 
-/// Sends a request and returns the body of its answer.
+/// A successful response.
+#[derive(Debug)]
+pub struct Reply {
+    pub body: String,
+    /// The text of its `Warning` header.
+    pub warning: Option<String>,
+}
+
+/// Sends a request and returns the response.
 ///
 /// # Errors
 /// csvd cannot be asked, or answers with a [`Problem`].
-pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Result<String> {
+pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Result<Reply> {
     anyhow::ensure!(
         path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()),
         "{path:?} is not an API path, such as /v1/nodes"
@@ -43,7 +51,8 @@ pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Resu
     exchange().map_err(|source| advise(ClientError::Unknown { path: socket.into(), source }))?;
     let (head, body) = answer.split_once("\r\n\r\n").context("csvd's response was truncated")?;
     if head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
-        return Ok(body.to_owned());
+        let warning = head.lines().find_map(|line| line.strip_prefix("warning:")?.split('"').nth(1));
+        return Ok(Reply { body: body.to_owned(), warning: warning.map(str::to_owned) });
     }
     Err(serde_json::from_str::<Problem>(body).with_context(|| format!("csvd returned {head}"))?.into())
 }
@@ -59,7 +68,7 @@ pub fn call<T: DeserializeOwned>(
     body: &impl Serialize,
 ) -> anyhow::Result<T> {
     let body = Some(serde_json::to_string(body)?).filter(|body| body != "null").unwrap_or_default();
-    serde_json::from_str(&text(socket, method, path, &body)?)
+    serde_json::from_str(&text(socket, method, path, &body)?.body)
         .context("csvd's response is not understood; csvctl and csvd must be the same version")
 }
 

@@ -98,7 +98,7 @@ fn main() -> anyhow::Result<()> {
         copy: (Instant::now(), Arc::new(bed.db.clone())).into(),
         bed,
     }))?;
-    let get = |path| rest::text(&dir.path().join(rest::SOCKET), "GET", path, "");
+    let get = |path| rest::text(&dir.path().join(rest::SOCKET), "GET", path, "").map(|reply| reply.body);
     for (page, paths) in PAGES {
         let (begun, before) = (Instant::now(), server_time()?);
         for tick in 0..TICKS {

@@ -16,12 +16,15 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 use utoipa::ToSchema;
+use utoipa::openapi::path::Parameter;
 
 const JSON: &str = "application/json";
 /// `Prefer: wait` is followed for no longer.
 const WAIT_S_MAX: u64 = 3600;
 /// The audit trail has so much of a request.
 const AUDITED_CHARS_MAX: usize = 500;
+/// Length limit for the names in a warning.
+const WARNED_BYTES_MAX: usize = 200;
 /// Fields with these words in their names stay out of the audit trail.
 const SECRET_WORDS: [&str; 7] = ["passw", "secret", "token", "key", "pem", "url", "webhook"];
 
@@ -49,6 +52,8 @@ pub(crate) struct Route {
     pub(crate) needs: Option<Role>,
     pub(crate) is_audited: bool,
     pub(crate) summary: &'static str,
+    /// The query parameters that its handler reads.
+    pub(crate) query: fn() -> Vec<Parameter>,
 }
 
 type Handler = Arc<dyn Fn(&Call, &[u8]) -> Result<Reply> + Send + Sync>;
@@ -67,23 +72,23 @@ impl Router {
         let serve = move |State(api): State<Arc<Api>>,
                           ConnectInfo(peer): ConnectInfo<Peer>,
                           request: Request| async move {
-            serve(api, peer, route, handler, request).await.unwrap_or_else(|problem| refusal(&problem))
+            let warning = unknown_parameters(route, request.uri().query());
+            let mut response =
+                serve(api, peer, route, handler, request).await.unwrap_or_else(|problem| refusal(&problem));
+            response.headers_mut().extend(warning.map(|text| (header::WARNING, text)));
+            response
         };
         self.routes = std::mem::take(&mut self.routes).route(path, on(filter, serve));
         let operation = self.description.operation(method, path, route.needs, route.summary);
         operation["responses"]["200"] = json!({ "description": "The request succeeded." });
         operation["responses"]["200"]["content"] = answer;
+        add_parameters(operation, (route.query)().iter().map(|parameter| json!(parameter)));
         operation
     }
 
     /// A route that answers with something else than one of our types.
-    pub(crate) fn other(
-        &mut self,
-        route: Route,
-        media: &str,
-        handler: fn(&Call) -> Result<Response>,
-    ) -> &mut Value {
-        self.add(route, content(media, &json!({})), Arc::new(move |call, _| handler(call).map(Reply::Plain)))
+    pub(crate) fn other(&mut self, route: Route, media: &str, handler: fn(&Call) -> Result<Response>) {
+        self.add(route, content(media, &json!({})), Arc::new(move |call, _| handler(call).map(Reply::Plain)));
     }
 
     pub(crate) fn one<T: Serialize + ToSchema + 'static>(
@@ -99,9 +104,9 @@ impl Router {
         &mut self,
         route: Route,
         handler: fn(&Call) -> Result<Vec<T>>,
-    ) -> &mut Value {
+    ) {
         let answer = content(JSON, &json!({ "type": "array", "items": self.description.schema::<T>() }));
-        self.add(route, answer, Arc::new(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))))
+        self.add(route, answer, Arc::new(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))));
     }
 
     /// A route that takes a body and answers at once.
@@ -193,6 +198,19 @@ fn refusal(problem: &Problem) -> Response {
     let mut response = (status, as_json(problem)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Problem::JSON));
     response
+}
+
+/// A warning and not an error, because clients of earlier releases may send such parameters.
+fn unknown_parameters(route: Route, query: Option<&str>) -> Option<HeaderValue> {
+    let given = url::form_urlencoded::parse(query?.as_bytes()).map(|(name, _)| name);
+    let known: Vec<String> = (route.query)().into_iter().map(|parameter| parameter.name).collect();
+    let unknown = given.filter(|name| !known.iter().any(|known| known == name));
+    let mut unknown = unknown.map(|name| csv_admin::rest::segment(&name)).collect::<Vec<_>>().join(", ");
+    unknown.truncate(WARNED_BYTES_MAX);
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    let text =
+        format!("299 - \"unknown query parameters were ignored: {unknown}; this route takes {known}\"");
+    HeaderValue::try_from(text).ok().filter(|_| !unknown.is_empty())
 }
 
 fn header_of<'a>(parts: &'a Parts, name: &str) -> &'a str {

@@ -1,10 +1,9 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{access, cluster, disks, groups, lines, nodes, resources, vms, volumes, watch};
-use crate::openapi::add_parameters;
 use crate::router::{Route, Router, as_json};
 use csv_admin::model::{EventFilter, Role};
-use serde_json::{Value, json};
+use serde_json::Value;
 use utoipa::IntoParams;
 use utoipa::openapi::path::ParameterIn;
 
@@ -15,7 +14,7 @@ pub fn description() -> Value {
 }
 
 fn read(at: &'static str, summary: &'static str) -> Route {
-    Route { at, needs: Some(Role::Read), is_audited: !at.starts_with("GET"), summary }
+    Route { at, needs: Some(Role::Read), is_audited: !at.starts_with("GET"), summary, query: Vec::new }
 }
 
 fn operate(at: &'static str, summary: &'static str) -> Route {
@@ -38,18 +37,16 @@ pub(crate) fn all() -> Router {
     }
     // It writes its own line into the audit trail, since only it knows who has asked.
     router.exchange(
-        Route { at: "POST /v1/session", needs: None, is_audited: false, summary: "Sign in." },
+        Route { needs: None, is_audited: false, ..read("POST /v1/session", "Sign in.") },
         access::sign_in,
     );
-    let filter = || {
-        EventFilter::into_params(|| Some(ParameterIn::Query)).into_iter().map(|parameter| json!(parameter))
+    let filtered = |at, summary| Route {
+        query: || EventFilter::into_params(|| Some(ParameterIn::Query)),
+        ..read(at, summary)
     };
-    add_parameters(
-        router.list(read("GET /v1/events", "List the cluster's events, oldest first."), watch::events),
-        filter(),
-    );
-    let stream = read("GET /v1/events/stream", "Stream new events as server-sent events.");
-    add_parameters(router.other(stream, "text/event-stream", watch::stream), filter());
+    router.list(filtered("GET /v1/events", "List the cluster's events, oldest first."), watch::events);
+    let stream = filtered("GET /v1/events/stream", "Stream new events as server-sent events.");
+    router.other(stream, "text/event-stream", watch::stream);
     router.other(read("GET /metrics", "Get Prometheus metrics."), "text/plain", watch::metrics);
     router.other(read("GET /v1/openapi.json", "Get this OpenAPI description."), "application/json", |_| {
         Ok(as_json(&description()))

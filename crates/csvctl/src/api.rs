@@ -92,7 +92,11 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
     } else {
         args.body.unwrap_or_default()
     };
-    println!("{}", rest::text(&api.socket, &args.method.to_uppercase(), &args.path, &body)?.trim_end());
+    let reply = rest::text(&api.socket, &args.method.to_uppercase(), &args.path, &body)?;
+    if let Some(warning) = reply.warning {
+        eprintln!("csvctl: warning: {warning}");
+    }
+    println!("{}", reply.body.trim_end());
     Ok(())
 }
 

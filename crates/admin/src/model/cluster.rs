@@ -166,7 +166,7 @@ pub struct EventFilter {
     /// Only the audit trail, or everything else.
     #[serde(default, deserialize_with = "typed::switch")]
     pub audit: Option<bool>,
-    /// Return at most this many of the newest events.
+    /// Return at most this many events: with `after` the next ones, otherwise the newest.
     pub limit: Option<u16>,
 }
 

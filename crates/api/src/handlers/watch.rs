@@ -54,14 +54,10 @@ fn filtered(db: &ClusterDb, filter: &EventFilter) -> Vec<Event> {
             .map_or("", |kind| kind.text())
             .to_owned(),
     };
-    let newest_first = db.events.ring.iter().rev().take_while(|event| Some(event.number) > filter.after);
-    let mut events: Vec<Event> = newest_first
-        .filter(is_wanted)
-        .take(filter.limit.map_or(usize::MAX, usize::from))
-        .map(shown)
-        .collect();
-    events.reverse();
-    events
+    let wanted: Vec<&db::Event> = db.events.after(filter.after.unwrap_or(0)).filter(is_wanted).collect();
+    let limit = filter.limit.map_or(usize::MAX, usize::from);
+    let skipped = if filter.after.is_some() { 0 } else { wanted.len().saturating_sub(limit) };
+    wanted.into_iter().skip(skipped).take(limit).map(shown).collect()
 }
 
 pub(crate) fn events(call: &Call) -> Result<Vec<Event>> {
@@ -81,6 +77,8 @@ pub(crate) fn stream(call: &Call) -> Result<Response> {
     let (mut filter, api, bearer): (EventFilter, _, _) =
         (call.query()?, call.api.clone(), call.bearer.clone());
     api.node.db()?;
+    // A stream that resumes must not skip the events past the limit.
+    filter.limit = filter.limit.filter(|_| filter.after.is_none());
     let (sender, receiver) = tokio::sync::mpsc::channel::<std::result::Result<_, Infallible>>(STREAM_QUEUE);
     let send = move || {
         let _place = place;
@@ -154,4 +152,20 @@ pub(crate) fn test_notifications(call: &Call) -> Result<Change> {
     let [mail, webhook] =
         Way::ALL.map(|way| way.send(&to, notice(&cluster, vec![alert.clone()], Vec::new())));
     mail.and(webhook).map(|()| true.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paging_returns_the_next_events_and_a_bare_limit_the_newest() {
+        let db = csv_admin::testbed::Bed::nodes(4).db;
+        let numbers = |after| {
+            let events = filtered(&db, &EventFilter { after, limit: Some(2), ..Default::default() });
+            events.iter().map(|event| event.number).collect::<Vec<_>>()
+        };
+        assert_eq!([numbers(Some(0)), numbers(Some(2))], [[1, 2], [3, 4]]);
+        assert_eq!(numbers(None), [db.events.next - 2, db.events.next - 1]);
+    }
 }
