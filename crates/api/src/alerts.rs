@@ -11,7 +11,7 @@ use csv_cluster::db::{ClusterDb, EventKind, GroupState, NodeState, Volume, Volum
 use csv_cluster::failover::{NodeReport, PathState, times_failed};
 use csv_cluster::groups::manager::GroupView;
 use csv_types::{ModeKind, Reason};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A volume is filling up from so many per cent on, and nearly full from so many.
@@ -170,13 +170,18 @@ impl Facts {
 
     /// Machines that have failed lately, or whose group got a node although nobody had started it.
     fn restarts(&self) -> Vec<Alert> {
-        let (mut started, mut failed, mut placed) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        let (mut started, mut failed, mut placed) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut expected = 0;
         for event in &self.db.events.ring {
             let (is, is_recent) =
                 (|kind: EventKind| event.id == kind.id(), self.age_ms(event.at_unix_ms) < RESTARTED_MS);
+            // The assignment that followed an old start may have been dropped from the log.
+            if std::mem::replace(&mut expected, event.number + 1) != event.number {
+                started.retain(|_, is_recent| *is_recent);
+            }
             if is(EventKind::GroupWanted) {
-                started.insert(&event.subject);
-            } else if is(EventKind::GroupAssigned) && !started.remove(&event.subject) && is_recent {
+                started.insert(&event.subject, is_recent);
+            } else if is(EventKind::GroupAssigned) && started.remove(&event.subject).is_none() && is_recent {
                 placed.insert(&event.subject, event);
             } else if (is(EventKind::ResourceRestarted) || is(EventKind::ResourceFailed)) && is_recent {
                 failed.insert(&event.subject, event);

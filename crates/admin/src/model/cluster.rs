@@ -139,7 +139,7 @@ pub enum Severity {
 /// An entry in the cluster's event log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// Sequence number; increases without gaps.
+    /// Sequence number, assigned without gaps. A full log drops old events of its most frequent kind.
     pub number: u64,
     /// The event code; see docs/reference/events.md. Codes from 7000 are the audit trail.
     pub code: u32,

@@ -2,10 +2,12 @@
 
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Events kept.
 pub const EVENTS_MAX: usize = 4096;
+/// From this feature level on, a full log drops events of its most frequent kind. Earlier releases refuse a log with gaps.
+pub const FAIR_LOG_LEVEL: u32 = 5;
 /// Bytes of a message; longer ones are cut.
 pub const MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -183,7 +185,7 @@ kinds! {
 pub struct Events {
     /// Number of the next event.
     pub next: u64,
-    /// The newest [`EVENTS_MAX`], oldest first.
+    /// At most [`EVENTS_MAX`], oldest first.
     pub ring: VecDeque<Event>,
 }
 
@@ -194,16 +196,27 @@ impl Default for Events {
 }
 
 impl Events {
-    /// Appends an event; the oldest falls out of a full ring.
-    pub fn push(&mut self, new: NewEvent) {
+    /// Appends an event. A full log drops one as the cluster's feature level requires.
+    pub fn push(&mut self, new: NewEvent, feature_level: u32) {
         let NewEvent { id, at_unix_ms, node, mut subject, level, mut message } = new;
         cut(&mut subject);
         cut(&mut message);
         self.ring.push_back(Event { number: self.next, id, at_unix_ms, node, subject, level, message });
         self.next += 1;
         while self.ring.len() > EVENTS_MAX {
-            self.ring.pop_front();
+            let oldest = if feature_level >= FAIR_LOG_LEVEL { self.oldest_of_most_frequent() } else { 0 };
+            self.ring.remove(oldest);
         }
+    }
+
+    /// The position of the event to drop, so that a flood of one kind displaces only itself.
+    fn oldest_of_most_frequent(&self) -> usize {
+        let mut kinds: BTreeMap<u32, (usize, usize)> = BTreeMap::new();
+        for (position, event) in self.ring.iter().enumerate() {
+            kinds.entry(event.id).or_insert((0, position)).0 += 1;
+        }
+        let most = kinds.into_values().max_by_key(|&(count, oldest)| (count, std::cmp::Reverse(oldest)));
+        most.map_or(0, |(_, oldest)| oldest)
     }
 
     /// Events with a number greater than `after`, oldest first.
@@ -241,14 +254,31 @@ mod tests {
     fn the_ring_keeps_the_newest_and_cuts_long_messages() {
         let mut events = Events::default();
         for _ in 0..EVENTS_MAX {
-            events.push(event("a"));
+            events.push(event("a"), FAIR_LOG_LEVEL);
         }
-        events.push(event(&"ä".repeat(MESSAGE_BYTES_MAX)));
+        events.push(event(&"ä".repeat(MESSAGE_BYTES_MAX)), FAIR_LOG_LEVEL);
         assert_eq!(events.ring.len(), EVENTS_MAX);
         assert_eq!((events.ring[0].number, events.next), (2, EVENTS_MAX as u64 + 2));
         let newest: Vec<_> = events.after(EVENTS_MAX as u64).collect();
         assert_eq!(newest.len(), 1);
         assert_eq!(newest[0].message.len(), MESSAGE_BYTES_MAX);
         assert_eq!(events.after(u64::MAX).count(), 0);
+    }
+
+    #[test]
+    fn a_flood_displaces_only_its_own_kind_once_the_level_allows_gaps() {
+        use crate::db::{ClusterDb, tests::Bed};
+        for level in [FAIR_LOG_LEVEL - 1, FAIR_LOG_LEVEL] {
+            let mut db = Bed::nodes(2).db;
+            db.feature_level = level;
+            let before = db.events.ring.clone();
+            (0..EVENTS_MAX + 10).for_each(|_| db.events.push(event("flood"), level));
+            let kept = before.iter().filter(|old| db.events.ring.contains(old)).count();
+            assert_eq!(kept, if level == FAIR_LOG_LEVEL { before.len() } else { 0 });
+            assert_eq!(db.events.ring.len(), EVENTS_MAX);
+            assert_eq!(ClusterDb::decode_snapshot(&db.encode_snapshot()).unwrap(), db);
+            db.events.ring.swap(0, 1);
+            assert!(db.check().is_err());
+        }
     }
 }

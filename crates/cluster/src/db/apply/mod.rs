@@ -182,14 +182,15 @@ impl ClusterDb {
 
     /// Writes an event into the log.
     fn emit(&mut self, at: At, kind: EventKind, node: Option<NodeId>, subject: &str, message: String) {
-        self.events.push(NewEvent {
+        let event = NewEvent {
             id: kind.id(),
             at_unix_ms: at,
             node,
             subject: subject.into(),
             level: kind.level(),
             message,
-        });
+        };
+        self.events.push(event, self.feature_level);
     }
 
     fn need_node(&self, id: NodeId) -> Result<&Node, Refused> {

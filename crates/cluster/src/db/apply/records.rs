@@ -47,7 +47,7 @@ impl ClusterDb {
             let (what, max) = ("events at a time".into(), EVENTS_PER_COMMAND_MAX as u64);
             return Err(Refused::TooMany { what, max });
         }
-        events.iter().for_each(|event| self.events.push(event.clone()));
+        events.iter().for_each(|event| self.events.push(event.clone(), self.feature_level));
         done()
     }
 
