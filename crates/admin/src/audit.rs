@@ -3,10 +3,12 @@
 //! Readers see that trail. So an order is told in the words of csvctl with the names of what it concerns, and never with a
 //! value that may be a secret: a token, a property, the arguments of a verb.
 
-use crate::request::ClusterRequest;
-use csv_cluster::db::{ClusterDb, Command};
+use crate::names::node_names;
+use crate::request::{ClusterRequest, Control};
+use csv_cluster::db::{ClusterDb, Command, GroupPolicy, ResourceChange};
 use csv_types::NodeId;
 use csv_types::admin::Request;
+use serde_json::json;
 
 /// Where root is, in the place of an address.
 pub const HERE: &str = "the node itself";
@@ -68,7 +70,7 @@ pub fn of_cluster(request: &ClusterRequest, db: Option<&ClusterDb>) -> Option<St
         Is::RemoveVolume(ask) => format!("volume remove {}", ask.name),
         Is::MakeDiskWitness(ask) => format!("quorum set --disk {}", ask.device.display()),
         Is::SetWitnessNode(ask) => format!("quorum set --node {}", ask.addr),
-        Is::Control(ask) if ask.verb == crate::guest::STATUS => return None,
+        Is::Control(ask) if is_query(ask, db) => return None,
         Is::Control(ask) => format!("resource control {} {}", ask.resource, ask.verb),
         Is::GiveUpMove(ask) => format!("abort the move of {}", ask.group),
         Is::Command(ask) => of_command(&ask.command, db?),
@@ -99,25 +101,43 @@ fn of_command(command: &Command, db: &ClusterDb) -> String {
         Command::NodeVote { node, vote } => {
             format!("{}={}", of_node("quorum set --vote", node), on_off(*vote))
         }
-        Command::QuorumSet { .. } => "quorum set".to_owned(),
+        Command::QuorumSet { config } => format!("quorum set{}", changed_fields(Some(&db.quorum), config)),
         Command::Setting { key, value } => format!("cluster settings {key} {value}"),
         Command::RaiseFeatureLevel { .. } => "cluster update-level".to_owned(),
+        Command::Property { key, value }
+            if ["volume.", "network."].iter().any(|public| key.starts_with(public)) =>
+        {
+            format!("change the property {key} to {}", value.as_deref().unwrap_or("its default"))
+        }
         Command::Property { key, .. } => format!("change the property {key}"),
         Command::VolumeRelease { name, to: node, .. } => format!("volume move {name}{}", to(node)),
         Command::VolumeOffline { name, .. } => format!("volume offline {name}"),
         Command::VolumeBringOnline { name } => format!("volume online {name}"),
-        Command::VolumePreferred { name, .. } => format!("volume preferred {name}"),
-        Command::GroupAdd { name, .. } => format!("group add {name}"),
-        Command::GroupPolicy { name, .. } => format!("group set {name}"),
+        Command::VolumePreferred { name, preferred } => {
+            format!("volume preferred {name} {}", node_names(db, preferred))
+        }
+        Command::GroupAdd { name, policy } => {
+            format!("group add {name}{}", of_group_policy(db, name, policy))
+        }
+        Command::GroupPolicy { name, policy } => {
+            format!("group set {name}{}", of_group_policy(db, name, policy))
+        }
         Command::GroupRemove { name } => format!("group remove {name}"),
         Command::GroupOnline { name } => format!("group online {name}"),
         Command::GroupOffline { name, .. } => format!("group offline {name}"),
         Command::GroupMaintenance { name, on } => format!("group maintenance {name} {}", on_off(*on)),
         Command::GroupRelease { name, to: node, .. } => format!("group move {name}{}", to(node)),
         Command::ResourceAdd { resource } => {
-            format!("resource add {} --type {}", resource.name, resource.kind)
+            let properties: String =
+                resource.properties.keys().map(|key| format!(" --set {}", property_name(key))).collect();
+            format!(
+                "resource add {} --type {} --group {}{properties}",
+                resource.name, resource.kind, resource.group
+            )
         }
-        Command::ResourceSet { name, .. } => format!("resource set {name}"),
+        Command::ResourceSet { name, change } => {
+            format!("resource set {name}{}", of_resource_change(db, name, change))
+        }
         Command::ResourceRemove { name } => format!("resource remove {name}"),
         Command::ResourceOnline { name } => format!("resource online {name}"),
         Command::ResourceOffline { name } => format!("resource offline {name}"),
@@ -125,6 +145,52 @@ fn of_command(command: &Command, db: &ClusterDb) -> String {
         Command::TypeRemove { name } => format!("resource type-remove {name}"),
         _ => "a database command".to_owned(),
     }
+}
+
+/// Whether a verb only reads. Except for `status`, that is unknown for the types of libraries.
+fn is_query(ask: &Control, db: Option<&ClusterDb>) -> bool {
+    const QUERIES: [&str; 6] = ["paths", "holders", "lookup", "pid", "show", "users"];
+    let is_own_type =
+        |db: &ClusterDb| db.resources.get(&ask.resource).is_some_and(|of| !db.types.contains_key(&of.kind));
+    ask.verb == crate::guest::STATUS || QUERIES.contains(&ask.verb.as_str()) && db.is_some_and(is_own_type)
+}
+
+fn of_group_policy(db: &ClusterDb, name: &str, policy: &GroupPolicy) -> String {
+    let with_names = |policy: &GroupPolicy| {
+        let mut fields = json!(policy);
+        fields["preferred"] = node_names(db, &policy.preferred).into();
+        fields
+    };
+    let before = db.groups.get(name).map(|group| group.policy.clone()).unwrap_or_default();
+    changed_fields(Some(&with_names(&before)), &with_names(policy))
+}
+
+fn of_resource_change(db: &ClusterDb, name: &str, change: &ResourceChange) -> String {
+    let ResourceChange { properties, depends, possible, policy, checkpoints, group } = change;
+    let before = db.resources.get(name).map(|resource| &resource.policy);
+    let others = [
+        depends.as_ref().map(|depends| format!(" --depends {depends:?}")),
+        possible.as_ref().map(|nodes| format!(" --possible {}", node_names(db, nodes))),
+        checkpoints.as_ref().map(|paths| format!(" --checkpoint {paths:?}")),
+        group.as_ref().map(|group| format!(" --group {group}")),
+        policy.as_ref().map(|policy| changed_fields(before, policy)),
+    ];
+    let properties = properties.iter().map(|(key, value)| {
+        format!(" --{} {}", if value.is_some() { "set" } else { "unset" }, property_name(key))
+    });
+    properties.chain(others.into_iter().flatten()).collect()
+}
+
+/// The request is not validated yet, and a mistyped `--set secret:VALUE=` has the secret in its key.
+fn property_name(key: &str) -> &str {
+    key.split(|c: char| !c.is_ascii_alphanumeric() && !"_-".contains(c)).next().unwrap_or_default()
+}
+
+/// ` field=value` for each field that differs.
+fn changed_fields<T: serde::Serialize>(before: Option<&T>, after: &T) -> String {
+    let (before, after) = (json!(before), json!(after));
+    let changed = after.as_object().into_iter().flatten().filter(|(field, value)| before[field] != **value);
+    changed.map(|(field, value)| format!(" {field}={value}")).collect()
 }
 
 fn on_off(on: bool) -> &'static str {
@@ -136,7 +202,6 @@ mod tests {
     use super::*;
     use crate::request;
     use crate::testbed::{Bed, n};
-    use csv_cluster::db::ResourceChange;
 
     fn told(request: impl Into<ClusterRequest>) -> Option<String> {
         of_cluster(&request.into(), Some(&Bed::nodes(2).db))
@@ -157,7 +222,9 @@ mod tests {
     #[test]
     fn no_secret_is_told() {
         let secret = || "XX".to_owned();
-        let properties = [("vnc_password".to_owned(), Some(secret()))].into();
+        let properties =
+            [("vnc_password".to_owned(), Some(secret())), ("tsig_secret:XX".to_owned(), Some("=".into()))]
+                .into();
         let change = ResourceChange { properties, ..ResourceChange::default() };
         for order in [
             told(request::Join { token: secret() }),
@@ -168,5 +235,27 @@ mod tests {
         ] {
             assert!(!order.as_ref().unwrap().contains("XX"), "{order:?}");
         }
+    }
+
+    #[test]
+    fn changes_name_what_changed_and_queries_are_left_out() {
+        let properties = [("memory_mib".to_owned(), Some("64".to_owned())), ("nic".to_owned(), None)].into();
+        let change = ResourceChange { properties, possible: Some(vec![n(2)]), ..Default::default() };
+        assert_eq!(
+            given(Command::ResourceSet { name: "web".into(), change }).unwrap(),
+            "resource set web --set memory_mib --unset nic --possible n2"
+        );
+        let policy = GroupPolicy { preferred: vec![n(2)], ..Default::default() };
+        assert_eq!(
+            given(Command::GroupPolicy { name: "g".into(), policy }).unwrap(),
+            "group set g preferred=\"n2\""
+        );
+        let mut bed = Bed::nodes(1);
+        bed.machine("web", 1);
+        let is_audited = |verb: &str| {
+            let ask = Control { resource: "web".into(), verb: verb.into(), arguments: json!({}) };
+            of_cluster(&ask.into(), Some(&bed.db)).is_some()
+        };
+        assert_eq!(["status", "paths", "reset"].map(is_audited), [false, false, true]);
     }
 }
