@@ -39,7 +39,7 @@ impl Events {
 
     /// Reports an event; `kind` is a stable word.
     pub(crate) fn report(&self, kind: &str, message: String) {
-        tracing::info!(kind, "{message}");
+        tracing::info!(kind, "{}", csv_types::input::one_line(&message));
         let mut inner = self.inner.lock();
         inner.seq += 1;
         let event = Event {

@@ -2,6 +2,8 @@
 
 /// Columns as wide as their widest cell; the first row is the head.
 pub fn table(rows: &[Vec<String>]) -> String {
+    let escaped = |row: &Vec<String>| row.iter().map(|cell| csv_types::input::one_line(cell)).collect();
+    let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let cell_chars = |row: &Vec<String>, i: usize| row.get(i).map_or(0, |cell| cell.chars().count());
     let widths: Vec<usize> =
@@ -76,5 +78,10 @@ mod tests {
     fn table_lines_up() {
         let rows = [vec!["A".into(), "B".into()], vec!["long".into(), "x".into()]];
         assert_eq!(table(&rows), "A     B\nlong  x\n");
+    }
+
+    #[test]
+    fn a_cell_cannot_forge_a_row() {
+        assert_eq!(table(&[vec!["a\nb\x1b".into(), "c".into()]]), "a\\nb\\u001b  c\n");
     }
 }

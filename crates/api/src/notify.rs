@@ -6,6 +6,7 @@ use crate::{Result, programs};
 use csv_admin::model::{Alert, Notice, Notifications};
 use csv_admin::text::word;
 use csv_admin::web::Job;
+use csv_types::input::one_line;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,7 @@ impl Way {
 pub(crate) fn notice(cluster: &str, begun: Vec<Alert>, ended: Vec<String>) -> Notice {
     let lines = begun
         .iter()
-        .map(|alert| format!("{}.\n    {}", alert.text, alert.next))
+        .map(|alert| format!("{}.\n    {}", one_line(&alert.text), one_line(&alert.next)))
         .chain(ended.iter().map(|name| format!("Resolved: {name}")));
     Notice {
         cluster: cluster.to_owned(),

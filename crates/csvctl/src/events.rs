@@ -6,6 +6,7 @@ use anyhow::bail;
 use csv_admin::client::{Client, advise};
 use csv_types::admin::{Answer, Event, Request};
 use csv_types::config::LocalConfig;
+use csv_types::input::one_line;
 use std::io::{ErrorKind, Write, stdout};
 use std::time::Duration;
 
@@ -64,7 +65,7 @@ fn run_cluster(args: &EventsArgs, config: &LocalConfig, json: bool) -> anyhow::R
         }
         let mut text = String::new();
         for event in news {
-            text += &if json { serde_json::to_string(event)? } else { cluster_line(&db, event) };
+            text += &one_line(&if json { serde_json::to_string(event)? } else { cluster_line(&db, event) });
             text.push('\n');
         }
         write_out(&text)?;
@@ -99,7 +100,7 @@ fn events_of(answer: Answer) -> anyhow::Result<Vec<Event>> {
 fn print(events: &[Event], json: bool) -> anyhow::Result<()> {
     let mut text = String::new();
     for event in events {
-        text += &if json { serde_json::to_string(event)? } else { line(event) };
+        text += &one_line(&if json { serde_json::to_string(event)? } else { line(event) });
         text.push('\n');
     }
     write_out(&text)

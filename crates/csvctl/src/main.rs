@@ -3,6 +3,9 @@
 //! It holds no state. Everything it does to a running volume goes through csvd's admin socket on the node where
 //! it runs, or, with `--lab`, on a node of a lab.
 
+#[macro_use]
+mod terminal;
+
 mod admin;
 mod alert;
 mod api;

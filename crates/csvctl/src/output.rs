@@ -48,7 +48,7 @@ impl Bar {
         if let Ok(style) = ProgressStyle::with_template(template) {
             self.0.set_style(style);
         }
-        self.0.set_message(text);
+        self.0.set_message(csv_types::input::one_line(&text));
         self.0.tick();
     }
 

@@ -70,7 +70,7 @@ impl EventLog {
 
     /// An event of csvd itself.
     pub(crate) fn add(&mut self, volume: &str, kind: &str, message: String) {
-        tracing::info!(volume, kind, "{message}");
+        tracing::info!(volume, kind, "{}", csv_types::input::one_line(&message));
         let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis());
         let event = Event {
             seq: 0,

@@ -44,7 +44,7 @@ pub(crate) fn mail(mail: &Mail, notice: &Notice) -> Result<()> {
     let subject: String = notice.text.chars().take_while(|c| *c != '\n').take(SUBJECT_CHARS_MAX).collect();
     let mut message = Message::builder()
         .from(address(&mail.from)?)
-        .subject(subject)
+        .subject(csv_types::input::one_line(&subject))
         .message_id(None)
         .header(ContentType::TEXT_PLAIN);
     for to in &mail.to {

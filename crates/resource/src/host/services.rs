@@ -47,7 +47,7 @@ impl Services for Offered {
     }
 
     fn event(&self, level: EventLevel, text: &str) {
-        tracing::info!(resource = self.name, ?level, "{text}");
+        tracing::info!(resource = self.name, ?level, "{}", csv_types::input::one_line(text));
         self.shared.outbox.tell(FromHost::Event { name: self.name.clone(), level, text: text.to_owned() });
     }
 

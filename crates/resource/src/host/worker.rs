@@ -225,7 +225,7 @@ impl Worker {
         inner.alarm = None;
         inner.state = HostState::Failed;
         inner.why.clone_from(&why);
-        tracing::warn!(resource = self.name, "failed: {why}");
+        tracing::warn!(resource = self.name, "failed: {}", csv_types::input::one_line(&why));
         shared.outbox.tell(FromHost::Failed { name: self.name.clone(), why });
     }
 
