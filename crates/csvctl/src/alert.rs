@@ -2,9 +2,11 @@
 
 use crate::api::Api;
 use crate::args::secret;
+use crate::output;
 use csv_admin::model::{Cluster, Mail, Notifications};
 use csv_admin::text::word;
 use csv_types::input::Unit;
+use serde_json::json;
 
 const PATH: &str = "/v1/notifications";
 
@@ -67,7 +69,7 @@ pub(crate) fn run(command: AlertCommand, api: &Api) -> anyhow::Result<()> {
         }
         AlertCommand::Test => {
             api.order("POST", &format!("{PATH}/test"), &())?;
-            println!("test notification sent");
+            output::result(api.json, &json!({ "sent": true }), "test notification sent");
         }
     }
     Ok(())

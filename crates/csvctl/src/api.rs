@@ -1,12 +1,13 @@
 //! The REST API of this node for other commands; `csvctl api` and `csvctl task`.
 
-use crate::output::{Bar, table};
+use crate::output::{self, Bar, table};
 use anyhow::{Context, Result};
 use csv_admin::model::{Change, Task, TaskState};
 use csv_admin::rest::{self, segment};
 use csv_admin::text::word;
 use csv_types::config::LocalConfig;
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::json;
 use std::path::PathBuf;
 
 #[derive(Debug)]
@@ -117,7 +118,7 @@ pub(crate) enum TaskCommand {
 }
 
 pub(crate) fn run_task(command: &TaskCommand, api: &Api) -> Result<()> {
-    let task = match command {
+    let task: Task = match command {
         TaskCommand::List => {
             return api.print(
                 api.get("/v1/tasks")?,
@@ -136,6 +137,7 @@ pub(crate) fn run_task(command: &TaskCommand, api: &Api) -> Result<()> {
         TaskCommand::Follow { id } => api.get(&format!("/v1/tasks/{}", segment(id)))?,
         TaskCommand::Cancel { id } => api.call("POST", &format!("/v1/tasks/{}/cancel", segment(id)), &())?,
     };
-    println!("{}", word(api.follow(task)?));
+    let (id, state) = (task.id.clone(), api.follow(task)?);
+    output::result(api.json, &json!({ "id": id, "state": state }), &word(state));
     Ok(())
 }

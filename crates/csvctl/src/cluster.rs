@@ -6,7 +6,7 @@ use crate::args::{key_value, secret};
 use crate::balance;
 use crate::drain;
 use crate::open_files;
-use crate::output::{rfc3339, table, tick};
+use crate::output::{self, rfc3339, table, tick};
 use crate::witness;
 use anyhow::{Context, bail};
 use clap::Subcommand;
@@ -20,6 +20,7 @@ use csv_types::admin::Request;
 use csv_types::config::LocalConfig;
 use csv_types::input::{self, Unit};
 use indicatif::ProgressBar;
+use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -214,13 +215,17 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             let made = admin::ask_cluster(&config, request::Create { name: name.clone(), id, settings });
             bar.finish_and_clear();
             made?;
-            println!(
-                "cluster {name} created; run `csvctl cluster token` to get a join token for the next node"
+            output::result(
+                json,
+                &json!({ "name": name }),
+                &format!(
+                    "cluster {name} created; run `csvctl cluster token` to get a join token for the next node"
+                ),
             );
         }
         ClusterCommand::Token { minutes, uses } => {
             let token = admin::ask_cluster(&config, request::Token { valid_s: minutes * 60, uses })?;
-            println!("{token}");
+            output::result(json, &json!({ "join_token": token }), &token);
         }
         ClusterCommand::Join { token } => {
             let token = secret(token)?;
@@ -228,7 +233,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             let joined = admin::ask_cluster(&config, request::Join { token });
             bar.finish_and_clear();
             joined?;
-            println!("this node has joined the cluster");
+            output::result(json, &json!({ "node": config.node }), "this node has joined the cluster");
         }
         ClusterCommand::Leave(args) => {
             open_files::wait(&config, &args)?;
@@ -236,7 +241,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             let left = admin::ask_cluster(&config, request::Leave {});
             bar.finish_and_clear();
             left?;
-            println!("this node has left the cluster");
+            output::result(json, &json!({ "node": config.node }), "this node has left the cluster");
         }
         ClusterCommand::Evict { node } => {
             let node = node_id(&admin::database(&config)?, &node)?;
@@ -248,7 +253,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             let joined = ask_to_end(&config, request::Rejoin { token, discard });
             bar.finish_and_clear();
             joined?;
-            println!("this node has rejoined the cluster");
+            output::result(json, &json!({ "node": config.node }), "this node has rejoined the cluster");
         }
         ClusterCommand::Restore { path, others_are_down } => {
             let path = std::path::absolute(path)?;
@@ -256,13 +261,15 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             let restored = admin::ask_cluster(&config, request::Restore { path, others_are_down });
             bar.finish_and_clear();
             restored?;
-            println!(
-                "cluster restored on this node; join the other nodes with a token from `csvctl cluster token`"
+            output::result(
+                json,
+                &json!({ "node": config.node }),
+                "cluster restored on this node; join the other nodes with a token from `csvctl cluster token`",
             );
         }
         ClusterCommand::Balance(args) => balance::run(&config, args, json)?,
         ClusterCommand::Validate(_) => bail!("internal error: `cluster validate` is dispatched separately"),
-        ClusterCommand::Start(args) => witness::start(&config, &args)?,
+        ClusterCommand::Start(args) => witness::start(&config, &args, json)?,
         ClusterCommand::Destroy => ask_to_end(&config, request::Destroy {})?,
         ClusterCommand::Status => print_status(&status(&config)?, json)?,
         ClusterCommand::Settings { key: Some(key), value: Some(value) } => {
@@ -275,7 +282,11 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             // csvd writes it, and has another directory.
             let path = std::path::absolute(path)?;
             admin::ask_cluster(&config, request::Backup { path: path.clone() })?;
-            println!("{} contains the cluster's secrets; store it securely", path.display());
+            output::result(
+                json,
+                &json!({ "path": path.to_string_lossy() }),
+                &format!("{} contains the cluster's secrets; store it securely", path.display()),
+            );
         }
         ClusterCommand::UpdateLevel => {
             let level = admin::database(&config)?.nodes.values().map(|node| node.feature_level).min();
@@ -341,10 +352,10 @@ pub(crate) fn run_quorum(command: QuorumCommand, target: &Target, json: bool) ->
                 admin::command(&config, &Command::QuorumSet { config: quorum })?;
             }
             if let Some(device) = set.disk {
-                witness::set_disk(&config, &device, &set.name, set.force)?;
+                witness::set_disk(&config, &device, &set.name, set.force, json)?;
             }
             if let Some(addr) = set.witness_node {
-                witness::set_node(&config, addr, &set.name)?;
+                witness::set_node(&config, addr, &set.name, json)?;
             }
             Ok(())
         }

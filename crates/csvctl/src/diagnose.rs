@@ -2,12 +2,13 @@
 //! leaves its error in the archive. Parts are named one by one, so that no key can come along with a directory.
 
 use crate::admin::Target;
-use crate::output::Bar;
+use crate::output::{self, Bar};
 use anyhow::{Context, Result, ensure};
 use csv_admin::{client, request};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::db::redact::NOT_SHOWN;
 use csv_types::config::LocalConfig;
+use serde_json::json;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -49,7 +50,7 @@ pub(crate) struct DiagnoseArgs {
     out: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: DiagnoseArgs, target: &Target) -> Result<()> {
+pub(crate) fn run(args: DiagnoseArgs, target: &Target, json: bool) -> Result<()> {
     let config = target.enter()?;
     let name = format!("csvfs-{}-{}", config.node, std::time::UNIX_EPOCH.elapsed()?.as_secs());
     let out = std::path::absolute(args.out.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
@@ -63,7 +64,8 @@ pub(crate) fn run(args: DiagnoseArgs, target: &Target) -> Result<()> {
         Command::new("tar").args(["-czf", "-", &name]).current_dir(&work).stdout(archive.reopen()?).status();
     ensure!(packed.context("cannot run tar")?.success(), cannot());
     archive.persist_noclobber(&out).with_context(cannot)?;
-    println!("{}", out.display());
+    let path = out.to_string_lossy();
+    output::result(json, &json!({ "path": path }), &path);
     eprintln!(
         "The archive contains names, addresses and logs, but none of the cluster's keys, passwords or tokens."
     );

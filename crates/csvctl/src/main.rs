@@ -38,6 +38,7 @@ mod witness;
 
 use admin::Target;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use serde_json::json;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -159,21 +160,28 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Resource(command) => resource::run(command, &target, cli.json)?,
         Command::Vm(command) => vm::run(command, &target, cli.json)?,
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
-        Command::Host(command) => host::run(&command, &target)?,
+        Command::Host(command) => host::run(&command, &target, cli.json)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,
         Command::Alert(command) => alert::run(command, &api()?)?,
         Command::Web(command) => web::run(command, &api()?)?,
         Command::Token(command) => web::run_token(command, &api()?)?,
         Command::Task(command) => api::run_task(&command, &api()?)?,
         Command::Api(args) => api::run(args, &api()?)?,
-        Command::Diagnose(args) => diagnose::run(args, &target)?,
+        Command::Diagnose(args) => diagnose::run(args, &target, cli.json)?,
         Command::Lab(command) => return csv_lab::run(command, target.lab.as_deref(), cli.json),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut std::io::stdout());
         }
         Command::Man { dir } => {
             let count = man::write(Cli::command(), &dir)?;
-            println!("wrote {count} manual pages to {0}; start with `man -l {0}/csvctl.1`", dir.display());
+            output::result(
+                cli.json,
+                &json!({ "pages": count }),
+                &format!(
+                    "wrote {count} manual pages to {0}; start with `man -l {0}/csvctl.1`",
+                    dir.display()
+                ),
+            );
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -19,6 +19,16 @@ pub(crate) fn end_with_the_reader() {
     }));
 }
 
+/// Prints the result of a command: `fields` with `--json`, otherwise `text`.
+pub(crate) fn result(json: bool, fields: &serde_json::Value, text: &str) {
+    if json { println!("{fields:#}") } else { println!("{text}") }
+}
+
+/// Prints a message for people. With `--json` it goes to standard error.
+pub(crate) fn note(json: bool, text: &str) {
+    if json { eprintln!("{text}") } else { println!("{text}") }
+}
+
 /// Lets a progress bar move by itself.
 pub(crate) fn tick(bar: &ProgressBar) {
     bar.enable_steady_tick(Duration::from_millis(100));

@@ -2,12 +2,13 @@
 
 use crate::api::Api;
 use crate::args::key_value;
-use crate::output::rfc3339;
+use crate::output::{self, rfc3339};
 use anyhow::{Context, Result, ensure};
 use csv_admin::model::{Certificate, Credential, NewToken, Role, Token, Web, WebSpec};
 use csv_admin::rest::segment;
 use csv_admin::text::word;
 use csv_types::input::{self, Unit};
+use serde_json::json;
 use std::path::{Path, PathBuf};
 
 const PATH: &str = "/v1/web";
@@ -124,7 +125,11 @@ pub(crate) fn run(command: WebCommand, api: &Api) -> Result<()> {
                 !web.certificate_pem.is_empty(),
                 "there is no certificate yet; `csvctl web enable` creates one"
             );
-            println!("{}", web.certificate_pem.trim_end());
+            output::result(
+                api.json,
+                &json!({ "certificate_pem": web.certificate_pem }),
+                web.certificate_pem.replace("\r\n", "\n").trim_end(),
+            );
             return Ok(());
         }
     };

@@ -1,9 +1,11 @@
 //! `csvctl quorum set --disk` and `--node`, `csvctl cluster start --force`: the witness, and the way out when quorum is lost for good.
 
 use crate::admin;
+use crate::output;
 use anyhow::bail;
 use csv_admin::request;
 use csv_types::config::LocalConfig;
+use serde_json::json;
 use std::io::{BufRead, IsTerminal, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -23,7 +25,13 @@ pub(crate) struct StartArgs {
 }
 
 /// Makes a disk witness.
-pub(crate) fn set_disk(config: &LocalConfig, device: &Path, name: &str, force: bool) -> anyhow::Result<()> {
+pub(crate) fn set_disk(
+    config: &LocalConfig,
+    device: &Path,
+    name: &str,
+    force: bool,
+    json: bool,
+) -> anyhow::Result<()> {
     // csvd opens it, and has another directory.
     let device: PathBuf = std::path::absolute(device)?;
     let bar = crate::cluster::waiting("creating the disk witness");
@@ -31,7 +39,11 @@ pub(crate) fn set_disk(config: &LocalConfig, device: &Path, name: &str, force: b
     let made = admin::ask_cluster(config, request);
     bar.finish_and_clear();
     let warnings = made?;
-    println!("{} is now the disk witness {name}", device.display());
+    output::result(
+        json,
+        &json!({ "name": name, "device": device.to_string_lossy() }),
+        &format!("{} is now the disk witness {name}", device.display()),
+    );
     for warning in &warnings {
         eprintln!("WARNING: {warning}");
     }
@@ -46,15 +58,17 @@ pub(crate) fn set_disk(config: &LocalConfig, device: &Path, name: &str, force: b
 }
 
 /// Names a witness node and prints its token.
-pub(crate) fn set_node(config: &LocalConfig, addr: IpAddr, name: &str) -> anyhow::Result<()> {
+pub(crate) fn set_node(config: &LocalConfig, addr: IpAddr, name: &str, json: bool) -> anyhow::Result<()> {
     let request = request::SetWitnessNode { name: name.to_owned(), addr, valid_s: TOKEN_VALID_S };
     let token = admin::ask_cluster(config, request)?;
-    println!(
-        "the witness node is {name} ({addr}). On that host, set node = \"{name}\" and addr = \"{addr}\" \
-         in /etc/csv/csv.toml, then run:"
+    output::result(
+        json,
+        &json!({ "name": name, "address": addr, "join_token": token }),
+        &format!(
+            "the witness node is {name} ({addr}). On that host, set node = \"{name}\" and addr = \"{addr}\" \
+         in /etc/csv/csv.toml, then run:\n  csvd --witness\n  csvctl cluster join {token}"
+        ),
     );
-    println!("  csvd --witness");
-    println!("  csvctl cluster join {token}");
     Ok(())
 }
 
@@ -69,7 +83,7 @@ FORCED START. This node will form the cluster alone.
 ";
 
 /// Starts this node without quorum, after a warning.
-pub(crate) fn start(config: &LocalConfig, args: &StartArgs) -> anyhow::Result<()> {
+pub(crate) fn start(config: &LocalConfig, args: &StartArgs, json: bool) -> anyhow::Result<()> {
     debug_assert!(args.force);
     eprintln!("{WARNING}");
     let name = match &args.yes_i_know {
@@ -77,7 +91,11 @@ pub(crate) fn start(config: &LocalConfig, args: &StartArgs) -> anyhow::Result<()
         None => ask_name()?,
     };
     admin::ask_cluster(config, request::ForceStart { name: name.clone() })?;
-    println!("starting {name} on this node alone; see `csvctl cluster status`");
+    output::result(
+        json,
+        &json!({ "name": name }),
+        &format!("starting {name} on this node alone; see `csvctl cluster status`"),
+    );
     Ok(())
 }
 

@@ -7,6 +7,7 @@ mod tree;
 
 use crate::admin::{self, Target};
 use crate::args::Switch;
+use crate::output;
 use crate::wait::{self, Goal, Watch};
 use anyhow::bail;
 use clap::Subcommand;
@@ -15,6 +16,7 @@ use csv_cluster::db::{Applied, Command, GroupPolicy};
 use csv_types::config::LocalConfig;
 use moves::MoveOptions;
 use policy::PolicyArgs;
+use serde_json::json;
 
 /// How the end of an order is told.
 #[derive(Debug, Clone, Copy)]
@@ -112,8 +114,12 @@ pub(crate) fn run(command: GroupCommand, target: &Target, json: bool) -> anyhow:
         GroupCommand::Add { name, policy } => {
             let policy = policy.applied(&admin::database(&config)?, GroupPolicy::default())?;
             admin::command(&config, &Command::GroupAdd { name: name.clone(), policy })?;
-            println!(
-                "group {name} created; add a resource with `csvctl resource add R --group {name} --type T`"
+            output::result(
+                json,
+                &json!({ "name": name }),
+                &format!(
+                    "group {name} created; add a resource with `csvctl resource add R --group {name} --type T`"
+                ),
             );
             Ok(())
         }

@@ -39,8 +39,12 @@ pub(crate) enum Program {
 }
 
 /// Carries the command out.
-pub(crate) fn run(command: &HostCommand, target: &Target) -> anyhow::Result<()> {
+pub(crate) fn run(command: &HostCommand, target: &Target, json: bool) -> anyhow::Result<()> {
     let config = target.enter()?;
+    if json {
+        // The setup is a dialogue that includes the output of other programs. It has no result to print.
+        rustix::stdio::dup2_stdout(io::stderr())?;
+    }
     match command {
         HostCommand::Setup(Program::Iscsi { portals, yes }) => iscsi::set_up(portals, *yes),
         HostCommand::Setup(Program::Libvirt { yes }) => libvirt::set_up(&config.mount_dir, *yes),

@@ -4,11 +4,13 @@ use super::policy::PolicyArgs;
 use super::types;
 use crate::admin;
 use crate::args::{Names, key_value, names as name_list, unique};
+use crate::output;
 use anyhow::bail;
 use csv_admin::names::{self, node_ids};
 use csv_cluster::db::{ClusterDb, Command, NewResource, Resource, ResourceChange, ResourceState};
 use csv_resource::api::TypeInfo;
 use csv_types::config::LocalConfig;
+use serde_json::json;
 
 /// Arguments of `csvctl resource add`.
 #[derive(Debug, clap::Args)]
@@ -136,26 +138,30 @@ impl SetArgs {
 }
 
 /// `csvctl resource add`.
-pub(super) fn add(config: &LocalConfig, args: AddArgs) -> anyhow::Result<()> {
+pub(super) fn add(config: &LocalConfig, args: AddArgs, json: bool) -> anyhow::Result<()> {
     let db = admin::database(config)?;
     let resource = args.into_resource(&db)?;
     let (name, group) = (resource.name.clone(), resource.group.clone());
     let wanted = resource.want_online;
     admin::command(config, &Command::ResourceAdd { resource })?;
     let online = db.groups.get(&group).is_some_and(|group| group.want_online);
-    println!(
-        "resource {name} added to group {group}; {}",
-        match (wanted, online) {
-            (false, _) => format!("`csvctl resource online {name}` brings it online"),
-            (true, true) => format!("it is coming online, see `csvctl resource show {name}`"),
-            (true, false) => format!("`csvctl group online {group}` brings it online with its group"),
-        }
+    output::result(
+        json,
+        &json!({ "name": name, "group": group }),
+        &format!(
+            "resource {name} added to group {group}; {}",
+            match (wanted, online) {
+                (false, _) => format!("`csvctl resource online {name}` brings it online"),
+                (true, true) => format!("it is coming online, see `csvctl resource show {name}`"),
+                (true, false) => format!("`csvctl group online {group}` brings it online with its group"),
+            }
+        ),
     );
     Ok(())
 }
 
 /// `csvctl resource set`.
-pub(super) fn set(config: &LocalConfig, args: SetArgs) -> anyhow::Result<()> {
+pub(super) fn set(config: &LocalConfig, args: SetArgs, json: bool) -> anyhow::Result<()> {
     let db = admin::database(config)?;
     let old = names::resource(&db, &args.name)?;
     let change = args.into_change(&db, old)?;
@@ -171,10 +177,13 @@ pub(super) fn set(config: &LocalConfig, args: SetArgs) -> anyhow::Result<()> {
         let info = types::ask(config, Some(&old.kind)).ok();
         let later = later(&keys, info.as_ref().and_then(|types| types.first()));
         if !later.is_empty() {
-            println!(
-                "the change to {later} takes effect the next time {0} comes online: run `csvctl resource \
+            output::note(
+                json,
+                &format!(
+                    "the change to {later} takes effect the next time {0} comes online: run `csvctl resource \
                  offline {0}`, then `csvctl resource online {0}`",
-                old.name
+                    old.name
+                ),
             );
         }
     }

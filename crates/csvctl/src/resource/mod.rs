@@ -109,8 +109,8 @@ pub(crate) fn run(command: ResourceCommand, target: &Target, json: bool) -> anyh
     match command {
         ResourceCommand::List { group } => show::list(&config, group.as_deref(), json),
         ResourceCommand::Show { name } => show::show(&config, &name, json),
-        ResourceCommand::Add(args) => change::add(&config, args),
-        ResourceCommand::Set(args) => change::set(&config, args),
+        ResourceCommand::Add(args) => change::add(&config, args, json),
+        ResourceCommand::Set(args) => change::set(&config, args, json),
         ResourceCommand::Remove { name } => admin::command(&config, &Command::ResourceRemove { name }),
         ResourceCommand::Online { name, no_wait } => online(&config, &name, no_wait, json),
         ResourceCommand::Offline { name, no_wait } => offline(&config, &name, no_wait, json),

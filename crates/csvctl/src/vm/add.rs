@@ -3,11 +3,13 @@
 use crate::admin;
 use crate::args::{key_value, unique};
 use crate::group::{self, Told, policy::PolicyArgs};
+use crate::output;
 use anyhow::{Context, bail};
 use csv_admin::names::{MACHINE, node_id};
 use csv_cluster::db::{ClusterDb, Command, GroupPolicy, NewResource, ResourcePolicy};
 use csv_types::config::LocalConfig;
 use csv_types::input::Unit;
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -118,7 +120,11 @@ pub(super) fn run(config: &LocalConfig, args: AddArgs, json: bool) -> anyhow::Re
         let told = Told { json, machine: Some(&name) };
         return group::online(config, &name, args.no_wait, told);
     }
-    println!("virtual machine {name} created; start it with `csvctl vm start {name}`");
+    output::result(
+        json,
+        &json!({ "name": name }),
+        &format!("virtual machine {name} created; start it with `csvctl vm start {name}`"),
+    );
     Ok(())
 }
 

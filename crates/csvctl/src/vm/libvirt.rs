@@ -3,6 +3,7 @@
 use super::power;
 use crate::admin;
 use crate::group::{self, ORDERED, Told};
+use crate::output;
 use crate::resource;
 use crate::wait::{self, Goal, Watch};
 use anyhow::{Context, bail};
@@ -166,7 +167,7 @@ fn runs_on(db: &ClusterDb, of: &Resource) -> anyhow::Result<String> {
 }
 
 /// Gives a guest back to libvirt. It runs on.
-pub(super) fn export(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
+pub(super) fn export(config: &LocalConfig, name: &str, json: bool) -> anyhow::Result<()> {
     let db = admin::database(config)?;
     let machine = names::machine(&db, name)?;
     let node = runs_on(&db, machine)?;
@@ -183,8 +184,12 @@ pub(super) fn export(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
     let applied = admin::give(config, &order)?;
     wait::until(config, Watch::new(&db, group, goal, applied != Applied::Unchanged))?;
     power::take_out(config, name)?;
-    println!(
-        "{name} was exported to libvirt and is running on {node}; run `virsh autostart {name}` there to start it at boot"
+    output::result(
+        json,
+        &json!({ "name": name, "node": node }),
+        &format!(
+            "{name} was exported to libvirt and is running on {node}; run `virsh autostart {name}` there to start it at boot"
+        ),
     );
     Ok(())
 }

@@ -92,8 +92,8 @@ pub(crate) fn run(command: VmCommand, target: &Target, json: bool) -> anyhow::Re
         VmCommand::Show { name } => show::show(&config, &name, json),
         VmCommand::Add(args) => add::run(&config, args, json),
         VmCommand::Import(args) => libvirt::import(&config, &args, json),
-        VmCommand::Export { name } => libvirt::export(&config, &name),
-        VmCommand::Remove { name } => power::remove(&config, &name),
+        VmCommand::Export { name } => libvirt::export(&config, &name, json),
+        VmCommand::Remove { name } => power::remove(&config, &name, json),
         VmCommand::Start { name, no_wait } => power::start(&config, &name, no_wait, json),
         VmCommand::Stop { name, how, no_wait } => power::stop(&config, &name, how, no_wait, json),
         VmCommand::Move { name, options } => {

@@ -2,6 +2,7 @@
 
 use crate::admin;
 use crate::group::{self, Told};
+use crate::output;
 use crate::resource;
 use anyhow::{Context, bail};
 use csv_admin::names::{self, resources_of};
@@ -120,7 +121,7 @@ pub(super) fn take_out(config: &LocalConfig, name: &str) -> anyhow::Result<Resou
 }
 
 /// Removes it, and says what is left.
-pub(super) fn remove(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
+pub(super) fn remove(config: &LocalConfig, name: &str, json: bool) -> anyhow::Result<()> {
     let machine = take_out(config, name)?;
     let files: Vec<&str> = machine
         .properties
@@ -128,11 +129,16 @@ pub(super) fn remove(config: &LocalConfig, name: &str) -> anyhow::Result<()> {
         .filter(|(key, _)| key.starts_with("disk") || *key == "definition")
         .map(|(_, value)| value.as_str())
         .collect();
-    if files.is_empty() {
-        println!("virtual machine {name} was removed");
+    let kept = if files.is_empty() {
+        String::new()
     } else {
-        println!("virtual machine {name} was removed; these files were kept: {}", files.join("; "));
-    }
+        format!("; these files were kept: {}", files.join("; "))
+    };
+    output::result(
+        json,
+        &json!({ "name": name, "kept": files }),
+        &format!("virtual machine {name} was removed{kept}"),
+    );
     Ok(())
 }
 
