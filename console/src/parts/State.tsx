@@ -1,6 +1,6 @@
 // A state, mode or severity: always as a word, with colour and icon besides.
 import { Label, Progress } from "@patternfly/react-core";
-import type { Movement } from "../api/types";
+import type { Movement, Vm } from "../api/types";
 import { Prose } from "./Prose";
 
 const WORDS = {
@@ -30,15 +30,17 @@ export function State({ is, text = is }: { is: string; text?: string }) {
 
 /** Adds why something is not as it should be, or how far its move has come. */
 export function StateOf({
-  it: { state, reason, moving },
+  it: { state, reason, moving, pending_changes },
 }: {
-  it: { state: string; reason: string; moving?: Movement | null };
+  it: { state: string; reason: string; moving?: Movement | null } & Pick<Vm, "pending_changes">;
 }) {
   const note = moving ? [`to ${moving.to}`, moving.progress].filter(Boolean).join("; ") : reason;
+  const pending = pending_changes?.map(({ property }) => property).join(", ");
   return (
     <div>
       <State is={state} />
       {note && !WORDS.success.includes(state) && <Prose isSubtle text={note} />}
+      {pending && <Prose isSubtle text={`Pending until the next cold start: ${pending}`} />}
       {moving?.percent != null && (
         <Progress size="sm" measureLocation="outside" value={moving.percent} aria-label="Memory sent" />
       )}

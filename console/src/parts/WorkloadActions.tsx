@@ -18,7 +18,7 @@ export function WorkloadActions({ kind, it }: Props) {
   const isOff = ["stopped", "offline"].includes(it.state);
   const canStart = isOff || ["failed", "partially online"].includes(it.state);
   // A workload that finds no node is off, yet starts by itself later unless it is stopped.
-  const canStop = !isOff || ("online" in it && it.online);
+  const canStop = !isOff || ("online" in it ? it.online : it.node != null);
   return (
     <div className="row">
       {canStart && (

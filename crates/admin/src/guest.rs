@@ -19,6 +19,38 @@ pub fn pending_changes(machine: &Resource, status: &Value) -> Option<Vec<Pending
     Some(vm::differences(&running, &machine.properties).into_iter().map(change).collect())
 }
 
+/// Why a guest does not run although its resource is online.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Halt {
+    /// With the reason.
+    Paused(String),
+    /// It has shut itself down, and is configured to stay off.
+    ShutDown,
+}
+
+impl Halt {
+    /// `None` if the guest runs, or is in a transition that the state of its resource will show.
+    #[must_use]
+    pub fn of(machine: &Resource, status: &Value) -> Option<Halt> {
+        let reason = match (status["status"].as_str()?, status["why"].as_str()) {
+            ("off", _) => return may_stay_off(machine).then_some(Halt::ShutDown),
+            ("paused", None | Some("user")) => {
+                format!("paused on request; `csvctl vm control {} resume` resumes it", machine.name)
+            }
+            ("paused" | "io-error", why) => why.unwrap_or("a disk returned an error").to_owned(),
+            ("suspended" | "pmsuspended", _) => "the guest has suspended itself".to_owned(),
+            _ => return None,
+        };
+        Some(Halt::Paused(reason))
+    }
+}
+
+/// Whether the resource stays online when its guest shuts itself down.
+#[must_use]
+pub fn may_stay_off(machine: &Resource) -> bool {
+    machine.properties.get("on_guest_shutdown").is_some_and(|action| action == "stay")
+}
+
 /// Why a group with these resources cannot be live-migrated, so that a live move becomes a quick one.
 pub fn live_obstacle<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Option<String> {
     let is_shared = |kind: &str| {
@@ -136,5 +168,20 @@ mod tests {
         bed.db.resources.insert("ip".into(), address);
         assert!(boots(&bed.db, MoveKind::Live).unwrap_err().contains("resource ip"));
         assert!(boots(&bed.db, MoveKind::Shutdown).is_ok());
+    }
+
+    #[test]
+    fn a_halted_guest_is_recognised_with_its_reason() {
+        let mut bed = crate::testbed::Bed::nodes(1);
+        bed.machine("web", 1);
+        let mut web = bed.db.resources["web"].clone();
+        let halt = |web: &Resource, status: &str, why: Option<&str>| {
+            Halt::of(web, &serde_json::json!({ "status": status, "why": why }))
+        };
+        assert_eq!(halt(&web, "io-error", Some("no space")), Some(Halt::Paused("no space".into())));
+        assert!(matches!(halt(&web, "paused", None), Some(Halt::Paused(why)) if why.contains("web resume")));
+        assert_eq!([halt(&web, "running", None), halt(&web, "off", None)], [None, None]);
+        web.properties.insert("on_guest_shutdown".into(), "stay".into());
+        assert_eq!(halt(&web, "off", None), Some(Halt::ShutDown));
     }
 }

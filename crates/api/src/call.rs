@@ -15,6 +15,7 @@ pub(crate) struct Api {
     pub(crate) node: Arc<dyn Backend>,
     pub(crate) access: Access,
     pub(crate) formatting: crate::formatting::Formatting,
+    pub(crate) guests: Arc<crate::guests::GuestStatus>,
     pub(crate) images: Arc<crate::images::ImageWatch>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) tasks: Tasks,

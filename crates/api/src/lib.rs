@@ -15,6 +15,7 @@ mod call;
 mod certificate;
 mod drained;
 mod formatting;
+mod guests;
 mod handlers;
 mod images;
 mod metrics;

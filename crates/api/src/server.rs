@@ -26,6 +26,7 @@ pub fn start(node: Arc<dyn Backend>) -> anyhow::Result<()> {
         node,
         access: Default::default(),
         formatting: Default::default(),
+        guests: Arc::default(),
         images: Arc::default(),
         monitor: Arc::default(),
         tasks: Default::default(),

@@ -1,6 +1,6 @@
 //! Groups, their resources, and virtual machines.
 
-use super::typed::{self, Scalar};
+use super::typed::{self, PropertyValue};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -78,7 +78,7 @@ pub struct ResourceSpec {
     pub group: String,
     /// Null removes a property.
     #[serde(default, deserialize_with = "typed::scalar")]
-    #[schema(value_type = BTreeMap<String, Option<Scalar>>)]
+    #[schema(value_type = BTreeMap<String, PropertyValue>)]
     pub properties: BTreeMap<String, Option<String>>,
     /// Resources that must be online first, such as `[address] and [disk]`.
     pub depends: Option<String>,
@@ -88,14 +88,14 @@ pub struct ResourceSpec {
 pub struct Vm {
     pub name: String,
     pub group: String,
-    /// running, starting, stopping, stopped, moving, failed or unknown.
+    /// running, paused, starting, stopping, stopped, moving, failed or unknown.
     pub state: String,
     pub reason: String,
     pub node: Option<String>,
     pub memory_mib: u64,
     pub cpus: u64,
     pub moving: Option<Movement>,
-    /// Edits that take effect at the next cold start. Null in lists, and when the guest is not running or cannot be queried.
+    /// Edits that take effect at the next cold start. Null when the guest is not running or cannot be queried.
     #[serde(default)]
     pub pending_changes: Option<Vec<PendingChange>>,
 }
@@ -114,7 +114,7 @@ pub struct PendingChange {
 pub struct VmSpec {
     /// As listed by `csvctl resource types VirtualMachine`, such as `disk`, `memory_mib`, `cpus` and `nic`. Null removes a property.
     #[serde(default, deserialize_with = "typed::scalar")]
-    #[schema(value_type = BTreeMap<String, Option<Scalar>>)]
+    #[schema(value_type = BTreeMap<String, PropertyValue>)]
     pub properties: BTreeMap<String, Option<String>>,
     pub preferred: Option<Vec<String>>,
     pub running: Option<bool>,

@@ -3,6 +3,7 @@
 use super::{groups, resources};
 use crate::call::Call;
 use crate::{Backend, Result};
+use csv_admin::guest::Halt;
 use csv_admin::model::{Change, GroupSpec, Move, Problem, ResourceSpec, Role, Vm, VmSpec, VmStop};
 use csv_admin::text::word;
 use csv_admin::wait::Goal;
@@ -23,8 +24,7 @@ fn shown(node: Option<&dyn Backend>, db: &ClusterDb, machine: &Resource) -> Resu
         ResourceState::OfflinePending => "stopping",
         ResourceState::Offline => "stopped",
     };
-    let status =
-        node.filter(|_| state == "running").and_then(|node| groups::guest_status(node, &machine.name));
+
     Ok(Vm {
         name: machine.name.clone(),
         group: group.name.clone(),
@@ -35,8 +35,26 @@ fn shown(node: Option<&dyn Backend>, db: &ClusterDb, machine: &Resource) -> Resu
         memory_mib: machine.memory_mib(),
         cpus: machine.cpus(),
         moving,
-        pending_changes: status.and_then(|status| guest::pending_changes(machine, &status)),
+        pending_changes: None,
     })
+}
+
+/// Adds what only the guest's own status shows.
+fn add_status(vm: &mut Vm, machine: &Resource, status: &serde_json::Value, role: Role) {
+    match Halt::of(machine, status) {
+        Some(Halt::Paused(reason)) => (vm.state, vm.reason) = ("paused".to_owned(), reason),
+        Some(Halt::ShutDown) => {
+            (vm.state, vm.reason) = ("stopped".to_owned(), "the guest has shut itself down".to_owned())
+        }
+        None => {}
+    }
+    vm.pending_changes = guest::pending_changes(machine, status);
+    // As with the properties of a resource, any value may hold a secret.
+    for change in vm.pending_changes.iter_mut().flatten() {
+        for value in [&mut change.running, &mut change.configured] {
+            value.take_if(|value| role != Role::Administer || is_secret_property(&change.property, value));
+        }
+    }
 }
 
 pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> {
@@ -45,19 +63,28 @@ pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> 
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
     let db = call.node().db()?;
-    names::machines(&db).map(|machine| shown(None, &db, machine)).collect()
+    let mut vms =
+        names::machines(&db).map(|machine| shown(None, &db, machine)).collect::<Result<Vec<Vm>>>()?;
+    let running: Vec<&Resource> =
+        vms.iter().filter(|vm| vm.state == "running").map(|vm| &db.resources[&vm.name]).collect();
+    let node = call.api.node.clone();
+    let replies = call.api.guests.of(&running, move |name| groups::guest_status(&*node, name));
+    for vm in vms.iter_mut().filter(|vm| vm.state == "running") {
+        if let Some(status) = replies.get(&vm.name) {
+            add_status(vm, &db.resources[&vm.name], status, call.session.role);
+        }
+    }
+    Ok(vms)
 }
 
 pub(crate) fn get(call: &Call) -> Result<Vm> {
     let db = call.node().db()?;
-    let mut vm = shown(Some(call.node()), &db, named(&db, call)?)?;
-    // As with the properties of a resource, any value may hold a secret.
-    for change in vm.pending_changes.iter_mut().flatten() {
-        for value in [&mut change.running, &mut change.configured] {
-            value.take_if(|value| {
-                call.session.role != Role::Administer || is_secret_property(&change.property, value)
-            });
-        }
+    let machine = named(&db, call)?;
+    let mut vm = shown(Some(call.node()), &db, machine)?;
+    if vm.state == "running"
+        && let Some(status) = groups::guest_status(call.node(), &vm.name)
+    {
+        add_status(&mut vm, machine, &status, call.session.role);
     }
     Ok(vm)
 }
@@ -109,7 +136,14 @@ pub(crate) fn start(call: &Call) -> Result<Change> {
         return groups::switch(call, &group.name, true);
     }
     if machine.want_online && machine.status.state == ResourceState::Online {
-        return Ok(false.into());
+        let status =
+            guest::may_stay_off(machine).then(|| groups::guest_status(call.node(), &machine.name)).flatten();
+        let is_off = status.is_some_and(|status| Halt::of(machine, &status) == Some(Halt::ShutDown));
+        if is_off {
+            let (resource, verb) = (machine.name.clone(), "start".to_owned());
+            call.node().ask(request::Control { resource, verb, arguments: serde_json::json!({}) })?;
+        }
+        return Ok(is_off.into());
     }
     groups::pursue(call, &db, group, Goal::ResourceOnline(machine.name.clone()), online)
 }

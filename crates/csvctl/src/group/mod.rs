@@ -181,7 +181,7 @@ pub(crate) fn finish(config: &LocalConfig, watch: Watch, told: Told<'_>) -> anyh
     let nothing = csv_admin::groups::Waiting::new();
     let group = names::group(&db, &watch.group)?;
     match (told.machine, told.json) {
-        (Some(name), _) => crate::vm::tell(&db, name, told.json),
+        (Some(name), _) => crate::vm::tell(config, &db, name, told.json),
         (None, true) => {
             println!("{}", serde_json::to_string_pretty(&show::row(&db, group, &nothing))?);
             Ok(())

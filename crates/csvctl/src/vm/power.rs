@@ -43,6 +43,10 @@ pub(super) fn start(config: &LocalConfig, name: &str, no_wait: bool, json: bool)
     let db = admin::database(config)?;
     let machine = names::machine(&db, name)?;
     let of = names::group(&db, &machine.group)?;
+    if machine.status.state == ResourceState::Online && csv_admin::guest::may_stay_off(machine) {
+        let path = format!("/v1/vms/{}/start", csv_admin::rest::segment(name));
+        crate::api::Api::of(config, json).call::<csv_admin::model::Change>("POST", &path, &())?;
+    }
     let afresh = machine.status.state == ResourceState::Failed && of.owner.is_some();
     if of.want_online && (afresh || !machine.want_online || neighbour(&db, machine).is_some()) {
         return resource::online(config, name, no_wait, json);

@@ -1,12 +1,13 @@
 //! `csvctl vm list` and `show`.
 
 use crate::admin;
+use crate::api::Api;
 use crate::group::moves;
 use crate::group::show as groups;
 use crate::output::{rfc3339, table};
 use crate::resource::{self, show as resources, types};
 use csv_admin::groups::{Candidate, MoveProgress, Waiting};
-use csv_admin::model::PendingChange;
+use csv_admin::model::{PendingChange, Vm};
 use csv_admin::names::{self, dash, machines};
 use csv_admin::request;
 use csv_cluster::db::{ClusterDb, Group, GroupState, Resource, ResourceState};
@@ -18,16 +19,68 @@ use std::collections::BTreeMap;
 /// What moves while it runs, by group.
 type Moves = BTreeMap<String, MoveProgress>;
 
+/// What the API reports of each VM, which includes the status of its guest.
+#[derive(Debug, Default)]
+struct Guests(BTreeMap<String, Vm>);
+
+impl Guests {
+    /// Without the API, the states in the database are still worth showing.
+    fn from_reply(reply: anyhow::Result<Vec<Vm>>) -> Guests {
+        let vms = reply.inspect_err(|error| eprintln!("note: paused guests are shown as running: {error:#}"));
+        Guests(vms.into_iter().flatten().map(|vm| (vm.name.clone(), vm)).collect())
+    }
+
+    fn of_one(config: &LocalConfig, name: &str) -> Guests {
+        let vm = Api::of(config, false).get(&format!("/v1/vms/{}", csv_admin::rest::segment(name)));
+        Guests::from_reply(vm.map(|vm| vec![vm]))
+    }
+
+    /// The state and reason of a guest that does not run although its resource is online.
+    fn halt(&self, db: &ClusterDb, of: &Resource) -> Option<(String, String)> {
+        let vm = self.0.get(&of.name).filter(|_| state(db, of) == "running")?;
+        let state = match vm.state.as_str() {
+            "paused" => "paused",
+            "stopped" => "off",
+            _ => return None,
+        };
+        Some((state.to_owned(), vm.reason.clone()))
+    }
+
+    fn pending(&self, of: &Resource) -> Option<&[PendingChange]> {
+        self.0.get(&of.name)?.pending_changes.as_deref()
+    }
+
+    /// The resource with the properties that its guest runs with.
+    fn as_running(&self, of: &Resource) -> Resource {
+        let mut running = of.clone();
+        for change in self.pending(of).unwrap_or_default() {
+            running.properties.remove(&change.property);
+            running.properties.extend(change.running.clone().map(|value| (change.property.clone(), value)));
+        }
+        running
+    }
+
+    fn add_to(&self, mut row: Value, db: &ClusterDb, of: &Resource) -> Value {
+        if let Some((state, reason)) = self.halt(db, of) {
+            (row["state"], row["doing"]) = (state.into(), reason.into());
+        }
+        row["pending_changes"] = json!(self.pending(of));
+        row
+    }
+}
+
 /// `csvctl vm list`.
 pub(super) fn list(config: &LocalConfig, json: bool) -> anyhow::Result<()> {
     let db = admin::database(config)?;
     let waiting = groups::waiting(config)?;
     let moves = moves_of(config, &db);
+    let guests = Guests::from_reply(Api::of(config, json).get("/v1/vms"));
     if json {
-        let rows: Vec<Value> = machines(&db).map(|of| row(&db, of, &waiting, &moves)).collect();
+        let rows: Vec<Value> =
+            machines(&db).map(|of| guests.add_to(row(&db, of, &waiting, &moves), &db, of)).collect();
         println!("{}", serde_json::to_string_pretty(&rows)?);
     } else {
-        print!("{}", list_table(&db, &waiting, &moves));
+        print!("{}", list_table(&db, &waiting, &moves, &guests));
     }
     Ok(())
 }
@@ -48,17 +101,26 @@ fn moves_of(config: &LocalConfig, db: &ClusterDb) -> Moves {
     moves
 }
 
-fn list_table(db: &ClusterDb, waiting: &Waiting, moves: &Moves) -> String {
+fn list_table(db: &ClusterDb, waiting: &Waiting, moves: &Moves, guests: &Guests) -> String {
     let head = ["VM", "NODE", "STATE", "MEMORY", "CPUS", "STATUS"];
     let mut cells = vec![head.map(str::to_owned).to_vec()];
     for of in machines(db) {
+        let (state, mut status) =
+            guests.halt(db, of).unwrap_or_else(|| (state_words(db, of), doing(db, of, waiting, moves)));
+        let pending: Vec<&str> =
+            guests.pending(of).into_iter().flatten().map(|change| change.property.as_str()).collect();
+        if !pending.is_empty() {
+            let separator = if status.is_empty() { "" } else { "; " };
+            status += &format!("{separator}pending: {}", pending.join(", "));
+        }
+        let running = guests.as_running(of);
         cells.push(vec![
             of.name.clone(),
             dash(resources::node(db, of).unwrap_or_default()),
-            state_words(db, of),
-            format!("{} MiB", of.memory_mib()),
-            of.cpus().to_string(),
-            dash(doing(db, of, waiting, moves)),
+            state,
+            format!("{} MiB", running.memory_mib()),
+            running.cpus().to_string(),
+            dash(status),
         ]);
     }
     table(&cells)
@@ -136,14 +198,17 @@ fn row(db: &ClusterDb, of: &Resource, waiting: &Waiting, moves: &Moves) -> Value
 }
 
 /// How a machine is after an order.
-pub(crate) fn tell(db: &ClusterDb, name: &str, json: bool) -> anyhow::Result<()> {
-    let of = names::machine(db, name)?;
+pub(crate) fn tell(config: &LocalConfig, db: &ClusterDb, name: &str, json: bool) -> anyhow::Result<()> {
+    let (of, guests) = (names::machine(db, name)?, Guests::of_one(config, name));
     if json {
-        let row = row(db, of, &Waiting::new(), &Moves::new());
+        let row = guests.add_to(row(db, of, &Waiting::new(), &Moves::new()), db, of);
         println!("{}", serde_json::to_string_pretty(&row)?);
     } else {
         let on = resources::node(db, of).map_or_else(String::new, |node| format!(" on {node}"));
-        println!("virtual machine {name} is {}{on}", state_words(db, of));
+        match guests.halt(db, of) {
+            Some((state, reason)) => println!("virtual machine {name} is {state}{on}: {reason}"),
+            None => println!("virtual machine {name} is {}{on}", state_words(db, of)),
+        }
     }
     Ok(())
 }
@@ -155,6 +220,7 @@ struct Asked {
     candidates: Vec<Candidate>,
     /// The guest, by its own word; the reason when it cannot be asked.
     guest: Option<Result<Value, String>>,
+    guests: Guests,
 }
 
 /// `csvctl vm show`.
@@ -165,7 +231,9 @@ pub(super) fn show(config: &LocalConfig, name: &str, json: bool) -> anyhow::Resu
     let online = of.status.state == ResourceState::Online && db.group_owner_stands(group);
     let guest = online
         .then(|| resource::ask(config, name, "status", json!({})).map_err(|error| format!("{error:#}")));
+
     let asked = Asked {
+        guests: if matches!(guest, Some(Ok(_))) { Guests::of_one(config, name) } else { Guests::default() },
         waiting: groups::waiting(config)?,
         moves: moves_of(config, &db),
         candidates: moves::candidates(config, &of.group)?,
@@ -174,12 +242,10 @@ pub(super) fn show(config: &LocalConfig, name: &str, json: bool) -> anyhow::Resu
     let info = types::ask(config, Some(&of.kind))?;
     let properties = resources::properties(&of.properties, info.first());
     let status = asked.guest.as_ref().and_then(|guest| guest.as_ref().ok());
-    let pending = status.and_then(|status| csv_admin::guest::pending_changes(of, status));
     if json {
-        let mut object = row(&db, of, &asked.waiting, &asked.moves);
+        let mut object = asked.guests.add_to(row(&db, of, &asked.waiting, &asked.moves), &db, of);
         let more = json!({
             "guest": status,
-        "pending_changes": pending,
             "guest_error": asked.guest.as_ref().and_then(|guest| guest.as_ref().err()),
             "properties": resources::shown_properties(of),
             "properties_with_defaults": properties,
@@ -194,7 +260,7 @@ pub(super) fn show(config: &LocalConfig, name: &str, json: bool) -> anyhow::Resu
         return Ok(());
     }
     print!("{}", head(&db, of, &asked));
-    print!("{}", pending_table(&pending.unwrap_or_default()));
+    print!("{}", pending_table(asked.guests.pending(of).unwrap_or_default()));
     print!("\n{}", resources::properties_table(&properties));
     println!("`csvctl resource types {}` describes the properties", of.kind);
     print!("{}", groups::place(&db, group, &asked.candidates));
@@ -214,19 +280,23 @@ fn pending_table(changes: &[PendingChange]) -> String {
 }
 
 fn head(db: &ClusterDb, of: &Resource, asked: &Asked) -> String {
+    let (state, doing) = asked.guests.halt(db, of).unwrap_or_else(|| {
+        let state = format!("{} since {}", state_words(db, of), groups::since(of.status.since_unix_ms));
+        (state, doing(db, of, &asked.waiting, &asked.moves))
+    });
     let mut facts = vec![
         ("vm", of.name.clone()),
-        ("state", format!("{} since {}", state_words(db, of), groups::since(of.status.since_unix_ms))),
+        ("state", state),
         ("node", dash(resources::node(db, of).unwrap_or_default())),
     ];
-    let doing = doing(db, of, &asked.waiting, &asked.moves);
     if !doing.is_empty() {
         facts.insert(2, ("reason", doing));
     }
     if of.group != of.name {
         facts.push(("group", of.group.clone()));
     }
-    facts.push(("size", format!("{} MiB, CPUs: {}", of.memory_mib(), of.cpus())));
+    let running = asked.guests.as_running(of);
+    facts.push(("size", format!("{} MiB, CPUs: {}", running.memory_mib(), running.cpus())));
     match &asked.guest {
         Some(Ok(guest)) => facts.extend(guest_facts(guest)),
         Some(Err(why)) => facts.push(("guest", format!("cannot be queried: {why}"))),

@@ -27,7 +27,7 @@ fn line(text: &str, begin: &str) -> String {
 fn the_list_has_machines_only_with_size_and_state() {
     let mut bed = bed();
     let (waiting, moves) = (Waiting::new(), Moves::new());
-    let text = list_table(&bed.db, &waiting, &moves);
+    let text = list_table(&bed.db, &waiting, &moves, &Guests::default());
     assert_eq!(text.lines().count(), 3);
     let web = line(&text, "web");
     assert!(
@@ -40,11 +40,11 @@ fn the_list_has_machines_only_with_size_and_state() {
         &[("web", ResourceState::OnlinePending, "reads its saved state")],
         Some(GroupState::Pending),
     );
-    let text = list_table(&bed.db, &waiting, &moves);
+    let text = list_table(&bed.db, &waiting, &moves, &Guests::default());
     assert!(line(&text, "web").contains("starting") && line(&text, "web").ends_with("saved state"), "{text}");
     bed.want("mail");
     let waiting = Waiting::from([("mail".to_owned(), "as many groups as allowed".to_owned())]);
-    let text = list_table(&bed.db, &waiting, &moves);
+    let text = list_table(&bed.db, &waiting, &moves, &Guests::default());
     assert!(line(&text, "mail").ends_with("as many groups as allowed"), "{text}");
 }
 
@@ -55,21 +55,27 @@ fn a_move_is_told_with_how_far_it_is() {
     let progress =
         MoveProgress { resource: "web".into(), text: "sends the guest: 60 %".into(), percent: Some(60) };
     let moves = Moves::from([("web".to_owned(), progress)]);
-    let text = list_table(&bed.db, &Waiting::new(), &moves);
+    let text = list_table(&bed.db, &Waiting::new(), &moves, &Guests::default());
     assert!(line(&text, "web").contains("moving to n2") && line(&text, "web").ends_with("60 %"), "{text}");
     let object = row(&bed.db, &bed.db.resources["web"], &Waiting::new(), &moves);
     assert_eq!((&object["percent"], &object["state"]), (&json!(60), &json!("moving")));
-    let without = list_table(&bed.db, &Waiting::new(), &Moves::new());
+    let without = list_table(&bed.db, &Waiting::new(), &Moves::new(), &Guests::default());
     assert!(line(&without, "web").ends_with("to n2 (live): on request"), "{without}");
     bed.down(1);
-    let lost = list_table(&bed.db, &Waiting::new(), &Moves::new());
+    let lost = list_table(&bed.db, &Waiting::new(), &Moves::new(), &Guests::default());
     assert!(line(&lost, "web").contains("lost"), "{lost}");
 }
 
 #[test]
 fn a_guest_is_told_by_its_own_word() {
     let bed = bed();
-    let asked = |guest| Asked { waiting: Waiting::new(), moves: Moves::new(), candidates: Vec::new(), guest };
+    let asked = |guest| Asked {
+        waiting: Waiting::new(),
+        moves: Moves::new(),
+        candidates: Vec::new(),
+        guest,
+        guests: Guests::default(),
+    };
     let of = &bed.db.resources["web"];
     let status = json!({
         "status": "paused",
