@@ -64,7 +64,7 @@ build: deps console
 	$(CARGO) build --release --workspace --exclude csv-fuzz --bins
 
 # What a node runs.
-PROGRAMS := csvd csvfs csv-smbc csv-rhs csv-web csv-pam csvctl
+PROGRAMS := csvd csvfs csv-smbc csv-rhs csv-web csv-pam csvctl csv-bench
 
 # Programs that only csvd and csvctl start are not for people's PATH; all find each other by their directory.
 PREFIX ?= /usr

@@ -11,6 +11,7 @@ mod alert;
 mod api;
 mod args;
 mod balance;
+mod bench;
 mod cluster;
 mod diagnose;
 mod disk;
@@ -119,6 +120,8 @@ enum Command {
     /// Run a cluster on this single host for evaluation and testing.
     #[command(subcommand)]
     Lab(csv_lab::LabCommand),
+    /// Measure each I/O mode against the raw LUN, in a lab.
+    Bench(bench::BenchArgs),
     /// Print a completion script for a shell.
     Completions {
         /// Shell to generate the script for.
@@ -169,6 +172,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Api(args) => api::run(args, &api()?)?,
         Command::Diagnose(args) => diagnose::run(args, &target, cli.json)?,
         Command::Lab(command) => return csv_lab::run(command, target.lab.as_deref(), cli.json),
+        Command::Bench(args) => match bench::run(args, target.lab.as_deref(), cli.json)? {},
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut std::io::stdout());
         }
