@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use clap::Subcommand;
 use csv_admin::names::{node_id, node_ids, volume_name};
 use csv_admin::request;
-use csv_cluster::db::{ClusterDb, Command, Volume, VolumeState as DbState, control_key, stays_key};
+use csv_cluster::db::{ClusterDb, Command, Volume, VolumeSetting, VolumeState as DbState, stays_key};
 use csv_types::NodeId;
 use csv_types::admin::{Answer, ControlChoice, Request, VolumeState};
 use csv_types::config::LocalConfig;
@@ -176,9 +176,8 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         }
         VolumeCommand::Control { way, volume } => {
             let config = target.enter()?;
-            let key = control_key(&only_volume(&admin::database(&config)?, volume)?);
-            let value = (way != ControlChoice::Auto).then(|| way.word().to_owned());
-            admin::command(&config, &Command::Property { key, value })
+            let volume = only_volume(&admin::database(&config)?, volume)?;
+            admin::command(&config, &VolumeSetting::Control(way).command(&volume))
         }
         VolumeCommand::Maintenance { switch, volume } => {
             let config = target.enter()?;

@@ -14,7 +14,7 @@ use anyhow::{Context, anyhow, bail};
 use csv_admin::audit;
 use csv_admin::client::{ClientError, read_line, refusal_line};
 use csv_admin::request::{Answered, Asked};
-use csv_cluster::db::{Command, Witness};
+use csv_cluster::db::{VolumeSetting, VolumeSettings, Witness};
 use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, Request, VolumeState};
 use csv_types::{Epoch, Mode, ModeKind, Reason};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -189,7 +189,7 @@ impl Server {
             }
             Request::Maintenance { volume, on } => {
                 let answer = self.pass_on(volume, request)?;
-                self.remember(volume, "maintenance", on.then(|| "on".to_owned()))?;
+                self.remember(volume, VolumeSetting::Maintenance(*on))?;
                 Ok(answer)
             }
             Request::Fault { volume, fault } if self.is_disk_witness(volume) => {
@@ -223,33 +223,27 @@ impl Server {
     }
 
     /// Orders that stand are given to the next coordinator too.
-    fn remember(&self, volume: &str, what: &str, value: Option<String>) -> anyhow::Result<()> {
+    fn remember(&self, volume: &str, setting: VolumeSetting) -> anyhow::Result<()> {
         let engine = self.daemon.engine()?;
-        let command = Command::Property { key: format!("volume.{volume}.{what}"), value };
-        self.daemon.block_on(engine.order(command, STATE_LIMIT))?;
+        self.daemon.block_on(engine.order(setting.command(volume), STATE_LIMIT))?;
         Ok(())
     }
 
     fn remember_redirect(&self, volume: &str, on: bool, node: Option<&str>) -> anyhow::Result<()> {
         let Some(name) = node else {
-            self.remember(volume, "redirect-nodes", None)?;
-            return self.remember(volume, "redirect", on.then(|| "on".to_owned()));
+            self.remember(volume, VolumeSetting::RedirectNodes(BTreeSet::new()))?;
+            return self.remember(volume, VolumeSetting::RedirectAll(on));
         };
         let nodes = {
             let engine = self.daemon.engine()?;
             let db = engine.db.read();
             let id = db.node_by_name(name).with_context(|| format!("there is no node \"{name}\""))?.id;
-            let list =
-                db.properties.get(&format!("volume.{volume}.redirect-nodes")).cloned().unwrap_or_default();
-            let mut ids: BTreeSet<u32> = list.split(',').filter_map(|id| id.parse().ok()).collect();
-            if on {
-                ids.insert(id.0)
-            } else {
-                ids.remove(&id.0)
-            };
-            ids.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
+            let mut nodes = VolumeSettings::of(&db, volume).redirect_nodes;
+            nodes.remove(&id);
+            nodes.extend(on.then_some(id));
+            nodes
         };
-        self.remember(volume, "redirect-nodes", (!nodes.is_empty()).then_some(nodes))
+        self.remember(volume, VolumeSetting::RedirectNodes(nodes))
     }
 
     fn find(&self, name: &str) -> anyhow::Result<Arc<Agent>> {

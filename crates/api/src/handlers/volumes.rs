@@ -243,9 +243,9 @@ pub(crate) fn move_to(call: &Call, order: VolumeMove) -> Result<Change> {
 pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let volume = &named(&db, call.name())?.name;
-    let is_set = |what: &str| db.properties.contains_key(&format!("volume.{volume}.{what}"));
-    let redirect = spec.redirected.filter(|on| *on != is_set("redirect") || is_set("redirect-nodes"));
-    let maintenance = spec.maintenance.filter(|on| *on != is_set("maintenance"));
+    let set = db::VolumeSettings::of(&db, volume);
+    let redirect = spec.redirected.filter(|on| *on != set.redirect_all || !set.redirect_nodes.is_empty());
+    let maintenance = spec.maintenance.filter(|on| *on != set.maintenance);
     if let Some(on) = redirect {
         call.node().volume(&Request::Redirect { volume: volume.clone(), on, node: None })?;
     }

@@ -1,8 +1,8 @@
 //! Properties in which the nodes agree on the growth of a volume. The administrator's program asks all nodes how large the LUN is,
 //! they answer, and when they agree the owner is to take the volume anew and let it grow.
 
-use super::ClusterDb;
-use csv_types::{Epoch, NodeId};
+use super::{ClusterDb, grow_key};
+use csv_types::Epoch;
 use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
@@ -61,26 +61,6 @@ impl ClusterDb {
     pub fn growth(&self, volume: &str) -> Option<Growth> {
         self.properties.get(&grow_key(volume))?.parse().ok()
     }
-}
-
-/// The property with a [`Growth`].
-#[must_use]
-pub fn grow_key(volume: &str) -> String {
-    format!("volume.{volume}.grow")
-}
-
-/// The property that asks all nodes to look how large the LUN is. It stays, with another value each time, so that nodes that
-/// come back look as well.
-#[must_use]
-pub fn rescan_key(volume: &str) -> String {
-    format!("volume.{volume}.rescan")
-}
-
-/// The property in which a node answers that: the question's value, then the size of the LUN there (0 without a path to it) and by
-/// how much the volume could grow, in bytes; or `-` and why it must not grow.
-#[must_use]
-pub fn seen_key(volume: &str, node: NodeId) -> String {
-    format!("volume.{volume}.seen.{}", node.0)
 }
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ pub mod volume;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use apply::placement::{TAKES_ANEW_LEVEL, check_key, control_key, stays_key};
-pub(crate) use apply::placement::{same_for_all, well_key};
+pub use apply::placement::TAKES_ANEW_LEVEL;
+pub(crate) use apply::placement::same_for_all;
 pub use apply::restore::{RESTORE_EPOCHS, RESTORE_GENERATIONS, RESTORE_NODES};
 pub use apply::volumes::FREES_LUNS_LEVEL;
 pub use checkpoint::{FileHead, Followed};
@@ -45,13 +45,16 @@ pub use group::{
     AntiAffinity, Failback, Group, GroupFailure, GroupPolicy, GroupState, MoveCause, MoveKind,
     PRIORITY_DEFAULT, PRIORITY_MAX,
 };
-pub use growth::{Growth, grow_key, rescan_key, seen_key};
+pub use growth::Growth;
 pub use key::{KeyParts, parse_key, parse_own_key, reservation_key};
 pub use node::{AdminState, DisplayState, Node, NodeState};
 pub use quorum_config::{QuorumConfig, Witness};
 pub use refused::Refused;
 pub use resource::{Guard, LibraryType, Resource, ResourcePolicy, ResourceState, ResourceStatus, is_secret};
 pub use settings::{BalanceLevel, BalanceMode, Rebalance, SettingEntry, SettingError, Settings};
+pub use volume::keys::{check_key, grow_key, rescan_key, seen_key, stays_key, trimmed_key};
+pub(crate) use volume::keys::{times_failed_key, well_key};
+pub use volume::settings::{VolumeSetting, VolumeSettings};
 pub use volume::{Member, MemberState, StartFailure, Volume, VolumeState};
 
 use crate::timers::{PreviousLimit, Timers};

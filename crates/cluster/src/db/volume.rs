@@ -23,6 +23,8 @@
 //!   under that epoch any more.
 
 pub mod health;
+pub(super) mod keys;
+pub(super) mod settings;
 
 use csv_types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};

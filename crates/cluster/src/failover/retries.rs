@@ -5,22 +5,17 @@
 //! over and over. A long outage shows in the reports of the nodes: the volume then waits as `Offline` and uses no retries.
 
 use super::candidates::Planner;
-use crate::db::{ClusterDb, Command, Volume, VolumeState};
+use crate::db::{ClusterDb, Command, Volume, VolumeState, times_failed_key};
 
 /// Wait before a quick retry, in milliseconds. Leaves time to mount the volume and start its VMs within a minute.
 pub(super) const QUICK_RETRY_MS: u64 = 20_000;
 /// Quick retries until the volume has been online again.
 pub(super) const QUICK_RETRIES: u64 = 30;
 
-/// The property that holds [`times_failed`].
-fn times_failed_key(volume: &Volume) -> String {
-    format!("volume.{}.times-failed", volume.name)
-}
-
 /// How often the volume has become `Failed` since it was last online or taken offline.
 #[must_use]
 pub fn times_failed(db: &ClusterDb, volume: &Volume) -> u64 {
-    db.properties.get(&times_failed_key(volume)).and_then(|times| times.parse().ok()).unwrap_or(0)
+    db.properties.get(&times_failed_key(&volume.name)).and_then(|times| times.parse().ok()).unwrap_or(0)
 }
 
 impl Planner<'_> {
@@ -37,12 +32,12 @@ impl Planner<'_> {
         let (name, from_epoch) = (volume.name.clone(), volume.epoch);
         self.commands.push(Command::VolumeFail { name, from_epoch, reason });
         let value = Some(times_failed(self.db, volume).saturating_add(1).to_string());
-        self.commands.push(Command::Property { key: times_failed_key(volume), value });
+        self.commands.push(Command::Property { key: times_failed_key(&volume.name), value });
     }
 
     /// Resets the count of a volume that is online or was taken offline.
     pub(super) fn reset_retries(&mut self, volume: &Volume) {
-        let key = times_failed_key(volume);
+        let key = times_failed_key(&volume.name);
         let is_over = volume.state == VolumeState::Online || !volume.want_online;
         if is_over && self.db.properties.contains_key(&key) {
             self.commands.push(Command::Property { key, value: None });

@@ -16,10 +16,10 @@ use csv_cluster::agent::{
     next_step,
 };
 use csv_cluster::db::volume::health::may_register;
-use csv_cluster::db::{ClusterDb, Command, Growth, check_key, control_key, parse_own_key};
+use csv_cluster::db::{ClusterDb, Command, Growth, VolumeSettings, check_key, parse_own_key};
 use csv_cluster::failover::{PathState, VolumeReport};
 use csv_lun::{Lun, LunOptions};
-use csv_types::admin::{Answer, ControlChoice, Request, RoleKind, RoleOrder, RoleStatus, TakeOrder};
+use csv_types::admin::{Answer, Request, RoleKind, RoleOrder, RoleStatus, TakeOrder};
 use csv_types::config::NodeConfig;
 use csv_types::{Epoch, LifeSign, NodeId, Reason};
 use parking_lot::{Condvar, Mutex};
@@ -800,9 +800,7 @@ impl Agent {
     /// Which way the control protocol is to take is chosen by the administrator, for the volume.
     fn tell_control(&self, engine: &Engine, status: Option<&RoleStatus>) {
         let Some(has) = status.and_then(|status| status.control) else { return };
-        let key = control_key(&self.volume.name);
-        let chosen = engine.db.read().properties.get(&key).and_then(|word| ControlChoice::from_word(word));
-        let by = chosen.unwrap_or_default();
+        let by = VolumeSettings::of(&engine.db.read(), &self.volume.name).control;
         if by != has
             && let Err(error) = self.order(RoleOrder::Control { by })
         {
@@ -915,8 +913,7 @@ impl Agent {
 
     fn take_order(&self, engine: &Engine, epoch: Epoch, gone: Vec<NodeId>, certain: bool) -> TakeOrder {
         let db = engine.db.read();
-        let flag = |name: &str| db.properties.get(&format!("volume.{}.{name}", self.volume.name));
-        let redirected = flag("redirect-nodes").map(String::as_str).unwrap_or_default();
+        let settings = VolumeSettings::of(&db, &self.volume.name);
         TakeOrder {
             epoch,
             key: self.volume_key(engine, &db),
@@ -928,9 +925,9 @@ impl Agent {
                 Some(Growth::Wanted { after, lun_bytes }) if epoch > after => Some(lun_bytes),
                 _ => None,
             },
-            redirect_all: flag("redirect").is_some(),
-            redirect_nodes: redirected.split(',').filter_map(|id| id.parse().ok().map(NodeId)).collect(),
-            maintenance: flag("maintenance").is_some(),
+            redirect_all: settings.redirect_all,
+            redirect_nodes: settings.redirect_nodes.into_iter().collect(),
+            maintenance: settings.maintenance,
         }
     }
 

@@ -4,7 +4,7 @@
 use super::Engine;
 use super::agent::Agent;
 use anyhow::{Result, bail};
-use csv_cluster::db::{Command, VolumeState};
+use csv_cluster::db::{Command, VolumeState, trimmed_key};
 use csv_types::admin::{Answer, Request};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -17,11 +17,6 @@ const PIECE_LIMIT: Duration = Duration::from_secs(60);
 /// The pause after a piece is so many times as long as that took.
 const PAUSE_FACTOR: u32 = 4;
 const PROPOSE_LIMIT: Duration = Duration::from_secs(10);
-
-/// The property that says when a volume was trimmed last, by the cluster's clock.
-fn key(volume: &str) -> String {
-    format!("volume.{volume}.trimmed")
-}
 
 /// Trims what is due. How long until the next look; `None` when the engine is gone.
 pub(super) fn look(engine: &Weak<Engine>) -> Option<Duration> {
@@ -47,7 +42,7 @@ fn is_due(engine: &Engine, agent: &Agent, period_ms: u64) -> bool {
         if period_ms == 0 || !db.volumes.get(name).is_some_and(owns) {
             return false;
         }
-        db.properties.get(&key(name)).and_then(|at| at.parse::<u64>().ok())
+        db.properties.get(&trimmed_key(name)).and_then(|at| at.parse::<u64>().ok())
     };
     match last {
         Some(last) => engine.cluster_ms().saturating_sub(last) >= period_ms,
@@ -60,7 +55,8 @@ fn is_due(engine: &Engine, agent: &Agent, period_ms: u64) -> bool {
 
 /// The volume was trimmed now, or cannot be.
 fn note(engine: &Engine, volume: &str) {
-    let command = Command::Property { key: key(volume), value: Some(engine.cluster_ms().to_string()) };
+    let command =
+        Command::Property { key: trimmed_key(volume), value: Some(engine.cluster_ms().to_string()) };
     if let Err(error) = engine.runtime.block_on(engine.propose(command, PROPOSE_LIMIT)) {
         tracing::debug!(%error, volume, "it is not noted that the volume was trimmed");
     }

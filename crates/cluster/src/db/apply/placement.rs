@@ -8,6 +8,7 @@ use super::super::volume::health::{REPAIR_LEVEL, move_refusal};
 use super::super::volume::{
     FAILURES_MAX, LOSSES_MAX, Loss, Member, MemberState, PROVED_MS, StartFailure, Volume, VolumeState,
 };
+use super::super::{stays_key, well_key};
 use super::{At, done, unchanged};
 use csv_types::{Epoch, NodeId};
 
@@ -385,29 +386,6 @@ pub(crate) fn same_for_all(why: &str, owner: &str) -> String {
 
 /// From this feature level on an owner can release a volume to itself, and so mounts its file system anew.
 pub const TAKES_ANEW_LEVEL: u32 = 4;
-
-/// The property that stands while nobody has checked the file system of a volume since it failed.
-#[must_use]
-pub fn check_key(volume: &str) -> String {
-    format!("volume.{volume}.check")
-}
-
-/// The property that says why a volume stays with an owner that has trouble.
-#[must_use]
-pub fn stays_key(volume: &str) -> String {
-    format!("volume.{volume}.stays")
-}
-
-/// The property that says which way the control protocol of a volume is to take.
-#[must_use]
-pub fn control_key(volume: &str) -> String {
-    format!("volume.{volume}.control")
-}
-
-/// The property that says since when (Unix ms) such an owner has no trouble any more.
-pub(crate) fn well_key(volume: &str) -> String {
-    format!("volume.{volume}.well-since")
-}
 
 fn remember_failure(volume: &mut Volume, node: NodeId, at: At, why: &str) {
     if volume.failures.len() >= FAILURES_MAX {

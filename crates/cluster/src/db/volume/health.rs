@@ -5,29 +5,12 @@
 //! keeps the volume offline. A claim has no time limit: a repair that was interrupted has to be run again.
 
 use super::Volume;
+pub use super::keys::{damage_key, repair_key, sign_key};
 use crate::db::ClusterDb;
 use csv_types::NodeId;
 
 /// From this feature level on the database refuses to move a damaged volume and to start one that is being repaired.
 pub const REPAIR_LEVEL: u32 = 5;
-
-/// The property that describes the damage.
-#[must_use]
-pub fn damage_key(volume: &str) -> String {
-    format!("volume.{volume}.damage")
-}
-
-/// The property that exists while this node repairs the volume.
-#[must_use]
-pub fn repair_key(volume: &str, node: NodeId) -> String {
-    format!("volume.{volume}.repair-{}", node.0)
-}
-
-/// The property with a disk heartbeat that the LUN is known to have reached. A disk that is behind it is a copy.
-#[must_use]
-pub fn sign_key(volume: &str) -> String {
-    format!("volume.{volume}.sign")
-}
 
 /// What to do about damage.
 #[must_use]
@@ -55,7 +38,7 @@ pub fn move_refusal(db: &ClusterDb, volume: &Volume) -> Option<String> {
 /// The nodes that claim to repair the volume, including evicted ones.
 #[must_use]
 pub fn repairers(db: &ClusterDb, volume: &str) -> Vec<NodeId> {
-    let prefix = format!("volume.{volume}.repair-");
+    let prefix = super::keys::repair_prefix(volume);
     let nodes = db.properties.range(prefix.clone()..).map_while(|(key, _)| key.strip_prefix(&prefix));
     nodes.filter_map(|node| node.parse().ok().map(NodeId)).collect()
 }
