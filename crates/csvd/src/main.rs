@@ -15,6 +15,7 @@ mod mount_point;
 mod pending_writes;
 mod process;
 mod requests;
+mod san;
 mod server;
 mod silence;
 mod successor;

@@ -7,7 +7,8 @@
 use super::Engine;
 use super::copies::{Notes, WrongDisk};
 use super::reservation::Fencing;
-use super::{growth, health, last_key, luns, multipath};
+use super::{growth, health, last_key, luns};
+use crate::san::multipath;
 use crate::volume::Volume;
 use anyhow::{Context, Result, bail};
 use csv_admin::client::ClientError;

@@ -144,7 +144,7 @@ impl Engine {
         others.map(|node| (node.id, node.name.clone())).collect()
     }
 
-    pub(super) async fn ask_node<T: serde::de::DeserializeOwned>(
+    pub(crate) async fn ask_node<T: serde::de::DeserializeOwned>(
         &self,
         node: NodeId,
         request: NodeRequest,

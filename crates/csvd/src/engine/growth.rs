@@ -6,7 +6,8 @@
 
 use super::Engine;
 use super::agent::Agent;
-use super::{luns, multipath};
+use super::luns;
+use crate::san::multipath;
 use anyhow::{Context, Result};
 use csv_cluster::db::{Command, Growth, grow_key, rescan_key, seen_key};
 use csv_lun::{Lun, LunOptions};

@@ -4,8 +4,8 @@
 //! Several disks may carry one label: paths of one LUN, and copies that the storage made of it. Of these the one counts on which the
 //! owners' signs of life have come furthest. A copy that is there alone is found out later ([`super::copies`]).
 
-use super::multipath;
 use super::volumes::NOT_SHARED;
+use crate::san::multipath;
 use csv_lun::{Lun, LunOptions};
 use csv_types::config::LocalConfig;
 use csv_types::{LifeSign, VolumeId};
@@ -181,7 +181,7 @@ fn pick(disks: &[PathBuf], answers: &Answers, id: VolumeId) -> Option<PathBuf> {
 }
 
 /// Names of the disks on which a device stands, as one of multipath does on its paths. A disk stands on none.
-pub(super) fn disks_below(device: &OsStr) -> Vec<String> {
+pub(crate) fn disks_below(device: &OsStr) -> Vec<String> {
     let below = fs::read_dir(Path::new("/sys/class/block").join(device).join("slaves"));
     let names = below.into_iter().flatten().flatten();
     names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()

@@ -28,19 +28,16 @@ pub(crate) mod handler;
 mod health;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
-mod iscsi;
 mod last_key;
 pub(crate) mod lifecycle;
 pub(crate) mod local;
 pub(crate) mod luns;
 pub(crate) mod machine;
 pub(crate) mod manager;
-mod multipath;
 pub(crate) mod networks;
 pub(crate) mod propose;
 mod removal;
 pub(crate) mod reservation;
-mod sock_diag;
 pub(crate) mod transport;
 mod trim;
 pub(crate) mod trust;
@@ -49,6 +46,7 @@ pub(crate) mod volumes;
 pub(crate) mod witness;
 
 use crate::events::EventLog;
+use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use csv_cluster::clock::ClusterClock;
@@ -330,7 +328,7 @@ impl Engine {
 
     /// Looks at something in a thread of its own. `look` says how long until the next time, and `None` when the engine is gone,
     /// which the thread does not keep.
-    fn repeat(
+    pub(crate) fn repeat(
         self: &Arc<Self>,
         name: &'static str,
         mut look: impl FnMut(&Weak<Engine>) -> Option<Duration> + Send + 'static,
@@ -582,7 +580,7 @@ impl Engine {
     }
 
     /// Volumes that this node may write, with generation and key.
-    fn memberships(&self) -> Vec<(String, u32, u64)> {
+    pub(crate) fn memberships(&self) -> Vec<(String, u32, u64)> {
         let db = self.db.read();
         let of = |volume: &csv_cluster::db::Volume| {
             let member = volume.admitted(self.me())?;

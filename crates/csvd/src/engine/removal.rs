@@ -5,9 +5,10 @@
 //! So it does not matter on which node the volume is removed. Keys that were given after the removal are newer
 //! (`generation_floor`) and stay, because the volume may have been added again.
 
+use super::Engine;
 use super::agent::Agent;
 use super::reservation::Fencing;
-use super::{Engine, multipath};
+use crate::san::multipath;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
 use csv_cluster::db::{Command, Event, EventKind, NewEvent, Volume, parse_own_key, reservation_key};

@@ -38,7 +38,7 @@ pub(crate) struct Volumes {
     running: Mutex<BTreeMap<String, Arc<Agent>>>,
     /// Everything was stopped: nothing is started any more. Changed with the lock of `running` held.
     closed: AtomicBool,
-    pub(super) looker: Looker,
+    pub(crate) looker: Looker,
     pub(super) arrivals: Arrivals,
 }
 

@@ -10,9 +10,9 @@
 
 mod recovery;
 
-use super::Engine;
-use super::agent::Agent;
 use super::sock_diag::{self, Connection};
+use crate::engine::Engine;
+use crate::engine::agent::Agent;
 use csv_admin::check::NodeRequest;
 use recovery::Recovery;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +79,7 @@ struct Watch {
 }
 
 /// Looks until the engine is gone.
-pub(super) fn watch(engine: &Arc<Engine>) {
+pub(crate) fn watch(engine: &Arc<Engine>) {
     let mut watch = Watch::default();
     engine.repeat("iscsi", move |engine| watch.look(engine));
 }
@@ -210,7 +210,7 @@ fn paths_of(agent: &Agent) -> Vec<ScsiPath> {
         return Vec::new();
     };
     let Some(name) = device.file_name() else { return Vec::new() };
-    let mut disks = super::luns::disks_below(name);
+    let mut disks = crate::engine::luns::disks_below(name);
     if disks.is_empty() {
         disks.push(name.to_string_lossy().into_owned());
     }
@@ -291,7 +291,7 @@ impl Engine {
     }
 
     /// Does the LUN of a volume answer here?
-    pub(super) async fn reads_lun(self: &Arc<Self>, volume: &str) -> bool {
+    pub(crate) async fn reads_lun(self: &Arc<Self>, volume: &str) -> bool {
         let id = self.db.read().volumes.get(volume).map(|volume| volume.id);
         let device = self.volumes.find(volume).and_then(|agent| agent.device.clone());
         let (Some(id), Some(device), engine) = (id, device, self.clone()) else { return false };

@@ -17,7 +17,7 @@
 mod paths;
 mod write_cache;
 
-use super::Engine;
+use crate::engine::Engine;
 use csv_admin::host::{ISCSI_PROTOCOL, Said, iscsi_recovery_s, run_within};
 use csv_lun::reservation::Reservations;
 use parking_lot::Mutex;
@@ -40,7 +40,7 @@ const SNIPPET: &str = "/etc/multipath/conf.d/csvfs.conf";
 type Queueing = Mutex<BTreeMap<String, (String, Result<(), String>)>>;
 
 /// Looks until the engine is gone.
-pub(super) fn watch(engine: &Arc<Engine>) {
+pub(crate) fn watch(engine: &Arc<Engine>) {
     let (mut told, queueing) = (Told::default(), Arc::new(Queueing::default()));
     let found = queueing.clone();
     engine.repeat("multipath-tables", move |engine| look_at_tables(engine, &found));
@@ -65,7 +65,7 @@ fn look_at_tables(engine: &Weak<Engine>, queueing: &Queueing) -> Option<Duration
 
 /// Completes a registration on a volume's device, before the first write: multipathd gets the key, no unregistered path
 /// stays in use, and the kernel knows about the write cache. What fails is repeated by the next periodic check.
-pub(super) fn registered(engine: &Engine, volume: &str, device: &Path, key: u64) {
+pub(crate) fn registered(engine: &Engine, volume: &str, device: &Path, key: u64) {
     if let Some(name) = map_name(device)
         && let Err(error) = set_key(&name, device, key)
     {
@@ -97,7 +97,7 @@ fn accepts_aptpl(device: &Path, key: u64) -> Result<bool, String> {
 }
 
 /// The key is to be taken off the LUN: multipathd must not bring it back.
-pub(super) fn forget_key(device: &Path) {
+pub(crate) fn forget_key(device: &Path) {
     let Some(name) = map_name(device) else { return };
     for order in ["unsetprstatus", "unsetprkey"] {
         if let Err(error) = ask(&[order, "map", &name]) {
@@ -112,7 +112,7 @@ pub(super) fn forget_key(device: &Path) {
 }
 
 /// A device takes the size that its paths have by now; nothing for one that is not multipath's.
-pub(super) fn resize(device: &Path) -> anyhow::Result<()> {
+pub(crate) fn resize(device: &Path) -> anyhow::Result<()> {
     let Some(name) = map_name(device) else { return Ok(()) };
     ask(&["resize", "map", &name]).map_err(anyhow::Error::msg)
 }
@@ -120,7 +120,7 @@ pub(super) fn resize(device: &Path) -> anyhow::Result<()> {
 /// The device by which a LUN is to be used that was found on this disk. Of a LUN that it does not know, multipath waits for a second
 /// path, and could never take the first one once csvfs has it. So it is told to make its device now, as `find_multipaths` of
 /// multipath.conf(5) describes. A disk stays alone where multipathd does not run, or refuses it.
-pub(super) fn combined(disk: PathBuf) -> PathBuf {
+pub(crate) fn combined(disk: PathBuf) -> PathBuf {
     let Some(name) = disk.file_name().filter(|name| name.as_encoded_bytes().starts_with(b"sd")) else {
         return disk;
     };

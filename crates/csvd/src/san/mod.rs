@@ -1,0 +1,5 @@
+//! The host's paths to its LUNs: iSCSI sessions and multipath devices.
+
+pub(crate) mod iscsi;
+pub(crate) mod multipath;
+mod sock_diag;
