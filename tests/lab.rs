@@ -3,6 +3,7 @@
 mod api;
 mod around;
 mod coherence;
+mod compat;
 mod console;
 mod direct;
 mod endurance;
