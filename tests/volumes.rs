@@ -240,3 +240,13 @@ fn all_nodes_stop_at_the_same_time() -> anyhow::Result<()> {
     }
     lab.finish()
 }
+
+#[test]
+fn a_name_that_is_not_ascii_has_an_smb_export() -> anyhow::Result<()> {
+    let args =
+        ["--size", "256M", "--nodes", "2", "--all-paths", "--coordinator", "n2", "--volume", "Daten_ä"];
+    let lab = Lab::up_with("umlaut", "ext4", &args)?;
+    lab.lab("block-control", &["n2"])?;
+    lab.sh("n1", "mkdir /ClusterStorage/Daten_ä/new")?;
+    lab.sh("n2", "test -d /ClusterStorage/Daten_ä/new").map(drop)
+}
