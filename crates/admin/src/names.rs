@@ -30,6 +30,13 @@ pub fn volume_name(db: &ClusterDb, typed: &str) -> String {
     input::find(db.volumes.keys(), typed).unwrap_or(typed).to_owned()
 }
 
+/// A removal needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal of one must not
+/// remove the other.
+pub fn check_exact(typed: &str, found: &str) -> anyhow::Result<()> {
+    anyhow::ensure!(typed == found, "nothing is named {typed:?}; to remove {found}, give exactly that name");
+    Ok(())
+}
+
 /// Names of nodes with commas, or `-`.
 pub fn node_names(db: &ClusterDb, nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(|node| db.node_name(*node)).collect();

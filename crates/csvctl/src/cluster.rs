@@ -244,8 +244,10 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             output::result(json, &json!({ "node": config.node }), "this node has left the cluster");
         }
         ClusterCommand::Evict { node } => {
-            let node = node_id(&admin::database(&config)?, &node)?;
-            admin::command(&config, &Command::NodeEvict { node })?;
+            let db = admin::database(&config)?;
+            let id = node_id(&db, &node)?;
+            csv_admin::names::check_exact(&node, &db.node_name(id))?;
+            admin::command(&config, &Command::NodeEvict { node: id })?;
         }
         ClusterCommand::Rejoin { token, discard } => {
             let token = secret(token)?;

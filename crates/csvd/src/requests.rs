@@ -79,6 +79,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::AddVolume(ask) => reply(ask, |ask| add_volume(daemon, &ask.name, &ask.preferred, ask.lun)),
         Is::RemoveVolume(ask) => reply(ask, |ask| {
             let name = names::volume_name(&engine()?.db.read(), &ask.name);
+            names::check_exact(&ask.name, &name)?;
             daemon.block_on(engine()?.remove_volume(&name))
         }),
         Is::Backup(ask) => reply(ask, |ask| backup::write(&*engine()?, &ask.path)),

@@ -58,6 +58,10 @@ def test_volume_names_ignore_case_and_are_checked_before_formatting(admin, tmp_p
     for verb in ["state", "wait", "online"]:
         ctl("volume", verb, "volume1")
     refused(admin.put("/v1/volumes/volume1", json={"lun": "/dev/null"}), 409, "taken")
+    assert not admin.ask("DELETE", "/v1/volumes/volume1")["changed"]
+    for removal in ["volume remove volume1", "cluster evict N3"]:
+        with pytest.raises(AssertionError, match="exactly that name"):
+            ctl(*removal.split())
     lun = tmp_path / "lun"
     on("n1", "truncate", "-s", "256M", lun)
     for name, cause in [("volume1", "is taken"), ("My Volume", "spaces"), ("50%", "SMB")]:

@@ -150,7 +150,7 @@ fn check_guests(backend: &dyn Backend, node: NodeId, mut guests: Guests, task: &
 }
 
 pub(crate) fn evict(call: &Call) -> Result<Change> {
-    let node = names::node_id(&*call.node().fresh_db()?, call.name()).ok();
+    let node = call.node().fresh_db()?.node_by_name(call.name()).map(|node| node.id);
     Ok(node.map_or(Ok(false), |node| call.node().order(Command::NodeEvict { node }))?.into())
 }
 

@@ -213,7 +213,7 @@ fn until(
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    let is_there = named(&*call.node().fresh_db()?, call.name()).is_ok();
+    let is_there = call.node().fresh_db()?.volumes.contains_key(call.name());
     if is_there {
         // What is left on the LUN is told by an event too.
         call.node().ask(request::RemoveVolume { name: call.name().to_owned() })?;
