@@ -21,15 +21,30 @@ pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
         }
         Command::GroupAdd { name, .. } => input::check_not_taken("group", db.groups.keys(), name),
         Command::ResourceAdd { resource } => {
-            let builtin: Vec<String> = types::builtin().iter().map(|known| known.info().name).collect();
-            if let Some(kind) = input::find(builtin.iter().chain(db.types.keys()), &resource.kind) {
-                kind.clone_into(&mut resource.kind);
-            }
+            resource.kind = type_name(db, &resource.kind);
+            volume_property(db, &resource.kind, resource.properties.get_mut("volume"));
             input::check_not_taken("resource", db.resources.keys(), &resource.name)
+        }
+        Command::ResourceSet { name, change } => {
+            let kind = db.resources.get(name).map_or("", |resource| &resource.kind);
+            volume_property(db, kind, change.properties.get_mut("volume").and_then(Option::as_mut));
+            Ok(())
         }
         _ => Ok(()),
     };
     checked.map_err(Error::msg)
+}
+
+/// The name of the resource type that `typed` refers to.
+pub(crate) fn type_name(db: &ClusterDb, typed: &str) -> String {
+    let builtin: Vec<String> = types::builtin().iter().map(|known| known.info().name).collect();
+    input::find(builtin.iter().chain(db.types.keys()), typed).unwrap_or(typed).to_owned()
+}
+
+fn volume_property(db: &ClusterDb, kind: &str, volume: Option<&mut String>) {
+    if let Some(volume) = volume.filter(|_| kind == "ClusterSharedVolume") {
+        *volume = csv_admin::names::volume_name(db, volume);
+    }
 }
 
 /// Converts settings and properties. `kind_of` returns the type of an existing resource. May run an OCF agent.

@@ -31,6 +31,10 @@ def test_every_spelling_is_stored_in_one_form(admin, vm):
     ctl("cluster", "settings", "quarantine_ms", "1.5h")
     for value in [5_400_000, "90min"]:
         assert not admin.ask("PUT", "/v1/settings/quarantine_ms", {"value": value})["changed"]
+    admin.ask("PUT", f"/v1/vms/{vm}", {"properties": {"NIC": None}})
+    ctl("resource", "set", vm, "--unset", "Accelerator")
+    assert not {"nic", "accelerator"} & set(admin.ask("GET", f"/v1/resources/{vm}")["properties"])
+    assert "memory_mib" in ctl("resource", "types", "virtualmachine")
     refused(admin.put("/v1/vms/Typed", json={"properties": {"disk": "/d"}}), 409, "taken")
     refused(admin.put(f"/v1/vms/{vm}", json={"properties": {"memory_mib": "1,5G"}}), 422, "comma")
 

@@ -60,7 +60,9 @@ pub struct NewToken {
     pub name: String,
     #[serde(deserialize_with = "typed::keyword")]
     pub role: Role,
-    #[schema(minimum = 1)]
+    /// At least one day.
+    #[serde(deserialize_with = "typed::days")]
+    #[schema(value_type = Quantity)]
     pub valid_days: u16,
 }
 

@@ -75,6 +75,10 @@ pub(super) fn seconds<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -
     Unit::Seconds.deserialize(from)
 }
 
+pub(super) fn days<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
+    Unit::Days.deserialize(from)
+}
+
 #[cfg(test)]
 mod tests {
     use crate::model::*;

@@ -58,7 +58,11 @@ pub(super) fn difference(db: &ClusterDb, name: &str, spec: ResourceSpec) -> Resu
             before.kind
         )));
     }
-    properties.retain(|key, value| before.properties.get(key) != value.as_ref());
+    // csvd resolves the case of names later.
+    properties.retain(|key, value| match value {
+        Some(value) => before.properties.get(key) != Some(value),
+        None => csv_types::input::find(before.properties.keys(), key).is_some(),
+    });
     let (depends, group) =
         (depends.filter(|depends| *depends != before.depends), (group != before.group).then_some(group));
     let change = ResourceChange { properties, depends, group, ..ResourceChange::default() };

@@ -122,6 +122,7 @@ impl SetArgs {
             change.properties.insert(key, Some(value));
         }
         for key in self.unset {
+            let key = csv_types::input::find(old.properties.keys(), &key).map_or(key, str::to_owned);
             if change.properties.contains_key(&key) {
                 bail!("{key} is passed to both --set and --unset; use only one of them");
             }

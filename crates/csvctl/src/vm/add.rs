@@ -57,7 +57,11 @@ impl AddArgs {
         pairs.extend(self.memory.map(|mib| ("memory_mib".to_owned(), mib.to_string())));
         pairs.extend(self.cpus.map(|cpus| ("cpus".to_owned(), cpus.to_string())));
         let properties = unique(pairs)?;
-        if !properties.keys().any(|key| key.starts_with("disk") || key == "kernel") {
+        if !properties
+            .keys()
+            .map(|key| key.to_lowercase())
+            .any(|key| key.starts_with("disk") || key == "kernel")
+        {
             bail!(
                 "{} has nothing to boot from: specify a disk with --disk, or a kernel with --set kernel=PATH",
                 self.name

@@ -75,6 +75,7 @@ pub(crate) fn describe(db: &ClusterDb, kind: Option<&str>) -> Result<Vec<TypeInf
         let builtin = types::builtin().into_iter().map(|known| known.info());
         return Ok(builtin.chain(db.types.values().map(of_library)).collect());
     };
+    let kind = &crate::canonical::type_name(db, kind);
     match db.types.get(kind) {
         Some(library) => Ok(vec![of_library(library)]),
         None => match types::find(kind, None) {
