@@ -11,7 +11,11 @@ pub(crate) fn checked(mut to: Notifications) -> Result<Notifications> {
         check_url("the webhook URL", url, &["https", "http"])?;
     }
     let Some(mail) = &mut to.mail else { return Ok(to) };
-    check_url("the mail server URL", &mail.server_url, &["smtp", "smtps"])?;
+    let url = check_url("the mail server URL", &mail.server_url, &["smtp", "smtps"])?;
+    let is_unknown = |mode: &str| url.scheme() == "smtp" && !["required", "opportunistic"].contains(&mode);
+    if url.query_pairs().any(|(key, mode)| key == "tls" && is_unknown(&mode)) {
+        return Err(Problem::invalid("the mail server URL takes only tls=required or tls=opportunistic"));
+    }
     mail.to = mail.to.iter().flat_map(|list| input::mail_addresses(list)).map(str::to_owned).collect();
     if mail.to.is_empty() {
         return Err(Problem::invalid("mail needs a recipient address"));
@@ -25,12 +29,14 @@ pub(crate) fn checked(mut to: Notifications) -> Result<Notifications> {
 }
 
 /// The error omits the URL, which may contain a password.
-pub(crate) fn check_url(what: &str, text: &str, schemes: &[&str]) -> Result<()> {
+pub(crate) fn check_url(what: &str, text: &str, schemes: &[&str]) -> Result<url::Url> {
     let why = match url::Url::parse(text) {
         _ if text.contains(|c: char| c.is_whitespace() || c.is_control()) => {
             "it contains white space".to_owned()
         }
-        Ok(url) if schemes.contains(&url.scheme()) && text.contains("://") && url.has_host() => return Ok(()),
+        Ok(url) if schemes.contains(&url.scheme()) && text.contains("://") && url.has_host() => {
+            return Ok(url);
+        }
         Ok(_) | Err(url::ParseError::RelativeUrlWithoutBase) => {
             format!("it must begin with {}:// and a host name", schemes.join(":// or "))
         }
@@ -60,8 +66,15 @@ mod tests {
         for to in [" ; ", "@", "ops", "a@example.org\r\nBcc:b@example.org"] {
             assert!(recipients("smtp://mail", to).is_err(), "{to:?}");
         }
-        for url in ["mail", "mail:25", "smtp://", "https://mail", "smtp://u:hidden@mail:99999", "smtp://a b"]
-        {
+        for url in [
+            "mail",
+            "mail:25",
+            "smtp://",
+            "https://mail",
+            "smtp://u:hidden@mail:99999",
+            "smtp://a b",
+            "smtp://mail?tls=true",
+        ] {
             assert!(!recipients(url, "a@example.org").unwrap_err().detail.contains("hidden"), "{url}");
         }
     }

@@ -199,11 +199,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         VolumeCommand::Repair(args) => repair::repair(&target.enter()?, args, json),
         VolumeCommand::Locks { path, volume } => volume_locks::run(&target.enter()?, path, volume, json),
         VolumeCommand::List => print_list(&admin::database(&target.enter()?)?, json),
-        VolumeCommand::Add { name, preferred, lun } => {
-            let config = target.enter()?;
-            let lun = lun.map(std::path::absolute).transpose()?;
-            admin::ask_cluster(&config, request::AddVolume { name, preferred, lun }).map(drop)
-        }
+        VolumeCommand::Add { name, preferred, lun } => add(&target.enter()?, &name, preferred, lun),
         VolumeCommand::Remove { name } => remove(&target.enter()?, name),
         VolumeCommand::Move { name, node, to, no_wait } => {
             let node = node.or(to).context("no destination node was specified")?;
@@ -225,6 +221,18 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             admin::command(&config, &Command::VolumePreferred { name, preferred })
         }
     }
+}
+
+fn add(config: &LocalConfig, name: &str, preferred: Vec<String>, lun: Option<PathBuf>) -> anyhow::Result<()> {
+    let lun = lun.map(std::path::absolute).transpose()?;
+    admin::ask_cluster(config, request::AddVolume { name: name.to_owned(), preferred, lun })?;
+    if !config.scan_luns && !config.luns.contains_key(name) {
+        eprintln!(
+            "csvctl: warning: this node will not find the LUN of {name} (scan_luns = false), and the volume stays \
+             offline unless another node does; set its device in [local.luns] of csv.toml and restart csvd"
+        );
+    }
+    Ok(())
 }
 
 fn remove(config: &LocalConfig, name: String) -> anyhow::Result<()> {

@@ -58,7 +58,10 @@ pub(crate) struct Args {
 
 /// Makes the volume and says what was made.
 pub(crate) fn run(args: Args) -> anyhow::Result<()> {
-    input::check_new_volume_name(&args.name).map_err(anyhow::Error::msg)?;
+    // A volume that has lost its label may need a name that a new one cannot have.
+    if !args.keep_data || input::check_name(&args.name, input::NAME_BYTES_MAX).is_err() {
+        input::check_new_volume_name(&args.name).map_err(anyhow::Error::msg)?;
+    }
     let config = args.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT));
     let (cluster_id, db) = match args.cluster_id {
         // This node need not be in a cluster then.

@@ -142,6 +142,7 @@ fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
     };
     db.clone().apply(&trial.by(csv_types::NodeId(0), 0))?;
     check_findable(call.node().config(), &name, &lun)?;
+    input::check_new_volume_name(&name).map_err(Problem::invalid)?;
     let title = format!("Create volume {name}");
     if let Some(task) = call.api.tasks.running(&title) {
         return Ok(Change { changed: false, task: Some(task) });
