@@ -35,7 +35,7 @@ pub(crate) fn run(name: &str) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     failures.extend(kill_all(&namespaces).err());
     for device in lun::attached(&dir) {
-        failures.extend(lun::detach(&device).err());
+        failures.extend(lun::detach(&device, &dir).err());
     }
     // The bridge's namespace last: its links go with the nodes'.
     for ns in namespaces.iter().rev() {

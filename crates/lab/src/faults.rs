@@ -74,7 +74,7 @@ fn take_path(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
     node.holder_pid = None;
     let disks = std::mem::take(&mut node.disk_luns).into_values();
     for device in [node.lun.take(), node.witness_lun.take()].into_iter().flatten().chain(disks) {
-        lun::detach(&device)?;
+        lun::detach(&device, &lab.dir)?;
     }
     lab.save()
 }

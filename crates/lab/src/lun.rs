@@ -77,29 +77,29 @@ fn is_direct(device: &Path) -> bool {
 /// Loop devices on images in the directory, also on deleted ones, by the kernel's word.
 pub(crate) fn attached(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir("/sys/block") else { return Vec::new() };
-    let backing = |name: &str| fs::read_to_string(format!("/sys/block/{name}/loop/backing_file")).ok();
-    entries
-        .filter_map(Result::ok)
-        .map(|entry| entry.file_name().to_string_lossy().into_owned())
-        .filter(|name| backing(name).is_some_and(|file| Path::new(file.trim_end()).parent() == Some(dir)))
-        .map(|name| Path::new("/dev").join(name))
-        .collect()
+    let devices = entries.filter_map(Result::ok).map(|entry| Path::new("/dev").join(entry.file_name()));
+    devices.filter(|device| belongs_to(device, dir)).collect()
+}
+
+/// Whether the device is attached to an image in the directory. Its number alone says nothing: another lab, or any other process,
+/// may take it as soon as it is free.
+fn belongs_to(device: &Path, dir: &Path) -> bool {
+    fs::read_to_string(sysfs(device).join("backing_file"))
+        .is_ok_and(|file| Path::new(file.trim_end()).parent() == Some(dir))
 }
 
 /// Detaches a device and waits until nobody holds it any more: from then on nothing that a dead node had in flight
 /// or in memory can reach the image through it.
-pub(crate) fn detach(device: &Path) -> anyhow::Result<()> {
-    if !sysfs(device).exists() {
-        return Ok(());
-    }
-    run("losetup", &["-d".as_ref(), device.as_os_str()])?;
-    // Whoever fences the node at this moment may undo the order to detach when the last user is gone.
+pub(crate) fn detach(device: &Path, dir: &Path) -> anyhow::Result<()> {
+    // Repeated, because a fence at this moment may undo the request to detach at the last close.
     let gone = || {
-        let gone = !sysfs(device).exists();
-        if !gone {
+        // An open device stays attached, so its number cannot be reused between the check and the request.
+        if let Ok(_open) = File::open(device)
+            && belongs_to(device, dir)
+        {
             let _ = run("losetup", &["-d".as_ref(), device.as_os_str()]);
         }
-        gone
+        !belongs_to(device, dir)
     };
     if !wait_until(DETACH_LIMIT, gone) {
         bail!("{} is still in use; run `fuser -vm {0}` to find the process", device.display());
@@ -111,7 +111,7 @@ pub(crate) fn detach(device: &Path) -> anyhow::Result<()> {
 pub(crate) fn attach_nodes(lab: &mut Lab) -> anyhow::Result<()> {
     let (image, witness) = (lab.lun_image(), lab.witness.then(|| lab.witness_image()));
     let disks: Vec<_> = lab.disks.iter().map(|name| (name.clone(), lab.disk_image(name))).collect();
-    let lacks = |device: &Option<PathBuf>| device.as_ref().is_none_or(|device| !sysfs(device).exists());
+    let lacks = |device: &Option<PathBuf>| device.as_ref().is_none_or(|device| !belongs_to(device, &lab.dir));
     for node in &mut lab.nodes {
         if node.path && lacks(&node.lun) {
             node.lun = Some(attach(&image)?);
@@ -197,5 +197,21 @@ mod tests {
         for bad in ["", "G", "8X", "1M", "100000001", "99999999999999999999G", "-1G"] {
             assert!(parse_size(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_device_that_another_lab_has_taken_is_not_detached() {
+        if !rustix::process::geteuid().is_root() {
+            println!("SKIPPED: loop devices need root");
+            return;
+        }
+        let other = tempfile::tempdir_in("/var/tmp").unwrap();
+        let dir = other.path().canonicalize().unwrap();
+        create_image(&dir.join("lun"), 1 << 20).unwrap();
+        let device = attach(&dir.join("lun")).unwrap();
+        detach(&device, &dir.with_extension("first")).unwrap();
+        assert!(attached(&dir).contains(&device));
+        detach(&device, &dir).unwrap();
+        assert!(attached(&dir).is_empty());
     }
 }

@@ -224,7 +224,7 @@ fn prepare(lock: &RegistryLock, mut lab: Lab, args: &UpArgs, progress: &Progress
     // Through a device of its own, so that no node's device has seen the LUN before the volume was on it.
     let device = lun::attach(&lab.lun_image())?;
     let created = create_volume(&lab, &device, args);
-    lun::detach(&device)?;
+    lun::detach(&device, &lab.dir)?;
     created?;
     if args.prealloc {
         progress.set_message("writing the whole LUN");
