@@ -13,7 +13,8 @@
 //!   heard before counts for as long as it would have without the sleep, then its direct I/O stops until the majority
 //!   has been asked anew.
 //! * Beats of an older incarnation than the newest heard, and those that were made before one that has come, are late messages
-//!   and count for nothing.
+//!   and count for nothing. An incarnation that fell silent before the database recorded it is an exception: after a boot the
+//!   node knows only the recorded one, and with a slow clock it continues below the one that was heard.
 //! * **csvd alone has ended.** The kernel of a machine that lives refuses connections to the port of a csvd that is not there. Such
 //!   a node keeps what it has until the next csvd is up, for as long as it would keep it by itself (decision 038).
 //! * **Having been the deaf one.** When nobody at all was heard for a while, or this csvd has just started, connections have to be made
@@ -66,6 +67,8 @@ pub struct Peer {
     pub heard: bool,
     /// Its newest incarnation; 0 before its first beat.
     pub incarnation: u64,
+    /// Its incarnation in the database, once that has the node.
+    recorded: Option<u64>,
     /// Last beat, or start of its clock.
     pub since_ms: u64,
     /// In which incarnation it sent the beat that came last, and what its own clock showed then. A machine whose
@@ -73,6 +76,14 @@ pub struct Peer {
     pub last_beat: (u64, u64),
     /// When its machine last refused a connection to its csvd, or took one after that; `None`: not since its last beat.
     pub refused_ms: Option<u64>,
+}
+
+impl Peer {
+    /// Whether a beat of this incarnation shows that the node is alive.
+    fn accepts(&self, incarnation: u64) -> bool {
+        incarnation >= self.incarnation
+            || !self.heard && self.recorded.is_some_and(|recorded| incarnation >= recorded)
+    }
 }
 
 /// The clocks of all peers.
@@ -104,8 +115,15 @@ impl Heartbeats {
         heartbeats
     }
 
-    /// Takes changed settings over.
-    pub fn set_thresholds(&mut self, settings: &Settings) {
+    /// Takes the settings and the peers' incarnations from a changed database.
+    pub fn follow(&mut self, db: &ClusterDb) {
+        self.set_thresholds(&db.settings);
+        for (node, peer) in &mut self.peers {
+            peer.recorded = db.nodes.get(node).map(|node| node.incarnation);
+        }
+    }
+
+    fn set_thresholds(&mut self, settings: &Settings) {
         self.heartbeat_ms = settings.heartbeat_ms;
         self.silence_ms = settings.silence_ms();
     }
@@ -119,6 +137,7 @@ impl Heartbeats {
             self.peers.entry(node).or_insert(Peer {
                 heard: false,
                 incarnation: 0,
+                recorded: None,
                 since_ms,
                 last_beat: (0, 0),
                 refused_ms: None,
@@ -202,12 +221,12 @@ impl Heartbeats {
         if self.is_late(from, incarnation, sent_ms) {
             return;
         }
-        if self.peers.get(&from).is_some_and(|peer| incarnation >= peer.incarnation) {
+        if self.peers.get(&from).is_some_and(|peer| peer.accepts(incarnation)) {
             self.somebody_lived_at(self.now_ms);
         }
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.last_beat = (incarnation, sent_ms);
-        if incarnation < peer.incarnation {
+        if !peer.accepts(incarnation) {
             return;
         }
         let news = !peer.heard || incarnation > peer.incarnation;

@@ -7,7 +7,7 @@ use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seeds that found something once.
-const FIXED: [u64; 25] = [
+const FIXED: [u64; 26] = [
     0,
     6,
     20,
@@ -33,6 +33,7 @@ const FIXED: [u64; 25] = [
     10_051_143,
     7_700_001_909,
     7_700_017_458,
+    9_100_008_539,
 ];
 const FRESH: u64 = 60;
 

@@ -126,6 +126,18 @@ fn observer(now_unix_ms: u64) -> Observer {
 }
 
 #[test]
+fn an_unrecorded_incarnation_does_not_lock_its_node_out() {
+    let (mut bed, mut clock) = (Bed::nodes(3), Clock::new());
+    bed.ok(Command::NodeUp { node: A, incarnation: 5 });
+    clock.beats.follow(&bed.db);
+    clock.beat(A, 9, 1_000);
+    assert_eq!(clock.beat(A, 6, 1_100), [], "incarnation 9 is still heard");
+    clock.run(3_000);
+    assert_eq!(clock.beat(A, 4, 3_000), [], "the database has a newer one");
+    assert_eq!(clock.beat(A, 6, 3_100), [Output::Heard { node: A, incarnation: 6 }]);
+}
+
+#[test]
 fn verdicts_follow_what_is_heard() {
     let mut bed = Bed::nodes(3);
     let mut clock = Clock::new();

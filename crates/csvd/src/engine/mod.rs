@@ -380,7 +380,7 @@ impl Engine {
         let db = self.db.read();
         let mut heartbeats = self.heartbeats.lock();
         heartbeats.set_peers(&others);
-        heartbeats.set_thresholds(&db.settings);
+        heartbeats.follow(&db);
     }
 
     /// csvfs knows the nodes, and their password for SMB, from files.

@@ -316,7 +316,7 @@ impl Csvd {
         let now = ctx.mono_ms();
         let others = self.db.nodes.keys().copied().filter(|node| *node != self.me).collect();
         self.heartbeats.set_peers(&others);
-        self.heartbeats.set_thresholds(&self.db.settings);
+        self.heartbeats.follow(&self.db);
         self.heartbeat(ctx, &membership::Input::Tick { at_ms: now });
         let limit_ms = csv_cluster::timers::Timers::of(&self.db).self_fence_ms;
         if let Some(asked) = self.slept
