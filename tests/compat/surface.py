@@ -136,7 +136,8 @@ def json_facts(value, opaque, path=""):
         for inner in value:
             yield from json_facts(inner, opaque, f"{path}[]")
     else:
-        yield f"{path} = {json.dumps(value)}" if field in KEYWORDS else f"{path}: {type(value).__name__}"
+        is_keyword = field in KEYWORDS and value != LAB
+        yield f"{path} = {json.dumps(value)}" if is_keyword else f"{path}: {type(value).__name__}"
 
 
 def step(line):
