@@ -7,7 +7,7 @@ use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seeds that found something once.
-const FIXED: [u64; 26] = [
+const FIXED: [u64; 27] = [
     0,
     6,
     20,
@@ -34,6 +34,7 @@ const FIXED: [u64; 26] = [
     7_700_001_909,
     7_700_017_458,
     9_100_008_539,
+    9_100_010_537,
 ];
 const FRESH: u64 = 60;
 

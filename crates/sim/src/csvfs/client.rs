@@ -9,7 +9,7 @@ use crate::{BLOCK_BYTES, FBLOCKS, FILES, LEASE_MS};
 use csv_layout::cache::{IoToken, LayoutCache, Outcome, Return, Segment};
 use csv_layout::{Access, Extent};
 use csv_types::{ByteRange, Epoch, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const HELLO_AGAIN_MS: u64 = 400;
 const GET_AGAIN_MS: u64 = 1_500;
@@ -100,6 +100,8 @@ pub struct Client {
     next_wish_ms: u64,
     probed_ms: u64,
     unsynced: Vec<(FileNo, u32, u64)>,
+    /// Writes that had completed when a flush failed. csvfs reports them as lost, whatever a later flush returns.
+    lost: BTreeSet<u64>,
     /// A guest here has an attached disk.
     pub has_disk: bool,
     /// Until then csvfs says nothing to the coordinator and does not look after the disk, by the simulation's clock.
@@ -132,6 +134,7 @@ impl Client {
             next_wish_ms: 0,
             probed_ms: 0,
             unsynced: Vec::new(),
+            lost: BTreeSet::new(),
             has_disk: false,
             hangs_until_ms: 0,
             table: None,
@@ -513,9 +516,12 @@ impl Client {
                     }
                 }
             }
-            Io::Sync(writes) => {
+            Io::Sync(mut writes) => {
+                writes.retain(|(.., write)| !self.lost.remove(write));
                 if matches!(answer, Answer::Done) {
                     ctx.observe(Observation::Synced { volume, writes });
+                } else {
+                    self.lost.extend(self.unsynced.iter().map(|(.., write)| write));
                 }
             }
             Io::Direct { wish, token, writes, places, began_ms } => {
