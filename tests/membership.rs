@@ -5,10 +5,10 @@ use anyhow::{Context as _, ensure};
 use csv_net::{JoinError, JoinOptions, JoinRequest, NodeKey, Token};
 use csv_tests::lab::{Lab, MOUNT, VOLUME, is_note};
 use csv_tests::membership::{
-    Small, ask, join_as, kill_csvd, numbers, start_csvd, state_of, wait_state, wait_votes,
+    Small, join_as, kill_csvd, numbers, start_csvd, state_of, wait_state, wait_votes,
 };
 use csv_tests::wait;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
@@ -183,12 +183,9 @@ fn bad_tokens(lab: &Lab) -> anyhow::Result<()> {
     let mut wrong = Token::parse(&good)?;
     wrong.secret = [7; 32];
     join(&wrong.encode()?, &["not known in this cluster"])?;
-    let stale = ask(
-        lab,
-        "n1",
-        &json!({"request": "cluster", "what": {"cluster": "token", "valid_s": 1, "uses": 1}}),
-    )?;
-    let stale = stale["data"].as_str().context("no token")?.to_owned();
+    let new = csv_admin::model::NewJoinToken { valid_s: Some(1), uses: None };
+    let csv_admin::model::JoinToken { join_token: stale } =
+        csv_tests::membership::api(lab, "n1")?.call("POST", "/v1/join-tokens", &new)?;
     let expires = Token::parse(&stale)?.expires_unix_ms;
     wait::until("the token to expire", DEADLINE, || Ok((now_unix_ms()? > expires).then_some(())))?;
     join(&stale, &["expired"])?;

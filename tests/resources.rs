@@ -3,7 +3,7 @@
 //! refused in words.
 
 use anyhow::{Context as _, ensure};
-use csv_cluster::db::{Command, GroupPolicy, GroupState, MoveKind, NewResource, ResourceState};
+use csv_cluster::db::{GroupState, MoveKind, NewResource, ResourceState};
 use csv_tests::groups::{Groups, resource};
 use csv_tests::lab::Lab;
 use csv_tests::membership::{kill_csvd, start_csvd, wait_votes};
@@ -565,11 +565,14 @@ fn two_hundred_resources_cost_little() -> anyhow::Result<()> {
         let group = format!("g{group}");
         groups.add(&group, &["--preferred", node])?;
         for number in 0..COUNT / 10 {
-            let command = [("command", "sleep 100000")];
-            let name = format!("{group}-{number}");
-            let resource = resource(&group, &name, "GenericApplication", &command);
+            let spec = csv_admin::model::ResourceSpec {
+                kind: Some("GenericApplication".to_owned()),
+                group: Some(group.clone()),
+                properties: [("command".to_owned(), Some("sleep 100000".to_owned()))].into(),
+                ..Default::default()
+            };
             // By the hundred without a process for each.
-            groups.command(&Command::ResourceAdd { resource })?;
+            groups.api()?.apply("PUT", &format!("/v1/resources/{group}-{number}"), &spec)?;
         }
         groups.order("online", &group)?;
     }
@@ -656,8 +659,13 @@ fn refused(lab: &Lab) -> anyhow::Result<()> {
         groups.add_resource(&of)?;
     }
     groups.add_resource(&resource("other", "far", "Test", &[]))?;
-    let no = |command: Command, words: &[&str]| -> anyhow::Result<()> {
-        let error = groups.command(&command).err().with_context(|| format!("taken: {command:?}"))?;
+    let api = groups.api()?;
+    let send = |(method, path, body): &(&str, String, serde_json::Value)| {
+        api.apply(method, &format!("/v1/{path}"), body)
+    };
+    let no = |command: (&str, String, serde_json::Value), words: &[&str]| -> anyhow::Result<()> {
+        let error = send(&command).err().with_context(|| format!("taken: {command:?}"))?;
+        let error = error.downcast::<csv_admin::model::Problem>()?.detail;
         let text = format!("{error:#}").to_lowercase();
         for word in words {
             ensure!(text.contains(&word.to_lowercase()), "{command:?}: \"{text}\" does not say \"{word}\"");
@@ -665,23 +673,20 @@ fn refused(lab: &Lab) -> anyhow::Result<()> {
         println!("refused: {error:#}");
         Ok(())
     };
-    let depends = |name: &str, on: &str| Command::ResourceSet {
-        name: name.into(),
-        change: csv_cluster::db::ResourceChange { depends: Some(on.into()), ..Default::default() },
-    };
+    let depends = |name: &str, on: &str| ("PUT", format!("resources/{name}"), json!({ "depends": on }));
     no(depends("a", "[c]"), &["circle", "a", "b", "c"])?;
     no(depends("a", "[a]"), &["itself"])?;
     no(depends("a", "[far]"), &["other", "group"])?;
     no(depends("a", "[nobody]"), &["nobody"])?;
     no(depends("a", "[b] and"), &["and"])?;
-    let after = |name: &str, on: &str| Command::GroupPolicy {
-        name: name.into(),
-        policy: GroupPolicy { start_after: vec![on.into()], ..GroupPolicy::default() },
-    };
-    groups.command(&after("other", "bad"))?;
+    let after = |name: &str, on: &str| ("PUT", format!("groups/{name}"), json!({ "start_after": [on] }));
+    send(&after("other", "bad"))?;
     no(after("bad", "other"), &["circle"])?;
-    let add = |kind: &str, properties: &[(&str, &str)]| Command::ResourceAdd {
-        resource: resource("bad", "x", kind, properties),
+    let new = |spec| ("PUT", "resources/x".to_owned(), spec);
+    let add = |kind: &str, properties: &[(&str, &str)]| {
+        new(
+            json!({ "kind": kind, "group": "bad", "properties": serde_json::Value::from_iter(properties.to_vec()) }),
+        )
     };
     for (kind, properties, words) in [
         ("Nonsense", &[][..], &["no resource type", "Nonsense", "VirtualMachine"][..]),
@@ -699,12 +704,13 @@ fn refused(lab: &Lab) -> anyhow::Result<()> {
     ] {
         no(add(kind, properties), words)?;
     }
-    let mut of = resource("bad", "x", "Test", &[]);
-    of.policy.pending_timeout_ms = 1;
-    no(Command::ResourceAdd { resource: of }, &["pending", "100"])?;
-    no(Command::ResourceAdd { resource: resource("nowhere", "x", "Test", &[]) }, &["nowhere"])?;
-    no(Command::GroupRemove { name: "bad".into() }, &["bad"])?;
-    no(Command::GroupOnline { name: "nowhere".into() }, &["nowhere"])
+    no(
+        new(json!({ "kind": "Test", "group": "bad", "policy": { "pending_timeout_ms": 1 } })),
+        &["pending", "100"],
+    )?;
+    no(new(json!({ "kind": "Test", "group": "nowhere" })), &["nowhere"])?;
+    no(("DELETE", "groups/bad".into(), json!(null)), &["bad"])?;
+    no(("POST", "groups/nowhere/start".into(), json!(null)), &["nowhere"])
 }
 
 /// Another host of the network has the address: the group fails, and the message names that host.

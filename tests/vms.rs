@@ -249,7 +249,8 @@ fn failed_moves(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
         groups.start_move(name, node, MoveKind::Live)?;
         wait_for_qemu(lab, machine, node)?;
         let moving = wait::until("the move to be under way", DEADLINE, || {
-            let progress = groups.ask(&serde_json::json!({ "cluster": "move-progress", "group": name }))?;
+            let progress =
+                groups.api()?.get::<serde_json::Value>(&format!("/v1/groups/{name}"))?["moving"].take();
             ensure!(
                 progress["percent"].as_u64().is_some_and(|percent| percent > 0),
                 "it is {progress}, {}",

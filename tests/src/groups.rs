@@ -3,9 +3,9 @@
 use crate::lab::Lab;
 use crate::{membership, wait};
 use anyhow::{Context as _, bail, ensure};
+use csv_admin::model::{Candidate, Control, Output};
 use csv_cluster::db::{
-    ClusterDb, Command, FileHead, Group, GroupState, MoveKind, NewResource, Resource, ResourcePolicy,
-    ResourceState,
+    ClusterDb, FileHead, Group, GroupState, MoveKind, NewResource, Resource, ResourcePolicy, ResourceState,
 };
 use csv_types::NodeId;
 use serde_json::{Value, json};
@@ -42,33 +42,19 @@ impl<'a> Groups<'a> {
         Groups { lab, node }
     }
 
-    /// Sends csvd a request about the cluster.
-    ///
-    /// # Errors
-    /// It cannot be asked, or refuses.
-    pub fn ask(&self, what: &Value) -> anyhow::Result<Value> {
-        let request = json!({ "request": "cluster", "what": what });
-        let answer = membership::answer(self.lab, self.node, &request)?;
-        if answer["answer"] == "error" {
-            bail!("{}", answer["message"].as_str().unwrap_or("refused without a word"));
-        }
-        Ok(answer["data"].clone())
-    }
-
     /// The database as the node has it.
     ///
     /// # Errors
     /// It cannot be asked.
     pub fn db(&self) -> anyhow::Result<ClusterDb> {
-        Ok(serde_json::from_value(self.ask(&json!({ "cluster": "db" }))?)?)
+        // Earlier releases, which the upgrade tests run, have no route for it.
+        let request = json!({ "request": "cluster", "what": { "cluster": "db" } });
+        Ok(serde_json::from_value(membership::ask(self.lab, self.node, &request)?["data"].take())?)
     }
 
-    /// Sends a command for the database.
-    ///
-    /// # Errors
-    /// It is refused.
-    pub fn command(&self, command: &Command) -> anyhow::Result<()> {
-        self.ask(&json!({ "cluster": "command", "command": command })).map(drop)
+    /// The node's API.
+    pub fn api(&self) -> anyhow::Result<csv_admin::rest::Client> {
+        membership::api(self.lab, self.node)
     }
 
     /// A node's number.
@@ -278,7 +264,9 @@ impl<'a> Groups<'a> {
     /// # Errors
     /// It refuses.
     pub fn control(&self, resource: &str, verb: &str, arguments: &Value) -> anyhow::Result<Value> {
-        self.ask(&json!({ "cluster": "control", "resource": resource, "verb": verb, "arguments": arguments }))
+        let control =
+            Control { verb: verb.to_owned(), arguments: serde_json::from_value(arguments.clone())? };
+        Ok(self.api()?.call::<Output>("POST", &format!("/v1/resources/{resource}/control"), &control)?.output)
     }
 
     /// Which node could have the group, and which rule stops the others.
@@ -286,13 +274,8 @@ impl<'a> Groups<'a> {
     /// # Errors
     /// It cannot be asked.
     pub fn candidates(&self, group: &str) -> anyhow::Result<BTreeMap<String, (bool, String)>> {
-        let answer = self.ask(&json!({ "cluster": "candidates", "group": group }))?;
-        let rows = answer.as_array().context("no rows")?;
-        let row = |row: &Value| {
-            let text = |key: &str| row[key].as_str().unwrap_or_default().to_owned();
-            (text("node"), (row["fit"] == true, text("why")))
-        };
-        Ok(rows.iter().map(row).collect())
+        let rows: Vec<Candidate> = self.api()?.get(&format!("/v1/groups/{group}/candidates"))?;
+        Ok(rows.into_iter().map(|row| (row.node, (row.fit, row.why))).collect())
     }
 
     /// How a group and its resources are, for messages.

@@ -4,7 +4,6 @@
 //! line a bound, so a stuck or hostile server cannot hold the caller. A failure before the request is out is
 //! `Connect`; after that nobody knows whether the request was carried out, which is `Unknown`.
 
-use crate::request::{Answered, Ask, Asked};
 use csv_types::admin::{ANSWER_BYTES_MAX, Answer, Request};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,33 +44,6 @@ pub enum ClientError {
     Refused(String),
 }
 
-/// csvd's refusal on a node that belongs to a cluster but could not start its part, for example because its database is
-/// damaged. Clients of earlier releases read it as an ordinary refusal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize, thiserror::Error)]
-#[error("{not_started}")]
-pub struct NotStarted {
-    /// Why, for people.
-    pub not_started: String,
-}
-
-/// The line with which csvd refuses a request about the cluster: [`Answer::Error`], and the field of [`NotStarted`] if it is that.
-///
-/// # Errors
-/// None in practice; those of `serde_json`.
-pub fn refusal_line(error: &anyhow::Error) -> serde_json::Result<Vec<u8>> {
-    #[derive(Serialize)]
-    struct Line<'a> {
-        #[serde(flatten)]
-        answer: Answer,
-        #[serde(flatten)]
-        cause: Option<&'a NotStarted>,
-    }
-    serde_json::to_vec(&Line {
-        answer: Answer::Error { message: format!("{error:#}") },
-        cause: error.downcast_ref(),
-    })
-}
-
 /// A connection that can be asked several times.
 #[derive(Debug)]
 pub struct Client {
@@ -105,7 +77,8 @@ impl Client {
         self.decode(&text)
     }
 
-    fn round_trip(&mut self, request: &impl Serialize) -> Result<String, ClientError> {
+    /// Sends one line and returns the reply.
+    pub fn round_trip(&mut self, request: &impl Serialize) -> Result<String, ClientError> {
         let unknown = |path: &Path, source| ClientError::Unknown { path: path.to_owned(), source };
         let protocol = |path: &Path, why: String| ClientError::Protocol { path: path.to_owned(), why };
         let mut line = serde_json::to_vec(request).map_err(|e| protocol(&self.path, e.to_string()))?;
@@ -115,7 +88,8 @@ impl Client {
         text.ok_or_else(|| unknown(&self.path, io::Error::from(io::ErrorKind::UnexpectedEof)))
     }
 
-    fn decode<T: DeserializeOwned>(&self, text: &str) -> Result<T, ClientError> {
+    /// Parses a reply. A refusal is `Err(Refused)`.
+    pub fn decode<T: DeserializeOwned>(&self, text: &str) -> Result<T, ClientError> {
         /// Only a refusal has this field.
         #[derive(serde::Deserialize)]
         struct Refusal {
@@ -140,21 +114,6 @@ pub fn call(path: &Path, request: &Request, timeout: Duration) -> Result<Answer,
 /// Asks the csvd behind a socket.
 pub fn ask_socket(socket: &Path, request: &Request, limit: Duration) -> anyhow::Result<Answer> {
     call(socket, request, limit).map_err(advise)
-}
-
-/// Asks the csvd behind a socket about the cluster. A refusal is [`NotStarted`] or [`ClientError::Refused`].
-pub fn ask_cluster<R: Ask>(
-    socket: &Path,
-    request: R,
-    limit: Duration,
-) -> anyhow::Result<Answered<R::Answer>> {
-    let asked = Asked { what: request.into() };
-    let mut client = Client::connect(socket, limit).map_err(advise)?;
-    let text = client.round_trip(&asked).map_err(advise)?;
-    client.decode(&text).map_err(|error| match serde_json::from_str::<NotStarted>(&text) {
-        Ok(not_started) => not_started.into(),
-        Err(_) => advise(error),
-    })
 }
 
 /// Adds what to do next.
@@ -211,32 +170,6 @@ mod tests {
         assert_eq!(half.kind(), io::ErrorKind::UnexpectedEof);
         let long = read_line(&mut Cursor::new(vec![b'x'; 99]), 90).unwrap_err();
         assert_eq!(long.kind(), io::ErrorKind::InvalidData);
-    }
-
-    #[test]
-    fn a_node_that_could_not_start_is_recognized_by_type() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("s");
-        let server = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        let not_started = NotStarted { not_started: "damaged".into() };
-        let errors = [not_started.clone().into(), anyhow::anyhow!("damaged")];
-        let lines = errors.map(|error| refusal_line(&error).unwrap());
-        for line in &lines {
-            assert!(
-                matches!(serde_json::from_slice(line), Ok(Answer::Error { message }) if message == "damaged")
-            );
-        }
-        let answers = std::thread::spawn(move || {
-            for line in lines {
-                let mut stream = BufReader::new(server.accept().unwrap().0);
-                read_line(&mut stream, 999).unwrap();
-                stream.get_mut().write_all(&[&line[..], b"\n"].concat()).unwrap();
-            }
-        });
-        let ask = || ask_cluster(&path, crate::request::Db {}, Duration::from_secs(5)).unwrap_err();
-        assert_eq!(ask().downcast_ref(), Some(&not_started));
-        assert!(matches!(ask().downcast_ref(), Some(ClientError::Refused(_))));
-        answers.join().unwrap();
     }
 
     #[test]

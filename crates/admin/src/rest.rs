@@ -1,40 +1,129 @@
-//! A client of the REST API on csvd's socket. It speaks HTTP/1.0, where an answer ends with its connection.
+//! A client of the REST API, on csvd's socket or over HTTPS.
 
 use crate::client::{ClientError, advise};
-use crate::model::{Problem, Task, TaskState};
-use anyhow::Context;
+use crate::https::Https;
+use crate::model::{Change, Problem, Task, TaskState};
+use anyhow::{Context, Result, ensure};
 use csv_types::admin::ANSWER_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// The name of the socket in the node's `run_dir`, where `NAME.sock` belongs to the volume of that name.
 pub const SOCKET: &str = "api.http";
 /// This is longer than anything that csvd waits for.
-const LIMIT: Duration = Duration::from_secs(180);
+pub(crate) const LIMIT: Duration = Duration::from_secs(180);
+/// Most tasks are short, so polling starts fast.
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(200);
+/// Time for csvd to restart, or for the console's address to reach another node.
+const AWAY_MAX: Duration = Duration::from_secs(20);
 
-const FOLLOW_EVERY: Duration = Duration::from_millis(200);
-
-/// A successful response.
 #[derive(Debug)]
-pub struct Reply {
-    pub body: String,
-    /// The text of its `Warning` header.
-    pub warning: Option<String>,
+pub struct Client {
+    transport: Transport,
+    /// Is called with the text of each `Warning` header.
+    pub on_warning: fn(&str),
 }
 
-/// Sends a request and returns the response.
-///
-/// # Errors
-/// csvd cannot be asked, or answers with a [`Problem`].
-pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Result<Reply> {
-    anyhow::ensure!(
-        path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()),
-        "{path:?} is not an API path, such as /v1/nodes"
-    );
+#[derive(Debug)]
+enum Transport {
+    Socket(PathBuf),
+    Https(Https),
+}
+
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    pub(crate) warnings: Vec<String>,
+    pub(crate) body: String,
+}
+
+impl Client {
+    pub fn local(run_dir: &Path) -> Client {
+        Client { transport: Transport::Socket(run_dir.join(SOCKET)), on_warning: |_| () }
+    }
+
+    pub fn remote(server: Https) -> Client {
+        Client { transport: Transport::Https(server), on_warning: |_| () }
+    }
+
+    /// Sends a request and returns the body of the response. A refusal is a [`Problem`].
+    pub fn text(&self, method: &str, path: &str, body: &str) -> Result<String> {
+        ensure!(
+            path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()),
+            "{path:?} is not an API path, such as /v1/nodes"
+        );
+        let Response { status, warnings, body } = match &self.transport {
+            Transport::Socket(socket) => exchange(socket, method, path, body)?,
+            Transport::Https(server) => server.exchange(method, path, body)?,
+        };
+        warnings.iter().filter_map(|warning| warning.split('"').nth(1)).for_each(self.on_warning);
+        if (200..300).contains(&status) {
+            return Ok(body);
+        }
+        let problem = serde_json::from_str::<Problem>(&body).ok();
+        Err(problem.with_context(|| format!("the server returned status {status} without a reason"))?.into())
+    }
+
+    /// As [`Client::text`], with types. The body `()` is none.
+    pub fn call<T: DeserializeOwned>(&self, method: &str, path: &str, body: &impl Serialize) -> Result<T> {
+        let body = Some(serde_json::to_string(body)?).filter(|body| body != "null").unwrap_or_default();
+        serde_json::from_str(&self.text(method, path, &body)?)
+            .context("csvd's response is not understood; csvctl and csvd must be the same version")
+    }
+
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        self.call("GET", path, &())
+    }
+
+    /// Requests a change, and waits until its task has succeeded.
+    pub fn apply(&self, method: &str, path: &str, body: &impl Serialize) -> Result<Change> {
+        let mut change: Change = self.call(method, path, body)?;
+        change.task = change.task.map(|task| self.follow(task, |_| ())).transpose()?;
+        change.check()
+    }
+
+    /// Waits until a task has ended, however it ends. A lost task that only watched the cluster is resumed.
+    pub fn follow(&self, mut task: Task, show: impl Fn(&Task)) -> Result<Task> {
+        let (mut pause, mut away_since) = (POLL_MIN, None);
+        while task.state == TaskState::Running {
+            show(&task);
+            std::thread::sleep(pause);
+            pause = POLL_MAX.min(pause * 3 / 2);
+            let is_final = |problem: &Problem| problem.status < 500;
+            match self.poll(&task) {
+                Ok(now) => (task, away_since) = (now, None),
+                Err(error)
+                    if error.downcast_ref().is_some_and(is_final)
+                        || away_since.get_or_insert_with(Instant::now).elapsed() > AWAY_MAX =>
+                {
+                    return Err(error.context(format!(
+                        "the outcome of \"{}\" is unknown; check it later or on another node",
+                        task.title
+                    )));
+                }
+                Err(_) => "the node is not responding; it may be restarting".clone_into(&mut task.progress),
+            }
+        }
+        Ok(task)
+    }
+
+    fn poll(&self, task: &Task) -> Result<Task> {
+        let is_lost = |problem: &Problem| problem.status == 404;
+        match (self.get(&format!("/v1/tasks/{}", task.id)), &task.awaits) {
+            (Err(error), Some(awaited)) if error.downcast_ref().is_some_and(is_lost) => {
+                self.call::<Change>("POST", "/v1/tasks", awaited)?.task.ok_or(error)
+            }
+            (polled, _) => polled,
+        }
+    }
+}
+
+/// Speaks HTTP/1.0, where a response ends with its connection.
+fn exchange(socket: &Path, method: &str, path: &str, body: &str) -> Result<Response> {
     let mut stream = UnixStream::connect(socket)
         .map_err(|source| advise(ClientError::Connect { path: socket.into(), source }))?;
     let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -50,26 +139,16 @@ pub fn text(socket: &Path, method: &str, path: &str, body: &str) -> anyhow::Resu
     };
     exchange().map_err(|source| advise(ClientError::Unknown { path: socket.into(), source }))?;
     let (head, body) = answer.split_once("\r\n\r\n").context("csvd's response was truncated")?;
-    if head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
-        let warning = head.lines().find_map(|line| line.strip_prefix("warning:")?.split('"').nth(1));
-        return Ok(Reply { body: body.to_owned(), warning: warning.map(str::to_owned) });
-    }
-    Err(serde_json::from_str::<Problem>(body).with_context(|| format!("csvd returned {head}"))?.into())
-}
-
-/// As [`text`], with types. The body `()` is none.
-///
-/// # Errors
-/// It fails as [`text`] does, and when the answer has another type.
-pub fn call<T: DeserializeOwned>(
-    socket: &Path,
-    method: &str,
-    path: &str,
-    body: &impl Serialize,
-) -> anyhow::Result<T> {
-    let body = Some(serde_json::to_string(body)?).filter(|body| body != "null").unwrap_or_default();
-    serde_json::from_str(&text(socket, method, path, &body)?.body)
-        .context("csvd's response is not understood; csvctl and csvd must be the same version")
+    Ok(Response {
+        status: head
+            .split(' ')
+            .nth(1)
+            .unwrap_or_default()
+            .parse()
+            .context("csvd's response has no status")?,
+        warnings: head.lines().filter_map(|line| line.strip_prefix("warning:")).map(str::to_owned).collect(),
+        body: body.to_owned(),
+    })
 }
 
 /// A name as a part of a path.
@@ -80,19 +159,4 @@ pub fn segment(name: &str) -> String {
         false => format!("%{byte:02X}"),
     };
     name.bytes().map(written).collect()
-}
-
-/// Waits until a task has ended, and shows it meanwhile.
-///
-/// # Errors
-/// It has failed, or csvd does not know it any more.
-pub fn follow(socket: &Path, mut task: Task, show: impl Fn(&Task)) -> anyhow::Result<TaskState> {
-    while task.state == TaskState::Running {
-        show(&task);
-        std::thread::sleep(FOLLOW_EVERY);
-        task = call(socket, "GET", &format!("/v1/tasks/{}", task.id), &())?;
-    }
-    task.problem
-        .filter(|_| task.state == TaskState::Failed)
-        .map_or(Ok(task.state), |problem| Err(problem.into()))
 }

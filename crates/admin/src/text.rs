@@ -58,6 +58,11 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
+/// What stands in a table for nothing.
+pub fn dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,8 +4,8 @@ mod damage;
 
 use crate::certificate::ENDING_MS;
 use crate::monitor::{Rows, space};
+use csv_admin::model::ClusterStatus;
 use csv_admin::model::{Alert, AlertKind, Severity};
-use csv_admin::status::ClusterStatus;
 use csv_admin::text::rfc3339;
 use csv_cluster::db::{ClusterDb, EventKind, GroupState, NodeState, Volume, VolumeState};
 use csv_cluster::failover::{NodeReport, PathState, times_failed};
@@ -187,7 +187,7 @@ impl Facts {
                 failed.insert(&event.subject, event);
             }
         }
-        let running = csv_admin::names::machines(&self.db)
+        let running = crate::names::machines(&self.db)
             .filter(|machine| machine.status.state == csv_cluster::db::ResourceState::Online);
         let restarted = running.filter_map(|machine| {
             Some((&machine.name, failed.get(&machine.name).or(placed.get(&machine.group))?))
@@ -314,7 +314,7 @@ impl Facts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_admin::testbed::{Bed, n, row};
+    use csv_host::testbed::{Bed, n, row};
     use csv_types::admin::Space;
 
     fn bed() -> Bed {
@@ -398,5 +398,21 @@ mod tests {
         );
         facts.status.cut_off = Some("alone".into());
         assert_eq!(kinds(&facts), [AlertKind::NoMajority]);
+    }
+
+    #[test]
+    fn the_advice_names_the_voters_that_are_needed() {
+        let advice = |voters: &[&str], live: &[&str]| {
+            let mut status = Bed::nodes(3).status();
+            status.quorum.voters = voters.iter().map(ToString::to_string).collect();
+            status.quorum.live = live.iter().map(ToString::to_string).collect();
+            status.quorum_advice()
+        };
+        assert!(advice(&["n3"], &[]).starts_with("Quorum needs n3:"));
+        assert!(advice(&["n1", "n2", "witness"], &["n1"]).starts_with("Quorum needs 1 of n2, witness:"));
+        assert!(advice(&["n1", "n2", "n3"], &["n1", "n2"]).starts_with("Quorum may need n3:"));
+        assert!(
+            advice(&["n1", "n2"], &["n1", "n2"]).starts_with("Check the network between the voters (n1, n2)")
+        );
     }
 }

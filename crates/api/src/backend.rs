@@ -1,11 +1,11 @@
 //! What the API needs of the node, and the ways in which it asks.
 
 use crate::Result;
+use csv_admin::model::ClusterStatus;
 use csv_admin::model::Problem;
-use csv_admin::request::{self, Ask, ClusterRequest};
-use csv_admin::status::ClusterStatus;
-use csv_cluster::db::{Applied, ClusterDb, Command};
+use csv_cluster::db::{Applied, ClusterDb, Command, Refused};
 use csv_cluster::groups::manager::GroupView;
+use csv_host::request::{self, Ask, ClusterRequest};
 use csv_types::NodeId;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
@@ -29,6 +29,8 @@ pub trait Backend: Send + Sync + 'static {
     fn property(&self, key: &str) -> Option<String>;
     /// As [`request::Status`], without waiting for the witness's LUN.
     fn status(&self) -> Result<ClusterStatus>;
+    /// Set while the node has no quorum.
+    fn stale_since_unix_ms(&self) -> Option<u64>;
     /// The cluster's time and the nodes' reports.
     fn view(&self) -> Result<GroupView>;
     /// Answers with the JSON of [`Ask::Answer`].
@@ -73,20 +75,35 @@ impl dyn Backend {
     pub(crate) fn order_all(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
         let (mut copy, now_unix_ms) = (db.clone(), self.view()?.now_unix_ms);
         for command in &commands {
-            copy.apply(&command.clone().by(NodeId(0), now_unix_ms))?;
+            copy.apply(&command.clone().by(NodeId(0), now_unix_ms)).map_err(refusal)?;
         }
         let (mut changed, mut undo) = (false, None);
         for command in commands {
             let made = if let Command::GroupAdd { name, .. } = &command { Some(name.clone()) } else { None };
+            let is_maintenance = matches!(command, Command::GroupMaintenance { .. });
             changed |= self.order(command).inspect_err(|_| {
                 if let Some(Err(problem)) = undo.take().map(|name| self.order(Command::GroupRemove { name }))
                 {
                     tracing::warn!(%problem, "an empty group was left behind");
                 }
             })?;
-            undo = made;
+            undo = made.or(undo.filter(|_| is_maintenance));
         }
         Ok(changed)
+    }
+
+    /// Runs a verb without arguments on the node that owns the resource.
+    pub(crate) fn control(&self, resource: &str, verb: &str) -> Result<serde_json::Value> {
+        self.ask(request::Control {
+            resource: resource.to_owned(),
+            verb: verb.to_owned(),
+            arguments: serde_json::json!({}),
+        })
+    }
+
+    /// The reply of a VM to the verb `status`.
+    pub(crate) fn guest_status(&self, name: &str) -> Option<serde_json::Value> {
+        self.control(name, crate::guest::STATUS).ok()
     }
 
     /// A property that holds JSON.
@@ -103,4 +120,13 @@ impl dyn Backend {
     pub(crate) fn store(&self, key: &str, value: &impl Serialize) -> Result<bool> {
         self.to_store(key, value).map_or(Ok(false), |command| self.order(command))
     }
+}
+
+/// The problem that a refusal of the database stands for.
+pub fn refusal(refused: Refused) -> Problem {
+    let is_invalid = matches!(
+        refused,
+        Refused::BadName { .. } | Refused::Invalid(_) | Refused::Setting(_) | Refused::NotFound { .. }
+    );
+    if is_invalid { Problem::invalid(refused) } else { Problem::conflict(refused) }
 }

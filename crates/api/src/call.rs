@@ -6,7 +6,9 @@ use crate::monitor::Monitor;
 use crate::tasks::{Cancel, Running, Tasks};
 use crate::web::{Settings, WebServer};
 use crate::{Backend, Result};
-use csv_admin::model::{Change, Notifications, Problem, Role, Session, Validation};
+use csv_admin::model::{
+    Awaited, Change, Notifications, Precondition, Problem, Role, Session, Validation, WatchOption,
+};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -35,7 +37,7 @@ impl Api {
     pub(crate) fn facts(&self) -> Result<Facts> {
         let (db, web) = (self.node.db()?, Settings::of(&*self.node));
         let node = self.node.clone();
-        let guest_status = move |name: &str| crate::handlers::groups::guest_status(&*node, name);
+        let guest_status = move |name: &str| node.guest_status(name);
         Ok(Facts {
             status: self.node.status()?,
             view: self.node.view()?,
@@ -63,6 +65,11 @@ pub(crate) struct Call {
     pub(crate) uri: axum::http::Uri,
 }
 
+/// What a task does.
+pub(crate) trait Work: FnOnce(&Api, &Running) -> Result<()> + Send + 'static {}
+
+impl<F: FnOnce(&Api, &Running) -> Result<()> + Send + 'static> Work for F {}
+
 impl Call {
     pub(crate) fn node(&self) -> &dyn Backend {
         &*self.api.node
@@ -84,18 +91,50 @@ impl Call {
         format!("requested by {}", self.session.user)
     }
 
+    /// What the client expects of the object: that it exists, or that it does not.
+    pub(crate) fn exists(&self) -> Result<Option<bool>> {
+        Ok(self.query::<Precondition>()?.exists)
+    }
+
+    /// Whether the client wants a task that only watches the cluster.
+    pub(crate) fn watches(&self) -> Result<bool> {
+        Ok(self.query::<WatchOption>()?.watch != Some(false))
+    }
+
     /// Goes on with `work` after the answer.
-    pub(crate) fn task(
+    pub(crate) fn task(&self, title: String, cancel: Cancel, work: impl Work) -> Result<Change> {
+        self.api.tasks.check_room()?;
+        self.start(title, cancel, None, work)
+    }
+
+    /// As [`Call::task`], for work that only watches what has been ordered. The router has checked that there is room.
+    pub(crate) fn watch(
         &self,
         title: String,
         cancel: Cancel,
-        work: impl FnOnce(&Api, &Running) -> Result<()> + Send + 'static,
+        awaits: Option<Awaited>,
+        work: impl Work,
     ) -> Result<Change> {
-        let api = self.api.clone();
-        let task = self
-            .api
-            .tasks
-            .start(title, (&self.session.user, self.needs), cancel, move |task| work(&api, task))?;
-        Ok(Change { changed: true, task: Some(task) })
+        if self.watches()? { self.start(title, cancel, awaits, work) } else { Ok(true.into()) }
+    }
+
+    /// As [`Call::task`], but returns the running task of that title if there is one.
+    pub(crate) fn single_task(&self, title: String, cancel: Cancel, work: impl Work) -> Result<Change> {
+        match self.api.tasks.running(&title) {
+            Some(task) => Ok(Change { task: Some(task), ..false.into() }),
+            None => self.task(title, cancel, work),
+        }
+    }
+
+    fn start(
+        &self,
+        title: String,
+        cancel: Cancel,
+        awaits: Option<Awaited>,
+        work: impl Work,
+    ) -> Result<Change> {
+        let (api, by) = (self.api.clone(), (self.session.user.as_str(), self.needs));
+        let task = self.api.tasks.start(title, by, cancel, awaits, move |task| work(&api, task))?;
+        Ok(Change { task: Some(task), ..true.into() })
     }
 }

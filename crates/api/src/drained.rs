@@ -1,8 +1,8 @@
 //! Finds the guests that a drain has restarted although their groups' policies move them with their memory.
 
-use csv_admin::guest::Boots;
-use csv_admin::names;
-use csv_admin::wait::{Goal, Look, Verdict, Watch};
+use crate::guest::Boots;
+use crate::names;
+use crate::wait::{Goal, Look, Verdict, Watch};
 use csv_cluster::db::{ClusterDb, MoveKind, Resource, ResourceState};
 use csv_types::NodeId;
 use serde_json::Value;
@@ -47,6 +47,22 @@ pub(crate) struct Guests {
 }
 
 impl Guests {
+    /// The guests of a drain whose task was lost, and with it their boot IDs.
+    pub(crate) fn resumed(db: &ClusterDb, names: &[String]) -> Guests {
+        let known: Vec<&Resource> = names::machines(db).filter(|vm| names.contains(&vm.name)).collect();
+        let groups = db.groups.values().filter(|group| known.iter().any(|vm| vm.group == group.name));
+        Guests {
+            arriving: groups.map(|group| Watch::new(db, group, Goal::Online, false)).collect(),
+            names: known.iter().map(|vm| vm.name.clone()).collect(),
+            boots: Vec::new(),
+            unsaved: Vec::new(),
+        }
+    }
+
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.names.clone()
+    }
+
     /// `status` runs that verb of a VM.
     pub(crate) fn before_drain(
         db: &ClusterDb,
@@ -109,8 +125,8 @@ impl Guests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_admin::testbed::{Bed, n};
     use csv_cluster::db::GroupState;
+    use csv_host::testbed::{Bed, n};
     use serde_json::json;
 
     fn status(boot: &'static str) -> impl Fn(&str) -> Option<Value> {

@@ -7,6 +7,7 @@ use crate::{Backend, Result};
 use csv_admin::model::Problem;
 use csv_cluster::db::{ClusterDb, Command};
 use parking_lot::Mutex;
+use std::time::Duration;
 
 /// mkfs is killed after so long, and the claim of a node that has died ends. ext4 writes all of its inode tables at once.
 pub(crate) const LIMIT_S: u32 = 6 * 3600;
@@ -16,13 +17,29 @@ pub(crate) const LIMIT_S: u32 = 6 * 3600;
 pub(crate) struct Formatting(Mutex<()>);
 
 impl Formatting {
-    pub(crate) fn alone(&self, node: &dyn Backend, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let (_turn, me, now_unix_ms) = (self.0.lock(), &node.config().node, node.view()?.now_unix_ms);
-        let outcome = node
-            .store(&key(me), &now_unix_ms)
-            .and_then(|_| check(&*node.fresh_db()?, me, now_unix_ms))
-            .and_then(|()| work());
-        outcome.and(node.order(Command::Property { key: key(me), value: None }).map(drop))
+    /// Runs `work` while no other node formats. `may_wait` is asked after each conflict with one that does.
+    pub(crate) fn alone<T>(
+        &self,
+        node: &dyn Backend,
+        may_wait: impl Fn() -> bool,
+        work: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let (_turn, me) = (self.0.lock(), &node.config().node);
+        let release = || node.order(Command::Property { key: key(me), value: None });
+        let claimed = loop {
+            let now_unix_ms = node.view()?.now_unix_ms;
+            let db = node.store(&key(me), &now_unix_ms).and_then(|_| node.fresh_db());
+            match db.map(|db| check(&db, me, now_unix_ms)) {
+                Ok(Err(_)) if may_wait() => release()?,
+                checked => break checked.and_then(|checked| checked),
+            };
+            // Two nodes that saw each other must not retry in step.
+            std::thread::sleep(Duration::from_millis(
+                500 + 8 * u64::from(uuid::Uuid::new_v4().as_bytes()[0]),
+            ));
+        };
+        let (outcome, released) = (claimed.and_then(|()| work()), release());
+        outcome.and_then(|done| released.map(|_| done))
     }
 }
 
@@ -35,7 +52,7 @@ fn check(db: &ClusterDb, me: &str, now_unix_ms: u64) -> Result<()> {
     let claims = |node: &&str| {
         *node != me && since(node).is_some_and(|since| now_unix_ms < since + u64::from(LIMIT_S) * 1000)
     };
-    let next = "Try again when it has finished, or send the request to that node. If that node has failed, use `csvctl volume create`.";
+    let next = "Try again when it has finished, or send the request to that node. If that node has failed, use `csvctl volume create --cluster-id ID`, which takes no lock.";
     let rival = db.nodes.values().map(|node| node.name.as_str()).find(claims);
     rival.map_or(Ok(()), |node| {
         Err(Problem::new(409, format!("{node} is formatting a LUN, possibly this one"), next))
@@ -48,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_claim_keeps_others_out_also_when_its_node_is_not_heard() {
-        let mut bed = csv_admin::testbed::Bed::nodes(3);
+        let mut bed = csv_host::testbed::Bed::nodes(3);
         bed.ok(Command::Property { key: key("n2"), value: Some(bed.now.to_string()) });
         bed.down(2);
         assert_eq!(check(&bed.db, "n1", bed.now).unwrap_err().status, 409);

@@ -17,6 +17,13 @@ const OVERDUE: Duration = Duration::from_secs(10);
 /// A reply is reused for this long times the number of VMs, which limits a node to 100 queries per second.
 const FRESH_PER_VM: Duration = Duration::from_millis(10);
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    Current,
+    /// For summaries that are polled all the time: replies are reused ten times as long, and are not waited for.
+    Cached,
+}
+
 /// A VM's name and the time at which it came online. A reply says nothing about its next run.
 type Run = (String, u64);
 
@@ -45,10 +52,11 @@ impl GuestStatus {
     pub(crate) fn of(
         self: &Arc<Self>,
         running: &[&Resource],
+        freshness: Freshness,
         query: impl Fn(&str) -> Option<Value> + Clone + Send + 'static,
     ) -> BTreeMap<String, Arc<Value>> {
         let mut state = self.state.lock();
-        state.enqueue(running);
+        state.enqueue(running, if freshness == Freshness::Cached { 10 * FRESH_PER_VM } else { FRESH_PER_VM });
         for _ in 0..state.queue.len().min(WORKERS_MAX - state.workers) {
             let (own, query) = (self.clone(), query.clone());
             let worker = std::thread::Builder::new().name("api-guests".into()).spawn(move || own.work(query));
@@ -58,7 +66,9 @@ impl GuestStatus {
         while let Some(newest) =
             state.runs.values().filter_map(|entry| entry.queued_at).filter(|at| *at <= now).max()
         {
-            if self.replied.wait_until(&mut state, newest + WAIT).timed_out() {
+            if freshness == Freshness::Cached
+                || self.replied.wait_until(&mut state, newest + WAIT).timed_out()
+            {
                 break;
             }
         }
@@ -87,8 +97,8 @@ impl GuestStatus {
 
 impl State {
     /// Forgets the VMs that no longer run, and queues those without a fresh reply.
-    fn enqueue(&mut self, running: &[&Resource]) {
-        let fresh = FRESH_PER_VM * u32::try_from(running.len()).unwrap_or(u32::MAX);
+    fn enqueue(&mut self, running: &[&Resource], fresh_per_vm: Duration) {
+        let fresh = fresh_per_vm * u32::try_from(running.len()).unwrap_or(u32::MAX);
         let mut before = std::mem::take(&mut self.runs);
         for vm in running {
             let run = (vm.name.clone(), vm.status.since_unix_ms);
@@ -106,7 +116,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_admin::testbed::Bed;
+    use csv_host::testbed::Bed;
     use std::sync::atomic::{AtomicU32, Ordering};
 
     #[test]
@@ -124,12 +134,14 @@ mod tests {
         bed.machine("hung", 1);
         bed.machine("web", 1);
         let running: Vec<_> = bed.db.resources.values().collect();
-        while guests.of(&running, query).is_empty() || QUERIES.load(Ordering::SeqCst) == 0 {}
-        assert_eq!(guests.of(&running, query).into_keys().collect::<Vec<_>>(), ["web"]);
+        while guests.of(&running, Freshness::Current, query).is_empty() || QUERIES.load(Ordering::SeqCst) == 0
+        {
+        }
+        assert_eq!(guests.of(&running, Freshness::Current, query).into_keys().collect::<Vec<_>>(), ["web"]);
         assert_eq!(QUERIES.load(Ordering::SeqCst), 1);
 
         let mut restarted = running[1].clone();
         restarted.status.since_unix_ms += 1;
-        assert!(guests.of(&[&restarted], |_| None).is_empty());
+        assert!(guests.of(&[&restarted], Freshness::Current, |_| None).is_empty());
     }
 }

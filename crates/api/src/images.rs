@@ -3,12 +3,15 @@
 //! Every node checks the images through its own mounts, when alerts are asked for. A volume can block, so the check runs in a thread,
 //! one at a time, and a request gets the newest result after a short wait.
 
-use csv_admin::images::{self, Finding, Flaw};
+mod flaws;
+mod replaced;
+
+use crate::names;
 use csv_admin::model::{Alert, AlertKind, Severity};
-use csv_admin::names;
-use csv_admin::replaced::OpenImages;
 use csv_cluster::db::{ClusterDb, Resource};
+use flaws::{Finding, Flaw};
 use parking_lot::{Condvar, Mutex};
+use replaced::OpenImages;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -78,7 +81,7 @@ impl ImageWatch {
             open.retain(|name, _| db.resources.contains_key(name));
             for vm in &vms {
                 let open = open.entry(vm.name.clone()).or_default();
-                findings.extend(images::check_running(&db, &mount_dir, vm, open, &status));
+                findings.extend(flaws::check_running(&db, &mount_dir, vm, open, &status));
             }
             drop(open);
             *watch.state.lock() =
@@ -98,10 +101,27 @@ fn alert(finding: &Finding) -> Alert {
     Alert { kind, subject, severity, text: finding.text(), next, pending: false }
 }
 
+/// The warning for an accepted command that has given a VM a disk on no cluster volume. A volume without a coordinator blocks;
+/// the alert covers what is not found in time.
+pub(crate) fn warning(node: &dyn crate::Backend, command: &csv_cluster::db::Command) -> Option<String> {
+    const LIMIT: Duration = Duration::from_secs(2);
+    static CHECKS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+    let permit = flaws::may_change_disks(command).then(|| CHECKS.try_acquire())?.ok()?;
+    let (db, mount_dir, command) = (node.db().ok()?, node.config().mount_dir.clone(), command.clone());
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let check = move || {
+        let _permit = permit;
+        sender.send(flaws::warning(&db, &mount_dir, &command)).is_ok()
+    };
+    std::thread::Builder::new().name("api-images".into()).spawn(check).ok()?;
+    let finding = receiver.recv_timeout(LIMIT).ok()??;
+    Some(format!("warning: {}. {}", finding.text(), finding.next()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_admin::testbed::Bed;
+    use csv_host::testbed::Bed;
 
     #[test]
     fn the_alert_for_a_disk_on_no_volume_follows_the_configuration() {

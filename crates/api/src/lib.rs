@@ -10,31 +10,39 @@
 
 mod access;
 mod alerts;
+pub mod audit;
 mod backend;
 mod call;
 mod certificate;
 mod drained;
 mod formatting;
+pub mod guest;
 mod guests;
 mod handlers;
 mod images;
 mod metrics;
 mod monitor;
+pub mod names;
 mod notify;
 mod openapi;
 mod programs;
+mod pursuit;
 mod recipients;
 #[cfg(test)]
 mod reference;
 mod router;
 mod routes;
 mod server;
+#[cfg(feature = "testbed")]
+pub mod simulated;
 mod tasks;
+mod views;
+mod wait;
 mod web;
 
-pub use backend::Backend;
+pub use backend::{Backend, refusal};
 pub use routes::description;
-pub use server::start;
+pub use server::{Sockets, start};
 
 /// Every failure is something to tell the asker.
 pub type Result<T> = std::result::Result<T, csv_admin::model::Problem>;

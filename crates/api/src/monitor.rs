@@ -144,7 +144,7 @@ fn sample(before: &[VolumeState], now: &[VolumeState]) -> Sample {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_admin::testbed::row;
+    use csv_host::testbed::row;
 
     #[test]
     fn a_node_that_has_begun_anew_spoils_no_sample() {

@@ -49,3 +49,9 @@ pub(crate) fn complaint(output: &Output) -> Problem {
         said => Problem::conflict(said.trim_start_matches("csvctl: ")),
     }
 }
+
+/// Runs a program without input, and parses the JSON that it prints. A check that finds a fault prints its report and fails.
+pub(crate) fn report<T: serde::de::DeserializeOwned>(command: &mut Command) -> Result<T> {
+    let output = start(command, &())?.wait_with_output().map_err(Problem::internal)?;
+    serde_json::from_slice(&output.stdout).map_err(|_| complaint(&output))
+}

@@ -3,7 +3,7 @@
 
 use crate::alerts::Facts;
 use crate::monitor::Rows;
-use csv_admin::testbed::{Bed, row};
+use csv_host::testbed::{Bed, row};
 use csv_types::admin::Space;
 use std::collections::BTreeMap;
 use std::sync::Arc;

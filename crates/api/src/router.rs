@@ -8,7 +8,7 @@ use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams, Request, State
 use axum::http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
-use csv_admin::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, TaskState};
+use csv_admin::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, TaskState, WatchOption};
 use csv_admin::text::word;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,17 +16,13 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 use utoipa::ToSchema;
-use utoipa::openapi::path::Parameter;
+use utoipa::openapi::path::{Parameter, ParameterIn};
 
 const JSON: &str = "application/json";
 /// `Prefer: wait` is followed for no longer.
 const WAIT_S_MAX: u64 = 3600;
-/// The audit trail has so much of a request.
-const AUDITED_CHARS_MAX: usize = 500;
 /// Length limit for the names in a warning.
 const WARNED_BYTES_MAX: usize = 200;
-/// Fields with these words in their names stay out of the audit trail.
-const SECRET_WORDS: [&str; 7] = ["passw", "secret", "token", "key", "pem", "url", "webhook"];
 
 /// Who is at the other end of a connection.
 #[derive(Debug, Clone)]
@@ -38,6 +34,7 @@ pub(crate) enum Peer {
 }
 
 /// What a handler comes to.
+#[expect(clippy::large_enum_variant, reason = "there is one for each request")]
 pub(crate) enum Reply {
     Plain(Response),
     /// The asker may want to wait for its task.
@@ -54,6 +51,18 @@ pub(crate) struct Route {
     pub(crate) summary: &'static str,
     /// The query parameters that its handler reads.
     pub(crate) query: fn() -> Vec<Parameter>,
+    /// It can start a task.
+    pub(crate) has_task: bool,
+}
+
+impl Route {
+    fn parameters(self) -> Vec<Parameter> {
+        [(self.query)(), if self.has_task { query::<WatchOption>() } else { Vec::new() }].concat()
+    }
+}
+
+pub(crate) fn query<T: utoipa::IntoParams>() -> Vec<Parameter> {
+    T::into_params(|| Some(ParameterIn::Query))
 }
 
 type Handler = Arc<dyn Fn(&Call, &[u8]) -> Result<Reply> + Send + Sync>;
@@ -75,14 +84,16 @@ impl Router {
             let warning = unknown_parameters(route, request.uri().query());
             let mut response =
                 serve(api, peer, route, handler, request).await.unwrap_or_else(|problem| refusal(&problem));
-            response.headers_mut().extend(warning.map(|text| (header::WARNING, text)));
+            if let Some(text) = warning {
+                response.headers_mut().append(header::WARNING, text);
+            }
             response
         };
         self.routes = std::mem::take(&mut self.routes).route(path, on(filter, serve));
         let operation = self.description.operation(method, path, route.needs, route.summary);
         operation["responses"]["200"] = json!({ "description": "The request succeeded." });
         operation["responses"]["200"]["content"] = answer;
-        add_parameters(operation, (route.query)().iter().map(|parameter| json!(parameter)));
+        add_parameters(operation, route.parameters().iter().map(|parameter| json!(parameter)));
         operation
     }
 
@@ -151,9 +162,12 @@ impl Router {
     ) -> &mut Value {
         let answer = content(JSON, &self.description.schema::<Change>());
         let checked = move |call: &Call, body: &[u8]| {
-            call.api.tasks.check_room().and_then(|()| handler(call, body)).map(Reply::Change)
+            if call.watches()? {
+                call.api.tasks.check_room()?;
+            }
+            handler(call, body).map(Reply::Change)
         };
-        let operation = self.add(route, answer.clone(), Arc::new(checked));
+        let operation = self.add(Route { has_task: true, ..route }, answer.clone(), Arc::new(checked));
         operation["responses"]["202"] = json!({ "description": "The task is running.", "content": answer });
         let about = "`wait=SECONDS` delays the response until the task finishes (RFC 7240).";
         add_parameters(
@@ -172,7 +186,11 @@ impl Router {
     pub(crate) fn finish(self, api: Arc<Api>) -> axum::Router {
         let unknown = |status, what: &'static str| {
             move || async move {
-                refusal(&Problem::new(status, what, "/v1/openapi.json lists all paths and methods."))
+                refusal(&Problem::new(
+                    status,
+                    what,
+                    "/v1/openapi.json lists the paths and methods of this node's version.",
+                ))
             }
         };
         let routes = self.routes.fallback(unknown(404, "the API has no such path"));
@@ -203,7 +221,7 @@ fn refusal(problem: &Problem) -> Response {
 /// A warning and not an error, because clients of earlier releases may send such parameters.
 fn unknown_parameters(route: Route, query: Option<&str>) -> Option<HeaderValue> {
     let given = url::form_urlencoded::parse(query?.as_bytes()).map(|(name, _)| name);
-    let known: Vec<String> = (route.query)().into_iter().map(|parameter| parameter.name).collect();
+    let known: Vec<String> = route.parameters().into_iter().map(|parameter| parameter.name).collect();
     let unknown = given.filter(|name| !known.iter().any(|known| known == name));
     let mut unknown = unknown.map(|name| csv_admin::rest::segment(&name)).collect::<Vec<_>>().join(", ");
     unknown.truncate(WARNED_BYTES_MAX);
@@ -211,6 +229,12 @@ fn unknown_parameters(route: Route, query: Option<&str>) -> Option<HeaderValue> 
     let text =
         format!("299 - \"unknown query parameters were ignored: {unknown}; this route takes {known}\"");
     HeaderValue::try_from(text).ok().filter(|_| !unknown.is_empty())
+}
+
+fn staleness(call: &Call) -> Option<HeaderValue> {
+    let since = csv_admin::text::rfc3339(call.node().stale_since_unix_ms()? / 1000 * 1000);
+    let node = &call.node().config().node;
+    format!("110 - \"{node} has no quorum; showing the cluster state as it was at {since}\"").try_into().ok()
 }
 
 fn header_of<'a>(parts: &'a Parts, name: &str) -> &'a str {
@@ -234,9 +258,14 @@ async fn serve(
     let own = api.clone();
     let work = move || {
         let call = admit(own, peer, route, &parts, &names)?;
-        let reply = permit(&call).and_then(|()| handler(&call, &body));
-        if route.is_audited || call.session.role < call.needs {
-            audit(&call, &parts.method, &body, &reply);
+        let mut reply = permit(&call.session, call.needs).and_then(|()| handler(&call, &body));
+        let is_unchanged = matches!(reply, Ok(Reply::Change(Change { changed: false, .. })));
+        if route.is_audited && !is_unchanged || call.session.role < call.needs {
+            let body = parse(&body).ok().filter(|_| !body.is_empty());
+            crate::audit::record(&call, parts.method.as_str(), body, &reply);
+        }
+        if let (Ok(Reply::Plain(response)), Some(_)) = (&mut reply, route.needs) {
+            response.headers_mut().extend(staleness(&call).map(|text| (header::WARNING, text)));
         }
         reply
     };
@@ -256,7 +285,7 @@ async fn serve(
 fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPathParams) -> Result<Call> {
     let for_ever = |user, role| Session { user, role, expires_unix_ms: None };
     let (session, bearer, from) = match peer {
-        Peer::Root(user) => (for_ever(user, Role::Administer), "", csv_admin::audit::HERE),
+        Peer::Root(user) => (for_ever(user, Role::Administer), "", crate::audit::HERE),
         Peer::Web => {
             let bearer = header_of(parts, "authorization").strip_prefix("Bearer ").unwrap_or_default();
             let session = match route.needs {
@@ -279,8 +308,8 @@ fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPath
     })
 }
 
-fn permit(Call { session, needs, .. }: &Call) -> Result<()> {
-    if session.role >= *needs {
+pub(crate) fn permit(session: &Session, needs: Role) -> Result<()> {
+    if session.role >= needs {
         return Ok(());
     }
     let detail = format!(
@@ -292,47 +321,10 @@ fn permit(Call { session, needs, .. }: &Call) -> Result<()> {
     Err(Problem::new(403, detail, "Ask a user who has that role; nothing was changed."))
 }
 
-fn audit(call: &Call, method: &Method, body: &[u8], reply: &Result<Reply>) {
-    // A body that was refused may have a secret in a field with a wrong name.
-    let body = parse(body)
-        .ok()
-        .filter(|_| reply.is_ok() && !body.is_empty())
-        .map(|body| format!(" {}", without_secrets(body)));
-    let what: String = format!("{method} {}{}", call.uri.path().escape_debug(), body.unwrap_or_default())
-        .chars()
-        .take(AUDITED_CHARS_MAX)
-        .collect();
-    let (kind, outcome) = match reply {
-        Ok(Reply::Change(Change { changed: false, .. })) => return,
-        Ok(_) => ("ordered", String::new()),
-        Err(problem) => (
-            if problem.status == 504 { "ordered" } else { "refused" },
-            format!(": {} {}", problem.status, problem.title),
-        ),
-    };
-    call.node().event(kind, format!("{} from {}: {what}{outcome}", call.session.user, call.from));
-}
-
-fn without_secrets(body: Value) -> Value {
-    let fields = match body {
-        Value::Object(fields) => fields,
-        Value::Array(items) => return items.into_iter().map(without_secrets).collect(),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => return body,
-    };
-    let shown = |(name, value): (String, Value)| {
-        let is_secret = SECRET_WORDS.iter().any(|word| name.to_lowercase().contains(word));
-        // Readers see the audit trail, and any property may hold a secret, as a command line does.
-        let names =
-            value.as_object().filter(|_| name == "properties").map(|all| all.keys().cloned().collect());
-        let value = names.unwrap_or(value);
-        (name, if is_secret { "(not shown)".into() } else { without_secrets(value) })
-    };
-    fields.into_iter().filter(|(_, value)| !value.is_null()).map(shown).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::audit::without_secrets;
 
     #[test]
     fn the_audit_trail_has_no_secrets() {

@@ -1,11 +1,12 @@
 //! Every route of the API, with the role that it needs and its handler.
 
-use crate::handlers::{access, cluster, disks, groups, lines, nodes, resources, vms, volumes, watch};
-use crate::router::{Route, Router, as_json};
-use csv_admin::model::{EventFilter, Role};
+use crate::handlers::{
+    access, balance, cluster, control, disks, groups, growth, libvirt, lines, moves, networks, new_volume,
+    nodes, quorum, resources, types, upkeep, vms, volumes, watch,
+};
+use crate::router::{Route, Router, as_json, query};
+use csv_admin::model::{EventFilter, ExtentQuery, Precondition, ResourceFilter, Role};
 use serde_json::Value;
-use utoipa::IntoParams;
-use utoipa::openapi::path::ParameterIn;
 
 /// The description of the API, in OpenAPI 3.1.
 #[must_use]
@@ -14,7 +15,14 @@ pub fn description() -> Value {
 }
 
 fn read(at: &'static str, summary: &'static str) -> Route {
-    Route { at, needs: Some(Role::Read), is_audited: !at.starts_with("GET"), summary, query: Vec::new }
+    Route {
+        at,
+        needs: Some(Role::Read),
+        is_audited: !at.starts_with("GET"),
+        summary,
+        query: Vec::new,
+        has_task: false,
+    }
 }
 
 fn operate(at: &'static str, summary: &'static str) -> Route {
@@ -30,9 +38,13 @@ fn on_line(at: &'static str, summary: &'static str) -> Route {
     Route { is_audited: false, ..operate(at, summary) }
 }
 
+fn create_or_change(at: &'static str, summary: &'static str) -> Route {
+    Route { query: query::<Precondition>, ..administer(at, summary) }
+}
+
 pub(crate) fn all() -> Router {
     let mut router = Router::default();
-    for add in [of_cluster, of_storage, of_workloads, of_people] {
+    for add in [of_cluster, of_nodes, of_storage, of_upkeep, of_groups, of_vms, of_people] {
         add(&mut router);
     }
     // It writes its own line into the audit trail, since only it knows who has asked.
@@ -40,10 +52,7 @@ pub(crate) fn all() -> Router {
         Route { needs: None, is_audited: false, ..read("POST /v1/session", "Sign in.") },
         access::sign_in,
     );
-    let filtered = |at, summary| Route {
-        query: || EventFilter::into_params(|| Some(ParameterIn::Query)),
-        ..read(at, summary)
-    };
+    let filtered = |at, summary| Route { query: query::<EventFilter>, ..read(at, summary) };
     router.list(filtered("GET /v1/events", "List the cluster's events, oldest first."), watch::events);
     let stream = filtered("GET /v1/events/stream", "Stream new events as server-sent events.");
     router.other(stream, "text/event-stream", watch::stream);
@@ -57,13 +66,29 @@ pub(crate) fn all() -> Router {
 fn of_cluster(router: &mut Router) {
     router.one(read("GET /v1/cluster", "Get the cluster's summary and alerts."), cluster::get);
     router.change(administer("PUT /v1/cluster", "Create a cluster on this host, or join one."), cluster::put);
-    router.one(administer("POST /v1/join-tokens", "Create a join token for one host."), cluster::join_token);
-    router.one(read("GET /v1/quorum", "Get the voters and how many can fail."), cluster::quorum);
-    router.change(administer("PUT /v1/quorum", "Set the witness and dynamic quorum."), cluster::put_quorum);
+    router.one(read("GET /v1/status", "Get the state of membership and consensus."), cluster::status);
+    router.one(administer("GET /v1/database", "Dump the database, without secrets."), cluster::database);
+    router.one(administer("POST /v1/backup", "Back up the database, with its secrets."), cluster::backup);
+    router.at_once(administer("POST /v1/feature-level", "Raise the feature level."), cluster::update_level);
+    router.exchange(administer("POST /v1/join-tokens", "Create a join token."), cluster::join_token);
+    router.one(read("GET /v1/quorum", "Get the voters and how many can fail."), quorum::get);
+    router
+        .change(administer("PUT /v1/quorum", "Set the votes, the witness and dynamic quorum."), quorum::put);
+    router.change(administer("POST /v1/quorum/disk-witness", "Create a disk witness."), quorum::disk_witness);
+    router.exchange(administer("POST /v1/quorum/witness-node", "Name a witness node."), quorum::witness_node);
+    router.list(read("GET /v1/networks", "List the networks that the nodes share."), networks::list);
+    router.change(administer("PUT /v1/networks", "Choose the traffic of each network."), networks::put);
     router.list(read("GET /v1/settings", "List the settings."), cluster::settings);
     router.change(administer("PUT /v1/settings/{name}", "Change a setting."), cluster::put_setting);
     router.one(read("GET /v1/validation", "Get this node's last validation report."), cluster::validation);
     router.order(operate("POST /v1/validation", "Validate nodes, networks and LUNs."), cluster::validate);
+}
+
+fn of_nodes(router: &mut Router) {
+    router.one(read("GET /v1/balance", "Preview what balancing would move."), balance::plan);
+    router.order(operate("POST /v1/balance", "Balance the nodes. Result: `Balance`."), balance::run);
+    router
+        .at_once(operate("DELETE /v1/nodes/{name}/quarantine", "End a quarantine."), nodes::clear_quarantine);
     router.list(read("GET /v1/nodes", "List the nodes."), nodes::list);
     router.one(read("GET /v1/nodes/{name}", "Get a node."), nodes::get);
     router.change(operate("PUT /v1/nodes/{name}", "Pause, drain or resume a node."), nodes::put);
@@ -93,32 +118,91 @@ fn of_storage(router: &mut Router) {
         volumes::history,
     );
     router.change(
-        administer("PUT /v1/volumes/{name}/disks/{file}", "Create a disk image unless it exists."),
+        create_or_change("PUT /v1/volumes/{name}/disks/{file}", "Create a disk image unless it exists."),
         disks::put,
     );
+    router.change(
+        administer("POST /v1/volumes/{name}/format", "Format a LUN without adding it. Result: its label."),
+        new_volume::format,
+    );
+    router.change(administer("POST /v1/volumes/{name}/add", "Add a formatted LUN."), new_volume::add);
+    router.order(administer("POST /v1/volumes/{name}/start", "Bring a volume online."), volumes::start);
+    router.order(administer("POST /v1/volumes/{name}/stop", "Take a volume offline."), volumes::stop);
     router.list(read("GET /v1/disks", "List the disks of QEMU virtual machines."), disks::list);
     router.list(administer("GET /v1/luns", "List this node's disks."), disks::luns);
 }
 
-fn of_workloads(router: &mut Router) {
+fn of_upkeep(router: &mut Router) {
+    router.list(read("GET /v1/io", "Get the I/O mode and counters of all volumes."), upkeep::io);
+    router.list(read("GET /v1/volumes/{name}/io", "Get a volume's I/O mode and counters."), upkeep::io);
+    router.one(administer("GET /v1/volumes/{name}/locks", "List the file locks."), upkeep::locks);
+    let extents = administer("GET /v1/volumes/{name}/extents", "Map a file to the LUN.");
+    router.list(Route { query: query::<ExtentQuery>, ..extents }, upkeep::extents);
+    router.order(
+        administer(
+            "POST /v1/volumes/{name}/grow",
+            "Grow into an expanded LUN. Result: `lun_bytes`, `grown_by_bytes`.",
+        ),
+        growth::grow,
+    );
+    router.order(
+        administer("POST /v1/volumes/{name}/trim", "Discard free space. Result: `bytes`."),
+        upkeep::trim,
+    );
+    router.order(
+        administer(
+            "POST /v1/volumes/{name}/check",
+            "Check for damage. Result: `condition`, `findings`, `next`.",
+        ),
+        upkeep::check,
+    );
+}
+
+fn of_groups(router: &mut Router) {
     router.list(read("GET /v1/groups", "List the groups."), groups::list);
     router.one(read("GET /v1/groups/{name}", "Get a group."), groups::get);
-    router.change(administer("PUT /v1/groups/{name}", "Create or change a group."), groups::put);
+    router.change(create_or_change("PUT /v1/groups/{name}", "Create or change a group."), groups::put);
     router.order(administer("DELETE /v1/groups/{name}", "Remove an empty group."), groups::remove);
     router.order(operate("POST /v1/groups/{name}/start", "Bring a group online."), groups::start);
     router.order(operate("POST /v1/groups/{name}/stop", "Take a group offline."), groups::stop);
-    router.change(operate("POST /v1/groups/{name}/move", "Move a group to another node."), groups::move_to);
-    router.list(read("GET /v1/resources", "List the resources."), resources::list);
+    router.change(operate("POST /v1/groups/{name}/move", "Move a group to another node."), moves::group);
+    router.list(read("GET /v1/groups/{name}/candidates", "Rank the nodes for a group."), groups::candidates);
+    let filtered =
+        Route { query: query::<ResourceFilter>, ..read("GET /v1/resources", "List the resources.") };
+    router.list(filtered, resources::list);
     router.one(read("GET /v1/resources/{name}", "Get a resource."), resources::get);
-    router.change(administer("PUT /v1/resources/{name}", "Create or change a resource."), resources::put);
+    router
+        .change(create_or_change("PUT /v1/resources/{name}", "Create or change a resource."), resources::put);
     router.order(administer("DELETE /v1/resources/{name}", "Remove an offline resource."), resources::remove);
+    router.order(operate("POST /v1/resources/{name}/start", "Bring a resource online."), resources::start);
+    router.order(operate("POST /v1/resources/{name}/stop", "Take a resource offline."), resources::stop);
+    // Only its handler knows whether a verb changes anything, so it writes the audit trail.
+    let control = operate("POST /v1/resources/{name}/control", "Run a verb of the resource's type.");
+    router.exchange(Route { is_audited: false, ..control }, control::run);
+    router.one(read("GET /v1/resources/{name}/status", "Get its manifest's status fields."), control::status);
+    router.list(read("GET /v1/types", "List the built-in and registered resource types."), types::list);
+    router.one(read("GET /v1/types/{name}", "Get a type, an OCF agent or a systemd unit."), types::get);
+    router.change(administer("PUT /v1/types/{name}", "Register a type or its manifest."), types::put);
+    router.at_once(administer("DELETE /v1/types/{name}", "Unregister an unused type."), types::remove);
+}
+
+fn of_vms(router: &mut Router) {
     router.list(read("GET /v1/vms", "List the virtual machines."), vms::list);
     router.one(read("GET /v1/vms/{name}", "Get a virtual machine."), vms::get);
-    router.change(administer("PUT /v1/vms/{name}", "Create or change a virtual machine."), vms::put);
+    router.change(create_or_change("PUT /v1/vms/{name}", "Create or change a virtual machine."), vms::put);
     router.order(administer("DELETE /v1/vms/{name}", "Remove a stopped VM; keep its disks."), vms::remove);
     router.order(operate("POST /v1/vms/{name}/start", "Start a virtual machine."), vms::start);
     router.change(operate("POST /v1/vms/{name}/stop", "Stop a virtual machine."), vms::stop);
-    router.change(operate("POST /v1/vms/{name}/move", "Move a VM with its group."), vms::move_to);
+    router.change(operate("POST /v1/vms/{name}/move", "Move a VM with its group."), moves::vm);
+    router.one(read("GET /v1/vms/{name}/stats", "Get a VM's usage and addresses."), control::vm_stats);
+    router.change(
+        administer("POST /v1/vms/{name}/import", "Import a libvirt guest of this node. Result: `name`."),
+        libvirt::import,
+    );
+    router.order(
+        administer("POST /v1/vms/{name}/export", "Return a guest to libvirt. Result: `node`."),
+        libvirt::export,
+    );
     router.exchange(
         operate("POST /v1/vms/{name}/lines", "Connect to a VM's screen or serial line."),
         lines::open,
@@ -144,6 +228,8 @@ fn of_people(router: &mut Router) {
         watch::test_notifications,
     );
     router.list(read("GET /v1/tasks", "List this node's tasks."), watch::tasks);
+    let resume = operate("POST /v1/tasks", "Watch a request again after its task was lost.");
+    router.change(Route { is_audited: false, ..resume }, watch::resume);
     router.one(read("GET /v1/tasks/{id}", "Get a task."), watch::task);
     router.one(
         operate("POST /v1/tasks/{id}/cancel", "Cancel a task and undo what can be undone."),

@@ -16,12 +16,25 @@ use tokio::net::{UnixListener, UnixStream};
 /// So many requests are worked on at once. csv-web bounds how many wait.
 const HANDLERS_MAX: usize = 256;
 
+/// The sockets for root and for csv-web. They are bound before the node starts, so that early clients wait instead of failing.
+#[derive(Debug)]
+pub struct Sockets([(std::os::unix::net::UnixListener, bool); 2]);
+
+impl Sockets {
+    pub fn bind(run_dir: &Path) -> anyhow::Result<Sockets> {
+        let bind = |name| {
+            listen(&run_dir.join(name))
+                .with_context(|| format!("cannot listen on {name} in {}", run_dir.display()))
+        };
+        Ok(Sockets([(bind(csv_admin::rest::SOCKET)?, false), (bind(web::SOCKET)?, true)]))
+    }
+}
+
 /// Serves until the process ends. The caller has the node's `run_dir` to itself.
 ///
 /// # Errors
 /// A socket or a thread cannot be made.
-pub fn start(node: Arc<dyn Backend>) -> anyhow::Result<()> {
-    let run_dir = node.config().run_dir.clone();
+pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     let api = Arc::new(Api {
         node,
         access: Default::default(),
@@ -39,10 +52,9 @@ pub fn start(node: Arc<dyn Backend>) -> anyhow::Result<()> {
         .thread_name("api")
         .build()?;
     let router = routes::all().finish(api.clone());
-    for (name, is_for_web) in [(csv_admin::rest::SOCKET, false), (web::SOCKET, true)] {
-        let (_entered, path) = (runtime.enter(), run_dir.join(name));
-        let listener = listen(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
-        let door = Door { listener, is_for_web, api: api.clone() };
+    for (listener, is_for_web) in sockets.0 {
+        let _entered = runtime.enter();
+        let door = Door { listener: UnixListener::from_std(listener)?, is_for_web, api: api.clone() };
         runtime.spawn(
             axum::serve(door, router.clone().into_make_service_with_connect_info::<Peer>()).into_future(),
         );
@@ -75,9 +87,10 @@ fn keep_history(api: &Api) -> ! {
     }
 }
 
-fn listen(path: &Path) -> std::io::Result<UnixListener> {
+fn listen(path: &Path) -> std::io::Result<std::os::unix::net::UnixListener> {
     let _stale = std::fs::remove_file(path);
-    let listener = UnixListener::bind(path)?;
+    let listener = std::os::unix::net::UnixListener::bind(path)?;
+    listener.set_nonblocking(true)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }
@@ -96,7 +109,7 @@ impl Door {
         if self.is_for_web {
             return self.api.web.is(pid).then_some(Peer::Web);
         }
-        (who.uid() == rustix::process::geteuid().as_raw()).then(|| Peer::Root(csv_admin::audit::root(pid)))
+        (who.uid() == rustix::process::geteuid().as_raw()).then(|| Peer::Root(crate::audit::root(pid)))
     }
 }
 

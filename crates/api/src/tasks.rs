@@ -1,13 +1,14 @@
 //! Orders that take their time. Each has a thread that does its work, or watches the cluster do it.
 
 use crate::{Result, unix_ms};
-use csv_admin::model::{Problem, Role, Task, TaskState};
+use csv_admin::model::{Awaited, Problem, Role, Task, TaskState};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
+const NOTES_MAX: usize = 64;
 const RUNNING_MAX: usize = 128;
 /// With so many, the oldest that has ended is forgotten.
 const KEPT_MAX: usize = 256;
@@ -32,6 +33,14 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) fn show(&self, progress: String, percent: Option<u8>) {
         self.task.send_modify(|task| (task.progress, task.percent) = (progress, percent));
+    }
+
+    pub(crate) fn note(&self, notes: impl IntoIterator<Item = String>) {
+        self.task.send_modify(|task| task.notes.extend(notes.into_iter().take(NOTES_MAX - task.notes.len())));
+    }
+
+    pub(crate) fn set_result(&self, result: impl serde::Serialize) {
+        self.task.send_modify(|task| task.result = serde_json::to_value(result).ok());
     }
 
     /// When this is true, the work undoes what it can and ends with an error. Work that ends well was cancelled too late.
@@ -78,6 +87,7 @@ impl Tasks {
         title: String,
         (user, needs): (&str, Role),
         cancel: Cancel,
+        awaits: Option<Awaited>,
         work: impl FnOnce(&Running) -> Result<()> + Send + 'static,
     ) -> Result<Task> {
         let task = Task {
@@ -90,6 +100,9 @@ impl Tasks {
             percent: None,
             can_cancel: cancel == Cancel::Possible,
             problem: None,
+            notes: Vec::new(),
+            result: None,
+            awaits,
         };
         let running = Arc::new(Running {
             task: watch::Sender::new(task.clone()),
@@ -120,7 +133,7 @@ impl Tasks {
         self.all().into_iter().find(|task| task.state == TaskState::Running && task.title == title)
     }
 
-    fn find(&self, id: &str) -> Result<Arc<Running>> {
+    pub(crate) fn find(&self, id: &str) -> Result<Arc<Running>> {
         let found = self.0.lock().iter().find(|running| running.task.borrow().id == id).cloned();
         let next = "A task is known only to the node that accepted the request, and only until its csvd exits. Check \
                     the state of the affected object.";

@@ -1,58 +1,127 @@
-//! The REST API of this node for other commands; `csvctl api` and `csvctl task`.
+//! The REST API for other commands; `csvctl api` and `csvctl task`.
 
-use crate::output::{self, Bar, table};
-use anyhow::{Context, Result};
+use crate::output::{self, Bar, columns};
+use anyhow::{Context, Result, ensure};
 use csv_admin::model::{Change, Task, TaskState};
-use csv_admin::rest::{self, segment};
+use csv_admin::rest::{Client, segment};
 use csv_admin::text::word;
 use csv_types::config::LocalConfig;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use serde_json::json;
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Mutex;
 
 #[derive(Debug)]
 pub(crate) struct Api {
-    socket: PathBuf,
+    client: Client,
+    /// The configuration of the node, unless it is remote.
+    pub(crate) local: Option<LocalConfig>,
     /// The user wants JSON.
     pub(crate) json: bool,
 }
 
+impl std::ops::Deref for Api {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+/// The path of an object, or of something below it.
+pub(crate) fn path(collection: &str, name: &str, rest: &str) -> String {
+    format!("/v1/{collection}/{}{rest}", segment(name))
+}
+
+/// The path of an action that the user may not want to wait for.
+pub(crate) fn action(collection: &str, name: &str, verb: &str, no_wait: bool) -> String {
+    path(collection, name, &format!("/{verb}?watch={}", !no_wait))
+}
+
+/// A command may send several requests that all get the same warning.
+fn warn_once(text: &str) {
+    static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if SHOWN.lock().is_ok_and(|mut shown| shown.insert(text.to_owned())) {
+        eprintln!("csvctl: warning: {text}");
+    }
+}
+
+fn print_notes(notes: &[String]) {
+    notes.iter().for_each(|note| eprintln!("csvctl: {note}"));
+}
+
 impl Api {
-    pub(crate) fn of(config: &LocalConfig, json: bool) -> Api {
-        Api { socket: config.run_dir.join(rest::SOCKET), json }
+    pub(crate) fn new(mut client: Client, local: Option<LocalConfig>, json: bool) -> Api {
+        client.on_warning = warn_once;
+        Api { client, local, json }
     }
 
-    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.call("GET", path, &())
+    pub(crate) fn local(config: LocalConfig, json: bool) -> Api {
+        Api::new(Client::local(&config.run_dir), Some(config), json)
     }
 
-    pub(crate) fn call<T: DeserializeOwned>(
-        &self,
-        method: &str,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<T> {
-        rest::call(&self.socket, method, path, body)
+    /// Requests a change, prints its notes, and waits until its task has succeeded.
+    pub(crate) fn order(&self, method: &str, path: &str, body: &impl Serialize) -> Result<Change> {
+        self.attempt(method, path, body)?.check()
     }
 
-    /// Gives an order, waits until it is carried out, and tells whether it changed anything.
-    pub(crate) fn order(&self, method: &str, path: &str, body: &impl Serialize) -> Result<bool> {
-        let Change { changed, task } = self.call(method, path, body)?;
-        let ended = task.map(|task| self.follow(task)).transpose()?;
-        anyhow::ensure!(
-            ended != Some(TaskState::Cancelled),
-            "the task was cancelled; `csvctl events` shows by whom"
-        );
-        Ok(changed)
+    /// As [`Api::order`], but also returns a task that has failed.
+    pub(crate) fn attempt(&self, method: &str, path: &str, body: &impl Serialize) -> Result<Change> {
+        let mut change: Change = self.call(method, path, body)?;
+        print_notes(&change.notes);
+        change.task = change.task.map(|task| self.wait(task)).transpose()?;
+        Ok(change)
     }
 
-    fn follow(&self, task: Task) -> Result<TaskState> {
+    /// For the API, removing what does not exist is a success. For csvctl it is an error.
+    pub(crate) fn remove(&self, collection: &str, name: &str) -> Result<()> {
+        let path = path(collection, name, "");
+        if !self.order("DELETE", &path, &())?.changed {
+            let found = self.get::<serde_json::Value>(&path)?["name"].take();
+            ensure!(found == name, "nothing is named {name:?}; to remove {found}, give exactly that name");
+            anyhow::bail!("{name} was not added to the cluster, so it cannot be removed");
+        }
+        Ok(())
+    }
+
+    fn wait(&self, task: Task) -> Result<Task> {
         let bar = Bar::new();
-        let ended = rest::follow(&self.socket, task, |task| {
-            bar.show(format!("{}: {}", task.title, task.progress), task.percent)
-        });
+        let ended =
+            self.follow(task, |task| bar.show(format!("{}: {}", task.title, task.progress), task.percent));
         bar.clear();
-        ended
+        ended.inspect(|task| print_notes(&task.notes))
+    }
+
+    /// A path as the node needs it, whose working directory is another.
+    pub(crate) fn node_path(&self, path: &Path) -> Result<String> {
+        ensure!(
+            self.local.is_some() || path.is_absolute(),
+            "with --url, {} must be an absolute path on the node",
+            path.display()
+        );
+        let whole = if path.is_absolute() { path.to_owned() } else { std::path::absolute(path)? };
+        Ok(whole.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?.to_owned())
+    }
+
+    /// Any node may serve a URL, and a name such as /dev/sdb stands for a different disk on each.
+    pub(crate) fn device_to_write(&self, device: &Path) -> Result<String> {
+        let is_safe = self.local.is_some() || device.starts_with("/dev/disk/by-id");
+        ensure!(
+            is_safe,
+            "{} may be a different disk on each node; with --url, use a path in /dev/disk/by-id",
+            device.display()
+        );
+        self.node_path(device)
+    }
+
+    /// Prints `value` with `--json`, otherwise `text`.
+    pub(crate) fn show(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
+        if self.json {
+            return output::json(value);
+        }
+        println!("{}", text().trim_end());
+        Ok(())
     }
 
     /// Prints a table, or JSON.
@@ -62,13 +131,7 @@ impl Api {
         head: [&str; N],
         cells: impl Fn(T) -> [String; N],
     ) -> Result<()> {
-        if self.json {
-            println!("{}", serde_json::to_string_pretty(&rows)?);
-        } else {
-            let lines = std::iter::once(head.map(str::to_owned)).chain(rows.into_iter().map(cells));
-            print!("{}", table(&lines.map(Vec::from).collect::<Vec<_>>()));
-        }
-        Ok(())
+        self.show(&json!(rows), || columns(head, rows.into_iter().map(cells)))
     }
 }
 
@@ -93,11 +156,7 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
     } else {
         args.body.unwrap_or_default()
     };
-    let reply = rest::text(&api.socket, &args.method.to_uppercase(), &args.path, &body)?;
-    if let Some(warning) = reply.warning {
-        eprintln!("csvctl: warning: {warning}");
-    }
-    println!("{}", reply.body.trim_end());
+    println!("{}", api.text(&args.method.to_uppercase(), &args.path, &body)?.trim_end());
     Ok(())
 }
 
@@ -137,7 +196,8 @@ pub(crate) fn run_task(command: &TaskCommand, api: &Api) -> Result<()> {
         TaskCommand::Follow { id } => api.get(&format!("/v1/tasks/{}", segment(id)))?,
         TaskCommand::Cancel { id } => api.call("POST", &format!("/v1/tasks/{}/cancel", segment(id)), &())?,
     };
-    let (id, state) = (task.id.clone(), api.follow(task)?);
+    let (id, Task { state, problem, .. }) = (task.id.clone(), api.wait(task)?);
+    problem.filter(|_| state == TaskState::Failed).map_or(Ok(()), Err)?;
     output::result(api.json, &json!({ "id": id, "state": state }), &word(state));
     Ok(())
 }

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 pub(crate) use csv_admin::text::key_value;
-use csv_cluster::db::is_secret;
+use csv_host::is_secret;
 use csv_types::input;
 pub(crate) use csv_types::input::{duration_ms, duration_text};
 use std::collections::BTreeMap;
@@ -107,33 +107,8 @@ pub(crate) fn names(text: &str) -> Result<Names, String> {
     Ok(Names(names))
 }
 
-/// A duration, or the word `default`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OrDefault<T>(pub(crate) Option<T>);
-
-/// See [`OrDefault`].
-pub(crate) fn duration_or_default(text: &str) -> Result<OrDefault<u64>, String> {
-    if input::keyword(text) == "default" {
-        return Ok(OrDefault(None));
-    }
-    duration_ms(text).map(|ms| OrDefault(Some(ms))).map_err(|why| format!("{why}, or \"default\""))
-}
-
-/// A duration, or the word `never`, which is 0.
-pub(crate) fn duration_or_never(text: &str) -> Result<u64, String> {
-    if input::keyword(text) == "never" {
-        return Ok(0);
-    }
-    duration_ms(text).map_err(|why| format!("{why}, or \"never\""))
-}
-
-/// A number, or the word `default`.
-pub(crate) fn number_or_default(text: &str) -> Result<OrDefault<u32>, String> {
-    if input::keyword(text) == "default" {
-        return Ok(OrDefault(None));
-    }
-    let number = text.parse().map_err(|_| "expected a number or \"default\"")?;
-    Ok(OrDefault(Some(number)))
+pub(crate) fn read_file(path: &std::path::Path) -> anyhow::Result<String> {
+    std::fs::File::open(path).and_then(read_text).with_context(|| format!("cannot read {}", path.display()))
 }
 
 #[cfg(test)]
@@ -161,16 +136,6 @@ mod tests {
         for text in ["", "5", "s", "5x", "-5s", "1,5h", "99999999999999999999s", "99999999999999d"] {
             assert!(duration_ms(text).is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn words_stand_for_values() {
-        assert_eq!(duration_or_default("default"), Ok(OrDefault(None)));
-        assert_eq!(duration_or_default("2s"), Ok(OrDefault(Some(2_000))));
-        assert!(duration_or_default("never").unwrap_err().contains("default"));
-        assert_eq!((duration_or_never("never"), duration_or_never("1m")), (Ok(0), Ok(60_000)));
-        assert_eq!(number_or_default("0"), Ok(OrDefault(Some(0))));
-        assert!(number_or_default("-1").is_err());
     }
 
     #[test]

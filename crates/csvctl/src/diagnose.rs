@@ -1,12 +1,10 @@
 //! `csvctl diagnose`: one archive for support. It is wanted when things are broken, so each part has a time limit, and one that fails
 //! leaves its error in the archive. Parts are named one by one, so that no key can come along with a directory.
 
-use crate::admin::Target;
 use crate::output::{self, Bar};
+use crate::target::Target;
 use anyhow::{Context, Result, ensure};
-use csv_admin::{client, request};
-use csv_cluster::db::ClusterDb;
-use csv_cluster::db::redact::NOT_SHOWN;
+use csv_host::{NOT_SHOWN, node, request};
 use csv_types::config::LocalConfig;
 use serde_json::json;
 use std::ffi::OsStr;
@@ -96,16 +94,16 @@ fn collect(dir: &Path, config: &LocalConfig, config_path: &Path, bar: &Bar) -> R
         part(name, &["cat".as_ref(), config.state_dir.join(name).as_ref()], "")?;
     }
     fs::write(dir.join("config.txt"), format!("{config:#?}\n"))?;
-    let db = client::ask_cluster(&config.run_dir.join("csvd.sock"), request::Db {}, PART_LIMIT);
-    let db = db.and_then(|db| Ok(serde_json::to_string_pretty(&plain(db.data))?));
+    let db = database(config);
     Ok(fs::write(dir.join("database.json"), db.unwrap_or_else(|error| format!("{error:#}")))?)
 }
 
-fn plain(mut db: ClusterDb) -> ClusterDb {
+fn database(config: &LocalConfig) -> Result<String> {
+    let mut db = node::ask_socket(&node::socket(config), request::Db {}, PART_LIMIT)?;
     for (name, value) in db.resources.values_mut().flat_map(|resource| &mut resource.properties) {
         if !PLAIN_PROPERTIES.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit())) {
             NOT_SHOWN.clone_into(value);
         }
     }
-    db
+    Ok(serde_json::to_string_pretty(&db)?)
 }

@@ -1,7 +1,7 @@
 //! `csvctl disk`: images as block devices, whose I/O the kernel sends to the LUN by itself (docs/disks.md).
 
-use crate::admin::Target;
 use crate::output::{Bar, table};
+use crate::target::Target;
 use anyhow::{Context as _, bail, ensure};
 use csv_lun::disk::{Disk, Image, Sharing};
 use csv_resource::types::holders;
@@ -64,6 +64,9 @@ impl Row {
 }
 
 pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::Result<()> {
+    if let (DiskCommand::Create { file, size, sparse }, true) = (&command, target.is_remote()) {
+        return create_remotely(&target.api(json)?, file, *size, *sparse);
+    }
     let config = target.enter()?;
     match command {
         DiskCommand::Create { file, size, sparse } => {
@@ -89,6 +92,18 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
         DiskCommand::Detach { file } => detach(&file),
         DiskCommand::List => list(json),
     }
+}
+
+fn create_remotely(api: &crate::api::Api, file: &Path, bytes: u64, sparse: bool) -> anyhow::Result<()> {
+    ensure!(bytes.is_multiple_of(1 << 20), "with --url, the size must be a multiple of 1M");
+    let (volume, below) = crate::volume::locate(api, file, None)?;
+    let path = crate::api::path(
+        "volumes",
+        &volume,
+        &format!("/disks/{}?exists=false", csv_admin::rest::segment(&below)),
+    );
+    let spec = csv_admin::model::DiskSpec { size_mib: (bytes >> 20).try_into()?, sparse: Some(sparse) };
+    api.order("PUT", &path, &spec).map(drop)
 }
 
 /// The image gets its name when it is whole, so that one that was cut short is never taken for it.

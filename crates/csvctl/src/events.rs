@@ -1,12 +1,15 @@
 //! `csvctl events`: the cluster's log, or with `--local` what this node's csvd and csvfs decided or saw.
 
-use crate::admin::{self, Target};
-use crate::output::rfc3339;
-use anyhow::bail;
-use csv_admin::client::{Client, advise};
-use csv_types::admin::{Answer, Event, Request};
+use crate::api::Api;
+use crate::output::{self, dash, or_dash, rfc3339};
+use crate::target::Target;
+use csv_admin::model::Event;
+use csv_admin::text::word;
+use csv_host::node;
+use csv_types::admin::{self, Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_types::input::one_line;
+use serde_json::{Value, json};
 use std::io::{ErrorKind, Write, stdout};
 use std::time::Duration;
 
@@ -27,48 +30,24 @@ pub(crate) struct EventsArgs {
     after: u64,
 }
 
-/// Prints events, oldest first; with `json` an array, or one object per line when following.
-pub(crate) fn run(args: &EventsArgs, target: &Target, json: bool) -> anyhow::Result<()> {
-    let config = target.enter()?;
-    if !args.local {
-        return run_cluster(args, &config, json);
-    }
-    if !args.follow {
-        let events = events_of(admin::ask(&config, &Request::Events { after: args.after })?)?;
-        if json {
-            println!("{}", serde_json::to_string_pretty(&events)?);
-            return Ok(());
-        }
-        return print(&events, false);
-    }
-    let socket = config.run_dir.join("csvd.sock");
-    let mut client = Client::connect(&socket, Duration::from_secs(30)).map_err(advise)?;
-    let mut after = args.after;
-    loop {
-        let events = events_of(client.call(&Request::Events { after }).map_err(advise)?)?;
-        after = events.last().map_or(after, |event| event.seq);
-        print(&events, json)?;
-        std::thread::sleep(FOLLOW_EVERY);
-    }
+struct Entry {
+    number: u64,
+    object: Value,
+    line: String,
 }
 
-fn run_cluster(args: &EventsArgs, config: &LocalConfig, json: bool) -> anyhow::Result<()> {
-    let mut after = args.after;
+/// Prints events, oldest first; with `json` an array, or one object per line when following.
+pub(crate) fn run(args: &EventsArgs, target: &Target, json: bool) -> anyhow::Result<()> {
+    let (api, mut after) = (target.api(json)?, args.after);
+    let local = args.local.then(|| target.enter()).transpose()?;
     loop {
-        let db = admin::database(config)?;
-        let news: Vec<&csv_cluster::db::Event> =
-            db.events.ring.iter().filter(|event| event.number > after).collect();
-        after = news.last().map_or(after, |event| event.number);
+        let news = local.as_ref().map_or_else(|| of_cluster(&api, after), |config| of_node(config, after))?;
+        after = news.last().map_or(after, |entry| entry.number);
         if json && !args.follow {
-            println!("{}", serde_json::to_string_pretty(&news)?);
-            return Ok(());
+            return output::json(&news.into_iter().map(|entry| entry.object).collect::<Value>());
         }
-        let mut text = String::new();
-        for event in news {
-            text += &one_line(&if json { serde_json::to_string(event)? } else { cluster_line(&db, event) });
-            text.push('\n');
-        }
-        write_out(&text)?;
+        let line = |entry: Entry| one_line(&if json { entry.object.to_string() } else { entry.line }) + "\n";
+        write_out(&news.into_iter().map(line).collect::<String>())?;
         if !args.follow {
             return Ok(());
         }
@@ -76,44 +55,38 @@ fn run_cluster(args: &EventsArgs, config: &LocalConfig, json: bool) -> anyhow::R
     }
 }
 
-fn cluster_line(db: &csv_cluster::db::ClusterDb, event: &csv_cluster::db::Event) -> String {
-    let node = event.node.map_or_else(|| "-".to_owned(), |node| db.node_name(node));
-    let level = format!("{:?}", event.level).to_uppercase();
-    format!(
-        "{} {} {level} {} {node} {}: {}",
-        event.number,
-        rfc3339(event.at_unix_ms),
-        event.id,
-        event.subject,
-        event.message
-    )
+fn of_cluster(api: &Api, after: u64) -> anyhow::Result<Vec<Entry>> {
+    let entry = |Event { number, code, at_unix_ms, severity, node, node_id, subject, message, .. }| {
+        let (at, level, node) = (rfc3339(at_unix_ms), word(severity).to_uppercase(), or_dash(node.as_ref()));
+        let object = json!({
+            "number": number, "id": code, "at_unix_ms": at_unix_ms, "node": node_id,
+            "subject": subject, "level": severity, "message": message,
+        });
+        Entry { number, object, line: format!("{number} {at} {level} {code} {node} {subject}: {message}") }
+    };
+    Ok(api.get::<Vec<Event>>(&format!("/v1/events?after={after}"))?.into_iter().map(entry).collect())
 }
 
-fn events_of(answer: Answer) -> anyhow::Result<Vec<Event>> {
+fn of_node(config: &LocalConfig, after: u64) -> anyhow::Result<Vec<Entry>> {
+    let answer =
+        csv_admin::client::ask_socket(&node::socket(config), &Request::Events { after }, node::LIMIT)?;
     let Answer::Events { events } = answer else {
-        bail!("unexpected response from csvd (expected events); csvctl and csvd must be the same version");
+        anyhow::bail!(
+            "unexpected response from csvd (expected events); csvctl and csvd must be the same version"
+        );
     };
-    Ok(events)
+    let entry = |of: admin::Event| Entry {
+        number: of.seq,
+        object: json!(of),
+        line: format!("{} {} {} {}: {}", rfc3339(of.unix_ms), of.node, dash(of.volume), of.kind, of.message),
+    };
+    Ok(events.into_iter().map(entry).collect())
 }
 
 /// A reader that has gone (`| head`) is no error; it ends the command.
-fn print(events: &[Event], json: bool) -> anyhow::Result<()> {
-    let mut text = String::new();
-    for event in events {
-        text += &one_line(&if json { serde_json::to_string(event)? } else { line(event) });
-        text.push('\n');
-    }
-    write_out(&text)
-}
-
 fn write_out(text: &str) -> anyhow::Result<()> {
     match stdout().write_all(text.as_bytes()).and_then(|()| stdout().flush()) {
         Err(e) if e.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
         other => Ok(other?),
     }
-}
-
-fn line(event: &Event) -> String {
-    let volume = if event.volume.is_empty() { "-" } else { &event.volume };
-    format!("{} {} {volume} {}: {}", rfc3339(event.unix_ms), event.node, event.kind, event.message)
 }

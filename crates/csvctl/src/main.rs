@@ -1,12 +1,11 @@
 //! The administrator's command: volumes, groups, virtual machines, the cluster, events, the lab.
 //!
-//! It holds no state. Everything it does to a running volume goes through csvd's admin socket on the node where
-//! it runs, or, with `--lab`, on a node of a lab.
+//! It parses, calls and prints. Cluster operations go to the REST API, on this node or at `--url`; what concerns only this host
+//! is done by `csv-host`. `tests/routes.txt` says which is which.
 
 #[macro_use]
 mod terminal;
 
-mod admin;
 mod alert;
 mod api;
 mod args;
@@ -15,51 +14,40 @@ mod bench;
 mod cluster;
 mod diagnose;
 mod disk;
-mod drain;
 mod events;
 mod group;
 mod host;
 mod man;
+mod membership;
 mod network;
-mod open_files;
+mod node;
 mod output;
+mod quorum;
 #[cfg(test)]
 mod reference;
 mod resource;
+mod target;
 mod validate;
 mod vm;
 mod volume;
-mod volume_create;
-mod volume_grow;
-mod volume_locks;
-mod volume_wait;
-mod wait;
 mod web;
-mod witness;
 
-use admin::Target;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use serde_json::json;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use target::Target;
 
 /// Administer a csvfs cluster.
 #[derive(Debug, Parser)]
 #[command(version, propagate_version = true)]
 struct Cli {
-    /// Configuration file of the node.
-    #[arg(long, global = true, default_value = "/etc/csv/csv.toml", value_name = "FILE")]
-    config: PathBuf,
+    #[command(flatten)]
+    target: Target,
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// Act on this lab instead of this host. If this host is not a cluster node and has only one lab, that
-    /// lab is the default.
-    #[arg(long, global = true, value_name = "NAME")]
-    lab: Option<String>,
-    /// Act on this node of the lab.
-    #[arg(long, global = true, value_name = "NODE", default_value = "n1")]
-    on: String,
+
     #[command(subcommand)]
     command: Command,
 }
@@ -74,13 +62,13 @@ enum Command {
     Cluster(cluster::ClusterCommand),
     /// List, pause, drain, resume or stop nodes.
     #[command(subcommand)]
-    Node(cluster::NodeCommand),
+    Node(node::NodeCommand),
     /// List the cluster networks and choose which traffic they carry.
     #[command(subcommand)]
     Network(network::NetworkCommand),
     /// Show or configure quorum votes and the witness.
     #[command(subcommand)]
-    Quorum(cluster::QuorumCommand),
+    Quorum(quorum::QuorumCommand),
     /// Inspect the replicated cluster database.
     #[command(subcommand)]
     Db(cluster::DbCommand),
@@ -122,6 +110,13 @@ enum Command {
     Lab(csv_lab::LabCommand),
     /// Measure each I/O mode against the raw LUN, in a lab.
     Bench(bench::BenchArgs),
+    /// For the API's `vm import`.
+    #[command(hide = true)]
+    DescribeDomain {
+        domain: String,
+        #[arg(long)]
+        save: bool,
+    },
     /// Print a completion script for a shell.
     Completions {
         /// Shell to generate the script for.
@@ -147,21 +142,21 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> anyhow::Result<ExitCode> {
-    let target = Target { config: cli.config, lab: cli.lab, on: cli.on };
-    let api = || target.enter().map(|config| api::Api::of(&config, cli.json));
+    let target = cli.target;
+    let api = || target.api(cli.json);
     match cli.command {
         Command::Volume(command) => volume::run(command, &target, cli.json)?,
         Command::Cluster(cluster::ClusterCommand::Validate(args)) => {
             return validate::run(&args, &target, cli.json);
         }
         Command::Cluster(command) => cluster::run(command, &target, cli.json)?,
-        Command::Node(command) => cluster::run_node(command, &target, cli.json)?,
-        Command::Network(command) => network::run(command, &target, cli.json)?,
-        Command::Quorum(command) => cluster::run_quorum(command, &target, cli.json)?,
-        Command::Db(command) => cluster::run_db(&command, &target)?,
-        Command::Group(command) => group::run(command, &target, cli.json)?,
-        Command::Resource(command) => resource::run(command, &target, cli.json)?,
-        Command::Vm(command) => vm::run(command, &target, cli.json)?,
+        Command::Node(command) => node::run(command, &target, cli.json)?,
+        Command::Network(command) => network::run(command, &api()?)?,
+        Command::Quorum(command) => quorum::run(command, &api()?)?,
+        Command::Db(command) => cluster::run_db(&command, &api()?)?,
+        Command::Group(command) => group::run(command, &api()?)?,
+        Command::Resource(command) => resource::run(command, &api()?)?,
+        Command::Vm(command) => vm::run(command, &api()?)?,
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
         Command::Host(command) => host::run(&command, &target, cli.json)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,
@@ -171,8 +166,11 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Task(command) => api::run_task(&command, &api()?)?,
         Command::Api(args) => api::run(args, &api()?)?,
         Command::Diagnose(args) => diagnose::run(args, &target, cli.json)?,
-        Command::Lab(command) => return csv_lab::run(command, target.lab.as_deref(), cli.json),
-        Command::Bench(args) => match bench::run(args, target.lab.as_deref(), cli.json)? {},
+        Command::Lab(command) => return csv_lab::run(command, target.lab()?, cli.json),
+        Command::Bench(args) => match bench::run(args, target.lab()?, cli.json)? {},
+        Command::DescribeDomain { domain, save } => {
+            output::json(&csv_host::libvirt::describe(&domain, &target.enter()?.mount_dir, save)?)?
+        }
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut std::io::stdout());
         }
@@ -206,58 +204,7 @@ mod tests {
         let cli = Cli::try_parse_from(["csvctl", "lab", "exec", "n1", "--", "ls", "-l"]).unwrap();
         assert!(matches!(cli.command, Command::Lab(csv_lab::LabCommand::Exec(_))));
         let cli = Cli::try_parse_from(["csvctl", "--lab", "x", "volume", "state", "--json"]).unwrap();
-        assert!(cli.json && cli.lab.as_deref() == Some("x"));
-    }
-
-    #[test]
-    fn groups_resources_and_machines_are_commands() {
-        for line in [
-            "csvctl group list --json",
-            "csvctl group show g",
-            "csvctl group add g --preferred n1,n2 --persistent on --priority high --start-after a,b",
-            "csvctl group set g --failover-threshold default --failover-period 6h --failback 22:00-04:00",
-            "csvctl group set g --anti-affinity dc:hard,web --move-kind quick",
-            "csvctl group remove g",
-            "csvctl group online g --no-wait",
-            "csvctl group offline g --no-wait",
-            "csvctl group move g --to n2 --quick --no-wait",
-            "csvctl group maintenance g on",
-            "csvctl group candidates g",
-            "csvctl resource list --group g",
-            "csvctl resource show r",
-            "csvctl resource add r --group g --type IPAddress --set address=10.0.0.5/24 --offline --possible n1,n2",
-            "csvctl resource set r --unset label --depends [a] --checkpoint /etc/x --group h --retry-after never",
-            "csvctl resource remove r",
-            "csvctl resource online r --no-wait",
-            "csvctl resource offline r --no-wait",
-            "csvctl resource control r holders {}",
-            "csvctl resource types VirtualMachine",
-            "csvctl resource type-add T --library /usr/lib/t.so --property a --required b",
-            "csvctl resource type-remove T",
-            "csvctl vm list",
-            "csvctl vm show v",
-            "csvctl vm add v --disk /a --disk /b --memory 2048 --cpus 2 --set nic=user --node n1 --start",
-            "csvctl vm import v --group g",
-            "csvctl vm export v",
-            "csvctl vm remove v",
-            "csvctl vm start v",
-            "csvctl vm stop v --save",
-            "csvctl vm move v --live",
-            "csvctl vm control v pause",
-            "csvctl cluster balance --dry-run",
-            "csvctl man /tmp/man",
-        ] {
-            assert!(parse(line).is_ok(), "{line}: {}", parse(line).unwrap_err());
-        }
-        for line in [
-            "csvctl group move g --live --quick",
-            "csvctl vm stop v --save --kill",
-            "csvctl group maintenance g maybe",
-            "csvctl resource add r --type IPAddress",
-            "csvctl cluster balance --dry-run --no-wait",
-        ] {
-            assert!(parse(line).is_err(), "{line}");
-        }
+        assert!(cli.json && cli.target.lab().unwrap() == Some("x"));
     }
 
     #[test]

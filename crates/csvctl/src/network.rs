@@ -1,13 +1,7 @@
 //! `csvctl network`: which networks the nodes have in common, and what goes by which.
 
-use crate::admin::{self, Target};
-use crate::output::table;
-use anyhow::bail;
-use csv_admin::request;
-use csv_admin::status::{NetworkMember, NetworkStatus};
-use csv_cluster::db::Command;
-use csv_cluster::networks::{Traffic, UNUSED_KEY};
-use csv_types::config::LocalConfig;
+use crate::api::Api;
+use csv_admin::model::{NetworkMember, NetworkStatus, NetworksSpec};
 
 /// See the module's text.
 #[derive(Debug, clap::Subcommand)]
@@ -42,76 +36,25 @@ pub(crate) enum What {
     Migration,
 }
 
-/// Carries a command out.
-pub(crate) fn run(command: NetworkCommand, target: &Target, json: bool) -> anyhow::Result<()> {
-    let config = target.enter()?;
+pub(crate) fn run(command: NetworkCommand, api: &Api) -> anyhow::Result<()> {
+    let mut spec = NetworksSpec::default();
     match command {
-        NetworkCommand::List => list(&config, json),
-        NetworkCommand::Use { what, network } => {
-            let traffic = match what {
-                What::Data => Traffic::Data,
-                What::Migration => Traffic::Migration,
-            };
-            let value = if csv_types::input::keyword(&network) == "any" {
-                None
-            } else {
-                Some(known(&networks(&config)?, &network)?.network.clone())
-            };
-            admin::command(&config, &Command::Property { key: traffic.key().to_owned(), value })
+        NetworkCommand::List => {
+            return api.print(
+                api.get("/v1/networks")?,
+                ["NETWORK", "USED FOR", "NODES"],
+                |of: NetworkStatus| {
+                    let nodes: Vec<String> = of.nodes.iter().map(|member| shown(member, of.unused)).collect();
+                    [of.network.clone(), purpose(&of), nodes.join(", ")]
+                },
+            );
         }
-        NetworkCommand::Exclude { network } => exclude(&config, &network, true),
-        NetworkCommand::Include { network } => exclude(&config, &network, false),
+        NetworkCommand::Use { what: What::Data, network } => spec.data = Some(network),
+        NetworkCommand::Use { what: What::Migration, network } => spec.migration = Some(network),
+        NetworkCommand::Exclude { network } => spec.excluded = [(network, true)].into(),
+        NetworkCommand::Include { network } => spec.excluded = [(network, false)].into(),
     }
-}
-
-fn networks(config: &LocalConfig) -> anyhow::Result<Vec<NetworkStatus>> {
-    admin::ask_cluster(config, request::Networks {})
-}
-
-/// One that nodes have in common.
-fn known<'a>(all: &'a [NetworkStatus], network: &str) -> anyhow::Result<&'a NetworkStatus> {
-    let names: Vec<String> = all.iter().map(|known| known.network.clone()).collect();
-    match all.iter().find(|known| known.network == network) {
-        Some(known) => Ok(known),
-        None if names.is_empty() => {
-            bail!(
-                "no shared network has been detected yet; `csvctl network list` shows the networks once \
-                 csvd has scanned them"
-            )
-        }
-        None => bail!("no two nodes share the network {network}; known networks: {}", names.join(", ")),
-    }
-}
-
-fn exclude(config: &LocalConfig, network: &str, unused: bool) -> anyhow::Result<()> {
-    let all = networks(config)?;
-    let known = known(&all, network)?;
-    if unused && (known.data || known.migration) {
-        bail!(
-            "cannot exclude {network}: it is selected for data or migration; first select another network, or \
-         any, with `csvctl network use`"
-        );
-    }
-    let others = all.iter().filter(|other| other.unused && other.network != network);
-    let mut names: Vec<String> = others.map(|other| other.network.clone()).collect();
-    names.extend(unused.then(|| network.to_owned()));
-    let value = Some(names.join(",")).filter(|names| !names.is_empty());
-    admin::command(config, &Command::Property { key: UNUSED_KEY.to_owned(), value })
-}
-
-fn list(config: &LocalConfig, json: bool) -> anyhow::Result<()> {
-    let networks = networks(config)?;
-    if json {
-        println!("{}", serde_json::to_string_pretty(&networks)?);
-        return Ok(());
-    }
-    let mut cells = vec![["NETWORK", "USED FOR", "NODES"].map(str::to_owned).to_vec()];
-    for network in &networks {
-        let nodes: Vec<String> = network.nodes.iter().map(|member| shown(member, network.unused)).collect();
-        cells.push(vec![network.network.clone(), purpose(network), nodes.join(", ")]);
-    }
-    print!("{}", table(&cells));
-    Ok(())
+    api.order("PUT", "/v1/networks", &spec).map(drop)
 }
 
 fn purpose(network: &NetworkStatus) -> String {

@@ -1,8 +1,8 @@
 //! What people and programs read: plain tables, times, progress.
 
-pub(crate) use csv_admin::text::{rfc3339, table};
-use indicatif::{ProgressBar, ProgressStyle};
-use std::time::Duration;
+pub(crate) use csv_admin::text::{dash, rfc3339, table};
+pub(crate) use csv_host::terminal::{Bar, during};
+use serde_json::Value;
 
 /// Ends the program without a word when nobody reads its output any more, as in `csvctl events | head`; `println!` panics then.
 /// SIGPIPE would also end it when a socket to csvd breaks, of which the user has to be told.
@@ -24,46 +24,52 @@ pub(crate) fn result(json: bool, fields: &serde_json::Value, text: &str) {
     if json { println!("{fields:#}") } else { println!("{text}") }
 }
 
-/// Prints a message for people. With `--json` it goes to standard error.
-pub(crate) fn note(json: bool, text: &str) {
-    if json { eprintln!("{text}") } else { println!("{text}") }
+pub(crate) fn json(value: &impl serde::Serialize) -> anyhow::Result<()> {
+    println!("{}", serde_json::to_string_pretty(value)?);
+    Ok(())
 }
 
-/// Lets a progress bar move by itself.
-pub(crate) fn tick(bar: &ProgressBar) {
-    bar.enable_steady_tick(Duration::from_millis(100));
+/// The fields of two JSON objects.
+pub(crate) fn merged(mut object: Value, more: Value) -> Value {
+    if let (Value::Object(object), Value::Object(more)) = (&mut object, more) {
+        object.extend(more);
+    }
+    object
 }
 
-/// A spinner with text, which has a bar while there is something to measure.
-#[derive(Debug)]
-pub(crate) struct Bar(ProgressBar);
+pub(crate) fn columns<const N: usize>(
+    head: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    table(&std::iter::once(head.map(str::to_owned)).chain(rows).map(Vec::from).collect::<Vec<_>>())
+}
 
-impl Bar {
-    pub(crate) fn new() -> Bar {
-        let bar = ProgressBar::new_spinner();
-        tick(&bar);
-        Bar(bar)
-    }
+/// Labelled values. Empty ones are left out.
+pub(crate) fn facts<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    let rows = pairs.into_iter().filter(|(_, value)| !value.is_empty());
+    table(&rows.map(|(label, value)| vec![label.to_owned(), value]).collect::<Vec<_>>())
+}
 
-    pub(crate) fn show(&self, text: String, percent: Option<u8>) {
-        let template = match percent {
-            Some(percent) => {
-                self.0.set_length(100);
-                self.0.set_position(u64::from(percent.min(100)));
-                // As wide as the terminal: a line that is broken cannot be drawn anew.
-                "{spinner} [{bar:24}] {wide_msg}"
-            }
-            None => "{spinner} {wide_msg}",
-        };
-        if let Ok(style) = ProgressStyle::with_template(template) {
-            self.0.set_style(style);
-        }
-        self.0.set_message(csv_types::input::one_line(&text));
-        self.0.tick();
-    }
+/// A heading with indented text, or nothing if there is no text.
+pub(crate) fn section(heading: &str, text: &str) -> String {
+    let body: String = text.lines().map(|line| format!("  {line}\n")).collect();
+    if body.is_empty() { body } else { format!("\n{heading}\n{body}") }
+}
 
-    /// Nothing of it stays on the screen.
-    pub(crate) fn clear(&self) {
-        self.0.finish_and_clear();
-    }
+/// A time without its milliseconds.
+pub(crate) fn since(unix_ms: u64) -> String {
+    rfc3339(unix_ms / 1000 * 1000)
+}
+
+pub(crate) fn or_dash(text: Option<&String>) -> String {
+    dash(text.cloned().unwrap_or_default())
+}
+
+/// A state with its node, such as `failed on n1`.
+pub(crate) fn place(state: &str, node: Option<&String>) -> String {
+    node.map_or_else(|| state.to_owned(), |node| format!("{state} on {node}"))
+}
+
+pub(crate) fn either(condition: bool, yes: &str, no: &str) -> String {
+    if condition { yes } else { no }.to_owned()
 }

@@ -1,7 +1,7 @@
 //! `csvctl web` and `csvctl token`: who gets at API and console from the network (docs/console.md).
 
 use crate::api::Api;
-use crate::args::key_value;
+use crate::args::{key_value, read_file};
 use crate::output::{self, rfc3339};
 use anyhow::{Context, Result, ensure};
 use csv_admin::model::{Certificate, Credential, NewToken, Role, Token, Web, WebSpec};
@@ -9,7 +9,7 @@ use csv_admin::rest::segment;
 use csv_admin::text::word;
 use csv_types::input::{self, Unit};
 use serde_json::json;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 const PATH: &str = "/v1/web";
 
@@ -83,12 +83,6 @@ fn role(text: &str) -> Result<Role> {
         .with_context(|| format!("unknown role {text:?}; expected read, operate or administer"))
 }
 
-fn read(path: &Path) -> Result<String> {
-    std::fs::File::open(path)
-        .and_then(crate::args::read_text)
-        .with_context(|| format!("cannot read {}", path.display()))
-}
-
 fn spec(args: EnableArgs, Web { mut roles, .. }: Web) -> Result<WebSpec> {
     for (group, given) in args.role {
         if input::keyword(&given) == "none" {
@@ -98,10 +92,11 @@ fn spec(args: EnableArgs, Web { mut roles, .. }: Web) -> Result<WebSpec> {
         };
     }
     let own = |(chain, key): (PathBuf, PathBuf)| {
-        anyhow::Ok(Certificate { chain_pem: read(&chain)?, key_pem: read(&key)? })
+        anyhow::Ok(Certificate { chain_pem: read_file(&chain)?, key_pem: read_file(&key)? })
     };
-    let provider =
-        |path: PathBuf| serde_json::from_str(&read(&path)?).with_context(|| format!("in {}", path.display()));
+    let provider = |path: PathBuf| {
+        serde_json::from_str(&read_file(&path)?).with_context(|| format!("in {}", path.display()))
+    };
     Ok(WebSpec {
         enabled: Some(true),
         port: args.port,
@@ -171,7 +166,7 @@ pub(crate) fn run_token(command: TokenCommand, api: &Api) -> Result<()> {
             })?
         }
         TokenCommand::Revoke { name } => {
-            let was_there = api.order("DELETE", &format!("/v1/tokens/{}", segment(&name)), &())?;
+            let was_there = api.order("DELETE", &format!("/v1/tokens/{}", segment(&name)), &())?.changed;
             ensure!(was_there, "there is no token {name:?}; see `csvctl token list`");
         }
     }

@@ -5,12 +5,12 @@ use crate::engine::Engine;
 use crate::engine::propose::Failed;
 use crate::requests::{self, BadProperties};
 use crate::server::Server;
+use csv_admin::model::ClusterStatus;
 use csv_admin::model::Problem;
-use csv_admin::request::ClusterRequest;
-use csv_admin::status::ClusterStatus;
 use csv_api::{Backend, Result};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
+use csv_host::request::ClusterRequest;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use parking_lot::Mutex;
@@ -18,14 +18,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 /// Volumes and guests do without the API, so csvd goes on when it cannot be served.
-pub(crate) fn start(daemon: &Arc<Daemon>, server: &Arc<Server>, config_path: &Path) {
+pub(crate) fn start(
+    daemon: &Arc<Daemon>,
+    server: &Arc<Server>,
+    config_path: &Path,
+    sockets: anyhow::Result<csv_api::Sockets>,
+) {
     let node = Node {
         daemon: daemon.clone(),
         server: server.clone(),
         config_path: config_path.to_owned(),
         snapshot: Mutex::default(),
     };
-    if let Err(error) = csv_api::start(Arc::new(node)) {
+    if let Err(error) = sockets.and_then(|sockets| csv_api::start(Arc::new(node), sockets)) {
         daemon.event("web-failed", format!("the API is unavailable until csvd is restarted: {error:#}"));
     }
 }
@@ -77,6 +82,10 @@ impl Backend for Node {
         Ok(requests::status(&*self.engine()?, None))
     }
 
+    fn stale_since_unix_ms(&self) -> Option<u64> {
+        self.daemon.engine().ok()?.stale_since_unix_ms()
+    }
+
     fn view(&self) -> Result<GroupView> {
         Ok(self.engine()?.group_view())
     }
@@ -96,7 +105,7 @@ impl Backend for Node {
 
 fn problem(error: anyhow::Error) -> Problem {
     match error.downcast::<Failed>() {
-        Ok(Failed::Refused(refused)) => refused.into(),
+        Ok(Failed::Refused(refused)) => csv_api::refusal(refused),
         Ok(Failed::NoLeader(why)) => Problem::no_majority(why),
         Ok(Failed::Unknown(why)) => Problem::new(
             504,

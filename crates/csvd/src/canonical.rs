@@ -16,7 +16,7 @@ pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
         Command::VolumeOffline { name, .. }
         | Command::VolumeBringOnline { name }
         | Command::VolumePreferred { name, .. } => {
-            *name = csv_admin::names::volume_name(db, name);
+            *name = csv_api::names::volume_name(db, name);
             Ok(())
         }
         Command::GroupAdd { name, .. } => input::check_not_taken("group", db.groups.keys(), name),
@@ -43,7 +43,7 @@ pub(crate) fn type_name(db: &ClusterDb, typed: &str) -> String {
 
 fn volume_property(db: &ClusterDb, kind: &str, volume: Option<&mut String>) {
     if let Some(volume) = volume.filter(|_| kind == "ClusterSharedVolume") {
-        *volume = csv_admin::names::volume_name(db, volume);
+        *volume = csv_api::names::volume_name(db, volume);
     }
 }
 

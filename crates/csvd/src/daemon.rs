@@ -125,7 +125,7 @@ impl Daemon {
             return Ok(engine.clone());
         }
         if let Some(not_started) = self.broken() {
-            bail!(csv_admin::client::NotStarted { not_started });
+            bail!(csv_host::node::NotStarted { not_started });
         }
         if let Some(witness) = &*self.witness.lock().unwrap_or_else(PoisonError::into_inner) {
             return Err(node::only_a_witness(witness));

@@ -75,6 +75,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
 
     let mut events = EventLog::open(&config.state_dir, NodeId(0));
     events.add("", "csvd-started", format!("csvd started on {}", config.node));
+    let api_sockets = csv_api::Sockets::bind(&config.run_dir);
     let listener = server::listen(&config.run_dir.join("csvd.sock"))?;
     let daemon = Daemon::start(config, events, args.witness)?;
     let watchdog = Watchdog::start(&daemon)?;
@@ -82,7 +83,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
     std::thread::spawn(move || collect(&collector));
     let (stopped, stop) = sync_channel(1);
     let server = Arc::new(Server::new(Arc::clone(&daemon)));
-    api::start(&daemon, &server, &args.config);
+    api::start(&daemon, &server, &args.config, api_sockets);
     std::thread::spawn(move || server.serve(&listener, &stopped));
     stop.recv().context("the admin server stopped")?;
     watchdog.put_out();

@@ -6,11 +6,12 @@ use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
 use crate::engine::{Engine, backup};
 use anyhow::{Context, Result, bail};
-use csv_admin::names;
-use csv_admin::request::{Ask, ClusterRequest};
-use csv_admin::status::{ClusterStatus, NodeStatus, QuorumStatus};
+use csv_admin::model::{ClusterStatus, NodeStatus, QuorumStatus};
+use csv_api::names;
+use csv_cluster::db::volume::health::{damage_key, repair_key, sign_key};
 use csv_cluster::db::{Applied, ClusterDb, Command, Witness};
 use csv_cluster::quorum::{VoterId as Voter, tolerates};
+use csv_host::request::{Ask, ClusterRequest};
 use csv_lun::{Lun, LunOptions};
 use csv_raft::{Metrics, Role};
 use csv_types::VolumeId;
@@ -56,12 +57,10 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
         Is::Command(ask) => reply(ask, |ask| order(daemon, *ask.command)),
         Is::ResourceTypes(ask) => reply(ask, |ask| engine()?.resource_types(ask.kind.as_deref())),
-        Is::GroupsWaiting(ask) => reply(ask, |_| Ok(engine()?.groups_waiting())),
         Is::CatchUp(ask) => {
             reply(ask, |_| daemon.block_on(engine()?.see_all(LIMIT)).map_err(anyhow::Error::msg))
         }
         Is::Networks(ask) => reply(ask, |_| Ok(engine()?.network_status())),
-        Is::Candidates(ask) => reply(ask, |ask| engine()?.candidates(&ask.group)),
         Is::BalanceDryRun(ask) => reply(ask, |_| Ok(engine()?.balance_dry_run())),
         Is::Control(ask) => reply(ask, |ask| {
             daemon.block_on(engine()?.control_resource(&ask.resource, ask.verb, ask.arguments))
@@ -82,7 +81,8 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
             names::check_exact(&ask.name, &name)?;
             daemon.block_on(engine()?.remove_volume(&name))
         }),
-        Is::Backup(ask) => reply(ask, |ask| backup::write(&*engine()?, &ask.path)),
+        Is::Backup(ask) => reply(ask, |_| backup::text(&*engine()?)),
+        Is::RecordRepair(ask) => reply(ask, |ask| record_repair(daemon, ask.key, ask.value)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
         Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(engine()?.check_cluster()))),
     }
@@ -104,6 +104,17 @@ fn order(daemon: &Daemon, mut command: Command) -> Result<Applied> {
     let command = crate::engine::groups::properties::complete_edit(&engine.db.read(), command);
     daemon.block_on(engine.check_resource(&command)).map_err(BadProperties)?;
     Ok(daemon.block_on(engine.order(command, LIMIT))?)
+}
+
+fn record_repair(daemon: &Daemon, key: String, value: Option<String>) -> Result<()> {
+    let node = key.rsplit('-').next().and_then(|number| number.parse().ok()).unwrap_or(0);
+    let is_of = |volume: &String| {
+        [damage_key(volume), sign_key(volume), repair_key(volume, csv_types::NodeId(node))].contains(&key)
+    };
+    if !daemon.engine()?.db.read().volumes.keys().any(is_of) {
+        bail!("{key} is not a repair record of any volume");
+    }
+    order(daemon, Command::Property { key, value }).map(drop)
 }
 
 fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration) -> Result<String> {

@@ -3,6 +3,7 @@
 //! One thread per connection, a bounded number of them; a connection beyond the bound is closed at once. A csvfs
 //! that does not answer makes that request fail, not the daemon.
 
+mod audit;
 mod renewal;
 
 use crate::daemon::Daemon;
@@ -11,10 +12,11 @@ use crate::engine::agent::Agent;
 use crate::requests;
 use crate::volume::{Order, Volume};
 use anyhow::{Context, anyhow, bail};
-use csv_admin::audit;
-use csv_admin::client::{ClientError, read_line, refusal_line};
-use csv_admin::request::{Answered, Asked};
+use csv_admin::client::{ClientError, read_line};
+use csv_api::audit::{HERE, root};
 use csv_cluster::db::{VolumeSetting, VolumeSettings, Witness};
+use csv_host::node::refusal_line;
+use csv_host::request::{Answered, Asked};
 use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, Request, VolumeState};
 use csv_types::{Epoch, Mode, ModeKind, Reason};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -126,11 +128,7 @@ impl Server {
         let asked = serde_json::from_str::<Value>(line).ok().filter(|asked| asked["request"] == "cluster");
         let Asked { what } =
             asked.ok_or(not_a_volume).and_then(serde_json::from_value).context("cannot parse the request")?;
-        let order = match self.daemon.engine() {
-            Ok(engine) => audit::of_cluster(&what, Some(&engine.db.read())),
-            Err(_) => audit::of_cluster(&what, None),
-        };
-        self.note_order(pid, order);
+        self.note_order(pid, audit::admit(&what)?);
         let data = requests::answer(&self.daemon, what)?;
         let stale_since_unix_ms = self.daemon.engine().ok().and_then(|engine| engine.stale_since_unix_ms());
         Ok(Answered { data, stale_since_unix_ms })
@@ -139,7 +137,7 @@ impl Server {
     /// Writes an order of process `pid` into the audit trail. That is done first, since some orders end csvd or its cluster.
     fn note_order(&self, pid: u32, order: Option<String>) {
         if let Some(order) = order {
-            self.daemon.event("ordered", format!("{} from {}: {order}", audit::root(pid), audit::HERE));
+            self.daemon.event("ordered", format!("{} from {}: {order}", root(pid), HERE));
         }
     }
 

@@ -4,9 +4,10 @@ use super::node;
 use super::spec::{Lab, LabNode, WITNESS};
 use super::sys::wait_until;
 use anyhow::{Context, bail};
-use csv_admin::client;
-use csv_admin::request;
-use csv_cluster::db::{ClusterDb, Command, NodeState, VolumeState};
+use csv_admin::model::{JoinToken, NewDiskWitness, NewJoinToken, VolumeAdd, VolumeMove};
+use csv_admin::rest::{Client, segment};
+use csv_cluster::db::{ClusterDb, NodeState, VolumeState};
+use csv_host::request;
 use std::time::Duration;
 
 const SOCKET_LIMIT: Duration = Duration::from_secs(20);
@@ -17,7 +18,7 @@ const TOKEN_VALID_S: u64 = 600;
 /// Asks a node's csvd about the cluster.
 pub(crate) fn ask<R: request::Ask>(lab: &Lab, name: &str, what: R) -> anyhow::Result<R::Answer> {
     let socket = node::path_of(lab, lab.node(name)?, "/run/csv/csvd.sock")?;
-    Ok(client::ask_cluster(&socket, what, ASK_LIMIT)?.data)
+    csv_host::node::ask_socket(&socket, what, ASK_LIMIT)
 }
 
 /// The database as a node has it.
@@ -25,9 +26,8 @@ pub(crate) fn database(lab: &Lab, name: &str) -> anyhow::Result<ClusterDb> {
     ask(lab, name, request::Db {})
 }
 
-fn command(lab: &Lab, name: &str, command: &Command) -> anyhow::Result<()> {
-    let command = Box::new(command.clone());
-    ask(lab, name, request::Command { command }).map(drop)
+fn api(lab: &Lab, name: &str) -> anyhow::Result<Client> {
+    Ok(Client::local(&node::path_of(lab, lab.node(name)?, "/run/csv")?))
 }
 
 fn wait_socket(lab: &Lab, member: &LabNode) -> anyhow::Result<()> {
@@ -72,7 +72,8 @@ pub(crate) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
         return Ok(());
     }
     let uses = u32::try_from(others.len()).unwrap_or(u32::MAX);
-    let token = ask(lab, &first.name, request::Token { valid_s: TOKEN_VALID_S, uses })?;
+    let new = NewJoinToken { valid_s: Some(TOKEN_VALID_S), uses: Some(uses) };
+    let JoinToken { join_token: token } = api(lab, &first.name)?.call("POST", "/v1/join-tokens", &new)?;
     for other in others {
         wait_socket(lab, other)?;
         tell(format!("joining {}", other.name));
@@ -97,8 +98,16 @@ pub(crate) fn create(lab: &Lab, tell: &dyn Fn(String)) -> anyhow::Result<()> {
 pub(crate) fn add_witness(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
     let [first, ..] = lab.nodes.as_slice() else { bail!("a lab needs at least one node") };
     let device = first.witness_lun.clone().context("the first node has no path to the witness LUN")?;
-    let request = request::MakeDiskWitness { device, name: WITNESS.to_owned(), force: false };
-    let warnings = ask(lab, &first.name, request).context("cannot create the disk witness")?;
+    let new = NewDiskWitness {
+        lun_node: None,
+        device: device.display().to_string(),
+        name: Some(WITNESS.to_owned()),
+        force: false,
+    };
+    let warnings = api(lab, &first.name)?
+        .apply("POST", "/v1/quorum/disk-witness", &new)
+        .context("cannot create the disk witness")?
+        .notes;
     if !warnings.is_empty() {
         bail!("not every node sees the disk witness: {}", warnings.join("; "));
     }
@@ -116,7 +125,8 @@ pub(crate) fn add_witness(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
 /// Adds the lab's volume and waits until its coordinator has it.
 pub(crate) fn add_volume(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
     let (name, owner) = (lab.volume.clone(), lab.coordinator.clone());
-    ask(lab, &owner, request::AddVolume { name: name.clone(), preferred: vec![owner.clone()], lun: None })?;
+    let (api, path) = (api(lab, &owner)?, format!("/v1/volumes/{}", segment(&name)));
+    api.apply("POST", &format!("{path}/add"), &VolumeAdd { preferred: vec![owner.clone()], lun: None })?;
     let mut moved = false;
     let online = || {
         let Ok(db) = database(lab, &owner) else { return false };
@@ -129,9 +139,9 @@ pub(crate) fn add_volume(lab: &Lab, limit: Duration) -> anyhow::Result<()> {
         }
         // Whoever was ready first has it.
         if !moved {
-            let (reason, epoch) = ("requested by the lab setup".to_owned(), volume.epoch);
-            let release = Command::VolumeRelease { name: name.clone(), epoch, to: Some(wanted), reason };
-            moved = command(lab, &owner, &release).is_ok();
+            moved = api
+                .apply("POST", &format!("{path}/move?watch=false"), &VolumeMove { to: owner.clone() })
+                .is_ok();
         }
         false
     };

@@ -4,7 +4,7 @@
 use super::spec::Lab;
 use super::sys::{ip, wait_until};
 use anyhow::{Context, Result, ensure};
-use csv_admin::model::{Change, Credential, NewToken, Role, Web, WebSpec};
+use csv_admin::model::{Credential, NewToken, Role, Web, WebSpec};
 use csv_admin::rest;
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -26,27 +26,21 @@ const TOKEN_DAYS: u16 = 7;
 
 pub(crate) fn run(lab: &Lab, json: bool) -> Result<()> {
     let socket = lab.nodes.iter().find_map(|node| super::node::path_of(lab, node, "/run/csv").ok());
-    let socket = socket
-        .context("no node of the lab is running; start one with `csvctl lab restart n1`")?
-        .join(rest::SOCKET);
+    let api = rest::Client::local(
+        &socket.context("no node of the lab is running; start one with `csvctl lab restart n1`")?,
+    );
     let [a, b, c] = lab.subnet;
     let address = Ipv4Addr::new(a, b, c, CLUSTER_HOST);
     let names = Some(vec![Ipv4Addr::LOCALHOST.to_string(), "localhost".to_owned()]);
     let spec =
         WebSpec { enabled: Some(true), address: Some(format!("{address}/24")), names, ..WebSpec::default() };
-    if let Change { task: Some(task), .. } = rest::call(&socket, "PUT", "/v1/web", &spec)? {
-        rest::follow(&socket, task, |_| ())?;
-    }
+    api.apply("PUT", "/v1/web", &spec)?;
     ip(&format!("-n {} address replace {a}.{b}.{c}.{BRIDGE_HOST}/24 dev br0", lab.netns()))?;
-    let web: Web = rest::call(&socket, "GET", "/v1/web", &())?;
+    let web: Web = api.get("/v1/web")?;
     let url = format!("https://{}", forwarder(lab, (address, web.port).into())?);
     let name = format!("lab-{:08x}", uuid::Uuid::new_v4().as_fields().0);
-    let Credential { token } = rest::call(
-        &socket,
-        "POST",
-        "/v1/tokens",
-        &NewToken { name, role: Role::Administer, valid_days: TOKEN_DAYS },
-    )?;
+    let Credential { token } =
+        api.call("POST", "/v1/tokens", &NewToken { name, role: Role::Administer, valid_days: TOKEN_DAYS })?;
     if json {
         println!("{}", serde_json::json!({ "url": url, "token": token }));
     } else {

@@ -117,7 +117,7 @@ def test_other_sites_cannot_use_the_cookie(olga):
 
 def test_the_audit_trail_has_the_orders_of_csvctl(web):
     ctl("group", "add", "audited")
-    as_user = "echo 4242 > /proc/self/loginuid; csvctl group remove audited"
+    as_user = "echo 4242 > /proc/self/loginuid; csvctl DELETE /v1/groups/audited"
     has_logins = Path("/proc/self/loginuid").exists()
     on("n1", "sh", "-c", as_user)
 

@@ -37,7 +37,19 @@ pub struct ClusterSpec {
     pub join_token: Option<String>,
 }
 
-/// Allows one host to join within an hour.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewJoinToken {
+    /// Up to a year. Defaults to an hour.
+    #[serde(default, deserialize_with = "typed::seconds")]
+    #[schema(value_type = Option<Quantity>)]
+    pub valid_s: Option<u64>,
+    /// How many hosts can join with it. Defaults to 1.
+    #[schema(minimum = 1, maximum = 64)]
+    pub uses: Option<u32>,
+}
+
+/// Allows hosts to join.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct JoinToken {
     pub join_token: String,
@@ -59,6 +71,8 @@ pub struct Node {
     /// Load across all its CPUs; absent while the node is unreachable.
     pub cpu_percent: Option<u32>,
     pub memory_used_mib: Option<u64>,
+    /// It may be given a vote.
+    pub may_vote: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -107,6 +121,52 @@ pub struct QuorumSpec {
     pub dynamic: Option<bool>,
     /// An empty device, visible to every node, to use as the witness. An empty string means no witness.
     pub witness_disk: Option<String>,
+    /// Whether each of these nodes may vote.
+    #[serde(default)]
+    pub votes: std::collections::BTreeMap<String, bool>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDiskWitness {
+    /// A device of the node that handles the request. Every node must see it.
+    pub device: String,
+    /// The node on which `device` was chosen. Other nodes refuse the request.
+    pub lun_node: Option<String>,
+    /// Its key in the nodes' configuration. Defaults to `witness`.
+    pub name: Option<String>,
+    /// Overwrite the data on the device.
+    #[serde(default)]
+    pub force: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewWitnessNode {
+    #[schema(value_type = String)]
+    pub address: std::net::IpAddr,
+    /// Defaults to `witness`.
+    pub name: Option<String>,
+}
+
+/// Networks are named as `GET /v1/networks` lists them.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NetworksSpec {
+    /// The network for volume traffic, or `any`.
+    pub data: Option<String>,
+    /// The network for VM migration, or `any`.
+    pub migration: Option<String>,
+    /// Whether each of these networks is excluded from all traffic.
+    #[serde(default)]
+    pub excluded: std::collections::BTreeMap<String, bool>,
+}
+
+/// A backup of the cluster database, including its secrets.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Backup {
+    /// The contents of the file that `csvctl cluster restore` reads.
+    pub text: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -150,6 +210,8 @@ pub struct Event {
     pub message: String,
     /// Description of this kind of event.
     pub meaning: String,
+    /// The number of `node`.
+    pub node_id: Option<u32>,
 }
 
 /// Which events are wanted.

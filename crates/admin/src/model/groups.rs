@@ -1,8 +1,8 @@
-//! Groups, their resources, and virtual machines.
+//! Groups, their policies and their moves.
 
-use super::typed::{self, PropertyValue};
+use super::policy::{self, AntiAffinity, Failback, OrDefault};
+use super::typed::{self, Quantity};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -17,6 +17,25 @@ pub struct Group {
     pub preferred: Vec<String>,
     pub priority: u32,
     pub moving: Option<Movement>,
+    pub since_unix_ms: u64,
+    /// The group is not monitored, restarted or failed over.
+    pub maintenance: bool,
+    /// What its start is waiting for.
+    pub waits_for: Option<String>,
+    pub policy: GroupPolicy,
+    /// Increases with each new owner.
+    pub generation: u64,
+    pub last_node: Option<String>,
+    pub placed_unix_ms: u64,
+    /// It had to leave a more preferred node, and may fail back.
+    pub displaced: bool,
+    /// Failures since it was last online.
+    pub failures: Vec<GroupFailure>,
+    pub failovers_unix_ms: Vec<u64>,
+    /// The failover threshold in effect.
+    pub failovers_allowed: u32,
+    /// Why the cluster has stopped failing it over.
+    pub given_up: Option<String>,
 }
 
 /// A move in progress. Lists report only its target.
@@ -28,15 +47,58 @@ pub struct Movement {
     pub percent: Option<u8>,
 }
 
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GroupFailure {
+    pub node: String,
+    pub at_unix_ms: u64,
+    pub why: String,
+}
+
+/// `GroupSpec` describes the fields.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GroupPolicy {
+    pub preferred: Vec<String>,
+    pub persistent: bool,
+    pub priority: u32,
+    pub start_after: Vec<String>,
+    /// Null stands for the default.
+    pub failover_threshold: Option<u32>,
+    pub failover_period_ms: u64,
+    #[schema(value_type = String)]
+    pub failback: Failback,
+    pub anti_affinity: Vec<AntiAffinity>,
+    pub move_kind: MoveHow,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GroupSpec {
     /// Preferred owner nodes, in order of preference.
     pub preferred: Option<Vec<String>>,
-    /// Groups with a higher priority start first; the usual value is 2000.
-    #[schema(maximum = 10000)]
+    /// Groups with a higher priority start first: 0 to 10000, or high (3000), medium (2000), low (1000), no-auto-start (0).
+    #[serde(default, deserialize_with = "policy::priority_field")]
+    #[schema(value_type = Option<Quantity>)]
     pub priority: Option<u32>,
     pub online: Option<bool>,
+    pub maintenance: Option<bool>,
+    /// After a restart of the whole cluster, start on the last owner.
+    pub persistent: Option<bool>,
+    /// Groups that must be online first.
+    pub start_after: Option<Vec<String>>,
+    /// Failovers allowed within the period, or `default` for the number of nodes minus one.
+    #[serde(default, deserialize_with = "policy::count_field")]
+    #[schema(value_type = Option<Quantity>)]
+    pub failover_threshold: Option<OrDefault<u32>>,
+    #[serde(default, deserialize_with = "typed::milliseconds")]
+    #[schema(value_type = Option<Quantity>)]
+    pub failover_period_ms: Option<u64>,
+    /// `never`, `at-once`, or a daily window such as `22:00-04:00`.
+    #[schema(value_type = Option<String>)]
+    pub failback: Option<Failback>,
+    pub anti_affinity: Option<Vec<AntiAffinity>>,
+    /// How its VMs move during a drain or failback.
+    #[serde(default, deserialize_with = "typed::keyword")]
+    pub move_kind: Option<MoveHow>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -58,107 +120,34 @@ pub enum MoveHow {
     Shutdown,
 }
 
+/// Whether a node can own a group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Resource {
-    pub name: String,
-    pub kind: String,
+pub struct Candidate {
+    pub node: String,
+    pub fit: bool,
+    /// The reason for its rank, or the rule that excludes it.
+    pub why: String,
+}
+
+/// The live migrations that relieve overloaded nodes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Balance {
+    pub moves: Vec<BalanceMove>,
+    pub kept: Vec<NotMoved>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BalanceMove {
     pub group: String,
-    pub state: String,
-    pub reason: String,
-    pub depends: String,
-    /// Returned only to administrators, and without secrets.
-    pub properties: BTreeMap<String, String>,
+    pub from: String,
+    pub to: String,
+    pub why: String,
+    /// Why the move failed.
+    pub failed: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ResourceSpec {
-    /// Its type, as `csvctl resource types` lists them.
-    pub kind: String,
-    pub group: String,
-    /// Null removes a property.
-    #[serde(default, deserialize_with = "typed::scalar")]
-    #[schema(value_type = BTreeMap<String, PropertyValue>)]
-    pub properties: BTreeMap<String, Option<String>>,
-    /// Resources that must be online first, such as `[address] and [disk]`.
-    pub depends: Option<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Vm {
-    pub name: String,
-    pub group: String,
-    /// running, paused, starting, stopping, stopped, moving, failed or unknown.
-    pub state: String,
-    pub reason: String,
-    pub node: Option<String>,
-    pub memory_mib: u64,
-    pub cpus: u64,
-    pub moving: Option<Movement>,
-    /// Edits that take effect at the next cold start. Null when the guest is not running or cannot be queried.
-    #[serde(default)]
-    pub pending_changes: Option<Vec<PendingChange>>,
-}
-
-/// A property whose configured value differs from the one that the guest runs with. Null means not set.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct PendingChange {
-    pub property: String,
-    pub running: Option<String>,
-    pub configured: Option<String>,
-}
-
-/// A virtual machine; a new one gets a group of its name.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct VmSpec {
-    /// As listed by `csvctl resource types VirtualMachine`, such as `disk`, `memory_mib`, `cpus` and `nic`. Null removes a property.
-    #[serde(default, deserialize_with = "typed::scalar")]
-    #[schema(value_type = BTreeMap<String, PropertyValue>)]
-    pub properties: BTreeMap<String, Option<String>>,
-    pub preferred: Option<Vec<String>>,
-    pub running: Option<bool>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct VmStop {
-    /// Defaults to the VM's `offline_action` property.
-    #[serde(default, deserialize_with = "typed::keyword")]
-    pub how: Option<StopHow>,
-}
-
-/// Save the guest to a file, or power it off.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum StopHow {
-    Save,
-    Kill,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NewLine {
-    #[serde(deserialize_with = "typed::keyword")]
-    pub kind: LineKind,
-}
-
-/// A guest's screen uses VNC (RFC 6143).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum LineKind {
-    Screen,
-    Serial,
-}
-
-/// A connection to a guest. It closes after 30 seconds without a read, and when the guest moves.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Line {
-    pub id: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct LineData {
-    pub base64: String,
+pub struct NotMoved {
+    pub what: String,
+    pub why: String,
 }

@@ -1,6 +1,5 @@
 //! What comes of a request: a change, a task, or a problem.
 
-use csv_cluster::db::Refused;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -101,18 +100,6 @@ impl std::fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-impl From<Refused> for Problem {
-    fn from(refused: Refused) -> Problem {
-        if matches!(
-            refused,
-            Refused::BadName { .. } | Refused::Invalid(_) | Refused::Setting(_) | Refused::NotFound { .. }
-        ) {
-            return Problem::invalid(refused);
-        }
-        Problem::conflict(refused)
-    }
-}
-
 /// The response to a change request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Change {
@@ -120,11 +107,43 @@ pub struct Change {
     pub changed: bool,
     /// The task that continues after the response, if any.
     pub task: Option<Task>,
+    /// Warnings and advice for the user.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl Change {
+    /// Fails if its task has failed or was cancelled.
+    pub fn check(mut self) -> anyhow::Result<Change> {
+        let Some(task) = &mut self.task else { return Ok(self) };
+        anyhow::ensure!(
+            task.state != TaskState::Cancelled,
+            "the task was cancelled; `csvctl events` shows by whom"
+        );
+        task.problem.take().map_or(Ok(self), |problem| Err(problem.into()))
+    }
+
+    /// The result of its task, or null.
+    pub fn result(&self) -> serde_json::Value {
+        self.task.as_ref().and_then(|task| task.result.clone()).unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn with_notes(mut self, notes: impl IntoIterator<Item = String>) -> Change {
+        self.notes.extend(notes);
+        self
+    }
+
+    /// This change followed by another, whose task it takes.
+    #[must_use]
+    pub fn then(self, next: Change) -> Change {
+        Change { changed: self.changed || next.changed, task: next.task, ..self }.with_notes(next.notes)
+    }
 }
 
 impl From<bool> for Change {
     fn from(changed: bool) -> Change {
-        Change { changed, task: None }
+        Change { changed, task: None, notes: Vec::new() }
     }
 }
 
@@ -143,6 +162,13 @@ pub struct Task {
     pub can_cancel: bool,
     /// Why the task failed.
     pub problem: Option<Problem>,
+    /// Warnings and advice for the user.
+    #[serde(default)]
+    pub notes: Vec<String>,
+    /// What it has produced; the route's summary names the type.
+    pub result: Option<serde_json::Value>,
+    /// Set if the task only watches the cluster. If its node is lost, send this to `POST /v1/tasks` on any node.
+    pub awaits: Option<Awaited>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -152,4 +178,39 @@ pub enum TaskState {
     Done,
     Failed,
     Cancelled,
+}
+
+/// A state that has been requested, and that the cluster reaches by itself.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Awaited {
+    GroupOnline(String),
+    GroupOffline(String),
+    GroupMoved {
+        group: String,
+        to: String,
+    },
+    ResourceOnline(String),
+    ResourceOffline(String),
+    NodeDrained {
+        node: String,
+        /// The VMs that are to keep running.
+        vms: Vec<String>,
+    },
+}
+
+/// The query of every route that can start a task.
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+pub struct WatchOption {
+    /// With false, no task is started that would only watch the cluster carry out the request.
+    #[serde(default, deserialize_with = "super::typed::switch")]
+    pub watch: Option<bool>,
+}
+
+/// The query of a route that creates or changes an object.
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+pub struct Precondition {
+    /// With false, only create the object. With true, only change it.
+    #[serde(default, deserialize_with = "super::typed::switch")]
+    pub exists: Option<bool>,
 }

@@ -79,6 +79,10 @@ pub(super) fn days<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> R
     Unit::Days.deserialize(from)
 }
 
+pub(super) fn milliseconds<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
+    Unit::Milliseconds.deserialize(from)
+}
+
 #[cfg(test)]
 mod tests {
     use crate::model::*;

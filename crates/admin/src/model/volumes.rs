@@ -1,6 +1,7 @@
 //! Volumes, the LUNs below them and the disks on them.
 
 use super::typed::{self, Quantity};
+use csv_types::admin;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -17,6 +18,18 @@ pub struct Volume {
     pub size_bytes: Option<u64>,
     pub free_bytes: Option<u64>,
     pub modes: Vec<NodeMode>,
+    /// Its directory on every node.
+    pub path: String,
+    pub id: String,
+    /// Increases with each new coordinator.
+    pub epoch: u64,
+    pub since_unix_ms: u64,
+    /// Its requested state is online.
+    pub online: bool,
+    /// The nodes that have had write access to its LUN.
+    pub members: Vec<VolumeMember>,
+    /// The transport to the coordinator: auto, port or smb.
+    pub control: String,
 }
 
 /// How one node accesses the data of a volume.
@@ -61,6 +74,12 @@ pub struct ModeSpec {
     pub redirected: Option<bool>,
     /// Reads and writes wait.
     pub maintenance: Option<bool>,
+    /// Apply `redirected` to this node only.
+    pub node: Option<String>,
+    /// The transport to the coordinator: auto, port or smb.
+    #[serde(default, deserialize_with = "typed::keyword")]
+    #[schema(value_type = Option<String>)]
+    pub control: Option<admin::ControlChoice>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -111,4 +130,74 @@ pub struct DiskSpec {
     pub size_mib: u32,
     /// Allocate space on first write, which is slower.
     pub sparse: Option<bool>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct VolumeMember {
+    pub node: String,
+    pub node_id: u32,
+    pub generation: u32,
+    pub incarnation: u64,
+    /// admitted, fence-pending or fenced.
+    pub state: String,
+}
+
+/// A LUN that already has the volume's label. It is never formatted.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeAdd {
+    /// Its device on the node that handles the request. By default it is found by its label.
+    pub lun: Option<String>,
+    #[serde(default)]
+    pub preferred: Vec<String>,
+}
+
+/// The options of `csvctl volume create`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeFormat {
+    /// A device of the node that handles the request.
+    pub lun: String,
+    /// The node on which `lun` was chosen. Other nodes refuse the request.
+    pub lun_node: Option<String>,
+    /// Defaults to ext4.
+    #[serde(default, deserialize_with = "typed::keyword")]
+    pub fs: Option<FileSystem>,
+    /// With XFS, keep zeroed blocks ready for first writes.
+    #[serde(default)]
+    pub xfs_exchange: bool,
+    /// Keep the file system, and write only a label.
+    #[serde(default)]
+    pub keep_data: bool,
+    /// With `keep_data`, remove the reservation keys of a cluster that is shut down for good.
+    #[serde(default)]
+    pub clear_keys: bool,
+    /// Overwrite the data on the LUN.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// The mode and I/O counters of a volume on one node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(value_type = Object)]
+pub struct IoState(pub admin::VolumeState);
+
+/// A range of a file on the LUN: `file_offset`, `lun_offset` and `len`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(value_type = Object)]
+pub struct Extent(pub admin::MapExtent);
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Locks {
+    /// Each has `file`, `inode`, `node`, `pid`, `program`, `flock`, `exclusive`, `start`, `end` and `waits`.
+    #[schema(value_type = Vec<Object>)]
+    pub locks: Vec<admin::LockRow>,
+    /// The nodes that did not reply.
+    pub silent: Vec<String>,
+}
+
+#[derive(Debug, Clone, Deserialize, utoipa::IntoParams)]
+pub struct ExtentQuery {
+    /// The file, relative to the volume.
+    pub path: String,
 }

@@ -77,11 +77,17 @@ pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
     let mut commands = Vec::new();
     if let Some(address) = address {
         let properties = [("address".to_owned(), Some(address))].into();
-        commands.extend(groups::difference(&db, GROUP, &GroupSpec::default())?);
+        commands.extend(groups::difference(&db, GROUP, GroupSpec::default(), None)?);
         commands.extend(resources::difference(
             &db,
             ADDRESS,
-            ResourceSpec { kind: "IPAddress".to_owned(), group: GROUP.to_owned(), properties, depends: None },
+            ResourceSpec {
+                kind: Some("IPAddress".to_owned()),
+                group: Some(GROUP.to_owned()),
+                properties,
+                ..Default::default()
+            },
+            None,
         )?);
     }
     let is_new = matches!(commands.last(), Some(Command::ResourceAdd { .. }));

@@ -1,17 +1,19 @@
-//! The cluster as a whole: making and joining it, quorum, settings, validation.
+//! The cluster as a whole: making and joining it, settings, backup, validation.
 
 use crate::call::Call;
+use crate::guests::Freshness;
 use crate::tasks::Cancel;
 use crate::{Result, programs, unix_ms};
 use csv_admin::model::{
-    Change, Cluster, ClusterSpec, JoinToken, Problem, Quorum, QuorumSpec, Setting, SettingSpec, Tally,
-    Validation,
+    Backup, Change, Cluster, ClusterSpec, ClusterStatus, JoinToken, NewJoinToken, Output, Problem, Setting,
+    SettingSpec, Tally, Validation,
 };
-use csv_admin::status::QuorumStatus;
-use csv_admin::{names, request};
-use csv_cluster::db::{Command, ResourceState, SettingEntry, Settings, VolumeState, Witness};
+use csv_cluster::db::{Command, SettingEntry, Settings, VolumeState, redact};
+use csv_host::request;
 
-const JOIN_TOKEN_VALID_S: u64 = 3600;
+pub(super) const JOIN_TOKEN_VALID_S: u64 = 3600;
+const JOIN_TOKEN_VALID_S_MAX: u64 = 365 * 86_400;
+const JOIN_TOKEN_USES_MAX: u32 = 64;
 const VALIDATION_LIMIT_S: u32 = 900;
 
 fn tally(working: impl Iterator<Item = bool>) -> Tally {
@@ -21,21 +23,21 @@ fn tally(working: impl Iterator<Item = bool>) -> Tally {
     })
 }
 
-fn shown(QuorumStatus { voters, live, tolerates, witness, dynamic, .. }: QuorumStatus) -> Quorum {
-    Quorum { voters, live, tolerates, witness, dynamic }
-}
-
 pub(crate) fn get(call: &Call) -> Result<Cluster> {
     let facts = call.api.facts()?;
     Ok(Cluster {
         alerts: facts.alerts(),
         nodes: tally(facts.db.nodes.values().map(csv_cluster::db::Node::is_up)),
         volumes: tally(facts.db.volumes.values().map(|volume| volume.state == VolumeState::Online)),
-        vms: tally(names::machines(&facts.db).map(|machine| machine.status.state == ResourceState::Online)),
+        vms: tally(
+            super::vms::all(call, &facts.db, Freshness::Cached)?
+                .iter()
+                .map(|vm| vm.state == "running" || vm.state == "moving" && vm.resource_state == "online"),
+        ),
         name: facts.status.name,
         node: facts.status.node,
         stale_since_unix_ms: facts.status.stale_since_unix_ms,
-        quorum: shown(facts.status.quorum),
+        quorum: super::quorum::shown(facts.status.quorum),
     })
 }
 
@@ -56,35 +58,35 @@ pub(crate) fn put(call: &Call, ClusterSpec { name, join_token }: ClusterSpec) ->
     Ok(true.into())
 }
 
-pub(crate) fn join_token(call: &Call) -> Result<JoinToken> {
+pub(crate) fn join_token(call: &Call, new: NewJoinToken) -> Result<JoinToken> {
+    let (valid_s, uses) = (new.valid_s.unwrap_or(JOIN_TOKEN_VALID_S), new.uses.unwrap_or(1));
+    if !(1..=JOIN_TOKEN_VALID_S_MAX).contains(&valid_s) || !(1..=JOIN_TOKEN_USES_MAX).contains(&uses) {
+        return Err(Problem::invalid(format!(
+            "a join token lasts from a second to a year, for 1 to {JOIN_TOKEN_USES_MAX} hosts"
+        )));
+    }
     call.node().fresh_db()?;
-    Ok(JoinToken { join_token: call.node().ask(request::Token { valid_s: JOIN_TOKEN_VALID_S, uses: 1 })? })
+    Ok(JoinToken { join_token: call.node().ask(request::Token { valid_s, uses })? })
 }
 
-pub(crate) fn quorum(call: &Call) -> Result<Quorum> {
-    Ok(shown(call.node().status()?.quorum))
+pub(crate) fn status(call: &Call) -> Result<ClusterStatus> {
+    call.node().ask(request::Status {})
 }
 
-pub(crate) fn put_quorum(call: &Call, spec: QuorumSpec) -> Result<Change> {
-    let before = call.node().fresh_db()?.quorum.clone();
-    let is_witness = |disk: &str| matches!(&before.witness, Witness::Disk { device, .. } if device == disk);
-    if let Some(disk) = spec.witness_disk.as_ref().filter(|disk| !disk.is_empty() && !is_witness(disk)) {
-        let (device, name) = (super::disks::device(disk)?, "witness".to_owned());
-        for warning in call.node().ask(request::MakeDiskWitness { device, name, force: false })? {
-            call.node().event("witness-failed", warning);
-        }
-    }
-    let now = call.node().db()?.quorum.clone();
-    let mut config = now.clone();
-    config.dynamic = spec.dynamic.unwrap_or(config.dynamic);
-    if spec.witness_disk.as_deref() == Some("") {
-        config.witness = Witness::None;
-    }
-    let changed = config != before;
-    if config != now {
-        call.node().order(Command::QuorumSet { config })?;
-    }
-    Ok(changed.into())
+pub(crate) fn database(call: &Call) -> Result<Output> {
+    let mut db = call.node().db()?.without_secrets();
+    redact::hide_free_text(&mut db);
+    Ok(Output { output: serde_json::to_value(db).map_err(Problem::internal)? })
+}
+
+pub(crate) fn backup(call: &Call) -> Result<Backup> {
+    Ok(Backup { text: call.node().ask(request::Backup {})? })
+}
+
+pub(crate) fn update_level(call: &Call) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let level = db.nodes.values().map(|node| node.feature_level).min().unwrap_or(db.feature_level);
+    Ok(call.node().order(Command::RaiseFeatureLevel { level })?.into())
 }
 
 pub(crate) fn settings(call: &Call) -> Result<Vec<Setting>> {
@@ -104,6 +106,12 @@ pub(crate) fn put_setting(call: &Call, SettingSpec { value }: SettingSpec) -> Re
     let mut wanted = db.settings.clone();
     let (key, value) = Settings::canonical(call.name(), &value).map_err(Problem::invalid)?;
     wanted.set(&key, &value).map_err(Problem::invalid)?;
+    let web = crate::web::Settings::of(call.node());
+    if web.enabled && key.ends_with("_port") && value == web.port.to_string() {
+        return Err(Problem::invalid(format!(
+            "{key} cannot be {value}: the API and the console use that port"
+        )));
+    }
     Ok((wanted != db.settings && call.node().order(Command::Setting { key, value })?).into())
 }
 
@@ -112,18 +120,10 @@ pub(crate) fn validation(call: &Call) -> Result<Validation> {
 }
 
 pub(crate) fn validate(call: &Call) -> Result<Change> {
-    const TITLE: &str = "Validate the cluster";
-    if let Some(task) = call.api.tasks.running(TITLE) {
-        return Ok(Change { changed: false, task: Some(task) });
-    }
-    call.task(TITLE.to_owned(), Cancel::Impossible, |api, task| {
+    call.single_task("Validate the cluster".to_owned(), Cancel::Impossible, |api, task| {
         task.show("querying all nodes and testing the LUNs".to_owned(), None);
-        // It ends with a failure when a check has failed, and that is a report too.
-        let output = programs::csvctl(&*api.node, VALIDATION_LIMIT_S)
-            .args(["cluster", "validate"])
-            .output()
-            .map_err(Problem::internal)?;
-        let checks = serde_json::from_slice(&output.stdout).map_err(|_| programs::complaint(&output))?;
+        let checks =
+            programs::report(programs::csvctl(&*api.node, VALIDATION_LIMIT_S).args(["cluster", "validate"]))?;
         *api.validation.lock() = Validation { at_unix_ms: Some(unix_ms()), checks };
         Ok(())
     })

@@ -1,10 +1,10 @@
 //! The node's LUNs, and the images on volumes.
 
 use crate::call::Call;
+use crate::names;
 use crate::tasks::Cancel;
 use crate::{Result, programs};
 use csv_admin::model::{Change, Disk, DiskSpec, Lun, Problem};
-use csv_admin::names;
 use serde::Deserialize;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileTypeExt;
@@ -23,6 +23,25 @@ pub(super) fn device(path: &str) -> Result<PathBuf> {
     } else {
         Err(Problem::invalid(format!("{path} is not a block device on the node that handles this request")))
     }
+}
+
+/// A block device, or the file that stands for one in a lab.
+pub(super) fn absolute(path: &str) -> Result<PathBuf> {
+    let is_valid = path.starts_with('/') && !path.contains('\0');
+    is_valid
+        .then(|| path.into())
+        .ok_or_else(|| Problem::invalid(format!("{path:?} is not the absolute path of a device")))
+}
+
+/// The name of a device may stand for another disk on another node.
+pub(super) fn check_node(call: &Call, device: &str, chosen_on: Option<&str>) -> Result<()> {
+    let here = &call.node().config().node;
+    let Some(there) = chosen_on.filter(|there| there != here) else { return Ok(()) };
+    Err(Problem::new(
+        409,
+        format!("{device} was chosen on {there}, but {here} is handling this request"),
+        "Choose the LUN again.",
+    ))
 }
 
 /// A device as lsblk(8) tells of it.
@@ -152,7 +171,14 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
         };
         let size = String::from_utf8_lossy(said.trim_ascii());
         let other = || Problem::conflict(format!("{} already exists, with {size} bytes", path.display()));
-        return if size == bytes.to_string() { Ok(false.into()) } else { Err(other()) };
+        return if size == bytes.to_string() && call.exists()? != Some(false) {
+            Ok(false.into())
+        } else {
+            Err(other())
+        };
+    }
+    if call.exists()? == Some(true) {
+        return Err(Problem::not_found(format!("{} does not exist", path.display())));
     }
     call.task(format!("Create {}", path.display()), Cancel::Possible, move |api, task| {
         let mut command = programs::csvctl(&*api.node, CREATE_LIMIT_S);

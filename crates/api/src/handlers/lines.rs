@@ -2,9 +2,9 @@
 
 use crate::Result;
 use crate::call::Call;
-use csv_admin::groups::LineStep;
 use csv_admin::model::{Change, Line, LineData, NewLine, Problem};
-use csv_admin::request;
+use csv_host::groups::LineStep;
+use csv_host::request;
 use csv_types::NodeId;
 use uuid::Uuid;
 

@@ -1,12 +1,13 @@
 //! Nodes, and their draining.
 
-use super::groups::{best_other, guest_status, movement};
+use super::moves::{self, best_other};
 use crate::call::Call;
 use crate::drained::{self, Guests};
+use crate::names;
 use crate::tasks::{Cancel, LOOK_EVERY, Running};
+use crate::views::movement;
 use crate::{Backend, Result};
-use csv_admin::model::{Change, Node, NodeSpec, NodeUse, PlannedMove, Problem};
-use csv_admin::names;
+use csv_admin::model::{Awaited, Change, Node, NodeSpec, NodeUse, PlannedMove, Problem};
 use csv_admin::text::word;
 use csv_cluster::db::volume::health::move_refusal;
 use csv_cluster::db::{self, AdminState, ClusterDb, Command, MoveCause};
@@ -27,6 +28,7 @@ fn shown(db: &ClusterDb, view: &GroupView, node: &db::Node) -> Node {
         reason: node.down_reason.clone(),
         since_unix_ms: node.since_unix_ms,
         version: node.version.clone(),
+        may_vote: node.vote,
         volumes: db.volumes_of(node.id).into_iter().map(str::to_owned).collect(),
         groups: db.groups_of(node.id).len(),
         cpu_percent: report.map(|report| report.cpu_permille / 10),
@@ -57,16 +59,25 @@ pub(crate) fn put(call: &Call, spec: NodeSpec) -> Result<Change> {
         NodeUse::Drained if admin == AdminState::Paused && held(&db, node).is_empty() => Ok(false.into()),
         NodeUse::Drained => {
             let backend = call.api.node.clone();
-            let replies = drained::replies(&db, node, move |name| guest_status(&*backend, name));
+            let replies = drained::replies(&db, node, move |name| backend.guest_status(name));
             let guests = Guests::before_drain(&db, node, |name| replies.get(name).cloned());
             let changed = call.node().order(Command::NodePause { node, drain: true })?;
-            let task = call.task(format!("Drain {}", call.name()), Cancel::Possible, move |api, task| {
-                watch_drain(&*api.node, node, task)?;
-                check_guests(&*api.node, node, guests, task)
-            })?;
-            Ok(Change { changed, ..task })
+            Ok(Change { changed, ..drain_task(call, &db, node, guests)? })
         }
     }
+}
+
+pub(super) fn drain_task(call: &Call, db: &ClusterDb, node: NodeId, guests: Guests) -> Result<Change> {
+    let awaits = Awaited::NodeDrained { node: db.node_name(node), vms: guests.names() };
+    call.watch(format!("Drain {}", db.node_name(node)), Cancel::Possible, Some(awaits), move |api, task| {
+        watch_drain(&*api.node, node, task)?;
+        check_guests(&*api.node, node, guests, task)
+    })
+}
+
+pub(crate) fn clear_quarantine(call: &Call) -> Result<Change> {
+    let node = named(&*call.node().fresh_db()?, call)?.id;
+    Ok(call.node().order(Command::NodeClearQuarantine { node })?.into())
 }
 
 fn held(db: &ClusterDb, node: NodeId) -> Vec<&str> {
@@ -89,6 +100,12 @@ fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()
         let db = backend.db()?;
         let (name, left) = (db.node_name(node), held(&db, node));
         if left.is_empty() {
+            let is_down = db.nodes.get(&node).is_some_and(|node| !node.is_up());
+            task.note(is_down.then(|| {
+                format!(
+                    "warning: {name} is down; whatever it still owned at that time was failed over, not moved"
+                )
+            }));
             return Ok(());
         }
         if task.is_cancelled() {
@@ -138,7 +155,7 @@ fn check_guests(backend: &dyn Backend, node: NodeId, mut guests: Guests, task: &
         let db = backend.db()?;
         let arriving = guests.arriving(&db, emptied.elapsed()).join(", ");
         if arriving.is_empty() || task.is_cancelled() {
-            return guests.interrupted(&db, |name| guest_status(backend, name)).map_or(Ok(()), |why| {
+            return guests.interrupted(&db, |name| backend.guest_status(name)).map_or(Ok(()), |why| {
                 let next =
                     "The drain need not be repeated. Check these VMs; `csvctl events` shows the cause.";
                 Err(Problem::new(409, format!("{} is drained, but {why}", db.node_name(node)), next))
@@ -161,17 +178,10 @@ pub(crate) fn drain_plan(call: &Call) -> Result<Vec<PlannedMove>> {
     let mut groups: Vec<_> = db.groups.values().filter(|group| group.owner == Some(node)).collect();
     groups.sort_by_key(|group| std::cmp::Reverse(group.policy.priority));
     for group in groups {
-        let (name, how) = (group.name.clone(), group.policy.move_kind);
+        let how = group.policy.move_kind;
         let (to, note) = match best_other(&copy, &view, group) {
             Ok(to) => {
-                let release = Command::GroupRelease {
-                    name,
-                    generation: group.generation,
-                    to: Some(to),
-                    how,
-                    reason: String::new(),
-                    cause: MoveCause::Drain,
-                };
+                let release = moves::release(group, to, how, MoveCause::Drain, String::new());
                 let _on_its_way = copy.apply(&release.by(view.me, view.now_unix_ms));
                 let has_machines = names::resources_of(&db, &group.name).any(db::Resource::is_machine);
                 (

@@ -2,76 +2,33 @@
 
 use super::{groups, resources};
 use crate::call::Call;
-use crate::{Backend, Result};
-use csv_admin::guest::Halt;
-use csv_admin::model::{Change, GroupSpec, Move, Problem, ResourceSpec, Role, Vm, VmSpec, VmStop};
+use crate::guest::{self, Halt};
+use crate::guests::Freshness;
+use crate::{Backend, Result, names, views};
+use csv_admin::model::{Change, GroupSpec, Problem, ResourceSpec, Role, Vm, VmSpec, VmStop};
 use csv_admin::text::word;
-use csv_admin::wait::Goal;
-use csv_admin::{guest, names, request};
-use csv_cluster::db::redact::is_secret_property;
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
-
-fn shown(node: Option<&dyn Backend>, db: &ClusterDb, machine: &Resource) -> Result<Vm> {
-    let group = groups::named(db, &machine.group)?;
-    let moving = groups::movement(node, db, group);
-    let state = match machine.status.state {
-        _ if moving.is_some() => "moving",
-        ResourceState::Failed => "failed",
-        _ if group.owner.is_none() => "stopped",
-        _ if !db.group_owner_stands(group) => "unknown",
-        ResourceState::Online => "running",
-        ResourceState::OnlinePending | ResourceState::Unknown => "starting",
-        ResourceState::OfflinePending => "stopping",
-        ResourceState::Offline => "stopped",
-    };
-
-    Ok(Vm {
-        name: machine.name.clone(),
-        group: group.name.clone(),
-        state: state.to_owned(),
-        reason: if machine.status.why.is_empty() { groups::reason(group) } else { &machine.status.why }
-            .to_owned(),
-        node: group.owner.map(|owner| db.node_name(owner)),
-        memory_mib: machine.memory_mib(),
-        cpus: machine.cpus(),
-        moving,
-        pending_changes: None,
-    })
-}
-
-/// Adds what only the guest's own status shows.
-fn add_status(vm: &mut Vm, machine: &Resource, status: &serde_json::Value, role: Role) {
-    match Halt::of(machine, status) {
-        Some(Halt::Paused(reason)) => (vm.state, vm.reason) = ("paused".to_owned(), reason),
-        Some(Halt::ShutDown) => {
-            (vm.state, vm.reason) = ("stopped".to_owned(), "the guest has shut itself down".to_owned())
-        }
-        None => {}
-    }
-    vm.pending_changes = guest::pending_changes(machine, status);
-    // As with the properties of a resource, any value may hold a secret.
-    for change in vm.pending_changes.iter_mut().flatten() {
-        for value in [&mut change.running, &mut change.configured] {
-            value.take_if(|value| role != Role::Administer || is_secret_property(&change.property, value));
-        }
-    }
-}
 
 pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> {
     names::machine(db, call.name()).map_err(Problem::not_found)
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
-    let db = call.node().db()?;
-    let mut vms =
-        names::machines(&db).map(|machine| shown(None, &db, machine)).collect::<Result<Vec<Vm>>>()?;
+    all(call, &*call.node().db()?, Freshness::Current)
+}
+
+pub(super) fn all(call: &Call, db: &ClusterDb, freshness: Freshness) -> Result<Vec<Vm>> {
+    let waiting = views::waiting(call.node(), db, db.groups.values())?;
+    let mut vms = names::machines(db)
+        .map(|machine| views::vm(None, db, machine, &waiting))
+        .collect::<Result<Vec<Vm>>>()?;
     let running: Vec<&Resource> =
         vms.iter().filter(|vm| vm.state == "running").map(|vm| &db.resources[&vm.name]).collect();
     let node = call.api.node.clone();
-    let replies = call.api.guests.of(&running, move |name| groups::guest_status(&*node, name));
+    let replies = call.api.guests.of(&running, freshness, move |name| node.guest_status(name));
     for vm in vms.iter_mut().filter(|vm| vm.state == "running") {
         if let Some(status) = replies.get(&vm.name) {
-            add_status(vm, &db.resources[&vm.name], status, call.session.role);
+            views::add_status(vm, &db.resources[&vm.name], status, call.session.role);
         }
     }
     Ok(vms)
@@ -80,97 +37,123 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
 pub(crate) fn get(call: &Call) -> Result<Vm> {
     let db = call.node().db()?;
     let machine = named(&db, call)?;
-    let mut vm = shown(Some(call.node()), &db, machine)?;
-    if vm.state == "running"
-        && let Some(status) = groups::guest_status(call.node(), &vm.name)
-    {
-        add_status(&mut vm, machine, &status, call.session.role);
+    let waiting = views::waiting(call.node(), &db, db.groups.get(&machine.group))?;
+    let mut vm = views::vm(Some(call.node()), &db, machine, &waiting)?;
+    match (vm.state == "running").then(|| call.node().control(&vm.name, guest::STATUS)) {
+        Some(Ok(status)) => {
+            views::add_status(&mut vm, machine, &status, call.session.role);
+            vm.guest = (call.session.role == Role::Administer).then_some(status);
+        }
+        Some(Err(problem)) => vm.guest_error = Some(problem.detail),
+        None => {}
     }
     Ok(vm)
 }
 
-pub(crate) fn put(call: &Call, VmSpec { properties, preferred, running }: VmSpec) -> Result<Change> {
-    let db = call.node().fresh_db()?;
+pub(crate) fn put(
+    call: &Call,
+    VmSpec { properties, preferred, running, placement }: VmSpec,
+) -> Result<Change> {
+    let (db, exists, placement) = (call.node().fresh_db()?, call.exists()?, placement.unwrap_or_default());
+    if placement.online.is_some() {
+        return Err(Problem::invalid("`placement` takes no `online`; use `running`"));
+    }
+    let before = if exists == Some(true) { Some(named(&db, call)?) } else { named(&db, call).ok() };
     let (kind, group) =
-        named(&db, call).map_or((names::MACHINE, call.name()), |machine| (&machine.kind, &machine.group));
+        before.map_or((names::MACHINE, call.name()), |machine| (&machine.kind, &machine.group));
+    let placement = GroupSpec { preferred: preferred.or(placement.preferred), ..placement };
+    let spec = ResourceSpec {
+        kind: Some(kind.to_owned()),
+        group: Some(group.to_owned()),
+        properties,
+        ..Default::default()
+    };
     let mut commands = [
-        groups::difference(&db, group, &GroupSpec { preferred, ..GroupSpec::default() })?,
-        resources::difference(
-            &db,
-            call.name(),
-            ResourceSpec { kind: kind.to_owned(), group: group.to_owned(), properties, depends: None },
-        )?,
+        groups::difference(&db, group, placement, exists)?,
+        resources::difference(&db, call.name(), spec, exists)?,
     ];
     // What its type may refuse comes first, where it can.
     if db.groups.contains_key(group) {
         commands.reverse();
     }
-    let changed = call.node().order_all(&db, commands.into_iter().flatten().collect())?;
-    let switched = match running {
-        Some(true) => start(call)?,
-        Some(false) => stop(call, VmStop::default())?,
-        None => false.into(),
-    };
-    Ok(Change { changed: changed || switched.changed, ..switched })
+    let edit = resources::edit(call.node(), &db, commands.concat())?;
+    Ok(match running {
+        Some(true) => edit.then(start(call)?),
+        Some(false) => edit.then(stop(call, VmStop::default())?),
+        None => edit,
+    })
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    let Ok(machine) = named(&db, call) else { return Ok(false.into()) };
-    let mut commands = vec![Command::ResourceRemove { name: machine.name.clone() }];
-    if names::resources_of(&db, &machine.group).count() == 1 {
-        commands.push(Command::GroupRemove { name: machine.group.clone() });
-    }
-    Ok(call.node().order_all(&db, commands)?.into())
+    Ok(named(&db, call).map_or(Ok(false), |machine| take_out(call.node(), &db, machine))?.into())
+}
+
+/// Removes a stopped VM, and its group if that holds nothing else.
+pub(super) fn take_out(node: &dyn Backend, db: &ClusterDb, machine: &Resource) -> Result<bool> {
+    let (name, is_alone) = (&machine.name, names::resources_of(db, &machine.group).count() == 1);
+    let mut commands = vec![Command::ResourceRemove { name: name.clone() }];
+    commands.extend(is_alone.then(|| Command::GroupRemove { name: machine.group.clone() }));
+    let owner =
+        groups::named(db, &machine.group)?.owner.filter(|_| is_alone || resources::is_active(db, machine));
+    node.order_all(db, commands).map_err(|problem| match owner {
+        Some(owner) => {
+            let detail = format!("{name} is {} on {}", machine.status.state, db.node_name(owner));
+            Problem::new(
+                problem.status,
+                detail,
+                &format!("Stop it first, for example with `csvctl vm stop {name}`."),
+            )
+        }
+        None => problem,
+    })
+}
+
+fn has_neighbour(db: &ClusterDb, machine: &Resource) -> bool {
+    names::resources_of(db, &machine.group).any(|other| other.is_machine() && other.name != machine.name)
 }
 
 pub(crate) fn start(call: &Call) -> Result<Change> {
-    let db = call.node().fresh_db()?;
+    let (node, db) = (call.node(), call.node().fresh_db()?);
     let machine = named(&db, call)?;
-    let (group, online) =
-        (groups::named(&db, &machine.group)?, Command::ResourceOnline { name: machine.name.clone() });
-    if !group.want_online || group.owner.is_none() {
-        if !machine.want_online {
-            call.node().order(online)?;
-        }
-        return groups::switch(call, &group.name, true);
-    }
-    if machine.want_online && machine.status.state == ResourceState::Online {
-        let status =
-            guest::may_stay_off(machine).then(|| groups::guest_status(call.node(), &machine.name)).flatten();
+    let (group, state) = (groups::named(&db, &machine.group)?, machine.status.state);
+    if group.want_online
+        && machine.want_online
+        && state == ResourceState::Online
+        && db.group_owner_stands(group)
+    {
+        let status = guest::may_stay_off(machine).then(|| node.guest_status(&machine.name)).flatten();
         let is_off = status.is_some_and(|status| Halt::of(machine, &status) == Some(Halt::ShutDown));
         if is_off {
-            let (resource, verb) = (machine.name.clone(), "start".to_owned());
-            call.node().ask(request::Control { resource, verb, arguments: serde_json::json!({}) })?;
+            node.control(&machine.name, "start")?;
         }
         return Ok(is_off.into());
     }
-    groups::pursue(call, &db, group, Goal::ResourceOnline(machine.name.clone()), online)
+    if group.want_online
+        && group.owner.is_some()
+        && (state == ResourceState::Failed || !machine.want_online || has_neighbour(&db, machine))
+    {
+        return resources::switch(call, &db, true);
+    }
+    let enabled =
+        !machine.want_online && node.order(Command::ResourceOnline { name: machine.name.clone() })?;
+    Ok(Change::from(enabled).then(groups::switch(call, &group.name, true)?))
 }
 
 pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
-    let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
-    let machine = named(&db, call)?;
-    let group = groups::named(&db, &machine.group)?;
-    let is_off = group.owner.is_none()
-        || matches!(machine.status.state, ResourceState::Offline | ResourceState::Failed);
-    if let Some(how) = how.filter(|_| !is_off) {
-        call.node().ask(request::Control {
-            resource: name.clone(),
-            verb: word(how),
-            arguments: serde_json::json!({}),
-        })?;
-    }
-    if names::resources_of(&db, &group.name).filter(|of| of.is_machine()).count() == 1 {
-        return groups::switch(call, &group.name, false);
-    }
-    if is_off && !machine.want_online {
-        return Ok(false.into());
-    }
-    groups::pursue(call, &db, group, Goal::ResourceOffline(name.clone()), Command::ResourceOffline { name })
-}
-
-pub(crate) fn move_to(call: &Call, order: Move) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    groups::move_group(call, &db, &named(&db, call)?.group, order)
+    let machine = named(&db, call)?;
+    let is_active = resources::is_active(&db, machine);
+    if let Some(verb) = how.filter(|_| is_active).map(word) {
+        let kept = |problem: Problem| Problem {
+            detail: format!("cannot {verb} {}; it keeps running: {}", machine.name, problem.detail),
+            ..problem
+        };
+        call.node().control(&machine.name, &verb).map_err(kept)?;
+    }
+    match has_neighbour(&db, machine) {
+        false => groups::switch(call, &machine.group, false),
+        true if is_active || machine.want_online => resources::switch(call, &db, false),
+        true => Ok(false.into()),
+    }
 }

@@ -4,24 +4,21 @@ use crate::alerts::in_words;
 use crate::call::Call;
 use crate::monitor::{Rows, space};
 use crate::tasks::{Cancel, LOOK_EVERY, Running};
-use crate::{Backend, Result, formatting, programs};
+use crate::{Backend, Result, names};
 use csv_admin::model::{
-    Change, FileSystem, ModeSpec, NodeMode, Problem, Sample, Volume, VolumeMove, VolumeSpec,
+    Change, ModeSpec, NodeMode, Problem, Sample, Volume, VolumeMember, VolumeMove, VolumeSpec,
 };
 use csv_admin::text::word;
-use csv_admin::{names, request};
-use csv_cluster::db::{self, ClusterDb, Command, VolumeState, stays_key};
+use csv_cluster::db::{self, ClusterDb, Command, VolumeSetting, VolumeState, stays_key};
+use csv_host::request;
 use csv_types::admin::{self, Request};
-use csv_types::config::LocalConfig;
-use csv_types::input;
-use std::path::Path;
+use csv_types::{NodeId, input};
 use std::time::{Duration, Instant};
 
 /// A move takes no longer than a release and a start.
 const ARRIVE_LIMIT: Duration = Duration::from_secs(150);
-const MOUNT_LIMIT_S: u32 = 150;
 
-fn shown(db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
+fn shown(call: &Call, db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
     let rows = rows.get(&volume.name).map_or(&[][..], |rows| rows);
     let mode = |node: &db::Node| {
         // The coordinator keeps the last word of a node for as long as its lease runs.
@@ -35,8 +32,22 @@ fn shown(db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
             since_unix_ms: row.map_or(0, |row| row.since_unix_s * 1000),
         }
     };
+    let member = |(node, of): (&NodeId, &db::Member)| VolumeMember {
+        node: db.node_name(*node),
+        node_id: node.0,
+        generation: of.generation,
+        incarnation: of.incarnation,
+        state: word(of.state),
+    };
     Volume {
         name: volume.name.clone(),
+        path: call.node().config().mount_dir.join(&volume.name).display().to_string(),
+        id: volume.id.0.to_string(),
+        epoch: volume.epoch.0,
+        since_unix_ms: volume.since_unix_ms,
+        online: volume.want_online,
+        members: volume.members.iter().map(member).collect(),
+        control: word(db::VolumeSettings::of(db, &volume.name).control),
         fs: volume.fs.clone(),
         state: volume.state.to_string().to_lowercase(),
         reason: db
@@ -53,20 +64,23 @@ fn shown(db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
 }
 
 pub(super) fn named<'a>(db: &'a ClusterDb, name: &str) -> Result<&'a db::Volume> {
-    db.volumes
-        .get(&names::volume_name(db, name))
-        .ok_or_else(|| Problem::not_found(format!("there is no volume \"{name}\"")))
+    db.volumes.get(&names::volume_name(db, name)).ok_or_else(|| {
+        Problem::not_found(format!(
+            "there is no volume \"{name}\"; volumes: {}",
+            csv_admin::text::dash(names::told(db.volumes.keys().map(String::as_str)))
+        ))
+    })
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Volume>> {
     let db = call.node().db()?;
     let rows = call.api.monitor.rows(&call.api.node, &db);
-    Ok(db.volumes.values().map(|volume| shown(&db, &rows, volume)).collect())
+    Ok(db.volumes.values().map(|volume| shown(call, &db, &rows, volume)).collect())
 }
 
 pub(crate) fn get(call: &Call) -> Result<Volume> {
     let db = call.node().db()?;
-    Ok(shown(&db, &call.api.monitor.rows(&call.api.node, &db), named(&db, call.name())?))
+    Ok(shown(call, &db, &call.api.monitor.rows(&call.api.node, &db), named(&db, call.name())?))
 }
 
 pub(crate) fn history(call: &Call) -> Result<Vec<Sample>> {
@@ -85,113 +99,49 @@ pub(crate) fn put(call: &Call, spec: VolumeSpec) -> Result<Change> {
     if spec.lun.is_some() {
         input::check_not_taken("volume", db.volumes.keys(), call.name()).map_err(Problem::conflict)?;
     }
-    let Some(volume) = db.volumes.get(&name) else { return make(call, &db, spec) };
+    let Some(volume) = db.volumes.get(&name) else { return super::new_volume::create(call, &db, spec) };
     if spec.fs.is_some_and(|fs| word(fs) != volume.fs) {
         return Err(Problem::conflict(format!("{name} already exists, with {}", volume.fs)));
     }
-    let mut commands = Vec::from_iter(
+    let commands = Vec::from_iter(
         preferred
             .filter(|nodes| *nodes != volume.preferred)
             .map(|preferred| Command::VolumePreferred { name: name.clone(), preferred }),
     );
-    let is_so = |volume: &db::Volume, online| {
-        if online { volume.state == VolumeState::Online } else { !volume.state.owned() }
-    };
-    let Some(online) = spec.online.filter(|online| *online != volume.want_online || !is_so(volume, *online))
-    else {
-        return Ok(call.node().order_all(&db, commands)?.into());
-    };
+    match spec.online.filter(|online| *online != volume.want_online || !is_settled(volume, *online)) {
+        Some(online) => switch(call, &db, commands, online),
+        None => Ok(call.node().order_all(&db, commands)?.into()),
+    }
+}
+
+fn is_settled(volume: &db::Volume, online: bool) -> bool {
+    if online { volume.state == VolumeState::Online } else { !volume.state.owned() }
+}
+
+pub(crate) fn start(call: &Call) -> Result<Change> {
+    switch(call, &*call.node().fresh_db()?, Vec::new(), true)
+}
+
+pub(crate) fn stop(call: &Call) -> Result<Change> {
+    switch(call, &*call.node().fresh_db()?, Vec::new(), false)
+}
+
+fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool) -> Result<Change> {
+    let name = named(db, call.name())?.name.clone();
     commands.push(match online {
         true => Command::VolumeBringOnline { name: name.clone() },
         false => Command::VolumeOffline { name: name.clone(), reason: call.reason() },
     });
-    call.node().order_all(&db, commands)?;
+    let changed = call.node().order_all(db, commands)?;
     let title = if online { format!("Bring {name} online") } else { format!("Take {name} offline") };
-    call.task(title, Cancel::Impossible, move |api, task| {
-        until(&*api.node, &name, task, |volume| is_so(volume, online)).map(drop)
-    })
-}
-
-/// Formats and adds. After a failure in between, the same request finds the label and goes on from there.
-fn make(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Change> {
-    let (name, here, cluster) = (call.name().to_owned(), &call.node().config().node, db.id);
-    let lun = spec.lun.ok_or_else(|| {
-        Problem::not_found(format!("there is no volume \"{name}\", and no LUN was specified to create it"))
+    let task = call.watch(title, Cancel::Impossible, None, move |api, task| {
+        until(&*api.node, &name, task, |volume| is_settled(volume, online)).map(drop)
     })?;
-    if let Some(there) = spec.lun_node.filter(|there| there != here) {
-        return Err(Problem::new(
-            409,
-            format!("{lun} was chosen on {there}, but {here} is handling this request"),
-            "Choose the LUN again.",
-        ));
-    }
-    if spec.online == Some(false) {
-        return Err(Problem::invalid("a new volume cannot be created offline"));
-    }
-    let (lun, fs, preferred) = (
-        super::disks::device(&lun)?,
-        word(spec.fs.unwrap_or(FileSystem::Ext4)),
-        spec.preferred.unwrap_or_default(),
-    );
-    let trial = Command::VolumeAdd {
-        name: name.clone(),
-        id: csv_types::VolumeId(uuid::Uuid::new_v4()),
-        fs: fs.clone(),
-        preferred: names::node_ids(db, &preferred).map_err(Problem::invalid)?,
-        label_epoch: csv_types::Epoch(0),
-    };
-    db.clone().apply(&trial.by(csv_types::NodeId(0), 0))?;
-    check_findable(call.node().config(), &name, &lun)?;
-    input::check_new_volume_name(&name).map_err(Problem::invalid)?;
-    let title = format!("Create volume {name}");
-    if let Some(task) = call.api.tasks.running(&title) {
-        return Ok(Change { changed: false, task: Some(task) });
-    }
-    call.task(title, Cancel::Impossible, move |api, task| {
-        let csvctl = |limit_s, args: &[&str]| {
-            programs::finish(programs::start(
-                programs::csvctl(&*api.node, limit_s).arg("volume").args(args),
-                &(),
-            )?)
-        };
-        task.show("waiting for other volumes to be created".to_owned(), None);
-        api.formatting.alone(&*api.node, || {
-            if has_label(&lun) {
-                return Ok(());
-            }
-            let (cluster, lun) = (cluster.to_string(), lun.to_string_lossy());
-            task.show(format!("creating {fs} on {lun}"), None);
-            let args = ["create", "--name", &name, "--fs", &fs, "--cluster-id", &cluster, "--lun", &lun];
-            csvctl(formatting::LIMIT_S, &args).map(drop)
-        })?;
-        api.node.ask(request::AddVolume { name: name.clone(), preferred, lun: Some(lun) })?;
-        until(&*api.node, &name, task, |volume| volume.state == VolumeState::Online)?;
-        csvctl(MOUNT_LIMIT_S, &["wait", &name]).map(drop)
-    })
-}
-
-/// Refuses a LUN that this node would not use for the volume after formatting it.
-fn check_findable(config: &LocalConfig, name: &str, lun: &Path) -> Result<()> {
-    let why = match config.luns.get(name) {
-        None if config.scan_luns => return Ok(()),
-        None => "it does not scan its disks (scan_luns = false)".to_owned(),
-        Some(device) if device.canonicalize().ok() == lun.canonicalize().ok() => return Ok(()),
-        Some(device) => format!("its configuration assigns {} to that name", device.display()),
-    };
-    Err(Problem::new(
-        409,
-        format!("{} would not find volume {name} on {}: {why}", config.node, lun.display()),
-        "Use the name that the device has in [local.luns] of csv.toml, or add the volume there and restart csvd. Nothing was changed.",
-    ))
-}
-
-fn has_label(device: &Path) -> bool {
-    let lun = csv_lun::Lun::open(device, csv_lun::LunOptions { read_only: true, ..Default::default() });
-    lun.is_ok_and(|lun| matches!(csv_lun::read_label(&lun), Ok(Some(_))))
+    Ok(Change { changed, ..task })
 }
 
 /// Waits until a volume is so, and returns it.
-fn until(
+pub(super) fn until(
     node: &dyn Backend,
     name: &str,
     task: &Running,
@@ -214,59 +164,74 @@ fn until(
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    let is_there = call.node().fresh_db()?.volumes.contains_key(call.name());
-    if is_there {
-        // What is left on the LUN is told by an event too.
-        call.node().ask(request::RemoveVolume { name: call.name().to_owned() })?;
+    if !call.node().fresh_db()?.volumes.contains_key(call.name()) {
+        return Ok(false.into());
     }
-    Ok(is_there.into())
+    let left = call.node().ask(request::RemoveVolume { name: call.name().to_owned() })?;
+    Ok(Change::from(true).with_notes(left.iter().map(|text| format!("the volume is removed, but {text}"))))
 }
 
 pub(crate) fn move_to(call: &Call, order: VolumeMove) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    let name = names::volume_name(&db, call.name());
-    let (&db::Volume { epoch, owner, .. }, to) =
-        (named(&db, &name)?, Some(names::node_id(&db, &order.to).map_err(Problem::invalid)?));
-    if owner == to {
+    let (volume, to) =
+        (named(&db, call.name())?.clone(), names::node_id(&db, &order.to).map_err(Problem::invalid)?);
+    if volume.owner == Some(to) {
         return Ok(false.into());
     }
-    call.node().order(Command::VolumeRelease { name: name.clone(), epoch, to, reason: call.reason() })?;
-    call.task(format!("Move {name} to {}", order.to), Cancel::Impossible, move |api, task| {
-        match until(&*api.node, &name, task, |volume| volume.state == VolumeState::Online)?.owner {
-            Some(other) if Some(other) != to => {
-                Err(Problem::conflict(format!("{name} is on {}: the move was aborted", db.node_name(other))))
-            }
-            Some(_) | None => Ok(()),
-        }
+    release(call.node(), &volume, to, call.reason())?;
+    let title = format!("Move {} to {}", volume.name, order.to);
+    call.watch(title, Cancel::Impossible, None, move |api, task| arrive(&*api.node, &volume, to, task))
+}
+
+/// Hands a volume to a node, which may be its owner.
+pub(super) fn release(node: &dyn Backend, volume: &db::Volume, to: NodeId, reason: String) -> Result<bool> {
+    node.order(Command::VolumeRelease {
+        name: volume.name.clone(),
+        epoch: volume.epoch,
+        to: Some(to),
+        reason,
     })
 }
 
-pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    let volume = &named(&db, call.name())?.name;
-    let set = db::VolumeSettings::of(&db, volume);
-    let redirect = spec.redirected.filter(|on| *on != set.redirect_all || !set.redirect_nodes.is_empty());
-    let maintenance = spec.maintenance.filter(|on| *on != set.maintenance);
-    if let Some(on) = redirect {
-        call.node().volume(&Request::Redirect { volume: volume.clone(), on, node: None })?;
-    }
-    if let Some(on) = maintenance {
-        call.node().volume(&Request::Maintenance { volume: volume.clone(), on })?;
-    }
-    Ok(redirect.or(maintenance).is_some().into())
+/// Waits until a released volume is online on that node.
+pub(super) fn arrive(node: &dyn Backend, before: &db::Volume, to: NodeId, task: &Running) -> Result<()> {
+    let has_ended = |now: &db::Volume| {
+        now.state == VolumeState::Online && (now.epoch > before.epoch || now.owner != Some(to))
+    };
+    let Some(other) = until(node, &before.name, task, has_ended)?.owner.filter(|owner| *owner != to) else {
+        return Ok(());
+    };
+    Err(Problem::conflict(format!(
+        "the move was aborted and {} is on {}",
+        before.name,
+        node.db()?.node_name(other)
+    )))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lun_that_would_not_be_found_is_not_formatted() {
-        let is_found = |scan_luns, name, lun: &str| {
-            let luns = [("spare".to_owned(), "/dev/null".into())].into();
-            check_findable(&LocalConfig { scan_luns, luns, ..Default::default() }, name, lun.as_ref()).is_ok()
-        };
-        assert!(is_found(true, "new", "/dev/null") && is_found(false, "spare", "/dev/../dev/null"));
-        assert!(!is_found(false, "new", "/dev/null") && !is_found(true, "spare", "/dev/zero"));
+pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
+    let (node, db) = (call.node(), call.node().fresh_db()?);
+    let volume = &named(&db, call.name())?.name;
+    let only = spec.node.map(|name| names::node_id(&db, &name)).transpose().map_err(Problem::invalid)?;
+    let set = db::VolumeSettings::of(&db, volume);
+    let redirect = spec.redirected.map(|on| {
+        let differs = only.map_or(on != set.redirect_all || !set.redirect_nodes.is_empty(), |id| {
+            on != set.redirect_nodes.contains(&id)
+        });
+        (differs, Request::Redirect { volume: volume.clone(), on, node: only.map(|id| db.node_name(id)) })
+    });
+    let maintenance = spec
+        .maintenance
+        .map(|on| (on != set.maintenance, Request::Maintenance { volume: volume.clone(), on }));
+    let control = spec.control.filter(|way| *way != set.control);
+    let mut changed =
+        control.map_or(Ok(false), |way| node.order(VolumeSetting::Control(way).command(volume)))?;
+    // An earlier request may have reached the coordinator but not the database, so an online volume gets unchanged values too.
+    let is_online = db.volumes[volume].state == VolumeState::Online;
+    for (differs, request) in
+        redirect.into_iter().chain(maintenance).filter(|(differs, _)| *differs || is_online)
+    {
+        node.volume(&request)?;
+        changed |= differs;
     }
+    Ok(changed.into())
 }

@@ -1,12 +1,16 @@
 //! What goes on: events, tasks, metrics, notifications.
 
+use super::{groups, nodes, resources};
 use crate::call::{Call, NOTIFICATIONS_KEY};
+use crate::drained::Guests;
 use crate::notify::{Way, notice};
+use crate::pursuit::{BOOTS_UNKNOWN, Pursuit};
 use crate::tasks::LOOK_EVERY;
+use crate::wait::Goal;
 use crate::{Result, metrics};
 use axum::response::{IntoResponse, Response, sse};
 use csv_admin::model::{
-    Alert, AlertKind, Change, Event, EventFilter, Notifications, Problem, Severity, Task,
+    Alert, AlertKind, Awaited, Change, Event, EventFilter, Notifications, Problem, Severity, Task,
 };
 use csv_cluster::db::{self, ClusterDb, EventKind, Level};
 use std::convert::Infallible;
@@ -46,6 +50,7 @@ fn filtered(db: &ClusterDb, filter: &EventFilter) -> Vec<Event> {
         at_unix_ms: event.at_unix_ms,
         severity: severity(event.level),
         node: node(event),
+        node_id: event.node.map(|node| node.0),
         subject: event.subject.clone(),
         message: event.message.clone(),
         meaning: EventKind::ALL
@@ -117,6 +122,35 @@ pub(crate) fn task(call: &Call) -> Result<Task> {
     call.api.tasks.get(call.name())
 }
 
+/// Orders nothing, so it cannot undo what somebody else has requested in the meantime.
+pub(crate) fn resume(call: &Call, awaited: Awaited) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let node_id = |name: &str| crate::names::node_id(&db, name).map_err(Problem::not_found);
+    let watch =
+        |group: &str, goal| Pursuit::resumed(&db, groups::named(&db, group)?, goal).into_task(call, &db);
+    let (change, moves_guests) = match awaited {
+        Awaited::GroupOnline(group) => (watch(&group, Goal::Online)?, false),
+        Awaited::GroupOffline(group) => (watch(&group, Goal::Offline)?, false),
+        Awaited::GroupMoved { group, to } => (
+            watch(&group, Goal::Moved(node_id(&to)?))?,
+            crate::names::resources_of(&db, &group).any(db::Resource::is_machine),
+        ),
+        Awaited::ResourceOnline(name) => {
+            (watch(&resources::named(&db, &name)?.group, Goal::ResourceOnline(name))?, false)
+        }
+        Awaited::ResourceOffline(name) => {
+            (watch(&resources::named(&db, &name)?.group, Goal::ResourceOffline(name))?, false)
+        }
+        Awaited::NodeDrained { node, vms } => {
+            (nodes::drain_task(call, &db, node_id(&node)?, Guests::resumed(&db, &vms))?, !vms.is_empty())
+        }
+    };
+    if let Some(task) = change.task.as_ref().filter(|_| moves_guests) {
+        call.api.tasks.find(&task.id)?.note([BOOTS_UNKNOWN.to_owned()]);
+    }
+    Ok(Change { changed: false, ..change })
+}
+
 pub(crate) fn cancel(call: &Call) -> Result<Task> {
     call.api.tasks.cancel(call.name(), call.session.role)
 }
@@ -160,7 +194,7 @@ mod tests {
 
     #[test]
     fn paging_returns_the_next_events_and_a_bare_limit_the_newest() {
-        let db = csv_admin::testbed::Bed::nodes(4).db;
+        let db = csv_host::testbed::Bed::nodes(4).db;
         let numbers = |after| {
             let events = filtered(&db, &EventFilter { after, limit: Some(2), ..Default::default() });
             events.iter().map(|event| event.number).collect::<Vec<_>>()

@@ -5,29 +5,14 @@ pub(crate) mod policy;
 pub(crate) mod show;
 mod tree;
 
-use crate::admin::{self, Target};
+use crate::api::{Api, action, path};
 use crate::args::Switch;
-use crate::output;
-use crate::wait::{self, Goal, Watch};
-use anyhow::bail;
+use crate::output::place;
 use clap::Subcommand;
-use csv_admin::names;
-use csv_cluster::db::{Applied, Command, GroupPolicy};
-use csv_types::config::LocalConfig;
+use csv_admin::model::{Candidate, Group, GroupSpec};
 use moves::MoveOptions;
 use policy::PolicyArgs;
 use serde_json::json;
-
-/// How the end of an order is told.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Told<'a> {
-    pub(crate) json: bool,
-    /// The virtual machine that was meant, if not the group.
-    pub(crate) machine: Option<&'a str>,
-}
-
-/// Reason of what an administrator orders.
-pub(crate) const ORDERED: &str = "requested by an administrator";
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
@@ -104,91 +89,46 @@ pub(crate) enum GroupCommand {
     },
 }
 
-/// Carries the command out.
-pub(crate) fn run(command: GroupCommand, target: &Target, json: bool) -> anyhow::Result<()> {
-    let config = target.enter()?;
-    let told = Told { json, machine: None };
-    match command {
-        GroupCommand::List => show::list(&config, json),
-        GroupCommand::Show { name } => show::show(&config, &name, json),
-        GroupCommand::Add { name, policy } => {
-            let policy = policy.applied(&admin::database(&config)?, GroupPolicy::default())?;
-            admin::command(&config, &Command::GroupAdd { name: name.clone(), policy })?;
-            output::result(
-                json,
-                &json!({ "name": name }),
-                &format!(
-                    "group {name} created; add a resource with `csvctl resource add R --group {name} --type T`"
-                ),
-            );
-            Ok(())
-        }
-        GroupCommand::Set { name, policy } => set(&config, &name, policy),
-        GroupCommand::Remove { name } => admin::command(&config, &Command::GroupRemove { name }),
-        GroupCommand::Online { name, no_wait } => online(&config, &name, no_wait, told),
-        GroupCommand::Offline { name, no_wait } => offline(&config, &name, no_wait, told),
-        GroupCommand::Move { name, options } => moves::run(&config, &name, &options, told),
-        GroupCommand::Maintenance { name, switch } => {
-            admin::command(&config, &Command::GroupMaintenance { name, on: switch.is_on() })
-        }
-        GroupCommand::Candidates { name } => show::candidates(&config, &name, json),
-    }
-}
-
-fn set(config: &LocalConfig, name: &str, policy: PolicyArgs) -> anyhow::Result<()> {
-    if policy.is_empty() {
-        bail!("nothing to change: specify at least one option (see `csvctl group set --help`)");
-    }
-    let db = admin::database(config)?;
-    let before = names::group(&db, name)?.policy.clone();
-    let policy = policy.applied(&db, before)?;
-    admin::command(config, &Command::GroupPolicy { name: name.to_owned(), policy })
-}
-
-/// Orders a group online and waits for it.
-pub(crate) fn online(config: &LocalConfig, name: &str, no_wait: bool, told: Told<'_>) -> anyhow::Result<()> {
-    let db = admin::database(config)?;
-    let group = names::group(&db, name)?;
-    if !names::resources_of(&db, name).any(|resource| resource.want_online) {
-        eprintln!(
-            "note: group {name} has no resource that is set to be online; see `csvctl resource add` and \
-             `csvctl resource online`"
+pub(crate) fn run(command: GroupCommand, api: &Api) -> anyhow::Result<()> {
+    let set = |name: &str, spec: GroupSpec| {
+        anyhow::ensure!(
+            spec != GroupSpec::default(),
+            "nothing to change: specify at least one option (see `csvctl group set --help`)"
         );
-    }
-    let applied = admin::give(config, &Command::GroupOnline { name: name.to_owned() })?;
-    if no_wait {
-        return Ok(());
-    }
-    finish(config, Watch::new(&db, group, Goal::Online, applied != Applied::Unchanged), told)
-}
-
-/// Orders a group offline and waits for it.
-pub(crate) fn offline(config: &LocalConfig, name: &str, no_wait: bool, told: Told<'_>) -> anyhow::Result<()> {
-    let db = admin::database(config)?;
-    let group = names::group(&db, name)?;
-    let reason = ORDERED.to_owned();
-    let applied = admin::give(config, &Command::GroupOffline { name: name.to_owned(), reason })?;
-    if no_wait {
-        return Ok(());
-    }
-    finish(config, Watch::new(&db, group, Goal::Offline, applied != Applied::Unchanged), told)
-}
-
-/// Waits, then says how the group, or the machine that was meant, is.
-pub(crate) fn finish(config: &LocalConfig, watch: Watch, told: Told<'_>) -> anyhow::Result<()> {
-    let db = wait::until(config, watch.clone())?;
-    wait::notes(&db, &watch);
-    let nothing = csv_admin::groups::Waiting::new();
-    let group = names::group(&db, &watch.group)?;
-    match (told.machine, told.json) {
-        (Some(name), _) => crate::vm::tell(config, &db, name, told.json),
-        (None, true) => {
-            println!("{}", serde_json::to_string_pretty(&show::row(&db, group, &nothing))?);
-            Ok(())
+        api.order("PUT", &path("groups", name, "?exists=true"), &spec).map(drop)
+    };
+    let switch = |name: &str, verb, no_wait| {
+        api.order("POST", &action("groups", name, verb, no_wait), &())?;
+        if no_wait { Ok(()) } else { report(api, name) }
+    };
+    match command {
+        GroupCommand::List => show::list(api),
+        GroupCommand::Show { name } => show::show(api, &name),
+        GroupCommand::Add { name, policy } => {
+            api.order("PUT", &path("groups", &name, "?exists=false"), &policy.into_spec())?;
+            let text = || {
+                format!(
+                    "group {name} created; add a resource with `csvctl resource add R --group {name} --type T`"
+                )
+            };
+            api.show(&json!({ "name": name }), text)
         }
-        (None, false) => {
-            println!("group {} is {}", group.name, wait::place(&db, group));
-            Ok(())
+        GroupCommand::Set { name, policy } => set(&name, policy.into_spec()),
+        GroupCommand::Remove { name } => api.remove("groups", &name),
+        GroupCommand::Online { name, no_wait } => switch(&name, "start", no_wait),
+        GroupCommand::Offline { name, no_wait } => switch(&name, "stop", no_wait),
+        GroupCommand::Move { name, options } => moves::run(api, "groups", &name, options, report),
+        GroupCommand::Maintenance { name, switch } => {
+            set(&name, GroupSpec { maintenance: Some(switch.is_on()), ..GroupSpec::default() })
+        }
+        GroupCommand::Candidates { name } => {
+            let rows: Vec<Candidate> = api.get(&path("groups", &name, "/candidates"))?;
+            api.show(&rows, || show::candidates_table(&rows))
         }
     }
+}
+
+fn report(api: &Api, name: &str) -> anyhow::Result<()> {
+    let group: Group = api.get(&path("groups", name, ""))?;
+    api.show(&show::row(&group), || format!("group {name} is {}", place(&group.state, group.node.as_ref())))
 }

@@ -5,8 +5,8 @@ mod commands;
 mod configuration;
 mod examples;
 
-use csv_cluster::db::EventKind;
-use csv_cluster::db::settings::Settings;
+use csv_api::simulated::db::EventKind;
+use csv_api::simulated::db::settings::Settings;
 use std::path::{Path, PathBuf};
 
 fn repository() -> PathBuf {

@@ -3,17 +3,14 @@
 pub(crate) mod change;
 pub(crate) mod policy;
 pub(crate) mod show;
-mod state;
+
 pub(crate) mod types;
 
-use crate::admin::{self, Target};
+use crate::api::{Api, action, path};
+use crate::output::{self, during, place};
 use clap::Subcommand;
-use csv_admin::request;
-use csv_cluster::db::Command;
-use csv_types::config::LocalConfig;
+use csv_admin::model::{Control, Output, Resource};
 use serde_json::Value;
-
-pub(crate) use state::{offline, online};
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
@@ -72,7 +69,7 @@ pub(crate) enum ResourceCommand {
         #[arg(value_name = "TYPE")]
         kind: Option<String>,
     },
-    /// Register or update a resource type that a shared library implements.
+    /// Register or update a resource type that a shared library implements, or the console manifest of any type.
     TypeAdd(types::TypeAdd),
     /// Unregister a shared-library resource type that no resource uses.
     TypeRemove {
@@ -103,37 +100,49 @@ fn object(text: &str) -> Result<Value, String> {
     }
 }
 
-/// Carries the command out.
-pub(crate) fn run(command: ResourceCommand, target: &Target, json: bool) -> anyhow::Result<()> {
-    let config = target.enter()?;
+pub(crate) fn run(command: ResourceCommand, api: &Api) -> anyhow::Result<()> {
     match command {
-        ResourceCommand::List { group } => show::list(&config, group.as_deref(), json),
-        ResourceCommand::Show { name } => show::show(&config, &name, json),
-        ResourceCommand::Add(args) => change::add(&config, args, json),
-        ResourceCommand::Set(args) => change::set(&config, args, json),
-        ResourceCommand::Remove { name } => admin::command(&config, &Command::ResourceRemove { name }),
-        ResourceCommand::Online { name, no_wait } => online(&config, &name, no_wait, json),
-        ResourceCommand::Offline { name, no_wait } => offline(&config, &name, no_wait, json),
-        ResourceCommand::Control { name, verb } => control(&config, &name, verb),
-        ResourceCommand::Types { kind } => types::print(&config, kind.as_deref(), json),
-        ResourceCommand::TypeAdd(args) => types::add(&config, args),
-        ResourceCommand::TypeRemove { name } => admin::command(&config, &Command::TypeRemove { name }),
+        ResourceCommand::List { group } => show::list(api, group.as_deref()),
+        ResourceCommand::Show { name } => show::show(api, &name),
+        ResourceCommand::Add(args) => change::add(api, args),
+        ResourceCommand::Set(args) => change::set(api, args),
+        ResourceCommand::Remove { name } => api.remove("resources", &name),
+        ResourceCommand::Online { name, no_wait } => switch(api, &name, "start", no_wait),
+        ResourceCommand::Offline { name, no_wait } => switch(api, &name, "stop", no_wait),
+        ResourceCommand::Control { name, verb } => control(api, &name, verb),
+        ResourceCommand::Types { kind } => types::print(api, kind.as_deref()),
+        ResourceCommand::TypeAdd(args) => types::add(api, args),
+        ResourceCommand::TypeRemove { name } => api.remove("types", &name),
     }
 }
 
-/// Has a resource do something and prints its answer.
-pub(crate) fn control(config: &LocalConfig, name: &str, verb: VerbArgs) -> anyhow::Result<()> {
-    let bar = crate::cluster::waiting("waiting for the resource");
-    let answer = ask(config, name, &verb.verb, verb.arguments);
-    bar.finish_and_clear();
-    println!("{}", serde_json::to_string_pretty(&answer?)?);
-    Ok(())
+fn switch(api: &Api, name: &str, verb: &str, no_wait: bool) -> anyhow::Result<()> {
+    let change = api.order("POST", &action("resources", name, verb, no_wait), &())?;
+    if no_wait {
+        return Ok(());
+    }
+    // There is nothing to wait for only if its group is set to be offline.
+    let of: Resource = api.get(&path("resources", name, ""))?;
+    anyhow::ensure!(
+        change.task.is_some(),
+        "{name} is not online; `csvctl group online {}` brings both online",
+        of.group
+    );
+    report(api, &of)
 }
 
-/// Has a resource do something.
-pub(crate) fn ask(config: &LocalConfig, name: &str, verb: &str, arguments: Value) -> anyhow::Result<Value> {
-    let (resource, verb) = (name.to_owned(), verb.to_owned());
-    admin::ask_cluster(config, request::Control { resource, verb, arguments })
+pub(crate) fn report(api: &Api, of: &Resource) -> anyhow::Result<()> {
+    let node = of.node.as_ref().filter(|_| of.state != "offline");
+    api.show(&show::row(of), || format!("resource {} is {}", of.name, place(&of.state, node)))
+}
+
+/// Runs a verb and prints the reply.
+pub(crate) fn control(api: &Api, name: &str, VerbArgs { verb, arguments }: VerbArgs) -> anyhow::Result<()> {
+    let control = Control { verb, arguments: serde_json::from_value(arguments)? };
+    let reply: Output = during("waiting for the resource", || {
+        api.call("POST", &path("resources", name, "/control"), &control)
+    })?;
+    output::json(&reply.output)
 }
 
 #[cfg(test)]

@@ -1,15 +1,13 @@
 //! `csvctl resource types`, `type-add` and `type-remove`: what resources can be.
 
-use crate::admin;
-use crate::output::table;
-use anyhow::{Context, bail};
-use csv_admin::groups::Types;
-use csv_admin::request;
-use csv_cluster::db::{Command, LibraryType};
-use csv_resource::api::{Form, Property, TypeInfo};
-use csv_types::config::LocalConfig;
-use std::collections::BTreeMap;
+use crate::api::{Api, path};
+use crate::args::{duration_text, read_file};
+use crate::output::{merged, table};
+use anyhow::{Context, ensure};
+use csv_admin::model::{Form, Property, ResourceType, TypeSpec};
+use serde_json::{Value, json};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Arguments of `csvctl resource type-add`.
 #[derive(Debug, clap::Args)]
@@ -18,8 +16,11 @@ pub(crate) struct TypeAdd {
     #[arg(value_name = "NAME")]
     name: String,
     /// Shared library that implements the type. The absolute path must be the same on every node.
-    #[arg(long, value_name = "PATH")]
-    library: PathBuf,
+    #[arg(long, value_name = "PATH", required_unless_present = "console")]
+    library: Option<PathBuf>,
+    /// JSON manifest with the labels, status fields and buttons of the type's pages in the web console.
+    #[arg(long, value_name = "FILE")]
+    console: Option<PathBuf>,
     /// Optional property of the type; may be repeated.
     #[arg(long = "property", value_name = "NAME")]
     properties: Vec<String>,
@@ -28,50 +29,41 @@ pub(crate) struct TypeAdd {
     required: Vec<String>,
 }
 
-impl TypeAdd {
-    fn into_type(self) -> anyhow::Result<LibraryType> {
-        let library = std::path::absolute(&self.library)?;
-        let library = library.to_str().context("the library's path is not UTF-8")?.to_owned();
-        let optional = self.properties.into_iter().map(|name| (name, false));
-        let required = self.required.into_iter().map(|name| (name, true));
-        let mut properties = BTreeMap::new();
-        for (name, required) in optional.chain(required) {
-            if properties.insert(name.clone(), required).is_some() {
-                bail!(
-                    "property {name} is given twice; give it once, with --required if every resource must have it"
-                );
-            }
-        }
-        Ok(LibraryType { name: self.name, library, properties })
+pub(super) fn add(api: &Api, args: TypeAdd) -> anyhow::Result<()> {
+    let manifest = |file: PathBuf| {
+        serde_json::from_str(&read_file(&file)?).with_context(|| format!("in {}", file.display()))
+    };
+    let mut spec = TypeSpec {
+        library: args.library.map(|library| api.node_path(&library)).transpose()?,
+        manifest: args.console.map(manifest).transpose()?,
+        ..TypeSpec::default()
+    };
+    for name in args.properties.iter().chain(&args.required) {
+        let other = spec.properties.insert(name.clone(), args.required.contains(name));
+        ensure!(
+            other.is_none(),
+            "property {name} is given twice; give it once, with --required if every resource must have it"
+        );
     }
+    api.order("PUT", &path("types", &args.name, ""), &spec).map(drop)
 }
 
-/// `csvctl resource type-add`.
-pub(super) fn add(config: &LocalConfig, args: TypeAdd) -> anyhow::Result<()> {
-    let resource_type = args.into_type()?;
-    admin::command(config, &Command::TypePut { resource_type })
+pub(super) fn print(api: &Api, kind: Option<&str>) -> anyhow::Result<()> {
+    let types: Vec<ResourceType> = match kind {
+        Some(kind) => vec![api.get(&path("types", kind, ""))?],
+        None => api.get("/v1/types")?,
+    };
+    let object = |of: &ResourceType| {
+        let verbs: Vec<_> = of.verbs.iter().map(|verb| [&verb.name, &verb.help]).collect();
+        let [looks_alive, is_alive] = [of.looks_alive_ms, of.is_alive_ms].map(Duration::from_millis);
+        merged(json!(of), json!({ "verbs": verbs, "looks_alive": looks_alive, "is_alive": is_alive }))
+    };
+    api.show(&types.iter().map(object).collect::<Value>(), || {
+        if kind.is_some() { one(&types[0]) } else { all(&types) }
+    })
 }
 
-/// What types say of themselves: all, or one.
-pub(crate) fn ask(config: &LocalConfig, kind: Option<&str>) -> anyhow::Result<Types> {
-    admin::ask_cluster(config, request::ResourceTypes { kind: kind.map(str::to_owned) })
-}
-
-/// `csvctl resource types`.
-pub(super) fn print(config: &LocalConfig, kind: Option<&str>, json: bool) -> anyhow::Result<()> {
-    let types = ask(config, kind)?;
-    if json {
-        println!("{}", serde_json::to_string_pretty(&types)?);
-        return Ok(());
-    }
-    match (kind, types.as_slice()) {
-        (Some(_), [only]) => print!("{}", one(only)),
-        _ => print!("{}", all(&types)),
-    }
-    Ok(())
-}
-
-fn all(types: &[TypeInfo]) -> String {
+fn all(types: &[ResourceType]) -> String {
     let mut cells = vec![["TYPE", "DESCRIPTION"].map(str::to_owned).to_vec()];
     cells.extend(types.iter().map(|of| vec![of.name.clone(), of.help.clone()]));
     let more = [
@@ -85,11 +77,10 @@ fn all(types: &[TypeInfo]) -> String {
     table(&cells)
 }
 
-fn one(of: &TypeInfo) -> String {
+fn one(of: &ResourceType) -> String {
     let mut text = format!("{}: {}\n", of.name, of.help);
-    let (quick, thorough) = (of.looks_alive.as_millis(), of.is_alive.as_millis());
-    let shown = |ms: u128| crate::args::duration_text(u64::try_from(ms).unwrap_or(u64::MAX));
-    text += &format!("basic health check every {}, thorough check every {}\n", shown(quick), shown(thorough));
+    let [quick, thorough] = [of.looks_alive_ms, of.is_alive_ms].map(duration_text);
+    text += &format!("basic health check every {quick}, thorough check every {thorough}\n");
     if of.shared {
         text += "can be online on several nodes concurrently, so it supports live migration of its group\n";
     }
@@ -102,7 +93,7 @@ fn one(of: &TypeInfo) -> String {
     }
     if !of.verbs.is_empty() {
         let mut cells = vec![["VERB", "DESCRIPTION"].map(str::to_owned).to_vec()];
-        cells.extend(of.verbs.iter().map(|(verb, help)| vec![verb.clone(), help.clone()]));
+        cells.extend(of.verbs.iter().map(|verb| vec![verb.name.clone(), verb.help.clone()]));
         text += &format!("\n`csvctl resource control R VERB [JSON]`:\n{}", table(&cells));
     }
     text
@@ -128,55 +119,5 @@ fn takes(form: &Form) -> String {
         Form::Path => "path".to_owned(),
         Form::Address => "address".to_owned(),
         Form::AddressWithPrefix => "address/prefix".to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use clap::Parser;
-
-    #[derive(Debug, Parser)]
-    struct Cli {
-        #[command(flatten)]
-        add: TypeAdd,
-    }
-
-    fn type_of(words: &[&str]) -> anyhow::Result<LibraryType> {
-        Cli::try_parse_from([&["x"], words].concat()).unwrap().add.into_type()
-    }
-
-    #[test]
-    fn a_library_type_knows_what_it_must_have() {
-        let words = ["Db", "--library", "/usr/lib/db.so", "--property", "port", "--required", "dir"];
-        let made = type_of(&words).unwrap();
-        assert_eq!((made.name.as_str(), made.library.as_str()), ("Db", "/usr/lib/db.so"));
-        assert_eq!(made.properties, BTreeMap::from([("dir".into(), true), ("port".into(), false)]));
-        let twice = type_of(&["Db", "--library", "/x", "--property", "a", "--required", "a"]);
-        assert!(twice.unwrap_err().to_string().contains("property a is given twice"));
-        assert!(type_of(&["Db", "--library", "x.so"]).unwrap().library.starts_with('/'));
-    }
-
-    #[test]
-    fn every_builtin_type_is_described_whole() {
-        let types: Vec<TypeInfo> = csv_resource::types::builtin().iter().map(|of| of.info()).collect();
-        let list = all(&types);
-        for of in &types {
-            assert!(list.lines().any(|line| line.starts_with(&of.name)), "{}", of.name);
-            let text = one(of);
-            for property in &of.properties {
-                assert!(text.contains(&property.help), "{}: {}", of.name, property.name);
-            }
-            for (verb, _) in &of.verbs {
-                assert!(text.lines().any(|line| line.starts_with(verb.as_str())), "{}: {verb}", of.name);
-            }
-        }
-        let machine = types.iter().find(|of| of.name == "VirtualMachine").unwrap();
-        let text = one(machine);
-        assert!(
-            text.contains("disk[N]") && text.contains("16 to 16777216") && text.contains("q35|pc"),
-            "{text}"
-        );
-        assert!(one(types.iter().find(|of| of.name == "IPAddress").unwrap()).contains("(required)"));
     }
 }

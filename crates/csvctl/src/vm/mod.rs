@@ -2,19 +2,15 @@
 //! libvirt, by default in a group of its name; what is not here is done with `csvctl group` and `csvctl resource`.
 
 mod add;
-mod libvirt;
+
 mod power;
 mod show;
 
-use crate::admin::{self, Target};
-use crate::group::Told;
+use crate::api::{Api, path};
 use crate::group::moves::{self, MoveOptions};
 use crate::resource::{self, VerbArgs};
 use clap::Subcommand;
-use csv_admin::names;
-use csv_types::config::LocalConfig;
-
-pub(crate) use show::tell;
+use csv_admin::model::VmImport;
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
@@ -31,7 +27,14 @@ pub(crate) enum VmCommand {
     Add(add::AddArgs),
     /// Import a libvirt guest that is running on this node into the cluster. It keeps running and remains
     /// visible in virsh and virt-manager.
-    Import(libvirt::ImportArgs),
+    Import {
+        /// Name of a libvirt guest that is running on this node. The virtual machine keeps this name.
+        #[arg(value_name = "DOMAIN")]
+        domain: String,
+        /// Existing group on this node to add it to [default: a new group with the guest's name].
+        #[arg(long, value_name = "GROUP")]
+        group: Option<String>,
+    },
     /// Return an imported guest to libvirt. It keeps running, but the cluster no longer manages it.
     Export {
         /// Name of the virtual machine.
@@ -84,29 +87,28 @@ pub(crate) enum VmCommand {
     },
 }
 
-/// Carries the command out.
-pub(crate) fn run(command: VmCommand, target: &Target, json: bool) -> anyhow::Result<()> {
-    let config = target.enter()?;
+pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
     match command {
-        VmCommand::List => show::list(&config, json),
-        VmCommand::Show { name } => show::show(&config, &name, json),
-        VmCommand::Add(args) => add::run(&config, args, json),
-        VmCommand::Import(args) => libvirt::import(&config, &args, json),
-        VmCommand::Export { name } => libvirt::export(&config, &name, json),
-        VmCommand::Remove { name } => power::remove(&config, &name, json),
-        VmCommand::Start { name, no_wait } => power::start(&config, &name, no_wait, json),
-        VmCommand::Stop { name, how, no_wait } => power::stop(&config, &name, how, no_wait, json),
-        VmCommand::Move { name, options } => {
-            let group = group_of(&config, &name)?;
-            moves::run(&config, &group, &options, Told { json, machine: Some(&name) })
+        VmCommand::List => show::list(api),
+        VmCommand::Show { name } => show::show(api, &name),
+        VmCommand::Add(args) => add::run(api, args),
+        VmCommand::Import { domain, group } => {
+            let import = VmImport { group };
+            let result = api.order("POST", &path("vms", &domain, "/import"), &import)?.result();
+            power::report(api, result["name"].as_str().unwrap_or(&domain), import.group.is_some())
         }
+        VmCommand::Export { name } => {
+            let result = api.order("POST", &path("vms", &name, "/export"), &())?.result();
+            let node = result["node"].as_str().unwrap_or_default();
+            let next = format!("run `virsh autostart {name}` there to start it at boot");
+            api.show(&result, || format!("{name} was exported to libvirt and is running on {node}; {next}"))
+        }
+        VmCommand::Remove { name } => power::remove(api, &name),
+        VmCommand::Start { name, no_wait } => power::switch(api, &name, "start", &(), no_wait),
+        VmCommand::Stop { name, how, no_wait } => power::stop(api, &name, how, no_wait),
+        VmCommand::Move { name, options } => moves::run(api, "vms", &name, options, show::report),
         VmCommand::Control { name, verb } => {
-            group_of(&config, &name)?;
-            resource::control(&config, &name, verb)
+            resource::control(api, &power::resource_of(api, &name)?.name, verb)
         }
     }
-}
-
-fn group_of(config: &LocalConfig, name: &str) -> anyhow::Result<String> {
-    Ok(names::machine(&admin::database(config)?, name)?.group.clone())
 }

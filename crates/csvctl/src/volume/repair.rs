@@ -1,12 +1,9 @@
-//! `csvctl volume check` and `csvctl volume repair`: arguments and output of [`csv_admin::repair`].
+//! `csvctl volume check` and `csvctl volume repair`: arguments and output of [`csv_host::repair`].
 
-use super::only_volume;
-use crate::admin;
+use super::select;
 use crate::output::Bar;
 use anyhow::{Result, ensure};
-use csv_admin::repair::{self, Cluster, Condition, RepairOptions, Report, Target};
-use csv_admin::request;
-use csv_cluster::db::{ClusterDb, Command};
+use csv_host::repair::{self, Condition, RepairOptions, Report, Target};
 use csv_types::config::LocalConfig;
 use std::path::PathBuf;
 use uuid::Uuid;
@@ -41,22 +38,13 @@ pub(crate) struct RepairArgs {
     fs_uuid: Option<Uuid>,
 }
 
-/// This node's csvd.
-struct Csvd<'a>(&'a LocalConfig);
-
-impl Cluster for Csvd<'_> {
-    fn fresh_db(&self) -> Result<ClusterDb> {
-        admin::ask_cluster(self.0, request::CatchUp {})?;
-        admin::database(self.0)
+pub(super) fn check(target: &crate::Target, args: CheckArgs, json: bool) -> Result<()> {
+    if !target.is_remote() || args.lun.is_some() {
+        return run(&target.enter()?, args, json, repair::check);
     }
-
-    fn set_property(&self, key: String, value: Option<String>) -> Result<()> {
-        admin::command(self.0, &Command::Property { key, value })
-    }
-}
-
-pub(super) fn check(config: &LocalConfig, args: CheckArgs, json: bool) -> Result<()> {
-    run(config, args, json, repair::check)
+    let api = target.api(json)?;
+    let path = crate::api::path("volumes", &select::volume(&api, args.volume)?, "/check");
+    conclude(&serde_json::from_value(api.order("POST", &path, &())?.result())?, json)
 }
 
 pub(super) fn repair(config: &LocalConfig, args: RepairArgs, json: bool) -> Result<()> {
@@ -71,17 +59,21 @@ fn run(
     json: bool,
     work: impl FnOnce(&Target<'_>) -> Result<Report>,
 ) -> Result<()> {
-    let volume = only_volume(&admin::database(config)?, args.volume)?;
+    let volume = select::local_volume(config, args.volume)?;
     let bar = Bar::new();
     let progress = |step: &str| bar.show(format!("{volume}: {step}"), None);
     let lun = args.lun.as_deref();
-    let report = work(&Target { cluster: &Csvd(config), config, volume: &volume, lun, progress: &progress });
+    let report = work(&Target { cluster: config, config, volume: &volume, lun, progress: &progress });
     bar.clear();
-    let report = report?;
+    conclude(&report?, json)
+}
+
+fn conclude(report: &Report, json: bool) -> Result<()> {
+    let volume = &report.volume;
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
-        print(&report);
+        print(report);
     }
     ensure!(report.condition != Condition::Damaged, "{volume} is damaged");
     ensure!(report.condition != Condition::Unknown, "{volume} could not be checked completely");

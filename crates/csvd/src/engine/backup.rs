@@ -19,10 +19,7 @@ use csv_raft::{RaftNode, Role};
 use csv_types::config::LocalConfig;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
-use std::io::Write;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,19 +73,9 @@ fn decode(file: &[u8]) -> Result<ClusterDb> {
     Ok(ClusterDb::decode_snapshot(body)?)
 }
 
-/// Writes a backup, durable and for root's eyes only: the authority's key is in it.
-pub(crate) fn write(engine: &Engine, path: &Path) -> Result<()> {
-    let bytes = encode(&engine.db.read())?;
-    let mut file =
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).with_context(|| {
-            format!("cannot create {}; an existing file is never overwritten", path.display())
-        })?;
-    let written = file.write_all(&bytes).and_then(|()| file.sync_all());
-    if written.is_err() {
-        // Half a backup is none.
-        let _gone = std::fs::remove_file(path);
-    }
-    written.with_context(|| format!("cannot write {}", path.display()))
+/// The contents of a backup file.
+pub(crate) fn text(engine: &Engine) -> Result<String> {
+    Ok(String::from_utf8(encode(&engine.db.read())?)?)
 }
 
 /// Reads a backup.
@@ -108,7 +95,7 @@ pub(crate) async fn restore(
     mut db: ClusterDb,
     others_are_down: bool,
 ) -> Result<Arc<Engine>> {
-    let addr = csv_admin::address::of_node(config)?;
+    let addr = csv_host::address::of_node(config)?;
     let others = db.nodes.values().filter(|node| node.name != config.node);
     let others: BTreeMap<String, SocketAddr> =
         others.map(|node| (node.name.clone(), SocketAddr::new(node.addr, config.cluster_port))).collect();

@@ -7,12 +7,12 @@ use super::Engine;
 use super::lifecycle::VERSION;
 use super::trust;
 use bytes::Bytes;
-use csv_admin::check::{
+use csv_cluster::db::FEATURE_LEVEL;
+use csv_host::check::{
     ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts, NodeLocks, NodeRequest, PeerFacts, Pong,
     VolumeFacts,
 };
-use csv_admin::host;
-use csv_cluster::db::FEATURE_LEVEL;
+use csv_host::facts as host;
 use csv_lun::{Lun, LunOptions};
 use csv_net::{Refusal, RefusalKind};
 use csv_types::admin::{Answer, LockRow, Request};

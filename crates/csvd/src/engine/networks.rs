@@ -4,10 +4,10 @@
 //! node the way that data goes, by the beats that come from there. Who has lost one of several networks goes on by another one.
 
 use super::Engine;
-use csv_admin::address;
-use csv_admin::status::{NetworkMember, NetworkStatus};
+use csv_admin::model::{NetworkMember, NetworkStatus};
 use csv_cluster::db::{ClusterDb, Command};
 use csv_cluster::networks::{Networks, Traffic, Way, Ways, addresses_key, to_property};
+use csv_host::address;
 use csv_types::NodeId;
 use csv_types::config::NodeConfig;
 use ipnet::IpNet;

@@ -6,9 +6,9 @@
 
 use super::Engine;
 use super::check::UNKNOWN_REQUEST;
-use csv_admin::check::NodeRequest;
 use csv_cluster::db::{Applied, Command, Envelope, Refused, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;
+use csv_host::check::NodeRequest;
 use csv_net::{CallError, ProposeRefusal, RefusalKind};
 use csv_raft::ProposeError;
 use csv_types::NodeId;

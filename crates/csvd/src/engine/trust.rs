@@ -6,9 +6,9 @@
 //! and is not asked about.
 
 use super::identity::Member;
-use csv_admin::check::NodeRequest;
 use csv_cluster::db::ClusterDb;
 use csv_cluster::networks::Networks;
+use csv_host::check::NodeRequest;
 use csv_net::{Peer, PeerAddr, Peers};
 use csv_proto::callers::Refusals;
 use csv_types::NodeId;

@@ -13,7 +13,7 @@ mod recovery;
 use super::sock_diag::{self, Connection};
 use crate::engine::Engine;
 use crate::engine::agent::Agent;
-use csv_admin::check::NodeRequest;
+use csv_host::check::NodeRequest;
 use recovery::Recovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -99,7 +99,7 @@ impl Watch {
             }
             self.paths = paths;
             self.seen.retain(|disk, _| self.paths.iter().any(|path| path.disk == *disk));
-            self.recovery.restore(csv_admin::host::iscsi_recovery_s());
+            self.recovery.restore(csv_host::facts::iscsi_recovery_s());
         }
         if self.paths.is_empty() {
             return Some(FIND_EVERY);

@@ -18,7 +18,7 @@ mod paths;
 mod write_cache;
 
 use crate::engine::Engine;
-use csv_admin::host::{ISCSI_PROTOCOL, Said, iscsi_recovery_s, run_within};
+use csv_host::facts::{ISCSI_PROTOCOL, Said, iscsi_recovery_s, run_within};
 use csv_lun::reservation::Reservations;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

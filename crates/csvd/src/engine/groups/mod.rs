@@ -40,8 +40,8 @@ mod tell;
 
 use super::Engine;
 use anyhow::{Context, Result};
-use csv_admin::groups::MoveProgress;
 use csv_cluster::groups::local::Input;
+use csv_host::groups::MoveProgress;
 use csv_resource::api::Spec;
 use csv_resource::client::{Host, HostEvent};
 use csv_resource::protocol::Entry;

@@ -3,12 +3,11 @@
 use super::migrate::GroupRequest;
 use super::properties;
 use crate::engine::{Engine, unix_ms};
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use chrono::{Local, Offset};
-use csv_admin::groups::{Candidate, LineStep, Moving, Waiting};
 use csv_cluster::groups::balance::{Trigger, balance};
-use csv_cluster::groups::candidates::{explain, verdicts};
-use csv_cluster::groups::manager::{GroupView, waiting};
+use csv_cluster::groups::manager::GroupView;
+use csv_host::groups::{LineStep, Moving};
 use csv_resource::api::{NodeInfo, TypeInfo};
 use csv_resource::client::{Host, HostEvent};
 use csv_resource::protocol::{FromHost, ToHost};
@@ -42,25 +41,6 @@ impl Engine {
     pub(crate) fn resource_types(&self, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
         let db = self.db.read().clone();
         properties::describe(&db, kind)
-    }
-
-    /// See `request::GroupsWaiting`.
-    pub(crate) fn groups_waiting(&self) -> Waiting {
-        waiting(&self.db.read(), &self.group_view())
-    }
-
-    /// See `request::Candidates`.
-    pub(crate) fn candidates(&self, group: &str) -> Result<Vec<Candidate>> {
-        let view = self.group_view();
-        let db = self.db.read();
-        if !db.groups.contains_key(group) {
-            bail!("there is no group \"{group}\"; see `csvctl group list`");
-        }
-        let fit = verdicts(&db, &view, group);
-        let is_fit = |node: NodeId| fit.iter().any(|(of, verdict)| *of == node && verdict.is_ok());
-        let row =
-            |(node, why): (NodeId, String)| Candidate { node: db.node_name(node), fit: is_fit(node), why };
-        Ok(explain(&db, &view, group).into_iter().map(row).collect())
     }
 
     /// See `request::BalanceDryRun`.

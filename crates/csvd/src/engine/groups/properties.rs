@@ -109,7 +109,7 @@ fn to_check(db: &ClusterDb, command: &Command) -> Option<(String, BTreeMap<Strin
 pub(crate) fn complete_edit(db: &ClusterDb, mut command: Command) -> Command {
     if db.feature_level >= VM_RECORDS_LEVEL
         && let Some((kind, after)) = to_check(db, &command)
-        && kind == csv_admin::names::MACHINE
+        && kind == csv_api::names::MACHINE
         && let Command::ResourceSet { name, change } = &mut command
         && let Some(before) = db.resources.get(name)
     {

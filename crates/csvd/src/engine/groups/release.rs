@@ -10,9 +10,9 @@
 
 use super::driver::Driver;
 use super::{Asker, migrate};
-use csv_admin::groups::MoveProgress;
 use csv_cluster::db::{EventKind, GroupState, MoveCause, MoveKind, ResourceState};
 use csv_cluster::groups::local::{Config, Input};
+use csv_host::groups::MoveProgress;
 use csv_resource::protocol::Entry;
 use csv_types::NodeId;
 use serde_json::json;
@@ -23,7 +23,7 @@ const AGAIN: Duration = Duration::from_secs(30);
 
 /// Virtual machines of a group that can move while they run, or why the group cannot.
 fn machines(config: &Config) -> Result<Vec<String>, String> {
-    if let Some(why) = csv_admin::guest::live_obstacle(config.resources.values()) {
+    if let Some(why) = csv_api::guest::live_obstacle(config.resources.values()) {
         return Err(why);
     }
     let running =

@@ -178,7 +178,7 @@ pub(crate) async fn start(config: &LocalConfig, identity: Identity) -> Result<Ar
         server: tokio::sync::Mutex::new(None),
     });
     node.set_peers();
-    let addr = SocketAddr::new(csv_admin::address::of_node(config)?, config.cluster_port);
+    let addr = SocketAddr::new(csv_host::address::of_node(config)?, config.cluster_port);
     let handler = Arc::new(WitnessHandler(node.clone()));
     *node.server.lock().await =
         Some(csv_net::serve(ServerOptions { addr, secrets, handler, datagrams: None }).await?);

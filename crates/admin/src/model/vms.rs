@@ -1,0 +1,115 @@
+//! Virtual machines.
+
+use super::typed::{self, PropertyValue};
+use super::{GroupSpec, Movement};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// The resource type of a built-in virtual machine.
+pub const MACHINE: &str = "VirtualMachine";
+/// The resource type of a libvirt guest.
+pub const DOMAIN: &str = "LibvirtDomain";
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Vm {
+    pub name: String,
+    pub group: String,
+    /// running, paused, starting, stopping, stopped, moving, failed or unknown.
+    pub state: String,
+    pub reason: String,
+    pub node: Option<String>,
+    pub memory_mib: u64,
+    pub cpus: u64,
+    pub moving: Option<Movement>,
+    /// Edits that take effect at the next cold start. Null when the guest is not running or cannot be queried.
+    #[serde(default)]
+    pub pending_changes: Option<Vec<PendingChange>>,
+    /// Its resource type: `VirtualMachine` or `LibvirtDomain`.
+    pub kind: String,
+    pub since_unix_ms: u64,
+    /// The state of its resource.
+    pub resource_state: String,
+    /// Its node has failed, and no other has taken it over yet.
+    pub node_lost: bool,
+    /// `memory_mib` without the pending changes.
+    pub running_memory_mib: u64,
+    /// `cpus` without the pending changes.
+    pub running_cpus: u64,
+    /// The reply to the verb `status`. Returned only for a single VM, and only to administrators.
+    pub guest: Option<serde_json::Value>,
+    /// Why the guest of a single VM could not be queried.
+    pub guest_error: Option<String>,
+}
+
+/// A property whose configured value differs from the one that the guest runs with. Null means not set.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PendingChange {
+    pub property: String,
+    pub running: Option<String>,
+    pub configured: Option<String>,
+}
+
+/// A virtual machine; a new one gets a group of its name.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmSpec {
+    /// As listed by `csvctl resource types VirtualMachine`, such as `disk`, `memory_mib`, `cpus` and `nic`. Null removes a property.
+    #[serde(default, deserialize_with = "typed::scalar")]
+    #[schema(value_type = BTreeMap<String, PropertyValue>)]
+    pub properties: BTreeMap<String, Option<String>>,
+    pub preferred: Option<Vec<String>>,
+    pub running: Option<bool>,
+    /// The policy of its group. Use `running` instead of its `online`.
+    pub placement: Option<GroupSpec>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmStop {
+    /// Defaults to the VM's `offline_action` property.
+    #[serde(default, deserialize_with = "typed::keyword")]
+    pub how: Option<StopHow>,
+}
+
+/// Save the guest to a file, or power it off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum StopHow {
+    Save,
+    Kill,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewLine {
+    #[serde(deserialize_with = "typed::keyword")]
+    pub kind: LineKind,
+}
+
+/// A guest's screen uses VNC (RFC 6143).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum LineKind {
+    Screen,
+    Serial,
+}
+
+/// A connection to a guest. It closes after 30 seconds without a read, and when the guest moves.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Line {
+    pub id: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LineData {
+    pub base64: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmImport {
+    /// An existing group that is online on this node. Defaults to a new group with the guest's name.
+    pub group: Option<String>,
+}

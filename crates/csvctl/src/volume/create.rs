@@ -1,0 +1,114 @@
+//! `csvctl volume create`: makes a file system and a label on a LUN.
+//!
+//! With `--cluster-id` it runs in this process and needs no csvd. Otherwise the API runs that form under its formatting lock.
+//!
+//! Refuses a LUN that is in use; refuses one with anything known on it without
+//! `--force`. An interrupted create leaves no valid volume on the LUN.
+
+use crate::api::{Api, path};
+use crate::output::Bar;
+use crate::target::{Target, load_config};
+use anyhow::Context;
+use csv_admin::model::{ClusterStatus, FileSystem, VolumeFormat};
+use csv_lun::format::Adoption;
+use csv_lun::{CreateRequest, create_volume, keep_volume};
+use csv_ondisk::FsKind;
+use csv_types::input;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use uuid::Uuid;
+
+/// Create a volume on a LUN.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Block device of the LUN, or a file in a lab. Its contents are lost unless --keep-data is given.
+    #[arg(long, value_name = "DEVICE")]
+    lun: PathBuf,
+    /// Name of the volume: its directory under /ClusterStorage.
+    #[arg(long)]
+    name: String,
+    /// File system: ext4 or xfs.
+    #[arg(long, value_name = "FS", default_value = "ext4", value_parser = |text: &str| input::keyword(text).parse::<FsKind>())]
+    fs: FsKind,
+    /// With --fs xfs, keep up to 1 GiB of zeroed blocks ready for first writes. Requires Linux 6.10 or later
+    /// on every node.
+    #[arg(long)]
+    xfs_exchange: bool,
+    /// Cluster that the volume belongs to [default: this node's cluster]. With it, no csvd is needed, and nothing
+    /// keeps another node from formatting the LUN at the same time.
+    #[arg(long, value_name = "UUID")]
+    cluster_id: Option<Uuid>,
+    /// Keep the file system on the LUN: a copy (snapshot, clone) of a volume, or a removed volume that lost its label.
+    #[arg(long, conflicts_with_all = ["force", "fs", "xfs_exchange"])]
+    keep_data: bool,
+    /// With --keep-data, remove the reservation keys from a LUN that lost its label. The cluster that registered them
+    /// must be shut down for good.
+    #[arg(long, requires = "keep_data")]
+    clear_keys: bool,
+    /// Overwrite existing data on the LUN. A LUN that is in use is still refused.
+    #[arg(long)]
+    force: bool,
+}
+
+pub(super) fn run(args: Args, target: &Target, json: bool) -> anyhow::Result<()> {
+    // A volume that has lost its label may need a name that a new one cannot have.
+    let is_old_name = args.keep_data && input::check_name(&args.name, input::NAME_BYTES_MAX).is_ok();
+    if !is_old_name {
+        input::check_new_volume_name(&args.name).map_err(anyhow::Error::msg)?;
+    }
+    let label = match args.cluster_id {
+        Some(cluster_id) => here(args, cluster_id, target)?,
+        None => by_api(&args, target)?,
+    };
+    let [name, id, lun, fs] =
+        ["name", "volume_id", "lun", "fs"].map(|field| label[field].as_str().unwrap_or_default());
+    let mib = label["fs_bytes"].as_u64().unwrap_or(0) >> 20;
+    let text = format!(
+        "Created volume {name} ({id}) on {lun}: {fs}, {mib} MiB.\nNext: run `csvctl volume add {name}` on a node of its cluster."
+    );
+    println!("{}", if json { label.to_string() } else { text });
+    Ok(())
+}
+
+fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
+    const UNKNOWN: &str = "the cluster is not known; specify it with --cluster-id";
+    let api = if target.is_remote() {
+        target.api(false)?
+    } else {
+        // A lab is used only if it is named, because it shares this host's devices.
+        target.enter_named()?;
+        Api::local(load_config(&target.config).context(UNKNOWN)?, false)
+    };
+    let ClusterStatus { node, .. } = api.get("/v1/status").context(UNKNOWN)?;
+    let Args { xfs_exchange, keep_data, clear_keys, force, .. } = *args;
+
+    let (lun, fs) = (api.device_to_write(&args.lun)?, (args.fs == FsKind::Xfs).then_some(FileSystem::Xfs));
+    let spec = VolumeFormat { lun, lun_node: Some(node), fs, xfs_exchange, keep_data, clear_keys, force };
+    Ok(api.order("POST", &path("volumes", &args.name, "/format"), &spec)?.result())
+}
+
+fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> {
+    target.enter_named()?;
+    let Args { lun, name, fs, xfs_exchange, keep_data, clear_keys, force, .. } = args;
+    // This host need not be in a cluster.
+    let db = keep_data.then(|| csv_host::node::database(&load_config(&target.config)?)).and_then(Result::ok);
+    let volumes = db.map(|db| db.volumes).unwrap_or_default();
+    input::check_not_taken("volume", volumes.keys(), &name).map_err(anyhow::Error::msg)?;
+    let adoption = Adoption {
+        listed: volumes.into_values().map(|volume| (volume.name, volume.id)).collect(),
+        clear_keys,
+    };
+    let (request, bar) = (CreateRequest { lun, name, fs, xfs_exchange, cluster_id, force }, Bar::new());
+    let progress = &mut |step: &str| bar.show(step.to_owned(), None);
+    let made = if keep_data {
+        keep_volume(&request, &adoption, progress)
+    } else {
+        create_volume(&request, progress)
+    };
+    bar.clear();
+    let label = made?;
+    Ok(json!({
+        "name": label.name, "volume_id": label.volume_id, "cluster_id": label.cluster_id, "fs": label.fs.as_str(),
+        "fs_bytes": label.fs_bytes, "lun": request.lun, "created_unix_s": label.created_unix_s,
+    }))
+}

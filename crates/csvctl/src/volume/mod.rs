@@ -1,0 +1,230 @@
+//! `csvctl volume`.
+
+mod create;
+mod files;
+mod repair;
+mod select;
+mod show;
+
+use crate::api::{Api, action, path};
+use crate::args::Switch;
+use crate::target::Target;
+use anyhow::{Context, ensure};
+use clap::Subcommand;
+use csv_admin::model::{ModeSpec, VolumeAdd, VolumeMove, VolumeSpec};
+use csv_host::node;
+use csv_types::admin::{ControlChoice, Request};
+use csv_types::input::{self, Unit};
+use std::path::PathBuf;
+use std::time::Duration;
+
+pub(crate) use select::locate;
+
+/// See the module's text.
+#[derive(Debug, Subcommand)]
+pub(crate) enum VolumeCommand {
+    /// Create a volume on a LUN.
+    Create(create::Args),
+    /// Show the I/O mode of every node for each volume, and the reason.
+    State {
+        /// Show only this volume.
+        volume: Option<String>,
+    },
+    /// Redirect all file I/O through the coordinator's file system.
+    Redirect {
+        /// On or off.
+        switch: Switch,
+        /// Apply to this node only [default: all nodes].
+        #[arg(long)]
+        node: Option<String>,
+        /// Name of the volume; optional if there is only one.
+        #[arg(long)]
+        volume: Option<String>,
+    },
+    /// Choose the transport to the coordinator: its control port, or SMB if a firewall blocks that port.
+    Control {
+        /// Transport: auto, port or smb. `auto` uses SMB while the port cannot be reached.
+        #[arg(value_parser = control_choice)]
+        way: ControlChoice,
+        /// Name of the volume; optional if there is only one.
+        #[arg(long)]
+        volume: Option<String>,
+    },
+    /// Turn maintenance mode on or off. In maintenance, data I/O is paused and metadata stays readable.
+    Maintenance {
+        /// On or off.
+        switch: Switch,
+        /// Name of the volume; optional if there is only one.
+        #[arg(long)]
+        volume: Option<String>,
+    },
+    /// List the volumes with their owner, state and reservations.
+    List,
+    /// Add a volume from `volume create` to the cluster, and mount it on every node.
+    Add {
+        /// Name of the volume.
+        name: String,
+        /// Preferred owners, best first.
+        #[arg(long, value_delimiter = ',')]
+        preferred: Vec<String>,
+        /// Device of the volume on this node [default: found by its label].
+        #[arg(long, value_name = "DEVICE")]
+        lun: Option<PathBuf>,
+    },
+    /// Remove an offline volume from the cluster. Its data stays on the LUN, which any host can then access.
+    Remove {
+        /// Name of the volume.
+        name: String,
+    },
+    /// Move the coordinator role of a volume to another node, without I/O errors.
+    Move {
+        /// Name of the volume.
+        name: String,
+        /// Destination node.
+        #[arg(required_unless_present = "to")]
+        node: Option<String>,
+        /// Destination node, as an option like that of `group move` and `vm move`.
+        #[arg(long, value_name = "NODE", conflicts_with = "node")]
+        to: Option<String>,
+        /// Do not wait for the move to finish.
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Bring a volume online.
+    Online {
+        /// Name of the volume.
+        name: String,
+    },
+    /// Wait until volumes can be used on this node.
+    Wait {
+        /// Names of the volumes [default: all that are not offline].
+        volumes: Vec<String>,
+        /// Timeout in seconds.
+        #[arg(long, default_value_t = 120, value_parser = Unit::Seconds.parser::<u64>())]
+        timeout_s: u64,
+    },
+    /// Take a volume offline on all nodes.
+    Offline {
+        /// Name of the volume.
+        name: String,
+    },
+    /// Set the preferred owners of a volume, best first. Without nodes, clear the preference.
+    Preferred {
+        /// Name of the volume.
+        name: String,
+        /// Names of nodes.
+        nodes: Vec<String>,
+    },
+    /// List the nodes and processes that hold or wait for file locks on a volume.
+    Locks {
+        /// Show only this file, given as a path under /ClusterStorage or relative to the volume.
+        path: Option<PathBuf>,
+        /// Name of the volume; optional if the path identifies it or there is only one.
+        #[arg(long)]
+        volume: Option<String>,
+    },
+    /// Discard free space on a thin-provisioned LUN, like fstrim.
+    Trim {
+        /// Name of the volume; optional if there is only one.
+        volume: Option<String>,
+    },
+    /// Restart this node's csvfs with the installed version after an upgrade, keeping files open.
+    Renew {
+        /// Name of the volume; optional if there is only one.
+        volume: Option<String>,
+    },
+    /// Grow a volume online after its LUN was expanded on the storage.
+    Grow {
+        /// Name of the volume; optional if there is only one.
+        volume: Option<String>,
+    },
+    /// Check a volume for damage without changing it. The check is complete only if the volume is offline.
+    Check(repair::CheckArgs),
+    /// Repair the file system and the label of a volume that is offline, saving its metadata first.
+    Repair(repair::RepairArgs),
+    /// Show where a file's data is stored on the LUN.
+    Map {
+        /// File, given as a path under /ClusterStorage or relative to the volume.
+        path: PathBuf,
+        /// Name of the volume; optional if the path identifies it or there is only one.
+        #[arg(long)]
+        volume: Option<String>,
+    },
+}
+
+fn control_choice(word: &str) -> Result<ControlChoice, String> {
+    ControlChoice::from_word(&input::keyword(word)).ok_or_else(|| "expected auto, port or smb".to_owned())
+}
+
+pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow::Result<()> {
+    let api = || target.api(json);
+    let set_mode = |volume, spec: ModeSpec| {
+        let api = api()?;
+        api.order("PUT", &path("volumes", &select::volume(&api, volume)?, "/mode"), &spec).map(drop)
+    };
+    let switch = |name: &str, verb| api()?.order("POST", &action("volumes", name, verb, true), &()).map(drop);
+    let same = ModeSpec::default();
+    match command {
+        VolumeCommand::Create(args) => create::run(args, target, json),
+        VolumeCommand::List => show::list(&api()?),
+        VolumeCommand::State { volume } => show::state(&api()?, volume),
+        VolumeCommand::Redirect { switch, node, volume } => {
+            set_mode(volume, ModeSpec { redirected: Some(switch.is_on()), node, ..same })
+        }
+        VolumeCommand::Control { way, volume } => set_mode(volume, ModeSpec { control: Some(way), ..same }),
+        VolumeCommand::Maintenance { switch, volume } => {
+            set_mode(volume, ModeSpec { maintenance: Some(switch.is_on()), ..same })
+        }
+        VolumeCommand::Map { path, volume } => files::map(&api()?, &path, volume),
+        VolumeCommand::Locks { path, volume } => files::locks(&api()?, path, volume),
+        VolumeCommand::Trim { volume } => trim(&api()?, volume),
+        VolumeCommand::Grow { volume } => grow(&api()?, volume),
+        VolumeCommand::Check(args) => repair::check(target, args, json),
+        VolumeCommand::Repair(args) => repair::repair(&target.enter()?, args, json),
+        VolumeCommand::Add { name, preferred, lun } => {
+            let api = api()?;
+            let lun = lun.map(|lun| api.node_path(&lun)).transpose()?;
+            api.order("POST", &path("volumes", &name, "/add"), &VolumeAdd { lun, preferred }).map(drop)
+        }
+        VolumeCommand::Remove { name } => api()?.remove("volumes", &name),
+        VolumeCommand::Move { name, node, to, no_wait } => {
+            let order = VolumeMove { to: node.or(to).context("no destination node was specified")? };
+            let change = api()?.order("POST", &action("volumes", &name, "move", no_wait), &order)?;
+            ensure!(change.changed, "{} already owns {name}", order.to);
+            Ok(())
+        }
+        VolumeCommand::Online { name } => switch(&name, "start"),
+        VolumeCommand::Offline { name } => switch(&name, "stop"),
+        VolumeCommand::Preferred { name, nodes } => {
+            let spec = VolumeSpec { preferred: Some(nodes), ..VolumeSpec::default() };
+            api()?.order("PUT", &path("volumes", &name, ""), &spec).map(drop)
+        }
+        VolumeCommand::Wait { volumes, timeout_s } => {
+            csv_host::volume_wait::run(&target.enter()?, &volumes, Duration::from_secs(timeout_s))
+        }
+        VolumeCommand::Renew { volume } => {
+            let config = target.enter()?;
+            let request = Request::Renew { volume: select::local_volume(&config, volume)? };
+            csv_admin::client::ask_socket(&node::socket(&config), &request, node::LIMIT).map(drop)
+        }
+    }
+}
+
+fn trim(api: &Api, volume: Option<String>) -> anyhow::Result<()> {
+    let name = select::volume(api, volume)?;
+    let result = api.order("POST", &path("volumes", &name, "/trim"), &())?.result();
+    api.show(&result, || {
+        format!("{name}: discarded {} MiB of free space", result["bytes"].as_u64().unwrap_or(0) >> 20)
+    })
+}
+
+fn grow(api: &Api, volume: Option<String>) -> anyhow::Result<()> {
+    let name = select::volume(api, volume)?;
+    let result = api.order("POST", &path("volumes", &name, "/grow"), &())?.result();
+    api.show(&result, || match result["grown_by_bytes"].as_u64().zip(result["lun_bytes"].as_u64()) {
+        Some((by, size)) => {
+            format!("{name} has grown by {} MiB; its LUN size is {} MiB", by >> 20, size >> 20)
+        }
+        None => format!("{name} has grown as previously requested"),
+    })
+}

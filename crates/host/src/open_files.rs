@@ -1,0 +1,65 @@
+//! Programs that use volumes on this node and do not belong to the cluster: they would lose their files when the node stops. What
+//! resources have started is ended, or moves away, before.
+
+use crate::terminal::Bar;
+use anyhow::bail;
+use csv_cluster::db::volume::health::move_refusal;
+use csv_resource::types::holders::{self, Holder};
+use csv_resource::types::libvirt;
+use csv_types::config::LocalConfig;
+
+use std::time::{Duration, Instant};
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// Applications on all nodes would lose a volume that the next owner cannot mount.
+fn refuse_with_damaged_volume(config: &LocalConfig) -> anyhow::Result<()> {
+    // A node without a database owns nothing, and must be able to stop.
+    let Ok(db) = crate::node::database(config) else { return Ok(()) };
+    let Some(me) = db.node_by_name(&config.node) else { return Ok(()) };
+    for volume in db.volumes.values().filter(|volume| volume.owner == Some(me.id) && volume.want_online) {
+        if let Some(why) = move_refusal(&db, volume) {
+            bail!(
+                "this node owns {}, which cannot be moved: {why}. Use --force to stop the node anyway",
+                volume.name
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Waits until nobody would lose files.
+pub fn wait(config: &LocalConfig, wait_s: u64, force: bool) -> anyhow::Result<()> {
+    if !force {
+        refuse_with_damaged_volume(config)?;
+    }
+    let deadline = Instant::now() + Duration::from_secs(wait_s);
+    let bar = Bar::new();
+    loop {
+        // libvirt runs the cluster's guests, no resource host.
+        let guests = libvirt::processes(&config.run_dir);
+        let is_own = |pid: u32| pid == std::process::id() || guests.contains(&pid);
+        let is_stranger = |holder: &Holder| !holder.is_resource && !is_own(holder.pid);
+        let disks = csv_lun::disk::Disk::all(None)?.into_iter().map(|disk| disk.node());
+        let places = disks.chain([config.mount_dir.clone()]);
+        let strangers = places.flat_map(|place| holders::processes(&place)).filter(is_stranger);
+        let strangers: Vec<String> = strangers.map(|holder| holder.to_string()).collect();
+        if strangers.is_empty() {
+            return Ok(());
+        }
+        let strangers = holders::list(strangers);
+        if Instant::now() >= deadline {
+            bar.clear();
+            if force {
+                eprintln!("csvctl: these processes lose access to their open files: {strangers}");
+                return Ok(());
+            }
+            bail!(
+                "this node still uses volumes: {strangers}. Stop these processes or move them to other \
+                 nodes, then try again; with --force they lose access to their open files"
+            );
+        }
+        bar.show(format!("waiting for {strangers}"), None);
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
