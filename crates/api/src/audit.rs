@@ -2,6 +2,7 @@
 
 use crate::Result;
 use crate::call::Call;
+use csv_admin::model::FileQuery;
 use serde_json::Value;
 
 /// Where root is, in the place of an address.
@@ -27,7 +28,8 @@ pub fn root(pid: u32) -> String {
 pub(crate) fn record<T>(call: &Call, method: &str, body: Option<Value>, reply: &Result<T>) {
     // A body that was refused may have a secret in a field with a wrong name.
     let body = body.filter(|_| reply.is_ok()).map(|body| format!(" {}", without_secrets(body)));
-    let what = format!("{method} {}{}", call.uri.path().escape_debug(), body.unwrap_or_default());
+    let file = call.query().map(|FileQuery { path }| format!(" {path:?}")).unwrap_or_default();
+    let what = format!("{method} {}{}{file}", call.uri.path().escape_debug(), body.unwrap_or_default());
     let what: String = what.chars().take(AUDITED_CHARS_MAX).collect();
     let problem = reply.as_ref().err();
     let kind = if problem.is_none_or(|problem| problem.status == 504) { "ordered" } else { "refused" };

@@ -15,6 +15,7 @@ mod backend;
 mod call;
 mod certificate;
 mod drained;
+mod file_helper;
 mod formatting;
 pub mod guest;
 mod guests;
@@ -41,6 +42,7 @@ mod wait;
 mod web;
 
 pub use backend::{Backend, refusal};
+pub use file_helper::open_files;
 pub use routes::description;
 pub use server::{Sockets, start};
 

@@ -3,7 +3,9 @@
 
 use crate::Result;
 use crate::call::{Api, Call};
+use crate::file_helper::Streamed;
 use crate::openapi::{Description, add_parameters, content};
+use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
@@ -19,6 +21,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
 const JSON: &str = "application/json";
+pub(crate) const BINARY: &str = "application/octet-stream";
 /// `Prefer: wait` is followed for no longer.
 const WAIT_S_MAX: u64 = 3600;
 /// Length limit for the names in a warning.
@@ -65,7 +68,37 @@ pub(crate) fn query<T: utoipa::IntoParams>() -> Vec<Parameter> {
     T::into_params(|| Some(ParameterIn::Query))
 }
 
-type Handler = Arc<dyn Fn(&Call, &[u8]) -> Result<Reply> + Send + Sync>;
+type BufferedHandler = dyn Fn(&Call, &[u8]) -> Result<Reply> + Send + Sync;
+type StreamedHandler = dyn Fn(&Call, Streamed) -> Result<Reply> + Send + Sync;
+/// A handler together with the body of one request.
+type BoundHandler = Box<dyn FnOnce(&Call) -> Result<Reply> + Send>;
+
+#[derive(Clone)]
+enum Handler {
+    Buffered(Arc<BufferedHandler>),
+    Streamed(Arc<StreamedHandler>),
+}
+
+impl Handler {
+    fn buffered(handler: impl Fn(&Call, &[u8]) -> Result<Reply> + Send + Sync + 'static) -> Handler {
+        Handler::Buffered(Arc::new(handler))
+    }
+
+    /// Also returns what the audit trail gets of the body.
+    async fn bind(self, body: Body) -> Result<(Bytes, BoundHandler)> {
+        match self {
+            Handler::Buffered(handler) => {
+                let whole =
+                    axum::body::to_bytes(body, BODY_BYTES_MAX).await.map_err(|_| Problem::too_large())?;
+                Ok((whole.clone(), Box::new(move |call| handler(call, &whole))))
+            }
+            Handler::Streamed(handler) => {
+                let body = Streamed::new(body);
+                Ok((Bytes::new(), Box::new(move |call| handler(call, body))))
+            }
+        }
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Router {
@@ -99,7 +132,11 @@ impl Router {
 
     /// A route that answers with something else than one of our types.
     pub(crate) fn other(&mut self, route: Route, media: &str, handler: fn(&Call) -> Result<Response>) {
-        self.add(route, content(media, &json!({})), Arc::new(move |call, _| handler(call).map(Reply::Plain)));
+        self.add(
+            route,
+            content(media, &json!({})),
+            Handler::buffered(move |call, _| handler(call).map(Reply::Plain)),
+        );
     }
 
     pub(crate) fn one<T: Serialize + ToSchema + 'static>(
@@ -108,7 +145,7 @@ impl Router {
         handler: fn(&Call) -> Result<T>,
     ) {
         let answer = content(JSON, &self.description.schema::<T>());
-        self.add(route, answer, Arc::new(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))));
+        self.add(route, answer, Handler::buffered(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))));
     }
 
     pub(crate) fn list<T: Serialize + ToSchema + 'static>(
@@ -117,7 +154,7 @@ impl Router {
         handler: fn(&Call) -> Result<Vec<T>>,
     ) {
         let answer = content(JSON, &json!({ "type": "array", "items": self.description.schema::<T>() }));
-        self.add(route, answer, Arc::new(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))));
+        self.add(route, answer, Handler::buffered(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))));
     }
 
     /// A route that takes a body and answers at once.
@@ -130,14 +167,27 @@ impl Router {
         self.add(
             route,
             answer,
-            Arc::new(move |call, body| Ok(Reply::Plain(as_json(&handler(call, parse(body)?)?)))),
+            Handler::buffered(move |call, body| Ok(Reply::Plain(as_json(&handler(call, parse(body)?)?)))),
         )["requestBody"] = body;
+    }
+
+    /// A route that takes a binary body of any length. csv-web must know its path too.
+    pub(crate) fn streamed<T: Serialize + ToSchema + 'static>(
+        &mut self,
+        route: Route,
+        handler: fn(&Call, Streamed) -> Result<T>,
+    ) {
+        let answer = content(JSON, &self.description.schema::<T>());
+        let handler =
+            Handler::Streamed(Arc::new(move |call, body| Ok(Reply::Plain(as_json(&handler(call, body)?)))));
+        let body = content(BINARY, &json!({ "type": "string", "format": "binary" }));
+        self.add(route, answer, handler)["requestBody"] = json!({ "content": body });
     }
 
     /// An order without a body that is done at once, and so needs no room for a task.
     pub(crate) fn at_once(&mut self, route: Route, handler: fn(&Call) -> Result<Change>) {
         let answer = content(JSON, &self.description.schema::<Change>());
-        self.add(route, answer, Arc::new(move |call, _| handler(call).map(Reply::Change)));
+        self.add(route, answer, Handler::buffered(move |call, _| handler(call).map(Reply::Change)));
     }
 
     /// An order without a body.
@@ -167,7 +217,8 @@ impl Router {
             }
             handler(call, body).map(Reply::Change)
         };
-        let operation = self.add(Route { has_task: true, ..route }, answer.clone(), Arc::new(checked));
+        let operation =
+            self.add(Route { has_task: true, ..route }, answer.clone(), Handler::buffered(checked));
         operation["responses"]["202"] = json!({ "description": "The task is running.", "content": answer });
         let about = "`wait=SECONDS` delays the response until the task finishes (RFC 7240).";
         add_parameters(
@@ -249,7 +300,7 @@ async fn serve(
     request: Request,
 ) -> Result<Response> {
     let (mut parts, body) = request.into_parts();
-    let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await.map_err(|_| Problem::too_large())?;
+    let (body, handler) = handler.bind(body).await?;
     let names = RawPathParams::from_request_parts(&mut parts, &())
         .await
         .map_err(|error| Problem::not_found(error.body_text()))?;
@@ -258,7 +309,7 @@ async fn serve(
     let own = api.clone();
     let work = move || {
         let call = admit(own, peer, route, &parts, &names)?;
-        let mut reply = permit(&call.session, call.needs).and_then(|()| handler(&call, &body));
+        let mut reply = permit(&call.session, call.needs).and_then(|()| handler(&call));
         let is_unchanged = matches!(reply, Ok(Reply::Change(Change { changed: false, .. })));
         if route.is_audited && !is_unchanged || call.session.role < call.needs {
             let body = parse(&body).ok().filter(|_| !body.is_empty());

@@ -1,11 +1,13 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{
-    access, balance, cluster, control, disks, groups, growth, libvirt, lines, moves, networks, new_volume,
-    nodes, quorum, resources, types, upkeep, vms, volumes, watch,
+    access, balance, cluster, control, disks, files, groups, growth, libvirt, lines, moves, networks,
+    new_volume, nodes, quorum, resources, types, upkeep, vms, volumes, watch,
 };
-use crate::router::{Route, Router, as_json, query};
-use csv_admin::model::{EventFilter, ExtentQuery, Precondition, ResourceFilter, Role};
+use crate::router::{BINARY, Route, Router, as_json, query};
+use csv_admin::model::{
+    DirectoryQuery, EventFilter, ExtentQuery, FileQuery, Precondition, ResourceFilter, Role, UploadQuery,
+};
 use serde_json::Value;
 
 /// The description of the API, in OpenAPI 3.1.
@@ -44,7 +46,7 @@ fn create_or_change(at: &'static str, summary: &'static str) -> Route {
 
 pub(crate) fn all() -> Router {
     let mut router = Router::default();
-    for add in [of_cluster, of_nodes, of_storage, of_upkeep, of_groups, of_vms, of_people] {
+    for add in [of_cluster, of_nodes, of_storage, of_upkeep, of_files, of_groups, of_vms, of_people] {
         add(&mut router);
     }
     // It writes its own line into the audit trail, since only it knows who has asked.
@@ -155,6 +157,37 @@ fn of_upkeep(router: &mut Router) {
             "Check for damage. Result: `condition`, `findings`, `next`.",
         ),
         upkeep::check,
+    );
+}
+
+fn of_files(router: &mut Router) {
+    let by_path =
+        |at, summary| Route { query: query::<FileQuery>, is_audited: true, ..administer(at, summary) };
+    let list = read("GET /v1/volumes/{name}/files", "List a directory, with the users of each file.");
+    router.one(Route { query: query::<DirectoryQuery>, ..list }, files::list);
+    router.at_once(
+        by_path("DELETE /v1/volumes/{name}/files", "Delete an unused file or empty directory."),
+        files::delete,
+    );
+    router.other(
+        by_path("GET /v1/volumes/{name}/files/content", "Download a file."),
+        BINARY,
+        files::download,
+    );
+    router.at_once(
+        by_path("PUT /v1/volumes/{name}/directories", "Create a directory."),
+        files::create_directory,
+    );
+    router.list(administer("GET /v1/volumes/{name}/uploads", "List the unfinished uploads."), files::uploads);
+    router.exchange(
+        administer("POST /v1/volumes/{name}/uploads", "Start or resume an upload."),
+        files::start_upload,
+    );
+    let write = administer("PUT /v1/volumes/{name}/uploads/{id}", "Send data of an upload.");
+    router.streamed(Route { query: query::<UploadQuery>, is_audited: false, ..write }, files::write_upload);
+    router.at_once(
+        administer("DELETE /v1/volumes/{name}/uploads/{id}", "Discard an unfinished upload."),
+        files::discard_upload,
     );
 }
 

@@ -117,6 +117,9 @@ enum Command {
         #[arg(long)]
         save: bool,
     },
+    /// For the API's file routes.
+    #[command(hide = true)]
+    FileHelper,
     /// Print a completion script for a shell.
     Completions {
         /// Shell to generate the script for.
@@ -171,6 +174,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::DescribeDomain { domain, save } => {
             output::json(&csv_host::libvirt::describe(&domain, &target.enter()?.mount_dir, save)?)?
         }
+        Command::FileHelper => csv_host::files::serve()?,
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut std::io::stdout());
         }

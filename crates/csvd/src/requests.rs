@@ -4,7 +4,7 @@ use crate::canonical;
 use crate::daemon::Daemon;
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
-use crate::engine::{Engine, backup};
+use crate::engine::{Engine, backup, open_files};
 use anyhow::{Context, Result, bail};
 use csv_admin::model::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_api::names;
@@ -84,6 +84,9 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Backup(ask) => reply(ask, |_| backup::text(&*engine()?)),
         Is::RecordRepair(ask) => reply(ask, |ask| record_repair(daemon, ask.key, ask.value)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
+        Is::OpenFiles(ask) => {
+            reply(ask, |ask| Ok(daemon.block_on(open_files::gather(engine()?, ask.volume, ask.limit))))
+        }
         Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(engine()?.check_cluster()))),
     }
 }

@@ -27,6 +27,8 @@ pub enum NodeRequest {
         /// Its name.
         volume: String,
     },
+    /// Which files of a volume are open on the node? Answered with [`crate::files::NodeOpenFiles`], or why the node cannot tell.
+    OpenFiles { volume: String, limit: std::time::Duration },
     /// Does the LUN of a volume answer the node? Answered with true or false, within seconds.
     ReadsLun {
         /// The volume's name.

@@ -4,6 +4,7 @@
 pub mod address;
 pub mod check;
 pub mod facts;
+pub mod files;
 pub mod groups;
 pub mod libvirt;
 pub mod node;

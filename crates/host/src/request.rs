@@ -160,6 +160,12 @@ requests! {
         /// The administrator knows that every other node of that cluster is down and stays so.
         others_are_down: bool,
     } -> ();
+    /// The open files of a volume on all nodes.
+    OpenFiles {
+        volume: String,
+        /// How long to wait for each node.
+        limit: std::time::Duration,
+    } -> crate::files::OpenFiles;
     /// What every node sees of the others and of its LUNs.
     Check {} -> ClusterFacts;
     /// Resource types with their properties: all that come with csvfs and those of the cluster's libraries, or one.

@@ -29,6 +29,17 @@ fn request(method: &Method, path: &str, from: IpAddr, token: &str) -> Result<Bui
 impl Csvd {
     /// Passes a client's request on.
     pub(crate) async fn pass(&self, asked: &Asked) -> Result<Response> {
+        asked.token()?;
+        let body = if asked.body.is_empty() {
+            String::new()
+        } else {
+            asked.json::<serde_json::Value>()?.to_string()
+        };
+        self.pass_with(asked, body.into()).await
+    }
+
+    /// Passes a client's request on, with a body that this process has encoded.
+    pub(crate) async fn pass_with(&self, asked: &Asked, body: Body) -> Result<Response> {
         let path = asked.head.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = request(&asked.head.method, path, asked.from, asked.token()?)?;
         if let Some(wait_s) =
@@ -36,11 +47,6 @@ impl Csvd {
         {
             request = request.header("prefer", format!("wait={wait_s}"));
         }
-        let body = if asked.body.is_empty() {
-            String::new()
-        } else {
-            asked.json::<serde_json::Value>()?.to_string()
-        };
         self.send(request, body).await
     }
 
@@ -53,7 +59,8 @@ impl Csvd {
         body: &impl Serialize,
     ) -> Result<T> {
         let body = serde_json::to_string(body).map_err(Problem::internal)?;
-        let (head, body) = self.send(request(&method, "/v1/session", from, token)?, body).await?.into_parts();
+        let (head, body) =
+            self.send(request(&method, "/v1/session", from, token)?, body.into()).await?.into_parts();
         let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await.map_err(Problem::internal)?;
         match head.status.is_success() {
             true => serde_json::from_slice(&body).map_err(Problem::internal),
@@ -61,7 +68,7 @@ impl Csvd {
         }
     }
 
-    async fn send(&self, request: Builder, body: String) -> Result<Response> {
+    async fn send(&self, request: Builder, body: Body) -> Result<Response> {
         let request = request.body(body).map_err(Problem::internal)?;
         let stream = tokio::net::UnixStream::connect(&self.0).await.map_err(|error| {
             Problem::new(

@@ -18,6 +18,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObj
 /// A client has so long for the handshake, for the head of a request, for its body, and to take what it is sent.
 pub(crate) const CLIENT_LIMIT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 32 << 10;
+/// rustls alone reads 4 KiB per system call, which slows uploads.
+const SOCKET_READ_BYTES: usize = 32 << 10;
 
 /// Listens on all addresses, since the cluster's comes and goes.
 pub(crate) fn bind(port: u16) -> Result<std::net::TcpListener> {
@@ -54,6 +56,7 @@ pub(crate) async fn serve(
 async fn converse(stream: TcpStream, from: Arc<IpAddr>, tls: TlsAcceptor, site: Arc<Site>) -> Result<()> {
     stream.set_nodelay(true)?;
     rustix::net::sockopt::set_tcp_user_timeout(&stream, CLIENT_LIMIT.as_millis().try_into()?)?;
+    let stream = tokio::io::BufReader::with_capacity(SOCKET_READ_BYTES, stream);
     let stream = tokio::time::timeout(CLIENT_LIMIT, tls.accept(stream)).await??;
     let service = hyper::service::service_fn(|request: hyper::Request<hyper::body::Incoming>| {
         let (site, from) = (site.clone(), *from);

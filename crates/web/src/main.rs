@@ -9,6 +9,7 @@ mod oidc;
 mod outbound;
 mod sign_in;
 mod site;
+mod upload;
 
 use anyhow::Context;
 use csv_admin::web::{Job, Serve};

@@ -5,6 +5,7 @@ use crate::csvd::Csvd;
 use crate::limits::Guesses;
 use crate::listen::CLIENT_LIMIT;
 use crate::sign_in::{SESSION_COOKIE, with_session};
+use crate::upload;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header, request::Parts};
@@ -40,7 +41,7 @@ pub(crate) struct Site {
     pub(crate) guesses: Guesses,
 }
 
-/// A request is read whole first, so that a slow client holds nothing of csvd.
+/// A request is read whole first, so that a slow client holds nothing of csvd. Only an [`upload`] is streamed.
 #[derive(Debug)]
 pub(crate) struct Asked {
     pub(crate) from: IpAddr,
@@ -80,6 +81,17 @@ impl Asked {
             None => self.cookie(SESSION_COOKIE),
         };
         token.ok_or_else(|| Problem::not_signed_in("you are not signed in"))
+    }
+
+    fn check_same_site(&self) -> Result<()> {
+        if self.is_cross_site() {
+            return Err(Problem::new(
+                403,
+                "this request comes from a page on another site",
+                "Use the console, or a token; nothing was changed.",
+            ));
+        }
+        Ok(())
     }
 
     /// A browser adds the cookie by itself, and `SameSite` does not tell this site from another port of its host.
@@ -131,17 +143,7 @@ async fn read(mut body: Body) -> Option<Bytes> {
 
 impl Site {
     pub(crate) async fn answer(&self, from: IpAddr, request: Request) -> Response {
-        let (head, body) = request.into_parts();
-        let answer = match tokio::time::timeout(CLIENT_LIMIT, read(body)).await {
-            Ok(Some(body)) => self.route(&Asked { from, head, body }).await,
-            Ok(None) => Err(Problem::too_large()),
-            Err(_) => Err(Problem::new(
-                408,
-                "the request body did not arrive in time",
-                "Send it again; nothing was changed.",
-            )),
-        };
-        let mut response = answer.unwrap_or_else(|problem| {
+        let mut response = self.receive(from, request).await.unwrap_or_else(|problem| {
             (status_of(&problem), [(header::CONTENT_TYPE, Problem::JSON)], as_json(&problem)).into_response()
         });
         let challenge =
@@ -152,14 +154,26 @@ impl Site {
         response
     }
 
-    async fn route(&self, asked: &Asked) -> Result<Response> {
-        if asked.is_cross_site() {
-            return Err(Problem::new(
-                403,
-                "this request comes from a page on another site",
-                "Use the console, or a token; nothing was changed.",
-            ));
+    async fn receive(&self, from: IpAddr, request: Request) -> Result<Response> {
+        let (head, body) = request.into_parts();
+        if upload::is_upload(&head) {
+            let asked = Asked { from, head, body: Bytes::new() };
+            asked.check_same_site()?;
+            return upload::pass(&self.csvd, &asked, body).await;
         }
+        match tokio::time::timeout(CLIENT_LIMIT, read(body)).await {
+            Ok(Some(body)) => self.route(&Asked { from, head, body }).await,
+            Ok(None) => Err(Problem::too_large()),
+            Err(_) => Err(Problem::new(
+                408,
+                "the request body did not arrive in time",
+                "Send it again; nothing was changed.",
+            )),
+        }
+    }
+
+    async fn route(&self, asked: &Asked) -> Result<Response> {
+        asked.check_same_site()?;
         match (asked.head.method.as_str(), asked.head.uri.path()) {
             ("GET", "/auth/methods") => Ok(as_json(&serde_json::json!({ "oidc": self.oidc.is_some() }))),
             ("POST", "/auth/password") => self.browser_by_password(asked).await,

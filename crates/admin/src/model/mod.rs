@@ -4,6 +4,7 @@
 
 mod access;
 mod cluster;
+mod files;
 mod groups;
 mod outcome;
 pub mod policy;
@@ -17,6 +18,7 @@ mod volumes;
 
 pub use access::*;
 pub use cluster::*;
+pub use files::*;
 pub use groups::*;
 pub use outcome::*;
 pub use resources::*;

@@ -5,6 +5,7 @@ pub(crate) mod balance;
 pub(crate) mod cluster;
 pub(crate) mod control;
 pub(crate) mod disks;
+pub(crate) mod files;
 pub(crate) mod groups;
 pub(crate) mod growth;
 pub(crate) mod libvirt;

@@ -69,6 +69,9 @@ impl Engine {
             }
             NodeRequest::Check => json(serde_json::to_vec(&self.facts().await)),
             NodeRequest::Locks { volume } => json(serde_json::to_vec(&self.own_locks(volume).await)),
+            NodeRequest::OpenFiles { volume, limit } => {
+                json(serde_json::to_vec(&super::open_files::local(self, volume, limit).await))
+            }
             NodeRequest::ReadsLun { volume } => json(serde_json::to_vec(&self.reads_lun(&volume).await)),
             NodeRequest::SeesWitness { name, id, device } => {
                 let engine = self.clone();

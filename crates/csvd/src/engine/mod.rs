@@ -35,6 +35,7 @@ pub(crate) mod luns;
 pub(crate) mod machine;
 pub(crate) mod manager;
 pub(crate) mod networks;
+pub(crate) mod open_files;
 pub(crate) mod propose;
 mod removal;
 pub(crate) mod reservation;

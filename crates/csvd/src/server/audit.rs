@@ -55,6 +55,7 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
         | Is::Networks(_)
         | Is::Db(_)
         | Is::Check(_)
+        | Is::OpenFiles(_)
         | Is::ResourceTypes(_)
         | Is::BalanceDryRun(_)
         | Is::MoveProgress(_) => return Ok(None),

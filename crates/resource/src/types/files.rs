@@ -133,6 +133,32 @@ impl<'a> Locator<'a> {
 
     /// Follows every path that a resource is known to use, except those of [`Locator::visit_saved`].
     pub fn visit(&self, kind: &str, properties: &Properties, checkpoints: &[String]) {
+        self.visit_paths(kind, properties, checkpoints);
+    }
+
+    /// Every path that the resource `name` is known to use, including backing files, UEFI variables and saved states.
+    #[must_use]
+    pub fn used_paths(
+        &self,
+        name: &str,
+        kind: &str,
+        properties: &Properties,
+        checkpoints: &[String],
+    ) -> BTreeSet<PathBuf> {
+        let mut paths = self.visit_paths(kind, properties, checkpoints);
+        if let Some(saved) = self.visit_saved(name, kind, properties) {
+            paths.extend(self.visit_paths(kind, &saved, &[]));
+        }
+        if kind == MACHINE
+            && let Some((variables, states)) = vm::kept_files(name, properties)
+        {
+            paths.extend(states.iter().map(|state| vm::metadata_path(state)));
+            paths.extend(variables.into_iter().chain(states).chain(vm::nvram_path(properties)));
+        }
+        paths
+    }
+
+    fn visit_paths(&self, kind: &str, properties: &Properties, checkpoints: &[String]) -> BTreeSet<PathBuf> {
         let mut current = properties.clone();
         current.retain(|name, _| kind != MACHINE || !vm::EARLIER_PATHS.contains(&name.as_str()));
         let mut paths = named_paths(kind, &current, &self.mount_dir);
@@ -148,8 +174,9 @@ impl<'a> Locator<'a> {
         for image in self.images(kind, properties).into_iter().filter(|image| image.is_qcow2) {
             // Each step locates the file that the previous one named.
             let chain = std::iter::successors(Some(image.path), |path| self.backing_file(path));
-            chain.take(BACKING_FILES_MAX + 1).for_each(drop);
+            paths.extend(chain.take(BACKING_FILES_MAX + 1));
         }
+        paths
     }
 
     /// Follows the paths at which the VM `name` may have left UEFI variables or a saved state, also before an edit. Returns the

@@ -33,6 +33,11 @@ pub(crate) fn kept_files(name: &str, properties: &Properties) -> Option<(Vec<Pat
     Some((config.previous_nvram, states))
 }
 
+/// The current path of a VM's UEFI variables, which is next to its first disk by default.
+pub(crate) fn nvram_path(properties: &Properties) -> Option<PathBuf> {
+    Config::read(properties).ok().filter(|config| config.firmware != Firmware::Bios)?.nvram_path()
+}
+
 /// Has an edit that may have changed the disks been recorded? Edits below feature level 5 are not.
 #[must_use]
 pub fn may_have_edited_disks(properties: &Properties) -> bool {

@@ -101,7 +101,7 @@ mod watch;
 use crate::api::{Context, Failure, Resource, ResourceType, Spec, TypeInfo};
 use config::Config;
 pub(crate) use disk::split_commas;
-pub(crate) use edit::{EARLIER_PATHS, kept_files};
+pub(crate) use edit::{EARLIER_PATHS, kept_files, nvram_path};
 pub use edit::{may_have_edited_disks, preserved_by_edit};
 pub(crate) use migrate::in_uri;
 pub use pending::{Difference, differences};

@@ -1,0 +1,44 @@
+//! Gathers the open files of a volume from all nodes.
+
+use super::Engine;
+use super::check::UNKNOWN_REQUEST;
+use csv_cluster::db::NodeState;
+use csv_host::check::NodeRequest;
+use csv_host::files::{NodeOpenFiles, OpenFiles};
+use csv_types::NodeId;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A node that is down is fenced, and is not queried.
+pub(crate) async fn gather(engine: Arc<Engine>, volume: String, limit: Duration) -> OpenFiles {
+    let mut queries = tokio::task::JoinSet::new();
+    for node in engine.db.read().nodes.values() {
+        if matches!(node.state, NodeState::Up | NodeState::Isolated) {
+            let (engine, volume, id, name) = (engine.clone(), volume.clone(), node.id, node.name.clone());
+            queries.spawn(async move { (name, of_node(&engine, id, volume, limit).await) });
+        }
+    }
+    let (mut replies, mut open) = (queries.join_all().await, OpenFiles::default());
+    replies.sort();
+    replies.into_iter().for_each(|(node, reply)| open.add(node, reply));
+    open
+}
+
+pub(super) async fn local(engine: &Engine, volume: String, limit: Duration) -> Result<NodeOpenFiles, String> {
+    csv_api::open_files(&engine.config, volume, limit).await.map_err(|problem| problem.detail)
+}
+
+async fn of_node(
+    engine: &Engine,
+    node: NodeId,
+    volume: String,
+    limit: Duration,
+) -> Result<NodeOpenFiles, String> {
+    if node == engine.me() {
+        return local(engine, volume, limit).await;
+    }
+    match engine.ask_node(node, NodeRequest::OpenFiles { volume, limit }, limit).await {
+        Err(reason) if reason.contains(UNKNOWN_REQUEST) => Err("it runs an earlier release".to_owned()),
+        reply => reply?,
+    }
+}

@@ -1,0 +1,128 @@
+//! File access for the API (docs/files.md). csvd must never wait for a volume that it serves, so it starts `csvctl file-helper`
+//! for each [`Job`].
+//!
+//! Standard input is the job as one line of JSON, followed by the data of an upload. Standard output is a `Result` as one line of
+//! JSON, followed by the data of a download.
+
+mod delete;
+mod list;
+mod open;
+#[cfg(test)]
+mod tests;
+mod uploads;
+mod volume;
+
+pub use delete::Usage;
+pub use open::{NodeOpenFiles, OpenFiles};
+
+use csv_admin::model::{DirectoryQuery, NewUpload, Problem};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use volume::{Volume, VolumePath};
+
+type Result<T> = std::result::Result<T, Problem>;
+
+/// The size of each read and write on the volume, which has no page cache to merge small ones.
+const IO_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Job {
+    pub mount_dir: PathBuf,
+    pub volume: String,
+    pub operation: Operation,
+}
+
+/// Each variant names the type of its reply.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Operation {
+    /// `Directory`, without holders and resources. `public_only` refuses a directory that not every user may read.
+    List { query: DirectoryQuery, public_only: bool },
+    /// [`NodeOpenFiles`]. `node` is the name of this node.
+    OpenFiles { node: String },
+    /// `bool`: whether it was created.
+    CreateDirectory { path: String },
+    /// `bool`: whether it existed.
+    Delete { path: String, usage: Usage },
+    /// `u64`: the number of bytes that follow.
+    Download { path: String },
+    /// `Vec<Upload>`.
+    ListUploads,
+    /// `Upload`.
+    StartUpload(NewUpload),
+    /// `Upload`.
+    WriteUpload { id: String, offset_bytes: u64 },
+    /// `bool`: whether it existed.
+    DiscardUpload { id: String },
+}
+
+/// Runs the job on standard input.
+pub fn serve() -> anyhow::Result<()> {
+    let (mut input, mut line) = (io::stdin().lock(), String::new());
+    // `Stdout` would search a download for line ends.
+    let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    // With larger pipes the network keeps working during a read or write on the volume.
+    for pipe in [input.as_fd(), output.as_fd()] {
+        let _only_slower = nix::fcntl::fcntl(pipe, nix::fcntl::F_SETPIPE_SZ(IO_BYTES.try_into()?));
+    }
+    input.read_line(&mut line)?;
+    let job = serde_json::from_str(&line).map_err(|error| {
+        Problem::new(
+            409,
+            format!("csvd and csvctl on this node are different versions: {error}"),
+            "Finish the upgrade of this node, or use another node.",
+        )
+    });
+    match job.and_then(|job| run(job, input)) {
+        Ok(Reply::Json(value)) => write_line(&mut output, Ok(value)),
+        Ok(Reply::Content(file)) => {
+            write_line(&mut output, Ok(file.limit().into()))?;
+            Ok(copy(file, output)?)
+        }
+        Err(problem) => write_line(&mut output, Err(problem)),
+    }
+}
+
+enum Reply {
+    Json(serde_json::Value),
+    Content(io::Take<File>),
+}
+
+fn json(value: impl Serialize) -> Result<Reply> {
+    serde_json::to_value(value).map(Reply::Json).map_err(Problem::internal)
+}
+
+fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Result<Reply> {
+    let volume = || Volume::mounted(&mount_dir.join(&name));
+    match operation {
+        Operation::List { query, public_only } => json(list::directory(&volume()?, &query, public_only)?),
+        Operation::OpenFiles { node } => json(open::scan(&mount_dir, &name, &node)?),
+        Operation::CreateDirectory { path } => json(volume()?.create_directory(&VolumePath::parse(&path)?)?),
+        Operation::Delete { path, usage } => {
+            json(delete::unless_used(&volume()?, &VolumePath::parse(&path)?, &usage, &mount_dir)?)
+        }
+        Operation::Download { path } => volume()?.content(&VolumePath::parse(&path)?).map(Reply::Content),
+        Operation::ListUploads => json(uploads::list(&volume()?)?),
+        Operation::StartUpload(new) => json(uploads::start(&volume()?, new)?),
+        Operation::WriteUpload { id, offset_bytes } => {
+            json(uploads::write(&volume()?, &id, offset_bytes, data)?)
+        }
+        Operation::DiscardUpload { id } => json(uploads::discard(&volume()?, &id)?),
+    }
+}
+
+fn write_line(output: &mut File, reply: Result<serde_json::Value>) -> anyhow::Result<()> {
+    Ok(writeln!(output, "{}", serde_json::to_string(&reply)?)?)
+}
+
+/// `io::copy` would use splice(2), which reads through the page cache in small requests.
+fn copy(from: impl Read, mut to: File) -> io::Result<()> {
+    let mut from = BufReader::with_capacity(IO_BYTES, from);
+    while !from.fill_buf()?.is_empty() {
+        to.write_all(from.buffer())?;
+        from.consume(IO_BYTES);
+    }
+    Ok(())
+}

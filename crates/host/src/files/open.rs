@@ -1,0 +1,117 @@
+//! Which files of a volume are open on this node. Files are matched by inode, because the path that a process shows is wrong in a
+//! container and after a rename on another node.
+
+use super::Result;
+use super::volume::{At, Device, if_exists, mounted_device};
+use csv_admin::model::{FileHolder, Problem, UnknownNode};
+use csv_lun::disk::Disk;
+use csv_types::input::one_line;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Keeps a node's reply within the size limit of a cluster message.
+const HOLDERS_MAX: usize = 20_000;
+
+/// Inode numbers, each with one holder.
+pub type NodeOpenFiles = BTreeSet<(u64, FileHolder)>;
+
+/// The open files of one volume on all nodes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct OpenFiles {
+    /// By inode number.
+    pub holders: BTreeMap<u64, Vec<FileHolder>>,
+    pub unknown_nodes: Vec<UnknownNode>,
+}
+
+impl OpenFiles {
+    /// Adds a node's reply, or the reason why there is none.
+    pub fn add(&mut self, node: String, reply: std::result::Result<NodeOpenFiles, String>) {
+        match reply {
+            Ok(open) => {
+                open.into_iter().for_each(|(inode, by)| self.holders.entry(inode).or_default().push(by))
+            }
+            Err(reason) => self.unknown_nodes.push(UnknownNode { node, reason }),
+        }
+    }
+}
+
+pub(super) fn scan(mount_dir: &Path, volume: &str, node: &str) -> Result<NodeOpenFiles> {
+    let (mount_point, mut open) = (mount_dir.join(volume), NodeOpenFiles::new());
+    let Some(device) = if_exists(mounted_device(CWD, &mount_point)).at(volume)?.flatten() else {
+        return Ok(open);
+    };
+    let holder = |name: &str, pid| FileHolder { node: node.to_owned(), name: one_line(name.trim_end()), pid };
+    for process in entries(Path::new("/proc")) {
+        let Some(pid) = process.file_name().and_then(|name| name.to_str()?.parse().ok()) else { continue };
+        let inodes = held_by(&process, device);
+        if !inodes.is_empty() {
+            let name = text(&process.join("comm"));
+            open.extend(inodes.into_iter().map(|inode| (inode, holder(&name, Some(pid)))));
+        }
+    }
+    let mut devices: BTreeMap<u64, &str> =
+        loop_images(&mount_point, device).map(|inode| (inode, "a loop device")).collect();
+    // This fails without device-mapper, and then no disk is attached.
+    devices.extend(
+        Disk::all(Some(volume)).unwrap_or_default().iter().map(|disk| (disk.inode, "an attached disk")),
+    );
+    open.extend(devices.into_iter().map(|(inode, name)| (inode, holder(name, None))));
+    if open.len() > HOLDERS_MAX {
+        return Err(Problem::conflict(format!("it has more than {HOLDERS_MAX} files open")));
+    }
+    Ok(open)
+}
+
+/// Regular files that are open or mapped, and the working directory. Open directories are omitted, since every listing has one.
+fn held_by(process: &Path, device: Device) -> Vec<u64> {
+    let inode = |(on, inode)| (on == device).then_some(inode);
+    let open = entries(&process.join("fd"))
+        .filter_map(|link| cached_identity(&link))
+        .filter(|file| !file.is_directory);
+    let linked = open.chain(cached_identity(&process.join("cwd"))).map(|file| (file.device, file.inode));
+    linked.chain(text(&process.join("maps")).lines().filter_map(mapped_file)).filter_map(inode).collect()
+}
+
+/// Parses a line of proc_pid_maps(5).
+fn mapped_file(line: &str) -> Option<(Device, u64)> {
+    let mut fields = line.split_ascii_whitespace().skip(3);
+    let (major, minor) = fields.next()?.split_once(':')?;
+    let hex = |number| u32::from_str_radix(number, 16).ok();
+    Some(((hex(major)?, hex(minor)?), fields.next()?.parse().ok()?))
+}
+
+fn loop_images(mount_point: &Path, device: Device) -> impl Iterator<Item = u64> {
+    let mount_point = mount_point.canonicalize().unwrap_or_else(|_| mount_point.to_owned());
+    entries(Path::new("/sys/block"))
+        .map(|block| PathBuf::from(text(&block.join("loop/backing_file")).trim_end_matches('\n')))
+        .filter(move |image| image.starts_with(&mount_point))
+        .filter_map(move |image| Some(cached_identity(&image).filter(|file| file.device == device)?.inode))
+}
+
+struct Identity {
+    device: Device,
+    inode: u64,
+    is_directory: bool,
+}
+
+/// Uses the kernel's cache, so that a stalled file system does not stall the scan.
+fn cached_identity(path: &Path) -> Option<Identity> {
+    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::TYPE).ok()?;
+    Some(Identity {
+        device: (found.stx_dev_major, found.stx_dev_minor),
+        inode: found.stx_ino,
+        is_directory: FileType::from_raw_mode(found.stx_mode.into()).is_dir(),
+    })
+}
+
+/// Empty if the process has exited.
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+fn text(path: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
