@@ -39,6 +39,7 @@ pub fn value(info: &TypeInfo, name: &str, typed: &str) -> Result<String, String>
 /// The text properties of a VM that contain keywords.
 fn of_vm(property: &str, typed: &str) -> Option<String> {
     match property {
+        "vnc" if input::keyword(typed) == "socket" => Some(vm::PRIVATE_SOCKET.to_owned()),
         "firmware" | "serial" | "vnc" => {
             input::find(["bios", "uefi", "socket", "none"], typed).map(str::to_owned)
         }

@@ -5,6 +5,7 @@ pub mod csv;
 pub mod disk;
 mod fault;
 pub mod files;
+mod guest_stats;
 pub mod holders;
 pub mod ip;
 mod launch;

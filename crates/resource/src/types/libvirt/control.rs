@@ -5,9 +5,10 @@ use crate::api::{Failure, Resource};
 use serde_json::{Value, json};
 
 /// Verbs, with what they do.
-pub(super) const VERBS: [(&str, &str); 16] = [
+pub(super) const VERBS: [(&str, &str); 17] = [
     ("paths", "show the addresses of the display and serial console: {}"),
     ("status", "show the state of the domain: {}"),
+    crate::types::guest_stats::VERB,
     ("pause", "pause the guest's CPUs; the resource stays online: {}"),
     ("resume", "resume a paused guest: {}"),
     ("reset", "reset the guest: {}"),
@@ -42,6 +43,7 @@ impl Domain {
         }
         match verb {
             "status" => return self.status(),
+            "stats" => return super::stats::collect(self),
             "start" if self.phase() == Some(Phase::Off) => self.online()?,
             "start" => {
                 return Err(Failure::new("the guest has not shut itself down; use `csvctl vm start`"));

@@ -8,7 +8,7 @@
 //! | `domain` | the state, and the entry points |
 //! | `live` | keeps the definition on the disks that the guest writes |
 //! | `moves` | live migration |
-//! | `control` | verbs |
+//! | `control`, `stats` | verbs |
 //!
 //! # Who has the definition
 //!
@@ -47,6 +47,7 @@ mod domain;
 mod inodes;
 mod live;
 mod moves;
+mod stats;
 #[cfg(test)]
 mod tests;
 mod virsh;

@@ -45,7 +45,7 @@ impl Heartbeat {
             (self.resets, self.last) = (resets, None);
         }
         match ask(socket, &json!({ "execute": "guest-ping" })) {
-            Ok(()) => self.last = Some(Instant::now()),
+            Ok(_) => self.last = Some(Instant::now()),
             Err(why) => {
                 if let Some(silent) = self.last.map(|last| last.elapsed()).filter(|time| *time >= timeout) {
                     return Err(Failure::new(format!(
@@ -62,12 +62,18 @@ impl Heartbeat {
 /// Asks the guest to shut itself down; there is no answer.
 pub(crate) fn shut_down(socket: &Path) -> Result<(), String> {
     ask(socket, &json!({ "execute": "guest-shutdown", "arguments": { "mode": "powerdown" } }))
+        .map(drop)
         .or_else(|error| if error == NO_ANSWER { Ok(()) } else { Err(error) })
+}
+
+/// The guest's network interfaces, as the agent reports them.
+pub(crate) fn interfaces(socket: &Path) -> Result<Value, String> {
+    ask(socket, &json!({ "execute": "guest-network-get-interfaces" }))
 }
 
 const NO_ANSWER: &str = "it does not answer";
 
-fn ask(socket: &Path, command: &Value) -> Result<(), String> {
+fn ask(socket: &Path, command: &Value) -> Result<Value, String> {
     let said = |error: std::io::Error| {
         if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) {
             return NO_ANSWER.to_owned();
@@ -91,7 +97,7 @@ fn ask(socket: &Path, command: &Value) -> Result<(), String> {
     if let Some(error) = answer.get("error") {
         return Err(error["desc"].as_str().unwrap_or("it rejected the request").to_owned());
     }
-    Ok(())
+    Ok(answer["return"].clone())
 }
 
 /// The next object; with `sentinel`, everything up to 0xFF is passed over.

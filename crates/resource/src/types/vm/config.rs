@@ -4,7 +4,7 @@ use super::addresses::{ADDRESSES, Addresses};
 use super::disk::Disk;
 use super::edit::{self, PREVIOUS_NVRAM, PREVIOUS_SAVED_STATE};
 use super::nic::Nic;
-use super::stable;
+use super::{screen, stable};
 use crate::types::settings::{Properties, flag, number, path, text};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -171,6 +171,11 @@ impl Config {
         self.vnc.as_ref()?.strip_prefix("unix:").map(Path::new)
     }
 
+    /// Where to create a link to the socket of the screen.
+    pub(crate) fn screen_link(&self) -> Option<&Path> {
+        self.screen_socket().filter(|_| self.vnc.as_deref() != Some(screen::PRIVATE_SOCKET))
+    }
+
     /// Where the UEFI variables are stored.
     pub(crate) fn nvram_path(&self) -> Option<PathBuf> {
         self.nvram.clone().or_else(|| self.next_to_first_disk(".nvram"))
@@ -210,8 +215,8 @@ impl Config {
                 "firmware needs nvram because the VM has no disk to store the UEFI variables next to".into(),
             );
         }
-        if self.vnc.as_deref().is_some_and(|vnc| !vnc.contains(':')) {
-            return Err("vnc takes ADDRESS:DISPLAY, such as 127.0.0.1:1, or unix:PATH".into());
+        if let Some(vnc) = self.vnc.as_deref().filter(|vnc| !vnc.contains(':')) {
+            return Err(screen::refusal(vnc));
         }
         Ok(())
     }

@@ -14,8 +14,9 @@ use std::time::Duration;
 const QMP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Verbs, with what they do.
-pub(crate) const VERBS: [(&str, &str); 20] = [
+pub(crate) const VERBS: [(&str, &str); 21] = [
     ("status", "show the VM's state and hardware: {}"),
+    crate::types::guest_stats::VERB,
     ("pause", "pause the guest's CPUs; the resource stays online: {}"),
     ("resume", "resume a paused guest: {}"),
     ("reset", "reset the guest: {}"),
@@ -44,6 +45,7 @@ impl Machine {
     pub(crate) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
         match verb {
             "status" => self.tell_status(),
+            "stats" => super::stats::collect(self, self.online_running()?),
             "paths" => Ok(self.tell_paths()),
             "pause" => self.button("stop", "paused by an administrator"),
             "resume" => {

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fs::Permissions;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// For QEMU to open its images and its monitor.
@@ -85,7 +85,7 @@ pub(crate) struct Machine {
     pub(crate) last_failure: Option<String>,
     /// Since when nothing serves the volume of its images.
     dead_since: Option<Instant>,
-    heartbeat: Heartbeat,
+    pub(super) heartbeat: Heartbeat,
     pub(crate) hanging: Bounded,
 }
 
@@ -255,7 +255,16 @@ impl Machine {
         })?;
         let phase = Phase::Starting;
         let phase_since = Instant::now();
-        let mut running = Running { monitor, process, watch, hardware, volumes, phase, phase_since };
+        let mut running = Running {
+            monitor,
+            process,
+            watch,
+            hardware,
+            volumes,
+            phase,
+            phase_since,
+            block_devices: OnceLock::new(),
+        };
         // The alias "q35" means another machine in another version of QEMU.
         let kind = running.ask("qom-get", json!({ "path": "/machine", "property": "type" }));
         if let Some(kind) = kind.ok().as_ref().and_then(|kind| kind.as_str()) {
@@ -312,11 +321,14 @@ impl Machine {
             std::fs::set_permissions(dir, Permissions::from_mode(0o710))?;
         }
         self.tidy();
-        let Some(link) = self.config.screen_socket() else { return Ok(()) };
+        if self.config.screen_socket().is_none() {
+            return Ok(());
+        }
         std::fs::DirBuilder::new().mode(0o700).create(self.place.screen())?;
         if let Some(user) = user {
             chown(self.place.screen(), Some(user.uid), None)?;
         }
+        let Some(link) = self.config.screen_link() else { return Ok(()) };
         // Of another life of the node.
         if std::fs::symlink_metadata(link).is_ok_and(|meta| !meta.is_file() && !meta.is_dir()) {
             std::fs::remove_file(link)?;
@@ -655,6 +667,7 @@ impl Resource for Machine {
             volumes: saved.volumes,
             phase: saved.phase,
             phase_since: Instant::now(),
+            block_devices: OnceLock::new(),
         };
         self.last_failure = saved.last_failure;
         let status = running.status()?;

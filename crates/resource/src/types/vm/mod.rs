@@ -2,12 +2,12 @@
 //!
 //! | module | is |
 //! | --- | --- |
-//! | `properties`, `config`, `disk`, `nic`, `firmware` | properties |
+//! | `properties`, `config`, `disk`, `nic`, `firmware`, `screen` | properties |
 //! | `pending`, `recover`, `edit`, `addresses` | the running configuration, and what an edit must not change |
 //! | `foreign`, `stamp` | images that must not be used: of other hypervisors, or modified since a save |
 //! | `command`, `preflight`, `process`, `monitor` | QEMU's command line, what is looked at before, its process, its monitor |
 //! | `watch`, `agent` | what is heard of it: events, its end, the guest's agent |
-//! | `machine`, `control` | entry points and verbs |
+//! | `machine`, `control`, `stats` | entry points and verbs |
 //! | `transfer`, `save`, `migrate` | sending the guest to a file or another node |
 //!
 //! # What is promised
@@ -93,8 +93,10 @@ mod qcow2;
 mod recover;
 mod running;
 mod save;
+mod screen;
 mod stable;
 mod stamp;
+mod stats;
 mod transfer;
 mod watch;
 
@@ -107,6 +109,7 @@ pub(crate) use migrate::in_uri;
 pub use pending::{Difference, differences};
 pub(crate) use qcow2::backing_file;
 pub(crate) use save::{metadata_path, saved_properties};
+pub(crate) use screen::PRIVATE_SOCKET;
 use std::collections::BTreeMap;
 
 /// The type.
@@ -119,7 +122,7 @@ impl ResourceType for VirtualMachine {
     }
 
     fn check(&self, properties: &BTreeMap<String, String>) -> Result<(), String> {
-        Config::read(properties).map(drop)
+        Config::read(properties)?.vnc.as_deref().map_or(Ok(()), screen::check)
     }
 
     fn open(&self, spec: Spec, context: Context) -> Result<Box<dyn Resource>, Failure> {

@@ -102,7 +102,8 @@ fn devices() -> Vec<Property> {
             "vnc",
             Form::Text,
             Some("none"),
-            "VNC display: ADDRESS:DISPLAY, which refuses connections unless vnc_password is set, or \
+            "VNC display: socket, for the web console only; \
+             ADDRESS:DISPLAY, which refuses connections unless vnc_password is set, or \
              unix:PATH, which only root can open; adds a VGA card to the guest",
         ),
         optional(

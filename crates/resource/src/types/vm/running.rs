@@ -8,7 +8,7 @@ use crate::api::Failure;
 use crate::types::mounts::Volumes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// For an answer to a command that is answered at once. Storage that hangs can hold up QEMU's main loop for a while.
@@ -61,6 +61,8 @@ pub(crate) struct Running {
     pub(crate) phase: Phase,
     /// Since when `phase` is what it is, as far as this host knows.
     pub(crate) phase_since: Instant,
+    /// The first reply to `query-block`. That command blocks QEMU's main loop while a volume stalls, so it is not polled.
+    pub(crate) block_devices: OnceLock<Value>,
 }
 
 impl Running {
@@ -189,7 +191,16 @@ mod tests {
             ..Hardware::default()
         };
         let (volumes, phase) = (Volumes::default(), Phase::Starting);
-        Running { monitor, process, watch, hardware, volumes, phase, phase_since: Instant::now() }
+        Running {
+            monitor,
+            process,
+            watch,
+            hardware,
+            volumes,
+            phase,
+            phase_since: Instant::now(),
+            block_devices: OnceLock::new(),
+        }
     }
 
     #[test]
