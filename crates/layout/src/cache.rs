@@ -394,6 +394,12 @@ impl LayoutCache {
         self.flight.len()
     }
 
+    /// Whether a write has begun and not ended.
+    #[must_use]
+    pub fn is_writing(&self) -> bool {
+        self.flight.iter().any(|io| io.kind != IoKind::Read)
+    }
+
     /// Nothing held, nothing in flight, no recall unanswered.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -114,6 +114,14 @@ const HOLDS_END: u64 = 1;
 const WROTE: u64 = 2;
 
 impl FileIo {
+    /// The LUN has lost its cache. Returns whether that may have held data of this file. A write in flight counts, because the
+    /// device may have completed it already.
+    pub(crate) fn lose_device_cache(&mut self) -> bool {
+        let lost = self.on_device.any() || self.cache.is_writing();
+        self.on_device.forget();
+        lost
+    }
+
     /// Notes for the next csvfs what only this node knows of the file, if that has changed. Under the lock under which it did.
     pub(crate) fn note(&mut self, book: &Book, file: FileId) {
         let eof = self.cache.eof_until_returned();
@@ -447,6 +455,18 @@ mod tests {
     use super::*;
     use csv_layout::cache::Outcome;
     use csv_types::ByteRange;
+
+    #[test]
+    fn a_failed_flush_loses_writes_in_flight_but_not_reads() {
+        let (mut io, range) = (FileIo::default(), ByteRange::new(0, 4096));
+        let extent =
+            csv_layout::Extent { file_offset: 0, len: 4096, lun_offset: Some(csv_types::LunOffset(1 << 20)) };
+        io.cache.granted(1, range, csv_layout::Access::Write, &[extent], None);
+        assert!(matches!(io.cache.begin_read(range, &mut Vec::new()), Outcome::Hit(_)));
+        assert!(!io.lose_device_cache());
+        assert!(matches!(io.cache.begin_write(range, 512, &mut Vec::new()), Outcome::Hit(_)));
+        assert!(io.lose_device_cache());
+    }
 
     #[test]
     fn counts_decide_and_a_reused_number_is_another_file() {

@@ -208,11 +208,7 @@ impl VolumeClient {
     /// A flush of the LUN's cache failed: whatever was in it may be lost, of every file, and a later flush
     /// would not say so.
     pub(crate) fn device_lost(&self) {
-        self.note_lost(|io| {
-            let lost = io.on_device.any();
-            io.on_device.forget();
-            lost
-        });
+        self.note_lost(FileIo::lose_device_cache);
     }
 
     /// fsync(2), fdatasync(2). What this node wrote to the LUN is flushed by this node; size and times, and
