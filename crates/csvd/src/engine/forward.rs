@@ -148,7 +148,14 @@ impl Engine {
 
     /// False when the cluster does not take them now.
     async fn add_events(&self, events: Vec<Option<NewEvent>>) -> bool {
-        let events: Vec<NewEvent> = events.into_iter().flatten().collect();
+        // An earlier attempt that timed out may have been committed since.
+        let is_new = |new: &NewEvent| {
+            !self.db.read().events.after(0).any(|old| {
+                (old.at_unix_ms, old.node, &old.subject, &old.message)
+                    == (new.at_unix_ms, new.node, &new.subject, &new.message)
+            })
+        };
+        let events: Vec<NewEvent> = events.into_iter().flatten().filter(is_new).collect();
         events.is_empty() || self.propose(Command::EventAdd { events }, PROPOSE_LIMIT).await.is_ok()
     }
 
