@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// An election is over after so long, and is looked at so often.
-const ELECTION_MAX: Duration = Duration::from_secs(5);
+/// Time for an election, including the takeover of a disk witness.
+const ELECTION_MAX: Duration = Duration::from_secs(20);
 const ELECTION_LOOK: Duration = Duration::from_millis(200);
 
 /// A node. Everything may block, and fails when the node is in no cluster.

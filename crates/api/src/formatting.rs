@@ -7,7 +7,6 @@ use crate::{Backend, Result};
 use csv_admin::model::Problem;
 use csv_cluster::db::{ClusterDb, Command};
 use parking_lot::Mutex;
-use std::time::Duration;
 
 /// mkfs is killed after so long, and the claim of a node that has died ends. ext4 writes all of its inode tables at once.
 pub(crate) const LIMIT_S: u32 = 6 * 3600;
@@ -17,30 +16,37 @@ pub(crate) const LIMIT_S: u32 = 6 * 3600;
 pub(crate) struct Formatting(Mutex<()>);
 
 impl Formatting {
-    /// Runs `work` while no other node formats. `may_wait` is asked after each conflict with one that does.
-    pub(crate) fn alone<T>(
-        &self,
-        node: &dyn Backend,
-        may_wait: impl Fn() -> bool,
-        work: impl FnOnce() -> Result<T>,
-    ) -> Result<T> {
-        let (_turn, me) = (self.0.lock(), &node.config().node);
-        let release = || node.order(Command::Property { key: key(me), value: None });
-        let claimed = loop {
-            let now_unix_ms = node.view()?.now_unix_ms;
-            let db = node.store(&key(me), &now_unix_ms).and_then(|_| node.fresh_db());
-            match db.map(|db| check(&db, me, now_unix_ms)) {
-                Ok(Err(_)) if may_wait() => release()?,
-                checked => break checked.and_then(|checked| checked),
-            };
-            // Two nodes that saw each other must not retry in step.
-            std::thread::sleep(Duration::from_millis(
-                500 + 8 * u64::from(uuid::Uuid::new_v4().as_bytes()[0]),
-            ));
-        };
-        let (outcome, released) = (claimed.and_then(|()| work()), release());
-        outcome.and_then(|done| released.map(|_| done))
+    /// Runs `work` after this node's other formats, unless another node formats.
+    pub(crate) fn in_turn(&self, node: &dyn Backend, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let _turn = self.0.lock();
+        claimed(node, 409, work)
     }
+
+    /// Runs `work` now, or fails with 429. An overwrite that waited could destroy the volume that it waited for.
+    pub(crate) fn at_once(&self, node: &dyn Backend, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let busy = || {
+            Problem::new(
+                429,
+                "this node is formatting a LUN, possibly this one",
+                "Try again when it has finished.",
+            )
+        };
+        let _turn = self.0.try_lock().ok_or_else(busy)?;
+        claimed(node, 429, work)
+    }
+}
+
+fn claimed(node: &dyn Backend, busy_status: u16, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (me, now_unix_ms) = (&node.config().node, node.view()?.now_unix_ms);
+    let busy = |problem: Problem| Problem::new(busy_status, problem.detail, &problem.next);
+    let outcome = node
+        .store(&key(me), &now_unix_ms)
+        .and_then(|_| check(&*node.fresh_db()?, me, now_unix_ms).map_err(busy))
+        .and_then(|()| work());
+    if let Err(problem) = node.order(Command::Property { key: key(me), value: None }) {
+        tracing::warn!(%problem, "the formatting lock stays until it expires or this node formats again");
+    }
+    outcome
 }
 
 fn key(node: &str) -> String {

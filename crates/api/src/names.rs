@@ -26,13 +26,6 @@ pub fn volume_name(db: &ClusterDb, typed: &str) -> String {
     input::find(db.volumes.keys(), typed).unwrap_or(typed).to_owned()
 }
 
-/// A removal needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal of one must not
-/// remove the other.
-pub fn check_exact(typed: &str, found: &str) -> anyhow::Result<()> {
-    anyhow::ensure!(typed == found, "nothing is named {typed:?}; to remove {found}, give exactly that name");
-    Ok(())
-}
-
 pub fn group<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Group> {
     let Some(group) = db.groups.get(name) else {
         if let Some(resource) = db.resources.get(name) {

@@ -24,6 +24,8 @@ const JSON: &str = "application/json";
 pub(crate) const BINARY: &str = "application/octet-stream";
 /// `Prefer: wait` is followed for no longer.
 const WAIT_S_MAX: u64 = 3600;
+/// Clients on the network that poll a hung volume or guest must leave threads for root.
+const WEB_HANDLERS_MAX: usize = 192;
 /// Length limit for the names in a warning.
 const WARNED_BYTES_MAX: usize = 200;
 
@@ -306,8 +308,11 @@ async fn serve(
         .map_err(|error| Problem::not_found(error.body_text()))?;
     let wait_s =
         header_of(&parts, "prefer").strip_prefix("wait=").and_then(|seconds| seconds.parse::<u64>().ok());
+    static FOR_WEB: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(WEB_HANDLERS_MAX);
+    let slot = if matches!(peer, Peer::Web) { FOR_WEB.acquire().await.ok() } else { None };
     let own = api.clone();
     let work = move || {
+        let _slot = slot;
         let call = admit(own, peer, route, &parts, &names)?;
         let mut reply = permit(&call.session, call.needs).and_then(|()| handler(&call));
         let is_unchanged = matches!(reply, Ok(Reply::Change(Change { changed: false, .. })));

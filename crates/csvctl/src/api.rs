@@ -68,7 +68,11 @@ impl Api {
 
     /// As [`Api::order`], but also returns a task that has failed.
     pub(crate) fn attempt(&self, method: &str, path: &str, body: &impl Serialize) -> Result<Change> {
-        let mut change: Change = self.call(method, path, body)?;
+        self.finish(self.call(method, path, body)?)
+    }
+
+    /// Fails only if the outcome of the task is unknown.
+    pub(crate) fn finish(&self, mut change: Change) -> Result<Change> {
         print_notes(&change.notes);
         change.task = change.task.map(|task| self.wait(task)).transpose()?;
         Ok(change)

@@ -13,12 +13,6 @@ use std::collections::BTreeMap;
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other commands carry no name that ignores case")]
 pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
     let checked = match command {
-        Command::VolumeOffline { name, .. }
-        | Command::VolumeBringOnline { name }
-        | Command::VolumePreferred { name, .. } => {
-            *name = csv_api::names::volume_name(db, name);
-            Ok(())
-        }
         Command::GroupAdd { name, .. } => input::check_not_taken("group", db.groups.keys(), name),
         Command::ResourceAdd { resource } => {
             resource.kind = type_name(db, &resource.kind);

@@ -76,11 +76,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         }
         Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
         Is::AddVolume(ask) => reply(ask, |ask| add_volume(daemon, &ask.name, &ask.preferred, ask.lun)),
-        Is::RemoveVolume(ask) => reply(ask, |ask| {
-            let name = names::volume_name(&engine()?.db.read(), &ask.name);
-            names::check_exact(&ask.name, &name)?;
-            daemon.block_on(engine()?.remove_volume(&name))
-        }),
+        Is::RemoveVolume(ask) => reply(ask, |ask| daemon.block_on(engine()?.remove_volume(&ask.name))),
         Is::Backup(ask) => reply(ask, |_| backup::text(&*engine()?)),
         Is::RecordRepair(ask) => reply(ask, |ask| record_repair(daemon, ask.key, ask.value)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),

@@ -5,8 +5,8 @@ use crate::guests::Freshness;
 use crate::tasks::Cancel;
 use crate::{Result, programs, unix_ms};
 use csv_admin::model::{
-    Backup, Change, Cluster, ClusterSpec, ClusterStatus, JoinToken, NewJoinToken, Output, Problem, Setting,
-    SettingSpec, Tally, Validation,
+    Backup, Change, Cluster, ClusterSpec, ClusterStatus, JoinToken, NewJoinToken, Output, Problem, Role,
+    Setting, SettingSpec, Tally, Validation,
 };
 use csv_cluster::db::{Command, SettingEntry, Settings, VolumeState, redact};
 use csv_host::request;
@@ -70,7 +70,12 @@ pub(crate) fn join_token(call: &Call, new: NewJoinToken) -> Result<JoinToken> {
 }
 
 pub(crate) fn status(call: &Call) -> Result<ClusterStatus> {
-    call.node().ask(request::Status {})
+    // Finding the holder of a disk witness sends a command to its LUN.
+    if call.session.role == Role::Administer {
+        call.node().ask(request::Status {})
+    } else {
+        call.node().status()
+    }
 }
 
 pub(crate) fn database(call: &Call) -> Result<Output> {

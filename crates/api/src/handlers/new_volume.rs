@@ -11,10 +11,7 @@ use csv_host::request;
 use csv_types::config::LocalConfig;
 use csv_types::input;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-/// How long a format waits for those of other nodes.
-const LOCK_WAIT: Duration = Duration::from_secs(600);
 const MOUNT_LIMIT_S: u32 = 150;
 
 fn run_format(node: &dyn Backend, name: &str, spec: &VolumeFormat, task: &Running) -> Result<()> {
@@ -44,17 +41,14 @@ fn run_format(node: &dyn Backend, name: &str, spec: &VolumeFormat, task: &Runnin
 }
 
 pub(crate) fn format(call: &Call, spec: VolumeFormat) -> Result<Change> {
-    let (db, name, begun) = (call.node().fresh_db()?, call.name().to_owned(), Instant::now());
+    let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
     input::check_name(&name, input::NAME_BYTES_MAX)
         .or_else(|_| input::check_new_volume_name(&name))
         .map_err(Problem::invalid)?;
     input::check_not_taken("volume", db.volumes.keys(), &name).map_err(Problem::conflict)?;
     disks::check_node(call, &spec.lun, spec.lun_node.as_deref()).and(disks::absolute(&spec.lun))?;
     call.task(format!("Format {} as {name}", spec.lun), Cancel::Impossible, move |api, task| {
-        task.show("waiting for other volumes to be created".to_owned(), None);
-        // An overwrite that has waited could destroy the volume that it waited for.
-        let may_wait = || !spec.force && begun.elapsed() < LOCK_WAIT;
-        api.formatting.alone(&*api.node, may_wait, || run_format(&*api.node, &name, &spec, task))
+        api.formatting.at_once(&*api.node, || run_format(&*api.node, &name, &spec, task))
     })
 }
 
@@ -99,11 +93,9 @@ pub(super) fn create(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Ch
     call.single_task(format!("Create volume {name}"), Cancel::Impossible, move |api, task| {
         let node = &*api.node;
         task.show("waiting for other volumes to be created".to_owned(), None);
-        api.formatting.alone(
-            node,
-            || false,
-            || if has_label(&lun) { Ok(()) } else { run_format(node, &name, &format, task) },
-        )?;
+        api.formatting.in_turn(node, || {
+            if has_label(&lun) { Ok(()) } else { run_format(node, &name, &format, task) }
+        })?;
         node.ask(request::AddVolume { name: name.clone(), preferred, lun: Some(lun) })?;
         volumes::until(node, &name, task, |volume| volume.state == VolumeState::Online)?;
         programs::finish(programs::start(

@@ -46,15 +46,21 @@ fn shown(db: &ClusterDb, info: TypeInfo) -> Result<ResourceType> {
     })
 }
 
+fn describe(call: &Call, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
+    // Readers must not be able to start many agents at once.
+    static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _turn = (call.session.role < Role::Administer).then(|| TURN.lock());
+    call.node().ask(request::ResourceTypes { kind: kind.map(str::to_owned) })
+}
+
 pub(crate) fn list(call: &Call) -> Result<Vec<ResourceType>> {
     let db = call.node().db()?;
-    let describe =
-        |kind: Option<&str>| call.node().ask(request::ResourceTypes { kind: kind.map(str::to_owned) });
-    let mut all = describe(None)?;
+
+    let mut all = describe(call, None)?;
     // Agents and units are listed only if they have a manifest.
     for kind in db.properties.keys().filter_map(|name| name.strip_prefix(KEY_PREFIX)) {
         if all.iter().all(|known| known.name != kind) {
-            all.extend(describe(Some(kind)).unwrap_or_default());
+            all.extend(describe(call, Some(kind)).unwrap_or_default());
         }
     }
     all.into_iter().map(|info| shown(&db, info)).collect()
@@ -69,7 +75,7 @@ pub(crate) fn get(call: &Call) -> Result<ResourceType> {
     {
         crate::router::permit(&call.session, Role::Administer)?;
     }
-    let found = call.node().ask(request::ResourceTypes { kind: Some(name.to_owned()) });
+    let found = describe(call, Some(name));
     let info = found.map_err(|problem| Problem::not_found(problem.detail))?.pop();
     shown(&db, info.ok_or_else(|| Problem::not_found(format!("there is no resource type {name}")))?)
 }

@@ -78,7 +78,7 @@ pub(crate) fn put(
     }
     let edit = resources::edit(call.node(), &db, commands.concat())?;
     Ok(match running {
-        Some(true) => edit.then(start(call)?),
+        Some(true) => edit.then(run(call, true)?),
         Some(false) => edit.then(stop(call, VmStop::default())?),
         None => edit,
     })
@@ -114,6 +114,11 @@ fn has_neighbour(db: &ClusterDb, machine: &Resource) -> bool {
 }
 
 pub(crate) fn start(call: &Call) -> Result<Change> {
+    run(call, false)
+}
+
+/// A client that repeats its PUT must not reset the count of failovers, as starting the group does.
+fn run(call: &Call, keeps_history: bool) -> Result<Change> {
     let (node, db) = (call.node(), call.node().fresh_db()?);
     let machine = named(&db, call)?;
     let (group, state) = (groups::named(&db, &machine.group)?, machine.status.state);
@@ -129,10 +134,8 @@ pub(crate) fn start(call: &Call) -> Result<Change> {
         }
         return Ok(is_off.into());
     }
-    if group.want_online
-        && group.owner.is_some()
-        && (state == ResourceState::Failed || !machine.want_online || has_neighbour(&db, machine))
-    {
+    let is_placed = group.owner.is_some() && (keeps_history || state == ResourceState::Failed);
+    if group.want_online && (is_placed || !machine.want_online || has_neighbour(&db, machine)) {
         return resources::switch(call, &db, true);
     }
     let enabled =
@@ -151,9 +154,9 @@ pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
         };
         call.node().control(&machine.name, &verb).map_err(kept)?;
     }
-    match has_neighbour(&db, machine) {
-        false => groups::switch(call, &machine.group, false),
-        true if is_active || machine.want_online => resources::switch(call, &db, false),
-        true => Ok(false.into()),
-    }
+    Ok(Change::from(how.is_some() && is_active).then(match has_neighbour(&db, machine) {
+        false => groups::switch(call, &machine.group, false)?,
+        true if is_active || machine.want_online => resources::switch(call, &db, false)?,
+        true => false.into(),
+    }))
 }

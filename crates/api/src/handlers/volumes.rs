@@ -163,6 +163,7 @@ pub(super) fn until(
     }
 }
 
+/// Needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal must not hit the other.
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     if !call.node().fresh_db()?.volumes.contains_key(call.name()) {
         return Ok(false.into());

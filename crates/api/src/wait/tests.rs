@@ -211,7 +211,7 @@ fn a_wait_ends_when_nothing_changes_and_not_before_the_slowest_may_take() {
     assert_eq!(watched.look(&bed, 650_000), Verdict::Wait);
     let why = watched.no(&bed, 20_000);
     assert!(
-        why.contains("pending on n1") && why.contains("20 %") && why.contains("continues without csvctl"),
+        why.contains("pending on n1") && why.contains("20 %") && why.contains("continues in the background"),
         "{why}"
     );
     for i in 0..40 {

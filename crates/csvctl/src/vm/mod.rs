@@ -9,6 +9,7 @@ mod show;
 use crate::api::{Api, path};
 use crate::group::moves::{self, MoveOptions};
 use crate::resource::{self, VerbArgs};
+use anyhow::Context;
 use clap::Subcommand;
 use csv_admin::model::VmImport;
 
@@ -94,11 +95,19 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
         VmCommand::Add(args) => add::run(api, args),
         VmCommand::Import { domain, group } => {
             let import = VmImport { group };
-            let result = api.order("POST", &path("vms", &domain, "/import"), &import)?.result();
+            let change = api.call("POST", &path("vms", &domain, "/import"), &import)?;
+            let rest = format!(
+                "if {domain} is listed, it cannot fail over until you start it and run `csvctl resource set {domain} --possible ''`"
+            );
+            let result = api.finish(change).context(rest)?.check()?.result();
             power::report(api, result["name"].as_str().unwrap_or(&domain), import.group.is_some())
         }
         VmCommand::Export { name } => {
-            let result = api.order("POST", &path("vms", &name, "/export"), &())?.result();
+            let change = api.call("POST", &path("vms", &name, "/export"), &())?;
+            let rest = format!(
+                "if {name} is listed as running, repeat the export; if as off, run `csvctl vm remove {name}`"
+            );
+            let result = api.finish(change).context(rest)?.check()?.result();
             let node = result["node"].as_str().unwrap_or_default();
             let next = format!("run `virsh autostart {name}` there to start it at boot");
             api.show(&result, || format!("{name} was exported to libvirt and is running on {node}; {next}"))

@@ -6,17 +6,21 @@
 //! `--force`. An interrupted create leaves no valid volume on the LUN.
 
 use crate::api::{Api, path};
-use crate::output::Bar;
+use crate::output::{Bar, during};
 use crate::target::{Target, load_config};
 use anyhow::Context;
-use csv_admin::model::{ClusterStatus, FileSystem, VolumeFormat};
+use csv_admin::model::{ClusterStatus, FileSystem, Problem, VolumeFormat};
 use csv_lun::format::Adoption;
 use csv_lun::{CreateRequest, create_volume, keep_volume};
 use csv_ondisk::FsKind;
 use csv_types::input;
 use serde_json::{Value, json};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 use uuid::Uuid;
+
+/// How long a format waits for others.
+const LOCK_WAIT: Duration = Duration::from_secs(600);
 
 /// Create a volume on a LUN.
 #[derive(Debug, clap::Args)]
@@ -84,7 +88,21 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
 
     let (lun, fs) = (api.device_to_write(&args.lun)?, (args.fs == FsKind::Xfs).then_some(FileSystem::Xfs));
     let spec = VolumeFormat { lun, lun_node: Some(node), fs, xfs_exchange, keep_data, clear_keys, force };
-    Ok(api.order("POST", &path("volumes", &args.name, "/format"), &spec)?.result())
+    let (begun, is_busy) = (Instant::now(), |problem: &Problem| problem.status == 429);
+    // csvctl waits, not the node, so that an interrupted command formats nothing later.
+    loop {
+        match api.order("POST", &path("volumes", &args.name, "/format"), &spec) {
+            Err(error)
+                if !force && begun.elapsed() < LOCK_WAIT && error.downcast_ref().is_some_and(is_busy) =>
+            {
+                // Two nodes that saw each other must not retry in step.
+                let pause =
+                    begun.elapsed() / 8 + Duration::from_millis(8 * u64::from(Uuid::new_v4().as_bytes()[0]));
+                during(&format!("waiting: {error}"), || std::thread::sleep(pause));
+            }
+            done => return Ok(done?.result()),
+        }
+    }
 }
 
 fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> {
