@@ -17,6 +17,8 @@ export const test = base.extend({
 });
 
 export const button = (page: Page, name: string) => page.getByRole("button", { name, exact: true });
+export const dialog = (page: Page) => page.getByRole("dialog");
+export const tab = (page: Page, name: string) => page.getByRole("tab", { name, exact: true });
 export const heading = (page: Page) => page.getByRole("heading", { level: 1 });
 export const orders = (page: Page) => page.getByRole("region", { name: "Tasks" });
 export const row = (page: Page, table: string, text: string | RegExp) =>
@@ -30,6 +32,21 @@ export async function timed(what: string, work: () => Promise<unknown>) {
   console.log(`${what}: ${Date.now() - begun} ms`);
 }
 
+async function violations(page: Page, within = "html"): Promise<string[]> {
+  const axe = new AxeBuilder({ page })
+    .setLegacyMode()
+    .options({ resultTypes: ["violations"], preload: false });
+  const found = await axe.include(within).analyze();
+  return found.violations.flatMap(({ id, nodes }) => nodes.map(({ html }) => `${id}: ${html}`));
+}
+
+/** One run of axe, on the open dialog if there is one. It costs less than half of `checkAccess`. */
+export async function checkAxe(page: Page): Promise<void> {
+  await expect(page.getByLabel("Loading")).toHaveCount(0);
+  const within = (await dialog(page).count()) ? "[role=dialog]" : undefined;
+  await expect.poll(() => violations(page, within)).toEqual([]);
+}
+
 /** Axe finds nothing and nothing sticks out, dark at 400 pixels and light at 1,600. */
 export async function checkAccess(page: Page) {
   await expect(page.getByLabel("Loading")).toHaveCount(0);
@@ -41,13 +58,7 @@ export async function checkAccess(page: Page) {
     await page.setViewportSize({ width, height: 900 });
     // The page lives, and axe may catch it between two states.
     await expect(async () => {
-      const { violations } = await new AxeBuilder({ page })
-        .setLegacyMode()
-        .options({ resultTypes: ["violations"], preload: false })
-        .analyze();
-      expect(
-        violations.flatMap(({ id, nodes }) => nodes.map(({ html }) => `${colorScheme}: ${id}: ${html}`)),
-      ).toEqual([]);
+      expect(await violations(page), colorScheme).toEqual([]);
       expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(width);
     }).toPass({ timeout: test.info().timeout / 4 });
   }
@@ -57,4 +68,17 @@ export async function picture(page: Page, name: string) {
   if (!process.env.CSV_TEST_UPDATE) return;
   await expect(page.getByLabel("Loading")).toHaveCount(0);
   await page.screenshot({ path: `../docs/pictures/${name}.png` });
+}
+
+/** Presses a button of the open dialog, which then closes. */
+export async function confirm(page: Page, name: string): Promise<void> {
+  await dialog(page).getByRole("button", { name, exact: true }).click();
+  await expect(dialog(page)).toBeHidden();
+}
+
+/** Presses a button of the open dialog, which stays open, shows the reason, and passes axe. */
+export async function expectRefusal(page: Page, name: string, reason: string): Promise<void> {
+  await dialog(page).getByRole("button", { name, exact: true }).click();
+  await expect(dialog(page).getByRole("alert")).toContainText(reason);
+  await checkAxe(page);
 }

@@ -1,14 +1,27 @@
 // An administrator's day, against a lab. Each scene begins where the one before has ended.
 import { expect, type Page } from "@playwright/test";
-import { button, checkAccess, go, heading, orders, picture, row, test, timed } from "./browser";
+import {
+  button,
+  checkAccess,
+  checkAxe,
+  dialog,
+  go,
+  heading,
+  orders,
+  picture,
+  row,
+  test,
+  timed,
+} from "./browser";
 import { addUsers, csvctl, lab, PASSWORD, sh } from "./lab";
+import { expectDisabled, expectForbidden, serve } from "./session";
 
 let served: { url: string; token: string };
 
 test.beforeAll(async () => {
   await Promise.all(["n1", "n2", "n3"].map(addUsers));
-  served = JSON.parse(await csvctl("--json", "lab", "console"));
-  // With the address on the coordinator, one crash takes both away; and draining n1 does not move it.
+  served = await serve();
+  // With the address on the coordinator, one crash takes both away.
   await csvctl("api", "POST", "/v1/groups/console/move", '{"to":"n2"}');
   await expect
     .poll(async () => JSON.parse(await csvctl("api", "GET", "/v1/groups/console")))
@@ -104,8 +117,8 @@ test("a guest has a screen and a serial line, and the keyboard gets out of both"
 
 test("a reader is refused, and the audit trail has it", async ({ page }) => {
   await signIn(page, "rita", "nodes");
-  await button(page, "Pause n1").click();
-  await expect(orders(page)).toContainText("rita has the role read");
+  await expectDisabled(page, "Pause n1");
+  await expectForbidden(page, "PUT /v1/nodes/n1");
   await checkAccess(page);
   await expect(row(page, "nodes", /^n1/).getByText("up", { exact: true })).toBeVisible();
   await go(page, "events");
@@ -153,7 +166,7 @@ test("a volume is redirected and moved", async ({ page }) => {
   await signIn(page, "alice", "volumes/Volume2");
   for (const [mode, way] of Object.entries({ redirected: "fs-redirected", usual: "Directly to the LUN" })) {
     await button(page, "Set mode of Volume2").click();
-    await page.getByLabel("On all nodes").selectOption(mode);
+    await page.getByLabel("I/O mode").selectOption(mode);
     await button(page, "Set mode").click();
     await expect(row(page, "nodes", /^n2/)).toContainText(way);
   }
@@ -163,6 +176,29 @@ test("a volume is redirected and moved", async ({ page }) => {
   await page.getByLabel("To node").selectOption(to);
   await button(page, "Move").click();
   await expect(coordinator).toHaveText(to);
+});
+
+test("a volume is taken offline, checked, removed, and added again with its data", async ({ page }) => {
+  await signIn(page, "alice", "volumes/Volume2");
+  await expect(button(page, "Remove Volume2")).toBeDisabled();
+  await button(page, "Take offline Volume2").click();
+  await button(page, "Take offline").click();
+  await expect(orders(page)).toContainText("Take offline Volume2: done");
+  await page.getByRole("tab", { name: "Maintenance" }).click();
+  await button(page, "Check Volume2").click();
+  await expect(row(page, "results", "Check Volume2").getByText("clean", { exact: true })).toBeVisible();
+  await button(page, "Remove Volume2").click();
+  await button(page, "Remove").click();
+  await button(page, "Add an existing LUN as a volume").click();
+  await page.getByLabel("Volume name").fill("Missing");
+  await button(page, "Add").click();
+  await expect(dialog(page).getByRole("alert")).toContainText("Missing");
+  await checkAxe(page);
+  await page.getByLabel("Volume name").fill("Volume2");
+  await button(page, "Add").click();
+  await expect(row(page, "volumes", "Volume2")).toContainText("3 of 3 direct");
+  await csvctl("volume", "wait", "Volume2");
+  await sh("n1", "grep hello /ClusterStorage/Volume2/file");
 });
 
 test("validation, history, groups and the token for a new node", async ({ page }) => {

@@ -1,7 +1,7 @@
 // What a lab cannot show, or not at a certain moment. The API's answers are made up, so these need no lab.
 import { expect, type Locator, type Page } from "@playwright/test";
 import type { Cluster, Node, Session, Task, Vm, Volume } from "../src/api/types";
-import { button, checkAccess, go, heading, orders, row, test, timed } from "./browser";
+import { button, checkAccess, checkAxe, confirm, go, heading, orders, row, test, timed } from "./browser";
 
 const many = <T>(length: number, make: (number: number) => T) =>
   Array.from({ length }, (_, index) => make(index + 1));
@@ -14,6 +14,7 @@ const node = (number: number): Node => ({
   version: "1",
   volumes: [],
   groups: 16,
+  may_vote: true,
 });
 const vm = (number: number): Vm => ({
   name: `vm${number}`,
@@ -23,6 +24,12 @@ const vm = (number: number): Vm => ({
   node: `n${(number % 64) + 1}`,
   memory_mib: 4096,
   cpus: 2,
+  kind: "VirtualMachine",
+  since_unix_ms: 1,
+  resource_state: "online",
+  node_lost: false,
+  running_memory_mib: 4096,
+  running_cpus: 2,
 });
 const volume = (number: number): Volume => ({
   name: `Volume${number}`,
@@ -30,6 +37,13 @@ const volume = (number: number): Volume => ({
   state: "online",
   reason: "",
   preferred: [],
+  id: `${number}`,
+  path: `/ClusterStorage/Volume${number}`,
+  epoch: 1,
+  since_unix_ms: 1,
+  online: true,
+  members: [],
+  control: "auto",
   modes: many(64, (of) => ({ node: `n${of}`, mode: "direct", reason: "", since_unix_ms: 1 })),
 });
 
@@ -142,4 +156,86 @@ test("a lost majority and a silent node are told, and what was known stays", asy
   await expect(page.getByText("The node does not respond")).toBeVisible();
   await expect(page.getByText("The cluster is healthy")).toBeHidden();
   await expect(page.getByText("1000 of 1000")).toBeVisible();
+});
+
+/** Performs an action, and returns the method, path and body of the change that it requests. */
+async function sent(page: Page, action: () => Promise<void>): Promise<unknown[]> {
+  const [request] = await Promise.all([page.waitForRequest((of) => of.method() !== "GET"), action()]);
+  return [request.method(), new URL(request.url()).pathname, request.postDataJSON()];
+}
+
+test("a drain that loses its reply, its connection and its task still reports its failure", async ({
+  page,
+}) => {
+  const answers = await open(page, "nodes");
+  const awaits = { "node-drained": { node: "n1", vms: ["vm1"] } };
+  const task = { id: "lost", state: "running", awaits, notes: ["first note"] };
+  Object.assign(answers, {
+    "nodes/n1/drain-plan": [],
+    "nodes/n1": { changed: true, task, notes: ["note of the change"] },
+    "tasks/resumed": { id: "resumed", state: "failed", problem: { detail: "vm1 was restarted", next: "" } },
+  });
+  const resumed: unknown[] = [];
+  await page.route("**/v1/tasks", (route) => {
+    if (route.request().method() === "GET") return route.fallback();
+    resumed.push(route.request().postDataJSON());
+    return route.fulfill({ json: { task: { ...task, id: "resumed", notes: ["second note"] } } });
+  });
+  for (const at of ["nodes/n1", "tasks/lost"])
+    await page.route(`**/v1/${at}`, (route) => route.abort(), { times: 1 });
+  await button(page, "Drain n1").click();
+  await confirm(page, "Drain");
+  await expect(orders(page)).toContainText(
+    /Drain n1: failed.*vm1 was restarted.*of the change.*first.*second/,
+  );
+  expect(resumed).toEqual([awaits]);
+});
+
+test("quarantine, eviction and balancing", async ({ page }) => {
+  const answers = await open(page, "none");
+  Object.assign(answers, {
+    nodes: [node(1), { ...node(2), state: "quarantined" }],
+    "nodes/n2": { changed: true },
+    "nodes/n2/quarantine": { changed: true },
+    balance: { moves: [{ group: "vm1", from: "n1", to: "n3", why: "n1 is busy" }], kept: [] },
+  });
+  await go(page, "nodes");
+  await expect(button(page, "Evict n1")).toBeDisabled();
+  expect(await sent(page, () => button(page, "Clear quarantine of n2").click())).toEqual([
+    "DELETE",
+    "/v1/nodes/n2/quarantine",
+    null,
+  ]);
+  await button(page, "Evict n2").click();
+  await checkAxe(page);
+  expect(await sent(page, () => confirm(page, "Evict"))).toEqual(["DELETE", "/v1/nodes/n2", null]);
+  await button(page, "Balance the nodes").click();
+  await expect(row(page, "moves", "vm1")).toContainText("n1 is busy");
+  await checkAxe(page);
+  expect(await sent(page, () => confirm(page, "Balance"))).toEqual(["POST", "/v1/balance", null]);
+});
+
+test("a witness host gets a token, and a witness disk is named with its node", async ({ page }) => {
+  const answers = await open(page, "none");
+  Object.assign(answers, {
+    status: answers.cluster,
+    luns: [{ node: "n2", device: "/dev/sdw", size_bytes: 2 ** 28, about: "" }],
+    "quorum/witness-node": { join_token: "token" },
+    "quorum/disk-witness": { changed: true },
+  });
+  await go(page, "cluster/quorum");
+  await button(page, "Use a host as witness").click();
+  await page.getByLabel("IP address").fill("192.0.2.9");
+  await checkAxe(page);
+  await confirm(page, "Use a host");
+  await expect(page.getByLabel("Command for the witness")).toHaveValue("csvctl cluster join token");
+  await button(page, "Use a disk as witness").click();
+  await page.getByRole("radio").check();
+  await checkAxe(page);
+  expect(await sent(page, () => confirm(page, "Use a disk"))).toContainEqual({
+    device: "/dev/sdw",
+    lun_node: "n2",
+    name: "witness",
+    force: false,
+  });
 });

@@ -25,6 +25,12 @@ export class Failure extends Error {
 export const path = (parts: TemplateStringsArray, ...names: string[]) =>
   String.raw(parts, ...names.map(encodeURIComponent));
 
+/** A query string with its `?`, without the undefined parameters. */
+export function query(parameters: Record<string, string | number | boolean | undefined>): string {
+  const given = Object.entries(parameters).filter(([, value]) => value !== undefined);
+  return given.length ? `?${new URLSearchParams(given.map(([name, value]) => [name, String(value)]))}` : "";
+}
+
 export async function request<T>(method: Method, at: string, body?: object): Promise<T> {
   const deadline = new AbortController();
   const timer = setTimeout(() => deadline.abort(), method === "GET" ? READ_MS_MAX : ORDER_MS_MAX);

@@ -1,54 +1,109 @@
-// The orders that were given on this page. They stay in sight while the user goes from page to page.
+// The change requests of this browser tab. They stay visible while the user moves between pages.
 import { useSyncExternalStore } from "react";
-import { type Failure, type Method, request } from "./client";
+import { Failure, type Method, request } from "./client";
 import { refresh } from "./poll";
+import { followTask } from "./tasks";
 import type { Change, Task } from "./types";
 
-/** An order with neither change nor failure waits for its answer. */
+const ORDERS_MAX = 50;
+
 export interface Order {
   key: number;
   title: string;
-  change?: Change;
-  failure?: Failure;
+  state: Task["state"] | "refused" | "unknown";
+  notes: string[];
+  /** The requested state already applied. */
+  isUnchanged?: boolean;
+  task?: Task | null;
+  problem?: Pick<Failure, "status" | "detail" | "next"> | null;
 }
+
+type Arguments = [title: string, method: Method, at: string, body?: object];
 
 let orders: Order[] = [];
 let nextKey = 0;
 const listeners = new Set<() => void>();
 
-function set(next: Order[]) {
-  orders = next;
+function set(next: Order[]): void {
+  orders = next.slice(-ORDERS_MAX);
   listeners.forEach((listener) => listener());
 }
 
-function subscribe(listener: () => void) {
+function subscribe(listener: () => void): () => void {
   listeners.add(listener);
   return () => void listeners.delete(listener);
 }
 
-export const useOrders = () => useSyncExternalStore(subscribe, () => orders);
-export const dismiss = (key: number) => set(orders.filter((order) => order.key !== key));
-export const dismissAll = () => set([]);
+export const useOrders = (): Order[] => useSyncExternalStore(subscribe, () => orders);
+export const dismiss = (key: number): void => set(orders.filter((order) => order.key !== key));
+export const dismissAll = (): void => set([]);
 
-/** Gives an order, and tells whether it was accepted. */
-export async function order(title: string, method: Method, at: string, body?: object) {
-  const key = nextKey++;
-  set([...orders, { key, title }]);
-  const outcome = await request<Change>(method, at, body).then(
-    (change) => ({ change }),
-    (failure: Failure) => ({ failure }),
-  );
-  set([...orders.filter((order) => order.key !== key), { key, title, ...outcome }]);
-  refresh();
-  return "change" in outcome;
+function add(title: string): Order {
+  const added: Order = { key: nextKey++, title, state: "running", notes: [] };
+  set([...orders, added]);
+  return added;
 }
 
-/** Finds the user's tasks again after the page was loaded anew. */
-export async function adoptTasks(user: string) {
+/** A dismissed order returns if it has a problem. */
+function update(changed: Order): Order {
+  if (changed.problem) set([...orders.filter(({ key }) => key !== changed.key), changed]);
+  else set(orders.map((order) => (order.key === changed.key ? changed : order)));
+  return changed;
+}
+
+async function follow(added: Order, change: Change): Promise<Order> {
+  let latest = { ...added, notes: change.notes ?? [] };
+  const show = (task: Task): void => {
+    const notes = [...new Set([...latest.notes, ...(task.notes ?? [])])];
+    latest = update({ ...latest, task, notes, state: task.state, problem: task.problem });
+  };
+  refresh();
+  if (!change.task) return update({ ...latest, state: "done", isUnchanged: change.changed === false });
+  await followTask(change.task, show).catch((problem: Failure) => {
+    latest = { ...latest, state: "unknown", problem };
+    if (problem.status !== 401) update(latest);
+  });
+  refresh();
+  return latest;
+}
+
+/** Sends a request and returns whether it was accepted. A refusal appears in the task list. */
+export async function order(...[title, ...call]: Arguments): Promise<boolean> {
+  const added = add(title);
+  try {
+    void follow(added, await request<Change>(...call));
+    return true;
+  } catch (error) {
+    const problem = error as Failure;
+    update({ ...added, problem, state: [0, 500, 504].includes(problem.status) ? "unknown" : "refused" });
+    refresh();
+    return false;
+  }
+}
+
+/** Like `order`, but throws the refusal, so that a form can show it next to the user's input. */
+export async function submit(...[title, ...call]: Arguments): Promise<Change> {
+  const change = await request<Change>(...call);
+  void follow(add(title), change);
+  return change;
+}
+
+/** Like `submit`, but waits for the task and returns its result. Throws unless the task succeeds. */
+export async function complete<T = unknown>(...[title, ...call]: Arguments): Promise<T> {
+  const change = await request<Change>(...call);
+  const { state, task, problem } = await follow(add(title), change);
+  if (state === "done") return task?.result as T;
+  throw problem
+    ? new Failure(problem.status, problem.detail, problem.next)
+    : new Failure(409, "the task was cancelled", "The audit trail shows by whom.");
+}
+
+/** Finds the user's running tasks after a page reload. */
+export async function adoptTasks(user: string): Promise<void> {
   for (const task of await request<Task[]>("GET", "/v1/tasks").catch(() => [])) {
-    const isKnown = orders.some((order) => order.change?.task?.id === task.id);
+    const isKnown = orders.some((order) => order.task?.id === task.id);
     if (task.state === "running" && task.user === user && !isKnown) {
-      set([...orders, { key: nextKey++, title: task.title, change: { changed: true, task } }]);
+      void follow(add(task.title), { changed: true, task });
     }
   }
 }

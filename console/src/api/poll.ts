@@ -25,8 +25,11 @@ export function usePoll<T>(at: string | undefined, everyMs: number): Polled<T> {
     let timer: number | undefined;
     let shown: string | undefined;
     let isAsking = false;
+    let isOutdated = false;
     let hasEnded = false;
     const ask = async () => {
+      // A reply that is under way may predate the change that caused this refresh.
+      isOutdated = isAsking;
       if (isAsking) return;
       clearTimeout(timer);
       isAsking = true;
@@ -41,7 +44,7 @@ export function usePoll<T>(at: string | undefined, everyMs: number): Polled<T> {
         if (!hasEnded) setPolled(({ data }) => ({ data, failure: failure as Failure }));
       } finally {
         isAsking = false;
-        if (!hasEnded) timer = window.setTimeout(ask, shown ? everyMs : EVERY_MS.one);
+        if (!hasEnded) timer = window.setTimeout(ask, isOutdated ? 0 : shown ? everyMs : EVERY_MS.one);
       }
     };
     void ask();

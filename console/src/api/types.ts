@@ -1,7 +1,7 @@
 // The API's bodies. `npm run types` makes schema.d.ts from docs/openapi.json.
 import type { components } from "./schema";
 
-type Schemas = components["schemas"];
+export type Schemas = components["schemas"];
 
 export type AlertKind = Schemas["AlertKind"];
 export type Change = Schemas["Change"];
@@ -25,6 +25,7 @@ export type NodeSpec = Schemas["NodeSpec"];
 export type PlannedMove = Schemas["PlannedMove"];
 export type Quorum = Schemas["Quorum"];
 export type Resource = Schemas["Resource"];
+export type Role = Schemas["Role"];
 export type Sample = Schemas["Sample"];
 export type Session = Schemas["Session"];
 export type StopHow = Schemas["StopHow"];

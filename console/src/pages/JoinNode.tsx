@@ -1,20 +1,28 @@
 // Joining a node by steps. The new machine asks to join; the console makes its token and watches it arrive.
-import { Alert, Button, ClipboardCopy, Content, Wizard, WizardStep } from "@patternfly/react-core";
+import { Alert, ClipboardCopy, Content, Form, Wizard, WizardStep } from "@patternfly/react-core";
 import { useState } from "react";
 import { type Failure, request } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { JoinToken, Node } from "../api/types";
+import { TextField } from "../parts/Fields";
 import { Trouble } from "../parts/Loaded";
 import { Page, Panel } from "../parts/Page";
+import { RoleButton } from "../parts/Role";
 
 export function JoinNode() {
   const nodes = usePoll<Node[]>("/v1/nodes", EVERY_MS.list).data;
   const [before, setBefore] = useState<string[]>();
   const [token, setToken] = useState<JoinToken>();
   const [failure, setFailure] = useState<Failure>();
+  const [lifetime, setLifetime] = useState("1h");
+  const [uses, setUses] = useState("1");
   if (nodes && !before) setBefore(nodes.map(({ name }) => name));
   const newcomer = nodes?.find(({ name }) => before && !before.includes(name));
-  const makeToken = () => request<JoinToken>("POST", "/v1/join-tokens").then(setToken, setFailure);
+  const makeToken = () =>
+    request<JoinToken>("POST", "/v1/join-tokens", { valid_s: lifetime, uses: Number(uses) }).then(
+      setToken,
+      setFailure,
+    );
 
   return (
     <Page title="Join a node">
@@ -39,7 +47,7 @@ export function JoinNode() {
           </WizardStep>
           <WizardStep id="join" name="Join" footer={{ isNextDisabled: !token }}>
             <div className="stack">
-              <p>A token lets one host join within an hour. Protect it like the root password.</p>
+              <p>A token lets a host join the cluster. Protect it like the root password.</p>
               {token ? (
                 <>
                   <p>Run this on the new host, as root:</p>
@@ -50,11 +58,15 @@ export function JoinNode() {
                   >{`csvctl cluster join ${token.join_token}`}</ClipboardCopy>
                 </>
               ) : (
-                <div>
-                  <Button variant="secondary" onClick={makeToken}>
-                    Create a token
-                  </Button>
-                </div>
+                <Form isWidthLimited>
+                  <TextField label="Valid for" value={lifetime} onChange={setLifetime} />
+                  <TextField label="Number of hosts" type="number" value={uses} onChange={setUses} />
+                  <div>
+                    <RoleButton needs="administer" variant="secondary" onClick={makeToken}>
+                      Create a token
+                    </RoleButton>
+                  </div>
+                </Form>
               )}
               {failure && !token && <Trouble problem={failure} />}
             </div>

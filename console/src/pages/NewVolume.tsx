@@ -1,18 +1,53 @@
 // Making a volume by steps: the LUN, a name, a last look.
-import { Alert, Form, FormGroup, Radio, TextInput, Wizard, WizardStep } from "@patternfly/react-core";
+import { Alert, Form, Wizard, WizardStep } from "@patternfly/react-core";
 import { useState } from "react";
+import { useAttempt } from "../api/attempt";
 import { path } from "../api/client";
-import { order } from "../api/orders";
+import { complete, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { FileSystem, Lun, Volume, VolumeSpec } from "../api/types";
 import { bytes } from "../format";
 import { Choice } from "../parts/Dialog";
-import { Loaded, Trouble } from "../parts/Loaded";
+import { CheckField, TextField } from "../parts/Fields";
+import { Trouble } from "../parts/Loaded";
+import { LunChoice } from "../parts/LunChoice";
 import { Facts, Page, Panel } from "../parts/Page";
+import { Restricted } from "../parts/Role";
 
 const leave = () => location.assign("#/volumes");
 
+async function create(
+  name: string,
+  lun: Lun,
+  fs: FileSystem,
+  options: { force: boolean; xfs_exchange: boolean },
+) {
+  const spec: VolumeSpec = { lun: lun.device, lun_node: lun.node, fs };
+  const page = location.hash;
+  // Only this route takes options. The PUT then finds the label and adds the volume.
+  if (options.force || options.xfs_exchange) {
+    await complete(`Format ${lun.device}`, "POST", path`/v1/volumes/${name}/format`, { ...spec, ...options });
+  }
+  await submit(`Create ${name}`, "PUT", path`/v1/volumes/${name}`, spec);
+  if (location.hash === page) leave();
+}
+
 export function NewVolume() {
+  return (
+    <Page title="Create a volume">
+      <Panel>
+        <Restricted needs="administer">
+          <Steps />
+        </Restricted>
+      </Panel>
+    </Page>
+  );
+}
+
+function Steps() {
+  const { run, isBusy, failure } = useAttempt();
+  const [force, setForce] = useState(false);
+  const [hasPool, setHasPool] = useState(false);
   const [lun, setLun] = useState<Lun>();
   const [name, setName] = useState("");
   const [fs, setFs] = useState<FileSystem>("ext4");
@@ -21,95 +56,60 @@ export function NewVolume() {
     (volume) => volume.name.toLowerCase() === name.toLowerCase(),
   );
   const isComplete = lun && name && !isTaken;
-
-  async function make() {
-    const spec: VolumeSpec = { lun: lun?.device, lun_node: lun?.node, fs };
-    if (await order(`Create ${name}`, "PUT", path`/v1/volumes/${name}`, spec)) leave();
-  }
+  const make = () =>
+    void run(() => lun && create(name, lun, fs, { force, xfs_exchange: hasPool && fs === "xfs" }));
 
   return (
-    <Page title="Create a volume">
-      <Panel>
-        <Wizard navAriaLabel="Steps" shouldFocusContent onClose={leave} onSave={make}>
-          <WizardStep id="lun" name="LUN" footer={{ isNextDisabled: !lun }}>
-            <Luns chosen={lun} onChoose={setLun} />
-          </WizardStep>
-          <WizardStep id="details" name="Details" isDisabled={!lun} footer={{ isNextDisabled: !isComplete }}>
-            <Form isWidthLimited onSubmit={(event) => event.preventDefault()}>
-              <FormGroup label="Name" fieldId="name">
-                <TextInput id="name" isRequired value={name} onChange={(_, text) => setName(text.trim())} />
-              </FormGroup>
-              {isTaken && (
-                <Trouble
-                  problem={{ detail: `volume ${name} already exists`, next: "Choose another name." }}
-                />
-              )}
-              <Choice
-                label="File system"
-                value={fs}
-                onChange={setFs}
-                options={{ ext4: "ext4", xfs: "XFS" }}
-              />
-            </Form>
-          </WizardStep>
-          <WizardStep
-            id="review"
-            name="Review"
-            isDisabled={!isComplete}
-            footer={{ nextButtonText: "Format and add" }}
-          >
-            {lun && (
-              <div className="stack">
-                <Facts
-                  of={{
-                    Name: name,
-                    LUN: `${lun.device} on ${lun.node}`,
-                    Size: bytes(lun.size_bytes),
-                    "File system": fs,
-                  }}
-                />
-                <Alert
-                  variant="warning"
-                  isInline
-                  component="p"
-                  title={`${lun.device} will be formatted, and all data on it will be lost.`}
-                />
-              </div>
-            )}
-          </WizardStep>
-        </Wizard>
-      </Panel>
-    </Page>
-  );
-}
-
-function Luns({ chosen, onChoose }: { chosen?: Lun; onChoose: (lun: Lun) => void }) {
-  const polled = usePoll<Lun[]>("/v1/luns", EVERY_MS.rarely);
-  return (
-    <Loaded from={polled}>
-      {(luns) => (
-        <div className="stack" role="radiogroup" aria-label="LUN">
-          <p>
-            {luns.some((lun) => !lun.used_by)
-              ? "Choose an empty LUN that the other nodes see too."
-              : "This node sees no empty LUN. Present one to all nodes, and it appears here."}
-          </p>
-          {luns.map((lun) => (
-            <Radio
-              key={lun.device}
-              id={lun.device}
-              name="lun"
-              label={`${lun.device}, ${bytes(lun.size_bytes)}`}
-              description={[lun.about, lun.used_by ? `in use: ${lun.used_by}` : "empty"]
-                .filter(Boolean)
-                .join("; ")}
-              isDisabled={Boolean(lun.used_by)}
-              isChecked={chosen?.device === lun.device && chosen.node === lun.node}
-              onChange={() => onChoose(lun)}
-            />
-          ))}
+    <Wizard navAriaLabel="Steps" shouldFocusContent onClose={leave} onSave={make}>
+      <WizardStep id="lun" name="LUN" footer={{ isNextDisabled: !lun }}>
+        <div className="stack">
+          <LunChoice chosen={lun} allowsUsed={force} onChoose={setLun} />
+          <CheckField label="Overwrite a LUN that has data" value={force} onChange={setForce} />
         </div>
-      )}
-    </Loaded>
+      </WizardStep>
+      <WizardStep id="details" name="Details" isDisabled={!lun} footer={{ isNextDisabled: !isComplete }}>
+        <Form isWidthLimited onSubmit={(event) => event.preventDefault()}>
+          <TextField label="Name" isRequired value={name} onChange={(text) => setName(text.trim())} />
+          {isTaken && (
+            <Trouble problem={{ detail: `volume ${name} already exists`, next: "Choose another name." }} />
+          )}
+          <Choice label="File system" value={fs} onChange={setFs} options={{ ext4: "ext4", xfs: "XFS" }} />
+          {fs === "xfs" && (
+            <CheckField
+              label="Keep zeroed blocks ready for first writes"
+              help="Needs Linux 6.10 or later on all nodes."
+              value={hasPool}
+              onChange={setHasPool}
+            />
+          )}
+        </Form>
+      </WizardStep>
+      <WizardStep
+        id="review"
+        name="Review"
+        isDisabled={!isComplete}
+        footer={{ nextButtonText: "Format and add", isNextDisabled: isBusy }}
+      >
+        {lun && (
+          <div className="stack">
+            <Facts
+              of={{
+                Name: name,
+                LUN: `${lun.device} on ${lun.node}`,
+                Size: bytes(lun.size_bytes),
+                "File system": fs,
+              }}
+            />
+            <Alert
+              variant="warning"
+              isInline
+              component="p"
+              title={`${lun.device} will be formatted, and all data on it will be lost.`}
+            />
+            {failure && <Trouble problem={failure} />}
+          </div>
+        )}
+      </WizardStep>
+    </Wizard>
   );
 }

@@ -1,5 +1,4 @@
 // The report of the last validation, the worst first.
-import { Button } from "@patternfly/react-core";
 import { order } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Validation } from "../api/types";
@@ -8,6 +7,7 @@ import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
 import { Page, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
+import { RoleButton } from "../parts/Role";
 import { State } from "../parts/State";
 
 const OUTCOMES = ["failed", "warning", "skipped", "passed"];
@@ -17,7 +17,11 @@ export function ValidationPage() {
   return (
     <Page
       title="Validation"
-      actions={<Button onClick={() => order("Validate", "POST", "/v1/validation")}>Validate now</Button>}
+      actions={
+        <RoleButton needs="operate" onClick={() => order("Validate", "POST", "/v1/validation")}>
+          Validate now
+        </RoleButton>
+      }
     >
       <Panel>
         <Loaded from={polled}>

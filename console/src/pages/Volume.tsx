@@ -1,16 +1,24 @@
 // One volume: the mode of every node and its reason, and the last hour.
+import { useState } from "react";
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { NodeMode, Sample, Volume } from "../api/types";
+import { Files } from "../files/Files";
 import { bytes, dateTime, NOTHING, number, sentence } from "../format";
 import { Chart } from "../parts/Chart";
 import { EventList } from "../parts/EventList";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
 import { Facts, Page, Panel } from "../parts/Page";
+import { Restricted } from "../parts/Role";
 import { State, StateOf } from "../parts/State";
+import { Tabbed } from "../parts/Tabbed";
 import { VolumeActions } from "../parts/VolumeActions";
 import { Space } from "../parts/VolumeList";
+import { Diagnostics } from "../volumes/Diagnostics";
+import { Locks } from "../volumes/Locks";
+import { Maintenance } from "../volumes/Maintenance";
+import { TRANSPORTS } from "../volumes/SettingsDialog";
 
 const WAYS: Record<string, string> = {
   direct: "Directly to the LUN",
@@ -20,6 +28,7 @@ const WAYS: Record<string, string> = {
 };
 
 export function VolumePage({ name }: { name: string }) {
+  const [tab, setTab] = useState<string>();
   const polled = usePoll<Volume>(path`/v1/volumes/${name}`, EVERY_MS.modes);
   return (
     <Page title={name} actions={polled.data && <VolumeActions volume={polled.data} />}>
@@ -31,23 +40,47 @@ export function VolumePage({ name }: { name: string }) {
                 of={{
                   State: <StateOf it={volume} />,
                   Coordinator: volume.coordinator ?? NOTHING,
-                  "Preferred nodes": volume.preferred.join(", ") || NOTHING,
+                  "Preferred owners": volume.preferred.join(", ") || NOTHING,
                   "File system": volume.fs,
+                  Transport: TRANSPORTS[volume.control],
                   Space: <Space of={volume} />,
                 }}
               />
             </Panel>
-            <Panel title="I/O mode per node">
-              <Modes modes={volume.modes} />
-            </Panel>
-            <History of={volume} />
-            <Panel title="Latest events">
-              <EventList limit={5} text={name} />
-            </Panel>
+            <Tabbed
+              label="Volume details"
+              selected={tab}
+              onSelect={setTab}
+              tabs={{
+                Status: <Status volume={volume} />,
+                Files: <Files volume={volume.name} />,
+                Locks: (
+                  <Restricted needs="administer">
+                    <Locks name={volume.name} />
+                  </Restricted>
+                ),
+                Maintenance: <Maintenance volume={volume} />,
+                Diagnostics: <Diagnostics volume={volume} />,
+              }}
+            />
           </>
         )}
       </Loaded>
     </Page>
+  );
+}
+
+function Status({ volume }: { volume: Volume }) {
+  return (
+    <>
+      <Panel title="I/O mode per node">
+        <Modes modes={volume.modes} />
+      </Panel>
+      <History of={volume} />
+      <Panel title="Latest events">
+        <EventList limit={5} text={volume.name} />
+      </Panel>
+    </>
   );
 }
 

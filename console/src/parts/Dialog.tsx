@@ -9,16 +9,20 @@ import {
   ModalFooter,
   ModalHeader,
 } from "@patternfly/react-core";
-import { type ReactNode, useId } from "react";
+import { type ReactNode, useEffect, useId, useRef, useState } from "react";
+import { useAttempt } from "../api/attempt";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Node } from "../api/types";
+import { Trouble } from "./Loaded";
+import { Action, type ActionProps } from "./Page";
 
 interface Props {
   verb: string;
   on: string;
   isDanger?: boolean;
   isDisabled?: boolean;
-  onConfirm: (title: string) => void;
+  /** The dialog closes when this has finished. If it throws, the dialog stays open and shows the reason. */
+  onConfirm: (title: string) => unknown;
   onClose: () => void;
   children: ReactNode;
 }
@@ -26,28 +30,82 @@ interface Props {
 export function Dialog({ verb, on, isDanger, isDisabled, onConfirm, onClose, children }: Props) {
   const id = useId();
   const title = `${verb} ${on}`;
+  const { isBusy, failure, run } = useAttempt();
+  const reason = useRef<HTMLDivElement>(null);
+  const closer = useRef<HTMLButtonElement>(null);
+  useEffect(() => void reason.current?.scrollIntoView({ block: "nearest" }), [failure]);
+  async function confirm(): Promise<void> {
+    // If the user has closed this dialog meanwhile, `onClose` could close the next one.
+    if (!isDisabled && (await run(() => onConfirm(title))) && closer.current) onClose();
+  }
   return (
     <Modal isOpen variant="medium" aria-labelledby={id} onClose={onClose}>
       <ModalHeader title={title} labelId={id} />
-      <ModalBody className="stack" tabIndex={0}>
+      <ModalBody
+        className="stack"
+        tabIndex={0}
+        onSubmit={(event) => {
+          event.preventDefault();
+          // React also passes up the events of nested dialogs.
+          if (!isDanger && event.currentTarget.contains(event.target as Element)) void confirm();
+        }}
+      >
         {children}
+        {failure && (
+          <div ref={reason}>
+            <Trouble problem={failure} />
+          </div>
+        )}
       </ModalBody>
       <ModalFooter>
         <Button
           variant={isDanger ? "danger" : "primary"}
           isDisabled={isDisabled}
-          onClick={() => {
-            onConfirm(title);
-            onClose();
-          }}
+          isLoading={isBusy || undefined}
+          onClick={confirm}
         >
           {verb}
         </Button>
-        <Button variant="link" onClick={onClose}>
-          Cancel
+        <Button ref={closer} variant="link" onClick={onClose}>
+          {isBusy ? "Close" : "Cancel"}
         </Button>
       </ModalFooter>
     </Modal>
+  );
+}
+
+/** What a `DialogAction` passes to its dialog. */
+export type Opened = Pick<Props, "verb" | "on" | "onClose">;
+
+/** A button that opens a dialog. The dialog is mounted only while open, so its fields start afresh. */
+export function DialogAction({
+  dialog,
+  ...action
+}: ActionProps & { dialog: (opened: Opened) => ReactNode }): ReactNode {
+  const [isOpen, setOpen] = useState(false);
+  return (
+    <>
+      <Action {...action} onClick={() => setOpen(true)} />
+      {isOpen && dialog({ verb: action.verb, on: action.on, onClose: () => setOpen(false) })}
+    </>
+  );
+}
+
+/** A button that asks for confirmation, with its children as the explanation. */
+export function ConfirmAction({
+  onConfirm,
+  children,
+  ...action
+}: ActionProps & Pick<Props, "onConfirm">): ReactNode {
+  return (
+    <DialogAction
+      {...action}
+      dialog={(opened) => (
+        <Dialog {...opened} isDanger={action.isDanger} onConfirm={onConfirm}>
+          <p>{children}</p>
+        </Dialog>
+      )}
+    />
   );
 }
 

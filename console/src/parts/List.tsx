@@ -13,9 +13,11 @@ interface Props<T> {
   columns: Record<string, (row: T) => ReactNode>;
   /** The texts in which the filter looks; without them there is no filter. */
   textsOf?: (row: T) => (string | null | undefined)[];
+  /** Replaces the table while there are no rows. */
+  empty?: ReactNode;
 }
 
-export function List<T>({ of, rows, keyOf, columns, textsOf }: Props<T>) {
+export function List<T>({ of, rows, keyOf, columns, textsOf, empty }: Props<T>) {
   const [filter, setFilter] = useState("");
   const [wantedPage, setPage] = useState(1);
   const words = filter.toLowerCase().split(" ").filter(Boolean);
@@ -24,6 +26,7 @@ export function List<T>({ of, rows, keyOf, columns, textsOf }: Props<T>) {
   );
   const pages = Math.max(1, Math.ceil(found.length / ROWS_PER_PAGE));
   const page = Math.min(wantedPage, pages);
+  if (rows.length === 0 && empty) return empty;
 
   return (
     <>

@@ -1,6 +1,7 @@
 // The pieces that pages are laid out with.
-import { Button, type ButtonProps, Card, CardBody, CardTitle } from "@patternfly/react-core";
+import { Card, CardBody, CardHeader, CardTitle } from "@patternfly/react-core";
 import { type ReactNode, useEffect, useRef } from "react";
+import { RoleButton, type RoleButtonProps } from "./Role";
 
 /** The heading takes the focus, so that a screen reader tells of the new page and Tab goes on from there. */
 export function Page({
@@ -30,10 +31,25 @@ export function Page({
   );
 }
 
-export function Panel({ title, children }: { title?: string; children: ReactNode }) {
+export function Panel({
+  title,
+  actions,
+  children,
+}: {
+  title?: string;
+  actions?: ReactNode;
+  children: ReactNode;
+}) {
   return (
     <Card>
-      {title && <CardTitle component="h2">{title}</CardTitle>}
+      {title && (
+        <CardHeader
+          hasWrap
+          actions={actions ? { actions: <div className="row">{actions}</div>, hasNoOffset: true } : undefined}
+        >
+          <CardTitle component="h2">{title}</CardTitle>
+        </CardHeader>
+      )}
       <CardBody className="stack">{children}</CardBody>
     </Card>
   );
@@ -52,11 +68,13 @@ export function Facts({ of }: { of: Record<string, ReactNode> }) {
   );
 }
 
+export type ActionProps = { verb: string; on: string } & RoleButtonProps;
+
 /** A button whose name for screen readers tells what it acts on, since every row has one like it. */
-export function Action({ verb, on, ...rest }: { verb: string; on: string } & Omit<ButtonProps, "ref">) {
+export function Action({ verb, on, ...rest }: ActionProps) {
   return (
-    <Button variant="secondary" size="sm" aria-label={`${verb} ${on}`} {...rest}>
+    <RoleButton variant="secondary" size="sm" aria-label={`${verb} ${on}`} {...rest}>
       {verb}
-    </Button>
+    </RoleButton>
   );
 }

@@ -4,7 +4,7 @@ import type { Movement, Vm } from "../api/types";
 import { Prose } from "./Prose";
 
 const WORDS = {
-  success: ["up", "online", "running", "direct", "passed"],
+  success: ["up", "online", "running", "direct", "passed", "done", "clean", "no-damage-seen"],
   warning: [
     "warning",
     "block-redirected",
@@ -13,8 +13,9 @@ const WORDS = {
     "isolated",
     "partially online",
     "unknown",
+    "cancelled",
   ],
-  danger: ["error", "down", "failed", "quarantined", "unavailable"],
+  danger: ["error", "down", "failed", "quarantined", "unavailable", "damaged"],
   info: ["starting", "stopping", "moving", "pending", "releasing", "draining", "joining"],
 };
 const STATUSES = Object.keys(WORDS) as (keyof typeof WORDS)[];

@@ -1,16 +1,14 @@
-// The orders for a volume.
+// The actions at the top of a volume's page.
 import { Form } from "@patternfly/react-core";
-import { useState } from "react";
+import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
-import { order } from "../api/orders";
-import type { ModeSpec, Volume, VolumeMove, VolumeSpec } from "../api/types";
-import { Choice, Dialog, useTargets } from "./Dialog";
+import { order, submit } from "../api/orders";
+import type { ModeSpec, Volume, VolumeMove } from "../api/types";
+import { SettingsDialog } from "../volumes/SettingsDialog";
+import { Choice, ConfirmAction, Dialog, DialogAction, type Opened, useTargets } from "./Dialog";
 import { Action } from "./Page";
 
-interface DialogProps {
-  volume: Volume;
-  onClose: () => void;
-}
+type DialogProps = Opened & { volume: Volume };
 
 const MODES = {
   usual: { redirected: false, maintenance: false },
@@ -18,52 +16,74 @@ const MODES = {
   maintenance: { maintenance: true },
 } satisfies Record<string, ModeSpec>;
 
-export function VolumeActions({ volume }: { volume: Volume }) {
+export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
   const { name, state } = volume;
-  const [asked, ask] = useState<"move" | "mode" | "offline">();
-  const close = () => ask(undefined);
-  const put = (title: string, spec: VolumeSpec) => order(title, "PUT", path`/v1/volumes/${name}`, spec);
+  const operating = {
+    needs: "operate",
+    unavailable: state !== "online" && "The volume is not online.",
+  } as const;
+  const administering = { on: name, needs: "administer" } as const;
+  const remove = (title: string) =>
+    submit(title, "DELETE", path`/v1/volumes/${name}`).then(() => location.assign("#/volumes"));
   return (
     <div className="row">
       {["offline", "failed"].includes(state) && (
-        <Action verb="Bring online" on={name} onClick={() => put(`Bring online ${name}`, { online: true })} />
+        <Action
+          verb="Bring online"
+          {...administering}
+          onClick={() => order(`Bring online ${name}`, "POST", path`/v1/volumes/${name}/start`)}
+        />
       )}
-      {state === "online" && (
-        <>
-          <Action verb="Move" on={name} onClick={() => ask("move")} />
-          <Action verb="Set mode" on={`of ${name}`} onClick={() => ask("mode")} />
-        </>
-      )}
-      {state !== "offline" && (
-        <Action verb="Take offline" on={name} isDanger onClick={() => ask("offline")} />
-      )}
-      {asked === "move" && <MoveDialog volume={volume} onClose={close} />}
-      {asked === "mode" && <ModeDialog volume={volume} onClose={close} />}
-      {asked === "offline" && (
-        <Dialog
+      <DialogAction
+        verb="Move"
+        on={name}
+        {...operating}
+        dialog={(opened) => <MoveDialog {...opened} volume={volume} />}
+      />
+      <DialogAction
+        verb="Set mode"
+        on={`of ${name}`}
+        {...operating}
+        dialog={(opened) => <ModeDialog {...opened} volume={volume} />}
+      />
+      <DialogAction
+        verb="Configure"
+        {...administering}
+        dialog={(opened) => <SettingsDialog {...opened} volume={volume} />}
+      />
+      {(volume.online || state !== "offline") && (
+        <ConfirmAction
           verb="Take offline"
-          on={name}
+          {...administering}
           isDanger
-          onClose={close}
-          onConfirm={(title) => put(title, { online: false })}
+          onConfirm={(title) => submit(title, "POST", path`/v1/volumes/${name}/stop`)}
         >
           No node can read or write {name} while it is offline. Stop the virtual machines on it first.
-        </Dialog>
+        </ConfirmAction>
       )}
+      <ConfirmAction
+        verb="Remove"
+        {...administering}
+        isDanger
+        unavailable={!["offline", "failed"].includes(state) && "Take the volume offline first."}
+        onConfirm={remove}
+      >
+        The cluster forgets {name} and its settings. The data stays on the LUN, which you can add again.
+      </ConfirmAction>
     </div>
   );
 }
 
-function MoveDialog({ volume: { name, coordinator }, onClose }: DialogProps) {
+function MoveDialog({ volume: { name, coordinator }, ...opened }: DialogProps): ReactNode {
   const [to, setTo] = useState("");
   const targets = useTargets(coordinator);
   return (
     <Dialog
-      verb="Move"
-      on={name}
+      {...opened}
       isDisabled={!to}
-      onClose={onClose}
-      onConfirm={(title) => order(title, "POST", path`/v1/volumes/${name}/move`, { to } satisfies VolumeMove)}
+      onConfirm={(title) =>
+        submit(title, "POST", path`/v1/volumes/${name}/move`, { to } satisfies VolumeMove)
+      }
     >
       <p>Another node becomes its coordinator. Files stay open on all nodes.</p>
       <Form>
@@ -73,27 +93,36 @@ function MoveDialog({ volume: { name, coordinator }, onClose }: DialogProps) {
   );
 }
 
-function ModeDialog({ volume: { name }, onClose }: DialogProps) {
+function ModeDialog({ volume: { name, modes }, ...opened }: DialogProps): ReactNode {
   const [mode, setMode] = useState<keyof typeof MODES>("usual");
+  const [node, setNode] = useState("");
+  const isMaintenance = mode === "maintenance";
+  const spec: ModeSpec = node && !isMaintenance ? { node, redirected: mode === "redirected" } : MODES[mode];
   return (
     <Dialog
-      verb="Set mode"
-      on={`of ${name}`}
-      isDanger={mode === "maintenance"}
-      onClose={onClose}
-      onConfirm={(title) => order(title, "PUT", path`/v1/volumes/${name}/mode`, MODES[mode])}
+      {...opened}
+      isDanger={isMaintenance}
+      onConfirm={(title) => submit(title, "PUT", path`/v1/volumes/${name}/mode`, spec)}
     >
       <Form>
         <Choice
-          label="On all nodes"
+          label="I/O mode"
           value={mode}
           onChange={setMode}
           options={{
             usual: "Direct wherever possible",
             redirected: "Redirected through the coordinator",
-            maintenance: "Maintenance: reads and writes wait",
+            maintenance: "Maintenance: reads and writes wait on all nodes",
           }}
         />
+        {!isMaintenance && (
+          <Choice
+            label="Apply to"
+            value={node}
+            onChange={setNode}
+            options={{ "": "All nodes", ...Object.fromEntries(modes.map(({ node }) => [node, node])) }}
+          />
+        )}
       </Form>
     </Dialog>
   );

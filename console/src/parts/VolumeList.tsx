@@ -4,6 +4,7 @@ import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { NodeMode, Volume } from "../api/types";
 import { bytes, NOTHING } from "../format";
+import { Empty } from "./Empty";
 import { List } from "./List";
 import { Loaded } from "./Loaded";
 import { State, StateOf } from "./State";
@@ -24,6 +25,11 @@ export function VolumeList({ hasFilter }: { hasFilter?: boolean }) {
         <List
           of="volumes"
           rows={rows}
+          empty={
+            <Empty title="No volumes">
+              Present a LUN to all nodes, then <a href="#/new-volume">create a volume</a> on it.
+            </Empty>
+          }
           keyOf={({ name }) => name}
           textsOf={hasFilter ? textsOf : undefined}
           columns={{

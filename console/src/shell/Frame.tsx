@@ -5,6 +5,7 @@ import { useEffect } from "react";
 import { inCockpit } from "../api/cockpit";
 import { adoptTasks } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
+import { SessionRole } from "../api/role";
 import type { Cluster, Session } from "../api/types";
 import { dateTime } from "../format";
 import { ToldFailure, Trouble } from "../parts/Loaded";
@@ -19,7 +20,7 @@ export function Frame({ session, onSignOut }: { session: Session; onSignOut: () 
   useEffect(() => void adoptTasks(session.user), [session.user]);
 
   return (
-    <>
+    <SessionRole value={session.role}>
       <header className="top">
         <div className="row spread">
           <div className="row">
@@ -46,7 +47,11 @@ export function Frame({ session, onSignOut }: { session: Session; onSignOut: () 
         </div>
         <nav aria-label="Pages">
           {SECTIONS.filter(({ label }) => label).map((of) => (
-            <a key={of.at} href={`#/${of.at}`} aria-current={of === section ? "page" : undefined}>
+            <a
+              key={of.at}
+              href={`#/${of.at}`}
+              aria-current={of === section || of.at === section.under ? "page" : undefined}
+            >
               {of.label}
             </a>
           ))}
@@ -67,6 +72,6 @@ export function Frame({ session, onSignOut }: { session: Session; onSignOut: () 
         </ToldFailure>
       </main>
       <Orders />
-    </>
+    </SessionRole>
   );
 }

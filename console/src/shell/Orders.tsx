@@ -1,18 +1,12 @@
-// Follows each order to its end. A success goes away by itself; a failure stays until it is dismissed.
+// Shows each order. A success without notes disappears; anything else stays until it is dismissed.
 import { Alert, AlertActionCloseButton, AlertActionLink, Progress, Spinner } from "@patternfly/react-core";
-import { useEffect, useState } from "react";
+import { useEffect } from "react";
 import { path } from "../api/client";
 import { dismiss, type Order, order, useOrders } from "../api/orders";
-import { EVERY_MS, refresh, usePoll } from "../api/poll";
-import type { Task } from "../api/types";
 import { sentence } from "../format";
 import { Prose } from "../parts/Prose";
 
 const SUCCESS_SHOWN_MS = 8_000;
-const LOST = {
-  detail: "the node that ran this task no longer responds here",
-  next: "The operation may have continued. Check the events for its outcome.",
-};
 const VARIANTS = {
   running: "info",
   done: "success",
@@ -32,38 +26,14 @@ export function Orders() {
   );
 }
 
-interface Outcome {
-  state: keyof typeof VARIANTS;
-  task?: Task;
-  problem?: typeof LOST | null;
-}
-
-function useOutcome({ change, failure }: Order): Outcome {
-  const [hasEnded, setEnded] = useState(false);
-  const polled = usePoll<Task>(
-    change?.task && !hasEnded ? path`/v1/tasks/${change.task.id}` : undefined,
-    EVERY_MS.one,
-  );
-  const task = polled.data ?? change?.task;
-  const isLost = polled.failure?.status === 404;
-  if (!hasEnded && (isLost || (task && task.state !== "running"))) setEnded(true);
-
-  if (failure)
-    return { state: [0, 500, 504].includes(failure.status) ? "unknown" : "refused", problem: failure };
-  if (isLost) return { state: "unknown", problem: LOST };
-  if (task) return { state: task.state, task, problem: task.problem };
-  return { state: change ? "done" : "running" };
-}
-
 function Followed({ given }: { given: Order }) {
-  const { key, title } = given;
-  const { state, task, problem } = useOutcome(given);
+  const { key, title, state, task, problem, notes } = given;
+  const isTransient = state === "done" && notes.length === 0;
   useEffect(() => {
-    if (state !== "done") return;
-    refresh();
+    if (!isTransient) return;
     const timer = setTimeout(() => dismiss(key), SUCCESS_SHOWN_MS);
     return () => clearTimeout(timer);
-  }, [state, key]);
+  }, [isTransient, key]);
   const runs = state === "running";
 
   return (
@@ -98,6 +68,10 @@ function Followed({ given }: { given: Order }) {
           <Prose text={problem.next} />
         </>
       )}
+      {given.isUnchanged && <p>No change was needed.</p>}
+      {notes.map((note) => (
+        <Prose key={note} text={sentence(note)} />
+      ))}
     </Alert>
   );
 }

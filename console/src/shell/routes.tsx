@@ -2,8 +2,14 @@
 import { type ComponentType, useSyncExternalStore } from "react";
 import type { Polled } from "../api/poll";
 import type { Cluster } from "../api/types";
+import { ClusterPage } from "../cluster/ClusterPage";
+import { Tasks } from "../cluster/Tasks";
+import { Group } from "../groups/Group";
+import { Resource } from "../groups/Resource";
+import { Type } from "../groups/Type";
+import { Types } from "../groups/Types";
 import { Events } from "../pages/Events";
-import { GroupPage, Groups } from "../pages/Groups";
+import { Groups } from "../pages/Groups";
 import { JoinNode } from "../pages/JoinNode";
 import { NewVolume } from "../pages/NewVolume";
 import { Nodes } from "../pages/Nodes";
@@ -14,11 +20,14 @@ import { Vms } from "../pages/Vms";
 import { VolumePage } from "../pages/Volume";
 import { Volumes } from "../pages/Volumes";
 import { Page } from "../parts/Page";
+import { NewVm } from "../vms/NewVm";
 
 interface Section {
   at: string;
   /** Only sections with a label are in the navigation. */
   label?: string;
+  /** The section that the navigation marks while this one is shown. */
+  under?: string;
   All: ComponentType<{ cluster: Polled<Cluster> }>;
   One?: ComponentType<{ name: string }>;
 }
@@ -28,11 +37,16 @@ export const SECTIONS: Section[] = [
   { at: "volumes", label: "Volumes", All: Volumes, One: VolumePage },
   { at: "nodes", label: "Nodes", All: Nodes },
   { at: "vms", label: "Virtual machines", All: Vms, One: VmPage },
-  { at: "groups", label: "Groups", All: Groups, One: GroupPage },
+  { at: "groups", label: "Groups", All: Groups, One: Group },
+  { at: "resources", under: "groups", All: Groups, One: Resource },
+  { at: "types", under: "groups", All: Types, One: Type },
+  { at: "cluster", label: "Cluster", All: () => <ClusterPage />, One: ClusterPage },
+  { at: "tasks", label: "Tasks", All: Tasks },
   { at: "events", label: "Events", All: Events },
   { at: "validation", label: "Validation", All: ValidationPage },
-  { at: "new-volume", All: NewVolume },
-  { at: "join-node", All: JoinNode },
+  { at: "new-volume", under: "volumes", All: NewVolume },
+  { at: "new-vm", under: "vms", All: NewVm },
+  { at: "join-node", under: "nodes", All: JoinNode },
 ];
 
 const UNKNOWN: Section = {

@@ -1,0 +1,93 @@
+// Growing, trimming and checking a volume. Results come from the node's tasks, so they survive a page reload.
+import type { ReactNode } from "react";
+import { path } from "../api/client";
+import { order, submit } from "../api/orders";
+import { EVERY_MS, usePoll } from "../api/poll";
+import type { Task, Volume } from "../api/types";
+import { dateTime } from "../format";
+import { ConfirmAction } from "../parts/Dialog";
+import { Empty } from "../parts/Empty";
+import { List } from "../parts/List";
+import { Loaded } from "../parts/Loaded";
+import { Action, Panel } from "../parts/Page";
+import { TaskResult, type VolumeResult } from "../parts/TaskResult";
+
+export function Maintenance({ volume: { name, state } }: { volume: Volume }): ReactNode {
+  const common = { on: name, needs: "administer" } as const;
+  const unavailable = state !== "online" && "Bring the volume online first.";
+  return (
+    <>
+      <div className="tiles wide">
+        <Panel
+          title="Grow"
+          actions={
+            <ConfirmAction
+              verb="Grow"
+              {...common}
+              unavailable={unavailable}
+              onConfirm={(title) => submit(title, "POST", path`/v1/volumes/${name}/grow`)}
+            >
+              {name} grows to the size of its LUN and stays in use. A volume cannot shrink.
+            </ConfirmAction>
+          }
+        >
+          Expand the LUN on the storage array first, then grow the volume into the new space.
+        </Panel>
+        <Panel
+          title="Trim"
+          actions={
+            <Action
+              verb="Trim"
+              {...common}
+              unavailable={unavailable}
+              onClick={() => order(`Trim ${name}`, "POST", path`/v1/volumes/${name}/trim`)}
+            />
+          }
+        >
+          Discard free space, so that a thin-provisioned array can reuse it.
+        </Panel>
+        <Panel
+          title="Check"
+          actions={
+            <Action
+              verb="Check"
+              {...common}
+              onClick={() => order(`Check ${name}`, "POST", path`/v1/volumes/${name}/check`)}
+            />
+          }
+        >
+          Scan for damage without writing to the LUN. For a complete check, take the volume offline first.
+        </Panel>
+      </div>
+      <Results name={name} />
+    </>
+  );
+}
+
+function Results({ name }: { name: string }): ReactNode {
+  const tasks = usePoll<Task[]>("/v1/tasks", EVERY_MS.list);
+  const isRelevant = (task: Task): boolean => (task.result as null | VolumeResult)?.volume === name;
+  return (
+    <Panel title="Recent results">
+      <Loaded from={tasks}>
+        {(rows) => (
+          <List
+            of="results"
+            rows={rows.filter(isRelevant).reverse()}
+            keyOf={({ id }) => id}
+            empty={
+              <Empty title="No results on this node">
+                Grow, trim or check the volume to see the result here.
+              </Empty>
+            }
+            columns={{
+              Started: (task) => dateTime(task.begun_unix_ms),
+              Task: ({ title }) => title,
+              Result: (task) => <TaskResult task={task} />,
+            }}
+          />
+        )}
+      </Loaded>
+    </Panel>
+  );
+}

@@ -1,0 +1,45 @@
+// Everything the API can do, the console can do. This reads the sources, and needs neither a browser nor a lab.
+import { expect, test } from "@playwright/test";
+import fs from "node:fs";
+
+/** The operations that no source spells out, each with its reason. */
+const UNUSED: Record<string, string> = {
+  "GET /metrics": "for Prometheus; the charts use the volume's history",
+  "GET /v1/openapi.json": "describes the API itself",
+  "GET /v1/events/stream": "the console polls GET /v1/events, which survives a failover",
+  "GET /v1/io": "shown for each volume, from GET /v1/volumes/{name}/io",
+  "GET /v1/nodes/{name}": "GET /v1/nodes has the same fields",
+  "GET /v1/quorum": "GET /v1/status has the same fields",
+  "POST /v1/lines/{id}/read": "called by guest/channel.ts, with a computed path",
+  "POST /v1/lines/{id}/write": "called by guest/channel.ts, with a computed path",
+  "DELETE /v1/lines/{id}": "called by guest/channel.ts, with a computed path",
+  "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
+  "PUT /v1/cluster": "a host serves no console before it is in a cluster",
+};
+
+function sources(directory: string): string[] {
+  return fs.readdirSync(directory, { withFileTypes: true }).flatMap((entry) => {
+    const path = `${directory}/${entry.name}`;
+    if (entry.isDirectory()) return sources(path);
+    return path.endsWith(".d.ts") ? [] : [fs.readFileSync(path, "utf8")];
+  });
+}
+
+/** A path counts as a GET unless a method precedes it. `${kind}` stands for both VMs and groups. */
+function calls(source: string): string[] {
+  const text = source.replace(/^\s*(\/\/|\/?\*).*/gm, "").replace(/\$\{(?!kind\})[^}]*\}/g, "{}");
+  const found = text.matchAll(/(?:"([A-Z]+)",\s*)?(?:path)?["`]\.?(\/v1\/[^"`?]*)/g);
+  return [...found].flatMap(([, method = "GET", at]) =>
+    ["vms", "groups"].map((kind) => `${method} ${at}`.replace("/v1/${kind}", `/v1/${kind}`)),
+  );
+}
+
+test("the console uses every operation of the API, or has a reason not to", () => {
+  const paths: Record<string, object> = JSON.parse(fs.readFileSync("../docs/openapi.json", "utf8")).paths;
+  const operations = Object.entries(paths).flatMap(([at, methods]) =>
+    Object.keys(methods).map((method) => `${method.toUpperCase()} ${at}`),
+  );
+  const used = new Set(sources("src").flatMap(calls));
+  const unused = operations.filter((operation) => !used.has(operation.replace(/\{[^}]*\}/g, "{}")));
+  expect(unused.sort()).toEqual(Object.keys(UNUSED).sort());
+});
