@@ -2,17 +2,21 @@
 import { Button, ToggleGroup, ToggleGroupItem } from "@patternfly/react-core";
 import { type KeyboardEvent, useEffect, useRef, useState } from "react";
 import type { Failure } from "../api/client";
+import { useRefusal } from "../api/role";
 import type { LineKind, Vm } from "../api/types";
 import { Trouble } from "../parts/Loaded";
+import { isActive } from "../vms/devices";
 import { Screen } from "./Screen";
 import { Serial } from "./Serial";
 
 export function Guest({ vm }: { vm: Vm }) {
   const [kind, setKind] = useState<LineKind>();
+  const refusal = useRefusal("operate");
   const choices = useRef<HTMLDivElement>(null);
   const choice = (of: LineKind, text: string) => (
     <ToggleGroupItem
       text={text}
+      isDisabled={Boolean(refusal)}
       isSelected={kind === of}
       onChange={() => setKind(kind === of ? undefined : of)}
     />
@@ -33,7 +37,7 @@ export function Guest({ vm }: { vm: Vm }) {
           {choice("serial", "Serial line")}
         </ToggleGroup>
         <span className="subtle">
-          {kind ? "Shift+F2 releases the keyboard from the guest." : "Choose one to connect."}
+          {kind ? "Shift+F2 releases the keyboard from the guest." : (refusal ?? "Choose one to connect.")}
         </span>
       </div>
       {kind && <Connection key={`${kind} ${vm.node}`} vm={vm} kind={kind} />}
@@ -53,7 +57,7 @@ function Connection({ vm, kind }: { vm: Vm; kind: LineKind }) {
   const View = kind === "screen" ? Screen : Serial;
 
   if (mayOpen && !failure) return <View vm={vm.name} onFailure={setFailure} />;
-  if (!failure || vm.state !== "running")
+  if (!failure || !isActive(vm))
     return (
       <p role="status">
         {vm.name} is {vm.state}. The console connects when it runs.
@@ -64,7 +68,7 @@ function Connection({ vm, kind }: { vm: Vm; kind: LineKind }) {
       <Trouble problem={failure} />
       <div>
         <Button variant="secondary" onClick={() => setFailure(undefined)}>
-          Connect again
+          Retry
         </Button>
       </div>
     </>

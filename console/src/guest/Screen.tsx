@@ -12,15 +12,15 @@ export function Screen({ vm, onFailure }: { vm: string; onFailure: (failure: Fai
   const [password, setPassword] = useState("");
 
   useEffect(() => {
-    const ended = new AbortController();
+    // noVNC reports a disconnect after every failure and on leaving. Only the first failure has the reason.
+    let hasEnded = false;
     const fail = (failure: Failure) => {
-      ended.abort();
-      onFailure(failure);
+      if (!hasEnded) onFailure(failure);
+      hasEnded = true;
     };
     const channel = new Channel(vm, { kind: "screen" }, fail);
     const rfb = (client.current = new RFB(place.current!, channel));
-    const on = (event: string, listener: () => void) =>
-      rfb.addEventListener(event, listener, { signal: ended.signal });
+    const on = (event: string, listener: () => void) => rfb.addEventListener(event, listener);
     rfb.scaleViewport = true;
     on("connect", () => setState("connected"));
     on("credentialsrequired", () => setState("locked"));
@@ -29,7 +29,7 @@ export function Screen({ vm, onFailure }: { vm: string; onFailure: (failure: Fai
     );
     on("disconnect", () => fail(new Failure(0, "the connection to the screen was closed", "Connect again.")));
     return () => {
-      ended.abort();
+      hasEnded = true;
       channel.close();
     };
   }, [vm, onFailure]);

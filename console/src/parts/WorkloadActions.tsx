@@ -2,8 +2,9 @@
 import { Form } from "@patternfly/react-core";
 import { useState } from "react";
 import { path } from "../api/client";
-import { order } from "../api/orders";
+import { order, submit } from "../api/orders";
 import type { Group, Move, MoveHow, StopHow, Vm, VmStop } from "../api/types";
+import { isLibvirt } from "../vms/devices";
 import { Choice, Dialog, useTargets } from "./Dialog";
 import { Action } from "./Page";
 
@@ -24,12 +25,13 @@ export function WorkloadActions({ kind, it }: Props) {
       {canStart && (
         <Action
           verb="Start"
+          needs="operate"
           on={it.name}
           onClick={() => order(`Start ${it.name}`, "POST", path`/v1/${kind}/${it.name}/start`)}
         />
       )}
-      {!isOff && <Action verb="Move" on={it.name} onClick={() => ask("move")} />}
-      {canStop && <Action verb="Stop" on={it.name} onClick={() => ask("stop")} />}
+      {!isOff && <Action verb="Move" needs="operate" on={it.name} onClick={() => ask("move")} />}
+      {canStop && <Action verb="Stop" needs="operate" on={it.name} onClick={() => ask("stop")} />}
       {asked === "move" && <MoveDialog kind={kind} it={it} onClose={() => ask(undefined)} />}
       {asked === "stop" && <StopDialog kind={kind} it={it} onClose={() => ask(undefined)} />}
     </div>
@@ -46,7 +48,7 @@ function MoveDialog({ kind, it, onClose }: DialogProps) {
       verb="Move"
       on={it.name}
       onClose={onClose}
-      onConfirm={(title) => order(title, "POST", path`/v1/${kind}/${it.name}/move`, body)}
+      onConfirm={(title) => submit(title, "POST", path`/v1/${kind}/${it.name}/move`, body)}
     >
       <Form>
         <Choice
@@ -72,6 +74,7 @@ function MoveDialog({ kind, it, onClose }: DialogProps) {
 
 function StopDialog({ kind, it, onClose }: DialogProps) {
   const [how, setHow] = useState<StopHow | "">("");
+  const canSave = "cpus" in it && !isLibvirt(it);
   const body: VmStop | undefined = how ? { how } : undefined;
   return (
     <Dialog
@@ -79,18 +82,18 @@ function StopDialog({ kind, it, onClose }: DialogProps) {
       on={it.name}
       isDanger
       onClose={onClose}
-      onConfirm={(title) => order(title, "POST", path`/v1/${kind}/${it.name}/stop`, body)}
+      onConfirm={(title) => submit(title, "POST", path`/v1/${kind}/${it.name}/stop`, body)}
     >
       <p>{it.name} stays off until it is started again.</p>
       {kind === "vms" && (
         <Form>
-          <Choice
+          <Choice<string>
             label="How"
             value={how}
-            onChange={setHow}
+            onChange={(to) => setHow(to as StopHow | "")}
             options={{
               "": "As configured for this VM",
-              save: "Save its memory to a file",
+              ...(canSave && { save: "Save its memory to a file" }),
               kill: "Power off; unsaved data is lost",
             }}
           />
