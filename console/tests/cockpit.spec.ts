@@ -2,8 +2,9 @@
 // can be root through that Cockpit, so it runs only when it is asked for.
 import { expect } from "@playwright/test";
 import { spawn } from "node:child_process";
+import { randomBytes } from "node:crypto";
 import fs from "node:fs";
-import { button, go, orders, row, test } from "./browser";
+import { button, confirm, go, orders, row, tab, test } from "./browser";
 import { CSVCTL, LAB, LAB_DIR } from "./lab";
 
 const PORT = 19090;
@@ -23,6 +24,16 @@ test("under Cockpit it reads and orders without a sign-in", async ({ page }) => 
   try {
     await expect(() => page.goto(`http://127.0.0.1:${PORT}/cockpit/@localhost/csvfs/index.html`)).toPass();
     await expect(row(page, "volumes", "Volume1")).toContainText("no path to the LUN");
+    await go(page, "volumes/Volume1");
+    await tab(page, "Files").click();
+    const file = `${LAB_DIR}/ä's.iso`;
+    fs.writeFileSync(file, randomBytes(9_000_000));
+    await page.locator("input[type=file]").setInputFiles(file);
+    const download = page.waitForEvent("download");
+    await button(page, "Download ä's.iso").click();
+    expect(fs.readFileSync(await (await download).path()).equals(fs.readFileSync(file))).toBe(true);
+    await button(page, "Delete ä's.iso").click();
+    await confirm(page, "Delete");
     await go(page, "nodes");
     await button(page, "Pause n3").click();
     await button(page, "Resume n3").click();

@@ -1,17 +1,18 @@
 // Inside Cockpit, requests go through its bridge to csvd's socket, as root.
 
-const SOCKET = "/run/csv/api.http";
+const CSVD = { unix: "/run/csv/api.http", superuser: "require" };
 
 interface Pending {
   then(
-    done: (text: string) => void,
-    failed: (error: { status?: number; problem?: string }, text?: string) => void,
+    done: (reply: BodyInit) => void,
+    failed: (error: { status?: number; problem?: string }, reply?: BodyInit) => void,
   ): void;
   close(problem: string): void;
 }
 
 declare const cockpit: {
   hidden: boolean;
+  transport: { host: string; csrf_token: string; uri(suffix: string): string };
   http(options: object): { request(options: object): Pending };
 };
 
@@ -28,16 +29,35 @@ export function loadCockpit() {
   );
 }
 
+/** A URL from which the browser saves the reply to a GET, without holding it in memory. */
+export function downloadByCockpit(path: string, name: string): string {
+  const { transport } = cockpit;
+  const external = {
+    "content-type": "application/octet-stream",
+    "content-disposition": `attachment; filename*=UTF-8''${encodeURIComponent(name).replaceAll("'", "%27")}`,
+  };
+  const channel = {
+    ...CSVD,
+    host: transport.host,
+    payload: "http-stream2",
+    binary: "raw",
+    method: "GET",
+    path,
+    external,
+  };
+  return `${new URL(transport.uri(`channel/${transport.csrf_token}`)).pathname}?${btoa(JSON.stringify(channel))}`;
+}
+
 export function fetchByCockpit(path: string, { method, headers, body, signal }: RequestInit) {
   return new Promise<Response>((resolve, reject) => {
     const pending = cockpit
-      .http({ unix: SOCKET, superuser: "require" })
+      .http({ ...CSVD, ...(body instanceof Uint8Array && { binary: true }) })
       .request({ method, path, headers, body: body ?? "" });
     signal?.addEventListener("abort", () => pending.close("timeout"));
     pending.then(
-      (text) => resolve(new Response(text)),
-      (error, text) => {
-        if (error.status) return resolve(new Response(text, { status: error.status }));
+      (reply) => resolve(new Response(reply)),
+      (error, reply) => {
+        if (error.status) return resolve(new Response(reply, { status: error.status }));
         if (error.problem !== "access-denied") return reject(error);
         const problem = {
           detail: "only root can send requests to csvd",

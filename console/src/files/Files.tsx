@@ -1,0 +1,107 @@
+// The files of a volume: browse, upload, download, delete and create directories.
+import { Form } from "@patternfly/react-core";
+import { type ReactNode, useState } from "react";
+import { path, query } from "../api/client";
+import { downloadByCockpit, inCockpit } from "../api/cockpit";
+import { submit } from "../api/orders";
+import { useRefusal } from "../api/role";
+import { bytes, dateTime, NOTHING } from "../format";
+import { ConfirmAction, Dialog, DialogAction, type Opened } from "../parts/Dialog";
+import { TextField } from "../parts/Fields";
+import { Action, Panel } from "../parts/Page";
+import { Browser, type Entry } from "./Browser";
+import { join } from "./paths";
+import { TransferList } from "./TransferList";
+import { UnfinishedUploads } from "./UnfinishedUploads";
+import { UploadButton } from "./UploadButton";
+
+const NAMES_MAX = 5;
+
+interface Place {
+  volume: string;
+  directory: string;
+}
+
+function listOf(names: string[]): string {
+  const more = names.length > NAMES_MAX ? ` and ${names.length - NAMES_MAX} more` : "";
+  return names.slice(0, NAMES_MAX).join(", ") + more || NOTHING;
+}
+
+export function Files({ volume }: { volume: string }): ReactNode {
+  const [directory, setDirectory] = useState("");
+  const mayUpload = !useRefusal("administer");
+  const place = { volume, directory };
+  const actions = (
+    <>
+      <UploadButton {...place} />
+      <DialogAction
+        verb="Create directory"
+        on={`in ${directory || volume}`}
+        needs="administer"
+        dialog={(opened) => <NewDirectory {...opened} {...place} />}
+      />
+    </>
+  );
+  return (
+    <>
+      <Panel title="Files" actions={actions}>
+        {mayUpload && <TransferList volume={volume} />}
+        <Browser
+          {...place}
+          onOpen={setDirectory}
+          columns={{
+            "On disk": ({ kind, allocated_bytes }) => (kind === "file" ? bytes(allocated_bytes) : NOTHING),
+            Modified: ({ modified_unix_ms }) => dateTime(modified_unix_ms),
+            "Used by": ({ used_by }) => listOf(used_by),
+            "Opened by": ({ open_by }) =>
+              listOf(open_by.map(({ name, pid, node }) => `${name}${pid ? ` (pid ${pid})` : ""} on ${node}`)),
+            Actions: (entry) => <EntryActions {...place} entry={entry} />,
+          }}
+        />
+      </Panel>
+      {mayUpload && <UnfinishedUploads volume={volume} />}
+    </>
+  );
+}
+
+function EntryActions({ volume, directory, entry: { name, kind } }: Place & { entry: Entry }): ReactNode {
+  const which = query({ path: join(directory, name) });
+  function download(): void {
+    const at = path`/v1/volumes/${volume}/files/content` + which;
+    const href = inCockpit ? downloadByCockpit(at, name) : `.${at}`;
+    Object.assign(document.createElement("a"), { href, download: name }).click();
+  }
+  if (kind !== "file" && kind !== "directory") return NOTHING;
+  return (
+    <div className="row">
+      {kind === "file" && <Action verb="Download" on={name} needs="administer" onClick={download} />}
+      <ConfirmAction
+        verb="Delete"
+        on={name}
+        needs="administer"
+        isDanger
+        onConfirm={(title) => submit(title, "DELETE", path`/v1/volumes/${volume}/files` + which)}
+      >
+        {kind === "file"
+          ? "The file is deleted on all nodes. This cannot be undone."
+          : "The directory is deleted if it is empty."}
+      </ConfirmAction>
+    </div>
+  );
+}
+
+function NewDirectory({ volume, directory, ...opened }: Place & Opened): ReactNode {
+  const [name, setName] = useState("");
+  const which = query({ path: join(directory, name.trim()) });
+  return (
+    <Dialog
+      {...opened}
+      isDisabled={!name.trim()}
+      onConfirm={(title) => submit(title, "PUT", path`/v1/volumes/${volume}/directories` + which)}
+    >
+      <Form>
+        <TextField label="Name" isRequired value={name} onChange={setName} />
+      </Form>
+    </Dialog>
+  );
+}
