@@ -150,12 +150,12 @@ def test_a_file_that_is_open_on_another_node_is_not_deleted(admin: Client, direc
     assert delete(admin, "t").ok
 
 
-def test_an_attached_image_is_not_deleted(admin: Client, directory: str) -> None:
-    sh(directory, "csvctl disk create a 64M; csvctl disk attach a")
+def test_the_image_of_a_loop_device_is_not_deleted(admin: Client, directory: str) -> None:
+    device = sh(directory, "truncate -s 1M a; losetup --find --show a")
     try:
-        refused(delete(admin, "t/a"), 409, "an attached disk on n1")
+        refused(delete(admin, "t/a"), 409, "a loop device on n1")
     finally:
-        sh(directory, "csvctl disk detach a")
+        on("n1", "losetup", "--detach", device)
 
 
 def test_the_files_of_a_stopped_vm_are_not_deleted(admin: Client, directory: str) -> None:
