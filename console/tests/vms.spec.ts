@@ -11,8 +11,12 @@ const field = (page: Page, name: string): Locator => page.getByRole("textbox", {
 const fact = (page: Page, name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const alert = (page: Page, text: string): Locator => page.getByRole("alert").filter({ hasText: text });
 
+/** By keyboard, because the notes of earlier edits may cover the button. */
 async function press(page: Page, ...names: string[]): Promise<void> {
-  for (const name of names) await button(page, name).click();
+  for (const name of names) {
+    await expect(button(page, name)).toBeEnabled();
+    await button(page, name).press("Enter");
+  }
 }
 
 async function confirm(page: Page, verb: string): Promise<void> {
