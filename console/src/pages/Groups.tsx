@@ -1,19 +1,36 @@
-// All groups, and one with its resources.
+// All groups.
+import type { ReactNode } from "react";
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
-import type { Group, Resource } from "../api/types";
+import type { Group } from "../api/types";
 import { NOTHING } from "../format";
-import { EventList } from "../parts/EventList";
+import { priorityText } from "../forms/policy";
+import { GroupDialog } from "../groups/GroupDialog";
+import { DialogAction } from "../parts/Dialog";
+import { Empty } from "../parts/Empty";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
-import { Facts, Page, Panel } from "../parts/Page";
-import { StateOf } from "../parts/State";
+import { Page, Panel } from "../parts/Page";
+import { State, StateOf } from "../parts/State";
 import { WorkloadActions } from "../parts/WorkloadActions";
 
-export function Groups() {
+export function Groups(): ReactNode {
   const groups = usePoll<Group[]>("/v1/groups", EVERY_MS.list);
+  const actions = (
+    <div className="row">
+      <a href="#/types">Resource types</a>
+      <DialogAction
+        verb="Create"
+        on="a group"
+        needs="administer"
+        variant="primary"
+        size="default"
+        dialog={({ onClose }) => <GroupDialog onClose={onClose} />}
+      />
+    </div>
+  );
   return (
-    <Page title="Groups">
+    <Page title="Groups" actions={actions}>
       <Panel>
         <Loaded from={groups}>
           {(rows) => (
@@ -21,12 +38,28 @@ export function Groups() {
               of="groups"
               rows={rows}
               keyOf={({ name }) => name}
-              textsOf={(group) => [group.name, group.state, group.node]}
+              textsOf={(group) => [
+                group.name,
+                group.state,
+                group.node,
+                group.maintenance ? "maintenance" : "",
+              ]}
+              empty={
+                <Empty title="No groups">
+                  The resources of a group run on one node and fail over together. Create a group, then add
+                  resources such as an address and a file share.
+                </Empty>
+              }
               columns={{
                 Name: ({ name }) => <a href={path`#/groups/${name}`}>{name}</a>,
-                State: (group) => <StateOf it={group} />,
+                State: (group) => (
+                  <div className="row">
+                    <StateOf it={group} />
+                    {group.maintenance && <State is="warning" text="maintenance" />}
+                  </div>
+                ),
                 Node: ({ node }) => node ?? NOTHING,
-                Priority: ({ priority }) => priority,
+                Priority: ({ priority }) => priorityText(priority),
                 Actions: (group) => <WorkloadActions kind="groups" it={group} />,
               }}
             />
@@ -34,57 +67,5 @@ export function Groups() {
         </Loaded>
       </Panel>
     </Page>
-  );
-}
-
-export function GroupPage({ name }: { name: string }) {
-  const polled = usePoll<Group>(path`/v1/groups/${name}`, EVERY_MS.one);
-  return (
-    <Page title={`Group ${name}`} actions={polled.data && <WorkloadActions kind="groups" it={polled.data} />}>
-      <Loaded from={polled}>
-        {(group) => (
-          <>
-            <Panel>
-              <Facts
-                of={{
-                  State: <StateOf it={group} />,
-                  Node: group.node ?? NOTHING,
-                  "Preferred nodes": group.preferred.join(", ") || NOTHING,
-                  Priority: group.priority,
-                }}
-              />
-            </Panel>
-            <Panel title="Resources">
-              <Resources key={group.state} group={name} />
-            </Panel>
-            <Panel title="Latest events">
-              <EventList limit={5} text={name} />
-            </Panel>
-          </>
-        )}
-      </Loaded>
-    </Page>
-  );
-}
-
-/** The list of all resources is the API's longest, so it is read rarely, and when the group's state changes. */
-function Resources({ group }: { group: string }) {
-  const resources = usePoll<Resource[]>("/v1/resources", EVERY_MS.rarely);
-  return (
-    <Loaded from={resources}>
-      {(rows) => (
-        <List
-          of="resources"
-          rows={rows.filter((resource) => resource.group === group)}
-          keyOf={({ name }) => name}
-          columns={{
-            Name: ({ name }) => name,
-            Type: ({ kind }) => kind,
-            State: (resource) => <StateOf it={resource} />,
-            "Depends on": ({ depends }) => depends || NOTHING,
-          }}
-        />
-      )}
-    </Loaded>
   );
 }

@@ -3,6 +3,8 @@
  * reports that at once. Shows the whole interface; see csv_resource.h.
  *
  *     cc -shared -fPIC -Wall -o heartbeat_file.so -I../../include heartbeat_file.c -lpthread
+ *
+ * heartbeat_file.json is its manifest for the web console; see docs/console-extensions.md.
  */
 #include "csv_resource.h"
 
@@ -26,6 +28,7 @@ typedef struct heartbeat {
     pthread_cond_t wake;
     int stop;
     unsigned long beats;
+    unsigned long touches; /* by the verb "touch" */
 } heartbeat;
 
 static csv_status failed(csv_status status, char *why, size_t why_size, const char *what, const char *path) {
@@ -147,14 +150,27 @@ static csv_status heartbeat_control(void *resource, const char *verb, const char
                                     size_t answer_size, char *why, size_t why_size) {
     heartbeat *self = resource;
     (void)arguments;
-    if (strcmp(verb, "beats") != 0) {
-        snprintf(why, why_size, "HeartbeatFile cannot \"%s\"", verb);
-        return CSV_UNSUPPORTED;
-    }
+    csv_status status = CSV_OK;
     pthread_mutex_lock(&self->lock);
-    snprintf(answer, answer_size, "{\"beats\": %lu}", self->beats);
+    if (strcmp(verb, "status") == 0) {
+        /* The console polls this verb for every user, so it must be fast and change nothing. */
+        snprintf(answer, answer_size, "{\"beats\": %lu, \"touches\": %lu, \"exists\": %s}", self->beats, self->touches,
+                 access(self->path, F_OK) == 0 ? "true" : "false");
+    } else if (strcmp(verb, "beats") == 0) {
+        snprintf(answer, answer_size, "{\"beats\": %lu}", self->beats);
+    } else if (strcmp(verb, "touch") == 0) {
+        if (utimensat(AT_FDCWD, self->path, NULL, 0) == 0)
+            self->touches++;
+        else
+            status = failed(CSV_FAILED, why, why_size, "cannot touch", self->path);
+    } else if (strcmp(verb, "reset") == 0) {
+        self->beats = self->touches = 0;
+    } else {
+        snprintf(why, why_size, "HeartbeatFile has no verb \"%s\"; use status, beats, touch or reset", verb);
+        status = CSV_UNSUPPORTED;
+    }
     pthread_mutex_unlock(&self->lock);
-    return CSV_OK;
+    return status;
 }
 
 static void heartbeat_close(void *resource) {

@@ -1,0 +1,59 @@
+// Asks for any verb and its arguments. Library types do not declare their verbs, so one can also be typed.
+import { Form } from "@patternfly/react-core";
+import { type ReactNode, useState } from "react";
+import type { Schemas } from "../api/types";
+import { JsonField, parseObject } from "../forms/JsonField";
+import { SelectField } from "../forms/SelectField";
+import { Dialog } from "../parts/Dialog";
+import { TextField } from "../parts/Fields";
+
+interface Props {
+  resource: string;
+  verbs: Schemas["Verb"][];
+  onRun: (verb: string, args?: object) => Promise<void>;
+  onClose: () => void;
+}
+
+export function VerbDialog({ resource, verbs, onRun, onClose }: Props): ReactNode {
+  const [chosen, setChosen] = useState(verbs[0]?.name ?? "");
+  const [typed, setTyped] = useState("");
+  const [args, setArgs] = useState("");
+  const verb = chosen || typed.trim();
+  return (
+    <Dialog
+      verb="Run"
+      on={`a verb on ${resource}`}
+      isDisabled={!verb}
+      onConfirm={() => onRun(verb, parseObject("the arguments", args))}
+      onClose={onClose}
+    >
+      <Form>
+        {verbs.length > 0 && (
+          <SelectField
+            label="Verb"
+            help={verbs.find(({ name }) => name === chosen)?.help}
+            options={[...verbs.map(({ name }) => name), ["", "Another verb"]]}
+            value={chosen}
+            onChange={setChosen}
+          />
+        )}
+        {!chosen && (
+          <TextField
+            label="Verb name"
+            help="See the documentation of the type."
+            isRequired
+            value={typed}
+            onChange={setTyped}
+          />
+        )}
+        <JsonField
+          label="Arguments"
+          help='Empty, or a JSON object such as {"user": "anna"}.'
+          rows={3}
+          value={args}
+          onChange={setArgs}
+        />
+      </Form>
+    </Dialog>
+  );
+}
