@@ -38,7 +38,12 @@ export function Rows<T>({ label, help, item, value, next, onChange, children }: 
   return (
     <FormGroup role="group" label={label} fieldId={id} isStack aria-describedby={`${id}-help`}>
       {value.map((row, index) => (
-        <Flex key={index} flexWrap={{ default: "nowrap" }} alignItems={{ default: "alignItemsCenter" }}>
+        <Flex
+          key={index}
+          className="unbroken"
+          flexWrap={{ default: "nowrap" }}
+          alignItems={{ default: "alignItemsCenter" }}
+        >
           {children(row, `${item} ${index + 1}`, (to) =>
             onChange(value.map((old, at) => (at === index ? to : old))),
           )}
