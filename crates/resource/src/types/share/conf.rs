@@ -195,8 +195,9 @@ fn is_durable(properties: &Properties, place: Place) -> bool {
 fn place_options(durable: bool, place: Place) -> String {
     // Samba grants durable handles only where nobody beside it uses the files (smb.conf(5)).
     let beside = yes(!durable);
+    // Kernel share modes need a VFS module that implements them. Without one, opens fail with a sharing violation.
     let mut out = format!(
-        "durable handles = {}\nposix locking = {beside}\nkernel share modes = {beside}\nkernel oplocks = no\n",
+        "durable handles = {}\nposix locking = {beside}\nkernel share modes = no\nkernel oplocks = no\n",
         yes(durable)
     );
     if place == Place::Volume {
