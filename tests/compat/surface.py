@@ -60,7 +60,8 @@ def schema_facts(path, schema, schemas, is_request):
     """Requests must not require more, and responses must not guarantee less."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
-        schema = schemas[name]
+        # A recursive type is expanded once.
+        schema, schemas = schemas[name], {**schemas, name: {}}
         if "properties" in schema:
             yield f"{path}: {name}"
             path = name
@@ -168,12 +169,23 @@ def record():
             time.sleep(0 if is_query else 0.5)
 
 
+def unmet(expected, facts):
+    """A request may require fewer fields than it did."""
+    required = dict(fact.split(" requires ") for fact in facts if " requires " in fact)
+
+    def is_relaxed(fact):
+        name, _, fields = fact.partition(" requires ")
+        return name in required and set(required[name].split()) <= {"nothing", *fields.split()}
+
+    return {fact for fact in expected - facts if not is_relaxed(fact)}
+
+
 def check():
     parts = (part.splitlines() for part in re.split(r"^== ", Path(FILE).read_text(), flags=re.M)[1:])
     recorded, lost = {title: set(facts) for title, *facts in parts}, []
     for title, collect, is_query in sections():
         expected, end = recorded.pop(title, set()), time.monotonic() + SETTLE_S
-        while (missing := expected - set(collect())) and is_query and not lost and time.monotonic() < end:
+        while (missing := unmet(expected, set(collect()))) and is_query and not lost and time.monotonic() < end:
             time.sleep(0.5)
         lost += [f"{title}: {fact}" for fact in sorted(missing)]
     lost += [f"{title}: not run" for title in recorded]

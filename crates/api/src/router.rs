@@ -256,6 +256,9 @@ impl Router {
 fn parse<B: DeserializeOwned>(body: &[u8]) -> Result<B> {
     let body = csv_types::input::decode(body).map_err(Problem::no_json)?;
     let body = if body.is_empty() { "{}" } else { &body };
+    if let ("null", Ok(none)) = (body.trim(), B::deserialize(Value::Null)) {
+        return Ok(none);
+    }
     let object: serde_json::Map<String, Value> = serde_json::from_str(body).map_err(Problem::no_json)?;
     serde_json::from_value(object.into()).map_err(Problem::invalid)
 }

@@ -117,7 +117,7 @@ def test_other_sites_cannot_use_the_cookie(olga):
 
 def test_the_audit_trail_has_the_orders_of_csvctl(web):
     ctl("group", "add", "audited")
-    as_user = "echo 4242 > /proc/self/loginuid; csvctl DELETE /v1/groups/audited"
+    as_user = "echo 4242 > /proc/self/loginuid; csvctl group remove audited"
     has_logins = Path("/proc/self/loginuid").exists()
     on("n1", "sh", "-c", as_user)
 
@@ -126,7 +126,7 @@ def test_the_audit_trail_has_the_orders_of_csvctl(web):
         return "\n".join(event["message"] for event in events)
 
     who = "root (logged in as user 4242)" if has_logins else "root"
-    until(lambda: f"{who} from the node itself: group remove audited" in trail())
+    until(lambda: f"{who} from the node itself: DELETE /v1/groups/audited" in trail())
 
 
 def test_the_audit_trail_tells_who_did_what_from_where(web, olga):

@@ -10,7 +10,7 @@ from lab import ctl, lab, on, refused, until
     "path, body, status, words",
     [
         ("/v1/groups/bad", "{", 400, "JSON"),
-        ("/v1/groups/bad", '{"priority": "high"}', 422, "high"),
+        ("/v1/groups/bad", '{"priority": "urgent"}', 422, "urgent"),
         ("/v1/groups/bad", '{"prefered": []}', 422, "preferred"),
         pytest.param("/v1/groups/bad", "{}" + " " * (128 << 10), 413, "bytes", id="too large"),
         ("/v1/vms/bad", '{"properties": {"disk": "/d", "memory_mib": "much"}}', 422, "memory_mib"),

@@ -58,7 +58,12 @@ pub(crate) fn put(call: &Call, ClusterSpec { name, join_token }: ClusterSpec) ->
     Ok(true.into())
 }
 
-pub(crate) fn join_token(call: &Call, new: NewJoinToken) -> Result<JoinToken> {
+/// May be null, which Ansible sends for a request without a body.
+#[derive(serde::Deserialize, utoipa::ToSchema)]
+pub(crate) struct JoinTokenBody(Option<NewJoinToken>);
+
+pub(crate) fn join_token(call: &Call, JoinTokenBody(new): JoinTokenBody) -> Result<JoinToken> {
+    let new = new.unwrap_or_default();
     let (valid_s, uses) = (new.valid_s.unwrap_or(JOIN_TOKEN_VALID_S), new.uses.unwrap_or(1));
     if !(1..=JOIN_TOKEN_VALID_S_MAX).contains(&valid_s) || !(1..=JOIN_TOKEN_USES_MAX).contains(&uses) {
         return Err(Problem::invalid(format!(
