@@ -11,7 +11,7 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-peers bench-guests
+.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-peers bench-guests
 .PHONY: check test test-long suites test-build test-unit test-e2e test-soak test-vm test-hosts test-trouble test-upgrade fuzz
 
 help:
@@ -41,6 +41,7 @@ help:
 	@echo "Measure"
 	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html"
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
+	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
 	@echo "  make bench-guests   Measure attached disks and OCFS2, in VMs"
 	@echo "  make bench-peers    Compare with GlusterFS, OCFS2 and ext4; report in out/bench-peers.html"
 
@@ -154,7 +155,7 @@ bench: build
 
 # These lab tests record latencies. Here they run one at a time, with release binaries.
 LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::coordinator_killed around::around_a_volume \
-	shares:: vms::machines_of_a_crashed_node_run_again vms::machines_move_while_they_run
+	resources::two_hundred shares:: vms::machines_of_a_crashed_node_run_again vms::machines_move_while_they_run
 
 bench-latency: build
 	@scripts/deps.sh tests
@@ -162,6 +163,9 @@ bench-latency: build
 	CSV_BENCH_LATENCIES=$(CURDIR)/out/bench-latency.txt $(SUDO) \
 		$(CARGO) test --release --workspace --test lab -- --test-threads=1 $(LATENCY_TESTS)
 	@$(CSV_BENCH) latency out/bench-latency.txt
+
+bench-upload: build
+	@$(SUDO) scripts/bench-upload.py target/release
 
 bench-peers: bench-guests
 	@$(SUDO) scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) --modes coordinator,direct,glusterfs,local \

@@ -559,7 +559,10 @@ fn two_hundred_resources_cost_little() -> anyhow::Result<()> {
     // Not where the cluster is led: that costs more, with and without resources.
     let groups = Groups::of(&lab, "n1");
     let node = "n3";
-    let before = cost(&lab, node, Duration::from_secs(30))?;
+    // CPU time depends on the host, so only `make bench-latency` measures it.
+    let before = std::env::var_os("CSV_BENCH_LATENCIES")
+        .map(|_| cost(&lab, node, Duration::from_secs(30)))
+        .transpose()?;
     let began = Instant::now();
     for group in 0..10 {
         let group = format!("g{group}");
@@ -582,13 +585,15 @@ fn two_hundred_resources_cost_little() -> anyhow::Result<()> {
     let took = began.elapsed();
     let running = lab.sh(node, "pgrep -xc sleep")?;
     ensure!(running.trim() == COUNT.to_string(), "{running} processes, not {COUNT}");
-    let with = cost(&lab, node, Duration::from_secs(60))?;
-    println!(
-        "{COUNT} resources made and online after {} ms; csvd and csv-rhs of {node} take {before:.2} % of a core without, {with:.2} % \
+    if let Some(before) = before {
+        let with = cost(&lab, node, Duration::from_secs(60))?;
+        println!(
+            "{COUNT} resources made and online after {} ms; csvd and csv-rhs of {node} take {before:.2} % of a core without, {with:.2} % \
          with them",
-        took.as_millis()
-    );
-    ensure!(with - before < 2.0, "{COUNT} resources cost {:.2} % of a core", with - before);
+            took.as_millis()
+        );
+        ensure!(with - before < 2.0, "{COUNT} resources cost {:.2} % of a core", with - before);
+    }
     let began = Instant::now();
     for group in 0..10 {
         groups.order("offline", &format!("g{group}"))?;
