@@ -18,7 +18,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 use uuid::Uuid;
 
-const RECORD_ATTRIBUTE: &str = "user.csv-upload";
+/// The name ends with the version of the format.
+const RECORD_ATTRIBUTE: &str = "user.csv-upload.1";
 const RECORD_BYTES_MAX: usize = 4096;
 const SOURCE_BYTES_MAX: usize = 200;
 const UPLOADS_MAX: usize = 100;
