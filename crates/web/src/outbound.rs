@@ -5,24 +5,14 @@ use csv_admin::model::{Mail, Notice};
 use lettre::message::header::ContentType;
 use lettre::{Message, SmtpTransport, Transport};
 use std::time::Duration;
-use ureq::tls::{Certificate, TlsConfig};
 
 const LIMIT: Duration = Duration::from_secs(15);
 const SUBJECT_CHARS_MAX: usize = 150;
 
 /// A client that trusts that authority, or else those of the node.
 pub(crate) fn agent(ca_pem: Option<&str>) -> Result<ureq::Agent> {
-    let roots = match ca_pem {
-        Some(pem) => vec![Certificate::from_pem(pem.as_bytes()).context("ca_pem is not a certificate")?],
-        None => rustls_native_certs::load_native_certs()
-            .certs
-            .iter()
-            .map(|der| Certificate::from_der(der).to_owned())
-            .collect(),
-    };
-    let tls = TlsConfig::builder().root_certs(roots.into()).build();
     Ok(ureq::Agent::config_builder()
-        .tls_config(tls)
+        .tls_config(csv_admin::https::trusting(ca_pem)?)
         .timeout_global(Some(LIMIT))
         .max_redirects(0)
         .build()
