@@ -27,7 +27,7 @@ pub struct Group {
     pub generation: u64,
     pub last_node: Option<String>,
     pub placed_unix_ms: u64,
-    /// It had to leave a more preferred node, and may fail back.
+    /// The cluster chose its node, not an administrator, so the failback policy applies.
     pub displaced: bool,
     /// Failures since it was last online.
     pub failures: Vec<GroupFailure>,
