@@ -12,7 +12,7 @@ export CSV_TEST_INSTALLED := 1
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
 .PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-peers bench-guests
-.PHONY: check test test-long suites test-build test-unit test-e2e test-soak test-vm test-hosts test-trouble test-upgrade fuzz
+.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-vm test-hosts test-trouble test-upgrade fuzz
 
 help:
 	@echo "Try it"
@@ -32,6 +32,7 @@ help:
 	@echo "  make check-links    Check the links in the repository and in the installed documentation"
 	@echo "  make test-unit      Run only the unit tests and the simulation"
 	@echo "  make test-e2e       Run only the end-to-end tests; TESTS=NAME selects some"
+	@echo "  make test-console   Test the console in Chromium, including the long workflows"
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
@@ -207,6 +208,9 @@ test-unit: deps
 # CSV_TEST_FULL=1 runs the long versions of the tests.
 test-e2e: deps
 	@TESTS='$(TESTS)' $(RUN_TESTS) quick long
+
+test-console: deps
+	@CSV_TEST_FULL=1 TESTS=console:: $(RUN_TESTS) quick long
 
 # tests/src/longevity/mod.rs lists the variables. The shapes mostly wait, so they run side by side, each with its own log.
 CSV_TEST_SHAPE ?= two three four
