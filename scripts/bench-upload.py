@@ -89,7 +89,8 @@ def measure(csvctl: Path, source: Path, rounds: int) -> dict[str, list[float]]:
             else:
                 curl("-T", source, plain + name)
             rates[name].append(source.stat().st_size / MIB / (time.monotonic() - begun))
-            run("cmp", source, targets[name])
+            # cmp alone would read the volume, which has no page cache, in 4 KiB pieces.
+            run("sh", "-c", 'dd if="$1" bs=4M status=none | cmp "$0"', source, targets[name])
             targets[name].unlink()
             run("sync", targets[name].parent)
     return rates
