@@ -24,6 +24,11 @@ pub(crate) fn result(json: bool, fields: &serde_json::Value, text: &str) {
     if json { println!("{fields:#}") } else { println!("{text}") }
 }
 
+/// As [`result`], for the commands whose JSON is a single line.
+pub(crate) fn line(json: bool, fields: &Value, text: &str) {
+    if json { println!("{fields}") } else { println!("{text}") }
+}
+
 pub(crate) fn json(value: &impl serde::Serialize) -> anyhow::Result<()> {
     println!("{}", serde_json::to_string_pretty(value)?);
     Ok(())

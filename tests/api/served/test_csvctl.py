@@ -43,6 +43,8 @@ def test_a_vm_is_managed_from_a_workstation(remote):
 
 def test_results_reach_the_workstation(remote, tmp_path):
     assert "no damage found" in remote("volume check Volume1")
+    (line,) = remote("--json volume trim Volume1").splitlines()
+    assert json.loads(line)["volume"] == "Volume1"
     remote(f"cluster backup {tmp_path}/backup")
     assert (tmp_path / "backup").read_text().startswith('{"csvfs_backup":1')
 

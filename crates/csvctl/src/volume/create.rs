@@ -6,7 +6,7 @@
 //! `--force`. An interrupted create leaves no valid volume on the LUN.
 
 use crate::api::{Api, path};
-use crate::output::{Bar, during};
+use crate::output::{self, Bar, during};
 use crate::target::{Target, load_config};
 use anyhow::Context;
 use csv_admin::model::{ClusterStatus, FileSystem, Problem, VolumeFormat};
@@ -70,7 +70,7 @@ pub(super) fn run(args: Args, target: &Target, json: bool) -> anyhow::Result<()>
     let text = format!(
         "Created volume {name} ({id}) on {lun}: {fs}, {mib} MiB.\nNext: run `csvctl volume add {name}` on a node of its cluster."
     );
-    println!("{}", if json { label.to_string() } else { text });
+    output::line(json, &label, &text);
     Ok(())
 }
 

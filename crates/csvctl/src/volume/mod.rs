@@ -8,6 +8,7 @@ mod show;
 
 use crate::api::{Api, action, path};
 use crate::args::Switch;
+use crate::output;
 use crate::target::Target;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
@@ -213,18 +214,20 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
 fn trim(api: &Api, volume: Option<String>) -> anyhow::Result<()> {
     let name = select::volume(api, volume)?;
     let result = api.order("POST", &path("volumes", &name, "/trim"), &())?.result();
-    api.show(&result, || {
-        format!("{name}: discarded {} MiB of free space", result["bytes"].as_u64().unwrap_or(0) >> 20)
-    })
+    let mib = result["bytes"].as_u64().unwrap_or(0) >> 20;
+    output::line(api.json, &result, &format!("{name}: discarded {mib} MiB of free space"));
+    Ok(())
 }
 
 fn grow(api: &Api, volume: Option<String>) -> anyhow::Result<()> {
     let name = select::volume(api, volume)?;
     let result = api.order("POST", &path("volumes", &name, "/grow"), &())?.result();
-    api.show(&result, || match result["grown_by_bytes"].as_u64().zip(result["lun_bytes"].as_u64()) {
+    let text = match result["grown_by_bytes"].as_u64().zip(result["lun_bytes"].as_u64()) {
         Some((by, size)) => {
             format!("{name} has grown by {} MiB; its LUN size is {} MiB", by >> 20, size >> 20)
         }
         None => format!("{name} has grown as previously requested"),
-    })
+    };
+    output::line(api.json, &result, &text);
+    Ok(())
 }
