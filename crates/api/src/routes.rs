@@ -6,7 +6,7 @@ use crate::handlers::{
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
-    DirectoryQuery, EventFilter, ExtentQuery, FileQuery, Precondition, ResourceFilter, Role, UploadQuery,
+    DirectoryQuery, EventFilter, FileQuery, Precondition, ResourceFilter, Role, UploadQuery,
 };
 use serde_json::Value;
 
@@ -139,7 +139,7 @@ fn of_upkeep(router: &mut Router) {
     router.list(read("GET /v1/volumes/{name}/io", "Get a volume's I/O mode and counters."), upkeep::io);
     router.one(administer("GET /v1/volumes/{name}/locks", "List the file locks."), upkeep::locks);
     let extents = administer("GET /v1/volumes/{name}/extents", "Map a file to the LUN.");
-    router.list(Route { query: query::<ExtentQuery>, ..extents }, upkeep::extents);
+    router.list(Route { query: query::<FileQuery>, ..extents }, upkeep::extents);
     router.order(
         administer(
             "POST /v1/volumes/{name}/grow",

@@ -4,8 +4,8 @@ use crate::guest::{self, Halt};
 use crate::{Backend, Result, names};
 use csv_admin::model::policy::{AntiAffinity, Failback};
 use csv_admin::model::{self, Checkpoint, Dependency, GroupFailure, Movement, Problem, Role, Vm};
-use csv_cluster::db::redact::{NOT_SHOWN, is_secret_property};
-use csv_cluster::db::{self, ClusterDb, FileHead, Group, GroupState, Resource, ResourceState, is_secret};
+use csv_cluster::db::redact::{hide, is_secret_property};
+use csv_cluster::db::{self, ClusterDb, FileHead, Group, GroupState, Resource, ResourceState};
 use csv_cluster::groups::expr::Expr;
 use csv_host::groups::MoveProgress;
 use csv_host::request;
@@ -124,8 +124,7 @@ pub(crate) fn resource(db: &ClusterDb, of: &Resource, role: Role) -> Result<mode
     let (mut secrets, properties): (BTreeMap<_, _>, _) =
         visible.partition(|(name, value)| is_secret_property(name, value));
     for (name, value) in &mut secrets {
-        let variable = value.find('=').filter(|_| !is_secret(name)).map_or(0, |at| at + 1);
-        value.replace_range(variable.., NOT_SHOWN);
+        hide(name, value);
     }
     let checkpoint = |(index, path): (usize, &String)| {
         let saved =

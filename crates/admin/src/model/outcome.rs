@@ -180,7 +180,7 @@ pub enum TaskState {
     Cancelled,
 }
 
-/// A state that has been requested, and that the cluster reaches by itself.
+/// A state that has been requested, and that the cluster reaches automatically.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Awaited {

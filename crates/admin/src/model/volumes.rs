@@ -195,9 +195,3 @@ pub struct Locks {
     /// The nodes that did not reply.
     pub silent: Vec<String>,
 }
-
-#[derive(Debug, Clone, Deserialize, utoipa::IntoParams)]
-pub struct ExtentQuery {
-    /// The file, relative to the volume.
-    pub path: String,
-}

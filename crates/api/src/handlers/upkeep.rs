@@ -4,7 +4,7 @@ use super::volumes;
 use crate::call::Call;
 use crate::tasks::Cancel;
 use crate::{Result, programs};
-use csv_admin::model::{Change, Extent, ExtentQuery, IoState, Locks, Problem};
+use csv_admin::model::{Change, Extent, FileQuery, IoState, Locks, Problem};
 use csv_types::admin::{Answer, Request};
 use serde_json::{Value, json};
 
@@ -37,7 +37,7 @@ pub(crate) fn locks(call: &Call) -> Result<Locks> {
 }
 
 pub(crate) fn extents(call: &Call) -> Result<Vec<Extent>> {
-    let request = Request::Map { volume: name(call)?, path: call.query::<ExtentQuery>()?.path };
+    let request = Request::Map { volume: name(call)?, path: call.query::<FileQuery>()?.path };
     let Answer::Map { extents } = call.node().volume(&request)? else { return unexpected() };
     Ok(extents.into_iter().map(Extent).collect())
 }

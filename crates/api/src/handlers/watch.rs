@@ -122,7 +122,7 @@ pub(crate) fn task(call: &Call) -> Result<Task> {
     call.api.tasks.get(call.name())
 }
 
-/// Orders nothing, so it cannot undo what somebody else has requested in the meantime.
+/// Sends no command, so it cannot undo what another client has requested in the meantime.
 pub(crate) fn resume(call: &Call, awaited: Awaited) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let node_id = |name: &str| crate::names::node_id(&db, name).map_err(Problem::not_found);

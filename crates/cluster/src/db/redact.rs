@@ -35,7 +35,7 @@ fn variable<'a>(name: &str, value: &'a str) -> Option<&'a str> {
 }
 
 /// Hides the value of a property. The name of an environment variable stays.
-pub(super) fn hide(name: &str, value: &mut String) {
+pub fn hide(name: &str, value: &mut String) {
     *value = match variable(name, value).filter(|_| !is_secret(name)) {
         Some(variable) => format!("{variable}={NOT_SHOWN}"),
         None => NOT_SHOWN.to_owned(),
