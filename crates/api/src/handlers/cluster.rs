@@ -3,6 +3,7 @@
 use crate::call::Call;
 use crate::guests::Freshness;
 use crate::tasks::Cancel;
+use crate::views::Waiting;
 use crate::{Result, programs, unix_ms};
 use csv_admin::model::{
     Backup, Change, Cluster, ClusterSpec, ClusterStatus, JoinToken, NewJoinToken, Output, Problem, Role,
@@ -30,7 +31,7 @@ pub(crate) fn get(call: &Call) -> Result<Cluster> {
         nodes: tally(facts.db.nodes.values().map(csv_cluster::db::Node::is_up)),
         volumes: tally(facts.db.volumes.values().map(|volume| volume.state == VolumeState::Online)),
         vms: tally(
-            super::vms::all(call, &facts.db, Freshness::Cached)?
+            super::vms::all(call, &facts.db, &Waiting::new(), Freshness::Cached)?
                 .iter()
                 .map(|vm| vm.state == "running" || vm.state == "moving" && vm.resource_state == "online"),
         ),

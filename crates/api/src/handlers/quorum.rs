@@ -19,7 +19,7 @@ pub(crate) fn get(call: &Call) -> Result<Quorum> {
 }
 
 pub(crate) fn put(call: &Call, spec: QuorumSpec) -> Result<Change> {
-    let (db, mut change, mut commands) = (call.node().fresh_db()?, Change::from(false), Vec::new());
+    let (mut db, mut change, mut commands) = (call.node().fresh_db()?, Change::from(false), Vec::new());
     // Votes are added first, since the last one cannot be removed.
     for wanted in [true, false] {
         for (name, _) in spec.votes.iter().filter(|(_, vote)| **vote == wanted) {
@@ -34,8 +34,8 @@ pub(crate) fn put(call: &Call, spec: QuorumSpec) -> Result<Change> {
     if let Some(device) = spec.witness_disk.clone().filter(|disk| !disk.is_empty() && !is_witness(disk)) {
         super::disks::device(&device)?;
         change = disk_witness(call, NewDiskWitness { lun_node: None, device, name: None, force: false })?;
+        db = call.node().fresh_db()?;
     }
-    let db = call.node().fresh_db()?;
     let mut config = db.quorum.clone();
     config.dynamic = spec.dynamic.unwrap_or(config.dynamic);
     if spec.witness_disk.as_deref() == Some("") {

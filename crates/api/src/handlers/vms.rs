@@ -14,13 +14,18 @@ pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> 
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
-    all(call, &*call.node().db()?, Freshness::Current)
+    let db = call.node().db()?;
+    all(call, &db, &views::waiting(call.node(), &db, db.groups.values())?, Freshness::Current)
 }
 
-pub(super) fn all(call: &Call, db: &ClusterDb, freshness: Freshness) -> Result<Vec<Vm>> {
-    let waiting = views::waiting(call.node(), db, db.groups.values())?;
+pub(super) fn all(
+    call: &Call,
+    db: &ClusterDb,
+    waiting: &views::Waiting,
+    freshness: Freshness,
+) -> Result<Vec<Vm>> {
     let mut vms = names::machines(db)
-        .map(|machine| views::vm(None, db, machine, &waiting))
+        .map(|machine| views::vm(None, db, machine, waiting))
         .collect::<Result<Vec<Vm>>>()?;
     let running: Vec<&Resource> =
         vms.iter().filter(|vm| vm.state == "running").map(|vm| &db.resources[&vm.name]).collect();
