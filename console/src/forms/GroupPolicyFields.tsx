@@ -3,7 +3,7 @@ import { TextInput } from "@patternfly/react-core";
 import type { ReactNode } from "react";
 import type { Group, Schemas } from "../api/types";
 import { Choice } from "../parts/Dialog";
-import { CheckField, type FieldProps, TextField } from "../parts/Fields";
+import { binder, CheckField, TextField } from "../parts/Fields";
 import { durationText, GROUP_DEFAULTS, MOVE_KINDS, priorityText } from "./policy";
 import { NameRows, Rows } from "./Rows";
 
@@ -17,10 +17,7 @@ interface Props {
 
 export function GroupPolicyFields({ saved, edits, onChange }: Props): ReactNode {
   const policy = saved?.policy ?? GROUP_DEFAULTS;
-  const bind = <T,>(key: keyof GroupSpec, unedited: T): Omit<FieldProps<T>, "label"> => ({
-    value: (edits[key] as T | undefined) ?? unedited,
-    onChange: (value) => onChange({ ...edits, [key]: value }),
-  });
+  const bind = binder(edits, onChange);
   return (
     <>
       <NameRows

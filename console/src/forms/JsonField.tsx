@@ -2,8 +2,7 @@
 import { FormGroup, TextArea } from "@patternfly/react-core";
 import { type ReactNode, useId } from "react";
 import { Failure } from "../api/client";
-import type { FieldProps } from "../parts/Fields";
-import { Help } from "./SelectField";
+import { type FieldProps, Help } from "../parts/Fields";
 
 export function JsonField({
   label,

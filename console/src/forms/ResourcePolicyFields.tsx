@@ -1,7 +1,7 @@
 // The form fields of a resource's restart and monitoring policy.
 import type { ReactNode } from "react";
 import type { Schemas } from "../api/types";
-import { CheckField, type FieldProps, TextField } from "../parts/Fields";
+import { binder, CheckField, TextField } from "../parts/Fields";
 import { durationText, RESOURCE_DEFAULTS, retryText } from "./policy";
 
 export type PolicyEdits = Partial<Schemas["ResourcePolicySpec"]>;
@@ -22,10 +22,7 @@ const DURATIONS = [
 ] as const;
 
 export function ResourcePolicyFields({ saved = RESOURCE_DEFAULTS, edits, onChange }: Props): ReactNode {
-  const bind = <T,>(key: keyof PolicyEdits, unedited: T): Omit<FieldProps<T>, "label"> => ({
-    value: (edits[key] as T | undefined) ?? unedited,
-    onChange: (value) => onChange({ ...edits, [key]: value }),
-  });
+  const bind = binder(edits, onChange);
   return (
     <>
       <TextField

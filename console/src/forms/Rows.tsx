@@ -4,8 +4,8 @@ import { MinusCircleIcon } from "@patternfly/react-icons/dist/esm/icons/minus-ci
 import { PlusCircleIcon } from "@patternfly/react-icons/dist/esm/icons/plus-circle-icon";
 import { type ReactNode, useId, useRef } from "react";
 import { EVERY_MS, usePoll } from "../api/poll";
-import type { FieldProps } from "../parts/Fields";
-import { Help, optionElements } from "./SelectField";
+import { type FieldProps, Help } from "../parts/Fields";
+import { optionElements } from "./SelectField";
 
 export function AddButton({ what, ...button }: { what: string } & Omit<ButtonProps, "ref">): ReactNode {
   return (

@@ -1,26 +1,9 @@
 // A labelled select with a help text.
-import {
-  FormGroup,
-  FormHelperText,
-  FormSelect,
-  FormSelectOption,
-  HelperText,
-  HelperTextItem,
-} from "@patternfly/react-core";
+import { FormGroup, FormSelect, FormSelectOption } from "@patternfly/react-core";
 import { type ReactNode, useId } from "react";
-import type { FieldProps } from "../parts/Fields";
+import { type FieldProps, Help } from "../parts/Fields";
 
 export type Option = string | [value: string, label: string];
-
-export function Help({ id, children }: { id: string; children: ReactNode }): ReactNode {
-  return (
-    <FormHelperText>
-      <HelperText id={id}>
-        <HelperTextItem>{children}</HelperTextItem>
-      </HelperText>
-    </FormHelperText>
-  );
-}
 
 /** Always includes the current value: a select would otherwise show its first option as chosen. */
 export function optionElements(options: Option[], current: string): ReactNode {

@@ -17,6 +17,24 @@ export interface FieldProps<T> {
   onChange: (value: T) => void;
 }
 
+/** Returns a function that connects a field to one key of `edits`. The field shows `unedited` until it is changed. */
+export function binder<E>(edits: E, onChange: (edits: E) => void) {
+  return <T,>(key: keyof E, unedited: T): Omit<FieldProps<T>, "label"> => ({
+    value: (edits[key] as T | undefined) ?? unedited,
+    onChange: (value) => onChange({ ...edits, [key]: value }),
+  });
+}
+
+export function Help({ id, children }: { id: string; children: ReactNode }): ReactNode {
+  return (
+    <FormHelperText>
+      <HelperText id={id}>
+        <HelperTextItem>{children}</HelperTextItem>
+      </HelperText>
+    </FormHelperText>
+  );
+}
+
 type TextProps = FieldProps<string> &
   Pick<TextInputProps, "type" | "placeholder" | "isRequired" | "isDisabled" | "autoComplete">;
 
@@ -32,13 +50,7 @@ export function TextField({ label, help, onChange, ...input }: TextProps): React
         onChange={(_, text) => onChange(text)}
         {...input}
       />
-      {help && (
-        <FormHelperText>
-          <HelperText id={`${id}-help`}>
-            <HelperTextItem>{help}</HelperTextItem>
-          </HelperText>
-        </FormHelperText>
-      )}
+      {help && <Help id={`${id}-help`}>{help}</Help>}
     </FormGroup>
   );
 }
