@@ -8,7 +8,7 @@
 use csv_events::{EventFile, moved_away};
 use csv_types::NodeId;
 use csv_types::admin::Event;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
@@ -28,6 +28,8 @@ pub(crate) struct EventLog {
     node: NodeId,
     file: EventFile,
     ring: VecDeque<Event>,
+    /// How many events of each kind the ring holds.
+    counts: BTreeMap<String, usize>,
     next_seq: u64,
 }
 
@@ -36,7 +38,7 @@ impl EventLog {
     pub(crate) fn open(state_dir: &Path, node: NodeId) -> EventLog {
         let path = state_dir.join("events.jsonl");
         let file = EventFile::open(&path, FILE_BYTES_MAX);
-        let mut log = EventLog { node, file, ring: VecDeque::new(), next_seq: 1 };
+        let mut log = EventLog { node, file, ring: VecDeque::new(), counts: BTreeMap::new(), next_seq: 1 };
         for file in [moved_away(&path), path] {
             match File::open(&file) {
                 Ok(file) => log.read_back(BufReader::new(file)),
@@ -61,10 +63,17 @@ impl EventLog {
         }
     }
 
+    /// A kind that fills more than half of a full ring displaces only itself. Otherwise age decides, because recent events
+    /// may not have reached the cluster's log yet.
     fn keep(&mut self, event: Event) {
         if self.ring.len() == EVENTS_MAX {
-            self.ring.pop_front();
+            let flood = self.counts.iter().find(|(_, count)| **count > EVENTS_MAX / 2);
+            let oldest = flood.and_then(|(kind, _)| self.ring.iter().position(|old| old.kind == *kind));
+            if let Some(dropped) = self.ring.remove(oldest.unwrap_or(0)) {
+                self.counts.entry(dropped.kind).and_modify(|count| *count -= 1);
+            }
         }
+        *self.counts.entry(event.kind.clone()).or_default() += 1;
         self.ring.push_back(event);
     }
 
@@ -146,5 +155,15 @@ mod tests {
         let mut again = EventLog::open(dir.path(), NodeId(1));
         again.add("", "start", String::new());
         assert!(again.after(last - 1).iter().any(|event| event.message.is_empty()));
+    }
+
+    #[test]
+    fn a_flood_does_not_displace_other_kinds() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = EventLog::open(dir.path(), NodeId(1));
+        log.add("", "fenced", String::new());
+        (0..EVENTS_MAX + 10).for_each(|_| log.add("", "ordered", String::new()));
+        let kept = log.after(0);
+        assert_eq!((kept.len(), kept[0].kind.as_str(), kept[1].seq), (EVENTS_MAX, "fenced", 13));
     }
 }

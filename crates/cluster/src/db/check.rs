@@ -1,7 +1,7 @@
 //! The invariants of the database, for tests, the simulation, and for a snapshot before it is taken.
 
 use super::apply::placement::TAKES_ANEW_LEVEL;
-use super::events::{EVENTS_MAX, FAIR_LOG_LEVEL};
+use super::events::{DROP_BATCH, EVENTS_MAX, FAIR_LOG_LEVEL};
 use super::key::{GENERATION_MAX, NODE_ID_MAX};
 use super::volume::{MemberState, Volume, VolumeState};
 use super::{ClusterDb, Group, GroupState, Resource, VOLUMES_MAX};
@@ -130,7 +130,9 @@ impl ClusterDb {
         let ring = &self.events.ring;
         let first = self.events.next.saturating_sub(ring.len() as u64);
         let numbers = ring.iter().map(|event| event.number);
-        if self.feature_level >= FAIR_LOG_LEVEL && ring.len() == EVENTS_MAX {
+        if self.feature_level >= FAIR_LOG_LEVEL
+            && (EVENTS_MAX + 1 - DROP_BATCH..=EVENTS_MAX).contains(&ring.len())
+        {
             let is_ascending = numbers.chain([self.events.next]).is_sorted_by(|a, b| a < b);
             return ensure(is_ascending, || "the events are out of order".into());
         }

@@ -8,6 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 pub const EVENTS_MAX: usize = 4096;
 /// From this feature level on, a full log drops events of its most frequent kind. Earlier releases refuse a log with gaps.
 pub const FAIR_LOG_LEVEL: u32 = 5;
+/// From [`FAIR_LOG_LEVEL`] on, a full log drops this many events together, so that it is not counted again for each new one.
+pub const DROP_BATCH: usize = 32;
+/// More similar events than this are a flood. Below it, age decides, so that recent history outlasts old history.
+const FLOOD_MIN: usize = 256;
 /// Bytes of a message; longer ones are cut.
 pub const MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -196,7 +200,7 @@ impl Default for Events {
 }
 
 impl Events {
-    /// Appends an event. A full log drops one as the cluster's feature level requires.
+    /// Appends an event. A full log drops others as the cluster's feature level requires.
     pub fn push(&mut self, new: NewEvent, feature_level: u32) {
         let NewEvent { id, at_unix_ms, node, mut subject, level, mut message } = new;
         cut(&mut subject);
@@ -204,19 +208,30 @@ impl Events {
         self.ring.push_back(Event { number: self.next, id, at_unix_ms, node, subject, level, message });
         self.next += 1;
         while self.ring.len() > EVENTS_MAX {
-            let oldest = if feature_level >= FAIR_LOG_LEVEL { self.oldest_of_most_frequent() } else { 0 };
-            self.ring.remove(oldest);
+            if feature_level >= FAIR_LOG_LEVEL {
+                let dropped = self.expendable();
+                self.ring.retain(|event| !dropped.contains(&event.number));
+            } else {
+                self.ring.pop_front();
+            }
         }
     }
 
-    /// The position of the event to drop, so that a flood of one kind displaces only itself.
-    fn oldest_of_most_frequent(&self) -> usize {
-        let mut kinds: BTreeMap<u32, (usize, usize)> = BTreeMap::new();
-        for (position, event) in self.ring.iter().enumerate() {
-            kinds.entry(event.id).or_insert((0, position)).0 += 1;
+    /// The numbers of the oldest events of the most frequent kind, and within that kind of a flood.
+    ///
+    /// All audited changes are one kind. Their messages read `USER from ADDRESS: METHOD /v1/COLLECTION/NAME {BODY}`, so a flood
+    /// is looked for first by user and collection, and then by object.
+    fn expendable(&self) -> Vec<u64> {
+        let mut events = most_frequent(self.ring.iter(), |event| event.id);
+        for slashes in [2, usize::MAX] {
+            let similar = most_frequent(events.iter().copied(), |event| {
+                (&event.subject, head(&event.message, slashes))
+            });
+            if similar.len() > FLOOD_MIN {
+                events = similar;
+            }
         }
-        let most = kinds.into_values().max_by_key(|&(count, oldest)| (count, std::cmp::Reverse(oldest)));
-        most.map_or(0, |(_, oldest)| oldest)
+        events.iter().take(DROP_BATCH).map(|event| event.number).collect()
     }
 
     /// Events with a number greater than `after`, oldest first.
@@ -224,6 +239,22 @@ impl Events {
         let first = self.ring.partition_point(|event| event.number <= after);
         self.ring.range(first..)
     }
+}
+
+/// The largest set of events with the same key, oldest first. In a tie, the set with the oldest event wins.
+fn most_frequent<'a, K: Ord>(
+    events: impl Iterator<Item = &'a Event>,
+    key: impl Fn(&'a Event) -> K,
+) -> Vec<&'a Event> {
+    let mut sets: BTreeMap<K, Vec<&Event>> = BTreeMap::new();
+    events.for_each(|event| sets.entry(key(event)).or_default().push(event));
+    sets.into_values().max_by_key(|set| (set.len(), std::cmp::Reverse(set[0].number))).unwrap_or_default()
+}
+
+/// The start of a message, up to its first brace and with at most so many slashes.
+fn head(message: &str, slashes: usize) -> &str {
+    let head = message.split_once('{').map_or(message, |(head, _)| head);
+    head.match_indices('/').nth(slashes).map_or(head, |(end, _)| &head[..end])
 }
 
 fn cut(text: &mut String) {
@@ -257,8 +288,8 @@ mod tests {
             events.push(event("a"), FAIR_LOG_LEVEL);
         }
         events.push(event(&"ä".repeat(MESSAGE_BYTES_MAX)), FAIR_LOG_LEVEL);
-        assert_eq!(events.ring.len(), EVENTS_MAX);
-        assert_eq!((events.ring[0].number, events.next), (2, EVENTS_MAX as u64 + 2));
+        assert_eq!(events.ring.len(), EVENTS_MAX + 1 - DROP_BATCH);
+        assert_eq!((events.ring[0].number, events.next), (DROP_BATCH as u64 + 1, EVENTS_MAX as u64 + 2));
         let newest: Vec<_> = events.after(EVENTS_MAX as u64).collect();
         assert_eq!(newest.len(), 1);
         assert_eq!(newest[0].message.len(), MESSAGE_BYTES_MAX);
@@ -275,10 +306,34 @@ mod tests {
             (0..EVENTS_MAX + 10).for_each(|_| db.events.push(event("flood"), level));
             let kept = before.iter().filter(|old| db.events.ring.contains(old)).count();
             assert_eq!(kept, if level == FAIR_LOG_LEVEL { before.len() } else { 0 });
-            assert_eq!(db.events.ring.len(), EVENTS_MAX);
+            assert!((EVENTS_MAX - DROP_BATCH..=EVENTS_MAX).contains(&db.events.ring.len()));
             assert_eq!(ClusterDb::decode_snapshot(&db.encode_snapshot()).unwrap(), db);
             db.events.ring.swap(0, 1);
             assert!(db.check().is_err());
         }
+    }
+
+    #[test]
+    fn a_repeated_request_displaces_only_itself() {
+        let floods: [fn(usize) -> String; 2] = [
+            |i| format!("root from here: PUT /v1/settings/settle_ms {{\"value\":{i}}}"),
+            |i| format!("root from here: PUT /v1/groups/g{i}"),
+        ];
+        let others = ["root from here: PUT /v1/settings/lease_ms {}", "eve from here: PUT /v1/groups/g1"];
+        for flood in floods {
+            let mut events = Events::default();
+            let messages = others.map(String::from).into_iter().chain((0..EVENTS_MAX + 100).map(flood));
+            messages.for_each(|message| events.push(event(&message), FAIR_LOG_LEVEL));
+            assert_eq!([0, 1].map(|at| events.ring[at].message.as_str()), others);
+            assert!(events.ring[2].number > 100);
+        }
+    }
+
+    #[test]
+    fn without_a_flood_the_oldest_events_are_dropped() {
+        let mut events = Events::default();
+        (0..EVENTS_MAX).for_each(|i| events.push(event(&i.to_string()), FAIR_LOG_LEVEL));
+        (0..FLOOD_MIN).for_each(|_| events.push(event("recent"), FAIR_LOG_LEVEL));
+        assert_eq!(events.ring[0].number, FLOOD_MIN as u64 + 1);
     }
 }
