@@ -24,6 +24,9 @@ pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
             volume_property(db, kind, change.properties.get_mut("volume").and_then(Option::as_mut));
             Ok(())
         }
+        Command::TypePut { resource_type } => {
+            input::check_not_taken("type", &type_names(db), &resource_type.name)
+        }
         _ => Ok(()),
     };
     checked.map_err(Error::msg)
@@ -31,8 +34,11 @@ pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
 
 /// The name of the resource type that `typed` refers to.
 pub(crate) fn type_name(db: &ClusterDb, typed: &str) -> String {
-    let builtin: Vec<String> = types::builtin().iter().map(|known| known.info().name).collect();
-    input::find(builtin.iter().chain(db.types.keys()), typed).unwrap_or(typed).to_owned()
+    input::find(&type_names(db), typed).unwrap_or(typed).to_owned()
+}
+
+fn type_names(db: &ClusterDb) -> Vec<String> {
+    types::builtin().iter().map(|known| known.info().name).chain(db.types.keys().cloned()).collect()
 }
 
 fn volume_property(db: &ClusterDb, kind: &str, volume: Option<&mut String>) {
@@ -81,11 +87,24 @@ fn properties<V>(
     for (name, mut value) in std::mem::take(all) {
         let name = canonical::name(&info, &name);
         if let Some(text) = text(&mut value) {
-            *text = canonical::value(&info, &name, text).map_err(Error::msg)?;
+            *text = match dns_duration(&info, &name, text) {
+                Some(number) => number.to_string(),
+                None => canonical::value(&info, &name, text).map_err(Error::msg)?,
+            };
         }
         ensure!(all.insert(name.clone(), value).is_none(), "{name} is given twice; give it once");
     }
     Ok(())
+}
+
+/// Converts the durations of `NetworkName`, whose names do not end in one of the usual units.
+fn dns_duration(info: &TypeInfo, name: &str, typed: &str) -> Option<u64> {
+    let unit_ms = match (info.name.as_str(), name) {
+        ("NetworkName", "ttl") => 1_000,
+        ("NetworkName", "reregister_hours") => 3_600_000,
+        _ => return None,
+    };
+    input::duration_ms(typed).ok().filter(|ms| ms.is_multiple_of(unit_ms)).map(|ms| ms / unit_ms)
 }
 
 #[cfg(test)]
@@ -120,5 +139,30 @@ mod tests {
     fn a_setting_cannot_take_the_port_of_csvd() {
         assert!(setting("smb_port", "7440", 7440).is_err());
         assert!(setting("smb_port", "7446", 7440).is_ok() && setting("settle_ms", "7440", 7440).is_ok());
+    }
+
+    #[test]
+    fn the_durations_of_a_network_name_take_units() {
+        for (key, typed, stored) in [
+            ("ttl", "5min", "300"),
+            ("ttl", "60", "60"),
+            ("reregister_hours", "2 days", "48"),
+            ("reregister_hours", "90min", "90min"),
+        ] {
+            let mut command = edit(&[(key, Some(typed))]);
+            values(&mut command, 7440, |_| Some("NetworkName".into())).unwrap();
+            assert_eq!(command, edit(&[(key, Some(stored))]));
+        }
+    }
+
+    #[test]
+    fn a_new_type_must_differ_in_more_than_case() {
+        let register = |name: &str| {
+            let (name, library) = (name.to_owned(), "/t.so".to_owned());
+            let resource_type = csv_cluster::db::LibraryType { name, library, properties: BTreeMap::new() };
+            names(&ClusterDb::default(), &mut Command::TypePut { resource_type })
+        };
+        assert!(register("ipaddress").unwrap_err().to_string().contains("type IPAddress"));
+        assert!(register("Other").is_ok());
     }
 }
