@@ -12,7 +12,9 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// Trusts the certificates in `ca_pem`, or else those of this host.
 pub fn trusting(ca_pem: Option<&str>) -> Result<TlsConfig> {
     let _already_installed = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let roots: Vec<Certificate<'_>> = match ca_pem {
+    let ca_pem =
+        ca_pem.map(|pem| pem.lines().map(csv_types::input::trim).collect::<Vec<_>>().join("\n") + "\n");
+    let roots: Vec<Certificate<'_>> = match &ca_pem {
         Some(pem) => ureq::tls::parse_pem(pem.as_bytes())
             .map_while(Result::ok)
             .filter_map(|item| if let PemItem::Certificate(root) = item { Some(root) } else { None })

@@ -85,6 +85,7 @@ pub struct Web {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebSpec {
+    #[serde(default, deserialize_with = "typed::switch")]
     pub enabled: Option<bool>,
     #[schema(minimum = 1)]
     pub port: Option<u16>,
@@ -119,7 +120,9 @@ pub struct Certificate {
 pub struct Oidc {
     #[serde(deserialize_with = "typed::trimmed")]
     pub issuer: String,
+    #[serde(deserialize_with = "typed::trimmed")]
     pub client_id: String,
+    #[serde(deserialize_with = "typed::trimmed")]
     pub client_secret: String,
     /// Defaults to `openid profile groups`.
     pub scope: Option<String>,

@@ -118,11 +118,12 @@ pub struct Quorum {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuorumSpec {
+    #[serde(default, deserialize_with = "typed::switch")]
     pub dynamic: Option<bool>,
     /// An empty device, visible to every node, to use as the witness. An empty string means no witness.
     pub witness_disk: Option<String>,
     /// Whether each of these nodes may vote.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub votes: std::collections::BTreeMap<String, bool>,
 }
 
@@ -136,7 +137,7 @@ pub struct NewDiskWitness {
     /// Its key in the nodes' configuration. Defaults to `witness`.
     pub name: Option<String>,
     /// Overwrite the data on the device.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub force: bool,
 }
 
@@ -158,7 +159,7 @@ pub struct NetworksSpec {
     /// The network for VM migration, or `any`.
     pub migration: Option<String>,
     /// Whether each of these networks is excluded from all traffic.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub excluded: std::collections::BTreeMap<String, bool>,
 }
 
@@ -289,6 +290,7 @@ pub struct Mail {
     pub server_url: String,
     #[serde(deserialize_with = "typed::trimmed")]
     pub from: String,
+    #[serde(deserialize_with = "typed::list")]
     #[schema(min_items = 1)]
     pub to: Vec<String>,
 }

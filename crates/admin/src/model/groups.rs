@@ -79,9 +79,12 @@ pub struct GroupSpec {
     #[serde(default, deserialize_with = "policy::priority_field")]
     #[schema(value_type = Option<Quantity>)]
     pub priority: Option<u32>,
+    #[serde(default, deserialize_with = "typed::switch")]
     pub online: Option<bool>,
+    #[serde(default, deserialize_with = "typed::switch")]
     pub maintenance: Option<bool>,
     /// After a restart of the whole cluster, start on the last owner.
+    #[serde(default, deserialize_with = "typed::switch")]
     pub persistent: Option<bool>,
     /// Groups that must be online first.
     pub start_after: Option<Vec<String>>,

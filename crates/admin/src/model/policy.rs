@@ -12,7 +12,7 @@ pub fn priority(text: &str) -> Result<u32, String> {
     if let Some((_, priority)) = PRIORITIES.iter().find(|(word, _)| *word == keyword(text)) {
         return Ok(*priority);
     }
-    let number = text.parse().ok().filter(|number| *number <= PRIORITY_MAX);
+    let number = text.trim().parse().ok().filter(|number| *number <= PRIORITY_MAX);
     number.ok_or_else(|| format!("expected high, medium, low, no-auto-start or 0 to {PRIORITY_MAX}"))
 }
 
@@ -49,13 +49,9 @@ pub fn failback(text: &str) -> Result<Failback, String> {
     }
 }
 
-/// Minute of the day, from `HH:MM`.
+/// Minute of the day, from `HH:MM` or `H:MM`.
 fn minute(text: &str) -> Option<u16> {
-    let (hour, minute) = text.split_once(':')?;
-    let digits = |part: &str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_digit());
-    if !digits(hour) || !digits(minute) {
-        return None;
-    }
+    let (hour, minute) = text.trim().split_once(':').filter(|(_, minute)| minute.len() == 2)?;
     let (hour, minute): (u16, u16) = (hour.parse().ok()?, minute.parse().ok()?);
     (hour < 24 && minute < 60).then_some(hour * 60 + minute)
 }
@@ -87,7 +83,7 @@ impl From<Failback> for String {
 pub struct AntiAffinity {
     pub class: String,
     /// Stay offline rather than share a node.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "super::typed::switch")]
     pub hard: bool,
 }
 

@@ -92,6 +92,7 @@ pub struct ResourcePolicySpec {
     #[schema(value_type = Option<Quantity>)]
     pub retry_after_ms: Option<u64>,
     /// Its failure fails the group over.
+    #[serde(deserialize_with = "typed::switch")]
     pub affects_group: Option<bool>,
     /// The interval of basic health checks, or `default`.
     #[serde(deserialize_with = "policy::interval_field")]
@@ -110,6 +111,7 @@ pub struct ResourcePolicySpec {
     #[schema(value_type = Option<Quantity>)]
     pub deadlock_timeout_ms: Option<u64>,
     /// Run it in a resource host of its own.
+    #[serde(deserialize_with = "typed::switch")]
     pub separate_monitor: Option<bool>,
 }
 
@@ -133,6 +135,7 @@ pub struct ResourceSpec {
     #[serde(default)]
     pub policy: ResourcePolicySpec,
     /// Whether it is online when its group is. Defaults to true for a new resource.
+    #[serde(default, deserialize_with = "typed::switch")]
     pub online: Option<bool>,
 }
 

@@ -61,6 +61,11 @@ pub(super) fn trimmed<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -
     rewritten(from, |value| Some(input::trim(value.as_str()?).into()))
 }
 
+/// A text stands for a list with one entry.
+pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
+    rewritten(from, |value| Some(vec![value.as_str()?].into()))
+}
+
 pub(super) fn pem<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     rewritten(from, |value| {
         Some(value.as_str()?.split('\n').map(input::trim).collect::<Vec<_>>().join("\n").into())
@@ -108,5 +113,22 @@ mod tests {
         assert_eq!(web.certificate.unwrap().chain_pem, "A\nB\n");
         assert_eq!(from_value::<WebSpec>(json!({ "session_s": null })).unwrap(), WebSpec::default());
         assert_eq!(from_value::<DiskSpec>(json!({ "size_mib": "40 GB" })).unwrap().size_mib, 40 << 10);
+    }
+
+    #[test]
+    fn switches_lists_and_times_of_day_are_read_as_typed() {
+        let group = |body| from_value::<GroupSpec>(body);
+        assert_eq!(
+            group(json!({ "online": "Yes", "persistent": "off", "failback": "22:00 - 4:30" })).unwrap(),
+            group(json!({ "online": true, "persistent": false, "failback": "22:00-04:30" })).unwrap()
+        );
+        assert!(group(json!({ "online": "maybe" })).is_err());
+        assert!(group(json!({ "failback": "22:00-4:3" })).is_err());
+        assert!(from_value::<QuorumSpec>(json!({ "votes": { "n1": "True" } })).unwrap().votes["n1"]);
+        let mail = json!({ "server_url": "smtp://mail", "from": "a@x", "to": "b@x; c@x" });
+        assert_eq!(from_value::<Mail>(mail).unwrap().to, ["b@x; c@x"]);
+        let oidc = json!({ "issuer": "https://i", "client_id": "c ", "client_secret": "s\r\n" });
+        let Oidc { client_id, client_secret, .. } = from_value(oidc).unwrap();
+        assert_eq!([client_id, client_secret], ["c", "s"]);
     }
 }

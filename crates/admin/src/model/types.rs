@@ -72,7 +72,7 @@ pub struct TypeSpec {
     /// The absolute path of its shared library, the same on every node. Omit it to change only the manifest of any type.
     pub library: Option<String>,
     /// With `library`: all its properties, each with whether it is required.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub properties: BTreeMap<String, bool>,
     /// Replaces the manifest. One that has only a version removes it.
     pub manifest: Option<Manifest>,

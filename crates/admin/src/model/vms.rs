@@ -59,6 +59,7 @@ pub struct VmSpec {
     #[schema(value_type = BTreeMap<String, PropertyValue>)]
     pub properties: BTreeMap<String, Option<String>>,
     pub preferred: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "typed::switch")]
     pub running: Option<bool>,
     /// The policy of its group. Use `running` instead of its `online`.
     pub placement: Option<GroupSpec>,

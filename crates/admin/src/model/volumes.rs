@@ -56,6 +56,7 @@ pub struct VolumeSpec {
     pub fs: Option<FileSystem>,
     /// Preferred coordinator nodes, in order of preference.
     pub preferred: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "typed::switch")]
     pub online: Option<bool>,
 }
 
@@ -71,8 +72,10 @@ pub enum FileSystem {
 #[serde(deny_unknown_fields)]
 pub struct ModeSpec {
     /// All data goes through the coordinator's file system.
+    #[serde(default, deserialize_with = "typed::switch")]
     pub redirected: Option<bool>,
     /// Reads and writes wait.
+    #[serde(default, deserialize_with = "typed::switch")]
     pub maintenance: Option<bool>,
     /// Apply `redirected` to this node only.
     pub node: Option<String>,
@@ -129,6 +132,7 @@ pub struct DiskSpec {
     #[schema(value_type = Quantity)]
     pub size_mib: u32,
     /// Allocate space on first write, which is slower.
+    #[serde(default, deserialize_with = "typed::switch")]
     pub sparse: Option<bool>,
 }
 
@@ -164,16 +168,16 @@ pub struct VolumeFormat {
     #[serde(default, deserialize_with = "typed::keyword")]
     pub fs: Option<FileSystem>,
     /// With XFS, keep zeroed blocks ready for first writes.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub xfs_exchange: bool,
     /// Keep the file system, and write only a label.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub keep_data: bool,
     /// With `keep_data`, remove the reservation keys of a cluster that is shut down for good.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub clear_keys: bool,
     /// Overwrite the data on the LUN.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "typed::switch")]
     pub force: bool,
 }
 
