@@ -4,7 +4,7 @@ use crate::{Result, unix_ms};
 use csv_admin::model::{Certificate, Problem};
 use std::time::Duration;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{crypto, sign::CertifiedKey};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -24,6 +24,13 @@ pub(crate) fn make(cluster: &str, names: &[String]) -> Result<Certificate> {
     Ok(Certificate {
         chain_pem: params.self_signed(&key).map_err(Problem::invalid)?.pem(),
         key_pem: key.serialize_pem(),
+    })
+}
+
+/// Refuses a name that no client could match against a certificate.
+pub(crate) fn check_name(name: &str) -> Result<()> {
+    ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).map(drop).map_err(|_| {
+        Problem::invalid(format!("{name:?} is not a DNS name or IP address, such as cluster.example.org"))
     })
 }
 
@@ -82,5 +89,11 @@ mod tests {
         let refused = check(&Certificate { chain_pem: strangers.chain_pem, ..own.clone() }).unwrap_err();
         assert!(refused.detail.contains("not for this key"), "{refused}");
         assert!(check(&Certificate { chain_pem: String::new(), ..own }).is_err());
+    }
+
+    #[test]
+    fn a_ca_file_may_have_white_space_around_its_lines() {
+        let pem = make("a", &["a".to_owned()]).unwrap().chain_pem;
+        csv_admin::https::trusting(Some(&pem.replace('\n', "\t\r\n  "))).unwrap();
     }
 }

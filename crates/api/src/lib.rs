@@ -26,6 +26,7 @@ mod monitor;
 pub mod names;
 mod notify;
 mod openapi;
+mod ports;
 mod programs;
 mod pursuit;
 mod recipients;

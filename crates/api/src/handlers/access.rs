@@ -3,7 +3,7 @@
 use super::{groups, resources};
 use crate::call::Call;
 use crate::web::{SETTINGS_KEY, Settings};
-use crate::{Result, access, certificate, unix_ms};
+use crate::{Result, access, certificate, ports, unix_ms};
 use csv_admin::model::{
     Change, Credential, GroupSpec, NewToken, Problem, ResourceSpec, Session, SignIn, Token, Web, WebSpec,
 };
@@ -67,11 +67,10 @@ pub(crate) fn web(call: &Call) -> Result<Web> {
 
 pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
     let (db, address) = (call.node().fresh_db()?, spec.address.clone());
-    let reserved = [call.node().config().cluster_port, db.settings.control_port, db.settings.smb_port];
-    if let Some(port) = spec.port.filter(|port| reserved.contains(port)) {
-        return Err(Problem::invalid(format!("port {port} is used for traffic between the nodes")));
-    }
+    let opens_port = spec.port.is_some() || spec.enabled == Some(true);
     let mut settings = changed(Settings::of(call.node()), spec)?;
+    let port = opens_port.then_some(settings.port);
+    ports::check(ports::WEB, &db, &db.settings, call.node().config().cluster_port, port)?;
     let kept = db.resources.get(ADDRESS).and_then(|resource| resource.properties.get("address"));
     renew_certificate(&mut settings, &db, address.as_ref().or(kept))?;
     let mut commands = Vec::new();
@@ -107,9 +106,13 @@ fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {
     settings.session_s = spec.session_s.unwrap_or(settings.session_s);
     if let Some(oidc) = spec.oidc.as_ref().filter(|oidc| !oidc.issuer.is_empty()) {
         crate::recipients::check_url("the issuer", &oidc.issuer, &["https"])?;
+        if oidc.client_id.is_empty() {
+            return Err(Problem::invalid("the OpenID Connect provider needs a client_id"));
+        }
         oidc.ca_pem.as_deref().map(certificate::check_authority).transpose()?;
     }
     settings.oidc = spec.oidc.or(settings.oidc).filter(|oidc| !oidc.issuer.is_empty());
+    spec.names.iter().flatten().try_for_each(|name| certificate::check_name(name))?;
     settings.names = spec.names.or(settings.names);
     if let Some(own) = spec.certificate {
         certificate::check(&own)?;

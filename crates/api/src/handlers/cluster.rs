@@ -4,7 +4,7 @@ use crate::call::Call;
 use crate::guests::Freshness;
 use crate::tasks::Cancel;
 use crate::views::Waiting;
-use crate::{Result, programs, unix_ms};
+use crate::{Result, ports, programs, unix_ms};
 use csv_admin::model::{
     Backup, Change, Cluster, ClusterSpec, ClusterStatus, JoinToken, NewJoinToken, Output, Problem, Role,
     Setting, SettingSpec, Tally, Validation,
@@ -118,11 +118,7 @@ pub(crate) fn put_setting(call: &Call, SettingSpec { value }: SettingSpec) -> Re
     let (key, value) = Settings::canonical(call.name(), &value).map_err(Problem::invalid)?;
     wanted.set(&key, &value).map_err(Problem::invalid)?;
     let web = crate::web::Settings::of(call.node());
-    if web.enabled && key.ends_with("_port") && value == web.port.to_string() {
-        return Err(Problem::invalid(format!(
-            "{key} cannot be {value}: the API and the console use that port"
-        )));
-    }
+    ports::check(&key, &db, &wanted, call.node().config().cluster_port, web.enabled.then_some(web.port))?;
     Ok((wanted != db.settings && call.node().order(Command::Setting { key, value })?).into())
 }
 
