@@ -13,9 +13,10 @@ const OPERATOR_VM_VERBS: [&str; 4] = ["pause", "resume", "reset", "powerdown"];
 /// Verbs of our own types that only read.
 const QUERIES: [&str; 7] = ["paths", "holders", "lookup", "pid", "show", "stats", "users"];
 
-pub(crate) fn run(call: &Call, control: Control) -> Result<Output> {
+pub(crate) fn run(call: &Call, mut control: Control) -> Result<Output> {
     let db = call.node().db()?;
     let resource = resources::named(&db, call.name())?;
+    control.verb = canonical(&db, resource, &control.verb);
     let permitted = router::permit(&call.session, role_for(&db, resource, &control));
     let Control { verb, arguments } = control;
     let is_query =
@@ -34,12 +35,18 @@ pub(crate) fn run(call: &Call, control: Control) -> Result<Output> {
     })
 }
 
+/// Verbs ignore case, except those of a library, which declares none.
+fn canonical(db: &ClusterDb, resource: &Resource, verb: &str) -> String {
+    if db.types.contains_key(&resource.kind) { verb.to_owned() } else { csv_types::input::keyword(verb) }
+}
+
 fn role_for(db: &ClusterDb, resource: &Resource, Control { verb, arguments }: &Control) -> Role {
     if resource.is_machine() && arguments.is_empty() && OPERATOR_VM_VERBS.contains(&verb.as_str()) {
         return Role::Operate;
     }
     let actions = types::manifest(db, &resource.kind).unwrap_or_default().actions.into_iter();
-    let same = actions.filter(|action| action.verb == *verb && action.arguments == *arguments);
+    let same = actions
+        .filter(|action| canonical(db, resource, &action.verb) == *verb && action.arguments == *arguments);
     same.filter_map(|action| action.role).min().unwrap_or(Role::Administer)
 }
 

@@ -36,7 +36,9 @@ pub(super) fn absolute(path: &str) -> Result<PathBuf> {
 /// The name of a device may stand for another disk on another node.
 pub(super) fn check_node(call: &Call, device: &str, chosen_on: Option<&str>) -> Result<()> {
     let here = &call.node().config().node;
-    let Some(there) = chosen_on.filter(|there| there != here) else { return Ok(()) };
+    let db = call.node().db()?;
+    let is_here = |there: &str| names::node_id(&db, there).is_ok_and(|node| db.node_name(node) == *here);
+    let Some(there) = chosen_on.filter(|there| !is_here(there)) else { return Ok(()) };
     Err(Problem::new(
         409,
         format!("{device} was chosen on {there}, but {here} is handling this request"),

@@ -42,9 +42,10 @@ fn run_format(node: &dyn Backend, name: &str, spec: &VolumeFormat, task: &Runnin
 
 pub(crate) fn format(call: &Call, spec: VolumeFormat) -> Result<Change> {
     let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
-    input::check_name(&name, input::NAME_BYTES_MAX)
-        .or_else(|_| input::check_new_volume_name(&name))
-        .map_err(Problem::invalid)?;
+    // A volume that has lost its label may need a name that a new one cannot have.
+    if !spec.keep_data || input::check_name(&name, input::NAME_BYTES_MAX).is_err() {
+        input::check_new_volume_name(&name).map_err(Problem::invalid)?;
+    }
     input::check_not_taken("volume", db.volumes.keys(), &name).map_err(Problem::conflict)?;
     disks::check_node(call, &spec.lun, spec.lun_node.as_deref()).and(disks::absolute(&spec.lun))?;
     call.task(format!("Format {} as {name}", spec.lun), Cancel::Impossible, move |api, task| {
@@ -53,8 +54,11 @@ pub(crate) fn format(call: &Call, spec: VolumeFormat) -> Result<Change> {
 }
 
 pub(crate) fn add(call: &Call, VolumeAdd { lun, preferred }: VolumeAdd) -> Result<Change> {
-    let (config, name, lun) =
-        (call.node().config(), call.name(), lun.as_deref().map(disks::absolute).transpose()?);
+    let (config, typed) = (call.node().config(), call.name());
+    let configured = || Some(config.luns[input::find(config.luns.keys(), typed)?].clone());
+    let lun = lun.as_deref().map(disks::absolute).transpose()?.or_else(configured);
+    let labelled = lun.as_deref().and_then(label_name);
+    let name = input::find(&labelled, typed).unwrap_or(typed);
     let applied = call.node().ask(request::AddVolume { name: name.to_owned(), preferred, lun })?;
     let warning = (!config.scan_luns && !config.luns.contains_key(name)).then(|| {
         format!(
@@ -88,13 +92,13 @@ pub(super) fn create(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Ch
     check_findable(call.node().config(), &name, &lun)?;
     // A label of an earlier release may have a name that a new volume cannot get.
     input::check_new_volume_name(&name)
-        .or_else(|why| has_label(&lun).then_some(()).ok_or(why))
+        .or_else(|why| label_name(&lun).map(drop).ok_or(why))
         .map_err(Problem::invalid)?;
     call.single_task(format!("Create volume {name}"), Cancel::Impossible, move |api, task| {
         let node = &*api.node;
         task.show("waiting for other volumes to be created".to_owned(), None);
         api.formatting.in_turn(node, || {
-            if has_label(&lun) { Ok(()) } else { run_format(node, &name, &format, task) }
+            if label_name(&lun).is_some() { Ok(()) } else { run_format(node, &name, &format, task) }
         })?;
         node.ask(request::AddVolume { name: name.clone(), preferred, lun: Some(lun) })?;
         volumes::until(node, &name, task, |volume| volume.state == VolumeState::Online)?;
@@ -121,9 +125,10 @@ fn check_findable(config: &LocalConfig, name: &str, lun: &Path) -> Result<()> {
     ))
 }
 
-fn has_label(device: &Path) -> bool {
+/// The name of the volume on a LUN.
+fn label_name(device: &Path) -> Option<String> {
     let lun = csv_lun::Lun::open(device, csv_lun::LunOptions { read_only: true, ..Default::default() });
-    lun.is_ok_and(|lun| matches!(csv_lun::read_label(&lun), Ok(Some(_))))
+    Some(csv_lun::read_label(&lun.ok()?).ok()??.name)
 }
 
 #[cfg(test)]

@@ -53,3 +53,53 @@ fn formatting_takes_the_lock_unless_the_cluster_is_named() {
     cluster.expect(0, &create, &["ext4, 63 MiB", "`csvctl volume add W`"]);
     cluster.refuses(1, &create, "volume add");
 }
+
+#[test]
+fn a_volume_is_added_under_the_name_in_its_label() {
+    let (cluster, lun) =
+        (Cluster::new(), tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    lun.as_file().set_len(64 << 20).unwrap();
+    let lun = lun.path().display();
+    cluster
+        .ok(&format!("volume create --name W --lun {lun} --cluster-id 6f1d6c38-6f0e-4b8a-9f0e-2f7b3c1d2e3f"));
+    cluster.ok(&format!("volume add w --lun {lun}"));
+    cluster.refuses(1, &format!("volume add x --lun {lun}"), "not simulated");
+}
+
+#[test]
+fn a_format_checks_its_names_before_it_starts() {
+    let cluster = Cluster::new();
+    for (name, node, why) in
+        [("a%23b", "n1", "SMB export"), ("W", "n2", "chosen on n2"), ("W", "N1", "absolute")]
+    {
+        let line = format!(r#"api POST /v1/volumes/{name}/format {{"lun":"x","lun_node":"{node}"}}"#);
+        cluster.refuses(1, &line, why);
+    }
+}
+
+#[test]
+fn a_port_that_is_in_use_is_refused() {
+    let cluster = Cluster::new();
+    cluster.node.change(|bed| bed.volume("W", 1));
+    for (line, why) in [
+        ("web enable --port 7440", "that is cluster_port"),
+        ("web enable --port 7460", "that is control_port of volume W"),
+        ("cluster settings smb_port 7460", "that is control_port of volume W"),
+        ("cluster settings smb_port 7430", "smb_port of volume W cannot be 7440"),
+    ] {
+        cluster.refuses(1, line, why);
+    }
+    cluster.ok("cluster settings smb_port 7443");
+    cluster.refuses(1, "web enable", "cannot be 7443: that is smb_port");
+}
+
+#[test]
+fn web_settings_that_cannot_work_are_refused() {
+    let cluster = Cluster::new();
+    for name in ["https://cluster.example.org", "a.example.org,b.example.org", "cluster:7443"] {
+        cluster.refuses(1, &format!("web enable --name {name}"), "not a DNS name");
+    }
+    let oidc = r#"{"oidc":{"issuer":"https://idp.invalid","client_id":"~","client_secret":"s"}}"#;
+    cluster.refuses(1, &format!("api PUT /v1/web {oidc}"), "needs a client_id");
+    cluster.ok(r#"api PUT /v1/web {"names":["*.example.org","cluster","192.0.2.1"]}"#);
+}

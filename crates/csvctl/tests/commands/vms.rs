@@ -76,3 +76,12 @@ fn a_repeated_put_keeps_the_failover_count_and_a_late_kill_is_audited() {
     cluster.ok("vm stop vm --kill --no-wait");
     assert!(cluster.node.events.lock().last().unwrap().contains("kill"));
 }
+
+#[test]
+fn verbs_ignore_case() {
+    let cluster = Cluster::new();
+    cluster.ok("vm control vm Status");
+    cluster.ok("vm control vm PAUSE");
+    let events = cluster.node.events.lock();
+    assert!(events.len() == 1 && events[0].ends_with(r#"{"verb":"pause"}"#), "{events:?}");
+}
