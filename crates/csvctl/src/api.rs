@@ -160,7 +160,11 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
     } else {
         args.body.unwrap_or_default()
     };
-    println!("{}", api.text(&args.method.to_uppercase(), &args.path, &body)?.trim_end());
+    let reply = api.text(&args.method.to_uppercase(), &args.path, &body)?;
+    if api.json && serde_json::from_str::<serde::de::IgnoredAny>(&reply).is_err() {
+        return output::json(&reply);
+    }
+    println!("{}", reply.trim_end());
     Ok(())
 }
 

@@ -134,7 +134,14 @@ enum Command {
 
 fn main() -> ExitCode {
     output::end_with_the_reader();
-    let matches = args::ignoring_case(Cli::command()).get_matches();
+    let matches = args::ignoring_case(Cli::command()).try_get_matches().unwrap_or_else(|error| {
+        if !error.use_stderr() {
+            error.exit();
+        }
+        // The message quotes the argument, and clap would print its control characters.
+        eprintln!("{}", error.to_string().trim_end());
+        std::process::exit(error.exit_code())
+    });
     match run(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())) {
         Ok(code) => code,
         Err(error) => {
@@ -176,7 +183,10 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::FileHelper => csv_host::files::serve()?,
         Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut std::io::stdout());
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut script);
+            let script = String::from_utf8(script)?;
+            output::result(cli.json, &json!({ "script": script }), script.trim_end());
         }
         Command::Man { dir } => {
             let count = man::write(Cli::command(), &dir)?;
