@@ -91,13 +91,23 @@ pub(crate) fn create_directory(call: &Call) -> Result<Change> {
 }
 
 pub(crate) fn delete(call: &Call) -> Result<Change> {
-    let (FileQuery { path }, db) = (call.query()?, call.node().fresh_db()?);
+    let FileQuery { path } = call.query()?;
+    // The scan can be slow, so the configuration is read after it.
+    let (open, db) = (open_files(call, DELETE_SCAN_LIMIT)?, call.node().fresh_db()?);
     let usage = Usage {
-        open: open_files(call, DELETE_SCAN_LIMIT)?,
+        open,
         resources: db.resources.values().cloned().collect(),
-        volumes: db.volumes.values().map(|it| (it.name.clone(), it.state == VolumeState::Online)).collect(),
+        volumes: readable_volumes(&db, &volume_name(call)?),
     };
     change(call, Operation::Delete { path, usage })
+}
+
+/// The volumes on which a deletion from `target` follows the files of resources. One that changes its coordinator only delays
+/// reads. `target` counts in any state, because the deletion itself waits for it.
+fn readable_volumes(db: &ClusterDb, target: &str) -> BTreeMap<String, bool> {
+    let is_down =
+        |state: &VolumeState| matches!(state, VolumeState::Offline { .. } | VolumeState::Failed { .. });
+    db.volumes.values().map(|it| (it.name.clone(), it.name == target || !is_down(&it.state))).collect()
 }
 
 pub(crate) fn download(call: &Call) -> Result<Response> {
@@ -140,4 +150,28 @@ pub(crate) fn write_upload(call: &Call, body: Streamed) -> Result<Upload> {
 
 pub(crate) fn discard_upload(call: &Call) -> Result<Change> {
     change(call, Operation::DiscardUpload { id: upload_id(call) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_host::testbed::Bed;
+
+    #[test]
+    fn a_deletion_checks_volumes_that_change_their_coordinator() {
+        let mut bed = Bed::nodes(2);
+        bed.volume("A", 1);
+        let reason = String::new;
+        for (state, is_read_for_others) in [
+            (VolumeState::Online, true),
+            (VolumeState::Releasing { to: None, reason: reason() }, true),
+            (VolumeState::Starting { reason: reason() }, true),
+            (VolumeState::Offline { reason: reason() }, false),
+            (VolumeState::Failed { reason: reason() }, false),
+        ] {
+            bed.db.volumes.get_mut("A").unwrap().state = state;
+            assert!(readable_volumes(&bed.db, "A")["A"]);
+            assert_eq!(readable_volumes(&bed.db, "B")["A"], is_read_for_others);
+        }
+    }
 }

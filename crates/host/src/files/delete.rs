@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 pub struct Usage {
     pub open: OpenFiles,
     pub resources: Vec<Resource>,
-    /// Every volume, and whether it is online.
+    /// Every volume, and whether it may be read.
     pub volumes: BTreeMap<String, bool>,
 }
 
@@ -33,7 +33,7 @@ pub(super) fn unless_used(
     if !file.is_file() && !file.is_dir() {
         return Err(Problem::invalid(format!("{path} is not a regular file or a directory")));
     }
-    check_not_configured(path, &file, usage, mount_dir)?;
+    check_not_configured(volume, path, &file, usage, mount_dir)?;
     check_not_open(path, &file, &usage.open)?;
     let flags = if file.is_dir() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
     rustix::fs::unlinkat(&parent, name, flags).at(path)?;
@@ -41,9 +41,20 @@ pub(super) fn unless_used(
     Ok(true)
 }
 
-fn check_not_configured(path: &VolumePath, file: &Metadata, usage: &Usage, mount_dir: &Path) -> Result<()> {
+fn check_not_configured(
+    volume: &Volume,
+    path: &VolumePath,
+    file: &Metadata,
+    usage: &Usage,
+    mount_dir: &Path,
+) -> Result<()> {
     let locator = Locator::new(mount_dir, &usage.volumes, &|_| {});
+    let absolute = volume.mount_point.join(path.as_str());
     let is_the_file = |used: &PathBuf| {
+        // This needs no I/O, so a failed read cannot make a configured file look unused.
+        if *used == absolute {
+            return true;
+        }
         let Location::OnVolume(used) = locator.locate(used) else { return false };
         used.metadata().is_ok_and(|used| (used.dev(), used.ino()) == (file.dev(), file.ino()))
     };

@@ -35,6 +35,21 @@ fn bytes_past_the_last_checkpoint_are_sent_again() {
 }
 
 #[test]
+fn the_first_of_two_uploads_of_one_name_is_kept() {
+    let (dir, volume) = volume();
+    let start = || uploads::start(&volume, NewUpload { source: None, ..six_bytes() }).unwrap().id;
+    let (first, second) = (start(), start());
+    uploads::write(&volume, &second, 0, &b"uvw"[..]).unwrap();
+    assert!(uploads::write(&volume, &first, 0, &b"abcdef"[..]).unwrap().complete);
+    assert_eq!(uploads::write(&volume, &second, 3, &b"xyz"[..]).unwrap_err().status, 409);
+    assert_eq!(fs::read(dir.path().join("a")).unwrap(), b"abcdef");
+    // The second one keeps its data, and completes once the name is free.
+    fs::remove_file(dir.path().join("a")).unwrap();
+    assert!(uploads::write(&volume, &second, 6, io::empty()).unwrap().complete);
+    assert_eq!(fs::read(dir.path().join("a")).unwrap(), b"uvwxyz");
+}
+
+#[test]
 fn an_upload_without_a_record_can_only_be_discarded() {
     let (dir, volume) = volume();
     let id = uploads::start(&volume, six_bytes()).unwrap().id;
@@ -61,6 +76,30 @@ fn nothing_is_deleted_while_a_node_cannot_report() {
     let refused = delete::unless_used(&volume, &VolumePath::parse("a").unwrap(), &usage, dir.path());
     assert!(refused.unwrap_err().detail.contains("n2: it runs an earlier release"));
     assert!(dir.path().join("a").exists());
+}
+
+#[test]
+fn a_configured_file_is_not_deleted_while_its_volume_cannot_be_inspected() {
+    let ((dir, volume), mut bed) = (volume(), crate::testbed::Bed::nodes(1));
+    let image = dir.path().join("a");
+    fs::write(&image, "").unwrap();
+    bed.machine("web", 1);
+    let mut web = bed.db.resources["web"].clone();
+    web.properties.insert("disk".into(), image.display().to_string());
+    let volumes = [(dir.path().file_name().unwrap().to_string_lossy().into_owned(), false)].into();
+    let usage = Usage { resources: vec![web], volumes, ..Usage::default() };
+    let (path, mount_dir) = (VolumePath::parse("a").unwrap(), dir.path().parent().unwrap());
+    let refused = delete::unless_used(&volume, &path, &usage, mount_dir);
+    assert!(refused.unwrap_err().detail.contains("is used by VM web"));
+    assert!(image.exists());
+}
+
+#[test]
+fn internal_names_are_reserved_in_the_root_only() {
+    for path in [".csvfs", "/./.csvfs/alive", ".csv-uploads/a"] {
+        assert!(VolumePath::parse(path).unwrap_err().detail.contains("reserved"), "{path}");
+    }
+    assert!(VolumePath::parse("copy/.csvfs").is_ok());
 }
 
 #[test]

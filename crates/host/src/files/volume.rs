@@ -14,6 +14,8 @@ use std::time::UNIX_EPOCH;
 
 /// Holds the unfinished uploads, in the root of the volume.
 pub(super) const UPLOADS_DIR: &str = ".csv-uploads";
+/// On the coordinator this is a virtual directory in the root, which holds the LUN for redirected I/O.
+const INTERNAL_DIR: &str = ".csvfs";
 /// The record of an upload contains its path and must fit into one extended attribute.
 const PATH_BYTES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 255;
@@ -31,6 +33,8 @@ impl VolumePath {
             "a path cannot contain \"..\" or a null character".to_owned()
         } else if names.first() == Some(&UPLOADS_DIR) {
             format!("{UPLOADS_DIR} is reserved for unfinished uploads")
+        } else if names.first() == Some(&INTERNAL_DIR) {
+            format!("{INTERNAL_DIR} is reserved for the cluster")
         } else {
             return Ok(VolumePath(names.join("/")));
         };
