@@ -1,7 +1,19 @@
 // What a lab cannot show, or not at a certain moment. The API's answers are made up, so these need no lab.
 import { expect, type Locator, type Page } from "@playwright/test";
 import type { Cluster, Node, Session, Task, Vm, Volume } from "../src/api/types";
-import { button, checkAccess, checkAxe, confirm, go, heading, orders, row, test, timed } from "./browser";
+import {
+  button,
+  checkAccess,
+  checkAxe,
+  confirm,
+  go,
+  heading,
+  orders,
+  row,
+  tab,
+  test,
+  timed,
+} from "./browser";
 
 const many = <T>(length: number, make: (number: number) => T) =>
   Array.from({ length }, (_, index) => make(index + 1));
@@ -189,6 +201,53 @@ test("a drain that loses its reply, its connection and its task still reports it
     /Drain n1: failed.*vm1 was restarted.*of the change.*first.*second/,
   );
   expect(resumed).toEqual([awaits]);
+});
+
+test("a new disk does not replace a device that was added while its image was created", async ({ page }) => {
+  const answers = await open(page, "none");
+  const task = { id: "image", state: "running" };
+  const properties: Record<string, string> = { disk: "/ClusterStorage/Volume1/vm1.img" };
+  Object.assign(answers, {
+    "vms/vm1": { ...vm(1), state: "stopped" },
+    "resources/vm1": { properties },
+    disks: [],
+    "volumes/Volume1/disks/vm1-disk1.img": { changed: true, task },
+    "tasks/image": task,
+  });
+  await go(page, "vms/vm1");
+  await button(page, "Add disk to vm1").click();
+  await Promise.all([page.waitForRequest("**/v1/tasks/image"), button(page, "Add disk").click()]);
+  properties.disk1 = "/ClusterStorage/Volume1/debian.iso,bus=sata,readonly=on";
+  expect(await sent(page, async () => void (task.state = "done"))).toEqual([
+    "PUT",
+    "/v1/vms/vm1",
+    { properties: { disk2: "/ClusterStorage/Volume1/vm1-disk1.img,bus=virtio" } },
+  ]);
+});
+
+test("an upload that fails after its page was left is reported", async ({ page }) => {
+  const answers = await open(page, "none");
+  Object.assign(answers, {
+    "volumes/Volume1": volume(1),
+    "volumes/Volume1/files": { entries: [], unknown_nodes: [] },
+  });
+  let refuse = (): void => {};
+  const isLeft = new Promise<void>((resolve) => (refuse = resolve));
+  await page.route("**/v1/volumes/Volume1/uploads", async (route) => {
+    if (route.request().method() === "GET") return route.fulfill({ json: [] });
+    await isLeft;
+    await route.fulfill({ status: 409, json: { detail: "a.iso does not fit on the volume", next: "" } });
+  });
+  await go(page, "volumes/Volume1");
+  await tab(page, "Files").click();
+  await page
+    .locator("input[type=file]")
+    .setInputFiles({ name: "a.iso", mimeType: "application/octet-stream", buffer: Buffer.from("data") });
+  await expect(page.getByText("a.iso: sending")).toBeVisible();
+  await go(page, "nodes");
+  await expect(heading(page)).toHaveText("Nodes");
+  refuse();
+  await expect(orders(page)).toContainText(/Upload a\.iso to Volume1: failed.*does not fit/);
 });
 
 test("quarantine, eviction and balancing", async ({ page }) => {

@@ -98,6 +98,11 @@ export async function complete<T = unknown>(...[title, ...call]: Arguments): Pro
     : new Failure(409, "the task was cancelled", "The audit trail shows by whom.");
 }
 
+/** Shows the failure of background work that no form or page displays. */
+export function reportFailure(title: string, problem: Failure): void {
+  update({ key: nextKey++, title, state: "failed", notes: [], problem });
+}
+
 /** Finds the user's running tasks after a page reload. */
 export async function adoptTasks(user: string): Promise<void> {
   for (const task of await request<Task[]>("GET", "/v1/tasks").catch(() => [])) {

@@ -4,7 +4,7 @@ import type { ReactNode } from "react";
 import { bytes } from "../format";
 import { Trouble } from "../parts/Loaded";
 import { Action } from "../parts/Page";
-import { forget, isActive, pause, resume, type Transfer, useTransfers } from "./transfers";
+import { forget, isActive, pause, resume, type Transfer, useShownTransfers } from "./transfers";
 
 const VARIANTS = {
   waiting: undefined,
@@ -15,9 +15,9 @@ const VARIANTS = {
 } as const;
 
 export function TransferList({ volume }: { volume: string }): ReactNode {
-  return useTransfers()
-    .filter((transfer) => transfer.volume === volume)
-    .map((transfer) => <TransferProgress key={transfer.key} transfer={transfer} />);
+  return useShownTransfers(volume).map((transfer) => (
+    <TransferProgress key={transfer.key} transfer={transfer} />
+  ));
 }
 
 function TransferProgress({ transfer }: { transfer: Transfer }): ReactNode {

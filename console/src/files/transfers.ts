@@ -1,6 +1,7 @@
 // The uploads of this browser tab. They run one at a time, and continue while the user visits other pages.
-import { useSyncExternalStore } from "react";
+import { useEffect, useSyncExternalStore } from "react";
 import { Failure } from "../api/client";
+import { reportFailure } from "../api/orders";
 import { refresh } from "../api/poll";
 import { type Job, upload } from "./upload";
 
@@ -21,6 +22,8 @@ let transfers: Transfer[] = [];
 let nextKey = 0;
 let running: { key: number; stop: AbortController } | undefined;
 const listeners = new Set<() => void>();
+/** The lists of transfers that are on the page. */
+const shown = new Set<{ volume: string }>();
 
 function set(next: Transfer[]): void {
   transfers = next;
@@ -34,6 +37,12 @@ function update(key: number, change: Partial<Transfer>): void {
 }
 
 const confirmLeaving = (event: Event): void => event.preventDefault();
+
+function reportUnlessShown({ volume, target }: Job, failure: Failure): void {
+  // An ended session shows the sign-in page, and its next user may be another one.
+  if (failure.status === 401 || [...shown].some((list) => list.volume === volume)) return;
+  reportFailure(`Upload ${target} to ${volume}`, failure);
+}
 
 async function run({ key, onDone, ...job }: Transfer): Promise<void> {
   const stop = new AbortController();
@@ -52,6 +61,7 @@ async function run({ key, onDone, ...job }: Transfer): Promise<void> {
   } catch (error) {
     const failure = error instanceof Failure ? error : new Failure(0, String(error), "Reload the page.");
     outcome = stop.signal.aborted ? {} : { state: "failed", failure };
+    if (!stop.signal.aborted) reportUnlessShown(job, failure);
   }
   removeEventListener("beforeunload", confirmLeaving);
   running = undefined;
@@ -68,6 +78,16 @@ export const useTransfers = (): Transfer[] => useSyncExternalStore(subscribe, ()
 export const isActive = ({ state }: Transfer): boolean => state === "waiting" || state === "sending";
 export const resume = (key: number): void => update(key, { state: "waiting", failure: undefined });
 export const forget = (key: number): void => set(transfers.filter((transfer) => transfer.key !== key));
+
+/** The transfers to a volume, for a component that displays their failures. */
+export function useShownTransfers(volume: string): Transfer[] {
+  useEffect(() => {
+    const list = { volume };
+    shown.add(list);
+    return () => void shown.delete(list);
+  }, [volume]);
+  return useTransfers().filter((transfer) => transfer.volume === volume);
+}
 
 export function pause(key: number): void {
   if (running?.key === key) running.stop.abort();

@@ -8,7 +8,7 @@ import { cdValue, parseDisk } from "./devices";
 import { DiskFields, useDiskForm } from "./DiskFields";
 import { DEFAULT_NIC, NicFields, nicValue, parseNic } from "./NicFields";
 import { WHEN_APPLIED } from "./Pending";
-import { createImage, editVm } from "./requests";
+import { attachDisk, createImage, editVm } from "./requests";
 
 interface Props extends Opened {
   vm: Vm;
@@ -25,7 +25,7 @@ export function DiskDialog({ vm, property, ...opened }: Props): ReactNode {
     const image = `${disk.source} ${disk.size} ${disk.path}`;
     if (created.current !== image) await createImage(disk);
     created.current = image;
-    await editVm(title, vm, { [property]: disk.value });
+    await attachDisk(title, vm.name, disk.value);
   }
   return (
     <Dialog {...opened} isDisabled={!disk.isComplete} onConfirm={add}>

@@ -1,13 +1,20 @@
 // The requests that create and edit a VM.
 import { path, query, request } from "../api/client";
 import { complete, submit } from "../api/orders";
-import type { Change, Schemas, Vm } from "../api/types";
+import type { Change, Resource, Schemas, Vm } from "../api/types";
 import type { DiskChoice } from "./DiskFields";
-import type { Properties } from "./devices";
+import { nextDevice, type Properties } from "./devices";
 
 /** Null removes a property. */
 export const editVm = (title: string, vm: Vm, properties: Record<string, string | null>): Promise<Change> =>
   submit(title, "PUT", path`/v1/vms/${vm.name}` + query({ exists: true }), { properties });
+
+/** Chooses the property only now: other devices may have been added while the image was created. */
+export async function attachDisk(title: string, name: string, value: string): Promise<Change> {
+  const vm = await request<Vm>("GET", path`/v1/vms/${name}`);
+  const { properties } = await request<Resource>("GET", path`/v1/resources/${name}`);
+  return editVm(title, vm, { [nextDevice(vm, properties, "disk")]: value });
+}
 
 /** Creates the image of a new disk. An existing file is refused, because it may hold another VM's data. */
 export async function createImage({ source, volume, file, size, sparse }: DiskChoice): Promise<void> {
