@@ -5,7 +5,7 @@ import fs from "node:fs";
 import type { Group, Resource } from "../src/api/types";
 import { GROUP_DEFAULTS, RESOURCE_DEFAULTS } from "../src/forms/policy";
 import { layOut } from "../src/groups/layout";
-import { button, checkAccess, checkAxe, dialog, go, heading, picture, row, test } from "./browser";
+import { button, checkAccess, checkAxe, dialog, go, heading, picture, row, tab, test } from "./browser";
 import { address, DNS, resolve, startDns, writeNote } from "./client";
 import { csvctl, LAB, PASSWORD, sh } from "./lab";
 import { api, expectDisabled, expectForbidden, serve, signInAs } from "./session";
@@ -72,7 +72,6 @@ test.beforeAll(async () => {
     `${EXAMPLE}.c`,
     "-lpthread",
   ]);
-  await sh("n1", `install -d -o backup ${SHARED}`);
 });
 
 test.afterAll(() => {
@@ -92,7 +91,13 @@ test("the graph marks alternatives and routes long edges around boxes", () => {
 });
 
 test("a file share group is created, and a client writes to the share", async ({ page }) => {
-  await signInAs(page, "administer", "groups");
+  await signInAs(page, "administer", "volumes/Volume1");
+  await tab(page, "Files").click();
+  await press(page, "Create directory in Volume1");
+  await fill(page, { Name: "office" });
+  await confirm(page, "Create directory");
+
+  await go(page, "groups");
   await press(page, "Create a group", "Add preferred node");
   await fill(page, { "Group name": "console" });
   await expectRefusal(page, "Create", "already");
@@ -128,7 +133,13 @@ test("a file share group is created, and a client writes to the share", async ({
   await confirm(page, "Save");
 
   await beginResource(page, "office-share", "FileShare");
-  await fill(page, { share: "docs", path: SHARED, "Dependency expression": "[office-ip] and [office-name]" });
+  await press(page, "Optional properties");
+  await fill(page, {
+    share: "docs",
+    path: SHARED,
+    full_users: "backup",
+    "Dependency expression": "[office-ip] and [office-name]",
+  });
   await confirm(page, "Add");
   await press(page, "Start office");
   await expect(fact(page, "State")).toHaveText("online");
