@@ -340,6 +340,7 @@ impl Daemon {
             self.runtime.block_on(witness.shutdown());
         }
         let Ok(engine) = self.engine() else { return };
+        engine.incarnation.make_last();
         let others = has_others(&engine);
         // What runs from a volume ends before it.
         let _in_a_cluster = self.stop_groups();

@@ -5,13 +5,14 @@
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Incarnation {
     path: PathBuf,
     number: AtomicU64,
+    is_last: AtomicBool,
 }
 
 impl Incarnation {
@@ -19,7 +20,8 @@ impl Incarnation {
     pub(crate) fn load(run_dir: &Path) -> Result<Incarnation> {
         let path = run_dir.join("incarnation");
         let kept = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
-        let incarnation = Incarnation { path, number: AtomicU64::new(kept.unwrap_or(0)) };
+        let incarnation =
+            Incarnation { path, number: AtomicU64::new(kept.unwrap_or(0)), is_last: AtomicBool::new(false) };
         if kept.is_none() {
             incarnation.renew(0)?;
         }
@@ -31,8 +33,17 @@ impl Incarnation {
         self.number.load(Ordering::Acquire)
     }
 
-    /// A new life, later than `known`. Only when nothing of the former one is left.
-    pub(crate) fn renew(&self, known: u64) -> Result<u64> {
+    /// This csvd is stopping or leaving the cluster. If it rejoined after being declared down, it could be given a vote just
+    /// before it exits, and the remaining nodes could lose quorum.
+    pub(crate) fn make_last(&self) {
+        self.is_last.store(true, Ordering::Release);
+    }
+
+    /// A new life, later than `known`. Only when nothing of the former one is left. `None` after [`Incarnation::make_last`].
+    pub(crate) fn renew(&self, known: u64) -> Result<Option<u64>> {
+        if self.is_last.load(Ordering::Acquire) {
+            return Ok(None);
+        }
         // The clock may have been set back; the database refuses a number that does not grow.
         let next = super::unix_ms().max(known + 1).max(self.get() + 1);
         let new = self.path.with_extension("new");
@@ -40,7 +51,7 @@ impl Incarnation {
             .and_then(|()| fs::rename(&new, &self.path))
             .with_context(|| format!("cannot write {}", self.path.display()))?;
         self.number.store(next, Ordering::Release);
-        Ok(next)
+        Ok(Some(next))
     }
 }
 
@@ -55,8 +66,20 @@ mod tests {
         let again = Incarnation::load(dir.path()).unwrap();
         assert_eq!(first.get(), again.get());
         let far = first.get() + 1_000_000;
-        assert_eq!(again.renew(far).unwrap(), far + 1);
+        assert_eq!(again.renew(far).unwrap(), Some(far + 1));
         fs::remove_file(dir.path().join("incarnation")).unwrap();
         assert!(Incarnation::load(dir.path()).unwrap().get() > 0);
+    }
+
+    #[test]
+    fn a_stopping_node_takes_no_new_incarnation() {
+        let dir = tempfile::tempdir().unwrap();
+        let stopping = Incarnation::load(dir.path()).unwrap();
+        let number = stopping.get();
+        stopping.make_last();
+        assert_eq!(stopping.renew(number).unwrap(), None);
+        assert_eq!(stopping.get(), number);
+        let next_csvd = Incarnation::load(dir.path()).unwrap();
+        assert!(next_csvd.renew(number).unwrap() > Some(number));
     }
 }

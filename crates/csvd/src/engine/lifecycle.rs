@@ -278,6 +278,7 @@ impl Engine {
             }
         }
         self.hand_vote_over().await?;
+        self.incarnation.make_last();
         self.groups.stop_all(LIMIT).await;
         self.volumes.stop_all();
         let incarnation = self.incarnation.get();

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const TICK: Duration = Duration::from_millis(200);
+pub(super) const TICK: Duration = Duration::from_millis(200);
 /// An engine that has not looked at itself for so long hangs.
 const LOOK_LIMIT_MS: u64 = 10_000;
 
@@ -176,7 +176,8 @@ impl Engine {
             return;
         }
         match self.incarnation.renew(known) {
-            Ok(number) => {
+            Ok(None) => {}
+            Ok(Some(number)) => {
                 let text =
                     format!("the cluster had declared this node down; it comes back as incarnation {number}");
                 self.event("", "new-life", text);
