@@ -77,6 +77,19 @@ fn any_two_of_three_nodes_have_quorum() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_node_without_quorum_stops_without_a_handover() -> anyhow::Result<()> {
+    let lab = Lab::up_with("alone", "ext4", &["--all-paths", "--size", "512M"])?;
+    wait_votes(&lab, "n1")?;
+    lab.lab("partition", &["n2"])?;
+    // Its own database still lists the other two as up.
+    lab.lab("stop", &["n2"])?;
+    let log = std::fs::read_to_string(lab.dir().join("n2/log/csvd.log"))?;
+    ensure!(log.contains("stopping without a handover"), "{log}");
+    wait_writable(&lab, "n1")?;
+    lab.finish()
+}
+
+#[test]
 fn a_former_sole_voter_does_not_stop_a_forced_cluster() -> anyhow::Result<()> {
     let lab = Lab::up_with("former", "ext4", &["--nodes", "2", "--all-paths", "--size", "512M"])?;
     ensure!(quorum(&lab, "n2")?["voters"] == serde_json::json!(["n1"]), "n1 is not the only voter");

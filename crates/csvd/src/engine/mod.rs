@@ -497,8 +497,21 @@ impl Engine {
     }
 
     /// The first half of a stop in good order: groups and volumes move to other nodes, and so do the vote and the lead, so that
-    /// those who stay have a majority without this node.
+    /// those who stay have a majority without this node. Nothing can move without quorum, so a node that has fenced itself does
+    /// not wait.
     pub(crate) async fn give_away(&self, limit: Duration) {
+        let quorum_lost = async {
+            while self.stale_since_unix_ms().is_none() {
+                tokio::time::sleep(local::TICK).await;
+            }
+        };
+        tokio::select! {
+            () = self.give_roles_away(limit) => {}
+            () = quorum_lost => tracing::warn!("stopping without a handover, because this node has no quorum"),
+        }
+    }
+
+    async fn give_roles_away(&self, limit: Duration) {
         let (node, incarnation) = (self.me(), self.incarnation.get());
         if self.insist(Command::NodeLeave { node, incarnation }, limit).await.is_err() {
             return;
