@@ -26,13 +26,17 @@ readonly SKIP=77
 cargo=${CARGO:-cargo}
 read -ra as_root <<<"${SUDO:-}"
 parts=" $* "
-work=$(mktemp -d)
-background=
-# The background steps have their own process group.
-trap '[[ -z $background ]] || kill -- "-$background" 2>/dev/null; rm -rf "$work"' EXIT
-trap 'exit 130' INT TERM
-
 wants() { [[ $parts == *" $1 "* ]]; }
+
+# The background steps run in a second instance of this script, which is given the first one's directory.
+if wants background; then
+    work=$BACKGROUND_WORK
+else
+    work=$(mktemp -d)
+    background=
+    trap '[[ -z $background ]] || kill -- "-$background" 2>/dev/null; rm -rf "$work"' EXIT
+    trap 'exit 130' INT TERM
+fi
 
 # step NAME COMMAND...: runs the command and adds its result to the summary.
 step() {
@@ -159,6 +163,13 @@ cpu_bound_steps() {
     if wants fuzz; then step "fuzzers" fuzz/run "${FUZZ_SECONDS:-60}"; fi
 }
 
+if wants background; then
+    # With autogroup scheduling, a process's priority counts only within its session, and each lab daemon has its own.
+    [[ ! -e /proc/self/autogroup ]] || echo 19 >/proc/self/autogroup
+    CARGO_TERM_QUIET=true cpu_bound_steps
+    exit 0
+fi
+
 if wants format; then step "format" check_format || finish; fi
 if wants lint; then
     step "install linters" scripts/deps.sh checks
@@ -167,15 +178,8 @@ fi
 if wants unit || wants quick || wants long; then step "build" build || finish; fi
 
 if wants long; then
-    set -m
-    (
-        set +m
-        renice --priority 19 --pid "$BASHPID" >/dev/null
-        CARGO_TERM_QUIET=true cpu_bound_steps
-        exit 0
-    ) </dev/null >"$work/background" 2>&1 &
+    BACKGROUND_WORK=$work setsid chrt --idle 0 scripts/run-tests.sh background "$@" </dev/null >"$work/background" 2>&1 &
     background=$!
-    set +m
 else
     cpu_bound_steps
 fi
