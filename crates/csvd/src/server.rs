@@ -142,11 +142,9 @@ impl Server {
     }
 
     fn answer(&self, pid: u32, request: &Request) -> Answer {
-        self.note_order(pid, audit::of_volume(request));
-        match self.carry_out(request) {
-            Ok(answer) => answer,
-            Err(error) => Answer::Error { message: format!("{error:#}") },
-        }
+        let admitted = audit::admit_volume(request).map(|order| self.note_order(pid, order));
+        let done = admitted.and_then(|()| self.carry_out(request));
+        done.unwrap_or_else(|error| Answer::Error { message: format!("{error:#}") })
     }
 
     pub(crate) fn carry_out(&self, request: &Request) -> anyhow::Result<Answer> {

@@ -1,5 +1,5 @@
 //! Requests about the cluster, each with the type of its answer. The API's handlers are made of them. csvd's admin socket
-//! accepts only those that change nothing or concern the node itself.
+//! accepts only those that node-local commands and labs need.
 
 use crate::check::ClusterFacts;
 use crate::groups::{LineStep, Moving, Types};

@@ -3,36 +3,27 @@
 use csv_host::request::ClusterRequest;
 use csv_types::admin::Request;
 
-/// The order that a request about a volume gives. Questions have none, nor has what csvfs and labs ask for.
-#[must_use]
-pub(super) fn of_volume(request: &Request) -> Option<String> {
-    Some(match request {
-        Request::Redirect { volume, on, node } => {
-            let only = node.as_ref().map(|node| format!(" --node {node}")).unwrap_or_default();
-            format!("volume redirect {} --volume {volume}{only}", on_off(*on))
-        }
-        Request::Maintenance { volume, on } => {
-            format!("volume maintenance {} --volume {volume}", on_off(*on))
-        }
-        Request::Renew { volume } => format!("volume renew {volume}"),
-        Request::Trim { volume, from: 0 } => format!("volume trim {volume}"),
-        Request::Stop => "node stop".to_owned(),
-        Request::Trim { .. }
-        | Request::State { .. }
-        | Request::Map { .. }
-        | Request::Locks { .. }
+const API_ONLY: &str = "only the API accepts this request; use the csvctl that was installed with this csvd";
+
+/// The entry for a request about a volume; queries and requests of csvfs and labs have none. Fails for the operations of the API.
+pub(super) fn admit_volume(request: &Request) -> anyhow::Result<Option<String>> {
+    match request {
+        Request::Renew { volume } => Ok(Some(format!("volume renew {volume}"))),
+        Request::Stop => Ok(Some("node stop".to_owned())),
+        Request::State { .. }
         | Request::Events { .. }
         | Request::Fault { .. }
         | Request::Crash { .. }
         | Request::Role { .. }
         | Request::RoleStatus { .. }
         | Request::Fence { .. }
-        | Request::News { .. } => return None,
-    })
-}
-
-fn on_off(on: bool) -> &'static str {
-    if on { "on" } else { "off" }
+        | Request::News { .. } => Ok(None),
+        Request::Redirect { .. }
+        | Request::Maintenance { .. }
+        | Request::Trim { .. }
+        | Request::Map { .. }
+        | Request::Locks { .. } => anyhow::bail!(API_ONLY),
+    }
 }
 
 /// The entry for a request about the cluster; queries have none. Fails for the operations of the API.
@@ -50,16 +41,13 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
         Is::RecordRepair(ask) => {
             format!("volume check or repair: {} is {}", ask.key, ask.value.as_deref().unwrap_or("cleared"))
         }
-        Is::Status(_)
-        | Is::CatchUp(_)
+        Is::Status(_) | Is::CatchUp(_) | Is::Db(_) | Is::Check(_) => return Ok(None),
+        Is::Command(_)
         | Is::Networks(_)
-        | Is::Db(_)
-        | Is::Check(_)
         | Is::OpenFiles(_)
         | Is::ResourceTypes(_)
         | Is::BalanceDryRun(_)
-        | Is::MoveProgress(_) => return Ok(None),
-        Is::Command(_)
+        | Is::MoveProgress(_)
         | Is::Token(_)
         | Is::Backup(_)
         | Is::AddVolume(_)
@@ -68,11 +56,7 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
         | Is::SetWitnessNode(_)
         | Is::Control(_)
         | Is::GiveUpMove(_)
-        | Is::Line(_) => {
-            anyhow::bail!(
-                "only the API accepts this request; use the csvctl that was installed with this csvd"
-            )
-        }
+        | Is::Line(_) => anyhow::bail!(API_ONLY),
     }))
 }
 
@@ -87,5 +71,17 @@ mod tests {
         assert!(admit(&request::Command { command }.into()).is_err());
         assert_eq!(admit(&request::Db {}.into()).unwrap(), None);
         assert_eq!(admit(&request::Join { token: "XX".into() }.into()).unwrap().unwrap(), "cluster join");
+    }
+
+    #[test]
+    fn only_the_api_takes_its_operations() {
+        let volume = || "V".to_owned();
+        assert!(admit(&request::Networks {}.into()).is_err());
+        assert!(admit(&request::ResourceTypes { kind: None }.into()).is_err());
+        assert!(admit_volume(&Request::Redirect { volume: volume(), on: true, node: None }).is_err());
+        assert!(admit_volume(&Request::Maintenance { volume: volume(), on: true }).is_err());
+        assert!(admit_volume(&Request::Trim { volume: volume(), from: 0 }).is_err());
+        assert_eq!(admit_volume(&Request::News { volume: volume() }).unwrap(), None);
+        assert_eq!(admit_volume(&Request::Renew { volume: volume() }).unwrap().unwrap(), "volume renew V");
     }
 }
