@@ -14,14 +14,13 @@ use crate::volume::{Order, Volume};
 use anyhow::{Context, anyhow, bail};
 use csv_admin::client::{ClientError, read_line};
 use csv_api::audit::{HERE, root};
-use csv_cluster::db::{VolumeSetting, VolumeSettings, Witness};
+use csv_cluster::db::Witness;
 use csv_host::node::refusal_line;
 use csv_host::request::{Answered, Asked};
 use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, Request, VolumeState};
 use csv_types::{Epoch, Mode, ModeKind, Reason};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -178,16 +177,6 @@ impl Server {
                 let (rows, silent) = self.daemon.block_on(self.daemon.engine()?.locks(volume));
                 Ok(Answer::Locks { rows, silent })
             }
-            Request::Redirect { volume, on, node } => {
-                let answer = self.pass_on(volume, request)?;
-                self.remember_redirect(volume, *on, node.as_deref())?;
-                Ok(answer)
-            }
-            Request::Maintenance { volume, on } => {
-                let answer = self.pass_on(volume, request)?;
-                self.remember(volume, VolumeSetting::Maintenance(*on))?;
-                Ok(answer)
-            }
             Request::Fault { volume, fault } if self.is_disk_witness(volume) => {
                 let failed = match fault {
                     PathFault::Heal => false,
@@ -204,6 +193,8 @@ impl Server {
                 Ok(Answer::Ok)
             }
             Request::Fault { volume, .. }
+            | Request::Redirect { volume, .. }
+            | Request::Maintenance { volume, .. }
             | Request::Role { volume, .. }
             | Request::RoleStatus { volume }
             | Request::Map { volume, .. }
@@ -216,30 +207,6 @@ impl Server {
         self.daemon.engine().is_ok_and(|engine| {
             matches!(&engine.db.read().quorum.witness, Witness::Disk { name: witness, .. } if witness == name)
         })
-    }
-
-    /// Orders that stand are given to the next coordinator too.
-    fn remember(&self, volume: &str, setting: VolumeSetting) -> anyhow::Result<()> {
-        let engine = self.daemon.engine()?;
-        self.daemon.block_on(engine.order(setting.command(volume), STATE_LIMIT))?;
-        Ok(())
-    }
-
-    fn remember_redirect(&self, volume: &str, on: bool, node: Option<&str>) -> anyhow::Result<()> {
-        let Some(name) = node else {
-            self.remember(volume, VolumeSetting::RedirectNodes(BTreeSet::new()))?;
-            return self.remember(volume, VolumeSetting::RedirectAll(on));
-        };
-        let nodes = {
-            let engine = self.daemon.engine()?;
-            let db = engine.db.read();
-            let id = db.node_by_name(name).with_context(|| format!("there is no node \"{name}\""))?.id;
-            let mut nodes = VolumeSettings::of(&db, volume).redirect_nodes;
-            nodes.remove(&id);
-            nodes.extend(on.then_some(id));
-            nodes
-        };
-        self.remember(volume, VolumeSetting::RedirectNodes(nodes))
     }
 
     fn find(&self, name: &str) -> anyhow::Result<Arc<Agent>> {

@@ -214,25 +214,33 @@ pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
     let volume = &named(&db, call.name())?.name;
     let only = spec.node.map(|name| names::node_id(&db, &name)).transpose().map_err(Problem::invalid)?;
     let set = db::VolumeSettings::of(&db, volume);
-    let redirect = spec.redirected.map(|on| {
-        let differs = only.map_or(on != set.redirect_all || !set.redirect_nodes.is_empty(), |id| {
-            on != set.redirect_nodes.contains(&id)
-        });
-        (differs, Request::Redirect { volume: volume.clone(), on, node: only.map(|id| db.node_name(id)) })
-    });
-    let maintenance = spec
-        .maintenance
-        .map(|on| (on != set.maintenance, Request::Maintenance { volume: volume.clone(), on }));
+    // The coordinator applies a request, and its successors read the stored setting.
+    let store = |setting: VolumeSetting| node.order(setting.command(volume));
     let control = spec.control.filter(|way| *way != set.control);
-    let mut changed =
-        control.map_or(Ok(false), |way| node.order(VolumeSetting::Control(way).command(volume)))?;
+    let mut changed = control.map_or(Ok(false), |way| store(VolumeSetting::Control(way)))?;
     // An earlier request may have reached the coordinator but not the database, so an online volume gets unchanged values too.
     let is_online = db.volumes[volume].state == VolumeState::Online;
-    for (differs, request) in
-        redirect.into_iter().chain(maintenance).filter(|(differs, _)| *differs || is_online)
-    {
-        node.volume(&request)?;
-        changed |= differs;
+    let differs = |on: bool| match only {
+        Some(id) => on != set.redirect_nodes.contains(&id),
+        None => on != set.redirect_all || !set.redirect_nodes.is_empty(),
+    };
+    if let Some(on) = spec.redirected.filter(|on| is_online || differs(*on)) {
+        let name = only.map(|id| db.node_name(id));
+        node.volume(&Request::Redirect { volume: volume.clone(), on, node: name })?;
+        // A concurrent request may have changed the other nodes.
+        let mut nodes = db::VolumeSettings::of(&*node.db()?, volume).redirect_nodes;
+        nodes.retain(|other| only.is_some_and(|id| id != *other));
+        nodes.extend(only.filter(|_| on));
+        store(VolumeSetting::RedirectNodes(nodes))?;
+        if only.is_none() {
+            store(VolumeSetting::RedirectAll(on))?;
+        }
+        changed |= differs(on);
+    }
+    if let Some(on) = spec.maintenance.filter(|on| is_online || *on != set.maintenance) {
+        node.volume(&Request::Maintenance { volume: volume.clone(), on })?;
+        store(VolumeSetting::Maintenance(on))?;
+        changed |= on != set.maintenance;
     }
     Ok(changed.into())
 }

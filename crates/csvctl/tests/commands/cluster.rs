@@ -1,5 +1,5 @@
 use crate::Cluster;
-use csv_api::simulated::db::Command;
+use csv_api::simulated::db::{Command, VolumeSettings};
 use std::os::unix::fs::MetadataExt;
 
 #[test]
@@ -34,6 +34,25 @@ fn mistakes_are_refused() {
     ] {
         cluster.refuses(1, line, why);
     }
+}
+
+#[test]
+fn volume_modes_are_stored_for_the_next_coordinator() {
+    let cluster = Cluster::new();
+    for (line, all, nodes, maintenance) in [
+        ("redirect on --node n2", false, &[2][..], false),
+        ("redirect on --node n3", false, &[2, 3], false),
+        ("redirect off --node n2", false, &[3], false),
+        ("redirect on", true, &[], false),
+        ("maintenance on", true, &[], true),
+        ("redirect off", false, &[], true),
+    ] {
+        cluster.ok(&format!("volume {line}"));
+        let set = cluster.node.change(|bed| VolumeSettings::of(&bed.db, "V"));
+        assert_eq!((set.redirect_all, set.maintenance), (all, maintenance), "{line}");
+        assert_eq!(Vec::from_iter(set.redirect_nodes.iter().map(|node| node.0)), nodes, "{line}");
+    }
+    cluster.expect(0, r#"api PUT /v1/volumes/V/mode {"maintenance":true}"#, &[r#""changed":false"#]);
 }
 
 #[test]
