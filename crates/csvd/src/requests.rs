@@ -94,8 +94,12 @@ fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Resul
 
 fn order(daemon: &Daemon, mut command: Command) -> Result<Applied> {
     let engine = daemon.engine()?;
-    if !is_for_administrators(&command, &engine.db.read()) {
-        bail!("this command is internal to the engine");
+    // A handler that read the database before the witness changed must not restore the previous one.
+    if let Command::QuorumSet { config } = &command
+        && config.witness != Witness::None
+        && config.witness != engine.db.read().quorum.witness
+    {
+        bail!("another request has changed the witness; check `csvctl quorum show`, and try again");
     }
     canonical::names(&engine.db.read(), &mut command)?;
     let kind_of = |name: &str| engine.db.read().resources.get(name).map(|resource| resource.kind.clone());
@@ -120,48 +124,6 @@ fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration
     let engine = daemon.engine()?;
     csv_net::pki::check_node_name(&name)?;
     daemon.block_on(engine.name_witness_node(name, addr, valid))
-}
-
-/// What nodes decide among themselves cannot be given from outside: no command line forces two owners.
-fn is_for_administrators(command: &Command, db: &ClusterDb) -> bool {
-    if let Command::QuorumSet { config } = command {
-        // A witness comes in by the commands that make it.
-        return config.witness == Witness::None || config.witness == db.quorum.witness;
-    }
-    if let Command::Property { key, .. } = command {
-        return !key.starts_with("witness.");
-    }
-    matches!(
-        command,
-        Command::NodePause { .. }
-            | Command::NodeResume { .. }
-            | Command::NodeEvict { .. }
-            | Command::NodeClearQuarantine { .. }
-            | Command::NodeVote { .. }
-            | Command::NodeAddr { .. }
-            | Command::VolumeRemove { .. }
-            | Command::VolumeRelease { .. }
-            | Command::VolumeOffline { .. }
-            | Command::VolumeBringOnline { .. }
-            | Command::VolumePreferred { .. }
-            | Command::Setting { .. }
-            | Command::TokenRevoke { .. }
-            | Command::RaiseFeatureLevel { .. }
-            | Command::GroupAdd { .. }
-            | Command::GroupPolicy { .. }
-            | Command::GroupRemove { .. }
-            | Command::GroupOnline { .. }
-            | Command::GroupOffline { .. }
-            | Command::GroupMaintenance { .. }
-            | Command::GroupRelease { to: Some(_), .. }
-            | Command::ResourceAdd { .. }
-            | Command::ResourceSet { .. }
-            | Command::ResourceRemove { .. }
-            | Command::ResourceOnline { .. }
-            | Command::ResourceOffline { .. }
-            | Command::TypePut { .. }
-            | Command::TypeRemove { .. }
-    )
 }
 
 fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<PathBuf>) -> Result<Applied> {
@@ -190,14 +152,10 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
     if label.name != name {
         bail!("{} is volume {}, not {name}", device.display(), label.name);
     }
-    let fs = match label.fs {
-        csv_ondisk::FsKind::Ext4 => "ext4",
-        csv_ondisk::FsKind::Xfs => "xfs",
-    };
     let command = Command::VolumeAdd {
         name: name.to_owned(),
         id: label.volume_id,
-        fs: fs.to_owned(),
+        fs: label.fs.as_str().to_owned(),
         preferred,
         label_epoch: label.epoch,
     };

@@ -107,7 +107,7 @@ requests! {
     Db {} -> ClusterDb;
     /// A command for the database.
     Command {
-        /// One that administrators may give.
+        /// Only a handler builds it; the socket refuses this request.
         command: Box<csv_cluster::db::Command>,
     } -> Applied;
     /// Add the volume whose label this node finds under that name.
