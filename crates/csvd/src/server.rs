@@ -128,9 +128,7 @@ impl Server {
         let Asked { what } =
             asked.ok_or(not_a_volume).and_then(serde_json::from_value).context("cannot parse the request")?;
         self.note_order(pid, audit::admit(&what)?);
-        let data = requests::answer(&self.daemon, what)?;
-        let stale_since_unix_ms = self.daemon.engine().ok().and_then(|engine| engine.stale_since_unix_ms());
-        Ok(Answered { data, stale_since_unix_ms })
+        Ok(Answered { data: requests::answer(&self.daemon, what)? })
     }
 
     /// Writes an order of process `pid` into the audit trail. That is done first, since some orders end csvd or its cluster.

@@ -49,7 +49,7 @@ pub fn ask_socket<R: Ask>(socket: &Path, request: R, limit: Duration) -> Result<
     let mut client = Client::connect(socket, limit).map_err(advise)?;
     let text = client.round_trip(&Asked { what: request.into() }).map_err(advise)?;
     match client.decode(&text) {
-        Ok(Answered { data, .. }) => Ok(data),
+        Ok(Answered { data }) => Ok(data),
         Err(error) => {
             Err(serde_json::from_str::<NotStarted>(&text).map_or_else(|_| advise(error), Into::into))
         }

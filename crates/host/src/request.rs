@@ -27,9 +27,6 @@ pub struct Asked {
 #[serde(tag = "answer", rename = "cluster")]
 pub struct Answered<T> {
     pub data: T,
-    /// The node is cut off from the cluster, and has heard of no change since then (Unix ms).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stale_since_unix_ms: Option<u64>,
 }
 
 macro_rules! requests {
@@ -210,7 +207,9 @@ mod tests {
     fn lines_are_those_of_earlier_releases() {
         let asked = serde_json::to_string(&Asked { what: CatchUp {}.into() }).unwrap();
         assert_eq!(asked, r#"{"request":"cluster","what":{"cluster":"catch-up"}}"#);
-        let answered = serde_json::to_string(&Answered { data: (), stale_since_unix_ms: None }).unwrap();
+        let answered = serde_json::to_string(&Answered { data: () }).unwrap();
         assert_eq!(answered, r#"{"answer":"cluster","data":null}"#);
+        let without_quorum = r#"{"answer":"cluster","data":7,"stale_since_unix_ms":1}"#;
+        assert_eq!(serde_json::from_str::<Answered<u8>>(without_quorum).unwrap().data, 7);
     }
 }
