@@ -12,6 +12,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// Longer than anything that csvd waits for, except for groups that go offline when it stops.
+pub const LIMIT: Duration = Duration::from_secs(180);
+
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {

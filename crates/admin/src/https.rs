@@ -1,6 +1,7 @@
 //! Outbound HTTPS, and the API of a remote node.
 
-use crate::rest::{LIMIT, Response};
+use crate::client::LIMIT;
+use crate::rest::Response;
 use anyhow::{Context, Result, anyhow, ensure};
 use std::time::Duration;
 use ureq::http::{HeaderValue, Request, Uri, header};

@@ -1,6 +1,6 @@
 //! A client of the REST API, on csvd's socket or over HTTPS.
 
-use crate::client::{ClientError, advise};
+use crate::client::{ClientError, LIMIT, advise};
 use crate::https::Https;
 use crate::model::{Change, Problem, Task, TaskState};
 use anyhow::{Context, Result, ensure};
@@ -14,8 +14,6 @@ use std::time::{Duration, Instant};
 
 /// The name of the socket in the node's `run_dir`, where `NAME.sock` belongs to the volume of that name.
 pub const SOCKET: &str = "api.http";
-/// This is longer than anything that csvd waits for.
-pub(crate) const LIMIT: Duration = Duration::from_secs(180);
 /// Most tasks are short, so polling starts fast.
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(200);

@@ -1,9 +1,9 @@
 //! From names on the command line to what the database has, with errors that say which names there are.
 
 use anyhow::{Context, bail};
-pub use csv_admin::model::{DOMAIN, MACHINE};
 use csv_cluster::db::{ClusterDb, Group, Resource};
 use csv_types::NodeId;
+pub use csv_types::groups::{DOMAIN, MACHINE};
 use csv_types::input;
 
 /// Names that an error tells at most.

@@ -3,6 +3,7 @@
 use crate::api::Api;
 use crate::output::{self, dash, or_dash, rfc3339};
 use crate::target::Target;
+use csv_admin::client;
 use csv_admin::model::Event;
 use csv_admin::text::word;
 use csv_host::node;
@@ -68,8 +69,7 @@ fn of_cluster(api: &Api, after: u64) -> anyhow::Result<Vec<Entry>> {
 }
 
 fn of_node(config: &LocalConfig, after: u64) -> anyhow::Result<Vec<Entry>> {
-    let answer =
-        csv_admin::client::ask_socket(&node::socket(config), &Request::Events { after }, node::LIMIT)?;
+    let answer = client::ask_socket(&node::socket(config), &Request::Events { after }, client::LIMIT)?;
     let Answer::Events { events } = answer else {
         anyhow::bail!(
             "unexpected response from csvd (expected events); csvctl and csvd must be the same version"

@@ -2,16 +2,13 @@
 
 use crate::request::{self, Answered, Ask, Asked};
 use anyhow::Result;
-use csv_admin::client::{Client, advise};
+use csv_admin::client::{Client, LIMIT, advise};
 use csv_cluster::db::ClusterDb;
 use csv_types::admin::Answer;
 use csv_types::config::LocalConfig;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-/// Longer than anything that csvd waits for, except for groups that go offline when it stops.
-pub const LIMIT: Duration = Duration::from_secs(180);
 
 /// csvd's refusal on a node that belongs to a cluster but could not start its part, for example because its database is
 /// damaged. Clients of earlier releases read it as an ordinary refusal.

@@ -182,7 +182,7 @@ impl Bed {
 
     /// A group with one virtual machine of its name, online on that node.
     pub fn machine(&mut self, name: &str, on: u32) {
-        self.group(name, &[(name, csv_admin::model::MACHINE, "")]);
+        self.group(name, &[(name, csv_types::groups::MACHINE, "")]);
         self.want(name);
         self.assign(name, on);
         self.tell_online(name);

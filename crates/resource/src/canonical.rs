@@ -30,7 +30,7 @@ pub fn value(info: &TypeInfo, name: &str, typed: &str) -> Result<String, String>
         }
         (Form::Bool, _) => input::switch(typed).ok().map(|on| on.to_string()),
         (Form::Words(words), _) => input::find(words, typed).map(str::to_owned),
-        (Form::Text, _) if info.name == "VirtualMachine" => of_vm(&property.name, typed),
+        (Form::Text, _) if info.name == csv_types::groups::MACHINE => of_vm(&property.name, typed),
         (Form::Text | Form::Path, _) => None,
     };
     Ok(converted.unwrap_or_else(|| typed.to_owned()))

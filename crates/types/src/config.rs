@@ -296,12 +296,6 @@ impl Config {
         self.nodes.iter().find(|node| node.name == name)
     }
 
-    /// The node of that id.
-    #[must_use]
-    pub fn node_by_id(&self, id: NodeId) -> Option<&NodeConfig> {
-        self.nodes.iter().find(|node| node.id == id)
-    }
-
     /// This node. `check` has made sure that it is there.
     ///
     /// # Panics

@@ -6,6 +6,7 @@
 
 pub mod admin;
 pub mod config;
+pub mod groups;
 pub mod ids;
 pub mod input;
 pub mod mode;

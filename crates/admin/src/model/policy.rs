@@ -1,12 +1,12 @@
 //! The values of group and resource policies, with the parsers that csvctl and the API share.
 
+use csv_types::groups::PRIORITY_MAX;
 use csv_types::input::{Unit, keyword};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
 const PRIORITIES: [(&str, u32); 4] = [("high", 3000), ("medium", 2000), ("low", 1000), ("no-auto-start", 0)];
-pub const PRIORITY_MAX: u32 = 10_000;
 
 pub fn priority(text: &str) -> Result<u32, String> {
     if let Some((_, priority)) = PRIORITIES.iter().find(|(word, _)| *word == keyword(text)) {

@@ -6,11 +6,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// The resource type of a built-in virtual machine.
-pub const MACHINE: &str = "VirtualMachine";
-/// The resource type of a libvirt guest.
-pub const DOMAIN: &str = "LibvirtDomain";
-
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Vm {
     pub name: String,

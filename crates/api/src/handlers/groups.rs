@@ -4,13 +4,11 @@ use crate::call::Call;
 use crate::pursuit::Pursuit;
 use crate::views::{self, convert};
 use crate::{Result, names};
-use csv_admin::model::policy::{Failback, PRIORITY_MAX};
+use csv_admin::model::policy::Failback;
 use csv_admin::model::{Candidate, Change, Group, GroupSpec, Problem};
 use csv_cluster::db::{self, ClusterDb, Command, GroupState};
 use csv_cluster::groups::candidates::{explain, verdicts};
 use csv_cluster::groups::manager::GroupView;
-
-const _: () = assert!(PRIORITY_MAX == db::PRIORITY_MAX);
 
 pub(super) fn named<'a>(db: &'a ClusterDb, name: &str) -> Result<&'a db::Group> {
     names::group(db, name).map_err(Problem::not_found)

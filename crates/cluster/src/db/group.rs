@@ -15,13 +15,12 @@
 //! What a crash leaves behind: the owner's node goes down, and the manager names another one.
 
 use csv_types::NodeId;
+pub use csv_types::groups::PRIORITY_MAX;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Start priority: groups of higher priority start first; 0 is not started by itself.
 pub const PRIORITY_DEFAULT: u32 = 2000;
-/// Highest priority.
-pub const PRIORITY_MAX: u32 = 10_000;
 /// Failures on record per group.
 pub const GROUP_FAILURES_MAX: usize = 64;
 

@@ -2,6 +2,7 @@
 
 use super::group::Group;
 use csv_types::NodeId;
+use csv_types::groups::{DOMAIN, MACHINE};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -158,14 +159,11 @@ pub fn is_secret(property: &str) -> bool {
     names_one && !["_file", "_path"].iter().any(|end| name.ends_with(end))
 }
 
-/// Types whose resources are virtual machines: they move while they run.
-const MACHINES: [&str; 2] = ["VirtualMachine", "LibvirtDomain"];
-
 impl Resource {
     /// Is it a virtual machine?
     #[must_use]
     pub fn is_machine(&self) -> bool {
-        MACHINES.contains(&self.kind.as_str())
+        [MACHINE, DOMAIN].contains(&self.kind.as_str())
     }
 
     /// See [`Guard`].
@@ -174,10 +172,10 @@ impl Resource {
         let accepted = |key: &str| self.properties.get(key).is_some_and(|value| value == "true");
         match self.kind.as_str() {
             // QEMU's locks on a block device are seen on its node only.
-            "VirtualMachine" if accepted("allow_block_devices") => Guard::ByDisk,
+            MACHINE if accepted("allow_block_devices") => Guard::ByDisk,
             // Image locks and fenced volumes; reservations; duplicate address detection; a name is only a record.
-            "VirtualMachine"
-            | "LibvirtDomain"
+            MACHINE
+            | DOMAIN
             | "PhysicalDisk"
             | "ClusterSharedVolume"
             | "IPAddress"

@@ -4,7 +4,8 @@ use crate::api::{Api, action, path};
 use crate::output::either;
 use crate::resource;
 use anyhow::{Result, ensure};
-use csv_admin::model::{self, Awaited, DOMAIN, MACHINE, Resource, Vm, VmStop};
+use csv_admin::model::{self, Awaited, Resource, Vm, VmStop};
+use csv_types::groups::{DOMAIN, MACHINE};
 use serde_json::json;
 
 /// How the guest ends.

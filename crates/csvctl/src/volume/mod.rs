@@ -12,6 +12,7 @@ use crate::output;
 use crate::target::Target;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
+use csv_admin::client;
 use csv_admin::model::{ModeSpec, VolumeAdd, VolumeMove, VolumeSpec};
 use csv_host::node;
 use csv_types::admin::{ControlChoice, Request};
@@ -206,7 +207,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         VolumeCommand::Renew { volume } => {
             let config = target.enter()?;
             let request = Request::Renew { volume: select::local_volume(&config, volume)? };
-            csv_admin::client::ask_socket(&node::socket(&config), &request, node::LIMIT).map(drop)
+            client::ask_socket(&node::socket(&config), &request, client::LIMIT).map(drop)
         }
     }
 }

@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_lun::bare_mount::inspect;
 use csv_lun::fsck::Fsck;
-use csv_resource::types::files::{DEFINITION_BYTES_MAX, DOMAIN, Locator, domain_images, named_paths};
+use csv_resource::types::files::{DEFINITION_BYTES_MAX, Locator, domain_images, named_paths};
+use csv_types::groups::DOMAIN;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -74,11 +75,7 @@ fn vm_files(db: &ClusterDb, mount_dir: &Path, top: &Path, root: &OwnedFd) -> Vec
             others: named_paths(&vm.kind, &vm.properties, mount_dir),
         }
     };
-    db.resources
-        .values()
-        .filter(|vm| vm.kind == csv_admin::model::MACHINE || vm.kind == DOMAIN)
-        .map(files)
-        .collect()
+    db.resources.values().filter(|vm| vm.is_machine()).map(files).collect()
 }
 
 fn read_definition(root: &OwnedFd, path: &Path) -> Option<String> {
@@ -152,11 +149,11 @@ mod tests {
         let mut bed = Bed::nodes(1);
         bed.volume("V", 1);
         for (name, kind, key, value) in [
-            ("cut", csv_admin::model::MACHINE, "disk1", "/no/cs/V/cut.img,bus=sata"),
-            ("elsewhere", csv_admin::model::MACHINE, "disk", "/no/cs/V2/cut.img"),
+            ("cut", csv_types::groups::MACHINE, "disk1", "/no/cs/V/cut.img,bus=sata"),
+            ("elsewhere", csv_types::groups::MACHINE, "disk", "/no/cs/V2/cut.img"),
             ("guest", DOMAIN, "definition", "/no/cs/V/guest.xml"),
-            ("intact", csv_admin::model::MACHINE, "disk", "/no/cs/V/same.img"),
-            ("lost", csv_admin::model::MACHINE, "disk", "/no/cs/V/lost.img"),
+            ("intact", csv_types::groups::MACHINE, "disk", "/no/cs/V/same.img"),
+            ("lost", csv_types::groups::MACHINE, "disk", "/no/cs/V/lost.img"),
             ("opaque", DOMAIN, "definition", "/no/cs/V/other.xml"),
         ] {
             bed.group(name, &[(name, kind, "")]);

@@ -5,6 +5,7 @@
 //!
 //! A [`Locator`] reads file systems, which blocks while a volume has no coordinator: use it in a thread that may block.
 
+use csv_types::groups::{DOMAIN, MACHINE};
 use super::mounts::{self, VOLUME_FS};
 use super::vm;
 use rustix::fs::{Mode, OFlags};
@@ -24,10 +25,6 @@ const BACKING_FILES_MAX: usize = 64;
 const BACKING_NAME_BYTES_MAX: usize = 1023;
 /// The part of a libvirt definition, or of the metadata of a saved state, that is read.
 pub const DEFINITION_BYTES_MAX: u64 = 1 << 20;
-
-const MACHINE: &str = "VirtualMachine";
-/// The resource type of a libvirt guest.
-pub const DOMAIN: &str = "LibvirtDomain";
 
 type Properties = BTreeMap<String, String>;
 

@@ -149,7 +149,7 @@ impl ResourceType for LibvirtDomain {
             ),
         ];
         TypeInfo {
-            name: "LibvirtDomain".into(),
+            name: csv_types::groups::DOMAIN.into(),
             help: "A libvirt guest with failover and live migration".into(),
             properties,
             verbs: control::VERBS.iter().map(|(verb, help)| ((*verb).into(), (*help).into())).collect(),

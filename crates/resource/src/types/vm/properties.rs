@@ -12,7 +12,7 @@ pub(crate) fn info() -> TypeInfo {
     properties.extend(behaviour());
     properties.extend(records());
     TypeInfo {
-        name: "VirtualMachine".into(),
+        name: csv_types::groups::MACHINE.into(),
         help: "A QEMU virtual machine with failover and live migration".into(),
         properties,
         verbs: verbs.iter().map(|(verb, help)| ((*verb).to_owned(), (*help).to_owned())).collect(),

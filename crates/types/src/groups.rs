@@ -1,0 +1,8 @@
+//! Constants of groups and resources that the database, the resource types and the API share.
+
+/// The highest start priority of a group.
+pub const PRIORITY_MAX: u32 = 10_000;
+/// The resource type of a built-in virtual machine.
+pub const MACHINE: &str = "VirtualMachine";
+/// The resource type of a libvirt guest.
+pub const DOMAIN: &str = "LibvirtDomain";
