@@ -1,5 +1,7 @@
 //! What people read and type: tables and times.
 
+use chrono::{DateTime, SecondsFormat, Utc};
+
 /// Columns as wide as their widest cell; the first row is the head.
 pub fn table(rows: &[Vec<String>]) -> String {
     let escaped = |row: &Vec<String>| row.iter().map(|cell| csv_types::input::one_line(cell)).collect();
@@ -22,26 +24,8 @@ pub fn table(rows: &[Vec<String>]) -> String {
 
 /// RFC 3339 in UTC, from milliseconds since the Unix epoch; with milliseconds only where they are not zero.
 pub fn rfc3339(unix_ms: u64) -> String {
-    let (seconds, ms) = (unix_ms / 1000, unix_ms % 1000);
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = civil(days);
-    let fraction = if ms == 0 { String::new() } else { format!(".{ms:03}") };
-    let (h, m, s) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}{fraction}Z")
-}
-
-/// Gregorian date of a day since 1970-01-01.
-/// Hinnant's algorithm lets years begin in March, so that the leap day is the last.
-fn civil(days: u64) -> (u64, u64, u64) {
-    let z = days + 719_468;
-    let (era, day_of_era) = (z / 146_097, z % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let march_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * march_month + 2) / 5 + 1;
-    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    (year, month, day)
+    let time = unix_ms.try_into().ok().and_then(DateTime::from_timestamp_millis);
+    time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::AutoSi, true)
 }
 
 /// The word by which JSON names a variant without fields.

@@ -8,13 +8,12 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{Method, request::Parts};
 use axum::response::Response;
 use csv_admin::model::{Problem, Session};
-use hyper::body::Frame;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
+use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 
 /// Each holds about five pieces, which bounds the memory of all uploads to 24 MiB.
 const UPLOADS_MAX: usize = 16;
@@ -43,7 +42,8 @@ async fn forward(csvd: &Csvd, asked: &Asked, body: &mut Body) -> Result<Response
         Problem::new(429, detail, "Try again later, or use another node.")
     })?;
     let (sender, receiver) = mpsc::channel(1);
-    let mut response = std::pin::pin!(csvd.pass_with(asked, Body::new(Pieces(receiver))));
+    let pieces = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<Bytes, Infallible>));
+    let mut response = std::pin::pin!(csvd.pass_with(asked, pieces));
     tokio::select! {
         refusal = &mut response => refusal,
         _ = feed(body, sender) => response.await,
@@ -66,18 +66,4 @@ async fn feed(body: &mut Body, sender: mpsc::Sender<Bytes>) -> Option<()> {
 async fn next(body: &mut Body) -> Option<Bytes> {
     let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
     timeout(CLIENT_LIMIT, frame).await.ok()??.ok()?.into_data().ok()
-}
-
-struct Pieces(mpsc::Receiver<Bytes>);
-
-impl HttpBody for Pieces {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<std::result::Result<Frame<Bytes>, Infallible>>> {
-        self.0.poll_recv(cx).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
-    }
 }
