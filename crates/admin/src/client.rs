@@ -72,10 +72,6 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub fn call(&mut self, request: &Request) -> Result<Answer, ClientError> {
-        self.exchange(request)
-    }
-
-    fn exchange<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> Result<T, ClientError> {
         let text = self.round_trip(request)?;
         self.decode(&text)
     }

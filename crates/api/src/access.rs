@@ -115,8 +115,7 @@ fn check_password(check: &PasswordCheck) -> Result<Vec<String>> {
     if check.user.len() > USER_BYTES_MAX {
         return Err(wrong());
     }
-    let said = programs::start(&mut programs::within(PAM_LIMIT_S, programs::beside("csv-pam")), check)
-        .and_then(programs::finish)
+    let said = programs::run(&mut programs::within(PAM_LIMIT_S, programs::beside("csv-pam")), check)
         .map_err(|problem| {
             tracing::info!(user = ?check.user, why = problem.detail, "PAM rejected a sign-in");
             wrong()

@@ -41,12 +41,7 @@ impl Way {
             Way::Mail => to.mail.clone().map(|mail| Job::Mail { mail, notice }),
             Way::Webhook => to.webhook.clone().map(|url| Job::Webhook { url, notice }),
         };
-        let run = |job| {
-            programs::finish(programs::start(
-                &mut programs::within(SEND_LIMIT_S, programs::beside("csv-web")),
-                &job,
-            )?)
-        };
+        let run = |job| programs::run(&mut programs::within(SEND_LIMIT_S, programs::beside("csv-web")), &job);
         job.map(run).transpose().map(drop)
     }
 }

@@ -43,7 +43,12 @@ pub(crate) fn finish(child: Child) -> Result<Vec<u8>> {
     if output.status.success() { Ok(output.stdout) } else { Err(complaint(&output)) }
 }
 
-pub(crate) fn complaint(output: &Output) -> Problem {
+/// Runs a program to its end; see [`start`] and [`finish`].
+pub(crate) fn run(command: &mut Command, input: &impl Serialize) -> Result<Vec<u8>> {
+    finish(start(command, input)?)
+}
+
+fn complaint(output: &Output) -> Problem {
     match String::from_utf8_lossy(&output.stderr).trim() {
         "" => Problem::conflict(format!("a helper process exited with {}", output.status)),
         said => Problem::conflict(said.trim_start_matches("csvctl: ")),

@@ -1,13 +1,6 @@
 //! What csvd reports about groups and resources besides the database.
 
-use csv_resource::api::TypeInfo;
 use serde::{Deserialize, Serialize};
-
-/// Answer to `request::ResourceTypes`.
-pub type Types = Vec<TypeInfo>;
-
-/// Answer to `request::MoveProgress`; `None` when nothing of the group moves while it runs.
-pub type Moving = Option<MoveProgress>;
 
 /// How far a move has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 //! accepts only those that node-local commands and labs need.
 
 use crate::check::ClusterFacts;
-use crate::groups::{LineStep, Moving, Types};
+use crate::groups::{LineStep, MoveProgress};
 use csv_admin::model::{ClusterStatus, NetworkStatus};
 use csv_cluster::db::{Applied, ClusterDb};
 use csv_cluster::groups::balance::Balance;
@@ -169,7 +169,7 @@ requests! {
     ResourceTypes {
         /// Name, such as `VirtualMachine`, `systemd:nginx` or `ocf:heartbeat:Dummy`.
         kind: Option<String>,
-    } -> Types;
+    } -> Vec<csv_resource::api::TypeInfo>;
 
     /// What balancing would do now.
     BalanceDryRun {} -> Balance;
@@ -193,10 +193,10 @@ requests! {
         /// What to do there.
         step: LineStep,
     } -> String;
-    /// How far a group's move has come, by the word of its owner.
+    /// How far a group's move has come, as its owner reports it; `None` unless a VM of the group is migrating.
     MoveProgress {
         group: String,
-    } -> Moving;
+    } -> Option<MoveProgress>;
 }
 
 #[cfg(test)]

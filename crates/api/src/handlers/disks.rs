@@ -94,7 +94,7 @@ pub(crate) fn luns(call: &Call) -> Result<Vec<Lun>> {
         "--output",
         "NAME,SIZE,TYPE,MODEL,WWN,FSTYPE,PTTYPE,MOUNTPOINT",
     ]);
-    let listing: Listing = serde_json::from_slice(&programs::finish(programs::start(&mut lsblk, &())?)?)
+    let listing: Listing = serde_json::from_slice(&programs::run(&mut lsblk, &())?)
         .map_err(Problem::internal)?;
     let (config, db) = (call.node().config(), call.node().db()?);
     let mut luns = std::collections::BTreeMap::new();
@@ -150,7 +150,7 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
             "an image needs at least {SIZE_MIB_MIN} MiB, and a name that has no slash and does not begin with a dot"
         )));
     }
-    let run = |command: &mut std::process::Command| programs::finish(programs::start(command, &())?);
+    let run = |command: &mut std::process::Command| programs::run(command, &());
     // Without the mount the image would lie on the node's own disk.
     run(programs::csvctl(call.node(), 2 * LOOK_LIMIT_S).args([
         "volume",

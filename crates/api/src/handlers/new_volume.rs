@@ -102,11 +102,7 @@ pub(super) fn create(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Ch
         })?;
         node.ask(request::AddVolume { name: name.clone(), preferred, lun: Some(lun) })?;
         volumes::until(node, &name, task, |volume| volume.state == VolumeState::Online)?;
-        programs::finish(programs::start(
-            programs::csvctl(node, MOUNT_LIMIT_S).args(["volume", "wait", &name]),
-            &(),
-        )?)
-        .map(drop)
+        programs::run(programs::csvctl(node, MOUNT_LIMIT_S).args(["volume", "wait", &name]), &()).map(drop)
     })
 }
 

@@ -18,7 +18,7 @@ mod paths;
 mod write_cache;
 
 use crate::engine::Engine;
-use csv_host::facts::{ISCSI_PROTOCOL, Said, iscsi_recovery_s, run_within};
+use csv_host::facts::{ISCSI_PROTOCOL, iscsi_recovery_s, try_run};
 use csv_lun::reservation::Reservations;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -285,5 +285,5 @@ fn map_of(device: &Path) -> Option<(String, String)> {
 }
 
 fn run(program: &str, args: &[&str]) -> Result<String, String> {
-    run_within(program, args, ASK_LIMIT).and_then(Said::ok).map(|said| said.trim().to_owned())
+    Ok(try_run(program, args, ASK_LIMIT).map_err(|error| error.to_string())?.ok()?.trim().to_owned())
 }

@@ -66,14 +66,6 @@ pub enum RunError {
     },
 }
 
-/// As [`try_run`], for callers that only report the error.
-///
-/// # Errors
-/// The text of the [`RunError`].
-pub fn run_within(program: &str, args: &[&str], limit: Duration) -> Result<Said, String> {
-    try_run(program, args, limit).map_err(|error| error.to_string())
-}
-
 /// Runs a program in the C locale and gives what it said. One that takes longer is killed.
 ///
 /// # Errors
@@ -107,18 +99,18 @@ pub fn try_run(program: &str, args: &[&str], limit: Duration) -> Result<Said, Ru
 pub struct Asker(Mutex<Vec<String>>);
 
 impl Asker {
-    /// As [`run_within`], with the time that every program has.
+    /// As [`try_run`], with the time that every program has.
     ///
     /// # Errors
-    /// Those of [`run_within`].
+    /// The text of the [`RunError`].
     pub fn ask(&self, program: &str, args: &[&str]) -> Result<Said, String> {
         self.ask_within(program, args, ASK_LIMIT)
     }
 
-    /// As [`run_within`].
+    /// As [`try_run`].
     ///
     /// # Errors
-    /// Those of [`run_within`].
+    /// The text of the [`RunError`].
     pub fn ask_within(&self, program: &str, args: &[&str], limit: Duration) -> Result<Said, String> {
         let said = try_run(program, args, limit);
         if let Err(RunError::TimedOut { command, .. }) = &said {
@@ -159,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_program_says_something_fails_or_is_given_up() {
-        let sh = |script: &str, limit| run_within("sh", &["-c", script], limit);
+        let sh = |script: &str, limit| try_run("sh", &["-c", script], limit).map_err(|error| error.to_string());
         assert_eq!(sh("echo a; echo b >&2", LONG).unwrap().stderr, "b\n");
         assert_eq!(sh("echo a; exit 0", LONG).unwrap().ok().unwrap(), "a\n");
         assert_eq!(sh("echo no such thing >&2; exit 3", LONG).unwrap().ok().unwrap_err(), "no such thing");

@@ -13,7 +13,7 @@ mod iscsi;
 mod multipath;
 mod software;
 
-pub use command::{Asker, RunError, Said, run_within, try_run};
+pub use command::{Asker, RunError, Said, try_run};
 pub use multipath::{ISCSI_PROTOCOL, iscsi_recovery_s};
 
 use serde::{Deserialize, Serialize};

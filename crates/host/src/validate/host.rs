@@ -1,7 +1,7 @@
 //! Checks of this machine that need no cluster: kernel, programs, clock, limits, configuration, state directory.
 
 use super::report::{Run, Verdict, failed, passed, warning};
-use crate::facts::run_within;
+use crate::facts::try_run;
 use crate::setup::libvirt::{self, Standing};
 use crate::validate::Configuration;
 use csv_lun::sys::ClockStatus;
@@ -152,9 +152,9 @@ fn version(program: &str, argument: &str, package: &str, needed: bool) -> Verdic
             warning(text, format!("{install}, if volumes or checks here need it"))
         }
     };
-    let said = match run_within(program, &[argument], VERSION_LIMIT) {
+    let said = match try_run(program, &[argument], VERSION_LIMIT) {
         Ok(said) => said,
-        Err(error) => return missing(error),
+        Err(error) => return missing(error.to_string()),
     };
     let text = if said.stdout.is_empty() { &said.stderr } else { &said.stdout };
     let line = text.lines().next().unwrap_or_default().trim().to_owned();

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow};
 use chrono::{Local, Offset};
 use csv_cluster::groups::balance::{Trigger, balance};
 use csv_cluster::groups::manager::GroupView;
-use csv_host::groups::{LineStep, Moving};
+use csv_host::groups::{LineStep, MoveProgress};
 use csv_resource::api::{NodeInfo, TypeInfo};
 use csv_resource::client::{Host, HostEvent};
 use csv_resource::protocol::{FromHost, ToHost};
@@ -92,7 +92,7 @@ impl Engine {
     }
 
     /// See `request::MoveProgress`.
-    pub(crate) async fn move_progress(self: &Arc<Self>, group: &str) -> Result<Moving> {
+    pub(crate) async fn move_progress(self: &Arc<Self>, group: &str) -> Result<Option<MoveProgress>> {
         let owner = self.db.read().groups.get(group).and_then(|group| group.owner);
         let Some(owner) = owner else { return Ok(None) };
         let answer =
