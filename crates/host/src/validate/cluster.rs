@@ -1,6 +1,6 @@
 //! Checks of a cluster: what every node says of itself and of the others, judged.
 
-use super::report::{Run, Verdict, failed, passed, warning};
+use super::report::{Run, Verdict, failed, graded, passed, warning};
 use super::{compare, setup};
 use crate::check::{ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts};
 use csv_cluster::db::{ClusterDb, VolumeState};
@@ -98,14 +98,11 @@ fn part(node: &NodeFacts) -> Verdict {
 }
 
 fn level(db: &ClusterDb, node: &NodeFacts) -> Verdict {
+    let text = format!("the node supports level {}, the cluster is at {}", node.feature_level, db.feature_level);
     if node.feature_level < db.feature_level {
-        let next = format!("upgrade csvd on {}", node.name);
-        return failed(
-            format!("the node supports level {}, the cluster is at {}", node.feature_level, db.feature_level),
-            next,
-        );
+        return failed(text, format!("upgrade csvd on {}", node.name));
     }
-    passed(format!("the node supports level {}, the cluster is at {}", node.feature_level, db.feature_level))
+    passed(text)
 }
 
 fn versions(nodes: &[&NodeFacts]) -> Verdict {
@@ -176,13 +173,7 @@ fn clock(ahead_ms: i64, skew_max_ms: u64) -> Verdict {
     let off = ahead_ms.unsigned_abs();
     let text = format!("{off} ms {} this node's", if ahead_ms >= 0 { "ahead of" } else { "behind" });
     let next = "run a time service on every node (chrony, ntpd or systemd-timesyncd)";
-    if off > skew_max_ms {
-        failed(text, next)
-    } else if off > CLOCK_GOOD_MS {
-        warning(text, next)
-    } else {
-        passed(text)
-    }
+    graded(off, [CLOCK_GOOD_MS, skew_max_ms], text, next)
 }
 
 fn seen_by(name: &str, nodes: &[&NodeFacts]) -> Verdict {

@@ -1,6 +1,6 @@
 //! Checks of this machine that need no cluster: kernel, programs, clock, limits, configuration, state directory.
 
-use super::report::{Run, Verdict, failed, passed, warning};
+use super::report::{Run, Verdict, failed, graded, passed, warning};
 use crate::facts::try_run;
 use crate::setup::libvirt::{self, Standing};
 use crate::validate::Configuration;
@@ -308,13 +308,7 @@ fn judge_fsync(times: &[Duration]) -> Verdict {
         times.len()
     );
     let next = "put the state directory on a faster disk: every cluster change waits for it";
-    if p99 > SYNC_MAX {
-        failed(text, next)
-    } else if p99 > SYNC_GOOD {
-        warning(text, next)
-    } else {
-        passed(text)
-    }
+    graded(p99, [SYNC_GOOD, SYNC_MAX], text, next)
 }
 
 /// Ports that a node must have for itself, when it is in no cluster yet.

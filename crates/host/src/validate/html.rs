@@ -1,6 +1,6 @@
 //! The report as one HTML file that needs nothing else.
 
-use super::report::{Check, Outcome, sum};
+use super::report::{Check, sum};
 use std::fmt::Write as _;
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;margin:2rem auto;max-width:64rem;color:#222;background:#fff}\
@@ -18,27 +18,17 @@ pub(super) fn page(facts: &[(&str, String)], checks: &[Check]) -> String {
         let _ = write!(html, "<b>{name}</b> {}<br>", escape(value));
     }
     html.push_str("</p>");
-    let mut area = None;
-    for check in checks {
-        if area != Some(&check.area) {
-            html.push_str(if area.is_some() { "</table>" } else { "" });
-            let _ = write!(html, "<h2>{}</h2><table>", escape(&check.area));
-            area = Some(&check.area);
-        }
-        row(check, &mut html);
+    for area in checks.chunk_by(|a, b| a.area == b.area) {
+        let _ = write!(html, "<h2>{}</h2><table>", escape(&area[0].area));
+        area.iter().for_each(|check| row(check, &mut html));
+        html.push_str("</table>");
     }
-    html.push_str(if area.is_some() { "</table>" } else { "" });
     html.push_str("</body></html>\n");
     html
 }
 
 fn row(check: &Check, html: &mut String) {
-    let class = match check.outcome {
-        Outcome::Passed => "passed",
-        Outcome::Warning => "warning",
-        Outcome::Failed => "failed",
-        Outcome::Skipped => "skipped",
-    };
+    let class = csv_admin::text::word(check.outcome);
     let (name, text) = (escape(&check.name), escape(&check.text));
     let _ = write!(html, "<tr><td class=\"{class}\">{}</td><td>{name}</td><td>{text}", check.outcome);
     if let Some(next) = &check.next {

@@ -21,7 +21,7 @@ use csv_admin::text::rfc3339;
 use csv_cluster::db::{ClusterDb, Settings};
 use csv_types::config::{LocalConfig, NodeFile};
 pub use report::Check;
-use report::{Run, any_failed, failed, passed, warning};
+use report::{Outcome, Run, failed, passed, warning};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ impl Report {
     }
 
     pub fn has_failed(&self) -> bool {
-        any_failed(&self.checks)
+        self.checks.iter().any(|check| check.outcome == Outcome::Failed)
     }
 }
 

@@ -54,6 +54,15 @@ pub(super) fn skipped(text: impl Into<String>, next: impl Into<String>) -> Verdi
     Verdict { outcome: Outcome::Skipped, text: text.into(), next: Some(next.into()) }
 }
 
+/// Judges a measurement: a warning above `good`, a failure above `max`.
+pub(super) fn graded<T: PartialOrd + Copy>(value: T, [good, max]: [T; 2], text: String, next: &str) -> Verdict {
+    match value {
+        _ if value > max => failed(text, next),
+        _ if value > good => warning(text, next),
+        _ => passed(text),
+    }
+}
+
 /// One check, as it stands in the report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Check {
@@ -114,22 +123,15 @@ impl Run {
 /// For a terminal: each check with what to do below it, then the sum.
 pub(super) fn text(checks: &[Check]) -> String {
     let mut text = String::new();
-    let mut area = "";
-    for check in checks {
-        if check.area != area {
-            if !area.is_empty() {
-                text.push('\n');
-            }
-            area = &check.area;
-            text += &format!("{area}\n");
+    for area in checks.chunk_by(|a, b| a.area == b.area) {
+        text += &format!("{}\n", area[0].area);
+        for check in area {
+            text += &format!("  {:8} {}: {}\n", check.outcome, check.name, check.text);
+            text.extend(check.next.iter().map(|next| format!("           -> {next}\n")));
         }
-        text += &format!("  {:8} {}: {}\n", check.outcome, check.name, check.text);
-        if let Some(next) = &check.next {
-            text += &format!("           -> {next}\n");
-        }
+        text.push('\n');
     }
-    text += &format!("\n{}\n", sum(checks));
-    text
+    text + &sum(checks) + "\n"
 }
 
 /// How many went how.
@@ -142,9 +144,4 @@ pub(super) fn sum(checks: &[Check]) -> String {
         count(Outcome::Failed),
         count(Outcome::Skipped)
     )
-}
-
-/// Did anything fail?
-pub(super) fn any_failed(checks: &[Check]) -> bool {
-    checks.iter().any(|check| check.outcome == Outcome::Failed)
 }

@@ -1,7 +1,7 @@
 //! Checks of LUNs. One that carries a volume of this cluster is only read: its keys and its reservation must be as the
 //! database says. On any other one reservations are tried with keys of the check's own, unless somebody uses it.
 
-use super::report::{Outcome, Run, Verdict, failed, passed, skipped, warning};
+use super::report::{Outcome, Run, Verdict, failed, graded, passed, skipped, warning};
 use super::setup::DUPLICATE_NEXT;
 use crate::check::ClusterFacts;
 use crate::facts::{Lun as HostLun, RunError, try_run};
@@ -306,14 +306,7 @@ fn judge_latency(text: &str) -> Verdict {
         return skipped("cannot parse the output of fio", "measure the latency manually with fio");
     };
     let text = format!("4 KiB random read: median {median:.0} µs, 99% {p99:.0} µs");
-    let next = "check the storage and the storage network";
-    if p99 > P99_MAX_US {
-        failed(text, next)
-    } else if p99 > P99_GOOD_US {
-        warning(text, next)
-    } else {
-        passed(text)
-    }
+    graded(p99, [P99_GOOD_US, P99_MAX_US], text, "check the storage and the storage network")
 }
 
 #[cfg(test)]
