@@ -1,6 +1,6 @@
 //! `csvctl disk`: images as block devices, whose I/O the kernel sends to the LUN by itself (docs/disks.md).
 
-use crate::output::{Bar, table};
+use crate::output::{self, Bar, columns, either};
 use crate::target::Target;
 use anyhow::{Context as _, bail, ensure};
 use csv_lun::disk::{Disk, Image, Sharing};
@@ -83,10 +83,9 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
             let disk = attach(&config.mount_dir, &file, sharing)
                 .with_context(|| format!("cannot attach {}", file.display()))?;
             if json {
-                println!("{}", serde_json::to_string_pretty(&Row::of(&disk)?)?);
-            } else {
-                println!("{}", disk.path().display());
+                return output::json(&Row::of(&disk)?);
             }
+            println!("{}", disk.path().display());
             Ok(())
         }
         DiskCommand::Detach { file } => detach(&file),
@@ -207,21 +206,13 @@ fn list(json: bool) -> anyhow::Result<()> {
     // One that cannot be asked any more was detached meanwhile.
     let rows: Vec<Row> = all()?.iter().filter_map(|disk| Row::of(disk).ok()).collect();
     if json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
-        return Ok(());
+        return output::json(&rows);
     }
-    let mut cells = vec![["DEVICE", "IMAGE", "MIB", "MODE", "OPEN"].map(str::to_owned).to_vec()];
-    cells.extend(rows.iter().map(|row| {
-        let open = if row.open { "yes" } else { "no" };
-        vec![
-            row.device.display().to_string(),
-            row.image.display().to_string(),
-            (row.bytes >> 20).to_string(),
-            row.way.to_owned(),
-            open.to_owned(),
-        ]
-    }));
-    print!("{}", table(&cells));
+    let cells = |row: Row| {
+        let [device, image] = [row.device, row.image].map(|path| path.display().to_string());
+        [device, image, (row.bytes >> 20).to_string(), row.way.to_owned(), either(row.open, "yes", "no")]
+    };
+    print!("{}", columns(["DEVICE", "IMAGE", "MIB", "MODE", "OPEN"], rows.into_iter().map(cells)));
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use crate::api::{Api, path};
 use crate::args::{duration_text, read_file};
-use crate::output::{merged, table};
+use crate::output::{columns, either, merged, or_dash};
 use anyhow::{Context, ensure};
 use csv_admin::model::{Form, Property, ResourceType, TypeSpec};
 use serde_json::{Value, json};
@@ -64,8 +64,6 @@ pub(super) fn print(api: &Api, kind: Option<&str>) -> anyhow::Result<()> {
 }
 
 fn all(types: &[ResourceType]) -> String {
-    let mut cells = vec![["TYPE", "DESCRIPTION"].map(str::to_owned).to_vec()];
-    cells.extend(types.iter().map(|of| vec![of.name.clone(), of.help.clone()]));
     let more = [
         ("systemd:UNIT", "A systemd unit, such as systemd:nginx"),
         (
@@ -73,8 +71,8 @@ fn all(types: &[ResourceType]) -> String {
             "An OCF resource agent that is installed on the nodes, such as ocf:heartbeat:nginx",
         ),
     ];
-    cells.extend(more.map(|(name, help)| vec![name.to_owned(), help.to_owned()]));
-    table(&cells)
+    let rows = types.iter().map(|of| (of.name.as_str(), of.help.as_str())).chain(more);
+    columns(["TYPE", "DESCRIPTION"], rows.map(|(name, help)| [name.to_owned(), help.to_owned()]))
 }
 
 fn one(of: &ResourceType) -> String {
@@ -87,26 +85,20 @@ fn one(of: &ResourceType) -> String {
     if of.properties.is_empty() {
         text += "\nthis type has no properties\n";
     } else {
-        let mut cells = vec![["PROPERTY", "VALUES", "DEFAULT", "DESCRIPTION"].map(str::to_owned).to_vec()];
-        cells.extend(of.properties.iter().map(property_row));
-        text += &format!("\n{}", table(&cells));
+        text += "\n";
+        text += &columns(["PROPERTY", "VALUES", "DEFAULT", "DESCRIPTION"], of.properties.iter().map(property_row));
     }
     if !of.verbs.is_empty() {
-        let mut cells = vec![["VERB", "DESCRIPTION"].map(str::to_owned).to_vec()];
-        cells.extend(of.verbs.iter().map(|verb| vec![verb.name.clone(), verb.help.clone()]));
-        text += &format!("\n`csvctl resource control R VERB [JSON]`:\n{}", table(&cells));
+        text += "\n`csvctl resource control R VERB [JSON]`:\n";
+        text += &columns(["VERB", "DESCRIPTION"], of.verbs.iter().map(|of| [of.name.clone(), of.help.clone()]));
     }
     text
 }
 
-fn property_row(property: &Property) -> Vec<String> {
+fn property_row(property: &Property) -> [String; 4] {
     let name = if property.numbered { format!("{}[N]", property.name) } else { property.name.clone() };
-    let default = match (&property.default, property.required) {
-        (_, true) => "(required)".to_owned(),
-        (Some(default), false) => default.clone(),
-        (None, false) => "-".to_owned(),
-    };
-    vec![name, takes(&property.form), default, property.help.clone()]
+    let default = either(property.required, "(required)", &or_dash(property.default.as_ref()));
+    [name, takes(&property.form), default, property.help.clone()]
 }
 
 /// What a property takes, in few words.

@@ -2,7 +2,7 @@
 
 use crate::api::{Api, path};
 use crate::group::show::{self as groups, Details};
-use crate::output::{columns, dash, either, facts, merged, or_dash, place, rfc3339, since, table};
+use crate::output::{columns, dash, either, facts, merged, or_dash, place, rfc3339, since};
 use crate::resource::show as resources;
 use csv_admin::model::{Group, Movement, PendingChange, Resource, Vm};
 use serde_json::{Value, json};
@@ -116,12 +116,9 @@ fn pending_table(changes: &[PendingChange]) -> String {
     if changes.is_empty() {
         return String::new();
     }
-    let value = |value: &Option<String>| dash(value.clone().unwrap_or_default());
-    let mut cells = vec![["PROPERTY", "RUNNING", "CONFIGURED"].map(str::to_owned).to_vec()];
-    cells.extend(
-        changes.iter().map(|of| vec![of.property.clone(), value(&of.running), value(&of.configured)]),
-    );
-    format!("\npending changes, which take effect at the next cold start:\n{}", table(&cells))
+    let cells = |of: &PendingChange| [of.property.clone(), or_dash(of.running.as_ref()), or_dash(of.configured.as_ref())];
+    let table = columns(["PROPERTY", "RUNNING", "CONFIGURED"], changes.iter().map(cells));
+    format!("\npending changes, which take effect at the next cold start:\n{table}")
 }
 
 /// What the machine's verb `status` says, as far as it says it.
