@@ -1,7 +1,7 @@
 //! Outbound HTTPS, and the API of a remote node.
 
 use crate::client::LIMIT;
-use crate::rest::Response;
+use crate::rest::{REVISION_HEADER, Response};
 use anyhow::{Context, Result, anyhow, ensure};
 use std::time::Duration;
 use ureq::http::{HeaderValue, Request, Uri, header};
@@ -81,6 +81,7 @@ impl Https {
         Ok(Response {
             status: head.status.as_u16(),
             warnings: warnings.map(str::to_owned).collect(),
+            revision: head.headers.get(REVISION_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()),
             body: body
                 .with_config()
                 .limit(csv_types::admin::ANSWER_BYTES_MAX as u64)

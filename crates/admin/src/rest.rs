@@ -10,19 +10,31 @@ use serde::de::DeserializeOwned;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The name of the socket in the node's `run_dir`, where `NAME.sock` belongs to the volume of that name.
 pub const SOCKET: &str = "api.http";
+/// The header in which csvd reports its [`REVISION`]. The first release sent none.
+pub const REVISION_HEADER: &str = "csv-api-revision";
+/// Increase it when csvctl begins to rely on a route, parameter or field that the previous csvd lacks.
+pub const REVISION: u32 = 1;
 /// Most tasks are short, so polling starts fast.
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(200);
 /// Time for csvd to restart, or for the console's address to reach another node.
 const AWAY_MAX: Duration = Duration::from_secs(20);
 
+/// The server has an earlier [`REVISION`], and would ignore or misread parts of a request.
+#[derive(Debug, thiserror::Error)]
+#[error("csvd is older than csvctl, so the request was not sent; {0}")]
+pub struct OldServer(&'static str);
+
 #[derive(Debug)]
 pub struct Client {
     transport: Transport,
+    /// The server has reported at least [`REVISION`].
+    is_current: AtomicBool,
     /// Is called with the text of each `Warning` header.
     pub on_warning: fn(&str),
 }
@@ -36,16 +48,28 @@ enum Transport {
 pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) warnings: Vec<String>,
+    pub(crate) revision: Option<u32>,
     pub(crate) body: String,
+}
+
+impl Response {
+    fn into_body(self) -> Result<String> {
+        let Response { status, body, .. } = self;
+        if (200..300).contains(&status) {
+            return Ok(body);
+        }
+        let problem = serde_json::from_str::<Problem>(&body).ok();
+        Err(problem.with_context(|| format!("the server returned status {status} without a reason"))?.into())
+    }
 }
 
 impl Client {
     pub fn local(run_dir: &Path) -> Client {
-        Client { transport: Transport::Socket(run_dir.join(SOCKET)), on_warning: |_| () }
+        Client { transport: Transport::Socket(run_dir.join(SOCKET)), is_current: false.into(), on_warning: |_| () }
     }
 
     pub fn remote(server: Https) -> Client {
-        Client { transport: Transport::Https(server), on_warning: |_| () }
+        Client { transport: Transport::Https(server), is_current: false.into(), on_warning: |_| () }
     }
 
     /// Sends a request and returns the body of the response. A refusal is a [`Problem`].
@@ -54,20 +78,38 @@ impl Client {
             path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()),
             "{path:?} is not an API path, such as /v1/nodes"
         );
-        let Response { status, warnings, body } = match &self.transport {
-            Transport::Socket(socket) => exchange(socket, method, path, body)?,
-            Transport::Https(server) => server.exchange(method, path, body)?,
-        };
-        warnings.iter().filter_map(|warning| warning.split('"').nth(1)).for_each(self.on_warning);
-        if (200..300).contains(&status) {
-            return Ok(body);
-        }
-        let problem = serde_json::from_str::<Problem>(&body).ok();
-        Err(problem.with_context(|| format!("the server returned status {status} without a reason"))?.into())
+        let response = self.exchange(method, path, body)?;
+        response.warnings.iter().filter_map(|warning| warning.split('"').nth(1)).for_each(self.on_warning);
+        response.into_body()
     }
 
-    /// As [`Client::text`], with types. The body `()` is none.
+    fn exchange(&self, method: &str, path: &str, body: &str) -> Result<Response> {
+        match &self.transport {
+            Transport::Socket(socket) => exchange(socket, method, path, body),
+            Transport::Https(server) => server.exchange(method, path, body),
+        }
+    }
+
+    /// Uses a query that every release has, so that no change reaches an [`OldServer`].
+    fn check_revision(&self) -> Result<()> {
+        let response = self.exchange("GET", "/v1/session", "")?;
+        let is_current = response.revision >= Some(REVISION);
+        // csv-web's own refusals have no revision.
+        response.into_body()?;
+        let next = match self.transport {
+            Transport::Socket(_) => "restart it with `kill $(systemctl show -p MainPID --value csvd)`, which keeps volumes and VMs running",
+            Transport::Https(_) => "upgrade that node, or use the address of an upgraded one",
+        };
+        ensure!(is_current, OldServer(next));
+        self.is_current.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// As [`Client::text`], with types, which only a current server is sure to share. The body `()` is none.
     pub fn call<T: DeserializeOwned>(&self, method: &str, path: &str, body: &impl Serialize) -> Result<T> {
+        if !self.is_current.load(Ordering::Relaxed) {
+            self.check_revision()?;
+        }
         let body = Some(serde_json::to_string(body)?).filter(|body| body != "null").unwrap_or_default();
         serde_json::from_str(&self.text(method, path, &body)?)
             .context("csvd's response is not understood; csvctl and csvd must be the same version")
@@ -137,6 +179,7 @@ fn exchange(socket: &Path, method: &str, path: &str, body: &str) -> Result<Respo
     };
     exchange().map_err(|source| advise(ClientError::Unknown { path: socket.into(), source }))?;
     let (head, body) = answer.split_once("\r\n\r\n").context("csvd's response was truncated")?;
+    let values = |name: &'static str| head.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix(": "));
     Ok(Response {
         status: head
             .split(' ')
@@ -144,7 +187,8 @@ fn exchange(socket: &Path, method: &str, path: &str, body: &str) -> Result<Respo
             .unwrap_or_default()
             .parse()
             .context("csvd's response has no status")?,
-        warnings: head.lines().filter_map(|line| line.strip_prefix("warning:")).map(str::to_owned).collect(),
+        warnings: values("warning").map(str::to_owned).collect(),
+        revision: values(REVISION_HEADER).find_map(|value| value.parse().ok()),
         body: body.to_owned(),
     })
 }

@@ -11,6 +11,7 @@ use axum::http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use csv_admin::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, TaskState, WatchOption};
+use csv_admin::rest::{REVISION, REVISION_HEADER};
 use csv_admin::text::word;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -119,6 +120,7 @@ impl Router {
             let warning = unknown_parameters(route, request.uri().query());
             let mut response =
                 serve(api, peer, route, handler, request).await.unwrap_or_else(|problem| refusal(&problem));
+            response.headers_mut().insert(REVISION_HEADER, REVISION.into());
             if let Some(text) = warning {
                 response.headers_mut().append(header::WARNING, text);
             }

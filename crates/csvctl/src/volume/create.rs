@@ -10,6 +10,7 @@ use crate::output::{self, Bar, during};
 use crate::target::{Target, load_config};
 use anyhow::Context;
 use csv_admin::model::{ClusterStatus, FileSystem, Problem, VolumeFormat};
+use csv_admin::rest::OldServer;
 use csv_lun::format::Adoption;
 use csv_lun::{CreateRequest, create_volume, keep_volume};
 use csv_ondisk::FsKind;
@@ -83,7 +84,8 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
         target.enter_named()?;
         Api::local(load_config(&target.config).context(UNKNOWN)?, false)
     };
-    let ClusterStatus { node, .. } = api.get("/v1/status").context(UNKNOWN)?;
+    let advise = |error: anyhow::Error| if error.is::<OldServer>() { error } else { error.context(UNKNOWN) };
+    let ClusterStatus { node, .. } = api.get("/v1/status").map_err(advise)?;
     let Args { xfs_exchange, keep_data, clear_keys, force, .. } = *args;
 
     let (lun, fs) = (api.device_to_write(&args.lun)?, (args.fs == FsKind::Xfs).then_some(FileSystem::Xfs));

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod groups;
+mod old_csvd;
 mod output;
 mod proxy;
 mod resources;
