@@ -9,6 +9,7 @@ use csv_cluster::db::{ClusterDb, Command};
 use parking_lot::Mutex;
 
 /// mkfs is killed after so long, and the claim of a node that has died ends. ext4 writes all of its inode tables at once.
+/// A claim outlasts the fencing of its node: that covers only the LUNs of volumes, so a partitioned node's mkfs still writes.
 pub(crate) const LIMIT_S: u32 = 6 * 3600;
 
 /// Requests to one node wait for each other.
@@ -22,7 +23,7 @@ impl Formatting {
         claimed(node, 409, work)
     }
 
-    /// Runs `work` now, or fails with 429. An overwrite that waited could destroy the volume that it waited for.
+    /// Runs `work` now, or fails with 429. The client waits instead, so that an abandoned request overwrites nothing later.
     pub(crate) fn at_once(&self, node: &dyn Backend, work: impl FnOnce() -> Result<()>) -> Result<()> {
         let busy = || {
             Problem::new(

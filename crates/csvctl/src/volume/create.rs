@@ -94,9 +94,7 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
     // csvctl waits, not the node, so that an interrupted command formats nothing later.
     loop {
         match api.order("POST", &path("volumes", &args.name, "/format"), &spec) {
-            Err(error)
-                if !force && begun.elapsed() < LOCK_WAIT && error.downcast_ref().is_some_and(is_busy) =>
-            {
+            Err(error) if begun.elapsed() < LOCK_WAIT && error.downcast_ref().is_some_and(is_busy) => {
                 // Two nodes that saw each other must not retry in step.
                 let pause =
                     begun.elapsed() / 8 + Duration::from_millis(8 * u64::from(Uuid::new_v4().as_bytes()[0]));

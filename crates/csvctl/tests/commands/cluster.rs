@@ -1,4 +1,4 @@
-use crate::Cluster;
+use crate::{Cluster, csvctl, proxy};
 use csv_api::simulated::db::{Command, VolumeSettings};
 use std::os::unix::fs::MetadataExt;
 
@@ -64,7 +64,15 @@ fn formatting_takes_the_lock_unless_the_cluster_is_named() {
     cluster.node.change(|bed| {
         bed.ok(Command::Property { key: "formatting.n2".into(), value: Some(bed.now.to_string()) })
     });
-    cluster.expect(1, &format!("{create} --force"), &["n2 is formatting a LUN"]);
+    // The first attempt meets the lock. The second gets another error, which ends the wait.
+    let mut attempts = 0;
+    let dir = proxy::start(&cluster, move |request| {
+        attempts += u32::from(request.starts_with("POST /v1/volumes/W/format "));
+        if attempts > 1 { proxy::NOTHING } else { request }.to_owned()
+    });
+    let forced = csvctl(dir.path(), &format!("{create} --force")).output().unwrap();
+    assert!(String::from_utf8_lossy(&forced.stderr).contains("there is no task none"), "{forced:?}");
+    cluster.expect(0, "task list", &["n2 is formatting a LUN"]);
     cluster.refuses(2, &format!("{create} --fs btrfs"), "choose ext4 or xfs");
     std::fs::remove_file(cluster.dir.path().join("csv.toml")).unwrap();
     cluster.refuses(1, &create, "--cluster-id");
