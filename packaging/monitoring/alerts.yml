@@ -71,7 +71,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The LUN of {{ $labels.volume }} has no persistent reservations"
-          description: Enable them on the storage, then run csvctl validate.
+          description: Enable them on the storage, then run csvctl cluster validate.
       - alert: CsvVolumeFilling
         expr: min by (cluster, volume) (csv_volume_free_bytes / csv_volume_size_bytes) < 0.15
         for: 5m
