@@ -65,7 +65,11 @@ impl Response {
 
 impl Client {
     pub fn local(run_dir: &Path) -> Client {
-        Client { transport: Transport::Socket(run_dir.join(SOCKET)), is_current: false.into(), on_warning: |_| () }
+        Client {
+            transport: Transport::Socket(run_dir.join(SOCKET)),
+            is_current: false.into(),
+            on_warning: |_| (),
+        }
     }
 
     pub fn remote(server: Https) -> Client {
@@ -97,7 +101,9 @@ impl Client {
         // csv-web's own refusals have no revision.
         response.into_body()?;
         let next = match self.transport {
-            Transport::Socket(_) => "restart it with `kill $(systemctl show -p MainPID --value csvd)`, which keeps volumes and VMs running",
+            Transport::Socket(_) => {
+                "restart it with `kill $(systemctl show -p MainPID --value csvd)`, which keeps volumes and VMs running"
+            }
             Transport::Https(_) => "upgrade that node, or use the address of an upgraded one",
         };
         ensure!(is_current, OldServer(next));
@@ -179,7 +185,8 @@ fn exchange(socket: &Path, method: &str, path: &str, body: &str) -> Result<Respo
     };
     exchange().map_err(|source| advise(ClientError::Unknown { path: socket.into(), source }))?;
     let (head, body) = answer.split_once("\r\n\r\n").context("csvd's response was truncated")?;
-    let values = |name: &'static str| head.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix(": "));
+    let values =
+        |name: &'static str| head.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix(": "));
     Ok(Response {
         status: head
             .split(' ')

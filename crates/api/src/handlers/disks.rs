@@ -94,8 +94,8 @@ pub(crate) fn luns(call: &Call) -> Result<Vec<Lun>> {
         "--output",
         "NAME,SIZE,TYPE,MODEL,WWN,FSTYPE,PTTYPE,MOUNTPOINT",
     ]);
-    let listing: Listing = serde_json::from_slice(&programs::run(&mut lsblk, &())?)
-        .map_err(Problem::internal)?;
+    let listing: Listing =
+        serde_json::from_slice(&programs::run(&mut lsblk, &())?).map_err(Problem::internal)?;
     let (config, db) = (call.node().config(), call.node().db()?);
     let mut luns = std::collections::BTreeMap::new();
     for listed in listing.blockdevices {

@@ -86,11 +86,15 @@ fn one(of: &ResourceType) -> String {
         text += "\nthis type has no properties\n";
     } else {
         text += "\n";
-        text += &columns(["PROPERTY", "VALUES", "DEFAULT", "DESCRIPTION"], of.properties.iter().map(property_row));
+        text += &columns(
+            ["PROPERTY", "VALUES", "DEFAULT", "DESCRIPTION"],
+            of.properties.iter().map(property_row),
+        );
     }
     if !of.verbs.is_empty() {
         text += "\n`csvctl resource control R VERB [JSON]`:\n";
-        text += &columns(["VERB", "DESCRIPTION"], of.verbs.iter().map(|of| [of.name.clone(), of.help.clone()]));
+        text +=
+            &columns(["VERB", "DESCRIPTION"], of.verbs.iter().map(|of| [of.name.clone(), of.help.clone()]));
     }
     text
 }

@@ -116,7 +116,9 @@ fn pending_table(changes: &[PendingChange]) -> String {
     if changes.is_empty() {
         return String::new();
     }
-    let cells = |of: &PendingChange| [of.property.clone(), or_dash(of.running.as_ref()), or_dash(of.configured.as_ref())];
+    let cells = |of: &PendingChange| {
+        [of.property.clone(), or_dash(of.running.as_ref()), or_dash(of.configured.as_ref())]
+    };
     let table = columns(["PROPERTY", "RUNNING", "CONFIGURED"], changes.iter().map(cells));
     format!("\npending changes, which take effect at the next cold start:\n{table}")
 }

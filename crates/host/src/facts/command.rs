@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_program_says_something_fails_or_is_given_up() {
-        let sh = |script: &str, limit| try_run("sh", &["-c", script], limit).map_err(|error| error.to_string());
+        let sh =
+            |script: &str, limit| try_run("sh", &["-c", script], limit).map_err(|error| error.to_string());
         assert_eq!(sh("echo a; echo b >&2", LONG).unwrap().stderr, "b\n");
         assert_eq!(sh("echo a; exit 0", LONG).unwrap().ok().unwrap(), "a\n");
         assert_eq!(sh("echo no such thing >&2; exit 3", LONG).unwrap().ok().unwrap_err(), "no such thing");

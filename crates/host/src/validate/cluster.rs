@@ -98,7 +98,8 @@ fn part(node: &NodeFacts) -> Verdict {
 }
 
 fn level(db: &ClusterDb, node: &NodeFacts) -> Verdict {
-    let text = format!("the node supports level {}, the cluster is at {}", node.feature_level, db.feature_level);
+    let text =
+        format!("the node supports level {}, the cluster is at {}", node.feature_level, db.feature_level);
     if node.feature_level < db.feature_level {
         return failed(text, format!("upgrade csvd on {}", node.name));
     }

@@ -55,7 +55,12 @@ pub(super) fn skipped(text: impl Into<String>, next: impl Into<String>) -> Verdi
 }
 
 /// Judges a measurement: a warning above `good`, a failure above `max`.
-pub(super) fn graded<T: PartialOrd + Copy>(value: T, [good, max]: [T; 2], text: String, next: &str) -> Verdict {
+pub(super) fn graded<T: PartialOrd + Copy>(
+    value: T,
+    [good, max]: [T; 2],
+    text: String,
+    next: &str,
+) -> Verdict {
     match value {
         _ if value > max => failed(text, next),
         _ if value > good => warning(text, next),

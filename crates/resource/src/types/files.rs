@@ -5,9 +5,9 @@
 //!
 //! A [`Locator`] reads file systems, which blocks while a volume has no coordinator: use it in a thread that may block.
 
-use csv_types::groups::{DOMAIN, MACHINE};
 use super::mounts::{self, VOLUME_FS};
 use super::vm;
+use csv_types::groups::{DOMAIN, MACHINE};
 use rustix::fs::{Mode, OFlags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
