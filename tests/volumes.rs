@@ -134,7 +134,7 @@ fn a_removed_volume_leaves_its_lun_free(lab: &Lab) -> anyhow::Result<()> {
     ensure!(volume_row(lab)?.is_none(), "it is still there");
     lab.lab("restart", &["n2", "--wait-s", "0"])?;
     wait_state(lab, "n1", "n2", "Up")?;
-    lab.ctl("n1", &["volume", "add", VOLUME])?;
+    lab.ctl("n1", &["volume", "add", &VOLUME.to_lowercase()])?;
     wait_volume(lab, "Online")?;
     for node in ["n1", "n2"] {
         lab.wait_mode(node, "direct")?;

@@ -129,11 +129,7 @@ fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration
 fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<PathBuf>) -> Result<Applied> {
     let engine = daemon.engine()?;
     let cluster = engine.identity.cluster_id;
-    let preferred = {
-        let db = engine.db.read();
-        input::check_not_taken("volume", db.volumes.keys(), name).map_err(anyhow::Error::msg)?;
-        names::node_ids(&db, preferred)?
-    };
+    let preferred = names::node_ids(&engine.db.read(), preferred)?;
     let device = match lun.or_else(|| daemon.config.luns.get(name).cloned()) {
         Some(device) => device,
         None if !daemon.config.scan_luns => bail!(
@@ -149,9 +145,9 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
     if label.cluster_id != cluster {
         bail!("{} belongs to another cluster (id {})", device.display(), label.cluster_id);
     }
-    if label.name != name {
-        bail!("{} is volume {}, not {name}", device.display(), label.name);
-    }
+    let name = input::find([&label.name], name)
+        .with_context(|| format!("{} is volume {}, not {name}", device.display(), label.name))?;
+    input::check_not_taken("volume", engine.db.read().volumes.keys(), name).map_err(anyhow::Error::msg)?;
     let command = Command::VolumeAdd {
         name: name.to_owned(),
         id: label.volume_id,
@@ -171,11 +167,14 @@ fn labelled(config: &LocalConfig, name: &str, cluster: Uuid) -> Result<PathBuf> 
         let device = Path::new("/dev").join(disk);
         let lun = Lun::open(&device, LunOptions { read_only: true, ..LunOptions::default() }).ok()?;
         let label = csv_lun::label::read_label(&lun).ok()??;
-        (label.name == name && label.cluster_id == cluster).then_some((label.volume_id, device))
+        (label.cluster_id == cluster).then_some((label, device))
     };
+    let volumes: Vec<_> = to_look_at(config.scan_luns, names).into_iter().filter_map(volume_of).collect();
+    let labels: BTreeSet<&String> = volumes.iter().map(|(label, _)| &label.name).collect();
+    let name = input::find(labels, name).unwrap_or(name);
     let mut found: BTreeMap<VolumeId, Vec<PathBuf>> = BTreeMap::new();
-    for (id, device) in to_look_at(config.scan_luns, names).into_iter().filter_map(volume_of) {
-        found.entry(id).or_default().push(device);
+    for (label, device) in volumes.iter().filter(|(label, _)| label.name == name) {
+        found.entry(label.volume_id).or_default().push(device.clone());
     }
     // Of several paths to one LUN, and of its copies, the right one is taken.
     let device = Looker::default().find(config, &[(name.to_owned(), only_one(name, &found)?)]).remove(name);
