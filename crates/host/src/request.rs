@@ -2,7 +2,7 @@
 //! accepts only those that node-local commands and labs need.
 
 use crate::check::ClusterFacts;
-use crate::groups::{LineStep, MoveProgress};
+use crate::groups::{self, LineStep};
 use csv_admin::model::{ClusterStatus, NetworkStatus};
 use csv_cluster::db::{Applied, ClusterDb};
 use csv_cluster::groups::balance::Balance;
@@ -196,7 +196,7 @@ requests! {
     /// How far a group's move has come, as its owner reports it; `None` unless a VM of the group is migrating.
     MoveProgress {
         group: String,
-    } -> Option<MoveProgress>;
+    } -> Option<groups::MoveProgress>;
 }
 
 #[cfg(test)]
