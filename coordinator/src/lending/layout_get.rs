@@ -8,6 +8,7 @@
 use crate::calls::{Answer, Call, Done, Fail};
 use crate::coordinator::Coordinator;
 use crate::hidden::{MapError, SET_ID_BITS};
+use crate::lending::allocator::{Allocator, Hint};
 use crate::lending::layouts::{Exclusive, access_of};
 use crate::state::{Eof, Plan};
 use csv_layout::{Access, Extent};
@@ -20,9 +21,6 @@ const TRIES_MAX: usize = 16;
 /// A grant covers no more than this, and no more extents.
 const GRANT_BYTES_MAX: u64 = 1 << 30;
 const GRANT_EXTENTS_MAX: usize = 2048;
-/// Space is allocated in chunks between these, growing with the writer's hint.
-const CHUNK_BYTES_MIN: u64 = 1 << 20;
-const CHUNK_BYTES_MAX: u64 = 64 << 20;
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
 
@@ -34,9 +32,13 @@ struct Want {
     end: u64,
     access: Access,
     extend: bool,
-    /// There is no write yet; whatever was done to the file since the node had to give its end back must stay.
-    ahead: bool,
-    chunk: u64,
+    hint: Hint,
+}
+
+impl Want {
+    fn allocator(self, coordinator: &Coordinator, node: NodeId) -> Allocator<'_> {
+        Allocator::new(coordinator, self.file, node, self.hint)
+    }
 }
 
 /// How a try ended.
@@ -62,9 +64,7 @@ impl Coordinator {
         if end > i64::MAX.cast_unsigned() {
             return Err(Errno::FBIG.into());
         }
-        let chunk = get.want_ahead_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX).next_power_of_two();
-        let want =
-            Want { file, offset: get.offset, end, access, extend: get.extend, ahead: get.ahead, chunk };
+        let want = Want { file, offset: get.offset, end, access, extend: get.extend, hint: Hint::of(&get) };
         let done = self.get_until_it_stays(call, want).await;
         if want.extend && !matches!(done, Ok(Done::Sent)) {
             self.settle_unlent(file);
@@ -125,17 +125,15 @@ impl Coordinator {
             }
             self.rounded(ByteRange::new(want.offset, want.end.min(end)), want.access, end)
         };
-        if want.access != Access::Read && !want.extend {
-            match self.fill(node, want, asked).await {
-                Err(MapError::NotLendable(reason)) => return Ok(Tried::Redirect(reason)),
-                other => other?,
-            }
-        }
-        if want.extend {
-            match self.prepare_tail(want, node).await {
-                Err(MapError::NotLendable(reason)) => return Ok(Tried::Redirect(reason)),
-                other => other?,
-            }
+        let allocator = want.allocator(self, node);
+        let allocated = match want.access {
+            _ if want.extend => allocator.prepare_tail().await,
+            Access::Write | Access::Exclusive => allocator.fill(asked).await,
+            Access::Read => Ok(()),
+        };
+        match allocated {
+            Err(MapError::NotLendable(reason)) => return Ok(Tried::Redirect(reason)),
+            other => other?,
         }
         let get = self.get(call.at, want.file, asked, want.access).await?;
         if want.access != Access::Read {
@@ -152,14 +150,8 @@ impl Coordinator {
         }
     }
 
-    /// Refuses to make space ahead of a writer that has had to give the end of the file back.
-    fn still_ahead(&self, want: Want, node: NodeId) -> Result<(), Errno> {
-        let eof = self.core.lock().files.get(&want.file).and_then(|state| state.eof);
-        if want.ahead && eof.is_none_or(|eof| eof.node != node) { Err(Errno::AGAIN) } else { Ok(()) }
-    }
-
     /// Where grants to a node end: the one with the end-of-file right may have written behind the size that is known.
-    fn end_for(&self, file: FileId, node: NodeId, size: u64) -> u64 {
+    pub(super) fn end_for(&self, file: FileId, node: NodeId, size: u64) -> u64 {
         let eof = self.core.lock().files.get(&file).and_then(|state| state.eof);
         eof.filter(|eof| eof.node == node).map_or(size, |eof| eof.alloc_end.max(size))
     }
@@ -168,92 +160,6 @@ impl Coordinator {
     fn rounded(&self, range: ByteRange, access: Access, size: u64) -> ByteRange {
         let whole = range.align_out(self.align());
         if access == Access::Exclusive { whole } else { ByteRange::new(whole.start, whole.end.min(size)) }
-    }
-
-    /// What is filled for a write into a hole: its blocks, and behind them as much as is written without a gap in front of
-    /// them. So a writer that goes on through a hole asks ever more seldom, and one that writes here and there leaves the
-    /// file sparse.
-    fn filled_for(&self, want: Want, asked: ByteRange) -> Result<ByteRange, MapError> {
-        let asked = asked.align_out(self.align());
-        let before = ByteRange::new(asked.start.saturating_sub(want.chunk), asked.start);
-        let extents = self.fs.map(want.file, before)?;
-        let written = extents.iter().rev().take_while(|extent| extent.lun_offset.is_some());
-        let ahead = written.map(|extent| extent.len).sum();
-        Ok(ByteRange::new(asked.start, asked.end.saturating_add(ahead)))
-    }
-
-    /// Fills the holes of a range that is to be lent for writing, and perhaps some behind it.
-    async fn fill(&self, node: NodeId, want: Want, asked: ByteRange) -> Result<(), MapError> {
-        if self.holes(want.file, asked)?.is_empty() {
-            return Ok(());
-        }
-        let inside = |size| ByteRange::new(0, self.block_ceil(self.end_for(want.file, node, size)));
-        let chunk = self.filled_for(want, asked)?.intersect(&inside(self.fs.attr(want.file)?.size));
-        let _guard = self.guard(want.file, chunk, None, false).await?;
-        let lock = self.exclusive(want.file).await;
-        self.flush_locked(&lock, want.file)?;
-        self.fs.make_lendable(want.file)?;
-        let size_now = self.fs.attr(want.file)?.size;
-        let chunk = chunk.intersect(&inside(size_now));
-        let asked = asked.intersect(&chunk);
-        match self.write_holes(&lock, want.file, chunk, size_now) {
-            Err(MapError::Errno(Errno::NOSPC | Errno::DQUOT)) => {
-                self.write_holes(&lock, want.file, asked, size_now)
-            }
-            other => other,
-        }
-    }
-
-    /// Before the end of a file is lent, what lies behind it becomes zeros: a node that died, with the former coordinator
-    /// perhaps, may have written there. And the size on disk becomes a whole number of blocks. When it moves from inside a
-    /// block, the file system zeroes the rest of that block and writes all of it, through the page cache: nobody may
-    /// write there meanwhile, not even the node that asks (a write of one sector of it may be under way), and no page may
-    /// be left.
-    async fn prepare_tail(&self, want: Want, node: NodeId) -> Result<(), MapError> {
-        let file = want.file;
-        if self.fs.size_is_whole(file)? && self.behind_end_is_known(file, node)? {
-            return Ok(());
-        }
-        let size = self.fs.attr(file)?.size;
-        let tail = ByteRange::new(self.block_floor(size), u64::MAX);
-        let _guard = self.guard(file, tail, None, false).await?;
-        let lock = self.exclusive(file).await;
-        self.settle_locked(&lock, file)?;
-        self.still_ahead(want, node)?;
-        let size = self.fs.attr(file)?.size;
-        let last = ByteRange::new(self.block_floor(size), self.block_ceil(size));
-        // Outside the guard, or whole by now: the get looks again.
-        if !tail.contains(&last) || last.is_empty() {
-            return Ok(());
-        }
-        self.note_size(file, size)?;
-        self.fs.make_written(file, last)?;
-        Ok(self.fs.make_lendable(file)?)
-    }
-
-    /// Does nothing lie behind the logical size but zeros and what `node` itself has written there?
-    fn behind_end_is_known(&self, file: FileId, node: NodeId) -> Result<bool, Errno> {
-        let core = self.core.lock();
-        let known = core
-            .files
-            .get(&file)
-            .is_some_and(|state| state.zeros_behind_end || state.eof.is_some_and(|eof| eof.node == node));
-        drop(core);
-        Ok(known || self.fs.logical_size(file)?.is_none())
-    }
-
-    /// Notes the logical size before the size on disk runs ahead of it. A file whose attributes leave no room for
-    /// that grows through the coordinator, as does one on a full volume, where the write itself tells so.
-    fn note_size(&self, file: FileId, size: u64) -> Result<(), MapError> {
-        match self.fs.set_logical_size(file, size) {
-            Err(Errno::NOSPC | Errno::DQUOT) => {
-                Err(MapError::NotLendable("its extended attributes leave no free space"))
-            }
-            other => {
-                self.core.lock().file(file).zeros_behind_end = other.is_ok();
-                Ok(other?)
-            }
-        }
     }
 
     /// A get of the end of a file failed: what was made ready for it goes, unless somebody has the right.
@@ -265,39 +171,6 @@ impl Coordinator {
         self.look_after(core, file);
     }
 
-    /// Pieces of a range that are not written, in whole blocks.
-    fn holes(&self, file: FileId, range: ByteRange) -> Result<Vec<ByteRange>, MapError> {
-        let extents = self.fs.map(file, range.align_out(self.align()))?;
-        let holes = extents.iter().filter(|extent| extent.lun_offset.is_none());
-        Ok(holes.map(|extent| ByteRange::at(extent.file_offset, extent.len)).collect())
-    }
-
-    /// Makes the holes of a range written. A hole that reaches behind the end of the file makes the size on disk run
-    /// ahead, so it goes through the journal.
-    fn write_holes(
-        &self,
-        lock: &Exclusive,
-        file: FileId,
-        range: ByteRange,
-        size: u64,
-    ) -> Result<(), MapError> {
-        for hole in self.holes(file, range)? {
-            if hole.end <= size {
-                self.fs.make_written(file, hole)?;
-                continue;
-            }
-            let journaled = self.fs.logical_size(file)?.is_some();
-            if !journaled {
-                self.note_size(file, size)?;
-            }
-            let written = self.fs.make_written(file, hole);
-            self.settle_locked(lock, file)?;
-            self.fs.make_lendable(file)?;
-            written?;
-        }
-        Ok(())
-    }
-
     /// The get has the range; what of it, and around it, is granted.
     fn map_get(
         &self,
@@ -307,7 +180,7 @@ impl Coordinator {
         limit: ByteRange,
         node: NodeId,
     ) -> Result<Mapped, Fail> {
-        self.still_ahead(want, node)?;
+        want.allocator(self, node).check_still_extending()?;
         self.flush_locked(lock, want.file)?;
         self.fs.make_lendable(want.file)?;
         if want.access != Access::Read {
@@ -348,7 +221,7 @@ impl Coordinator {
         let end = if want.access == Access::Exclusive { self.block_ceil(end) } else { end };
         let inside = ByteRange::new(0, end);
         let asked = asked.intersect(&inside);
-        if want.access != Access::Read && !self.holes(want.file, asked)?.is_empty() {
+        if want.access != Access::Read && want.allocator(self, node).has_holes(asked)? {
             return Ok(Mapped::Again);
         }
         let window = around(asked, limit.intersect(&inside));
@@ -370,27 +243,12 @@ impl Coordinator {
         size: u64,
         node: NodeId,
     ) -> Result<Mapped, MapError> {
-        if asked.start > self.block_floor(size)
-            || !self.fs.size_is_whole(want.file)?
-            || !self.behind_end_is_known(want.file, node)?
-        {
+        let allocator = want.allocator(self, node);
+        if asked.start > self.block_floor(size) || !allocator.is_tail_prepared()? {
             return Ok(Mapped::Again);
         }
-        if self.fs.logical_size(want.file)?.is_none() {
-            self.note_size(want.file, size)?;
-        }
-        let need = self.block_ceil(want.end.max(size));
-        let ahead = self.chunk_that_fits(want.chunk);
         let from = self.block_floor(want.offset);
-        let old = self.core.lock().files.get(&want.file).and_then(|state| state.eof);
-        let mut alloc_end = chunk_end(need, self.block_ceil(need.saturating_add(ahead)));
-        let mut made = self.fs.make_written(want.file, ByteRange::new(from, alloc_end));
-        if matches!(made, Err(Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) && alloc_end > need {
-            alloc_end = need;
-            made = self.fs.make_written(want.file, ByteRange::new(from, alloc_end));
-        }
-        made?;
-        let alloc_end = old.map_or(alloc_end, |old| old.alloc_end.max(alloc_end));
+        let alloc_end = allocator.extend(ByteRange::new(from, want.end), size)?;
         let window =
             around(ByteRange::new(asked.start, alloc_end), limit.intersect(&ByteRange::new(0, alloc_end)));
         let extents = self.fs.map(want.file, window)?;
@@ -409,18 +267,6 @@ impl Coordinator {
             Plan { extents, size, eof: Some(eof), set_id: false },
         ))
     }
-
-    /// Less is allocated ahead when the volume is nearly full.
-    fn chunk_that_fits(&self, chunk: u64) -> u64 {
-        let free = self.fs.statfs().map_or(0, |stat| stat.bavail.saturating_mul(stat.frsize.into()));
-        chunk.min(free / 8)
-    }
-}
-
-/// Where a chunk ends that reaches about to `end`: on a whole MiB, so that the next one continues it on the disk.
-fn chunk_end(need: u64, end: u64) -> u64 {
-    let whole = end & !(CHUNK_BYTES_MIN - 1);
-    if whole > need { whole } else { end }
 }
 
 /// `asked` and what lies around it in `limit`: all of that when it is not too much, else a part of it.
@@ -463,14 +309,6 @@ mod tests {
         let got = around(ByteRange::new(5 << 30, (5 << 30) + 4096), limit);
         assert_eq!(got, ByteRange::new(5 << 30, 6 << 30));
         assert_eq!(around(ByteRange::new(0, 1), ByteRange::new(0, 1 << 20)), ByteRange::new(0, 1 << 20));
-    }
-
-    #[test]
-    fn chunks_end_on_whole_mib() {
-        const MIB: u64 = 1 << 20;
-        assert_eq!(chunk_end(4096, MIB + 4096), MIB);
-        assert_eq!(chunk_end(8 * MIB + 4096, 72 * MIB + 4096), 72 * MIB);
-        assert_eq!(chunk_end(4096, 8192), 8192, "a nearly full volume");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! What nodes may use without asking again: places on the LUN, the end of a file, what they cache of metadata; and taking it
 //! back. Operations call lending, lending never calls an operation.
 
+pub(crate) mod allocator;
 pub(crate) mod block_io;
 pub(crate) mod end_of_file;
 pub(crate) mod layout_get;

@@ -1,0 +1,226 @@
+//! Allocates the space that a write layout needs: holes inside a file, and space past its end.
+//!
+//! Other nodes write to the LUN without the file system, so the space is zeroed and its allocation committed before it is
+//! granted (safety rule 3).
+
+use crate::coordinator::Coordinator;
+use crate::hidden::MapError;
+use crate::lending::layouts::Exclusive;
+use crate::state::Eof;
+use csv_proto::LayoutGet;
+use csv_types::{ByteRange, FileId, NodeId};
+use rustix::io::Errno;
+
+/// Space is allocated in chunks between these sizes, depending on the writer's hint.
+const CHUNK_BYTES_MIN: u64 = 1 << 20;
+const CHUNK_BYTES_MAX: u64 = 64 << 20;
+
+/// What a layout request reports about the writer's future needs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Hint {
+    /// No write waits for the space. Changes made since the node returned the end-of-file right must stay.
+    is_speculative: bool,
+    chunk_bytes: u64,
+}
+
+impl Hint {
+    pub(crate) fn of(get: &LayoutGet) -> Hint {
+        let chunk_bytes = get.want_ahead_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX).next_power_of_two();
+        Hint { is_speculative: get.ahead, chunk_bytes }
+    }
+}
+
+/// Allocation in one file for one layout request.
+#[derive(Clone, Copy)]
+pub(crate) struct Allocator<'a> {
+    coordinator: &'a Coordinator,
+    file: FileId,
+    node: NodeId,
+    hint: Hint,
+}
+
+impl<'a> Allocator<'a> {
+    pub(crate) fn new(coordinator: &'a Coordinator, file: FileId, node: NodeId, hint: Hint) -> Allocator<'a> {
+        Allocator { coordinator, file, node, hint }
+    }
+
+    /// Fills the holes of a range that is to be granted for writing, and possibly some after it.
+    pub(crate) async fn fill(self, asked: ByteRange) -> Result<(), MapError> {
+        let Allocator { coordinator, file, .. } = self;
+        if !self.has_holes(asked)? {
+            return Ok(());
+        }
+        let chunk = self.chunk_for(asked)?.intersect(&self.grantable(coordinator.fs.attr(file)?.size));
+        let _guard = coordinator.guard(file, chunk, None, false).await?;
+        let lock = coordinator.exclusive(file).await;
+        self.fill_guarded(&lock, asked, chunk)
+    }
+
+    /// Fills `chunk`, or only its part `asked` if the volume is nearly full.
+    fn fill_guarded(self, lock: &Exclusive, asked: ByteRange, chunk: ByteRange) -> Result<(), MapError> {
+        let Allocator { coordinator, file, .. } = self;
+        coordinator.flush_locked(lock, file)?;
+        coordinator.fs.make_lendable(file)?;
+        let size = coordinator.fs.attr(file)?.size;
+        let chunk = chunk.intersect(&self.grantable(size));
+        match self.write_holes(lock, chunk, size) {
+            Err(MapError::Errno(Errno::NOSPC | Errno::DQUOT)) => {
+                self.write_holes(lock, asked.intersect(&chunk), size)
+            }
+            other => other,
+        }
+    }
+
+    /// The blocks that the node can be granted without extending the file.
+    fn grantable(self, size: u64) -> ByteRange {
+        ByteRange::new(0, self.coordinator.block_ceil(self.coordinator.end_for(self.file, self.node, size)))
+    }
+
+    /// The blocks of a write, plus as many as are contiguously written before them. A sequential writer therefore doubles its
+    /// allocation each time, and a random writer leaves the file sparse.
+    fn chunk_for(self, asked: ByteRange) -> Result<ByteRange, MapError> {
+        let asked = asked.align_out(self.coordinator.align());
+        let before = ByteRange::new(asked.start.saturating_sub(self.hint.chunk_bytes), asked.start);
+        let extents = self.coordinator.fs.map(self.file, before)?;
+        let written = extents.iter().rev().take_while(|extent| extent.lun_offset.is_some());
+        let ahead = written.map(|extent| extent.len).sum();
+        Ok(ByteRange::new(asked.start, asked.end.saturating_add(ahead)))
+    }
+
+    pub(crate) fn has_holes(self, range: ByteRange) -> Result<bool, MapError> {
+        Ok(!self.holes(range)?.is_empty())
+    }
+
+    /// The parts of a range that are not written, in whole blocks.
+    fn holes(self, range: ByteRange) -> Result<Vec<ByteRange>, MapError> {
+        let extents = self.coordinator.fs.map(self.file, range.align_out(self.coordinator.align()))?;
+        let holes = extents.iter().filter(|extent| extent.lun_offset.is_none());
+        Ok(holes.map(|extent| ByteRange::at(extent.file_offset, extent.len)).collect())
+    }
+
+    /// A hole that reaches past the end of the file increases the on-disk size, so the logical size is recorded first.
+    fn write_holes(self, lock: &Exclusive, range: ByteRange, size: u64) -> Result<(), MapError> {
+        let Allocator { coordinator, file, .. } = self;
+        for hole in self.holes(range)? {
+            if hole.end <= size {
+                coordinator.fs.make_written(file, hole)?;
+                continue;
+            }
+            self.record_size_once(size)?;
+            let written = coordinator.fs.make_written(file, hole);
+            coordinator.settle_locked(lock, file)?;
+            coordinator.fs.make_lendable(file)?;
+            written?;
+        }
+        Ok(())
+    }
+
+    /// Prepares for granting the end-of-file right.
+    ///
+    /// Whatever is stored past the end is discarded, because a node that died may have written there. The on-disk size is also
+    /// rounded up to a block. The file system zeroes the rest of that block and writes all of it through the page cache, so no
+    /// node may write there meanwhile, not even the requesting one, and no page may stay cached.
+    pub(crate) async fn prepare_tail(self) -> Result<(), MapError> {
+        let Allocator { coordinator, file, .. } = self;
+        if self.is_tail_prepared()? {
+            return Ok(());
+        }
+        let tail = ByteRange::new(coordinator.block_floor(coordinator.fs.attr(file)?.size), u64::MAX);
+        let _guard = coordinator.guard(file, tail, None, false).await?;
+        let lock = coordinator.exclusive(file).await;
+        coordinator.settle_locked(&lock, file)?;
+        self.check_still_extending()?;
+        let size = coordinator.fs.attr(file)?.size;
+        let last = ByteRange::new(coordinator.block_floor(size), coordinator.block_ceil(size));
+        // The end has moved outside the guard, or is aligned by now. The request checks again.
+        if !tail.contains(&last) || last.is_empty() {
+            return Ok(());
+        }
+        self.record_size(size)?;
+        coordinator.fs.make_written(file, last)?;
+        Ok(coordinator.fs.make_lendable(file)?)
+    }
+
+    /// True if the on-disk size is aligned, and only zeros and this node's own writes are stored past the logical size.
+    pub(crate) fn is_tail_prepared(self) -> Result<bool, Errno> {
+        let Allocator { coordinator, file, .. } = self;
+        if !coordinator.fs.size_is_whole(file)? {
+            return Ok(false);
+        }
+        let is_zeroed = coordinator.core.lock().files.get(&file).is_some_and(|state| state.zeros_behind_end);
+        Ok(is_zeroed || self.holds_eof() || coordinator.fs.logical_size(file)?.is_none())
+    }
+
+    /// Allocates `written` and a chunk after it, in a file whose tail is prepared. Returns the end of the allocated space.
+    pub(crate) fn extend(self, written: ByteRange, size: u64) -> Result<u64, MapError> {
+        let Allocator { coordinator, file, .. } = self;
+        self.record_size_once(size)?;
+        let needed = coordinator.block_ceil(written.end.max(size));
+        let granted = self.eof().map_or(0, |eof| eof.alloc_end);
+        let end = chunk_end(needed, coordinator.block_ceil(needed.saturating_add(self.chunk_that_fits())));
+        let allocate =
+            |end| coordinator.fs.make_written(file, ByteRange::new(written.start, end)).map(|()| end);
+        let end = match allocate(end) {
+            Err(Errno::NOSPC | Errno::DQUOT | Errno::FBIG) if end > needed => allocate(needed),
+            other => other,
+        };
+        Ok(end?.max(granted))
+    }
+
+    /// Less is allocated ahead when the volume is nearly full.
+    fn chunk_that_fits(self) -> u64 {
+        let free =
+            self.coordinator.fs.statfs().map_or(0, |stat| stat.bavail.saturating_mul(stat.frsize.into()));
+        self.hint.chunk_bytes.min(free / 8)
+    }
+
+    /// Refuses a speculative request from a node whose end-of-file right has been recalled.
+    pub(crate) fn check_still_extending(self) -> Result<(), Errno> {
+        if self.hint.is_speculative && !self.holds_eof() { Err(Errno::AGAIN) } else { Ok(()) }
+    }
+
+    fn holds_eof(self) -> bool {
+        self.eof().is_some_and(|eof| eof.node == self.node)
+    }
+
+    fn eof(self) -> Option<Eof> {
+        self.coordinator.core.lock().files.get(&self.file).and_then(|state| state.eof)
+    }
+
+    fn record_size_once(self, size: u64) -> Result<(), MapError> {
+        if self.coordinator.fs.logical_size(self.file)?.is_none() { self.record_size(size) } else { Ok(()) }
+    }
+
+    /// Records the logical size before the on-disk size exceeds it. If there is no room for that attribute, the file grows
+    /// through the coordinator instead. On a full volume that write then reports the error.
+    fn record_size(self, size: u64) -> Result<(), MapError> {
+        match self.coordinator.fs.set_logical_size(self.file, size) {
+            Err(Errno::NOSPC | Errno::DQUOT) => {
+                Err(MapError::NotLendable("its extended attributes leave no free space"))
+            }
+            other => {
+                self.coordinator.core.lock().file(self.file).zeros_behind_end = other.is_ok();
+                Ok(other?)
+            }
+        }
+    }
+}
+
+/// Rounds `end` down to a whole MiB, so that the next chunk is contiguous on disk, unless that is too little for `needed`.
+fn chunk_end(needed: u64, end: u64) -> u64 {
+    let whole = end & !(CHUNK_BYTES_MIN - 1);
+    if whole > needed { whole } else { end }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_end_on_whole_mib() {
+        const MIB: u64 = 1 << 20;
+        assert_eq!(chunk_end(4096, MIB + 4096), MIB);
+        assert_eq!(chunk_end(8 * MIB + 4096, 72 * MIB + 4096), 72 * MIB);
+        assert_eq!(chunk_end(4096, 8192), 8192, "a nearly full volume");
+    }
+}
