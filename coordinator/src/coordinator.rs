@@ -2,6 +2,8 @@
 //! names of nodes).
 
 use crate::hidden::{HiddenFs, OutcomeLog};
+use crate::lending::fill_queue::FillQueue;
+use crate::lending::layouts::Guard;
 use crate::operations::durable::{AfterCommit, GroupCommit};
 use crate::options::Options;
 use crate::panics::Whole;
@@ -35,6 +37,7 @@ pub struct Coordinator {
     /// Serialises writing of the list of sessions.
     pub(crate) roster: Mutex<crate::roster::Roster>,
     pub(crate) group_commit: GroupCommit<AfterCommit>,
+    pub(crate) fill_queue: FillQueue<Guard>,
     /// What former coordinators have logged up to here is in the file system.
     pub(crate) log_kept: Option<csv_proto::LogPosition>,
     pub(crate) started: Instant,

@@ -2,6 +2,7 @@
 
 use crate::coordinator::{Coordinator, LEASE_MARGIN};
 use crate::hidden::{FsKind, HiddenFs, OutcomeLog, Ownership, Replayed};
+use crate::lending::fill_queue::FillQueue;
 use crate::operations::durable::GroupCommit;
 use crate::options::Options;
 use crate::panics::Whole;
@@ -98,6 +99,7 @@ impl Coordinator {
             quiet: Condvar::new(),
             roster: Mutex::default(),
             group_commit: GroupCommit::default(),
+            fill_queue: FillQueue::default(),
             log_kept: replayed.kept,
             started: Instant::now(),
             nodes: RwLock::new(options.nodes.clone()),

@@ -5,7 +5,7 @@
 //! in the journal before it is lent (safety rule 3).
 
 use super::attr::keep_mtime;
-use super::data::{DIRECT_ALIGN, read_only_fd};
+use super::data::{DIRECT_ALIGN, pwrite_full, read_only_fd};
 use super::{FsKind, HiddenFs, Result, errno};
 use csv_layout::Extent;
 use csv_lun::AlignedBuf;
@@ -138,6 +138,39 @@ impl HiddenFs {
             })?;
         }
         self.latch.pass(rustix::fs::fsync(&fd))?;
+        self.is_journaled(file);
+        Ok(())
+    }
+
+    /// As [`HiddenFs::make_written`], for several small, disjoint ranges of whole blocks inside the file, with one commit.
+    ///
+    /// The zeros go through the page cache, because its writeback sends them to the LUN concurrently. The caller guards the
+    /// ranges and holds the file's lock.
+    ///
+    /// # Errors
+    /// As [`HiddenFs::make_written`]. Any of the ranges may then still have holes.
+    pub(crate) fn make_all_written(&self, file: FileId, ranges: &[ByteRange]) -> Result<()> {
+        let fd = self.changing_fd(file)?;
+        let mut gaps = Vec::new();
+        for range in ranges {
+            let raw = extents_of(&fd, *range, true)?;
+            if raw.iter().any(|extent| reason_not_lendable(extent.flags).is_some()) {
+                return Err(Errno::OPNOTSUPP);
+            }
+            gaps.extend(gaps_of(&raw, *range));
+        }
+        let mtime = keep_mtime(&fd)?;
+        self.unseen(file, &fd, || {
+            let filled = gaps.iter().try_for_each(|gap| {
+                let zeros = usize::try_from(gap.range.len()).ok().and_then(|len| ZEROS.get(..len));
+                pwrite_full(&fd, zeros.ok_or(Errno::INVAL)?, gap.range.start)
+            });
+            if filled.is_err() {
+                give_back(&fd, &gaps, u64::MAX);
+            }
+            filled.and(rustix::fs::futimens(&fd, &mtime))
+        })?;
+        self.drop_cache(file)?;
         self.is_journaled(file);
         Ok(())
     }

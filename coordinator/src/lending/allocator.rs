@@ -51,21 +51,24 @@ impl<'a> Allocator<'a> {
             return Ok(());
         }
         let chunk = self.chunk_for(asked)?.intersect(&self.grantable(coordinator.fs.attr(file)?.size));
-        let _guard = coordinator.guard(file, chunk, None, false).await?;
+        let guard = coordinator.guard(file, chunk, None, false).await?;
+        let queued = coordinator.fill_queue.add(file, chunk, guard);
         let lock = coordinator.exclusive(file).await;
-        self.fill_guarded(&lock, asked, chunk)
-    }
-
-    /// Fills `chunk`, or only its part `asked` if the volume is nearly full.
-    fn fill_guarded(self, lock: &Exclusive, asked: ByteRange, chunk: ByteRange) -> Result<(), MapError> {
-        let Allocator { coordinator, file, .. } = self;
-        coordinator.flush_locked(lock, file)?;
+        if queued.is_filled() {
+            return Ok(());
+        }
+        coordinator.flush_locked(&lock, file)?;
         coordinator.fs.make_lendable(file)?;
         let size = coordinator.fs.attr(file)?.size;
+        // If the batch fails, each request tries on its own and gets its own error.
+        queued.fill_batch(size, |ranges| coordinator.fs.make_all_written(file, ranges).is_ok());
+        if queued.is_filled() {
+            return Ok(());
+        }
         let chunk = chunk.intersect(&self.grantable(size));
-        match self.write_holes(lock, chunk, size) {
+        match self.write_holes(&lock, chunk, size) {
             Err(MapError::Errno(Errno::NOSPC | Errno::DQUOT)) => {
-                self.write_holes(lock, asked.intersect(&chunk), size)
+                self.write_holes(&lock, asked.intersect(&chunk), size)
             }
             other => other,
         }

@@ -4,6 +4,7 @@
 pub(crate) mod allocator;
 pub(crate) mod block_io;
 pub(crate) mod end_of_file;
+pub(crate) mod fill_queue;
 pub(crate) mod layout_get;
 pub(crate) mod layouts;
 pub(crate) mod lingering;
