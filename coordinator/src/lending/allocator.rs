@@ -44,13 +44,21 @@ impl<'a> Allocator<'a> {
         Allocator { coordinator, file, node, hint }
     }
 
-    /// Fills the holes of a range that is to be granted for writing, and possibly some after it.
-    pub(crate) async fn fill(self, asked: ByteRange) -> Result<(), MapError> {
-        let Allocator { coordinator, file, .. } = self;
+    /// Fills the holes of a range that is to be granted for writing, and possibly some after it. Returns the range that was
+    /// recalled for this, if any.
+    pub(crate) async fn fill(self, asked: ByteRange) -> Result<Option<ByteRange>, MapError> {
         if !self.has_holes(asked)? {
-            return Ok(());
+            return Ok(None);
         }
-        let chunk = self.chunk_for(asked)?.intersect(&self.grantable(coordinator.fs.attr(file)?.size));
+        let chunk =
+            self.chunk_for(asked)?.intersect(&self.grantable(self.coordinator.fs.attr(self.file)?.size));
+        self.fill_chunk(chunk, asked).await?;
+        Ok(Some(chunk))
+    }
+
+    /// Fills `chunk`, or only its part `asked` if the volume is nearly full.
+    async fn fill_chunk(self, chunk: ByteRange, asked: ByteRange) -> Result<(), MapError> {
+        let Allocator { coordinator, file, .. } = self;
         let guard = coordinator.guard(file, chunk, None, false).await?;
         let queued = coordinator.fill_queue.add(file, chunk, guard);
         let lock = coordinator.exclusive(file).await;

@@ -11,6 +11,7 @@ use crate::hidden::{MapError, SET_ID_BITS};
 use crate::lending::allocator::{Allocator, Hint};
 use crate::lending::layouts::{Exclusive, access_of};
 use crate::state::{Eof, Plan};
+use csv_layout::table::LayoutTable;
 use csv_layout::{Access, Extent};
 use csv_proto::{Attr, LayoutGet, Redirect, reply};
 use csv_types::{ByteRange, FileId, NodeId};
@@ -38,6 +39,13 @@ struct Want {
 impl Want {
     fn allocator(self, coordinator: &Coordinator, node: NodeId) -> Allocator<'_> {
         Allocator::new(coordinator, self.file, node, self.hint)
+    }
+
+    /// True if the node holds the byte before `range`. It then has the surrounding map already, which in a sparse image has
+    /// thousands of extents, and needs only `range`. An isolated grant is still wide, because the table limits their number.
+    fn adjoins(self, table: &LayoutTable, node: NodeId, range: ByteRange) -> bool {
+        let before = ByteRange::new(range.start.saturating_sub(1), range.start);
+        !before.is_empty() && table.holds(node, self.file, before, self.access)
     }
 }
 
@@ -127,20 +135,22 @@ impl Coordinator {
         };
         let allocator = want.allocator(self, node);
         let allocated = match want.access {
-            _ if want.extend => allocator.prepare_tail().await,
+            _ if want.extend => allocator.prepare_tail().await.map(|()| None),
             Access::Write | Access::Exclusive => allocator.fill(asked).await,
-            Access::Read => Ok(()),
+            Access::Read => Ok(None),
         };
-        match allocated {
+        let filled = match allocated {
             Err(MapError::NotLendable(reason)) => return Ok(Tried::Redirect(reason)),
             other => other?,
-        }
+        };
         let get = self.get(call.at, want.file, asked, want.access).await?;
         if want.access != Access::Read {
             self.take_attr_leases(want.file, node).await;
         }
         let lock = self.exclusive(want.file).await;
-        match self.map_get(&lock, want, asked, get.limit, node)? {
+        let limit = filled.filter(|filled| want.adjoins(&self.core.lock().table, node, *filled));
+        let limit = limit.map_or(get.limit, |filled| filled.intersect(&get.limit));
+        match self.map_get(&lock, want, asked, limit, node)? {
             Mapped::Again => Ok(Tried::Again),
             Mapped::Redirect(reason) => Ok(Tried::Redirect(reason)),
             Mapped::Plan(range, plan) => {
