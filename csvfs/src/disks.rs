@@ -221,7 +221,7 @@ impl Keeper {
     fn give_exclusive_back(&self) {
         let mut io = self.inode.io.lock();
         // The end of a file does not go back while it moves, as in `VolumeClient::closed`.
-        if !self.client.chan.is_open() || io.asking_ahead || io.has_new_size() {
+        if !self.client.chan.is_open() || io.prealloc.is_requested() || io.has_new_size() {
             return;
         }
         let mut returns = Vec::new();

@@ -8,6 +8,7 @@
 
 use super::losses::Losses;
 use super::mapped::Mapped;
+use super::preallocation::Preallocation;
 use super::unanswered::SENT_AGAIN;
 use crate::book::{Book, Key, Kind, Value, value};
 use crate::pool::InOrder;
@@ -80,17 +81,7 @@ pub(crate) struct FileIo {
     pub(crate) small_written: u64,
     /// Reads answered by the coordinator since the last grant.
     pub(crate) small_reads: u32,
-    /// Space to ask for ahead of a sequential writer, in bytes.
-    pub(crate) ahead: u64,
-    /// Space behind the end is being asked for.
-    pub(crate) asking_ahead: bool,
-    /// How often that was answered.
-    pub(crate) asked: u64,
-    /// The last time little came of it: the volume is nearly full. Until the next write that needs space, none is asked
-    /// for ahead.
-    pub(crate) no_ahead: bool,
-    /// End of the last write, to see sequential ones.
-    pub(crate) last_end: u64,
+    pub(crate) prealloc: Preallocation,
     /// The file cannot be lent; ask again after this.
     pub(crate) redirected_until: Option<Instant>,
     /// What may be dirty at the coordinator only: fsync has to go there.
@@ -554,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn space_is_asked_for_ahead_of_a_writer_that_goes_on_and_once() {
+    fn an_overwrite_is_whole_blocks_inside_the_file() {
         const MIB: u64 = 1 << 20;
         let mut io = FileIo::default();
         let extent = proto::LayoutExtent { file_offset: 0, len: 8 * MIB, zeros: false, lun_offset: 1 << 30 };
@@ -568,17 +559,7 @@ mod tests {
             extents: vec![extent],
             ..proto::LayoutGrant::default()
         };
-        assert_eq!(io.wants_ahead(4096), None, "without the right nothing is asked for");
         io.take_grant(&grant);
-        io.ahead = 4 * MIB;
-        assert_eq!(io.wants_ahead(MIB), None, "an overwrite needs no space");
-        assert_eq!(io.wants_ahead(4 * MIB), None, "there is enough");
-        assert_eq!(io.wants_ahead(5 * MIB), Some(8 * MIB));
-        assert_eq!((io.ahead, io.asking_ahead), (MIB, true));
-        assert_eq!(io.wants_ahead(7 * MIB), None, "it is asked for already");
-        io.asking_ahead = false;
-        io.no_ahead = true;
-        assert_eq!(io.wants_ahead(7 * MIB), None, "the volume is nearly full");
         assert!(io.overwrites(ByteRange::new(0, MIB), 4096));
         assert!(!io.overwrites(ByteRange::new(0, MIB + 4096), 4096), "it moves the end");
         assert!(!io.overwrites(ByteRange::new(0, 512), 4096), "no whole block");

@@ -570,7 +570,8 @@ impl Pump {
         let (outcome, ahead) = {
             let mut io = inode.io.lock();
             let outcome = io.cache.begin_write(range, FS_BLOCK_BYTES, &mut self.segments);
-            (outcome, io.wants_ahead(range.end))
+            let eof = io.cache.eof();
+            (outcome, io.prealloc.begin_early_request(eof, range.end))
         };
         if let Some(from) = ahead {
             self.client.ask_ahead(inode, from);

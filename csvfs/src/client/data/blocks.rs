@@ -174,7 +174,7 @@ impl VolumeClient {
         let Some(end) = wrote else { return };
         let mut io = inode.io.lock();
         if blocks {
-            io.last_end = end;
+            io.prealloc.wrote(end);
             return;
         }
         self.dirty_at_coordinator(inode.file, &mut io);

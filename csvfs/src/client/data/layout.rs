@@ -15,13 +15,6 @@ use std::time::{Duration, Instant};
 
 /// How long a file that cannot be lent is left alone before the next try.
 const REDIRECT_HOLD: Duration = Duration::from_secs(5);
-/// Space asked for ahead of a sequential writer, at first and at most, in bytes.
-const AHEAD_MIN: u64 = 1 << 20;
-const AHEAD_MAX: u64 = 64 << 20;
-/// Beside the zeros of so many bytes, their commit of the journal costs little.
-const AHEAD_ENOUGH: u64 = 4 << 20;
-/// A write this close to the end of the last one counts as sequential, in bytes.
-const SEQUENTIAL_BYTES: u64 = 16 << 20;
 /// Pause before a layout is asked for again when the coordinator has too many such requests for the file.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -70,11 +63,7 @@ impl VolumeClient {
     /// # Errors
     /// As [`VolumeClient::get_layout`]; EINTR.
     pub(super) fn get_end(&self, caller: Caller, inode: &Arc<Inode>, range: ByteRange) -> Result<(), Errno> {
-        let others = {
-            let mut io = inode.io.lock();
-            io.no_ahead = false;
-            std::mem::replace(&mut io.asking_ahead, true).then_some(io.asked)
-        };
+        let others = inode.io.lock().prealloc.begin_request();
         if let Some(seen) = others {
             return self.wait_asked(caller, inode, seen);
         }
@@ -90,23 +79,21 @@ impl VolumeClient {
     /// the coordinator was not told, which would be lost with a broken link; the commit comes here again.
     pub(crate) fn closed(&self, inode: &Inode) {
         let mut io = inode.io.lock();
-        let Some(eof) = io.cache.eof().filter(|eof| !eof.dirty && !io.asking_ahead) else { return };
+        let Some(eof) = io.cache.eof().filter(|eof| !eof.dirty && !io.prealloc.is_requested()) else {
+            return;
+        };
         if !self.chan.is_open() || self.is_open_here(inode) {
             return;
         }
         let mut returns = Vec::new();
         io.cache.give_back(ByteRange::new(eof.size, u64::MAX), &mut returns);
-        io.ahead = 0;
+        io.prealloc.reset();
         self.send_returns(inode.file, &mut io, &returns);
     }
 
     /// The request for space is answered, and so far nobody else asks: the next one may.
     fn asked(&self, inode: &Inode) {
-        {
-            let mut io = inode.io.lock();
-            io.asking_ahead = false;
-            io.asked += 1;
-        }
+        inode.io.lock().prealloc.end_request();
         self.modes.wake();
     }
 
@@ -115,7 +102,7 @@ impl VolumeClient {
         let killed = std::cell::Cell::new(false);
         self.modes.wait_change(self.modes.kind(), || {
             killed.set(killed.get() || self.chan.is_killed(caller));
-            killed.get() || inode.io.lock().asked != seen
+            killed.get() || inode.io.lock().prealloc.requests_ended() != seen
         });
         if killed.get() { Err(Errno::INTR) } else { Ok(()) }
     }
@@ -137,7 +124,7 @@ impl VolumeClient {
                 }
                 // What went wrong the writer finds out when it asks itself.
                 let came = io.cache.eof().map_or(0, |eof| eof.alloc_end.saturating_sub(from));
-                io.no_ahead = outcome.is_err() || came < want_ahead_bytes / 2;
+                io.prealloc.set_refused(outcome.is_err() || came < want_ahead_bytes / 2);
             }
             if outcome.is_ok_and(|reply| reply.errno == 0) {
                 count(&client.counts.layouts_granted, 1);
@@ -152,15 +139,6 @@ impl VolumeClient {
     }
 }
 
-/// Space to ask for ahead of a writer that goes on, after this much, in bytes. `end` is where it writes.
-///
-/// Up to twice as much lies behind the writer's last byte in the end, zeroed in vain while its close waits. So it is a small share of the
-/// file, and a power of two, to which the coordinator would round it up.
-fn next_ahead(ahead: u64, end: u64) -> u64 {
-    let share = (end / 4).min(AHEAD_ENOUGH).max(end / 32);
-    1 << (ahead * 2).min(share).clamp(AHEAD_MIN, AHEAD_MAX).ilog2()
-}
-
 fn layout_get(inode: &Inode, range: ByteRange, access: Access, extend: bool) -> proto::LayoutGet {
     proto::LayoutGet {
         file: Some(inode.file.into()),
@@ -168,7 +146,7 @@ fn layout_get(inode: &Inode, range: ByteRange, access: Access, extend: bool) -> 
         len: range.len(),
         access: wire_access(access).into(),
         extend,
-        want_ahead_bytes: inode.io.lock().ahead,
+        want_ahead_bytes: inode.io.lock().prealloc.ahead_bytes(),
         ahead: false,
     }
 }
@@ -212,35 +190,9 @@ impl FileIo {
         range.end <= size && range.is_aligned(block)
     }
 
-    /// A write up to `end` under the end-of-file right: from where on space is to be asked for now, so that a writer
-    /// that goes on never waits for it. The caller asks.
-    pub(crate) fn wants_ahead(&mut self, end: u64) -> Option<u64> {
-        self.last_end = end;
-        let eof = self.cache.eof()?;
-        if self.asking_ahead
-            || self.no_ahead
-            || end <= eof.size
-            || eof.alloc_end.saturating_sub(end) >= self.ahead.min(end)
-        {
-            return None;
-        }
-        self.asking_ahead = true;
-        self.ahead = next_ahead(self.ahead, end);
-        Some(eof.alloc_end)
-    }
-
     /// Has the coordinator refused to lend this file a moment ago?
     pub(super) fn is_redirected(&self) -> bool {
         self.redirected_until.is_some_and(|until| Instant::now() < until)
-    }
-
-    /// Space is asked for, for a write of this range: a writer that goes on where the last one ended gets
-    /// ever more of it.
-    pub(super) fn goes_on(&mut self, range: ByteRange) {
-        // Several writes of one sequential writer are in flight, and come here in any order.
-        let is_sequential = self.last_end.abs_diff(range.start) <= SEQUENTIAL_BYTES;
-        self.ahead = if is_sequential { next_ahead(self.ahead, range.end) } else { AHEAD_MIN };
-        self.last_end = range.end;
     }
 
     /// Takes a grant into the cache.
@@ -295,36 +247,5 @@ impl FileIo {
                     .collect(),
             })
             .collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn little_is_zeroed_in_vain_behind_a_large_file() {
-        let mut ahead = 0;
-        for mib in 1..=4096 {
-            ahead = next_ahead(ahead, mib << 20);
-            assert!(mib < 128 || 2 * ahead.next_power_of_two() <= (mib << 20) / 16, "{ahead} at {mib} MiB");
-        }
-        assert_eq!(ahead, AHEAD_MAX);
-    }
-
-    #[test]
-    fn a_small_file_gets_the_least_space_and_gets_it_once() {
-        let mut io = FileIo::default();
-        (0..64).for_each(|block| io.goes_on(ByteRange::at(block * 4096, 4096)));
-        assert_eq!(io.ahead, AHEAD_MIN);
-        io.take_grant(&proto::LayoutGrant {
-            seq: 1,
-            end: u64::MAX,
-            eof: true,
-            alloc_end: AHEAD_MIN,
-            ..Default::default()
-        });
-        assert_eq!(io.wants_ahead(300 << 10), None);
-        assert_eq!(io.wants_ahead(600 << 10), Some(AHEAD_MIN));
     }
 }

@@ -142,7 +142,7 @@ impl VolumeClient {
                 Some(Step::Again) => {}
                 Some(Step::Failed) => self.failed_again(inode, &mut failed)?,
                 None => {
-                    inode.io.lock().goes_on(range);
+                    inode.io.lock().prealloc.missed(range);
                     self.get_layout(caller, inode, range, Access::Exclusive, false)?;
                 }
             }

@@ -134,7 +134,7 @@ impl VolumeClient {
                 io.small_written +=
                     if self.is_coordinator() { write.data.len() as u64 } else { COMMIT_AS_BYTES };
             }
-            io.goes_on(range);
+            io.prealloc.missed(range);
             (small, extend)
         };
         if small {
@@ -200,7 +200,7 @@ impl VolumeClient {
         self.end_io_of(inode, token, wrote, append);
         if wrote {
             self.count_write();
-            inode.io.lock().last_end = range.end;
+            inode.io.lock().prealloc.wrote(range.end);
         }
         Ok(done?.step(()))
     }
@@ -285,7 +285,7 @@ impl VolumeClient {
                 }
                 Some(_) | None => io.known_size = io.known_size.max(write.offset + done),
             }
-            io.last_end = write.offset + done;
+            io.prealloc.wrote(write.offset + done);
         }
         Ok(())
     }
