@@ -5,9 +5,11 @@
 //! bounds how many metadata operations wait at once, and none of them is needed for direct I/O.
 
 use super::hidden::{Hidden, HiddenAttr};
+use super::zero_range::zeros_for;
 use crate::client::VolumeClient;
 use crate::client::attrs::{attr_of, with_own_writes};
 use crate::client::channel::{Caller, check};
+use crate::client::data::WriteAt;
 use crate::client::inode::{Inode, ROOT};
 use crate::client::meta::InDir;
 use csv_proto as proto;
@@ -438,7 +440,13 @@ impl Filesystem for CsvFs {
         reply: ReplyEmpty,
     ) {
         let outcome = self.inode(ino).and_then(|inode| {
-            self.client.commit(self.writer(request, Some(fh), &inode)?, &inode)?;
+            let who = self.writer(request, Some(fh), &inode)?;
+            if let Some(data) = zeros_for(mode, offset, length).filter(|_| self.client.modes.is_direct()) {
+                let kill_setid = loses_set_id(request);
+                let write = WriteAt { offset, data, append: false, kill_setid, for_other: false };
+                return self.client.write(who, &inode, write).map(|()| None);
+            }
+            self.client.commit(who, &inode)?;
             let mode = mode.cast_unsigned();
             let op = proto::Fallocate {
                 file: Some(inode.file.into()),

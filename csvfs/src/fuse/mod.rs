@@ -29,6 +29,7 @@ mod slow;
 mod spin;
 mod standby;
 mod waiting;
+mod zero_range;
 
 use crate::app::LAST_EVENTS_WAIT;
 use crate::client::VolumeClient;
