@@ -3,6 +3,7 @@
 use super::rig::*;
 use csv_proto::{Access, LayoutCommit, SetXattr, call::Op, reply};
 use csv_types::FileId;
+use std::sync::Arc;
 
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
@@ -80,6 +81,53 @@ fn writes_here_and_there_leave_a_file_sparse_and_one_that_goes_on_asks_seldom() 
             at = written.map(|extent| extent.file_offset + extent.len).unwrap();
         }
         assert_eq!(at, 128 * MIB + 255 * BLOCK, "what is written doubles each time");
+    });
+}
+
+#[test]
+fn concurrent_first_writes_survive_a_crash_of_the_coordinator() {
+    on_each_fs(|rig| {
+        let b = rig.node(N2);
+        let file = b.create("f", 1);
+        b.ok(b.truncate(file, 64 * MIB));
+        let offsets: Vec<u64> = (1..=8).map(|number| number * 4 * MIB).collect();
+        let lock = rig.lock_of(file);
+        wait_until(|| Arc::strong_count(&lock) == 2);
+        let held = Arc::clone(&lock).try_write_owned().unwrap();
+        let idle = Arc::strong_count(&lock);
+        let calls: Vec<u64> =
+            offsets.iter().map(|at| b.start(b.get(file, *at, BLOCK, Access::Write))).collect();
+        wait_until(|| Arc::strong_count(&lock) >= idle + calls.len());
+        drop((held, lock));
+        for (at, call) in offsets.iter().zip(calls) {
+            rig.write_lun(place(&grant(b.finish(call)), *at), &[7; 4096]);
+        }
+        rig.coordinator.take().unwrap().crash();
+        drop(b);
+        rig.gone = vec![N1, N2, N3];
+        rig.start();
+        let a = rig.node(N1);
+        for at in offsets {
+            assert!(
+                a.read(file, at - BLOCK, 3 * 4096) == [[0; 4096], [7; 4096], [0; 4096]].concat(),
+                "at {at}"
+            );
+        }
+        let used = rig.co().fs().attr(file).unwrap().blocks * 512;
+        assert!(used <= 10 * BLOCK, "{used} bytes for 8 blocks");
+    });
+}
+
+#[test]
+fn a_node_that_has_the_surrounding_map_is_granted_only_the_filled_hole() {
+    on_each_fs(|rig| {
+        let b = rig.node(N2);
+        let file = b.create("f", 1);
+        b.ok(b.truncate(file, 64 * MIB));
+        let first = b.granted(file, MIB, BLOCK, Access::Write);
+        assert_eq!((first.offset, first.end), (0, 64 * MIB));
+        let second = b.granted(file, 8 * MIB, BLOCK, Access::Write);
+        assert_eq!((second.offset, second.end), (8 * MIB, 8 * MIB + BLOCK));
     });
 }
 

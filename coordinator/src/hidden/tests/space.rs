@@ -71,6 +71,30 @@ fn written_space_is_lendable_zero_on_the_lun_and_spares_data() {
 }
 
 #[test]
+fn a_batch_zeroes_holes_and_unwritten_extents_and_leaves_no_pages() {
+    on_each_fs(|rig| {
+        soil_free_space(rig);
+        let fs = rig.fs();
+        let file = rig.file(b"f");
+        fs.truncate(file, 16 * MIB).unwrap();
+        fs.fallocate(file, 0, 4 * MIB, MIB).unwrap();
+        fs.make_written(file, ByteRange::at(8 * MIB, 4096)).unwrap();
+        let written = fs.map(file, ByteRange::at(8 * MIB, 4096)).unwrap()[0].lun_offset.unwrap().0;
+        rig.lun.write_all_at(&[7; 4096], written).unwrap();
+        let before = fs.attr(file).unwrap();
+        let ranges = [MIB, 4 * MIB + 4096, 8 * MIB - 4096].map(|at| ByteRange::at(at, 3 * 4096));
+        fs.make_all_written(file, &ranges).unwrap();
+        let found = ranges.map(|range| bytes_on_lun(rig, &fs.map(file, range).unwrap()));
+        assert!(found[0] == [0; 3 * 4096] && found[1] == [0; 3 * 4096]);
+        assert!(found[2] == [[0; 4096], [7; 4096], [0; 4096]].concat());
+        assert_eq!(csv_lun::sys::cachestat(fs.data_fd(file).unwrap(), 0, 0).unwrap().cached_pages, 0);
+        let after = fs.attr(file).unwrap();
+        assert_eq!((after.size, after.mtime), (before.size, before.mtime));
+        assert_eq!(fs.map(file, ByteRange::at(4 * MIB, 4096)).unwrap()[0].lun_offset, None);
+    });
+}
+
+#[test]
 fn making_space_twice_changes_nothing() {
     on_each_fs(|rig| {
         let fs = rig.fs();
