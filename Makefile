@@ -152,7 +152,7 @@ CLONED := $(if $(wildcard .git),--repository .)
 
 bench: build
 	@mkdir -p out
-	@$(SUDO) $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
+	@$(SUDO) scripts/with-xfs.sh $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
 
 # These lab tests record latencies. Here they run one at a time, with release binaries.
 LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::coordinator_killed around::around_a_volume \
@@ -169,7 +169,8 @@ bench-upload: build
 	@$(SUDO) scripts/bench-upload.py target/release
 
 bench-peers: bench-guests
-	@$(SUDO) scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) --modes coordinator,direct,glusterfs,local \
+	@$(SUDO) scripts/with-xfs.sh scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) \
+		--modes coordinator,direct,glusterfs,local,local-xfs \
 		--html out/bench-peers.html --out out/bench-peers.json --guests out/bench-guests.json
 
 bench-guests: build

@@ -81,6 +81,7 @@ fn chart(job: Job, rows: &[&Row], html: &mut String) {
             None => format!("{:.0} ops/s", row.iops),
         };
         let ratio = row.ratio_to_raw.map_or(String::new(), |ratio| format!(", {:.0}% of raw", ratio * 100.0));
+        let ratio = row.time_to_local_xfs.map_or(ratio, |times| format!(", {times:.1} times local XFS"));
         Bar { label: row.mode.to_string(), rate: row.iops, text: rate + &ratio, colour: colour(row.mode) }
     };
     let bars: Vec<Bar> = rows.iter().map(bar).collect();
@@ -159,7 +160,7 @@ fn colour(mode: ModeName) -> &'static str {
         ModeName::SmbLibrary => "#bfa36b",
         ModeName::ControlBySmb => "#4f9d8b",
         ModeName::Glusterfs => "#444444",
-        ModeName::Local => "#a8a8a8",
+        ModeName::Local | ModeName::LocalXfs => "#a8a8a8",
     }
 }
 

@@ -25,6 +25,8 @@ pub(crate) enum ModeName {
     Glusterfs,
     /// Metadata on ext4 alone, on a disk like the LUN, with a sync for each file that is made or removed.
     Local,
+    /// The image jobs on XFS alone, on a disk like the LUN.
+    LocalXfs,
 }
 
 /// A load.
@@ -81,6 +83,18 @@ pub(crate) enum Job {
     LsAgain,
     /// `git clone` of a repository.
     GitClone,
+    /// 1,500 scattered first writes of 4 KiB to a qcow2 image, 16 in flight.
+    Qcow2Scattered,
+    /// The same writes to a sparse raw image.
+    SparseScattered,
+    /// The same writes to a raw image that was allocated with fallocate.
+    FallocatedScattered,
+    /// 256 sequential first writes of 1 MiB to a qcow2 image, 4 in flight.
+    Qcow2Sequential,
+    /// The same writes to a sparse raw image.
+    SparseSequential,
+    /// `cp` and `sync` of a qcow2 image that holds 256 MiB.
+    CopyImage,
 }
 
 /// What fio is told about a job.
@@ -94,7 +108,7 @@ pub(crate) struct Shape {
 
 impl Job {
     /// Every job, in the order of the report.
-    pub(crate) const ALL: [Job; 17] = [
+    pub(crate) const ALL: [Job; 23] = [
         Job::RandreadQd1,
         Job::RandwriteQd1,
         Job::RandreadQd32,
@@ -112,6 +126,12 @@ impl Job {
         Job::SmallFile,
         Job::LsAgain,
         Job::GitClone,
+        Job::Qcow2Scattered,
+        Job::SparseScattered,
+        Job::FallocatedScattered,
+        Job::Qcow2Sequential,
+        Job::SparseSequential,
+        Job::CopyImage,
     ];
 
     /// These work on the same files, in this order.
@@ -119,7 +139,26 @@ impl Job {
 
     /// Is it one run of a program, of which people want to know the time and not a rate?
     pub(crate) fn is_program(self) -> bool {
-        matches!(self, Job::LsAgain | Job::GitClone)
+        matches!(self, Job::LsAgain | Job::GitClone) || self.is_on_image()
+    }
+
+    /// True for the jobs of [`crate::images`], which come last.
+    pub(crate) fn is_on_image(self) -> bool {
+        self >= Job::Qcow2Scattered
+    }
+
+    /// False for a metadata or image job that is not measured in this mode.
+    pub(crate) fn runs_in(self, mode: ModeName) -> bool {
+        match mode {
+            ModeName::Coordinator | ModeName::Direct | ModeName::Glusterfs => true,
+            ModeName::LocalXfs => self.is_on_image(),
+            ModeName::Raw
+            | ModeName::BlockRedirected
+            | ModeName::FsRedirected
+            | ModeName::SmbLibrary
+            | ModeName::ControlBySmb
+            | ModeName::Local => !self.is_on_image(),
+        }
     }
 
     /// Does it write a new file, once?
@@ -145,7 +184,13 @@ impl Job {
             | Job::Create16
             | Job::SmallFile
             | Job::LsAgain
-            | Job::GitClone => None,
+            | Job::GitClone
+            | Job::Qcow2Scattered
+            | Job::SparseScattered
+            | Job::FallocatedScattered
+            | Job::Qcow2Sequential
+            | Job::SparseSequential
+            | Job::CopyImage => None,
         }
     }
 }

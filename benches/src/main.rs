@@ -13,6 +13,7 @@
 mod cpu;
 mod fio;
 mod html;
+mod images;
 mod jobs;
 mod lab;
 mod latency;
@@ -63,6 +64,9 @@ struct Args {
     /// A directory of a local ext4 in which the metadata jobs run; `make bench-peers` makes one.
     #[arg(long, value_name = "DIR")]
     local: Option<String>,
+    /// A directory of a local XFS to compare the image jobs with. Without it, they run only if --jobs names them.
+    #[arg(long, value_name = "DIR")]
+    local_xfs: Option<String>,
     /// Before each job of first writes, wait until the volume has stopped zeroing blocks for them (`lab up --xfs-exchange`).
     #[arg(long)]
     rest: bool,
@@ -128,12 +132,16 @@ impl Plan {
             ModeName::ControlBySmb,
         ];
         let picked = |mode: &ModeName| args.modes.is_empty() || args.modes.contains(mode);
-        let peers: BTreeMap<ModeName, String> =
-            [(ModeName::Glusterfs, &args.glusterfs), (ModeName::Local, &args.local)]
-                .into_iter()
-                .filter_map(|(mode, dir)| Some((mode, dir.clone()?)))
-                .collect();
+        let peers: BTreeMap<ModeName, String> = [
+            (ModeName::Glusterfs, &args.glusterfs),
+            (ModeName::Local, &args.local),
+            (ModeName::LocalXfs, &args.local_xfs),
+        ]
+        .into_iter()
+        .filter_map(|(mode, dir)| Some((mode, dir.clone()?)))
+        .collect();
         let is_wanted = |job: &Job| match args.jobs.is_empty() {
+            true if job.is_on_image() => args.local_xfs.is_some(),
             true => *job != Job::GitClone || args.repository.is_some(),
             false => args.jobs.contains(job),
         };

@@ -1,6 +1,7 @@
 //! The metadata jobs. They run inside a node (`csv-bench meta DIR JOB N`), so that entering it is not part of what is timed.
 
 use crate::cpu::Busy;
+use crate::images::{self, Image, Pattern};
 use crate::jobs::Job;
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -75,6 +76,10 @@ fn measure(MetaArgs { dir, job, files, repository, sync }: &MetaArgs) -> anyhow:
             Ok(times_us)
         })
     };
+    let write = |image: Image, pattern| {
+        let path = image.create(dir)?;
+        timed(|| once(&mut image.write(&path, pattern)))
+    };
     match job {
         Job::Create => timed(|| each(&paths, create)),
         Job::Stat => timed(|| each(&paths, stat)),
@@ -90,6 +95,16 @@ fn measure(MetaArgs { dir, job, files, repository, sync }: &MetaArgs) -> anyhow:
         Job::GitClone => {
             let repository = repository.as_ref().context("no repository is named")?;
             timed(|| once(Command::new("git").args(["clone", "--quiet"]).args([repository, dir])))
+        }
+        Job::Qcow2Scattered => write(Image::Qcow2, Pattern::Scattered),
+        Job::SparseScattered => write(Image::Sparse, Pattern::Scattered),
+        Job::FallocatedScattered => write(Image::Fallocated, Pattern::Scattered),
+        Job::Qcow2Sequential => write(Image::Qcow2, Pattern::Sequential),
+        Job::SparseSequential => write(Image::Sparse, Pattern::Sequential),
+        Job::CopyImage => {
+            let path = Image::Qcow2.create(dir)?;
+            once(&mut Image::Qcow2.write(&path, Pattern::Sequential))?;
+            timed(|| once(&mut images::copy(&path)))
         }
         Job::RandreadQd1
         | Job::RandwriteQd1
@@ -163,7 +178,7 @@ fn create_side_by_side(
     })
 }
 
-fn once(command: &mut Command) -> anyhow::Result<Vec<f64>> {
+pub(crate) fn once(command: &mut Command) -> anyhow::Result<Vec<f64>> {
     let at = Instant::now();
     let status = command.stdout(Stdio::null()).status().with_context(|| format!("running {command:?}"))?;
     ensure!(status.success(), "{command:?}: {status}");

@@ -35,6 +35,8 @@ pub(crate) struct Row {
     /// Only for metadata while the control protocol goes by SMB: the same, by the rate when it goes by its
     /// port.
     pub(crate) ratio_to_control_port: Option<f64>,
+    /// Only for the image jobs: their time as a multiple of that on a local XFS in the same round.
+    pub(crate) time_to_local_xfs: Option<f64>,
     pub(crate) cpu_us_per_io: f64,
     /// `null` for metadata jobs.
     pub(crate) bw_bytes_per_s: Option<f64>,
@@ -116,6 +118,9 @@ fn row(measured: &[Measured], job: Job, mode: ModeName, rounds: u32) -> Option<R
         },
         ratio_to_control_port: ratio(measured, &own, ModeName::Direct)
             .filter(|_| mode == ModeName::ControlBySmb),
+        time_to_local_xfs: ratio(measured, &own, ModeName::LocalXfs)
+            .filter(|_| mode != ModeName::LocalXfs)
+            .map(f64::recip),
         cpu_us_per_io: field(|m| m.cpu_us_per_io)?,
         bw_bytes_per_s: job.shape().and_then(|_| field(|m| m.sample.bw_bytes_per_s)),
         rss_bytes_per_open_file: None,
@@ -163,7 +168,7 @@ pub(crate) fn table(outcome: &Outcome) -> String {
     );
     let _ = writeln!(
         text,
-        "{:<18} {:<17} {:<5} {:>10} {:>10} {:>9} {:>9} {:>7} {:>8} {:>7} {:>7} {:>9}",
+        "{:<20} {:<17} {:<5} {:>10} {:>10} {:>9} {:>9} {:>7} {:>8} {:>7} {:>7} {:>9}",
         "JOB",
         "MODE",
         "NODE",
@@ -180,7 +185,7 @@ pub(crate) fn table(outcome: &Outcome) -> String {
     for row in &outcome.rows {
         let _ = writeln!(
             text,
-            "{:<18} {:<17} {:<5} {:>10.0} {:>10} {:>9.0} {:>9.0} {:>7} {:>8} {:>7} {:>7} {:>9.1}",
+            "{:<20} {:<17} {:<5} {:>10.0} {:>10} {:>9.0} {:>9.0} {:>7} {:>8} {:>7} {:>7} {:>9.1}",
             row.job,
             row.mode,
             row.node,
@@ -193,6 +198,13 @@ pub(crate) fn table(outcome: &Outcome) -> String {
             number(row.ratio_to_smb_library),
             number(row.ratio_to_control_port),
             row.cpu_us_per_io
+        );
+    }
+    for (row, times) in outcome.rows.iter().filter_map(|row| Some((row, row.time_to_local_xfs?))) {
+        let _ = writeln!(
+            text,
+            "images: {} ({}) takes {times:.1} times as long as on local XFS",
+            row.job, row.mode
         );
     }
     for (row, bytes) in memory(outcome) {
@@ -284,6 +296,15 @@ pub(crate) mod tests {
         for name in ["mode", "job", "node", "iops", "p50_us", "p99_us", "ratio_to_raw", "cpu_us_per_io"] {
             assert!(create.get(name).is_some(), "{name}");
         }
+    }
+
+    #[test]
+    fn an_image_job_is_a_multiple_of_the_time_on_local_xfs() {
+        let samples = [(ModeName::Direct, 2.0), (ModeName::LocalXfs, 8.0)]
+            .map(|(mode, rate)| measured(Job::SparseScattered, mode, 0, rate));
+        let text = table(&Outcome { rows: rows(&samples, &[], 1), ..outcome() });
+        let lines: Vec<&str> = text.lines().filter(|line| line.starts_with("images:")).collect();
+        assert_eq!(lines, ["images: sparse-scattered (direct) takes 4.0 times as long as on local XFS"]);
     }
 
     #[test]

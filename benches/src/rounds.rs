@@ -103,7 +103,8 @@ impl Stage<'_> {
             }
         }
         let mut makers = vec![(self.lab.coordinator.as_str(), self.dir(ModeName::Coordinator))];
-        makers.extend(self.plan.peers.values().map(|dir| (lab::OUTSIDE, dir.clone())));
+        let peers = self.plan.peers.iter().filter(|(mode, _)| Job::LsAgain.runs_in(**mode));
+        makers.extend(peers.map(|(_, dir)| (lab::OUTSIDE, dir.clone())));
         if let Some(dir) = self.plan.peers.get(&ModeName::Glusterfs) {
             write_file(self.lab, lab::OUTSIDE, dir, self.region.file_offset + self.region.len)?;
         }
@@ -127,7 +128,7 @@ impl Stage<'_> {
             bar.set_message(format!("{job} {mode} on {node}"));
             let run = || match mode {
                 ModeName::SmbLibrary => self.smb_library(job, node),
-                ModeName::ControlBySmb | ModeName::Local => Ok(None),
+                ModeName::ControlBySmb | ModeName::Local | ModeName::LocalXfs => Ok(None),
                 ModeName::Raw
                 | ModeName::Coordinator
                 | ModeName::Direct
@@ -153,7 +154,9 @@ impl Stage<'_> {
 
     /// Those in which data goes another way too.
     fn data_ways(&self) -> impl Iterator<Item = &(ModeName, String)> {
-        self.ways.iter().filter(|(mode, _)| !matches!(mode, ModeName::ControlBySmb | ModeName::Local))
+        self.ways.iter().filter(|(mode, _)| {
+            !matches!(mode, ModeName::ControlBySmb | ModeName::Local | ModeName::LocalXfs)
+        })
     }
 
     /// Runs something while the node is in the mode, which ends also when that fails.
@@ -179,6 +182,7 @@ impl Stage<'_> {
             | ModeName::BlockRedirected
             | ModeName::Glusterfs
             | ModeName::Local
+            | ModeName::LocalXfs
             | ModeName::SmbLibrary => return run(),
         };
         let value = result?;
@@ -299,6 +303,9 @@ impl Stage<'_> {
     }
 
     fn meta(&self, job: Job, mode: ModeName, node: &str) -> anyhow::Result<Option<(Sample, f64)>> {
+        if !job.runs_in(mode) {
+            return Ok(None);
+        }
         let name = meta_dir(job, mode);
         let dir = format!("{}/{name}", self.dir(mode));
         if mode == ModeName::SmbLibrary {
@@ -355,7 +362,7 @@ fn lay_out(lab: &BenchLab, plan: &Plan, dir: &str) -> anyhow::Result<Region> {
 fn ways(lab: &BenchLab, plan: &Plan, smb_reference: bool) -> Vec<(ModeName, String)> {
     let node = |mode: ModeName| match mode {
         ModeName::Raw => None,
-        ModeName::Glusterfs | ModeName::Local => Some(lab::OUTSIDE.to_owned()),
+        ModeName::Glusterfs | ModeName::Local | ModeName::LocalXfs => Some(lab::OUTSIDE.to_owned()),
         ModeName::Coordinator => Some(lab.coordinator.clone()),
         ModeName::Direct | ModeName::FsRedirected | ModeName::ControlBySmb => lab.direct.clone(),
         ModeName::BlockRedirected => lab.block_redirected.clone(),
