@@ -1,6 +1,7 @@
 //! Creating a cluster, joining one, letting others join, leaving.
 
 use super::identity::{self, Identity};
+use super::propose::Failed;
 use super::{Engine, VOTE_LIMIT, unix_ms};
 use crate::events::EventLog;
 use anyhow::{Context, Result, bail};
@@ -197,7 +198,7 @@ impl Engine {
         let node = match self.propose(command, LIMIT).await {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Err(failed(format!("unexpected reply {other:?}"))),
-            Err(error @ super::propose::Failed::Unknown(_)) => {
+            Err(error @ Failed::Unknown(_)) => {
                 return Err(Refusal::new(RefusalKind::UnknownOutcome, error.to_string()));
             }
             Err(error) => return Err(failed(error.to_string())),
@@ -258,7 +259,8 @@ impl Engine {
         self.db.read().nodes.contains_key(&old).then_some(old)
     }
 
-    /// This node leaves the cluster for good.
+    /// This node leaves the cluster for good. That moves votes and can change the leader, so every step is repeated until its
+    /// outcome is known.
     pub(crate) async fn leave(&self) -> Result<()> {
         let node = self.me();
         if self.db.read().nodes.len() == 1 {
@@ -267,7 +269,7 @@ impl Engine {
                  keeps the data on its LUNs"
             );
         }
-        self.propose(Command::NodePause { node, drain: true }, LIMIT).await?;
+        self.insist(Command::NodePause { node, drain: true }, LIMIT).await?;
         let deadline = tokio::time::Instant::now() + LIMIT * 6;
         let mut changes = self.db.changes();
         while self.has_something() {
@@ -283,18 +285,21 @@ impl Engine {
         self.volumes.stop_all();
         let incarnation = self.incarnation.get();
         let reason = "it leaves the cluster".to_owned();
-        self.propose(Command::NodeDown { node, incarnation, reason, planned: true }, LIMIT).await?;
-        self.propose(Command::NodeEvict { node }, LIMIT).await?;
-        Ok(())
+        self.insist(Command::NodeDown { node, incarnation, reason, planned: true }, LIMIT).await?;
+        match self.insist(Command::NodeEvict { node }, LIMIT).await {
+            // Not found: an earlier attempt was applied.
+            Ok(_) | Err(Failed::Refused(Refused::NotFound { .. })) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// The others must have a majority without this node before it is gone: of two nodes without a witness one has the only vote.
     async fn hand_vote_over(&self) -> Result<()> {
         let (node, incarnation) = (self.me(), self.incarnation.get());
-        self.propose(Command::NodeLeave { node, incarnation }, LIMIT).await?;
+        self.insist(Command::NodeLeave { node, incarnation }, LIMIT).await?;
         if !self.is_expendable(LIMIT).await {
             // It stays, so it votes again.
-            let resumed = self.propose(Command::NodeResume { node }, LIMIT).await;
+            let resumed = self.insist(Command::NodeResume { node }, LIMIT).await;
             let state = resumed.map_or_else(
                 |error| {
                     format!("; run `csvctl node resume` so that it can own volumes and vote again ({error})")

@@ -75,15 +75,7 @@ impl Engine {
     /// As [`Engine::propose`], for a command that nobody would give again.
     /// The command is repeated while its outcome is unknown, because the lead may change meanwhile.
     pub(crate) async fn insist(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
-        let deadline = Instant::now() + limit;
-        loop {
-            match self.propose(command.clone(), deadline.saturating_duration_since(Instant::now())).await {
-                Err(Failed::Unknown(_)) if Instant::now() + AGAIN < deadline => {
-                    tokio::time::sleep(AGAIN).await
-                }
-                outcome => return outcome,
-            }
-        }
+        repeat_while_unknown(limit, |left| self.propose(command.clone(), left)).await
     }
 
     /// As [`Engine::propose`], for an administrator: when this returns, what the command did can be seen here. A node that does not lead
@@ -210,6 +202,26 @@ impl Engine {
     }
 }
 
+/// Calls `attempt`, with the time that is left, until its outcome is known or `limit` has passed.
+async fn repeat_while_unknown<F: Future<Output = Result<Applied, Failed>>>(
+    limit: Duration,
+    mut attempt: impl FnMut(Duration) -> F,
+) -> Result<Applied, Failed> {
+    let deadline = Instant::now() + limit;
+    let mut unknown = None;
+    loop {
+        match attempt(deadline.saturating_duration_since(Instant::now())).await {
+            Err(error @ Failed::Unknown(_)) if Instant::now() + AGAIN < deadline => {
+                unknown = Some(error);
+                tokio::time::sleep(AGAIN).await;
+            }
+            // `NoLeader` promises that nothing happened, but an earlier attempt may have been applied.
+            Err(error @ Failed::NoLeader(_)) => return Err(unknown.unwrap_or(error)),
+            outcome => return outcome,
+        }
+    }
+}
+
 fn decoded(answer: &[u8]) -> Result<Applied, Failed> {
     match decode_answer(answer) {
         Ok(answer) => answer.map_err(Failed::Refused),
@@ -221,6 +233,20 @@ fn decoded(answer: &[u8]) -> Result<Applied, Failed> {
 mod tests {
     use super::*;
     use csv_cluster::db::{CHECKPOINT_BYTES_MAX, PROPERTY_BYTES_MAX};
+
+    async fn repeated(outcomes: &[Result<Applied, Failed>]) -> Result<Applied, Failed> {
+        let mut outcomes = outcomes.iter().cloned();
+        repeat_while_unknown(Duration::from_secs(600), |_| std::future::ready(outcomes.next().unwrap())).await
+    }
+
+    #[tokio::test]
+    async fn a_command_is_repeated_after_a_change_of_leader() {
+        let unknown = || Err(Failed::Unknown("new leader".into()));
+        let no_leader = || Err(Failed::NoLeader("no quorum".into()));
+        assert_eq!(repeated(&[unknown(), unknown(), Ok(Applied::Unchanged)]).await, Ok(Applied::Unchanged));
+        assert_eq!(repeated(&[no_leader()]).await, no_leader());
+        assert_eq!(repeated(&[unknown(), no_leader()]).await, unknown());
+    }
 
     #[test]
     fn the_longest_records_fit_into_a_command() {
