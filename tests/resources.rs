@@ -100,9 +100,6 @@ fn starts_again(groups: Groups<'_>, name: &str, before: u64) -> anyhow::Result<u
     })
 }
 
-/// Longer than the cluster waits for a node, and shorter than a node waits for the cluster.
-const SHORT_CUT: Duration = Duration::from_secs(3);
-
 /// A node that the cluster gave up while it had something online ends that, and is in again by itself.
 #[test]
 fn a_node_comes_back_after_a_short_cut() -> anyhow::Result<()> {
@@ -123,7 +120,10 @@ fn a_node_comes_back_after_a_short_cut() -> anyhow::Result<()> {
         }
         let incarnation = groups.db()?.nodes[&node].incarnation;
         lab.lab("partition", &["n3"])?;
-        std::thread::sleep(SHORT_CUT);
+        // Usually well before n3 fences itself. It takes longer when n3 was the leader.
+        wait::until("n3 to be declared down", DEADLINE, || {
+            Ok((!groups.db()?.nodes[&node].is_up()).then_some(()))
+        })?;
         lab.lab("heal", &[])?;
         let healed = Instant::now();
         wait::until("n3 to be in again", DEADLINE, || {
