@@ -60,7 +60,18 @@ skip() {
     return "$SKIP"
 }
 
+# Repeats each failed lab test with its error, because the summary is often all that is read of a long log.
+repeat_failures() {
+    [[ -s $work/lab ]] || return 0
+    awk '/^ +Summary \[/ { exit }
+        /^ +(FAIL|TIMEOUT|SIG[A-Z]+) \[/ { print; left = 0 }
+        /^ +(Error: |thread .* panicked at )/ { left = 8 }
+        /^ +([Ss]tack backtrace|PASS \[|SLOW \[)/ { left = 0 }
+        left > 0 && NF { print substr($0, 1, 400); left-- }' "$work/lab"
+}
+
 finish() {
+    repeat_failures
     printf '\nSummary (%d min %d s)\n' $((SECONDS / 60)) $((SECONDS % 60))
     cat "$work/summary"
     if grep -q '^FAILED' "$work/summary"; then exit 1; fi
@@ -151,7 +162,8 @@ simulation() {
 # The arguments are filters, as `cargo test` takes them.
 lab_tests() {
     if has_nextest; then
-        "${as_root[@]}" "${nextest[@]}" --test-threads $((3 * $(nproc))) -E 'package(csv-tests) & kind(test)' -- "$@"
+        "${as_root[@]}" "${nextest[@]}" --test-threads $((3 * $(nproc))) -E 'package(csv-tests) & kind(test)' -- "$@" 2>&1 |
+            tee "$work/lab"
     else
         "${as_root[@]}" "$cargo" test --workspace --test lab --no-fail-fast -- --test-threads=1 "$@"
     fi
