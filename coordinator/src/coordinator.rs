@@ -8,6 +8,7 @@ use crate::operations::durable::{AfterCommit, GroupCommit};
 use crate::options::Options;
 use crate::panics::Whole;
 use crate::pool::Pool;
+use crate::sharing::Sharing;
 use crate::state::Core;
 use csv_layout::table::Tick;
 use csv_types::NodeId;
@@ -38,6 +39,7 @@ pub struct Coordinator {
     pub(crate) roster: Mutex<crate::roster::Roster>,
     pub(crate) group_commit: GroupCommit<AfterCommit>,
     pub(crate) fill_queue: FillQueue<Guard>,
+    pub(crate) sharing: Sharing,
     /// What former coordinators have logged up to here is in the file system.
     pub(crate) log_kept: Option<csv_proto::LogPosition>,
     pub(crate) started: Instant,

@@ -61,6 +61,7 @@ mod pool;
 mod replies;
 mod roster;
 mod session;
+mod sharing;
 mod state;
 #[cfg(test)]
 mod tests;

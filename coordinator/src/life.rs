@@ -7,6 +7,7 @@ use crate::operations::durable::GroupCommit;
 use crate::options::Options;
 use crate::panics::Whole;
 use crate::pool::Pool;
+use crate::sharing::{Sharing, Workspace};
 use crate::state::Core;
 use csv_layout::table::{Input, LayoutTable, TableConfig};
 use csv_types::FileId;
@@ -33,6 +34,14 @@ pub enum StartError {
         /// The message names the volume, since a node may be taking several at once.
         volume: String,
         /// The commit of the journal has failed with this error.
+        errno: Errno,
+    },
+    /// It cannot be determined whether the volume has snapshots to protect.
+    #[error("cannot read /.snapshots of volume {volume}: {errno}; check the LUN and the file system")]
+    Snapshots {
+        /// Volume name.
+        volume: String,
+        /// Of the lookup.
         errno: Errno,
     },
     /// The list of sessions in the volume cannot be read or written.
@@ -80,6 +89,8 @@ impl Coordinator {
         };
         let replayed =
             replayed.map_err(|errno| StartError::Intents { volume: options.volume_name.clone(), errno })?;
+        let sharing = Sharing::load(&fs)
+            .map_err(|errno| StartError::Snapshots { volume: options.volume_name.clone(), errno })?;
         let pool = Pool::new("csv-coord", options.limits.threads_max).map_err(StartError::Threads)?;
         let table = LayoutTable::new(TableConfig::for_epoch(options.epoch, options.recall_ms));
         let mut core = Core::new(options.epoch, table);
@@ -100,6 +111,7 @@ impl Coordinator {
             roster: Mutex::default(),
             group_commit: GroupCommit::default(),
             fill_queue: FillQueue::default(),
+            sharing,
             log_kept: replayed.kept,
             started: Instant::now(),
             nodes: RwLock::new(options.nodes.clone()),
@@ -113,6 +125,9 @@ impl Coordinator {
         coordinator.repeat(TICK, Coordinator::tick);
         if !coordinator.options.read_only {
             coordinator.repeat(coordinator.options.limits.intent_period, Coordinator::tend_log);
+        }
+        if !coordinator.options.read_only && coordinator.fs.reflinks().is_enabled() {
+            coordinator.spawn(|co| async move { Workspace(&co).clear_leftovers().await });
         }
         if coordinator.fs.kind() == FsKind::Xfs {
             coordinator.repeat(TICK, |coordinator| Some(coordinator.tend_zeroed()));

@@ -2,7 +2,7 @@
 //! and is fenced, or its node starts anew. When it ends, everything it held is free again.
 
 use crate::coordinator::Coordinator;
-use crate::lending::block_io::Pieces;
+use crate::lending::block_io::Granted;
 use crate::lending::metadata_leases;
 use crate::options::{Outbox, Refusal, SessionRef};
 use crate::replies::ReplyCache;
@@ -139,7 +139,7 @@ impl Coordinator {
             replies: ReplyCache::new(self.options.limits.replies_per_session_max),
             opens: HashMap::new(),
             state_json: String::new(),
-            pieces: Pieces::default(),
+            pieces: Granted::default(),
         };
         core.sessions.insert(node, session);
         SessionRef { node, session: id, connection }

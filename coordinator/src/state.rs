@@ -1,7 +1,7 @@
 //! What the coordinator knows in memory, behind one lock that is never held during I/O. Messages to sessions are
 //! sent while it is held, so that they leave in the order of the decisions.
 
-use crate::lending::block_io::Pieces;
+use crate::lending::block_io::Granted;
 use crate::lending::smb_right::SmbIo;
 use crate::options::Outbox;
 use crate::replies::ReplyCache;
@@ -59,7 +59,7 @@ pub(crate) struct Session {
     pub(crate) replies: ReplyCache,
     pub(crate) opens: HashMap<u64, FileId>,
     pub(crate) state_json: String,
-    pub(crate) pieces: Pieces,
+    pub(crate) pieces: Granted,
 }
 
 impl Session {

@@ -10,6 +10,7 @@ use csv_proto as proto;
 use csv_types::ByteRange;
 use csv_types::admin::{Answer, LINE_BYTES_MAX, MapExtent, Request, VolumeState};
 use csv_types::config::NodeConfig;
+use csv_types::snapshot;
 use proto::call::Op;
 use proto::reply::Body;
 use rustix::io::Errno;
@@ -86,6 +87,7 @@ pub(crate) fn ask_csvd(socket: &Path, request: &Request, limit: Duration) -> Res
         | Answer::State { .. }
         | Answer::Map { .. }
         | Answer::Trimmed { .. }
+        | Answer::Snapshot { .. }
         | Answer::Locks { .. }
         | Answer::Events { .. }) => {
             anyhow::bail!("unexpected reply from csvd: {other:?}")
@@ -141,6 +143,7 @@ fn handle(app: &Arc<App>, request: Request) -> Result<Answer> {
         Request::Crash { .. } => app.crash(),
         Request::Map { path, .. } => map(app, &path),
         Request::Trim { from, .. } => trim(app, from),
+        Request::Snapshot { what, .. } => snapshot(app, &what),
         Request::Renew { .. } => app.renew().map(|()| Answer::Ok),
         Request::Locks { .. } => Ok(Answer::Locks { rows: app.client.lock_rows(), silent: Vec::new() }),
         Request::Events { after } => Ok(Answer::Events { events: app.client.events.after(after) }),
@@ -237,6 +240,36 @@ fn trim(app: &Arc<App>, from: u64) -> Result<Answer> {
         Err(error) => {
             anyhow::bail!("cannot discard free space: {error}; check the volume with csvctl volume state")
         }
+    }
+}
+
+fn snapshot(app: &App, request: &snapshot::Request) -> Result<Answer> {
+    let call = proto::SnapshotCall {
+        request_json: serde_json::to_vec(request)?.into(),
+        read_only: request.is_read_only(),
+    };
+    match app
+        .client
+        .chan
+        .call_with(Caller::default(), Op::Snapshot(call), None, snapshot::CALL_LIMIT)
+        .map(|reply| reply.body)
+    {
+        Ok(Some(Body::Data(data))) => Ok(Answer::Snapshot { reply: serde_json::from_slice(&data.data)? }),
+        Ok(_) => anyhow::bail!("unexpected reply from the coordinator"),
+        Err(Errno::NOSYS) => {
+            let text = format!(
+                "the owner of {} runs a release without snapshots; upgrade it first",
+                app.volume.name
+            );
+            Ok(Answer::Snapshot {
+                reply: snapshot::Reply::Refused(snapshot::RefusalKind::Unsupported.because(text)),
+            })
+        }
+        Err(error) => anyhow::bail!(
+            "the request to the coordinator of {} failed and may have been partly applied: {error}. Check `csvctl \
+             volume state`, then repeat it",
+            app.volume.name
+        ),
     }
 }
 

@@ -50,10 +50,12 @@ enum Obstacle {
     NotClaimed,
     #[error("another user of the image needs its blocks")]
     Recalled,
-    #[error(
-        "no layout was granted: another node is using its blocks, or it has shrunk, or it shares blocks with another file"
-    )]
+    #[error("no layout was granted: another node is using its blocks, or it has shrunk")]
     NotLent,
+    #[error(
+        "the image shares blocks with a snapshot or a clone; the direct table returns when those are deleted"
+    )]
+    Shared,
     #[error("cannot get its layout: {0}")]
     Refused(Errno),
     #[error("the image has more than {0} extents; copy it to reduce fragmentation")]
@@ -202,7 +204,7 @@ impl Keeper {
                 return Ok(());
             }
             if had.replace(held) >= Some(held) {
-                return Err(Obstacle::NotLent);
+                return Err(self.why_not_lent());
             }
             // All that is held has to fit into one reclaim. Grants cut runs into more pieces.
             if self.inode.io.lock().cache.pieces() > 2 * RUNS_MAX {
@@ -211,10 +213,14 @@ impl Keeper {
             self.may_go_on()?;
             self.disk.mend_fallback()?;
             let range = ByteRange::new(held, self.disk.bytes.min(held + ASKED_BYTES));
-            self.client
-                .get_layout(Caller::default(), &self.inode, range, Access::Write, false)
-                .map_err(Obstacle::Refused)?;
+            self.client.get_layout_as_is(&self.inode, range).map_err(Obstacle::Refused)?;
         }
+    }
+
+    fn why_not_lent(&self) -> Obstacle {
+        let held = self.inode.io.lock().cache.held();
+        let is_shared = held.iter().flat_map(|grant| &grant.extents).any(|extent| extent.is_shared);
+        if is_shared { Obstacle::Shared } else { Obstacle::NotLent }
     }
 
     /// Writes of less than a block through csvfs leave exclusive rights, for which a mere reader elsewhere would recall the table.

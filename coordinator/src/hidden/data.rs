@@ -32,7 +32,9 @@ impl HiddenFs {
     /// As pwrite; a part may have been written (ENOSPC, EIO).
     pub fn write(&self, file: FileId, offset: u64, data: &[u8]) -> Result<()> {
         let fd = self.changing_fd(file)?;
-        pwrite_full(&fd, data, offset)
+        self.reflinks().watch(file, pwrite_full(&fd, data, offset))?;
+        // XFS has just decided which blocks to overwrite in place, and a flush would write them before the journal.
+        self.reflinks().commit_sharing(file)
     }
 
     /// Writes at the end of the file, whole against other appends, and tells where. A noted logical size moves along.
@@ -84,7 +86,7 @@ impl HiddenFs {
             match rustix::fs::fallocate(&fd, mode, offset, len) {
                 Err(Errno::INTR) => {}
                 Err(Errno::NOSPC) if self.empty_store() => {}
-                other => return other.map_err(read_only_fd),
+                other => return self.reflinks().watch(file, other.map_err(read_only_fd)),
             }
         }
     }

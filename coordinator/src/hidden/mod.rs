@@ -36,6 +36,7 @@ mod name_changes;
 mod names;
 mod orphans;
 mod outcomes;
+mod reflink;
 mod replay;
 mod size;
 mod space;
@@ -53,6 +54,7 @@ pub use damage::Damage;
 pub(crate) use intent_log::BURST_MIN;
 pub use mount::{FsKind, MountError};
 pub(crate) use outcomes::{Applied, CallKey, Outcome, OutcomeLog, Ownership, Slot, Span, State};
+pub(crate) use reflink::{History, SnapshotFile};
 pub(crate) use replay::Replayed;
 pub use space::MapError;
 pub(crate) use spares::Kind;
@@ -108,6 +110,7 @@ pub struct HiddenFs {
     /// FALLOC_FL_WRITE_ZEROES was refused once: this kernel, file system or device cannot.
     no_write_zeroes: AtomicBool,
     zeroed: Mutex<zeroed::Store>,
+    reflink: reflink::State,
     /// Noted sizes removed so far, see `size.rs`.
     settled: AtomicU64,
     change_times: Mutex<times::ChangeTimes>,
@@ -155,6 +158,7 @@ impl HiddenFs {
     /// Drops the cached descriptors of a file. To be called when its last name is gone and nobody has it open:
     /// until then the kernel keeps the blocks.
     pub fn forget(&self, file: FileId) {
+        self.reflink.forget(file);
         self.journaled.lock().remove(&file);
         let files = self.fds.lock().remove(file);
         drop(files);

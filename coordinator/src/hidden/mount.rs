@@ -179,6 +179,7 @@ impl HiddenFs {
         }
         let block_bytes =
             u32::try_from(statvfs.f_bsize).map_err(|_| Errno::INVAL).map_err(setup("statfs"))?;
+        let reflink = super::reflink::State::probe(&root_dir, kind).map_err(setup("checking for reflink"))?;
         let mut fs = HiddenFs {
             root_dir,
             kind,
@@ -197,6 +198,7 @@ impl HiddenFs {
             append_locks: (0..APPEND_LOCKS).map(|_| Mutex::new(())).collect(),
             no_write_zeroes: AtomicBool::new(false),
             zeroed: Mutex::default(),
+            reflink,
             settled: AtomicU64::new(0),
             change_times: Mutex::default(),
             latch: super::latch::Latch::default(),
@@ -239,7 +241,7 @@ impl HiddenFs {
     }
 
     /// A directory of ours, made with mode 0700 when it is not there.
-    pub(super) fn internal_subdir(&self, parent: FileId, name: &[u8]) -> super::Result<FileId> {
+    pub(crate) fn internal_subdir(&self, parent: FileId, name: &[u8]) -> super::Result<FileId> {
         match self.internal_mkdir(parent, name, 0o700) {
             Ok(attr) => id_in(attr.file),
             Err(Errno::EXIST | Errno::ROFS) => id_in(self.internal_lookup(parent, name)?.file),

@@ -86,7 +86,7 @@ impl HiddenFs {
             self.no_stale_tail(file, &fd, size)?;
             rustix::fs::fsetxattr(&fd, NAME, &size.to_le_bytes(), XattrFlags::empty())?;
         }
-        rustix::fs::ftruncate(&fd, size).map_err(super::data::read_only_fd)?;
+        self.reflinks().watch(file, rustix::fs::ftruncate(&fd, size).map_err(super::data::read_only_fd))?;
         if noted { self.forget_noted(&fd) } else { Ok(()) }
     }
 

@@ -29,6 +29,10 @@ pub enum MapError {
     Errno(#[from] Errno),
 }
 
+impl MapError {
+    pub(crate) const SHARED: MapError = MapError::NotLendable("it shares blocks with another file");
+}
+
 /// Aligned zeros for O_DIRECT, shared by all: a huge page, which the block layer takes as one piece.
 const ZEROS_BYTES: usize = 2 << 20;
 static ZEROS: LazyLock<AlignedBuf> = LazyLock::new(|| AlignedBuf::new(ZEROS_BYTES));
@@ -99,7 +103,12 @@ impl HiddenFs {
                 return Err(MapError::NotLendable(reason));
             }
         }
-        lendable(&extents_of(&fd, range, true)?, range)
+        let extents = lendable(&extents_of(&fd, range, true)?, range)?;
+        // Blocks that were shared on a mount without csvfs lack the precautions of `Reflinks::prepare`.
+        if extents.iter().any(|extent| extent.is_shared) && self.reflinks().history(file)?.is_none() {
+            return Err(MapError::SHARED);
+        }
+        Ok(extents)
     }
 
     /// Makes every byte of `range` (rounded out to blocks) allocated and written: holes and unwritten pieces become
@@ -252,7 +261,7 @@ fn extents_of(fd: &OwnedFd, range: ByteRange, sync: bool) -> Result<Vec<RawExten
 }
 
 fn reason_not_lendable(flags: u32) -> Option<&'static str> {
-    let harmless = sys::EXTENT_LAST | sys::EXTENT_MERGED | sys::EXTENT_UNWRITTEN;
+    let harmless = sys::EXTENT_LAST | sys::EXTENT_MERGED | sys::EXTENT_UNWRITTEN | sys::EXTENT_SHARED;
     if flags & !harmless == 0 {
         return None;
     }
@@ -260,7 +269,6 @@ fn reason_not_lendable(flags: u32) -> Option<&'static str> {
         flags if flags & sys::EXTENT_DATA_INLINE != 0 => "its data is stored inline in the inode",
         flags if flags & sys::EXTENT_DATA_ENCRYPTED != 0 => "it is encrypted",
         flags if flags & sys::EXTENT_ENCODED != 0 => "it is compressed",
-        flags if flags & sys::EXTENT_SHARED != 0 => "it shares blocks with another file",
         flags if flags & (sys::EXTENT_DELALLOC | sys::EXTENT_UNKNOWN) != 0 => {
             "its blocks are not allocated yet"
         }
@@ -279,18 +287,18 @@ fn lendable(raw: &[RawExtent], range: ByteRange) -> std::result::Result<Vec<Exte
         if let Some(reason) = reason_not_lendable(extent.flags) {
             return Err(MapError::NotLendable(reason));
         }
-        push(&mut extents, ByteRange::new(next, piece.start), None);
+        push(&mut extents, ByteRange::new(next, piece.start), None, false);
         let written = extent.flags & sys::EXTENT_UNWRITTEN == 0;
         let place = written.then(|| LunOffset(extent.lun_offset + (piece.start - extent.file_offset)));
-        push(&mut extents, piece, place);
+        push(&mut extents, piece, place, written && extent.flags & sys::EXTENT_SHARED != 0);
         next = piece.end;
     }
-    push(&mut extents, ByteRange::new(next, range.end), None);
+    push(&mut extents, ByteRange::new(next, range.end), None, false);
     Ok(extents)
 }
 
 /// Joins what continues the last extent, so that neither holes nor extents come in splinters.
-fn push(extents: &mut Vec<Extent>, range: ByteRange, place: Option<LunOffset>) {
+fn push(extents: &mut Vec<Extent>, range: ByteRange, place: Option<LunOffset>, is_shared: bool) {
     if range.is_empty() {
         return;
     }
@@ -300,12 +308,12 @@ fn push(extents: &mut Vec<Extent>, range: ByteRange, place: Option<LunOffset>) {
             (Some(before), Some(now)) => before.0 + last.len == now.0,
             (None, Some(_)) | (Some(_), None) => false,
         };
-        if continues && last.end() == range.start {
+        if continues && last.is_shared == is_shared && last.end() == range.start {
             last.len += range.len();
             return;
         }
     }
-    extents.push(Extent { file_offset: range.start, len: range.len(), lun_offset: place });
+    extents.push(Extent { file_offset: range.start, len: range.len(), lun_offset: place, is_shared });
 }
 
 fn gaps_of(raw: &[RawExtent], range: ByteRange) -> Vec<Gap> {
@@ -356,9 +364,15 @@ mod tests {
     }
 
     #[test]
+    fn shared_and_private_neighbours_stay_apart() {
+        let list = [raw(0, 1000, 10, sys::EXTENT_SHARED), raw(10, 1010, 10, 0)];
+        let extents = lendable(&list, ByteRange::new(0, 20)).unwrap();
+        assert_eq!(extents.iter().map(|extent| extent.is_shared).collect::<Vec<_>>(), [true, false]);
+    }
+
+    #[test]
     fn odd_extents_are_not_lent() {
         for flag in [
-            sys::EXTENT_SHARED,
             sys::EXTENT_DATA_INLINE | sys::EXTENT_NOT_ALIGNED,
             sys::EXTENT_DELALLOC | sys::EXTENT_UNKNOWN,
             sys::EXTENT_ENCODED,

@@ -23,10 +23,51 @@ pub struct Lent {
     pub range: ByteRange,
 }
 
+/// The extents that were granted to one node.
+#[derive(Debug, Default)]
+pub(crate) struct Granted {
+    private: Pieces,
+    /// A shared block belongs to several files, so each file that has one is indexed on its own. No I/O spans two files.
+    sharing: HashMap<FileId, Pieces>,
+}
+
+impl Granted {
+    /// Notes a grant's extents in place of what was known of `range`.
+    pub(crate) fn granted(&mut self, file: FileId, range: ByteRange, seq: u64, extents: &[Extent]) {
+        if extents.iter().any(|extent| extent.is_shared) {
+            self.sharing.entry(file).or_insert_with(|| self.private.split_off(file));
+        }
+        self.sharing.get_mut(&file).unwrap_or(&mut self.private).granted(file, range, seq, extents);
+    }
+
+    /// Forgets what was granted up to `up_to_seq` in `range`.
+    pub(crate) fn removed(&mut self, file: FileId, range: ByteRange, up_to_seq: u64) {
+        let Some(own) = self.sharing.get_mut(&file) else {
+            return self.private.removed(file, range, up_to_seq);
+        };
+        own.removed(file, range, up_to_seq);
+        if own.by_lun.is_empty() {
+            self.sharing.remove(&file);
+        }
+    }
+
+    /// The candidates for an I/O; see [`Pieces::find`]. Shared blocks are never found for a write.
+    fn find(&self, lun: ByteRange, block: u64, write: bool) -> impl Iterator<Item = Vec<Lent>> {
+        let is_private = |pieces: &Pieces, lent: &Lent| {
+            pieces.by_lun.range(..=lent.at.0).next_back().is_some_and(|(_, piece)| !piece.is_shared)
+        };
+        std::iter::once(&self.private).chain(self.sharing.values()).filter_map(move |pieces| {
+            pieces
+                .find(lun, block)
+                .filter(|found| !write || found.iter().all(|lent| is_private(pieces, lent)))
+        })
+    }
+}
+
 /// Which file bytes lie where on the LUN, as far as they were granted to one node. What is noted here is only a
 /// hint where to look: whether it is lent is asked of the layout table.
 #[derive(Debug, Default)]
-pub(crate) struct Pieces {
+struct Pieces {
     by_lun: BTreeMap<u64, Piece>,
     by_file: HashMap<FileId, BTreeMap<u64, u64>>,
 }
@@ -36,16 +77,33 @@ struct Piece {
     file: FileId,
     range: ByteRange,
     seq: u64,
+    is_shared: bool,
 }
 
 impl Pieces {
+    fn split_off(&mut self, file: FileId) -> Pieces {
+        let mut own = Pieces::default();
+        for lun in self.by_file.remove(&file).unwrap_or_default().into_values() {
+            self.by_lun.remove(&lun).into_iter().for_each(|piece| own.insert(lun, piece));
+        }
+        own
+    }
+
     /// Notes a grant's extents in place of what was known of `range`.
     pub(crate) fn granted(&mut self, file: FileId, range: ByteRange, seq: u64, extents: &[Extent]) {
         self.removed(file, range, u64::MAX);
         for extent in extents {
             let Some(place) = extent.lun_offset else { continue };
             self.cut_lun(ByteRange::at(place.0, extent.len));
-            self.insert(place.0, Piece { file, range: ByteRange::at(extent.file_offset, extent.len), seq });
+            self.insert(
+                place.0,
+                Piece {
+                    file,
+                    range: ByteRange::at(extent.file_offset, extent.len),
+                    seq,
+                    is_shared: extent.is_shared,
+                },
+            );
         }
     }
 
@@ -241,13 +299,9 @@ impl Coordinator {
     fn lent(&self, core: &Core, node: NodeId, lun: ByteRange, write: bool) -> Result<Vec<Lent>, Errno> {
         let session = core.sessions.get(&node).ok_or(Errno::ACCESS)?;
         let block = if write { 1 } else { u64::from(self.fs.block_bytes()) };
-        let lent = session.pieces.find(lun, block).ok_or(Errno::STALE)?;
         let access = if write { Access::Write } else { Access::Read };
-        if lent.iter().all(|lent| core.table.holds(node, lent.file, lent.range, access)) {
-            Ok(lent)
-        } else {
-            Err(Errno::STALE)
-        }
+        let is_held = |lent: &Lent| core.table.holds(node, lent.file, lent.range, access);
+        session.pieces.find(lun, block, write).find(|found| found.iter().all(is_held)).ok_or(Errno::STALE)
     }
 }
 
@@ -259,7 +313,7 @@ mod tests {
     const G: FileId = FileId { ino: 13, generation: 1 };
 
     fn extent(file_offset: u64, len: u64, lun: u64) -> Extent {
-        Extent { file_offset, len, lun_offset: Some(LunOffset(lun)) }
+        Extent { file_offset, len, lun_offset: Some(LunOffset(lun)), is_shared: false }
     }
 
     /// What is lent at these LUN bytes: file and range.
@@ -294,6 +348,21 @@ mod tests {
         assert_eq!(find(&pieces, last, 1), None, "a write may not");
         assert_eq!(find(&pieces, ByteRange::new(12_288, 20_480), 4096), None, "the next block is nobody's");
         assert_eq!(find(&pieces, ByteRange::new(4096, 12_288), 4096), None, "the block before is nobody's");
+    }
+
+    #[test]
+    fn a_shared_block_is_read_through_either_file_and_written_through_none() {
+        let mut granted = Granted::default();
+        let shared = Extent { is_shared: true, ..extent(100, 100, 5100) };
+        granted.granted(F, ByteRange::new(0, 100), 1, &[extent(0, 100, 5000)]);
+        granted.granted(F, ByteRange::new(100, 200), 2, &[shared]);
+        granted.granted(G, ByteRange::new(100, 200), 3, &[shared]);
+        let found =
+            |granted: &Granted, start, end, write| granted.find(ByteRange::new(start, end), 1, write).count();
+        assert_eq!(found(&granted, 5100, 5200, false), 2);
+        granted.removed(G, ByteRange::ALL, 9);
+        assert_eq!(found(&granted, 5050, 5150, false), 1, "across a private and a shared extent");
+        assert_eq!([found(&granted, 5050, 5100, true), found(&granted, 5050, 5150, true)], [1, 0]);
     }
 
     #[test]

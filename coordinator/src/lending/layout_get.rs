@@ -10,10 +10,11 @@ use crate::coordinator::Coordinator;
 use crate::hidden::{MapError, SET_ID_BITS};
 use crate::lending::allocator::{Allocator, Hint};
 use crate::lending::layouts::{Exclusive, access_of};
+use crate::sharing::Unsharer;
 use crate::state::{Eof, Plan};
 use csv_layout::table::LayoutTable;
 use csv_layout::{Access, Extent};
-use csv_proto::{Attr, LayoutGet, Redirect, reply};
+use csv_proto::{Attr, LayoutGet, Redirect, SharedBlocks, reply};
 use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
 
@@ -34,11 +35,46 @@ struct Want {
     access: Access,
     extend: bool,
     hint: Hint,
+    shared: SharedBlocks,
 }
 
 impl Want {
     fn allocator(self, coordinator: &Coordinator, node: NodeId) -> Allocator<'_> {
         Allocator::new(coordinator, self.file, node, self.hint)
+    }
+
+    /// The part of the request that must be private before it is granted.
+    fn private(self, size: u64) -> ByteRange {
+        let is_written = self.access != Access::Read && self.shared != SharedBlocks::Keep;
+        ByteRange::new(self.offset, self.end).intersect(&ByteRange::new(0, if is_written { size } else { 0 }))
+    }
+
+    /// Makes the requested range writable. Returns the range that has changed for this, if any.
+    async fn allocate(
+        self,
+        coordinator: &Coordinator,
+        node: NodeId,
+        asked: ByteRange,
+        size: u64,
+    ) -> Result<Option<ByteRange>, MapError> {
+        if self.access == Access::Read {
+            return Ok(None);
+        }
+        let unshared = Unsharer::new(coordinator, self.file).unshare(self.private(size)).await?;
+        let allocator = self.allocator(coordinator, node);
+        if self.extend {
+            return allocator.prepare_tail().await.map(|()| None);
+        }
+        let changed = [unshared, allocator.fill(asked).await?].into_iter().flatten();
+        Ok(changed.reduce(|a, b| ByteRange::new(a.start.min(b.start), a.end.max(b.end))))
+    }
+
+    fn map(self, coordinator: &Coordinator, range: ByteRange) -> Result<Vec<Extent>, MapError> {
+        let extents = Unsharer::new(coordinator, self.file).map(range)?;
+        if self.shared == SharedBlocks::Unknown && extents.iter().any(|extent| extent.is_shared) {
+            return Err(MapError::SHARED);
+        }
+        Ok(extents)
     }
 
     /// True if the node holds the byte before `range`. It then has the surrounding map already, which in a sparse image has
@@ -72,7 +108,15 @@ impl Coordinator {
         if end > i64::MAX.cast_unsigned() {
             return Err(Errno::FBIG.into());
         }
-        let want = Want { file, offset: get.offset, end, access, extend: get.extend, hint: Hint::of(&get) };
+        let want = Want {
+            file,
+            offset: get.offset,
+            end,
+            access,
+            extend: get.extend,
+            hint: Hint::of(&get),
+            shared: get.shared(),
+        };
         let done = self.get_until_it_stays(call, want).await;
         if want.extend && !matches!(done, Ok(Done::Sent)) {
             self.settle_unlent(file);
@@ -133,13 +177,7 @@ impl Coordinator {
             }
             self.rounded(ByteRange::new(want.offset, want.end.min(end)), want.access, end)
         };
-        let allocator = want.allocator(self, node);
-        let allocated = match want.access {
-            _ if want.extend => allocator.prepare_tail().await.map(|()| None),
-            Access::Write | Access::Exclusive => allocator.fill(asked).await,
-            Access::Read => Ok(None),
-        };
-        let filled = match allocated {
+        let filled = match want.allocate(self, node, asked, attr.size).await {
             Err(MapError::NotLendable(reason)) => return Ok(Tried::Redirect(reason)),
             other => other?,
         };
@@ -201,13 +239,18 @@ impl Coordinator {
         if nlink == 0 && !orphan {
             return Err(Fail::new(Errno::STALE, "the file was removed in the meantime"));
         }
-        let mapped = if want.extend {
+        let (unsharer, is_written) = (Unsharer::new(self, want.file), want.access != Access::Read);
+        let mapped = if is_written && !unsharer.is_private(want.private(size))? {
+            Ok(Mapped::Again)
+        } else if want.extend {
             self.map_tail(want, asked, limit, size, node)
         } else {
             self.map_inside(want, asked, limit, size, node)
         };
         match mapped {
             Ok(Mapped::Plan(range, plan)) => {
+                // Also for reading: the node may hold an older right to write in this range, and the new map applies to it.
+                unsharer.commit_map()?;
                 Ok(Mapped::Plan(range, Plan { set_id: mode & SET_ID_BITS != 0, ..plan }))
             }
             Ok(mapped) => Ok(mapped),
@@ -235,8 +278,8 @@ impl Coordinator {
             return Ok(Mapped::Again);
         }
         let window = around(asked, limit.intersect(&inside));
-        let extents = match self.fs.map(want.file, window) {
-            Err(MapError::NotLendable(_)) if window != asked => self.fs.map(want.file, asked)?,
+        let extents = match want.map(self, window) {
+            Err(MapError::NotLendable(_)) if window != asked => want.map(self, asked)?,
             other => other?,
         };
         let extents = trim(extents, want.offset);
@@ -261,11 +304,11 @@ impl Coordinator {
         let alloc_end = allocator.extend(ByteRange::new(from, want.end), size)?;
         let window =
             around(ByteRange::new(asked.start, alloc_end), limit.intersect(&ByteRange::new(0, alloc_end)));
-        let extents = self.fs.map(want.file, window)?;
+        let extents = want.map(self, window)?;
         let extents = if extents.len() > GRANT_EXTENTS_MAX {
             // From the request on there is all of it; the rest is asked for when it is needed.
             let near = ByteRange::new(from.max(asked.start), alloc_end);
-            self.fs.map(want.file, near)?
+            want.map(self, near)?
         } else {
             extents
         };
@@ -323,8 +366,9 @@ mod tests {
 
     #[test]
     fn trimming_keeps_the_requested_extent() {
-        let extents: Vec<Extent> =
-            (0..10_000).map(|i| Extent { file_offset: i * 10, len: 10, lun_offset: None }).collect();
+        let extents: Vec<Extent> = (0..10_000)
+            .map(|i| Extent { file_offset: i * 10, len: 10, lun_offset: None, is_shared: false })
+            .collect();
         let kept = trim(extents, 55_555);
         assert_eq!(kept.len(), GRANT_EXTENTS_MAX);
         assert!(hull(&kept).contains(&ByteRange::at(55_555, 1)));

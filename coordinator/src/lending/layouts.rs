@@ -211,6 +211,7 @@ impl Coordinator {
         };
         held.await.map_err(|_| Errno::SHUTDOWN)?;
         self.block_idle(file, range, except.unwrap_or(NOBODY)).await;
+        self.sharing.before_change(&self.fs, file, range);
         Ok(guard)
     }
 
@@ -342,5 +343,6 @@ pub(crate) fn wire_extent(extent: &Extent) -> LayoutExtent {
         len: extent.len,
         zeros: extent.lun_offset.is_none(),
         lun_offset: extent.lun_offset.map_or(0, |place| place.0),
+        shared: extent.is_shared,
     }
 }

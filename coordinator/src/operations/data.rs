@@ -11,6 +11,7 @@ use crate::lending::layouts::{Exclusive, Guard, Shared};
 use crate::lending::metadata_leases::{Change, Subject};
 use crate::operations::dispatch::count;
 use crate::operations::once::Once;
+use crate::sharing::RangeClone;
 use csv_proto::{CopyRange, Data, Fallocate, Fsync, Read, Seek, SetAttr, Write, file_id, reply};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
@@ -234,10 +235,13 @@ impl Coordinator {
             return self.counted(call, dst, applied.count).await;
         }
         self.freshen(src, None).await?;
-        let len = op.len.min(COPY_BYTES_MAX).min(self.size(src).await?.saturating_sub(op.src_offset));
+        let len = op.len.min(self.size(src).await?.saturating_sub(op.src_offset));
         if len == 0 {
             return Ok(count(0, None).into());
         }
+        let clone =
+            RangeClone::prepare(self, (src, ByteRange::at(op.src_offset, len)), (dst, op.dst_offset)).await?;
+        let len = clone.map_or(len.min(COPY_BYTES_MAX), RangeClone::len);
         let from = ByteRange::at(op.src_offset, len);
         let to = ByteRange::at(op.dst_offset, len);
         let copied = {
@@ -248,10 +252,12 @@ impl Coordinator {
                 self.own_with(dst, Span::Bytes(to), Some((src, from))).await?
             };
             // It may have been cut meanwhile, and the size on disk may run ahead.
-            let len = len.min(self.fs.attr(src)?.size.saturating_sub(from.start));
+            let len = len.min(COPY_BYTES_MAX).min(self.fs.attr(src)?.size.saturating_sub(from.start));
             self.kill_set_id(dst, op.kill_suidgid)?;
             let copy = || {
-                let count = if self.cacheable(src) {
+                let count = if let Some(cloned) = clone.map(|clone| clone.run(self)).transpose()?.flatten() {
+                    cloned
+                } else if self.cacheable(src) && !self.fs.reflinks().kernel_would_clone() {
                     self.fs.copy_range(src, from.start, dst, to.start, len)?
                 } else {
                     self.fs.copy_direct(src, from.start, dst, to.start, len)?

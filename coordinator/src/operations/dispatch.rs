@@ -4,6 +4,7 @@ use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
 use crate::operations::names::Make;
 use crate::operations::rules::When;
+use crate::sharing::{self, Catalog};
 use csv_proto::{Count, Data, ListXattr, MapFile, MapReply, StateList, call::Op, reply};
 use csv_types::ByteRange;
 use rustix::io::Errno;
@@ -24,6 +25,7 @@ impl Coordinator {
         if when == When::Normal && self.core.lock().is_withdrawn(call.at) {
             return Err(Errno::INTR.into());
         }
+        Catalog(self).check_mutable(&op)?;
         match op {
             Op::Lookup(op) => self.lookup(call, op).await,
             Op::Getattr(op) => self.getattr(call, op).await,
@@ -62,6 +64,7 @@ impl Coordinator {
             Op::ListStates(_) => Ok(reply::Body::States(StateList { state_json: self.states() }).into()),
             Op::MapFile(op) => self.map_file(op),
             Op::SmbRight(_) => self.smb_right(call).await,
+            Op::Snapshot(op) => sharing::serve(self, call, op).await,
             Op::Trim(op) => {
                 let trimmed = self.fs.trim(ByteRange::at(op.offset, op.len), op.min_len)?;
                 Ok(count(trimmed, None).into())

@@ -6,6 +6,7 @@ use crate::hidden::{Slot, State};
 use crate::lending::layouts::Exclusive;
 use crate::lending::metadata_leases::Change;
 use crate::operations::once::Once;
+use crate::sharing::Catalog;
 use csv_proto::{Attr, Rename, RmDir, Unlink, component, file_id};
 use csv_types::{FileId, NodeId};
 
@@ -59,6 +60,7 @@ impl Coordinator {
         let dir = {
             let _names = self.exclusive(parent).await;
             let dir = file_id(self.fs.lookup(parent, name)?.file)?;
+            Catalog(self).check_movable(dir)?;
             self.removing(call, parent, name, dir).run_plain(|| self.fs.rmdir(parent, name))?;
             dir
         };
@@ -80,6 +82,9 @@ impl Coordinator {
             let _second = if first == second { None } else { Some(self.exclusive(second).await) };
             let target = self.existing(new_parent, new_name)?;
             let source = self.fs.lookup(parent, name)?;
+            for attr in target.iter().chain([&source]) {
+                Catalog(self).check_movable(file_id(attr.file)?)?;
+            }
             let once = self.removing(call, parent, name, file_id(source.file)?);
             changes.push(moved(&source)?);
             match target {

@@ -49,6 +49,9 @@ pub(crate) fn rules(op: &Op) -> Rules {
         Op::LayoutCommit(_) => again(When::Always),
         Op::Getlk(_) | Op::Seek(_) => again(When::NoGrace),
         Op::Read(_) | Op::LayoutGet(_) | Op::Trim(_) => again(When::Normal),
+        Op::Snapshot(op) if op.read_only => again(When::NoGrace),
+        // It commits its own changes.
+        Op::Snapshot(_) => once(When::Normal, Changes::default()),
         Op::LayoutReclaim(_) | Op::AdminOrder(_) => once(When::Always, Changes::default()),
         Op::Setlk(op) => once(if op.reclaim { When::Always } else { When::NoGrace }, Changes::default()),
         Op::Open(op) if op.flags & libc::O_TRUNC.cast_unsigned() == 0 => {
@@ -92,6 +95,7 @@ pub(crate) fn is_idempotent(op: &Op) -> bool {
         Op::Setxattr(op) => lacks(op.flags, libc::XATTR_CREATE),
         Op::Fallocate(op) => lacks(op.mode, !libc::FALLOC_FL_KEEP_SIZE),
         Op::Write(op) => !op.append,
+        Op::Snapshot(op) => op.read_only,
         Op::CopyRange(_)
         | Op::Lookup(_)
         | Op::Getattr(_)

@@ -11,5 +11,7 @@ mod node;
 mod resent;
 pub(crate) mod rig;
 mod sessions;
+mod sharing;
+mod snapshots;
 mod stress;
 mod torture;

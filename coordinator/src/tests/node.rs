@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
+const UNSHARE: i32 = csv_proto::SharedBlocks::Unshare as i32;
+
 #[derive(Default)]
 struct Seen {
     replies: HashMap<u64, Reply>,
@@ -308,7 +310,14 @@ impl Node {
     pub(crate) fn get(&self, file: FileId, offset: u64, len: u64, access: csv_proto::Access) -> Op {
         let _ = self;
         let file = Some(file.into());
-        Op::LayoutGet(LayoutGet { file, offset, len, access: access.into(), ..LayoutGet::default() })
+        Op::LayoutGet(LayoutGet {
+            file,
+            offset,
+            len,
+            access: access.into(),
+            shared: UNSHARE,
+            ..LayoutGet::default()
+        })
     }
 
     pub(crate) fn granted(
@@ -323,7 +332,14 @@ impl Node {
 
     pub(crate) fn extend(&self, file: FileId, offset: u64, len: u64) -> LayoutGrant {
         let file = Some(file.into());
-        grant(self.ok(Op::LayoutGet(LayoutGet { file, offset, len, extend: true, ..LayoutGet::default() })))
+        grant(self.ok(Op::LayoutGet(LayoutGet {
+            file,
+            offset,
+            len,
+            extend: true,
+            shared: UNSHARE,
+            ..LayoutGet::default()
+        })))
     }
 
     pub(crate) fn truncate(&self, file: FileId, size: u64) -> Op {

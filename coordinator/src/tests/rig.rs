@@ -87,7 +87,7 @@ impl Rig {
         let device = run("losetup", &["--find", "--show", "--direct-io=on", image.to_str().unwrap()]);
         match kind {
             FsKind::Ext4 => run("mkfs.ext4", &["-q", "-F", "-m", "0", &device]),
-            FsKind::Xfs => run("mkfs.xfs", &["-q", "-f", "-m", "reflink=0", &device]),
+            FsKind::Xfs => run("mkfs.xfs", &["-q", "-f", "-m", "reflink=1", "-d", "cowextsize=1", &device]),
         };
         Rig {
             coordinator: None,

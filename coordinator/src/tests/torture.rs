@@ -44,6 +44,7 @@ impl Writer<'_> {
             extend,
             want_ahead_bytes: 0,
             ahead: false,
+            shared: csv_proto::SharedBlocks::Unshare.into(),
         }))
     }
 

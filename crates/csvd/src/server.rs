@@ -196,6 +196,7 @@ impl Server {
             | Request::Role { volume, .. }
             | Request::RoleStatus { volume }
             | Request::Map { volume, .. }
+            | Request::Snapshot { volume, .. }
             | Request::Trim { volume, .. } => self.pass_on(volume, request),
             Request::Renew { volume } => self.renew(volume, request),
         }

@@ -40,6 +40,8 @@ pub struct Extent {
     pub len: u64,
     /// Place on the LUN, or `None` for a hole or unwritten space: reads as zeros, is never written under the grant.
     pub lun_offset: Option<LunOffset>,
+    /// Another file maps the same blocks. They may be read, but never written under the grant.
+    pub is_shared: bool,
 }
 
 impl Extent {

@@ -66,6 +66,13 @@ pub enum Request {
         /// Where to go on in the file system, in bytes.
         from: u64,
     },
+    /// A request about snapshots or clones, for the volume's coordinator.
+    Snapshot {
+        /// Volume name.
+        volume: String,
+        /// What to do.
+        what: crate::snapshot::Request,
+    },
     /// End csvfs in good order, so that the one that is installed now goes on with its work.
     Renew {
         /// Volume name.
@@ -273,6 +280,11 @@ pub enum Answer {
         next: Option<u64>,
         /// Size of the file system, in bytes.
         size: u64,
+    },
+    /// The reply to [`Request::Snapshot`].
+    Snapshot {
+        /// From the coordinator.
+        reply: crate::snapshot::Reply,
     },
     /// Rows of `csvctl volume locks`.
     Locks {

@@ -11,6 +11,7 @@ pub mod ids;
 pub mod input;
 pub mod mode;
 pub mod range;
+pub mod snapshot;
 
 pub use ids::{Epoch, FileId, LifeSign, LunOffset, NodeId, VolumeId};
 pub use mode::{Mode, ModeKind, Reason};

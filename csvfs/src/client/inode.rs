@@ -450,8 +450,12 @@ mod tests {
     #[test]
     fn a_failed_flush_loses_writes_in_flight_but_not_reads() {
         let (mut io, range) = (FileIo::default(), ByteRange::new(0, 4096));
-        let extent =
-            csv_layout::Extent { file_offset: 0, len: 4096, lun_offset: Some(csv_types::LunOffset(1 << 20)) };
+        let extent = csv_layout::Extent {
+            file_offset: 0,
+            len: 4096,
+            lun_offset: Some(csv_types::LunOffset(1 << 20)),
+            is_shared: false,
+        };
         io.cache.granted(1, range, csv_layout::Access::Write, &[extent], None);
         assert!(matches!(io.cache.begin_read(range, &mut Vec::new()), Outcome::Hit(_)));
         assert!(!io.lose_device_cache());
@@ -490,7 +494,9 @@ mod tests {
         drop(io);
         assert_eq!(listed(), [12]);
         let mut io = written.io.lock();
-        let extents = [proto::LayoutExtent { file_offset: 0, len: 4096, zeros: false, lun_offset: 0 }].into();
+        let extents =
+            [proto::LayoutExtent { file_offset: 0, len: 4096, zeros: false, lun_offset: 0, shared: false }]
+                .into();
         let (access, end) = (proto::Access::Exclusive.into(), u64::MAX);
         io.take_grant(&proto::LayoutGrant {
             seq: 1,
@@ -520,7 +526,13 @@ mod tests {
     #[test]
     fn the_last_block_is_no_right_to_move_the_end() {
         let mut io = FileIo::default();
-        let extent = proto::LayoutExtent { file_offset: 0, len: 4096, zeros: false, lun_offset: 1 << 20 };
+        let extent = proto::LayoutExtent {
+            file_offset: 0,
+            len: 4096,
+            zeros: false,
+            lun_offset: 1 << 20,
+            shared: false,
+        };
         let exclusive = proto::Access::Exclusive.into();
         let grant = proto::LayoutGrant {
             seq: 1,
@@ -548,7 +560,13 @@ mod tests {
     fn an_overwrite_is_whole_blocks_inside_the_file() {
         const MIB: u64 = 1 << 20;
         let mut io = FileIo::default();
-        let extent = proto::LayoutExtent { file_offset: 0, len: 8 * MIB, zeros: false, lun_offset: 1 << 30 };
+        let extent = proto::LayoutExtent {
+            file_offset: 0,
+            len: 8 * MIB,
+            zeros: false,
+            lun_offset: 1 << 30,
+            shared: false,
+        };
         let grant = proto::LayoutGrant {
             seq: 1,
             end: u64::MAX,

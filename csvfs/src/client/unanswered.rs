@@ -240,6 +240,7 @@ fn kind_of(op: &Op) -> Option<(u64, u64)> {
         | Op::ListStates(_)
         | Op::MapFile(_)
         | Op::SmbRight(_)
+        | Op::Snapshot(_)
         | Op::Trim(_) => return None,
     };
     Some((kind, 0))

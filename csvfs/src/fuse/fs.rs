@@ -555,8 +555,8 @@ impl Filesystem for CsvFs {
     }
 }
 
-/// Bytes that one copy_file_range call moves at most, so that it stays interruptible.
-const COPY_BYTES_MAX: u64 = 64 << 20;
+/// Bytes that one copy_file_range call requests at most. The coordinator limits the work per call.
+const COPY_BYTES_MAX: u64 = 2047 << 20;
 
 impl CsvFs {
     fn in_dir<'a>(&self, parent: INodeNo, name: &'a OsStr) -> Res<InDir<'a>> {

@@ -21,6 +21,7 @@ pub(super) fn admit_volume(request: &Request) -> anyhow::Result<Option<String>> 
         Request::Redirect { .. }
         | Request::Maintenance { .. }
         | Request::Trim { .. }
+        | Request::Snapshot { .. }
         | Request::Map { .. }
         | Request::Locks { .. } => anyhow::bail!(API_ONLY),
     }

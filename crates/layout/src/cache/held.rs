@@ -39,10 +39,15 @@ impl LayoutCache {
         let mut last_rights = None;
         for piece in self.map.iter() {
             let Some(access) = piece.rights.access() else { continue };
-            let extent =
-                |lun_offset| Extent { file_offset: piece.range.start, len: piece.range.len(), lun_offset };
+            let is_shared = matches!(piece.place, Place::Shared(_));
+            let extent = |lun_offset| Extent {
+                file_offset: piece.range.start,
+                len: piece.range.len(),
+                lun_offset,
+                is_shared,
+            };
             let extent = match piece.place {
-                Place::Lun(at) => Some(extent(Some(at))),
+                Place::Lun(at) | Place::Shared(at) => Some(extent(Some(at))),
                 Place::Zeros => Some(extent(None)),
                 Place::Unknown => None,
             };

@@ -14,6 +14,8 @@ use csv_types::{ByteRange, LunOffset};
 pub(super) enum Place {
     /// On the LUN, first byte at this offset.
     Lun(LunOffset),
+    /// As `Lun`, but shared with another file, and so only for reading.
+    Shared(LunOffset),
     /// Nowhere: reads as zeros.
     Zeros,
     /// The grant did not say, as behind the allocated end of a file whose end may be moved.
@@ -39,6 +41,7 @@ impl Place {
     fn moved(self, bytes: u64) -> Place {
         match self {
             Place::Lun(at) => Place::Lun(LunOffset(at.0 + bytes)),
+            Place::Shared(at) => Place::Shared(LunOffset(at.0 + bytes)),
             Place::Zeros | Place::Unknown => self,
         }
     }
@@ -92,7 +95,7 @@ impl Map {
     }
 
     /// Appends the segments of `range`; false when `need` is not held on all of it, a place is not known or, for
-    /// `on_lun`, is not on the LUN. `out` then has what lies in front of that.
+    /// `on_lun`, is not the file's own on the LUN. `out` then has what lies in front of that.
     #[inline]
     pub(super) fn segments(
         &self,
@@ -111,8 +114,9 @@ impl Map {
             }
             let lun_offset = match piece.place {
                 Place::Lun(lun) => Some(LunOffset(lun.0 + (at - piece.range.start))),
+                Place::Shared(lun) if !on_lun => Some(LunOffset(lun.0 + (at - piece.range.start))),
                 Place::Zeros if !on_lun => None,
-                Place::Zeros | Place::Unknown => return false,
+                Place::Shared(_) | Place::Zeros | Place::Unknown => return false,
             };
             let end = piece.range.end.min(range.end);
             push(out, Segment { file_offset: at, len: end - at, lun_offset });
@@ -131,7 +135,9 @@ impl Map {
             let extent = extent.filter(|extent| extent.end() > at);
             let (place, end) = match extent {
                 Some(extent) if extent.file_offset <= at => {
-                    let place = extent.lun_offset.map_or(Place::Zeros, Place::Lun);
+                    let place = extent
+                        .lun_offset
+                        .map_or(Place::Zeros, if extent.is_shared { Place::Shared } else { Place::Lun });
                     (place.moved(at - extent.file_offset), extent.end())
                 }
                 Some(extent) => (Place::Unknown, extent.file_offset),
@@ -245,7 +251,7 @@ mod tests {
     }
 
     fn extent(file_offset: u64, len: u64, lun: Option<u64>) -> Extent {
-        Extent { file_offset, len, lun_offset: lun.map(LunOffset) }
+        Extent { file_offset, len, lun_offset: lun.map(LunOffset), is_shared: false }
     }
 
     fn ranges(map: &Map) -> Vec<ByteRange> {
@@ -285,6 +291,20 @@ mod tests {
             assert!(map.segments(r(10, 20), Access::Write, true, &mut out));
             assert_eq!(out[0].lun_offset, Some(LunOffset(710)));
         }
+    }
+
+    #[test]
+    fn shared_blocks_are_read_and_not_written_until_a_newer_grant_makes_them_private() {
+        let mut map = Map::default();
+        let private = extent(0, 100, Some(700));
+        map.add(r(0, 100), 1, Access::Read, &[private]);
+        map.add(r(0, 100), 2, Access::Write, &[Extent { is_shared: true, ..private }]);
+        map.add(r(40, 60), 3, Access::Write, &[private]);
+        let mut out = Vec::new();
+        assert!(map.segments(r(10, 90), Access::Read, false, &mut out));
+        assert_eq!(out, [Segment { file_offset: 10, len: 80, lun_offset: Some(LunOffset(710)) }]);
+        let is_writable = |range| map.segments(range, Access::Write, true, &mut Vec::new());
+        assert_eq!([r(39, 60), r(40, 60), r(40, 61)].map(is_writable), [false, true, false]);
     }
 
     #[test]

@@ -12,7 +12,12 @@ fn r(start: u64, end: u64) -> ByteRange {
 const LUN: u64 = 1 << 30;
 
 fn extents(range: ByteRange) -> [Extent; 1] {
-    [Extent { file_offset: range.start, len: range.len(), lun_offset: Some(LunOffset(LUN + range.start)) }]
+    [Extent {
+        file_offset: range.start,
+        len: range.len(),
+        lun_offset: Some(LunOffset(LUN + range.start)),
+        is_shared: false,
+    }]
 }
 
 struct Bed {
@@ -94,7 +99,7 @@ fn writes_that_are_not_whole_blocks_need_exclusive() {
 #[test]
 fn holes_read_as_zeros_and_are_not_written() {
     let mut bed = Bed::with(r(0, 0), Access::Read);
-    let hole = Extent { file_offset: 0, len: 4096, lun_offset: None };
+    let hole = Extent { file_offset: 0, len: 4096, lun_offset: None, is_shared: false };
     bed.cache.granted(1, r(0, 4096), Access::Exclusive, &[hole], None);
     assert!(matches!(bed.read(r(0, 10)), Outcome::Hit(_)));
     assert_eq!(bed.segments, [Segment { file_offset: 0, len: 10, lun_offset: None }]);

@@ -123,6 +123,7 @@ impl World {
                 file_offset: block * BLOCK,
                 len: BLOCK,
                 lun_offset: Some(self.lun_offset(file, block)),
+                is_shared: false,
             })
             .collect();
         if !range.is_empty() {

@@ -125,6 +125,27 @@ pub fn fiemap(file: impl AsFd, start: u64, len: u64, sync: bool) -> io::Result<V
     Ok(found)
 }
 
+/// The end of the first batch of extents in `start..start + len`, or the end of that range if it has fewer.
+///
+/// # Errors
+/// As [`fiemap`].
+pub fn fiemap_batch_end(file: impl AsFd, start: u64, len: u64) -> io::Result<u64> {
+    let end = start.saturating_add(len);
+    if start == end {
+        return Ok(end);
+    }
+    let mut batch = new_batch();
+    (batch.start, batch.length) = (start, end - start);
+    batch.extent_count = u32::try_from(BATCH).map_err(io::Error::other)?;
+    ask(&file, &mut batch)?;
+    let last = &batch.extents[BATCH - 1];
+    if batch.mapped_extents < batch.extent_count || last.flags & EXTENT_LAST != 0 {
+        return Ok(end);
+    }
+    let reached = last.logical.saturating_add(last.length);
+    if reached > start { Ok(reached.min(end)) } else { Err(Errno::IO.into()) }
+}
+
 fn new_batch() -> Box<Fiemap> {
     Box::new(Fiemap {
         start: 0,

@@ -72,7 +72,9 @@ const XFS_GEOMETRY_OPCODE: Opcode = opcode::read::<XfsGeometry>(b'X', 100);
 struct XfsGeometry {
     sizes: [u32; 7],
     inodes_max: u32,
-    rest: [u32; 20],
+    geometry: [u32; 15],
+    flags: u32,
+    rest: [u32; 4],
 }
 const _: () = assert!(size_of::<XfsGeometry>() == 112);
 
@@ -98,13 +100,28 @@ pub fn grow_ext4(file: impl AsFd, blocks: u64) -> rustix::io::Result<()> {
 /// # Errors
 /// The kernel's errno: `EINVAL` when the device has fewer.
 pub fn grow_xfs(file: impl AsFd, blocks: u64) -> rustix::io::Result<()> {
-    let mut geometry = XfsGeometry::default();
-    // SAFETY: the number is XFS_IOC_FSGEOMETRY_V1, which writes a `struct xfs_fsop_geom_v1` to its argument.
-    unsafe { ioctl(file.as_fd(), Updater::<XFS_GEOMETRY_OPCODE, XfsGeometry>::new(&mut geometry)) }?;
+    let geometry = xfs_geometry(&file)?;
     // The call would change that as well.
     let grow = XfsGrow { blocks, inodes_max: geometry.inodes_max };
     // SAFETY: the number is XFS_IOC_FSGROWFSDATA, which reads a `struct xfs_growfs_data` from its argument and writes nothing.
     unsafe { ioctl(file, Setter::<XFS_GROW_OPCODE, XfsGrow>::new(grow)) }
+}
+
+fn xfs_geometry(file: impl AsFd) -> rustix::io::Result<XfsGeometry> {
+    let mut geometry = XfsGeometry::default();
+    // SAFETY: the number is XFS_IOC_FSGEOMETRY_V1, which writes a `struct xfs_fsop_geom_v1` to its argument.
+    unsafe { ioctl(file, Updater::<XFS_GEOMETRY_OPCODE, XfsGeometry>::new(&mut geometry)) }?;
+    Ok(geometry)
+}
+
+/// True if files of the mounted XFS behind `file` can share blocks.
+///
+/// # Errors
+/// The kernel's errno: `ENOTTY` on another file system.
+pub fn xfs_has_reflink(file: impl AsFd) -> rustix::io::Result<bool> {
+    /// `XFS_FSOP_GEOM_FLAGS_REFLINK`.
+    const REFLINK: u32 = 1 << 20;
+    Ok(xfs_geometry(file)?.flags & REFLINK != 0)
 }
 
 /// `struct xfs_exchange_range`.

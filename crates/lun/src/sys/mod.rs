@@ -10,18 +10,21 @@ mod handle;
 pub(crate) mod mapper;
 mod memory_disk;
 pub(crate) mod raw;
+mod reflink;
 
 pub use clock::{ClockStatus, clock_status};
 pub use fiemap::{
     EXTENT_DATA_ENCRYPTED, EXTENT_DATA_INLINE, EXTENT_DATA_TAIL, EXTENT_DELALLOC, EXTENT_ENCODED,
     EXTENT_LAST, EXTENT_MERGED, EXTENT_NOT_ALIGNED, EXTENT_SHARED, EXTENT_UNKNOWN, EXTENT_UNWRITTEN,
-    EXTENTS_MAX, RawExtent, fiemap,
+    EXTENTS_MAX, RawExtent, fiemap, fiemap_batch_end,
 };
 pub use fs::{
     CacheStat, SHUTDOWN_DEFAULT, SHUTDOWN_LOGFLUSH, SHUTDOWN_NOLOGFLUSH, TRIM_OPCODE, WriteBack,
     block_device_bytes, cachestat, drop_block_device_cache, exchange_range, fallocate_write_zeroes,
     fs_shutdown, grow_ext4, grow_xfs, inode_generation, take_write_back_error, trim, write_back,
+    xfs_has_reflink,
 };
 pub use handle::{HANDLE_BYTES_MAX, name_to_handle, open_by_handle};
 pub use memory_disk::memory_disk;
 pub use raw::{limit_loop_device, update_loop_size};
+pub use reflink::{clone_range, cow_extent_bytes, free_cow_reservations, set_cow_extent_bytes};

@@ -28,7 +28,21 @@ impl VolumeClient {
         access: Access,
         extend: bool,
     ) -> Result<(), Errno> {
-        let op = Op::LayoutGet(layout_get(inode, range, access, extend));
+        self.request_layout(caller, inode, layout_get(inode, range, access, extend))
+    }
+
+    /// As [`VolumeClient::get_layout`] for writing, but blocks that the file shares stay shared, and so cannot be written.
+    pub(crate) fn get_layout_as_is(&self, inode: &Arc<Inode>, range: ByteRange) -> Result<(), Errno> {
+        let get = layout_get(inode, range, Access::Write, false);
+        self.request_layout(
+            Caller::default(),
+            inode,
+            proto::LayoutGet { shared: proto::SharedBlocks::Keep.into(), ..get },
+        )
+    }
+
+    fn request_layout(&self, caller: Caller, inode: &Arc<Inode>, get: proto::LayoutGet) -> Result<(), Errno> {
+        let (access, op) = (access_of(get.access), Op::LayoutGet(get));
         let (receiver, book) = (inode.clone(), self.book.clone());
         let on_reply = Box::new(move |reply: &proto::Reply, _| {
             let mut io = receiver.io.lock();
@@ -148,6 +162,7 @@ fn layout_get(inode: &Inode, range: ByteRange, access: Access, extend: bool) -> 
         extend,
         want_ahead_bytes: inode.io.lock().prealloc.ahead_bytes(),
         ahead: false,
+        shared: proto::SharedBlocks::Unshare.into(),
     }
 }
 
@@ -205,6 +220,7 @@ impl FileIo {
                 file_offset: extent.file_offset,
                 len: extent.len,
                 lun_offset: (!extent.zeros).then_some(LunOffset(extent.lun_offset)),
+                is_shared: extent.shared,
             })
             .collect();
         let eof = grant.eof.then_some(csv_layout::cache::EofRight {
@@ -243,6 +259,7 @@ impl FileIo {
                         len: extent.len,
                         zeros: extent.lun_offset.is_none(),
                         lun_offset: extent.lun_offset.map_or(0, |place| place.0),
+                        shared: extent.is_shared,
                     })
                     .collect(),
             })

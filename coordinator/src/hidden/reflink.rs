@@ -1,0 +1,344 @@
+//! Files that share blocks, on XFS (decision 060).
+//!
+//! The locks and guards that each call needs are the caller's business; see `crate::sharing`.
+
+use super::attr::keep_mtime;
+use super::data::read_only_fd;
+use super::{FsKind, HiddenFs, Result, errno, id_in, or_by_path, proc_path};
+use csv_lun::sys::{self, RawExtent};
+use csv_types::{ByteRange, FileId};
+use parking_lot::Mutex;
+use prost::Message;
+use rustix::fs::{Advice, FallocateFlags, OFlags, XattrFlags};
+use rustix::io::Errno;
+use std::collections::HashSet;
+use std::os::fd::OwnedFd;
+
+/// With a larger unit, XFS reserves the neighbours of a block that it copies. FIEMAP does not show that, and the next write
+/// through the file would move blocks that are granted to other nodes.
+const COW_EXTENT_BYTES: u32 = 4096;
+const HISTORY_NAME: &str = "trusted.csv.shared";
+const SNAPSHOT_NAME: &str = "trusted.csv.snapshot";
+const VALUE_BYTES_MAX: usize = 64 << 10;
+
+/// Stored with every file that has ever shared blocks.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct History {
+    /// Its copies in snapshots. Only a hint: they may be deleted, or share nothing with it any more.
+    #[prost(message, repeated, tag = "1")]
+    snapshots: Vec<csv_proto::FileId>,
+}
+
+impl History {
+    pub(crate) fn snapshots(&self) -> impl Iterator<Item = FileId> {
+        self.snapshots.iter().filter_map(|file| id_in(Some(*file)).ok())
+    }
+
+    pub(crate) fn add_snapshot(&mut self, copy: FileId) {
+        if !self.snapshots.contains(&copy.into()) {
+            self.snapshots.push(copy.into());
+        }
+    }
+}
+
+/// What is known about sharing on one mount.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// The file system has reflink, so the kernel's `copy_file_range` would clone.
+    has_reflink: bool,
+    /// csvfs formatted it for snapshots. The root's copy-on-write extent size is the mark of that.
+    is_enabled: bool,
+    /// Files in which a copy-on-write has failed, and may have left reservations. None survives a mount.
+    unclean: Mutex<HashSet<FileId>>,
+}
+
+impl State {
+    pub(super) fn probe(root: &OwnedFd, kind: FsKind) -> Result<State> {
+        let has_reflink = kind == FsKind::Xfs && sys::xfs_has_reflink(root)?;
+        let is_enabled = has_reflink && sys::cow_extent_bytes(root)? == Some(COW_EXTENT_BYTES);
+        Ok(State { has_reflink, is_enabled, unclean: Mutex::default() })
+    }
+
+    pub(super) fn forget(&self, file: FileId) {
+        self.unclean.lock().remove(&file);
+    }
+}
+
+/// The sharing calls of a [`HiddenFs`].
+#[derive(Clone, Copy)]
+pub(crate) struct Reflinks<'a>(&'a HiddenFs);
+
+impl HiddenFs {
+    pub(crate) fn reflinks(&self) -> Reflinks<'_> {
+        Reflinks(self)
+    }
+}
+
+impl Reflinks<'_> {
+    /// True if the volume supports snapshots and clones.
+    pub(crate) fn is_enabled(self) -> bool {
+        self.0.reflink.is_enabled
+    }
+
+    /// True if `copy_file_range` in the kernel would share blocks without the precautions of this module.
+    pub(crate) fn kernel_would_clone(self) -> bool {
+        self.0.reflink.has_reflink
+    }
+
+    /// `None` if the file has never shared blocks.
+    pub(crate) fn history(self, file: FileId) -> Result<Option<History>> {
+        if !self.is_enabled() {
+            return Ok(None);
+        }
+        let value = read_value(&*self.0.any_fd(file)?, HISTORY_NAME)?;
+        value.map(|value| History::decode(&value[..]).map_err(|_| Errno::UCLEAN)).transpose()
+    }
+
+    /// Makes it durable that other files have left this one's blocks. Data that reaches such a block before that would be in
+    /// those files after a crash.
+    pub(crate) fn commit_sharing(self, file: FileId) -> Result<()> {
+        if self.history(file)?.is_some() { self.0.commit() } else { Ok(()) }
+    }
+
+    /// Prepares a file for sharing blocks, and changes its history. The caller holds the file's lock.
+    pub(crate) fn prepare(self, file: FileId, change: impl FnOnce(&mut History)) -> Result<()> {
+        let fs = self.0;
+        fs.leave_log(file)?;
+        let (fd, before) = (fs.data_fd(file)?, self.history(file)?);
+        let mut history = before.clone().unwrap_or_default();
+        change(&mut history);
+        history.snapshots.retain(|copy| {
+            id_in(Some(*copy)).and_then(|copy| fs.open_path(copy)).err() != Some(Errno::STALE)
+        });
+        if before.as_ref() == Some(&history) {
+            return Ok(());
+        }
+        fs.unseen(file, &fd, || {
+            sys::set_cow_extent_bytes(&fd, COW_EXTENT_BYTES)?;
+            rustix::fs::fsetxattr(&fd, HISTORY_NAME, &history.encode_to_vec(), XattrFlags::empty())
+        })
+    }
+
+    /// The record of a file or directory that is part of a snapshot. It is empty except on the snapshot's own directory.
+    pub(crate) fn snapshot_record(self, file: FileId) -> Result<Option<Vec<u8>>> {
+        read_value(&*self.0.any_fd(file)?, SNAPSHOT_NAME)
+    }
+
+    pub(crate) fn set_snapshot_record(self, file: FileId, record: &[u8]) -> Result<()> {
+        let fd = self.0.open_path(file)?;
+        rustix::fs::setxattr(proc_path(&fd), SNAPSHOT_NAME, record, XattrFlags::empty())
+    }
+
+    /// Makes `target` share a range of `source`, from the offset `at` on. Both are prepared.
+    pub(crate) fn clone_range(self, source: FileId, range: ByteRange, target: FileId, at: u64) -> Result<()> {
+        let (from, to) = (self.0.data_fd(source)?, self.0.changing_fd(target)?);
+        let clone = || sys::clone_range((&from, range.start), (&to, at), range.len()).map_err(read_only_fd);
+        self.watch(target, self.with_room(clone))
+    }
+
+    /// The start of `range`, up to the end of its first few hundred extents. That bounds the time of a call on it.
+    pub(crate) fn window(self, file: FileId, range: ByteRange) -> Result<ByteRange> {
+        let end = sys::fiemap_batch_end(self.0.data_fd(file)?, range.start, range.len()).map_err(errno)?;
+        Ok(ByteRange::new(range.start, end))
+    }
+
+    /// Gives the file its own copy of the shared blocks in `range`. Not durable on return.
+    pub(crate) fn unshare(self, file: FileId, range: ByteRange) -> Result<()> {
+        let fd = self.0.changing_fd(file)?;
+        let pieces = shared_pieces(&fd, range)?;
+        self.keeping_times(file, &fd, || {
+            pieces.iter().try_for_each(|piece| self.copy_out(file, &fd, piece.range))
+        })
+    }
+
+    /// The shared parts of `range`.
+    pub(crate) fn shared(self, file: FileId, range: ByteRange) -> Result<Vec<Piece>> {
+        shared_pieces(&*self.0.data_fd(file)?, range)
+    }
+
+    /// Opens a file of a snapshot. `None` if it has been deleted.
+    pub(crate) fn open_copy(self, file: FileId) -> Result<Option<SnapshotFile>> {
+        // Not through the cache of descriptors, which would keep the blocks of a file that is deleted meanwhile.
+        let fd = match self.0.open_path(file) {
+            Err(Errno::STALE) => return Ok(None),
+            other => other?,
+        };
+        if super::require_regular(&fd).is_err() || read_value(&fd, SNAPSHOT_NAME)?.is_none() {
+            return Ok(None);
+        }
+        match self.0.open_handle(file, OFlags::RDWR) {
+            Err(Errno::STALE) => Ok(None),
+            other => Ok(Some(SnapshotFile { file, fd: other? })),
+        }
+    }
+
+    /// Moves snapshot files off the blocks of `pieces`. Those that share a block now share its one new copy afterwards. Not
+    /// durable on return.
+    pub(crate) fn move_off(self, copies: &[SnapshotFile], pieces: &[Piece]) -> Result<()> {
+        let mut left = copies.iter().map(|copy| copy.overlap(pieces)).collect::<Result<Vec<_>>>()?;
+        for (at, first) in copies.iter().enumerate() {
+            for range in std::mem::take(&mut left[at]) {
+                self.change_copy(first, || self.copy_out(first.file, &first.fd, range))?;
+                for (other, ranges) in copies.iter().zip(&mut left).skip(at + 1) {
+                    for common in
+                        ranges.iter().map(|own| own.intersect(&range)).filter(|common| !common.is_empty())
+                    {
+                        let (from, to) = ((&first.fd, common.start), (&other.fd, common.start));
+                        self.change_copy(other, || sys::clone_range(from, to, common.len()))?;
+                    }
+                    *ranges = ranges.iter().flat_map(|own| own.subtract(&range)).collect();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn change_copy(self, copy: &SnapshotFile, change: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.0.journaled.lock().remove(&copy.file);
+        self.keeping_times(copy.file, &copy.fd, change)
+    }
+
+    fn keeping_times(self, file: FileId, fd: &OwnedFd, change: impl FnOnce() -> Result<()>) -> Result<()> {
+        let mtime = keep_mtime(fd)?;
+        self.0.unseen(file, fd, || change().and(rustix::fs::futimens(fd, &mtime)))
+    }
+
+    /// XFS copies through the page cache and waits for the writeback. After an error, pages may still be dirty.
+    fn copy_out(self, file: FileId, fd: &OwnedFd, range: ByteRange) -> Result<()> {
+        let mode = FallocateFlags::UNSHARE_RANGE | FallocateFlags::KEEP_SIZE;
+        let copied = self.with_room(|| rustix::fs::fallocate(fd, mode, range.start, range.len()));
+        let copied = self.watch(file, copied.map_err(read_only_fd));
+        if copied.is_err() {
+            self.0.latch.pass(rustix::fs::fdatasync(fd))?;
+        }
+        copied.and(rustix::fs::fadvise(fd, 0, None, Advice::DontNeed))
+    }
+
+    fn with_room(self, change: impl Fn() -> Result<()>) -> Result<()> {
+        match change() {
+            Err(Errno::NOSPC) if self.0.empty_store() => change(),
+            other => other,
+        }
+    }
+
+    /// Passes on the result of a change that may have copied shared blocks, and remembers a failure.
+    pub(super) fn watch<T>(self, file: FileId, result: Result<T>) -> Result<T> {
+        if result.is_err() && self.history(file).is_ok_and(|history| history.is_some()) {
+            self.0.reflink.unclean.lock().insert(file);
+        }
+        result
+    }
+
+    /// True if the file may have reservations that would move a block at the next write through the file.
+    pub(crate) fn is_unclean(self, file: FileId) -> bool {
+        self.is_enabled() && self.0.reflink.unclean.lock().contains(&file)
+    }
+
+    /// Frees such reservations. The caller guards the whole file, because the kernel skips a file with I/O in flight.
+    pub(crate) fn clean(self, file: FileId) -> Result<()> {
+        self.0.drop_cache(file)?;
+        sys::free_cow_reservations(&self.0.root_dir)?;
+        self.0.reflink.forget(file);
+        Ok(())
+    }
+
+    /// The bytes that deleting the file would free.
+    pub(crate) fn own_bytes(self, file: FileId) -> Result<u64> {
+        let fd = self.0.open_handle(file, OFlags::RDONLY)?;
+        let (mut at, mut bytes) = (0, 0);
+        while at < u64::MAX {
+            let window = ByteRange::new(at, sys::fiemap_batch_end(&fd, at, u64::MAX - at).map_err(errno)?);
+            let extents = sys::fiemap(&fd, window.start, window.len(), false).map_err(errno)?;
+            let own = extents.iter().filter(|extent| extent.flags & sys::EXTENT_SHARED == 0);
+            bytes += own.map(|extent| Piece::of(extent, window).range.len()).sum::<u64>();
+            at = window.end;
+        }
+        Ok(bytes)
+    }
+}
+
+/// A range of a file that is contiguous on the LUN.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Piece {
+    range: ByteRange,
+    /// The LUN offset minus the file offset, modulo 2^64. Files with the same value in the same range map the same blocks.
+    shift: u64,
+}
+
+impl Piece {
+    fn of(extent: &RawExtent, within: ByteRange) -> Piece {
+        let range = ByteRange::at(extent.file_offset, extent.len).intersect(&within);
+        Piece { range, shift: extent.lun_offset.wrapping_sub(extent.file_offset) }
+    }
+}
+
+/// An open regular file of a snapshot.
+#[derive(Debug)]
+pub(crate) struct SnapshotFile {
+    pub(crate) file: FileId,
+    fd: OwnedFd,
+}
+
+impl SnapshotFile {
+    /// The ranges in which it maps the same blocks as `pieces`, which are in order. A partial last block is left out, because
+    /// it cannot be cloned into a longer file.
+    pub(crate) fn overlap(&self, pieces: &[Piece]) -> Result<Vec<ByteRange>> {
+        let (Some(first), Some(last)) = (pieces.first(), pieces.last()) else { return Ok(Vec::new()) };
+        let size = rustix::fs::fstat(&self.fd)?.st_size.cast_unsigned();
+        let whole_blocks = ByteRange::new(0, size - size % csv_types::FS_BLOCK_BYTES);
+        let own = shared_pieces(
+            &self.fd,
+            ByteRange::new(first.range.start, last.range.end).intersect(&whole_blocks),
+        )?;
+        Ok(common_blocks(&own, pieces))
+    }
+}
+
+fn common_blocks(ours: &[Piece], theirs: &[Piece]) -> Vec<ByteRange> {
+    let mut common = Vec::new();
+    for own in ours {
+        let from = theirs.partition_point(|other| other.range.end <= own.range.start);
+        let near = theirs[from..].iter().take_while(|other| other.range.start < own.range.end);
+        common.extend(
+            near.filter(|other| other.shift == own.shift).map(|other| other.range.intersect(&own.range)),
+        );
+    }
+    common
+}
+
+fn shared_pieces(fd: &OwnedFd, range: ByteRange) -> Result<Vec<Piece>> {
+    let extents = sys::fiemap(fd, range.start, range.len(), true).map_err(errno)?;
+    let shared = extents.iter().filter(|extent| extent.flags & sys::EXTENT_SHARED != 0);
+    Ok(shared.map(|extent| Piece::of(extent, range)).filter(|piece| !piece.range.is_empty()).collect())
+}
+
+fn read_value(fd: &OwnedFd, name: &str) -> Result<Option<Vec<u8>>> {
+    for capacity in [1024, VALUE_BYTES_MAX] {
+        let mut value = vec![0; capacity];
+        let read = rustix::fs::fgetxattr(fd, name, &mut value[..]);
+        match or_by_path(read, fd, |path| rustix::fs::getxattr(path, name, &mut value[..])) {
+            Ok(len) => {
+                value.truncate(len);
+                return Ok(Some(value));
+            }
+            Err(Errno::NODATA) => return Ok(None),
+            Err(Errno::RANGE) => {}
+            Err(errno) => return Err(errno),
+        }
+    }
+    Err(Errno::RANGE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_equal_addresses_at_equal_offsets_are_common() {
+        let piece = |start, end, shift| Piece { range: ByteRange::new(start, end), shift };
+        let ours = [piece(0, 40, 100), piece(40, 60, 500)];
+        let theirs = [piece(10, 20, 100), piece(20, 30, 900), piece(30, 50, 100), piece(50, 90, 500)];
+        let common = [(10, 20), (30, 40), (50, 60)].map(|(start, end)| ByteRange::new(start, end));
+        assert_eq!(common_blocks(&ours, &theirs), common);
+    }
+}

@@ -1,0 +1,308 @@
+//! `/.snapshots`: the complete snapshots of a volume.
+//!
+//! The directory and everything in it carry an extended attribute that makes them immutable. A directory of that name without the
+//! attribute belongs to a user, and is left alone.
+
+use super::tree::{Tree, names_in};
+use super::workspace::{Place, Workspace};
+use super::{Error, Result};
+use crate::coordinator::Coordinator;
+use crate::hidden::{HiddenFs, id_in};
+use crate::lending::block_io::NOBODY;
+use crate::lending::metadata_leases::Change;
+use crate::operations::rules::changed;
+use csv_proto::call::Op;
+use csv_types::FileId;
+use csv_types::snapshot::{
+    DIRECTORY, FULL_PERCENT, Key, Refusal, RefusalKind, Reply, SNAPSHOTS_MAX, Snapshot,
+};
+use rustix::fs::FileType;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+const RECORD_VERSION: u32 = 1;
+const RECORD_BYTES_MAX: usize = 60 << 10;
+/// A page of the list ends after this many bytes, or this time.
+const PAGE_BYTES: usize = 512 << 10;
+const PAGE_TIME: Duration = Duration::from_secs(2);
+
+/// What is stored on a snapshot's directory.
+#[derive(Serialize, Deserialize)]
+struct Record<T> {
+    version: u32,
+    snapshot: T,
+}
+
+fn encode(snapshot: &Snapshot) -> Result<Vec<u8>, Refusal> {
+    let bytes = serde_json::to_vec(&Record { version: RECORD_VERSION, snapshot }).ok();
+    bytes.filter(|bytes| bytes.len() <= RECORD_BYTES_MAX).ok_or_else(|| {
+        RefusalKind::Invalid
+            .because("the list of paths is too long for one snapshot; select their directory instead")
+    })
+}
+
+fn decode(name: &str, record: &[u8]) -> Result<Snapshot, Refusal> {
+    match serde_json::from_slice::<Record<Snapshot>>(record) {
+        Ok(Record { version: RECORD_VERSION, snapshot }) => Ok(snapshot),
+        Ok(_) | Err(_) => Err(RefusalKind::Invalid.because(format!(
+            "the record of snapshot {name} is damaged or from a newer release; upgrade the volume's owner"
+        ))),
+    }
+}
+
+/// The ID of `/.snapshots`. It is created with the first snapshot, and never removed.
+#[derive(Debug, Default)]
+pub(super) struct Directory(OnceLock<FileId>);
+
+impl Directory {
+    pub(super) fn load(fs: &HiddenFs) -> Result<Directory, Errno> {
+        if !fs.reflinks().is_enabled() {
+            return Ok(Directory::default());
+        }
+        let dir = match fs.lookup(fs.root(), DIRECTORY.as_bytes()) {
+            Err(Errno::NOENT) => return Ok(Directory::default()),
+            other => id_in(other?.file)?,
+        };
+        Ok(fs.reflinks().snapshot_record(dir)?.map_or_else(Directory::default, |_| Directory(dir.into())))
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Catalog<'a>(pub(crate) &'a Coordinator);
+
+impl Catalog<'_> {
+    pub(super) fn directory(self) -> Option<FileId> {
+        self.0.sharing.directory.0.get().copied()
+    }
+
+    /// True for `/.snapshots` and everything in it.
+    pub(super) fn contains(self, file: FileId) -> Result<bool, Errno> {
+        Ok(self.directory().is_some() && self.0.fs.reflinks().snapshot_record(file)?.is_some())
+    }
+
+    /// Refuses an operation that would change a snapshot.
+    pub(crate) fn check_mutable(self, op: &Op) -> Result<(), Errno> {
+        if self.directory().is_none() {
+            return Ok(());
+        }
+        let writes = |flags: u32| flags & libc::O_ACCMODE.cast_unsigned() != 0;
+        #[expect(clippy::wildcard_enum_match_arm, reason = "`changed` covers all other operations")]
+        let also = match op {
+            Op::Link(op) => op.file,
+            Op::Open(op) if writes(op.flags) => op.file,
+            Op::LayoutGet(op) if op.extend || op.access != i32::from(csv_proto::Access::Read) => op.file,
+            _ => None,
+        };
+        for file in changed(op).into_iter().chain(id_in(also).ok()) {
+            match self.contains(file) {
+                Ok(true) => return Err(Errno::ROFS),
+                // The operation itself reports a missing file.
+                Ok(false) | Err(Errno::STALE) => {}
+                Err(errno) => return Err(errno),
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to remove, rename or replace `/.snapshots`. The caller holds the lock of the directory in which it found `file`.
+    pub(crate) fn check_movable(self, file: FileId) -> Result<(), Errno> {
+        if self.directory() == Some(file) { Err(Errno::ROFS) } else { Ok(()) }
+    }
+
+    /// The directory and record of the snapshot with this name.
+    fn named(self, name: &str) -> Result<Option<(FileId, Snapshot)>> {
+        let Some(dir) = self.directory().filter(|_| csv_proto::component(name.as_bytes()).is_ok()) else {
+            return Ok(None);
+        };
+        let Some(attr) = self.0.existing(dir, name.as_bytes())? else { return Ok(None) };
+        let root = id_in(attr.file)?;
+        match self.0.fs.reflinks().snapshot_record(root) {
+            Err(Errno::STALE) => Ok(None),
+            record => Ok(Some((root, decode(name, &record?.unwrap_or_default())?))),
+        }
+    }
+
+    pub(super) fn find(self, key: &Key) -> Result<Option<(FileId, Snapshot)>> {
+        Ok(self.named(&key.name)?.filter(|(_, snapshot)| snapshot.label.id == key.id))
+    }
+
+    pub(super) fn need(self, key: &Key) -> Result<(FileId, Snapshot)> {
+        Ok(self
+            .find(key)?
+            .ok_or_else(|| RefusalKind::NotFound.because(format!("snapshot {} does not exist", key.name)))?)
+    }
+
+    fn names(self) -> Result<Vec<String>, Errno> {
+        let Some(dir) = self.directory() else { return Ok(Vec::new()) };
+        let names = names_in(&self.0.fs, dir, usize::MAX)?;
+        let mut names: Vec<String> =
+            names.into_iter().filter_map(|name| String::from_utf8(name).ok()).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Checks what can be checked before any writer is paused.
+    pub(super) async fn check_new(self, snapshot: &Snapshot) -> Result<()> {
+        let name = &snapshot.label.name;
+        csv_types::snapshot::check_name(name).map_err(|why| RefusalKind::Invalid.because(why))?;
+        encode(snapshot)?;
+        let names = self.names()?;
+        if names.contains(name) {
+            return Err(name_taken(name).into());
+        }
+        if names.len() >= SNAPSHOTS_MAX {
+            let text = format!("the volume already has {SNAPSHOTS_MAX} snapshots; delete some");
+            return Err(RefusalKind::Full.because(text).into());
+        }
+        let space = self.0.fs.statfs()?;
+        if space.blocks.saturating_sub(space.bavail) * 100 >= space.blocks * FULL_PERCENT {
+            let text = format!(
+                "the volume is at least {FULL_PERCENT} % full; grow it, or delete files or snapshots"
+            );
+            return Err(RefusalKind::Full.because(text).into());
+        }
+        self.create_directory().await.map(drop)
+    }
+
+    async fn create_directory(self) -> Result<FileId> {
+        if let Some(dir) = self.directory() {
+            return Ok(dir);
+        }
+        let (Catalog(coordinator), fs) = (self, &self.0.fs);
+        let dir = {
+            let _names = coordinator.exclusive(fs.root()).await;
+            if let Some(dir) = self.directory() {
+                return Ok(dir);
+            }
+            if coordinator.existing(fs.root(), DIRECTORY.as_bytes())?.is_some() {
+                let text = format!(
+                    "the volume has a {DIRECTORY} that csvfs did not create; rename it to use snapshots"
+                );
+                return Err(RefusalKind::Conflict.because(text).into());
+            }
+            let place = Workspace(coordinator).new_place()?;
+            let dir = id_in(fs.mkdir(place.dir, &place.name, 0)?.file)?;
+            fs.setattr(dir, &csv_proto::SetAttr { mode: Some(0o755), ..Default::default() })?;
+            fs.reflinks().set_snapshot_record(dir, &[])?;
+            fs.rename(place.dir, &place.name, fs.root(), DIRECTORY.as_bytes(), libc::RENAME_NOREPLACE)?;
+            *coordinator.sharing.directory.0.get_or_init(|| dir)
+        };
+        coordinator.changed(NOBODY, &[Change::directory(fs.root())]).await;
+        Ok(dir)
+    }
+
+    /// Makes the complete tree `root`, which is at `place`, a durable snapshot.
+    pub(super) async fn publish(self, place: &Place, root: FileId, snapshot: &Snapshot) -> Result<()> {
+        let (dir, name, fs) = (self.create_directory().await?, &snapshot.label.name, &self.0.fs);
+        fs.reflinks().set_snapshot_record(root, &encode(snapshot)?)?;
+        {
+            // The journal keeps the order of changes, so the name never becomes durable before the contents.
+            let _names = self.0.exclusive(dir).await;
+            match fs.rename(place.dir, &place.name, dir, name.as_bytes(), libc::RENAME_NOREPLACE) {
+                Err(Errno::EXIST) => return Err(name_taken(name).into()),
+                other => other?,
+            }
+        }
+        self.commit(dir).await
+    }
+
+    async fn commit(self, dir: FileId) -> Result<()> {
+        self.0.fs.commit()?;
+        self.0.changed(NOBODY, &[Change::directory(dir)]).await;
+        Ok(())
+    }
+
+    pub(super) async fn hold(self, key: &Key, is_held: bool) -> Result<()> {
+        let dir = self.need(key).map(|_| self.directory())?.ok_or(Errno::NOENT)?;
+        let _names = self.0.exclusive(dir).await;
+        let (root, snapshot) = self.need(key)?;
+        self.0.fs.reflinks().set_snapshot_record(root, &encode(&Snapshot { is_held, ..snapshot })?)?;
+        Ok(self.0.fs.commit()?)
+    }
+
+    pub(super) async fn delete(self, key: &Key) -> Result<()> {
+        let Some(dir) = self.directory() else { return Ok(()) };
+        let place = Workspace(self.0).new_place()?;
+        {
+            let _names = self.0.exclusive(dir).await;
+            match self.find(key)? {
+                Some((_, snapshot)) if snapshot.is_held => {
+                    let text =
+                        format!("snapshot {0} is held; run `csvctl snapshot release {0}` first", key.name);
+                    return Err(RefusalKind::Conflict.because(text).into());
+                }
+                Some(_) => self.0.fs.rename(dir, key.name.as_bytes(), place.dir, &place.name, 0)?,
+                None => {}
+            }
+        }
+        self.commit(dir).await?;
+        Workspace(self.0).discard(&place).await;
+        Ok(())
+    }
+
+    pub(super) fn list(self, after: Option<&str>, with_usage: bool) -> Result<Reply> {
+        let (began, is_supported) = (Instant::now(), self.0.fs.reflinks().is_enabled());
+        let (mut snapshots, mut bytes) = (Vec::new(), 0);
+        for name in self.names()?.iter().filter(|name| Some(name.as_str()) > after) {
+            if !snapshots.is_empty() && (bytes > PAGE_BYTES || began.elapsed() > PAGE_TIME) {
+                return Ok(Reply::Page { is_supported, snapshots, has_more: true });
+            }
+            let Some((root, mut snapshot)) = self.named(name)? else { continue };
+            match with_usage.then(|| self.own_bytes(root)).transpose() {
+                // It is being deleted.
+                Err(Error::Failed(fail)) if fail.errno == Errno::STALE => continue,
+                other => snapshot.own_bytes = other?,
+            }
+            bytes += encode(&snapshot).map_or(RECORD_BYTES_MAX, |record| record.len());
+            snapshots.push(snapshot);
+        }
+        Ok(Reply::Page { is_supported, snapshots, has_more: false })
+    }
+
+    pub(super) fn files(self, key: &Key, skip: usize) -> Result<Reply> {
+        let tree = Tree::whole(&self.0.fs, self.need(key)?.0)?;
+        let (mut files, mut bytes) = (Vec::new(), 0);
+        for (at, entry) in tree
+            .entries
+            .iter()
+            .enumerate()
+            .skip(skip)
+            .filter(|(_, entry)| entry.kind == FileType::RegularFile)
+        {
+            if bytes > PAGE_BYTES {
+                return Ok(Reply::Files { files, next: Some(at) });
+            }
+            let file = (tree.path(at), self.0.fs.attr(entry.file)?.size);
+            bytes += serde_json::to_vec(&file).map_or(PAGE_BYTES, |json| json.len());
+            files.push(file);
+        }
+        Ok(Reply::Files { files, next: None })
+    }
+
+    fn own_bytes(self, root: FileId) -> Result<u64> {
+        let files = Tree::whole(&self.0.fs, root)?.all(FileType::RegularFile);
+        Ok(files.into_iter().map(|file| self.0.fs.reflinks().own_bytes(file)).sum::<Result<u64, Errno>>()?)
+    }
+}
+
+pub(super) fn name_taken(name: &str) -> Refusal {
+    RefusalKind::Conflict
+        .because(format!("snapshot {name} already exists; choose another name, or delete it"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_version_1_opens_and_a_later_one_is_refused() {
+        let record = r#"{"version":1,"snapshot":{"label":{"id":"00000000-0000-0000-0000-000000000007","name":"s",
+            "created_unix_ms":5,"paths":["a"]},"files":1,"bytes":9,"pause_us":3,"is_held":true}}"#;
+        let snapshot = decode("s", record.as_bytes()).unwrap();
+        assert_eq!((snapshot.label.id.as_u128(), snapshot.bytes, snapshot.is_held), (7, 9, true));
+        assert_eq!(decode("s", &encode(&snapshot).unwrap()), Ok(snapshot));
+        assert!(decode("s", record.replace("\"version\":1", "\"version\":2").as_bytes()).is_err());
+    }
+}

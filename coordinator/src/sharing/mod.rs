@@ -1,0 +1,95 @@
+//! Snapshots and clones: files that share blocks and are still read and written directly (decision 060).
+//!
+//! A layout marks shared extents, and a node asks before it writes one. Four rules keep that safe:
+//!
+//! 1. Only the file whose mapping changes is guarded. Sharing begins after the source's write layouts are back, and a deleted
+//!    snapshot file that a node still uses becomes an orphan.
+//! 2. A file has a copy-on-write extent size of one block before it shares anything, and no reservation of a failed copy when it
+//!    is granted for writing.
+//! 3. The journal is committed between mapping and granting. FIEMAP reports a block as private before that is
+//!    durable, and after a crash the write would have changed the other file.
+//! 4. Only FIEMAP decides what is private, never the success of a copy.
+//!
+//! Locks are taken in this order, and within each kind by ascending ID: directory locks, guards, file locks.
+
+mod capture;
+mod catalog;
+mod compare;
+mod pending;
+mod range_clone;
+mod requests;
+mod restore;
+mod taking;
+mod tree;
+mod unshare;
+mod workspace;
+
+pub(crate) use catalog::Catalog;
+pub(crate) use range_clone::RangeClone;
+pub(crate) use requests::serve;
+pub(crate) use unshare::Unsharer;
+pub(crate) use workspace::Workspace;
+
+use crate::calls::Fail;
+use crate::hidden::{HiddenFs, MapError};
+use csv_types::snapshot::Refusal;
+use csv_types::{ByteRange, FileId};
+use rustix::io::Errno;
+
+/// The coordinator's state for snapshots and clones.
+pub(crate) struct Sharing {
+    pending: pending::PendingCopies,
+    takings: taking::Takings,
+    moves: unshare::MoveQueues,
+    directory: catalog::Directory,
+}
+
+impl Sharing {
+    pub(crate) fn load(fs: &HiddenFs) -> Result<Sharing, Errno> {
+        let directory = catalog::Directory::load(fs)?;
+        Ok(Sharing {
+            pending: pending::PendingCopies::default(),
+            takings: taking::Takings::default(),
+            moves: unshare::MoveQueues::default(),
+            directory,
+        })
+    }
+
+    /// Called for every guard: completes the unfinished copies of a range before it changes.
+    pub(crate) fn before_change(&self, fs: &HiddenFs, file: FileId, range: ByteRange) {
+        self.pending.complete(fs, file, range);
+    }
+}
+
+/// Why a request did not succeed.
+#[derive(Debug)]
+enum Error {
+    Refused(Refusal),
+    Failed(Fail),
+}
+
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Error {
+        Error::Refused(refusal)
+    }
+}
+
+impl From<Fail> for Error {
+    fn from(fail: Fail) -> Error {
+        Error::Failed(fail)
+    }
+}
+
+impl From<Errno> for Error {
+    fn from(errno: Errno) -> Error {
+        Error::Failed(errno.into())
+    }
+}
+
+impl From<MapError> for Error {
+    fn from(error: MapError) -> Error {
+        Error::Failed(error.into())
+    }
+}

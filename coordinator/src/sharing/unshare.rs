@@ -1,0 +1,219 @@
+//! Makes shared blocks private before a node may write them.
+//!
+//! Snapshots move to new blocks and the file stays in place, so they never fragment it. If a clone still shares the blocks, the
+//! file itself moves.
+
+use crate::coordinator::Coordinator;
+use crate::hidden::{History, MapError, SnapshotFile};
+use csv_layout::Extent;
+use csv_types::{ByteRange, FileId, LunOffset};
+use rustix::io::Errno;
+use std::time::Duration;
+
+/// The units of copying. A file that moves uses the larger one, because each copy adds an extent to it.
+const SNAPSHOT_UNIT_BYTES: u64 = 256 << 10;
+const WRITER_UNIT_BYTES: u64 = 1 << 20;
+/// The most that is copied ahead of a sequential writer.
+const AHEAD_BYTES_MAX: u64 = 8 << 20;
+/// A stuck reader of a snapshot must not stop a guest. After this time the file moves instead.
+const READERS_LIMIT: Duration = Duration::from_millis(100);
+
+/// Sharing as a layout request for one file sees it.
+#[derive(Clone, Copy)]
+pub(crate) struct Unsharer<'a> {
+    coordinator: &'a Coordinator,
+    file: FileId,
+}
+
+impl<'a> Unsharer<'a> {
+    pub(crate) fn new(coordinator: &'a Coordinator, file: FileId) -> Unsharer<'a> {
+        Unsharer { coordinator, file }
+    }
+
+    /// The extents to grant. What an unfinished copy still needs counts as shared, and so does a file that may have
+    /// reservations (rule 2).
+    pub(crate) fn map(self, range: ByteRange) -> Result<Vec<Extent>, MapError> {
+        let mut needed = self.coordinator.sharing.pending.needed(self.file, range);
+        needed.extend(self.coordinator.fs.reflinks().is_unclean(self.file).then_some(ByteRange::ALL));
+        Ok(mark_shared(self.coordinator.fs.map(self.file, range)?, needed))
+    }
+
+    fn first_shared(self, range: ByteRange) -> Result<Option<u64>, MapError> {
+        Ok(self.map(range)?.iter().find(|extent| extent.is_shared).map(|extent| extent.file_offset))
+    }
+
+    /// Returns true if `range` can be granted for writing without another call of [`Unsharer::unshare`]. The caller holds the
+    /// file's lock.
+    pub(crate) fn is_private(self, range: ByteRange) -> Result<bool, MapError> {
+        let reflinks = self.coordinator.fs.reflinks();
+        Ok(reflinks.history(self.file)?.is_none()
+            || !reflinks.is_unclean(self.file) && self.first_shared(range)?.is_none())
+    }
+
+    /// Makes the private extents of a map that was just read durably private (rule 3).
+    pub(crate) fn commit_map(self) -> Result<(), Errno> {
+        self.coordinator.fs.reflinks().commit_sharing(self.file)
+    }
+
+    /// Makes `asked` private, and some blocks around it. Returns the range that it worked on, if any.
+    pub(crate) async fn unshare(self, asked: ByteRange) -> Result<Option<ByteRange>, MapError> {
+        let Unsharer { coordinator, file } = self;
+        let Some(history) = coordinator.fs.reflinks().history(file)? else { return Ok(None) };
+        if coordinator.fs.reflinks().is_unclean(file) {
+            let _guard = coordinator.guard(file, ByteRange::ALL, None, false).await?;
+            let _lock = coordinator.exclusive(file).await;
+            coordinator.fs.reflinks().clean(file)?;
+        }
+        let asked = asked.align_out(coordinator.align());
+        let Some(first) = self.first_shared(asked)? else { return Ok(None) };
+        if history.snapshots().next().is_some() {
+            let chunk = self.chunk(asked, first, SNAPSHOT_UNIT_BYTES)?;
+            match self.move_snapshots(&history, chunk).await {
+                // The few blocks of the write itself may still fit.
+                Ok(()) | Err(Errno::NOSPC) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+            if self.first_shared(asked)?.is_none() {
+                return Ok(Some(chunk));
+            }
+        }
+        let chunk = self.chunk(asked, first, WRITER_UNIT_BYTES)?;
+        let _guard = coordinator.guard(file, chunk, None, false).await?;
+        let lock = coordinator.exclusive(file).await;
+        coordinator.flush_locked(&lock, file)?;
+        match coordinator.fs.reflinks().unshare(file, chunk) {
+            Err(Errno::NOSPC) => coordinator.fs.reflinks().unshare(file, asked)?,
+            other => other?,
+        }
+        Ok(Some(chunk))
+    }
+
+    /// The units that `asked` touches. A writer that has run out of private blocks at the start of a unit is probably
+    /// sequential, and gets as much again as it has behind it.
+    fn chunk(self, asked: ByteRange, first_shared: u64, unit: u64) -> Result<ByteRange, MapError> {
+        let mut ahead = 0;
+        if first_shared.is_multiple_of(unit) {
+            let before =
+                self.map(ByteRange::new(first_shared.saturating_sub(AHEAD_BYTES_MAX), first_shared))?;
+            let private =
+                before.iter().rev().take_while(|extent| extent.lun_offset.is_some() && !extent.is_shared);
+            ahead = private.map(|extent| extent.len).sum();
+        }
+        Ok(ByteRange::new(asked.start, asked.end.saturating_add(ahead)).align_out(unit))
+    }
+
+    /// The file's own mapping does not change, so it needs no guard (rule 1).
+    async fn move_snapshots(self, history: &History, chunk: ByteRange) -> Result<(), Errno> {
+        let Unsharer { coordinator, file } = self;
+        let reflinks = coordinator.fs.reflinks();
+        coordinator.sharing.before_change(&coordinator.fs, file, chunk);
+        let pieces = reflinks.shared(file, chunk)?;
+        let mut copies: Vec<SnapshotFile> = Vec::new();
+        for copy in history.snapshots() {
+            if let Some(copy) = reflinks.open_copy(copy)?
+                && !copy.overlap(&pieces)?.is_empty()
+            {
+                copies.push(copy);
+            }
+        }
+        copies.sort_by_key(|copy| copy.file);
+        // Concurrent writers of the same chunk queue here, where that does not count against the readers' limit.
+        let _turn = coordinator.sharing.moves.turn(file).await;
+        let guard_all = async {
+            let mut guards = Vec::new();
+            for copy in &copies {
+                guards.push(coordinator.guard(copy.file, chunk, None, false).await?);
+            }
+            Ok::<_, Errno>(guards)
+        };
+        let Some(_guards) = coordinator.pool.timeout(READERS_LIMIT, guard_all).await.transpose()? else {
+            return Ok(());
+        };
+        let mut locks = Vec::new();
+        for copy in &copies {
+            locks.push(coordinator.exclusive(copy.file).await);
+        }
+        reflinks.move_off(&copies, &pieces)
+    }
+}
+
+/// Lets one request at a time move the snapshots of a file. Files share a fixed number of queues.
+pub(super) struct MoveQueues([tokio::sync::Mutex<()>; 64]);
+
+impl Default for MoveQueues {
+    fn default() -> MoveQueues {
+        MoveQueues(std::array::from_fn(|_| tokio::sync::Mutex::new(())))
+    }
+}
+
+impl MoveQueues {
+    async fn turn(&self, file: FileId) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0[usize::from(file.ino.to_le_bytes()[0]) % self.0.len()].lock().await
+    }
+}
+
+/// Splits `extents` where necessary, and marks the blocks inside `ranges` as shared.
+fn mark_shared(extents: Vec<Extent>, mut ranges: Vec<ByteRange>) -> Vec<Extent> {
+    if ranges.is_empty() {
+        return extents;
+    }
+    ranges.sort_by_key(|range| range.start);
+    let mut ranges = ranges.into_iter().peekable();
+    let mut marked = Vec::new();
+    for extent in extents {
+        let Some(place) = extent.lun_offset else {
+            marked.push(extent);
+            continue;
+        };
+        let mut at = extent.file_offset;
+        while at < extent.end() {
+            while ranges.next_if(|range| range.end <= at).is_some() {}
+            let (end, is_needed) = match ranges.peek() {
+                Some(range) if range.start <= at => (range.end, true),
+                Some(range) => (range.start, false),
+                None => (u64::MAX, false),
+            };
+            let (len, lun_offset) =
+                (end.min(extent.end()) - at, Some(LunOffset(place.0 + (at - extent.file_offset))));
+            marked.push(Extent {
+                file_offset: at,
+                len,
+                lun_offset,
+                is_shared: extent.is_shared || is_needed,
+            });
+            at += len;
+        }
+    }
+    marked
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_copy_still_needs_is_marked_shared() {
+        let extent = |file_offset, len, lun: Option<u64>, is_shared| Extent {
+            file_offset,
+            len,
+            lun_offset: lun.map(LunOffset),
+            is_shared,
+        };
+        let map = vec![
+            extent(0, 50, Some(1000), false),
+            extent(50, 10, None, false),
+            extent(60, 40, Some(7000), false),
+        ];
+        let needed = [(30, 70), (10, 20), (35, 40)].map(|(start, end)| ByteRange::new(start, end));
+        let expected = [
+            extent(0, 10, Some(1000), false),
+            extent(10, 10, Some(1010), true),
+            extent(20, 10, Some(1020), false),
+            extent(30, 20, Some(1030), true),
+            extent(50, 10, None, false),
+            extent(60, 10, Some(7000), true),
+            extent(70, 30, Some(7010), false),
+        ];
+        assert_eq!(mark_shared(map, needed.to_vec()), expected);
+    }
+}

@@ -1,0 +1,297 @@
+//! Requests about snapshots and clones, which csvd sends through its csvfs to the volume's coordinator, and their replies.
+//!
+//! Paths are relative to the root of the volume. Taking a snapshot has three steps, so that several volumes can share one
+//! instant: [`Request::Begin`] on all of them, then [`Request::Release`], then [`Request::Finish`].
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The directory in a volume's root that holds its snapshots.
+pub const DIRECTORY: &str = ".snapshots";
+/// The number of snapshots that a volume can hold.
+pub const SNAPSHOTS_MAX: usize = 1024;
+/// The number of files and directories in one snapshot or clone.
+pub const ENTRIES_MAX: usize = 10_000;
+/// No snapshot is taken on a volume of which this percentage is in use.
+pub const FULL_PERCENT: u64 = 95;
+/// How long csvfs waits for the coordinator's reply.
+pub const CALL_LIMIT: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// What the creator of a snapshot records with it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Label {
+    /// Identifies the contents. A received snapshot has the ID of the one that was sent.
+    pub id: Uuid,
+    /// The name of its directory.
+    pub name: String,
+    /// In cluster time.
+    pub created_unix_ms: u64,
+    /// The files and directories that were selected.
+    pub paths: Vec<String>,
+    /// All volumes that hold a part of it.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+    /// It came from a stream. The rest of its label is then not trusted.
+    #[serde(default)]
+    pub is_received: bool,
+    /// The schedule that created it, and that may prune it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The VM that it is a snapshot of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm: Option<VmLabel>,
+}
+
+/// The part of a label that describes a VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmLabel {
+    /// The VM's name at that time.
+    pub name: String,
+    /// Its resource type.
+    pub kind: String,
+    /// The properties that it was running with, or would have started with.
+    pub properties: std::collections::BTreeMap<String, String>,
+    /// The absolute path of each of its files without symbolic links, by the path in its configuration.
+    pub files: std::collections::BTreeMap<String, String>,
+    /// True if the guest agent had frozen the guest's file systems.
+    pub is_quiesced: bool,
+}
+
+/// A complete snapshot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// What its creator recorded.
+    pub label: Label,
+    /// The number of regular files.
+    pub files: u64,
+    /// The sum of their sizes.
+    pub bytes: u64,
+    /// How long writes were paused for it.
+    pub pause_us: u64,
+    /// A held snapshot is neither pruned nor deleted.
+    pub is_held: bool,
+    /// The space that no other file or snapshot shares, if that was requested. Not stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_bytes: Option<u64>,
+}
+
+/// One particular snapshot, and not a later one with the same name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Key {
+    /// See [`Label::name`].
+    pub name: String,
+    /// See [`Label::id`].
+    pub id: Uuid,
+}
+
+impl Label {
+    /// The key of the snapshot with this label.
+    #[must_use]
+    pub fn key(&self) -> Key {
+        Key { name: self.name.clone(), id: self.id }
+    }
+}
+
+/// A request to a coordinator.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "action", rename_all = "kebab-case")]
+pub enum Request {
+    /// Fixes the instant of a snapshot.
+    Begin {
+        /// What to record.
+        label: Box<Label>,
+        /// If present, the snapshot consists of this directory's contents instead of the label's paths.
+        from: Option<String>,
+        /// Writes stay paused until `Release`. The snapshot fails if that takes more than 10 s.
+        hold: bool,
+    },
+    /// Lets writes continue.
+    Release(Key),
+    /// Waits until the snapshot is durable, and returns it.
+    Finish(Key),
+    /// Returns a page of snapshots, ordered by name.
+    List {
+        /// The last name of the previous page.
+        after: Option<String>,
+        /// Also computes [`Snapshot::own_bytes`], which reads every extent.
+        with_usage: bool,
+    },
+    /// Sets or clears [`Snapshot::is_held`].
+    Hold {
+        /// The snapshot.
+        key: Key,
+        /// The new value.
+        is_held: bool,
+    },
+    /// Deletes a snapshot. It is no error if it does not exist.
+    Delete(Key),
+    /// Replaces files with their versions in a snapshot.
+    Restore {
+        /// The snapshot.
+        key: Key,
+        /// What to restore; everything if empty.
+        paths: Vec<String>,
+    },
+    /// Clones a file or directory, as it is at one instant, to a path that does not exist.
+    Clone {
+        /// What to clone.
+        source: String,
+        /// The new path.
+        target: String,
+    },
+    /// Returns a page of the regular files of a snapshot.
+    Files {
+        /// The snapshot.
+        key: Key,
+        /// Where to continue.
+        skip: usize,
+    },
+    /// Returns a page of the ranges in which two files of snapshots may differ.
+    Compare {
+        /// If absent, `new` is compared with an empty file.
+        old: Option<String>,
+        /// Only ranges inside this file are returned.
+        new: String,
+        /// Where to continue.
+        offset: u64,
+    },
+}
+
+impl Request {
+    /// True if the request changes nothing.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        matches!(
+            self,
+            Request::List { .. } | Request::Files { .. } | Request::Compare { .. } | Request::Finish(_)
+        )
+    }
+}
+
+/// A range of a file that may have changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// In bytes.
+    pub offset: u64,
+    /// In bytes.
+    pub len: u64,
+    /// The range is a hole in the newer file.
+    pub is_hole: bool,
+}
+
+/// The reply to a [`Request`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "reply", rename_all = "kebab-case")]
+pub enum Reply {
+    /// The request succeeded.
+    Done,
+    /// The reply to `Finish`.
+    Taken(Box<Snapshot>),
+    /// The reply to `List`.
+    Page {
+        /// False if the volume's file system cannot share blocks.
+        is_supported: bool,
+        /// Ordered by name.
+        snapshots: Vec<Snapshot>,
+        /// More snapshots follow.
+        has_more: bool,
+    },
+    /// The reply to `Files`.
+    Files {
+        /// The path and size of each. Bytes that are not UTF-8 become U+FFFD.
+        files: Vec<(String, u64)>,
+        /// Where to continue, unless these were the last.
+        next: Option<usize>,
+    },
+    /// The reply to `Compare`.
+    Changes {
+        /// Ordered by offset.
+        changes: Vec<Change>,
+        /// Where to continue, unless the file ends here.
+        next: Option<u64>,
+    },
+    /// Nothing was changed.
+    Refused(Refusal),
+}
+
+/// Why a request was refused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct Refusal {
+    /// For programs.
+    pub kind: RefusalKind,
+    /// For users.
+    pub message: String,
+}
+
+/// The kinds of [`Refusal`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RefusalKind {
+    /// The volume's file system cannot share blocks.
+    Unsupported,
+    /// The request can never succeed.
+    Invalid,
+    /// A path or snapshot does not exist.
+    NotFound,
+    /// A name is taken, a file is open, or a snapshot is held.
+    Conflict,
+    /// The volume has too little space, or too many snapshots.
+    Full,
+    /// The coordinator changed, or a hold expired. Starting again may succeed.
+    Interrupted,
+    /// A restore has replaced only some of the files. Every other kind means that nothing has changed.
+    Incomplete,
+}
+
+impl RefusalKind {
+    /// A refusal of this kind.
+    pub fn because(self, message: impl Into<String>) -> Refusal {
+        Refusal { kind: self, message: message.into() }
+    }
+}
+
+/// Checks the name of a new snapshot or schedule. The rule keeps names usable in paths, URLs and shell commands.
+///
+/// # Errors
+/// What is wrong with the name.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_alphanumeric() || "-_.+@".contains(c);
+    if name.len() <= 128
+        && name.starts_with(|c: char| c.is_alphanumeric() || c == '_')
+        && name.chars().all(is_allowed)
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "{name:?} cannot be used as a name: use 1 to 128 bytes of letters, digits and \"-_.+@\", starting with a letter, \
+         a digit or \"_\""
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_safe_as_path_components() {
+        for good in ["a", "daily-20261228T0500Z", "vor_Änderung", "web@v1.2"] {
+            assert_eq!(check_name(good), Ok(()));
+        }
+        for bad in ["", ".", "..", "-rf", ".hidden", "a/b", "a b", "a\n", &"x".repeat(129)] {
+            assert!(check_name(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn every_shape_of_request_survives_json() {
+        let key = Label { name: "s".into(), ..Label::default() }.key();
+        let begin = Request::Begin { label: Box::default(), from: None, hold: true };
+        for request in [begin, Request::Release(key.clone()), Request::Hold { key, is_held: true }] {
+            assert_eq!(
+                serde_json::from_str::<Request>(&serde_json::to_string(&request).unwrap()).unwrap(),
+                request
+            );
+        }
+    }
+}
