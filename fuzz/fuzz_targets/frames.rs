@@ -5,6 +5,7 @@
 
 use csv_cluster::db::{ClusterDb, Command, Envelope, FEATURE_LEVEL, Init, NewNode, Secrets, decode_answer};
 use csv_net::{Token, peer_in};
+use csv_ondisk::stream::{Decoder, Encoder, Frame};
 use csv_ondisk::{Beat as WitnessBeat, Label, WitnessHeader};
 use csv_proto::cluster::{Beat, JoinRequest, RaftCall, join_answer_from_wire, wire};
 use csv_proto::{ClientMessage, ServerMessage};
@@ -33,7 +34,7 @@ static DB: LazyLock<ClusterDb> = LazyLock::new(|| {
 
 fuzz_target!(|data: &[u8]| {
     let Some((which, data)) = data.split_first() else { return };
-    match which % 11 {
+    match which % 12 {
         0 => between_nodes(data),
         1 => {
             let _call = wire::JoinCall::decode(data).map(JoinRequest::from_wire);
@@ -60,7 +61,8 @@ fuzz_target!(|data: &[u8]| {
             let _beat = WitnessBeat::decode(data);
         }
         9 => drop(serde_json::from_slice::<csv_types::admin::Request>(data)),
-        _ => drop(decode_answer(data)),
+        10 => drop(decode_answer(data)),
+        _ => snapshot_stream(data),
     }
 });
 
@@ -79,5 +81,20 @@ fn command(data: &[u8]) {
     let mut db = DB.clone();
     if db.apply(&envelope).is_ok() {
         ClusterDb::decode_snapshot(&db.encode_snapshot()).expect("the database keeps its invariants");
+    }
+}
+
+/// Each frame is a byte for its kind, a byte for its length and its payload. Checksums would only stop the fuzzer.
+fn snapshot_stream(mut data: &[u8]) {
+    let (mut decoder, mut encoder, mut second) = (Decoder::default(), Encoder::default(), Decoder::default());
+    while let Some(([kind, len], rest)) = data.split_first_chunk() {
+        let Some((payload, rest)) = rest.split_at_checked(usize::from(*len)) else { return };
+        let Ok(frame) = decoder.decode_intact(u32::from(*kind), payload) else { return };
+        if let Frame::Entry(entry) = &frame {
+            assert!(entry.name != b".." && !entry.name.contains(&b'/'));
+        }
+        let (head, payload) = encoder.encode(&frame).split_first_chunk().expect("a frame has a head");
+        assert_eq!(second.decode(head, payload), Ok(frame));
+        data = rest;
     }
 }
