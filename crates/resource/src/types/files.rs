@@ -197,7 +197,7 @@ impl<'a> Locator<'a> {
         }
     }
 
-    fn definition(&self, kind: &str, properties: &Properties) -> Option<String> {
+    pub(super) fn definition(&self, kind: &str, properties: &Properties) -> Option<String> {
         let path = properties.get("definition").filter(|_| kind == DOMAIN)?;
         let mut text = String::new();
         self.open(Path::new(path))?.take(DEFINITION_BYTES_MAX).read_to_string(&mut text).ok()?;

@@ -5,6 +5,7 @@ pub mod csv;
 pub mod disk;
 mod fault;
 pub mod files;
+pub mod freeze;
 mod guest_stats;
 pub mod holders;
 pub mod ip;
@@ -24,6 +25,7 @@ pub mod share;
 #[cfg(test)]
 mod testbed;
 pub mod vm;
+pub mod vm_copy;
 
 use crate::api::{Context, Failure, ResourceType, Spec};
 use std::path::Path;

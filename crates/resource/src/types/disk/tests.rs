@@ -237,6 +237,7 @@ fn a_volume_of_the_cluster_and_an_empty_disk_are_refused() {
     assert!(matches!(&error, Failure::Config(text) if text.contains("mkfs.ext4")), "{error}");
     let request = csv_lun::CreateRequest {
         xfs_exchange: false,
+        reflink: false,
         lun: PathBuf::from(&lun.devices[0]),
         name: "vol1".into(),
         fs: csv_ondisk::FsKind::Ext4,

@@ -2,10 +2,11 @@
 
 use super::domain::{Domain, Phase};
 use crate::api::{Failure, Resource};
+use crate::types::freeze::{self, Frozen, Step};
 use serde_json::{Value, json};
 
 /// Verbs, with what they do.
-pub(super) const VERBS: [(&str, &str); 17] = [
+pub(super) const VERBS: [(&str, &str); 19] = [
     ("paths", "show the addresses of the display and serial console: {}"),
     ("status", "show the state of the domain: {}"),
     crate::types::guest_stats::VERB,
@@ -14,6 +15,8 @@ pub(super) const VERBS: [(&str, &str); 17] = [
     ("reset", "reset the guest: {}"),
     ("powerdown", "press the power button once: {}"),
     ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
+    freeze::FREEZE,
+    freeze::THAW,
     ("kill", "make the next offline power off the guest immediately: {}"),
     (
         "give-back",
@@ -56,7 +59,13 @@ impl Domain {
             "kill" => self.kills_next = true,
             "give-back" => self.give_back()?,
             "incoming" => return self.incoming(arguments),
-            "migrate" => return self.migrate(arguments),
+            "freeze" if !self.has_agent()? => return Ok(json!({ "frozen": false })),
+            "freeze" => return self.with_agent(|frozen, agent| frozen.freeze(agent)),
+            "thaw" => return self.with_agent(|frozen, agent| frozen.thaw(agent)),
+            "migrate" => {
+                self.with_agent(|frozen, agent| frozen.end(agent));
+                return self.migrate(arguments);
+            }
             "arrived" => return self.arrived(arguments),
             "hold" if self.phase() == Some(Phase::Migrated) => self.enter_phase(Phase::Migrated)?,
             "hold" => return Err(Failure::new("the guest has not been migrated from this node")),
@@ -72,6 +81,21 @@ impl Domain {
             }
         }
         Ok(json!({}))
+    }
+
+    fn has_agent(&self) -> Result<bool, Failure> {
+        Ok(self.virsh.ask(&["dumpxml", &self.here()?.uuid])?.contains("org.qemu.guest_agent.0"))
+    }
+
+    pub(super) fn with_agent<T>(
+        &mut self,
+        work: impl FnOnce(&mut Frozen, &dyn Fn(Step) -> Result<(), Failure>) -> T,
+    ) -> T {
+        let uuid = self.here().map(|here| here.uuid.clone());
+        work(&mut self.frozen, &|step| {
+            let command = if step == Step::Freeze { "domfsfreeze" } else { "domfsthaw" };
+            self.virsh.order(&[command, &uuid.clone()?], freeze::AGENT_LIMIT).map(drop)
+        })
     }
 
     fn status(&self) -> Result<Value, Failure> {

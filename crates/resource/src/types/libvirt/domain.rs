@@ -18,6 +18,7 @@ use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
 use crate::api::{Context, EventLevel, Failure, Resource};
 use crate::processes::{self, Identity};
+use crate::types::freeze::Frozen;
 use crate::types::keep;
 use crate::types::lost_writes;
 use crate::types::mounts::Volumes;
@@ -92,6 +93,7 @@ pub(super) struct Domain {
     phase_since: Instant,
     /// The next offline ends the guest at once.
     pub(super) kills_next: bool,
+    pub(super) frozen: Frozen,
     /// libvirt has it back, and the next offline leaves it alone.
     given_back: Option<Instant>,
     /// What was told last, so that it is told once.
@@ -120,6 +122,7 @@ impl Domain {
             here,
             phase_since: Instant::now(),
             kills_next: false,
+            frozen: Frozen::default(),
             given_back: None,
             told: String::new(),
             followed: None,
@@ -151,7 +154,7 @@ impl Domain {
 
     pub(super) fn forget(&mut self) {
         self.here = None;
-        (self.kills_next, self.given_back) = (false, None);
+        (self.kills_next, self.given_back, self.frozen) = (false, None, Frozen::default());
         self.context.forget();
     }
 
@@ -640,6 +643,7 @@ impl Resource for Domain {
             self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
         } else {
             self.follow_disks_or_warn();
+            self.with_agent(|frozen, agent| frozen.end(agent));
             if !self.kills_next {
                 self.shut_down()?;
             }
@@ -664,6 +668,7 @@ impl Resource for Domain {
     }
 
     fn is_alive(&mut self) -> Result<(), Failure> {
+        self.with_agent(|frozen, agent| frozen.expire(std::time::Instant::now(), agent));
         self.look_closely()
     }
 

@@ -5,6 +5,7 @@
 //! is passed over by `guest-sync-delimited`, whose answer begins with the byte 0xFF.
 
 use crate::api::Failure;
+use crate::types::freeze::{AGENT_LIMIT, Step};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -71,9 +72,23 @@ pub(crate) fn interfaces(socket: &Path) -> Result<Value, String> {
     ask(socket, &json!({ "execute": "guest-network-get-interfaces" }))
 }
 
+/// Freezes or thaws the guest's file systems.
+pub(crate) fn freezer(socket: std::path::PathBuf) -> impl Fn(Step) -> Result<(), Failure> {
+    move |step| {
+        let command = if step == Step::Freeze { "guest-fsfreeze-freeze" } else { "guest-fsfreeze-thaw" };
+        let reply = ask_within(&socket, &json!({ "execute": command }), AGENT_LIMIT);
+        reply.map(drop).map_err(|why| Failure::new(format!("{command} has failed in the guest agent: {why}")))
+    }
+}
+
 const NO_ANSWER: &str = "it does not answer";
 
 fn ask(socket: &Path, command: &Value) -> Result<Value, String> {
+    ask_within(socket, command, Duration::ZERO)
+}
+
+/// The command may take `extra` longer than an ordinary one, once the agent has responded at all.
+fn ask_within(socket: &Path, command: &Value, extra: Duration) -> Result<Value, String> {
     let said = |error: std::io::Error| {
         if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) {
             return NO_ANSWER.to_owned();
@@ -93,7 +108,7 @@ fn ask(socket: &Path, command: &Value) -> Result<Value, String> {
         return Err("its replies are out of order".into());
     }
     stream.write_all(format!("{command}\n").as_bytes()).map_err(said)?;
-    let answer = read_line(&mut stream, deadline, false).map_err(said)?;
+    let answer = read_line(&mut stream, deadline + extra, false).map_err(said)?;
     if let Some(error) = answer.get("error") {
         return Err(error["desc"].as_str().unwrap_or("it rejected the request").to_owned());
     }

@@ -1,9 +1,11 @@
 //! Verbs of a virtual machine.
 
+use super::agent::freezer;
 use super::config::OfflineAction;
 use super::machine::Machine;
 use super::running::{Phase, QUICK};
 use crate::api::{EventLevel, Failure};
+use crate::types::freeze;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,7 +16,7 @@ use std::time::Duration;
 const QMP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Verbs, with what they do.
-pub(crate) const VERBS: [(&str, &str); 21] = [
+pub(crate) const VERBS: [(&str, &str); 23] = [
     ("status", "show the VM's state and hardware: {}"),
     crate::types::guest_stats::VERB,
     ("pause", "pause the guest's CPUs; the resource stays online: {}"),
@@ -25,6 +27,8 @@ pub(crate) const VERBS: [(&str, &str); 21] = [
     ("shutdown", "make the next offline shut the guest down, overriding offline_action: {}"),
     ("save", "make the next offline save the guest: {}"),
     ("kill", "make the next offline power off the guest immediately: {}"),
+    freeze::FREEZE,
+    freeze::THAW,
     ("discard-saved", "discard the saved state, so that the next start is a cold boot: {}"),
     ("screendump", "write a screenshot (PPM; needs vnc): {path}"),
     ("qmp", "run a QEMU monitor (QMP) command unchanged: {execute, arguments}"),
@@ -77,6 +81,11 @@ impl Machine {
                 Ok(self.offline_by(OfflineAction::Save))
             }
             "kill" => Ok(self.offline_by(OfflineAction::Kill)),
+            "freeze" if !self.config.guest_agent => Ok(json!({ "frozen": false })),
+            "freeze" => {
+                self.online_running().map(drop).and_then(|()| self.frozen.freeze(freezer(self.place.agent())))
+            }
+            "thaw" => self.frozen.thaw(freezer(self.place.agent())),
             "discard-saved" => Ok(json!({ "discarded": self.discard_saved()? })),
             "screendump" => {
                 let path = arguments["path"].as_str().filter(|path| path.starts_with('/'));
@@ -86,7 +95,10 @@ impl Machine {
             }
             "qmp" => self.raw(arguments),
             "incoming" => self.incoming(arguments),
-            "migrate" => self.migrate(arguments),
+            "migrate" => {
+                self.frozen.end(freezer(self.place.agent()));
+                self.migrate(arguments)
+            }
             "arrived" => self.arrived(arguments),
             "hold" => self.hold(),
             "take-back" => self.take_back().map(|()| json!({})),

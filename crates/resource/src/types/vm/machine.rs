@@ -16,6 +16,7 @@ use super::running::{Halted, Phase, Running, tidy};
 use super::stable;
 use super::watch::Watch;
 use crate::api::{Context, EventLevel, Failure, Resource, Spec};
+use crate::types::freeze::Frozen;
 use crate::types::keep;
 use crate::types::lost_writes;
 use crate::types::mounts::Volumes;
@@ -75,6 +76,7 @@ pub(crate) struct Machine {
     pub(crate) running: Option<Running>,
     /// How the next offline ends the guest, if it was told.
     pub(crate) next_offline: Option<OfflineAction>,
+    pub(crate) frozen: Frozen,
     /// The guest shut itself down and stays off.
     pub(crate) off: bool,
     /// Its state was saved, and cannot be removed: the guest stands still until that is mended.
@@ -100,6 +102,7 @@ impl Machine {
             attached: [].into(),
             running: None,
             next_offline: None,
+            frozen: Frozen::default(),
             off: false,
             kept_stopped: false,
             sent_paused: false,
@@ -398,6 +401,7 @@ impl Machine {
     pub(crate) fn forget(&mut self) {
         self.running = None;
         (self.off, self.next_offline, self.kept_stopped) = (false, None, false);
+        self.frozen = Frozen::default();
         self.sent_paused = false;
         self.tidy();
         self.config = self.configured.clone();
@@ -539,6 +543,7 @@ impl Machine {
         if !self.config.guest_agent {
             return Ok(());
         }
+        self.frozen.expire(std::time::Instant::now(), agent::freezer(self.place.agent()));
         let resets = self.running()?.watch.resets();
         self.heartbeat.check(&self.place.agent(), self.config.agent_timeout, resets)
     }
@@ -728,6 +733,7 @@ impl Resource for Machine {
             return self.end();
         }
         self.last_failure = None;
+        self.frozen.end(agent::freezer(self.place.agent()));
         match self.next_offline.unwrap_or(self.config.offline_action) {
             OfflineAction::Kill => {}
             OfflineAction::Shutdown => self.shut_down()?,

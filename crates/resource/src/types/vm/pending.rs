@@ -9,7 +9,7 @@ use crate::types::settings::{Properties, text};
 use std::collections::BTreeSet;
 
 /// The only secret. It is neither recorded nor reported.
-const SECRET: &str = "vnc_password";
+pub(crate) const SECRET: &str = "vnc_password";
 /// Properties that the guest cannot observe. A node that takes the guest over uses their current values.
 const HOST_SIDE: [&str; 10] = [
     SECRET,
