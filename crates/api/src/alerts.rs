@@ -79,6 +79,7 @@ impl Facts {
             self.restarts(),
             self.image_alerts.clone(),
             damage::alerts(&self.db),
+            crate::snapshots::schedule::alerts(&self.db, self.view.now_unix_ms),
         ]
         .concat();
         alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());

@@ -29,11 +29,12 @@ fn slots(operation: &Operation) -> &'static Semaphore {
     static TRANSFERS: Semaphore = Semaphore::const_new(HELPERS_MAX);
     static CHANGES: Semaphore = Semaphore::const_new(HELPERS_MAX);
     match operation {
-        Operation::List { .. } | Operation::ListUploads => &LISTINGS,
+        Operation::List { .. } | Operation::ListUploads | Operation::VmFiles { .. } => &LISTINGS,
         Operation::OpenFiles { .. } => &SCANS,
-        Operation::Download { .. } | Operation::WriteUpload { .. } => &TRANSFERS,
+        Operation::Download { .. } | Operation::WriteUpload { .. } | Operation::Copy { .. } => &TRANSFERS,
         Operation::CreateDirectory { .. }
         | Operation::Delete { .. }
+        | Operation::CloneDefinition { .. }
         | Operation::StartUpload(_)
         | Operation::DiscardUpload { .. } => &CHANGES,
     }

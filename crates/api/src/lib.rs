@@ -37,6 +37,7 @@ mod routes;
 mod server;
 #[cfg(feature = "testbed")]
 pub mod simulated;
+mod snapshots;
 mod tasks;
 mod views;
 mod wait;

@@ -2,6 +2,7 @@
 
 use crate::alerts::Facts;
 use crate::monitor::space;
+use crate::snapshots::schedule::Plan;
 use csv_admin::text::word;
 use csv_cluster::db::{EventKind, ResourceState, VolumeState};
 use csv_types::admin::{self, LATENCY_BOUNDS_US, Latencies};
@@ -83,6 +84,7 @@ pub(crate) fn page(facts: &Facts, event_counts: &BTreeMap<u32, u64>) -> String {
     if facts.status.cut_off.is_none() {
         cluster(&mut page, facts);
         volumes(&mut page, facts);
+        schedules(&mut page, facts);
     }
     for (name, kind, help) in COUNTED {
         page.family(name, help).put(&[], event_counts.get(&kind.id()).unwrap_or(&0));
@@ -120,6 +122,22 @@ fn cluster(page: &mut Page, Facts { db, status, certificate_ends_unix_ms, .. }: 
             &[("resource", &resource.name), ("type", &resource.kind)],
             u8::from(resource.status.state == ResourceState::Online),
         );
+    }
+}
+
+fn schedules(page: &mut Page, facts: &Facts) {
+    let all: Vec<_> = Plan::all(&facts.db).into_iter().map(Plan::view).collect();
+    page.family(
+        "snapshot_timestamp_seconds",
+        "Time of the newest snapshot of the schedule; 0 if it has none.",
+    );
+    all.iter().for_each(|it| page.put(&[("schedule", &it.name)], it.last_unix_ms.unwrap_or(0) / 1000));
+    page.family(
+        "snapshot_replica_timestamp_seconds",
+        "Time of the newest snapshot that has reached the replica; 0 if none has.",
+    );
+    for it in all.iter().filter(|it| it.spec.replicate_to.is_some()) {
+        page.put(&[("schedule", &it.name)], it.replicated_unix_ms.unwrap_or(0) / 1000);
     }
 }
 

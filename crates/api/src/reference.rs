@@ -3,6 +3,8 @@
 
 use crate::alerts::Facts;
 use crate::monitor::Rows;
+use crate::snapshots::schedule::{Definition, keys};
+use csv_admin::model::ScheduleSpec;
 use csv_host::testbed::{Bed, row};
 use csv_types::admin::Space;
 use std::collections::BTreeMap;
@@ -13,6 +15,10 @@ fn scrape() -> String {
     let mut bed = Bed::nodes(3);
     bed.volume("A", 1);
     bed.machine("vm", 3);
+    let spec =
+        ScheduleSpec { every_s: 60, keep: 1, replicate_to: Some("B".into()), ..ScheduleSpec::default() };
+    let [key, ..] = keys("hourly");
+    bed.db.properties.insert(key, serde_json::to_string(&Definition { spec, since_unix_ms: 0 }).unwrap());
     let mut row = row(1, "A");
     row.load.space = Some(Space { size_bytes: 1 << 30, free_bytes: 1 << 29 });
     let facts = Facts {

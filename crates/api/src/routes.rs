@@ -2,11 +2,12 @@
 
 use crate::handlers::{
     access, balance, cluster, control, disks, files, groups, growth, libvirt, lines, moves, networks,
-    new_volume, nodes, quorum, resources, types, upkeep, vms, volumes, watch,
+    new_volume, nodes, quorum, resources, schedules, snapshots, types, upkeep, vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
-    DirectoryQuery, EventFilter, FileQuery, Precondition, ResourceFilter, Role, UploadQuery,
+    DiffQuery, DirectoryQuery, EventFilter, FileQuery, Precondition, ResourceFilter, Role, SnapshotFilter,
+    SnapshotQuery, UploadQuery,
 };
 use serde_json::Value;
 
@@ -46,7 +47,9 @@ fn create_or_change(at: &'static str, summary: &'static str) -> Route {
 
 pub(crate) fn all() -> Router {
     let mut router = Router::default();
-    for add in [of_cluster, of_nodes, of_storage, of_upkeep, of_files, of_groups, of_vms, of_people] {
+    for add in
+        [of_cluster, of_nodes, of_storage, of_upkeep, of_files, of_snapshots, of_groups, of_vms, of_people]
+    {
         add(&mut router);
     }
     // It writes its own line into the audit trail, since only it knows who has asked.
@@ -188,6 +191,61 @@ fn of_files(router: &mut Router) {
     router.at_once(
         administer("DELETE /v1/volumes/{name}/uploads/{id}", "Discard an unfinished upload."),
         files::discard_upload,
+    );
+}
+
+fn of_snapshots(router: &mut Router) {
+    let selecting = |route| Route { query: query::<SnapshotQuery>, ..route };
+    let list = read("GET /v1/snapshots", "List the snapshots.");
+    router.one(Route { query: query::<SnapshotFilter>, ..list }, snapshots::list);
+    router.change(
+        administer("POST /v1/snapshots", "Take a snapshot. Result: a `Snapshot` for each volume."),
+        snapshots::create,
+    );
+    router
+        .order(selecting(administer("DELETE /v1/snapshots/{name}", "Delete a snapshot.")), snapshots::remove);
+    router.change(
+        selecting(administer("PUT /v1/snapshots/{name}/hold", "Hold or release a snapshot.")),
+        snapshots::hold,
+    );
+    router.change(
+        selecting(administer("POST /v1/snapshots/{name}/restore", "Restore files from a snapshot.")),
+        snapshots::restore,
+    );
+    let diff = administer("GET /v1/snapshots/{name}/diff", "List what has changed since another snapshot.");
+    router.list(Route { query: query::<DiffQuery>, ..diff }, snapshots::diff);
+    router.change(
+        administer(
+            "POST /v1/volumes/{name}/received-snapshots",
+            "Publish a received snapshot. Result: `Snapshot`.",
+        ),
+        snapshots::adopt,
+    );
+    router.change(
+        administer("POST /v1/clones", "Clone a file or directory. Result: `source`, `target`, `shared`."),
+        snapshots::clone,
+    );
+    router.change(
+        operate(
+            "POST /v1/vms/{name}/snapshots",
+            "Take a snapshot of a VM. Result: a `Snapshot` for each volume.",
+        ),
+        snapshots::of_vm,
+    );
+    router.change(
+        administer("POST /v1/vms/{name}/restore", "Return a stopped or removed VM to a snapshot."),
+        snapshots::restore_vm,
+    );
+    router
+        .change(administer("POST /v1/vms/{name}/clone", "Clone a VM. Result: `name`."), snapshots::clone_vm);
+    router.list(read("GET /v1/snapshot-schedules", "List the snapshot schedules."), schedules::list);
+    router.change(
+        create_or_change("PUT /v1/snapshot-schedules/{name}", "Create or replace a schedule."),
+        schedules::put,
+    );
+    router.at_once(
+        administer("DELETE /v1/snapshot-schedules/{name}", "Remove a schedule; keep its snapshots."),
+        schedules::remove,
     );
 }
 

@@ -62,6 +62,7 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api", &api, move |_| runtime.block_on(std::future::pending()))?;
     spawn("api-web", &api, |api| api.web.supervise(&*api.node))?;
     spawn("api-notify", &api, |api| notify::run(api))?;
+    spawn("api-schedules", &api, |api| crate::snapshots::scheduler::run(api))?;
     spawn("api-history", &api, |api| keep_history(api))
 }
 

@@ -26,6 +26,7 @@ mod quorum;
 #[cfg(test)]
 mod reference;
 mod resource;
+mod snapshot;
 mod target;
 mod validate;
 mod vm;
@@ -84,6 +85,11 @@ enum Command {
     /// Create disk images for virtual machines and attach them as block devices.
     #[command(subcommand)]
     Disk(disk::DiskCommand),
+    /// Take, restore, send and schedule snapshots of files and directories.
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Clone a file or directory instantly. The clone takes space only where either of them changes.
+    Clone(snapshot::CloneArgs),
     /// Configure other software on this host, such as iSCSI and libvirt.
     #[command(subcommand)]
     Host(host::HostCommand),
@@ -168,6 +174,8 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Resource(command) => resource::run(command, &api()?)?,
         Command::Vm(command) => vm::run(command, &api()?)?,
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
+        Command::Snapshot(command) => snapshot::run(command, &target, cli.json)?,
+        Command::Clone(args) => snapshot::clone(&args, &api()?)?,
         Command::Host(command) => host::run(&command, &target, cli.json)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,
         Command::Alert(command) => alert::run(command, &api()?)?,

@@ -10,6 +10,7 @@ pub mod libvirt;
 pub mod node;
 pub mod open_files;
 pub mod repair;
+pub mod replication;
 pub mod request;
 pub mod setup;
 pub mod terminal;

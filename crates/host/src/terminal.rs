@@ -56,3 +56,9 @@ impl Bar {
         self.0.finish_and_clear();
     }
 }
+
+/// A number of bytes with a binary unit, such as `1.50 GiB`.
+#[must_use]
+pub fn size(bytes: u64) -> String {
+    indicatif::BinaryBytes(bytes).to_string()
+}

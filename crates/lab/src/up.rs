@@ -238,7 +238,7 @@ fn prepare(lock: &RegistryLock, mut lab: Lab, args: &UpArgs, progress: &Progress
 fn create_volume(lab: &Lab, device: &Path, args: &UpArgs) -> anyhow::Result<()> {
     let mut command = Command::new(std::env::current_exe().context("cannot find csvctl's own path")?);
     command
-        .args(["volume", "create", "--name", &lab.volume, "--fs", &args.fs])
+        .args(["volume", "create", "--name", &lab.volume, "--fs", &args.fs, "--reflink"])
         .args(args.xfs_exchange.then_some("--xfs-exchange"))
         .args(["--cluster-id", &lab.cluster_id.to_string(), "--lun"])
         .arg(device);

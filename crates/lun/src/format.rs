@@ -55,6 +55,8 @@ pub struct CreateRequest {
     pub fs: FsKind,
     /// Files of an XFS can exchange blocks. That needs xfsprogs 6.10 here, and Linux 6.10 wherever it is mounted.
     pub xfs_exchange: bool,
+    /// An XFS can have snapshots and clones. Every coordinator must then be of feature level 6.
+    pub reflink: bool,
     /// The cluster that it belongs to.
     pub cluster_id: Uuid,
     /// Overwrite what is there. Never overrides that the LUN is in use.
@@ -192,6 +194,7 @@ pub fn create_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) ->
         lun: &request.lun,
         fs: request.fs,
         xfs_exchange: request.xfs_exchange,
+        reflink: request.reflink,
         fs_bytes: fs_end.0,
         logical_block_bytes: lun.logical_block_bytes(),
         uuid: volume_id.0,

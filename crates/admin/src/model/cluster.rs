@@ -265,6 +265,8 @@ pub enum AlertKind {
     Redirected,
     VmRestarted,
     CertificateEnding,
+    SnapshotFailed,
+    ReplicationLagging,
     Test,
 }
 

@@ -16,6 +16,8 @@ pub(crate) mod new_volume;
 pub(crate) mod nodes;
 pub(crate) mod quorum;
 pub(crate) mod resources;
+pub(crate) mod schedules;
+pub(crate) mod snapshots;
 pub(crate) mod types;
 pub(crate) mod upkeep;
 pub(crate) mod vms;

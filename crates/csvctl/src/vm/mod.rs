@@ -11,7 +11,8 @@ use crate::group::moves::{self, MoveOptions};
 use crate::resource::{self, VerbArgs};
 use anyhow::Context;
 use clap::Subcommand;
-use csv_admin::model::VmImport;
+use csv_admin::model::{NewVmSnapshot, VmClone, VmImport, VmRestore};
+use serde_json::json;
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
@@ -77,6 +78,37 @@ pub(crate) enum VmCommand {
         #[command(flatten)]
         options: MoveOptions,
     },
+    /// Take a snapshot of a virtual machine's disks, firmware variables and definition. Memory is not saved.
+    Snapshot {
+        /// Name of the virtual machine.
+        #[arg(value_name = "VM")]
+        name: String,
+        /// Name of the snapshot, which gets the prefix VM@ [default: the time].
+        snapshot: Option<String>,
+        /// Do not freeze the guest's file systems through its agent.
+        #[arg(long)]
+        no_freeze: bool,
+    },
+    /// Return a stopped or removed virtual machine to a snapshot. Everything it has written since is lost.
+    Restore {
+        /// Name of the virtual machine.
+        #[arg(value_name = "VM")]
+        name: String,
+        /// Name of the snapshot, from `csvctl snapshot list --vm VM`.
+        snapshot: String,
+    },
+    /// Create a stopped copy of a virtual machine, with its own UUID and MAC addresses.
+    Clone {
+        /// Name of the virtual machine.
+        #[arg(value_name = "VM")]
+        name: String,
+        /// Name of the new virtual machine.
+        #[arg(value_name = "NEW")]
+        new_name: String,
+        /// Clone this snapshot instead of the present state.
+        #[arg(long)]
+        snapshot: Option<String>,
+    },
     /// Run an action on a virtual machine, such as pause, resume, reset, powerdown or screendump; `csvctl
     /// resource types VirtualMachine` lists all verbs.
     Control {
@@ -116,6 +148,23 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
         VmCommand::Start { name, no_wait } => power::switch(api, &name, "start", &(), no_wait),
         VmCommand::Stop { name, how, no_wait } => power::stop(api, &name, how, no_wait),
         VmCommand::Move { name, options } => moves::run(api, "vms", &name, options, show::report),
+        VmCommand::Snapshot { name, snapshot, no_freeze } => {
+            let order = NewVmSnapshot { name: snapshot, freeze: Some(!no_freeze) };
+            crate::snapshot::report(api, &api.order("POST", &path("vms", &name, "/snapshots"), &order)?)
+        }
+        VmCommand::Restore { name, snapshot } => {
+            api.order("POST", &path("vms", &name, "/restore"), &VmRestore { snapshot })?;
+            api.show(&json!({ "name": name }), || {
+                format!("Restored {name}. Start it with `csvctl vm start {name}`.")
+            })
+        }
+        VmCommand::Clone { name, new_name, snapshot } => {
+            let order = VmClone { name: new_name, snapshot };
+            let result = api.order("POST", &path("vms", &name, "/clone"), &order)?.result();
+            api.show(&result, || {
+                format!("Cloned {name}. Start the clone with `csvctl vm start {}`.", order.name)
+            })
+        }
         VmCommand::Control { name, verb } => {
             resource::control(api, &power::resource_of(api, &name)?.name, verb)
         }

@@ -32,9 +32,13 @@ pub(crate) struct Args {
     /// Name of the volume: its directory under /ClusterStorage.
     #[arg(long)]
     name: String,
-    /// File system: ext4 or xfs.
-    #[arg(long, value_name = "FS", default_value = "ext4", value_parser = |text: &str| input::keyword(text).parse::<FsKind>())]
-    fs: FsKind,
+    /// File system: xfs, which has snapshots, or ext4 [default: xfs; ext4 below feature level 6, for a LUN under
+    /// 301 MiB, and with --cluster-id unless --reflink is given].
+    #[arg(long, value_name = "FS", value_parser = |text: &str| input::keyword(text).parse::<FsKind>())]
+    fs: Option<FsKind>,
+    /// With --cluster-id, declare that the cluster is at feature level 6 or later, so that XFS can have snapshots.
+    #[arg(long, requires = "cluster_id", conflicts_with = "keep_data")]
+    reflink: bool,
     /// With --fs xfs, keep up to 1 GiB of zeroed blocks ready for first writes. Requires Linux 6.10 or later
     /// on every node.
     #[arg(long)]
@@ -88,7 +92,10 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
     let ClusterStatus { node, .. } = api.get("/v1/status").map_err(advise)?;
     let Args { xfs_exchange, keep_data, clear_keys, force, .. } = *args;
 
-    let (lun, fs) = (api.device_to_write(&args.lun)?, (args.fs == FsKind::Xfs).then_some(FileSystem::Xfs));
+    let (lun, fs) = (
+        api.device_to_write(&args.lun)?,
+        args.fs.map(|fs| if fs == FsKind::Xfs { FileSystem::Xfs } else { FileSystem::Ext4 }),
+    );
     let spec = VolumeFormat { lun, lun_node: Some(node), fs, xfs_exchange, keep_data, clear_keys, force };
     let (begun, is_busy) = (Instant::now(), |problem: &Problem| problem.status == 429);
     // csvctl waits, not the node, so that an interrupted command formats nothing later.
@@ -105,9 +112,16 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
     }
 }
 
+/// A LUN that cannot be opened is reported by the format itself.
+fn fits_xfs(lun: &std::path::Path) -> bool {
+    let opened = csv_lun::Lun::open(lun, csv_lun::LunOptions { read_only: true, ..Default::default() });
+    !opened.is_ok_and(|lun| lun.capacity_bytes() < csv_lun::format::XFS_LUN_BYTES_MIN)
+}
+
 fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> {
     target.enter_named()?;
-    let Args { lun, name, fs, xfs_exchange, keep_data, clear_keys, force, .. } = args;
+    let Args { lun, name, fs, reflink, xfs_exchange, keep_data, clear_keys, force, .. } = args;
+    let fs = fs.unwrap_or_else(|| if reflink && fits_xfs(&lun) { FsKind::Xfs } else { FsKind::Ext4 });
     // This host need not be in a cluster.
     let db = keep_data.then(|| csv_host::node::database(&load_config(&target.config)?)).and_then(Result::ok);
     let volumes = db.map(|db| db.volumes).unwrap_or_default();
@@ -116,7 +130,8 @@ fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> 
         listed: volumes.into_values().map(|volume| (volume.name, volume.id)).collect(),
         clear_keys,
     };
-    let (request, bar) = (CreateRequest { lun, name, fs, xfs_exchange, cluster_id, force }, Bar::new());
+    let (request, bar) =
+        (CreateRequest { lun, name, fs, xfs_exchange, reflink, cluster_id, force }, Bar::new());
     let progress = &mut |step: &str| bar.show(step.to_owned(), None);
     let made = if keep_data {
         keep_volume(&request, &adoption, progress)

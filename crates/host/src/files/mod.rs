@@ -4,6 +4,7 @@
 //! Standard input is the job as one line of JSON, followed by the data of an upload. Standard output is a `Result` as one line of
 //! JSON, followed by the data of a download.
 
+mod copy;
 mod delete;
 mod list;
 mod open;
@@ -16,7 +17,10 @@ pub use delete::Usage;
 pub use open::{NodeOpenFiles, OpenFiles};
 
 use csv_admin::model::{DirectoryQuery, NewUpload, Problem};
+use csv_resource::types::files::Locator;
+use csv_resource::types::vm_copy::{Renames, state_files};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
@@ -56,6 +60,12 @@ pub enum Operation {
     WriteUpload { id: String, offset_bytes: u64 },
     /// `bool`: whether it existed.
     DiscardUpload { id: String },
+    /// `()`.
+    Copy { source_volume: String, source: String, path: String },
+    /// `()`. Writes the definition for the clone `name` of a libvirt guest.
+    CloneDefinition { source: String, path: String, name: String, renames: Renames },
+    /// What [`state_files`] returns. `volumes` tells which may be read.
+    VmFiles { kind: String, properties: BTreeMap<String, String>, volumes: BTreeMap<String, bool> },
 }
 
 /// Runs the job on standard input.
@@ -110,6 +120,25 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
             json(uploads::write(&volume()?, &id, offset_bytes, data)?)
         }
         Operation::DiscardUpload { id } => json(uploads::discard(&volume()?, &id)?),
+        Operation::Copy { source_volume, source, path } => {
+            let from = Volume::mounted(&mount_dir.join(source_volume))?;
+            json(copy::file((&from, &VolumePath::parse(&source)?), &volume()?, &VolumePath::parse(&path)?)?)
+        }
+        Operation::CloneDefinition { source, path, name, renames } => json(copy::definition(
+            &volume()?,
+            &VolumePath::parse(&source)?,
+            &VolumePath::parse(&path)?,
+            &name,
+            &renames,
+        )?),
+        Operation::VmFiles { kind, properties, volumes } => {
+            let files =
+                state_files(&Locator::new(&mount_dir, &volumes, &|_| {}), &mount_dir, &kind, &properties);
+            json(
+                files
+                    .map_err(|why| Problem::conflict(format!("cannot collect the files of the VM: {why}")))?,
+            )
+        }
     }
 }
 

@@ -50,6 +50,7 @@ pub(super) struct Mkfs<'a> {
     pub(super) lun: &'a Path,
     pub(super) fs: FsKind,
     pub(super) xfs_exchange: bool,
+    pub(super) reflink: bool,
     pub(super) fs_bytes: u64,
     pub(super) logical_block_bytes: u32,
     pub(super) uuid: Uuid,
@@ -107,10 +108,10 @@ impl Mkfs<'_> {
         args
     }
 
-    /// No reflinks: shared extents cannot be lent for writing.
+    /// Every file inherits the copy-on-write extent size of one block, which also marks the volume as one for snapshots.
     fn xfs_args(&self) -> Vec<OsString> {
-        let meta = format!("crc=1,reflink=0,uuid={}", self.uuid);
-        let data = format!("size={}", self.fs_bytes);
+        let meta = format!("crc=1,reflink={},uuid={}", u8::from(self.reflink), self.uuid);
+        let data = format!("size={}{}", self.fs_bytes, if self.reflink { ",cowextsize=1" } else { "" });
         let sector = format!("size={}", self.logical_block_bytes);
         let mut args = strings(&["-f", "-q", "-b", "size=4096", "-m", &meta, "-d", &data, "-s", &sector]);
         args.extend(strings(&["-L", FS_LABEL]));

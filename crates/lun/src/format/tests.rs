@@ -11,6 +11,7 @@ const XFS_LUN_BYTES: u64 = 320 << 20;
 fn request(lun: &Path, fs: FsKind) -> CreateRequest {
     CreateRequest {
         xfs_exchange: false,
+        reflink: false,
         lun: lun.into(),
         name: "Volume1".into(),
         fs,

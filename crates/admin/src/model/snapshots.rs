@@ -1,0 +1,223 @@
+//! Snapshots, clones and schedules. Paths are absolute, below the directory of the volumes, unless stated otherwise.
+
+use super::typed::{self, Quantity};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::{IntoParams, ToSchema};
+
+/// What identifies a snapshot and describes its contents. A received snapshot keeps it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotOrigin {
+    /// A UUID. The parts of a snapshot on several volumes have the same one.
+    pub id: String,
+    pub name: String,
+    pub created_unix_ms: u64,
+    /// What was selected, relative to the root of the volume.
+    pub paths: Vec<String>,
+    /// The schedule that created it.
+    pub schedule: Option<String>,
+    pub vm: Option<SnapshotVm>,
+}
+
+/// The VM of a snapshot, as it was then.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotVm {
+    pub name: String,
+    /// Its resource type.
+    pub kind: String,
+    /// Empty except for administrators.
+    pub properties: BTreeMap<String, String>,
+    /// The guest agent had frozen the guest's file systems.
+    pub quiesced: bool,
+}
+
+/// A snapshot, or its part on one volume.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Snapshot {
+    #[serde(flatten)]
+    pub origin: SnapshotOrigin,
+    pub volume: String,
+    /// All volumes that hold a part of it.
+    pub volumes: Vec<String>,
+    /// Where its files can be read.
+    pub directory: String,
+    pub files: u64,
+    /// The sum of the sizes of its files.
+    pub size_bytes: u64,
+    /// The space that deleting only this snapshot would free. Null unless `usage` was requested.
+    pub own_bytes: Option<u64>,
+    /// How long writes were paused for it, in microseconds.
+    pub pause_us: u64,
+    /// It is neither pruned nor deleted until it is released.
+    pub held: bool,
+    /// It is a copy of a snapshot of another volume.
+    pub received: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Snapshots {
+    /// Oldest first.
+    pub snapshots: Vec<Snapshot>,
+    /// The volumes that can have snapshots.
+    pub capable_volumes: Vec<String>,
+    /// The volumes that could not be queried, each with the reason.
+    pub unavailable_volumes: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+pub struct SnapshotFilter {
+    /// List only the snapshots on this volume.
+    pub volume: Option<String>,
+    /// List only the snapshots of this VM.
+    pub vm: Option<String>,
+    /// Compute `own_bytes`, which takes time for each extent.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub usage: Option<bool>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+pub struct SnapshotQuery {
+    /// Select only the part on this volume. Required if the name stands for several snapshots.
+    pub volume: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+pub struct DiffQuery {
+    /// Required if the snapshot spans several volumes.
+    pub volume: Option<String>,
+    /// The snapshot to compare with. Without it, all data counts as added.
+    pub from: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewSnapshot {
+    #[serde(deserialize_with = "typed::trimmed")]
+    pub name: String,
+    /// Files and directories, on any volumes.
+    pub paths: Vec<String>,
+}
+
+/// Turns a directory that `csvctl snapshot receive` has filled into a snapshot.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReceivedSnapshot {
+    pub origin: SnapshotOrigin,
+    /// Relative to the root of the volume.
+    pub directory: String,
+    /// Keep only this many received snapshots of the same schedule.
+    pub keep: Option<u32>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotRestore {
+    /// The files and directories to restore. The default is everything in the snapshot.
+    #[serde(default)]
+    pub paths: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotHold {
+    #[serde(deserialize_with = "typed::switch")]
+    pub held: bool,
+}
+
+/// A regular file that differs between two snapshots.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FileDiff {
+    /// Relative to the root of the volume. Bytes that are not UTF-8 become U+FFFD, and such a file always counts as added.
+    pub path: String,
+    pub change: FileChange,
+    pub size_bytes: u64,
+    /// Where the contents may differ. Outside these ranges they are equal.
+    pub ranges: Vec<ChangedRange>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum FileChange {
+    Added,
+    Modified,
+    Removed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ChangedRange {
+    pub offset_bytes: u64,
+    pub length_bytes: u64,
+    /// The range has become a hole.
+    pub hole: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewClone {
+    /// A file or directory, also in a snapshot.
+    pub source: String,
+    /// A path that does not exist. On another volume, or on one without snapshots, a file is copied.
+    pub target: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewVmSnapshot {
+    /// The snapshot is named `VM@NAME`. Defaults to the time.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub name: Option<String>,
+    /// Freeze the guest's file systems if it has an agent. Defaults to true.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub freeze: Option<bool>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmRestore {
+    /// A snapshot of the VM, with or without the prefix `VM@`.
+    #[serde(deserialize_with = "typed::trimmed")]
+    pub snapshot: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmClone {
+    /// The name of the new VM.
+    #[serde(deserialize_with = "typed::trimmed")]
+    pub name: String,
+    /// Clone this snapshot instead of the VM's present state.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub snapshot: Option<String>,
+}
+
+/// A PUT replaces the whole schedule. It needs either `paths` or `vm`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ScheduleSpec {
+    #[serde(default)]
+    pub paths: Vec<String>,
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub vm: Option<String>,
+    /// The interval. Snapshots are taken at its multiples since 1970, in UTC.
+    #[serde(deserialize_with = "typed::seconds")]
+    #[schema(value_type = Quantity)]
+    pub every_s: u32,
+    /// How many snapshots to keep, not counting held ones.
+    pub keep: u32,
+    /// `VOLUME`, or `HOST:VOLUME` for a volume of another cluster that every node reaches with SSH.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub replicate_to: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Schedule {
+    pub name: String,
+    pub spec: ScheduleSpec,
+    /// When its newest snapshot was taken.
+    pub last_unix_ms: Option<u64>,
+    /// Why the last attempt has failed.
+    pub error: Option<String>,
+    /// When the newest snapshot that has reached the replica was taken.
+    pub replicated_unix_ms: Option<u64>,
+    pub replication_error: Option<String>,
+}

@@ -1,0 +1,97 @@
+//! Schedules for snapshots and their replication.
+
+use super::volumes;
+use crate::call::Call;
+use crate::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys};
+use crate::snapshots::sets::Inventory;
+use crate::snapshots::{by_volume, check_level, vm};
+use crate::{Result, names};
+use csv_admin::model::{Change, Problem, Schedule, ScheduleSpec};
+use csv_cluster::db::{ClusterDb, Command};
+use csv_host::replication::Destination;
+use csv_types::snapshot::{SNAPSHOTS_MAX, check_name};
+
+const SCHEDULES_MAX: usize = 256;
+const EVERY_S_MIN: u32 = 10;
+/// Leaves room for the time in the names of its snapshots.
+const NAME_BYTES_MAX: usize = 100;
+
+pub(crate) fn list(call: &Call) -> Result<Vec<Schedule>> {
+    Ok(Plan::all(&*call.node().db()?).into_iter().map(Plan::view).collect())
+}
+
+fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
+    check_name(call.name()).map_err(Problem::invalid)?;
+    let is_kept = (1..SNAPSHOTS_MAX).contains(&usize::try_from(spec.keep).unwrap_or(0));
+    for (is_wrong, why) in [
+        (
+            call.name().len() > NAME_BYTES_MAX,
+            format!("the name of a schedule is limited to {NAME_BYTES_MAX} bytes"),
+        ),
+        (spec.paths.is_empty() == spec.vm.is_none(), "a schedule needs either paths or a VM".to_owned()),
+        (spec.every_s < EVERY_S_MIN, format!("the interval must be at least {EVERY_S_MIN} s")),
+        (!is_kept, format!("a schedule keeps 1 to {} snapshots", SNAPSHOTS_MAX - 1)),
+    ] {
+        if is_wrong {
+            return Err(Problem::invalid(why));
+        }
+    }
+    let paths = match &spec.vm {
+        Some(name) => vm::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?,
+        None => spec.paths.clone(),
+    };
+    let mut needed: Vec<String> = by_volume(call.node(), db, &paths)?.into_keys().collect();
+    if let Some(typed) = &mut spec.replicate_to {
+        if needed.len() > 1 {
+            return Err(Problem::invalid(
+                "only the paths of one volume can be replicated; use a schedule for each",
+            ));
+        }
+        if let Destination { host: None, volume } = typed.parse().map_err(Problem::invalid)? {
+            typed.clone_from(&volumes::named(db, &volume)?.name);
+            if needed.contains(typed) {
+                return Err(Problem::invalid(format!(
+                    "{typed} holds the originals; replicate to another volume"
+                )));
+            }
+            needed.push(typed.clone());
+        }
+    }
+    let Inventory { capable, unavailable, .. } = Inventory::read(call.node(), db, None, false);
+    match needed.iter().find(|volume| !capable.contains(volume) && !unavailable.contains_key(*volume)) {
+        Some(volume) => Err(Problem::new(
+            409,
+            format!("{volume} cannot have snapshots"),
+            "Move the files to a new volume.",
+        )),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
+    let (node, db, name) = (call.node(), call.node().fresh_db()?, call.name());
+    check_level(&db)?;
+    check(call, &db, &mut spec)?;
+    let before = Plan::named(&db, name).map(|plan| plan.definition);
+    match (call.exists()?, &before) {
+        (Some(false), Some(_)) => return Err(Problem::conflict(format!("schedule {name} already exists"))),
+        (Some(true), None) => return Err(Problem::not_found(format!("there is no schedule {name:?}"))),
+        (_, None) if Plan::all(&db).len() >= SCHEDULES_MAX => {
+            return Err(Problem::conflict(format!("the cluster already has {SCHEDULES_MAX} schedules")));
+        }
+        _ => {}
+    }
+    let since = before
+        .filter(|before| before.spec.replicate_to == spec.replicate_to)
+        .map(|before| before.since_unix_ms);
+    let definition = Definition { spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
+    node.store(IN_USE_KEY, &true)?;
+    Ok(node.store(&keys(name)[0], &definition)?.into())
+}
+
+/// Its snapshots are kept.
+pub(crate) fn remove(call: &Call) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let stored = keys(call.name()).into_iter().filter(|key| db.properties.contains_key(key));
+    Ok(call.node().order_all(&db, stored.map(|key| Command::Property { key, value: None }).collect())?.into())
+}

@@ -1,0 +1,264 @@
+//! Snapshots and clones of files, directories and VMs.
+
+use super::{groups, resources, volumes};
+use crate::call::Call;
+use crate::snapshots::sets::{self, Inventory, Part};
+use crate::snapshots::store::Store;
+use crate::snapshots::{by_volume, check_level, locate, schedule, stamp, vm};
+use crate::tasks::Cancel;
+use crate::{Backend, Result, names};
+use csv_admin::model::{
+    Change, DiffQuery, FileDiff, GroupSpec, NewClone, NewSnapshot, NewVmSnapshot, Problem, ReceivedSnapshot,
+    ResourceSpec, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotOrigin, SnapshotQuery,
+    SnapshotRestore, Snapshots, VmClone, VmRestore,
+};
+use csv_cluster::db::{ClusterDb, Command};
+use csv_resource::types::vm_copy;
+use csv_types::snapshot::{Label, Request, VmLabel, check_name};
+use serde_json::json;
+use std::collections::BTreeMap;
+
+fn inventory(call: &Call, volume: Option<&str>, with_usage: bool) -> Result<Inventory> {
+    let db = call.node().db()?;
+    let volume = volume.map(|volume| volumes::named(&db, volume)).transpose()?;
+    Ok(Inventory::read(call.node(), &db, volume.map(|volume| volume.name.as_str()), with_usage))
+}
+
+fn views(node: &dyn Backend, parts: &[Part], role: Role) -> Vec<Snapshot> {
+    parts.iter().map(|part| part.view(node, role)).collect()
+}
+
+pub(crate) fn list(call: &Call) -> Result<Snapshots> {
+    let SnapshotFilter { volume, vm, usage } = call.query()?;
+    let Inventory { mut parts, capable, unavailable } =
+        inventory(call, volume.as_deref(), usage == Some(true))?;
+    parts.retain(|part| vm.is_none() || part.label().vm.as_ref().map(|of| &of.name) == vm.as_ref());
+    let snapshots = views(call.node(), &parts, call.session.role);
+    Ok(Snapshots { snapshots, capable_volumes: capable, unavailable_volumes: unavailable })
+}
+
+/// The parts that the request selects. Without a volume, these are all that can be found.
+fn selected(call: &Call) -> Result<Vec<Part>> {
+    inventory(call, call.query::<SnapshotQuery>()?.volume.as_deref(), false)?.find(call.name())
+}
+
+pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    check_level(&db)?;
+    check_name(&name).map_err(Problem::invalid)?;
+    if paths.is_empty() {
+        return Err(Problem::invalid("a snapshot needs at least one path"));
+    }
+    let paths = by_volume(call.node(), &db, &paths)?;
+    call.task(format!("Take snapshot {name}"), Cancel::Impossible, move |api, task| {
+        let parts = sets::take(&*api.node, &Label { name, ..Label::default() }, &paths, &mut ())?;
+        task.set_result(views(&*api.node, &parts, Role::Read));
+        Ok(())
+    })
+}
+
+pub(crate) fn remove(call: &Call) -> Result<Change> {
+    let volume = call.query::<SnapshotQuery>()?.volume;
+    let inventory = inventory(call, volume.as_deref(), false)?;
+    let parts = match inventory.find(call.name()) {
+        Err(problem) if problem.status == 404 => return Ok(false.into()),
+        other => other?,
+    };
+    // Otherwise, repeating the deletion of an original would delete its replica.
+    if volume.is_none() && parts[0].label().is_received {
+        let detail =
+            format!("only a received copy of snapshot {} was found, on {}", call.name(), parts[0].volume);
+        return Err(Problem::new(409, detail, "To delete it, select it with --volume."));
+    }
+    let unreached =
+        parts[0].label().volumes.iter().filter(|volume| inventory.unavailable.contains_key(*volume));
+    let notes: Vec<String> = unreached
+        .map(|volume| format!("its part on {volume} remains; delete it when that is online"))
+        .collect();
+    let task = call.task(format!("Delete snapshot {}", call.name()), Cancel::Impossible, move |api, _| {
+        sets::delete(&*api.node, &parts)
+    });
+    Ok(task?.with_notes(notes))
+}
+
+pub(crate) fn hold(call: &Call, SnapshotHold { held }: SnapshotHold) -> Result<Change> {
+    let mut parts = selected(call)?;
+    parts.retain(|part| part.snapshot.is_held != held);
+    parts
+        .iter()
+        .try_for_each(|part| part.ask(call.node(), Request::Hold { key: part.key(), is_held: held }))?;
+    Ok((!parts.is_empty()).into())
+}
+
+pub(crate) fn restore(call: &Call, SnapshotRestore { paths }: SnapshotRestore) -> Result<Change> {
+    let (parts, paths) = (selected(call)?, by_volume(call.node(), &*call.node().fresh_db()?, &paths)?);
+    if paths.is_empty() && call.query::<SnapshotQuery>()?.volume.is_none() {
+        sets::check_complete(&parts)?;
+    }
+    call.task(format!("Restore snapshot {}", call.name()), Cancel::Impossible, move |api, _| {
+        sets::restore(&*api.node, &parts, &paths)
+    })
+}
+
+pub(crate) fn diff(call: &Call) -> Result<Vec<FileDiff>> {
+    let [new] = &selected(call)?[..] else {
+        return Err(Problem::invalid(format!(
+            "snapshot {} spans several volumes; select one with --volume",
+            call.name()
+        )));
+    };
+    let old =
+        call.query::<DiffQuery>()?.from.map(|name| inventory(call, Some(&new.volume), false)?.find(&name));
+    let old = old.transpose()?.map(|parts| parts[0].key());
+    Ok(Store { node: call.node(), volume: &new.volume }.diff(old.as_ref(), &new.key())?)
+}
+
+pub(crate) fn adopt(
+    call: &Call,
+    ReceivedSnapshot { origin, directory, keep }: ReceivedSnapshot,
+) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    check_level(&db)?;
+    let volume = volumes::named(&db, call.name())?.name.clone();
+    let SnapshotOrigin { id, name, created_unix_ms, paths, schedule, vm } = origin;
+    check_name(&name).map_err(Problem::invalid)?;
+    let id =
+        id.parse().map_err(|error| Problem::invalid(format!("the snapshot's ID is not a UUID: {error}")))?;
+    let vm = vm.map(|vm| VmLabel {
+        name: vm.name,
+        kind: vm.kind,
+        properties: vm.properties,
+        files: BTreeMap::new(),
+        is_quiesced: vm.quiesced,
+    });
+    let label =
+        Label { id, name, created_unix_ms, paths, volumes: Vec::new(), is_received: true, schedule, vm };
+    call.task(format!("Publish snapshot {}", label.name), Cancel::Impossible, move |api, task| {
+        let (node, key, series) = (&*api.node, label.key(), label.schedule.clone());
+        let store = Store { node, volume: &volume };
+        store.ask(Request::Begin { label: Box::new(label), from: Some(directory), hold: false })?;
+        task.set_result(
+            Part { volume: volume.clone(), snapshot: store.finish(&key)? }.view(node, Role::Read),
+        );
+        let Some(keep) = keep.filter(|_| series.is_some()) else { return Ok(()) };
+        let mut parts = Inventory::read(node, &db, Some(&volume), false).parts;
+        parts.retain(|part| part.label().is_received && part.label().schedule == series);
+        let expired = schedule::beyond(parts.iter(), keep);
+        parts.retain(|part| part.label().id != id && expired.contains(&part.label().id));
+        sets::delete(node, &parts)
+    })
+}
+
+pub(crate) fn clone(call: &Call, NewClone { source, target }: NewClone) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let (from, to) = (locate(call.node(), &db, &source)?, locate(call.node(), &db, &target)?);
+    if target.contains(char::is_control) {
+        return Err(Problem::invalid("a new name cannot contain control characters"));
+    }
+    call.task(format!("Clone {source} to {target}"), Cancel::Impossible, move |api, task| {
+        let is_shared = Store { node: &*api.node, volume: &from.0 }.clone_to(&from.1, (&to.0, &to.1))?;
+        task.note((!is_shared).then(|| {
+            "the file was copied, because only files of one volume with snapshots can share blocks".to_owned()
+        }));
+        task.set_result(json!({ "source": source, "target": target, "shared": is_shared }));
+        Ok(())
+    })
+}
+
+pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    check_level(&db)?;
+    let machine = super::vms::named(&db, call)?.name.clone();
+    let (prefix, now_unix_ms) = (vm::prefix(&machine), call.node().view()?.now_unix_ms);
+    let short = name.unwrap_or_else(|| stamp(now_unix_ms));
+    let short = short.strip_prefix(&prefix).unwrap_or(&short);
+    let name = format!("{prefix}{short}");
+    check_name(short).and(check_name(&name)).map_err(Problem::invalid)?;
+    call.task(format!("Take snapshot {name}"), Cancel::Impossible, move |api, task| {
+        let (parts, note) =
+            vm::take(&*api.node, &machine, Label { name, ..Label::default() }, freeze != Some(false))?;
+        task.note(note);
+        task.set_result(views(&*api.node, &parts, Role::Read));
+        Ok(())
+    })
+}
+
+/// The commands that create a VM in a group of its name, or give it exactly these properties. Secrets are kept.
+fn define(
+    db: &ClusterDb,
+    name: &str,
+    kind: String,
+    wanted: BTreeMap<String, String>,
+) -> Result<Vec<Command>> {
+    let before = db.resources.get(name);
+    let current = before.map(|vm| vm_copy::without_secrets(vm.properties.clone())).unwrap_or_default();
+    let mut properties: BTreeMap<String, Option<String>> =
+        current.into_keys().map(|key| (key, None)).collect();
+    properties.extend(wanted.into_iter().map(|(key, value)| (key, Some(value))));
+    let group = before.map_or(name, |vm| &vm.group);
+    let spec = ResourceSpec {
+        kind: Some(kind),
+        group: Some(group.to_owned()),
+        properties,
+        ..ResourceSpec::default()
+    };
+    let exists = Some(before.is_some());
+    Ok([
+        groups::difference(db, group, GroupSpec::default(), exists)?,
+        resources::difference(db, name, spec, exists)?,
+    ]
+    .concat())
+}
+
+/// Refuses commands that the database would refuse, before any file is changed.
+fn rehearse(db: &ClusterDb, commands: &[Command]) -> Result<()> {
+    let mut copy = db.clone();
+    commands
+        .iter()
+        .try_for_each(|command| copy.apply(&command.clone().by(csv_types::NodeId(0), 0)).map(drop))
+        .map_err(crate::refusal)
+}
+
+pub(crate) fn restore_vm(call: &Call, VmRestore { snapshot }: VmRestore) -> Result<Change> {
+    let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
+    check_level(&db)?;
+    let (parts, label) = vm::find(call.node(), &db, &name, &snapshot)?;
+    if let Some(machine) = db.resources.get(&name).filter(|machine| resources::is_active(&db, machine)) {
+        let next = format!("Stop it first, for example with `csvctl vm stop {name}`.");
+        return Err(Problem::new(409, format!("{name} is {}", machine.status.state), &next));
+    }
+    rehearse(&db, &define(&db, &name, label.kind.clone(), label.properties.clone())?)?;
+    call.single_task(format!("Restore {name} to {snapshot}"), Cancel::Impossible, move |api, _| {
+        sets::restore(&*api.node, &parts, &BTreeMap::new())?;
+        let redefine = || {
+            let db = api.node.fresh_db()?;
+            api.node.order_all(&db, define(&db, &name, label.kind, label.properties)?).map(drop)
+        };
+        let next = "The disks are restored, but not the VM's properties. Repeat the restore.".to_owned();
+        redefine().map_err(|problem| Problem { next, ..problem })
+    })
+}
+
+pub(crate) fn clone_vm(call: &Call, VmClone { name, snapshot }: VmClone) -> Result<Change> {
+    let (db, source) = (call.node().fresh_db()?, call.name().to_owned());
+    if snapshot.is_none() {
+        super::vms::named(&db, call)?;
+    }
+    if db.resources.contains_key(&name) {
+        return Err(Problem::conflict(format!("{name} already exists; choose another name")));
+    }
+    rehearse(&db, &define(&db, &name, names::MACHINE.to_owned(), BTreeMap::new())?)?;
+    call.single_task(format!("Clone {source} to {name}"), Cancel::Impossible, move |api, task| {
+        let mut cloning = vm::Cloning::new(&*api.node, &name);
+        let outcome = cloning.run(&source, snapshot.as_deref()).and_then(|(kind, properties)| {
+            let db = api.node.fresh_db()?;
+            if db.resources.contains_key(&name) {
+                return Err(Problem::conflict(format!("{name} was created meanwhile")));
+            }
+            api.node.order_all(&db, define(&db, &name, kind, properties)?)
+        });
+        task.note(std::mem::take(&mut cloning.notes));
+        task.set_result(json!({ "name": name }));
+        outcome.map(drop).map_err(|problem| cloning.explain(problem))
+    })
+}

@@ -1,0 +1,226 @@
+//! Runs the schedules, on the leader. All progress is in the database, so the next leader continues from there.
+
+use super::schedule::{Plan, Progress, Replica, keys};
+use super::sets::{self, Inventory, Part};
+use super::{by_volume, vm};
+use crate::call::Api;
+use crate::{Backend, Result, monitor, programs};
+use csv_admin::model::Problem;
+use csv_types::snapshot::{FULL_PERCENT, Label};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+const POLL: Duration = Duration::from_secs(2);
+/// The pause after a failure.
+const RETRY: Duration = Duration::from_secs(30);
+/// Of each kind, so that slow transfers never delay a snapshot.
+const JOBS_MAX: usize = 4;
+const TRANSFER_LIMIT_S: u32 = 7 * 24 * 3600;
+const ERROR_CHARS_MAX: usize = 500;
+
+/// The threads of one kind of work, by schedule.
+#[derive(Default)]
+struct Jobs {
+    running: BTreeMap<String, JoinHandle<bool>>,
+    failed_at: BTreeMap<String, Instant>,
+}
+
+impl Jobs {
+    /// Starts `work`, unless it is running, has just failed, or too much else is running. It returns true on success.
+    fn start(&mut self, name: &str, work: impl FnOnce() -> bool + Send + 'static) {
+        for (name, job) in std::mem::take(&mut self.running) {
+            if !job.is_finished() {
+                self.running.insert(name, job);
+            } else if !job.join().unwrap_or(false) {
+                self.failed_at.insert(name, Instant::now());
+            }
+        }
+        self.failed_at.retain(|_, at| at.elapsed() < RETRY);
+        if self.running.len() < JOBS_MAX
+            && !self.running.contains_key(name)
+            && !self.failed_at.contains_key(name)
+        {
+            let job = std::thread::Builder::new().name("api-schedule".into()).spawn(work);
+            self.running.extend(job.ok().map(|job| (name.to_owned(), job)));
+        }
+    }
+}
+
+pub(crate) fn run(api: &Api) -> ! {
+    let (mut snapshots, mut transfers, mut reliefs) = (Jobs::default(), Jobs::default(), Jobs::default());
+    loop {
+        std::thread::sleep(POLL);
+        let Ok(Some((plans, now_unix_ms))) = own_plans(&*api.node) else { continue };
+        for plan in &plans {
+            if plan.due_slot(now_unix_ms).is_some() {
+                snapshots.start(&plan.name, job(&api.node, &plan.name, take_and_prune));
+            }
+            if plan.needs_replication() {
+                transfers.start(&plan.name, job(&api.node, &plan.name, replicate));
+            }
+        }
+        for volume in full_volumes(api) {
+            let (node, name) = (api.node.clone(), volume.clone());
+            // It counts as failed, so that the freed space shows before the next snapshot is deleted.
+            reliefs.start(&name, move || {
+                let _retried = make_room(&*node, &volume);
+                false
+            });
+        }
+    }
+}
+
+/// The schedules and the cluster's time, if there are any and this node leads.
+fn own_plans(node: &dyn Backend) -> Result<Option<(Vec<Plan>, u64)>> {
+    if node.property(super::schedule::IN_USE_KEY).is_none() {
+        return Ok(None);
+    }
+    let status = node.status()?;
+    if status.cut_off.is_some() || status.leader.as_ref() != Some(&status.node) {
+        return Ok(None);
+    }
+    let plans = Plan::all(&*node.db()?);
+    Ok(if plans.is_empty() { None } else { Some((plans, node.view()?.now_unix_ms)) })
+}
+
+/// The plan is read again in the thread, because the previous job may have ended meanwhile.
+fn job(
+    node: &Arc<dyn Backend>,
+    name: &str,
+    work: fn(&dyn Backend, Plan) -> Result<()>,
+) -> impl FnOnce() -> bool + use<> {
+    let (node, name) = (node.clone(), name.to_owned());
+    move || {
+        node.fresh_db()
+            .and_then(|db| Plan::named(&db, &name).map_or(Ok(()), |plan| work(&*node, plan)))
+            .is_ok()
+    }
+}
+
+/// Stores a part of a plan's state, unless the schedule has been removed.
+fn record(node: &dyn Backend, plan: &Plan, key: &str, value: &impl serde::Serialize) -> Result<()> {
+    if node.property(&keys(&plan.name)[0]).is_some() { node.store(key, value).map(drop) } else { Ok(()) }
+}
+
+/// Logs a failure when it begins, and returns the text to record.
+fn report(node: &dyn Backend, plan: &Plan, before: Option<&String>, outcome: &Result<()>) -> Option<String> {
+    let why: String = outcome.as_ref().err()?.detail.chars().take(ERROR_CHARS_MAX).collect();
+    if before.is_none() {
+        node.event("snapshot-failed", format!("schedule {} has failed and will retry: {why}", plan.name));
+    }
+    Some(why)
+}
+
+fn take_and_prune(node: &dyn Backend, plan: Plan) -> Result<()> {
+    let Some(slot) = plan.due_slot(node.view()?.now_unix_ms) else { return Ok(()) };
+    let mut progress = plan.progress.clone();
+    let outcome = take(node, &plan, slot).and_then(|taken_unix_ms| {
+        progress = Progress { slot_unix_ms: Some(slot), taken_unix_ms: Some(taken_unix_ms), error: None };
+        let db = node.fresh_db()?;
+        // A transfer may have begun meanwhile.
+        let (plan, parts) = (Plan::named(&db, &plan.name), Inventory::read(node, &db, None, false).parts);
+        let expired = plan.map(|plan| plan.expired(&parts, plan.definition.spec.keep)).unwrap_or_default();
+        expired.into_iter().try_for_each(|id| delete(node, &parts, id))
+    });
+    progress.error = report(node, &plan, plan.progress.error.as_ref(), &outcome);
+    record(node, &plan, &keys(&plan.name)[1], &progress).and(outcome)
+}
+
+fn delete(node: &dyn Backend, parts: &[Part], id: Uuid) -> Result<()> {
+    let own = parts.iter().filter(|part| part.label().id == id && !part.label().is_received);
+    sets::delete(node, &own.cloned().collect::<Vec<_>>())
+}
+
+/// Returns when the snapshot of this interval was taken.
+fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<u64> {
+    let (db, name, spec) = (node.fresh_db()?, plan.snapshot_name(slot), &plan.definition.spec);
+    let inventory = Inventory::read(node, &db, None, false);
+    // A previous leader may have taken it, or some of its parts.
+    let mut parts: Vec<Part> =
+        inventory.parts.into_iter().filter(|part| plan.owns(part) && part.label().name == name).collect();
+    if let Err(problem) = sets::check_complete(&parts) {
+        if !inventory.unavailable.is_empty() {
+            return Err(problem);
+        }
+        sets::delete(node, &std::mem::take(&mut parts))?;
+    }
+    if parts.is_empty() {
+        let label = Label { name, schedule: Some(plan.name.clone()), ..Label::default() };
+        parts = match &spec.vm {
+            Some(name) => vm::take(node, name, label, true)?.0,
+            None => sets::take(node, &label, &by_volume(node, &db, &spec.paths)?, &mut ())?,
+        };
+    }
+    Ok(parts[0].label().created_unix_ms)
+}
+
+fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
+    if !plan.needs_replication() {
+        return Ok(());
+    }
+    let (key, mut replica) = (&keys(&plan.name)[2], plan.replica.clone());
+    let outcome = next_to_send(node, &plan).and_then(|part| {
+        replica.sending = Some(part.label().id);
+        record(node, &plan, key, &replica)?;
+        let mut command = programs::csvctl(node, TRANSFER_LIMIT_S);
+        command.args(["snapshot", "replicate", &part.label().name]).args([
+            format!("--volume={}", part.volume),
+            format!("--to={}", replica.target),
+            format!("--keep={}", plan.definition.spec.keep),
+        ]);
+        programs::run(&mut command, &())?;
+        let base = Some((part.label().id, part.label().created_unix_ms));
+        replica = Replica { base, sending: None, ..replica.clone() };
+        Ok(())
+    });
+    replica.error = report(node, &plan, plan.replica.error.as_ref(), &outcome);
+    record(node, &plan, key, &replica).and(outcome)
+}
+
+/// The snapshot whose transfer was interrupted, or else the newest.
+fn next_to_send(node: &dyn Backend, plan: &Plan) -> Result<Part> {
+    let inventory = Inventory::read(node, &*node.fresh_db()?, None, false);
+    let own = || inventory.parts.iter().filter(|part| plan.owns(part));
+    let part = own().find(|part| Some(part.label().id) == plan.replica.sending).or_else(|| own().next_back());
+    let part = part.filter(|part| plan.replica.base.is_none_or(|(id, _)| id != part.label().id));
+    match part.ok_or_else(|| Problem::conflict("its newest snapshot is deleted or unavailable"))? {
+        part if part.label().volumes.len() > 1 => {
+            Err(Problem::conflict("a snapshot of several volumes cannot be replicated"))
+        }
+        part => Ok(part.clone()),
+    }
+}
+
+fn full_volumes(api: &Api) -> Vec<String> {
+    let Ok(db) = api.node.db() else { return Vec::new() };
+    let is_full = |rows: &[csv_types::admin::VolumeState]| {
+        monitor::space(rows)
+            .is_some_and(|space| space.free_bytes * 100 < space.size_bytes * (100 - FULL_PERCENT))
+    };
+    api.monitor
+        .rows(&api.node, &db)
+        .into_iter()
+        .filter(|(_, rows)| is_full(rows))
+        .map(|(name, _)| name)
+        .collect()
+}
+
+/// Deletes the oldest scheduled snapshot on a full volume. Each schedule keeps its newest one.
+fn make_room(node: &dyn Backend, volume: &str) -> Result<()> {
+    let db = node.fresh_db()?;
+    let parts = Inventory::read(node, &db, None, false).parts;
+    let spare: Vec<Uuid> = Plan::all(&db).iter().flat_map(|plan| plan.expired(&parts, 1)).collect();
+    let is_spare =
+        |part: &&Part| part.volume == volume && !part.label().is_received && spare.contains(&part.label().id);
+    let Some(oldest) = parts.iter().find(is_spare) else { return Ok(()) };
+    delete(node, &parts, oldest.label().id)?;
+    let text = format!(
+        "snapshot {} was deleted early, because {volume} is {FULL_PERCENT} % full",
+        oldest.label().name
+    );
+    node.event("snapshot-pruned", text);
+    Ok(())
+}

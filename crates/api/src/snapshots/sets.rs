@@ -1,0 +1,335 @@
+//! A snapshot as users see it: one part on each volume, all taken at one instant, with one name and one ID.
+
+use super::store::{Failure, Outcome, Store};
+use crate::{Backend, Result};
+use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
+use csv_cluster::db::ClusterDb;
+use csv_types::snapshot::{DIRECTORY, Key, Label, RefusalKind, Request, Snapshot};
+use std::collections::BTreeMap;
+use uuid::Uuid;
+
+/// How often a snapshot is started again after a failover has interrupted it.
+const TRIES_MAX: usize = 3;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Part {
+    pub(crate) volume: String,
+    pub(crate) snapshot: Snapshot,
+}
+
+impl Part {
+    /// A copy of a LUN has its original's snapshots. They count as received, so that nothing acts on both.
+    fn found(volume: &str, mut snapshot: Snapshot) -> Part {
+        let label = &mut snapshot.label;
+        if !label.volumes.is_empty() && !label.volumes.iter().any(|name| name == volume) {
+            (label.is_received, label.volumes) = (true, Vec::new());
+        }
+        Part { volume: volume.to_owned(), snapshot }
+    }
+
+    pub(crate) fn label(&self) -> &Label {
+        &self.snapshot.label
+    }
+
+    pub(crate) fn key(&self) -> Key {
+        self.label().key()
+    }
+
+    pub(crate) fn ask(&self, node: &dyn Backend, request: Request) -> Result<()> {
+        Ok(Store { node, volume: &self.volume }.ask(request).map(drop)?)
+    }
+
+    pub(crate) fn view(&self, node: &dyn Backend, role: Role) -> model::Snapshot {
+        let Snapshot { label, files, bytes, pause_us, is_held, own_bytes } = self.snapshot.clone();
+        let Label { id, name, created_unix_ms, paths, volumes, is_received, schedule, vm } = label;
+        let vm = vm.map(|vm| SnapshotVm {
+            name: vm.name,
+            kind: vm.kind,
+            properties: if role == Role::Administer { vm.properties } else { BTreeMap::new() },
+            quiesced: vm.is_quiesced,
+        });
+        model::Snapshot {
+            directory: node
+                .config()
+                .mount_dir
+                .join(&self.volume)
+                .join(DIRECTORY)
+                .join(&name)
+                .display()
+                .to_string(),
+            origin: SnapshotOrigin { id: id.to_string(), name, created_unix_ms, paths, schedule, vm },
+            volume: self.volume.clone(),
+            volumes: if volumes.is_empty() { vec![self.volume.clone()] } else { volumes },
+            files,
+            size_bytes: bytes,
+            own_bytes,
+            pause_us,
+            held: is_held,
+            received: is_received,
+        }
+    }
+}
+
+/// The snapshots of some volumes.
+#[derive(Debug, Default)]
+pub(crate) struct Inventory {
+    /// Oldest first.
+    pub(crate) parts: Vec<Part>,
+    pub(crate) capable: Vec<String>,
+    pub(crate) unavailable: BTreeMap<String, String>,
+}
+
+impl Inventory {
+    /// Queries one volume, or all.
+    pub(crate) fn read(
+        node: &dyn Backend,
+        db: &ClusterDb,
+        only: Option<&str>,
+        with_usage: bool,
+    ) -> Inventory {
+        let (mut inventory, readable) = (Inventory::default(), super::readable(db));
+        let may_have =
+            db.volumes.values().filter(|volume| volume.fs == "xfs" && super::check_level(db).is_ok());
+        for volume in may_have.map(|volume| &volume.name).filter(|name| only.is_none_or(|only| only == *name))
+        {
+            let listed = match readable[volume] {
+                true => {
+                    Store { node, volume }.list(with_usage).map_err(|failure| Problem::from(failure).detail)
+                }
+                false => Err("it is not online".to_owned()),
+            };
+            match listed {
+                Ok(None) => {}
+                Ok(Some(snapshots)) => {
+                    inventory.capable.push(volume.clone());
+                    inventory
+                        .parts
+                        .extend(snapshots.into_iter().map(|snapshot| Part::found(volume, snapshot)));
+                }
+                Err(why) => drop(inventory.unavailable.insert(volume.clone(), why)),
+            }
+        }
+        inventory.parts.sort_by_key(|part| (part.label().created_unix_ms, part.label().name.clone()));
+        inventory
+    }
+
+    /// The parts of the snapshot with this name. An original is preferred to its replicas.
+    pub(crate) fn find(&self, name: &str) -> Result<Vec<Part>> {
+        let mut parts: Vec<Part> =
+            self.parts.iter().filter(|part| part.label().name == name).cloned().collect();
+        if parts.iter().any(|part| !part.label().is_received) {
+            parts.retain(|part| !part.label().is_received);
+        }
+        let Some(first) = parts.first() else { return Err(self.missing(name)) };
+        if parts[1..].iter().any(|part| part.label().id != first.label().id || part.label().is_received) {
+            let volumes: Vec<&str> = parts.iter().map(|part| part.volume.as_str()).collect();
+            let detail = format!("there are several snapshots named {name}, on {}", volumes.join(", "));
+            return Err(Problem::new(409, detail, "Select one with --volume."));
+        }
+        Ok(parts)
+    }
+
+    pub(crate) fn missing(&self, name: &str) -> Problem {
+        match self.unavailable.first_key_value() {
+            None => Problem::not_found(format!("there is no snapshot {name:?}; see `csvctl snapshot list`")),
+            Some((volume, why)) => {
+                let detail =
+                    format!("snapshot {name:?} was not found, but {volume} could not be queried: {why}");
+                Problem::new(503, detail, "Bring that volume online, or select another with --volume.")
+            }
+        }
+    }
+}
+
+/// Refuses a snapshot of which a part is missing, because only all parts together are consistent.
+pub(crate) fn check_complete(parts: &[Part]) -> Result<()> {
+    let mut wanted =
+        parts.iter().flat_map(|part| part.label().volumes.iter().map(move |volume| (part, volume)));
+    let Some((part, volume)) = wanted.find(|(_, volume)| !parts.iter().any(|part| part.volume == **volume))
+    else {
+        return Ok(());
+    };
+    let detail = format!("the part of snapshot {} on {volume} is missing or unavailable", part.label().name);
+    Err(Problem::new(409, detail, "Bring that volume online, or select one part with --volume."))
+}
+
+/// Something that must last until the instant is fixed, such as the freeze of a guest.
+pub(crate) trait Quiesce {
+    /// Called before each attempt.
+    fn begin(&mut self, label: &mut Label);
+    /// Called after each attempt's instant, or its failure. An error discards the snapshot.
+    fn end(&mut self) -> Result<()>;
+}
+
+impl Quiesce for () {
+    fn begin(&mut self, _: &mut Label) {}
+
+    fn end(&mut self) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Takes a snapshot of `paths`, which are by volume. `label` gives its name, schedule and VM.
+pub(crate) fn take(
+    node: &dyn Backend,
+    label: &Label,
+    paths: &BTreeMap<String, Vec<String>>,
+    quiesce: &mut dyn Quiesce,
+) -> Outcome<Vec<Part>> {
+    let volumes: Vec<String> = paths.keys().cloned().collect();
+    let mut tries = 1..TRIES_MAX;
+    loop {
+        let created_unix_ms = node.view()?.now_unix_ms;
+        let mut label =
+            Label { id: Uuid::new_v4(), created_unix_ms, volumes: volumes.clone(), ..label.clone() };
+        quiesce.begin(&mut label);
+        let mut attempt = Attempt { node, key: label.key(), begun: Vec::new() };
+        let paused = attempt.pause(&label, paths);
+        let released = attempt.release(paths.len() > 1);
+        let (ended, finished) = (quiesce.end(), attempt.finish());
+        match paused.and(released).and(ended.map_err(Failure::from)).and(finished) {
+            Ok(parts) => return Ok(parts),
+            Err(failure) => {
+                attempt.discard();
+                if !failure.is(RefusalKind::Interrupted) || tries.next().is_none() {
+                    return Err(failure);
+                }
+            }
+        }
+    }
+}
+
+struct Attempt<'a> {
+    node: &'a dyn Backend,
+    key: Key,
+    /// The volumes on which it may have begun.
+    begun: Vec<Store<'a>>,
+}
+
+impl<'a> Attempt<'a> {
+    /// Volumes are paused in the order of their names, so two snapshots cannot wait for each other.
+    fn pause(&mut self, label: &Label, paths: &'a BTreeMap<String, Vec<String>>) -> Outcome<()> {
+        for (volume, own) in paths {
+            let (store, label) =
+                (Store { node: self.node, volume }, Box::new(Label { paths: own.clone(), ..label.clone() }));
+            let begun = store.ask(Request::Begin { label, from: None, hold: paths.len() > 1 });
+            if !matches!(begun, Err(Failure::Refused(_))) {
+                self.begun.push(store);
+            }
+            begun?;
+        }
+        Ok(())
+    }
+
+    /// Reaches every volume, also after an error.
+    fn release(&self, is_held: bool) -> Outcome<()> {
+        let held = self.begun.iter().filter(|_| is_held);
+        let replies: Vec<_> =
+            held.map(|store| store.ask(Request::Release(self.key.clone())).map(drop)).collect();
+        replies.into_iter().collect()
+    }
+
+    /// Waits for every volume, also after an error, so that no part appears after [`Attempt::discard`].
+    fn finish(&self) -> Outcome<Vec<Part>> {
+        let part = |store: &Store<'_>| {
+            Ok(Part { volume: store.volume.to_owned(), snapshot: store.finish(&self.key)? })
+        };
+        self.begun.iter().map(part).collect::<Vec<_>>().into_iter().collect()
+    }
+
+    fn discard(&self) {
+        for store in &self.begun {
+            if let Err(failure) = store.ask(Request::Delete(self.key.clone())) {
+                let (name, why) = (&self.key.name, Problem::from(failure).detail);
+                let text = format!(
+                    "a part of the failed snapshot {name} may remain on {}; delete it: {why}",
+                    store.volume
+                );
+                self.node.event("snapshot-failed", text);
+            }
+        }
+    }
+}
+
+/// Deletes all parts, or none if one is held.
+pub(crate) fn delete(node: &dyn Backend, parts: &[Part]) -> Result<()> {
+    let held_first = parts.iter().filter(|part| part.snapshot.is_held).chain(parts);
+    held_first.into_iter().try_for_each(|part| part.ask(node, Request::Delete(part.key())))
+}
+
+/// Restores each part that `paths` selects, or all if it is empty.
+pub(crate) fn restore(
+    node: &dyn Backend,
+    parts: &[Part],
+    paths: &BTreeMap<String, Vec<String>>,
+) -> Result<()> {
+    if let Some(volume) = paths.keys().find(|volume| !parts.iter().any(|part| part.volume == **volume)) {
+        return Err(Problem::invalid(format!("the snapshot has no part on {volume}")));
+    }
+    let mut done: Vec<&str> = Vec::new();
+    for part in parts.iter().filter(|part| paths.is_empty() || paths.contains_key(&part.volume)) {
+        let request =
+            Request::Restore { key: part.key(), paths: paths.get(&part.volume).cloned().unwrap_or_default() };
+        part.ask(node, request).map_err(|problem| match done.is_empty() {
+            true => problem,
+            false => Problem {
+                next: format!(
+                    "The files on {} are restored. Fix the cause and repeat the restore.",
+                    done.join(", ")
+                ),
+                ..problem
+            },
+        })?;
+        done.push(&part.volume);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(crate) fn part(volume: &str, name: &str, id: u128) -> Part {
+        let label = Label { id: Uuid::from_u128(id), name: name.into(), ..Label::default() };
+        Part { volume: volume.into(), snapshot: Snapshot { label, ..Snapshot::default() } }
+    }
+
+    #[test]
+    fn a_name_selects_one_snapshot_or_is_refused() {
+        let mut replica = part("C", "both", 1);
+        replica.snapshot.label.is_received = true;
+        let parts = vec![
+            part("A", "both", 1),
+            part("B", "both", 1),
+            replica,
+            part("A", "twice", 2),
+            part("B", "twice", 3),
+        ];
+        let mut inventory = Inventory { parts, ..Inventory::default() };
+        assert_eq!(
+            inventory.find("both").unwrap().iter().map(|part| &part.volume).collect::<Vec<_>>(),
+            ["A", "B"]
+        );
+        assert_eq!(inventory.find("twice").unwrap_err().status, 409);
+        assert_eq!(inventory.find("none").unwrap_err().status, 404);
+        inventory.unavailable.insert("D".into(), "offline".into());
+        assert_eq!(inventory.find("none").unwrap_err().status, 503, "absence proves nothing");
+    }
+
+    #[test]
+    fn a_copy_of_the_lun_is_no_part_of_a_snapshot() {
+        let mut snapshot = part("A", "s", 1).snapshot;
+        snapshot.label.volumes = vec!["A".into()];
+        let parts = ["A", "Copy"].map(|volume| Part::found(volume, snapshot.clone())).to_vec();
+        let found = Inventory { parts, ..Inventory::default() }.find("s").unwrap();
+        assert_eq!(found.iter().map(|part| &part.volume).collect::<Vec<_>>(), ["A"]);
+    }
+
+    #[test]
+    fn a_missing_part_is_noticed() {
+        let mut parts = vec![part("A", "s", 1), part("B", "s", 1)];
+        parts.iter_mut().for_each(|part| part.snapshot.label.volumes = vec!["A".into(), "B".into()]);
+        assert!(check_complete(&parts).is_ok());
+        assert!(check_complete(&parts[..1]).unwrap_err().detail.contains("on B"));
+    }
+}

@@ -1,0 +1,312 @@
+//! `csvctl snapshot send`, `receive` and `replicate`. The data passes through this process, so they run on a node.
+
+use super::{Selection, changes, fetch};
+use crate::api::{Api, path};
+use crate::output;
+use crate::target::Target;
+use anyhow::{Context as _, Result, bail, ensure};
+use csv_admin::model::{ReceivedSnapshot, Snapshot, Snapshots};
+use csv_host::replication::{self, Destination, Inbox, Receiver, Token};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::fs::File;
+use std::io::{IsTerminal, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use uuid::Uuid;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SendArgs {
+    /// Name of the snapshot.
+    #[arg(required_unless_present = "resume")]
+    name: Option<String>,
+    /// Volume of the snapshot. Needed if it has parts on several.
+    #[arg(long)]
+    volume: Option<String>,
+    /// Send only the changes since this snapshot, which the receiver must have.
+    #[arg(long, value_name = "SNAPSHOT")]
+    from: Option<String>,
+    /// Continue an interrupted transfer, with the token that `csvctl snapshot receive` printed.
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["name", "from"])]
+    resume: Option<Token>,
+    /// Write to this new file instead of standard output.
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ReceiveArgs {
+    /// Volume on which to create the snapshot.
+    #[arg(long)]
+    volume: String,
+    /// Read this file instead of standard input.
+    #[arg(long, value_name = "FILE")]
+    input: Option<PathBuf>,
+    /// Keep only this many received snapshots of the same schedule.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+    /// List the resume tokens of unfinished transfers instead.
+    #[arg(long, conflicts_with_all = ["input", "keep"])]
+    status: bool,
+    /// Remove the unfinished transfer with this token instead.
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["input", "keep", "status"])]
+    discard: Option<Token>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ReplicateArgs {
+    #[command(flatten)]
+    snapshot: Selection,
+    /// A volume of this cluster, or of the cluster that `ssh HOST csvctl` administers.
+    #[arg(long, value_name = "[HOST:]VOLUME")]
+    to: Destination,
+    /// Keep only this many snapshots of the same schedule there.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+}
+
+/// The JSON of `receive --status`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Status {
+    /// The IDs of the snapshots that the volume has.
+    snapshots: Vec<Uuid>,
+    tokens: Vec<String>,
+}
+
+fn id_of(snapshot: &Snapshot) -> Uuid {
+    snapshot.origin.id.parse().unwrap_or_default()
+}
+
+/// One part of a snapshot, and the others on its volume.
+struct Source {
+    api: Api,
+    snapshot: Snapshot,
+    /// Oldest first.
+    neighbours: Vec<Snapshot>,
+}
+
+impl Source {
+    fn find(
+        target: &Target,
+        volume: Option<&str>,
+        what: &str,
+        is_it: impl Fn(&Snapshot) -> bool,
+    ) -> Result<Source> {
+        let api = Api::local(target.enter()?, false);
+        let mut all = fetch(&api, volume, None, false)?.snapshots;
+        let has_original = all.iter().any(|part| is_it(part) && !part.received);
+        let found: Vec<&Snapshot> =
+            all.iter().filter(|part| is_it(part) && part.received != has_original).collect();
+        let snapshot = match found[..] {
+            [only] => only.clone(),
+            [] => bail!("no online volume has {what}; see `csvctl snapshot list`"),
+            _ => bail!("several volumes have {what}; select one with --volume"),
+        };
+        all.retain(|other| other.volume == snapshot.volume);
+        Ok(Source { api, snapshot, neighbours: all })
+    }
+
+    fn named(target: &Target, volume: Option<&str>, name: &str) -> Result<Source> {
+        Source::find(target, volume, &format!("a snapshot {name:?}"), |part| part.origin.name == name)
+    }
+
+    fn with_id(&self, id: Uuid) -> Option<&Snapshot> {
+        self.neighbours.iter().find(|other| id_of(other) == id)
+    }
+
+    /// The token of a transfer from the start.
+    fn since(&self, base: Option<&Snapshot>) -> Token {
+        Token { snapshot: id_of(&self.snapshot), base: base.map(id_of), position: Default::default() }
+    }
+
+    fn send(&self, token: Token, output: impl Write) -> Result<()> {
+        let Source { api, snapshot, .. } = self;
+        let gone = "the base snapshot of that transfer has been deleted; send the snapshot without --resume";
+        let base = token.base.map(|id| self.with_id(id).context(gone)).transpose()?;
+        let diff = changes(
+            api,
+            base.map(|base| base.origin.name.as_str()),
+            &snapshot.origin.name,
+            Some(&snapshot.volume),
+        )?;
+        let check = || {
+            let now = fetch(api, Some(&snapshot.volume), None, false)?.snapshots;
+            let exists = |part: &&Snapshot| now.iter().any(|other| other.origin == part.origin);
+            ensure!(
+                base.iter().chain([&snapshot]).all(exists),
+                "a snapshot was deleted while it was being sent"
+            );
+            Ok(())
+        };
+        for path in replication::send(
+            Path::new(&snapshot.directory),
+            &snapshot.origin,
+            (token.base, &diff),
+            token.position,
+            output,
+            check,
+        )? {
+            eprintln!(
+                "csvctl: warning: {} is a device node, FIFO or socket, and was left out",
+                path.display()
+            );
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn send(args: &SendArgs, target: &Target) -> Result<()> {
+    let volume = args.volume.as_deref();
+    let (source, token) = if let Some(token) = args.resume {
+        (
+            Source::find(target, volume, "the snapshot of that token", |part| id_of(part) == token.snapshot)?,
+            token,
+        )
+    } else {
+        let source = Source::named(target, volume, args.name.as_deref().unwrap_or_default())?;
+        let find = |name: &String| {
+            let base = source.neighbours.iter().find(|other| other.origin.name == *name);
+            base.with_context(|| format!("{} has no snapshot {name:?}", source.snapshot.volume))
+        };
+        let token = source.since(args.from.as_ref().map(find).transpose()?);
+        (source, token)
+    };
+    let Some(path) = &args.output else {
+        ensure!(!std::io::stdout().is_terminal(), "the stream is binary; use a pipe or --output");
+        // `Stdout` would search the data for line ends.
+        return source.send(token, File::from(std::io::stdout().as_fd().try_clone_to_owned()?));
+    };
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
+    let file = file.with_context(|| format!("cannot create {}", path.display()))?;
+    let sent = source.send(token, &file).and_then(|()| Ok(file.sync_all()?));
+    sent.inspect_err(|_| drop(std::fs::remove_file(path)))
+}
+
+pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result<()> {
+    let config = target.enter()?;
+    let api = Api::local(config.clone(), json);
+    let Snapshots { snapshots, capable_volumes, unavailable_volumes } =
+        fetch(&api, Some(&args.volume), None, false)?;
+    if let Some((volume, why)) = unavailable_volumes.first_key_value() {
+        bail!("{volume} is unavailable: {why}");
+    }
+    let volume = capable_volumes
+        .first()
+        .with_context(|| format!("{} cannot have snapshots; use a new volume", args.volume))?;
+    csv_resource::types::files::probe_volume(&config.mount_dir, volume)
+        .with_context(|| format!("cannot use {volume}"))?;
+    let inbox = Inbox::open(&config.mount_dir.join(volume))?;
+    if let Some(token) = args.discard {
+        return inbox.discard(token.snapshot);
+    }
+    if args.status {
+        let tokens = inbox.tokens()?.iter().map(Token::to_string).collect();
+        let status = Status { snapshots: snapshots.iter().map(id_of).collect(), tokens };
+        return api.show(&status, || status.tokens.join("\n"));
+    }
+    let input: Box<dyn Read> = match &args.input {
+        Some(path) => Box::new(File::open(path).with_context(|| format!("cannot open {}", path.display()))?),
+        None if std::io::stdin().is_terminal() => bail!("no stream was given; use a pipe or --input"),
+        None => Box::new(std::io::stdin().lock()),
+    };
+    let receiver = Receiver::open(input)?;
+    let (origin, token) = (receiver.origin.clone(), receiver.token);
+    if let Some(known) =
+        snapshots.iter().find(|other| other.origin.name == origin.name || id_of(other) == token.snapshot)
+    {
+        let which = output::either(id_of(known) == token.snapshot, "this", "another");
+        bail!("{volume} already has {which} snapshot {}; nothing was changed", known.origin.name);
+    }
+    let find = |id| {
+        let base = snapshots.iter().find(|other| id_of(other) == id).map(|base| Path::new(&base.directory));
+        base.with_context(|| format!("the stream is incremental, but {volume} lacks its base ({id}); send that first, or send without --from"))
+    };
+    let staged = receiver.receive(&inbox, token.base.map(find).transpose()?)?;
+    let order = ReceivedSnapshot { origin, directory: staged.directory(), keep: args.keep };
+    let result = api.order("POST", &path("volumes", volume, "/received-snapshots"), &order)?.result();
+    staged
+        .remove()
+        .context("the snapshot is complete, but its work directory in .csv-receive could not be removed")?;
+    api.show(&result, || format!("Received snapshot {} on {volume}.", order.origin.name))
+}
+
+/// `csvctl snapshot receive` at the destination.
+fn receiver(to: &Destination, target: &Target, more: &[String]) -> Result<Command> {
+    let words = ["--json", "snapshot", "receive"].map(str::to_owned).into_iter();
+    let words = words.chain([format!("--volume={}", to.volume)]).chain(more.iter().cloned());
+    let mut command;
+    if let Some(host) = &to.host {
+        command = Command::new("ssh");
+        command.args([
+            "-o",
+            "BatchMode=yes",
+            "-o",
+            "ConnectTimeout=30",
+            "-o",
+            "ServerAliveInterval=30",
+            "--",
+            host,
+            "csvctl",
+        ]);
+        // The remote shell splits the command again.
+        command.args(words.map(|word| format!("'{}'", word.replace('\'', r"'\''"))));
+    } else {
+        command = Command::new(std::env::current_exe()?);
+        command.arg("--config").arg(&target.config).args(words);
+    }
+    command.stdin(Stdio::null()).stdout(Stdio::piped());
+    Ok(command)
+}
+
+pub(super) fn replicate(
+    ReplicateArgs { snapshot, to, keep }: &ReplicateArgs,
+    target: &Target,
+    json: bool,
+) -> Result<()> {
+    let source = Source::named(target, snapshot.volume.as_deref(), &snapshot.name)?;
+    ensure!(
+        to.host.is_some() || !to.volume.eq_ignore_ascii_case(&source.snapshot.volume),
+        "{} holds the snapshot itself; replicate it to another volume",
+        to.volume
+    );
+    let id = id_of(&source.snapshot);
+    let reply = receiver(to, target, &["--status".to_owned()])?
+        .stderr(Stdio::inherit())
+        .output()
+        .context("cannot run ssh")?;
+    ensure!(reply.status.success(), "the destination could not be queried");
+    let status: Status =
+        serde_json::from_slice(&reply.stdout).context("the destination's reply is not understood")?;
+    let is_missing = !status.snapshots.contains(&id);
+    if is_missing {
+        let can_resume = |token: &Token| {
+            token.snapshot == id
+                && token
+                    .base
+                    .is_none_or(|base| source.with_id(base).is_some() && status.snapshots.contains(&base))
+        };
+        let resumed = status.tokens.iter().filter_map(|token| token.parse().ok()).find(can_resume);
+        let is_related = |other: &&Snapshot| {
+            other.origin.paths.iter().any(|path| source.snapshot.origin.paths.contains(path))
+        };
+        let base = source
+            .neighbours
+            .iter()
+            .filter(is_related)
+            .rfind(|other| status.snapshots.contains(&id_of(other)));
+        let keep: Vec<String> = keep.iter().map(|count| format!("--keep={count}")).collect();
+        let mut child = receiver(to, target, &keep)?.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+        let sent = source.send(resumed.unwrap_or(source.since(base)), child.stdin.take().context("no pipe")?);
+        let is_received = child.wait()?.success();
+        sent.and_then(|()| if is_received { Ok(()) } else { bail!("the destination refused the snapshot") })?;
+    }
+    let text = output::either(is_missing, "was replicated", "is there already");
+    output::result(
+        json,
+        &json!({ "name": snapshot.name, "sent": is_missing }),
+        &format!("Snapshot {} {text}.", snapshot.name),
+    );
+    Ok(())
+}

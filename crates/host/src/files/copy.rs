@@ -1,0 +1,104 @@
+//! Creates a file from another one, where a clone is not possible. The new file gets its name only when it is complete.
+
+use super::volume::{At, Volume, VolumePath, entry_metadata, open_beneath};
+use super::{IO_BYTES, Result};
+use csv_admin::model::Problem;
+use csv_resource::types::files::DEFINITION_BYTES_MAX;
+use csv_resource::types::vm_copy::{Renames, clone_definition};
+use rustix::fs::{AtFlags, OFlags, RenameFlags, SeekFrom};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+
+/// Copies a regular file with its holes, its owner and its mode.
+pub(super) fn file((from, source): (&Volume, &VolumePath), to: &Volume, path: &VolumePath) -> Result<()> {
+    let content = from.content(source).map_err(|problem| Problem {
+        next: "Only a regular file can be copied to another volume, or on one without snapshots.".to_owned(),
+        ..problem
+    })?;
+    let (size, original) = (content.limit(), content.into_inner());
+    create(to, path, &original, |copy| {
+        let mut buffer = vec![0; IO_BYTES];
+        let mut at = 0;
+        while let Some(start) = next_data(&original, at)?.filter(|start| *start < size) {
+            let end = rustix::fs::seek(&original, SeekFrom::Hole(start))?.min(size);
+            for offset in (start..end).step_by(IO_BYTES) {
+                let piece = &mut buffer[..usize::try_from(end - offset).unwrap_or(IO_BYTES).min(IO_BYTES)];
+                original.read_exact_at(piece, offset)?;
+                copy.write_all_at(piece, offset)?;
+            }
+            at = end.max(start + 1);
+        }
+        copy.set_len(size)
+    })
+}
+
+fn next_data(file: &File, from: u64) -> io::Result<Option<u64>> {
+    match rustix::fs::seek(file, SeekFrom::Data(from)) {
+        Err(Errno::NXIO) => Ok(None),
+        other => Ok(Some(other?)),
+    }
+}
+
+/// Writes the definition for the clone `name` of a libvirt guest.
+pub(super) fn definition(
+    volume: &Volume,
+    source: &VolumePath,
+    path: &VolumePath,
+    name: &str,
+    renames: &Renames,
+) -> Result<()> {
+    let (original, mut text) = (volume.content(source)?.into_inner(), String::new());
+    (&original).take(DEFINITION_BYTES_MAX).read_to_string(&mut text).at(source)?;
+    let text = clone_definition(&text, name, renames).map_err(Problem::conflict)?;
+    create(volume, path, &original, |mut copy| copy.write_all(text.as_bytes()))
+}
+
+fn create(
+    volume: &Volume,
+    path: &VolumePath,
+    original: &File,
+    fill: impl FnOnce(&File) -> io::Result<()>,
+) -> Result<()> {
+    path.check_new()?;
+    let (parent, name) = volume.parent(path)?;
+    if entry_metadata(&parent, name).at(path)?.is_some() {
+        return Err(Errno::EXIST).at(path);
+    }
+    let part = format!(".csv-copy-{}", uuid::Uuid::new_v4().simple());
+    let copy = open_beneath(&parent, &part, OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY).at(path)?;
+    let complete = || {
+        let metadata = original.metadata()?;
+        std::os::unix::fs::fchown(&copy, Some(metadata.uid()), Some(metadata.gid()))?;
+        copy.set_permissions(PermissionsExt::from_mode(metadata.mode() & 0o777))?;
+        fill(&copy)?;
+        copy.sync_all()?;
+        rustix::fs::renameat_with(&parent, &part, &parent, name, RenameFlags::NOREPLACE)?;
+        parent.sync_all()
+    };
+    complete().inspect_err(|_| _ = rustix::fs::unlinkat(&parent, &part, AtFlags::empty())).at(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_keeps_holes_and_mode_and_replaces_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = Volume { root: File::open(dir.path()).unwrap(), mount_point: dir.path().into() };
+        let original = File::create(dir.path().join("a")).unwrap();
+        original.write_all_at(&vec![7; IO_BYTES + 5], 8 << 20).unwrap();
+        original.set_len(32 << 20).unwrap();
+        original.set_permissions(PermissionsExt::from_mode(0o4640)).unwrap();
+        let [a, b] = ["a", "b"].map(|name| VolumePath::parse(name).unwrap());
+        file((&volume, &a), &volume, &b).unwrap();
+        let [before, after] = ["a", "b"].map(|name| std::fs::read(dir.path().join(name)).unwrap());
+        let metadata = dir.path().join("b").metadata().unwrap();
+        assert!(before == after && metadata.blocks() * 512 < 4 << 20);
+        assert_eq!(metadata.mode() & 0o7777, 0o640);
+        assert_eq!(file((&volume, &a), &volume, &b).unwrap_err().status, 409);
+        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
+    }
+}

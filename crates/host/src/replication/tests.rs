@@ -1,0 +1,122 @@
+use super::*;
+use csv_admin::model::{ChangedRange, FileChange, FileDiff, SnapshotOrigin};
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+const MIB: usize = 1 << 20;
+
+fn diff(path: &str, change: FileChange, ranges: &[(usize, usize, bool)]) -> FileDiff {
+    let range = |&(offset, len, hole): &(usize, usize, bool)| ChangedRange {
+        offset_bytes: offset as u64,
+        length_bytes: len as u64,
+        hole,
+    };
+    FileDiff { path: path.into(), change, size_bytes: 0, ranges: ranges.iter().map(range).collect() }
+}
+
+fn stream(root: &Path, base: Option<Uuid>, diff: &[FileDiff], resume: Position) -> Vec<u8> {
+    let origin =
+        SnapshotOrigin { id: Uuid::from_u128(7).to_string(), name: "s".into(), ..SnapshotOrigin::default() };
+    let mut bytes = Vec::new();
+    send(root, &origin, (base, diff), resume, &mut bytes, || Ok(())).unwrap();
+    bytes
+}
+
+fn receive(volume: &Path, bytes: &[u8], base: Option<&Path>) -> anyhow::Result<PathBuf> {
+    Ok(volume.join(Receiver::open(bytes)?.receive(&Inbox::open(volume)?, base)?.directory()))
+}
+
+/// A directory with an image of 3 MiB, and the diff of a full send.
+fn source() -> (tempfile::TempDir, Vec<u8>, Vec<FileDiff>) {
+    let (dir, image) = (
+        tempfile::tempdir().unwrap(),
+        (0..3 * MIB).map(|at| (at % 251).to_le_bytes()[0]).collect::<Vec<_>>(),
+    );
+    fs::create_dir(dir.path().join("vm")).unwrap();
+    fs::write(dir.path().join("vm/disk"), &image).unwrap();
+    (dir, image, vec![diff("vm/disk", FileChange::Added, &[(0, 3 * MIB, false)])])
+}
+
+#[test]
+fn a_full_stream_carries_links_and_attributes_but_no_privilege() {
+    let ((from, image, all), to) = (source(), tempfile::tempdir().unwrap());
+    let (disk, odd) = (from.path().join("vm/disk"), std::ffi::OsStr::from_bytes(b"caf\xe9"));
+    fs::set_permissions(&disk, PermissionsExt::from_mode(0o4750)).unwrap();
+    fs::hard_link(&disk, from.path().join("vm/other")).unwrap();
+    std::os::unix::fs::symlink("/etc", from.path().join("out")).unwrap();
+    fs::write(from.path().join(odd), "x").unwrap();
+    let tree = receive(to.path(), &stream(from.path(), None, &all, Position::default()), None).unwrap();
+    let (before, after) = (disk.metadata().unwrap(), tree.join("vm/disk").metadata().unwrap());
+    assert_eq!(
+        (after.mode() & 0o7777, after.nlink(), after.modified().unwrap()),
+        (0o750, 2, before.modified().unwrap())
+    );
+    assert!(fs::read(tree.join("vm/other")).unwrap() == image);
+    assert_eq!(fs::read(tree.join(odd)).unwrap(), b"x");
+    assert_eq!(tree.join("out").read_link().unwrap(), Path::new("/etc"));
+}
+
+#[test]
+fn an_incremental_stream_has_only_the_changes() {
+    let ((base, mut image, _), (new, ..), to) = (source(), source(), tempfile::tempdir().unwrap());
+    for dir in [&base, &new] {
+        fs::write(dir.path().join("same"), "unchanged").unwrap();
+    }
+    fs::write(base.path().join("removed"), "x").unwrap();
+    image[4096..8192].fill(9);
+    image[MIB..2 * MIB].fill(0);
+    image.truncate(3 * MIB - 5);
+    fs::write(new.path().join("vm/disk"), &image).unwrap();
+    let changes = [diff("vm/disk", FileChange::Modified, &[(4096, 4096, false), (MIB, MIB, true)])];
+    let bytes = stream(new.path(), Some(Uuid::from_u128(6)), &changes, Position::default());
+    assert!(bytes.len() < 8192);
+    let tree = receive(to.path(), &bytes, Some(base.path())).unwrap();
+    assert!(fs::read(tree.join("vm/disk")).unwrap() == image);
+    assert_eq!(fs::read(tree.join("same")).unwrap(), b"unchanged");
+    assert!(!tree.join("removed").exists());
+}
+
+#[test]
+fn an_interrupted_transfer_resumes_only_where_it_stopped() {
+    let ((from, image, all), to) = (source(), tempfile::tempdir().unwrap());
+    let whole = stream(from.path(), None, &all, Position::default());
+    let error = receive(to.path(), &whole[..5 * MIB / 2], None).unwrap_err().to_string();
+    let [token] = Inbox::open(to.path()).unwrap().tokens().unwrap()[..] else { panic!() };
+    assert!(error.contains(&token.to_string()), "{error}");
+    assert_eq!((token.position.offset, token.to_string().parse()), (2 << 20, Ok(token)));
+    let too_far = Position { offset: token.position.offset + 1, ..token.position };
+    assert!(receive(to.path(), &stream(from.path(), None, &all, too_far), None).is_err());
+    let rest = stream(from.path(), None, &all, token.position);
+    assert!(rest.len() < MIB + 4096);
+    assert!(fs::read(receive(to.path(), &rest, None).unwrap().join("vm/disk")).unwrap() == image);
+}
+
+#[test]
+fn a_symbolic_link_of_an_earlier_stream_is_not_followed() {
+    let ((from, _, all), (outside, image, _)) = (source(), source());
+    let (linked, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    std::os::unix::fs::symlink(outside.path().join("vm"), linked.path().join("vm")).unwrap();
+    let reads = stream(from.path(), Some(Uuid::from_u128(6)), &[], Position::default());
+    assert!(receive(to.path(), &reads, Some(linked.path())).is_err());
+
+    let far = Token { snapshot: Uuid::from_u128(7), base: None, position: Position { entry: 9, offset: 0 } };
+    let tree = receive(to.path(), &stream(linked.path(), None, &[], Position::default()), None).unwrap();
+    fs::write(tree.with_file_name("progress"), far.to_string()).unwrap();
+    fs::write(from.path().join("vm/disk"), vec![1; 3 * MIB]).unwrap();
+    assert!(
+        receive(to.path(), &stream(from.path(), None, &all, Position { entry: 1, offset: 0 }), None).is_err()
+    );
+    assert!(fs::read(outside.path().join("vm/disk")).unwrap() == image);
+}
+
+#[test]
+fn a_destination_cannot_carry_options_or_commands() {
+    let parse = |text: &str| text.parse::<Destination>().map(|to| (to.host, to.volume));
+    assert_eq!(parse("V2"), Ok((None, "V2".into())));
+    assert_eq!(parse("root@[fd00::1]:V2"), Ok((Some("root@fd00::1".into()), "V2".into())));
+    for bad in ["", "host:", ":V", "-oProxyCommand=x:V", "a b:V", "h;x:V"] {
+        assert!(parse(bad).is_err(), "{bad:?}");
+    }
+}
