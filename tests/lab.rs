@@ -31,6 +31,7 @@ mod repair;
 mod resources;
 mod shared_lab;
 mod shares;
+mod snapshots;
 mod storage_errors;
 mod upgrade;
 mod vm_config;

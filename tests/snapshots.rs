@@ -1,0 +1,214 @@
+//! Clones and snapshots on XFS with default settings: n1 coordinates, n2 writes directly, n3 has no path to the LUN.
+
+use anyhow::{Context as _, ensure};
+use csv_tests::groups::Groups;
+use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::wait;
+use serde_json::Value;
+use std::time::Duration;
+
+const DEADLINE: Duration = Duration::from_secs(90);
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+/// Runs a script in the volume. `put FILE KIB BLOCKS` overwrites blocks of 4 KiB with random data, with direct I/O.
+fn sh(lab: &Lab, node: &str, script: &str) -> anyhow::Result<String> {
+    let put = "put() { dd if=/dev/urandom of=$1 bs=4k seek=$(($2 / 4)) count=$3 \
+        iflag=fullblock oflag=direct conv=notrunc,fsync status=none; }";
+    lab.sh(node, &format!("set -e; cd {MOUNT}; {put}; {script}"))
+}
+
+fn refused(lab: &Lab, node: &str, command: &str, words: &str) -> anyhow::Result<()> {
+    let said = sh(lab, node, &format!("if ({command}) 2>&1; then exit 1; fi"))?;
+    ensure!(said.contains(words), "`{command}` said: {said}");
+    Ok(())
+}
+
+fn hash(lab: &Lab, node: &str, path: &str) -> anyhow::Result<String> {
+    sh(lab, node, &format!("sha256sum <{path}"))
+}
+
+fn is_everywhere(lab: &Lab, path: &str, expected: &str) -> anyhow::Result<()> {
+    for node in NODES {
+        ensure!(hash(lab, node, path)? == expected, "{path} has other contents on {node}");
+    }
+    Ok(())
+}
+
+fn json(lab: &Lab, node: &str, command: &str) -> anyhow::Result<Value> {
+    Ok(serde_json::from_str(&sh(lab, node, &format!("csvctl --json {command}"))?)?)
+}
+
+fn up(suite: &str) -> anyhow::Result<Lab> {
+    let lab = Lab::up_with(suite, "xfs", &["--size", "512M"])?;
+    sh(&lab, "n2", "mkdir d; head -c 8M /dev/urandom >d/a; truncate -s 16M d/a; sync d/a d .")?;
+    Ok(lab)
+}
+
+#[test]
+fn writes_from_any_node_reach_neither_a_snapshot_nor_a_clone() -> anyhow::Result<()> {
+    let lab = up("snapfiles")?;
+    let first = hash(&lab, "n2", "d/a")?;
+    sh(&lab, "n2", "csvctl snapshot create one d; csvctl clone d/a b; cp d/a c")?;
+    let extents = |path| Ok::<_, anyhow::Error>(format!("{:?}", lab.map("n2", path)?));
+    ensure!(extents("b")? == extents("c")?, "cp did not clone");
+
+    for (node, kib) in NODES.into_iter().zip([4, 2048, 8188]) {
+        sh(
+            &lab,
+            node,
+            &format!("put d/a {kib} 3; printf x | dd of=d/a bs=1 seek={kib}001 conv=notrunc status=none"),
+        )?;
+    }
+    sh(
+        &lab,
+        "n2",
+        "fallocate -p -o 5M -l 1M d/a; fallocate -z -o 7M -l 4k d/a; truncate -s 8000001 d/a; sync d/a",
+    )?;
+    sh(&lab, "n2", "put c 0 300")?;
+    let (second, other) = (hash(&lab, "n2", "d/a")?, hash(&lab, "n2", "c")?);
+    ensure!(second != first && other != first && other != second);
+    sh(&lab, "n3", "csvctl snapshot create two d/a")?;
+
+    for change in
+        ["echo x >>one/d/a", "rm one/d/a", "mv one/d/a one/d/z", "touch one/new", "chmod 777 one/d/a"]
+    {
+        refused(&lab, "n2", &format!("cd .snapshots; {change}"), "")?;
+    }
+    lab.lab("crash", &["n1"])?;
+    sh(&lab, "n2", "put d/a 1024 8")?;
+    lab.lab("restart", &["n1"])?;
+    for (path, expected) in
+        [(".snapshots/one/d/a", &first), ("b", &first), ("c", &other), (".snapshots/two/d/a", &second)]
+    {
+        is_everywhere(&lab, path, expected)?;
+    }
+    lab.wait_mode("n2", "direct")?;
+
+    refused(&lab, "n2", "exec 3<d/a; csvctl snapshot restore one", "open")?;
+    sh(&lab, "n3", "csvctl snapshot restore one; csvctl snapshot hold two")?;
+    is_everywhere(&lab, "d/a", &first)?;
+    refused(&lab, "n1", "csvctl snapshot delete two", "held")?;
+    sh(&lab, "n1", "csvctl snapshot release two; csvctl snapshot delete two; csvctl snapshot delete one")?;
+    ensure!(json(&lab, "n2", "snapshot list")? == serde_json::json!([]));
+    is_everywhere(&lab, "d/a", &first)?;
+    lab.finish()
+}
+
+#[test]
+fn a_snapshot_takes_files_in_use_at_one_instant() -> anyhow::Result<()> {
+    // The writer counts, first in one file and then in the other.
+    const WRITER: &str = "import os\n\
+        files = [os.open(f'd/{name}', os.O_RDWR | os.O_DSYNC) for name in 'xy']\n\
+        count = 0\n\
+        while not os.path.exists('stop'):\n\
+        \tcount += 1\n\
+        \tfor file in files: os.pwrite(file, count.to_bytes(4, 'little') * 1024, 0)\n";
+    let lab = up("snapbusy")?;
+    sh(&lab, "n2", "head -c 1M /dev/zero | tee d/x >d/y; sync d/x d/y")?;
+    let counts = |place: &str| -> anyhow::Result<Vec<u32>> {
+        let text = sh(&lab, "n1", &format!("for name in x y; do od -An -tu4 -N4 {place}/$name; done"))?;
+        text.split_whitespace().map(|word| Ok(word.parse()?)).collect()
+    };
+    let take = || {
+        (0..6).try_fold(Vec::new(), |mut taken, number| {
+            let before = counts("d")?[1];
+            wait::until("the writer to go on", DEADLINE, || Ok((counts("d")?[1] > before).then_some(())))?;
+            sh(&lab, NODES[number % 3], &format!("csvctl snapshot create s{number} d/x d/y"))?;
+            let found = counts(&format!(".snapshots/s{number}/d"))?;
+            ensure!(found[1] > before, "snapshot {number} lacks an acknowledged write: {found:?}");
+            ensure!((found[1]..=found[1] + 1).contains(&found[0]), "snapshot {number} has {found:?}");
+            taken.push(found);
+            Ok(taken)
+        })
+    };
+    let taken = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| sh(&lab, "n2", &format!("python3 - <<'END'\n{WRITER}END")));
+        let taken = take();
+        sh(&lab, "n1", "touch stop")?;
+        writer.join().ok().context("the thread panicked")??;
+        taken
+    })?;
+    for (number, found) in taken.iter().enumerate() {
+        ensure!(counts(&format!(".snapshots/s{number}/d"))? == *found, "snapshot {number} has changed");
+    }
+    lab.finish()
+}
+
+#[test]
+fn streams_are_incremental_checked_and_resumable() -> anyhow::Result<()> {
+    let lab = up("snapsend")?;
+    let (full, more) = (lab.dir().join("full"), lab.dir().join("more"));
+    let (full, more) = (full.display(), more.display());
+    sh(&lab, "n2", "ln -s a d/link; csvctl snapshot create one d; put d/a 4096 1; echo new >d/new")?;
+    sh(&lab, "n2", "csvctl snapshot create two d")?;
+    let sums = |name| sh(&lab, "n3", &format!("cd .snapshots/{name}; sha256sum d/*"));
+    let expected = (sums("one")?, sums("two")?);
+
+    let diff = json(&lab, "n3", "snapshot diff one two")?;
+    let range = &diff[0]["ranges"][0];
+    ensure!(diff[0]["path"] == "d/a" && diff[1]["change"] == "added", "{diff}");
+    ensure!(range["offset_bytes"] == 4 << 20 && range["length_bytes"].as_u64() <= Some(1 << 20), "{diff}");
+
+    sh(
+        &lab,
+        "n2",
+        &format!("csvctl snapshot send one >{full}; csvctl snapshot send two --from one >{more}"),
+    )?;
+    ensure!(
+        std::fs::metadata(more.to_string())?.len() < 2 << 20,
+        "the incremental stream has unchanged data"
+    );
+    sh(&lab, "n2", "csvctl snapshot delete one; csvctl snapshot delete two")?;
+
+    let receive = "csvctl snapshot receive --volume Volume1";
+    refused(&lab, "n2", &format!("{receive} <{more}"), "lacks its base")?;
+    refused(&lab, "n2", &format!("echo some other kind of file | {receive}"), "not a snapshot stream")?;
+    refused(&lab, "n2", &format!("head -c 3M {full} | {receive}"), "--resume")?;
+    ensure!(json(&lab, "n2", "snapshot list")? == serde_json::json!([]), "half a snapshot was published");
+    sh(&lab, "n2", &format!("{receive} <{full}; {receive} <{more}"))?;
+    ensure!((sums("one")?, sums("two")?) == expected, "the received snapshots differ");
+    refused(&lab, "n2", "csvctl snapshot delete one", "--volume")?;
+    refused(&lab, "n2", "csvctl snapshot replicate one --to Volume1", "another volume")?;
+    sh(&lab, "n2", "csvctl snapshot delete one --volume Volume1")?;
+    lab.finish()
+}
+
+#[test]
+fn a_running_vm_is_snapshotted_cloned_and_restored() -> anyhow::Result<()> {
+    let lab = up("snapvm")?;
+    let first = hash(&lab, "n2", "d/a")?;
+    let options = "--memory 32 --node n2 --set accelerator=tcg --set nic=user --set offline_action=kill";
+    sh(&lab, "n2", &format!("csvctl vm add a --disk {MOUNT}/d/a {options} --start"))?;
+    sh(&lab, "n1", "csvctl vm snapshot a before; csvctl vm clone a b; csvctl vm start b")?;
+    let properties = |name| Ok::<_, anyhow::Error>(Groups::of(&lab, "n1").resource(name)?.properties);
+    let (original, clone) = (properties("a")?, properties("b")?);
+    ensure!(clone["disk"] != original["disk"], "{clone:?}");
+    is_everywhere(&lab, &clone["disk"], &first)?;
+    refused(&lab, "n1", "csvctl vm restore a before", "stop")?;
+
+    sh(&lab, "n2", "csvctl vm stop a; put d/a 0 4; csvctl resource set a --set memory_mib=64")?;
+    sh(&lab, "n3", "csvctl vm restore a before; csvctl vm start a")?;
+    is_everywhere(&lab, "d/a", &first)?;
+    ensure!(properties("a")? == original, "the definition was not restored");
+
+    let schedule = "csvctl snapshot schedule set daily --vm a --every 1d --keep 2";
+    refused(&lab, "n1", &format!("{schedule} --replicate-to Volume1"), "another volume")?;
+    sh(&lab, "n1", schedule)?;
+    wait::until("the schedule's first snapshot", DEADLINE, || {
+        let schedules = json(&lab, "n2", "snapshot schedule list")?;
+        ensure!(schedules[0]["last_unix_ms"].is_u64(), "{schedules}");
+        Ok(Some(()))
+    })?;
+    sh(&lab, "n1", "csvctl snapshot schedule remove daily; csvctl vm stop a; csvctl vm stop b")?;
+    lab.finish()
+}
+
+#[test]
+fn on_ext4_a_clone_is_a_copy_and_a_snapshot_is_refused() -> anyhow::Result<()> {
+    let lab = Lab::up_with("snapext4", "ext4", &["--size", "256M"])?;
+    sh(&lab, "n2", "head -c 3M /dev/urandom >a")?;
+    ensure!(json(&lab, "n2", "clone a b")?["shared"] == false);
+    is_everywhere(&lab, "b", &hash(&lab, "n2", "a")?)?;
+    refused(&lab, "n2", "csvctl snapshot create one a", "XFS")?;
+    lab.finish()
+}
