@@ -13,6 +13,7 @@ const UNUSED: Record<string, string> = {
   "POST /v1/lines/{id}/read": "called by guest/channel.ts, with a computed path",
   "POST /v1/lines/{id}/write": "called by guest/channel.ts, with a computed path",
   "DELETE /v1/lines/{id}": "called by guest/channel.ts, with a computed path",
+  "POST /v1/volumes/{name}/received-snapshots": "only for `csvctl snapshot receive`",
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
   "PUT /v1/cluster": "a host serves no console before it is in a cluster",
 };

@@ -1,6 +1,6 @@
 // What a lab cannot show, or not at a certain moment. The API's answers are made up, so these need no lab.
 import { expect, type Locator, type Page } from "@playwright/test";
-import type { Cluster, Node, Session, Task, Vm, Volume } from "../src/api/types";
+import type { Cluster, Node, Session, Snapshot, Task, Vm, Volume } from "../src/api/types";
 import {
   button,
   checkAccess,
@@ -297,4 +297,170 @@ test("a witness host gets a token, and a witness disk is named with its node", a
     name: "witness",
     force: false,
   });
+});
+
+const snapshot = (name: string, on: string, rest: Partial<Snapshot> = {}): Snapshot => ({
+  id: name,
+  name,
+  created_unix_ms: 1,
+  paths: ["data"],
+  volume: on,
+  volumes: [on],
+  directory: `/ClusterStorage/${on}/.snapshots/${name}`,
+  files: 1,
+  size_bytes: 1024,
+  pause_us: 1,
+  held: false,
+  received: false,
+  ...rest,
+});
+
+/** Like `sent`, but with the query, which selects the parts of a snapshot. */
+async function sentTo(page: Page, action: () => Promise<void>): Promise<unknown[]> {
+  const [request] = await Promise.all([page.waitForRequest((of) => of.method() !== "GET"), action()]);
+  return [
+    `${request.method()} ${decodeURIComponent(request.url().split("/v1/")[1]!)}`,
+    request.postDataJSON(),
+  ];
+}
+
+async function openSnapshots(page: Page) {
+  const answers = await open(page, "none");
+  const both = { volumes: ["Volume1", "Volume2"], own_bytes: 2048 };
+  const snapshots = [
+    snapshot("old", "Volume1", { held: true }),
+    snapshot("both", "Volume1", both),
+    snapshot("both", "Volume2", both),
+    snapshot("old", "Volume2", { received: true }),
+    snapshot("vm1@a", "Volume1", {
+      paths: ["vm1.img"],
+      vm: { name: "vm1", kind: "VirtualMachine", properties: {}, quiesced: true },
+    }),
+  ];
+  Object.assign(answers, {
+    volumes: many(4, volume),
+    snapshots: {
+      snapshots,
+      capable_volumes: ["Volume1", "Volume2"],
+      unavailable_volumes: { Volume3: "it is not online" },
+    },
+    "snapshots/both/diff": [
+      { path: "data/a", change: "modified", size_bytes: 9, ranges: [{ length_bytes: 4 }] },
+    ],
+    "volumes/Volume1": volume(1),
+    "volumes/Volume1/files": {
+      entries: [{ name: "a.img", kind: "file", size_bytes: 1, allocated_bytes: 1, used_by: [], open_by: [] }],
+      unknown_nodes: [],
+    },
+  });
+  await page.route("**/v1/**", (route) =>
+    route.request().method() === "GET" ? route.fallback() : route.fulfill({ json: { changed: true } }),
+  );
+  return answers;
+}
+
+test("a snapshot is one row, and its actions select the right parts", async ({ page }) => {
+  const answers = await openSnapshots(page);
+  await go(page, "snapshots");
+  await expect(page.getByText("Volume4 cannot have snapshots")).toBeVisible();
+  await expect(page.getByText("The snapshots on Volume3 cannot be listed")).toBeVisible();
+  await button(page, "Measure own space").click();
+  await expect(row(page, "snapshots", /^both/)).toContainText(/Volume1, Volume2.*2 KiB4 KiB/);
+  await expect(button(page, "Delete old")).toBeDisabled();
+  await checkAccess(page);
+
+  await button(page, "Compare both").click();
+  await expect(page.getByLabel("Changes since")).toHaveValue("old");
+  await expect(row(page, "changed files", "data/a")).toContainText("modified9 B4 B");
+  await page.keyboard.press("Escape");
+  await button(page, "Restore both").click();
+  await button(page, "Add path").click();
+  await expect(button(page, "Restore")).toBeDisabled();
+  await button(page, "Remove path 1").click();
+  expect(await sentTo(page, () => confirm(page, "Restore"))).toEqual([
+    "POST snapshots/both/restore",
+    { paths: [] },
+  ]);
+  await button(page, "Restore vm1@a").click();
+  expect(await sentTo(page, () => confirm(page, "Restore"))).toEqual([
+    "POST vms/vm1/restore",
+    { snapshot: "vm1@a" },
+  ]);
+  await button(page, "Delete old on Volume2").click();
+  expect(await sentTo(page, () => confirm(page, "Delete"))).toEqual([
+    "DELETE snapshots/old?volume=Volume2",
+    null,
+  ]);
+  expect(await sentTo(page, () => button(page, "Release old").press("Enter"))).toEqual([
+    "PUT snapshots/old/hold?volume=Volume1",
+    { held: false },
+  ]);
+
+  await button(page, "Create a snapshot").click();
+  await page.getByRole("textbox", { name: "Name" }).fill("new");
+  await button(page, "Browse for Path 1").click();
+  await checkAxe(page);
+  await button(page, "Select this directory Volume1/").click();
+  expect(await sentTo(page, () => confirm(page, "Create"))).toEqual([
+    "POST snapshots",
+    { name: "new", paths: ["/ClusterStorage/Volume1"] },
+  ]);
+
+  answers.session = { user: "bob", role: "read" };
+  await page.reload();
+  for (const name of [
+    "Create a snapshot",
+    "Restore both",
+    "Compare both",
+    "Hold both",
+    "Delete both",
+    "Clone vm1@a",
+  ])
+    await expect(button(page, name)).toHaveAccessibleDescription(/needs the role administer/);
+});
+
+test("an alert leads to its schedule, and files and VMs are cloned", async ({ page }) => {
+  const answers = await openSnapshots(page);
+  const spec = { vm: "vm1", every_s: 5400, keep: 3, replicate_to: "far:Volume1" };
+  const alert = {
+    kind: "replication-lagging",
+    subject: "often",
+    severity: "warning",
+    text: "it lags",
+    next: "",
+  };
+  Object.assign(answers, {
+    cluster: { ...answers.cluster, alerts: [alert] },
+    "snapshot-schedules": [{ name: "often", spec, last_unix_ms: 1, replication_error: "ssh has failed" }],
+    "vms/vm1": { ...vm(1), state: "stopped" },
+  });
+  await go(page, "");
+  await page.getByRole("link", { name: "Show often" }).click();
+  await expect(row(page, "schedules", "often")).toContainText(
+    /far:Volume1 has no snapshot yet.*ssh has failed/,
+  );
+  await button(page, "Edit often").click();
+  await checkAxe(page);
+  expect(await sentTo(page, () => confirm(page, "Save"))).toEqual([
+    "PUT snapshot-schedules/often?exists=true",
+    { ...spec, every_s: "90min" },
+  ]);
+
+  await go(page, "vms/vm1");
+  await button(page, "Create snapshot of vm1").click();
+  expect(await sentTo(page, () => confirm(page, "Create snapshot"))).toEqual([
+    "POST vms/vm1/snapshots",
+    { freeze: true },
+  ]);
+  await button(page, "Clone vm1").click();
+  await page.getByLabel("Name of the new VM").fill("copy");
+  expect(await sentTo(page, () => confirm(page, "Clone"))).toEqual(["POST vms/vm1/clone", { name: "copy" }]);
+
+  await go(page, "volumes/Volume1");
+  await tab(page, "Files").click();
+  await button(page, "Clone a.img").press("Enter");
+  expect(await sentTo(page, () => confirm(page, "Clone"))).toEqual([
+    "POST clones",
+    { source: "/ClusterStorage/Volume1/a.img", target: "/ClusterStorage/Volume1/a-clone.img" },
+  ]);
 });

@@ -31,9 +31,14 @@ export function query(parameters: Record<string, string | number | boolean | und
   return given.length ? `?${new URLSearchParams(given.map(([name, value]) => [name, String(value)]))}` : "";
 }
 
-export async function request<T>(method: Method, at: string, body?: object): Promise<T> {
+export async function request<T>(
+  method: Method,
+  at: string,
+  body?: object,
+  limitMs = method === "GET" ? READ_MS_MAX : ORDER_MS_MAX,
+): Promise<T> {
   const deadline = new AbortController();
-  const timer = setTimeout(() => deadline.abort(), method === "GET" ? READ_MS_MAX : ORDER_MS_MAX);
+  const timer = setTimeout(() => deadline.abort(), limitMs);
   const options: RequestInit = {
     method,
     headers: body && { "Content-Type": "application/json" },
@@ -59,3 +64,9 @@ export async function request<T>(method: Method, at: string, body?: object): Pro
     clearTimeout(timer);
   }
 }
+
+/** A read that is too expensive to poll. It may take as long as a change, and is not repeated. */
+export const readOnce = <T>(at: string): Promise<T> =>
+  request<T>("GET", at, undefined, ORDER_MS_MAX).catch((failure: Failure) => {
+    throw failure.status === 0 ? new Failure(0, failure.detail, "Try again.") : failure;
+  });

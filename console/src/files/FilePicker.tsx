@@ -18,6 +18,8 @@ interface Props {
   value: string;
   onChange: (path: string) => void;
   isRequired?: boolean;
+  /** Offers directories too, and no upload. */
+  allowsDirectories?: boolean;
 }
 
 /** Enter in the browser's filter must not submit the surrounding form. */
@@ -25,7 +27,7 @@ function preventSubmit(event: KeyboardEvent): void {
   if (event.key === "Enter" && event.target instanceof HTMLInputElement) event.preventDefault();
 }
 
-export function FilePicker({ label, value, onChange, isRequired }: Props): ReactNode {
+export function FilePicker({ label, value, onChange, isRequired, allowsDirectories }: Props): ReactNode {
   const id = useId();
   const input = useRef<HTMLInputElement>(null);
   const [isOpen, setOpen] = useState(false);
@@ -67,7 +69,11 @@ export function FilePicker({ label, value, onChange, isRequired }: Props): React
       </FormGroup>
       {isOpen && (
         <div onKeyDown={preventSubmit}>
-          <Loaded from={volumes}>{(all) => <Chooser volumes={all} value={value} onPick={pick} />}</Loaded>
+          <Loaded from={volumes}>
+            {(all) => (
+              <Chooser volumes={all} value={value} allowsDirectories={allowsDirectories} onPick={pick} />
+            )}
+          </Loaded>
         </div>
       )}
     </>
@@ -77,10 +83,12 @@ export function FilePicker({ label, value, onChange, isRequired }: Props): React
 function Chooser({
   volumes,
   value,
+  allowsDirectories,
   onPick,
 }: {
   volumes: Volume[];
   value: string;
+  allowsDirectories?: boolean;
   onPick: (path: string) => void;
 }): ReactNode {
   const [{ name, directory }, setPlace] = useState(() => {
@@ -90,7 +98,7 @@ function Chooser({
   });
   const volume = volumes.find((it) => it.name === name) ?? volumes[0];
   if (!volume) return <Empty title="No volumes">Create one on the Volumes page first.</Empty>;
-  const pick = (file: string): void => onPick(join(volume.path, file));
+  const pick = (file: string): void => onPick(file ? join(volume.path, file) : volume.path);
   return (
     <Panel>
       <Choice
@@ -99,18 +107,30 @@ function Chooser({
         options={Object.fromEntries(volumes.map((it) => [it.name, it.name]))}
         onChange={(to) => setPlace({ name: to, directory: "" })}
       />
-      <div className="row">
-        <UploadButton volume={volume.name} directory={directory} onDone={pick} />
-        <span className="subtle">If you wait here, the uploaded file is selected.</span>
-      </div>
-      <TransferList volume={volume.name} />
+      {allowsDirectories ? (
+        <div>
+          <Action
+            verb="Select this directory"
+            on={join(volume.name, directory)}
+            onClick={() => pick(directory)}
+          />
+        </div>
+      ) : (
+        <>
+          <div className="row">
+            <UploadButton volume={volume.name} directory={directory} onDone={pick} />
+            <span className="subtle">If you wait here, the uploaded file is selected.</span>
+          </div>
+          <TransferList volume={volume.name} />
+        </>
+      )}
       <Browser
         volume={volume.name}
         directory={directory}
         onOpen={(to) => setPlace({ name: volume.name, directory: to })}
         columns={{
           Actions: (entry) =>
-            entry.kind === "file" ? (
+            entry.kind === "file" || (allowsDirectories && entry.kind === "directory") ? (
               <Action verb="Select" on={entry.name} onClick={() => pick(join(directory, entry.name))} />
             ) : (
               NOTHING

@@ -1,4 +1,4 @@
-// The files of a volume: browse, upload, download, delete and create directories.
+// The files of a volume: browse, upload, download, clone, delete and create directories.
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path, query } from "../api/client";
@@ -10,6 +10,7 @@ import { ConfirmAction, Dialog, DialogAction, type Opened } from "../parts/Dialo
 import { TextField } from "../parts/Fields";
 import { Action, Panel } from "../parts/Page";
 import { Browser, type Entry } from "./Browser";
+import { CloneFile } from "./CloneFile";
 import { join } from "./paths";
 import { TransferList } from "./TransferList";
 import { UnfinishedUploads } from "./UnfinishedUploads";
@@ -27,7 +28,8 @@ function listOf(names: string[]): string {
   return names.slice(0, NAMES_MAX).join(", ") + more || NOTHING;
 }
 
-export function Files({ volume }: { volume: string }): ReactNode {
+/** `root` is the directory of the volume on the nodes. */
+export function Files({ volume, root }: { volume: string; root: string }): ReactNode {
   const [directory, setDirectory] = useState("");
   const mayUpload = !useRefusal("administer");
   const place = { volume, directory };
@@ -55,7 +57,7 @@ export function Files({ volume }: { volume: string }): ReactNode {
             "Used by": ({ used_by }) => listOf(used_by),
             "Opened by": ({ open_by }) =>
               listOf(open_by.map(({ name, pid, node }) => `${name}${pid ? ` (pid ${pid})` : ""} on ${node}`)),
-            Actions: (entry) => <EntryActions {...place} entry={entry} />,
+            Actions: (entry) => <EntryActions {...place} root={root} entry={entry} />,
           }}
         />
       </Panel>
@@ -64,7 +66,12 @@ export function Files({ volume }: { volume: string }): ReactNode {
   );
 }
 
-function EntryActions({ volume, directory, entry: { name, kind } }: Place & { entry: Entry }): ReactNode {
+function EntryActions({
+  volume,
+  directory,
+  root,
+  entry: { name, kind },
+}: Place & { root: string; entry: Entry }): ReactNode {
   const which = query({ path: join(directory, name) });
   function download(): void {
     const at = path`/v1/volumes/${volume}/files/content` + which;
@@ -75,6 +82,12 @@ function EntryActions({ volume, directory, entry: { name, kind } }: Place & { en
   return (
     <div className="row">
       {kind === "file" && <Action verb="Download" on={name} needs="administer" onClick={download} />}
+      <DialogAction
+        verb="Clone"
+        on={name}
+        needs="administer"
+        dialog={(opened) => <CloneFile {...opened} root={root} file={join(directory, name)} />}
+      />
       <ConfirmAction
         verb="Delete"
         on={name}

@@ -7,22 +7,25 @@ import { complete, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { FileSystem, Lun, Volume, VolumeSpec } from "../api/types";
 import { bytes } from "../format";
-import { Choice } from "../parts/Dialog";
+import { SelectField } from "../forms/SelectField";
 import { CheckField, TextField } from "../parts/Fields";
 import { Trouble } from "../parts/Loaded";
 import { LunChoice } from "../parts/LunChoice";
 import { Facts, Page, Panel } from "../parts/Page";
 import { Restricted } from "../parts/Role";
 
+/** The empty choice leaves it to the API, which knows the feature level and the smallest LUN for XFS. */
+const FILE_SYSTEMS: Record<FileSystem | "", string> = { "": "XFS if possible", xfs: "XFS", ext4: "ext4" };
+
 const leave = () => location.assign("#/volumes");
 
 async function create(
   name: string,
   lun: Lun,
-  fs: FileSystem,
+  fs: FileSystem | "",
   options: { force: boolean; xfs_exchange: boolean },
 ) {
-  const spec: VolumeSpec = { lun: lun.device, lun_node: lun.node, fs };
+  const spec: VolumeSpec = { lun: lun.device, lun_node: lun.node, fs: fs || undefined };
   const page = location.hash;
   // Only this route takes options. The PUT then finds the label and adds the volume.
   if (options.force || options.xfs_exchange) {
@@ -50,7 +53,7 @@ function Steps() {
   const [hasPool, setHasPool] = useState(false);
   const [lun, setLun] = useState<Lun>();
   const [name, setName] = useState("");
-  const [fs, setFs] = useState<FileSystem>("ext4");
+  const [fs, setFs] = useState<FileSystem | "">("");
   // A PUT with the name of an existing volume would succeed, and make nothing.
   const isTaken = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely).data?.some(
     (volume) => volume.name.toLowerCase() === name.toLowerCase(),
@@ -73,7 +76,13 @@ function Steps() {
           {isTaken && (
             <Trouble problem={{ detail: `volume ${name} already exists`, next: "Choose another name." }} />
           )}
-          <Choice label="File system" value={fs} onChange={setFs} options={{ ext4: "ext4", xfs: "XFS" }} />
+          <SelectField
+            label="File system"
+            help="Only XFS has snapshots, from feature level 6. Below that level, and for a LUN too small for XFS, the default is ext4."
+            value={fs}
+            options={Object.entries(FILE_SYSTEMS)}
+            onChange={(to) => setFs(to as FileSystem | "")}
+          />
           {fs === "xfs" && (
             <CheckField
               label="Keep zeroed blocks ready for first writes"
@@ -97,7 +106,7 @@ function Steps() {
                 Name: name,
                 LUN: `${lun.device} on ${lun.node}`,
                 Size: bytes(lun.size_bytes),
-                "File system": fs,
+                "File system": FILE_SYSTEMS[fs],
               }}
             />
             <Alert

@@ -23,6 +23,8 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "vm-restarted": "vms",
   "image-deleted": "vms",
   "disk-not-shared": "vms",
+  "snapshot-failed": "schedules",
+  "replication-lagging": "schedules",
 };
 
 export function Overview({ cluster }: { cluster: Polled<Cluster> }) {

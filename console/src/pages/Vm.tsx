@@ -1,4 +1,4 @@
-// One virtual machine: its usage, screen, serial line and devices.
+// One virtual machine: its usage, screen, serial line, devices and snapshots.
 import type { ReactNode } from "react";
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
@@ -10,6 +10,7 @@ import { Loaded } from "../parts/Loaded";
 import { Facts, Page, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { StateOf } from "../parts/State";
+import { VmSnapshots } from "../snapshots/VmSnapshots";
 import { isLibvirt } from "../vms/devices";
 import { Disks } from "../vms/Disks";
 import { Interfaces } from "../vms/Interfaces";
@@ -47,6 +48,7 @@ function Details({ vm }: { vm: Vm }): ReactNode {
           </>
         )}
       </Loaded>
+      <VmSnapshots vm={vm.name} />
       <Panel title="Latest events">
         <EventList limit={5} text={vm.name} />
       </Panel>

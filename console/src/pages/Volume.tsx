@@ -53,7 +53,7 @@ export function VolumePage({ name }: { name: string }) {
               onSelect={setTab}
               tabs={{
                 Status: <Status volume={volume} />,
-                Files: <Files volume={volume.name} />,
+                Files: <Files volume={volume.name} root={volume.path} />,
                 Locks: (
                   <Restricted needs="administer">
                     <Locks name={volume.name} />

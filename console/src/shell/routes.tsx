@@ -20,6 +20,7 @@ import { Vms } from "../pages/Vms";
 import { VolumePage } from "../pages/Volume";
 import { Volumes } from "../pages/Volumes";
 import { Page } from "../parts/Page";
+import { SchedulesPage, SnapshotsPage } from "../snapshots/SnapshotsPage";
 import { NewVm } from "../vms/NewVm";
 
 interface Section {
@@ -35,6 +36,8 @@ interface Section {
 export const SECTIONS: Section[] = [
   { at: "", label: "Overview", All: Overview },
   { at: "volumes", label: "Volumes", All: Volumes, One: VolumePage },
+  { at: "snapshots", label: "Snapshots", All: () => <SnapshotsPage />, One: SnapshotsPage },
+  { at: "schedules", under: "snapshots", All: SchedulesPage, One: SchedulesPage },
   { at: "nodes", label: "Nodes", All: Nodes },
   { at: "vms", label: "Virtual machines", All: Vms, One: VmPage },
   { at: "groups", label: "Groups", All: Groups, One: Group },

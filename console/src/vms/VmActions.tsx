@@ -6,6 +6,7 @@ import type { Vm } from "../api/types";
 import { ConfirmAction, DialogAction } from "../parts/Dialog";
 import { Action } from "../parts/Page";
 import { WorkloadActions } from "../parts/WorkloadActions";
+import { CloneVm } from "../snapshots/CloneVm";
 import { isActive, isLibvirt } from "./devices";
 import { EditVm } from "./EditVm";
 
@@ -52,6 +53,12 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
         on={name}
         needs="administer"
         dialog={(opened) => <EditVm {...opened} vm={vm} />}
+      />
+      <DialogAction
+        verb="Clone"
+        on={name}
+        needs="administer"
+        dialog={(opened) => <CloneVm {...opened} vm={name} />}
       />
       {isLibvirt(vm) && (
         <ConfirmAction

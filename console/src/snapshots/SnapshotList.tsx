@@ -1,0 +1,94 @@
+// A table of snapshots, which measures their own space on request.
+import { Label } from "@patternfly/react-core";
+import { type ReactNode, useState } from "react";
+import { useAttempt } from "../api/attempt";
+import { query, readOnce } from "../api/client";
+import type { Snapshots } from "../api/types";
+import { bytes, dateTime, NOTHING } from "../format";
+import { List } from "../parts/List";
+import { Trouble } from "../parts/Loaded";
+import { Action } from "../parts/Page";
+import { setsOf, type SnapshotSet, total } from "./sets";
+import { SnapshotActions } from "./SnapshotActions";
+import { UnavailableVolumes } from "./VolumeNotes";
+
+interface Props {
+  listed: Snapshots;
+  /** The VM by which `listed` is filtered. */
+  vm?: string;
+  empty: ReactNode;
+}
+
+export function SnapshotList({ listed, vm, empty }: Props): ReactNode {
+  const { run, isBusy, failure } = useAttempt();
+  const [usage, setUsage] = useState<{ unixMs: number; bytesByKey: Map<string, number> }>();
+  const sets = setsOf(listed.snapshots);
+  async function measure(): Promise<void> {
+    const { snapshots } = await readOnce<Snapshots>("/v1/snapshots" + query({ vm, usage: true }));
+    const bytesByKey = new Map(setsOf(snapshots).map((set) => [set.key, total(set, "own_bytes")]));
+    setUsage({ unixMs: Date.now(), bytesByKey });
+  }
+  function ownSpace({ key }: SnapshotSet): string {
+    const count = usage?.bytesByKey.get(key);
+    return count === undefined ? NOTHING : bytes(count);
+  }
+  return (
+    <>
+      <UnavailableVolumes listed={listed} />
+      <List
+        of="snapshots"
+        rows={sets}
+        keyOf={({ key }) => key}
+        textsOf={vm ? undefined : (set) => [set.name, ...set.volumes, set.vm?.name, set.schedule]}
+        empty={empty}
+        columns={{
+          Name: (set) => <Name set={set} />,
+          Volume: volumesOf,
+          Contents: contentsOf,
+          Created: ({ created_unix_ms }) => dateTime(created_unix_ms),
+          Size: (set) => bytes(total(set, "size_bytes")),
+          "Own space": ownSpace,
+          Actions: (set) => <SnapshotActions set={set} all={listed.snapshots} />,
+        }}
+      />
+      {sets.length > 0 && (
+        <div className="row">
+          <Action
+            verb="Measure"
+            on="own space"
+            isLoading={isBusy || undefined}
+            onClick={() => run(measure)}
+          />
+          <span className="subtle">
+            Own space is what deleting only that snapshot would free.
+            {usage && ` Measured ${dateTime(usage.unixMs)}.`}
+          </span>
+        </div>
+      )}
+      {failure && <Trouble problem={failure} />}
+    </>
+  );
+}
+
+function Name({ set: { name, held, received, schedule } }: { set: SnapshotSet }): ReactNode {
+  return (
+    <>
+      <div className="row">
+        {name}
+        {held && <Label variant="outline">held</Label>}
+        {received && <Label variant="outline">received</Label>}
+      </div>
+      {schedule && <p className="subtle">Schedule {schedule}</p>}
+    </>
+  );
+}
+
+function volumesOf({ volumes, parts }: SnapshotSet): string {
+  const isListed = (name: string): boolean => parts.some(({ volume }) => volume === name);
+  return volumes.map((name) => (isListed(name) ? name : `${name} (missing)`)).join(", ");
+}
+
+function contentsOf({ vm, parts }: SnapshotSet): string {
+  if (vm) return `VM ${vm.name}${vm.quiesced ? ", file systems frozen" : ""}`;
+  return parts.flatMap(({ volume, paths }) => paths.map((path) => `${volume}/${path}`)).join(", ");
+}

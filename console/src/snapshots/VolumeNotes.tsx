@@ -1,0 +1,30 @@
+// Why a volume has no snapshots in the list.
+import { Alert } from "@patternfly/react-core";
+import type { ReactNode } from "react";
+import { EVERY_MS, usePoll } from "../api/poll";
+import type { Snapshots, Volume } from "../api/types";
+
+export function UnavailableVolumes({ listed }: { listed: Snapshots }): ReactNode {
+  return Object.entries(listed.unavailable_volumes).map(([volume, reason]) => (
+    <Alert
+      key={volume}
+      variant="warning"
+      isInline
+      component="p"
+      title={`The snapshots on ${volume} cannot be listed: ${reason}`}
+    />
+  ));
+}
+
+export function IncapableVolumes({ listed }: { listed: Snapshots }): ReactNode {
+  const volumes = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely).data ?? [];
+  const others = [...listed.capable_volumes, ...Object.keys(listed.unavailable_volumes)];
+  const names = volumes.map(({ name }) => name).filter((name) => !others.includes(name));
+  if (names.length === 0) return null;
+  return (
+    <Alert variant="info" isInline component="p" title={`${names.join(", ")} cannot have snapshots`}>
+      Snapshots need an XFS volume that was created at feature level 6 or later. Move the files to a new
+      volume.
+    </Alert>
+  );
+}
