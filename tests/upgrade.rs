@@ -135,7 +135,11 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
         kill_csvd(&lab, node)?;
         start_csvd(&lab, node)?;
         wait_state(&lab, node, node, "Up")?;
-        replace_csvfs(&lab, node, &format!("{} volume renew {VOLUME}", lab.csvctl().display()))?;
+        let renew =
+            || replace_csvfs(&lab, node, &format!("{} volume renew {VOLUME}", lab.csvctl().display()));
+        // The volume is about to leave its last coordinator without an outcome log. That one can close a connection with a
+        // call unanswered, whose outcome nobody knows then (docs/upgrading.md).
+        if node != nodes[0] && lab.owner(node)? == node { handover::paused(&lab, renew)? } else { renew()? }
     }
     for (node, worker) in nodes.into_iter().zip(workers) {
         handover::check_work(&lab, node, worker?)?;
