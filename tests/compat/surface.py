@@ -23,6 +23,8 @@ KEYWORDS = {"state", "role", "mode", "fs", "control", "type", "failback", "move_
 KEYWORDS |= {"name", "key", "unit", "online", "memory_mib", "cpus", "preferred", "status", "enabled"}
 # Maps with keys that differ between runs.
 OPAQUE = {"db dump": {"properties", "tokens", "checkpoints", "members"}}
+# Facts that were changed on purpose. docs/upgrading.md announces each.
+RETIRED = {"csvctl volume create: --fs VALUE defaults to ext4"}
 
 
 def csvctl(*words):
@@ -177,7 +179,7 @@ def unmet(expected, facts):
         name, _, fields = fact.partition(" requires ")
         return name in required and set(required[name].split()) <= {"nothing", *fields.split()}
 
-    return {fact for fact in expected - facts if not is_relaxed(fact)}
+    return {fact for fact in expected - facts - RETIRED if not is_relaxed(fact)}
 
 
 def check():
