@@ -48,9 +48,13 @@ fn up(suite: &str) -> anyhow::Result<Lab> {
 fn writes_from_any_node_reach_neither_a_snapshot_nor_a_clone() -> anyhow::Result<()> {
     let lab = up("snapfiles")?;
     let first = hash(&lab, "n2", "d/a")?;
-    sh(&lab, "n2", "csvctl snapshot create one d; csvctl clone d/a b; cp d/a c")?;
+    sh(
+        &lab,
+        "n2",
+        "csvctl snapshot create one d; csvctl clone d/a b; qemu-img convert -C -f raw -O raw d/a c",
+    )?;
     let extents = |path| Ok::<_, anyhow::Error>(format!("{:?}", lab.map("n2", path)?));
-    ensure!(extents("b")? == extents("c")?, "cp did not clone");
+    ensure!(extents("b")? == extents("c")?, "copy_file_range did not clone");
 
     for (node, kib) in NODES.into_iter().zip([4, 2048, 8188]) {
         sh(
