@@ -216,3 +216,36 @@ fn on_ext4_a_clone_is_a_copy_and_a_snapshot_is_refused() -> anyhow::Result<()> {
     refused(&lab, "n2", "csvctl snapshot create one a", "XFS")?;
     lab.finish()
 }
+
+#[test]
+fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()> {
+    const PAIR: [&str; 2] = ["n1", "n2"];
+    let args = ["--size", "512M", "--nodes", "2", "--witness", "--all-paths", "--disk", "512M:Far"];
+    let lab = Lab::up_with("snaprepl", "xfs", &args)?;
+    sh(
+        &lab,
+        "n1",
+        r#"csvctl volume create --name Far --lun "$(grep '^Far = ' /etc/csv/csv.toml | cut -d'"' -f2)""#,
+    )?;
+    sh(&lab, "n1", "csvctl volume add Far; mkdir d; put d/a 0 1024; sync d .")?;
+    sh(&lab, "n1", "csvctl snapshot schedule set often d --every 10s --keep 2 --replicate-to Far")?;
+    let arrives = || {
+        let expected = hash(&lab, "n1", "d/a")?;
+        wait::until("the replica to be current", DEADLINE, || {
+            let found = hash(&lab, "n2", "\"$(ls ../Far/.snapshots/*/d/a | tail -n 1)\"")?;
+            ensure!(found == expected, "{}", json(&lab, "n2", "snapshot schedule list")?);
+            Ok(Some(()))
+        })
+    };
+    arrives()?;
+
+    PAIR.iter().try_for_each(|node| lab.lab("crash", &[node]).map(drop))?;
+    PAIR.iter().try_for_each(|node| lab.lab("restart", &[node, "--wait-s", "0"]).map(drop))?;
+    wait::until("the volume to be back", DEADLINE, || hash(&lab, "n1", "d/a").map(Some))?;
+    for kib in [0, 2048] {
+        sh(&lab, "n1", &format!("put d/a {kib} 1"))?;
+        arrives()?;
+    }
+    sh(&lab, "n1", "csvctl snapshot schedule remove often")?;
+    lab.finish()
+}
