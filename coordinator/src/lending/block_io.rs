@@ -53,13 +53,13 @@ impl Granted {
 
     /// The candidates for an I/O; see [`Pieces::find`]. Shared blocks are never found for a write.
     fn find(&self, lun: ByteRange, block: u64, write: bool) -> impl Iterator<Item = Vec<Lent>> {
-        let is_private = |pieces: &Pieces, lent: &Lent| {
-            pieces.by_lun.range(..=lent.at.0).next_back().is_some_and(|(_, piece)| !piece.is_shared)
+        let is_private = |pieces: &Pieces, part: &Lent| {
+            pieces.by_lun.range(..=part.at.0).next_back().is_some_and(|(_, piece)| !piece.is_shared)
         };
         std::iter::once(&self.private).chain(self.sharing.values()).filter_map(move |pieces| {
             pieces
                 .find(lun, block)
-                .filter(|found| !write || found.iter().all(|lent| is_private(pieces, lent)))
+                .filter(|found| !write || found.iter().all(|part| is_private(pieces, part)))
         })
     }
 }
@@ -300,7 +300,7 @@ impl Coordinator {
         let session = core.sessions.get(&node).ok_or(Errno::ACCESS)?;
         let block = if write { 1 } else { u64::from(self.fs.block_bytes()) };
         let access = if write { Access::Write } else { Access::Read };
-        let is_held = |lent: &Lent| core.table.holds(node, lent.file, lent.range, access);
+        let is_held = |part: &Lent| core.table.holds(node, part.file, part.range, access);
         session.pieces.find(lun, block, write).find(|found| found.iter().all(is_held)).ok_or(Errno::STALE)
     }
 }
