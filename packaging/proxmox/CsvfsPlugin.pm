@@ -1,8 +1,9 @@
 package PVE::Storage::Custom::CsvfsPlugin;
 
 # A cluster volume as a storage of Proxmox VE. To Proxmox it is a directory that all nodes share, so DirPlugin handles
-# images, snapshots, templates and backups. This file knows what is different: where the volume is, when it is there,
-# and that it may keep whoever asks waiting while its coordinator changes.
+# images, qcow2 snapshots, templates and backups. This file knows what is different: where the volume is, when it is
+# there, that it may keep whoever asks waiting while its coordinator changes, and that raw images can have snapshots
+# and clones (see RawImage at the end).
 #
 # Proxmox's pvestatd calls activate_storage() and status() every ten seconds, one storage after the other, so neither
 # of them may wait for a volume that is silent.
@@ -29,6 +30,8 @@ use constant {
 use constant ANSWER_S => 0.5;
 # How long a volume that is not mounted is waited for. At boot csv-volumes.service has waited before guests start.
 use constant MOUNT_S => 5;
+
+use constant RAW_IMAGE => __PACKAGE__ . '::RawImage';
 
 # Tests put others in their place.
 our $VOLUMES = '/ClusterStorage';
@@ -127,10 +130,10 @@ sub status {
 
 # Proxmox VE 9 asks this for each disk that it gives to a QEMU. Everything else that it does goes to the image's file.
 sub qemu_blockdev_options {
-    my ($class, $scfg, $storeid, $volname, @more) = @_;
+    my ($class, $scfg, $storeid, $volname, $machine, $options, @more) = @_;
 
-    my $file = $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, @more);
-    return $file if !$scfg->{'csvfs-attach'} || !can_be_attached($volname);
+    my $file = $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, $machine, $options, @more);
+    return $file if !$scfg->{'csvfs-attach'} || !can_be_attached($volname) || $options->{'snapshot-name'};
 
     # Both ends of a migration have it, and Proxmox itself sees to it that a guest runs once.
     my $said = eval { csvctl_disk('attach', '--shared', $file->{filename}) } // '';
@@ -140,8 +143,10 @@ sub qemu_blockdev_options {
 }
 
 sub deactivate_volume {
-    my ($class, $storeid, $scfg, $volname) = @_;
+    my ($class, $storeid, $scfg, $volname, $snap) = @_;
 
+    # A snapshot is never attached, and the disk's device may be about to be opened.
+    return if $snap;
     # Proxmox also says this after a copy of a disk whose guest goes on.
     eval { $class->detach($scfg, $volname); 1 } or $@ =~ m/is in use by/ or die $@;
     return;
@@ -155,11 +160,150 @@ sub volume_resize {
     return $class->SUPER::volume_resize($scfg, $storeid, $volname, @more);
 }
 
+# The image is removed last: after a failure Proxmox still lists it, and removing it again finishes the work.
 sub free_image {
     my ($class, $storeid, $scfg, $volname, @more) = @_;
 
     $class->detach($scfg, $volname);
+    if (my $image = $class->raw_image($scfg, $volname)) {
+        attempt("remove $storeid:$volname", sub { $image->delete_all_snapshots() });
+    }
     return $class->SUPER::free_image($storeid, $scfg, $volname, @more);
+}
+
+# Returns undef for everything that DirPlugin handles alone. ISO images and backups have the format `raw` too.
+sub raw_image {
+    my ($class, $scfg, $volname) = @_;
+
+    my ($type, $format) = ($class->parse_volname($volname))[0, 6];
+    return undef if $type ne 'images' || $format ne 'raw';
+    return RAW_IMAGE->new($scfg, scalar($class->SUPER::filesystem_path($scfg, $volname)));
+}
+
+sub attempt {
+    my ($action, $code) = @_;
+
+    eval { $code->(); 1 } or die "cannot $action: $@";
+    return undef;
+}
+
+sub filesystem_path {
+    my ($class, $scfg, $volname, $snap) = @_;
+
+    my $image = $snap && $class->raw_image($scfg, $volname)
+        or return $class->SUPER::filesystem_path($scfg, $volname, $snap);
+    my (undef, @owner_and_type) = $class->SUPER::filesystem_path($scfg, $volname);
+    my $path;
+    attempt("read snapshot '$snap' of $volname", sub { $path = $image->path_in($snap) });
+    return wantarray ? ($path, @owner_and_type) : $path;
+}
+
+# The last reply of volume_has_feature() to `clone`, by the path of the image.
+my %offers_raw_clone;
+
+sub volume_has_feature {
+    my ($class, $scfg, $feature, $storeid, $volname, $snap, $running, $options, @more) = @_;
+
+    my $inherited = $class->SUPER::volume_has_feature($scfg, $feature, $storeid, $volname, $snap, $running, $options, @more);
+    my $image = $class->raw_image($scfg, $volname) or return $inherited;
+    my $is_base = ($class->parse_volname($volname))[5];
+    # No clone of a guest's present state: Proxmox would clone its disks at different instants.
+    my %added = (snapshot => !$is_base, copy => $snap, clone => $snap || $is_base);
+    return $inherited if !$added{$feature};
+
+    my $can_share = $image->can_share_blocks();
+    return $can_share || $inherited if $feature ne 'clone';
+    $offers_raw_clone{ $image->path() } = $can_share;
+    return $inherited if !$can_share;
+    return (grep { $_ eq 'raw' } @{ $options->{valid_target_formats} // ['raw'] }) ? 1 : 0;
+}
+
+# Proxmox calls this for one disk after the other, while the guest is paused or frozen.
+sub volume_snapshot {
+    my ($class, $scfg, $storeid, $volname, $snap, @more) = @_;
+
+    my $image = $class->raw_image($scfg, $volname)
+        or return $class->SUPER::volume_snapshot($scfg, $storeid, $volname, $snap, @more);
+    return attempt("take snapshot '$snap' of $storeid:$volname", sub { $image->take_snapshot($snap) });
+}
+
+# Only containers use this. Their snapshots are mounted without replaying the journal, so it must be empty.
+sub volume_snapshot_needs_fsfreeze {
+    return 1;
+}
+
+# Proxmox checks all disks before it stops the guest, so an open image is no obstacle yet. Nor are newer snapshots.
+sub volume_rollback_is_possible {
+    my ($class, $scfg, $storeid, $volname, $snap, @more) = @_;
+
+    my $image = $class->raw_image($scfg, $volname)
+        or return $class->SUPER::volume_rollback_is_possible($scfg, $storeid, $volname, $snap, @more);
+    attempt("roll back $storeid:$volname to '$snap'", sub { $image->check_restorable($snap) });
+    return 1;
+}
+
+sub volume_snapshot_rollback {
+    my ($class, $scfg, $storeid, $volname, $snap, @more) = @_;
+
+    my $image = $class->raw_image($scfg, $volname)
+        or return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap, @more);
+    # A guest that has crashed leaves its device behind, which keeps the image open.
+    return undef if eval { $class->detach($scfg, $volname); $image->restore($snap); 1 };
+    die "cannot roll back $storeid:$volname to '$snap': $@"
+        . "Other disks of the guest may already be rolled back. Fix the cause, run `qm unlock` or `pct unlock`, and repeat"
+        . " the rollback before you start the guest. `csvctl disk list` shows on each node whether the image is attached.\n";
+}
+
+sub volume_snapshot_delete {
+    my ($class, $scfg, $storeid, $volname, $snap, @more) = @_;
+
+    my $image = $class->raw_image($scfg, $volname)
+        or return $class->SUPER::volume_snapshot_delete($scfg, $storeid, $volname, $snap, @more);
+    return attempt("delete snapshot '$snap' of $storeid:$volname", sub { $image->delete_snapshot($snap) });
+}
+
+# Proxmox needs this only for chains of qcow2 files.
+sub rename_snapshot {
+    my ($class, $scfg, $storeid, $volname, $snap, @more) = @_;
+
+    die "cannot rename snapshot '$snap' of $storeid:$volname: csvfs snapshots keep their names; take a new snapshot instead\n"
+        if $class->raw_image($scfg, $volname);
+    return $class->SUPER::rename_snapshot($scfg, $storeid, $volname, $snap, @more);
+}
+
+# This and create_base() rename the image, whose snapshots are tied to its path. Proxmox refuses both for the snapshots
+# that it knows, so these checks find those that it has forgotten, as after `qm delsnapshot --force`.
+sub rename_volume {
+    my ($class, $scfg, $storeid, $volname, @more) = @_;
+
+    if (my $image = $class->raw_image($scfg, $volname)) {
+        attempt("reassign $storeid:$volname", sub { $image->check_no_snapshots() });
+    }
+    return $class->SUPER::rename_volume($scfg, $storeid, $volname, @more);
+}
+
+sub create_base {
+    my ($class, $storeid, $scfg, $volname, @more) = @_;
+
+    if (my $image = $class->raw_image($scfg, $volname)) {
+        attempt("convert $storeid:$volname to a template", sub { $image->check_no_snapshots() });
+    }
+    return $class->SUPER::create_base($storeid, $scfg, $volname, @more);
+}
+
+# The clone does not need its source afterwards, so its name does not refer to it.
+sub clone_image {
+    my ($class, $scfg, $storeid, $volname, $vmid, $snap, @more) = @_;
+
+    my $image = $class->raw_image($scfg, $volname);
+    # DirPlugin creates a qcow2 image, which a container cannot use. Once a raw one was offered, a failure is an error.
+    return $class->SUPER::clone_image($scfg, $storeid, $volname, $vmid, $snap, @more)
+        if !$image || !($snap || $offers_raw_clone{ $image->path() } || $image->can_share_blocks());
+
+    my $clone = "$vmid/" . $class->find_free_diskname($storeid, $scfg, $vmid, 'raw', 1);
+    my $target = $class->filesystem_path($scfg, $clone);
+    attempt("clone $storeid:$volname for guest $vmid", sub { $image->clone_to($target, $snap) });
+    return $clone;
 }
 
 # Dies when a guest has the disk. The option may have been switched off since it was attached.
@@ -192,9 +336,7 @@ sub csvctl_disk {
 sub ask {
     my ($scfg) = @_;
 
-    my $mounts = PVE::ProcFSTools::parse_proc_mounts();
-    die "volume $scfg->{volume} is not mounted at $scfg->{path}; run `csvctl volume list` to see why\n"
-        if !grep { $_->[1] eq $scfg->{path} && $_->[2] =~ /^fuse(blk)?\.csvfs$/ } @$mounts;
+    check_mounted($scfg);
 
     my $script = <<'END';
 file=$1 limit=$2; shift 2
@@ -212,6 +354,14 @@ END
 
     return undef if !defined($answer);
     return numbers($answer) // die "volume $scfg->{volume} cannot be used on this node: $answer";
+}
+
+sub check_mounted {
+    my ($scfg) = @_;
+
+    my $mounts = PVE::ProcFSTools::parse_proc_mounts();
+    die "volume $scfg->{volume} is not mounted at $scfg->{path}; run `csvctl volume list` to see why\n"
+        if !grep { $_->[1] eq $scfg->{path} && $_->[2] =~ /^fuse(blk)?\.csvfs$/ } @$mounts;
 }
 
 sub line_within {
@@ -256,6 +406,223 @@ sub wait_for_mount {
     return if !$@;
     $said =~ s/^csvctl: //;
     die "storage '$storeid': volume $scfg->{volume} cannot be used on this node: " . ($said || $@);
+}
+
+# A raw image with its snapshots and clones. Each snapshot that Proxmox takes of it is one csvfs snapshot of this file.
+#
+# It is in this file because Proxmox loads every module of this directory as a plugin.
+package PVE::Storage::Custom::CsvfsPlugin::RawImage;
+
+use Cwd qw(realpath);
+use Digest::SHA qw(sha256_hex);
+use File::Basename qw(basename dirname);
+use File::Spec;
+use JSON::PP qw(decode_json);
+
+# Long enough for a failover, and shorter than the 30 s after which Proxmox's web interface times out.
+use constant QUERY_S => 20;
+
+sub new {
+    my ($class, $scfg, $path) = @_;
+
+    $path = File::Spec->canonpath($path);
+    utf8::encode($path) if utf8::is_utf8($path);
+    my $relative = File::Spec->abs2rel($path, $scfg->{path});
+    # The hash of the path identifies the image, also among storages with different `content-dirs`. The ID of the storage
+    # would not: it can change, and two storages can hold the same file. The rest is for people. With Proxmox's 40
+    # characters, a name has at most 118 of the 128 bytes that csvfs allows.
+    my $readable = substr(basename($path, '.raw') =~ s/[^A-Za-z0-9_.-]/_/gr, 0, 60);
+    my $prefix = "pve-$readable-" . substr(sha256_hex($relative), 0, 12) . '@';
+    return bless({ scfg => $scfg, path => $path, relative => $relative, prefix => $prefix }, $class);
+}
+
+sub path {
+    my ($self) = @_;
+    return $self->{path};
+}
+
+# The name that csvfs has for Proxmox's snapshot $snap.
+sub name_of {
+    my ($self, $snap) = @_;
+
+    return $self->{prefix} . $1 if $snap =~ m/\A([A-Za-z0-9_-]{1,40})\z/;
+    die "the name is not valid; use up to 40 letters, digits, '-' and '_'\n";
+}
+
+# Proxmox's names of the snapshots. They are read from the volume, so an image without any needs neither csvd nor a
+# csvctl that has snapshots.
+sub snapshots {
+    my ($self) = @_;
+
+    # An empty mount point must not pass for a volume without snapshots.
+    PVE::Storage::Custom::CsvfsPlugin::check_mounted($self->{scfg});
+    my $path = "$self->{scfg}->{path}/.snapshots";
+    my $directory;
+    if (!opendir($directory, $path)) {
+        return () if $!{ENOENT} || $!{ENOTDIR};
+        die "cannot read $path: $!; check the volume with `csvctl volume list`\n";
+    }
+    my @snaps = map { m/\A\Q$self->{prefix}\E([A-Za-z0-9_-]{1,40})\z/ ? $1 : () } readdir($directory);
+    return sort @snaps;
+}
+
+sub has_snapshot {
+    my ($self, $snap) = @_;
+    return scalar(grep { $_ eq $snap } $self->snapshots());
+}
+
+sub path_in {
+    my ($self, $snap) = @_;
+
+    my $name = $self->name_of($snap);
+    die $self->missing($name) if !$self->has_snapshot($snap);
+    return "$self->{scfg}->{path}/.snapshots/$name/$self->{relative}";
+}
+
+sub missing {
+    my ($self, $name) = @_;
+    return "volume $self->{scfg}->{volume} has no snapshot $name; see `csvctl snapshot list`\n";
+}
+
+# csvctl follows symbolic links, so the snapshot would hold another path, possibly on another volume.
+sub is_behind_link {
+    my ($self) = @_;
+    return (realpath($self->{path}) // $self->{path}) ne $self->{path};
+}
+
+sub can_share_blocks {
+    my ($self) = @_;
+
+    # An older csvctl does not have the command.
+    return 0 if $self->is_behind_link() || !eval { csvctl(['snapshot', '--help']); 1 };
+    my $inventory = eval { $self->inventory() };
+    warn "snapshots of $self->{path} are not offered: $@" if !$inventory;
+    return $inventory && @{ $inventory->{capable_volumes} } ? 1 : 0;
+}
+
+# Unlike `csvctl snapshot list`, this reply tells a volume without snapshots from one that cannot have any, and from one
+# that could not be queried.
+sub inventory {
+    my ($self) = @_;
+
+    my $volume = $self->{scfg}->{volume};
+    my $inventory = decode_json(csvctl(['api', 'GET', "/v1/snapshots?volume=$volume"], timeout => QUERY_S));
+    my ($why) = values %{ $inventory->{unavailable_volumes} };
+    die "volume $volume cannot be queried: $why; see `csvctl volume list`\n" if defined($why);
+    return $inventory;
+}
+
+sub records {
+    my ($self) = @_;
+    return { map { $_->{name} => $_ } @{ $self->inventory()->{snapshots} } };
+}
+
+# Another volume may have a snapshot of the same name.
+sub command {
+    my ($self, $verb, $snap) = @_;
+    return ['snapshot', $verb, $self->name_of($snap), '--volume', $self->{scfg}->{volume}];
+}
+
+sub advice {
+    my ($self, $verb, @snaps) = @_;
+    return join(', ', map { "`csvctl @{ $self->command($verb, $_) }`" } @snaps);
+}
+
+sub take_snapshot {
+    my ($self, $snap) = @_;
+
+    my $name = $self->name_of($snap);
+    die "$self->{path} is reached through a symbolic link; move the disk to the volume itself\n" if $self->is_behind_link();
+    # It is not replaced, because it may belong to another guest that shares the disk.
+    die "it already exists; choose another name, or run " . $self->advice('delete', $snap) . " if no guest lists it\n"
+        if $self->has_snapshot($snap);
+    return if eval { csvctl(['snapshot', 'create', $name, $self->{path}]); 1 };
+
+    # It may exist although the reply was lost, and Proxmox cleans up only the disks that have succeeded.
+    my $error = $@;
+    eval { $self->delete_snapshot($snap); 1 }
+        or $error .= 'If it was created anyway, run ' . $self->advice('delete', $snap) . ".\n";
+    die $error;
+}
+
+# Queries csvd, so that a rollback that cannot reach it fails before the guest is stopped.
+sub check_restorable {
+    my ($self, $snap) = @_;
+
+    my $name = $self->name_of($snap);
+    die $self->missing($name) if !$self->records()->{$name};
+}
+
+sub restore {
+    my ($self, $snap) = @_;
+    csvctl([@{ $self->command('restore', $snap) }, $self->{path}]);
+}
+
+# A missing snapshot is no error, so that an interrupted deletion can be repeated.
+sub delete_snapshot {
+    my ($self, $snap) = @_;
+
+    my $command = $self->command('delete', $snap);
+    csvctl($command) if $self->has_snapshot($snap);
+}
+
+# Deletes none if one is held.
+sub delete_all_snapshots {
+    my ($self) = @_;
+
+    my @snaps = $self->snapshots() or return;
+    my $records = $self->records();
+    my (@own, @held);
+    for my $snap (@snaps) {
+        my $record = $records->{ $self->name_of($snap) } or next;
+        # A replica may be the backup of another volume's image with the same path.
+        if ($record->{received}) {
+            warn "keeping the received snapshot '$snap'; to delete it, run " . $self->advice('delete', $snap) . "\n";
+            next;
+        }
+        push @own, $snap;
+        push @held, $snap if $record->{held};
+    }
+    die 'it has held snapshots; run ' . $self->advice('release', @held) . " and try again\n" if @held;
+    csvctl($self->command('delete', $_)) for @own;
+}
+
+sub check_no_snapshots {
+    my ($self) = @_;
+
+    my @snaps = $self->snapshots() or return;
+    die "it has snapshots (@{[join(', ', @snaps)]}); delete them in Proxmox VE or, if no guest lists them, with "
+        . $self->advice('delete', @snaps) . "\n";
+}
+
+sub clone_to {
+    my ($self, $target, $snap) = @_;
+
+    my $source = $snap ? $self->path_in($snap) : $self->{path};
+    my $directory = dirname($target);
+    mkdir($directory) or $!{EEXIST} or die "cannot create $directory: $!\n";
+    die "$target already exists, but is not a valid image; move it away and try again\n" if lstat($target);
+    return if eval {
+        csvctl(['clone', $source, $target]);
+        # A clone has the mode of its source, and a template is read-only.
+        chmod(0644 & ~umask(), $target) or die "cannot make $target writable: $!\n";
+    };
+
+    # Proxmox does not learn the name, so it would never remove the file. Its storage lock keeps other tasks from using it.
+    my $error = $@;
+    unlink($target);
+    rmdir($directory);
+    die $error;
+}
+
+# Returns the standard output, or dies with csvctl's message.
+sub csvctl {
+    my ($arguments, @options) = @_;
+
+    my ($output, $errors) = ('', '');
+    my @capture = (outfunc => sub { $output .= "$_[0]\n" }, errfunc => sub { $errors .= ($_[0] =~ s/^csvctl: //r) . "\n" });
+    eval { PVE::Tools::run_command([$CSVCTL, @$arguments], @capture, @options); 1 } or die $errors || $@;
+    return $output;
 }
 
 1;

@@ -10,6 +10,7 @@ use warnings;
 
 use File::Basename qw(dirname);
 use File::Spec;
+use File::Temp;
 
 my $PLUGIN = File::Spec->rel2abs(dirname(__FILE__) . '/../../packaging/proxmox');
 my ($SOURCE) = ($ENV{PVE_STORAGE_SOURCE} // '') =~ m/\A(.+)\z/;
@@ -70,7 +71,8 @@ sub cluster_stand_in {
     no strict 'refs';
     *$_ = sub { } for @EXPORT_OK;
     *get_vmlist = sub { return { ids => {} } };
-    *cfs_lock_storage = sub { my (undef, undef, $code, @args) = @_; return $code->(@args) };
+    # Callers read the outcome from $@, so an error that $code has handled must not remain there.
+    *cfs_lock_storage = sub { my (undef, undef, $code, @args) = @_; return scalar(eval { $code->(@args) }) };
 }
 
 sub stand_ins {
@@ -85,9 +87,12 @@ sub stand_ins {
         require Exporter;
         sub run_command {
             my ($command, %how) = @_;
-            open(my $said, '-|', '/bin/sh', '-c', 'exec "$@" 2>&1', 'sh', @$command) or die "cannot run it\n";
-            $how{errfunc}->($_) for map { chomp; $_ } readline($said);
-            close($said) or die "exit code $?\n";
+            my $errors = File::Temp->new();
+            open(my $output, '-|', '/bin/sh', '-c', 'exec "$@" 2>"$0"', "$errors", @$command) or die "cannot run it\n";
+            $how{outfunc}->($_) for map { chomp; $_ } readline($output);
+            my $has_succeeded = close($output);
+            $how{errfunc}->($_) for map { chomp; $_ } readline($errors);
+            $has_succeeded or die "exit code $?\n";
         }
 
         package PVE::Storage;
@@ -102,8 +107,25 @@ sub stand_ins {
         our @ISA = ('PVE::Storage::Plugin');
         sub plugindata { return { format => [{ raw => 1, subvol => 1 }, 'raw'] } }
         sub options { return { path => { fixed => 1 }, content => { optional => 1 } } }
-        sub filesystem_path { return "$_[1]->{path}/images/$_[2]" }
-        sub qemu_blockdev_options { return { driver => 'file', filename => $_[0]->filesystem_path($_[1], $_[3]) } }
+        sub parse_volname {
+            my ($directory, $name, $format) = $_[1] =~ m!\A(\w+)/(.+\.(\w+))\z! or die "no volume: $_[1]\n";
+            return ('iso', $name, (undef) x 4, 'raw') if $directory eq 'iso';
+            return ('images', $name, $directory, undef, undef, scalar($name =~ m/^base-/), $format);
+        }
+        sub filesystem_path {
+            my ($class, $scfg, $volname) = @_;
+            my $path = join('/', $scfg->{path}, $scfg->{'content-dirs'}->{images} // 'images', $volname);
+            return wantarray ? ($path, ($class->parse_volname($volname))[2, 0]) : $path;
+        }
+        sub find_free_diskname {
+            my ($class, undef, $scfg, $vmid, $format) = @_;
+            my @names = map { "vm-$vmid-disk-$_.$format" } 0 .. 9;
+            return (grep { !-e $class->filesystem_path($scfg, "$vmid/$_") } @names)[0];
+        }
+        sub qemu_blockdev_options {
+            my ($class, $scfg, undef, $volname, undef, $options) = @_;
+            return { driver => 'file', filename => scalar($class->filesystem_path($scfg, $volname, $options->{'snapshot-name'})) };
+        }
         sub activate_storage { return mkdir("$_[2]->{path}/images") }
         1;
 END
