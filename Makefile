@@ -12,7 +12,7 @@ export CSV_TEST_INSTALLED := 1
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
 .PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-peers bench-guests
-.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-vm test-hosts test-trouble test-upgrade fuzz
+.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -38,6 +38,7 @@ help:
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
 	@echo "  make test-hosts     Test the packages on three emulated Debian hosts (90 minutes without KVM)"
+	@echo "  make test-proxmox   Test the Proxmox VE plugin on lab volumes; needs PVE_STORAGE_SOURCE (see tests/proxmox/run)"
 	@echo "  make fuzz           Fuzz the message parsers and network listeners for FUZZ_SECONDS ($(FUZZ_SECONDS))"
 	@echo "Measure"
 	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html"
@@ -252,6 +253,10 @@ test-upgrade: test-build
 # Every trouble under load, on both file systems, CSV_TEST_SECONDS each.
 test-trouble: test-build
 	$(SUDO) $(CARGO) test --workspace --test lab -- coherence:: --ignored --nocapture --test-threads=1
+
+# Reports SKIPPED without Proxmox's storage layer, which Debian does not package.
+test-proxmox: build
+	@$(SUDO) prove tests/proxmox/lab.t
 
 FUZZ_SECONDS ?= 60
 
