@@ -113,10 +113,15 @@ fn a_node_comes_back_after_a_short_cut() -> anyhow::Result<()> {
     }
     for round in 1..=3 {
         for name in ["one", "two"] {
-            if groups.owner(name)? != "n3" {
+            // Until it has failed over, the group still belongs to the incarnation of n3 that was declared down.
+            let current = groups.db()?.nodes[&node].incarnation;
+            let group = groups.wait(name, "to have failed over", DEADLINE, |group| {
+                group.state == GroupState::Online
+                    && (group.owner != Some(node) || group.incarnation == current)
+            })?;
+            if group.owner != Some(node) {
                 groups.move_to(name, "n3", MoveKind::Shutdown)?;
             }
-            groups.wait_online_at(name, "n3", DEADLINE)?;
         }
         let incarnation = groups.db()?.nodes[&node].incarnation;
         lab.lab("partition", &["n3"])?;
