@@ -58,6 +58,18 @@ pub(crate) fn data_does_not_cross_the_network(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// For each new cluster, qcow2 extends the image with zeros and then overwrites a part of them.
+pub(crate) fn new_qcow2_clusters_are_written_directly(lab: &Lab) -> anyhow::Result<()> {
+    lab.wait_mode("n1", "direct")?;
+    let file = format!("{MOUNT}/clusters.qcow2");
+    lab.sh("n1", &format!("qemu-img create -q -f qcow2 {file} 4G"))?;
+    let before = lab.state("n1")?.io.control_writes;
+    lab.sh("n1", &format!("qemu-img bench -w -t none -i native -f qcow2 -c 200 -d 16 -s 4k -S 17M {file}"))?;
+    let sent = lab.state("n1")?.io.control_writes - before;
+    ensure!(sent < 50, "{sent} writes for 200 clusters went through the coordinator");
+    lab.sh("n2", &format!("qemu-img check {file}; rm {file}")).map(drop)
+}
+
 /// The same bytes by file name, by LUN offset on the backing file, and again after an overwrite.
 pub(crate) fn data_stands_where_the_map_says(lab: &Lab) -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct")?;

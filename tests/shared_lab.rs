@@ -10,6 +10,7 @@ const CASES: &[(&str, Case)] = &[
     ("metadata caching", metadata::what_is_kept_is_right_and_saves_asking),
     ("direct I/O", direct::data_does_not_cross_the_network),
     ("extent map", direct::data_stands_where_the_map_says),
+    ("qcow2 clusters", direct::new_qcow2_clusters_are_written_directly),
     ("sparse images", direct::a_sparse_image_stays_sparse),
     ("QEMU's image locks", locks::qemu_refuses_an_image_open_on_another_node),
     ("moved directories", races::a_moved_directory_is_found_by_its_new_path),

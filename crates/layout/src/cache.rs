@@ -308,6 +308,15 @@ impl LayoutCache {
         self.recalled(0, range, self.seq_seen, false, out);
     }
 
+    /// True if all of `range` is held as a hole, and can be given back without the end-of-file right.
+    #[must_use]
+    pub fn holds_hole(&self, range: ByteRange) -> bool {
+        let mut segments = Vec::new();
+        self.eof.or(self.eof_leaving).is_none_or(|eof| !eof_range(eof.right.size).overlaps(&range))
+            && self.map.segments(range, Access::Read, false, &mut segments)
+            && segments.iter().all(|segment| segment.lun_offset.is_none())
+    }
+
     /// Everything was revoked: new I/O misses at once; `out` gets a `Return` of everything (now or from `end`)
     /// when nothing is in flight any more. The session is over, so it need not be sent.
     pub fn invalidate_all(&mut self, out: &mut Vec<Return>) {

@@ -444,6 +444,7 @@ impl Filesystem for CsvFs {
             if let Some(data) = zeros_for(mode, offset, length).filter(|_| self.client.modes.is_direct()) {
                 let kill_setid = loses_set_id(request);
                 let write = WriteAt { offset, data, append: false, kill_setid, for_other: false };
+                self.client.keep_ahead(&inode, offset + length);
                 return self.client.write(who, &inode, write).map(|()| None);
             }
             self.client.commit(who, &inode)?;

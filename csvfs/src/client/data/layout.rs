@@ -41,6 +41,19 @@ impl VolumeClient {
         )
     }
 
+    /// Returns a hole that is about to be filled. Otherwise the coordinator would have to recall it first.
+    pub(super) fn return_hole(&self, inode: &Inode, range: ByteRange) {
+        let (mut io, mut returns) = (inode.io.lock(), Vec::new());
+        if !io.cache.holds_hole(range) {
+            return;
+        }
+        io.cache.give_back(range, &mut returns);
+        // Nothing was written in a hole, so the time of the last write goes with a later return.
+        returns.iter().for_each(|back| self.send_return(inode.file, back, None));
+        drop(io);
+        self.pages_stale(inode, range);
+    }
+
     fn request_layout(&self, caller: Caller, inode: &Arc<Inode>, get: proto::LayoutGet) -> Result<(), Errno> {
         let (access, op) = (access_of(get.access), Op::LayoutGet(get));
         let (receiver, book) = (inode.clone(), self.book.clone());
@@ -119,6 +132,15 @@ impl VolumeClient {
             killed.get() || inode.io.lock().prealloc.requests_ended() != seen
         });
         if killed.get() { Err(Errno::INTR) } else { Ok(()) }
+    }
+
+    /// Called before a write up to `end`: requests more space early if little is left after it.
+    pub(crate) fn keep_ahead(self: &Arc<Self>, inode: &Arc<Inode>, end: u64) {
+        let mut io = inode.io.lock();
+        let eof = io.cache.eof();
+        let from = io.prealloc.begin_early_request(eof, end);
+        drop(io);
+        from.into_iter().for_each(|from| self.ask_ahead(inode, from));
     }
 
     /// Asks for more space behind a file whose writer will soon need it; nobody waits for that.
@@ -233,7 +255,10 @@ impl FileIo {
         }
         self.cache.granted(grant.seq, grant.range(), access_of(grant.access), &extents, eof);
         self.known_size = grant.size;
-        self.small_written = 0;
+        // Small writes need the end of the file or exclusive blocks. qcow2 alternates them with writes that need neither.
+        if access_of(grant.access) != Access::Write {
+            self.small_written = 0;
+        }
         self.small_reads = 0;
     }
 

@@ -144,6 +144,7 @@ impl VolumeClient {
             self.get_end(caller, inode, range)?;
         } else {
             let access = if whole { Access::Write } else { Access::Exclusive };
+            self.return_hole(inode, range.align_out(FS_BLOCK_BYTES));
             self.get_layout(caller, inode, range, access, false)?;
         }
         Ok(Step::Again)
