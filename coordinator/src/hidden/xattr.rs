@@ -64,13 +64,12 @@ impl HiddenFs {
     /// # Errors
     /// As removexattr and fsync.
     pub fn drop_capability(&self, file: FileId) -> Result<()> {
-        let fd = self.open_path(file)?;
-        let path = proc_path(&fd);
-        match rustix::fs::getxattr(&path, CAPABILITY, &mut [0_u8; 0][..]) {
+        let fd = self.data_fd(file)?;
+        match rustix::fs::fgetxattr(&fd, CAPABILITY, &mut [0_u8; 0][..]) {
             Err(Errno::NODATA | Errno::OPNOTSUPP) => return Ok(()),
             other => other?,
         };
-        match rustix::fs::removexattr(&path, CAPABILITY) {
+        match rustix::fs::fremovexattr(&fd, CAPABILITY) {
             Err(Errno::NODATA) => Ok(()),
             other => other,
         }?;

@@ -163,7 +163,10 @@ impl Coordinator {
         if tail.is_some_and(|eof| !mine && (want.extend || want.end > eof.start)) {
             self.quiet_tail(want.file, node).await?;
         }
-        self.flush(want.file).await?;
+        // A pending time does not matter yet, and writing it would wait for the commit of other first writes.
+        if self.core.lock().files.get(&want.file).is_some_and(|state| state.pending.size.is_some()) {
+            self.flush(want.file).await?;
+        }
         let attr = self.fs.attr(want.file)?;
         if attr.mode & S_IFMT != S_IFREG {
             return Err(Fail::new(Errno::INVAL, "only regular files have layouts"));
