@@ -2,6 +2,7 @@
 
 use crate::api::Failure;
 use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The verb and its help. Its reply has `frozen`, which is false if the guest has no agent.
@@ -22,17 +23,33 @@ pub(crate) enum Step {
 }
 
 /// Whether a guest may be frozen. Each method takes the function that reaches the agent.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Frozen {
     /// When to thaw it at the latest.
     until: Option<Instant>,
+    /// Exists while `until` is set, so that the next resource host thaws the guest if this one dies.
+    marker: PathBuf,
 }
 
 impl Frozen {
+    pub(crate) fn open(run_dir: &Path, resource: &str) -> Frozen {
+        let marker = run_dir.join(format!("{}.frozen", resource.replace('/', "%2f")));
+        Frozen { until: marker.exists().then(Instant::now), marker }
+    }
+
+    /// The guest is thawed, or has ended.
+    pub(crate) fn clear(&mut self) {
+        if self.until.take().is_some() {
+            let _only_causes_another_thaw = std::fs::remove_file(&self.marker);
+        }
+    }
+
     pub(crate) fn freeze(&mut self, agent: impl Fn(Step) -> Result<(), Failure>) -> Result<Value, Failure> {
         if self.until.is_some() {
             return Err(Failure::new("the guest is already frozen for another snapshot"));
         }
+        std::fs::write(&self.marker, [])
+            .map_err(|error| Failure::new(format!("cannot create {}: {error}", self.marker.display())))?;
         let outcome = agent(Step::Freeze);
         // A freeze that has timed out may still complete, so the next check thaws the guest.
         self.until = Some(Instant::now() + if outcome.is_ok() { FROZEN_LIMIT } else { Duration::ZERO });
@@ -44,7 +61,7 @@ impl Frozen {
         // If this attempt fails, the next check repeats it.
         self.until = self.until.map(|_| Instant::now());
         agent(Step::Thaw)?;
-        self.until = None;
+        self.clear();
         Ok(json!({ "was_frozen": was_frozen }))
     }
 
@@ -54,17 +71,18 @@ impl Frozen {
             .until
             .is_some_and(|until| now >= until && (agent(Step::Thaw).is_ok() || now >= until + FROZEN_LIMIT))
         {
-            self.until = None;
+            self.clear();
         }
     }
 
     /// Thaws a guest that is about to stop or to leave this node.
     pub(crate) fn end(&mut self, agent: impl Fn(Step) -> Result<(), Failure>) {
-        if self.until.take().is_some()
+        if self.until.is_some()
             && let Err(failure) = agent(Step::Thaw)
         {
             tracing::warn!(%failure, "cannot thaw the guest");
         }
+        self.clear();
     }
 }
 
@@ -75,7 +93,8 @@ mod tests {
 
     #[test]
     fn a_guest_is_thawed_although_the_requester_is_gone() {
-        let (steps, mut frozen) = (RefCell::new(Vec::new()), Frozen::default());
+        let dir = tempfile::tempdir().unwrap();
+        let (steps, mut frozen) = (RefCell::new(Vec::new()), Frozen::open(dir.path(), "vm"));
         let agent = |step| {
             steps.borrow_mut().push(step);
             Ok(())
@@ -91,5 +110,11 @@ mod tests {
         assert!(frozen.freeze(|_| Err(Failure::new("timed out"))).is_err());
         frozen.expire(Instant::now(), agent);
         assert_eq!(steps.borrow().len(), 4, "the failed freeze may have completed");
+
+        frozen.freeze(agent).unwrap();
+        for _restart in 0..2 {
+            Frozen::open(dir.path(), "vm").expire(Instant::now(), agent);
+        }
+        assert_eq!(steps.borrow()[4..], [Step::Freeze, Step::Thaw], "the next resource host thaws it, once");
     }
 }

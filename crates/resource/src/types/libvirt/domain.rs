@@ -117,12 +117,12 @@ impl Domain {
         });
         Domain {
             virsh: Virsh::new(&context, name, place),
+            frozen: Frozen::open(&context.node().run_dir, name),
             context,
             settings,
             here,
             phase_since: Instant::now(),
             kills_next: false,
-            frozen: Frozen::default(),
             given_back: None,
             told: String::new(),
             followed: None,
@@ -154,7 +154,8 @@ impl Domain {
 
     pub(super) fn forget(&mut self) {
         self.here = None;
-        (self.kills_next, self.given_back, self.frozen) = (false, None, Frozen::default());
+        (self.kills_next, self.given_back) = (false, None);
+        self.frozen.clear();
         self.context.forget();
     }
 

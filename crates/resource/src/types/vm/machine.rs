@@ -95,6 +95,7 @@ impl Machine {
     pub(crate) fn open(spec: Spec, context: Context, config: Config) -> Result<Machine, Failure> {
         Ok(Machine {
             place: Place::of(context.node(), &spec.name)?,
+            frozen: Frozen::open(&context.node().run_dir, &spec.name),
             context,
             name: spec.name,
             configured: config.clone(),
@@ -102,7 +103,6 @@ impl Machine {
             attached: [].into(),
             running: None,
             next_offline: None,
-            frozen: Frozen::default(),
             off: false,
             kept_stopped: false,
             sent_paused: false,
@@ -401,7 +401,7 @@ impl Machine {
     pub(crate) fn forget(&mut self) {
         self.running = None;
         (self.off, self.next_offline, self.kept_stopped) = (false, None, false);
-        self.frozen = Frozen::default();
+        self.frozen.clear();
         self.sent_paused = false;
         self.tidy();
         self.config = self.configured.clone();
