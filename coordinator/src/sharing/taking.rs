@@ -13,6 +13,7 @@ use super::tree::{components, resolve};
 use super::{Catalog, Error, Result};
 use crate::calls::Fail;
 use crate::coordinator::Coordinator;
+use crate::hidden::HiddenFs;
 use csv_types::FileId;
 use csv_types::snapshot::{Key, Label, Refusal, RefusalKind, Snapshot};
 use parking_lot::Mutex;
@@ -101,7 +102,7 @@ pub(super) async fn begin(
     let snapshot = Snapshot { label, ..Snapshot::default() };
     let fs = &coordinator.fs;
     let (root, paths) = match &from {
-        Some(dir) => (resolve(fs, fs.root(), &components(dir)?, dir)?, vec![String::new()]),
+        Some(dir) => (staged(fs, dir)?, vec![String::new()]),
         None => (fs.root(), snapshot.label.paths.clone()),
     };
     check_sources(coordinator, root, &paths)?;
@@ -110,6 +111,20 @@ pub(super) async fn begin(
     let job = Job { snapshot, root, paths, hold, stage: stage.clone() };
     coordinator.spawn(|coordinator| async move { job.run(&coordinator).await });
     wait(&stage, |stage| *stage != Stage::Pausing).await
+}
+
+/// Resolves the directory of a received snapshot. Its top directory must be private to root, because a user who may rename
+/// entries of the volume's root could otherwise substitute other files.
+fn staged(fs: &HiddenFs, dir: &str) -> Result<FileId> {
+    let names = components(dir)?;
+    let (first, rest) = names.split_at(names.len().min(1));
+    let top = resolve(fs, fs.root(), first, dir)?;
+    let attr = fs.attr(top)?;
+    if attr.uid != 0 || attr.mode & 0o077 != 0 {
+        let text = format!("other users than root can enter {dir:?}; remove it, and send the snapshot again");
+        return Err(RefusalKind::Invalid.because(text).into());
+    }
+    resolve(fs, top, rest, dir)
 }
 
 fn check_sources(coordinator: &Coordinator, root: FileId, paths: &[String]) -> Result<()> {

@@ -130,6 +130,21 @@ fn wrong_requests_are_refused_and_leave_nothing() {
 }
 
 #[test]
+fn a_received_snapshot_comes_only_from_a_directory_of_root_alone() {
+    on_xfs(|rig| {
+        let (b, fs) = (rig.node(N2), rig.co().fs());
+        let inbox = mkdir(&b, "inbox");
+        for (uid, mode, is_accepted) in [(1000, 0o700, false), (0, 0o770, false), (0, 0o700, true)] {
+            let owner = csv_proto::SetAttr { uid: Some(uid), mode: Some(mode), ..Default::default() };
+            fs.setattr(inbox, &owner).unwrap();
+            let (key, Request::Begin { label, hold, .. }) = begin("s", &[], false) else { panic!() };
+            let begun = ask(&b, &Request::Begin { label, from: Some("inbox".into()), hold });
+            assert_eq!(begun.and_then(|_| finish(&b, &key)).is_ok(), is_accepted, "{uid} {mode:o}");
+        }
+    });
+}
+
+#[test]
 fn a_snapshot_that_a_crash_interrupts_is_reported_and_removed() {
     on_xfs(|rig| {
         let b = rig.node(N2);

@@ -223,6 +223,7 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
         let base = snapshots.iter().find(|other| id_of(other) == id).map(|base| Path::new(&base.directory));
         base.with_context(|| format!("the stream is incremental, but {volume} lacks its base ({id}); send that first, or send without --from"))
     };
+    inbox.check_space().with_context(|| format!("cannot receive on {volume}"))?;
     let staged = receiver.receive(&inbox, token.base.map(find).transpose()?)?;
     let order = ReceivedSnapshot { origin, directory: staged.directory(), keep: args.keep };
     let result = api.order("POST", &path("volumes", volume, "/received-snapshots"), &order)?.result();

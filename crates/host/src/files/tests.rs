@@ -96,7 +96,7 @@ fn a_configured_file_is_not_deleted_while_its_volume_cannot_be_inspected() {
 
 #[test]
 fn internal_names_are_reserved_in_the_root_only() {
-    for path in [".csvfs", "/./.csvfs/alive", ".csv-uploads/a"] {
+    for path in [".csvfs", "/./.csvfs/alive", ".csv-uploads/a", ".csv-receive/a"] {
         assert!(VolumePath::parse(path).unwrap_err().detail.contains("reserved"), "{path}");
     }
     assert!(VolumePath::parse("copy/.csvfs").is_ok());

@@ -1,6 +1,7 @@
 //! Resolves paths so that they cannot leave a volume, even while its users rename and replace directories.
 
 use super::Result;
+use crate::replication::INBOX_DIR;
 use csv_admin::model::Problem;
 use csv_types::input::one_line;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatxAttributes, StatxFlags};
@@ -33,6 +34,8 @@ impl VolumePath {
             "a path cannot contain \"..\" or a null character".to_owned()
         } else if names.first() == Some(&UPLOADS_DIR) {
             format!("{UPLOADS_DIR} is reserved for unfinished uploads")
+        } else if names.first() == Some(&INBOX_DIR) {
+            format!("{INBOX_DIR} is reserved for snapshots that are being received")
         } else if names.first() == Some(&INTERNAL_DIR) {
             format!("{INTERNAL_DIR} is reserved for the cluster")
         } else {

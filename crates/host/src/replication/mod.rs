@@ -5,6 +5,7 @@ mod send;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use receive::DIRECTORY as INBOX_DIR;
 pub use receive::{Inbox, Receiver, Staged};
 pub use send::send;
 

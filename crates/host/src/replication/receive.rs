@@ -12,6 +12,7 @@ use super::Token;
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_admin::model::SnapshotOrigin;
 use csv_ondisk::stream::{Content, Decoder, Entry, Frame, HEAD_BYTES, PREAMBLE, Position, check_preamble};
+use csv_types::snapshot::FULL_PERCENT;
 use rustix::fs::{
     AtFlags, CWD, FallocateFlags, FlockOperation, Mode, OFlags, ResolveFlags, Timespec, Timestamps,
     XattrFlags,
@@ -25,7 +26,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, Per
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-const DIRECTORY: &str = ".csv-receive";
+pub(crate) const DIRECTORY: &str = ".csv-receive";
 /// After a crash, at most this much data is sent again.
 const CHECKPOINT_BYTES: u64 = 256 << 20;
 
@@ -59,6 +60,16 @@ impl Inbox {
     /// Leads to this directory even if a user renames it.
     fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+
+    /// Fails if the volume is too full for another snapshot, which it would otherwise report after the transfer.
+    pub fn check_space(&self) -> Result<()> {
+        let space = rustix::fs::fstatvfs(&self.0)?;
+        ensure!(
+            space.f_bavail * 100 > space.f_blocks * (100 - FULL_PERCENT),
+            "the volume is at least {FULL_PERCENT} % full; grow it, or delete files or snapshots"
+        );
+        Ok(())
     }
 
     pub fn tokens(&self) -> Result<Vec<Token>> {
