@@ -20,7 +20,18 @@ fn three_nodes() -> anyhow::Result<()> {
 
 #[test]
 fn four_nodes() -> anyhow::Result<()> {
-    let script = ["remove-node", "migrate-live", "add-node", "lose-path", "crash-coordinator"];
+    let script = [
+        "snapshot-vm",
+        "remove-node",
+        "migrate-live",
+        "clone-disk",
+        "add-node",
+        "lose-path",
+        "crash-coordinator",
+        "restore-vm",
+        "start-vm",
+        "delete-copy",
+    ];
     run(&Plan::scripted(4, "four", "xfs", &script)?)
 }
 

@@ -13,7 +13,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const GROWTH_BYTES: u64 = 128 << 20;
 
 /// Prefers a VM that was just edited, because a pending change is what migrations and saves get wrong.
-fn pick_vm(world: &mut World<'_>, states: &[Power]) -> Result<(usize, String)> {
+pub(super) fn pick_vm(world: &mut World<'_>, states: &[Power]) -> Result<(usize, String)> {
     let (candidates, edited) = (world.model.vms_that_are(states), world.model.just_edited.take());
     let preferred = candidates.iter().find(|index| Some(&world.model.vms[**index].name) == edited.as_ref());
     let index = preferred.copied().map_or_else(|| world.pick(&candidates), Ok)?;
@@ -21,7 +21,7 @@ fn pick_vm(world: &mut World<'_>, states: &[Power]) -> Result<(usize, String)> {
 }
 
 /// Runs a command on a running VM. If it fails because the balancer moved the VM at the same time, it is repeated once.
-fn despite_balancer(
+pub(super) fn despite_balancer(
     world: &mut World<'_>,
     index: usize,
     command: impl Fn(&mut World<'_>) -> Result<String>,

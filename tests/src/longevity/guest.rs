@@ -98,7 +98,7 @@ impl Serial {
 }
 
 /// A disk image, and what guests have synced to it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Image {
     pub(super) id: u32,
     pub(super) path: String,

@@ -3,6 +3,7 @@
 //!
 //! After every step (`checks.rs`):
 //! * no synced record is missing, and no guest has used another's disk;
+//! * no snapshot has changed, and no clone shows another file's writes;
 //! * no guest was restarted unless a fault affected its node;
 //! * every VM that should run does so within 60 s, without a command;
 //! * CLI and API show the true state.
@@ -27,6 +28,7 @@ mod load;
 mod model;
 mod operations;
 mod slow_lun;
+mod snapshots;
 pub mod worker;
 mod world;
 
@@ -125,6 +127,8 @@ pub fn run(plan: &Plan) -> Result<()> {
         nodes: lab.nodes().iter().map(|node| (node.clone(), Node::Up)).collect(),
         has_witness,
         can_grow: plan.fs == "xfs" || may_resize,
+        can_share: plan.fs == "xfs",
+        copies: Default::default(),
         vms: Vec::new(),
         vms_added: 0,
         just_edited: None,
@@ -186,6 +190,7 @@ fn step(world: &mut World<'_>, plan: &Plan, number: u64) -> Result<()> {
 fn check(world: &mut World<'_>) -> Result<()> {
     checks::settle(world)?;
     checks::data(world)?;
+    snapshots::check(world)?;
     world.model.end_step();
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! What the cluster should look like after the steps so far.
 
 use super::guest::{Image, Report, Serial};
+use super::snapshots::Copies;
 use anyhow::{Context as _, Result, bail, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,6 +91,9 @@ pub(super) struct Model {
     pub(super) has_witness: bool,
     /// Growing ext4 needs `CAP_SYS_RESOURCE`.
     pub(super) can_grow: bool,
+    /// The volume supports snapshots.
+    pub(super) can_share: bool,
+    pub(super) copies: Copies,
     pub(super) vms: Vec<Vm>,
     /// VMs that were ever added; names and image ids are not reused.
     pub(super) vms_added: u32,

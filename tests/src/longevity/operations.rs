@@ -6,7 +6,7 @@
 use super::model::Power::{Running, Saved, Stopped};
 use super::model::{Model, Node, Power};
 use super::world::World;
-use super::{administration as admin, faults};
+use super::{administration as admin, faults, snapshots};
 use anyhow::{Context as _, Result};
 
 /// A guest spins while its disk stalls, so more would starve a small host.
@@ -62,6 +62,10 @@ pub(super) const OPERATIONS: &[Operation] = &[
     vm_entry("start-vm", 25, |model| has(model, &[Stopped, Saved]), admin::start_vm),
     vm_entry("migrate-live", 12, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_live),
     vm_entry("migrate-quick", 5, |model| has(model, &[Running]) && has_two_up(model), admin::migrate_quick),
+    vm_entry("snapshot-vm", 10, snapshots::may_copy, snapshots::take),
+    vm_entry("clone-disk", 6, snapshots::may_copy, snapshots::clone),
+    vm_entry("restore-vm", 5, snapshots::may_restore, snapshots::restore),
+    vm_entry("delete-copy", 8, |model| !model.copies.is_empty(), snapshots::delete),
     entry("drain", 5, has_two_up, admin::drain),
     entry("renew", 6, always, admin::renew),
     entry("move-volume", 8, has_two_up, admin::move_volume),

@@ -1,0 +1,146 @@
+//! Snapshots, clones and restores of the guests' disks.
+
+use super::administration::{despite_balancer, pick_vm, turn_off};
+use super::guest::{Image, USED_BYTES};
+use super::model::{Model, Power, Vm};
+use super::world::World;
+use crate::lab::MOUNT;
+use anyhow::{Context as _, Result, ensure};
+
+const COPIES_MAX: usize = 4;
+const COPYABLE: [Power; 2] = [Power::Running, Power::Stopped];
+/// What is written over the start of a clone.
+const MARKED_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Clone)]
+struct Snapshot {
+    name: String,
+    vm: String,
+    /// Which of the VM's images it holds.
+    side: usize,
+    /// That image's model before the snapshot was taken.
+    image: Image,
+}
+
+/// A file in a snapshot, or a clone.
+#[derive(Debug, Clone)]
+struct Copy {
+    path: String,
+    /// The first [`USED_BYTES`], which must never change.
+    bytes: Vec<u8>,
+    snapshot: Option<Snapshot>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Copies {
+    kept: Vec<Copy>,
+    names_used: u32,
+}
+
+impl Copies {
+    pub(super) fn is_empty(&self) -> bool {
+        self.kept.is_empty()
+    }
+
+    fn new_name(&mut self) -> String {
+        self.names_used += 1;
+        format!("copy{}", self.names_used)
+    }
+}
+
+pub(super) fn may_copy(model: &Model) -> bool {
+    model.can_share && model.copies.kept.len() < COPIES_MAX && !model.vms_that_are(&COPYABLE).is_empty()
+}
+
+/// Each snapshot of a VM that still exists and is not saved, with the index of that VM.
+fn restorable(model: &Model) -> Vec<(usize, Snapshot)> {
+    let snapshots = model.copies.kept.iter().filter_map(|copy| copy.snapshot.clone());
+    let with_vm = |snapshot: Snapshot| {
+        let is_its = |vm: &Vm| vm.name == snapshot.vm && vm.power != Power::Saved;
+        Some((model.vms.iter().position(is_its)?, snapshot))
+    };
+    snapshots.filter_map(with_vm).collect()
+}
+
+pub(super) fn may_restore(model: &Model) -> bool {
+    !restorable(model).is_empty()
+}
+
+fn read(world: &mut World<'_>, path: &str) -> Result<Vec<u8>> {
+    let (node, copy) = (world.up_node()?, world.lab.dir().join("image-copy"));
+    let script =
+        format!("dd if={path} of={} bs={USED_BYTES} count=1 iflag=fullblock status=none", copy.display());
+    world.lab.sh(&node, &script)?;
+    Ok(std::fs::read(copy)?)
+}
+
+/// The snapshot must hold every record that the guest has synced before it.
+pub(super) fn take(world: &mut World<'_>) -> Result<()> {
+    let (index, vm) = pick_vm(world, &COPYABLE)?;
+    let (short, before) = (world.model.copies.new_name(), world.model.vms[index].images.clone());
+    despite_balancer(world, index, |world| world.ctl(&["vm", "snapshot", &vm, &short]))?;
+    let (name, node) = (format!("{vm}@{short}"), world.up_node()?);
+    // A running guest keeps its image after an edit, so the snapshot tells which one it has.
+    let file = world.lab.sh(&node, &format!("ls {MOUNT}/.snapshots/{name}"))?;
+    let side = before.iter().position(|image| image.path == format!("{MOUNT}/{}", file.trim()));
+    let side = side.with_context(|| format!("{name} holds {file:?} instead of one disk of {vm}"))?;
+    let path = format!("{MOUNT}/.snapshots/{name}/{}", file.trim());
+    let (bytes, image) = (read(world, &path)?, before[side].clone());
+    image.check(&bytes).with_context(|| format!("in snapshot {name}"))?;
+    world.model.copies.kept.push(Copy { path, bytes, snapshot: Some(Snapshot { name, vm, side, image }) });
+    Ok(())
+}
+
+/// Clones a disk, which may be in use, and overwrites a part of the clone.
+pub(super) fn clone(world: &mut World<'_>) -> Result<()> {
+    let (index, _) = pick_vm(world, &COPYABLE)?;
+    let vm = &world.model.vms[index];
+    let (image, name) = (vm.images[vm.configured].clone(), world.model.copies.new_name());
+    let (path, node) = (format!("{MOUNT}/{name}.img"), world.up_node()?);
+    world.ctl(&["clone", &image.path, &path])?;
+    let mut bytes = read(world, &path)?;
+    image.check(&bytes).with_context(|| format!("in its clone {path}"))?;
+    let script = format!(
+        "yes | dd of={path} bs={MARKED_BYTES} count=1 iflag=fullblock conv=notrunc,fsync status=none"
+    );
+    world.lab.sh(&node, &script)?;
+    bytes[..MARKED_BYTES].copy_from_slice(&b"y\n".repeat(MARKED_BYTES / 2));
+    world.model.copies.kept.push(Copy { path, bytes, snapshot: None });
+    Ok(())
+}
+
+/// Stops the VM if necessary. Its next boot continues from the records in the snapshot.
+pub(super) fn restore(world: &mut World<'_>) -> Result<()> {
+    let (index, snapshot) = world.pick(&restorable(&world.model))?;
+    if world.model.vms[index].power == Power::Running {
+        turn_off(world, index, Power::Stopped)?;
+    }
+    world.model.vms[index].follow()?;
+    world.ctl(&["vm", "restore", &snapshot.vm, &snapshot.name])?;
+    let bytes = read(world, &snapshot.image.path)?;
+    let is_it = |copy: &&Copy| copy.snapshot.as_ref().is_some_and(|other| other.name == snapshot.name);
+    let copy = world.model.copies.kept.iter().find(is_it).context("the snapshot is gone")?;
+    ensure!(copy.bytes == bytes, "{} differs from {} after the restore", snapshot.image.path, copy.path);
+    let vm = &mut world.model.vms[index];
+    (vm.images[snapshot.side], vm.configured) = (snapshot.image, snapshot.side);
+    Ok(())
+}
+
+pub(super) fn delete(world: &mut World<'_>) -> Result<()> {
+    let index = world.rng.index(world.model.copies.kept.len());
+    let (copy, node) = (world.model.copies.kept.remove(index), world.up_node()?);
+    match copy.snapshot {
+        Some(snapshot) => world.ctl(&["snapshot", "delete", &snapshot.name]).map(drop),
+        None => world.lab.sh(&node, &format!("rm {}; sync {MOUNT}", copy.path)).map(drop),
+    }
+}
+
+/// No snapshot or clone has changed.
+pub(super) fn check(world: &mut World<'_>) -> Result<()> {
+    for Copy { path, bytes, .. } in world.model.copies.kept.clone() {
+        let found = read(world, &path)?;
+        let first = found.iter().zip(&bytes).position(|(found, expected)| found != expected);
+        ensure!(found == bytes, "{path} has changed; the first difference is at byte {first:?}");
+    }
+    Ok(())
+}
