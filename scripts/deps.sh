@@ -3,7 +3,7 @@
 # too old, the Rust toolchain. Does nothing, quickly, when all is there. The package lists are fetched once, and only
 # when something is missing.
 #
-#   scripts/deps.sh [checks] [tests] [guests] [hosts] [deb] [rpm] [peers]
+#   scripts/deps.sh [checks] [tests] [guests] [snapshots] [hosts] [deb] [rpm] [peers]
 #                                 also installs what `make check`, `make test`, `make test-vm`, `make test-hosts`,
 #                                 `make deb`, `make rpm` or `make bench-peers` needs
 set -euo pipefail
@@ -28,6 +28,7 @@ for more in "$@"; do
         tests) PACKAGES+=(b3sum chromium jq openssl) ;;
         # QEMU's iSCSI initiator.
         guests) PACKAGES+=(qemu-block-extra dmsetup multipath-tools) ;;
+        snapshots) PACKAGES+=(qemu-guest-agent) ;;
         hosts) PACKAGES+=(mmdebstrap openssh-client) ;;
         deb) PACKAGES+=(debhelper dpkg-dev fakeroot lintian bash-completion) ;;
         peers) PACKAGES+=(glusterfs-server glusterfs-client ocfs2-tools) ;;

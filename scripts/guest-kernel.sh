@@ -6,7 +6,7 @@
 #   scripts/guest-kernel.sh DIR [VERSION]
 #
 # Where the distribution's own kernel is older than VERSION (6.6, as csvfs needs it), the one of its backports is taken. The machine's
-# package sources stay as they are.
+# package sources stay as they are. With CSV_GUEST_KERNEL=oldest, the oldest such kernel is taken instead of the current one.
 #
 # Exit status 3: the package cannot be had here (no network, another distribution).
 set -euo pipefail
@@ -22,7 +22,7 @@ unavailable() { say "$*"; exit 3; }
 
 # In the order in which they must be loaded; modprobe adds what they depend on.
 COMMON=(virtio_pci virtio_net virtio_blk virtio_console virtio_rng 9pnet_virtio 9p overlay crc32c_generic ext4 button evdev)
-NODE=(virtio_scsi sd_mod sg dm_mod dm_multipath dm_round_robin loop fuse ocfs2 ocfs2_dlmfs ocfs2_stack_o2cb)
+NODE=(virtio_scsi sd_mod sg dm_mod dm_multipath dm_round_robin loop fuse xfs ocfs2 ocfs2_dlmfs ocfs2_stack_o2cb)
 STORAGE=(configfs target_core_mod target_core_iblock iscsi_target_mod)
 
 command -v apt-get >/dev/null && command -v dpkg-deb >/dev/null || unavailable "this is not Debian"
@@ -65,6 +65,13 @@ if [[ -z $package ]] || ! download "$package"; then
         use_backports
     fi
     download "$package" || unavailable "cannot download $package"
+fi
+if [[ ${CSV_GUEST_KERNEL:-} == oldest ]]; then
+    rm "$work"/*.deb
+    for package in $(apt-cache "${apt[@]}" pkgnames linux-image- | grep -E '^linux-image-[0-9.]+([-+][a-z]*[0-9.]*)?-amd64$' |
+        grep -v -e -cloud- -e -rt- | sort -V); do
+        ! too_old "$package" && download "$package" && break
+    done
 fi
 say "$package"
 dpkg-deb -x "$work"/*.deb "$work/tree"

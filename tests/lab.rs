@@ -31,6 +31,8 @@ mod repair;
 mod resources;
 mod shared_lab;
 mod shares;
+mod snapshot_faults;
+mod snapshot_guest;
 mod snapshots;
 mod storage_errors;
 mod upgrade;

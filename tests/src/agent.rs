@@ -42,6 +42,10 @@ impl Agent {
         let done = |()| Reply::Done;
         match op {
             Op::Open { slot, name, how } => self.open(*slot, name, *how),
+            Op::OpenToRead { slot, name } => {
+                self.slots.insert(*slot, File::open(self.root.join(name))?);
+                Ok(Reply::Done)
+            }
             Op::Close { slot } => {
                 self.slots.remove(slot).ok_or_else(bad_slot)?;
                 Ok(Reply::Done)

@@ -290,6 +290,7 @@ impl<N: Node> Driver<N> {
                 self.slot_names.clear();
             }
             Op::Close { .. }
+            | Op::OpenToRead { .. }
             | Op::Read { .. }
             | Op::MapRead { .. }
             | Op::SetLen { .. }

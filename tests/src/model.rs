@@ -120,6 +120,7 @@ impl Model {
             | Op::WriteCells { .. }
             | Op::ReadCells { .. }
             | Op::Copy { .. }
+            | Op::OpenToRead { .. }
             | Op::SetAttribute { .. }
             | Op::GetAttribute { .. } => Err(libc::ENOSYS),
         }

@@ -16,6 +16,11 @@ pub enum Op {
         /// Flags.
         how: How,
     },
+    /// Opens for reading only.
+    OpenToRead {
+        slot: u32,
+        name: String,
+    },
     /// Closes.
     Close {
         /// Which.

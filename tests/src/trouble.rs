@@ -138,12 +138,18 @@ pub fn chosen(quick: bool, fs: &str) -> Result<Vec<&'static Trouble>> {
         let can = |trouble: &&Trouble| (trouble.quick || !quick) && (trouble.name != "disk" || fs != "ext4");
         return Ok(TROUBLES.iter().filter(can).collect());
     };
-    let known = || TROUBLES.iter().map(|trouble| trouble.name).collect::<Vec<_>>().join(", ");
-    let one = |name: &str| {
-        let found = TROUBLES.iter().find(|trouble| trouble.name == name);
-        found.with_context(|| format!("CSV_TEST_TROUBLE: no trouble {name:?}; there are {}", known()))
-    };
-    text.split(',').map(one).collect()
+    text.split(',').map(named).collect::<Result<_>>().context("CSV_TEST_TROUBLE")
+}
+
+/// The trouble with this name.
+///
+/// # Errors
+/// There is none.
+pub fn named(name: &str) -> Result<&'static Trouble> {
+    TROUBLES.iter().find(|trouble| trouble.name == name).with_context(|| {
+        let known: Vec<&str> = TROUBLES.iter().map(|trouble| trouble.name).collect();
+        format!("there is no trouble {name:?}; there are {}", known.join(", "))
+    })
 }
 
 /// Waits until every node serves the volume again.

@@ -13,10 +13,12 @@ pub mod log;
 pub mod oracle;
 mod rounds;
 mod seats;
+mod sharing;
 mod tails;
 pub mod ways;
 mod worker;
 
 pub use rounds::Checker;
 pub use seats::{LabNode, LocalNode};
+pub use sharing::Sharing;
 pub use worker::{Excuse, Excused, Node, Seat, Shared};

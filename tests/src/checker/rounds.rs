@@ -4,6 +4,7 @@ use super::blocks::Blocks;
 use super::guards::{self, GUARDED_CELLS, Guards, KINDS};
 use super::log::Log;
 use super::oracle::Claim;
+use super::sharing::Sharing;
 use super::tails::{self, HEAD_CELLS, LOG_CELLS_MAX, SIZE_MAX, Tails};
 use super::ways::Ways;
 use super::worker::{Excuse, Excused, Node, Shared, Worker, file_name};
@@ -31,6 +32,8 @@ const TAILS_ROLE: u8 = 3;
 const SYNC_TRIES: u32 = 200;
 /// Number of the first who only checks.
 const JUDGE: u8 = 200;
+/// The number of the worker that takes snapshots.
+const SHARER: u8 = JUDGE - 1;
 
 enum Load {
     Blocks(Blocks),
@@ -48,6 +51,8 @@ pub struct Checker<'a> {
     seed: u64,
     rng: Rng,
     round: u64,
+    /// If set, one more worker takes snapshots and clones of the files.
+    pub sharing: Option<Sharing<'a>>,
 }
 
 impl<'a> Checker<'a> {
@@ -83,7 +88,7 @@ impl<'a> Checker<'a> {
         let synced = seat.call(&Op::SyncDir)?;
         ensure!(synced == Reply::Done, "making the new files durable: {synced:?}");
         seat.leave();
-        Ok(Checker { nodes, shared, ways, seed, rng: Rng::new(seed), round: 0 })
+        Ok(Checker { nodes, shared, ways, seed, rng: Rng::new(seed), round: 0, sharing: None })
     }
 
     /// What the workers share.
@@ -100,10 +105,17 @@ impl<'a> Checker<'a> {
     pub fn work(&mut self, apart: bool, trouble: impl FnOnce(&Shared) -> Result<()>) -> Result<()> {
         self.round += 1;
         let mut claims = self.deal(apart)?;
+        let mut sharing = self.sharing.take();
+        let sharer = self.nodes[self.rng.index(self.nodes.len())];
         let shared = &self.shared;
         shared.set_over(false);
-        std::thread::scope(|scope| {
+        let worked = std::thread::scope(|scope| {
             let mut threads = Vec::new();
+            if let Some(sharing) = sharing.as_mut().filter(|_| !apart) {
+                let worker = Worker::new(SHARER, sharer, shared, &self.ways, self.seed ^ self.round << 32);
+                threads
+                    .push(scope.spawn(move || share(worker, sharing).inspect_err(|_| shared.set_over(true))));
+            }
             for (number, claims) in (0u8..).zip(claims.drain(..)) {
                 let node = self.nodes[usize::from(number / ROLES)];
                 let seed = self.seed ^ self.round << 32;
@@ -129,7 +141,9 @@ impl<'a> Checker<'a> {
                 (Err(fault), Err(trouble)) => Err(fault.context(format!("besides: {trouble:#}"))),
                 (worked, troubled) => worked.and(troubled),
             }
-        })
+        });
+        self.sharing = sharing;
+        worked
     }
 
     /// With `own` nothing else is touched.
@@ -209,6 +223,12 @@ impl<'a> Checker<'a> {
             check_all(&mut judge, false).context("it had settled before")?;
             judge.leave();
         }
+        if let Some(mut sharing) = self.sharing.take() {
+            let mut judge = self.judge(first);
+            sharing.settle(&mut judge)?;
+            judge.leave();
+            self.sharing = Some(sharing);
+        }
         self.shorten_log()
     }
 
@@ -286,6 +306,14 @@ fn run(mut worker: Worker<'_>, mut load: Load) -> Result<()> {
             Load::Guards(load) => load.step(&mut worker)?,
             Load::Idle => std::thread::sleep(Duration::from_millis(100)),
         }
+    }
+    worker.end()
+}
+
+fn share(mut worker: Worker<'_>, sharing: &mut Sharing<'_>) -> Result<()> {
+    let files: Vec<u32> = BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).collect();
+    while !worker.shared.is_over() {
+        sharing.step(&mut worker, &files)?;
     }
     worker.end()
 }

@@ -134,6 +134,10 @@ impl<'a> Worker<'a> {
         format!("worker {} on {}", self.number, self.node.name())
     }
 
+    pub(super) fn node_name(&self) -> &'a str {
+        self.node.name()
+    }
+
     /// Does an operation. The inner error is one that is excused now; after it all files are opened anew.
     ///
     /// # Errors

@@ -20,6 +20,6 @@ done
 [ -n "$button" ] || say "failed no power button"
 $b mkdir /disk
 $b mount -t ext4 /dev/vda /disk || say "failed no disk"
-/bin/csv-test-counter /disk/journal "$button" || say "failed the counter"
+/usr/bin/csv-test-counter /disk/journal "$button" || say "failed the counter"
 $b umount /disk && say unmounted
 $b poweroff -f

@@ -41,20 +41,23 @@ pub struct Guest {
 /// Behind the archive of scripts/guest-kernel.sh, so that this /init is the one that counts.
 const ARCHIVE: &str = r#"
 set -e
-dir=$1 init=$2 counter=$3
-root=$(mktemp -d "$dir/counter.XXXXXX")
+dir=$1 initrd=$2 init=$3
+shift 3
+root=$(mktemp -d "$dir/programs.XXXXXX")
 trap 'rm -rf "$root" "$root.gz" "$root.all"' EXIT
 cp "$init" "$root/init"
 chmod +x "$root/init"
-mkdir "$root/bin"
-strip -o "$root/bin/csv-test-counter" "$counter"
-for lib in $(ldd "$counter" | grep -o '/[^ ]*'); do
-    mkdir -p "$root$(dirname "$lib")"
-    cp -L "$lib" "$root$lib"
+mkdir -p "$root/usr/bin"
+for program in "$@"; do
+    strip -o "$root/usr/bin/${program##*/}" "$program"
+    for lib in $(ldd "$program" | grep -o '/[^ ]*'); do
+        mkdir -p "$root$(dirname "$lib")"
+        cp -L "$lib" "$root$lib"
+    done
 done
 (cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) >"$root.gz"
 cat "$dir/initrd.gz" "$root.gz" >"$root.all"
-mv "$root.all" "$dir/initrd-counter.gz"
+mv "$root.all" "$initrd"
 "#;
 
 impl Guest {
@@ -63,15 +66,23 @@ impl Guest {
     /// # Errors
     /// The kernel cannot be had, or a program is missing; with what to do.
     pub fn make() -> anyhow::Result<Guest> {
+        Guest::with_programs("init.sh", &[tools::beside("csv-test-counter")?])
+    }
+
+    /// A guest that runs `init`, a script in this module's directory, and has `programs` in /usr/bin.
+    ///
+    /// # Errors
+    /// As [`Guest::make`].
+    pub fn with_programs(init: &str, programs: &[PathBuf]) -> anyhow::Result<Guest> {
         let dir = tools::target_dir()?.join("tmp/vm-guest");
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let made = wait::run(Command::new(here.join("../scripts/guest-kernel.sh")).arg(&dir), MAKE_DEADLINE)?;
         made.ok("the guests' kernel cannot be had; scripts/guest-kernel.sh needs Debian's package sources")?;
-        let mut archive = Command::new("bash");
-        archive.args(["-c", ARCHIVE, "bash"]).arg(&dir).arg(here.join("src/vmguest/init.sh"));
-        wait::run(archive.arg(tools::beside("csv-test-counter")?), DEADLINE)?
+        let (mut archive, initrd) = (Command::new("bash"), dir.join(init).with_extension("gz"));
+        archive.args(["-c", ARCHIVE, "bash"]).args([&dir, &initrd, &here.join("src/vmguest").join(init)]);
+        wait::run(archive.args(programs), DEADLINE)?
             .ok("the guests' programs cannot be packed (scripts/deps.sh)")?;
-        Ok(Guest { kernel: dir.join("vmlinux"), initrd: dir.join("initrd-counter.gz") })
+        Ok(Guest { kernel: dir.join("vmlinux"), initrd })
     }
 }
 
