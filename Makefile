@@ -11,8 +11,8 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-peers bench-guests
-.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
+.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-peers bench-guests
+.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -34,6 +34,7 @@ help:
 	@echo "  make test-e2e       Run only the end-to-end tests; TESTS=NAME selects some"
 	@echo "  make test-console   Test the console in Chromium, including the long workflows"
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
+	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (an hour)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
@@ -44,6 +45,7 @@ help:
 	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html"
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
+	@echo "  make bench-snapshots Measure snapshots, clones and incremental sends, and compare them with their targets"
 	@echo "  make bench-guests   Measure attached disks and OCFS2, in VMs"
 	@echo "  make bench-peers    Compare with GlusterFS, OCFS2 and ext4; report in out/bench-peers.html"
 
@@ -128,12 +130,12 @@ lab: build
 	@if $(SUDO) $(CSVCTL) lab list --json | grep -q '"name": *"lab"'; then \
 		echo "removing the lab of an earlier run"; $(SUDO) $(CSVCTL) lab down --name lab; \
 	fi
-	@$(SUDO) $(CSVCTL) lab up
+	@$(SUDO) $(CSVCTL) lab up --fs xfs
 	@$(SUDO) scripts/vm-demo.sh --lab lab n1 n3
 	@mkdir -p out
 	@$(SUDO) $(CSV_BENCH) --lab lab --quick --summary --html out/lab.html > out/lab-summary.txt
 	@echo
-	@echo "Started a three-node cluster, booted a VM from one disk on n1 and then on n3, and ran a short benchmark:"
+	@echo "Started a three-node cluster, booted a VM on n1 and n3, took a snapshot and a clone of it, and ran a short benchmark:"
 	@cat out/lab-summary.txt
 	@$(SUDO) $(CSVCTL) --lab lab lab console
 	@echo "The lab is still running. Try next:"
@@ -168,6 +170,9 @@ bench-latency: build
 
 bench-upload: build
 	@$(SUDO) scripts/bench-upload.py target/release
+
+bench-snapshots: build
+	@$(SUDO) scripts/with-xfs.sh scripts/bench-snapshots.py target/release
 
 bench-peers: bench-guests
 	@$(SUDO) scripts/with-xfs.sh scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) \
@@ -228,6 +233,24 @@ test-soak: build
 	trap 'kill $${runs[@]}; exit 130' INT TERM; \
 	for shape in $(CSV_TEST_SHAPE); do wait $${runs[$$shape]} || failed="$$failed $$shape"; done; \
 	[[ -z $$failed ]] || { echo "test-soak failed on these shapes:$$failed; see their logs in out/" >&2; exit 1; }
+
+# Faults mostly wait, so four labs share them.
+CSV_TEST_FAULTS ?= 1000
+LAB_TEST := $(SUDO) $(CARGO) test --release --workspace --test lab -- --ignored --nocapture
+
+test-snapshots: build
+	@scripts/deps.sh tests snapshots
+	$(SUDO) scripts/run-in-guest.sh "$$($(CARGO) test --workspace --lib --no-run --message-format json | \
+		jq -r 'select(.target.name == "csv_coordinator").executable // empty')" --test-threads=1 sharing::rule_
+	$(LAB_TEST) snapshot_guest::
+	@mkdir -p out; runs=; failed=; for part in 1 2 3 4; do \
+		echo "test-snapshots: a quarter of the faults is logged in out/snapshot-faults-$$part.log"; \
+		CSV_TEST_FAULTS=$$(($(CSV_TEST_FAULTS) / 4)) $(LAB_TEST) snapshot_faults::soak > out/snapshot-faults-$$part.log 2>&1 & \
+		runs="$$runs $$!"; \
+	done; \
+	trap 'kill $$runs; exit 130' INT TERM; \
+	for run in $$runs; do wait $$run || failed=yes; done; \
+	[[ -z $$failed ]] || { echo "test-snapshots failed; see out/snapshot-faults-*.log" >&2; exit 1; }
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Says so where it cannot run.
 test-vm: build

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Boots a virtual machine whose disk lies on the cluster volume, first from one node, then from another, and checks
-# that the second boot reads what the first one wrote.
+# that the second boot reads what the first one wrote. On XFS it then runs the machine as a cluster VM, takes a snapshot
+# of it while it runs, and boots a clone of that snapshot.
 #
 #   scripts/vm-demo.sh [--lab NAME] [FIRST_NODE [SECOND_NODE]]
 #
@@ -90,6 +91,7 @@ echo "boot on $node" >>/boots
 busybox sync
 echo 3 >/proc/sys/vm/drop_caches
 while read -r line; do echo "vm-demo-guest: /boots has: $line"; done </boots
+case $cmdline in *csv_stay*) echo "vm-demo-guest: idle" && busybox sleep 3600 ;; esac
 busybox mount -o remount,ro / && echo "vm-demo-guest: done"
 busybox sync
 busybox poweroff -f
@@ -115,6 +117,47 @@ boot() {
     echo "vm-demo: the guest ran on $node for $((SECONDS - started)) s"
 }
 
+ctl() { "$csvctl" lab exec "${lab[@]}" "$first" -- csvctl "$@"; }
+show() { echo "vm-demo: csvctl $*" && ctl "$@"; }
+
+# start NAME: starts a cluster VM, and waits until its guest has written its line.
+start() {
+    local console=$vm/console-$1 end=$((SECONDS + boot_limit_s))
+    rm -f "$console"
+    ctl resource set "$1" --set "serial=file:$console" \
+        --set "cmdline=console=ttyS0 quiet panic=-1 csv_stay csv_node=$1" >/dev/null
+    show vm start "$1"
+    until grep -aqs 'vm-demo-guest: idle' "$console"; do
+        ((SECONDS < end)) || die "the guest of $1 did not boot; its console is $console"
+        sleep 0.2
+    done
+}
+
+# Removes the VMs, the snapshot and the clone, if they exist.
+tidy() {
+    local name
+    for name in demo demo-clone; do
+        ctl vm stop "$name" --kill || true
+        ctl vm remove "$name" || true
+    done
+    ctl snapshot delete demo@first || true
+    "$csvctl" lab exec "${lab[@]}" "$first" -- rm -f "$volume/demo-clone-vm-demo.img"
+} >/dev/null 2>&1
+
+snapshot_and_clone() {
+    trap tidy EXIT
+    ctl vm add demo --disk "$volume/vm-demo.img" --memory 256 --set accelerator=tcg \
+        --set "kernel=$vm/vmlinuz" --set "initrd=$vm/initrd.gz" >/dev/null
+    start demo
+    show vm snapshot demo first
+    show vm clone demo demo-clone --snapshot first
+    start demo-clone
+    show snapshot list
+    show vm list
+    grep -aq "boots has: boot on demo[[:space:]]*$" "$vm/console-demo-clone" || die "the clone lacks what its original wrote"
+    echo "vm-demo: ok, the clone of the running VM booted and read what its original had written"
+}
+
 make_kernel
 make_image
 echo "vm-demo: copying the guest's disk to $volume/vm-demo.img from $first"
@@ -124,3 +167,8 @@ boot "$second" "$vm/console-2"
 grep -aq "boots has: boot on $first" "$vm/console-2" || die "$second does not see what the guest wrote on $first"
 grep -aq "boots has: boot on $second" "$vm/console-2" || die "the guest does not see its own write on $second"
 echo "vm-demo: ok, the guest on $second read what it had written on $first"
+if ctl api GET /v1/snapshots | tr -d ' \n' | grep -q '"capable_volumes":\[[^]]*"Volume1"'; then
+    snapshot_and_clone
+else
+    echo "vm-demo: SKIPPED the snapshot and the clone, which need a lab with --fs xfs"
+fi

@@ -1,0 +1,244 @@
+#!/usr/bin/env python3
+"""Measure snapshots and clones from a data server, and compare them with their targets.
+
+Runs as root in a lab of its own, and needs 12 GiB in /var/tmp. Exits with 1 if a target is missed.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+VOLUME = "/ClusterStorage/Volume1"
+DATA_SERVER, COORDINATOR = "n1", "n2"
+FIO = "fio --output-format=json --direct=1 --ioengine=libaio --bs=4k --iodepth=16"
+# Ten times the extents may cost this many times as much.
+GROWTH_MAX = 12
+
+
+@dataclass
+class Result:
+    label: str
+    samples: list[float]
+    at_most: float | None = None
+    at_least: float | None = None
+
+    @property
+    def median(self) -> float:
+        return statistics.median(self.samples)
+
+    def report(self) -> bool:
+        too_high = self.at_most is not None and self.median > self.at_most
+        too_low = self.at_least is not None and self.median < self.at_least
+        limits = {"at most": self.at_most, "at least": self.at_least}
+        target = "".join(f"{word} {limit:g}" for word, limit in limits.items() if limit is not None)
+        verdict = "MISSED" if too_high or too_low else ""
+        print(f"{self.label:68} {self.median:9.4g}  {target:14} {verdict}".rstrip(), flush=True)
+        return not verdict
+
+
+@dataclass
+class Bench:
+    csvctl: Path
+    lab: str
+    local_xfs: Path
+    rounds: int
+
+    def sh(self, script: str, node: str | None = DATA_SERVER) -> str:
+        """Run a script in the volume, or without a node in the local XFS."""
+        enter = [str(self.csvctl), "lab", "exec", "--name", self.lab, node, "--"] if node else []
+        words = [*enter, "bash", "-ec", f"cd {VOLUME if node else self.local_xfs}; {script}"]
+        return subprocess.check_output(words, text=True, timeout=900)
+
+    def seconds(self, command: str) -> float:
+        times = self.sh(f"begun=$EPOCHREALTIME; {command} >/dev/null; echo $begun $EPOCHREALTIME").split()
+        return float(times[1]) - float(times[0])
+
+    def fio(self, options: str, node: str | None = DATA_SERVER) -> list[dict[str, Any]]:
+        jobs: list[dict[str, Any]] = json.loads(self.sh(f"{FIO} {options}", node))["jobs"]
+        return jobs
+
+    def iops(self, name: str, way: str, options: str, node: str | None = DATA_SERVER) -> float:
+        return float(
+            self.fio(f"--name={name} --filename={name} --rw=rand{way} {options}", node)[0][way]["iops"]
+        )
+
+    def fill(self, name: str, mib: int, node: str | None = DATA_SERVER) -> None:
+        self.fio(f"--name=fill --filename={name} --rw=write --bs=1M --size={mib}M --end_fsync=1", node)
+
+    def scatter(self, name: str, extents: int, step: int) -> None:
+        self.sh(f"truncate -s {extents * step} {name}")
+        self.fio(f"--name=scatter --filename={name} --rw=write:{step - 4096} --number_ios={extents}")
+
+    def extents(self, name: str) -> int:
+        pieces = json.loads(self.sh(f"csvctl volume map {VOLUME}/{name} --json"))
+        # The map also ends a piece where sharing ends.
+        ends = {(piece["file_offset"] + piece["len"], piece["lun_offset"] + piece["len"]) for piece in pieces}
+        return sum((piece["file_offset"], piece["lun_offset"]) not in ends for piece in pieces)
+
+    def clear(self) -> None:
+        self.sh(
+            "for name in $(ls .snapshots 2>/dev/null); do csvctl snapshot delete $name; done; rm -f *; sync ."
+        )
+        # XFS frees the blocks in the background.
+        free = None
+        while free != (free := self.sh("sleep 1; stat --file-system --format=%a .")):
+            pass
+
+    def each_round(self, measure: Callable[[int], float]) -> list[float]:
+        return [measure(number) for number in range(self.rounds)]
+
+
+def pause(bench: Bench) -> Iterator[Result]:
+    """One writer for each disk. Its slowest write includes the pause and the first copy after it."""
+    disks = [f"disk{number}" for number in range(4)]
+    for disk in disks:
+        bench.scatter(disk, 1000, 100 << 20)
+    jobs = " ".join(f"--name={disk} --filename={disk}" for disk in disks)
+
+    def slowest_write(number: int) -> float:
+        with ThreadPoolExecutor() as pool:
+            writers = pool.submit(
+                bench.fio, f"--rw=write --iodepth=1 --size=4k --time_based --runtime=3 {jobs}"
+            )
+            time.sleep(1.5)
+            bench.sh(f"csvctl snapshot create pause{number} {' '.join(disks)}")
+            if writers.done():
+                sys.exit("the writers ended before the snapshot; stop other work on this machine")
+            return max(float(job["write"]["lat_ns"]["max"]) for job in writers.result()) / 1e6
+
+    yield Result(
+        "slowest write around a snapshot of four disks (ms)", bench.each_round(slowest_write), at_most=250
+    )
+    snapshots = json.loads(bench.sh("csvctl --json snapshot list --no-usage"))
+    yield Result("  of which the pause (ms)", [snapshot["pause_us"] / 1e3 for snapshot in snapshots])
+
+
+def large(bench: Bench) -> Iterator[Result]:
+    """The 100 GiB are fully mapped: they are clones of one piece."""
+    bench.sh("csvctl disk create $PWD/piece 103M")
+    clone = "import os\nsource, target = os.open('piece', 0), os.open('large', os.O_CREAT | os.O_WRONLY)\n"
+    clone += "for _ in range(1000): assert os.copy_file_range(source, target, 103 << 20, 0) == 103 << 20"
+    bench.sh(f'python3 -c "{clone}"; sync large')
+    for label, command in [("snapshot", "snapshot create large{} large"), ("clone", "clone large clone{}")]:
+        times = [bench.seconds("csvctl " + command.format(number)) for number in range(bench.rounds)]
+        yield Result(f"{label} of 100 GiB in {bench.extents('large')} extents (s)", times, at_most=0.5)
+
+
+def steady(bench: Bench) -> Iterator[Result]:
+    """The files that are read stay shared. Those that are written have been overwritten once."""
+    counts = [0, 1, 32]
+    for count in counts:
+        bench.fill(f"read{count}", 256)
+        bench.fill(f"write{count}", 256)
+        for number in range(count):
+            bench.sh(f"csvctl snapshot create steady{count}-{number} read{count} write{count}")
+        bench.fill(f"write{count}", 256)
+    for way, label in [("read", "reads"), ("write", "repeated writes")]:
+        rates = [
+            {count: bench.iops(f"{way}{count}", way, "--time_based --runtime=2") for count in counts}
+            for _ in range(bench.rounds)
+        ]
+        for count in counts[1:]:
+            ratios = [rate[count] / rate[0] for rate in rates]
+            yield Result(f"{label} with snapshots ({count}), against none", ratios, at_least=0.9)
+
+
+def first_writes(bench: Bench) -> Iterator[Result]:
+    job = "--number_ios=15000 --norandommap --end_fsync=1"
+    bench.fill("image", 1024)
+    extents = bench.extents("image")
+    ours, local = [], []
+    for number in range(bench.rounds):
+        bench.fill("image", 1024, None)
+        bench.sh("cp --reflink=always image copy; sync copy", None)
+        local.append(bench.iops("image", "write", job, None))
+        bench.sh("rm image copy; sync -f .", None)
+        bench.sh(f"csvctl snapshot create first{number} image")
+        ours.append(bench.iops("image", "write", job))
+        bench.sh(f"csvctl snapshot delete first{number}")
+    ratios = [one / other for one, other in zip(ours, local, strict=True)]
+    yield Result("scattered first writes after a snapshot, against local XFS", ratios, at_least=0.05)
+    yield Result("  csvfs (1,000 writes/s)", [rate / 1e3 for rate in ours])
+    yield Result("  local XFS (1,000 writes/s)", [rate / 1e3 for rate in local])
+    yield Result(
+        "extents that the snapshots added to the image", [bench.extents("image") - extents], at_most=0
+    )
+
+
+def send(bench: Bench) -> Iterator[Result]:
+    bench.fill("image", 4000)
+    bench.sh("csvctl snapshot create old image")
+    for mib in [500, 1500, 2500, 3500]:
+        bench.sh(f"dd if=/dev/urandom of=image bs=1M seek={mib} count=10 conv=notrunc,fsync status=none")
+    bench.sh("csvctl snapshot create new image")
+    full, incremental = "csvctl snapshot send new", "csvctl snapshot send new --from old"
+    ratios = bench.each_round(lambda _: bench.seconds(incremental) / bench.seconds(full))
+    yield Result("incremental send after 1 % changed, against a full send: time", ratios, at_most=0.05)
+    sizes = [int(bench.sh(f"set -o pipefail; {command} | wc -c")) for command in (incremental, full)]
+    yield Result("  bytes", [sizes[0] / sizes[1]], at_most=0.05)
+
+
+def scaling(bench: Bench) -> Iterator[Result]:
+    process = "/proc/$(cat /run/csv/Volume1.pid)"
+
+    def memory_mib(field: str) -> float:
+        return int(bench.sh(f"grep {field} {process}/status", COORDINATOR).split()[1]) / 1024
+
+    commands = {
+        "snapshot": "csvctl snapshot create s{0} image",
+        "clone": "csvctl clone image clone{0}",
+        "diff": "csvctl snapshot diff base s{0}",
+    }
+    costs: dict[str, list[float]] = {}
+    for extents in [10_000, 100_000]:
+        bench.clear()
+        bench.scatter("image", extents, 16 << 10)
+        bench.sh(f"echo 5 >{process}/clear_refs", COORDINATOR)
+        before = memory_mib("VmRSS")
+        bench.sh("csvctl snapshot create base image")
+        for label, command in commands.items():
+            times = [bench.seconds(command.format(number)) for number in range(bench.rounds)]
+            costs.setdefault(label, []).append(statistics.median(times))
+            yield Result(f"{label} of {extents} extents (s)", times)
+        yield Result("  growth of the coordinator's memory (MiB)", [memory_mib("VmHWM") - before])
+    for label, (few, many) in costs.items():
+        yield Result(
+            f"{label}: time for ten times the extents, as a multiple", [many / few], at_most=GROWTH_MAX
+        )
+
+
+JOBS = {job.__name__: job for job in [pause, large, steady, first_writes, send, scaling]}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("programs", type=Path, help="directory of the programs, such as target/release")
+    parser.add_argument("--local-xfs", type=Path, required=True, help="an empty XFS, from with-xfs.sh")
+    parser.add_argument("--rounds", type=int, default=5, choices=range(1, 10))
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
+    args = parser.parse_args()
+    bench = Bench(args.programs.resolve() / "csvctl", f"snap{os.getpid()}", args.local_xfs, args.rounds)
+    lab = ["--name", bench.lab]
+    up = [str(bench.csvctl), "lab", "up", *lab, "--fs", "xfs", "--size", "8G", "--prealloc"]
+    subprocess.run(up, check=True, stdout=subprocess.DEVNULL)
+    met = []
+    try:
+        for name in args.jobs:
+            met += [result.report() for result in JOBS[name](bench)]
+            bench.clear()
+    finally:
+        subprocess.run([bench.csvctl, "lab", "down", *lab], check=True, stdout=subprocess.DEVNULL)
+    return 0 if all(met) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
