@@ -228,6 +228,12 @@ fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()
         r#"csvctl volume create --name Far --lun "$(grep '^Far = ' /etc/csv/csv.toml | cut -d'"' -f2)""#,
     )?;
     sh(&lab, "n1", "csvctl volume add Far; mkdir d; put d/a 0 1024; sync d .")?;
+    // The parts of one snapshot are different data, so neither is a base or a replica of the other.
+    sh(&lab, "n1", "put same 0 64; put ../Far/same 0 64; csvctl snapshot create both same ../Far/same")?;
+    sh(&lab, "n1", "csvctl snapshot create solo same; csvctl snapshot replicate solo --to Far")?;
+    ensure!(hash(&lab, "n2", "../Far/.snapshots/solo/same")? == hash(&lab, "n2", "same")?);
+    refused(&lab, "n1", "csvctl snapshot replicate both --volume Volume1 --to Far", "another snapshot")?;
+
     sh(&lab, "n1", "csvctl snapshot schedule set often d --every 10s --keep 2 --replicate-to Far")?;
     let arrives = || {
         let expected = hash(&lab, "n1", "d/a")?;

@@ -5,7 +5,7 @@ use crate::api::{Api, path};
 use crate::output;
 use crate::target::Target;
 use anyhow::{Context as _, Result, bail, ensure};
-use csv_admin::model::{ReceivedSnapshot, Snapshot, Snapshots};
+use csv_admin::model::{ReceivedSnapshot, Snapshot, SnapshotOrigin, Snapshots};
 use csv_host::replication::{self, Destination, Inbox, Receiver, Token};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -75,8 +75,13 @@ struct Status {
     tokens: Vec<String>,
 }
 
-fn id_of(snapshot: &Snapshot) -> Uuid {
-    snapshot.origin.id.parse().unwrap_or_default()
+/// The identity of a snapshot's part in streams and tokens. The parts on several volumes have one ID but different files, so
+/// each gets its own.
+fn id_of(part: &Snapshot) -> Uuid {
+    let id: Uuid = part.origin.id.parse().unwrap_or_default();
+    let index =
+        part.volumes.iter().position(|volume| *volume == part.volume).filter(|_| part.volumes.len() > 1);
+    index.map_or(id, |index| Uuid::from_u128(id.as_u128() ^ (index as u128 + 1)))
 }
 
 /// One part of a snapshot, and the others on its volume.
@@ -142,7 +147,7 @@ impl Source {
         };
         for path in replication::send(
             Path::new(&snapshot.directory),
-            &snapshot.origin,
+            &SnapshotOrigin { id: id_of(snapshot).to_string(), ..snapshot.origin.clone() },
             (token.base, &diff),
             token.position,
             output,
@@ -289,8 +294,11 @@ pub(super) fn replicate(
                     .is_none_or(|base| source.with_id(base).is_some() && status.snapshots.contains(&base))
         };
         let resumed = status.tokens.iter().filter_map(|token| token.parse().ok()).find(can_resume);
+        // A schedule keeps only its newest replicated snapshot from being pruned, even if that has other paths.
+        let own = &source.snapshot.origin;
         let is_related = |other: &&Snapshot| {
-            other.origin.paths.iter().any(|path| source.snapshot.origin.paths.contains(path))
+            own.schedule.is_some() && other.origin.schedule == own.schedule
+                || other.origin.paths.iter().any(|path| own.paths.contains(path))
         };
         let base = source
             .neighbours
