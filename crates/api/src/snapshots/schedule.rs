@@ -132,6 +132,9 @@ impl Plan {
         if let Some(why) = &self.progress.error {
             let text = format!("Schedule {name} cannot take or prune its snapshots: {why}");
             raise(AlertKind::SnapshotFailed, text, "Fix the cause; the schedule retries automatically.");
+        } else if let Some(why) = &self.replica.error {
+            let text = format!("Schedule {name} cannot replicate to {}: {why}", self.replica.target);
+            raise(AlertKind::SnapshotFailed, text, "Fix the cause; the schedule retries automatically.");
         }
         let arrived = self.replica.base.map(|(_, at)| at);
         let age_ms = now_unix_ms.saturating_sub(arrived.unwrap_or(self.definition.since_unix_ms));
