@@ -92,6 +92,8 @@ pub fn clone_definition(text: &str, name: &str, renames: &Renames) -> Result<Str
     let document =
         Document::parse(text).map_err(|error| format!("the definition is not valid XML: {error}"))?;
     let (root, uuid) = (document.root_element(), Uuid::new_v4().to_string());
+    let original = root.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
+    let original = original.unwrap_or_default();
     let mut edits: Vec<(Range<usize>, String)> = Vec::new();
     for node in root.descendants().filter(Node::is_element) {
         let (tag, is_top) = (node.tag_name().name(), node.parent() == Some(root));
@@ -107,6 +109,12 @@ pub fn clone_definition(text: &str, name: &str, renames: &Renames) -> Result<Str
         for attribute in node.attributes() {
             let value = match (tag, attribute.name()) {
                 ("source", "file") => renames.get(attribute.value()).cloned(),
+                ("source", "path") | ("log", "file")
+                    if tag == "log"
+                        || node.parent().is_some_and(|device| device.attribute("type") == Some("file")) =>
+                {
+                    Some(clone_path(attribute.value(), original, name))
+                }
                 ("mac", "address") => {
                     let [a, b, c, ..] = Uuid::new_v4().into_bytes();
                     Some(format!("52:54:00:{a:02x}:{b:02x}:{c:02x}"))
@@ -168,6 +176,7 @@ mod tests {
         let text = format!(
             "<domain><name>web</name><uuid>{uuid}</uuid><memory>1024</memory><os><nvram>/c/V/web.fd</nvram></os><devices>\
              <disk><source file='/c/V/web.img'/><backingStore><source file='/c/V/base.img'/></backingStore></disk>\
+             <serial type='file'><source path='/c/V/web.log'/></serial>\
              <interface><mac address='52:54:00:aa:bb:cc'/></interface></devices></domain>"
         );
         let renames = properties(&[("/c/V/web.img", "/c/V/a&b.img"), ("/c/V/web.fd", "/c/V/a&b.fd")]);
@@ -175,6 +184,7 @@ mod tests {
         let read = Definition::read(&clone, Path::new("/c")).unwrap();
         assert_eq!((read.name.as_str(), read.disks), ("a&b", vec![PathBuf::from("/c/V/a&b.img")]));
         assert!(clone.contains("/c/V/base.img") && clone.contains("a&amp;b.fd"), "{clone}");
+        assert!(clone.contains("/c/V/a&amp;b.log"), "{clone}");
         assert!(!clone.contains(uuid) && !clone.contains("aa:bb:cc"), "{clone}");
     }
 }
