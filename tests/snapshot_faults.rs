@@ -70,6 +70,8 @@ fn soak() -> anyhow::Result<()> {
     let count: usize = std::env::var("CSV_TEST_FAULTS").map_or(Ok(1000), |count| count.parse())?;
     let lots: Vec<&str> =
         WEIGHTS.iter().flat_map(|(name, weight)| std::iter::repeat_n(*name, *weight)).collect();
+    let chosen = std::env::var("CSV_TEST_TROUBLE").ok();
+    let lots = chosen.as_ref().map_or(lots, |names| names.split(',').collect());
     let mut rng = Rng::new(!seed);
     let faults = (0..count).map(|_| trouble::named(lots[rng.index(lots.len())]));
     let counts = run(seed, &faults.collect::<anyhow::Result<Vec<_>>>()?)?;
