@@ -67,14 +67,11 @@ impl Guards {
         let grant = {
             let mut book = worker.shared.book();
             let (now, who) = (book.oracle.tick(), worker.name());
-            book.locks.take(number, &who, now);
             book.oracle.note(Some(file), format!("{who}: has lock {lock}, granted at {now}"));
             now
         };
         worker.has_lock = true;
-        let worked = self.guarded_changes(worker, number, file, grant);
-        worker.shared.book().locks.release(number, grant);
-        worked?;
+        self.guarded_changes(worker, number, file, grant)?;
         // A close frees it as well.
         if worker.rng.one_in(2) {
             worker.call_or(&ask(LockMode::Unlock, false), &[libc::EBADF])?.ok();
@@ -102,7 +99,7 @@ impl Guards {
             if !worker.change(&op, &Change::write(at, cells, stamp))? {
                 return Ok(());
             }
-            let wrote = worker.shared.book().locks.wrote(lock, grant, sent);
+            let wrote = worker.shared.book().locks.wrote(lock, &worker.name(), grant, sent);
             if let Err(wrong) = wrote {
                 let recent = worker.shared.book().oracle.recent(Some(file));
                 bail!("{}: {wrong}\n{recent}", worker.name());

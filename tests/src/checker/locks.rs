@@ -1,33 +1,31 @@
-//! Who is inside which exclusive lock, as far as workers were told.
+//! Who has written under which exclusive lock.
+//!
+//! A grant alone proves nothing: one that reaches a node after it was fenced is void, and the node's writes then fail.
 
 use super::history::Moment;
 use std::collections::BTreeMap;
 
-/// See the module's text. The moment at which a lock was granted stands for the grant.
+/// For each lock, the last write that has succeeded under it. The moment at which a lock was granted stands for the grant.
 #[derive(Debug, Default)]
-pub struct Locks(BTreeMap<u32, (Moment, String)>);
+pub struct Locks(BTreeMap<u32, Write>);
+
+#[derive(Debug)]
+struct Write {
+    who: String,
+    grant: Moment,
+    sent: Moment,
+}
 
 impl Locks {
-    /// A worker was told at `now` that it has the lock.
-    pub fn take(&mut self, lock: u32, who: &str, now: Moment) {
-        self.0.insert(lock, (now, who.to_owned()));
-    }
-
-    /// It is about to let it go.
-    pub fn release(&mut self, lock: u32, grant: Moment) {
-        if self.0.get(&lock).is_some_and(|(held, _)| *held == grant) {
-            self.0.remove(&lock);
-        }
-    }
-
     /// A worker changed what the lock guards, by a write that it sent at `sent`.
     ///
     /// # Errors
-    /// Another had been given the lock by then: the write should have failed.
-    pub fn wrote(&self, lock: u32, grant: Moment, sent: Moment) -> Result<(), String> {
-        match self.0.get(&lock) {
-            Some((held, who)) if *held > grant && *held < sent => Err(format!(
-                "two hold lock {lock}: granted at {grant}, and at {held} to {who}; a write sent at {sent} succeeded"
+    /// Another worker has written under a grant that overlaps this one.
+    pub fn wrote(&mut self, lock: u32, who: &str, grant: Moment, sent: Moment) -> Result<(), String> {
+        match self.0.insert(lock, Write { who: who.to_owned(), grant, sent }) {
+            Some(other) if other.grant != grant && other.grant < sent && grant < other.sent => Err(format!(
+                "two hold lock {lock}: {who} wrote at {sent} under a grant of {grant}, and {} at {} under one of {}",
+                other.who, other.sent, other.grant
             )),
             _ => Ok(()),
         }
@@ -41,14 +39,12 @@ mod tests {
     #[test]
     fn a_write_after_the_next_grant_is_a_fault() {
         let mut locks = Locks::default();
-        locks.take(1, "a", 10);
-        locks.wrote(1, 10, 11).unwrap();
-        locks.take(1, "b", 20);
-        locks.wrote(1, 10, 19).unwrap();
-        locks.wrote(1, 10, 21).unwrap_err();
-        locks.release(1, 10);
-        locks.wrote(1, 10, 21).unwrap_err();
-        locks.release(1, 20);
-        locks.wrote(1, 20, 21).unwrap();
+        locks.wrote(1, "a", 10, 11).unwrap();
+        locks.wrote(1, "b", 20, 22).unwrap();
+        locks.wrote(1, "a", 10, 19).unwrap();
+        locks.wrote(1, "b", 20, 23).unwrap();
+        locks.wrote(1, "a", 10, 21).unwrap_err();
+        locks.wrote(1, "b", 20, 24).unwrap_err();
+        locks.wrote(2, "a", 10, 21).unwrap();
     }
 }
