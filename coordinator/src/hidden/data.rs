@@ -1,7 +1,7 @@
 //! File data through the page cache and around it.
 
 use super::{HiddenFs, Result};
-use csv_types::FileId;
+use csv_types::{ByteRange, FileId};
 use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
@@ -32,9 +32,8 @@ impl HiddenFs {
     /// As pwrite; a part may have been written (ENOSPC, EIO).
     pub fn write(&self, file: FileId, offset: u64, data: &[u8]) -> Result<()> {
         let fd = self.changing_fd(file)?;
-        self.reflinks().watch(file, pwrite_full(&fd, data, offset))?;
-        // XFS has just decided which blocks to overwrite in place, and a flush would write them before the journal.
-        self.reflinks().commit_sharing(file)
+        self.reflinks().before_overwrite(file, ByteRange::at(offset, data.len() as u64))?;
+        self.reflinks().watch(file, pwrite_full(&fd, data, offset))
     }
 
     /// Writes at the end of the file, whole against other appends, and tells where. A noted logical size moves along.
@@ -82,6 +81,10 @@ impl HiddenFs {
     pub fn fallocate(&self, file: FileId, mode: u32, offset: u64, len: u64) -> Result<()> {
         let fd = self.changing_fd(file)?;
         let mode = FallocateFlags::from_bits_retain(mode);
+        if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
+            self.reflinks().before_cut(file, offset)?;
+            self.reflinks().before_cut(file, offset.saturating_add(len))?;
+        }
         loop {
             match rustix::fs::fallocate(&fd, mode, offset, len) {
                 Err(Errno::INTR) => {}

@@ -100,6 +100,21 @@ impl Reflinks<'_> {
         if self.history(file)?.is_some() { self.0.commit() } else { Ok(()) }
     }
 
+    /// Makes the blocks of `range` durably private before the coordinator changes their contents (rule 3). XFS would overwrite a
+    /// block in place as soon as its other holder has left, and writeback does not wait for the journal.
+    pub(super) fn before_overwrite(self, file: FileId, range: ByteRange) -> Result<()> {
+        if range.is_empty() || self.history(file)?.is_none() {
+            return Ok(());
+        }
+        self.unshare(file, range.align_out(self.0.align()))?;
+        self.0.commit()
+    }
+
+    /// As [`Reflinks::before_overwrite`], for a change that starts or ends at `offset` and zeroes a part of its block.
+    pub(super) fn before_cut(self, file: FileId, offset: u64) -> Result<()> {
+        self.before_overwrite(file, ByteRange::new(offset - offset % self.0.align(), offset))
+    }
+
     /// Prepares a file for sharing blocks, and changes its history. The caller holds the file's lock.
     pub(crate) fn prepare(self, file: FileId, change: impl FnOnce(&mut History)) -> Result<()> {
         let fs = self.0;

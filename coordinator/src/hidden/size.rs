@@ -81,6 +81,7 @@ impl HiddenFs {
     /// As ftruncate: EISDIR, EINVAL, EFBIG, EPERM.
     pub fn truncate(&self, file: FileId, size: u64) -> Result<()> {
         let fd = self.changing_fd(file)?;
+        self.reflinks().before_cut(file, size)?;
         let noted = Self::logical_size_of(&fd)?.is_some();
         if noted {
             self.no_stale_tail(file, &fd, size)?;

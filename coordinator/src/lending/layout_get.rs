@@ -253,7 +253,7 @@ impl Coordinator {
         match mapped {
             Ok(Mapped::Plan(range, plan)) => {
                 // Also for reading: the node may hold an older right to write in this range, and the new map applies to it.
-                unsharer.commit_map()?;
+                self.fs.reflinks().commit_sharing(want.file)?;
                 Ok(Mapped::Plan(range, Plan { set_id: mode & SET_ID_BITS != 0, ..plan }))
             }
             Ok(mapped) => Ok(mapped),

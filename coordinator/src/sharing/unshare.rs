@@ -50,11 +50,6 @@ impl<'a> Unsharer<'a> {
             || !reflinks.is_unclean(self.file) && self.first_shared(range)?.is_none())
     }
 
-    /// Makes the private extents of a map that was just read durably private (rule 3).
-    pub(crate) fn commit_map(self) -> Result<(), Errno> {
-        self.coordinator.fs.reflinks().commit_sharing(self.file)
-    }
-
     /// Makes `asked` private, and some blocks around it. Returns the range that it worked on, if any.
     pub(crate) async fn unshare(self, asked: ByteRange) -> Result<Option<ByteRange>, MapError> {
         let Unsharer { coordinator, file } = self;

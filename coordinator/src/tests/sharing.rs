@@ -235,7 +235,8 @@ fn rule_3_a_block_is_still_private_after_a_power_cut() {
 
 #[test]
 fn rule_3_holds_for_a_read_grant_and_for_the_coordinators_own_writes() {
-    for is_direct in [true, false] {
+    let punch = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE).cast_unsigned();
+    for change in ["direct", "write", "truncate", "punch"] {
         on_xfs(|rig| {
             let b = rig.node(N2);
             let (file, before) = image(&b, "f", MIB);
@@ -243,17 +244,20 @@ fn rule_3_holds_for_a_read_grant_and_for_the_coordinators_own_writes() {
             let fs = rig.co().fs();
             // Not committed, like a request of the coordinator's own node.
             fs.truncate(at(rig, "g"), 0).unwrap();
-            if is_direct {
-                let grant = b.granted(file, 0, BLOCK, Access::Read);
-                assert!(!is_shared(&grant, 0));
-                rig.write_lun(place(&grant, 0), &[0xee; 4096]);
-            } else {
-                fs.write(file, 0, &[0xee; 4096]).unwrap();
-                rig.write_lun(places(rig, file, ByteRange::new(0, BLOCK))[0], &[0xee; 4096]);
+            match change {
+                "write" => fs.write(file, 0, &[0xee; 4096]).unwrap(),
+                "truncate" => fs.truncate(file, 100).unwrap(),
+                "punch" => fs.fallocate(file, punch, 100, BLOCK).unwrap(),
+                _ => {
+                    let grant = b.granted(file, 0, BLOCK, Access::Read);
+                    assert!(!is_shared(&grant, 0));
+                    rig.write_lun(place(&grant, 0), &[0xee; 4096]);
+                }
             }
+            fs.write_back(file).unwrap();
             drop(b);
             power_cut(rig);
-            assert!(before.starts_with(&contents(rig, "g")), "the clone has the other file's write");
+            assert!(before.starts_with(&contents(rig, "g")), "the clone has the other file's {change}");
         });
     }
 }
