@@ -42,8 +42,7 @@ test("an upload survives a reload and a lost reply, and can be downloaded", asyn
   await page.route(WRITES, async (route) => {
     if (route.request().url().endsWith("=0")) await route.continue({ postData: DATA.subarray(0, 1024) });
   });
-  await upload(page, NAME);
-  await page.waitForRequest(/offset_bytes=1024$/);
+  await Promise.all([page.waitForRequest(/offset_bytes=1024$/), upload(page, NAME)]);
   await button(page, `Pause upload of media/${NAME}`).click();
   await expect(row(page, "unfinished uploads", NAME)).toContainText("1 KiB of 293 KiB");
   await checkAxe(page);
