@@ -333,6 +333,14 @@ fn strangers_are_refused() -> anyhow::Result<()> {
     ensure!(matches!(answer, Err(CallError::NotAllowed(_))), "a forged certificate: {answer:?}");
 
     lab.ctl("n3", &["cluster", "leave"])?;
+    // Each node applies the eviction in its own time, and then writes the files that csvfs reads.
+    for node in ["n1", "n2"] {
+        wait::until(&format!("{node} to learn that n3 has left"), DEADLINE, || {
+            let count = lab.sh(node, &format!("cat {secrets}/members"))?.lines().count();
+            let password = lab.sh(node, &format!("cat {secrets}/smb.password"))?;
+            Ok((count == 2 && password != kept("smb.password")?).then_some(()))
+        })?;
+    }
     let answer = call(&own)?;
     ensure!(matches!(answer, Err(CallError::NotAllowed(_))), "with the key of a node that left: {answer:?}");
     refused(
