@@ -51,12 +51,19 @@ fn data_goes_where_it_is_to(lab: &Lab) -> anyhow::Result<()> {
     lab.ctl("n1", &["network", "use", "data", SECOND])?;
     wait_way(lab, "n3", "n2", true)?;
     lab.wait_mode("n3", "block-redirected")?;
-    let before = [sent(lab, "n3", "eth0")?, sent(lab, "n3", "eth1")?];
-    lab.sh(
-        "n3",
-        &format!("dd if=/dev/urandom of={MOUNT}/big bs=1M count={PAYLOAD_MIB} conv=fsync 2>/dev/null"),
-    )?;
-    let [first, second] = [sent(lab, "n3", "eth0")? - before[0], sent(lab, "n3", "eth1")? - before[1]];
+    let write = |name: &str| -> anyhow::Result<[u64; 2]> {
+        let before = [sent(lab, "n3", "eth0")?, sent(lab, "n3", "eth1")?];
+        lab.sh(
+            "n3",
+            &format!("dd if=/dev/urandom of={MOUNT}/{name} bs=1M count={PAYLOAD_MIB} conv=fsync 2>/dev/null"),
+        )?;
+        Ok([sent(lab, "n3", "eth0")? - before[0], sent(lab, "n3", "eth1")? - before[1]])
+    };
+    // csvd lists the new address before it has passed it to csvfs.
+    wait::until("csvfs of n3 to use the second network", DEADLINE, || {
+        Ok((write("probe")?[1] > PAYLOAD_MIB << 20).then_some(()))
+    })?;
+    let [first, second] = write("big")?;
     ensure!(
         second > PAYLOAD_MIB << 20 && first < 1 << 20,
         "by the first network {first} bytes, by the second {second}"
