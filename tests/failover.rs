@@ -224,7 +224,7 @@ fn coordinator_crashes() -> anyhow::Result<()> {
     let mut growing = Growing::start(&lab)?;
     let slowest = under_load(&lab, &slow, || {
         for round in 0..rounds {
-            ensure!(lab.owner("n1")? == "n2", "n2 does not coordinate");
+            ensure!(lab.owner("n2")? == "n2", "n2 does not coordinate");
             growing.grow(round.into())?;
             let epoch = lab.state("n1")?.epoch;
             let began = Instant::now();

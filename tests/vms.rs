@@ -71,7 +71,7 @@ fn machines_of_a_crashed_node_run_again() -> anyhow::Result<()> {
     let groups = Groups::of(&lab, "n1");
     let home = |machine: &Machine| groups.owner(machine.name());
     for crashed in ["n3", "n2"] {
-        ensure!(lab.owner("n1")? == "n2", "n2 does not coordinate the volume");
+        ensure!(lab.owner("n2")? == "n2", "n2 does not coordinate the volume");
         let (gone, others): (Vec<usize>, Vec<usize>) = {
             let homes: Vec<String> = machines.iter().map(home).collect::<anyhow::Result<_>>()?;
             (0..machines.len()).partition(|index| homes[*index] == crashed)

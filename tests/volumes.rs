@@ -112,6 +112,11 @@ fn a_node_that_is_cut_off_says_so(lab: &Lab) -> anyhow::Result<()> {
     lab.wait_mode("n3", "block-redirected").map(drop)
 }
 
+/// n1 may apply a removal after the node that has reported it.
+fn wait_removed(lab: &Lab) -> anyhow::Result<()> {
+    wait::until("n1 to list no volume", DEADLINE, || Ok(volume_row(lab)?.is_none().then_some(())))
+}
+
 /// Registrations on the LUN, as the lab's storage has them.
 fn registrations(lab: &Lab) -> anyhow::Result<Vec<String>> {
     let registry = std::fs::read_to_string(lab.lun_image().with_extension("img.pr"))?;
@@ -131,7 +136,7 @@ fn a_removed_volume_leaves_its_lun_free(lab: &Lab) -> anyhow::Result<()> {
     let removed = csvctl(lab, "n3", &["volume", "remove", VOLUME])?;
     ensure!(removed.stderr.is_empty(), "something is left: {}", removed.stderr);
     ensure!(registrations(lab)?.is_empty(), "the LUN is not free: {:?}", registrations(lab)?);
-    ensure!(volume_row(lab)?.is_none(), "it is still there");
+    wait_removed(lab)?;
     lab.lab("restart", &["n2", "--wait-s", "0"])?;
     wait_state(lab, "n1", "n2", "Up")?;
     lab.ctl("n1", &["volume", "add", &VOLUME.to_lowercase()])?;
@@ -189,8 +194,8 @@ fn remove_from_dead_lun(fail_paths: impl FnOnce(&Lab) -> anyhow::Result<()>) -> 
     ensure!(events.contains("stay on its LUN until a node can reach it"), "{events}");
     let removed = csvctl(&lab, "n2", &["volume", "remove", VOLUME])?;
     ensure!(removed.stderr.contains("the volume is removed, but"), "it says {:?}", removed.stderr);
-    ensure!(volume_row(&lab)?.is_none(), "it is still there");
-    let events = lab.ctl("n1", &["events"])?;
+    wait_removed(&lab)?;
+    let events = lab.ctl("n2", &["events"])?;
     ensure!(events.contains("cannot free the LUN"), "{events}");
     println!("dead: {}", removed.stderr.trim());
 

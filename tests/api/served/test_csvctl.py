@@ -4,7 +4,7 @@ import json
 import subprocess
 
 import pytest
-from lab import CSVCTL, DEADLINE_S, ctl, on
+from lab import CSVCTL, DEADLINE_S, ctl, on, until
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def test_a_vm_is_managed_from_a_workstation(remote):
     shown = json.loads(remote("--json vm show far", "read"))
     assert (shown["state"], shown["guest"], shown["properties_with_defaults"]) == ("paused", None, [])
     remote("vm stop far --kill", "operate")
-    assert json.loads(remote("--json vm list")) == json.loads(ctl("--json", "vm", "list"))
+    until(lambda: json.loads(remote("--json vm list")) == json.loads(ctl("--json", "vm", "list")))
     remote("vm remove far")
     on("n1", "rm", image)
 
