@@ -1,5 +1,7 @@
 //! Sends a snapshot as a stream, and builds its files from one. [`csv_ondisk::stream`] has the format.
 
+#[cfg(test)]
+mod random_streams;
 mod receive;
 mod send;
 #[cfg(test)]

@@ -29,6 +29,8 @@ use uuid::Uuid;
 pub(crate) const DIRECTORY: &str = ".csv-receive";
 /// After a crash, at most this much data is sent again.
 const CHECKPOINT_BYTES: u64 = 256 << 20;
+/// Free space is checked after this much data, so that a transfer cannot fill the volume under its VMs.
+const SPACE_CHECK_BYTES: usize = 8 << 20;
 
 /// The unfinished transfers of a volume.
 #[derive(Debug)]
@@ -161,7 +163,7 @@ impl<R: Read> Receiver<R> {
             open: None,
             unsynced: 0,
         };
-        let mut is_built = false;
+        let (mut is_built, mut unchecked) = (false, 0);
         let outcome = loop {
             let step = self.frames.next().and_then(|(frame, reached)| {
                 if let Frame::Entry(entry) = frame {
@@ -172,6 +174,13 @@ impl<R: Read> Receiver<R> {
                     stage.build(base)?;
                     is_built = true;
                 }
+                if let Frame::Data(_, data) = frame {
+                    unchecked += data.len();
+                }
+                if unchecked >= SPACE_CHECK_BYTES {
+                    inbox.check_space()?;
+                    unchecked = 0;
+                }
                 stage.apply(frame, reached)
             });
             if !matches!(step, Ok(false)) {
@@ -181,7 +190,8 @@ impl<R: Read> Receiver<R> {
         match outcome {
             Ok(_) => Ok(Staged(stage)),
             Err(error) if is_built && stage.checkpoint().is_ok() => Err(error.context(format!(
-                "interrupted; continue with `csvctl snapshot send --resume {}`",
+                "interrupted; continue with `csvctl snapshot send --resume {}`, or free its space with \
+                 `csvctl snapshot receive --discard`",
                 stage.token
             ))),
             Err(error) => {
@@ -254,7 +264,8 @@ impl Stage {
                 is_same,
                 "the stream resumes a transfer that this volume does not have; send it without --resume"
             );
-            return Ok(());
+            // An older token rewrites data that the stored position counts as complete.
+            return self.checkpoint();
         }
         for removed in [fs::remove_file(self.dir.join("progress")), fs::remove_dir_all(self.dir.join("tree"))]
         {

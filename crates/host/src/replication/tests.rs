@@ -1,6 +1,7 @@
 use super::*;
 use csv_admin::model::{ChangedRange, FileChange, FileDiff, SnapshotOrigin};
 use std::fs;
+use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -91,6 +92,27 @@ fn an_interrupted_transfer_resumes_only_where_it_stopped() {
     let rest = stream(from.path(), None, &all, token.position);
     assert!(rest.len() < MIB + 4096);
     assert!(fs::read(receive(to.path(), &rest, None).unwrap().join("vm/disk")).unwrap() == image);
+}
+
+#[test]
+fn resuming_with_an_older_token_moves_the_stored_position_back_first() {
+    /// Fails the test unless a crash at this point of the stream would resume at 1 MiB.
+    struct Crash<'a>(&'a Inbox);
+    impl Read for Crash<'_> {
+        fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
+            assert_eq!(self.0.tokens().unwrap()[0].position.offset, 1 << 20);
+            Ok(0)
+        }
+    }
+    let ((from, _, all), to) = (source(), tempfile::tempdir().unwrap());
+    receive(to.path(), &stream(from.path(), None, &all, Position::default())[..5 * MIB / 2], None)
+        .unwrap_err();
+    let inbox = Inbox::open(to.path()).unwrap();
+    let older = Position { offset: 1 << 20, ..inbox.tokens().unwrap()[0].position };
+    let again = stream(from.path(), None, &all, older);
+    let error =
+        Receiver::open(again[..3 * MIB / 2].chain(Crash(&inbox))).unwrap().receive(&inbox, None).unwrap_err();
+    assert!(format!("{error:#}").contains("ends early"), "{error:#}");
 }
 
 #[test]
