@@ -73,3 +73,4 @@ pub use lending::smb_right::{SmbGuard, SmbRight};
 pub use life::StartError;
 pub use operations::rules::changed;
 pub use options::{Confirm, EventSink, Fence, FsKind, Limits, Options, Order, Outbox, Refusal, SessionRef};
+pub use sharing::snapshot_count;

@@ -287,6 +287,16 @@ impl Catalog<'_> {
     }
 }
 
+/// The number of snapshots. `None` if the volume does not support them, or cannot be read.
+#[must_use]
+pub fn snapshot_count(coordinator: &Coordinator) -> Option<u64> {
+    match Catalog(coordinator).directory() {
+        // Each subdirectory adds a link.
+        Some(dir) => Some(u64::from(coordinator.fs.attr(dir).ok()?.nlink).saturating_sub(2)),
+        None => coordinator.fs.reflinks().is_enabled().then_some(0),
+    }
+}
+
 pub(super) fn name_taken(name: &str) -> Refusal {
     RefusalKind::Conflict
         .because(format!("snapshot {name} already exists; choose another name, or delete it"))

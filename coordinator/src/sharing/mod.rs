@@ -25,6 +25,7 @@ mod unshare;
 mod workspace;
 
 pub(crate) use catalog::Catalog;
+pub use catalog::snapshot_count;
 pub(crate) use range_clone::RangeClone;
 pub(crate) use requests::serve;
 pub(crate) use unshare::Unsharer;

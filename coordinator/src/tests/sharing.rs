@@ -119,6 +119,7 @@ fn snapshots_move_together_and_the_image_stays_in_place() {
         for name in ["s1", "s2", "s3"] {
             snapshot(&b, name, &["f"]);
         }
+        assert_eq!(crate::snapshot_count(rig.co()), Some(3));
         assert!(is_shared(&b.granted(file, 0, BLOCK, Access::Read), 0), "shared blocks are read directly");
         write_directly(rig, &b, (file, &mut data), MIB + BLOCK, 0xee);
         assert_eq!(places(rig, file, all), home);

@@ -389,7 +389,7 @@ mod tests {
     #[test]
     fn space_fencing_and_the_certificate_are_watched() {
         let (bed, mut row) = (bed(), row(1, "A"));
-        row.load.space = Some(Space { size_bytes: 1000, free_bytes: 150 });
+        row.load.space = Some(Space { size_bytes: 1000, free_bytes: 150, snapshots: None });
         let mut facts = facts(&bed, row);
         facts.certificate_ends_unix_ms = Some(bed.now + ENDING_MS - 1);
         facts.view.reports.get_mut(&n(1)).unwrap().volumes.entry("A".into()).or_default().cannot_fence = true;

@@ -163,6 +163,10 @@ fn volumes(page: &mut Page, facts: &Facts) {
     spaces().for_each(|(name, space)| page.put(&[("volume", name)], space.size_bytes));
     page.family("volume_free_bytes", "Free space in the file system.");
     spaces().for_each(|(name, space)| page.put(&[("volume", name)], space.free_bytes));
+    page.family("volume_snapshots", "Snapshots on the volume; reported only for volumes that support them.");
+    for (name, space) in spaces() {
+        space.snapshots.iter().for_each(|count| page.put(&[("volume", name)], count));
+    }
 }
 
 fn io(page: &mut Page, own: &[&admin::VolumeState]) {

@@ -548,6 +548,8 @@ impl Latencies {
 pub struct Space {
     pub size_bytes: u64,
     pub free_bytes: u64,
+    /// The number of snapshots, if the volume supports them.
+    pub snapshots: Option<u64>,
 }
 
 /// What the programs of one node have asked of one volume since csvfs started.
