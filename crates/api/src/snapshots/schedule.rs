@@ -93,11 +93,11 @@ impl Plan {
         u64::from(self.definition.spec.every_s.max(1)) * 1000
     }
 
-    /// The start of the current interval, if it has no snapshot yet. Intervals that were missed are not made up for.
+    /// The start of the current interval, if it has no snapshot yet or pruning has failed. Missed intervals are skipped.
     pub(crate) fn due_slot(&self, now_unix_ms: u64) -> Option<u64> {
         let slot = now_unix_ms - now_unix_ms % self.every_ms();
         // Not `<`: a clock that was once far ahead must not stop the schedule.
-        (self.progress.slot_unix_ms != Some(slot)).then_some(slot)
+        (self.progress.slot_unix_ms != Some(slot) || self.progress.error.is_some()).then_some(slot)
     }
 
     /// The name comes from the interval, so a second leader cannot take a second snapshot.
@@ -115,9 +115,20 @@ impl Plan {
         !part.label().is_received && part.label().schedule.as_ref() == Some(&self.name)
     }
 
+    /// The snapshot that was taken last, whatever the clock has done since.
+    pub(crate) fn latest<'a>(&self, parts: &'a [Part]) -> Option<&'a Part> {
+        parts
+            .iter()
+            .find(|part| self.owns(part) && Some(part.label().created_unix_ms) == self.progress.taken_unix_ms)
+    }
+
     /// The snapshots beyond the newest `keep`, oldest first. `parts` is ordered by age.
     pub(crate) fn expired(&self, parts: &[Part], keep: u32) -> Vec<Uuid> {
-        let needed = [self.replica.base.map(|(id, _)| id), self.replica.sending];
+        let needed = [
+            self.replica.base.map(|(id, _)| id),
+            self.replica.sending,
+            self.latest(parts).map(|part| part.label().id),
+        ];
         let mut expired = beyond(parts.iter().filter(|part| self.owns(part)), keep);
         expired.retain(|id| !needed.contains(&Some(*id)));
         expired
@@ -175,13 +186,13 @@ pub(crate) fn alerts(db: &ClusterDb, now_unix_ms: u64) -> Vec<Alert> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::super::sets::tests::part;
     use super::*;
 
     const HOUR_MS: u64 = 3_600_000;
 
-    fn hourly() -> Plan {
+    pub(crate) fn hourly() -> Plan {
         let spec = ScheduleSpec {
             every_s: 3600,
             keep: 2,
@@ -201,6 +212,8 @@ mod tests {
         assert_eq!(plan.due_slot(6 * HOUR_MS - 1), None);
         assert_eq!(plan.due_slot(9 * HOUR_MS), Some(9 * HOUR_MS));
         assert_eq!(plan.due_slot(HOUR_MS), Some(HOUR_MS), "the clock was corrected");
+        plan.progress.error = Some("cannot prune".into());
+        assert_eq!(plan.due_slot(6 * HOUR_MS - 1), Some(5 * HOUR_MS));
     }
 
     #[test]
@@ -214,6 +227,8 @@ mod tests {
         assert_eq!(plan.expired(&parts, 2), [1, 4, 5].map(Uuid::from_u128));
         (plan.replica.base, plan.replica.sending) = (Some((Uuid::from_u128(1), 0)), Some(Uuid::from_u128(5)));
         assert_eq!(plan.expired(&parts, 2), [Uuid::from_u128(4)]);
+        (parts[4].snapshot.label.created_unix_ms, plan.progress.taken_unix_ms) = (9, Some(9));
+        assert!(plan.expired(&parts, 2).is_empty());
     }
 
     #[test]

@@ -26,9 +26,16 @@ const ERROR_CHARS_MAX: usize = 500;
 struct Jobs {
     running: BTreeMap<String, JoinHandle<bool>>,
     failed_at: BTreeMap<String, Instant>,
+    last_started: String,
 }
 
 impl Jobs {
+    /// The plans, which are ordered by name, beginning after the one that was started last. No plan can keep another waiting.
+    fn in_turn<'a>(&self, plans: &'a [Plan]) -> impl Iterator<Item = &'a Plan> + use<'a> {
+        let (served, waiting) = plans.split_at(plans.partition_point(|plan| plan.name <= self.last_started));
+        waiting.iter().chain(served)
+    }
+
     /// Starts `work`, unless it is running, has just failed, or too much else is running. It returns true on success.
     fn start(&mut self, name: &str, work: impl FnOnce() -> bool + Send + 'static) {
         for (name, job) in std::mem::take(&mut self.running) {
@@ -45,6 +52,7 @@ impl Jobs {
         {
             let job = std::thread::Builder::new().name("api-schedule".into()).spawn(work);
             self.running.extend(job.ok().map(|job| (name.to_owned(), job)));
+            name.clone_into(&mut self.last_started);
         }
     }
 }
@@ -54,13 +62,11 @@ pub(crate) fn run(api: &Api) -> ! {
     loop {
         std::thread::sleep(POLL);
         let Ok(Some((plans, now_unix_ms))) = own_plans(&*api.node) else { continue };
-        for plan in &plans {
-            if plan.due_slot(now_unix_ms).is_some() {
-                snapshots.start(&plan.name, job(&api.node, &plan.name, take_and_prune));
-            }
-            if plan.needs_replication() {
-                transfers.start(&plan.name, job(&api.node, &plan.name, replicate));
-            }
+        for plan in snapshots.in_turn(&plans).filter(|plan| plan.due_slot(now_unix_ms).is_some()) {
+            snapshots.start(&plan.name, job(&api.node, &plan.name, take_and_prune));
+        }
+        for plan in transfers.in_turn(&plans).filter(|plan| plan.needs_replication()) {
+            transfers.start(&plan.name, job(&api.node, &plan.name, replicate));
         }
         for volume in full_volumes(api) {
             let (node, name) = (api.node.clone(), volume.clone());
@@ -122,6 +128,7 @@ fn take_and_prune(node: &dyn Backend, plan: Plan) -> Result<()> {
         let db = node.fresh_db()?;
         // A transfer may have begun meanwhile.
         let (plan, parts) = (Plan::named(&db, &plan.name), Inventory::read(node, &db, None, false).parts);
+        let plan = plan.map(|plan| Plan { progress: progress.clone(), ..plan });
         let expired = plan.map(|plan| plan.expired(&parts, plan.definition.spec.keep)).unwrap_or_default();
         expired.into_iter().try_for_each(|id| delete(node, &parts, id))
     });
@@ -162,16 +169,19 @@ fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
         return Ok(());
     }
     let (key, mut replica) = (&keys(&plan.name)[2], plan.replica.clone());
-    let outcome = next_to_send(node, &plan).and_then(|part| {
-        replica.sending = Some(part.label().id);
-        record(node, &plan, key, &replica)?;
-        let mut command = programs::csvctl(node, TRANSFER_LIMIT_S);
-        command.args(["snapshot", "replicate", &part.label().name]).args([
-            format!("--volume={}", part.volume),
-            format!("--to={}", replica.target),
-            format!("--keep={}", plan.definition.spec.keep),
-        ]);
-        programs::run(&mut command, &())?;
+    let outcome = node.fresh_db().and_then(|db| {
+        let parts = Inventory::read(node, &db, None, false).parts;
+        let part = match parts.iter().find(|part| plan.owns(part) && Some(part.label().id) == replica.sending)
+        {
+            Some(interrupted) if transfer(node, &plan, interrupted, &["--resume-only"])? => interrupted,
+            _ => {
+                let newest = newest_to_send(&plan, &parts)?;
+                replica.sending = Some(newest.label().id);
+                record(node, &plan, key, &replica)?;
+                transfer(node, &plan, newest, &[])?;
+                newest
+            }
+        };
         let base = Some((part.label().id, part.label().created_unix_ms));
         replica = Replica { base, sending: None, ..replica.clone() };
         Ok(())
@@ -180,17 +190,27 @@ fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
     record(node, &plan, key, &replica).and(outcome)
 }
 
-/// The snapshot whose transfer was interrupted, or else the newest.
-fn next_to_send(node: &dyn Backend, plan: &Plan) -> Result<Part> {
-    let inventory = Inventory::read(node, &*node.fresh_db()?, None, false);
-    let own = || inventory.parts.iter().filter(|part| plan.owns(part));
-    let part = own().find(|part| Some(part.label().id) == plan.replica.sending).or_else(|| own().next_back());
+/// Returns true if the destination has the snapshot afterwards.
+fn transfer(node: &dyn Backend, plan: &Plan, part: &Part, options: &[&str]) -> Result<bool> {
+    let mut command = programs::csvctl(node, TRANSFER_LIMIT_S);
+    command.args(["snapshot", "replicate", &part.label().name]).args(options).args([
+        format!("--volume={}", part.volume),
+        format!("--to={}", plan.replica.target),
+        format!("--keep={}", plan.definition.spec.keep),
+    ]);
+    let reply: serde_json::Value =
+        serde_json::from_slice(&programs::run(&mut command, &())?).map_err(Problem::internal)?;
+    Ok(reply["present"] == true)
+}
+
+fn newest_to_send<'a>(plan: &Plan, parts: &'a [Part]) -> Result<&'a Part> {
+    let part = plan.latest(parts).or_else(|| parts.iter().rfind(|part| plan.owns(part)));
     let part = part.filter(|part| plan.replica.base.is_none_or(|(id, _)| id != part.label().id));
     match part.ok_or_else(|| Problem::conflict("its newest snapshot is deleted or unavailable"))? {
         part if part.label().volumes.len() > 1 => {
             Err(Problem::conflict("a snapshot of several volumes cannot be replicated"))
         }
-        part => Ok(part.clone()),
+        part => Ok(part),
     }
 }
 
@@ -223,4 +243,18 @@ fn make_room(node: &dyn Backend, volume: &str) -> Result<()> {
     );
     node.event("snapshot-pruned", text);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::schedule::tests::hourly;
+    use super::*;
+
+    #[test]
+    fn schedules_take_turns() {
+        let (plans, mut jobs) =
+            (["a", "b", "c"].map(|name| Plan { name: name.into(), ..hourly() }), Jobs::default());
+        jobs.start("b", || true);
+        assert_eq!(jobs.in_turn(&plans).map(|plan| &plan.name).collect::<Vec<_>>(), ["c", "a", "b"]);
+    }
 }

@@ -65,6 +65,9 @@ pub(crate) struct ReplicateArgs {
     /// Keep only this many snapshots of the same schedule there.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// Complete an interrupted transfer, but do not start a new one.
+    #[arg(long)]
+    resume_only: bool,
 }
 
 /// The JSON of `receive --status`.
@@ -267,7 +270,7 @@ fn receiver(to: &Destination, target: &Target, more: &[String]) -> Result<Comman
 }
 
 pub(super) fn replicate(
-    ReplicateArgs { snapshot, to, keep }: &ReplicateArgs,
+    ReplicateArgs { snapshot, to, keep, resume_only }: &ReplicateArgs,
     target: &Target,
     json: bool,
 ) -> Result<()> {
@@ -286,14 +289,16 @@ pub(super) fn replicate(
     let status: Status =
         serde_json::from_slice(&reply.stdout).context("the destination's reply is not understood")?;
     let is_missing = !status.snapshots.contains(&id);
-    if is_missing {
+    let tokens = || status.tokens.iter().filter_map(|token| token.parse::<Token>().ok());
+    let is_sent = is_missing && (!resume_only || tokens().any(|token| token.snapshot == id));
+    if is_sent {
         let can_resume = |token: &Token| {
             token.snapshot == id
                 && token
                     .base
                     .is_none_or(|base| source.with_id(base).is_some() && status.snapshots.contains(&base))
         };
-        let resumed = status.tokens.iter().filter_map(|token| token.parse().ok()).find(can_resume);
+        let resumed = tokens().find(can_resume);
         // A schedule keeps only its newest replicated snapshot from being pruned, even if that has other paths.
         let own = &source.snapshot.origin;
         let is_related = |other: &&Snapshot| {
@@ -311,10 +316,14 @@ pub(super) fn replicate(
         let is_received = child.wait()?.success();
         sent.and_then(|()| if is_received { Ok(()) } else { bail!("the destination refused the snapshot") })?;
     }
-    let text = output::either(is_missing, "was replicated", "is there already");
+    let text = match (is_sent, is_missing) {
+        (true, _) => "was replicated",
+        (false, true) => "has no transfer to resume",
+        (false, false) => "is there already",
+    };
     output::result(
         json,
-        &json!({ "name": snapshot.name, "sent": is_missing }),
+        &json!({ "name": snapshot.name, "sent": is_sent, "present": is_sent || !is_missing }),
         &format!("Snapshot {} {text}.", snapshot.name),
     );
     Ok(())
