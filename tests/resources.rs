@@ -264,14 +264,14 @@ fn gone_for_good(lab: &Lab) -> anyhow::Result<()> {
     let began = Instant::now();
     kill_csvd(lab, "n2")?;
     let is_there = format!("kill -0 {old} 2>/dev/null && echo there || echo gone");
-    wait::until("the application of n2 to end", DEADLINE, || {
+    let ran_twice = wait::until("the application of n2 to end", DEADLINE, || {
         // Never both.
         let elsewhere = groups.group("roams")?.owner.map(|owner| owner.0) != Some(2)
             && groups.resource("roams")?.status.state == ResourceState::Online;
         let there = lab.sh("n2", &is_there)?.trim() == "there";
-        ensure!(!(elsewhere && there), "it is on n2 and elsewhere");
-        Ok((!there).then_some(()))
+        Ok((elsewhere || !there).then_some(there))
     })?;
+    ensure!(!ran_twice, "it is on n2 and elsewhere");
     let ended = began.elapsed();
     groups.wait("roams", "to run elsewhere", DEADLINE, |group| {
         group.state == GroupState::Online && group.owner.map(|owner| owner.0) != Some(2)
