@@ -179,11 +179,37 @@ fn fails_over(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     is_only_on(lab, &groups.owner(NAME)?)
 }
 
+/// A disk that the definition drops for the next start is still written, so a snapshot must hold it.
+fn snapshot_has_the_live_disks(lab: &Lab) -> anyhow::Result<()> {
+    let definition = &Groups::of(lab, "n1").resource(NAME)?.properties["definition"];
+    let script = format!(
+        "set -e; cd {MOUNT}; cp {definition} unedited; truncate -s 1M next.img
+         sed -i \"s,<source file='[^']*',<source file='{MOUNT}/next.img',\" {definition}
+         csvctl vm snapshot {NAME} edited; cp unedited {definition}; sync {definition}
+         test $(find .snapshots/{NAME}@edited -name '*.img' | wc -l) = 2
+         csvctl snapshot delete {NAME}@edited"
+    );
+    lab.sh("n1", &script).map(drop)
+}
+
+/// The guest is stopped. The rest of the test runs on the restored files.
+fn is_restored_and_cloned(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
+    let (image, definition) =
+        (machine.image(), &Groups::of(lab, "n1").resource(NAME)?.properties["definition"]);
+    let script = format!(
+        "set -e; csvctl vm snapshot {NAME} stopped; truncate -s 0 {image} {definition}; csvctl vm restore {NAME} stopped
+         csvctl vm clone {NAME} web2 --snapshot stopped; cmp {image} {clone}
+         csvctl vm start web2; csvctl vm stop web2 --kill; csvctl vm remove web2",
+        clone = image.replace(NAME, "web2")
+    );
+    lab.sh("n1", &script).map(drop)
+}
+
 #[test]
 fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
     let guest = Guest::make()?;
     let args = ["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"];
-    let lab = Lab::up_with("libvirt", "ext4", &args)?;
+    let lab = Lab::up_with("libvirt", "xfs", &args)?;
     NODES.iter().try_for_each(|node| start_libvirt(&lab, node))?;
     let machine = Machine::make(&lab, &guest, "n1", NAME)?;
     define(&lab, &machine)?;
@@ -205,11 +231,13 @@ fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
     lab.sh("n1", &format!("{START}; sleep 1"))?;
     is_only_on(&lab, "n1")?;
     machine.console.check(1)?;
+    snapshot_has_the_live_disks(&lab)?;
 
     let unmounted = machine.console.unmounted();
     lab.ctl("n1", &["vm", "stop", NAME])?;
     ensure!(machine.console.unmounted() > unmounted, "the guest was not shut down in good order");
     ensure!(lab.sh("n1", "virsh list --all --name")?.trim().is_empty(), "libvirt knows a guest that is off");
+    is_restored_and_cloned(&lab, &machine)?;
     lab.ctl("n1", &["vm", "start", NAME])?;
     machine.console.wait_boot(2, BOOT)?;
     hosts_die_in_moves(&lab, &machine)?;

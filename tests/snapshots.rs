@@ -39,7 +39,7 @@ fn json(lab: &Lab, node: &str, command: &str) -> anyhow::Result<Value> {
 }
 
 fn up(suite: &str) -> anyhow::Result<Lab> {
-    let lab = Lab::up_with(suite, "xfs", &["--size", "512M"])?;
+    let lab = Lab::up_with(suite, "xfs", &["--size", "512M", "--coordinator", "n1"])?;
     sh(&lab, "n2", "mkdir d; head -c 8M /dev/urandom >d/a; truncate -s 16M d/a; sync d/a d .")?;
     Ok(lab)
 }
@@ -148,6 +148,12 @@ fn streams_are_incremental_checked_and_resumable() -> anyhow::Result<()> {
     let sums = |name| sh(&lab, "n3", &format!("cd .snapshots/{name}; sha256sum d/*"));
     let expected = (sums("one")?, sums("two")?);
 
+    sh(&lab, "n2", "echo newer >d/new; ln -sf new d/link; csvctl snapshot restore two d/link")?;
+    ensure!(
+        sh(&lab, "n2", "readlink d/link; cat d/new")? == "a\nnewer\n",
+        "the link's present target was restored"
+    );
+
     let diff = json(&lab, "n3", "snapshot diff one two")?;
     let range = &diff[0]["ranges"][0];
     ensure!(diff[0]["path"] == "d/a" && diff[1]["change"] == "added", "{diff}");
@@ -191,6 +197,15 @@ fn a_running_vm_is_snapshotted_cloned_and_restored() -> anyhow::Result<()> {
     refused(&lab, "n1", "csvctl vm restore a before", "stop")?;
 
     sh(&lab, "n2", "csvctl vm stop a; put d/a 0 4; csvctl resource set a --set memory_mib=64")?;
+    sh(
+        &lab,
+        "n2",
+        &format!("qemu-img create -f qcow2 -F raw -b a d/c.qcow2; csvctl vm add c --disk {MOUNT}/d/c.qcow2"),
+    )?;
+    refused(&lab, "n1", "csvctl vm restore a before", "VM c uses")?;
+    sh(&lab, "n2", "csvctl vm remove c; mv d/a d/moved; ln -s moved d/a")?;
+    refused(&lab, "n2", "csvctl vm restore a before", "no longer leads")?;
+    sh(&lab, "n2", "mv d/moved d/a")?;
     sh(&lab, "n3", "csvctl vm restore a before; csvctl vm start a")?;
     is_everywhere(&lab, "d/a", &first)?;
     ensure!(properties("a")? == original, "the definition was not restored");
@@ -217,6 +232,24 @@ fn on_ext4_a_clone_is_a_copy_and_a_snapshot_is_refused() -> anyhow::Result<()> {
     lab.finish()
 }
 
+/// A transfer to `Far` stops before that volume is full, and can be resumed when there is space.
+fn a_transfer_leaves_space(lab: &Lab) -> anyhow::Result<()> {
+    let free_mib = "$(df --output=avail -m ../Far | tail -n 1)";
+    sh(
+        lab,
+        "n1",
+        &format!(
+            "yes | head -c 64M >large; csvctl snapshot create large large; fallocate -l $(({free_mib} - 48))M ../Far/filler"
+        ),
+    )?;
+    refused(lab, "n1", "csvctl snapshot replicate large --to Far", "95 % full")?;
+    sh(lab, "n1", "put ../Far/same 1024 256; truncate -s 0 ../Far/filler")?;
+    let receive = "csvctl snapshot receive --volume Far";
+    sh(lab, "n2", &format!("csvctl snapshot send --resume $({receive} --status) | {receive}"))?;
+    ensure!(hash(lab, "n2", "../Far/.snapshots/large/large")? == hash(lab, "n2", "large")?);
+    Ok(())
+}
+
 #[test]
 fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()> {
     const PAIR: [&str; 2] = ["n1", "n2"];
@@ -228,11 +261,25 @@ fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()
         r#"csvctl volume create --name Far --lun "$(grep '^Far = ' /etc/csv/csv.toml | cut -d'"' -f2)""#,
     )?;
     sh(&lab, "n1", "csvctl volume add Far; mkdir d; put d/a 0 1024; sync d .")?;
+    PAIR.iter().try_for_each(|node| sh(&lab, node, "csvctl volume wait Far").map(drop))?;
     // The parts of one snapshot are different data, so neither is a base or a replica of the other.
     sh(&lab, "n1", "put same 0 64; put ../Far/same 0 64; csvctl snapshot create both same ../Far/same")?;
     sh(&lab, "n1", "csvctl snapshot create solo same; csvctl snapshot replicate solo --to Far")?;
     ensure!(hash(&lab, "n2", "../Far/.snapshots/solo/same")? == hash(&lab, "n2", "same")?);
     refused(&lab, "n1", "csvctl snapshot replicate both --volume Volume1 --to Far", "another snapshot")?;
+    ensure!(
+        json(&lab, "n1", "snapshot replicate both --volume Volume1 --to Far --resume-only")?["present"]
+            == false
+    );
+
+    sh(&lab, "n1", "put ../Far/same 0 1; csvctl snapshot delete solo")?;
+    let newer = hash(&lab, "n2", "../Far/same")?;
+    refused(&lab, "n1", "exec 3<same; csvctl snapshot restore both", "open")?;
+    refused(&lab, "n1", "csvctl snapshot restore solo", "--volume")?;
+    ensure!(hash(&lab, "n2", "../Far/same")? == newer, "a refused restore has changed a file");
+    sh(&lab, "n1", "csvctl snapshot restore both")?;
+    ensure!(hash(&lab, "n2", "../Far/same")? == hash(&lab, "n2", "../Far/.snapshots/both/same")?);
+    a_transfer_leaves_space(&lab)?;
 
     sh(&lab, "n1", "csvctl snapshot schedule set often d --every 10s --keep 2 --replicate-to Far")?;
     let arrives = || {

@@ -1,5 +1,6 @@
 //! Decodes a request about snapshots or clones, runs it, and encodes the reply.
 
+use super::restore::Mode;
 use super::{Catalog, Error, Result, compare, restore, taking};
 use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
@@ -40,7 +41,12 @@ async fn run(coordinator: &Coordinator, call: &Call, request: Request) -> Result
         Request::Release(key) => taking::release(coordinator, &key).await?,
         Request::Hold { key, is_held } => catalog.hold(&key, is_held).await?,
         Request::Delete(key) => catalog.delete(&key).await?,
-        Request::Restore { key, paths } => restore::restore(coordinator, call, &key, &paths).await?,
+        Request::Restore { key, paths } => {
+            restore::restore(coordinator, call, &key, &paths, Mode::Apply).await?
+        }
+        Request::CheckRestore { key, paths } => {
+            restore::restore(coordinator, call, &key, &paths, Mode::Check).await?
+        }
         Request::Clone { source, target } => restore::clone(coordinator, call, &source, &target).await?,
         Request::Finish(key) => return Ok(Reply::Taken(Box::new(taking::finish(coordinator, &key).await?))),
         Request::List { after, with_usage } => return catalog.list(after.as_deref(), with_usage),

@@ -75,11 +75,19 @@ fn check_wanted(coordinator: &Coordinator, call: &Call) -> Result<()> {
     if coordinator.core.lock().is_withdrawn(call.at) { Err(Errno::INTR.into()) } else { Ok(()) }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Stops before the first change.
+    Check,
+    Apply,
+}
+
 pub(super) async fn restore(
     coordinator: &Coordinator,
     call: &Call,
     key: &Key,
     paths: &[String],
+    mode: Mode,
 ) -> Result<()> {
     let (root, _) = Catalog(coordinator).need(key)?;
     let everything = [String::new()];
@@ -93,8 +101,10 @@ pub(super) async fn restore(
                 .because("the snapshot was replaced meanwhile; try again")
                 .into());
         }
-        capture.complete().await?;
-        Merge { coordinator, call, capture: &capture }.run().await
+        if mode == Mode::Apply {
+            capture.complete().await?;
+        }
+        Merge { coordinator, call, capture: &capture }.run(mode).await
     }
     .await;
     capture.discard().await;
@@ -124,13 +134,13 @@ struct Merge<'a> {
 }
 
 impl Merge<'_> {
-    async fn run(&self) -> Result<()> {
+    async fn run(&self, mode: Mode) -> Result<()> {
         let deadline = Instant::now() + CLOSE_LIMIT;
         loop {
             let moves = self.plan()?;
             let obstacle = match self.first_open(&moves) {
                 Some(open) => open,
-                None if self.apply(&moves).await? => return Ok(()),
+                None if mode == Mode::Check || self.apply(&moves).await? => return Ok(()),
                 None => RefusalKind::Interrupted
                     .because("the files kept changing; stop the programs that use them"),
             };

@@ -29,7 +29,10 @@ fn slots(operation: &Operation) -> &'static Semaphore {
     static TRANSFERS: Semaphore = Semaphore::const_new(HELPERS_MAX);
     static CHANGES: Semaphore = Semaphore::const_new(HELPERS_MAX);
     match operation {
-        Operation::List { .. } | Operation::ListUploads | Operation::VmFiles { .. } => &LISTINGS,
+        Operation::List { .. }
+        | Operation::ListUploads
+        | Operation::VmFiles { .. }
+        | Operation::CheckVmRestore { .. } => &LISTINGS,
         Operation::OpenFiles { .. } => &SCANS,
         Operation::Download { .. } | Operation::WriteUpload { .. } | Operation::Copy { .. } => &TRANSFERS,
         Operation::CreateDirectory { .. }

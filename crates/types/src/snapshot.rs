@@ -132,6 +132,13 @@ pub enum Request {
         /// What to restore; everything if empty.
         paths: Vec<String>,
     },
+    /// Fails if `Restore` would be refused now, and restores nothing.
+    CheckRestore {
+        /// The snapshot.
+        key: Key,
+        /// As for `Restore`.
+        paths: Vec<String>,
+    },
     /// Clones a file or directory, as it is at one instant, to a path that does not exist.
     Clone {
         /// What to clone.

@@ -42,6 +42,16 @@ fn selected(call: &Call) -> Result<Vec<Part>> {
     inventory(call, call.query::<SnapshotQuery>()?.volume.as_deref(), false)?.find(call.name())
 }
 
+/// A change must not fall to a replica because its original is deleted or offline.
+fn check_meant(call: &Call, parts: &[Part]) -> Result<()> {
+    if call.query::<SnapshotQuery>()?.volume.is_some() || !parts[0].label().is_received {
+        return Ok(());
+    }
+    let detail =
+        format!("only a received copy of snapshot {} was found, on {}", call.name(), parts[0].volume);
+    Err(Problem::new(409, detail, "If you mean that copy, select it with --volume."))
+}
+
 pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> Result<Change> {
     let db = call.node().fresh_db()?;
     check_level(&db)?;
@@ -64,12 +74,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
         Err(problem) if problem.status == 404 => return Ok(false.into()),
         other => other?,
     };
-    // Otherwise, repeating the deletion of an original would delete its replica.
-    if volume.is_none() && parts[0].label().is_received {
-        let detail =
-            format!("only a received copy of snapshot {} was found, on {}", call.name(), parts[0].volume);
-        return Err(Problem::new(409, detail, "To delete it, select it with --volume."));
-    }
+    check_meant(call, &parts)?;
     let unreached =
         parts[0].label().volumes.iter().filter(|volume| inventory.unavailable.contains_key(*volume));
     let notes: Vec<String> = unreached
@@ -83,6 +88,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
 
 pub(crate) fn hold(call: &Call, SnapshotHold { held }: SnapshotHold) -> Result<Change> {
     let mut parts = selected(call)?;
+    check_meant(call, &parts)?;
     parts.retain(|part| part.snapshot.is_held != held);
     parts
         .iter()
@@ -92,6 +98,7 @@ pub(crate) fn hold(call: &Call, SnapshotHold { held }: SnapshotHold) -> Result<C
 
 pub(crate) fn restore(call: &Call, SnapshotRestore { paths }: SnapshotRestore) -> Result<Change> {
     let (parts, paths) = (selected(call)?, by_volume(call.node(), &*call.node().fresh_db()?, &paths)?);
+    check_meant(call, &parts)?;
     if paths.is_empty() && call.query::<SnapshotQuery>()?.volume.is_none() {
         sets::check_complete(&parts)?;
     }
@@ -227,12 +234,14 @@ pub(crate) fn restore_vm(call: &Call, VmRestore { snapshot }: VmRestore) -> Resu
         let next = format!("Stop it first, for example with `csvctl vm stop {name}`.");
         return Err(Problem::new(409, format!("{name} is {}", machine.status.state), &next));
     }
-    rehearse(&db, &define(&db, &name, label.kind.clone(), label.properties.clone())?)?;
+    let properties = vm_copy::restored_properties(&label.kind, &label.properties, &label.files);
+    rehearse(&db, &define(&db, &name, label.kind.clone(), properties.clone())?)?;
     call.single_task(format!("Restore {name} to {snapshot}"), Cancel::Impossible, move |api, _| {
+        vm::check_restore(&*api.node, &db, &label)?;
         sets::restore(&*api.node, &parts, &BTreeMap::new())?;
         let redefine = || {
             let db = api.node.fresh_db()?;
-            api.node.order_all(&db, define(&db, &name, label.kind, label.properties)?).map(drop)
+            api.node.order_all(&db, define(&db, &name, label.kind, properties)?).map(drop)
         };
         let next = "The disks are restored, but not the VM's properties. Repeat the restore.".to_owned();
         redefine().map_err(|problem| Problem { next, ..problem })

@@ -109,7 +109,7 @@ impl Inventory {
                 Err(why) => drop(inventory.unavailable.insert(volume.clone(), why)),
             }
         }
-        inventory.parts.sort_by_key(|part| (part.label().created_unix_ms, part.label().name.clone()));
+        sort_by_age(&mut inventory.parts, node.view().map_or(u64::MAX, |view| view.now_unix_ms));
         inventory
     }
 
@@ -139,6 +139,14 @@ impl Inventory {
             }
         }
     }
+}
+
+/// A snapshot of this cluster that is dated in the future was taken before the clock was set back. It must not count as the newest.
+fn sort_by_age(parts: &mut [Part], now_unix_ms: u64) {
+    parts.sort_by_key(|part| {
+        let Label { created_unix_ms, is_received, name, .. } = part.label();
+        (*is_received || *created_unix_ms <= now_unix_ms, *created_unix_ms, name.clone())
+    });
 }
 
 /// Refuses a snapshot of which a part is missing, because only all parts together are consistent.
@@ -267,9 +275,14 @@ pub(crate) fn restore(
         return Err(Problem::invalid(format!("the snapshot has no part on {volume}")));
     }
     let mut done: Vec<&str> = Vec::new();
-    for part in parts.iter().filter(|part| paths.is_empty() || paths.contains_key(&part.volume)) {
-        let request =
-            Request::Restore { key: part.key(), paths: paths.get(&part.volume).cloned().unwrap_or_default() };
+    let selected = parts.iter().filter(|part| paths.is_empty() || paths.contains_key(&part.volume));
+    let paths_of = |part: &Part| paths.get(&part.volume).cloned().unwrap_or_default();
+    // A refusal by the first volume leaves everything unchanged anyway.
+    for part in selected.clone().skip(1) {
+        part.ask(node, Request::CheckRestore { key: part.key(), paths: paths_of(part) })?;
+    }
+    for part in selected {
+        let request = Request::Restore { key: part.key(), paths: paths_of(part) };
         part.ask(node, request).map_err(|problem| match done.is_empty() {
             true => problem,
             false => Problem {
@@ -323,6 +336,17 @@ pub(super) mod tests {
         let parts = ["A", "Copy"].map(|volume| Part::found(volume, snapshot.clone())).to_vec();
         let found = Inventory { parts, ..Inventory::default() }.find("s").unwrap();
         assert_eq!(found.iter().map(|part| &part.volume).collect::<Vec<_>>(), ["A"]);
+    }
+
+    #[test]
+    fn snapshots_from_before_a_clock_correction_are_not_the_newest() {
+        let mut parts = [20, 900, 10, 800].map(|at| {
+            let mut part = part("A", "s", 1);
+            part.snapshot.label.created_unix_ms = at;
+            part
+        });
+        sort_by_age(&mut parts, 20);
+        assert_eq!(parts.map(|part| part.label().created_unix_ms), [800, 900, 10, 20]);
     }
 
     #[test]

@@ -27,8 +27,16 @@ fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Result<(VmLabe
     let status = if is_active { node.control(&vm.name, STATUS)? } else { serde_json::Value::Null };
     let running = serde_json::from_value(status["properties"].clone()).ok();
     let properties = vm_copy::without_secrets(running.unwrap_or_else(|| vm.properties.clone()));
-    let operation =
-        Operation::VmFiles { kind: vm.kind.clone(), properties: properties.clone(), volumes: readable(db) };
+    // The definition of a libvirt guest may have edits for its next start.
+    let live_disks = status["hardware"]["disks"].as_object().filter(|_| vm.kind == names::DOMAIN);
+    let live_disks =
+        live_disks.into_iter().flatten().filter_map(|(_, path)| Some(path.as_str()?.into())).collect();
+    let operation = Operation::VmFiles {
+        kind: vm.kind.clone(),
+        properties: properties.clone(),
+        live_disks,
+        volumes: readable(db),
+    };
     let files = in_helper(node, "", operation, HELPER_LIMIT_S)?;
     let label =
         VmLabel { name: vm.name.clone(), kind: vm.kind.clone(), properties, files, is_quiesced: false };
@@ -101,6 +109,18 @@ pub(crate) fn find(node: &dyn Backend, db: &ClusterDb, vm: &str, name: &str) -> 
     sets::check_complete(&parts)?;
     let label = parts[0].label().vm.clone().unwrap_or_default();
     Ok((parts, label))
+}
+
+/// Refuses a restore that would replace a file of another VM, or one that the VM would not use afterwards.
+pub(crate) fn check_restore(node: &dyn Backend, db: &ClusterDb, label: &VmLabel) -> Result<()> {
+    let others = db
+        .resources
+        .values()
+        .filter(|other| other.is_machine() && other.name != label.name)
+        .cloned()
+        .collect();
+    let operation = Operation::CheckVmRestore { files: label.files.clone(), others, volumes: readable(db) };
+    in_helper(node, "", operation, HELPER_LIMIT_S)
 }
 
 /// Creates the files of a new VM.

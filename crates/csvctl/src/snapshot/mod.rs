@@ -110,6 +110,15 @@ fn real_path(api: &Api, path: &Path) -> Result<String> {
     api.node_path(&real.unwrap_or(whole))
 }
 
+/// As [`real_path`], but a symbolic link at the end stands for itself. Its present target may not be the one in a snapshot.
+fn entry_path(api: &Api, path: &Path) -> Result<String> {
+    let whole = PathBuf::from(api.node_path(path)?);
+    match whole.parent().zip(whole.file_name()) {
+        Some((dir, name)) => api.node_path(&Path::new(&real_path(api, dir)?).join(name)),
+        None => real_path(api, path),
+    }
+}
+
 fn real_paths(api: &Api, paths: &[PathBuf]) -> Result<Vec<String>> {
     paths.iter().map(|path| real_path(api, path)).collect()
 }
@@ -140,11 +149,8 @@ pub(crate) fn run(command: SnapshotCommand, target: &Target, json: bool) -> Resu
         SnapshotCommand::Show(snapshot) => show(&api()?, &snapshot),
         SnapshotCommand::Restore { snapshot, paths } => {
             let api = api()?;
-            api.order(
-                "POST",
-                &snapshot.path("/restore"),
-                &SnapshotRestore { paths: real_paths(&api, &paths)? },
-            )?;
+            let paths = paths.iter().map(|path| entry_path(&api, path)).collect::<Result<_>>()?;
+            api.order("POST", &snapshot.path("/restore"), &SnapshotRestore { paths })?;
             api.show(&json!({ "name": snapshot.name }), || format!("Restored snapshot {}.", snapshot.name))
         }
         SnapshotCommand::Delete(snapshot) => {

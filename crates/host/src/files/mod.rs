@@ -11,12 +11,14 @@ mod open;
 #[cfg(test)]
 mod tests;
 mod uploads;
+mod vm_restore;
 mod volume;
 
 pub use delete::Usage;
 pub use open::{NodeOpenFiles, OpenFiles};
 
 use csv_admin::model::{DirectoryQuery, NewUpload, Problem};
+use csv_cluster::db::Resource;
 use csv_resource::types::files::Locator;
 use csv_resource::types::vm_copy::{Renames, state_files};
 use serde::{Deserialize, Serialize};
@@ -65,7 +67,14 @@ pub enum Operation {
     /// `()`. Writes the definition for the clone `name` of a libvirt guest.
     CloneDefinition { source: String, path: String, name: String, renames: Renames },
     /// What [`state_files`] returns. `volumes` tells which may be read.
-    VmFiles { kind: String, properties: BTreeMap<String, String>, volumes: BTreeMap<String, bool> },
+    VmFiles {
+        kind: String,
+        properties: BTreeMap<String, String>,
+        live_disks: Vec<PathBuf>,
+        volumes: BTreeMap<String, bool>,
+    },
+    /// `()`. Checks that the `files` of a VM's snapshot can be restored without harm to the `others`.
+    CheckVmRestore { files: Renames, others: Vec<Resource>, volumes: BTreeMap<String, bool> },
 }
 
 /// Runs the job on standard input.
@@ -131,9 +140,17 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
             &name,
             &renames,
         )?),
-        Operation::VmFiles { kind, properties, volumes } => {
-            let files =
-                state_files(&Locator::new(&mount_dir, &volumes, &|_| {}), &mount_dir, &kind, &properties);
+        Operation::CheckVmRestore { files, others, volumes } => {
+            json(vm_restore::check(&Locator::new(&mount_dir, &volumes, &|_| {}), &files, &others)?)
+        }
+        Operation::VmFiles { kind, properties, live_disks, volumes } => {
+            let files = state_files(
+                &Locator::new(&mount_dir, &volumes, &|_| {}),
+                &mount_dir,
+                &kind,
+                &properties,
+                live_disks,
+            );
             json(
                 files
                     .map_err(|why| Problem::conflict(format!("cannot collect the files of the VM: {why}")))?,

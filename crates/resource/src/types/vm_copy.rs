@@ -21,7 +21,7 @@ pub fn without_secrets(mut properties: Properties) -> Properties {
     properties
 }
 
-/// The files that hold a VM's state: for each path in its configuration, the path without symbolic links.
+/// The files that hold a VM's state: for each path in its configuration and in `live_disks`, the path without symbolic links.
 ///
 /// # Errors
 /// A file is missing or on no volume.
@@ -30,6 +30,7 @@ pub fn state_files(
     mount_dir: &Path,
     kind: &str,
     properties: &Properties,
+    live_disks: Vec<PathBuf>,
 ) -> Result<Renames, String> {
     let (required, variables) = if kind == DOMAIN {
         let text = locator.definition(kind, properties).ok_or("its definition cannot be read")?;
@@ -43,7 +44,7 @@ pub fn state_files(
     // The variables exist only from the first start on.
     let variables = variables.into_iter().find(|path| locator.locate(path) != Location::Missing);
     let mut files = Renames::new();
-    for path in required.into_iter().chain(variables) {
+    for path in required.into_iter().chain(live_disks).chain(variables) {
         let why = match locator.locate(&path) {
             Location::OnVolume(real) => {
                 files.insert(path.display().to_string(), real.display().to_string());
@@ -71,6 +72,16 @@ pub fn clone_path(path: &str, original: &str, clone: &str) -> String {
         Some(rest) => format!("{dir}/{clone}{rest}"),
         None => format!("{dir}/{clone}-{file}"),
     }
+}
+
+/// The properties after a restore of `files`. UEFI variables that were captured at an earlier path are named explicitly, because
+/// a start would prefer newer ones at the current path.
+#[must_use]
+pub fn restored_properties(kind: &str, properties: &Properties, files: &Renames) -> Properties {
+    let (_, variables) = vm::state_files(properties).ok().filter(|_| kind != DOMAIN).unwrap_or_default();
+    let mut paths = variables.iter().map(|path| path.display().to_string()).enumerate();
+    let earlier = paths.find(|(_, path)| files.contains_key(path)).filter(|(index, _)| *index > 0);
+    properties.clone().into_iter().chain(earlier.map(|(_, path)| ("nvram".to_owned(), path))).collect()
 }
 
 /// The properties of a clone. A built-in VM's UUID and default MAC addresses follow from its name.
@@ -168,6 +179,11 @@ mod tests {
             ("vnc", vm::PRIVATE_SOCKET),
         ]);
         assert_eq!(clone_properties(MACHINE, &original, &renames), expected);
+        assert_eq!(restored_properties(MACHINE, &original, &renames)["nvram"], "/v/old.nvram");
+        assert_eq!(
+            restored_properties(MACHINE, &original, &properties(&[("/v/a,b.img.nvram", "")])),
+            original
+        );
     }
 
     #[test]
