@@ -61,10 +61,11 @@ impl<'a> Allocator<'a> {
         let Allocator { coordinator, file, .. } = self;
         let guard = coordinator.guard(file, chunk, None, false).await?;
         let queued = coordinator.fill_queue.add(file, chunk, guard);
-        let lock = coordinator.exclusive(file).await;
+        let _turn = queued.turn().await;
         if queued.is_filled() {
             return Ok(());
         }
+        let lock = coordinator.exclusive(file).await;
         coordinator.flush_locked(&lock, file)?;
         coordinator.fs.make_lendable(file)?;
         let size = coordinator.fs.attr(file)?.size;

@@ -1,7 +1,9 @@
 //! Lets concurrent first writes to a sparse file share one journal commit.
 //!
-//! A request guards its hole, adds it to the queue and waits for the file's lock. The holder of that lock fills the small holes
+//! A request guards its hole, adds it to the queue and waits for its turn. The request whose turn it is fills the small holes
 //! of all queued requests, which then find their work done. The number of calls per session bounds the queue.
+//!
+//! Only that one request waits for the file's lock. If all did, each grant would queue behind the commit of the next batch.
 
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
@@ -12,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Zeroing a larger range takes longer than its own commit.
 const BATCHED_BYTES_MAX: u64 = 128 << 10;
 
-/// The guarded ranges whose requests wait for their file's lock. `G` is the guard.
+/// The guarded ranges whose requests wait for their turn. `G` is the guard.
 pub(crate) struct FillQueue<G> {
     by_file: Mutex<HashMap<FileId, Vec<Arc<Entry<G>>>>>,
 }
@@ -20,6 +22,8 @@ pub(crate) struct FillQueue<G> {
 struct Entry<G> {
     range: ByteRange,
     is_filled: AtomicBool,
+    /// Shared by all entries of the file.
+    turn: Arc<tokio::sync::Mutex<()>>,
     /// A batch shares the entry, so the range stays guarded even if its request is dropped meanwhile.
     _guard: G,
 }
@@ -40,8 +44,11 @@ impl<G> Default for FillQueue<G> {
 impl<G> FillQueue<G> {
     /// Queues a range until the result is dropped.
     pub(crate) fn add(&self, file: FileId, range: ByteRange, guard: G) -> Queued<'_, G> {
-        let entry = Arc::new(Entry { range, is_filled: AtomicBool::new(false), _guard: guard });
-        self.by_file.lock().entry(file).or_default().push(Arc::clone(&entry));
+        let mut by_file = self.by_file.lock();
+        let entries = by_file.entry(file).or_default();
+        let turn = entries.first().map(|first| Arc::clone(&first.turn)).unwrap_or_default();
+        let entry = Arc::new(Entry { range, is_filled: AtomicBool::new(false), turn, _guard: guard });
+        entries.push(Arc::clone(&entry));
         Queued { queue: self, file, entry }
     }
 }
@@ -53,6 +60,11 @@ impl<G> Entry<G> {
 }
 
 impl<G> Queued<'_, G> {
+    /// Requests get their turns in the order of their calls.
+    pub(crate) async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.entry.turn.lock().await
+    }
+
     /// True if a batch has filled the range and committed that.
     pub(crate) fn is_filled(&self) -> bool {
         self.entry.is_filled()

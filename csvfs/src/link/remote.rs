@@ -44,7 +44,13 @@ impl Link for RemoteLink {
     fn send(&self, message: proto::ClientMessage) {
         count(&self.client.counts.control_bytes, message.encoded_len() as u64);
         // Once the stream is over these are lost: the session is made again and repeats what matters.
-        if matches!(&message.body, Some(Out::Call(proto::Call { op: Some(Op::Close(_)), .. }))) {
+        if matches!(
+            &message.body,
+            Some(
+                Out::Call(proto::Call { op: Some(Op::Close(_)), .. })
+                    | Out::LayoutReturn(proto::LayoutReturn { recall_id: 0, size: None, mtime: None, .. })
+            )
+        ) {
             self.out.send_soon(message);
         } else {
             self.out.send(message);

@@ -41,7 +41,8 @@ impl VolumeClient {
         )
     }
 
-    /// Returns a hole that is about to be filled. Otherwise the coordinator would have to recall it first.
+    /// Returns a hole that is about to be filled. Otherwise the coordinator would have to recall it first. Mapped pages need no
+    /// invalidation, because the kernel drops those of the write that follows.
     pub(super) fn return_hole(&self, inode: &Inode, range: ByteRange) {
         let (mut io, mut returns) = (inode.io.lock(), Vec::new());
         if !io.cache.holds_hole(range) {
@@ -50,8 +51,6 @@ impl VolumeClient {
         io.cache.give_back(range, &mut returns);
         // Nothing was written in a hole, so the time of the last write goes with a later return.
         returns.iter().for_each(|back| self.send_return(inode.file, back, None));
-        drop(io);
-        self.pages_stale(inode, range);
     }
 
     fn request_layout(&self, caller: Caller, inode: &Arc<Inode>, get: proto::LayoutGet) -> Result<(), Errno> {
