@@ -109,9 +109,9 @@ function Resources({ group, resources }: Props & { resources: Polled<Resource[]>
             empty={
               <Empty title="No resources">
                 Add resources, then start the group. For a file server, add an IPAddress, a NetworkName that
-                depends on it, and a FileShare that depends on both. Give the FileShare the checkpoints
-                passdb.tdb and secrets.tdb in /var/lib/csv/fileserver/{group.name}/private, or a failover
-                loses its passwords.
+                depends on it, and a FileShare that depends on both. Unless the NetworkName has a domain, give
+                the FileShare the checkpoints passdb.tdb and secrets.tdb in /var/lib/csv/fileserver/
+                {group.name}/private, or a failover loses its passwords.
               </Empty>
             }
             columns={{

@@ -12,6 +12,8 @@ import { Loaded } from "../parts/Loaded";
 import { Facts, Page, Panel } from "../parts/Page";
 import { Restricted } from "../parts/Role";
 import { StateOf } from "../parts/State";
+import { ActiveDirectory } from "./ActiveDirectory";
+import { Backends } from "./Backends";
 import { providers } from "./layout";
 import { Links } from "./Links";
 import { useResources, useType } from "./queries";
@@ -39,6 +41,10 @@ function Details({ resource }: Props): ReactNode {
   return (
     <>
       <Summary resource={resource} />
+      {resource.kind === "LoadBalancer" && <Backends name={resource.name} />}
+      {resource.kind === "NetworkName" && resource.state === "online" && resource.properties.domain && (
+        <ActiveDirectory name={resource.name} />
+      )}
       <Loaded from={polled}>{(type) => <TypePanel resource={resource} type={type} />}</Loaded>
       <Panel title="Properties">
         <Restricted needs="administer">
