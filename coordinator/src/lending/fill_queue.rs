@@ -51,6 +51,11 @@ impl<G> FillQueue<G> {
         entries.push(Arc::clone(&entry));
         Queued { queue: self, file, entry }
     }
+
+    #[cfg(test)]
+    pub(crate) fn waiting(&self, file: FileId) -> usize {
+        self.by_file.lock().get(&file).map_or(0, Vec::len)
+    }
 }
 
 impl<G> Entry<G> {

@@ -94,10 +94,9 @@ fn concurrent_first_writes_survive_a_crash_of_the_coordinator() {
         let lock = rig.lock_of(file);
         wait_until(|| Arc::strong_count(&lock) == 2);
         let held = Arc::clone(&lock).try_write_owned().unwrap();
-        let idle = Arc::strong_count(&lock);
         let calls: Vec<u64> =
             offsets.iter().map(|at| b.start(b.get(file, *at, BLOCK, Access::Write))).collect();
-        wait_until(|| Arc::strong_count(&lock) >= idle + calls.len());
+        wait_until(|| rig.co().fill_queue.waiting(file) == calls.len());
         drop((held, lock));
         for (at, call) in offsets.iter().zip(calls) {
             rig.write_lun(place(&grant(b.finish(call)), *at), &[7; 4096]);
