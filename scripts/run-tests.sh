@@ -65,6 +65,7 @@ repeat_failures() {
     [[ -s $work/lab ]] || return 0
     awk '/^ +Summary \[/ { exit }
         /^ +(FAIL|TIMEOUT|SIG[A-Z]+) \[/ { print; left = 0 }
+        /^ +(FAILED|ERROR) [a-z]+\/test_/ { print substr($0, 1, 400) }
         /^ +(Error: |thread .* panicked at )/ { left = 8 }
         /^ +([Ss]tack backtrace|PASS \[|SLOW \[)/ { left = 0 }
         left > 0 && NF { print substr($0, 1, 400); left-- }' "$work/lab"
