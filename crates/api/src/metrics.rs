@@ -3,6 +3,7 @@
 use crate::alerts::Facts;
 use crate::monitor::space;
 use crate::snapshots::schedule::Plan;
+use csv_admin::model::{BackendState, Balancer, BalancerBackend};
 use csv_admin::text::word;
 use csv_cluster::db::{EventKind, ResourceState, VolumeState};
 use csv_types::admin::{self, LATENCY_BOUNDS_US, Latencies};
@@ -72,7 +73,7 @@ impl Page {
     }
 }
 
-pub(crate) fn page(facts: &Facts, event_counts: &BTreeMap<u32, u64>) -> String {
+pub(crate) fn page(facts: &Facts, own_balancers: &[Balancer], event_counts: &BTreeMap<u32, u64>) -> String {
     let mut page = Page::default();
     page.family("quorate", "1 while this node has quorum.")
         .put(&[], u8::from(facts.status.cut_off.is_none()));
@@ -95,7 +96,26 @@ pub(crate) fn page(facts: &Facts, event_counts: &BTreeMap<u32, u64>) -> String {
         .filter_map(|rows| rows.iter().find(|row| row.node == facts.status.node))
         .collect();
     io(&mut page, &own);
+    balancers(&mut page, own_balancers);
     page.text
+}
+
+fn balancers(page: &mut Page, own: &[Balancer]) {
+    let mut each = |name, help, value: fn(&BalancerBackend) -> u64| {
+        page.family(name, help);
+        for Balancer { name, backends, .. } in own {
+            backends
+                .iter()
+                .for_each(|it| page.put(&[("balancer", name), ("backend", &it.address)], value(it)));
+        }
+    };
+    each(
+        "balancer_backend_up",
+        "1 while the back end gets new connections; reported by the balancer's node.",
+        |it| (it.state == BackendState::Up).into(),
+    );
+    each("balancer_backend_active", "Connections or calls in progress.", |it| it.connections);
+    each("balancer_backend_connections_total", "Connections or calls sent to the back end.", |it| it.total);
 }
 
 fn cluster(page: &mut Page, Facts { db, status, certificate_ends_unix_ms, .. }: &Facts) {

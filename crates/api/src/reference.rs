@@ -30,7 +30,10 @@ fn scrape() -> String {
         certificate_ends_unix_ms: Some(0),
         redirected_after_s: 300,
     };
-    crate::metrics::page(&facts, &BTreeMap::new())
+    let backend = serde_json::json!({ "address": "10.0.0.1:80", "state": "up", "check": "", "connections": 0, "total": 0 });
+    let balancer =
+        serde_json::from_value(serde_json::json!({ "name": "web", "backends": [backend] })).unwrap();
+    crate::metrics::page(&facts, &[balancer], &BTreeMap::new())
 }
 
 /// A table row from a family's lines: its help, its type and its samples.

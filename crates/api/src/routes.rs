@@ -1,8 +1,8 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{
-    access, balance, cluster, control, disks, files, groups, growth, libvirt, lines, moves, networks,
-    new_volume, nodes, quorum, resources, schedules, snapshots, types, upkeep, vms, volumes, watch,
+    access, balance, balancers, cluster, control, disks, files, groups, growth, libvirt, lines, moves,
+    networks, new_volume, nodes, quorum, resources, schedules, snapshots, types, upkeep, vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
@@ -271,6 +271,7 @@ fn of_groups(router: &mut Router) {
     let control = operate("POST /v1/resources/{name}/control", "Run a verb of the resource's type.");
     router.exchange(Route { is_audited: false, ..control }, control::run);
     router.one(read("GET /v1/resources/{name}/status", "Get its manifest's status fields."), control::status);
+    router.list(read("GET /v1/balancers", "List the load balancers with their back ends."), balancers::list);
     router.list(read("GET /v1/types", "List the built-in and registered resource types."), types::list);
     router.one(read("GET /v1/types/{name}", "Get a type, an OCF agent or a systemd unit."), types::get);
     router.change(administer("PUT /v1/types/{name}", "Register a type or its manifest."), types::put);

@@ -10,10 +10,12 @@ mod alert;
 mod api;
 mod args;
 mod balance;
+mod balancer;
 mod bench;
 mod cluster;
 mod diagnose;
 mod disk;
+mod domain;
 mod events;
 mod group;
 mod host;
@@ -79,6 +81,12 @@ enum Command {
     /// Manage resources and resource types.
     #[command(subcommand)]
     Resource(resource::ResourceCommand),
+    /// Join a network name to an Active Directory domain.
+    #[command(subcommand)]
+    Domain(domain::DomainCommand),
+    /// Inspect load balancers.
+    #[command(subcommand)]
+    Balancer(balancer::BalancerCommand),
     /// Manage highly available virtual machines.
     #[command(subcommand)]
     Vm(vm::VmCommand),
@@ -172,6 +180,8 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Db(command) => cluster::run_db(&command, &api()?)?,
         Command::Group(command) => group::run(command, &api()?)?,
         Command::Resource(command) => resource::run(command, &api()?)?,
+        Command::Domain(command) => domain::run(&command, &api()?)?,
+        Command::Balancer(command) => balancer::run(command, &api()?)?,
         Command::Vm(command) => vm::run(command, &api()?)?,
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
         Command::Snapshot(command) => snapshot::run(command, &target, cli.json)?,

@@ -6,3 +6,5 @@ pub const PRIORITY_MAX: u32 = 10_000;
 pub const MACHINE: &str = "VirtualMachine";
 /// The resource type of a libvirt guest.
 pub const DOMAIN: &str = "LibvirtDomain";
+/// The resource type of a load balancer.
+pub const BALANCER: &str = "LoadBalancer";

@@ -3,6 +3,7 @@
 //! What ends in `Spec` is the body of a PUT. A field that is left out there stays as it is.
 
 mod access;
+mod balancers;
 mod cluster;
 mod files;
 mod groups;
@@ -18,6 +19,7 @@ mod vms;
 mod volumes;
 
 pub use access::*;
+pub use balancers::*;
 pub use cluster::*;
 pub use files::*;
 pub use groups::*;

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod balance;
+pub(crate) mod balancers;
 pub(crate) mod cluster;
 pub(crate) mod control;
 pub(crate) mod disks;

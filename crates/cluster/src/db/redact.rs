@@ -9,13 +9,14 @@ use super::{ClusterDb, is_secret};
 pub const NOT_SHOWN: &str = "(not shown)";
 
 /// Built-in types. Scripts aside, each of their properties has a known meaning; those of agents and libraries do not.
-const BUILT_IN: [&str; 9] = [
+const BUILT_IN: [&str; 10] = [
     "ClusterSharedVolume",
     "FileShare",
     "GenericApplication",
     "GenericScript",
     "IPAddress",
     "LibvirtDomain",
+    "LoadBalancer",
     "NetworkName",
     "PhysicalDisk",
     "VirtualMachine",

@@ -179,6 +179,7 @@ impl Resource {
             | "PhysicalDisk"
             | "ClusterSharedVolume"
             | "IPAddress"
+            | "LoadBalancer"
             | "NetworkName"
             | "FileShare" => Guard::Own,
             _ => Guard::ByDisk,

@@ -1,7 +1,9 @@
 //! The types that come with csvfs, and where a type is looked up.
 
 mod application;
+mod balancer;
 pub mod csv;
+mod daemon;
 pub mod disk;
 mod fault;
 pub mod files;
@@ -14,6 +16,7 @@ mod library;
 pub mod libvirt;
 mod log;
 mod lost_writes;
+mod member;
 mod mounts;
 pub mod name;
 mod ocf;
@@ -26,6 +29,7 @@ pub mod share;
 mod testbed;
 pub mod vm;
 pub mod vm_copy;
+mod warning;
 
 use crate::api::{Context, Failure, ResourceType, Spec};
 use std::path::Path;
@@ -47,6 +51,7 @@ pub fn builtin() -> Vec<Box<dyn ResourceType>> {
         Box::new(application::GenericApplication),
         Box::new(script::GenericScript),
         Box::new(service::GenericService::default()),
+        Box::new(balancer::LoadBalancer),
     ];
     if fault::enabled() {
         types.push(Box::new(fault::FaultType));
@@ -82,6 +87,14 @@ pub fn find(kind: &str, library: Option<&Path>) -> Result<Box<dyn ResourceType>,
          ocf:PROVIDER:AGENT (such as ocf:heartbeat:Filesystem), and types provided by a shared library",
         names.join(", ")
     ))
+}
+
+/// The feature level from which every node can run a built-in resource with these properties.
+#[must_use]
+pub fn min_level(kind: &str, properties: &std::collections::BTreeMap<String, String>) -> u32 {
+    let is_new_name =
+        kind == "NetworkName" && name::LEVEL_6_PROPERTIES.iter().any(|name| properties.contains_key(*name));
+    if is_new_name || kind == csv_types::groups::BALANCER { 6 } else { 0 }
 }
 
 /// Keeps what a next host needs.

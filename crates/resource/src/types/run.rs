@@ -23,8 +23,7 @@ const TELL: Duration = Duration::from_secs(10);
 /// Most that is kept of each output of a program.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 
-/// A program to be run.
-#[derive(Debug)]
+/// A program to be run. It has no `Debug`, because its input and environment may hold a password.
 pub(crate) struct Program<'a> {
     name: &'a str,
     package: &'a str,

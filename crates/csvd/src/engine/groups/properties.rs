@@ -126,6 +126,10 @@ impl Engine {
             let db = self.db.read();
             let Some((kind, properties)) = to_check(&db, command) else { return Ok(()) };
             let library = db.types.get(&kind).map(of_library);
+            let (needed, level) = (types::min_level(&kind, &properties), db.feature_level);
+            if library.is_none() && level < needed {
+                bail!(csv_cluster::db::Refused::FeatureLevel { needed, level });
+            }
             (kind, properties, library)
         };
         if let Some(info) = library {

@@ -53,6 +53,13 @@ pub(super) enum DnsError {
         /// In words.
         why: String,
     },
+    #[error(
+        "the DNS server {server} has no zone {zone}; create it there, or correct the properties zone and server"
+    )]
+    NoZone { server: SocketAddr, zone: String },
+    /// Kerberos or nsupdate has failed.
+    #[error("{0}")]
+    Secure(String),
     /// An answer that cannot be believed or read.
     #[error("the DNS server {server} sent an invalid response: {why}")]
     Nonsense {
@@ -154,6 +161,13 @@ impl Client {
             }));
         }
         Ok(found)
+    }
+
+    /// The records of one type, as text in lower case.
+    pub(super) fn values(&self, name: &Name, kind: RecordType) -> Result<Vec<String>, DnsError> {
+        let answers = self.ask(name, kind)?.answers;
+        let own = answers.iter().filter(|record| record.name == *name && record.record_type() == kind);
+        Ok(own.map(|record| record.data.to_string().to_lowercase()).collect())
     }
 
     /// The zone of this server in which a name lies, by its SOA record.

@@ -1,7 +1,9 @@
 //! Properties of a network name: what they are, and what they say.
 
 use super::client::{self, ALGORITHMS, Client};
+use super::netbios::NetBios;
 use crate::api::{Failure, Form, Property, Spec, address_with_prefix};
+use crate::types::member::{self, label};
 use crate::types::settings::{
     Properties, flag, list, of_dependencies, optional, path, required, text, words,
 };
@@ -9,14 +11,42 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hickory_proto::rr::Name;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Of DNS.
 const PORT: u16 = 53;
+/// Nodes below feature level 6 would ignore these properties.
+pub const LEVEL_6_PROPERTIES: [&str; 3] = ["aliases", "domain", "netbios"];
+const ALIASES_MAX: usize = 16;
+/// Leaves room for the label and the text of an alias's owner record.
+const HOST_CHARS_MAX: usize = 200;
+const NETBIOS_CHARS_MAX: usize = 15;
 
 pub(super) fn properties() -> Vec<Property> {
     let mut properties = key_properties();
     properties.extend(record_properties());
+    properties.extend([
+        optional(
+            "aliases",
+            Form::Text,
+            None,
+            "comma-separated further names in the zone, registered as CNAME records",
+        ),
+        optional(
+            "domain",
+            Form::Text,
+            None,
+            "DNS name of the Active Directory domain; join it with `csvctl domain join`",
+        ),
+        optional(
+            "account_dir",
+            Form::Path,
+            None,
+            "directory for the domain account's secrets, on a cluster volume and outside any share",
+        ),
+        optional("netbios", Form::Bool, Some("false"), "also register the name and its aliases in NetBIOS"),
+        optional("wins_server", Form::Address, None, "IPv4 address of a WINS server for the NetBIOS names"),
+    ]);
     properties
 }
 
@@ -69,7 +99,7 @@ fn record_properties() -> Vec<Property> {
             "require_dns",
             Form::Bool,
             Some("true"),
-            "fail if the DNS server does not respond; otherwise warn and retry",
+            "fail if the DNS server does not respond; otherwise warn and retry, as a name with a domain always does",
         ),
         optional(
             "remove_on_offline",
@@ -91,6 +121,10 @@ pub(super) fn check(properties: &Properties) -> Result<(), String> {
     full_name(properties)?;
     server(properties)?;
     listed_addresses(properties)?;
+    aliases(properties)?;
+    member(properties)?;
+    netbios_names(properties)?;
+    wins_server(properties)?;
     let key = text(properties, "tsig_key");
     let (secret, file) = (text(properties, "tsig_secret"), text(properties, "tsig_secret_file"));
     match (key, secret, file) {
@@ -130,19 +164,96 @@ pub(super) fn parse_name(property: &str, value: &str) -> Result<Name, String> {
 /// Name and zone.
 pub(super) fn full_name(properties: &Properties) -> Result<(Name, Name), String> {
     let zone = parse_name("zone", text(properties, "zone").unwrap_or_default())?;
-    let given = text(properties, "name").unwrap_or_default();
-    let name = parse_name("name", given)?;
-    if name == zone {
-        return Err(format!("name \"{given}\" is the zone itself; choose a name in it"));
+    Ok((in_zone("name", text(properties, "name").unwrap_or_default(), &zone)?, zone))
+}
+
+fn in_zone(property: &str, given: &str, zone: &Name) -> Result<Name, String> {
+    let name = parse_name(property, given)?;
+    if name == *zone {
+        return Err(format!("{property} \"{given}\" is the zone itself; choose a name in it"));
     }
     if zone.zone_of(&name) {
-        return Ok((name, zone));
+        return Ok(name);
     }
     if given.ends_with('.') {
-        return Err(format!("name \"{given}\" is not in the zone {zone}"));
+        return Err(format!("{property} \"{given}\" is not in the zone {zone}"));
     }
-    let full = parse_name("name", &format!("{}.{zone}", given.trim_end_matches('.')))?;
-    Ok((full, zone))
+    parse_name(property, &format!("{given}.{zone}"))
+}
+
+/// The name as text that is safe in smb.conf, on a command line and in an LDAP filter.
+fn host(name: &Name) -> Result<String, String> {
+    let host = name.to_ascii().trim_end_matches('.').to_owned();
+    let is_plain = host.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
+    if !is_plain || host.starts_with('-') || host.len() > HOST_CHARS_MAX {
+        return Err(format!(
+            "\"{host}\" is not a host name: use at most {HOST_CHARS_MAX} letters, digits, hyphens and dots"
+        ));
+    }
+    Ok(host)
+}
+
+fn netbios_name(name: &Name) -> Result<String, String> {
+    let short = label(&host(name)?).to_uppercase();
+    if short.len() > NETBIOS_CHARS_MAX {
+        return Err(format!(
+            "\"{short}\" is too long for a computer account or a NetBIOS name; use at most {NETBIOS_CHARS_MAX} characters"
+        ));
+    }
+    Ok(short)
+}
+
+pub(super) fn aliases(properties: &Properties) -> Result<BTreeSet<Name>, String> {
+    let (name, zone) = full_name(properties)?;
+    let aliases: BTreeSet<Name> = list(properties, "aliases")
+        .iter()
+        .map(|alias| in_zone("alias", alias, &zone))
+        .collect::<Result<_, _>>()?;
+    if aliases.len() > ALIASES_MAX || aliases.contains(&name) {
+        return Err(format!("aliases takes up to {ALIASES_MAX} names other than the name itself"));
+    }
+    aliases.iter().try_for_each(|alias| host(alias).and(host(&name)).map(drop))?;
+    Ok(aliases)
+}
+
+pub(super) fn member(properties: &Properties) -> Result<Option<member::Settings>, String> {
+    let (domain, dir) = match (text(properties, "domain"), path(properties, "account_dir")) {
+        (None, None) => return Ok(None),
+        (Some(domain), Some(dir)) => (host(&parse_name("domain", domain)?)?, dir),
+        (Some(_), None) | (None, Some(_)) => return Err("set both domain and account_dir, or neither".into()),
+    };
+    if text(properties, "tsig_key").is_some() {
+        return Err("a name with a domain signs updates with its computer account; unset tsig_key".into());
+    }
+    if dir.iter().any(|part| part == "..") {
+        return Err("account_dir contains \"..\"; give the real path".into());
+    }
+    let (name, _) = full_name(properties)?;
+    netbios_name(&name)?;
+    let aliases = aliases(properties)?.iter().map(host).collect::<Result<_, _>>()?;
+    Ok(Some(member::Settings { domain, name: host(&name)?, aliases, dir: dir.components().collect() }))
+}
+
+fn netbios_names(properties: &Properties) -> Result<Option<Vec<String>>, String> {
+    let names = [full_name(properties)?.0].into_iter().chain(aliases(properties)?);
+    flag(properties, "netbios", false).then(|| names.map(|name| netbios_name(&name)).collect()).transpose()
+}
+
+fn wins_server(properties: &Properties) -> Result<Option<Ipv4Addr>, String> {
+    let parse = |given: &str| given.parse().ok().filter(|_| flag(properties, "netbios", false));
+    let server = text(properties, "wins_server")
+        .map(|given| parse(given).ok_or("wins_server needs netbios=true and an IPv4 address"));
+    Ok(server.transpose()?)
+}
+
+pub(super) fn netbios(spec: &Spec) -> Result<Option<NetBios>, String> {
+    let Some(names) = netbios_names(&spec.properties)? else { return Ok(None) };
+    let address = of_dependencies(spec, "IPAddress", "address")
+        .filter_map(address_with_prefix)
+        .find(|(ip, _)| ip.is_ipv4());
+    let address =
+        address.ok_or("netbios needs an IPv4 address: make the name depend on such an IPAddress")?;
+    Ok(Some(NetBios { names, address, wins_server: wins_server(&spec.properties)? }))
 }
 
 fn server(properties: &Properties) -> Result<SocketAddr, String> {

@@ -2,10 +2,11 @@
 //!
 //! The owner of a name is told by a TXT record beside its addresses, `csvfs-owner=<cluster id>`. An update either asks that
 //! this record is there exactly so, or that the name is not in use at all; the server checks that and makes the
-//! change in one step, so two clusters never fight over a name.
+//! change in one step, so two clusters never fight over a name. A CNAME tolerates no other record, so the owner of an alias is
+//! recorded under `_csvfs.ALIAS`.
 
 use hickory_proto::op::{Message, OpCode, Query, UpdateMessage};
-use hickory_proto::rr::rdata::{A, AAAA, PTR, TXT};
+use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,6 +20,8 @@ pub(super) struct Registration {
     pub(super) zone: Name,
     /// Its addresses.
     pub(super) addresses: BTreeSet<IpAddr>,
+    /// The name that it is an alias of. It then has no addresses.
+    pub(super) target: Option<Name>,
     /// Of each record, in seconds.
     pub(super) ttl: u32,
     /// Text of the owner record.
@@ -55,8 +58,30 @@ fn delete(name: &Name, kind: RecordType) -> Record {
 }
 
 impl Registration {
+    /// The owner includes the target, so that two names of one cluster cannot take an alias from each other.
+    pub(super) fn alias(&self, name: Name) -> Registration {
+        let (target, owner) = (Some(self.name.clone()), format!("{},{}", self.owner, self.name.to_ascii()));
+        Registration { name, addresses: BTreeSet::new(), target, owner, ..self.clone() }
+    }
+
+    pub(super) fn owner_name(&self) -> Name {
+        // The configuration limits the length of an alias.
+        let below = self.target.as_ref().and_then(|_| self.name.prepend_label("_csvfs").ok());
+        below.unwrap_or_else(|| self.name.clone())
+    }
+
+    /// An update that first deletes the name's records. An alias excludes every other record.
+    fn clear(&self, when: When) -> Message {
+        let mut message = self.begin(when);
+        for kind in [RecordType::A, RecordType::AAAA, RecordType::TXT, RecordType::CNAME] {
+            message.add_update(delete(&self.name, kind));
+        }
+        message.add_updates(self.target.as_ref().map(|_| delete(&self.owner_name(), RecordType::TXT)));
+        message
+    }
+
     fn owner_record(&self, ttl: u32) -> Record {
-        Record::from_rdata(self.name.clone(), ttl, RData::TXT(TXT::new(vec![self.owner.clone()])))
+        Record::from_rdata(self.owner_name(), ttl, RData::TXT(TXT::new(vec![self.owner.clone()])))
     }
 
     fn begin(&self, when: When) -> Message {
@@ -79,10 +104,9 @@ impl Registration {
 
     /// Makes the addresses these and the owner this cluster.
     pub(super) fn register(&self, when: When) -> Message {
-        let mut message = self.begin(when);
-        // An alias excludes every other record.
-        for kind in [RecordType::A, RecordType::AAAA, RecordType::TXT, RecordType::CNAME] {
-            message.add_update(delete(&self.name, kind));
+        let mut message = self.clear(when);
+        if let Some(target) = self.target.clone() {
+            message.add_update(Record::from_rdata(self.name.clone(), self.ttl, RData::CNAME(CNAME(target))));
         }
         for addr in &self.addresses {
             let data = match addr {
@@ -97,11 +121,7 @@ impl Registration {
 
     /// Takes the addresses and the owner away, if the name is this cluster's.
     pub(super) fn remove(&self) -> Message {
-        let mut message = self.begin(When::Ours);
-        for kind in [RecordType::A, RecordType::AAAA, RecordType::TXT] {
-            message.add_update(delete(&self.name, kind));
-        }
-        message
+        self.clear(When::Ours)
     }
 
     /// Makes the address say this name.

@@ -1,5 +1,7 @@
 //! Against BIND's named, with a dynamic zone and a TSIG key.
 
+use super::config::open_client;
+use super::dns::now_s;
 use super::*;
 use crate::api::Dependency;
 use crate::types::testbed::{Bed, properties, sh, spec};
@@ -119,6 +121,11 @@ fn contradictions_are_refused() {
         (("name", "lab.test"), "the zone itself"),
         (("addresses", "10.0.0.1, x"), "\"x\""),
         (("reverse_zone", "10.in-addr.arpa"), "reverse is false"),
+        (("aliases", "a, WEB"), "other than the name itself"),
+        (("aliases", "a)(cn=*"), "not a valid DNS name"),
+        (("aliases", "a\nsend"), "not a valid DNS name"),
+        (("domain", "lab.test"), "account_dir"),
+        (("wins_server", "10.0.0.1"), "netbios=true"),
     ];
     for (pair, expected) in bad {
         let mut given = properties(&base);
@@ -128,6 +135,28 @@ fn contradictions_are_refused() {
     }
     let error = NetworkName.open(spec("NetworkName", &base), Bed::new().context()).err().unwrap();
     assert!(error.to_string().contains("depend on an IPAddress"), "{error}");
+}
+
+#[test]
+fn an_alias_belongs_to_one_name_and_is_restored() {
+    let Some(named) = Named::new() else { return };
+    let (bed, other) = (Bed::new(), Bed::new());
+    let properties = [("aliases", "www, Shop.lab.test"), ("remove_on_offline", "true")];
+    let mut name = named.name(&bed, &properties);
+    name.online().unwrap();
+    assert_eq!(named.dig(&["shop.lab.test"]), "web.lab.test. 10.77.0.5");
+    for alias in ["www", "foreign"] {
+        let error = named.name(&other, &[("name", "rival"), ("aliases", alias)]).online().unwrap_err();
+        assert!(error.to_string().contains(&format!("{alias}.lab.test. is already in use")), "{error}");
+    }
+    let mut rival = named
+        .name(&other, &[("name", "rival"), ("aliases", "www"), ("replace_foreign", "true"), properties[1]]);
+    rival.online().and_then(|()| rival.offline()).unwrap();
+    assert_eq!(named.dig(&["www.lab.test"]), "");
+    name.is_alive().unwrap();
+    assert_eq!(named.dig(&["www.lab.test", "CNAME"]), "web.lab.test.");
+    name.offline().unwrap();
+    assert_eq!(named.dig(&["www.lab.test", "CNAME", "_csvfs.www.lab.test", "TXT"]), "");
 }
 
 #[test]

@@ -62,6 +62,8 @@ pub(super) struct Settings {
     pub(super) server: String,
     pub(super) workgroup: String,
     pub(super) private: PathBuf,
+    /// The file with the settings of a domain member, which override those of a standalone server.
+    pub(super) member: Option<PathBuf>,
 }
 
 /// The server's name in SMB for a name in the DNS.
@@ -122,7 +124,7 @@ disable spoolss = yes
         port = settings.port,
         addresses = settings.addresses.join(" "),
     );
-    for share in shares {
+    for share in settings.member.iter().chain(shares) {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "include = {}", share.display());
     }
@@ -182,6 +184,9 @@ pub(super) fn share(properties: &Properties, place: Place) -> String {
     out.push_str(place_options(is_durable(properties, place), place).as_str());
     out
 }
+
+/// Follows the part of a share in a domain. Samba stores each Windows ACL in an extended attribute, and as a POSIX ACL.
+pub(super) const WINDOWS_ACLS: &str = "vfs objects = catia acl_xattr\nmap acl inherit = yes\n";
 
 /// May a client that was cut off for a moment come back to its open files?
 fn is_durable(properties: &Properties, place: Place) -> bool {
@@ -375,6 +380,7 @@ mod tests {
             server: server_name("files-of-the-department.example.com"),
             workgroup: "WORKGROUP".into(),
             private: "/p".into(),
+            member: None,
         };
         assert_eq!(settings.server, "FILES-OF-THE-DE");
         let text = main(&settings, &layout, &["/r/shares/a".into()], true);

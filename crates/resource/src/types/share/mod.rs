@@ -4,26 +4,28 @@
 //! under the name of their NetworkName. What a share is stands in its properties, so in the cluster database. Passwords are
 //! Samba's own (`passdb.tdb`): the group names `<state_dir>/fileserver/<group>/private/passdb.tdb` and `secrets.tdb`, which holds
 //! the server's identity, as checkpoints, or the property `passdb_dir` keeps both on the group's disk. Users of Samba are
-//! users of the system too, on every node.
+//! users of the system too, on every node. If the NetworkName has a domain, the server uses its account and its winbindd instead.
 //!
 //! smbd outlives the host, which keeps nothing but the fact that the share is online. A share is served only while its path is
 //! mounted: a directory under an empty mount point is never exported.
 
 mod conf;
-mod process;
 mod server;
 #[cfg(test)]
 mod tests;
 
+use super::daemon::escape;
 use super::keep;
+use super::member::{self, Winbind};
 use super::mounts::{self, Volumes};
 use super::run::{Bounded, Program};
 use super::settings::{flag, number, of_dependencies, optional, path, required, text, words};
 use crate::api::{
-    Context, Failure, Form, Property, Resource, ResourceType, Spec, TypeInfo, address_with_prefix,
+    Context, Dependency, Failure, Form, NodeInfo, Property, Resource, ResourceType, Spec, TypeInfo,
+    address_with_prefix,
 };
 use conf::{Layout, Place, Settings, server_name};
-use server::{Server, TOOL_LIMIT, escape};
+use server::{Server, TOOL_LIMIT};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -162,6 +164,22 @@ fn place(spec: &Spec, context: &Context, path: &Path) -> Result<Place, Failure> 
     )))
 }
 
+/// True if a share of the group is online on this node.
+pub(super) fn is_serving(node: &NodeInfo, group: &str) -> bool {
+    run_dir(node, group).join("shares").read_dir().is_ok_and(|mut shares| shares.next().is_some())
+}
+
+fn run_dir(node: &NodeInfo, group: &str) -> PathBuf {
+    node.run_dir.join("fileserver").join(escape(group))
+}
+
+/// The share's name, if that has a domain.
+fn domain_name(spec: &Spec) -> Option<&Dependency> {
+    spec.depends_on
+        .iter()
+        .find(|name| name.kind == "NetworkName" && text(&name.properties, "domain").is_some())
+}
+
 fn server_of(spec: &Spec, context: &Context) -> Result<Server, Failure> {
     let node = context.node();
     let addresses =
@@ -176,6 +194,7 @@ fn server_of(spec: &Spec, context: &Context) -> Result<Server, Failure> {
     let state = node.state_dir.join("fileserver").join(&group);
     let private = path(&spec.properties, "passdb_dir").unwrap_or_else(|| state.join("private"));
     let name = of_dependencies(spec, "NetworkName", "name").next();
+    let winbind = domain_name(spec).map(|name| Winbind::of(context, &name.name));
     let settings = Settings {
         addresses,
         port: u16::try_from(number(&spec.properties, "port", PORT)).unwrap_or(445),
@@ -183,9 +202,10 @@ fn server_of(spec: &Spec, context: &Context) -> Result<Server, Failure> {
         server: server_name(name.unwrap_or(&group.replace('+', "-"))),
         workgroup: text(&spec.properties, "workgroup").unwrap_or("WORKGROUP").to_owned(),
         private: private.clone(),
+        member: winbind.as_ref().map(Winbind::settings_file),
     };
-    let layout = Layout { run: node.run_dir.join("fileserver").join(&group), state, private };
-    Ok(Server::new(layout, settings, &spec.group))
+    let layout = Layout { run: run_dir(node, &spec.group), state, private };
+    Ok(Server::new(layout, settings, winbind, &spec.group))
 }
 
 #[derive(Debug)]
@@ -234,6 +254,32 @@ impl Share {
                 Err(format!("the directory {} cannot be shared: {error}; create it", path.display()))
             }
         })
+    }
+
+    fn check_domain(&self) -> Result<(), Failure> {
+        let Some((name, winbind)) = domain_name(&self.spec).zip(self.server.winbind.as_ref()) else {
+            return Ok(());
+        };
+        if let Some(unused) =
+            ["passdb_dir", "monitor_user"].iter().find(|it| text(&self.spec.properties, it).is_some())
+        {
+            return Err(Failure::Config(format!("a share in a domain cannot have {unused}; unset it")));
+        }
+        let dir = path(&name.properties, "account_dir").unwrap_or_default();
+        let [real_dir, shared] =
+            [&dir, &self.path].map(|path| path.canonicalize().unwrap_or_else(|_| path.clone()));
+        if real_dir.starts_with(shared) {
+            let text =
+                format!("the share would expose the account_dir of {}; share another directory", name.name);
+            return Err(Failure::Config(text));
+        }
+        if member::is_unjoined(&dir) {
+            return Err(Failure::Config(format!(
+                "{0} has not joined its domain; run `csvctl domain join {0}`",
+                name.name
+            )));
+        }
+        winbind.daemon.check()
     }
 
     /// Opens the share as a client.
@@ -307,8 +353,10 @@ impl Resource for Share {
     fn online(&mut self) -> Result<(), Failure> {
         self.online = Volumes::below([&self.path])?;
         self.directory()?;
+        self.check_domain()?;
         keep(&self.context, &serde_json::json!({ "share": self.name() }))?;
-        let part = conf::share(&self.spec.properties, self.place);
+        let part = conf::share(&self.spec.properties, self.place)
+            + self.server.winbind.as_ref().map_or("", |_| conf::WINDOWS_ACLS);
         self.server.add(&self.context, &self.spec.name, self.name(), &part)
     }
 

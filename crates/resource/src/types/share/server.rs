@@ -10,17 +10,19 @@
 //! would go on serving when it is killed, are found by the files of the lock directory that they have open.
 
 use super::conf::{self, Layout, Settings};
-use super::process::{Process, is_listening, signal, users_of};
 use crate::api::{Context, Failure};
+use crate::types::daemon::process::{Process, is_listening, signal, users_of};
+use crate::types::daemon::{create_private, escape, remove, unwritable, write};
+use crate::types::member::Winbind;
 use crate::types::run::{Program, pause};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{ErrorKind, Write as _};
+use std::fs::{self, File, OpenOptions};
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Longest path of a Unix socket that the kernel takes, in bytes.
@@ -38,10 +40,12 @@ const TICK: Duration = Duration::from_millis(20);
 const LOG_LINES: usize = 4;
 
 /// The server of a group.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct Server {
     pub(super) layout: Layout,
     pub(super) settings: Settings,
+    /// That of its name, if that is in a domain.
+    pub(super) winbind: Option<Winbind>,
     group: String,
 }
 
@@ -51,19 +55,9 @@ struct Running {
     settings: Settings,
 }
 
-/// A name as file name.
-pub(super) fn escape(name: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    name.chars().map(|c| if plain(c) { c.to_string() } else { format!("+{:x}", u32::from(c)) }).collect()
-}
-
 impl Server {
-    pub(super) fn new(layout: Layout, settings: Settings, group: &str) -> Self {
-        Server { layout, settings, group: group.to_owned() }
-    }
-
-    fn io(what: &Path, error: impl std::fmt::Display) -> Failure {
-        Failure::new(format!("{} cannot be written: {error}", what.display()))
+    pub(super) fn new(layout: Layout, settings: Settings, winbind: Option<Winbind>, group: &str) -> Self {
+        Server { layout, settings, winbind, group: group.to_owned() }
     }
 
     fn share_file(&self, resource: &str) -> PathBuf {
@@ -78,18 +72,14 @@ impl Server {
                 self.layout.run.display()
             )));
         }
-        for dir in self.layout.dirs() {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-            made.map_err(|error| Self::io(&dir, error))?;
-        }
-        Ok(())
+        self.layout.dirs().iter().try_for_each(|dir| create_private(dir))
     }
 
     /// Waits for its turn; it ends when the file is dropped.
     fn guard(&self, context: &Context) -> Result<File, Failure> {
         let path = self.layout.run.join("guard");
         let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
-        let file = file.map_err(|error| Self::io(&path, error))?;
+        let file = file.map_err(|error| unwritable(&path, error))?;
         let deadline = Instant::now() + GUARD_LIMIT;
         loop {
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -186,11 +176,7 @@ impl Server {
             return Ok(());
         }
         let _guard = self.guard(context)?;
-        let file = self.share_file(resource);
-        match fs::remove_file(&file) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(Self::io(&file, error)),
-            _ => {}
-        }
+        remove(&self.share_file(resource))?;
         let left = self.share_files();
         if left.is_empty() {
             return self.stop(context);
@@ -229,7 +215,9 @@ impl Server {
         let _ = fs::remove_file(self.layout.pid_file());
         context.progress(&format!("starting smbd for the group {}", self.group));
         let log_dir = self.layout.state.join("log");
-        Program::new("smbd", "samba", READY_LIMIT)
+        self.winbind
+            .as_ref()
+            .map_or(Program::new("smbd", "samba", READY_LIMIT), |winbind| winbind.client("smbd", READY_LIMIT))
             .args(["--daemon".to_owned()])
             .args([format!("--configfile={}", self.layout.conf().display())])
             .args([format!("--log-basename={}", log_dir.display())])
@@ -346,16 +334,6 @@ fn cannot_listen(addr: SocketAddr, error: &std::io::Error) -> Failure {
     } else {
         format!("cannot listen on {addr}: {error}")
     })
-}
-
-/// Replaces a file as a whole.
-fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    let new = path.with_extension("new");
-    let written = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new);
-    written
-        .and_then(|mut file| file.write_all(text.as_bytes()))
-        .and_then(|()| fs::rename(&new, path))
-        .map_err(|error| Server::io(path, error))
 }
 
 #[cfg(test)]

@@ -11,14 +11,14 @@ use std::path::Path;
 
 /// A process, told from a later one with its number by its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Process {
-    pub(super) pid: i32,
+pub(crate) struct Process {
+    pub(crate) pid: i32,
     /// In clock ticks since boot (proc_pid_stat(5), field 22).
     start: u64,
 }
 
 impl Process {
-    pub(super) fn find(pid: i32) -> Option<Process> {
+    pub(crate) fn find(pid: i32) -> Option<Process> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         // The name may hold anything; the fields follow its last parenthesis.
         let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
@@ -27,13 +27,13 @@ impl Process {
         (!matches!(state, "Z" | "X")).then_some(Process { pid, start })
     }
 
-    pub(super) fn is_alive(self) -> bool {
+    pub(crate) fn is_alive(self) -> bool {
         Process::find(self.pid) == Some(self)
     }
 }
 
 /// Sends a signal, if it is still that process.
-pub(super) fn signal(process: Process, signal: Signal) {
+pub(crate) fn signal(process: Process, signal: Signal) {
     let Some(pid) = Pid::from_raw(process.pid) else { return };
     // The descriptor first: then what is looked at and what gets the signal are the same process.
     let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else { return };
@@ -43,7 +43,7 @@ pub(super) fn signal(process: Process, signal: Signal) {
 }
 
 /// Processes with files below a directory open.
-pub(super) fn users_of(dir: &Path) -> Vec<Process> {
+pub(crate) fn users_of(dir: &Path) -> Vec<Process> {
     let Ok(dir) = dir.canonicalize() else { return Vec::new() };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
@@ -58,7 +58,7 @@ pub(super) fn users_of(dir: &Path) -> Vec<Process> {
 /// Does somebody listen there? Found out by binding a socket beside it, which the kernel refuses exactly then: both have
 /// `SO_REUSEADDR`, and this one never listens. A connection would say no more, and make smbd start a process each time;
 /// `/proc/net/tcp` takes milliseconds to read.
-pub(super) fn is_listening(addr: SocketAddr) -> bool {
+pub(crate) fn is_listening(addr: SocketAddr) -> bool {
     let family = if addr.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let bound = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None).and_then(|socket| {
         set_socket_reuseaddr(&socket, true)?;
