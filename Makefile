@@ -11,8 +11,8 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-peers bench-guests
-.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
+.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-balancer bench-peers bench-guests
+.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -35,6 +35,7 @@ help:
 	@echo "  make test-console   Test the console in Chromium, including the long workflows"
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (an hour)"
+	@echo "  make test-services  Test a file server in Active Directory and a load balancer (five minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
@@ -46,6 +47,7 @@ help:
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
 	@echo "  make bench-snapshots Measure snapshots, clones and incremental sends, and compare them with their targets"
+	@echo "  make bench-balancer Compare a LoadBalancer with a plainly configured HAProxy"
 	@echo "  make bench-guests   Measure attached disks and OCFS2, in VMs"
 	@echo "  make bench-peers    Compare with GlusterFS, OCFS2 and ext4; report in out/bench-peers.html"
 
@@ -159,13 +161,14 @@ bench: build
 
 # These lab tests record latencies. Here they run one at a time, with release binaries.
 LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::coordinator_killed around::around_a_volume \
-	resources::two_hundred shares:: vms::machines_of_a_crashed_node_run_again vms::machines_move_while_they_run
+	resources::two_hundred shares:: vms::machines_of_a_crashed_node_run_again vms::machines_move_while_they_run \
+	domain::tickets balancer::
 
 bench-latency: build
-	@scripts/deps.sh tests
+	@scripts/deps.sh tests services
 	@mkdir -p out && rm -f out/bench-latency.txt
 	CSV_BENCH_LATENCIES=$(CURDIR)/out/bench-latency.txt $(SUDO) \
-		$(CARGO) test --release --workspace --test lab -- --test-threads=1 $(LATENCY_TESTS)
+		$(CARGO) test --release --workspace --test lab -- --include-ignored --test-threads=1 $(LATENCY_TESTS)
 	@$(CSV_BENCH) latency out/bench-latency.txt
 
 bench-upload: build
@@ -173,6 +176,10 @@ bench-upload: build
 
 bench-snapshots: build
 	@$(SUDO) scripts/with-xfs.sh scripts/bench-snapshots.py target/release
+
+bench-balancer: build
+	@scripts/deps.sh tests services
+	@$(SUDO) scripts/bench-balancer.sh target/release
 
 bench-peers: bench-guests
 	@$(SUDO) scripts/with-xfs.sh scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) \
@@ -251,6 +258,10 @@ test-snapshots: build
 	trap 'kill $$runs; exit 130' INT TERM; \
 	for run in $$runs; do wait $$run || failed=yes; done; \
 	[[ -z $$failed ]] || { echo "test-snapshots failed; see out/snapshot-faults-*.log" >&2; exit 1; }
+
+test-services: test-build
+	@scripts/deps.sh services
+	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 domain:: balancer::
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Says so where it cannot run.
 test-vm: build

@@ -3,7 +3,7 @@
 # too old, the Rust toolchain. Does nothing, quickly, when all is there. The package lists are fetched once, and only
 # when something is missing.
 #
-#   scripts/deps.sh [checks] [tests] [guests] [snapshots] [hosts] [deb] [rpm] [peers]
+#   scripts/deps.sh [checks] [tests] [guests] [snapshots] [services] [hosts] [deb] [rpm] [peers]
 #                                 also installs what `make check`, `make test`, `make test-vm`, `make test-hosts`,
 #                                 `make deb`, `make rpm` or `make bench-peers` needs
 set -euo pipefail
@@ -25,7 +25,8 @@ RUST_MIN=1.88
 for more in "$@"; do
     case $more in
         checks) PACKAGES+=(shellcheck) ;;
-        tests) PACKAGES+=(b3sum chromium jq openssl) ;;
+        tests) PACKAGES+=(b3sum chromium haproxy jq openssl) ;;
+        services) PACKAGES+=(faketime krb5-user ldb-tools libnss-winbind samba-ad-dc samba-ad-provision samba-dsdb-modules winbind wrk) ;;
         # QEMU's iSCSI initiator.
         guests) PACKAGES+=(qemu-block-extra dmsetup multipath-tools) ;;
         snapshots) PACKAGES+=(qemu-guest-agent) ;;

@@ -2,10 +2,12 @@
 
 mod api;
 mod around;
+mod balancer;
 mod coherence;
 mod compat;
 mod console;
 mod direct;
+mod domain;
 mod endurance;
 mod failover;
 mod faults;

@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 /// Name, the limit of every sample in milliseconds, and what is measured.
-const LATENCIES: [(&str, f64, &str); 7] = [
+const LATENCIES: [(&str, f64, &str); 10] = [
     ("coordinator-failover", 45_000.0, "longest metadata call when the coordinator loses power"),
     ("volume-move", 45_000.0, "longest metadata call during planned moves"),
     ("direct-read-without-coordinator", 2_000.0, "longest direct read while no node coordinates"),
@@ -17,6 +17,9 @@ const LATENCIES: [(&str, f64, &str); 7] = [
     ("vm-failover", 10_000.0, "from a power cut until the VM runs on another node"),
     ("live-migration-downtime", 1_000.0, "pause of a guest in a live migration"),
     ("share-failover", 10_000.0, "from a power cut until an SMB client writes again"),
+    ("kerberos-share-failover", 30_000.0, "the same in a domain, with the client's earlier ticket"),
+    ("balancer-back-end-crash", 10_000.0, "from a power cut of a back end until all requests succeed"),
+    ("balancer-failover", 10_000.0, "the same for the load balancer's own node"),
 ];
 
 /// Prints the report. Fails if a latency exceeds its limit or has no sample.

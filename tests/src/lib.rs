@@ -17,6 +17,7 @@ mod at_exit;
 pub mod cells;
 pub mod checker;
 pub mod client;
+pub mod domain;
 pub mod driver;
 pub mod files;
 pub mod fio;
