@@ -8,7 +8,7 @@ use crate::cells::{Run, Seen, Stamp};
 use crate::lab::{Lab, MOUNT};
 use crate::ops::{By, How, Op, Reply};
 use anyhow::{Context as _, Result, bail, ensure};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const SNAPSHOTS_MAX: usize = 5;
@@ -55,6 +55,8 @@ pub struct Sharing<'a> {
     clones: BTreeMap<String, Contents>,
     /// Clones whose restore has an unknown outcome, with both possible contents.
     undecided: Vec<(String, [Contents; 2])>,
+    /// A clone, and a node on which its last write has failed. The next fsync there may report that loss.
+    unsynced: BTreeSet<(String, String)>,
     names_used: u64,
     /// How often each action has succeeded, and has failed.
     counts: BTreeMap<&'static str, [u32; 2]>,
@@ -67,8 +69,17 @@ impl<'a> Sharing<'a> {
     /// The directory for the clones cannot be created.
     pub fn new(lab: &'a Lab, dir: &str) -> Result<Sharing<'a>> {
         lab.sh("n1", &format!("mkdir {MOUNT}/clones; sync {MOUNT}"))?;
-        let (snapshots, clones, counts) = Default::default();
-        Ok(Sharing { lab, dir: dir.into(), snapshots, clones, undecided: Vec::new(), names_used: 0, counts })
+        let (snapshots, clones, unsynced, counts) = Default::default();
+        Ok(Sharing {
+            lab,
+            dir: dir.into(),
+            snapshots,
+            clones,
+            undecided: Vec::new(),
+            unsynced,
+            names_used: 0,
+            counts,
+        })
     }
 
     /// Performs one random action. `files` are the numbers of the files that the oracle knows.
@@ -227,9 +238,10 @@ impl<'a> Sharing<'a> {
             Op::Sync { slot: SLOT },
             Op::Close { slot: SLOT },
         ];
-        let mut is_done = true;
+        let (mut is_done, place) = (true, (clone.to_owned(), worker.node_name().to_owned()));
         for op in ops {
-            is_done = is_done && worker.call(&op)?.is_ok();
+            let may_report = matches!(op, Op::Sync { .. }) && self.unsynced.remove(&place);
+            is_done = is_done && worker.call_or(&op, if may_report { &[libc::EIO] } else { &[] })?.is_ok();
         }
         self.counts.entry("write").or_default()[usize::from(!is_done)] += 1;
         let written = expected.iter_mut().skip(usize::try_from(at)?).take(usize::try_from(cells)?);
@@ -237,6 +249,7 @@ impl<'a> Sharing<'a> {
             *cell = is_done.then(|| vec![Seen::Stamp(stamp)]);
         }
         if !is_done {
+            self.unsynced.insert(place);
             worker.leave();
         }
         Ok(())
