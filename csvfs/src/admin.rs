@@ -218,7 +218,7 @@ fn unknown_row(app: &App, node: &NodeConfig, coordinator: bool) -> VolumeState {
 
 fn trim(app: &Arc<App>, from: u64) -> Result<Answer> {
     let (client, who) = (&app.client, Caller::default());
-    let size = match client.chan.call(who, Op::Statfs(proto::StatFs {})).map(|reply| reply.body) {
+    let size = match client.chan.call(who, Op::Statfs(proto::StatFs::default())).map(|reply| reply.body) {
         Ok(Some(Body::Statfs(stat))) => stat.blocks * u64::from(stat.frsize),
         Ok(_) | Err(_) => 0,
     };

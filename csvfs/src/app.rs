@@ -24,9 +24,11 @@ use csv_proto as proto;
 use csv_proto::call::Op;
 use csv_types::admin::{Answer, Request, RoleKind};
 use csv_types::config::{Config, NodeConfig, VolumeConfig};
+use csv_types::mount_point::MountPoint;
 use csv_types::{Epoch, NodeId};
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -84,8 +86,8 @@ pub(crate) struct App {
     pub(crate) place: Place,
     pub(crate) device: Arc<Device>,
     smbd: Mutex<Option<csv_smb::smbd::Smbd>>,
-    /// The addresses that smbd was started with. Locked while it starts.
-    smbd_serves: Mutex<Vec<IpAddr>>,
+    /// The addresses and the path that smbd was started with. Locked while it starts.
+    smbd_serves: Mutex<(Vec<IpAddr>, PathBuf)>,
     /// Addresses at which it listens.
     pub(crate) listens: Mutex<Vec<IpAddr>>,
     stopping: AtomicBool,
@@ -147,7 +149,7 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
     let events = Arc::new(Events::new(me, &volume.name, &config.local.state_dir));
     panics::end_process(events.clone());
     let lun = open_lun(&config, &volume, &events)?;
-    let mount_point = config.local.mount_dir.join(&volume.name);
+    let mount_point = MountPoint::new(&config.local.mount_dir, &volume.name);
     let socket = config.local.run_dir.join(format!("{}.sock", volume.name));
     if std::os::unix::net::UnixStream::connect(&socket).is_ok() {
         bail!("another csvfs already serves volume {} here ({} responds)", volume.name, socket.display());
@@ -238,7 +240,7 @@ impl App {
         // coordinate the volume it stands by, so that a take-over need not wait for it.
         self.start_smbd_when(|app| {
             // First the coordinator, for which programs may be waiting: on a busy machine smbd would take its time from that.
-            let op = Op::Statfs(proto::StatFs {});
+            let op = Op::Statfs(proto::StatFs::default());
             let _answered = app.client.chan.call_with(Default::default(), op, None, SMBD_WAIT);
         })?;
         fuse::serve(self.device.clone(), self.client.clone(), self.hidden.clone())
@@ -283,15 +285,15 @@ impl App {
         let mut served = self.smbd_serves.lock();
         let mut pause = SMBD_PAUSE_MIN;
         while !self.stopping.load(Ordering::Acquire) {
-            let addrs = self.listens.lock().clone();
-            if *served == addrs {
+            let wanted = (self.listens.lock().clone(), self.client.mount_point.path());
+            if served.0 == wanted.0 && (served.1 == wanted.1 || wanted.0.is_empty()) {
                 return;
             }
             let before = self.smbd.lock().take();
             drop(before);
-            match export::smbd(&self.config, &self.volume, addrs.clone(), &self.client.events) {
+            match export::smbd(&self.config, &self.volume, wanted.clone(), &self.client.events) {
                 Ok(smbd) => {
-                    *served = addrs;
+                    *served = wanted;
                     *self.smbd.lock() = Some(smbd);
                 }
                 Err(error) => {
@@ -313,6 +315,16 @@ impl App {
         // Whoever takes the volume apart may have looked for it before it was there.
         let late = self.smbd.lock().take();
         drop(late);
+    }
+
+    /// smbd keeps the real path of its share, so it is replaced when the mount point has moved.
+    fn follow_mount_point(self: &Arc<Self>) {
+        let path = self.client.mount_point.path();
+        let has_moved =
+            self.smbd_serves.try_lock().is_some_and(|served| !served.0.is_empty() && served.1 != path);
+        if has_moved && let Err(error) = self.start_smbd_when(|_| {}) {
+            tracing::warn!("cannot restart smbd: {error:#}");
+        }
     }
 
     fn tick(self: &Arc<Self>) -> Result<()> {
@@ -342,6 +354,7 @@ impl App {
         self.repeat("path-look", PATH_LOOK_EVERY, |app| {
             app.client.look_at_path();
             app.client.look_at_space();
+            app.follow_mount_point();
         })?;
         self.repeat("journal", TICK, |app| {
             let commit =
@@ -353,7 +366,7 @@ impl App {
     }
 
     /// Does something again and again, with a pause before each time, in a thread of its own.
-    fn repeat(self: &Arc<Self>, name: &str, pause: Duration, work: fn(&App)) -> Result<()> {
+    fn repeat(self: &Arc<Self>, name: &str, pause: Duration, work: fn(&Arc<App>)) -> Result<()> {
         let app = self.clone();
         std::thread::Builder::new()
             .name(name.into())

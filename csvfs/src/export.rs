@@ -70,7 +70,7 @@ fn pool_config(config: &Config, node: &NodeConfig, volume: &VolumeConfig) -> Res
 pub(crate) fn smbd(
     config: &Config,
     volume: &VolumeConfig,
-    mut addrs: Vec<IpAddr>,
+    (mut addrs, path): (Vec<IpAddr>, PathBuf),
     events: &Arc<Events>,
 ) -> Result<Smbd> {
     let events = events.clone();
@@ -81,7 +81,7 @@ pub(crate) fn smbd(
     let smbd = Smbd::start(
         SmbdConfig {
             share: csv_smb::names::share_of(&volume.name),
-            path: config.local.mount_dir.join(&volume.name),
+            path,
             addr: addrs.first().copied().unwrap_or(config.me().addr),
             more_addrs: addrs.into_iter().skip(1).collect(),
             port: config.smb_addr(config.me(), volume).port(),

@@ -36,6 +36,7 @@ mod name_changes;
 mod names;
 mod orphans;
 mod outcomes;
+mod projects;
 mod reflink;
 mod replay;
 mod size;
@@ -111,6 +112,7 @@ pub struct HiddenFs {
     no_write_zeroes: AtomicBool,
     zeroed: Mutex<zeroed::Store>,
     reflink: reflink::State,
+    projects: projects::State,
     /// Noted sizes removed so far, see `size.rs`.
     settled: AtomicU64,
     change_times: Mutex<times::ChangeTimes>,

@@ -161,7 +161,7 @@ impl HiddenFs {
     /// See [`MountError`]. Nothing stays mounted.
     pub fn mount(device: &Path, kind: FsKind, read_only: bool) -> std::result::Result<HiddenFs, MountError> {
         check_device(device, kind, read_only)?;
-        let mount = create_mount(device, kind, read_only)?;
+        let (mount, has_quotas) = mount_with_quotas_if_needed(device, kind, read_only)?;
         let setup = |step: &'static str| {
             let device = device.to_owned();
             move |errno| MountError::Setup { device, step, errno }
@@ -180,6 +180,8 @@ impl HiddenFs {
         let block_bytes =
             u32::try_from(statvfs.f_bsize).map_err(|_| Errno::INVAL).map_err(setup("statfs"))?;
         let reflink = super::reflink::State::probe(&root_dir, kind).map_err(setup("checking for reflink"))?;
+        let projects =
+            super::projects::State::load(&root_dir, has_quotas).map_err(setup("reading the subvolumes"))?;
         let mut fs = HiddenFs {
             root_dir,
             kind,
@@ -199,6 +201,7 @@ impl HiddenFs {
             no_write_zeroes: AtomicBool::new(false),
             zeroed: Mutex::default(),
             reflink,
+            projects,
             settled: AtomicU64::new(0),
             change_times: Mutex::default(),
             latch: super::latch::Latch::default(),
@@ -292,7 +295,25 @@ fn ext4_needs_recovery(device: &OwnedFd) -> super::Result<bool> {
         && superblock[0x60] & INCOMPAT_RECOVER != 0)
 }
 
-fn create_mount(device: &Path, kind: FsKind, read_only: bool) -> std::result::Result<OwnedFd, MountError> {
+fn mount_with_quotas_if_needed(
+    device: &Path,
+    kind: FsKind,
+    read_only: bool,
+) -> std::result::Result<(OwnedFd, bool), MountError> {
+    let create = |with_quotas| create_mount(device, kind, read_only, with_quotas);
+    if kind == FsKind::Xfs && !read_only {
+        super::projects::mount_xfs(device, create)
+    } else {
+        Ok((create(false)?, false))
+    }
+}
+
+fn create_mount(
+    device: &Path,
+    kind: FsKind,
+    read_only: bool,
+    with_quotas: bool,
+) -> std::result::Result<OwnedFd, MountError> {
     let context = fsopen(kind.name(), FsOpenFlags::FSOPEN_CLOEXEC).map_err(|errno| match errno {
         Errno::NODEV => MountError::NoSuchFs { kind },
         errno => MountError::Other { device: device.to_owned(), kind, errno, log: String::new() },
@@ -309,6 +330,9 @@ fn create_mount(device: &Path, kind: FsKind, read_only: bool) -> std::result::Re
         }
         if read_only {
             fsconfig_set_flag(&context, c"ro")?;
+        }
+        if with_quotas {
+            fsconfig_set_flag(&context, c"prjquota")?;
         }
         fsconfig_create_exclusive(&context)
     };

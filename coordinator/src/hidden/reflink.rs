@@ -327,7 +327,7 @@ fn shared_pieces(fd: &OwnedFd, range: ByteRange) -> Result<Vec<Piece>> {
     Ok(shared.map(|extent| Piece::of(extent, range)).filter(|piece| !piece.range.is_empty()).collect())
 }
 
-fn read_value(fd: &OwnedFd, name: &str) -> Result<Option<Vec<u8>>> {
+pub(super) fn read_value(fd: &OwnedFd, name: &str) -> Result<Option<Vec<u8>>> {
     for capacity in [1024, VALUE_BYTES_MAX] {
         let mut value = vec![0; capacity];
         let read = rustix::fs::fgetxattr(fd, name, &mut value[..]);

@@ -179,10 +179,14 @@ impl<'a> Allocator<'a> {
         Ok(end?.max(granted))
     }
 
-    /// Less is allocated ahead when the volume is nearly full.
+    /// Less is allocated ahead when the volume or subvolume is nearly full.
     fn chunk_that_fits(self) -> u64 {
-        let free =
-            self.coordinator.fs.statfs().map_or(0, |stat| stat.bavail.saturating_mul(stat.frsize.into()));
+        let free = self
+            .coordinator
+            .fs
+            .projects()
+            .statfs(self.file)
+            .map_or(0, |stat| stat.bavail.saturating_mul(stat.frsize.into()));
         self.hint.chunk_bytes.min(free / 8)
     }
 

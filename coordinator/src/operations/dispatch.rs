@@ -57,7 +57,10 @@ impl Coordinator {
             Op::Fsync(op) => self.fsync(call, op).await,
             Op::AdminOrder(op) => Ok(self.order_from(call.at.node, op)),
             Op::Readlink(op) => Ok(data(self.fs.readlink(csv_proto::file_id(op.file)?)?)),
-            Op::Statfs(_) => Ok(reply::Body::Statfs(self.fs.statfs()?).into()),
+            Op::Statfs(op) => {
+                let file = csv_proto::file_id(op.file).unwrap_or(self.fs.root());
+                Ok(reply::Body::Statfs(self.fs.projects().statfs(file)?).into())
+            }
             Op::Getxattr(op) => Ok(data(self.fs.getxattr(csv_proto::file_id(op.file)?, &op.name)?)),
             Op::Listxattr(op) => self.listxattr(call, op),
             Op::Syncfs(_) => Ok(self.fs.syncfs().map(|()| Done::nothing())?),

@@ -8,6 +8,7 @@ use crate::coordinator::Coordinator;
 use crate::hidden::{Applied, CredScope, Kind, Slot, State, id_in};
 use crate::lending::metadata_leases::{Change, Note, Subject};
 use crate::operations::once::Once;
+use crate::sharing::Subvolumes;
 use crate::state::{CallRef, Core};
 use csv_proto::{
     Attr, Create, Link, Lookup, MkDir, MkNod, Open, ReadDir, Symlink, component, file_id, reply,
@@ -94,7 +95,11 @@ impl Coordinator {
             Make::Node(op) => self.fs.mknod(parent, name, op.mode, op.rdev),
             Make::Dir(op) => self.fs.mkdir(parent, name, op.mode),
             Make::Symlink(op) => self.fs.symlink(parent, name, &op.target),
-            Make::Link(op) => self.fs.link(file_id(op.file).map_err(|_| Errno::INVAL)?, parent, name),
+            Make::Link(op) => {
+                let file = file_id(op.file).map_err(|_| Errno::INVAL)?;
+                Subvolumes(self).check_same(file, parent)?;
+                self.fs.link(file, parent, name)
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use crate::hidden::{Slot, State};
 use crate::lending::layouts::Exclusive;
 use crate::lending::metadata_leases::Change;
 use crate::operations::once::Once;
-use crate::sharing::Catalog;
+use crate::sharing::{Catalog, Subvolumes};
 use csv_proto::{Attr, Rename, RmDir, Unlink, component, file_id};
 use csv_types::{FileId, NodeId};
 
@@ -61,6 +61,7 @@ impl Coordinator {
             let _names = self.exclusive(parent).await;
             let dir = file_id(self.fs.lookup(parent, name)?.file)?;
             Catalog(self).check_movable(dir)?;
+            Subvolumes(self).check_movable(parent, name, dir)?;
             self.removing(call, parent, name, dir).run_plain(|| self.fs.rmdir(parent, name))?;
             dir
         };
@@ -82,9 +83,13 @@ impl Coordinator {
             let _second = if first == second { None } else { Some(self.exclusive(second).await) };
             let target = self.existing(new_parent, new_name)?;
             let source = self.fs.lookup(parent, name)?;
-            for attr in target.iter().chain([&source]) {
+            for (dir, name, attr) in
+                target.iter().map(|attr| (new_parent, new_name, attr)).chain([(parent, name, &source)])
+            {
                 Catalog(self).check_movable(file_id(attr.file)?)?;
+                Subvolumes(self).check_movable(dir, name, file_id(attr.file)?)?;
             }
+            Subvolumes(self).check_same(parent, new_parent)?;
             let once = self.removing(call, parent, name, file_id(source.file)?);
             changes.push(moved(&source)?);
             match target {

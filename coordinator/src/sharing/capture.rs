@@ -26,7 +26,8 @@ const TRIES_MAX: usize = 16;
 pub(super) enum Purpose {
     /// The copies are immutable, and move when their source is written.
     Snapshot,
-    Clone,
+    /// For a directory of this project.
+    Clone(u32),
     /// The sources are files of a snapshot.
     Restore,
 }
@@ -124,6 +125,10 @@ impl<'a> Capture<'a> {
         let lock = if is_regular { Some(coordinator.exclusive(entry.file).await) } else { None };
         lock.as_ref().map_or(Ok(()), |lock| coordinator.settle_locked(lock, entry.file))?;
         let attr = fs.attr(entry.file)?;
+        // A special file can get a project only from its directory.
+        let inherited =
+            self.restored_project(entry).filter(|_| !is_regular && entry.kind != FileType::Directory);
+        inherited.map_or(Ok(()), |project| fs.projects().assign(dir, project))?;
         let made = match entry.kind {
             FileType::RegularFile => fs.create(dir, name, 0, libc::O_EXCL.cast_unsigned())?.0,
             FileType::Directory => fs.mkdir(dir, name, 0)?,
@@ -134,7 +139,11 @@ impl<'a> Capture<'a> {
             | FileType::BlockDevice
             | FileType::Unknown => fs.mknod(dir, name, attr.mode & libc::S_IFMT, attr.rdev)?,
         };
+        inherited.map_or(Ok(()), |_| fs.projects().assign(dir, 0))?;
         let file = id_in(made.file)?;
+        if let (Purpose::Clone(project @ 1..), None) = (self.purpose, entry.parent) {
+            fs.projects().assign(file, project)?;
+        }
         if self.purpose == Purpose::Snapshot {
             fs.reflinks().set_snapshot_record(file, &[])?;
         }
@@ -144,16 +153,25 @@ impl<'a> Capture<'a> {
         Ok(Copied { file, attr })
     }
 
+    /// The project that XFS requires of a file that is restored into a subvolume. It is assigned last, which exempts the restore from
+    /// the limit: the files that it replaces still count.
+    fn restored_project(&self, entry: &Entry) -> Option<u32> {
+        let mut upwards = std::iter::successors(Some(entry), |entry| self.tree.entries.get(entry.parent?));
+        let top =
+            (self.purpose == Purpose::Restore).then(|| upwards.find(|entry| entry.parent == Some(0)))??;
+        self.coordinator.fs.projects().named(&top.name)
+    }
+
     /// The caller holds the source's lock.
     fn share(&mut self, source: FileId, copy: FileId, size: u64) -> Result<(), Errno> {
         let (coordinator, purpose) = (self.coordinator, self.purpose);
         let reflinks = coordinator.fs.reflinks();
         reflinks.prepare(source, |history| match purpose {
             Purpose::Snapshot => history.add_snapshot(copy),
-            Purpose::Clone | Purpose::Restore => {}
+            Purpose::Clone(_) | Purpose::Restore => {}
         })?;
         reflinks.prepare(copy, |history| match purpose {
-            Purpose::Snapshot | Purpose::Clone => {}
+            Purpose::Snapshot | Purpose::Clone(_) => {}
             Purpose::Restore => history.add_snapshot(source),
         })?;
         coordinator.fs.truncate(copy, size)?;
@@ -190,6 +208,8 @@ impl<'a> Capture<'a> {
         for (entry, Copied { file, attr }) in self.tree.entries.iter().zip(&self.copies) {
             // A writer that moves the copy puts its modification time back afterwards.
             let _lock = coordinator.exclusive(*file).await;
+            self.restored_project(entry)
+                .map_or(Ok(()), |project| coordinator.fs.projects().assign(*file, project))?;
             let mode = (entry.kind != FileType::Symlink).then_some(attr.mode);
             let (uid, gid, atime, mtime) = (Some(attr.uid), Some(attr.gid), attr.atime, attr.mtime);
             coordinator.fs.setattr(*file, &SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() })?;

@@ -19,6 +19,7 @@ mod pending;
 mod range_clone;
 mod requests;
 mod restore;
+mod subvolumes;
 mod taking;
 mod tree;
 mod unshare;
@@ -28,6 +29,7 @@ pub(crate) use catalog::Catalog;
 pub use catalog::snapshot_count;
 pub(crate) use range_clone::RangeClone;
 pub(crate) use requests::serve;
+pub(crate) use subvolumes::Subvolumes;
 pub(crate) use unshare::Unsharer;
 pub(crate) use workspace::Workspace;
 

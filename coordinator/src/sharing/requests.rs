@@ -1,7 +1,7 @@
 //! Decodes a request about snapshots or clones, runs it, and encodes the reply.
 
 use super::restore::Mode;
-use super::{Catalog, Error, Result, compare, restore, taking};
+use super::{Catalog, Error, Result, Subvolumes, compare, restore, taking};
 use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
 use csv_proto::{Data, SnapshotCall, reply};
@@ -14,7 +14,8 @@ pub(crate) async fn serve(coordinator: &Coordinator, call: &Call, op: SnapshotCa
         Ok(reply) => reply,
         Err(Error::Refused(refusal)) => Reply::Refused(refusal),
         Err(Error::Failed(fail)) if fail.errno == Errno::NOSPC => Reply::Refused(
-            RefusalKind::Full.because("the volume is full; grow it, or delete files or snapshots"),
+            RefusalKind::Full
+                .because("the volume or subvolume is full; grow it, or delete files or snapshots"),
         ),
         Err(Error::Failed(fail)) if fail.errno == Errno::STALE => {
             Reply::Refused(RefusalKind::Interrupted.because("a file was removed meanwhile; try again"))
@@ -28,14 +29,17 @@ pub(crate) async fn serve(coordinator: &Coordinator, call: &Call, op: SnapshotCa
 async fn run(coordinator: &Coordinator, call: &Call, request: Request) -> Result<Reply> {
     let catalog = Catalog(coordinator);
     if !coordinator.fs.reflinks().is_enabled() && !matches!(request, Request::List { .. }) {
+        let lacking =
+            if matches!(request, Request::Subvolumes { .. }) { "have subvolumes" } else { "share blocks" };
         let text = format!(
-            "volume {} cannot share blocks, because it is ext4 or an XFS of an earlier release. Create a new volume, \
+            "volume {} cannot {lacking}, because it is ext4 or an XFS of an earlier release. Create a new volume, \
              which uses XFS with reflink, and move the files there",
             coordinator.options.volume_name
         );
         return Err(RefusalKind::Unsupported.because(text).into());
     }
     match request {
+        Request::Subvolumes { request } => return Subvolumes(coordinator).serve(request).await,
         _ if call.applied.is_some() => {}
         Request::Begin { label, from, hold } => taking::begin(coordinator, *label, from, hold).await?,
         Request::Release(key) => taking::release(coordinator, &key).await?,

@@ -44,7 +44,8 @@ pub(super) async fn clone(coordinator: &Coordinator, call: &Call, source: &str, 
     if coordinator.existing(dir, name)?.is_some() {
         return Err(exists().into());
     }
-    let (mut capture, pause) = Capture::begin(coordinator, Purpose::Clone, root, &[String::new()]).await?;
+    let purpose = Purpose::Clone(fs.projects().of(dir)?.unwrap_or(0));
+    let (mut capture, pause) = Capture::begin(coordinator, purpose, root, &[String::new()]).await?;
     drop(pause);
     let outcome = async {
         // The source may be part of a snapshot whose deletion began before the listing ended.

@@ -33,7 +33,7 @@ fn attributes_are_not_told_before_their_writer_has_reclaimed() {
         let (writer, _, reclaim) = crashed(rig);
         let a = rig.node(N1);
         let lookup = a.start(a.lookup("f"));
-        a.ok(Op::Statfs(StatFs {}));
+        a.ok(Op::Statfs(StatFs::default()));
         writer.ok(reclaim);
         assert!(!a.answered(lookup));
         writer.send(client_message::Body::ReclaimDone(ReclaimDone {}));
@@ -91,7 +91,7 @@ fn locks_that_are_waited_for_are_no_calls_in_grace_either() {
         let lock = Lock { start: 0, end: u64::MAX, r#type: libc::F_WRLCK.cast_unsigned(), pid: 10 };
         let set = SetLock { file: Some(file.into()), lock: Some(lock), wait: true, ..SetLock::default() };
         let waiting: Vec<u64> = (0..5).map(|owner| a.start(Op::Setlk(SetLock { owner, ..set }))).collect();
-        a.ok(Op::Statfs(StatFs {}));
+        a.ok(Op::Statfs(StatFs::default()));
         assert!(waiting.iter().all(|call| !a.answered(*call)));
         b.send(client_message::Body::ReclaimDone(ReclaimDone {}));
         a.send(client_message::Body::ReclaimDone(ReclaimDone {}));

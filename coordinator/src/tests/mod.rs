@@ -14,4 +14,5 @@ mod sessions;
 mod sharing;
 mod snapshots;
 mod stress;
+mod subvolumes;
 mod torture;

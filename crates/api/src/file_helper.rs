@@ -32,6 +32,7 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         Operation::List { .. }
         | Operation::ListUploads
         | Operation::VmFiles { .. }
+        | Operation::CheckOldPaths(_)
         | Operation::CheckVmRestore { .. } => &LISTINGS,
         Operation::OpenFiles { .. } => &SCANS,
         Operation::Download { .. } | Operation::WriteUpload { .. } | Operation::Copy { .. } => &TRANSFERS,

@@ -23,7 +23,7 @@ pub fn node_ids(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<NodeId>>
 
 /// The name of the volume that `typed` refers to, or `typed` itself if there is none.
 pub fn volume_name(db: &ClusterDb, typed: &str) -> String {
-    input::find(db.volumes.keys(), typed).unwrap_or(typed).to_owned()
+    db.find_volume(typed).map_or(typed, |volume| &volume.name).to_owned()
 }
 
 pub fn group<'a>(db: &'a ClusterDb, name: &str) -> anyhow::Result<&'a Group> {

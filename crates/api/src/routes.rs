@@ -2,7 +2,8 @@
 
 use crate::handlers::{
     access, balance, balancers, cluster, control, disks, files, groups, growth, libvirt, lines, moves,
-    networks, new_volume, nodes, quorum, resources, schedules, snapshots, types, upkeep, vms, volumes, watch,
+    networks, new_volume, nodes, quorum, renames, resources, schedules, snapshots, subvolumes, types, upkeep,
+    vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
@@ -47,9 +48,18 @@ fn create_or_change(at: &'static str, summary: &'static str) -> Route {
 
 pub(crate) fn all() -> Router {
     let mut router = Router::default();
-    for add in
-        [of_cluster, of_nodes, of_storage, of_upkeep, of_files, of_snapshots, of_groups, of_vms, of_people]
-    {
+    for add in [
+        of_cluster,
+        of_nodes,
+        of_storage,
+        of_directories,
+        of_upkeep,
+        of_files,
+        of_snapshots,
+        of_groups,
+        of_vms,
+        of_people,
+    ] {
         add(&mut router);
     }
     // It writes its own line into the audit trail, since only it knows who has asked.
@@ -135,6 +145,26 @@ fn of_storage(router: &mut Router) {
     router.order(administer("POST /v1/volumes/{name}/stop", "Take a volume offline."), volumes::stop);
     router.list(read("GET /v1/disks", "List the disks of QEMU virtual machines."), disks::list);
     router.list(administer("GET /v1/luns", "List this node's disks."), disks::luns);
+}
+
+fn of_directories(router: &mut Router) {
+    router.change(
+        administer("POST /v1/volumes/{name}/rename", "Rename a volume on all nodes."),
+        renames::rename,
+    );
+    router.at_once(
+        administer("DELETE /v1/volumes/{name}/old-paths", "Drop the paths from before a rename."),
+        renames::drop_old_paths,
+    );
+    router.list(read("GET /v1/subvolumes", "List the subvolumes with their space."), subvolumes::list);
+    router.change(
+        create_or_change("PUT /v1/subvolumes/{name}", "Create or resize a subvolume."),
+        subvolumes::put,
+    );
+    router.at_once(
+        administer("DELETE /v1/subvolumes/{name}", "Remove an empty subvolume."),
+        subvolumes::remove,
+    );
 }
 
 fn of_upkeep(router: &mut Router) {

@@ -29,6 +29,7 @@ mod quorum;
 mod reference;
 mod resource;
 mod snapshot;
+mod subvolume;
 mod target;
 mod validate;
 mod vm;
@@ -84,6 +85,9 @@ enum Command {
     /// Join a network name to an Active Directory domain.
     #[command(subcommand)]
     Domain(domain::DomainCommand),
+    /// Divide a volume into parts with their own paths and size limits.
+    #[command(subcommand)]
+    Subvolume(subvolume::SubvolumeCommand),
     /// Inspect load balancers.
     #[command(subcommand)]
     Balancer(balancer::BalancerCommand),
@@ -181,6 +185,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Group(command) => group::run(command, &api()?)?,
         Command::Resource(command) => resource::run(command, &api()?)?,
         Command::Domain(command) => domain::run(&command, &api()?)?,
+        Command::Subvolume(command) => subvolume::run(command, &api()?)?,
         Command::Balancer(command) => balancer::run(command, &api()?)?,
         Command::Vm(command) => vm::run(command, &api()?)?,
         Command::Disk(command) => disk::run(command, &target, cli.json)?,

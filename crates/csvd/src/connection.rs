@@ -11,6 +11,7 @@
 
 use crate::mount_point;
 use crate::process::Process;
+use csv_types::mount_point::MountPoint;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use std::fs::{self, File};
@@ -32,7 +33,7 @@ struct State {
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    mount_point: PathBuf,
+    mount_point: MountPoint,
     book: PathBuf,
     state: Mutex<State>,
 }
@@ -47,7 +48,7 @@ pub(crate) struct Given {
 }
 
 impl Connection {
-    pub(crate) fn new(mount_point: PathBuf, book: PathBuf) -> Connection {
+    pub(crate) fn new(mount_point: MountPoint, book: PathBuf) -> Connection {
         Connection { mount_point, book, state: Mutex::default() }
     }
 
@@ -114,7 +115,7 @@ impl Connection {
         // There may be none.
         let _removed = fs::remove_file(&self.book);
         if state.device.take().is_some_and(|device| is_alive(&device)) {
-            mount_point::end_connection(&self.mount_point);
+            mount_point::end_connection(&self.mount_point.path());
         }
     }
 }
@@ -135,7 +136,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let book = dir.path().join("Volume1.book");
         fs::write(&book, "").unwrap();
-        let connection = Connection::new(dir.path().join("mount"), book.clone());
+        let connection = Connection::new(MountPoint::new(dir.path(), "mount"), book.clone());
         let first = connection.give();
         assert!(!first.goes_on && !book.exists(), "the book belongs to no connection");
         fs::write(&book, "").unwrap();

@@ -9,6 +9,7 @@ mod api;
 mod canonical;
 mod connection;
 mod daemon;
+mod directories;
 mod engine;
 mod events;
 mod mount_point;

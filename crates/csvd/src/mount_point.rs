@@ -72,12 +72,17 @@ pub(crate) fn end_connection(mount_point: &Path) {
     }
 }
 
-fn is_mounted(path: &Path) -> Result<bool, Errno> {
-    let stat = rustix::fs::statx(rustix::fs::CWD, path, AtFlags::NO_AUTOMOUNT, StatxFlags::TYPE)?;
+pub(crate) fn is_mounted(path: &Path) -> Result<bool, Errno> {
+    let stat = rustix::fs::statx(
+        rustix::fs::CWD,
+        path,
+        AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC,
+        StatxFlags::TYPE,
+    )?;
     Ok(stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-fn set_immutable(dir: &Path, wanted: bool) -> Result<(), Errno> {
+pub(crate) fn set_immutable(dir: &Path, wanted: bool) -> Result<(), Errno> {
     let dir = rustix::fs::open(dir, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let flags = rustix::fs::ioctl_getflags(&dir)?;
     if flags.contains(IFlags::IMMUTABLE) == wanted {

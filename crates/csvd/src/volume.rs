@@ -21,6 +21,7 @@ use crate::silence::{HUNG_LIMIT, LOOK_EVERY, MustStop, SILENT_LIMIT, Silence};
 use crate::successor::Successor;
 use csv_admin::client::{self, Client, ClientError};
 use csv_types::admin::{Answer, Request};
+use csv_types::mount_point::MountPoint;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fd::OwnedFd;
 use rustix::process::{Pid, Signal};
@@ -97,7 +98,7 @@ pub(crate) struct VolumePaths {
     pub(crate) program: PathBuf,
     pub(crate) config: PathBuf,
     pub(crate) run_dir: PathBuf,
-    pub(crate) mount_point: PathBuf,
+    pub(crate) mount_point: MountPoint,
 }
 
 /// See the module's text.
@@ -325,7 +326,7 @@ impl Volume {
         self.connection.end();
         let _ = fs::remove_file(self.pid_file());
         if lock(&self.status).order == Order::Remove {
-            mount_point::remove(&self.paths.mount_point);
+            mount_point::remove(&self.paths.mount_point.path());
         }
         lock(&self.status).ended = true;
         self.changed.notify_all();
@@ -403,7 +404,7 @@ impl Volume {
                     // The file system of a coordinator may take its time to be unmounted.
                     let goes_on = lock(&self.status).order == Order::Run;
                     if held.get_or_insert_with(Instant::now).elapsed() >= HELD_LIMIT || !goes_on {
-                        mount_point::end_connection(&self.paths.mount_point);
+                        mount_point::end_connection(&self.paths.mount_point.path());
                     }
                 }
                 Ok(Woken::Timeout) => {
@@ -492,7 +493,7 @@ impl Volume {
             tracing::warn!(volume = self.name, "csvfs did not exit within 20 s of SIGTERM; killing it");
             process.signal(Signal::KILL);
             if !matches!(process.wait(None, Some(LOOK_EVERY)), Ok(Woken::Exited)) && process.is_held_dead() {
-                mount_point::end_connection(&self.paths.mount_point);
+                mount_point::end_connection(&self.paths.mount_point.path());
             }
             if !matches!(process.wait(None, Some(STOP_LIMIT)), Ok(Woken::Exited)) {
                 tracing::error!(volume = self.name, "csvfs cannot be killed; it hangs in the kernel");
@@ -538,7 +539,7 @@ impl Volume {
         let successor = lock(&self.successor).take();
         let Given { device, goes_on } = self.connection.give();
         // Whoever looks at a mount that goes on waits for the csvfs that is to be started.
-        if !goes_on && let Some(hidden) = mount_point::prepare(&self.paths.mount_point)? {
+        if !goes_on && let Some(hidden) = mount_point::prepare(&self.paths.mount_point.path())? {
             lock(log).add(&self.name, "files-hidden", hidden);
         }
         let config = self.paths.config.to_string_lossy();
@@ -611,7 +612,7 @@ mod tests {
             program,
             config: dir.join("csv.toml"),
             run_dir: dir.to_owned(),
-            mount_point: dir.join("mount"),
+            mount_point: MountPoint::new(dir, "mount"),
         };
         let volume = Arc::new(Volume::new("Volume1".into(), paths, must_stop).unwrap());
         // As an agent whose node may use the LUN.

@@ -53,7 +53,7 @@ fn wanted(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<String>> {
     }
     let names: Vec<String> = names
         .iter()
-        .map(|name| csv_types::input::find(db.volumes.keys(), name).unwrap_or(name).to_owned())
+        .map(|name| db.find_directory(name).map_or(name, |(volume, _)| &volume.name).clone())
         .collect();
     for name in &names {
         let volume = db.volumes.get(name).with_context(|| format!("there is no volume \"{name}\""))?;
@@ -68,7 +68,8 @@ fn wanted(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<String>> {
 fn missing(config: &LocalConfig, names: &[String], deadline: Instant) -> Vec<String> {
     let (answer, answers) = channel();
     for name in names {
-        let (path, name, answer) = (config.mount_dir.join(name), name.clone(), answer.clone());
+        let (path, name, answer) =
+            (csv_types::mount_point::of(&config.mount_dir, name), name.clone(), answer.clone());
         std::thread::spawn(move || {
             if is_there(&path) {
                 let _ = answer.send(name);

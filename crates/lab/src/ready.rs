@@ -59,10 +59,11 @@ fn wait_for(
 }
 
 fn check(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
-    let mount_point = format!("/ClusterStorage/{}", lab.volume);
+    // By its source, because a rename can move its mount point.
+    let source = format!(".csvfs csvfs:{} ", lab.volume);
     let mounts = fs::read_to_string(node::path_of(lab, node, "/proc/1/mountinfo")?)?;
-    if !mounts.lines().any(|line| line.split(' ').nth(4) == Some(&mount_point)) {
-        bail!("{mount_point} is not mounted");
+    if !mounts.contains(&source) {
+        bail!("{} is not mounted", lab.volume);
     }
     serves(&state(lab, node)?, node)
 }

@@ -10,8 +10,10 @@ pub mod groups;
 pub mod ids;
 pub mod input;
 pub mod mode;
+pub mod mount_point;
 pub mod range;
 pub mod snapshot;
+pub mod subvolume;
 
 pub use ids::{Epoch, FileId, LifeSign, LunOffset, NodeId, VolumeId};
 pub use mode::{Mode, ModeKind, Reason};

@@ -162,6 +162,11 @@ pub enum Request {
         /// Where to continue.
         offset: u64,
     },
+    /// Lists or changes subvolumes, which need the same kind of volume as snapshots.
+    Subvolumes {
+        /// What to do.
+        request: crate::subvolume::Request,
+    },
 }
 
 impl Request {
@@ -170,7 +175,11 @@ impl Request {
     pub fn is_read_only(&self) -> bool {
         matches!(
             self,
-            Request::List { .. } | Request::Files { .. } | Request::Compare { .. } | Request::Finish(_)
+            Request::List { .. }
+                | Request::Files { .. }
+                | Request::Compare { .. }
+                | Request::Finish(_)
+                | Request::Subvolumes { request: crate::subvolume::Request::List }
         )
     }
 }
@@ -217,6 +226,8 @@ pub enum Reply {
         /// Where to continue, unless the file ends here.
         next: Option<u64>,
     },
+    /// The reply to `Subvolumes`.
+    Subvolumes(crate::subvolume::Listing),
     /// Nothing was changed.
     Refused(Refusal),
 }

@@ -26,7 +26,7 @@ pub(super) struct Holder {
 impl VolumeClient {
     /// Locks that programs of this node hold and wait for.
     pub(crate) fn lock_rows(&self) -> Vec<LockRow> {
-        let open = programs::open_files(&self.mount_point);
+        let open = programs::open_files(&self.mount_point.path());
         let held = self.locks.replay().into_iter().map(|lock| (lock, false));
         let waiting = self.chan.lock_waits().into_iter().map(|lock| (lock, true));
         let row = |(set, waits): (proto::SetLock, bool)| {

@@ -60,6 +60,7 @@ use csv_proto as proto;
 use csv_proto::client_message::Body as Out;
 use csv_smb::pool::SmbPool;
 use csv_types::admin::IoCounts;
+use csv_types::mount_point::MountPoint;
 use csv_types::{ByteRange, FileId, NodeId};
 use former::Session;
 use held_locks::HeldLocks;
@@ -69,7 +70,6 @@ use modes::Modes;
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 use std::collections::{HashMap, VecDeque};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
@@ -116,7 +116,7 @@ pub(crate) struct OpenHandle {
 #[derive(Debug)]
 pub(crate) struct VolumeClient {
     pub(crate) volume: String,
-    pub(crate) mount_point: PathBuf,
+    pub(crate) mount_point: MountPoint,
     pub(crate) node_name: String,
     pub(crate) node: NodeId,
     pub(crate) chan: Channel,
@@ -173,7 +173,7 @@ pub(crate) struct VolumeClient {
 #[derive(Debug)]
 pub(crate) struct ClientOptions {
     pub(crate) volume: String,
-    pub(crate) mount_point: PathBuf,
+    pub(crate) mount_point: MountPoint,
     pub(crate) node_name: String,
     pub(crate) node: NodeId,
     pub(crate) op_timeout: Duration,

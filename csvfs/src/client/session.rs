@@ -185,7 +185,7 @@ impl VolumeClient {
         let (locks, handles) = self.locks.lose(file, flock, owner);
         let processes: Vec<u32> = locks.iter().map(|lock| lock.pid).chain(self.openers(&handles)).collect();
         let Holder { pid, program, path } =
-            holder(&programs::open_files(&self.mount_point), file, &processes);
+            holder(&programs::open_files(&self.mount_point.path()), file, &processes);
         let processes = processes.into_iter().collect();
         self.lost.add(Lost { file, flock, owner, handles, processes });
         let text = format!(

@@ -11,6 +11,7 @@
 use super::abi;
 use anyhow::{Context, Result};
 use csv_lun::sys;
+use csv_types::mount_point::MountPoint;
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
 use rustix::fs::{OFlags, fstat};
@@ -40,12 +41,12 @@ impl Aside {
     ///
     /// # Errors
     /// When there can be none.
-    pub(super) fn start(mount_point: &Path, device: impl AsFd) -> Result<Aside> {
+    pub(super) fn start(mount_point: &MountPoint, device: impl AsFd) -> Result<Aside> {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let process = Command::new("/proc/self/exe")
             .arg(ARGUMENT)
-            .arg(mount_point)
+            .arg(mount_point.original())
             .stdin(Stdio::from(theirs))
             .stdout(Stdio::from(device.as_fd().try_clone_to_owned()?))
             .spawn()
@@ -92,7 +93,8 @@ impl Drop for Aside {
 ///
 /// # Errors
 /// Its socket fails.
-pub(crate) fn run(mount_point: &Path) -> Result<()> {
+pub(crate) fn run(original: &Path) -> Result<()> {
+    let mount_point = MountPoint::from_original(original.to_owned());
     let (socket, device) = (std::io::stdin(), std::io::stdout());
     let mut message = [0; MESSAGE_BYTES_MAX];
     loop {
@@ -100,7 +102,7 @@ pub(crate) fn run(mount_point: &Path) -> Result<()> {
         match len {
             0 => return Ok(()),
             // What cannot be done was not needed any more.
-            LOOK_BYTES => drop(look(mount_point, &message[..len])),
+            LOOK_BYTES => drop(look(&mount_point.path(), &message[..len])),
             _ => drop(rustix::io::write(&device, &message[..len])),
         }
         send(&socket, &[0], SendFlags::NOSIGNAL)?;

@@ -18,6 +18,7 @@ use crate::client::meter::Timed;
 use crate::events::Events;
 use anyhow::{Context, Result, anyhow, bail};
 use csv_types::config::LocalConfig;
+use csv_types::mount_point::MountPoint;
 use nix::mount::{MntFlags, MsFlags};
 use nix::sched::{CloneFlags, unshare};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -25,7 +26,7 @@ use rustix::io::Errno;
 use std::fs::File;
 use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -43,7 +44,7 @@ const DISK_BLOCK_BYTES: u32 = 4096;
 #[derive(Debug)]
 pub(crate) struct Device {
     file: File,
-    mount_point: PathBuf,
+    mount_point: MountPoint,
     /// Once only: a second time it could take off the mount of this volume's next csvfs.
     unmounted: AtomicBool,
     pub(crate) book: Arc<Book>,
@@ -64,7 +65,7 @@ impl Device {
     /// In words for the administrator.
     pub(crate) fn open(
         volume: &str,
-        mount_point: &Path,
+        mount_point: &MountPoint,
         local: &LocalConfig,
         events: &Events,
     ) -> Result<Device> {
@@ -79,14 +80,14 @@ impl Device {
             Err(why) => {
                 let text = format!("applications lose access to their open files: {why:#}");
                 events.report("files-lost", text);
-                end_connection(file, mount_point);
+                end_connection(file, &mount_point.path());
                 let given = (open_fuse()?, Book::begin(&path)?);
                 return Device::mount(volume, mount_point, local, Some(given));
             }
         };
         Ok(Device {
             file,
-            mount_point: mount_point.to_owned(),
+            mount_point: mount_point.clone(),
             unmounted: AtomicBool::new(false),
             book: Arc::new(book),
             goes_on: true,
@@ -99,10 +100,11 @@ impl Device {
     /// A mount left behind by a csvfs that died is taken away first.
     fn mount(
         volume: &str,
-        mount_point: &Path,
+        place: &MountPoint,
         local: &LocalConfig,
         given: Option<(File, Book)>,
     ) -> Result<Device> {
+        let mount_point = &place.path();
         clear_dead_mount(mount_point)?;
         std::fs::create_dir_all(mount_point)
             .with_context(|| format!("cannot create the mount point {}", mount_point.display()))?;
@@ -138,7 +140,7 @@ impl Device {
         rustix::io::ioctl_fionbio(&file, true).context("cannot make /dev/fuse non-blocking")?;
         Ok(Device {
             file,
-            mount_point: mount_point.to_owned(),
+            mount_point: place.clone(),
             unmounted: AtomicBool::new(false),
             book: Arc::new(book),
             goes_on: false,
@@ -279,7 +281,7 @@ impl Device {
             return;
         }
         self.book.end();
-        if let Err(error) = nix::mount::umount2(&self.mount_point, MntFlags::MNT_DETACH) {
+        if let Err(error) = nix::mount::umount2(&self.mount_point.path(), MntFlags::MNT_DETACH) {
             tracing::debug!(%error, "unmount");
         }
     }

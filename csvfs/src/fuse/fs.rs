@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use proto::call::Op;
 use proto::reply::Body;
 use rustix::io::Errno;
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -43,7 +44,7 @@ const SPACE_LIMIT: Duration = Duration::from_millis(500);
 pub(crate) struct CsvFs {
     client: Arc<VolumeClient>,
     hidden: Arc<Hidden>,
-    last_space: Mutex<Option<proto::StatFsReply>>,
+    last_space: Mutex<BTreeMap<u64, proto::StatFsReply>>,
 }
 
 type Res<T> = Result<T, Errno>;
@@ -104,9 +105,16 @@ impl CsvFs {
     }
 
     /// The volume's space. When nobody coordinates the volume, what was known last: df(1) and monitoring must not hang for that.
-    fn space(&self, who: Caller) -> Res<proto::StatFsReply> {
-        let last = *self.last_space.lock();
-        let op = Op::Statfs(proto::StatFs {});
+    fn space(&self, who: Caller, ino: INodeNo) -> Res<proto::StatFsReply> {
+        // Subvolumes differ, so replies are kept by inode. The first one is the root's, if that is known.
+        const KEPT_MAX: usize = 2 * csv_types::subvolume::SUBVOLUMES_MAX;
+        let last = {
+            let known = self.last_space.lock();
+            known.get(&ino.0).or(known.values().next()).copied()
+        };
+        let op = Op::Statfs(proto::StatFs {
+            file: (ino != INodeNo::ROOT).then(|| self.file(ino).ok()).flatten().map(Into::into),
+        });
         let reply = match last {
             Some(last) if !self.client.chan.is_open() => return Ok(last),
             Some(last) => match self.client.chan.call_with(who, op, None, SPACE_LIMIT) {
@@ -116,7 +124,11 @@ impl CsvFs {
             None => self.client.chan.call(who, op)?,
         };
         let Some(Body::Statfs(space)) = reply.body else { return Err(Errno::PROTO) };
-        *self.last_space.lock() = Some(space);
+        let mut known = self.last_space.lock();
+        if known.len() >= KEPT_MAX {
+            known.pop_last();
+        }
+        known.insert(ino.0, space);
         Ok(space)
     }
 
@@ -410,8 +422,8 @@ impl Filesystem for CsvFs {
         answer!(reply, outcome, _ => reply.ok());
     }
 
-    fn statfs(&self, request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        answer!(reply, self.space(caller(request, 0)), s => reply.statfs(
+    fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        answer!(reply, self.space(caller(request, 0), ino), s => reply.statfs(
             s.blocks, s.bfree, s.bavail, s.files, s.ffree, s.bsize, s.namelen, s.frsize,
         ));
     }

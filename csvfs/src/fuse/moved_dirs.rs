@@ -9,8 +9,8 @@ use super::aside::Aside;
 use super::device::Device;
 use crate::client::inode::Name;
 use crate::pool::Pool;
+use csv_types::mount_point::MountPoint;
 use parking_lot::{Condvar, Mutex};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ impl Pending {
 /// See the module.
 #[derive(Debug)]
 pub(super) struct MovedDirs {
-    mount_point: PathBuf,
+    mount_point: MountPoint,
     device: Arc<Device>,
     /// Started at the first use. It is separate from the one that drops pages, which may wait for the LUN.
     aside: Mutex<Option<Aside>>,
@@ -60,7 +60,7 @@ pub(super) struct MovedDirs {
 }
 
 impl MovedDirs {
-    pub(super) fn new(mount_point: PathBuf, device: Arc<Device>) -> Arc<MovedDirs> {
+    pub(super) fn new(mount_point: MountPoint, device: Arc<Device>) -> Arc<MovedDirs> {
         let invalidations = Pool::new("csvfs-moved", 1);
         Arc::new(MovedDirs {
             mount_point,

@@ -140,7 +140,8 @@ impl Program {
             Program::Process(process) => programs::is_ending(process),
             // To look at all processes is worth it only while the node waits for their end.
             Program::Opener(ino) => {
-                let openers = || programs::open_files(&client.mount_point).remove(&ino).unwrap_or_default();
+                let openers =
+                    || programs::open_files(&client.mount_point.path()).remove(&ino).unwrap_or_default();
                 client.is_suspended() && openers().iter().all(|opener| programs::is_ending(opener.pid))
             }
             // Nobody sees whether it was killed. Its direct table would fail too.

@@ -5,6 +5,7 @@
 mod access;
 mod balancers;
 mod cluster;
+mod directories;
 mod files;
 mod groups;
 mod outcome;
@@ -21,6 +22,7 @@ mod volumes;
 pub use access::*;
 pub use balancers::*;
 pub use cluster::*;
+pub use directories::*;
 pub use files::*;
 pub use groups::*;
 pub use outcome::*;

@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Volume {
+    /// The name in its label, which a rename does not change.
     pub name: String,
     pub fs: String,
     /// online, starting, releasing, offline or failed.
@@ -20,6 +21,13 @@ pub struct Volume {
     pub modes: Vec<NodeMode>,
     /// Its directory on every node.
     pub path: String,
+    /// Its current name, if a rename has made that differ from `name`.
+    pub renamed_to: Option<String>,
+    /// Its former names whose paths still work.
+    #[serde(default)]
+    pub old_names: Vec<String>,
+    #[serde(default)]
+    pub subvolumes: Vec<String>,
     pub id: String,
     /// Increases with each new coordinator.
     pub epoch: u64,

@@ -133,6 +133,8 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Disk>> {
             let below = Path::new(&path).strip_prefix(&call.node().config().mount_dir).ok();
             let volume =
                 below.and_then(|below| below.iter().next()).map(|name| name.to_string_lossy().into_owned());
+            let volume =
+                volume.map(|name| db.find_directory(&name).map_or(name, |(volume, _)| volume.name.clone()));
             disks.push(Disk { path, volume, vm: machine.name.clone() });
         }
     }
@@ -142,6 +144,10 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Disk>> {
 pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
     let (db, file) = (call.node().fresh_db()?, call.names.last().map_or("", String::as_str));
     let volume = super::volumes::named(&db, call.name())?;
+    let in_subvolume = file
+        .split_once('/')
+        .and_then(|(first, file)| Some((volume.directories.subvolumes.get(first)?, file)));
+    let (directory, file) = in_subvolume.unwrap_or((volume.directory(), file));
     if file.starts_with('.')
         || file.contains(|c: char| c == '/' || c.is_control())
         || spec.size_mib < SIZE_MIB_MIN
@@ -160,7 +166,7 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
         &LOOK_LIMIT_S.to_string(),
     ]))?;
     let (path, bytes) =
-        (call.node().config().mount_dir.join(&volume.name).join(file), u64::from(spec.size_mib) << 20);
+        (call.node().config().mount_dir.join(directory).join(file), u64::from(spec.size_mib) << 20);
     if let Ok(said) = run(programs::within(LOOK_LIMIT_S, "stat").arg("--printf=%s").arg(&path)) {
         let said = if path.extension().is_some_and(|extension| extension == "qcow2") {
             // The size that the guest sees is at offset 24 of the header.

@@ -11,6 +11,7 @@ use csv_cluster::db::{ClusterDb, VolumeState};
 use csv_host::files::{Job, OpenFiles, Operation, Usage};
 use csv_host::request;
 use csv_resource::types::files::named_paths;
+use csv_types::mount_point;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -66,13 +67,19 @@ pub(crate) fn list(call: &Call) -> Result<Directory> {
         Operation::List { query: call.query()?, public_only: call.session.role < Role::Administer };
     let mut directory: Directory = run(call, operation, LIST_LIMIT)?;
     let OpenFiles { holders, unknown_nodes } = open_files(call, LIST_SCAN_LIMIT)?;
-    let mut users = resources_by_path(&*call.node().db()?, &call.node().config().mount_dir);
+    let (db, mount_dir) = (call.node().db()?, &call.node().config().mount_dir);
+    let mut users = resources_by_path(&db, mount_dir);
     for entry in &mut directory.entries {
         entry.open_by = holders.get(&entry.inode).cloned().unwrap_or_default();
         entry.used_by =
             users.remove(&Path::new(&directory.absolute_path).join(&entry.name)).unwrap_or_default();
     }
-    Ok(Directory { unknown_nodes, ..directory })
+    let absolute_path = db.respell(
+        &mount_dir.to_string_lossy(),
+        &directory.absolute_path,
+        csv_cluster::db::Volume::directory,
+    );
+    Ok(Directory { absolute_path, unknown_nodes, ..directory })
 }
 
 /// Following links and backing files would read the images of every VM for each listing, so only a deletion does that.
@@ -80,7 +87,7 @@ fn resources_by_path(db: &ClusterDb, mount_dir: &Path) -> BTreeMap<PathBuf, Vec<
     let mut users: BTreeMap<PathBuf, Vec<String>> = BTreeMap::new();
     for resource in db.resources.values() {
         for path in named_paths(&resource.kind, &resource.properties, mount_dir) {
-            users.entry(path).or_default().push(resource.name.clone());
+            users.entry(mount_point::follow(mount_dir, &path)).or_default().push(resource.name.clone());
         }
     }
     users

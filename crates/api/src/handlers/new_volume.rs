@@ -48,6 +48,7 @@ pub(crate) fn format(call: &Call, spec: VolumeFormat) -> Result<Change> {
         input::check_new_volume_name(&name).map_err(Problem::invalid)?;
     }
     input::check_not_taken("volume", db.volumes.keys(), &name).map_err(Problem::conflict)?;
+    db.check_not_reserved(&name).map_err(crate::refusal)?;
     disks::check_node(call, &spec.lun, spec.lun_node.as_deref()).and(disks::absolute(&spec.lun))?;
     call.task(format!("Format {} as {name}", spec.lun), Cancel::Impossible, move |api, task| {
         api.formatting.at_once(&*api.node, || run_format(&*api.node, &name, &spec, task))

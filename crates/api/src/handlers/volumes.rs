@@ -41,7 +41,10 @@ fn shown(call: &Call, db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volum
     };
     Volume {
         name: volume.name.clone(),
-        path: call.node().config().mount_dir.join(&volume.name).display().to_string(),
+        path: call.node().config().mount_dir.join(volume.directory()).display().to_string(),
+        renamed_to: Some(volume.directory().clone()).filter(|name| *name != volume.name),
+        old_names: volume.directories.kept().cloned().collect(),
+        subvolumes: volume.directories.subvolumes.iter().cloned().collect(),
         id: volume.id.0.to_string(),
         epoch: volume.epoch.0,
         since_unix_ms: volume.since_unix_ms,
@@ -67,7 +70,7 @@ pub(super) fn named<'a>(db: &'a ClusterDb, name: &str) -> Result<&'a db::Volume>
     db.volumes.get(&names::volume_name(db, name)).ok_or_else(|| {
         Problem::not_found(format!(
             "there is no volume \"{name}\"; volumes: {}",
-            csv_admin::text::dash(names::told(db.volumes.keys().map(String::as_str)))
+            csv_admin::text::dash(names::told(db.volumes.values().map(|volume| volume.directory().as_str())))
         ))
     })
 }
@@ -98,6 +101,7 @@ pub(crate) fn put(call: &Call, spec: VolumeSpec) -> Result<Change> {
         .map_err(Problem::invalid)?;
     if spec.lun.is_some() {
         input::check_not_taken("volume", db.volumes.keys(), call.name()).map_err(Problem::conflict)?;
+        db.check_not_reserved(call.name()).map_err(crate::refusal)?;
     }
     let Some(volume) = db.volumes.get(&name) else { return super::new_volume::create(call, &db, spec) };
     if spec.fs.is_some_and(|fs| word(fs) != volume.fs) {
@@ -165,10 +169,13 @@ pub(super) fn until(
 
 /// Needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal must not hit the other.
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    if !call.node().fresh_db()?.volumes.contains_key(call.name()) {
+    let db = call.node().fresh_db()?;
+    let Some(volume) =
+        db.volumes.values().find(|volume| volume.name == call.name() || volume.directory() == call.name())
+    else {
         return Ok(false.into());
-    }
-    let left = call.node().ask(request::RemoveVolume { name: call.name().to_owned() })?;
+    };
+    let left = call.node().ask(request::RemoveVolume { name: volume.name.clone() })?;
     Ok(Change::from(true).with_notes(left.iter().map(|text| format!("the volume is removed, but {text}"))))
 }
 

@@ -10,7 +10,6 @@ use crate::{Backend, Result, programs};
 use csv_admin::model::Problem;
 use csv_cluster::db::{ClusterDb, VolumeState};
 use csv_host::files::{Job, Operation};
-use csv_types::input;
 use std::collections::BTreeMap;
 use std::path::{Component, Path};
 
@@ -36,9 +35,13 @@ pub(crate) fn locate(node: &dyn Backend, db: &ClusterDb, path: &str) -> Result<(
     }
     let mut names = below.iter().filter_map(|name| name.to_str());
     let typed = names.next().ok_or_else(outside)?;
-    let volume = input::find(db.volumes.keys(), typed)
+    let (volume, subvolume) = db
+        .find_directory(typed)
         .ok_or_else(|| Problem::not_found(format!("{path:?} is on no volume; see `csvctl volume list`")))?;
-    Ok((volume.to_owned(), names.collect::<Vec<_>>().join("/")))
+    Ok((
+        volume.name.clone(),
+        subvolume.map(String::as_str).into_iter().chain(names).collect::<Vec<_>>().join("/"),
+    ))
 }
 
 /// The paths on each volume.

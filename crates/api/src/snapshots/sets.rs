@@ -4,6 +4,7 @@ use super::store::{Failure, Outcome, Store};
 use crate::{Backend, Result};
 use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::ClusterDb;
+use csv_types::mount_point;
 use csv_types::snapshot::{DIRECTORY, Key, Label, RefusalKind, Request, Snapshot};
 use std::collections::BTreeMap;
 use uuid::Uuid;
@@ -49,10 +50,7 @@ impl Part {
             quiesced: vm.is_quiesced,
         });
         model::Snapshot {
-            directory: node
-                .config()
-                .mount_dir
-                .join(&self.volume)
+            directory: mount_point::of(&node.config().mount_dir, &self.volume)
                 .join(DIRECTORY)
                 .join(&name)
                 .display()

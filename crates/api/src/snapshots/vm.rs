@@ -6,7 +6,7 @@ use super::{by_volume, in_helper, locate, readable};
 use crate::guest::STATUS;
 use crate::{Backend, Result, names};
 use csv_admin::model::Problem;
-use csv_cluster::db::{ClusterDb, Resource, ResourceState};
+use csv_cluster::db::{ClusterDb, Resource, ResourceState, Volume};
 use csv_host::files::Operation;
 use csv_resource::types::{freeze, vm_copy};
 use csv_types::snapshot::{DIRECTORY, Label, RefusalKind, VmLabel};
@@ -108,7 +108,21 @@ pub(crate) fn find(node: &dyn Backend, db: &ClusterDb, vm: &str, name: &str) -> 
     let parts = inventory.find(name)?;
     sets::check_complete(&parts)?;
     let label = parts[0].label().vm.clone().unwrap_or_default();
-    Ok((parts, label))
+    Ok((parts, after_renames(node, db, label)))
+}
+
+/// Updates the paths in a label. Those of a libvirt guest must still match its definition, which is a file in the snapshot.
+fn after_renames(node: &dyn Backend, db: &ClusterDb, mut label: VmLabel) -> VmLabel {
+    let (mount_dir, is_built_in) = (node.config().mount_dir.to_string_lossy(), label.kind == names::MACHINE);
+    let update = |(named, real): (String, String)| {
+        let named = if is_built_in { db.respell(&mount_dir, &named, Volume::directory) } else { named };
+        (named, db.respell(&mount_dir, &real, Volume::mount_name))
+    };
+    label.files = label.files.into_iter().map(update).collect();
+    if is_built_in {
+        db.respell_properties(&mount_dir, &label.kind, &mut label.properties);
+    }
+    label
 }
 
 /// Refuses a restore that would replace a file of another VM, or one that the VM would not use afterwards.
@@ -192,10 +206,12 @@ impl<'a> Cloning<'a> {
         label: &VmLabel,
         snapshot: Option<&str>,
     ) -> Result<(String, BTreeMap<String, String>)> {
+        let current =
+            |path| db.respell(&self.node.config().mount_dir.to_string_lossy(), path, Volume::directory);
         let renames: BTreeMap<String, String> = label
             .files
             .iter()
-            .map(|(named, real)| (named.clone(), vm_copy::clone_path(real, &label.name, self.name)))
+            .map(|(named, real)| (named.clone(), vm_copy::clone_path(&current(real), &label.name, self.name)))
             .collect();
         for (named, real) in &label.files {
             let ((volume, source), (_, target)) =

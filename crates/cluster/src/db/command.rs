@@ -1,13 +1,13 @@
 //! Commands: every way to change the database. Each carries what it was decided on (epoch, incarnation,
 //! generation), so that `apply` can refuse one that comes late, twice or out of order.
 
-use super::Secrets;
 use super::events::NewEvent;
 use super::group::{GroupPolicy, GroupState, MoveCause, MoveKind};
 use super::node::AdminState;
 use super::quorum_config::QuorumConfig;
 use super::refused::Refused;
 use super::resource::{LibraryType, ResourcePolicy, ResourceStatus};
+use super::{DIRECTORIES_LEVEL, DirectoryChange, Secrets};
 use csv_types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -237,6 +237,8 @@ pub enum Command {
     VolumeBringOnline { name: String },
     /// Owners by preference.
     VolumePreferred { name: String, preferred: Vec<NodeId> },
+    /// Changes the names that a volume has in the mount directory.
+    VolumeDirectory { name: String, change: DirectoryChange },
 
     /// Witness and dynamic quorum.
     QuorumSet { config: QuorumConfig },
@@ -372,6 +374,7 @@ impl Command {
     /// Feature level from which on the cluster takes it. A new command returns the next one,
     /// [`FEATURE_LEVEL`] and one: software that does not know it cannot go on with a log that has it.
     #[must_use]
+    #[expect(clippy::too_many_lines, reason = "a line for each command")]
     pub fn min_level(&self) -> u32 {
         match self {
             Command::GroupAdd { .. }
@@ -398,6 +401,7 @@ impl Command {
             // Earlier software does not know it, and would refuse what others take.
             Command::Setting { key, .. } if key == "trim_period_ms" => 4,
             Command::Setting { key, .. } if key == "last_man_standing" => 5,
+            Command::VolumeDirectory { .. } => DIRECTORIES_LEVEL,
             Command::Init(_)
             | Command::ForceStart { .. }
             | Command::NodeAdd { .. }

@@ -133,6 +133,8 @@ kinds! {
     VolumePreferredChanged = 3013, Info, "a volume's preferred owners were changed";
     VolumeModeChanged = 3014, Warning, "a node's I/O mode for a volume changed";
     VolumeStays = 3015, Error, "a volume's owner has a fault that another move would not fix";
+    VolumeRenamed = 3016, Info, "a volume was renamed, or its old paths were dropped";
+    SubvolumesChanged = 3017, Info, "a subvolume was added or removed";
     VolumeDamaged = 3020, Error, "a volume's file system reported corruption";
     MemberAdmitted = 4001, Info, "a node may write to a volume's LUN";
     FenceOrdered = 4002, Warning, "a node must be fenced from a volume's LUN";

@@ -52,6 +52,7 @@ pub use quorum_config::{QuorumConfig, Witness};
 pub use refused::Refused;
 pub use resource::{Guard, LibraryType, Resource, ResourcePolicy, ResourceState, ResourceStatus, is_secret};
 pub use settings::{BalanceLevel, BalanceMode, Rebalance, SettingEntry, SettingError, Settings};
+pub use volume::directories::{DIRECTORIES_LEVEL, Directories, DirectoryChange};
 pub use volume::keys::{check_key, grow_key, rescan_key, seen_key, stays_key, trimmed_key};
 pub(crate) use volume::keys::{times_failed_key, well_key};
 pub use volume::settings::{VolumeSetting, VolumeSettings};

@@ -22,11 +22,13 @@
 //! * `VolumeReleased` and `VolumeStartFailed` mean: the file system is closed here, and nothing of it will be written
 //!   under that epoch any more.
 
+pub(super) mod directories;
 pub mod health;
 pub(super) mod keys;
 pub(super) mod settings;
 
 use csv_types::{Epoch, NodeId, VolumeId};
+use directories::Directories;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +36,7 @@ use std::fmt;
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// Name of the directory under `/ClusterStorage`.
+    /// The name in its label, and of its directory under `/ClusterStorage` until it is renamed.
     pub name: String,
     /// Identity in the label of its LUN.
     pub id: VolumeId,
@@ -63,6 +65,8 @@ pub struct Volume {
     /// [`PROVED_MS`]; oldest first, at most [`LOSSES_MAX`].
     #[serde(default)]
     pub losses: Vec<Loss>,
+    #[serde(default, skip_serializing_if = "Directories::is_empty")]
+    pub directories: Directories,
 }
 
 /// The file systems that a volume can have, by the names in its label.

@@ -7,6 +7,7 @@ use crate::target::Target;
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_admin::model::{ReceivedSnapshot, Snapshot, SnapshotOrigin, Snapshots};
 use csv_host::replication::{self, Destination, Inbox, Receiver, Token};
+use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fs::File;
@@ -205,7 +206,7 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
         .with_context(|| format!("{} cannot have snapshots; use a new volume", args.volume))?;
     csv_resource::types::files::probe_volume(&config.mount_dir, volume)
         .with_context(|| format!("cannot use {volume}"))?;
-    let inbox = Inbox::open(&config.mount_dir.join(volume))?;
+    let inbox = Inbox::open(&mount_point::of(&config.mount_dir, volume))?;
     if let Some(token) = args.discard {
         return inbox.discard(token.snapshot);
     }

@@ -4,9 +4,10 @@ use super::select;
 use crate::api::{Api, path};
 use crate::output::table;
 use anyhow::Context;
-use csv_admin::model::{Extent, Locks};
+use csv_admin::model::{Extent, Locks, Volume};
 use csv_admin::rest::segment;
 use csv_types::admin::LockRow;
+use csv_types::mount_point;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -20,13 +21,22 @@ pub(super) fn map(api: &Api, file: &Path, volume: Option<String>) -> anyhow::Res
 pub(super) fn locks(api: &Api, file: Option<PathBuf>, volume: Option<String>) -> anyhow::Result<()> {
     let (volume, below) = select::locate(api, file.as_deref().unwrap_or(Path::new("")), volume)?;
     let Locks { mut locks, silent } = api.get(&path("volumes", &volume, "/locks"))?;
-    match (file.map(|_| Path::new(&volume).join(below)), &api.local) {
+    match (file.map(|_| below), &api.local) {
         (Some(file), Some(config)) => {
-            let file = config.mount_dir.join(file);
+            let file = mount_point::of(&config.mount_dir, &volume).join(file);
             let inode = file.metadata().with_context(|| format!("cannot access {}", file.display()))?.ino();
             locks.retain(|row| row.inode == inode);
         }
-        (Some(file), None) => locks.retain(|row| Path::new(&row.file).ends_with(&file)),
+        (Some(file), None) => {
+            let Volume { name, renamed_to, old_names, .. } = api.get(&path("volumes", &volume, ""))?;
+            let ends: Vec<PathBuf> = [name]
+                .iter()
+                .chain(&renamed_to)
+                .chain(&old_names)
+                .map(|name| Path::new(name).join(&file))
+                .collect();
+            locks.retain(|row| ends.iter().any(|end| Path::new(&row.file).ends_with(end)));
+        }
         (None, _) => {}
     }
     silent.iter().for_each(|node| eprintln!("note: the list omits the locks of this node: {node}"));

@@ -3,7 +3,7 @@
 mod create;
 mod files;
 mod repair;
-mod select;
+pub(crate) mod select;
 mod show;
 
 use crate::api::{Api, action, path};
@@ -13,7 +13,7 @@ use crate::target::Target;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use csv_admin::client;
-use csv_admin::model::{ModeSpec, VolumeAdd, VolumeMove, VolumeSpec};
+use csv_admin::model::{ModeSpec, VolumeAdd, VolumeMove, VolumeRename, VolumeSpec};
 use csv_host::node;
 use csv_types::admin::{ControlChoice, Request};
 use csv_types::input::{self, Unit};
@@ -75,6 +75,18 @@ pub(crate) enum VolumeCommand {
     },
     /// Remove an offline volume from the cluster. Its data stays on the LUN, which any host can then access.
     Remove {
+        /// Name of the volume.
+        name: String,
+    },
+    /// Rename a volume on all nodes while it is in use. Its old path keeps working.
+    Rename {
+        /// Name of the volume.
+        old: String,
+        /// Its new name under /ClusterStorage.
+        new: String,
+    },
+    /// Drop the paths that a volume had before it was renamed. Its VMs and resources must be stopped.
+    DropOldPaths {
         /// Name of the volume.
         name: String,
     },
@@ -189,6 +201,12 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             api.order("POST", &path("volumes", &name, "/add"), &VolumeAdd { lun, preferred }).map(drop)
         }
         VolumeCommand::Remove { name } => api()?.remove("volumes", &name),
+        VolumeCommand::Rename { old, new } => {
+            api()?.order("POST", &path("volumes", &old, "/rename"), &VolumeRename { to: new }).map(drop)
+        }
+        VolumeCommand::DropOldPaths { name } => {
+            api()?.order("DELETE", &path("volumes", &name, "/old-paths"), &()).map(drop)
+        }
         VolumeCommand::Move { name, node, to, no_wait } => {
             let order = VolumeMove { to: node.or(to).context("no destination node was specified")? };
             let change = api()?.order("POST", &action("volumes", &name, "move", no_wait), &order)?;

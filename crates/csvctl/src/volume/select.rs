@@ -8,14 +8,26 @@ use csv_types::input;
 use std::path::Path;
 
 /// The volume of that name, or the only one.
-pub(super) fn volume(api: &Api, name: Option<String>) -> anyhow::Result<String> {
-    let all: Vec<Volume> = api.get("/v1/volumes")?;
+pub(crate) fn volume(api: &Api, name: Option<String>) -> anyhow::Result<String> {
+    among(&api.get::<Vec<Volume>>("/v1/volumes")?, name)
+}
+
+fn among(all: &[Volume], name: Option<String>) -> anyhow::Result<String> {
+    let renamed = |typed: &str| {
+        all.iter().find(|it| input::find(it.renamed_to.iter().chain(&it.old_names), typed).is_some())
+    };
+    let is_label = |typed: &str| all.iter().any(|volume| volume.name == typed);
+    let name = name.map(|typed| {
+        renamed(&typed).filter(|_| !is_label(&typed)).map_or(typed, |volume| volume.name.clone())
+    });
     choose(&Vec::from_iter(all.iter().map(|volume| volume.name.as_str())), name)
 }
 
 /// The same for node-local commands.
 pub(super) fn local_volume(config: &LocalConfig, name: Option<String>) -> anyhow::Result<String> {
-    choose(&Vec::from_iter(csv_host::node::database(config)?.volumes.keys().map(String::as_str)), name)
+    let db = csv_host::node::database(config)?;
+    let name = name.map(|typed| db.find_volume(&typed).map_or(typed, |volume| volume.name.clone()));
+    choose(&Vec::from_iter(db.volumes.keys().map(String::as_str)), name)
 }
 
 fn choose(names: &[&str], name: Option<String>) -> anyhow::Result<String> {
@@ -44,5 +56,13 @@ pub(crate) fn locate(api: &Api, path: &Path, name: Option<String>) -> anyhow::Re
         Some(first) => (Some(first.to_string_lossy().into_owned()), parts.as_path()),
         None => (name, path.strip_prefix("/").unwrap_or(path)),
     };
-    Ok((volume(api, name)?, below.to_str().context("the path must be valid UTF-8")?.to_owned()))
+    let all: Vec<Volume> = api.get("/v1/volumes")?;
+    let below = below.to_str().context("the path must be valid UTF-8")?;
+    match name
+        .as_ref()
+        .and_then(|name| Some((all.iter().find(|volume| volume.subvolumes.contains(name))?, name)))
+    {
+        Some((volume, subvolume)) => Ok((volume.name.clone(), format!("{subvolume}/{below}"))),
+        None => Ok((among(&all, name)?, below.to_owned())),
+    }
 }

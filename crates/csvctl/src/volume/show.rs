@@ -20,6 +20,7 @@ pub(super) fn list(api: &Api) -> anyhow::Result<()> {
         json!({
             "name": of.name, "id": of.id, "fs": of.fs, "state": of.state, "reason": of.reason, "owner": of.coordinator,
             "epoch": of.epoch, "preferred": of.preferred, "members": of.members.iter().map(member).collect::<Value>(),
+            "path": of.path, "renamed_to": of.renamed_to, "old_names": of.old_names,
         })
     };
     let writer =
@@ -27,7 +28,8 @@ pub(super) fn list(api: &Api) -> anyhow::Result<()> {
     let cells = |of: Volume| {
         let (owner, writers) =
             (or_dash(of.coordinator.as_ref()), Vec::from_iter(of.members.iter().map(writer)).join(", "));
-        [of.name, of.fs, of.state, owner, of.epoch.to_string(), since(of.since_unix_ms), writers, of.reason]
+        let name = of.renamed_to.map(|current| format!("{current} ({})", of.name)).unwrap_or(of.name);
+        [name, of.fs, of.state, owner, of.epoch.to_string(), since(of.since_unix_ms), writers, of.reason]
     };
     let head = ["VOLUME", "FS", "STATE", "OWNER", "EPOCH", "SINCE", "WRITERS", "REASON"];
     api.show(&volumes.iter().map(row).collect::<Value>(), || columns(head, volumes.into_iter().map(cells)))

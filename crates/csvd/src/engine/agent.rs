@@ -486,6 +486,8 @@ impl Agent {
         let step = next_step(&db, volume, &local);
         self.state.lock().is_settled = is_settled(&db, volume, &local);
         if local.role == Role::Gone && may_start(&db, volume, &local) {
+            drop(db);
+            engine.volumes.update_directories(engine);
             self.volume.permit();
         }
         step

@@ -10,11 +10,13 @@ use super::arrivals::Arrivals;
 use super::boot_ms;
 use super::luns::Looker;
 use super::removal;
+use crate::directories::{Directories, Plan};
 use crate::silence::MustStop;
 use crate::volume::{Order, Volume, VolumePaths};
 use anyhow::{Context, Result};
 use csv_cluster::db::{ClusterDb, MemberState, NodeState};
 use csv_types::config::{ClusterConfig, Config, LocalConfig, VolumeConfig};
+use csv_types::mount_point::MountPoint;
 use csv_types::{NodeId, VolumeId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +42,7 @@ pub(crate) struct Volumes {
     closed: AtomicBool,
     pub(crate) looker: Looker,
     pub(super) arrivals: Arrivals,
+    pub(crate) directories: Directories,
 }
 
 impl Volumes {
@@ -51,6 +54,7 @@ impl Volumes {
             closed: AtomicBool::new(false),
             looker: Looker::default(),
             arrivals: Arrivals::default(),
+            directories: Directories::default(),
         }
     }
 
@@ -71,8 +75,23 @@ impl Volumes {
         }
     }
 
+    /// Applies renames and subvolumes to the mount directory. It must precede a mount, and the start of a resource.
+    pub(crate) fn update_directories(&self, engine: &Engine) {
+        // Otherwise this node's database may be older than the directory.
+        let is_current = || !engine.is_starting() && engine.cut_off().is_none() && engine.is_up();
+        let plan = || is_current().then(|| Plan::of(&engine.db.read()));
+        if let Some(why) = self.directories.update(&engine.config.mount_dir, plan) {
+            engine.event(
+                "",
+                "start-failed",
+                format!("a path of a renamed volume or a subvolume is missing: {why}"),
+            );
+        }
+    }
+
     /// Starts what is new in the database and ends what is gone. Blocks for as long as LUNs and agents need.
     pub(crate) fn reconcile(&self, engine: &Arc<Engine>) {
+        self.update_directories(engine);
         let (wanted, config, generation_floor) = {
             let db = engine.db.read();
             if !db.initialised() || !db.nodes.contains_key(&engine.me()) {
@@ -186,7 +205,7 @@ impl Volumes {
             program,
             config: self.config_path.clone(),
             run_dir: engine.config.run_dir.clone(),
-            mount_point: engine.config.mount_dir.join(name),
+            mount_point: MountPoint::new(&engine.config.mount_dir, name),
         };
         let volume = Arc::new(Volume::new(name.to_owned(), paths, must_stop(engine, name))?);
         let (supervised, events) = (volume.clone(), engine.events.clone());

@@ -55,6 +55,11 @@ pub(super) fn definition(
     create(volume, path, &original, |mut copy| copy.write_all(text.as_bytes()))
 }
 
+/// Shares the blocks of a file of the same volume, where that is possible.
+pub(super) fn within(volume: &Volume, mut original: &File, path: &VolumePath) -> Result<()> {
+    create(volume, path, original, |mut copy| io::copy(&mut original, &mut copy).map(drop))
+}
+
 fn create(
     volume: &Volume,
     path: &VolumePath,

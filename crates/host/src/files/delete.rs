@@ -6,6 +6,7 @@ use csv_admin::model::Problem;
 use csv_cluster::db::Resource;
 use csv_resource::types::files::{Location, Locator};
 use csv_resource::types::holders;
+use csv_types::mount_point;
 use rustix::fs::AtFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -51,8 +52,8 @@ fn check_not_configured(
     let locator = Locator::new(mount_dir, &usage.volumes, &|_| {});
     let absolute = volume.mount_point.join(path.as_str());
     let is_the_file = |used: &PathBuf| {
-        // This needs no I/O, so a failed read cannot make a configured file look unused.
-        if *used == absolute {
+        // This does not read the volume, so a failed read cannot make a configured file look unused.
+        if mount_point::follow(mount_dir, used) == absolute {
             return true;
         }
         let Location::OnVolume(used) = locator.locate(used) else { return false };

@@ -7,6 +7,7 @@
 mod copy;
 mod delete;
 mod list;
+mod old_paths;
 mod open;
 #[cfg(test)]
 mod tests;
@@ -15,12 +16,14 @@ mod vm_restore;
 mod volume;
 
 pub use delete::Usage;
+pub use old_paths::OldPaths;
 pub use open::{NodeOpenFiles, OpenFiles};
 
 use csv_admin::model::{DirectoryQuery, NewUpload, Problem};
 use csv_cluster::db::Resource;
 use csv_resource::types::files::Locator;
 use csv_resource::types::vm_copy::{Renames, state_files};
+use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -73,6 +76,8 @@ pub enum Operation {
         live_disks: Vec<PathBuf>,
         volumes: BTreeMap<String, bool>,
     },
+    /// `Vec<String>`: why the old paths of the volume cannot be dropped.
+    CheckOldPaths(OldPaths),
     /// `()`. Checks that the `files` of a VM's snapshot can be restored without harm to the `others`.
     CheckVmRestore { files: Renames, others: Vec<Resource>, volumes: BTreeMap<String, bool> },
 }
@@ -114,7 +119,7 @@ fn json(value: impl Serialize) -> Result<Reply> {
 }
 
 fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Result<Reply> {
-    let volume = || Volume::mounted(&mount_dir.join(&name));
+    let volume = || Volume::mounted(&mount_point::of(&mount_dir, &name));
     match operation {
         Operation::List { query, public_only } => json(list::directory(&volume()?, &query, public_only)?),
         Operation::OpenFiles { node } => json(open::scan(&mount_dir, &name, &node)?),
@@ -130,7 +135,7 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
         }
         Operation::DiscardUpload { id } => json(uploads::discard(&volume()?, &id)?),
         Operation::Copy { source_volume, source, path } => {
-            let from = Volume::mounted(&mount_dir.join(source_volume))?;
+            let from = Volume::mounted(&mount_point::of(&mount_dir, &source_volume))?;
             json(copy::file((&from, &VolumePath::parse(&source)?), &volume()?, &VolumePath::parse(&path)?)?)
         }
         Operation::CloneDefinition { source, path, name, renames } => json(copy::definition(
@@ -140,9 +145,13 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
             &name,
             &renames,
         )?),
-        Operation::CheckVmRestore { files, others, volumes } => {
-            json(vm_restore::check(&Locator::new(&mount_dir, &volumes, &|_| {}), &files, &others)?)
-        }
+        Operation::CheckOldPaths(old) => json(old.obstacles(&mount_dir, &name)),
+        Operation::CheckVmRestore { files, others, volumes } => json(vm_restore::check(
+            &Locator::new(&mount_dir, &volumes, &|_| {}),
+            &mount_dir,
+            &files,
+            &others,
+        )?),
         Operation::VmFiles { kind, properties, live_disks, volumes } => {
             let files = state_files(
                 &Locator::new(&mount_dir, &volumes, &|_| {}),

@@ -39,7 +39,7 @@ impl OpenFiles {
 }
 
 pub(super) fn scan(mount_dir: &Path, volume: &str, node: &str) -> Result<NodeOpenFiles> {
-    let (mount_point, mut open) = (mount_dir.join(volume), NodeOpenFiles::new());
+    let (mount_point, mut open) = (csv_types::mount_point::of(mount_dir, volume), NodeOpenFiles::new());
     let Some(device) = if_exists(mounted_device(CWD, &mount_point)).at(volume)?.flatten() else {
         return Ok(open);
     };

@@ -187,11 +187,11 @@ pub(super) fn start(volume: &Volume, upload: NewUpload) -> Result<Upload> {
         let detail = format!("the volume already has {UPLOADS_MAX} unfinished uploads");
         return Err(Problem::new(409, detail, "Finish or discard some of them."));
     }
-    create(&directory, upload).at(&path)?.shown()
+    create(&directory, &parent, upload).at(&path)?.shown()
 }
 
-fn create(directory: &File, upload: NewUpload) -> io::Result<Partial> {
-    let space = rustix::fs::fstatvfs(directory)?;
+fn create(directory: &File, destination: &File, upload: NewUpload) -> io::Result<Partial> {
+    let space = rustix::fs::fstatvfs(destination)?;
     if upload.size_bytes > space.f_bavail.saturating_mul(space.f_frsize) {
         return Err(Errno::NOSPC.into());
     }
@@ -226,7 +226,18 @@ pub(super) fn write(volume: &Volume, id: &str, offset_bytes: u64, data: impl Rea
         return Ok(upload);
     }
     let (parent, name) = volume.parent(&path)?;
-    rustix::fs::renameat_with(&directory, id, &parent, name, RenameFlags::NOREPLACE).at(&path)?;
+    match rustix::fs::renameat_with(&directory, id, &parent, name, RenameFlags::NOREPLACE) {
+        // The path is in a subvolume.
+        Err(Errno::XDEV) => {
+            super::copy::within(
+                volume,
+                &open_beneath(&directory, id, OFlags::RDONLY).at(THE_UPLOAD)?,
+                &path,
+            )?;
+            rustix::fs::unlinkat(&directory, id, AtFlags::empty()).at(THE_UPLOAD)?;
+        }
+        renamed => renamed.at(&path)?,
+    }
     let _harmless_if_left = rustix::fs::fremovexattr(&partial.file, RECORD_ATTRIBUTE);
     parent.sync_all().at(&path)?;
     Ok(Upload { complete: true, ..upload })

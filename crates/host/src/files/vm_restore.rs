@@ -5,10 +5,16 @@ use csv_admin::model::Problem;
 use csv_cluster::db::Resource;
 use csv_resource::types::files::{Location, Locator};
 use csv_resource::types::vm_copy::Renames;
+use csv_types::mount_point;
 use std::path::Path;
 
 /// `files` has the real path of each file at the time of the snapshot, by its configured path.
-pub(super) fn check(locator: &Locator<'_>, files: &Renames, others: &[Resource]) -> Result<()> {
+pub(super) fn check(
+    locator: &Locator<'_>,
+    mount_dir: &Path,
+    files: &Renames,
+    others: &[Resource],
+) -> Result<()> {
     for (configured, real) in files {
         if ![Location::Missing, Location::OnVolume(real.into())]
             .contains(&locator.locate(Path::new(configured)))
@@ -18,13 +24,17 @@ pub(super) fn check(locator: &Locator<'_>, files: &Renames, others: &[Resource])
             return Err(Problem::new(
                 409,
                 detail,
-                "Correct the symbolic link on that path; nothing was changed.",
+                "Correct the symbolic link on that path, or give the volume that name again; nothing was changed.",
             ));
         }
     }
     for other in others {
         for used in locator.used_paths(&other.name, &other.kind, &other.properties, &other.checkpoints) {
-            let used = if let Location::OnVolume(real) = locator.locate(&used) { real } else { used };
+            let used = if let Location::OnVolume(real) = locator.locate(&used) {
+                real
+            } else {
+                mount_point::follow(mount_dir, &used)
+            };
             if files.values().any(|real| used == Path::new(real)) {
                 let detail =
                     format!("the restore would replace {}, which VM {} uses", used.display(), other.name);

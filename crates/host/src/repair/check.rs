@@ -7,6 +7,7 @@ use csv_cluster::db::volume::health::{damage, damage_key, repair_advice, repair_
 use csv_cluster::db::{ClusterDb, Volume, VolumeState};
 use csv_lun::fsck::Fsck;
 use csv_lun::probe::ext4_needs_recovery;
+use csv_types::mount_point;
 use rustix::io::Errno;
 use std::io;
 use std::path::Path;
@@ -101,7 +102,7 @@ fn online(target: &Target<'_>, db: &ClusterDb, volume: &Volume) -> Result<Report
         findings.push(NO_LABEL.into());
     }
     (target.progress)("reading all directories and inodes");
-    findings.extend(damaged_files(&target.config.mount_dir.join(name))?);
+    findings.extend(damaged_files(&mount_point::of(&target.config.mount_dir, name))?);
     let condition = if findings.is_empty() { Condition::NoDamageSeen } else { Condition::Damaged };
     if device.is_none() {
         findings.push("the label was not checked, because this node has no path to the LUN".into());

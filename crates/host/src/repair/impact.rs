@@ -8,6 +8,7 @@ use csv_lun::bare_mount::inspect;
 use csv_lun::fsck::Fsck;
 use csv_resource::types::files::{DEFINITION_BYTES_MAX, Locator, domain_images, named_paths};
 use csv_types::groups::DOMAIN;
+use csv_types::mount_point;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -37,7 +38,7 @@ pub(super) fn report(
     before: Result<Inventory>,
     report: &mut Report,
 ) {
-    let top = mount_dir.join(&report.volume);
+    let top = mount_point::of(mount_dir, &report.volume);
     let read = |root: &OwnedFd| Ok((Inventory::take(root)?, vm_files(db, mount_dir, &top, root)));
     let states = before.and_then(|before| {
         ensure!(!report.log_discarded, "the discarded log may have held changes to any file");
@@ -62,17 +63,19 @@ fn vm_files(db: &ClusterDb, mount_dir: &Path, top: &Path, root: &OwnedFd) -> Vec
     // Reading another volume could block, and the repair would keep its claim for as long.
     let volumes: BTreeMap<String, bool> = db.volumes.keys().map(|name| (name.clone(), false)).collect();
     let locator = Locator::new(mount_dir, &volumes, &|_| {});
+    let real = |path: &Path| mount_point::follow(mount_dir, path);
     let files = |vm: &Resource| {
-        let definition = vm.properties.get("definition").filter(|_| vm.kind == DOMAIN);
-        let images = match definition.and_then(|path| Path::new(path).strip_prefix(top).ok()) {
+        let definition =
+            vm.properties.get("definition").filter(|_| vm.kind == DOMAIN).map(|path| real(Path::new(path)));
+        let images = match definition.as_ref().and_then(|path| path.strip_prefix(top).ok()) {
             Some(path) => read_definition(root, path).map_or_else(Vec::new, |text| domain_images(&text)),
             None => locator.images(&vm.kind, &vm.properties),
         };
         let is_known = vm.kind != DOMAIN || !images.is_empty();
         VmFiles {
             name: vm.name.clone(),
-            images: is_known.then(|| images.into_iter().map(|image| image.path).collect()),
-            others: named_paths(&vm.kind, &vm.properties, mount_dir),
+            images: is_known.then(|| images.into_iter().map(|image| real(&image.path)).collect()),
+            others: named_paths(&vm.kind, &vm.properties, mount_dir).iter().map(|path| real(path)).collect(),
         }
     };
     db.resources.values().filter(|vm| vm.is_machine()).map(files).collect()

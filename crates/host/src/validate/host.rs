@@ -42,7 +42,7 @@ const PROGRAMS: [(&str, &str, &str, bool); 5] = [
 ];
 
 /// How many checks there are, about.
-pub(super) const COUNT: u64 = 16;
+pub(super) const COUNT: u64 = 17;
 
 /// Runs them.
 pub(super) fn run(run: &mut Run, configuration: &Configuration) {
@@ -53,6 +53,7 @@ pub(super) fn run(run: &mut Run, configuration: &Configuration) {
         kernel(fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim()),
     );
     run.add(AREA, "FUSE", fuse());
+    run.add(AREA, "XFS quotas", xfs_quotas());
     run.add(
         AREA,
         "io_uring",
@@ -73,6 +74,16 @@ pub(super) fn run(run: &mut Run, configuration: &Configuration) {
     run.add(AREA, "free space", free_space(&dir));
     run.begin("fsync latency");
     run.add(AREA, "fsync latency", fsync(&dir));
+}
+
+fn xfs_quotas() -> Verdict {
+    if csv_lun::sys::xfs_has_quotas() {
+        return passed("the kernel supports them");
+    }
+    warning(
+        "the kernel lacks them, so subvolumes have no size limit while this node coordinates their volume",
+        "if you use subvolumes, install a kernel with CONFIG_XFS_QUOTA",
+    )
 }
 
 /// Can its guests move while they run?

@@ -4,6 +4,7 @@ use super::devices::{Disk, is_loop};
 use crate::Lun;
 use crate::sys::{mapper, raw};
 use csv_types::FS_BLOCK_BYTES;
+use csv_types::mount_point;
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -123,8 +124,10 @@ impl Image {
     pub fn open(mount_dir: &Path, path: &Path) -> Result<Image, AttachError> {
         let path = path.canonicalize()?;
         let below = mount_dir.canonicalize().ok().and_then(|dir| path.strip_prefix(dir).ok());
-        let volume = below.and_then(|below| below.iter().next()?.to_str()).filter(|_| path.is_file());
-        let volume = volume.ok_or(AttachError::NotOnVolume)?.to_owned();
+        let volume = below
+            .and_then(|below| mount_point::volume_at(mount_dir, below.iter().next()?))
+            .filter(|_| path.is_file());
+        let volume = volume.ok_or(AttachError::NotOnVolume)?;
         let file = File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(&path)?;
         let meta = file.metadata()?;
         if meta.len() == 0 || !meta.len().is_multiple_of(FS_BLOCK_BYTES) {

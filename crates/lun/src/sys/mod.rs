@@ -9,6 +9,7 @@ mod fs;
 mod handle;
 pub(crate) mod mapper;
 mod memory_disk;
+mod quota;
 pub(crate) mod raw;
 mod reflink;
 
@@ -26,5 +27,6 @@ pub use fs::{
 };
 pub use handle::{HANDLE_BYTES_MAX, name_to_handle, open_by_handle};
 pub use memory_disk::memory_disk;
+pub use quota::{project_bytes, project_of, set_project, set_project_limit, xfs_has_quotas};
 pub use raw::{limit_loop_device, update_loop_size};
 pub use reflink::{clone_range, cow_extent_bytes, free_cow_reservations, set_cow_extent_bytes};

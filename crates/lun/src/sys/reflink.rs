@@ -16,11 +16,11 @@ struct CloneRange {
 /// `struct fsxattr`.
 #[repr(C)]
 #[derive(Default)]
-struct InodeOptions {
-    flags: u32,
+pub(super) struct InodeOptions {
+    pub(super) flags: u32,
     extent_bytes: u32,
     extents: u32,
-    project: u32,
+    pub(super) project: u32,
     cow_extent_bytes: u32,
     pad: [u8; 8],
 }
@@ -60,7 +60,7 @@ pub fn clone_range(source: (impl AsFd, u64), target: (impl AsFd, u64), len: u64)
     unsafe { ioctl(target.0, Setter::<CLONE_RANGE_OPCODE, CloneRange>::new(range)) }
 }
 
-fn options_of(file: impl AsFd) -> Result<InodeOptions> {
+pub(super) fn options_of(file: impl AsFd) -> Result<InodeOptions> {
     let mut options = InodeOptions::default();
     // SAFETY: the number is FS_IOC_FSGETXATTR, which writes a `struct fsxattr` to its argument.
     unsafe { ioctl(file, Updater::<GET_OPTIONS_OPCODE, InodeOptions>::new(&mut options)) }?;
@@ -84,6 +84,10 @@ pub fn set_cow_extent_bytes(file: impl AsFd, bytes: u32) -> Result<()> {
     let before = options_of(&file)?;
     let options =
         InodeOptions { flags: before.flags | HAS_COW_EXTENT_SIZE, cow_extent_bytes: bytes, ..before };
+    set_options(file, options)
+}
+
+pub(super) fn set_options(file: impl AsFd, options: InodeOptions) -> Result<()> {
     // SAFETY: the number is FS_IOC_FSSETXATTR, which reads a `struct fsxattr` from its argument and writes nothing.
     unsafe { ioctl(file, Setter::<SET_OPTIONS_OPCODE, InodeOptions>::new(options)) }
 }

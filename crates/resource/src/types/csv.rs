@@ -9,6 +9,7 @@ use super::mounts::{self, VOLUME_FS, Volumes};
 use super::run::{Bounded, pause};
 use super::settings::{number, optional, required, text};
 use crate::api::{Context, Failure, Form, Resource, ResourceType, Spec, TypeInfo};
+use csv_types::mount_point;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -58,7 +59,7 @@ impl ResourceType for ClusterSharedVolume {
         self.check(&spec.properties).map_err(Failure::Config)?;
         let volume = text(&spec.properties, "volume").unwrap_or_default().to_owned();
         Ok(Box::new(Volume {
-            point: context.node().mount_dir.join(&volume),
+            point: mount_point::of(&context.node().mount_dir, &volume),
             volume,
             tolerate: Duration::from_millis(number(&spec.properties, "tolerate_ms", 60_000)),
             fs: VOLUME_FS,
@@ -134,6 +135,7 @@ impl Resource for Volume {
     }
 
     fn online(&mut self) -> Result<(), Failure> {
+        self.point = mount_point::of(&self.context.node().mount_dir, &self.volume);
         let mut told = Instant::now();
         while let Err(why) = self.mounted() {
             if told.elapsed() >= TELL {

@@ -8,6 +8,7 @@
 use super::mounts::{self, VOLUME_FS};
 use super::vm;
 use csv_types::groups::{DOMAIN, MACHINE};
+use csv_types::mount_point;
 use rustix::fs::{Mode, OFlags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -76,6 +77,11 @@ impl<'a> Locator<'a> {
     /// Follows an absolute path as the kernel would. After a name that does not exist, the rest is taken as it is written.
     #[must_use]
     pub fn locate(&self, path: &Path) -> Location {
+        self.trace(path, &mut |_| {})
+    }
+
+    /// As [`Locator::locate`], and calls `passed` with each entry of the mount directory on the way.
+    pub fn trace(&self, path: &Path, passed: &mut dyn FnMut(&str)) -> Location {
         let (mut at, mut rest) = (PathBuf::from("/"), path.to_owned());
         let (mut links, mut exists) = (0, true);
         loop {
@@ -87,6 +93,9 @@ impl<'a> Locator<'a> {
                 Component::ParentDir => drop(at.pop()),
                 Component::CurDir | Component::Prefix(_) => {}
                 Component::Normal(name) => {
+                    if at == self.mount_dir {
+                        passed(&name.to_string_lossy());
+                    }
                     at.push(name);
                     if !self.may_enter(&at) {
                         return Location::Unknown;
@@ -110,18 +119,20 @@ impl<'a> Locator<'a> {
             None => Location::Local(at),
             Some(_) if exists => Location::OnVolume(at),
             // The volume may have been unmounted on the way.
-            Some((volume, _)) if (self.is_mounted)(&self.mount_dir.join(volume)) => Location::Missing,
+            Some((volume, _)) if (self.is_mounted)(&mount_point::of(&self.mount_dir, volume)) => {
+                Location::Missing
+            }
             Some(_) => Location::Unknown,
         }
     }
 
     fn volume_of(&self, path: &Path) -> Option<(&'a String, &'a bool)> {
         let first = path.strip_prefix(&self.mount_dir).ok()?.iter().next()?;
-        self.volumes.get_key_value(first.to_str()?)
+        self.volumes.get_key_value(&mount_point::volume_at(&self.mount_dir, first)?)
     }
 
     fn may_enter(&self, path: &Path) -> bool {
-        let mount_point = self.volume_of(path).filter(|_| path.parent() == Some(&self.mount_dir));
+        let mount_point = (path.parent() == Some(&self.mount_dir)).then(|| self.volume_of(path)).flatten();
         mount_point.is_none_or(|(volume, may_read)| {
             (self.reached)(volume);
             *may_read && (self.is_mounted)(path)
@@ -235,7 +246,7 @@ fn is_mounted(point: &Path) -> bool {
 /// # Errors
 /// `NotFound` when it is not mounted; else the error of listing its root directory.
 pub fn probe_volume(mount_dir: &Path, volume: &str) -> io::Result<()> {
-    let point = fs::canonicalize(mount_dir)?.join(volume);
+    let point = mount_point::of(&fs::canonicalize(mount_dir)?, volume);
     if !is_mounted(&point) {
         return Err(io::Error::new(ErrorKind::NotFound, "it is not mounted"));
     }
@@ -248,7 +259,7 @@ pub fn named_paths(kind: &str, properties: &Properties, mount_dir: &Path) -> BTr
     let mut paths: BTreeSet<PathBuf> =
         machine_images(kind, properties).into_iter().map(|image| image.path).collect();
     if let Some(volume) = properties.get("volume").filter(|_| kind == "ClusterSharedVolume") {
-        paths.insert(mount_dir.join(volume));
+        paths.insert(mount_point::of(mount_dir, volume));
     }
     // The command line of a guest's kernel names files of the guest.
     for (_, value) in properties.iter().filter(|(name, _)| kind != MACHINE || *name != "cmdline") {

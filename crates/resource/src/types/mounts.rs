@@ -1,6 +1,7 @@
 //! What is mounted, by `/proc/self/mountinfo` (proc_pid_mountinfo(5)): cheap, and never asks the file system itself.
 
 use crate::api::Failure;
+use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -56,14 +57,18 @@ pub(crate) fn of(mountinfo: &Path) -> io::Result<Vec<Mount>> {
 pub(crate) struct Volumes(BTreeMap<PathBuf, String>);
 
 impl Volumes {
-    /// The volumes on which these lie. Paths are taken as they are: links are not followed.
+    /// The volumes on which these lie. Only the links in the mount directory are followed.
     ///
     /// # Errors
     /// `Failed` when mountinfo cannot be read.
     pub(crate) fn below(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Volumes, Failure> {
         let mounts = all().map_err(unreadable)?;
         let mount_of = |path: &Path| mounts.iter().rfind(|mount| path.starts_with(&mount.point));
-        let found = paths.into_iter().filter_map(|path| mount_of(path.as_ref()));
+        let dirs =
+            || mounts.iter().filter(|mount| mount.fs == VOLUME_FS).filter_map(|mount| mount.point.parent());
+        let real =
+            |path: &Path| dirs().rfind(|dir| path.starts_with(dir)).map(|dir| mount_point::follow(dir, path));
+        let found = paths.into_iter().filter_map(|path| mount_of(&real(path.as_ref())?));
         let volumes = found.filter(|mount| mount.fs == VOLUME_FS);
         Ok(Volumes(volumes.map(|mount| (mount.point.clone(), mount.device.clone())).collect()))
     }

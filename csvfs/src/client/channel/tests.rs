@@ -27,7 +27,7 @@ fn calls(link: &FakeLink) -> Vec<proto::Call> {
 }
 
 fn stat_op() -> Op {
-    Op::Statfs(proto::StatFs {})
+    Op::Statfs(proto::StatFs::default())
 }
 
 fn until(mut done: impl FnMut() -> bool) {

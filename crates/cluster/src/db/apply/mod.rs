@@ -2,6 +2,7 @@
 //! the database as it was.
 
 mod admin;
+mod directories;
 mod groups;
 mod members;
 mod nodes;
@@ -96,6 +97,7 @@ impl ClusterDb {
             Command::VolumeOffline { name, reason } => self.volume_offline(at, name, reason),
             Command::VolumeBringOnline { name } => self.volume_bring_online(at, name),
             Command::VolumePreferred { name, preferred } => self.volume_preferred(at, name, preferred),
+            Command::VolumeDirectory { name, change } => self.volume_directory(at, name, change),
             Command::VolumeAssign { name, from_epoch, to, reason } => {
                 self.volume_assign(at, name, *from_epoch, *to, reason)
             }

@@ -26,7 +26,7 @@ impl ClusterDb {
     }
 
     /// Everything that is asked of a resource as it would be.
-    fn check_resource(&self, resource: &Resource) -> Result<(), Refused> {
+    pub(super) fn check_resource(&self, resource: &Resource) -> Result<(), Refused> {
         check_name("resource", &resource.name)?;
         let invalid = |text: String| Err(Refused::Invalid(text));
         let word = resource.name.eq_ignore_ascii_case("and") || resource.name.eq_ignore_ascii_case("or");

@@ -49,6 +49,7 @@ impl ClusterDb {
         if self.volumes.contains_key(name) {
             return Err(duplicate("volume", name.into(), ": choose another name"));
         }
+        self.check_not_reserved(name)?;
         if let Some(other) = self.volumes.values().find(|volume| volume.id == id) {
             let hint = format!(" as {}: a LUN can hold only one volume", other.name);
             return Err(duplicate("volume with id", id.to_string(), &hint));
@@ -79,6 +80,7 @@ impl ClusterDb {
             since_unix_ms: at,
             failures: Vec::new(),
             losses: Vec::new(),
+            directories: crate::db::Directories::default(),
         };
         self.volumes.insert(name.into(), volume);
         self.emit(at, EventKind::VolumeAdded, None, name, format!("volume {name} ({fs}, {id}) was added"));

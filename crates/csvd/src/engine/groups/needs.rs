@@ -90,8 +90,24 @@ impl Needs {
         }
         let lacking = need.volumes.iter().find_map(|volume| self.availability.wait_for(volume));
         let is_awaited = |lookup: &Lookup| !is_current && lookup.began.elapsed() < LOOKUP_LIMIT;
-        lacking.cloned().or_else(|| need.lookup.as_ref().is_some_and(is_awaited).then_some(Wait::Lookup))
+        lacking
+            .cloned()
+            .or_else(|| missing_path(engine, resource))
+            .or_else(|| need.lookup.as_ref().is_some_and(is_awaited).then_some(Wait::Lookup))
     }
+}
+
+/// Keeps a resource off a local directory that has the name of a renamed volume or a subvolume.
+fn missing_path(engine: &Engine, resource: &Resource) -> Option<Wait> {
+    let dir = &engine.config.mount_dir;
+    let is_used = |name: &String| {
+        named_paths(&resource.kind, &resource.properties, dir)
+            .iter()
+            .any(|path| path.starts_with(dir.join(name)))
+    };
+    let name = engine.volumes.directories.missing().into_iter().find(is_used)?;
+    let why = "has no path on this node; see `csvctl events`".to_owned();
+    Some(Wait::Volume { name, why, stranded: resource.status.state != ResourceState::Online })
 }
 
 impl Need {
@@ -129,6 +145,7 @@ impl Lookup {
     ) -> Lookup {
         let (engine, resource, (tell, reached)) = (engine.clone(), resource.clone(), channel());
         let started = std::thread::Builder::new().name("volume-lookup".into()).spawn(move || {
+            engine.volumes.update_directories(&engine);
             let report = |volume: &str| drop(tell.send(volume.to_owned()));
             let locator = Locator::new(&engine.config.mount_dir, &volumes, &report);
             locator.visit(&resource.kind, &resource.properties, &resource.checkpoints);

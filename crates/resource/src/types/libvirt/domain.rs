@@ -386,11 +386,12 @@ impl Domain {
                  with its previous definition: {wrong}; correct it with virsh edit"
             ))
         })?;
-        let superseded = self.here()?.superseded.clone();
+        let (superseded, mount_dir) =
+            (self.here()?.superseded.clone(), self.context.node().mount_dir.clone());
         let write = move || {
             let failed = |error: std::io::Error| format!("{}: {error}", path.display());
             let (text, kept) =
-                superseded.correct(&text, || std::fs::read_to_string(&path).map_err(failed))?;
+                superseded.correct(&mount_dir, &text, || std::fs::read_to_string(&path).map_err(failed))?;
             definition::write(&path, &text).map(|()| kept).map_err(failed)
         };
         // Also when the domain is ended because the volume is out of reach.

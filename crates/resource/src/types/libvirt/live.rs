@@ -9,6 +9,7 @@
 
 use super::definition;
 use crate::types::vm::backing_file;
+use csv_types::mount_point::may_be_same;
 use roxmltree::{Document, Node};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -40,11 +41,16 @@ impl Superseded {
     /// Replaces each superseded disk in the definition `text` with that of the `stored` one. Also returns a description of each.
     pub(super) fn correct(
         &self,
+        mount_dir: &Path,
         text: &str,
         stored: impl FnOnce() -> Result<String, String>,
     ) -> Result<(String, Vec<String>), String> {
         let mut stale = Vec::from_iter(Disks::read(text)?.by_target);
-        stale.retain(|(target, disk)| self.0.get(target).is_some_and(|left| left.contains(&disk.source)));
+        stale.retain(|(target, disk)| {
+            self.0.get(target).is_some_and(|left| {
+                left.iter().any(|old| may_be_same(mount_dir, old.as_ref(), disk.source.as_ref()))
+            })
+        });
         let (mut text, mut kept) = (text.to_owned(), Vec::new());
         if stale.is_empty() {
             return Ok((text, kept));
@@ -292,7 +298,7 @@ mod tests {
         let with = |file: &str| domain(&[element("vda", file, "")]);
         let on = |file: &str| Disks::read(&with(file)).unwrap().sources();
         let taken = |left: &Superseded, new: &str, stored: &str| {
-            left.correct(&with(new), || Ok(with(stored))).unwrap().0
+            left.correct(Path::new("/ClusterStorage"), &with(new), || Ok(with(stored))).unwrap().0
         };
         let left = Superseded::default().after(&on("/a"), &on("/b")).after(&on("/b"), &on("/c"));
         assert_eq!(taken(&left, "/a", "/c"), with("/c"));

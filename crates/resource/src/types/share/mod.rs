@@ -25,6 +25,7 @@ use crate::api::{
     address_with_prefix,
 };
 use conf::{Layout, Place, Settings, server_name};
+use csv_types::mount_point;
 use server::{Server, TOOL_LIMIT};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -231,7 +232,7 @@ impl Share {
         let shown = self.path.display().to_string();
         let mounts =
             mounts::all().map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
-        let place = self.place;
+        let (place, real) = (self.place, mount_point::follow(&volumes, &self.path));
         let disks: Vec<PathBuf> = of_dependencies(&self.spec, "PhysicalDisk", "mount")
             .map(|mount| Path::new(mount).components().collect())
             .collect();
@@ -240,7 +241,7 @@ impl Share {
                 Place::Volume => mount.point.starts_with(&volumes) && mount.point != volumes,
                 Place::Disk => disks.contains(&mount.point),
             };
-            right && self.path.starts_with(&mount.point)
+            right && real.starts_with(&mount.point)
         });
         if !mounted {
             return Err(Failure::new(format!(

@@ -147,7 +147,14 @@ impl Server {
             }
         }
         let running = self.running();
-        if let Some(running) = running.as_ref().filter(|running| running.settings != self.settings) {
+        // Another share may have started before its volume was renamed.
+        let real = |settings: &Settings| Settings {
+            private: csv_types::mount_point::follow(&context.node().mount_dir, &settings.private),
+            ..settings.clone()
+        };
+        if let Some(running) =
+            running.as_ref().filter(|running| real(&running.settings) != real(&self.settings))
+        {
             return Err(Failure::Config(format!(
                 "the file server of the group {} runs as {} on {} port {} with passwords in {}; all its \
                  shares must have the same addresses, name, port, workgroup and passdb_dir. To change \

@@ -23,6 +23,7 @@ use super::stamp::{self, Stamp};
 use super::transfer::{self, Transfer};
 use crate::api::{EventLevel, Failure};
 use crate::types::settings::Properties;
+use csv_types::mount_point::may_be_same;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -70,10 +71,10 @@ impl Beside {
     }
 
     /// An image that was modified after the state was written at `saved_s` (Unix seconds).
-    fn modified<'a>(&self, now: &'a [Vec<Stamp>], saved_s: i64) -> Option<&'a Path> {
+    fn modified<'a>(&self, mount_dir: &Path, now: &'a [Vec<Stamp>], saved_s: i64) -> Option<&'a Path> {
         let mut now = now.iter().flatten();
         let found = match &self.images {
-            Some(then) => now.find(|stamp| !then.iter().flatten().any(|old| old == *stamp)),
+            Some(then) => now.find(|stamp| !then.iter().flatten().any(|old| old.matches(mount_dir, stamp))),
             None => {
                 now.find(|stamp| stamp.modified.is_some_and(|(at_s, _)| at_s > saved_s + UNSTAMPED_SLACK_S))
             }
@@ -93,18 +94,20 @@ pub(crate) fn saved_properties(name: &str, metadata: impl Read) -> Option<Proper
     beside.hardware.properties.filter(|_| beside.vm == name)
 }
 
-/// The earlier paths that a start with the state path `state` could not read.
-fn skipped(state: &Path) -> Vec<PathBuf> {
+/// True if a start with the state path `state` could not read the path `earlier`.
+fn was_skipped(mount_dir: &Path, state: &Path, earlier: &Path) -> bool {
     let text = fs::read(with(state, ".skipped")).unwrap_or_default();
-    serde_json::from_slice(&text).unwrap_or_default()
+    serde_json::from_slice::<Vec<PathBuf>>(&text)
+        .unwrap_or_default()
+        .iter()
+        .any(|path| may_be_same(mount_dir, path, earlier))
 }
 
 /// Durably adds those of the `earlier` paths that cannot be read now, for example because their volume is offline.
-fn note_skipped(state: &Path, earlier: &[PathBuf]) -> io::Result<()> {
-    let known = skipped(state);
-    let paths =
-        Vec::from_iter(earlier.iter().filter(|path| known.contains(path) || path.try_exists().is_err()));
-    if paths.iter().all(|path| known.contains(path)) {
+fn note_skipped(mount_dir: &Path, state: &Path, earlier: &[PathBuf]) -> io::Result<()> {
+    let is_known = |path: &&PathBuf| was_skipped(mount_dir, state, path);
+    let paths = Vec::from_iter(earlier.iter().filter(|path| is_known(path) || path.try_exists().is_err()));
+    if paths.iter().all(is_known) {
         return Ok(());
     }
     let part = with(state, ".skipped.part");
@@ -312,10 +315,10 @@ impl Machine {
     /// Goes on from a saved state, if there is one that can be used; is the guest online now?
     pub(crate) fn resume_saved(&mut self) -> Result<bool, Failure> {
         let Some(path) = self.find_state().or_else(|| self.state_path()) else { return Ok(false) };
-        let current = self.state_path();
+        let (current, mount_dir) = (self.state_path(), &self.context.node().mount_dir.clone());
         let earlier = self.config.previous_states.iter().filter(|path| Some(*path) != current.as_ref());
         let earlier = Vec::from_iter(earlier.cloned());
-        if let Some(Err(error)) = current.as_ref().map(|current| note_skipped(current, &earlier)) {
+        if let Some(Err(error)) = current.as_ref().map(|current| note_skipped(mount_dir, current, &earlier)) {
             let text = format!(
                 "an earlier path of the saved state cannot be read, and this cannot be recorded: {error}; unset \
                  previous_saved_state, or a later start may resume an outdated state"
@@ -344,7 +347,9 @@ impl Machine {
             let why = "an earlier release saved it without its configuration, and the VM's disks or save_dir were edited since";
             return self.put_aside(&path, why);
         }
-        if earlier.contains(&path) && current.iter().chain(&earlier).any(|at| skipped(at).contains(&path)) {
+        if earlier.contains(&path)
+            && current.iter().chain(&earlier).any(|at| was_skipped(mount_dir, at, &path))
+        {
             return self.put_aside(&path, "the VM was started without it while it could not be read");
         }
         // QEMU would wait forever on a pipe that is closed before its first byte.
@@ -359,7 +364,8 @@ impl Machine {
             )),
             Failure::Failed(_) | Failure::Config(_) | Failure::Unsupported(_) | Failure::Cancelled => failure,
         })?;
-        if let Some(image) = beside.modified(&images, file.metadata().map_err(unreadable)?.mtime()) {
+        if let Some(image) = beside.modified(mount_dir, &images, file.metadata().map_err(unreadable)?.mtime())
+        {
             return self
                 .put_aside(&path, &format!("the image {} has changed since it was saved", image.display()));
         }
@@ -471,15 +477,15 @@ mod tests {
         let mut beside = Beside::read(&state).unwrap().unwrap();
         let stamps = || vec![stamp::of_disk(&Disk::parse("disk", image.to_str().unwrap()).unwrap()).unwrap()];
         let written_s = image.metadata().unwrap().mtime();
-        assert_eq!(beside.modified(&stamps(), written_s), None);
-        assert_eq!(beside.modified(&stamps(), written_s - 60), Some(&*image));
+        assert_eq!(beside.modified(dir.path(), &stamps(), written_s), None);
+        assert_eq!(beside.modified(dir.path(), &stamps(), written_s - 60), Some(&*image));
 
         beside.images = Some(stamps());
         beside.write(&state).unwrap();
         let beside = Beside::read(&state).unwrap().unwrap();
-        assert_eq!(beside.modified(&stamps(), 0), None);
+        assert_eq!(beside.modified(dir.path(), &stamps(), 0), None);
         fs::write(&image, b"DISK").unwrap();
-        assert_eq!(beside.modified(&stamps(), i64::MAX), Some(&*image));
+        assert_eq!(beside.modified(dir.path(), &stamps(), i64::MAX), Some(&*image));
     }
 
     #[test]
@@ -488,9 +494,9 @@ mod tests {
         let [state, absent, broken] = ["state", "absent", "loop"].map(|name| dir.path().join(name));
         let earlier = [absent, broken.clone()];
         std::os::unix::fs::symlink(&broken, &broken).unwrap();
-        note_skipped(&state, &earlier).unwrap();
+        note_skipped(Path::new("/cs"), &state, &earlier).unwrap();
         fs::remove_file(&broken).unwrap();
-        note_skipped(&state, &earlier).unwrap();
-        assert_eq!(skipped(&state), [broken]);
+        note_skipped(Path::new("/cs"), &state, &earlier).unwrap();
+        assert!(earlier.iter().all(|path| was_skipped(Path::new("/cs"), &state, path) == (*path == broken)));
     }
 }

@@ -11,7 +11,7 @@ use rustix::fs::{Advice, AtFlags, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Hashed at each end.
@@ -30,6 +30,14 @@ pub(crate) struct Stamp {
     /// Seconds and nanoseconds.
     pub(crate) modified: Option<(i64, u32)>,
     sample: u64,
+}
+
+impl Stamp {
+    /// True if the file is unchanged, although its volume may have been renamed.
+    pub(crate) fn matches(&self, mount_dir: &Path, now: &Stamp) -> bool {
+        (self.bytes, self.modified, self.sample) == (now.bytes, now.modified, now.sample)
+            && csv_types::mount_point::may_be_same(mount_dir, &self.path, &now.path)
+    }
 }
 
 /// The stamps of a disk's image and of its backing files.
