@@ -11,6 +11,7 @@ package PVE::Storage::Custom::CsvfsPlugin;
 use strict;
 use warnings;
 
+use File::Basename qw(dirname);
 use IO::Select;
 use Time::HiRes qw(time);
 
@@ -356,12 +357,23 @@ END
     return numbers($answer) // die "volume $scfg->{volume} cannot be used on this node: $answer";
 }
 
+# The name of the volume's mount point, followed by that of the subvolume if the storage is one. A subvolume or a new name
+# is a link to a link. Unlike realpath, this does not access the volume.
+sub mounted_as {
+    my ($scfg) = @_;
+
+    my ($parent, @names) = (dirname($scfg->{path}), $scfg->{volume});
+    splice(@names, 0, 1, (readlink("$parent/$names[0]") // $names[0]) =~ m{([^/]+)}g) for 1 .. 3;
+    return @names;
+}
+
 sub check_mounted {
     my ($scfg) = @_;
 
+    my $point = dirname($scfg->{path}) . '/' . (mounted_as($scfg))[0];
     my $mounts = PVE::ProcFSTools::parse_proc_mounts();
     die "volume $scfg->{volume} is not mounted at $scfg->{path}; run `csvctl volume list` to see why\n"
-        if !grep { $_->[1] eq $scfg->{path} && $_->[2] =~ /^fuse(blk)?\.csvfs$/ } @$mounts;
+        if !grep { $_->[1] eq $point && $_->[2] =~ /^fuse(blk)?\.csvfs$/ } @$mounts;
 }
 
 sub line_within {
@@ -427,13 +439,15 @@ sub new {
 
     $path = File::Spec->canonpath($path);
     utf8::encode($path) if utf8::is_utf8($path);
-    my $relative = File::Spec->abs2rel($path, $scfg->{path});
+    my ($volume, @subvolume) = PVE::Storage::Custom::CsvfsPlugin::mounted_as($scfg);
+    my $relative = join('/', @subvolume, File::Spec->abs2rel($path, $scfg->{path}));
     # The hash of the path identifies the image, also among storages with different `content-dirs`. The ID of the storage
     # would not: it can change, and two storages can hold the same file. The rest is for people. With Proxmox's 40
     # characters, a name has at most 118 of the 128 bytes that csvfs allows.
     my $readable = substr(basename($path, '.raw') =~ s/[^A-Za-z0-9_.-]/_/gr, 0, 60);
     my $prefix = "pve-$readable-" . substr(sha256_hex($relative), 0, 12) . '@';
-    return bless({ scfg => $scfg, path => $path, relative => $relative, prefix => $prefix }, $class);
+    my %place = (volume => $volume, root => dirname($scfg->{path}) . "/$volume", relative => $relative);
+    return bless({ scfg => $scfg, path => $path, prefix => $prefix, %place }, $class);
 }
 
 sub path {
@@ -456,7 +470,7 @@ sub snapshots {
 
     # An empty mount point must not pass for a volume without snapshots.
     PVE::Storage::Custom::CsvfsPlugin::check_mounted($self->{scfg});
-    my $path = "$self->{scfg}->{path}/.snapshots";
+    my $path = "$self->{root}/.snapshots";
     my $directory;
     if (!opendir($directory, $path)) {
         return () if $!{ENOENT} || $!{ENOTDIR};
@@ -476,7 +490,7 @@ sub path_in {
 
     my $name = $self->name_of($snap);
     die $self->missing($name) if !$self->has_snapshot($snap);
-    return "$self->{scfg}->{path}/.snapshots/$name/$self->{relative}";
+    return "$self->{root}/.snapshots/$name/$self->{relative}";
 }
 
 sub missing {
@@ -487,7 +501,9 @@ sub missing {
 # csvctl follows symbolic links, so the snapshot would hold another path, possibly on another volume.
 sub is_behind_link {
     my ($self) = @_;
-    return (realpath($self->{path}) // $self->{path}) ne $self->{path};
+
+    my $expected = "$self->{root}/$self->{relative}";
+    return (realpath($self->{path}) // $expected) ne $expected;
 }
 
 sub can_share_blocks {
@@ -505,7 +521,7 @@ sub can_share_blocks {
 sub inventory {
     my ($self) = @_;
 
-    my $volume = $self->{scfg}->{volume};
+    my $volume = $self->{volume};
     my $inventory = decode_json(csvctl(['api', 'GET', "/v1/snapshots?volume=$volume"], timeout => QUERY_S));
     my ($why) = values %{ $inventory->{unavailable_volumes} };
     die "volume $volume cannot be queried: $why; see `csvctl volume list`\n" if defined($why);
@@ -520,7 +536,7 @@ sub records {
 # Another volume may have a snapshot of the same name.
 sub command {
     my ($self, $verb, $snap) = @_;
-    return ['snapshot', $verb, $self->name_of($snap), '--volume', $self->{scfg}->{volume}];
+    return ['snapshot', $verb, $self->name_of($snap), '--volume', $self->{volume}];
 }
 
 sub advice {

@@ -32,6 +32,11 @@ csvfs: other
 	content images
 	content-dirs images=other
 
+csvfs: tenant
+	volume Sales
+	content images
+	csvfs-attach 0
+
 END
 delete $cfg->{ids}->{local};
 

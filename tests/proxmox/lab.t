@@ -260,6 +260,18 @@ sub qcow2_is_unchanged {
 }
 
 case 'qcow2 on XFS' => \&qcow2_is_unchanged;
+
+case 'a subvolume of a renamed volume' => sub {
+    shell('n1', 'csvctl subvolume create Sales; csvctl volume rename Volume1 IT');
+    my $disk = new_disk(100, 'raw', 'tenant');
+    fill('n1', $disk, 'a');
+    pve('n1', 'volume_snapshot', $disk, 'one');
+    fill('n1', $disk, 'b');
+    is(content('n2', $disk, 'one'), 'a', 'has snapshots');
+    pve('n2', 'volume_snapshot_rollback', $disk, 'one');
+    is(content('n1', $disk), 'a', 'and rollback');
+    pve('n1', 'vdisk_free', $disk);
+};
 ok(lab_down(), 'the XFS lab is removed');
 
 lab_up('ext4', 'n1');
