@@ -35,7 +35,7 @@ help:
 	@echo "  make test-console   Test the console in Chromium, including the long workflows"
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (an hour)"
-	@echo "  make test-services  Test a file server in Active Directory and a load balancer (five minutes)"
+	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
@@ -262,6 +262,7 @@ test-snapshots: build
 test-services: test-build
 	@scripts/deps.sh services
 	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 domain:: balancer::
+	$(SUDO) scripts/run-in-guest.sh tests/subvolume-quotas.sh $(CURDIR)/target/debug/csvctl
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Says so where it cannot run.
 test-vm: build

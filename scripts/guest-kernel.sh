@@ -22,7 +22,7 @@ unavailable() { say "$*"; exit 3; }
 
 # In the order in which they must be loaded; modprobe adds what they depend on.
 COMMON=(virtio_pci virtio_net virtio_blk virtio_console virtio_rng 9pnet_virtio 9p overlay crc32c_generic ext4 button evdev)
-NODE=(virtio_scsi sd_mod sg dm_mod dm_multipath dm_round_robin loop fuse xfs ocfs2 ocfs2_dlmfs ocfs2_stack_o2cb)
+NODE=(virtio_scsi sd_mod sg dm_mod dm_multipath dm_round_robin loop veth bridge fuse xfs ocfs2 ocfs2_dlmfs ocfs2_stack_o2cb)
 STORAGE=(configfs target_core_mod target_core_iblock iscsi_target_mod)
 
 command -v apt-get >/dev/null && command -v dpkg-deb >/dev/null || unavailable "this is not Debian"

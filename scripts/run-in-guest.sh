@@ -28,7 +28,7 @@ INIT
 chmod +x "$own/init"
 
 share() { echo "local,mount_tag=$1,path=$2,security_model=none,multidevs=remap${3:-}"; }
-timeout 1800 qemu-system-x86_64 -accel tcg -cpu max,la57=off -m 1024 -nodefaults -no-reboot -display none -serial stdio \
+timeout 1800 qemu-system-x86_64 -accel tcg -cpu max,la57=off -m 2048 -nodefaults -no-reboot -display none -serial stdio \
     -kernel "$kernel/vmlinux" -initrd "$kernel/initrd.gz" -append "console=ttyS0 quiet panic=-1 csv.role=node" \
     -virtfs "$(share host / ,readonly=on)" -virtfs "$(share bin "${program%/*}" ,readonly=on)" -virtfs "$(share own "$own")" \
     -device virtio-rng-pci -drive "file=$own/scratch,format=raw,if=virtio" </dev/null

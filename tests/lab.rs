@@ -7,6 +7,7 @@ mod coherence;
 mod compat;
 mod console;
 mod direct;
+mod directories;
 mod domain;
 mod endurance;
 mod failover;
