@@ -32,6 +32,7 @@ export type Session = Schemas["Session"];
 export type Snapshot = Schemas["Snapshot"];
 export type Snapshots = Schemas["Snapshots"];
 export type StopHow = Schemas["StopHow"];
+export type Subvolume = Schemas["Subvolume"];
 export type Tally = Schemas["Tally"];
 export type Task = Schemas["Task"];
 export type Validation = Schemas["Validation"];

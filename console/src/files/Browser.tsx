@@ -20,7 +20,9 @@ interface Props {
   columns: Record<string, (entry: Entry) => ReactNode>;
 }
 
-export function Browser({ volume, directory, onOpen, columns }: Props): ReactNode {
+/** `root` is the directory of the volume on the nodes. */
+export function Browser({ root, volume, directory, onOpen, columns }: Props & { root: string }): ReactNode {
+  const rootName = root.slice(root.lastIndexOf("/") + 1);
   const names = directory.split("/").filter(Boolean);
   const trail = useRef<HTMLDivElement>(null);
   function open(to: string): void {
@@ -31,8 +33,8 @@ export function Browser({ volume, directory, onOpen, columns }: Props): ReactNod
   return (
     <>
       <div ref={trail} tabIndex={-1}>
-        <Breadcrumb aria-label={`Directory on ${volume}`}>
-          {[volume, ...names].map((name, depth) => (
+        <Breadcrumb aria-label={`Directory on ${rootName}`}>
+          {[rootName, ...names].map((name, depth) => (
             <BreadcrumbItem key={depth} isActive={depth === names.length}>
               {depth === names.length ? (
                 name

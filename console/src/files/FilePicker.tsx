@@ -8,6 +8,7 @@ import { Choice } from "../parts/Dialog";
 import { Empty } from "../parts/Empty";
 import { Loaded } from "../parts/Loaded";
 import { Action, Panel } from "../parts/Page";
+import { currentName, oldPaths, volumeTitle } from "../volumes/names";
 import { Browser } from "./Browser";
 import { join, parentOf } from "./paths";
 import { TransferList } from "./TransferList";
@@ -92,8 +93,10 @@ function Chooser({
   onPick: (path: string) => void;
 }): ReactNode {
   const [{ name, directory }, setPlace] = useState(() => {
-    const current = volumes.find(({ path }) => value.startsWith(`${path}/`));
-    if (current) return { name: current.name, directory: parentOf(value.slice(current.path.length + 1)) };
+    for (const it of volumes) {
+      const root = [it.path, ...oldPaths(it)].find((path) => value.startsWith(`${path}/`));
+      if (root) return { name: it.name, directory: parentOf(value.slice(root.length + 1)) };
+    }
     return { name: volumes.find(({ state }) => state === "online")?.name, directory: "" };
   });
   const volume = volumes.find((it) => it.name === name) ?? volumes[0];
@@ -104,14 +107,14 @@ function Chooser({
       <Choice
         label="Look in"
         value={volume.name}
-        options={Object.fromEntries(volumes.map((it) => [it.name, it.name]))}
+        options={Object.fromEntries(volumes.map((it) => [it.name, volumeTitle(it)]))}
         onChange={(to) => setPlace({ name: to, directory: "" })}
       />
       {allowsDirectories ? (
         <div>
           <Action
             verb="Select this directory"
-            on={join(volume.name, directory)}
+            on={join(currentName(volume), directory)}
             onClick={() => pick(directory)}
           />
         </div>
@@ -125,6 +128,7 @@ function Chooser({
         </>
       )}
       <Browser
+        root={volume.path}
         volume={volume.name}
         directory={directory}
         onOpen={(to) => setPlace({ name: volume.name, directory: to })}

@@ -49,6 +49,7 @@ export function Files({ volume, root }: { volume: string; root: string }): React
       <Panel title="Files" actions={actions}>
         {mayUpload && <TransferList volume={volume} />}
         <Browser
+          root={root}
           {...place}
           onOpen={setDirectory}
           columns={{

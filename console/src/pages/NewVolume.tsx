@@ -13,6 +13,7 @@ import { Trouble } from "../parts/Loaded";
 import { LunChoice } from "../parts/LunChoice";
 import { Facts, Page, Panel } from "../parts/Page";
 import { Restricted } from "../parts/Role";
+import { takenNames } from "../volumes/names";
 
 /** The empty choice leaves it to the API, which knows the feature level and the smallest LUN for XFS. */
 const FILE_SYSTEMS: Record<FileSystem | "", string> = { "": "XFS if possible", xfs: "XFS", ext4: "ext4" };
@@ -55,9 +56,9 @@ function Steps() {
   const [name, setName] = useState("");
   const [fs, setFs] = useState<FileSystem | "">("");
   // A PUT with the name of an existing volume would succeed, and make nothing.
-  const isTaken = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely).data?.some(
-    (volume) => volume.name.toLowerCase() === name.toLowerCase(),
-  );
+  const isTaken = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely)
+    .data?.flatMap(takenNames)
+    .some((taken) => taken.toLowerCase() === name.toLowerCase());
   const isComplete = lun && name && !isTaken;
   const make = () =>
     void run(() => lun && create(name, lun, fs, { force, xfs_exchange: hasPool && fs === "xfs" }));

@@ -18,7 +18,10 @@ import { Space } from "../parts/VolumeList";
 import { Diagnostics } from "../volumes/Diagnostics";
 import { Locks } from "../volumes/Locks";
 import { Maintenance } from "../volumes/Maintenance";
+import { volumeTitle } from "../volumes/names";
+import { OldPaths } from "../volumes/OldPaths";
 import { TRANSPORTS } from "../volumes/SettingsDialog";
+import { Subvolumes } from "../volumes/Subvolumes";
 
 const WAYS: Record<string, string> = {
   direct: "Directly to the LUN",
@@ -31,7 +34,10 @@ export function VolumePage({ name }: { name: string }) {
   const [tab, setTab] = useState<string>();
   const polled = usePoll<Volume>(path`/v1/volumes/${name}`, EVERY_MS.modes);
   return (
-    <Page title={name} actions={polled.data && <VolumeActions volume={polled.data} />}>
+    <Page
+      title={polled.data ? volumeTitle(polled.data) : name}
+      actions={polled.data && <VolumeActions volume={polled.data} />}
+    >
       <Loaded from={polled}>
         {(volume) => (
           <>
@@ -41,12 +47,14 @@ export function VolumePage({ name }: { name: string }) {
                   State: <StateOf it={volume} />,
                   Coordinator: volume.coordinator ?? NOTHING,
                   "Preferred owners": volume.preferred.join(", ") || NOTHING,
+                  Path: volume.path,
                   "File system": volume.fs,
                   Transport: TRANSPORTS[volume.control],
                   Space: <Space of={volume} />,
                 }}
               />
             </Panel>
+            <OldPaths volume={volume} />
             <Tabbed
               label="Volume details"
               selected={tab}
@@ -54,6 +62,7 @@ export function VolumePage({ name }: { name: string }) {
               tabs={{
                 Status: <Status volume={volume} />,
                 Files: <Files volume={volume.name} root={volume.path} />,
+                Subvolumes: <Subvolumes volume={volume} />,
                 Locks: (
                   <Restricted needs="administer">
                     <Locks name={volume.name} />

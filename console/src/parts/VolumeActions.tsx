@@ -4,6 +4,8 @@ import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
 import { order, submit } from "../api/orders";
 import type { ModeSpec, Volume, VolumeMove } from "../api/types";
+import { volumeTitle } from "../volumes/names";
+import { RenameDialog } from "../volumes/RenameDialog";
 import { SettingsDialog } from "../volumes/SettingsDialog";
 import { Choice, ConfirmAction, Dialog, DialogAction, type Opened, useTargets } from "./Dialog";
 import { Action } from "./Page";
@@ -18,11 +20,12 @@ const MODES = {
 
 export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
   const { name, state } = volume;
+  const shown = volumeTitle(volume);
   const operating = {
     needs: "operate",
     unavailable: state !== "online" && "The volume is not online.",
   } as const;
-  const administering = { on: name, needs: "administer" } as const;
+  const administering = { on: shown, needs: "administer" } as const;
   const remove = (title: string) =>
     submit(title, "DELETE", path`/v1/volumes/${name}`).then(() => location.assign("#/volumes"));
   return (
@@ -31,18 +34,18 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
         <Action
           verb="Bring online"
           {...administering}
-          onClick={() => order(`Bring online ${name}`, "POST", path`/v1/volumes/${name}/start`)}
+          onClick={() => order(`Bring online ${shown}`, "POST", path`/v1/volumes/${name}/start`)}
         />
       )}
       <DialogAction
         verb="Move"
-        on={name}
+        on={shown}
         {...operating}
         dialog={(opened) => <MoveDialog {...opened} volume={volume} />}
       />
       <DialogAction
         verb="Set mode"
-        on={`of ${name}`}
+        on={`of ${shown}`}
         {...operating}
         dialog={(opened) => <ModeDialog {...opened} volume={volume} />}
       />
@@ -51,6 +54,11 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
         {...administering}
         dialog={(opened) => <SettingsDialog {...opened} volume={volume} />}
       />
+      <DialogAction
+        verb="Rename"
+        {...administering}
+        dialog={(opened) => <RenameDialog {...opened} volume={volume} />}
+      />
       {(volume.online || state !== "offline") && (
         <ConfirmAction
           verb="Take offline"
@@ -58,7 +66,7 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
           isDanger
           onConfirm={(title) => submit(title, "POST", path`/v1/volumes/${name}/stop`)}
         >
-          No node can read or write {name} while it is offline. Stop the virtual machines on it first.
+          No node can read or write {shown} while it is offline. Stop the virtual machines on it first.
         </ConfirmAction>
       )}
       <ConfirmAction
@@ -68,7 +76,7 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
         unavailable={!["offline", "failed"].includes(state) && "Take the volume offline first."}
         onConfirm={remove}
       >
-        The cluster forgets {name} and its settings. The data stays on the LUN, which you can add again.
+        The cluster forgets {shown} and its settings. The data stays on the LUN, which you can add again.
       </ConfirmAction>
     </div>
   );

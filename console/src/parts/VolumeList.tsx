@@ -4,6 +4,7 @@ import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { NodeMode, Volume } from "../api/types";
 import { bytes, NOTHING } from "../format";
+import { volumeTitle } from "../volumes/names";
 import { Empty } from "./Empty";
 import { List } from "./List";
 import { Loaded } from "./Loaded";
@@ -14,7 +15,7 @@ const NAMED_NODES_MAX = 3;
 export function VolumeList({ hasFilter }: { hasFilter?: boolean }) {
   const volumes = usePoll<Volume[]>("/v1/volumes", EVERY_MS.modes);
   const textsOf = (volume: Volume) => [
-    volume.name,
+    volumeTitle(volume),
     volume.state,
     volume.coordinator,
     ...volume.modes.map(({ mode }) => mode),
@@ -33,7 +34,7 @@ export function VolumeList({ hasFilter }: { hasFilter?: boolean }) {
           keyOf={({ name }) => name}
           textsOf={hasFilter ? textsOf : undefined}
           columns={{
-            Name: ({ name }) => <a href={path`#/volumes/${name}`}>{name}</a>,
+            Name: (volume) => <a href={path`#/volumes/${volume.name}`}>{volumeTitle(volume)}</a>,
             State: (volume) => <StateOf it={volume} />,
             Coordinator: ({ coordinator }) => coordinator ?? NOTHING,
             Modes: ({ modes }) => <Modes modes={modes} />,

@@ -9,6 +9,7 @@ import { SelectField } from "../forms/SelectField";
 import type { Opened } from "../parts/Dialog";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
+import { useVolumeTitle } from "../volumes/names";
 import type { SnapshotSet } from "./sets";
 
 type FileDiff = Schemas["FileDiff"];
@@ -21,6 +22,7 @@ export function Compare({
   all,
 }: Opened & { set: SnapshotSet; all: Snapshot[] }): ReactNode {
   const id = useId();
+  const titleOf = useVolumeTitle();
   const othersOn = (volume: string): Snapshot[] =>
     all.filter((other) => other.volume === volume && other.name !== set.name).reverse();
   function withPrevious(volume: string): { volume: string; from: string } {
@@ -42,7 +44,7 @@ export function Compare({
             <SelectField
               label="Volume"
               value={volume}
-              options={set.parts.map((part) => part.volume)}
+              options={set.parts.map((part): [string, string] => [part.volume, titleOf(part.volume)])}
               onChange={(to) => choose(withPrevious(to))}
             />
           )}

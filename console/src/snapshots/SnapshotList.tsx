@@ -8,6 +8,7 @@ import { bytes, dateTime, NOTHING } from "../format";
 import { List } from "../parts/List";
 import { Trouble } from "../parts/Loaded";
 import { Action } from "../parts/Page";
+import { currentName, useVolumeTitle } from "../volumes/names";
 import { setsOf, type SnapshotSet, total } from "./sets";
 import { SnapshotActions } from "./SnapshotActions";
 import { UnavailableVolumes } from "./VolumeNotes";
@@ -23,6 +24,7 @@ export function SnapshotList({ listed, vm, empty }: Props): ReactNode {
   const { run, isBusy, failure } = useAttempt();
   const [usage, setUsage] = useState<{ unixMs: number; bytesByKey: Map<string, number> }>();
   const sets = setsOf(listed.snapshots);
+  const nameOf = useVolumeTitle(currentName);
   async function measure(): Promise<void> {
     const { snapshots } = await readOnce<Snapshots>("/v1/snapshots" + query({ vm, usage: true }));
     const bytesByKey = new Map(setsOf(snapshots).map((set) => [set.key, total(set, "own_bytes")]));
@@ -39,12 +41,16 @@ export function SnapshotList({ listed, vm, empty }: Props): ReactNode {
         of="snapshots"
         rows={sets}
         keyOf={({ key }) => key}
-        textsOf={vm ? undefined : (set) => [set.name, ...set.volumes, set.vm?.name, set.schedule]}
+        textsOf={
+          vm
+            ? undefined
+            : (set) => [set.name, ...set.volumes, ...set.volumes.map(nameOf), set.vm?.name, set.schedule]
+        }
         empty={empty}
         columns={{
           Name: (set) => <Name set={set} />,
-          Volume: volumesOf,
-          Contents: contentsOf,
+          Volume: (set) => volumesOf(set, nameOf),
+          Contents: (set) => contentsOf(set, nameOf),
           Created: ({ created_unix_ms }) => dateTime(created_unix_ms),
           Size: (set) => bytes(total(set, "size_bytes")),
           "Own space": ownSpace,
@@ -83,12 +89,12 @@ function Name({ set: { name, held, received, schedule } }: { set: SnapshotSet })
   );
 }
 
-function volumesOf({ volumes, parts }: SnapshotSet): string {
+function volumesOf({ volumes, parts }: SnapshotSet, nameOf: (volume: string) => string): string {
   const isListed = (name: string): boolean => parts.some(({ volume }) => volume === name);
-  return volumes.map((name) => (isListed(name) ? name : `${name} (missing)`)).join(", ");
+  return volumes.map((name) => (isListed(name) ? nameOf(name) : `${nameOf(name)} (missing)`)).join(", ");
 }
 
-function contentsOf({ vm, parts }: SnapshotSet): string {
+function contentsOf({ vm, parts }: SnapshotSet, nameOf: (volume: string) => string): string {
   if (vm) return `VM ${vm.name}${vm.quiesced ? ", file systems frozen" : ""}`;
-  return parts.flatMap(({ volume, paths }) => paths.map((path) => `${volume}/${path}`)).join(", ");
+  return parts.flatMap(({ volume, paths }) => paths.map((path) => `${nameOf(volume)}/${path}`)).join(", ");
 }

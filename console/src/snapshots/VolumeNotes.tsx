@@ -3,6 +3,7 @@ import { Alert } from "@patternfly/react-core";
 import type { ReactNode } from "react";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Snapshots, Volume } from "../api/types";
+import { volumeTitle } from "../volumes/names";
 
 export function UnavailableVolumes({ listed }: { listed: Snapshots }): ReactNode {
   return Object.entries(listed.unavailable_volumes).map(([volume, reason]) => (
@@ -19,7 +20,7 @@ export function UnavailableVolumes({ listed }: { listed: Snapshots }): ReactNode
 export function IncapableVolumes({ listed }: { listed: Snapshots }): ReactNode {
   const volumes = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely).data ?? [];
   const others = [...listed.capable_volumes, ...Object.keys(listed.unavailable_volumes)];
-  const names = volumes.map(({ name }) => name).filter((name) => !others.includes(name));
+  const names = volumes.filter(({ name }) => !others.includes(name)).map(volumeTitle);
   if (names.length === 0) return null;
   return (
     <Alert variant="info" isInline component="p" title={`${names.join(", ")} cannot have snapshots`}>

@@ -8,6 +8,7 @@ import { bytes } from "../format";
 import { Choice } from "../parts/Dialog";
 import { CheckField, TextField } from "../parts/Fields";
 import { Loaded } from "../parts/Loaded";
+import { volumeTitle } from "../volumes/names";
 import { diskValue } from "./devices";
 
 const BUSES = { virtio: "VirtIO (fastest)", scsi: "VirtIO SCSI", sata: "SATA (needs no extra driver)" };
@@ -97,9 +98,9 @@ function NewImage({ disk, volumes }: { disk: DiskForm; volumes: Volume[] }): Rea
         No volume is online. <a href="#/volumes">Create or start a volume</a> first.
       </p>
     );
-  const options = volumes.map(({ name, free_bytes }) => [
-    name,
-    free_bytes == null ? name : `${name} (${bytes(free_bytes)} free)`,
+  const options = volumes.map((it) => [
+    it.name,
+    volumeTitle(it) + (it.free_bytes == null ? "" : ` (${bytes(it.free_bytes)} free)`),
   ]);
   return (
     <>
