@@ -38,6 +38,64 @@ impl Contents {
     }
 }
 
+/// Writes to clones, and tracks which fsync may report an earlier loss.
+#[derive(Debug, Default)]
+struct CloneWriter {
+    /// A clone, and a node on which a write or fsync of it failed under a fault. The next fsync there may return EIO once, even
+    /// long after the fault.
+    unreported: BTreeSet<(String, String)>,
+}
+
+impl CloneWriter {
+    /// Overwrites random cells and updates `expected`. Returns true if they are durable.
+    fn write(&mut self, worker: &mut Worker<'_>, clone: &str, expected: &mut Contents) -> Result<bool> {
+        let size = expected.0.len() as u64;
+        let at = worker.rng.below(size);
+        let cells = 1 + worker.rng.below(WRITE_CELLS_MAX.min(size - at));
+        let (stamp, how) = (worker.stamp(SLOT, at), How { direct: worker.rng.one_in(2), ..How::default() });
+        if worker.call(&Op::Open { slot: SLOT, name: absolute(clone), how })?.is_err() {
+            return Ok(false);
+        }
+        let write = Op::WriteCells { slot: SLOT, by: By::Call, at, cells, stamp };
+        let place = (clone.to_owned(), worker.node_name().to_owned());
+        let is_durable = write_and_sync(worker, &write, self.unreported.remove(&place).then_some(clone))?;
+        let written = expected.0.iter_mut().skip(usize::try_from(at)?).take(usize::try_from(cells)?);
+        for (cell, stamp) in written.zip((0..).map(|cell| Stamp::after(stamp, cell))) {
+            *cell = is_durable.then(|| vec![Seen::Stamp(stamp)]);
+        }
+        if !is_durable {
+            self.unreported.insert(place);
+        }
+        if !is_durable || worker.call(&Op::Close { slot: SLOT })?.is_err() {
+            worker.leave();
+        }
+        Ok(is_durable)
+    }
+
+    /// A restore replaces the file, and the new one has lost nothing.
+    fn forget(&mut self, clone: &str) {
+        self.unreported.retain(|(path, _)| path != clone);
+    }
+}
+
+/// Returns false after a failure that a fault explains. If `lost_in` names the file, the first fsync may report an earlier loss,
+/// and both calls are then repeated.
+fn write_and_sync(worker: &mut Worker<'_>, write: &Op, lost_in: Option<&str>) -> Result<bool> {
+    if worker.call(write)?.is_err() {
+        return Ok(false);
+    }
+    let accepted: &[i32] = if lost_in.is_some() { &[libc::EIO] } else { &[] };
+    match (worker.call_or(&Op::Sync { slot: SLOT }, accepted)?, lost_in) {
+        (Err(libc::EIO), Some(path)) => {
+            let text = format!("{}: fsync of {path} reported an earlier loss; writing again", worker.name());
+            println!("{text}");
+            worker.shared.book().oracle.note(None, text);
+            write_and_sync(worker, write, None)
+        }
+        (outcome, _) => Ok(outcome.is_ok()),
+    }
+}
+
 /// A snapshot of one clone, or of some of the workers' files.
 #[derive(Debug, Clone)]
 struct Snapshot {
@@ -55,8 +113,7 @@ pub struct Sharing<'a> {
     clones: BTreeMap<String, Contents>,
     /// Clones whose restore has an unknown outcome, with both possible contents.
     undecided: Vec<(String, [Contents; 2])>,
-    /// A clone, and a node on which its last write has failed. The next fsync there may report that loss.
-    unsynced: BTreeSet<(String, String)>,
+    writer: CloneWriter,
     names_used: u64,
     /// How often each action has succeeded, and has failed.
     counts: BTreeMap<&'static str, [u32; 2]>,
@@ -69,14 +126,14 @@ impl<'a> Sharing<'a> {
     /// The directory for the clones cannot be created.
     pub fn new(lab: &'a Lab, dir: &str) -> Result<Sharing<'a>> {
         lab.sh("n1", &format!("mkdir {MOUNT}/clones; sync {MOUNT}"))?;
-        let (snapshots, clones, unsynced, counts) = Default::default();
+        let (snapshots, clones, writer, counts) = Default::default();
         Ok(Sharing {
             lab,
             dir: dir.into(),
             snapshots,
             clones,
             undecided: Vec::new(),
-            unsynced,
+            writer,
             names_used: 0,
             counts,
         })
@@ -218,6 +275,7 @@ impl<'a> Sharing<'a> {
         let Some(name) = pick(worker, &restorable) else { return Ok(()) };
         let (clone, restored) = restorable[&name].clone();
         let before = self.clones.remove(&clone).context("the clone is gone")?;
+        self.writer.forget(&clone);
         if self.run(worker, "restore", &["snapshot", "restore", &name])? {
             verify(worker, &clone, &restored)?;
             self.clones.insert(clone, restored);
@@ -228,30 +286,9 @@ impl<'a> Sharing<'a> {
     }
 
     fn write(&mut self, worker: &mut Worker<'_>, clone: &str) -> Result<()> {
-        let Contents(expected) = self.clones.get_mut(clone).context("the clone is gone")?;
-        let at = worker.rng.below(expected.len() as u64);
-        let cells = 1 + worker.rng.below(WRITE_CELLS_MAX.min(expected.len() as u64 - at));
-        let (stamp, how) = (worker.stamp(SLOT, at), How { direct: worker.rng.one_in(2), ..How::default() });
-        let ops = [
-            Op::Open { slot: SLOT, name: absolute(clone), how },
-            Op::WriteCells { slot: SLOT, by: By::Call, at, cells, stamp },
-            Op::Sync { slot: SLOT },
-            Op::Close { slot: SLOT },
-        ];
-        let (mut is_done, place) = (true, (clone.to_owned(), worker.node_name().to_owned()));
-        for op in ops {
-            let may_report = matches!(op, Op::Sync { .. }) && self.unsynced.remove(&place);
-            is_done = is_done && worker.call_or(&op, if may_report { &[libc::EIO] } else { &[] })?.is_ok();
-        }
+        let expected = self.clones.get_mut(clone).context("the clone is gone")?;
+        let is_done = self.writer.write(worker, clone, expected)?;
         self.counts.entry("write").or_default()[usize::from(!is_done)] += 1;
-        let written = expected.iter_mut().skip(usize::try_from(at)?).take(usize::try_from(cells)?);
-        for (cell, stamp) in written.zip((0..).map(|cell| Stamp::after(stamp, cell))) {
-            *cell = is_done.then(|| vec![Seen::Stamp(stamp)]);
-        }
-        if !is_done {
-            self.unsynced.insert(place);
-            worker.leave();
-        }
         Ok(())
     }
 
@@ -321,7 +358,100 @@ fn verify(worker: &mut Worker<'_>, path: &str, expected: &Contents) -> Result<()
 
 #[cfg(test)]
 mod tests {
+    use super::super::ways::Ways;
+    use super::super::worker::{Excuse, Excused, Node, Seat, Shared};
     use super::*;
+    use std::sync::{Arc, Mutex};
+
+    /// A node that returns EIO for the listed calls, in order, and records all calls.
+    #[derive(Debug, Clone, Default)]
+    struct Scripted {
+        failures: Arc<Mutex<Vec<&'static str>>>,
+        calls: Arc<Mutex<Vec<String>>>,
+    }
+
+    impl Node for Scripted {
+        fn name(&self) -> &str {
+            "n1"
+        }
+
+        fn sector_cells(&self) -> u64 {
+            1
+        }
+
+        fn sit(&self) -> Result<Box<dyn Seat>> {
+            Ok(Box::new(self.clone()))
+        }
+    }
+
+    impl Seat for Scripted {
+        fn call(&mut self, op: &Op) -> Result<Reply> {
+            if matches!(op, Op::Stat { .. }) {
+                return Ok(Reply::Stat { size: 0, nlink: 1, ino: 1, mtime_ns: 0 });
+            }
+            let kind: String = format!("{op:?}").chars().take_while(char::is_ascii_alphabetic).collect();
+            let mut failures = self.failures.lock().unwrap();
+            let fails = failures.first().is_some_and(|next| *next == kind);
+            self.calls.lock().unwrap().push(kind);
+            if fails {
+                failures.remove(0);
+                return Ok(Reply::Failed { errno: libc::EIO });
+            }
+            Ok(Reply::Done)
+        }
+
+        fn leave(self: Box<Self>) {}
+    }
+
+    /// What one write to a clone of one cell did.
+    #[derive(Debug)]
+    struct Written {
+        is_checked: bool,
+        calls: Vec<String>,
+        log: String,
+    }
+
+    fn write(writer: &mut CloneWriter, has_fault: bool, failures: &[&'static str]) -> Result<Written> {
+        let (node, shared, ways) = (Scripted::default(), Shared::default(), Ways::all());
+        node.failures.lock().unwrap().extend(failures);
+        let fault = Excuse { nodes: Vec::new(), errors: &[libc::EIO], of: Excused::All };
+        shared.book().excuses.extend(has_fault.then_some(fault));
+        let mut expected = Contents(vec![Some(vec![Seen::Zeros])]);
+        writer.write(&mut Worker::new(0, &node, &shared, &ways, 1), "c", &mut expected)?;
+        let (calls, log) = (node.calls.lock().unwrap().clone(), shared.book().oracle.recent(None));
+        Ok(Written { is_checked: expected.0[0].is_some(), calls, log })
+    }
+
+    fn after_failed(call: &'static str) -> CloneWriter {
+        let mut writer = CloneWriter::default();
+        let is_checked = write(&mut writer, true, &[call]).unwrap().is_checked;
+        assert_eq!(is_checked, ["Open", "Close"].contains(&call), "{call}");
+        writer
+    }
+
+    #[test]
+    fn a_late_loss_report_is_accepted_once_and_the_write_is_repeated() {
+        for call in ["WriteCells", "Sync"] {
+            let mut writer = after_failed(call);
+            write(&mut writer, true, &["Open"]).unwrap();
+            let written = write(&mut writer, false, &["Sync"]).unwrap();
+            assert_eq!(written.calls, ["Open", "WriteCells", "Sync", "WriteCells", "Sync", "Close"]);
+            assert!(written.is_checked && written.log.contains("earlier loss"), "{written:?}");
+            assert!(write(&mut writer, false, &["Sync"]).is_err(), "a second report was accepted");
+        }
+        assert!(write(&mut after_failed("Sync"), false, &["Sync", "Sync"]).is_err());
+        assert!(!write(&mut after_failed("Sync"), true, &["Sync", "Sync"]).unwrap().is_checked);
+    }
+
+    #[test]
+    fn eio_without_an_unreported_loss_fails_the_run() {
+        let (mut restored, mut synced) = (after_failed("Sync"), after_failed("Sync"));
+        restored.forget("c");
+        write(&mut synced, false, &[]).unwrap();
+        for mut writer in [after_failed("Open"), after_failed("Close"), restored, synced] {
+            assert!(write(&mut writer, false, &["Sync"]).is_err());
+        }
+    }
 
     #[test]
     fn a_foreign_write_and_a_changed_size_are_found() {
