@@ -11,7 +11,7 @@ import { Action } from "../parts/Page";
 import { currentName, useVolumeTitle } from "../volumes/names";
 import { setsOf, type SnapshotSet, total } from "./sets";
 import { SnapshotActions } from "./SnapshotActions";
-import { UnavailableVolumes } from "./VolumeNotes";
+import { DamagedSnapshots, UnavailableVolumes } from "./VolumeNotes";
 
 interface Props {
   listed: Snapshots;
@@ -37,6 +37,7 @@ export function SnapshotList({ listed, vm, empty }: Props): ReactNode {
   return (
     <>
       <UnavailableVolumes listed={listed} />
+      <DamagedSnapshots listed={listed} />
       <List
         of="snapshots"
         rows={sets}

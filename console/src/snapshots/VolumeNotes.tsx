@@ -17,6 +17,21 @@ export function UnavailableVolumes({ listed }: { listed: Snapshots }): ReactNode
   ));
 }
 
+export function DamagedSnapshots({ listed }: { listed: Snapshots }): ReactNode {
+  return Object.entries(listed.damaged_snapshots ?? {}).map(([volume, names]) => (
+    <Alert
+      key={volume}
+      variant="warning"
+      isInline
+      component="p"
+      title={`Snapshots on ${volume} have a damaged record and cannot be used: ${names.join(", ")}`}
+    >
+      Copy the files that you need from .snapshots, then run{" "}
+      <code>csvctl snapshot delete NAME --volume {volume}</code>.
+    </Alert>
+  ));
+}
+
 export function IncapableVolumes({ listed }: { listed: Snapshots }): ReactNode {
   const volumes = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely).data ?? [];
   const others = [...listed.capable_volumes, ...Object.keys(listed.unavailable_volumes)];

@@ -14,7 +14,7 @@ use crate::operations::rules::changed;
 use csv_proto::call::Op;
 use csv_types::FileId;
 use csv_types::snapshot::{
-    DIRECTORY, FULL_PERCENT, Key, Refusal, RefusalKind, Reply, SNAPSHOTS_MAX, Snapshot,
+    DIRECTORY, FULL_PERCENT, Key, Refusal, RefusalKind, Reply, SNAPSHOTS_MAX, Snapshot, damage_message,
 };
 use rustix::fs::FileType;
 use rustix::io::Errno;
@@ -43,13 +43,10 @@ fn encode(snapshot: &Snapshot) -> Result<Vec<u8>, Refusal> {
     })
 }
 
-fn decode(name: &str, record: &[u8]) -> Result<Snapshot, Refusal> {
-    match serde_json::from_slice::<Record<Snapshot>>(record) {
-        Ok(Record { version: RECORD_VERSION, snapshot }) => Ok(snapshot),
-        Ok(_) | Err(_) => Err(RefusalKind::Invalid.because(format!(
-            "the record of snapshot {name} is damaged or from a newer release; upgrade the volume's owner"
-        ))),
-    }
+/// `None` if the record is damaged, or from a newer release.
+fn decode(name: &str, record: &[u8]) -> Option<Snapshot> {
+    let Record { version, snapshot } = serde_json::from_slice::<Record<Snapshot>>(record).ok()?;
+    (version == RECORD_VERSION && snapshot.label.name == name).then_some(snapshot)
 }
 
 /// The ID of `/.snapshots`. It is created with the first snapshot, and never removed.
@@ -111,8 +108,8 @@ impl Catalog<'_> {
         if self.directory() == Some(file) { Err(Errno::ROFS) } else { Ok(()) }
     }
 
-    /// The directory and record of the snapshot with this name.
-    fn named(self, name: &str) -> Result<Option<(FileId, Snapshot)>> {
+    /// The directory and record of the snapshot with this name. The record is `None` if it is damaged.
+    fn named(self, name: &str) -> Result<Option<(FileId, Option<Snapshot>)>> {
         let Some(dir) = self.directory().filter(|_| csv_proto::component(name.as_bytes()).is_ok()) else {
             return Ok(None);
         };
@@ -120,12 +117,16 @@ impl Catalog<'_> {
         let root = id_in(attr.file)?;
         match self.0.fs.reflinks().snapshot_record(root) {
             Err(Errno::STALE) => Ok(None),
-            record => Ok(Some((root, decode(name, &record?.unwrap_or_default())?))),
+            record => Ok(Some((root, decode(name, &record?.unwrap_or_default())))),
         }
     }
 
     pub(super) fn find(self, key: &Key) -> Result<Option<(FileId, Snapshot)>> {
-        Ok(self.named(&key.name)?.filter(|(_, snapshot)| snapshot.label.id == key.id))
+        let Some((root, record)) = self.named(&key.name)? else { return Ok(None) };
+        let snapshot = record.ok_or_else(|| {
+            RefusalKind::Invalid.because(damage_message(&self.0.options.volume_name, &key.name))
+        })?;
+        Ok((snapshot.label.id == key.id).then_some((root, snapshot)))
     }
 
     pub(super) fn need(self, key: &Key) -> Result<(FileId, Snapshot)> {
@@ -223,18 +224,28 @@ impl Catalog<'_> {
     }
 
     pub(super) async fn delete(self, key: &Key) -> Result<()> {
+        let is_meant = || match self.find(key)? {
+            Some((_, snapshot)) if snapshot.is_held => {
+                let text = format!("snapshot {0} is held; run `csvctl snapshot release {0}` first", key.name);
+                Err(RefusalKind::Conflict.because(text).into())
+            }
+            found => Ok(found.is_some()),
+        };
+        self.delete_if(&key.name, is_meant).await
+    }
+
+    pub(super) async fn delete_damaged(self, name: &str) -> Result<()> {
+        self.delete_if(name, || Ok(matches!(self.named(name)?, Some((_, None))))).await
+    }
+
+    /// Calls `is_meant` under the directory's lock.
+    async fn delete_if(self, name: &str, is_meant: impl FnOnce() -> Result<bool>) -> Result<()> {
         let Some(dir) = self.directory() else { return Ok(()) };
         let place = Workspace(self.0).new_place()?;
         {
             let _names = self.0.exclusive(dir).await;
-            match self.find(key)? {
-                Some((_, snapshot)) if snapshot.is_held => {
-                    let text =
-                        format!("snapshot {0} is held; run `csvctl snapshot release {0}` first", key.name);
-                    return Err(RefusalKind::Conflict.because(text).into());
-                }
-                Some(_) => self.0.fs.rename(dir, key.name.as_bytes(), place.dir, &place.name, 0)?,
-                None => {}
+            if is_meant()? {
+                self.0.fs.rename(dir, name.as_bytes(), place.dir, &place.name, 0)?;
             }
         }
         self.commit(dir).await?;
@@ -244,12 +255,17 @@ impl Catalog<'_> {
 
     pub(super) fn list(self, after: Option<&str>, with_usage: bool) -> Result<Reply> {
         let (began, is_supported) = (Instant::now(), self.0.fs.reflinks().is_enabled());
-        let (mut snapshots, mut bytes) = (Vec::new(), 0);
+        let (mut snapshots, mut damaged, mut bytes) = (Vec::new(), Vec::new(), 0);
         for name in self.names()?.iter().filter(|name| Some(name.as_str()) > after) {
             if !snapshots.is_empty() && (bytes > PAGE_BYTES || began.elapsed() > PAGE_TIME) {
-                return Ok(Reply::Page { is_supported, snapshots, has_more: true });
+                return Ok(Reply::Page { is_supported, snapshots, damaged, has_more: true });
             }
-            let Some((root, mut snapshot)) = self.named(name)? else { continue };
+            let Some((root, record)) = self.named(name)? else { continue };
+            let Some(mut snapshot) = record else {
+                bytes += name.len();
+                damaged.push(name.clone());
+                continue;
+            };
             match with_usage.then(|| self.own_bytes(root)).transpose() {
                 // It is being deleted.
                 Err(Error::Failed(fail)) if fail.errno == Errno::STALE => continue,
@@ -258,7 +274,7 @@ impl Catalog<'_> {
             bytes += encode(&snapshot).map_or(RECORD_BYTES_MAX, |record| record.len());
             snapshots.push(snapshot);
         }
-        Ok(Reply::Page { is_supported, snapshots, has_more: false })
+        Ok(Reply::Page { is_supported, snapshots, damaged, has_more: false })
     }
 
     pub(super) fn files(self, key: &Key, skip: usize) -> Result<Reply> {
@@ -312,7 +328,7 @@ mod tests {
             "created_unix_ms":5,"paths":["a"]},"files":1,"bytes":9,"pause_us":3,"is_held":true}}"#;
         let snapshot = decode("s", record.as_bytes()).unwrap();
         assert_eq!((snapshot.label.id.as_u128(), snapshot.bytes, snapshot.is_held), (7, 9, true));
-        assert_eq!(decode("s", &encode(&snapshot).unwrap()), Ok(snapshot));
-        assert!(decode("s", record.replace("\"version\":1", "\"version\":2").as_bytes()).is_err());
+        assert_eq!(decode("s", &encode(&snapshot).unwrap()), Some(snapshot));
+        assert!(decode("s", record.replace("\"version\":1", "\"version\":2").as_bytes()).is_none());
     }
 }

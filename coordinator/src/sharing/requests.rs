@@ -45,6 +45,7 @@ async fn run(coordinator: &Coordinator, call: &Call, request: Request) -> Result
         Request::Release(key) => taking::release(coordinator, &key).await?,
         Request::Hold { key, is_held } => catalog.hold(&key, is_held).await?,
         Request::Delete(key) => catalog.delete(&key).await?,
+        Request::DeleteDamaged { name } => catalog.delete_damaged(&name).await?,
         Request::Restore { key, paths } => {
             restore::restore(coordinator, call, &key, &paths, Mode::Apply).await?
         }

@@ -223,3 +223,32 @@ fn changes_and_usage_come_from_the_block_addresses() {
         assert_eq!(usage, [Some(0), Some(MIB + MIB / 4)], "new, old");
     });
 }
+
+#[test]
+fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
+    on_xfs(|rig| {
+        let (b, reflinks) = (rig.node(N2), rig.co().fs().reflinks());
+        let data = image(&b, "f", BLOCK).1;
+        let [intact, garbled, ..] = ["a", "b", "c", "d", "e"].map(|name| snapshot(&b, name, &["f"]));
+        let foreign = reflinks.snapshot_record(at(rig, ".snapshots/a")).unwrap().unwrap();
+        for (name, record) in [("b", b"{\"vers".to_vec()), ("c", Vec::new()), ("d", foreign)] {
+            reflinks.set_snapshot_record(at(rig, &format!(".snapshots/{name}")), &record).unwrap();
+        }
+        let page = ask(&b, &Request::List { after: None, with_usage: true });
+        let Ok(Reply::Page { snapshots, damaged, .. }) = page else { panic!("{page:?}") };
+        assert_eq!(snapshots.iter().map(|snapshot| &snapshot.label.name).collect::<Vec<_>>(), ["a", "e"]);
+        assert_eq!(damaged, ["b", "c", "d"]);
+
+        b.ok(b.unlink("f"));
+        let refusal = ask(&b, &Request::Restore { key: garbled.clone(), paths: Vec::new() }).unwrap_err();
+        assert!(refusal.message.contains("csvctl snapshot delete b"), "{refusal}");
+        assert_eq!(ask(&b, &Request::Delete(garbled)).unwrap_err().kind, RefusalKind::Invalid);
+        ask(&b, &Request::Restore { key: intact, paths: Vec::new() }).unwrap();
+        assert!(contents(rig, "f") == data);
+
+        for name in ["a", "b", "c", "d", "missing", ".."] {
+            ask(&b, &Request::DeleteDamaged { name: name.into() }).unwrap();
+        }
+        assert_eq!((list(&b).len(), crate::snapshot_count(rig.co())), (2, Some(2)));
+    });
+}

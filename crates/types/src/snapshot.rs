@@ -125,6 +125,11 @@ pub enum Request {
     },
     /// Deletes a snapshot. It is no error if it does not exist.
     Delete(Key),
+    /// Deletes a snapshot whose record, and therefore ID, cannot be read. An intact one with this name is left alone.
+    DeleteDamaged {
+        /// The name of its directory.
+        name: String,
+    },
     /// Replaces files with their versions in a snapshot.
     Restore {
         /// The snapshot.
@@ -209,6 +214,9 @@ pub enum Reply {
         is_supported: bool,
         /// Ordered by name.
         snapshots: Vec<Snapshot>,
+        /// The names of snapshots whose record cannot be read. The next page may repeat some.
+        #[serde(default)]
+        damaged: Vec<String>,
         /// More snapshots follow.
         has_more: bool,
     },
@@ -267,6 +275,15 @@ impl RefusalKind {
     pub fn because(self, message: impl Into<String>) -> Refusal {
         Refusal { kind: self, message: message.into() }
     }
+}
+
+/// The message for a snapshot whose record cannot be read.
+#[must_use]
+pub fn damage_message(volume: &str, name: &str) -> String {
+    format!(
+        "snapshot {name} on {volume} cannot be used, because its record is damaged or from a newer release. Copy the \
+         files that you need from {DIRECTORY}/{name}, then run `csvctl snapshot delete {name} --volume {volume}`"
+    )
 }
 
 /// Checks the name of a new snapshot or schedule. The rule keeps names usable in paths, URLs and shell commands.

@@ -62,6 +62,9 @@ pub struct Snapshots {
     pub capable_volumes: Vec<String>,
     /// The volumes that could not be queried, each with the reason.
     pub unavailable_volumes: BTreeMap<String, String>,
+    /// The names of the snapshots whose record cannot be read, by volume. They can only be deleted.
+    #[serde(default)]
+    pub damaged_snapshots: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize, IntoParams)]

@@ -30,11 +30,16 @@ fn views(node: &dyn Backend, parts: &[Part], role: Role) -> Vec<Snapshot> {
 
 pub(crate) fn list(call: &Call) -> Result<Snapshots> {
     let SnapshotFilter { volume, vm, usage } = call.query()?;
-    let Inventory { mut parts, capable, unavailable } =
+    let Inventory { mut parts, capable, unavailable, damaged } =
         inventory(call, volume.as_deref(), usage == Some(true))?;
     parts.retain(|part| vm.is_none() || part.label().vm.as_ref().map(|of| &of.name) == vm.as_ref());
     let snapshots = views(call.node(), &parts, call.session.role);
-    Ok(Snapshots { snapshots, capable_volumes: capable, unavailable_volumes: unavailable })
+    Ok(Snapshots {
+        snapshots,
+        capable_volumes: capable,
+        unavailable_volumes: unavailable,
+        damaged_snapshots: damaged,
+    })
 }
 
 /// The parts that the request selects. Without a volume, these are all that can be found.
@@ -70,6 +75,12 @@ pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> R
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     let volume = call.query::<SnapshotQuery>()?.volume;
     let inventory = inventory(call, volume.as_deref(), false)?;
+    if let Some(volume) = inventory.find_damaged(call.name())? {
+        let (volume, name) = (volume.to_owned(), call.name().to_owned());
+        return call.task(format!("Delete snapshot {name}"), Cancel::Impossible, move |api, _| {
+            Ok(Store { node: &*api.node, volume: &volume }.ask(Request::DeleteDamaged { name }).map(drop)?)
+        });
+    }
     let parts = match inventory.find(call.name()) {
         Err(problem) if problem.status == 404 => return Ok(false.into()),
         other => other?,

@@ -147,9 +147,9 @@ fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<u64> {
     let inventory = Inventory::read(node, &db, None, false);
     // A previous leader may have taken it, or some of its parts.
     let mut parts: Vec<Part> =
-        inventory.parts.into_iter().filter(|part| plan.owns(part) && part.label().name == name).collect();
+        inventory.parts.iter().filter(|part| plan.owns(part) && part.label().name == name).cloned().collect();
     if let Err(problem) = sets::check_complete(&parts) {
-        if !inventory.unavailable.is_empty() {
+        if !inventory.unavailable.is_empty() || !inventory.damaged_on(&name).is_empty() {
             return Err(problem);
         }
         sets::delete(node, &std::mem::take(&mut parts))?;

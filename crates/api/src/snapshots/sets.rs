@@ -5,7 +5,7 @@ use crate::{Backend, Result};
 use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::ClusterDb;
 use csv_types::mount_point;
-use csv_types::snapshot::{DIRECTORY, Key, Label, RefusalKind, Request, Snapshot};
+use csv_types::snapshot::{DIRECTORY, Key, Label, RefusalKind, Request, Snapshot, damage_message};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -75,6 +75,8 @@ pub(crate) struct Inventory {
     pub(crate) parts: Vec<Part>,
     pub(crate) capable: Vec<String>,
     pub(crate) unavailable: BTreeMap<String, String>,
+    /// The names of the snapshots whose record cannot be read, by volume. They are not in `parts`.
+    pub(crate) damaged: BTreeMap<String, Vec<String>>,
 }
 
 impl Inventory {
@@ -98,7 +100,10 @@ impl Inventory {
             };
             match listed {
                 Ok(None) => {}
-                Ok(Some(snapshots)) => {
+                Ok(Some((snapshots, damaged))) => {
+                    if !damaged.is_empty() {
+                        inventory.damaged.insert(volume.clone(), damaged.into_iter().collect());
+                    }
                     inventory.capable.push(volume.clone());
                     inventory
                         .parts
@@ -127,7 +132,39 @@ impl Inventory {
         Ok(parts)
     }
 
+    /// The volumes on which the snapshot with this name is damaged.
+    pub(crate) fn damaged_on(&self, name: &str) -> Vec<&str> {
+        let volumes = self.damaged.iter().filter(|(_, names)| names.iter().any(|other| other == name));
+        volumes.map(|(volume, _)| volume.as_str()).collect()
+    }
+
+    /// The volume of the damaged snapshot with this name, if there is one. Its ID is unknown, so the name must be unambiguous.
+    pub(crate) fn find_damaged(&self, name: &str) -> Result<Option<&str>> {
+        let volumes = self.damaged_on(name);
+        let Some(volume) = volumes.first().copied() else { return Ok(None) };
+        let has_namesake = volumes.len() > 1 || self.parts.iter().any(|part| part.label().name == name);
+        if has_namesake || !self.unavailable.is_empty() {
+            let detail = format!(
+                "snapshot {name} is damaged on {volume}, and another volume may have one of that name"
+            );
+            return Err(Problem::new(409, detail, "Select one with --volume."));
+        }
+        Ok(Some(volume))
+    }
+
+    /// Fails if one of `volumes` could not be queried.
+    pub(crate) fn check_listed(&self, volumes: &[String]) -> Result<()> {
+        let Some((volume, why)) = self.unavailable.iter().find(|(volume, _)| volumes.contains(volume)) else {
+            return Ok(());
+        };
+        let detail = format!("cannot list the snapshots of {volume}: {why}");
+        Err(Problem::new(503, detail, "Check that volume with `csvctl volume list`."))
+    }
+
     pub(crate) fn missing(&self, name: &str) -> Problem {
+        if let Some(volume) = self.damaged_on(name).first() {
+            return Problem::new(409, damage_message(volume, name), "Nothing was changed.");
+        }
         match self.unavailable.first_key_value() {
             None => Problem::not_found(format!("there is no snapshot {name:?}; see `csvctl snapshot list`")),
             Some((volume, why)) => {
@@ -325,6 +362,20 @@ pub(super) mod tests {
         assert_eq!(inventory.find("none").unwrap_err().status, 404);
         inventory.unavailable.insert("D".into(), "offline".into());
         assert_eq!(inventory.find("none").unwrap_err().status, 503, "absence proves nothing");
+    }
+
+    #[test]
+    fn a_damaged_snapshot_is_selected_only_by_an_unambiguous_name() {
+        let damaged = [("A".to_owned(), vec!["bad".to_owned(), "twice".to_owned()])].into();
+        let parts = vec![part("A", "good", 1), part("B", "twice", 2)];
+        let mut inventory = Inventory { parts, damaged, ..Inventory::default() };
+        assert_eq!(inventory.find("good").unwrap().len(), 1);
+        assert!(inventory.find("bad").unwrap_err().detail.contains("snapshot delete bad --volume A"));
+        assert_eq!(inventory.find_damaged("good").unwrap(), None);
+        assert_eq!(inventory.find_damaged("bad").unwrap(), Some("A"));
+        assert_eq!(inventory.find_damaged("twice").unwrap_err().status, 409);
+        inventory.unavailable.insert("C".into(), "offline".into());
+        assert_eq!(inventory.find_damaged("bad").unwrap_err().status, 409);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use csv_admin::model::{ChangedRange, FileChange, FileDiff, Problem};
 use csv_host::files::Operation;
 use csv_types::admin::{self, Answer};
 use csv_types::snapshot::{DIRECTORY, Key, Refusal, RefusalKind, Reply, Request, Snapshot};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const COPY_LIMIT_S: u32 = 24 * 3600;
 /// A diff with more ranges is refused.
@@ -73,19 +73,21 @@ impl Store<'_> {
         Ok(*snapshot)
     }
 
-    /// `None` if the volume cannot have snapshots.
-    pub(crate) fn list(self, with_usage: bool) -> Outcome<Option<Vec<Snapshot>>> {
+    /// The intact snapshots and the names of the damaged ones. `None` if the volume cannot have snapshots.
+    pub(crate) fn list(self, with_usage: bool) -> Outcome<Option<(Vec<Snapshot>, BTreeSet<String>)>> {
         let mut all: Vec<Snapshot> = Vec::new();
+        let mut all_damaged = BTreeSet::new();
         loop {
             let after = all.last().map(|snapshot| snapshot.label.name.clone());
-            let Reply::Page { is_supported, snapshots, has_more } =
+            let Reply::Page { is_supported, snapshots, damaged, has_more } =
                 self.ask(Request::List { after, with_usage })?
             else {
                 return unexpected();
             };
             all.extend(snapshots);
+            all_damaged.extend(damaged);
             if !has_more {
-                return Ok(is_supported.then_some(all));
+                return Ok(is_supported.then_some((all, all_damaged)));
             }
         }
     }

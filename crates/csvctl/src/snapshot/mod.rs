@@ -12,6 +12,7 @@ use csv_admin::model::{
 };
 use csv_admin::rest::segment;
 use csv_admin::text::word;
+use csv_types::snapshot::damage_message;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -193,9 +194,15 @@ fn notes(part: &Snapshot) -> String {
 }
 
 fn list(api: &Api, volume: Option<&str>, vm: Option<&str>, with_usage: bool) -> Result<()> {
-    let Snapshots { snapshots, unavailable_volumes, .. } = fetch(api, volume, vm, with_usage)?;
+    let Snapshots { snapshots, unavailable_volumes, damaged_snapshots, .. } =
+        fetch(api, volume, vm, with_usage)?;
     for (volume, why) in unavailable_volumes {
         eprintln!("csvctl: warning: the snapshots of {volume} are not listed: {why}");
+    }
+    for (volume, names) in damaged_snapshots {
+        for name in names {
+            eprintln!("csvctl: warning: {}", damage_message(&volume, &name));
+        }
     }
     api.print(snapshots, ["NAME", "VOLUME", "CREATED", "FILES", "SIZE", "OWN", "NOTE"], |part| {
         let (note, own) =
@@ -206,8 +213,13 @@ fn list(api: &Api, volume: Option<&str>, vm: Option<&str>, with_usage: bool) -> 
 }
 
 fn show(api: &Api, Selection { name, volume }: &Selection) -> Result<()> {
-    let mut parts = fetch(api, volume.as_deref(), None, false)?.snapshots;
+    let Snapshots { snapshots: mut parts, damaged_snapshots, .. } =
+        fetch(api, volume.as_deref(), None, false)?;
     parts.retain(|part| part.origin.name == *name);
+    if let Some((volume, _)) = damaged_snapshots.iter().find(|(_, names)| names.contains(name)) {
+        ensure!(!parts.is_empty(), damage_message(volume, name));
+        eprintln!("csvctl: warning: {}", damage_message(volume, name));
+    }
     ensure!(
         !parts.is_empty(),
         "there is no snapshot {name:?} on an online volume; see `csvctl snapshot list`"

@@ -196,7 +196,7 @@ pub(super) fn send(args: &SendArgs, target: &Target) -> Result<()> {
 pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result<()> {
     let config = target.enter()?;
     let api = Api::local(config.clone(), json);
-    let Snapshots { snapshots, capable_volumes, unavailable_volumes } =
+    let Snapshots { snapshots, capable_volumes, unavailable_volumes, .. } =
         fetch(&api, Some(&args.volume), None, false)?;
     if let Some((volume, why)) = unavailable_volumes.first_key_value() {
         bail!("{volume} is unavailable: {why}");
