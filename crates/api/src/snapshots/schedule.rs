@@ -29,6 +29,9 @@ pub(crate) struct Progress {
     /// The start of the last interval that has its snapshot, and when that was taken.
     pub(crate) slot_unix_ms: Option<u64>,
     pub(crate) taken_unix_ms: Option<u64>,
+    /// The volumes that hold that snapshot.
+    #[serde(default)]
+    pub(crate) volumes: Vec<String>,
     pub(crate) error: Option<String>,
 }
 

@@ -123,11 +123,18 @@ fn report(node: &dyn Backend, plan: &Plan, before: Option<&String>, outcome: &Re
 fn take_and_prune(node: &dyn Backend, plan: Plan) -> Result<()> {
     let Some(slot) = plan.due_slot(node.view()?.now_unix_ms) else { return Ok(()) };
     let mut progress = plan.progress.clone();
-    let outcome = take(node, &plan, slot).and_then(|taken_unix_ms| {
-        progress = Progress { slot_unix_ms: Some(slot), taken_unix_ms: Some(taken_unix_ms), error: None };
+    let outcome = take(node, &plan, slot).and_then(|taken| {
+        progress = Progress {
+            slot_unix_ms: Some(slot),
+            taken_unix_ms: Some(taken[0].label().created_unix_ms),
+            volumes: taken.into_iter().map(|part| part.volume).collect(),
+            error: None,
+        };
         let db = node.fresh_db()?;
+        let inventory = Inventory::read(node, &db, None, false);
+        inventory.check_listed(&progress.volumes)?;
         // A transfer may have begun meanwhile.
-        let (plan, parts) = (Plan::named(&db, &plan.name), Inventory::read(node, &db, None, false).parts);
+        let (plan, parts) = (Plan::named(&db, &plan.name), inventory.parts);
         let plan = plan.map(|plan| Plan { progress: progress.clone(), ..plan });
         let expired = plan.map(|plan| plan.expired(&parts, plan.definition.spec.keep)).unwrap_or_default();
         expired.into_iter().try_for_each(|id| delete(node, &parts, id))
@@ -141,10 +148,14 @@ fn delete(node: &dyn Backend, parts: &[Part], id: Uuid) -> Result<()> {
     sets::delete(node, &own.cloned().collect::<Vec<_>>())
 }
 
-/// Returns when the snapshot of this interval was taken.
-fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<u64> {
+/// Returns the parts of this interval's snapshot.
+fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<Vec<Part>> {
     let (db, name, spec) = (node.fresh_db()?, plan.snapshot_name(slot), &plan.definition.spec);
     let inventory = Inventory::read(node, &db, None, false);
+    if plan.progress.slot_unix_ms == Some(slot) {
+        // Only the pruning is being retried. An unlisted snapshot must not be taken again.
+        inventory.check_listed(&plan.progress.volumes)?;
+    }
     // A previous leader may have taken it, or some of its parts.
     let mut parts: Vec<Part> =
         inventory.parts.iter().filter(|part| plan.owns(part) && part.label().name == name).cloned().collect();
@@ -161,7 +172,7 @@ fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<u64> {
             None => sets::take(node, &label, &by_volume(node, &db, &spec.paths)?, &mut ())?,
         };
     }
-    Ok(parts[0].label().created_unix_ms)
+    Ok(parts)
 }
 
 fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
@@ -248,7 +259,139 @@ fn make_room(node: &dyn Backend, volume: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::super::schedule::tests::hourly;
+    use super::super::sets::tests::part;
     use super::*;
+    use csv_admin::model::ClusterStatus;
+    use csv_cluster::db::ClusterDb;
+    use csv_cluster::groups::manager::GroupView;
+    use csv_host::request::ClusterRequest;
+    use csv_host::testbed::Bed;
+    use csv_types::admin::{self, Answer};
+    use csv_types::config::{LocalConfig, NodeFile};
+    use csv_types::snapshot::{Reply, Request, Snapshot};
+    use parking_lot::Mutex;
+    use serde_json::{Value, json};
+
+    /// A leader with the schedule `h` on volume A, and with an empty volume B.
+    struct Leader {
+        config: LocalConfig,
+        bed: Mutex<Bed>,
+        /// Those of A.
+        snapshots: Mutex<Vec<Snapshot>>,
+        /// The volume whose list fails.
+        unlisted: Mutex<&'static str>,
+        events: Mutex<Vec<String>>,
+    }
+
+    impl Leader {
+        /// The schedule has taken the snapshots `s1` to `s4`, and keeps two.
+        fn new() -> Leader {
+            let (mut bed, mut definition) = (Bed::nodes(1), hourly().definition);
+            ["A", "B"].into_iter().for_each(|name| bed.volume(name, 1));
+            bed.db.volumes.values_mut().for_each(|volume| volume.fs = "xfs".into());
+            let config = NodeFile::parse("[local]\nnode = 'n1'".to_owned()).unwrap().local;
+            definition.spec.paths = vec![config.mount_dir.join("A/d").display().to_string()];
+            bed.db.properties.insert(keys("h")[0].clone(), json!(definition).to_string());
+            let snapshots = (1..=4u64).map(|number| {
+                let mut snapshot = part("A", &format!("s{number}"), number.into()).snapshot;
+                (snapshot.label.schedule, snapshot.label.created_unix_ms) = (Some("h".into()), number);
+                snapshot
+            });
+            let (snapshots, unlisted) = (Mutex::new(snapshots.collect()), Mutex::new(""));
+            Leader { config, bed: Mutex::new(bed), snapshots, unlisted, events: Mutex::default() }
+        }
+
+        fn plan(&self) -> Plan {
+            Plan::named(&self.bed.lock().db, "h").unwrap()
+        }
+
+        fn names(&self) -> Vec<String> {
+            self.snapshots.lock().iter().map(|snapshot| snapshot.label.name.clone()).collect()
+        }
+    }
+
+    impl Backend for Leader {
+        fn config(&self) -> &LocalConfig {
+            &self.config
+        }
+
+        fn config_path(&self) -> &std::path::Path {
+            std::path::Path::new("csv.toml")
+        }
+
+        fn db(&self) -> Result<Arc<ClusterDb>> {
+            Ok(Arc::new(self.bed.lock().db.clone()))
+        }
+
+        fn property(&self, key: &str) -> Option<String> {
+            self.bed.lock().db.properties.get(key).cloned()
+        }
+
+        fn status(&self) -> Result<ClusterStatus> {
+            Ok(self.bed.lock().status())
+        }
+
+        fn stale_since_unix_ms(&self) -> Option<u64> {
+            None
+        }
+
+        fn view(&self) -> Result<GroupView> {
+            Ok(self.bed.lock().view())
+        }
+
+        fn cluster(&self, request: ClusterRequest) -> Result<Value> {
+            let ClusterRequest::Command(ask) = request else { return Ok(Value::Null) };
+            Ok(json!(self.bed.lock().ok(*ask.command)))
+        }
+
+        #[expect(clippy::wildcard_enum_match_arm, reason = "a schedule sends no other requests")]
+        fn volume(&self, request: &admin::Request) -> Result<Answer> {
+            let admin::Request::Snapshot { volume, what } = request else { panic!("{request:?}") };
+            let mut all = self.snapshots.lock();
+            let reply = match what {
+                Request::List { .. } if volume == *self.unlisted.lock() => {
+                    return Err(Problem::conflict("no reply"));
+                }
+                Request::List { .. } => Reply::Page {
+                    is_supported: true,
+                    snapshots: if volume == "A" { all.clone() } else { Vec::new() },
+                    damaged: vec!["damaged".into()],
+                    has_more: false,
+                },
+                Request::Begin { label, .. } => {
+                    all.push(Snapshot { label: (**label).clone(), ..Snapshot::default() });
+                    Reply::Done
+                }
+                Request::Finish(_) => Reply::Taken(Box::new(all.last().unwrap().clone())),
+                Request::Delete(key) => {
+                    all.retain(|snapshot| snapshot.label.key() != *key);
+                    Reply::Done
+                }
+                other => panic!("{other:?}"),
+            };
+            Ok(Answer::Snapshot { reply })
+        }
+
+        fn event(&self, kind: &str, text: String) {
+            self.events.lock().push(format!("{kind}: {text}"));
+        }
+    }
+
+    #[test]
+    fn a_schedule_records_an_error_until_its_own_volume_can_be_listed() {
+        let leader = Leader::new();
+        *leader.unlisted.lock() = "A";
+        for _ in 0..2 {
+            take_and_prune(&leader, leader.plan()).unwrap_err();
+            assert_eq!(leader.plan().progress.error.unwrap(), "cannot list the snapshots of A: no reply");
+            assert_eq!((leader.names().len(), leader.events.lock().len()), (5, 1));
+        }
+        *leader.unlisted.lock() = "B";
+        take_and_prune(&leader, leader.plan()).unwrap();
+        let Progress { slot_unix_ms, error, .. } = leader.plan().progress;
+        assert_eq!(error, None);
+        assert_eq!(leader.names(), ["s4".to_owned(), leader.plan().snapshot_name(slot_unix_ms.unwrap())]);
+    }
 
     #[test]
     fn schedules_take_turns() {
