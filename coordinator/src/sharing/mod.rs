@@ -44,6 +44,7 @@ pub(crate) struct Sharing {
     pending: pending::PendingCopies,
     takings: taking::Takings,
     moves: unshare::MoveQueues,
+    stuck_readers: unshare::StuckReaders,
     directory: catalog::Directory,
 }
 
@@ -54,6 +55,7 @@ impl Sharing {
             pending: pending::PendingCopies::default(),
             takings: taking::Takings::default(),
             moves: unshare::MoveQueues::default(),
+            stuck_readers: unshare::StuckReaders::default(),
             directory,
         })
     }

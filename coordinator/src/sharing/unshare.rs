@@ -5,10 +5,13 @@
 
 use crate::coordinator::Coordinator;
 use crate::hidden::{History, MapError, SnapshotFile};
+use crate::lending::layouts::Guard;
 use csv_layout::Extent;
-use csv_types::{ByteRange, FileId, LunOffset};
+use csv_layout::table::LayoutTable;
+use csv_types::{ByteRange, FileId, LunOffset, NodeId};
+use parking_lot::Mutex;
 use rustix::io::Errno;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The units of copying. A file that moves uses the larger one, because each copy adds an extent to it.
 const SNAPSHOT_UNIT_BYTES: u64 = 256 << 10;
@@ -17,6 +20,8 @@ const WRITER_UNIT_BYTES: u64 = 1 << 20;
 const AHEAD_BYTES_MAX: u64 = 8 << 20;
 /// A stuck reader of a snapshot must not stop a guest. After this time the file moves instead.
 const READERS_LIMIT: Duration = Duration::from_millis(100);
+/// A recall is not resent after its guard has timed out, so a stuck reader gets another one after this time.
+const STUCK_RETRY: Duration = Duration::from_secs(30);
 
 /// Sharing as a layout request for one file sees it.
 #[derive(Clone, Copy)]
@@ -114,21 +119,83 @@ impl<'a> Unsharer<'a> {
         copies.sort_by_key(|copy| copy.file);
         // Concurrent writers of the same chunk queue here, where that does not count against the readers' limit.
         let _turn = coordinator.sharing.moves.turn(file).await;
-        let guard_all = async {
-            let mut guards = Vec::new();
-            for copy in &copies {
-                guards.push(coordinator.guard(copy.file, chunk, None, false).await?);
-            }
-            Ok::<_, Errno>(guards)
-        };
-        let Some(_guards) = coordinator.pool.timeout(READERS_LIMIT, guard_all).await.transpose()? else {
-            return Ok(());
-        };
+        let Some(_guards) = self.guard_copies(&copies, chunk).await? else { return Ok(()) };
         let mut locks = Vec::new();
         for copy in &copies {
             locks.push(coordinator.exclusive(copy.file).await);
         }
         reflinks.move_off(&copies, &pieces)
+    }
+
+    /// Returns `None` if a reader does not return its layout in time, or has not yet answered an earlier recall.
+    async fn guard_copies(
+        self,
+        copies: &[SnapshotFile],
+        chunk: ByteRange,
+    ) -> Result<Option<Vec<Guard>>, Errno> {
+        let (coordinator, stuck) = (self.coordinator, &self.coordinator.sharing.stuck_readers);
+        if stuck.hold_any(&coordinator.core.lock().table, copies, chunk) {
+            return Ok(None);
+        }
+        let (began, mut guards) = (Instant::now(), Vec::new());
+        for copy in copies {
+            // The guard stays queued until the readers are noted, so that no new reader is among them.
+            let mut pending = std::pin::pin!(coordinator.guard(copy.file, chunk, None, false));
+            let limit = READERS_LIMIT.saturating_sub(began.elapsed());
+            let Some(guard) = coordinator.pool.timeout(limit, pending.as_mut()).await else {
+                stuck.note(&coordinator.core.lock().table, copy.file, chunk);
+                return Ok(None);
+            };
+            guards.push(guard?);
+        }
+        Ok(Some(guards))
+    }
+}
+
+/// The layouts of snapshot files that were not returned within [`READERS_LIMIT`]. Until such a layout is returned, no writer
+/// waits for its node.
+#[derive(Default)]
+pub(super) struct StuckReaders(Mutex<Vec<OverdueLayout>>);
+
+struct OverdueLayout {
+    node: NodeId,
+    file: FileId,
+    range: ByteRange,
+    seq: u64,
+    since: Instant,
+}
+
+impl OverdueLayout {
+    fn is_outstanding(&self, table: &LayoutTable) -> bool {
+        table
+            .grants(self.file)
+            .any(|(node, range, _, seq)| node == self.node && seq <= self.seq && range.overlaps(&self.range))
+    }
+}
+
+impl StuckReaders {
+    fn note(&self, table: &LayoutTable, file: FileId, range: ByteRange) {
+        let since = Instant::now();
+        let overdue = table.grants(file).filter(|(_, held, ..)| held.overlaps(&range));
+        self.0.lock().extend(overdue.map(|(node, _, _, seq)| OverdueLayout {
+            node,
+            file,
+            range,
+            seq,
+            since,
+        }));
+    }
+
+    /// Returns true if a stuck reader holds a layout in `range` of one of `copies`.
+    fn hold_any(&self, table: &LayoutTable, copies: &[SnapshotFile], range: ByteRange) -> bool {
+        let mut overdue = self.0.lock();
+        overdue.retain(|layout| layout.since.elapsed() < STUCK_RETRY && layout.is_outstanding(table));
+        let is_stuck = |node| overdue.iter().any(|layout| layout.node == node);
+        !overdue.is_empty()
+            && copies
+                .iter()
+                .flat_map(|copy| table.grants(copy.file))
+                .any(|(node, held, ..)| held.overlaps(&range) && is_stuck(node))
     }
 }
 

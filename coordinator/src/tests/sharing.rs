@@ -294,6 +294,32 @@ fn a_stuck_reader_of_a_snapshot_does_not_stop_the_writer() {
 }
 
 #[test]
+fn writers_wait_for_a_stuck_reader_only_once_until_it_replies() {
+    on_xfs(|rig| {
+        let (b, reader) = (rig.node(N2), rig.node(N3));
+        let (file, mut data) = image(&b, "f", 4 * MIB);
+        let before = data.clone();
+        snapshot(&b, "s", &["f"]);
+        reader.granted(at(rig, ".snapshots/s/f"), 0, 4 * MIB, Access::Read);
+        reader.returns.store(false, Ordering::SeqCst);
+        let is_recalled = |offset| {
+            // The reply follows all earlier messages in both directions.
+            reader.ok(reader.lookup("f"));
+            reader.recalls().iter().any(|recall| (recall.offset..recall.end).contains(&offset))
+        };
+        for offset in [BLOCK, MIB + BLOCK, 2 * MIB + BLOCK] {
+            write_directly(rig, &b, (file, &mut data), offset, 0xee);
+            assert_eq!(is_recalled(offset), offset == BLOCK, "{offset}");
+        }
+        reader.give_back(&reader.wait_recall());
+        assert!(!is_recalled(3 * MIB + BLOCK));
+        write_directly(rig, &b, (file, &mut data), 3 * MIB + BLOCK, 0xee);
+        assert!(is_recalled(3 * MIB + BLOCK), "the reader still counts as stuck");
+        assert!(contents(rig, "f") == data && contents(rig, ".snapshots/s/f") == before);
+    });
+}
+
+#[test]
 fn an_attached_disk_copies_nothing_and_an_earlier_release_gets_no_shared_block() {
     on_xfs(|rig| {
         let b = rig.node(N2);
