@@ -70,6 +70,8 @@ impl Granted {
 struct Pieces {
     by_lun: BTreeMap<u64, Piece>,
     by_file: HashMap<FileId, BTreeMap<u64, u64>>,
+    /// A file can map a shared block at several offsets. `by_lun` has one of them, and these are the others, with their addresses.
+    aliases: Vec<(u64, Piece)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +96,10 @@ impl Pieces {
         self.removed(file, range, u64::MAX);
         for extent in extents {
             let Some(place) = extent.lun_offset else { continue };
-            self.cut_lun(ByteRange::at(place.0, extent.len));
+            let displaced = self.cut_lun(ByteRange::at(place.0, extent.len));
+            if extent.is_shared {
+                self.aliases.extend(displaced);
+            }
             self.insert(
                 place.0,
                 Piece {
@@ -123,6 +128,24 @@ impl Pieces {
                 self.insert(lun + (rest.start - piece.range.start), Piece { range: rest, ..piece });
             }
         }
+        for (lun, alias) in std::mem::take(&mut self.aliases) {
+            let is_affected = alias.file == file && alias.seq <= up_to_seq;
+            let cut = if is_affected { range } else { ByteRange::new(0, 0) };
+            for rest in alias.range.subtract(&cut) {
+                self.fill_gaps(lun + (rest.start - alias.range.start), Piece { range: rest, ..alias });
+            }
+        }
+    }
+
+    /// Indexes an alias where no other piece has its blocks. The rest of it remains an alias.
+    fn fill_gaps(&mut self, lun: u64, alias: Piece) {
+        let present = self.cut_lun(ByteRange::at(lun, alias.range.len()));
+        self.insert(lun, alias);
+        for (start, piece) in present {
+            let covered = self.cut_lun(ByteRange::at(start, piece.range.len()));
+            self.aliases.extend(covered);
+            self.insert(start, piece);
+        }
     }
 
     /// The file bytes behind LUN bytes, or `None` when some of them are not known to be lent. What is lent of a block
@@ -149,8 +172,9 @@ impl Pieces {
         (at >= lun.end).then_some(found)
     }
 
-    /// LUN bytes that now belong to another file range: the old note is wrong.
-    fn cut_lun(&mut self, lun: ByteRange) {
+    /// Removes the parts of pieces that are in `lun`, and returns them with their addresses.
+    fn cut_lun(&mut self, lun: ByteRange) -> Vec<(u64, Piece)> {
+        let mut removed = Vec::new();
         let from = self.by_lun.range(..=lun.start).next_back().map_or(lun.start, |(start, _)| *start);
         let old: Vec<u64> = self.by_lun.range(from..lun.end.max(from)).map(|(start, _)| *start).collect();
         for start in old {
@@ -160,11 +184,17 @@ impl Pieces {
                 continue;
             }
             self.take(start);
+            let part = |of: ByteRange| Piece {
+                range: ByteRange::at(piece.range.start + (of.start - start), of.len()),
+                ..piece
+            };
             for rest in here.subtract(&lun) {
-                let range = ByteRange::at(piece.range.start + (rest.start - start), rest.len());
-                self.insert(rest.start, Piece { range, ..piece });
+                self.insert(rest.start, part(rest));
             }
+            let common = here.intersect(&lun);
+            removed.push((common.start, part(common)));
         }
+        removed
     }
 
     fn insert(&mut self, lun: u64, piece: Piece) {
@@ -363,6 +393,34 @@ mod tests {
         granted.removed(G, ByteRange::ALL, 9);
         assert_eq!(found(&granted, 5050, 5150, false), 1, "across a private and a shared extent");
         assert_eq!([found(&granted, 5050, 5100, true), found(&granted, 5050, 5150, true)], [1, 0]);
+    }
+
+    #[test]
+    fn a_block_that_one_file_maps_repeatedly_is_found_until_its_last_range_is_returned() {
+        let starts = [0, 1000, 2000];
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let mut granted = Granted::default();
+            // Each mapping begins 10 bytes later on the LUN than the previous one.
+            let lun_of = |start: u64| ByteRange::at(5000 + start / 100, 100);
+            for start in starts {
+                let shared = Extent { is_shared: true, ..extent(start, 100, lun_of(start).start) };
+                granted.granted(F, ByteRange::at(start, 100), 1, &[shared]);
+            }
+            let mut held = starts.to_vec();
+            for returned in order.map(|index| starts[index]) {
+                for lun in held.iter().copied().map(lun_of) {
+                    assert_eq!(granted.find(lun, 1, true).count(), 0);
+                    for Lent { at, range, .. } in granted.find(lun, 1, false).next().unwrap() {
+                        let start = range.start / 1000 * 1000;
+                        assert!(held.contains(&start), "{range} was returned");
+                        assert_eq!(at.0, lun_of(start).start + (range.start - start));
+                    }
+                }
+                granted.removed(F, ByteRange::at(returned, 100), 1);
+                held.retain(|start| *start != returned);
+            }
+            assert!(granted.sharing.is_empty());
+        }
     }
 
     #[test]
