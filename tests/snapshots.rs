@@ -250,6 +250,21 @@ fn a_transfer_leaves_space(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The schedule `often` keeps two snapshots, but only its newest when the volume is full.
+fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
+    sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
+    wait::until("the early pruning", DEADLINE, || {
+        let names = sh(lab, "n2", "ls .snapshots")?;
+        ensure!(names.lines().filter(|name| name.starts_with("often-")).count() == 1, "{names}");
+        sh(lab, "n2", "csvctl events | grep 'deleted early, because Volume1'").map(Some)
+    })?;
+    ensure!(
+        hash(lab, "n2", "\"$(ls .snapshots/often-*/d/a)\"")? == hash(lab, "n2", "d/a")?,
+        "the newest was pruned"
+    );
+    sh(lab, "n1", "test -d .snapshots/both; test -d .snapshots/large; rm filler").map(drop)
+}
+
 #[test]
 fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()> {
     const PAIR: [&str; 2] = ["n1", "n2"];
@@ -299,6 +314,7 @@ fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()
         sh(&lab, "n1", &format!("put d/a {kib} 1"))?;
         arrives()?;
     }
+    a_full_volume_is_pruned(&lab)?;
     sh(&lab, "n1", "csvctl snapshot schedule remove often")?;
     lab.finish()
 }

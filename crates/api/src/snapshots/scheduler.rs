@@ -400,4 +400,25 @@ mod tests {
         jobs.start("b", || true);
         assert_eq!(jobs.in_turn(&plans).map(|plan| &plan.name).collect::<Vec<_>>(), ["c", "a", "b"]);
     }
+
+    #[test]
+    fn a_full_volume_loses_its_oldest_spare_snapshot_each_time() {
+        let leader = Leader::new();
+        let mut received = leader.snapshots.lock()[0].clone();
+        (received.label.name, received.label.id) = ("received".into(), Uuid::from_u128(8));
+        received.label.is_received = true;
+        leader.snapshots.lock()[0].is_held = true;
+        leader.snapshots.lock().extend([received, part("A", "manual", 9).snapshot]);
+        make_room(&leader, "B").unwrap();
+        assert_eq!(leader.names().len(), 6, "another volume was full");
+        make_room(&leader, "A").unwrap();
+        assert_eq!(leader.names(), ["s1", "s3", "s4", "received", "manual"]);
+        for _ in 0..2 {
+            make_room(&leader, "A").unwrap();
+            assert_eq!(leader.names(), ["s1", "s4", "received", "manual"]);
+        }
+        let event =
+            |name| format!("snapshot-pruned: snapshot {name} was deleted early, because A is 95 % full");
+        assert_eq!(*leader.events.lock(), ["s2", "s3"].map(event));
+    }
 }
