@@ -5,6 +5,7 @@ use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
 use csv_tests::wait;
 use serde_json::Value;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(90);
@@ -250,6 +251,40 @@ fn a_transfer_leaves_space(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Replicates to `Far` through an `ssh` stub, which records its input and runs the command on the same node.
+fn replication_works_over_ssh(lab: &Lab) -> anyhow::Result<()> {
+    const STUB: &str = r#"#!/bin/sh
+while [ "$1" != -- ]; do shift || exit 255; done
+[ "$2" = backup@site2.invalid ] || { echo "ssh: unknown host $2" >&2; exit 255; }
+shift 2
+tee "$0.input" | sh -c "$*"
+"#;
+    let dir = lab.dir().join("stubs");
+    std::fs::create_dir(&dir)?;
+    std::fs::write(dir.join("ssh"), STUB)?;
+    std::fs::set_permissions(dir.join("ssh"), std::fs::Permissions::from_mode(0o755))?;
+    let command = |name: &str, host: &str| {
+        let dir = dir.display();
+        format!(
+            "test -x {dir}/ssh && PATH={dir}:$PATH csvctl --json snapshot replicate {name} --to {host}:Far"
+        )
+    };
+    let replicate = |name: &str| -> anyhow::Result<(bool, u64)> {
+        let reply: Value = serde_json::from_str(&sh(lab, "n1", &command(name, "backup@site2.invalid"))?)?;
+        let path = format!(".snapshots/{name}/remote");
+        ensure!(hash(lab, "n2", &format!("../Far/{path}"))? == hash(lab, "n2", &path)?, "{name} differs");
+        Ok((reply["sent"] == true, std::fs::metadata(dir.join("ssh.input"))?.len()))
+    };
+    sh(lab, "n1", "put remote 0 1024; csvctl snapshot create ssh1 remote")?;
+    sh(lab, "n1", "put remote 4 1; csvctl snapshot create ssh2 remote")?;
+    refused(lab, "n1", &command("ssh1", "other.invalid"), "unknown host other.invalid")?;
+    let (full, incremental, repeated) = (replicate("ssh1")?, replicate("ssh2")?, replicate("ssh2")?);
+    ensure!(full.0 && full.1 > 4 << 20, "the first transfer: {full:?}");
+    ensure!(incremental.0 && incremental.1 < 2 << 20, "the second transfer: {incremental:?}");
+    ensure!(repeated == (false, 0), "the repeated transfer: {repeated:?}");
+    Ok(())
+}
+
 /// The schedule `often` keeps two snapshots, but only its newest when the volume is full.
 fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
     sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
@@ -294,6 +329,7 @@ fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()
     ensure!(hash(&lab, "n2", "../Far/same")? == newer, "a refused restore has changed a file");
     sh(&lab, "n1", "csvctl snapshot restore both")?;
     ensure!(hash(&lab, "n2", "../Far/same")? == hash(&lab, "n2", "../Far/.snapshots/both/same")?);
+    replication_works_over_ssh(&lab)?;
     a_transfer_leaves_space(&lab)?;
 
     sh(&lab, "n1", "csvctl snapshot schedule set often d --every 10s --keep 2 --replicate-to Far")?;
