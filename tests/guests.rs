@@ -86,6 +86,12 @@ fn attached_disks_survive_their_faults() -> anyhow::Result<()> {
 }
 
 #[test]
+fn attached_disks_follow_changes_of_their_images() -> anyhow::Result<()> {
+    let run = |rig: &Rig| disks::run_image_changes(rig).inspect_err(|_| faults::print_events(rig));
+    with_rig("disk images", Kernel::Guarded, run)?.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
+}
+
+#[test]
 #[ignore = "a benchmark: make bench-guests"]
 fn speed() -> anyhow::Result<()> {
     with_rig("speed", Kernel::Own, speed::run)?.map_or(Ok(()), |rig| rig.finish(None))

@@ -101,6 +101,52 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     take_offline(rig)
 }
 
+/// The cases that change an attached image without a fault.
+pub(crate) fn run_image_changes(rig: &Rig) -> anyhow::Result<()> {
+    cluster::create(rig)?;
+    move_to(rig, "g1")?;
+    let (node, other) = (rig.node("g2")?, rig.node("g3")?);
+    shared_image_falls_back(node, other).context("the image shares blocks")?;
+    take_offline(rig)
+}
+
+/// Writes 1 MiB of random data to the device, and returns its checksum.
+fn write_mib(disk: &Attached<'_>, offset_mib: u64) -> anyhow::Result<String> {
+    disk.node.sh(&format!(
+        "head -c 1M /dev/urandom >/tmp/data && dd if=/tmp/data of={} bs=1M seek={offset_mib} oflag=direct conv=notrunc,fsync && cksum </tmp/data",
+        disk.device
+    ))
+}
+
+fn check_mib(node: &Vm, path: &str, offset_mib: u64, checksum: &str) -> anyhow::Result<()> {
+    let found = node.sh(&format!("dd if={path} bs=1M skip={offset_mib} count=1 iflag=direct | cksum"))?;
+    ensure!(found == checksum, "{path} has other data at {offset_mib} MiB on {}", node.name);
+    Ok(())
+}
+
+fn shared_image_falls_back(node: &Vm, other: &Vm) -> anyhow::Result<()> {
+    let (disk, copy) = (Attached::new(node, "shared")?, format!("{MOUNT}/.snapshots/before/shared"));
+    let before = [(0, write_mib(&disk, 0)?), (16, write_mib(&disk, 16)?), (48, write_mib(&disk, 48)?)];
+    ctl(other, &format!("snapshot create before {}", disk.image))?;
+    // One write races with the attempt to restore the direct table, and one follows its refusal.
+    let early = write_mib(&disk, 0)?;
+    wait::until("the reason for the fallback is logged", CONVERGE, || {
+        ctl(node, "events --local | grep 'shares blocks with a snapshot'").map(Some)
+    })?;
+    let late = write_mib(&disk, 16)?;
+    disk.wait_way("csvfs")?;
+    before.iter().try_for_each(|(offset_mib, checksum)| check_mib(other, &copy, *offset_mib, checksum))?;
+
+    ctl(other, "snapshot delete before")?;
+    disk.wait_way("direct")?;
+    for (offset_mib, checksum) in [(0, &early), (16, &late), (48, &before[2].1)] {
+        check_mib(node, &disk.device, offset_mib, checksum)?;
+        check_mib(other, &disk.image, offset_mib, checksum)?;
+    }
+    disk.is_its_file(other)?;
+    disk.detach()
+}
+
 fn refused(node: &Vm, command: &str, words: &str) -> anyhow::Result<()> {
     let said = node.sh(&format!("! {command} 2>&1"))?;
     ensure!(said.contains(words), "{command} says: {said}");
