@@ -107,6 +107,7 @@ pub(crate) fn run_image_changes(rig: &Rig) -> anyhow::Result<()> {
     move_to(rig, "g1")?;
     let (node, other) = (rig.node("g2")?, rig.node("g3")?);
     shared_image_falls_back(node, other).context("the image shares blocks")?;
+    disk_grows_online(node, other).context("the disk grows")?;
     take_offline(rig)
 }
 
@@ -144,6 +145,26 @@ fn shared_image_falls_back(node: &Vm, other: &Vm) -> anyhow::Result<()> {
         check_mib(other, &disk.image, offset_mib, checksum)?;
     }
     disk.is_its_file(other)?;
+    disk.detach()
+}
+
+fn disk_grows_online(node: &Vm, other: &Vm) -> anyhow::Result<()> {
+    let disk = Attached::new(node, "growing")?;
+    // fio uses the first 4 MiB.
+    let mut written = vec![(63, write_mib(&disk, 63)?)];
+    let fio = Fio::start_on(node, &disk.device, "--ioengine=libaio --iodepth=4 --fsync=32")?;
+    let output = ctl(node, &format!("disk grow {} 128M 2>&1", disk.image))?;
+    ensure!(output.is_empty(), "disk grow printed: {output}");
+    let size: u64 = node.sh(&format!("blockdev --getsize64 {}", disk.device))?.trim().parse()?;
+    ensure!(size == 128 << 20, "{} has {size} bytes instead of 128 MiB", disk.device);
+    written.push((64, write_mib(&disk, 64)?));
+    disk.wait_way("direct")?;
+    written.push((127, write_mib(&disk, 127)?));
+    for (offset_mib, checksum) in &written {
+        check_mib(node, &disk.device, *offset_mib, checksum)?;
+        check_mib(other, &disk.image, *offset_mib, checksum)?;
+    }
+    fio.finish(node)?;
     disk.detach()
 }
 
