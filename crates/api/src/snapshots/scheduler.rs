@@ -289,7 +289,7 @@ mod tests {
             let (mut bed, mut definition) = (Bed::nodes(1), hourly().definition);
             ["A", "B"].into_iter().for_each(|name| bed.volume(name, 1));
             bed.db.volumes.values_mut().for_each(|volume| volume.fs = "xfs".into());
-            let config = NodeFile::parse("[local]\nnode = 'n1'".to_owned()).unwrap().local;
+            let config = NodeFile::parse("[local]\nnode = 'n1'").unwrap().local;
             definition.spec.paths = vec![config.mount_dir.join("A/d").display().to_string()];
             bed.db.properties.insert(keys("h")[0].clone(), json!(definition).to_string());
             let snapshots = (1..=4u64).map(|number| {
