@@ -125,10 +125,12 @@ fn a_subvolume_of_a_renamed_volume_survives_a_total_outage_of_two_nodes() -> any
             "csvctl volume wait Sales; [ ! -e Volume1 ]; for file in a moved uploaded; do cmp IT/iso Sales/$file; done",
         )?;
     }
+    sh(&lab, "n2", "csvctl vm stop a; rm Sales")?;
+    eventually(&lab, "n2", "cmp IT/iso Sales/moved")?;
     sh(
         &lab,
         "n2",
-        r#"csvctl vm stop a; csvctl subvolume list | grep Sales; rm Sales/*; csvctl subvolume remove sales; [ "$(ls)" = IT ]"#,
+        r#"csvctl subvolume list | grep Sales; rm Sales/*; csvctl subvolume remove sales; [ "$(ls)" = IT ]"#,
     )?;
     lab.finish()
 }

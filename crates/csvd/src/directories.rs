@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const NEW_LINK: &str = ".csv-new-link";
 
@@ -98,6 +98,12 @@ fn anchor(volume: &str) -> String {
     format!("{ANCHOR_PREFIX}{volume}")
 }
 
+fn anchors(dir: &Path) -> Vec<(String, PathBuf)> {
+    let with_target =
+        |volume: String| dir.join(anchor(&volume)).read_link().ok().map(|target| (volume, target));
+    mount_point::anchored(dir).filter_map(with_target).collect()
+}
+
 /// Creates a link, or replaces a link or an empty directory with it.
 fn link(dir: &Path, name: &str, target: &Path) -> Result<()> {
     let (path, new) = (dir.join(name), dir.join(NEW_LINK));
@@ -165,6 +171,8 @@ pub(crate) struct Directories {
 #[derive(Debug, Default)]
 struct Progress {
     applied: Option<Plan>,
+    /// The target of each volume's anchor. Nothing else records where a mount point is.
+    anchors: Vec<(String, PathBuf)>,
     error: Option<String>,
 }
 
@@ -174,12 +182,19 @@ impl Directories {
         self.missing.lock().clone()
     }
 
-    /// Applies the plan, if there is one. It is read under the lock, so an older one never follows a newer one. Returns an error
-    /// only when it is new.
+    /// Applies the plan, if there is one, and restores deleted links. It is read under the lock, so an older one never follows a
+    /// newer one. Returns an error only when it is new.
     pub(crate) fn update(&self, dir: &Path, plan: impl FnOnce() -> Option<Plan>) -> Option<String> {
         let mut progress = self.progress.lock();
-        let plan = plan().filter(|plan| Some(plan) != progress.applied.as_ref())?;
-        let outcome = plan.apply(dir);
+        let plan =
+            plan().filter(|plan| Some(plan) != progress.applied.as_ref() || !plan.missing(dir).is_empty())?;
+        let restored =
+            progress.anchors.iter().try_for_each(|(volume, target)| link(dir, &anchor(volume), target));
+        let outcome = restored.and_then(|()| {
+            let outcome = plan.apply(dir);
+            progress.anchors = anchors(dir);
+            outcome
+        });
         let missing = plan.missing(dir);
         *self.missing.lock() = missing;
         progress.applied = matches!(outcome, Ok(true)).then_some(plan);
@@ -236,6 +251,28 @@ mod tests {
             }
             assert!(Plan::default().apply(dir).unwrap());
             assert_eq!(entries(dir), "users-own");
+        }
+    }
+
+    #[test]
+    fn deleted_links_are_restored_or_reported() {
+        for point in ["V", "B"] {
+            let (temporary, directories) = (tempfile::tempdir().unwrap(), Directories::default());
+            let dir = temporary.path();
+            let update = || directories.update(dir, || Some(plan(point, &["A"])));
+            fs::create_dir(dir.join("V")).unwrap();
+            assert_eq!(update(), None);
+            fs::create_dir(dir.join(point).join("Sub")).unwrap();
+            let before = entries(dir);
+            for name in ["A", "Sub", ".volume-V"] {
+                fs::remove_file(dir.join(name)).unwrap();
+                assert_eq!((update(), entries(dir)), (None, before.clone()), "{name}");
+                assert_eq!(mount_point::follow(dir, &dir.join("Sub")), dir.join(point).join("Sub"));
+            }
+            fs::remove_file(dir.join("Sub")).unwrap();
+            fs::create_dir_all(dir.join("Sub/local")).unwrap();
+            assert!(update().unwrap().contains("move it away"));
+            assert_eq!(directories.missing(), ["Sub"]);
         }
     }
 
