@@ -113,6 +113,13 @@ fn a_subvolume_of_a_renamed_volume_survives_a_total_outage_of_two_nodes() -> any
     );
     sh(&lab, "n1", &script)?;
     ensure!(Groups::of(&lab, "n1").owner("a")? == "n1", "the VM runs with a local file of n2");
+    sh(
+        &lab,
+        "n2",
+        r#"csvctl volume wait IT Volume1; words='the link from /ClusterStorage/Sales'
+        refused "$words" csvctl volume wait sales --timeout-s 5; refused "$words" csvctl volume wait --timeout-s 5
+        refused "$words" csvctl api PUT /v1/volumes/IT/disks/Sales%2Fnew '{"size_mib": 64}'; [ ! -e Sales/new ]"#,
+    )?;
     lab.nodes().iter().try_for_each(|node| lab.lab("crash", &[node]).map(drop))?;
     lab.nodes().iter().try_for_each(|node| lab.lab("restart", &[node, "--wait-s", "0"]).map(drop))?;
     wait::until("the VM to run again", DEADLINE, || {

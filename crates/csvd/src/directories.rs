@@ -52,11 +52,10 @@ impl Plan {
 
     fn missing(&self, dir: &Path) -> Vec<String> {
         let links = self.links.iter().map(|(name, (volume, _))| (volume, name));
-        let leads_there = |volume: &str, name| {
-            mount_point::follow(dir, &dir.join(name)).starts_with(mount_point::of(dir, volume))
-        };
         let all = links.chain(self.mount_points.iter().filter(|(volume, name)| volume != name));
-        all.filter(|(volume, name)| !leads_there(volume, *name)).map(|(_, name)| name.clone()).collect()
+        all.filter(|(volume, name)| !mount_point::leads_into(dir, name, volume))
+            .map(|(_, name)| name.clone())
+            .collect()
     }
 
     /// An obstacle for one name does not delay the others. Returns false while a removed volume is still mounted.

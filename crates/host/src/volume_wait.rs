@@ -5,9 +5,11 @@ use crate::request;
 use crate::terminal::Bar;
 use anyhow::{Context, bail};
 use csv_admin::client::ClientError;
-use csv_cluster::db::ClusterDb;
+use csv_cluster::db::{ClusterDb, Volume};
 use csv_types::config::LocalConfig;
+use csv_types::{input, mount_point};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
@@ -25,7 +27,11 @@ pub fn run(config: &LocalConfig, names: &[String], limit: Duration) -> anyhow::R
         knows_all = knows_all || node::ask(config, request::CatchUp {}).is_ok();
         let missing = match node::database(config) {
             Ok(_) if !knows_all => vec!["a response from the cluster leader".to_owned()],
-            Ok(db) => missing(config, &wanted(&db, names)?, deadline),
+            Ok(db) => {
+                let wanted = wanted(&db, names)?;
+                let volumes: Vec<String> = wanted.keys().cloned().collect();
+                [missing(config, &volumes, deadline), missing_paths(&config.mount_dir, &wanted)].concat()
+            }
             // csvd has an answer: this machine is in no cluster, say.
             Err(error) if matches!(error.downcast_ref(), Some(ClientError::Refused(_))) => return Err(error),
             Err(error) if error.is::<NotStarted>() => return Err(error),
@@ -46,30 +52,46 @@ pub fn run(config: &LocalConfig, names: &[String], limit: Duration) -> anyhow::R
     }
 }
 
-fn wanted(db: &ClusterDb, names: &[String]) -> anyhow::Result<Vec<String>> {
+/// Each volume, with its names in the mount directory that must lead to it.
+type Wanted = BTreeMap<String, BTreeSet<String>>;
+
+fn wanted(db: &ClusterDb, names: &[String]) -> anyhow::Result<Wanted> {
     if names.is_empty() {
         let online = db.volumes.values().filter(|volume| volume.want_online);
-        return Ok(online.map(|volume| volume.name.clone()).collect());
+        return Ok(online.map(|volume| (volume.name.clone(), paths(volume).cloned().collect())).collect());
     }
-    let names: Vec<String> = names
-        .iter()
-        .map(|name| db.find_directory(name).map_or(name, |(volume, _)| &volume.name).clone())
-        .collect();
-    for name in &names {
-        let volume = db.volumes.get(name).with_context(|| format!("there is no volume \"{name}\""))?;
+    let mut wanted = Wanted::new();
+    for typed in names {
+        let (volume, _) =
+            db.find_directory(typed).with_context(|| format!("there is no volume \"{typed}\""))?;
+        let name = &volume.name;
         if !volume.want_online {
             bail!("{name} is offline; bring it online with `csvctl volume online {name}`");
         }
+        // A name whose path was dropped stands for the current one.
+        let path = input::find(paths(volume), typed).unwrap_or(volume.directory().as_str());
+        wanted.entry(name.clone()).or_default().insert(path.to_owned());
     }
-    Ok(names)
+    Ok(wanted)
+}
+
+fn paths(volume: &Volume) -> impl Iterator<Item = &String> {
+    volume.directories.kept().chain([volume.directory()]).chain(&volume.directories.subvolumes)
+}
+
+/// The paths that do not lead to their volume, for example because this node has a local directory of that name.
+fn missing_paths(mount_dir: &Path, wanted: &Wanted) -> Vec<String> {
+    let all = wanted.iter().flat_map(|(volume, names)| names.iter().map(move |name| (volume, name)));
+    all.filter(|(volume, name)| !mount_point::leads_into(mount_dir, name, volume))
+        .map(|(volume, name)| format!("the link from {} to volume {volume}", mount_dir.join(name).display()))
+        .collect()
 }
 
 /// Those whose mount does not answer yet. One that waits for its coordinator keeps whoever asks waiting, too.
 fn missing(config: &LocalConfig, names: &[String], deadline: Instant) -> Vec<String> {
     let (answer, answers) = channel();
     for name in names {
-        let (path, name, answer) =
-            (csv_types::mount_point::of(&config.mount_dir, name), name.clone(), answer.clone());
+        let (path, name, answer) = (mount_point::of(&config.mount_dir, name), name.clone(), answer.clone());
         std::thread::spawn(move || {
             if is_there(&path) {
                 let _ = answer.send(name);

@@ -70,6 +70,12 @@ pub fn follow(mount_dir: &Path, path: &Path) -> PathBuf {
     std::iter::successors(Some(path.to_owned()), step).take(LINKS_MAX + 1).last().unwrap_or_default()
 }
 
+/// True if the entry `name` of `mount_dir` leads into the volume, and not to the node's own disk.
+#[must_use]
+pub fn leads_into(mount_dir: &Path, name: &str, volume: &str) -> bool {
+    follow(mount_dir, &mount_dir.join(name)).starts_with(of(mount_dir, volume))
+}
+
 /// True if `recorded`, which may be from before a rename, can name the same file as `path`. A name that has been dropped can have
 /// been that of any volume.
 #[must_use]

@@ -157,11 +157,11 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
         )));
     }
     let run = |command: &mut std::process::Command| programs::run(command, &());
-    // Without the mount the image would lie on the node's own disk.
+    // Without the mount and its link the image would lie on the node's own disk.
     run(programs::csvctl(call.node(), 2 * LOOK_LIMIT_S).args([
         "volume",
         "wait",
-        &volume.name,
+        directory,
         "--timeout-s",
         &LOOK_LIMIT_S.to_string(),
     ]))?;
