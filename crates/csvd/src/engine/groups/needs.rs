@@ -23,17 +23,27 @@ const LOOKUP_AGAIN: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Needs {
     availability: Availability,
-    /// [`Availability::all`], and a number that grows whenever it changes.
+    /// [`Availability::all`], and a number that grows whenever it or `missing` changes.
     volumes: (Arc<BTreeMap<String, bool>>, u64),
+    /// [`crate::directories::Directories::missing`].
+    missing: Vec<String>,
     resources: BTreeMap<String, Need>,
+}
+
+/// What the files of a resource depend on.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Used {
+    Volume(String),
+    /// A name in the mount directory. These are collected only while one is missing.
+    Entry(String),
 }
 
 #[derive(Debug)]
 struct Need {
-    /// What `volumes` was derived from.
+    /// What `used` was derived from.
     resource: Resource,
     has_paths: bool,
-    volumes: BTreeSet<String>,
+    used: BTreeSet<Used>,
     lookup: Option<Lookup>,
     /// The number of the availability that the last complete lookup used, and when it ended.
     done: Option<(u64, Instant)>,
@@ -44,8 +54,8 @@ struct Lookup {
     number: u64,
     began: Instant,
     /// Each volume before it is read, so that one that hangs is known. Closed at the end of the lookup.
-    reached: Receiver<String>,
-    volumes: BTreeSet<String>,
+    reached: Receiver<Used>,
+    used: BTreeSet<Used>,
 }
 
 /// Do the two name the same files?
@@ -58,8 +68,9 @@ impl Needs {
     pub(super) fn refresh(&mut self, engine: &Arc<Engine>, resources: &BTreeSet<&String>) {
         self.resources.retain(|name, _| resources.contains(name));
         self.availability.refresh(engine);
-        let volumes = self.availability.all();
-        if *self.volumes.0 != volumes {
+        let (volumes, missing) = (self.availability.all(), engine.volumes.directories.missing());
+        if *self.volumes.0 != volumes || self.missing != missing {
+            self.missing = missing;
             self.volumes = (Arc::new(volumes), self.volumes.1 + 1);
         }
     }
@@ -88,33 +99,48 @@ impl Needs {
         if is_due && need.lookup.is_none() {
             need.lookup = Some(Lookup::start(engine, resource, volumes.clone(), *number));
         }
-        let lacking = need.volumes.iter().find_map(|volume| self.availability.wait_for(volume));
+        let lacking = need.used.iter().find_map(|used| match used {
+            Used::Volume(volume) => self.availability.wait_for(volume),
+            Used::Entry(_) => None,
+        });
         let is_awaited = |lookup: &Lookup| !is_current && lookup.began.elapsed() < LOOKUP_LIMIT;
         lacking
             .cloned()
-            .or_else(|| missing_path(engine, resource))
+            .or_else(|| missing_path(engine, resource, &need.used))
             .or_else(|| need.lookup.as_ref().is_some_and(is_awaited).then_some(Wait::Lookup))
     }
 }
 
 /// Keeps a resource off a local directory that has the name of a renamed volume or a subvolume.
-fn missing_path(engine: &Engine, resource: &Resource) -> Option<Wait> {
+fn missing_path(engine: &Engine, resource: &Resource, used: &BTreeSet<Used>) -> Option<Wait> {
     let dir = &engine.config.mount_dir;
     let is_used = |name: &String| {
-        named_paths(&resource.kind, &resource.properties, dir)
-            .iter()
-            .any(|path| path.starts_with(dir.join(name)))
+        used.contains(&Used::Entry(name.clone()))
+            || named_paths(&resource.kind, &resource.properties, dir)
+                .iter()
+                .any(|path| path.starts_with(dir.join(name)))
     };
     let name = engine.volumes.directories.missing().into_iter().find(is_used)?;
     let why = "has no path on this node; see `csvctl events`".to_owned();
     Some(Wait::Volume { name, why, stranded: resource.status.state != ResourceState::Online })
 }
 
+/// The names in the mount directory on the paths to a resource's files, including those in definitions, backing chains and links.
+fn used_entries(locator: &Locator<'_>, resource: &Resource) -> BTreeSet<String> {
+    let mut entries = BTreeSet::new();
+    for path in
+        locator.used_paths(&resource.name, &resource.kind, &resource.properties, &resource.checkpoints)
+    {
+        locator.trace(&path, &mut |entry| _ = entries.insert(entry.to_owned()));
+    }
+    entries
+}
+
 impl Need {
     fn new(engine: &Engine, resource: &Resource) -> Need {
         let named = named_paths(&resource.kind, &resource.properties, &engine.config.mount_dir);
         let has_paths = !named.is_empty() || !resource.checkpoints.is_empty();
-        Need { resource: resource.clone(), has_paths, volumes: BTreeSet::new(), lookup: None, done: None }
+        Need { resource: resource.clone(), has_paths, used: BTreeSet::new(), lookup: None, done: None }
     }
 
     /// A volume counts as soon as it is reached, and stops counting only after a complete lookup without it.
@@ -122,15 +148,15 @@ impl Need {
         let Some(lookup) = &mut self.lookup else { return };
         loop {
             match lookup.reached.try_recv() {
-                Ok(volume) => {
-                    self.volumes.insert(volume.clone());
-                    lookup.volumes.insert(volume);
+                Ok(used) => {
+                    self.used.insert(used.clone());
+                    lookup.used.insert(used);
                 }
                 Err(TryRecvError::Empty) => return,
                 Err(TryRecvError::Disconnected) => break,
             }
         }
-        self.volumes = std::mem::take(&mut lookup.volumes);
+        self.used = std::mem::take(&mut lookup.used);
         self.done = Some((lookup.number, Instant::now()));
         self.lookup = None;
     }
@@ -146,7 +172,7 @@ impl Lookup {
         let (engine, resource, (tell, reached)) = (engine.clone(), resource.clone(), channel());
         let started = std::thread::Builder::new().name("volume-lookup".into()).spawn(move || {
             engine.volumes.update_directories(&engine);
-            let report = |volume: &str| drop(tell.send(volume.to_owned()));
+            let report = |volume: &str| drop(tell.send(Used::Volume(volume.to_owned())));
             let locator = Locator::new(&engine.config.mount_dir, &volumes, &report);
             locator.visit(&resource.kind, &resource.properties, &resource.checkpoints);
             // A volume that a VM has left must not hold its start after it was taken offline.
@@ -159,12 +185,48 @@ impl Lookup {
             if let Some(saved) = earlier.visit_saved(&resource.name, &resource.kind, &resource.properties) {
                 locator.visit(&resource.kind, &saved, &[]);
             }
+            if !engine.volumes.directories.missing().is_empty() {
+                for entry in used_entries(&earlier, &resource) {
+                    drop(tell.send(Used::Entry(entry)));
+                }
+            }
             drop(tell);
             engine.groups.wake();
         });
         if let Err(error) = started {
             tracing::warn!(%error, "cannot start a thread to find a resource's volumes; the resource will not wait for them");
         }
-        Lookup { number, began: Instant::now(), reached, volumes: BTreeSet::new() }
+        Lookup { number, began: Instant::now(), reached, used: BTreeSet::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_types::groups::DOMAIN;
+    use std::fs;
+
+    #[test]
+    fn local_directories_are_found_through_definitions_backing_files_and_links() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().canonicalize().unwrap();
+        let (dir, definition, image) =
+            (root.join("cs"), root.join("vm.xml"), root.join("cs/Disks/top.qcow2"));
+        fs::create_dir_all(dir.join("Disks")).unwrap();
+        fs::create_dir(dir.join("Unused")).unwrap();
+        std::os::unix::fs::symlink("cs/Linked", root.join("link")).unwrap();
+        let base = b"../Bases/base.img";
+        let size = u32::try_from(base.len()).unwrap().to_be_bytes();
+        fs::write(&image, [&b"QFI\xfb\0\0\0\x03"[..], &20_u64.to_be_bytes(), &size, base].concat()).unwrap();
+        let disk = format!("<disk><driver type='qcow2'/><source file='{}'/></disk>", image.display());
+        fs::write(&definition, format!("<domain><devices>{disk}</devices></domain>")).unwrap();
+        let resource = Resource {
+            kind: DOMAIN.into(),
+            properties: [("definition".to_owned(), definition.display().to_string())].into(),
+            checkpoints: vec![root.join("link/state").display().to_string()],
+            ..Resource::default()
+        };
+        let entries = used_entries(&Locator::new(&dir, &BTreeMap::new(), &|_| {}), &resource);
+        assert_eq!(Vec::from_iter(entries), ["Bases", "Disks", "Linked"]);
     }
 }
