@@ -245,7 +245,15 @@ fn two_nodes_join_edit_lose_power_and_leave() -> anyhow::Result<()> {
     as_admin(&lab, "join name --replace")?;
     wait::until("the repaired account", DEADLINE, || check().map(Some))?;
     refused(lab.sh("n1", "echo guess | csvctl domain leave name"), "wrong password")?;
-    as_admin(&lab, "leave name")?;
+    // The controller still responds, but its host has no DNS server on port 54.
+    let leave_with_dns_port = |port: u16| {
+        edit(&lab, &format!("--set server={}:{port}", client.addr()))?;
+        lab.ctl("n1", &["resource", "offline", "docs"])?;
+        as_admin(&lab, "leave name")
+    };
+    refused(leave_with_dns_port(54), "account was kept")?;
+    domain.sh("tool computer show files")?;
+    leave_with_dns_port(53)?;
     let left = domain.sh(&format!(
         "tool computer list | grep -i files || true; dig +short files.{ZONE} papers.{ZONE} CNAME"
     ))?;

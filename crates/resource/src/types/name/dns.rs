@@ -343,6 +343,17 @@ impl Registered {
         })
     }
 
+    /// True if the server still has this cluster's records of the name, an alias or a `dropped` alias, or cannot be queried.
+    pub(super) fn may_have_records(&self, dropped: &[String]) -> bool {
+        let dropped = dropped.iter().filter_map(|name| parse_name("alias", name).ok());
+        self.all().cloned().chain(dropped.map(|name| self.registration.alias(name))).any(|it| {
+            match self.client.values(&it.owner_name(), RecordType::TXT) {
+                Ok(owners) => owners.contains(&it.owner),
+                Err(error) => is_outage(&error),
+            }
+        })
+    }
+
     fn remove(&self, signer: Signer<'_>, registration: &Registration) -> Result<(), Failure> {
         match self.send(signer, registration.remove()) {
             // Not ours any more: nothing to remove.

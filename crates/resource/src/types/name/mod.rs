@@ -155,11 +155,19 @@ impl Name {
         let member = self.member.as_mut().ok_or_else(no_domain)?;
         member.require_joined()?;
         // Wrong credentials must not cost the DNS records, and the records can be removed only while the account exists.
-        member.exists(request)?;
-        let removed = self
-            .dns
-            .unregister(Some(member))
-            .and_then(|()| self.dns.remove_aliases(member, &member.dropped_aliases()));
+        let (exists, dropped) = (member.exists(request)?, member.dropped_aliases());
+        let removed =
+            self.dns.unregister(Some(member)).and_then(|()| self.dns.remove_aliases(member, &dropped));
+        if let Err(failure) = &removed
+            && exists
+            && self.dns.may_have_records(&dropped)
+        {
+            return Err(Failure::new(format!(
+                "{failure}. The computer account was kept, because it owns the records; repeat `csvctl domain leave {}` \
+                 when the DNS server accepts updates, or after deleting the records there",
+                self.spec.name
+            )));
+        }
         member.leave(request)?;
         // Without the right to delete an account, `net ads leave` disables it.
         let remains =
