@@ -51,6 +51,7 @@ pub(super) struct Registered {
     pub(super) remove_on_offline: bool,
     replace_foreign: bool,
     pub(super) warning: Warning,
+    pub(super) reverse_warning: Warning,
 }
 
 pub(super) fn now_s() -> u64 {
@@ -91,6 +92,7 @@ impl Registered {
             remove_on_offline: flag(properties, "remove_on_offline", false),
             replace_foreign: flag(properties, "replace_foreign", false),
             warning: Warning::new(context),
+            reverse_warning: Warning::new(context),
             context: context.clone(),
         })
     }
@@ -216,19 +218,51 @@ impl Registered {
             // That it is online is kept already; it is registered again sooner than it had to be.
             self.warn(failure.to_string());
         }
-        if self.reverse {
-            for addr in self.registration.addresses.clone() {
-                if let Err(error) = self.register_reverse(signer, addr) {
-                    self.warn(format!("{addr} could not be registered as {} (PTR): {error}", self.name()));
-                }
-            }
-        }
+        self.each_reverse(|this, addr| this.register_reverse(signer, addr));
         Ok(())
+    }
+
+    /// A fault of a PTR record is only a warning, which lasts until `action` succeeds for every address.
+    fn each_reverse(&mut self, action: impl Fn(&Registered, IpAddr) -> Result<(), String>) {
+        let fault = |addr: &IpAddr| {
+            let why = action(self, *addr).err()?;
+            Some(format!("{addr} could not be registered as {} (PTR): {why}", self.name()))
+        };
+        let faults: Vec<String> =
+            self.registration.addresses.iter().filter(|_| self.reverse).filter_map(fault).collect();
+        let advice = "correct the reverse zone and run the verb register, or set reverse=false";
+        self.reverse_warning.set((!faults.is_empty()).then(|| format!("{}; {advice}", faults.join("; "))));
     }
 
     fn register_reverse(&self, signer: Signer<'_>, addr: IpAddr) -> Result<(), String> {
         let zone = self.reverse_zone_of(addr)?;
-        self.send(signer, self.registration.reverse(&zone, addr)).map_err(|error| error.to_string())
+        self.send(signer, self.registration.reverse(&zone, addr)).map_err(|error| error.to_string())?;
+        if signer.is_some() && !self.has_reverse(addr)? {
+            return Err("the record is missing after the update".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Fails if the address has only other names. Replacing those at every check would let two names compete for it.
+    fn has_reverse(&self, addr: IpAddr) -> Result<bool, String> {
+        let found =
+            self.client.values(&reverse_name(addr), RecordType::PTR).map_err(|error| error.to_string())?;
+        if found.is_empty() || found.contains(&self.name().to_string().to_lowercase()) {
+            return Ok(!found.is_empty());
+        }
+        Err(format!("it resolves to {}", found.join(", ")))
+    }
+
+    fn restore_reverse(&self, signer: Signer<'_>, addr: IpAddr) -> Result<(), String> {
+        self.reverse_zone_of(addr)?;
+        if self.has_reverse(addr)? {
+            return Ok(());
+        }
+        self.sign_in(signer).map_err(|error| error.to_string())?;
+        self.register_reverse(signer, addr)?;
+        let text = format!("{addr} had no PTR record; it has been registered again as {}", self.name());
+        self.context.event(EventLevel::Warning, &text);
+        Ok(())
     }
 
     fn reverse_zone_of(&self, addr: IpAddr) -> Result<Name, String> {
@@ -310,7 +344,9 @@ impl Registered {
     /// Registers the names if that is due, or if the server has other records.
     pub(super) fn refresh(&mut self, signer: Signer<'_>) -> Result<(), Failure> {
         let result = match self.saved().and_then(|saved| saved.registered_s) {
-            Some(registered_s) if !self.is_due(registered_s) => self.compare(signer),
+            Some(registered_s) if !self.is_due(registered_s) => self
+                .compare(signer)
+                .map(|()| self.each_reverse(|this, addr| this.restore_reverse(signer, addr))),
             _ => self.register(signer),
         };
         self.judge(signer, result)

@@ -174,12 +174,14 @@ impl Name {
             || Failure::new("the computer account was only disabled; have a domain administrator delete it");
         let deleted = member.exists(request).and_then(|exists| if exists { Err(remains()) } else { Ok(()) });
         warn(&mut self.dns.warning, removed.and(deleted));
+        self.dns.reverse_warning.set(None);
         Ok(())
     }
 
     fn status(&self) -> Value {
         let workgroup = self.member.as_ref().and_then(Member::workgroup);
-        let warnings = [&self.trust_warning, &self.dns.warning, &self.netbios_warning];
+        let warnings =
+            [&self.trust_warning, &self.dns.warning, &self.dns.reverse_warning, &self.netbios_warning];
         json!({
             "name": self.dns.name().to_string(),
             "domain": self.member.as_ref().map(Member::domain),

@@ -194,6 +194,33 @@ fn a_name_is_registered_put_back_and_removed_only_when_asked() {
 }
 
 #[test]
+fn ptr_records_are_checked_and_their_warning_lasts() {
+    let Some(named) = Named::new() else { return };
+    let check =
+        |name: &mut dyn Resource| name.control("check", &Value::Null).unwrap()["warnings"].to_string();
+    let ptr = [("reverse", "true"), ("addresses", "10.77.0.5")];
+    let mut name = named.name(&Bed::new(), &ptr);
+    name.online().unwrap();
+    assert_eq!(check(name.as_mut()), "[]");
+    let mut other =
+        named.name(&Bed::new(), &[ptr[0], ptr[1], ("name", "other"), ("remove_on_offline", "true")]);
+    other.online().unwrap();
+    let warnings = check(name.as_mut());
+    assert!(warnings.contains("(PTR): it resolves to other.lab.test."), "{warnings}");
+    other.offline().unwrap();
+    assert_eq!(named.dig(&["-x", "10.77.0.5"]), "");
+    assert_eq!(check(name.as_mut()), "[]");
+    assert_eq!(named.dig(&["-x", "10.77.0.5"]), "web.lab.test.");
+
+    let bed = Bed::new();
+    let mut without_zone = named.name(&bed, &[ptr[0], ("addresses", "10.78.0.5")]);
+    without_zone.online().unwrap();
+    let warnings = check(without_zone.as_mut());
+    assert!(warnings.contains("10.78.0.5 could not be registered"), "{warnings}");
+    assert_eq!(bed.events().len(), 1, "{:?}", bed.events());
+}
+
+#[test]
 fn a_foreign_name_is_refused_unless_it_may_be_replaced() {
     let Some(named) = Named::new() else { return };
     let error = named.name(&Bed::new(), &[("name", "foreign")]).online().unwrap_err();
