@@ -154,17 +154,17 @@ impl Registered {
         DnsError::Code { server: self.client.server(), code: ResponseCode::YXDomain }
     }
 
-    /// Registers the name if it is free or ours.
-    fn update(&self, signer: Signer<'_>, registration: &Registration) -> Result<(), DnsError> {
+    /// Registers the name if it is free or ours. Returns true if it was free.
+    fn update(&self, signer: Signer<'_>, registration: &Registration) -> Result<bool, DnsError> {
         // The second "ours" is for a name that another node of this cluster has registered in between.
         for when in [When::Ours, When::Free, When::Ours] {
             match self.send(signer, registration.register(when)) {
                 Err(DnsError::Code { code: ResponseCode::NXRRSet | ResponseCode::YXDomain, .. }) => {}
-                other => return other,
+                other => return other.map(|()| when == When::Free),
             }
         }
         if self.replace_foreign {
-            self.send(signer, registration.register(When::Always))
+            self.send(signer, registration.register(When::Always)).map(|()| false)
         } else {
             Err(self.taken())
         }
@@ -201,18 +201,37 @@ impl Registered {
         Ok(())
     }
 
-    fn register(&mut self, signer: Signer<'_>) -> Result<(), Fault> {
-        self.sign_in(signer).map_err(|error| (self.name().clone(), error))?;
+    /// A refusal fails a name without a domain, so the records that this call created are removed again. A name with a domain
+    /// stays online and needs them.
+    fn update_all(&self, signer: Signer<'_>) -> Result<(), Fault> {
+        let mut created = Vec::new();
         for registration in self.all() {
             self.context.progress(&format!("registering {}", registration.name));
             let fault = |error| Box::new((registration.name.clone(), error));
-            self.update(signer, registration).map_err(fault)?;
+            match self.update(signer, registration) {
+                Ok(is_new) => created.extend(is_new.then_some(registration)),
+                Err(error) => {
+                    if signer.is_none()
+                        && !is_outage(&error)
+                        && let Err(failure) = created.iter().try_for_each(|it| self.remove(signer, it))
+                    {
+                        self.context.event(EventLevel::Warning, &failure.to_string());
+                    }
+                    return Err(fault(error));
+                }
+            }
             if signer.is_some()
                 && let Some(found) = self.deviation(registration).map_err(fault)?
             {
                 return Err(fault(DnsError::Secure(format!("it resolves to {found} after the update"))));
             }
         }
+        Ok(())
+    }
+
+    fn register(&mut self, signer: Signer<'_>) -> Result<(), Fault> {
+        self.sign_in(signer).map_err(|error| (self.name().clone(), error))?;
+        self.update_all(signer)?;
         self.warning.set(None);
         if let Err(failure) = self.keep(Some(now_s())) {
             // That it is online is kept already; it is registered again sooner than it had to be.

@@ -160,6 +160,21 @@ fn an_alias_belongs_to_one_name_and_is_restored() {
 }
 
 #[test]
+fn a_taken_alias_leaves_no_new_records_and_keeps_earlier_ones() {
+    let Some(named) = Named::new() else { return };
+    let refused = || {
+        let error = named.name(&Bed::new(), &[("aliases", "docs, foreign")]).online().unwrap_err();
+        assert!(error.to_string().contains("foreign.lab.test. is already in use"), "{error}");
+        assert_eq!(named.dig(&["docs.lab.test", "CNAME", "_csvfs.docs.lab.test", "TXT"]), "");
+    };
+    refused();
+    assert_eq!(named.dig(&["web.lab.test", "ANY"]), "");
+    named.name(&Bed::new(), &[]).online().unwrap();
+    refused();
+    assert_eq!(named.dig(&["web.lab.test", "A"]), "10.77.0.5");
+}
+
+#[test]
 fn a_name_is_registered_put_back_and_removed_only_when_asked() {
     let Some(named) = Named::new() else { return };
     let bed = Bed::new();
