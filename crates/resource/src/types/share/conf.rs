@@ -11,6 +11,10 @@ use std::path::{Path, PathBuf};
 const SHARE_CHARS_MAX: usize = 80;
 /// Names with a meaning of their own.
 const RESERVED: [&str; 6] = ["global", "homes", "printers", "ipc$", "print$", "admin$"];
+/// Samba's databases. A share can contain another group's `account_dir` or `passdb_dir`, or a snapshot of one, and its `full_users`
+/// act as root.
+const VETO_FILES: &str =
+    "veto files = /secrets.tdb/passdb.tdb/winbindd_idmap.tdb/group_mapping.tdb/share_info.tdb/\n";
 /// Longest NetBIOS name.
 const SERVER_CHARS_MAX: usize = 15;
 
@@ -181,6 +185,7 @@ pub(super) fn share(properties: &Properties, place: Place) -> String {
         catia_mappings(),
         yes(is_set("write_through", true))
     );
+    out.push_str(VETO_FILES);
     out.push_str(place_options(is_durable(properties, place), place).as_str());
     out
 }

@@ -173,6 +173,31 @@ fn permissions_and_enumeration_are_as_the_properties_say() {
 }
 
 #[test]
+fn full_users_cannot_reach_the_secrets_of_another_server() {
+    let Some(node) = Node::new(1) else { return };
+    let mut share = node.share("a", &[("full_users", "daemon")]);
+    share.online().unwrap();
+    password(share.as_mut(), "daemon");
+    let account = node.volume().join("a/account");
+    crate::types::daemon::create_private(&account).unwrap();
+    for name in ["secrets.tdb", "passdb.tdb", "other"] {
+        fs::write(account.join(name), "the content").unwrap();
+    }
+    let run = |command: &str| node.client("daemon%pw-daemon", "a", command);
+    assert!(run("get account/other -").contains("the content"));
+    for command in [
+        "get account/secrets.tdb -",
+        "get account/SECRETS.TDB -",
+        "get account/passdb.tdb -",
+        "rename account/secrets.tdb copy",
+    ] {
+        let reply = run(command);
+        assert!(reply.contains("NT_STATUS") && !reply.contains("the content"), "{command}: {reply}");
+    }
+    share.offline().unwrap();
+}
+
+#[test]
 fn two_shares_have_one_server_which_goes_with_the_last() {
     let Some(node) = Node::new(1) else { return };
     let mut a = node.share("a", &[("guest", "true")]);
