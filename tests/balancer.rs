@@ -109,6 +109,21 @@ fn drain(lab: &Lab, client: &Client) -> anyhow::Result<()> {
     })
 }
 
+/// Requests may fail while the balancer moves, but not afterwards.
+fn drain_owner(lab: &Lab, client: &Client) -> anyhow::Result<()> {
+    let groups = Groups::of(lab, "n2");
+    ensure!(groups.owner("shop")? == "n2", "the balancer has not failed over to n2");
+    under_load(client, || {
+        lab.ctl("n2", &["node", "drain", "n2"])?;
+        groups.wait_online_at("shop", "n1", DEADLINE)?;
+        wait_repliers(client, 31)
+    })?;
+    let repliers = get(client, 200).context("a request has failed after the balancer moved")?;
+    ensure!(repliers.len() == 31, "these back ends reply after the drain: {repliers:?}");
+    lab.ctl("n2", &["node", "resume", "n2"])?;
+    wait_repliers(client, 32)
+}
+
 /// Records how long it takes until a request to every remaining back end succeeds.
 fn crash(lab: &Lab, client: &Client, node: &str, latency: &str) -> anyhow::Result<()> {
     let failed = under_load(client, || {
@@ -163,8 +178,7 @@ fn back_ends_follow_the_cluster_and_the_balancer_fails_over() -> anyhow::Result<
     );
     crash(&lab, &client, "n3", "balancer-back-end-crash")?;
     crash(&lab, &client, "n1", "balancer-failover")?;
-    let failed = under_load(&client, || lab.ctl("n2", &["group", "move", "shop", "--to", "n1"]).map(drop))?;
-    println!("{failed} batches of requests failed during a planned move of the balancer");
+    drain_owner(&lab, &client)?;
 
     lab.ctl("n3", &["cluster", "leave"])?;
     wait_state(&lab, "n3", None)?;
