@@ -188,3 +188,17 @@ pub(crate) fn sh(program: &str, args: &[&str]) -> String {
     assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
+
+/// Repeats the test `name` of `module` in a process whose `PATH` has no programs. Returns true in that process.
+pub(crate) fn is_without_programs(module: &str, name: &str) -> bool {
+    const EMPTY: &str = "/nonexistent";
+    if std::env::var_os("PATH").is_some_and(|path| path == EMPTY) {
+        return true;
+    }
+    let test = format!("{}::{name}", module.split_once("::").unwrap().1);
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = command.args(["--exact", &test]).env("PATH", EMPTY).output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
+    false
+}

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::Dependency;
-use crate::types::testbed::{Bed, properties, spec};
+use crate::types::testbed::{Bed, is_without_programs, properties, spec};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -120,4 +120,18 @@ fn a_busy_port_is_named_and_nothing_is_started() {
     let error = rig.balancer.online().unwrap_err().to_string();
     assert!(error.contains(&format!("{}: Address already in use", rig.at)), "{error}");
     assert_eq!(rig.bed.saved(), None);
+}
+
+#[test]
+fn a_missing_haproxy_names_its_package() {
+    if !is_without_programs(module_path!(), "a_missing_haproxy_names_its_package") {
+        return;
+    }
+    let port = TcpListener::bind("127.38.0.5:0").unwrap().local_addr().unwrap().port().to_string();
+    let mut spec =
+        spec(BALANCER, &[("listen", &port), ("port", "1"), ("nodes", "none"), ("servers", "127.38.0.5:1")]);
+    let address = properties(&[("address", "127.38.0.5/8")]);
+    spec.depends_on.push(Dependency { name: "ip".into(), kind: "IPAddress".into(), properties: address });
+    let expected = "haproxy was not found on this node; install the package haproxy";
+    assert_eq!(Bed::new().open(&LoadBalancer, spec).online(), Err(Failure::NotHere(expected.into())));
 }

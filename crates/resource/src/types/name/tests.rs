@@ -4,7 +4,7 @@ use super::config::open_client;
 use super::dns::now_s;
 use super::*;
 use crate::api::Dependency;
-use crate::types::testbed::{Bed, properties, sh, spec};
+use crate::types::testbed::{Bed, is_without_programs, properties, sh, spec};
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -314,4 +314,24 @@ fn the_secret_may_be_in_a_file_and_is_shown_nowhere() {
     assert!(!shown.contains("secret") && shown.contains("127.0.0.1"), "{shown}");
     bed.open(&NetworkName, spec).online().unwrap();
     assert_eq!(named.dig(&["web2.lab.test"]), "10.77.0.7");
+}
+
+#[test]
+fn a_missing_winbindd_names_its_package() {
+    if !is_without_programs(module_path!(), "a_missing_winbindd_names_its_package") {
+        return;
+    }
+    let bed = Bed::new();
+    let dir = bed.node().mount_dir.join("vol1/account");
+    let pairs = [
+        ("name", "files"),
+        ("zone", "lab.test"),
+        ("server", "127.38.0.6"),
+        ("addresses", "10.77.0.5"),
+        ("domain", "lab.test"),
+        ("account_dir", dir.to_str().unwrap()),
+    ];
+    let expected = "winbindd was not found on this node; install the package winbind";
+    let outcome = bed.open(&NetworkName, spec("NetworkName", &pairs)).online();
+    assert_eq!(outcome, Err(Failure::NotHere(expected.into())));
 }
