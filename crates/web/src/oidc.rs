@@ -15,7 +15,15 @@ struct Metadata {
     issuer: String,
     authorization_endpoint: String,
     token_endpoint: String,
+    /// Optional, and it need not be complete.
+    scopes_supported: Option<Vec<String>>,
 }
+
+/// `groups` is not a standard scope: some providers need it, and others reject it.
+const SCOPE: &str = "openid profile";
+const SCOPE_WITH_GROUPS: &str = "openid profile groups";
+/// Ends the secret of an attempt that requests `groups` although the provider does not list it. PKCE allows these characters.
+pub(crate) const RETRY_SUFFIX: &str = "~groups";
 
 #[derive(Deserialize)]
 struct Tokens {
@@ -61,23 +69,47 @@ impl Attempt {
         self.hashed("nonce ")
     }
 
+    pub(crate) fn is_retry(&self) -> bool {
+        self.verifier.ends_with(RETRY_SUFFIX)
+    }
+
+    fn scope<'a>(&self, provider: &'a Oidc, metadata: &Metadata) -> &'a str {
+        let is_listed = metadata
+            .scopes_supported
+            .as_ref()
+            .is_none_or(|scopes| scopes.iter().any(|scope| scope == "groups"));
+        provider.scope.as_deref().unwrap_or(if is_listed || self.is_retry() {
+            SCOPE_WITH_GROUPS
+        } else {
+            SCOPE
+        })
+    }
+
+    /// A token without groups grants no role, and the provider may support `groups` without listing it.
+    fn needs_retry(&self, provider: &Oidc, metadata: &Metadata, who: &SignIn) -> bool {
+        provider.scope.is_none()
+            && self.scope(provider, metadata) == SCOPE
+            && matches!(who, SignIn::Provider { groups, .. } if groups.is_empty())
+    }
+
     /// Where the browser is sent.
     pub(crate) fn begin(&self, provider: &Oidc) -> Result<String> {
+        let metadata = discover(provider)?.1;
         let query = [
             ("response_type", "code"),
             ("client_id", &provider.client_id),
             ("redirect_uri", &self.redirect_uri),
-            ("scope", provider.scope.as_deref().unwrap_or("openid profile groups")),
+            ("scope", self.scope(provider, &metadata)),
             ("state", &self.state()),
             ("nonce", &self.nonce()),
             ("code_challenge", &self.hashed("")),
             ("code_challenge_method", "S256"),
         ];
-        Ok(url::Url::parse_with_params(&discover(provider)?.1.authorization_endpoint, query)?.into())
+        Ok(url::Url::parse_with_params(&metadata.authorization_endpoint, query)?.into())
     }
 
-    /// Who has come back with that code.
-    pub(crate) fn finish(&self, provider: &Oidc, code: &str) -> Result<SignIn> {
+    /// Who has come back with that code. `None` if the sign-in must be repeated with [`RETRY_SUFFIX`].
+    pub(crate) fn finish(&self, provider: &Oidc, code: &str) -> Result<Option<SignIn>> {
         let (agent, metadata) = discover(provider)?;
         let client = [&provider.client_id, &provider.client_secret]
             .map(|part| url::form_urlencoded::byte_serialize(part.as_bytes()).collect::<String>());
@@ -93,12 +125,13 @@ impl Attempt {
         let Tokens { id_token } =
             serde_json::from_slice(&request.send_form(form)?.body_mut().read_to_vec()?)?;
         let claims = BASE64.decode(id_token.split('.').nth(1).context("its ID token has no claims")?)?;
-        self.check(
+        let who = self.check(
             provider,
             &metadata.issuer,
             &serde_json::from_slice(&claims)?,
             std::time::UNIX_EPOCH.elapsed()?.as_secs_f64(),
-        )
+        )?;
+        Ok((!self.needs_retry(provider, &metadata, &who)).then_some(who))
     }
 
     fn check(&self, provider: &Oidc, issuer: &str, claims: &Value, now_unix_s: f64) -> Result<SignIn> {
@@ -142,6 +175,35 @@ mod tests {
     fn the_challenge_is_that_of_rfc_7636() {
         let attempt = Attempt::new("dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk".into(), "");
         assert_eq!(attempt.hashed(""), "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM");
+    }
+
+    fn metadata(scopes: &Value) -> Metadata {
+        let document = json!({ "issuer": "", "authorization_endpoint": "", "token_endpoint": "", "scopes_supported": scopes });
+        serde_json::from_value(document).unwrap()
+    }
+
+    #[test]
+    fn groups_are_requested_unless_the_provider_lists_its_scopes_without_them() {
+        let (attempt, provider) = (Attempt::new("a".into(), ""), Oidc::default());
+        assert_eq!(attempt.scope(&provider, &metadata(&json!(["openid", "profile"]))), "openid profile");
+        for scopes in [json!(["openid", "groups"]), json!(null)] {
+            assert_eq!(attempt.scope(&provider, &metadata(&scopes)), "openid profile groups");
+        }
+        let configured = Oidc { scope: Some("openid roles".into()), ..Oidc::default() };
+        assert_eq!(attempt.scope(&configured, &metadata(&json!(["groups"]))), "openid roles");
+    }
+
+    #[test]
+    fn a_token_without_groups_is_retried_once_with_the_unlisted_scope() {
+        let (provider, metadata) = (Oidc::default(), metadata(&json!(["openid"])));
+        let who = |groups: Vec<String>| SignIn::Provider { user: "ann".into(), groups };
+        let (first, second) = (Attempt::new("a".into(), ""), Attempt::new(format!("b{RETRY_SUFFIX}"), ""));
+        assert!(!first.needs_retry(&provider, &metadata, &who(vec!["ops".into()])));
+        assert!(first.needs_retry(&provider, &metadata, &who(vec![])));
+        assert_eq!(second.scope(&provider, &metadata), "openid profile groups");
+        assert!(!second.needs_retry(&provider, &metadata, &who(vec![])));
+        let configured = Oidc { scope: Some(SCOPE.into()), ..Oidc::default() };
+        assert!(!first.needs_retry(&configured, &metadata, &who(vec![])));
     }
 
     #[test]

@@ -67,7 +67,11 @@ impl Site {
     }
 
     pub(crate) async fn to_provider(&self, asked: &Asked) -> Result<Response> {
-        let secret = oidc::new_secret().map_err(Problem::internal)?;
+        self.begin_attempt(asked, "").await
+    }
+
+    async fn begin_attempt(&self, asked: &Asked, suffix: &str) -> Result<Response> {
+        let secret = oidc::new_secret().map_err(Problem::internal)? + suffix;
         // The way back begins on the provider's site, and a strict cookie would not come along.
         let cookie =
             format!("{ATTEMPT_COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={ATTEMPT_S}");
@@ -91,12 +95,22 @@ impl Site {
         let attempt =
             attempt.ok_or_else(|| refused("this sign-in was started too long ago, or in another browser"))?;
         let error = query.remove("error").unwrap_or_default();
-        let code = query
-            .remove("code")
-            .ok_or_else(|| refused(&format!("the provider denied the sign-in: {error}")))?;
-        let credential = self
-            .sign_in(asked, self.ask_provider(401, move |provider| attempt.finish(provider, &code)))
-            .await?;
+        let Some(code) = query.remove("code") else {
+            if attempt.is_retry() {
+                let why = format!(
+                    "the ID token lists no groups, and the provider denied the scope `groups`: {error}"
+                );
+                let next = "Ask an administrator to add you to a group, and to include groups in the provider's ID token.";
+                return Err(Problem::new(401, why, next));
+            }
+            return Err(refused(&format!("the provider denied the sign-in: {error}")));
+        };
+        let begun = Instant::now();
+        self.guesses.begin(asked.from, begun)?;
+        let who = self.ask_provider(401, move |provider| attempt.finish(provider, &code)).await?;
+        self.guesses.was_right(asked.from, begun);
+        let Some(who) = who else { return self.begin_attempt(asked, oidc::RETRY_SUFFIX).await };
+        let credential = self.sign_in(asked, std::future::ready(Ok(who))).await?;
         Ok(with_session(Some(&credential.token), Redirect::to("/")))
     }
 
