@@ -375,8 +375,7 @@ fn exit_codes_of_ocf_agents_say_what_helps() {
     fs::rename(node.script("agent", agent), agents.join("x")).unwrap();
     node.environment(&[("OCF_ROOT", node.path("ocf").to_str().unwrap())]);
     let rhs = node.start("shared");
-    for (code, retry, elsewhere) in [(1, true, true), (2, false, false), (5, false, true), (6, false, false)]
-    {
+    for (code, retry, elsewhere) in [(1, true, true), (2, false, true), (5, false, true), (6, false, false)] {
         rhs.open(&unpolled("x", "ocf:test:x", &[("code", &code.to_string())]));
         let outcome = rhs.outcome(rhs.begin("x", Entry::Online));
         let Outcome::Failed { why, retry: r, elsewhere: e } = outcome else { panic!("code {code}") };

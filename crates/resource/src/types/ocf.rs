@@ -24,6 +24,8 @@ const METADATA_LIMIT: Duration = Duration::from_secs(20);
 const CHECK_LEVEL: &str = "check_level";
 /// Of our own: milliseconds for `stop` when the resource is terminated.
 const STOP_TIMEOUT: &str = "stop_timeout_ms";
+/// Milliseconds between the runs of a recurring action.
+const INTERVAL_VARIABLE: &str = "OCF_RESKEY_CRM_meta_interval";
 
 /// An agent that is installed on this node.
 #[derive(Debug)]
@@ -121,9 +123,15 @@ impl ResourceType for OcfAgent {
     }
 
     fn open(&self, spec: Spec, context: Context) -> Result<Box<dyn Resource>, Failure> {
-        let monitor_timeout = self.metadata.monitor_timeout;
-        let stop_timeout = self.metadata.stop_timeout;
-        Ok(Box::new(OcfResource { agent: self.agent.clone(), spec, context, monitor_timeout, stop_timeout }))
+        let Metadata { monitor_interval, monitor_timeout, stop_timeout, .. } = self.metadata;
+        Ok(Box::new(OcfResource {
+            agent: self.agent.clone(),
+            spec,
+            context,
+            monitor_interval,
+            monitor_timeout,
+            stop_timeout,
+        }))
     }
 }
 
@@ -148,6 +156,7 @@ struct OcfResource {
     agent: Agent,
     spec: Spec,
     context: Context,
+    monitor_interval: Duration,
     monitor_timeout: Duration,
     stop_timeout: Duration,
 }
@@ -161,6 +170,8 @@ impl OcfResource {
         // Some name the node that they run on.
         command.env("OCF_RESKEY_CRM_meta_on_node", &self.context.node().node);
         command.env("OCF_RESKEY_CRM_meta_timeout", limit.as_millis().to_string());
+        // With 0, a monitor is a probe: the agent does not expect the resource to run.
+        command.env(INTERVAL_VARIABLE, "0");
         if let Some(level) = level {
             command.env("OCF_CHECK_LEVEL", level);
         }
@@ -185,8 +196,14 @@ impl OcfResource {
         self.ended(action, &ran?)
     }
 
-    fn monitor(&self, level: Option<&str>) -> Result<(), Failure> {
-        let command = self.command("monitor", level, self.monitor_timeout);
+    /// The interval of a health check. One that is disabled can still be requested, and is no probe then.
+    fn interval(&self, configured_ms: Option<u64>) -> Duration {
+        configured_ms.filter(|ms| *ms > 0).map_or(self.monitor_interval, Duration::from_millis)
+    }
+
+    fn monitor(&self, level: Option<&str>, interval: Duration) -> Result<(), Failure> {
+        let mut command = self.command("monitor", level, self.monitor_timeout);
+        command.env(INTERVAL_VARIABLE, interval.as_millis().to_string());
         let ran =
             processes::run(command, Some(&*self.context), Some(self.monitor_timeout), None, |_| Ok(()))?;
         self.ended("monitor", &ran)
@@ -203,7 +220,8 @@ impl OcfResource {
                 self.context.event(EventLevel::Warning, &why("it is running but degraded"));
                 Ok(())
             }
-            Some(2) => Err(Failure::Config(why("invalid parameters"))),
+            // For example a file that is missing here. Parameters that are invalid everywhere give 6.
+            Some(2) => Err(Failure::NotHere(why("invalid parameters on this node"))),
             Some(3) => Err(Failure::Unsupported(why("the agent does not implement the action"))),
             Some(4) => Err(Failure::NotHere(why("insufficient permissions"))),
             Some(5) => Err(Failure::NotHere(why("a required component is not installed on this node"))),
@@ -231,7 +249,7 @@ impl OcfResource {
 impl Resource for OcfResource {
     fn adopt(&mut self) -> Result<(), Failure> {
         end_leftover(&self.context);
-        self.is_alive()
+        self.monitor(property(&self.spec, CHECK_LEVEL), Duration::ZERO)
     }
 
     fn online(&mut self) -> Result<(), Failure> {
@@ -251,11 +269,11 @@ impl Resource for OcfResource {
     }
 
     fn looks_alive(&mut self) -> Result<(), Failure> {
-        self.monitor(None)
+        self.monitor(None, self.interval(self.spec.looks_alive_ms))
     }
 
     fn is_alive(&mut self) -> Result<(), Failure> {
-        self.monitor(property(&self.spec, CHECK_LEVEL))
+        self.monitor(property(&self.spec, CHECK_LEVEL), self.interval(self.spec.is_alive_ms))
     }
 
     fn control(&mut self, verb: &str, _arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
@@ -287,6 +305,27 @@ mod tests {
         let (root, text) = (bed.dir().to_owned(), |text: &str| text.to_owned());
         let agent = Agent { kind: text("ocf:t:a"), root, path, provider: text("t"), name: text("a") };
         OcfAgent { agent, metadata: Metadata::parse(METADATA).unwrap() }
+    }
+
+    #[test]
+    fn only_health_checks_have_an_interval() {
+        let bed = Bed::new();
+        let agent = agent(&bed, "echo $1 $OCF_RESKEY_CRM_meta_interval >>$said");
+        let spec = Spec { looks_alive_ms: Some(2000), is_alive_ms: Some(0), ..spec("ocf:t:a", &[]) };
+        let mut resource = bed.open(&agent, spec);
+        resource.adopt().unwrap();
+        resource.online().unwrap();
+        resource.looks_alive().unwrap();
+        resource.is_alive().unwrap();
+        let log = std::fs::read_to_string(bed.dir().join("said")).unwrap();
+        assert_eq!(log, "monitor 0\nstart 0\nmonitor 2000\nmonitor 10000\n");
+    }
+
+    #[test]
+    fn invalid_parameters_rule_out_this_node_only() {
+        let bed = Bed::new();
+        let mut resource = bed.open(&agent(&bed, "exit 2"), spec("ocf:t:a", &[]));
+        assert!(matches!(resource.online(), Err(Failure::NotHere(_))));
     }
 
     #[test]
