@@ -9,7 +9,7 @@
 use crate::hidden;
 use crate::panics::costs_one_call;
 use parking_lot::{Condvar, Mutex};
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::BinaryHeap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,12 +20,10 @@ use std::time::{Duration, Instant};
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Threads that stay even without work.
-const THREADS_MIN: usize = 4;
+/// The lowest limit on threads that a pool accepts.
+const THREAD_LIMIT_MIN: usize = 4;
 /// Waiting tasks that are never looked through.
 const WAITING_MIN: usize = 256;
-/// How long a thread above the minimum waits for work.
-const IDLE: Duration = Duration::from_secs(10);
 
 /// A pool. Dropping it lets the threads end once the queue is empty.
 #[derive(Debug)]
@@ -35,10 +33,7 @@ pub(crate) struct Pool {
 
 #[derive(Debug)]
 struct Shared {
-    name: String,
-    threads_max: usize,
-    queue: Mutex<Queue>,
-    work: Condvar,
+    threads: csv_pool::Pool<Ready>,
     timers: Mutex<Timers>,
     timer_changed: Condvar,
     /// Tasks that wait, or did. What they wait for may belong to what they keep alive, and then nothing but
@@ -64,12 +59,20 @@ impl Waiting {
     }
 }
 
-#[derive(Debug, Default)]
-struct Queue {
-    ready: VecDeque<Arc<Task>>,
-    threads: usize,
-    idle: usize,
-    stopped: bool,
+/// A task that is to be polled.
+struct Ready(Arc<Task>);
+
+impl csv_pool::Job for Ready {
+    fn prepare_thread() {
+        if let Err(errno) = hidden::prepare_thread() {
+            // Creating calls prepare again and report the error to their caller.
+            tracing::warn!(%errno, "cannot give a coordinator thread its own umask and capabilities");
+        }
+    }
+
+    fn run(self) {
+        self.0.run();
+    }
 }
 
 #[derive(Debug, Default)]
@@ -198,60 +201,10 @@ impl Task {
 }
 
 impl Shared {
-    fn push(self: &Arc<Self>, task: Arc<Task>) {
-        let start = {
-            let mut queue = self.queue.lock();
-            if queue.stopped {
-                drop(queue);
-                // Dropping the task takes locks that whoever woke it may hold.
-                thread::spawn(move || drop(task));
-                return;
-            }
-            queue.ready.push_back(task);
-            let start = queue.idle < queue.ready.len() && queue.threads < self.threads_max;
-            if start {
-                queue.threads += 1;
-            }
-            start
-        };
-        self.work.notify_one();
-        if start {
-            let shared = Arc::clone(self);
-            let spawned = thread::Builder::new().name(self.name.clone()).spawn(move || shared.thread());
-            if let Err(error) = spawned {
-                tracing::warn!(%error, "cannot start another coordinator thread; continuing with the existing threads");
-                self.queue.lock().threads -= 1;
-            }
-        }
-    }
-
-    fn thread(&self) {
-        if let Err(errno) = hidden::prepare_thread() {
-            // Creating calls prepare again and report the error to their caller.
-            tracing::warn!(%errno, "cannot give a coordinator thread its own umask and capabilities");
-        }
-        while let Some(task) = self.next() {
-            task.run();
-        }
-    }
-
-    fn next(&self) -> Option<Arc<Task>> {
-        let mut queue = self.queue.lock();
-        loop {
-            if let Some(task) = queue.ready.pop_front() {
-                return Some(task);
-            }
-            if queue.stopped {
-                queue.threads -= 1;
-                return None;
-            }
-            queue.idle += 1;
-            let timed_out = self.work.wait_for(&mut queue, IDLE).timed_out();
-            queue.idle -= 1;
-            if timed_out && queue.ready.is_empty() && queue.threads > THREADS_MIN {
-                queue.threads -= 1;
-                return None;
-            }
+    fn push(&self, task: Arc<Task>) {
+        if let Err(task) = self.threads.submit(Ready(task)) {
+            // Dropping the task takes locks that whoever woke it may hold.
+            thread::spawn(move || drop(task));
         }
     }
 
@@ -289,10 +242,7 @@ impl Pool {
     /// When not even the timer's thread can be started.
     pub(crate) fn new(name: &str, threads_max: usize) -> std::io::Result<Pool> {
         let shared = Arc::new(Shared {
-            name: name.to_owned(),
-            threads_max: threads_max.max(THREADS_MIN),
-            queue: Mutex::default(),
-            work: Condvar::new(),
+            threads: csv_pool::Pool::new(name, threads_max.max(THREAD_LIMIT_MIN)),
             timers: Mutex::default(),
             timer_changed: Condvar::new(),
             waiting: Mutex::default(),
@@ -327,12 +277,7 @@ impl Pool {
     /// Runs nothing more, and drops what waits.
     pub(crate) fn stop(&self) {
         self.shared.stopped.store(true, Ordering::SeqCst);
-        let dropped = {
-            let mut queue = self.shared.queue.lock();
-            queue.stopped = true;
-            std::mem::take(&mut queue.ready)
-        };
-        self.shared.work.notify_all();
+        let dropped = self.shared.threads.close();
         let timers = {
             let mut timers = self.shared.timers.lock();
             timers.stopped = true;

@@ -11,7 +11,7 @@ use super::mapped::Mapped;
 use super::preallocation::Preallocation;
 use super::unanswered::SENT_AGAIN;
 use crate::book::{Book, Key, Kind, Value, value};
-use crate::pool::InOrder;
+use crate::in_order::InOrder;
 use csv_layout::cache::{EofRight, LayoutCache};
 use csv_proto as proto;
 use csv_types::{Epoch, FileId};

@@ -5,8 +5,8 @@ use super::hidden::Hidden;
 use super::hot::{Holds, Hot};
 use super::slow::{Slow, WriteWhat};
 use crate::client::count;
-use crate::pool::Pool;
 use csv_lun::{AlignedBuf, LunError};
+use csv_pool::Pool;
 use std::sync::Arc;
 
 /// See the module.

@@ -4,7 +4,7 @@ use super::abi::{self, LkIn};
 use crate::client::VolumeClient;
 use crate::client::channel::{Caller, check};
 use crate::client::inode::Inode;
-use crate::pool::Pool;
+use csv_pool::Pool;
 use csv_proto as proto;
 use csv_types::FileId;
 use proto::call::Op;

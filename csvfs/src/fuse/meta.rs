@@ -27,7 +27,7 @@ use crate::client::inode::{Inode, ROOT};
 use crate::client::kernel_names::{KEEP, KEPT_MAX};
 use crate::client::meta::{Asked, InDir, InKernel, Known};
 use crate::client::{OpenHandle, VolumeClient};
-use crate::pool::Pool;
+use csv_pool::Pool;
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use proto::call::Op;

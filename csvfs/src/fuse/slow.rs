@@ -8,8 +8,8 @@ use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
-use crate::pool::Pool;
 use csv_lun::AlignedBuf;
+use csv_pool::Pool;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
