@@ -6,6 +6,8 @@
 //! Whatever fails before the mount is served ends the process with an error that says what to do; csvd starts it
 //! again later.
 
+mod background;
+
 use crate::client::modes::Modes;
 use crate::client::{ClientOptions, VolumeClient};
 use crate::events::Events;
@@ -22,7 +24,7 @@ use csv_coordinator::grpc::Place;
 use csv_lun::Lun;
 use csv_proto as proto;
 use csv_proto::call::Op;
-use csv_types::admin::{Answer, Request, RoleKind};
+use csv_types::admin::{Answer, RoleKind};
 use csv_types::config::{Config, NodeConfig, VolumeConfig};
 use csv_types::mount_point::MountPoint;
 use csv_types::{Epoch, NodeId};
@@ -33,10 +35,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Between commits of written files.
-const TICK: Duration = Duration::from_secs(1);
-/// Between looks at a path to the LUN that may not be in use.
-const PATH_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// So long does smbd wait for a coordinator.
 const SMBD_WAIT: Duration = Duration::from_secs(10);
 /// Between tries to start smbd.
@@ -44,8 +42,6 @@ const SMBD_PAUSE_MIN: Duration = Duration::from_secs(2);
 const SMBD_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Control connections by SMB that the service has not taken yet.
 const CONNECTIONS_QUEUE_MAX: usize = 64;
-/// For csvd to hear that there are events.
-const NEWS_LIMIT: Duration = Duration::from_secs(2);
 /// How long a clean stop waits for open files to be closed.
 const OPEN_FILES_WAIT: Duration = Duration::from_secs(2);
 /// For the last events to reach their file.
@@ -135,13 +131,20 @@ pub(crate) fn run(config: Config, volume: &str) -> Result<()> {
     }
     let app = start(config, volume)?;
     app.watch_signals()?;
-    app.tick()?;
     app.start_heartbeat()?;
-    let served = app.serve();
-    *app.served.0.lock() = true;
-    app.served.1.notify_all();
+    let serving = app.clone();
+    let serve = move || {
+        let served = serving.serve();
+        *serving.served.0.lock() = true;
+        serving.served.1.notify_all();
+        serving.client.events.end_waiting();
+        served
+    };
+    let serving =
+        std::thread::Builder::new().name("fuse-pump".into()).spawn(serve).context("cannot start a thread")?;
+    background::run(&app);
     app.take_apart();
-    served
+    serving.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
@@ -324,76 +327,6 @@ impl App {
             self.smbd_serves.try_lock().is_some_and(|served| !served.0.is_empty() && served.1 != path);
         if has_moved && let Err(error) = self.start_smbd_when(|_| {}) {
             tracing::warn!("cannot restart smbd: {error:#}");
-        }
-    }
-
-    fn tick(self: &Arc<Self>) -> Result<()> {
-        let app = self.clone();
-        std::thread::Builder::new()
-            .name("tick".into())
-            .spawn(move || {
-                let mut told = 0;
-                while !app.stopping.load(Ordering::Acquire) {
-                    app.client.report_status();
-                    // Whatever changes what is reported is an event.
-                    told = app.client.events.wait_for_more(told, app.client.report_every());
-                }
-            })
-            .context("cannot start a thread")?;
-        let app = self.clone();
-        std::thread::Builder::new()
-            .name("news".into())
-            .spawn(move || app.tell_news())
-            .context("cannot start a thread")?;
-        let app = self.clone();
-        std::thread::Builder::new()
-            .name("call-times".into())
-            .spawn(move || app.client.chan.watch())
-            .context("cannot start a thread")?;
-        // A LUN that does not answer holds up nobody else.
-        self.repeat("path-look", PATH_LOOK_EVERY, |app| {
-            app.client.look_at_path();
-            app.client.look_at_space();
-            app.follow_mount_point();
-        })?;
-        self.repeat("journal", TICK, |app| {
-            let commit =
-                |epoch| app.heartbeat.coordinator(epoch).is_some_and(|local| local.fs().commit().is_ok());
-            app.client.chan.commit_changes(commit);
-        })?;
-        // Commits wait for the coordinator; reports must not wait behind them.
-        self.repeat("commit", TICK, |app| app.client.commit_all())
-    }
-
-    /// Does something again and again, with a pause before each time, in a thread of its own.
-    fn repeat(self: &Arc<Self>, name: &str, pause: Duration, work: fn(&Arc<App>)) -> Result<()> {
-        let app = self.clone();
-        std::thread::Builder::new()
-            .name(name.into())
-            .spawn(move || {
-                while !app.stopping.load(Ordering::Acquire) {
-                    std::thread::sleep(pause);
-                    work(&app);
-                }
-            })
-            .context("cannot start a thread")?;
-        Ok(())
-    }
-
-    /// Tells csvd when there are events, so that it need not ask all the time. One that is away looks around when it comes.
-    fn tell_news(&self) {
-        let socket = self.config.local.run_dir.join("csvd.sock");
-        let request = Request::News { volume: self.volume.name.clone() };
-        let mut newest = 0;
-        loop {
-            // The first news is that csvfs listens: it waits for its role.
-            if let Err(error) = admin::ask_csvd(&socket, &request, NEWS_LIMIT) {
-                tracing::debug!(%error, "csvd is not told of events");
-            }
-            let told = newest;
-            while newest == told {
-                newest = self.client.events.wait_for_more(told, NEWS_LIMIT * 30);
-            }
         }
     }
 

@@ -28,6 +28,7 @@ pub(crate) struct Events {
 struct Inner {
     seq: u64,
     ring: VecDeque<Event>,
+    is_ending: bool,
 }
 
 impl Events {
@@ -67,8 +68,14 @@ impl Events {
     /// Waits for an event with a greater number, but not for longer than that. Returns the number of the last one.
     pub(crate) fn wait_for_more(&self, seq: u64, limit: Duration) -> u64 {
         let mut inner = self.inner.lock();
-        self.more.wait_while_for(&mut inner, |inner| inner.seq <= seq, limit);
+        self.more.wait_while_for(&mut inner, |inner| inner.seq <= seq && !inner.is_ending, limit);
         inner.seq
+    }
+
+    /// From now on, [`Events::wait_for_more`] returns immediately.
+    pub(crate) fn end_waiting(&self) {
+        self.inner.lock().is_ending = true;
+        self.more.notify_all();
     }
 
     /// Events with a greater number, oldest first.

@@ -3,12 +3,13 @@
 //! A system disk can hold every write up for many seconds, while packages are installed for example. Who reports an event decides about
 //! I/O, or sends heartbeats, and must not stand still for that. When the file reaches its limit it moves to one that ends in `.1`.
 
+use csv_pool::Mailbox;
 use csv_types::admin::Event;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
-use std::thread;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 /// Events that wait for the disk. Further ones are missing in the file; who reported them has them in memory.
@@ -20,8 +21,7 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct EventFile {
     path: PathBuf,
-    /// Nobody takes them when the thread could not be started.
-    waiting: SyncSender<Order>,
+    waiting: Mailbox<Order>,
 }
 
 #[derive(Debug)]
@@ -35,14 +35,10 @@ impl EventFile {
     /// Begins to append to a file, which is made when the first event comes. It moves away when it has `bytes_max`.
     #[must_use]
     pub fn open(path: &Path, bytes_max: u64) -> EventFile {
-        let (waiting, orders) = sync_channel(WAITING_MAX);
-        let at = path.to_owned();
-        let writer = thread::Builder::new()
-            .name("event-file".into())
-            .spawn(move || write_all(&at, bytes_max, &orders));
-        if let Err(error) = writer {
-            tracing::error!(file = %path.display(), %error, "events are kept in memory only");
-        }
+        let (at, mut file) = (path.to_owned(), None);
+        let waiting = Mailbox::new("event-file", WAITING_MAX, move |orders| {
+            write_all(&at, bytes_max, &mut file, orders)
+        });
         EventFile { path: path.to_owned(), waiting }
     }
 
@@ -74,15 +70,14 @@ pub fn moved_away(path: &Path) -> PathBuf {
     path.with_extension("jsonl.1")
 }
 
-fn write_all(path: &Path, bytes_max: u64, orders: &Receiver<Order>) {
-    let mut file = None;
-    for order in orders {
+fn write_all(path: &Path, bytes_max: u64, file: &mut Option<File>, orders: &Receiver<Order>) {
+    for order in orders.try_iter() {
         match order {
             Order::Tell(tell) => drop(tell.send(())),
             Order::Write(event) => {
-                if let Err(error) = write(path, bytes_max, &mut file, &event) {
+                if let Err(error) = write(path, bytes_max, file, &event) {
                     tracing::warn!(file = %path.display(), %error, "event kept in memory only");
-                    file = None;
+                    *file = None;
                 }
             }
         }
@@ -98,7 +93,8 @@ fn write(path: &Path, bytes_max: u64, file: &mut Option<File>, event: &Event) ->
     line.push(b'\n');
     let opened = match file.take() {
         Some(file) => file,
-        None => OpenOptions::new().create(true).append(true).open(path)?,
+        // A thread that was started by a coordinator thread shares its umask, which changes with each caller.
+        None => OpenOptions::new().create(true).append(true).mode(0o644).open(path)?,
     };
     file.insert(opened).write_all(&line)
 }
@@ -129,7 +125,7 @@ mod tests {
         let file = EventFile::open(&path, u64::MAX);
         (0..100).for_each(|seq| file.append(&event(seq)));
         file.flush(Duration::from_millis(1));
-        let reader = thread::spawn(move || fs::read_to_string(path).unwrap());
+        let reader = std::thread::spawn(move || fs::read_to_string(path).unwrap());
         drop(file);
         let text = reader.join().unwrap();
         let numbers: Vec<u64> =

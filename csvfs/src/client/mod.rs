@@ -56,6 +56,7 @@ use crate::events::Events;
 use crate::link::way::Control;
 use channel::{Answerer, Caller, Channel};
 use csv_lun::BufPool;
+use csv_pool::Mailbox;
 use csv_proto as proto;
 use csv_proto::client_message::Body as Out;
 use csv_smb::pool::SmbPool;
@@ -72,7 +73,6 @@ use rustix::io::Errno;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, Ordering};
-use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 use unanswered::Unanswered;
 
@@ -150,9 +150,9 @@ pub(crate) struct VolumeClient {
     refused: AtomicBool,
     pub(crate) op_timeout: Duration,
     /// Files whose pages the kernel should drop (mmap): a recall says that another node is about to change them.
-    stale_pages: Mutex<Option<SyncSender<(u64, ByteRange)>>>,
+    stale_pages: Mutex<Option<Mailbox<(u64, ByteRange)>>>,
     /// Files of which the kernel should learn the size: another node changes them.
-    stale_sizes: Mutex<Option<SyncSender<u64>>>,
+    stale_sizes: Mutex<Option<Mailbox<u64>>>,
     /// Memory for [`mapped::Mapped`] of all files, in pages.
     mapped_pages: AtomicIsize,
     /// A reclaim has begun and is not finished.
@@ -429,7 +429,7 @@ impl VolumeClient {
     }
 
     /// Where files with stale pages are reported from now on.
-    pub(crate) fn report_stale_pages(&self, to: SyncSender<(u64, ByteRange)>) {
+    pub(crate) fn report_stale_pages(&self, to: Mailbox<(u64, ByteRange)>) {
         *self.stale_pages.lock() = Some(to);
     }
 
@@ -442,7 +442,7 @@ impl VolumeClient {
     }
 
     /// Where files are reported of whose size the kernel may know too little.
-    pub(crate) fn report_stale_sizes(&self, to: SyncSender<u64>) {
+    pub(crate) fn report_stale_sizes(&self, to: Mailbox<u64>) {
         *self.stale_sizes.lock() = Some(to);
     }
 

@@ -35,6 +35,7 @@ use crate::app::LAST_EVENTS_WAIT;
 use crate::client::VolumeClient;
 use anyhow::{Context, Result};
 use aside::Aside;
+use csv_pool::Mailbox;
 use device::{Device, IO_BYTES_MAX};
 use fuser::{Session, SessionACL};
 use hidden::Hidden;
@@ -72,8 +73,8 @@ pub(crate) fn serve(device: Arc<Device>, client: Arc<VolumeClient>, hidden: Arc<
     };
     replies.context("cannot start a thread")?;
     let aside = Arc::new(Aside::start(&client.mount_point, &*device)?);
-    drop_stale_pages(&aside, &client)?;
-    sizes::follow(&client, &aside)?;
+    drop_stale_pages(&aside, &client);
+    sizes::follow(&client, &aside);
     let pump = Pump::new(device, client.clone(), hidden.clone(), ours.clone());
     let pump = std::thread::Builder::new()
         .name("fuse-pump".into())
@@ -98,23 +99,17 @@ pub(crate) fn serve(device: Arc<Device>, client: Arc<VolumeClient>, hidden: Arc<
 const STALE_PAGES_MAX: usize = 1024;
 
 /// A thread of its own, because the kernel may have to write dirty pages back first, through this very mount.
-fn drop_stale_pages(aside: &Arc<Aside>, client: &Arc<VolumeClient>) -> Result<()> {
-    let (sender, files) = std::sync::mpsc::sync_channel(STALE_PAGES_MAX);
-    client.report_stale_pages(sender);
-    let (aside, client) = (Arc::downgrade(aside), Arc::downgrade(client));
-    std::thread::Builder::new()
-        .name("stale-pages".into())
-        .spawn(move || {
-            for (nodeid, range) in files {
-                let (Some(aside), Some(client)) = (aside.upgrade(), client.upgrade()) else { return };
-                let Some(inode) = client.inodes.get(nodeid) else { continue };
-                let moment = inode.mapped.lock().now();
-                aside.drop_pages(nodeid, range);
-                client.pages_dropped(&inode, range, moment);
-            }
-        })
-        .context("cannot start a thread")?;
-    Ok(())
+fn drop_stale_pages(aside: &Arc<Aside>, client: &Arc<VolumeClient>) {
+    let (aside, weak) = (Arc::downgrade(aside), Arc::downgrade(client));
+    client.report_stale_pages(Mailbox::new("stale-pages", STALE_PAGES_MAX, move |files| {
+        for (nodeid, range) in files.try_iter() {
+            let (Some(aside), Some(client)) = (aside.upgrade(), weak.upgrade()) else { return };
+            let Some(inode) = client.inodes.get(nodeid) else { continue };
+            let moment = inode.mapped.lock().now();
+            aside.drop_pages(nodeid, range);
+            client.pages_dropped(&inode, range, moment);
+        }
+    }));
 }
 
 /// Hands fuser's replies and notifications to the kernel.

@@ -11,9 +11,9 @@
 
 use super::aside::Aside;
 use crate::client::VolumeClient;
-use anyhow::{Context, Result};
+use csv_pool::Mailbox;
 use std::collections::HashMap;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -24,28 +24,20 @@ const SOON: Duration = Duration::from_millis(10);
 /// The next look at a file that is appended to here and made longer elsewhere.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Starts the thread.
-///
-/// # Errors
-/// When there can be no thread.
-pub(super) fn follow(client: &Arc<VolumeClient>, aside: &Arc<Aside>) -> Result<()> {
-    let (sender, changed) = sync_channel(FILES_MAX);
-    client.report_stale_sizes(sender);
-    let (client, aside) = (Arc::downgrade(client), Arc::downgrade(aside));
-    std::thread::Builder::new()
-        .name("sizes".into())
-        .spawn(move || run(&client, &aside, &changed))
-        .context("cannot start a thread")?;
-    Ok(())
+/// Subscribes to the changes.
+pub(super) fn follow(client: &Arc<VolumeClient>, aside: &Arc<Aside>) {
+    let (weak, aside) = (Arc::downgrade(client), Arc::downgrade(aside));
+    client.report_stale_sizes(Mailbox::new("sizes", FILES_MAX, move |changed| run(&weak, &aside, changed)));
 }
 
+/// Returns when no file is due.
 fn run(client: &Weak<VolumeClient>, aside: &Weak<Aside>, changed: &Receiver<u64>) {
     let mut due: HashMap<u64, Instant> = HashMap::new();
     loop {
         let next = due.values().min().copied();
         let heard = match next {
             Some(next) => changed.recv_timeout(next.saturating_duration_since(Instant::now())),
-            None => changed.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            None => changed.try_recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         let now = Instant::now();
         match heard {

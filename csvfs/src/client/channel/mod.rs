@@ -26,6 +26,7 @@ mod unsynced;
 pub(crate) use signals::Signal;
 
 use super::unanswered::Unanswered;
+use csv_pool::{IDLE_LIMIT, Service};
 use csv_proto as proto;
 use csv_types::{Epoch, FileId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -33,8 +34,8 @@ use proto::{call::Op, client_message::Body as Out};
 use rustix::io::Errno;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// What came of an interrupt.
@@ -269,6 +270,8 @@ pub(crate) struct Channel {
     /// `State::doubts`, for those who only look.
     doubts: Arc<AtomicUsize>,
     deadlines: Condvar,
+    /// Runs [`Channel::watch`].
+    watcher: OnceLock<Service>,
     /// See [`offline`].
     offline: AtomicBool,
     next_call: AtomicU64,
@@ -330,6 +333,7 @@ impl Channel {
             room: Condvar::new(),
             settled: Condvar::new(),
             deadlines: Condvar::new(),
+            watcher: OnceLock::new(),
             offline: AtomicBool::new(false),
             next_call: AtomicU64::new(first_call),
             unanswered,
@@ -478,12 +482,25 @@ impl Channel {
         let run = Run { done: Some(done), request: caller.request, deadline, on_timeout: Errno::IO };
         self.enter(&mut state, caller, op, End::Run(run), None, false);
         // Every deadline is as far away as the one before, so a thread that sleeps until one need not be woken.
-        if !std::mem::replace(&mut state.watched, true) {
-            self.deadlines.notify_one();
+        if !state.watched {
+            self.check_deadlines(&mut state);
         }
     }
 
-    /// Ends started calls at their deadlines; returns after [`Channel::close`].
+    /// Sets the service that calls [`Channel::watch`].
+    pub(crate) fn set_watcher(&self, watcher: Service) {
+        self.watcher.get_or_init(|| watcher).wake();
+    }
+
+    fn check_deadlines(&self, state: &mut State) {
+        if std::mem::replace(&mut state.watched, true) {
+            self.deadlines.notify_one();
+        } else if let Some(watcher) = self.watcher.get() {
+            watcher.wake();
+        }
+    }
+
+    /// Ends started calls at their deadlines. Returns when no call has one, and after [`Channel::close`].
     pub(crate) fn watch(&self) {
         let mut state = self.state.lock();
         while !state.closed {
@@ -505,10 +522,9 @@ impl Channel {
             }
             let next = later.into_iter().min();
             state.watched = next.is_some();
-            match next {
-                Some((deadline, _)) => drop(self.deadlines.wait_until(&mut state, deadline)),
-                None => self.deadlines.wait(&mut state),
-            }
+            let Some((deadline, _)) = next else { return };
+            // Most calls end long before their deadline, and the thread is not needed until then.
+            self.deadlines.wait_until(&mut state, deadline.min(now + IDLE_LIMIT));
         }
     }
 
@@ -697,7 +713,7 @@ impl Channel {
                 if let Some(Pending { end: End::Run(run), .. }) = state.calls.get_mut(&id) {
                     run.end_soon();
                 }
-                self.deadlines.notify_one();
+                self.check_deadlines(&mut state);
             }
         }
     }
@@ -875,7 +891,7 @@ impl Channel {
                 run.end_soon();
             }
         }
-        self.deadlines.notify_one();
+        self.check_deadlines(&mut state);
     }
 
     /// No more calls; those waiting end with EIO at their time-out or at once when interrupted.

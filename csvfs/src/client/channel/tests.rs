@@ -180,7 +180,7 @@ fn told() -> (OnDone, std::sync::mpsc::Receiver<Result<proto::Reply, Errno>>) {
 fn watched(op_timeout: Duration) -> Arc<Channel> {
     let channel = Arc::new(Channel::new(op_timeout));
     let watching = channel.clone();
-    std::thread::spawn(move || watching.watch());
+    channel.set_watcher(Service::new("watch", move || watching.watch()));
     channel
 }
 
