@@ -53,6 +53,8 @@ fn main() -> Result<()> {
     if args.next().is_some_and(|first| first == fuse::aside::ARGUMENT) {
         return fuse::aside::run(args.next().context("the mount point is missing")?.as_ref());
     }
+    // Each fuser session allocates a buffer of 16 MiB, and uses a page or two of it.
+    csv_lun::sys::map_large_allocations();
     let args = Args::parse();
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info,fuser=off,h2=warn"));

@@ -40,11 +40,11 @@ const BACKGROUND_MAX: u16 = 1024;
 const SPACE_LIMIT: Duration = Duration::from_millis(500);
 
 /// The file system as fuser sees it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct CsvFs {
     client: Arc<VolumeClient>,
     hidden: Arc<Hidden>,
-    last_space: Mutex<BTreeMap<u64, proto::StatFsReply>>,
+    last_space: Arc<Mutex<BTreeMap<u64, proto::StatFsReply>>>,
 }
 
 type Res<T> = Result<T, Errno>;
@@ -83,7 +83,7 @@ macro_rules! answer {
 
 impl CsvFs {
     pub(crate) fn new(client: Arc<VolumeClient>, hidden: Arc<Hidden>) -> CsvFs {
-        CsvFs { client, hidden, last_space: Mutex::default() }
+        CsvFs { client, hidden, last_space: Arc::default() }
     }
 
     fn inode(&self, ino: INodeNo) -> Res<Arc<Inode>> {

@@ -5,8 +5,6 @@
 use super::abi;
 use crate::book::{Book, Key, Kind, Value, value};
 use anyhow::{Context, Result, bail};
-use rustix::net::{SendFlags, send};
-use std::os::fd::AsFd;
 
 const INIT: Key = Key(Kind::Init, [0; 4]);
 const REPLY: Key = Key(Kind::InitReply, [0; 4]);
@@ -69,16 +67,15 @@ pub(super) fn check(book: &Book) -> Result<()> {
     Ok(())
 }
 
-/// Plays the beginning to fuser.
+/// The request with which the kernel began the connection.
 ///
 /// # Errors
-/// fuser's socket is closed.
-pub(super) fn play(book: &Book, fuser: impl AsFd) -> Result<()> {
+/// It is not recorded.
+pub(super) fn first_request(book: &Book) -> Result<Vec<u8>> {
     let init = book.get(INIT).context("the connection was not initialized")?;
     let mut message = abi::in_header(abi::INIT, BODY_BYTES).to_vec();
     message.extend(init.iter().take(BODY_BYTES / 8).flat_map(|word| word.to_ne_bytes()));
-    send(fuser, &message, SendFlags::NOSIGNAL).context("the fuser session has exited")?;
-    Ok(())
+    Ok(message)
 }
 
 /// The fields of `fuse_init_out` that must stay the same: the major version, and the flags and limits from `max_readahead`

@@ -21,6 +21,7 @@ use super::abi;
 use super::device::{Device, IO_BYTES_MAX};
 use super::ends::Ends;
 use super::flight::{Flight, LARGE_BYTES};
+use super::forward::Forwarder;
 use super::handshake;
 use super::hidden::{Hidden, Target};
 use super::hot::{Holds, Hot, caller, span};
@@ -47,9 +48,7 @@ use csv_pool::Pool;
 use csv_types::{ByteRange, FS_BLOCK_BYTES, LunOffset};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use rustix::time::Timespec;
-use std::io::IoSlice;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -71,8 +70,7 @@ pub(crate) struct Pump {
     device: Arc<Device>,
     client: Arc<VolumeClient>,
     hidden: Arc<Hidden>,
-    /// Our end of fuser's socket pair.
-    fuser: Arc<OwnedFd>,
+    fuser: Arc<Forwarder>,
     /// For metadata: nothing that waits for the LUN.
     meta_pool: Pool,
     slow: Slow,
@@ -114,12 +112,17 @@ fn whole_body(head: &[u8], payload: &[u8], size: usize) -> Vec<u8> {
     [&head[abi::IN_HEADER_BYTES..in_head], &payload[..size.saturating_sub(head.len())]].concat()
 }
 
+/// A request with its header, in one piece.
+fn whole_request(head: &[u8], payload: &[u8], size: usize) -> Vec<u8> {
+    [&head[..size.min(head.len())], &payload[..size.saturating_sub(head.len())]].concat()
+}
+
 impl Pump {
     pub(crate) fn new(
         device: Arc<Device>,
         client: Arc<VolumeClient>,
         hidden: Arc<Hidden>,
-        fuser: Arc<OwnedFd>,
+        fuser: Arc<Forwarder>,
     ) -> Pump {
         let (meta_pool, hidden_pool) = (Pool::new("csvfs-meta", 128), Pool::new("csvfs-hidden", 128));
         let waiting = Waiting::new(client.clone());
@@ -374,7 +377,13 @@ impl Pump {
             abi::DESTROY => self.device.reply(header.unique, &[]),
             abi::INIT => {
                 handshake::began(&self.client.book, &whole_body(head, payload, size));
-                self.hand_on(&header, head, payload, size);
+                if let Err(error) = self.fuser.initialize(whole_request(head, payload, size)) {
+                    tracing::error!(
+                        "the volume cannot be mounted, so csvfs exits and will be restarted: {error:#}"
+                    );
+                    self.device.error(header.unique, Errno::PROTO);
+                    self.device.unmount();
+                }
             }
             // A value may have 64 KiB.
             abi::SETXATTR => self.meta.take(&header, &whole_body(head, payload, size)),
@@ -388,17 +397,7 @@ impl Pump {
                 self.meta.take(&header, &whole[..len]);
                 self.spins = calls == self.client.chan.calls.load(Ordering::Relaxed);
             }
-            _ => self.hand_on(&header, head, payload, size),
-        }
-    }
-
-    fn hand_on(&self, header: &InHeader, head: &[u8], payload: &AlignedBuf, size: usize) {
-        let in_head = size.min(head.len());
-        let parts = [IoSlice::new(&head[..in_head]), IoSlice::new(&payload[..size - in_head])];
-        let sent = sendmsg(&self.fuser, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL);
-        if let Err(error) = sent {
-            tracing::error!(%error, opcode = header.opcode, "cannot forward a request");
-            self.device.error(header.unique, Errno::IO);
+            _ => self.fuser.forward(header.unique, whole_request(head, payload, size)),
         }
     }
 

@@ -7,6 +7,7 @@ mod clock;
 mod fiemap;
 mod fs;
 mod handle;
+mod heap;
 pub(crate) mod mapper;
 mod memory_disk;
 mod quota;
@@ -26,6 +27,7 @@ pub use fs::{
     xfs_has_reflink,
 };
 pub use handle::{HANDLE_BYTES_MAX, name_to_handle, open_by_handle};
+pub use heap::map_large_allocations;
 pub use memory_disk::memory_disk;
 pub use quota::{project_bytes, project_of, set_project, set_project_limit, xfs_has_quotas};
 pub use raw::{limit_loop_device, update_loop_size};
