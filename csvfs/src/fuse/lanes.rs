@@ -7,12 +7,14 @@ use super::ends::Ends;
 use super::flight::Flight;
 use super::hot::Hot;
 use csv_lun::Lun;
+use csv_pool::IDLE_LIMIT;
 use parking_lot::Mutex;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 /// The pump cannot keep more lanes busy.
 const LANES_MAX: usize = 4;
@@ -25,6 +27,8 @@ const DEPTH: usize = 16;
 struct Inbox {
     /// The kernel bounds their number, by its requests in flight.
     waiting: Vec<Hot>,
+    /// A thread serves this inbox. It exits only while it has no I/O.
+    has_thread: bool,
     is_asleep: bool,
     is_over: bool,
 }
@@ -41,32 +45,34 @@ struct Lane {
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     lanes: Vec<Arc<Lane>>,
-    threads: Vec<JoinHandle<()>>,
+    /// The latest thread of each lane.
+    threads: Vec<Option<JoinHandle<()>>>,
+    target: Option<(Arc<Lun>, Arc<Ends>)>,
+    /// When a thread last failed to start.
+    failed_at: Option<Instant>,
     /// Some lane was given something and may not know it.
     has_news: bool,
 }
 
 impl Lanes {
-    /// Starts as many as the machine has processors for. A lab may ask for another number.
-    pub(super) fn start(lun: &Arc<Lun>, ends: &Arc<Ends>) -> Lanes {
+    /// Allows as many as the machine has processors for. A lab may ask for another number. Threads start on demand.
+    pub(super) fn new(lun: &Arc<Lun>, ends: &Arc<Ends>) -> Lanes {
         let spare =
             std::thread::available_parallelism().map_or(0, |all| all.get().saturating_sub(PROCESSORS_LEFT));
         let wanted =
             std::env::var("CSV_LAB_LANES").ok().and_then(|lanes| lanes.parse().ok()).unwrap_or(spare);
         let mut lanes = Lanes::default();
-        if let Err(error) = (0..wanted.min(LANES_MAX)).try_for_each(|_| lanes.add(lun.clone(), ends.clone()))
-        {
-            tracing::warn!(%error, "cannot start a thread: direct I/O performance at high queue depths is reduced");
+        lanes.target = Some((lun.clone(), ends.clone()));
+        if let Err(error) = (0..wanted.min(LANES_MAX)).try_for_each(|_| lanes.add()) {
+            tracing::warn!(%error, "cannot create an eventfd: direct I/O performance at high queue depths is reduced");
         }
         lanes
     }
 
-    fn add(&mut self, lun: Arc<Lun>, ends: Arc<Ends>) -> std::io::Result<()> {
+    fn add(&mut self) -> std::io::Result<()> {
         let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        let lane = Arc::new(Lane { inbox: Mutex::default(), bell, load: AtomicUsize::new(0) });
-        let (own, thread) = (lane.clone(), std::thread::Builder::new().name("fuse-lane".into()));
-        self.threads.push(thread.spawn(move || own.run(Flight::new(lun), &ends))?);
-        self.lanes.push(lane);
+        self.lanes.push(Arc::new(Lane { inbox: Mutex::default(), bell, load: AtomicUsize::new(0) }));
+        self.threads.push(None);
         Ok(())
     }
 
@@ -81,8 +87,24 @@ impl Lanes {
     /// Takes an I/O, or gives it back when the pump, which has `pump_load` under way, should do it itself.
     pub(super) fn offer(&mut self, hot: Hot, pump_load: usize) -> Option<Hot> {
         let Some(chosen) = choose(pump_load, self.loads()) else { return Some(hot) };
-        self.lanes[chosen].load.fetch_add(1, Ordering::Relaxed);
-        self.lanes[chosen].inbox.lock().waiting.push(hot);
+        let lane = &self.lanes[chosen];
+        let mut inbox = lane.inbox.lock();
+        if !inbox.has_thread {
+            let may_start = self.failed_at.is_none_or(|at| at.elapsed() >= IDLE_LIMIT);
+            let Some((lun, ends)) = self.target.clone().filter(|_| may_start) else { return Some(hot) };
+            let (own, thread) = (lane.clone(), std::thread::Builder::new().name("fuse-lane".into()));
+            match thread.spawn(move || own.run(Flight::new(lun), &ends)) {
+                Ok(thread) => self.threads[chosen] = Some(thread),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start a thread: direct I/O performance at high queue depths is reduced");
+                    self.failed_at = Some(Instant::now());
+                    return Some(hot);
+                }
+            }
+            inbox.has_thread = true;
+        }
+        lane.load.fetch_add(1, Ordering::Relaxed);
+        inbox.waiting.push(hot);
         self.has_news = true;
         None
     }
@@ -101,7 +123,7 @@ impl Drop for Lanes {
             lane.inbox.lock().is_over = true;
             lane.wake();
             // A panic there has ended the process.
-            let _ = thread.join();
+            let _ = thread.map(JoinHandle::join);
         }
     }
 }
@@ -143,27 +165,37 @@ impl Lane {
                 ends.finish(hot, result);
             });
             self.load.fetch_sub(load - flight.len(), Ordering::Relaxed);
-            if !has_answered {
-                self.sleep(&flight);
+            if !has_answered && !self.sleep(&flight) && self.retire() {
+                return;
             }
         }
     }
 
-    fn sleep(&self, flight: &Flight) {
+    /// Releases the inbox, unless I/O has arrived meanwhile.
+    fn retire(&self) -> bool {
+        let mut inbox = self.inbox.lock();
+        inbox.has_thread = !inbox.waiting.is_empty();
+        !inbox.has_thread
+    }
+
+    /// Returns false after [`IDLE_LIMIT`] without any I/O.
+    fn sleep(&self, flight: &Flight) -> bool {
         {
             let mut inbox = self.inbox.lock();
             if inbox.is_over || !inbox.waiting.is_empty() {
-                return;
+                return true;
             }
             inbox.is_asleep = true;
         }
         let mut fds = vec![PollFd::new(&self.bell, PollFlags::IN)];
         fds.extend(flight.waits_for().map(|ring| PollFd::from_borrowed_fd(ring, PollFlags::IN)));
         // Whatever ends this, the loop looks at everything.
-        let _ = poll(&mut fds, None);
+        let limit = Timespec::try_from(IDLE_LIMIT).ok().filter(|_| flight.len() == 0);
+        let has_timed_out = poll(&mut fds, limit.as_ref()) == Ok(0);
         if !fds[0].revents().is_empty() {
             let _ = rustix::io::read(&self.bell, &mut [0; 8]);
         }
+        !has_timed_out
     }
 }
 

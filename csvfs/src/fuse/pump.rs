@@ -44,7 +44,7 @@ use abi::{InHeader, IoIn, LkIn};
 use csv_coordinator::SmbRight;
 use csv_layout::cache::Segment;
 use csv_lun::{AlignedBuf, Lun, LunError};
-use csv_pool::Pool;
+use csv_pool::{IDLE_LIMIT, Pool};
 use csv_types::{ByteRange, FS_BLOCK_BYTES, LunOffset};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -80,6 +80,8 @@ pub(crate) struct Pump {
     lun: Option<Arc<Lun>>,
     flight: Flight,
     lanes: Lanes,
+    /// The second thread of the request loop.
+    second: Pool,
     /// Readable when somebody waits for the pump: see [`crate::client::turns`].
     asked: Option<OwnedFd>,
     /// Who has asked, until no request is found any more.
@@ -151,6 +153,7 @@ impl Pump {
             meta,
             flight: Flight::default(),
             lanes: Lanes::default(),
+            second: Pool::new("fuse-pump-2", 1),
             asked: None,
             turn: Turn::default(),
             segments: Vec::new(),
@@ -173,23 +176,19 @@ impl Pump {
             Err(error) => tracing::warn!(%error, "locks of closed files may be held for a moment longer"),
         }
         if let Some(lun) = &self.lun {
-            self.lanes = Lanes::start(lun, &self.ends);
+            self.lanes = Lanes::new(lun, &self.ends);
         }
-        let standby = Standby::default();
-        std::thread::scope(|threads| {
-            let second = std::thread::Builder::new().name("fuse-pump-2".into());
-            if let Err(error) = second.spawn_scoped(threads, || Pump::work(&standby, None)) {
-                tracing::warn!(%error, "no standby thread for the FUSE request loop: direct I/O performance is reduced");
-            }
-            Pump::work(&standby, Some(Box::new(self)));
-        });
+        let (standby, second) = (Arc::default(), self.second.clone());
+        Pump::work(&standby, Some(Box::new(self)));
+        second.drain();
         client.turns.end();
     }
 
     /// One of the two threads: one has the pump, the other stands by.
-    fn work(standby: &Standby<Box<Pump>>, first: Option<Box<Pump>>) {
+    fn work(standby: &Arc<Standby<Box<Pump>>>, first: Option<Box<Pump>>) {
+        let idle_limit = first.is_none().then_some(IDLE_LIMIT);
         let (mut next, mut late) = (first, false);
-        while let Some(mut pump) = next.take().or_else(|| standby.take(late)) {
+        while let Some(mut pump) = next.take().or_else(|| standby.take(late, idle_limit)) {
             // A ring belongs to the thread that made it. The one before has nothing in flight.
             pump.flight = pump.lun.clone().map(Flight::new).unwrap_or_default();
             if pump.take_requests(standby) {
@@ -200,7 +199,7 @@ impl Pump {
     }
 
     /// Until the connection is over: true; or until another thread has taken the pump.
-    fn take_requests(mut self: Box<Self>, standby: &Standby<Box<Pump>>) -> bool {
+    fn take_requests(mut self: Box<Self>, standby: &Arc<Standby<Box<Pump>>>) -> bool {
         let mut head = [0; abi::WRITE_HEAD_BYTES];
         let mut payload = self.new_payload();
         let mut spin = Spin::default();
@@ -589,15 +588,23 @@ impl Pump {
 
     /// Does the deferred I/O, which is alone, in line, unless a file system would have it wait, nobody
     /// stands by or others are expected. `None`: it was late, and the pump is another thread's now.
-    fn do_deferred(mut self: Box<Self>, standby: &Standby<Box<Pump>>) -> Option<Box<Self>> {
+    fn do_deferred(mut self: Box<Self>, standby: &Arc<Standby<Box<Pump>>>) -> Option<Box<Self>> {
         let lun = self.lun.clone().filter(|_| standby.is_ready() && !self.is_crowded);
         let (Some(mut hot), Some(lun)) = (self.deferred.take_if(|_| lun.is_some()), lun) else {
+            if self.deferred.is_some() && !standby.is_ready() && standby.needs_second() {
+                let standby = standby.clone();
+                self.second.run(move || Pump::work(&standby, None));
+            }
             self.start_deferred_async();
             return Some(self);
         };
         let ends = self.ends.clone();
-        let (pump, result) =
-            standby.during(self, || lun.try_io(hot.write, &mut hot.buf, hot.block_len, &hot.place));
+        let (pump, result) = standby.during(self, || {
+            standby
+                .is_ready()
+                .then(|| lun.try_io(hot.write, &mut hot.buf, hot.block_len, &hot.place))
+                .flatten()
+        });
         match (pump, result) {
             (Some(mut pump), result) => {
                 match result {

@@ -12,7 +12,7 @@
 //! which costs two locks that nobody else wants.
 //!
 //! Nobody stands by before the late I/O is over, and for [`CALM`] after that: meanwhile nothing may be done
-//! in line.
+//! in line. The same holds until the second thread has started: it does so at the first lone I/O, and exits when idle.
 
 use parking_lot::{Condvar, Mutex};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,12 +40,14 @@ struct State<P> {
     /// I/Os in line so far.
     count: u64,
     asleep: bool,
+    /// The second thread runs, or was requested.
+    has_second: bool,
     over: bool,
 }
 
 impl<P> Default for Standby<P> {
     fn default() -> Standby<P> {
-        let state = State { left: None, count: 0, asleep: false, over: false };
+        let state = State { left: None, count: 0, asleep: false, has_second: false, over: false };
         Standby { ready: AtomicBool::new(false), state: Mutex::new(state), changed: Condvar::new() }
     }
 }
@@ -56,7 +58,14 @@ impl<P> Standby<P> {
         self.ready.load(Ordering::Acquire)
     }
 
+    /// Returns true if the caller has to start the second thread.
+    pub(super) fn needs_second(&self) -> bool {
+        !std::mem::replace(&mut self.state.lock().has_second, true)
+    }
+
     /// Leaves the pump here while `io` runs. `None`: another thread has taken it meanwhile.
+    ///
+    /// The second thread may have exited just before, so `io` must check [`Standby::is_ready`] again. It does not exit during `io`.
     pub(super) fn during<T>(&self, pump: P, io: impl FnOnce() -> T) -> (Option<P>, T) {
         {
             let mut state = self.state.lock();
@@ -71,8 +80,8 @@ impl<P> Standby<P> {
     }
 
     /// Stands by until an I/O in line is late, and takes the pump; `None` when the connection is over.
-    /// `late`: the caller comes from such an I/O.
-    pub(super) fn take(&self, late: bool) -> Option<P> {
+    /// `late`: the caller comes from such an I/O. The second thread passes `idle_limit`, and gets `None` after that time without I/O.
+    pub(super) fn take(&self, late: bool, idle_limit: Option<Duration>) -> Option<P> {
         let mut state = self.state.lock();
         let calm_until = Instant::now() + if late { CALM } else { Duration::ZERO };
         while !state.over && !self.changed.wait_until(&mut state, calm_until).timed_out() {}
@@ -91,7 +100,15 @@ impl<P> Standby<P> {
             } else {
                 state.asleep = true;
                 while state.asleep && !state.over {
-                    self.changed.wait(&mut state);
+                    let Some(limit) = idle_limit else {
+                        self.changed.wait(&mut state);
+                        continue;
+                    };
+                    if self.changed.wait_for(&mut state, limit).timed_out() && state.asleep {
+                        self.ready.store(false, Ordering::Release);
+                        (state.asleep, state.has_second) = (false, false);
+                        return None;
+                    }
                 }
                 looks = 0;
             }
@@ -119,7 +136,7 @@ mod tests {
             let (taken, is_taken) = channel();
             let standby = &standby;
             let other = threads.spawn(move || {
-                let pump = standby.take(false);
+                let pump = standby.take(false, None);
                 taken.send(()).unwrap();
                 pump
             });
@@ -133,17 +150,25 @@ mod tests {
             assert_eq!(pump, None);
             assert!(!standby.is_ready(), "the other one must not wait for a LUN now");
             assert_eq!(other.join().unwrap(), Some("pump"));
-            let late = threads.spawn(|| standby.take(true));
+            let late = threads.spawn(|| standby.take(true, None));
             standby.end();
             assert_eq!(late.join().unwrap(), None);
         });
     }
 
     #[test]
+    fn an_idle_second_thread_exits_and_is_requested_again() {
+        let standby = Standby::<()>::default();
+        assert!(standby.needs_second() && !standby.needs_second());
+        assert_eq!(standby.take(false, Some(Duration::ZERO)), None);
+        assert!(!standby.is_ready() && standby.needs_second());
+    }
+
+    #[test]
     fn who_has_gone_to_sleep_wakes_up_for_an_io() {
         let standby = Standby::default();
         std::thread::scope(|threads| {
-            let other = threads.spawn(|| standby.take(false));
+            let other = threads.spawn(|| standby.take(false, None));
             while !standby.state.lock().asleep {
                 std::thread::sleep(PATIENCE);
             }
