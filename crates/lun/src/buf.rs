@@ -14,6 +14,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Alignment of every buffer's address, in bytes.
 pub const ALIGN_BYTES: usize = 4096;
@@ -43,7 +44,10 @@ unsafe impl Sync for Mapping {}
 impl Mapping {
     /// Huge pages for `len` bytes, or `None` when the kernel gives none.
     fn huge(len: usize) -> Option<Mapping> {
-        let len = len.next_multiple_of(HUGE_BYTES);
+        Mapping::new(len.next_multiple_of(HUGE_BYTES), Advice::LinuxHugepage)
+    }
+
+    fn new(len: usize, advice: Advice) -> Option<Mapping> {
         let whole_len = len + HUGE_BYTES;
         // SAFETY: a new mapping at a place that the kernel chooses touches nothing that is there.
         let whole = unsafe {
@@ -60,7 +64,7 @@ impl Mapping {
         // SAFETY: the shift is less than HUGE_BYTES, by which the mapping is longer than `len`.
         let start = unsafe { whole.cast::<u8>().add(shift) };
         // SAFETY: the range lies in the new mapping. Advice changes no contents; without it the pages are small ones.
-        let _ = unsafe { mm::madvise(start.as_ptr().cast(), len, Advice::LinuxHugepage) };
+        let _ = unsafe { mm::madvise(start.as_ptr().cast(), len, advice) };
         Some(Mapping { start, len, whole: (whole, whole_len) })
     }
 }
@@ -75,14 +79,14 @@ impl Drop for Mapping {
 enum Memory {
     // A Vec and not a Box: moving a Box asserts to the compiler that nobody else points to its contents.
     Pages(Vec<Page>),
-    Huge(Mapping),
+    Mapped(Mapping),
 }
 
 impl Memory {
     fn capacity(&self) -> usize {
         match self {
             Memory::Pages(pages) => pages.len() * ALIGN_BYTES,
-            Memory::Huge(mapping) => mapping.len,
+            Memory::Mapped(mapping) => mapping.len,
         }
     }
 }
@@ -100,7 +104,17 @@ impl AlignedBuf {
     pub fn new(len: usize) -> Self {
         let huge = if len >= HUGE_FROM { Mapping::huge(len) } else { None };
         let pages = || Memory::Pages(vec![Page([0; ALIGN_BYTES]); len.div_ceil(ALIGN_BYTES)]);
-        AlignedBuf { memory: huge.map_or_else(pages, Memory::Huge), len }
+        AlignedBuf { memory: huge.map_or_else(pages, Memory::Mapped), len }
+    }
+
+    /// As [`AlignedBuf::new`], for a buffer that is rarely filled: only the pages that are used take memory.
+    #[must_use]
+    pub fn sparse(len: usize) -> Self {
+        let mapping = Mapping::new(len.next_multiple_of(ALIGN_BYTES), Advice::LinuxNoHugepage);
+        mapping.map_or_else(
+            || AlignedBuf::new(len),
+            |mapping| AlignedBuf { memory: Memory::Mapped(mapping), len },
+        )
     }
 
     /// A buffer with a copy of `bytes`, padded with zeros to a multiple of `block_bytes`.
@@ -133,7 +147,7 @@ impl Deref for AlignedBuf {
     fn deref(&self) -> &[u8] {
         let start = match &self.memory {
             Memory::Pages(pages) => pages.as_ptr().cast::<u8>(),
-            Memory::Huge(mapping) => mapping.start.as_ptr().cast_const(),
+            Memory::Mapped(mapping) => mapping.start.as_ptr().cast_const(),
         };
         // SAFETY: the memory is initialised plain bytes without padding, and `len` is at most its size (kept by `new`
         // and `set_len`).
@@ -145,7 +159,7 @@ impl DerefMut for AlignedBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
         let start = match &mut self.memory {
             Memory::Pages(pages) => pages.as_mut_ptr().cast::<u8>(),
-            Memory::Huge(mapping) => mapping.start.as_ptr(),
+            Memory::Mapped(mapping) => mapping.start.as_ptr(),
         };
         // SAFETY: as in `deref`; `&mut self` makes the slice the only reference.
         unsafe { std::slice::from_raw_parts_mut(start, self.len) }
@@ -167,6 +181,8 @@ const CLASSES: [(usize, usize); 4] = [(4 << 10, 1024), (64 << 10, 128), (256 << 
 #[derive(Debug, Default)]
 pub struct BufPool {
     free: [Mutex<Vec<AlignedBuf>>; CLASSES.len()],
+    /// Calls of [`BufPool::release_if_idle`] since a buffer was taken.
+    idle_checks: AtomicU32,
 }
 
 impl BufPool {
@@ -188,6 +204,9 @@ impl BufPool {
         let Some(class) = CLASSES.iter().position(|(class_bytes, _)| len <= *class_bytes) else {
             return AlignedBuf::new(len);
         };
+        if self.idle_checks.load(Ordering::Relaxed) != 0 {
+            self.idle_checks.store(0, Ordering::Relaxed);
+        }
         let reused = self.free[class].lock().pop();
         let mut buf = reused.unwrap_or_else(|| AlignedBuf::new(CLASSES[class].0));
         buf.set_len(len);
@@ -203,6 +222,18 @@ impl BufPool {
         if free.len() < CLASSES[class].1 {
             free.push(buf);
         }
+    }
+
+    /// Call this periodically. Drops the free buffers if none was taken during the last `periods`, and then returns true, once.
+    pub fn release_if_idle(&self, periods: u32) -> bool {
+        let is_due = self.idle_checks.fetch_add(1, Ordering::Relaxed) == periods;
+        if is_due {
+            for class in &self.free {
+                let buffers = std::mem::take(&mut *class.lock());
+                drop(buffers);
+            }
+        }
+        is_due
     }
 
     /// Free buffers now, smallest class first.
@@ -250,6 +281,27 @@ impl DerefMut for PooledBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn free_buffers_are_released_only_after_the_idle_periods() {
+        let pool = BufPool::new();
+        for _ in 0..2 {
+            drop(pool.get(1));
+            assert!(!pool.release_if_idle(2) && !pool.release_if_idle(2));
+            assert_eq!(pool.free_counts(), [1, 0, 0, 0]);
+        }
+        assert!(pool.release_if_idle(2) && !pool.release_if_idle(2));
+        assert_eq!(pool.free_counts(), [0; 4]);
+    }
+
+    #[test]
+    fn a_sparse_buffer_is_aligned_zeroed_and_not_pooled() {
+        let (pool, buf) = (BufPool::new(), AlignedBuf::sparse(HUGE_FROM));
+        assert_eq!((buf.len(), buf.as_ptr().addr() % ALIGN_BYTES), (HUGE_FROM, 0));
+        assert!(buf.iter().all(|byte| *byte == 0));
+        pool.put(buf);
+        assert_eq!(pool.free_counts(), [0; 4]);
+    }
 
     #[test]
     fn buffers_are_aligned_zeroed_and_of_the_length_asked_for() {

@@ -12,9 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Each runs once per second. One that blocks does not delay the others.
-const JOBS: [fn(&Arc<App>); 3] = [check_lun, commit_journal, |app| app.client.commit_all()];
+const JOBS: [fn(&Arc<App>); 3] = [check_lun, commit_journal, commit_files];
 /// The jobs start at different times, so that one thread usually serves them all.
 const JOB_STEP: Duration = Duration::from_millis(1000 / JOBS.len() as u64);
+/// Seconds without I/O after which the free I/O buffers are released.
+const BUFFERS_IDLE_S: u32 = 10;
 /// For csvd to acknowledge that there are events.
 const NEWS_LIMIT: Duration = Duration::from_secs(2);
 
@@ -62,6 +64,13 @@ fn check_lun(app: &Arc<App>) {
 fn commit_journal(app: &Arc<App>) {
     let commit = |epoch| app.heartbeat.coordinator(epoch).is_some_and(|local| local.fs().commit().is_ok());
     app.client.chan.commit_changes(commit);
+}
+
+fn commit_files(app: &Arc<App>) {
+    app.client.commit_all();
+    if app.client.bufs.release_if_idle(BUFFERS_IDLE_S) {
+        csv_lun::sys::release_free_memory();
+    }
 }
 
 /// Notifies csvd of events, so that it need not poll often. A csvd that starts later queries them itself.

@@ -201,7 +201,8 @@ impl Pump {
     /// Until the connection is over: true; or until another thread has taken the pump.
     fn take_requests(mut self: Box<Self>, standby: &Arc<Standby<Box<Pump>>>) -> bool {
         let mut head = [0; abi::WRITE_HEAD_BYTES];
-        let mut payload = self.new_payload();
+        // The first large write replaces it. A huge page would cost every idle volume 2 MiB.
+        let mut payload = AlignedBuf::sparse(IO_BYTES_MAX);
         let mut spin = Spin::default();
         if std::mem::take(&mut self.goes_on) {
             self.requests_again(&mut head, &mut payload);

@@ -11,3 +11,12 @@ pub fn map_large_allocations() {
         unsafe { libc::mallopt(parameter, 8 << 20) };
     }
 }
+
+/// Returns the free pages of the heap to the kernel. Other threads cannot allocate meanwhile.
+pub fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: malloc_trim takes no pointers, locks the arenas and affects only free memory.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

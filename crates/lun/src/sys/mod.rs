@@ -27,7 +27,7 @@ pub use fs::{
     xfs_has_reflink,
 };
 pub use handle::{HANDLE_BYTES_MAX, name_to_handle, open_by_handle};
-pub use heap::map_large_allocations;
+pub use heap::{map_large_allocations, release_free_memory};
 pub use memory_disk::memory_disk;
 pub use quota::{project_bytes, project_of, set_project, set_project_limit, xfs_has_quotas};
 pub use raw::{limit_loop_device, update_loop_size};
