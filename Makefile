@@ -11,7 +11,7 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-balancer bench-peers bench-guests
+.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
 .PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -47,6 +47,7 @@ help:
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
 	@echo "  make bench-snapshots Measure snapshots, clones and incremental sends, and compare them with their targets"
+	@echo "  make bench-scale    Measure idle cost and failover with 3 and 32 nodes and 64 volumes; CASES= selects"
 	@echo "  make bench-balancer Compare a LoadBalancer with a plainly configured HAProxy"
 	@echo "  make bench-guests   Measure attached disks and OCFS2, in VMs"
 	@echo "  make bench-peers    Compare with GlusterFS, OCFS2 and ext4; report in out/bench-peers.html"
@@ -176,6 +177,9 @@ bench-upload: build
 
 bench-snapshots: build
 	@$(SUDO) scripts/with-xfs.sh scripts/bench-snapshots.py target/release
+
+bench-scale: build
+	@$(SUDO) scripts/bench-scale.py target/release $(if $(CASES),--cases $(CASES))
 
 bench-balancer: build
 	@scripts/deps.sh tests services

@@ -18,6 +18,9 @@ use std::time::Duration;
 /// Size of the witness LUN.
 const WITNESS_BYTES: u64 = 129 << 20;
 
+/// All network namespaces share one neighbour table, which by default holds 1,024 entries. A lab needs one per ordered pair of nodes.
+const NODES_MAX: i64 = 32;
+
 /// Arguments of `csvctl lab up`.
 #[derive(Debug, clap::Args)]
 pub struct UpArgs {
@@ -25,7 +28,7 @@ pub struct UpArgs {
     #[arg(long, default_value = "lab")]
     name: String,
     /// Number of nodes; they are called n1, n2, ...
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=NODES_MAX))]
     nodes: u32,
     /// Number of networks that the nodes share.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=4))]
