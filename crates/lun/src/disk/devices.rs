@@ -197,7 +197,7 @@ impl Disk {
         let name = sysfs(self.loop_device).canonicalize().unwrap_or_default();
         let open = File::open(Path::new("/dev").join(name.file_name().unwrap_or_default()));
         let info = open.and_then(|open| raw::loop_info(open.as_fd()));
-        info.is_ok_and(|info| (info.device, info.inode) == (image.dev(), image.ino()))
+        info.is_ok_and(|info| (info.lo_device, info.lo_inode) == (image.dev(), image.ino()))
     }
 
     /// Its smallest I/O, in bytes.

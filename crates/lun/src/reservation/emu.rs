@@ -51,7 +51,7 @@ impl Emulated {
         let stat = std::fs::metadata(&backing).map_err(|error| {
             rejected(format!("cannot find {}, the backing file of loop{index}: {error}", backing.display()))
         })?;
-        if (stat.dev(), stat.ino()) != (device.info.device, device.info.inode) {
+        if (stat.dev(), stat.ino()) != (device.info.lo_device, device.info.lo_inode) {
             return Err(rejected(format!(
                 "{} is not the backing file of loop{index} in this mount namespace; use the namespace in which it was attached",
                 backing.display()

@@ -3,41 +3,40 @@
 //! Asked in batches until the kernel says that the last extent was reached or the range is covered. A list that
 //! would grow past [`EXTENTS_MAX`] is an error and never cut short, because a missing extent reads as a hole.
 
+use linux_raw_sys::ioctl as uapi;
 use rustix::io::Errno;
-use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+use rustix::ioctl::{Opcode, Updater, ioctl};
 use std::io;
 use std::os::fd::AsFd;
 
 /// Last extent of the file.
-pub const EXTENT_LAST: u32 = 0x0001;
+pub const EXTENT_LAST: u32 = uapi::FIEMAP_EXTENT_LAST;
 /// Location not known.
-pub const EXTENT_UNKNOWN: u32 = 0x0002;
+pub const EXTENT_UNKNOWN: u32 = uapi::FIEMAP_EXTENT_UNKNOWN;
 /// Not allocated yet.
-pub const EXTENT_DELALLOC: u32 = 0x0004;
+pub const EXTENT_DELALLOC: u32 = uapi::FIEMAP_EXTENT_DELALLOC;
 /// Compressed or otherwise encoded.
-pub const EXTENT_ENCODED: u32 = 0x0008;
+pub const EXTENT_ENCODED: u32 = uapi::FIEMAP_EXTENT_ENCODED;
 /// Encrypted by the file system.
-pub const EXTENT_DATA_ENCRYPTED: u32 = 0x0080;
+pub const EXTENT_DATA_ENCRYPTED: u32 = uapi::FIEMAP_EXTENT_DATA_ENCRYPTED;
 /// Offsets may not be block-aligned.
-pub const EXTENT_NOT_ALIGNED: u32 = 0x0100;
+pub const EXTENT_NOT_ALIGNED: u32 = uapi::FIEMAP_EXTENT_NOT_ALIGNED;
 /// Data lies inside metadata.
-pub const EXTENT_DATA_INLINE: u32 = 0x0200;
+pub const EXTENT_DATA_INLINE: u32 = uapi::FIEMAP_EXTENT_DATA_INLINE;
 /// Several files share a block.
-pub const EXTENT_DATA_TAIL: u32 = 0x0400;
+pub const EXTENT_DATA_TAIL: u32 = uapi::FIEMAP_EXTENT_DATA_TAIL;
 /// Allocated, reads as zeros.
-pub const EXTENT_UNWRITTEN: u32 = 0x0800;
+pub const EXTENT_UNWRITTEN: u32 = uapi::FIEMAP_EXTENT_UNWRITTEN;
 /// The file system has no extents natively; blocks were merged for this answer.
-pub const EXTENT_MERGED: u32 = 0x1000;
+pub const EXTENT_MERGED: u32 = uapi::FIEMAP_EXTENT_MERGED;
 /// Space shared with other files.
-pub const EXTENT_SHARED: u32 = 0x2000;
+pub const EXTENT_SHARED: u32 = uapi::FIEMAP_EXTENT_SHARED;
 
 /// Most extents that [`fiemap`] returns.
 pub const EXTENTS_MAX: usize = 1 << 20;
 
 /// Extents asked for in one call; 56 bytes each.
 const BATCH: usize = 256;
-
-const FLAG_SYNC: u32 = 0x0001;
 
 /// An extent as the file system reports it. It may stick out of the range that was asked for on both sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +51,7 @@ pub struct RawExtent {
     pub flags: u32,
 }
 
-/// `struct fiemap_extent`.
+/// `struct fiemap_extent`. linux-raw-sys has the FIEMAP constants, but not the structures.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct FiemapExtent {
@@ -77,7 +76,7 @@ struct Fiemap {
 }
 
 const HEADER_BYTES: usize = 32;
-const FIEMAP_OPCODE: Opcode = opcode::read_write::<[u8; HEADER_BYTES]>(b'f', 11);
+const FIEMAP_OPCODE: Opcode = uapi::FS_IOC_FIEMAP;
 const _: () = assert!(std::mem::offset_of!(Fiemap, extents) == HEADER_BYTES);
 const _: () = assert!(size_of::<FiemapExtent>() == 56);
 
@@ -95,7 +94,7 @@ pub fn fiemap(file: impl AsFd, start: u64, len: u64, sync: bool) -> io::Result<V
     while next < end {
         batch.start = next;
         batch.length = end - next;
-        batch.flags = if sync && found.is_empty() { FLAG_SYNC } else { 0 };
+        batch.flags = if sync && found.is_empty() { uapi::FIEMAP_FLAG_SYNC } else { 0 };
         batch.mapped_extents = 0;
         batch.extent_count = u32::try_from(BATCH).map_err(io::Error::other)?;
         ask(&file, &mut batch)?;

@@ -3,6 +3,10 @@
 //! Each function returns the kernel's answer as it is, a positive one too (a device status). Nothing is retried:
 //! none of these calls returns `EINTR` unless the process is being killed.
 
+use linux_raw_sys::loop_device::{
+    LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LOOP_CONFIGURE, LOOP_CTL_ADD, LOOP_CTL_GET_FREE,
+    LOOP_GET_STATUS64, LOOP_SET_CAPACITY, LOOP_SET_STATUS64, loop_config, loop_info64,
+};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -283,75 +287,13 @@ pub(crate) fn pr_read_reservation(device: BorrowedFd<'_>) -> io::Result<(i32, u6
     Ok((status, arg.key, arg.third))
 }
 
-const LOOP_SET_STATUS64: libc::Ioctl = 0x4c04;
-const LOOP_GET_STATUS64: libc::Ioctl = 0x4c05;
-const LOOP_SET_CAPACITY: libc::Ioctl = 0x4c07;
-const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
-const LOOP_CTL_ADD: libc::Ioctl = 0x4c80;
-const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
-/// `LO_FLAGS_AUTOCLEAR`.
-const LOOP_AUTOCLEAR: u32 = 4;
-/// `LO_FLAGS_DIRECT_IO`.
-const LOOP_DIRECT_IO: u32 = 16;
-
-/// `struct loop_info64`.
-#[repr(C)]
-#[derive(Debug, Clone)]
-pub(crate) struct LoopInfo {
-    /// `st_dev` and inode of the backing file.
-    pub(crate) device: u64,
-    pub(crate) inode: u64,
-    rdevice: u64,
-    /// First byte of the file that the device shows.
-    pub(crate) offset: u64,
-    /// Most bytes that it shows; 0 for all.
-    pub(crate) size_limit: u64,
-    number: u32,
-    encrypt_type: u32,
-    encrypt_key_size: u32,
-    flags: u32,
-    file_name: [u8; 64],
-    crypt_name: [u8; 64],
-    encrypt_key: [u8; 32],
-    init: [u64; 2],
-}
-const _: () = assert!(size_of::<LoopInfo>() == 232);
-
-impl LoopInfo {
-    const EMPTY: LoopInfo = LoopInfo {
-        device: 0,
-        inode: 0,
-        rdevice: 0,
-        offset: 0,
-        size_limit: 0,
-        number: 0,
-        encrypt_type: 0,
-        encrypt_key_size: 0,
-        flags: 0,
-        file_name: [0; 64],
-        crypt_name: [0; 64],
-        encrypt_key: [0; 32],
-        init: [0; 2],
-    };
-}
-
-/// `struct loop_config`.
-#[repr(C)]
-struct LoopConfig {
-    fd: i32,
-    block_bytes: u32,
-    info: LoopInfo,
-    reserved: [u64; 8],
-}
-const _: () = assert!(size_of::<LoopConfig>() == 304);
-
 /// Number of a loop device that is free now; somebody else may take it first.
 ///
 /// # Errors
 /// The errno.
 pub(crate) fn free_loop(control: BorrowedFd<'_>) -> io::Result<i32> {
     // SAFETY: LOOP_CTL_GET_FREE takes no argument.
-    unsafe { ioctl(control, LOOP_CTL_GET_FREE, std::ptr::null_mut::<u8>()) }
+    unsafe { ioctl(control, LOOP_CTL_GET_FREE.into(), std::ptr::null_mut::<u8>()) }
 }
 
 /// Makes the loop device with this number.
@@ -360,7 +302,7 @@ pub(crate) fn free_loop(control: BorrowedFd<'_>) -> io::Result<i32> {
 /// The errno: `EEXIST` when it is there.
 pub(crate) fn add_loop(control: BorrowedFd<'_>, number: usize) -> io::Result<()> {
     // SAFETY: LOOP_CTL_ADD takes a number, which it does not follow as a pointer.
-    unsafe { ioctl(control, LOOP_CTL_ADD, std::ptr::without_provenance_mut::<u8>(number)) }.map(drop)
+    unsafe { ioctl(control, LOOP_CTL_ADD.into(), std::ptr::without_provenance_mut::<u8>(number)) }.map(drop)
 }
 
 /// Gives the device-mapper a `struct dm_ioctl` with its data, in whose place the answer comes.
@@ -407,18 +349,14 @@ pub(crate) fn attach_loop(
     file: BorrowedFd<'_>,
     direct_block_bytes: Option<u32>,
 ) -> io::Result<()> {
-    let info = LoopInfo {
-        flags: LOOP_AUTOCLEAR | direct_block_bytes.map_or(0, |_| LOOP_DIRECT_IO),
-        ..LoopInfo::EMPTY
-    };
-    let mut config = LoopConfig {
-        fd: file.as_raw_fd(),
-        block_bytes: direct_block_bytes.unwrap_or(0),
-        info,
-        reserved: [0; 8],
-    };
-    // SAFETY: `LoopConfig` has the layout of `struct loop_config`, which the kernel only reads.
-    unsafe { ioctl(device, LOOP_CONFIGURE, &raw mut config) }?;
+    // SAFETY: the structure consists of integers, for which zero is valid.
+    let mut config: loop_config = unsafe { std::mem::zeroed() };
+    config.fd = file.as_raw_fd().cast_unsigned();
+    config.block_size = direct_block_bytes.unwrap_or(0);
+    config.info.lo_flags =
+        LO_FLAGS_AUTOCLEAR as u32 | direct_block_bytes.map_or(0, |_| LO_FLAGS_DIRECT_IO as u32);
+    // SAFETY: LOOP_CONFIGURE takes a `struct loop_config`, which the kernel only reads.
+    unsafe { ioctl(device, LOOP_CONFIGURE.into(), &raw mut config) }?;
     Ok(())
 }
 
@@ -426,10 +364,11 @@ pub(crate) fn attach_loop(
 ///
 /// # Errors
 /// The errno: `ENXIO` when nothing is attached.
-pub(crate) fn loop_info(device: BorrowedFd<'_>) -> io::Result<LoopInfo> {
-    let mut info = LoopInfo::EMPTY;
-    // SAFETY: `LoopInfo` has the layout of `struct loop_info64`, which the kernel fills.
-    unsafe { ioctl(device, LOOP_GET_STATUS64, &raw mut info) }?;
+pub(crate) fn loop_info(device: BorrowedFd<'_>) -> io::Result<loop_info64> {
+    // SAFETY: the structure consists of integers, for which zero is valid.
+    let mut info: loop_info64 = unsafe { std::mem::zeroed() };
+    // SAFETY: LOOP_GET_STATUS64 takes a `struct loop_info64`, which the kernel fills.
+    unsafe { ioctl(device, LOOP_GET_STATUS64.into(), &raw mut info) }?;
     Ok(info)
 }
 
@@ -438,10 +377,10 @@ pub(crate) fn loop_info(device: BorrowedFd<'_>) -> io::Result<LoopInfo> {
 ///
 /// # Errors
 /// The errno: `EPERM`, `ENXIO` when nothing is attached.
-pub(crate) fn set_loop_info(device: BorrowedFd<'_>, info: &LoopInfo) -> io::Result<()> {
-    let mut info = info.clone();
-    // SAFETY: `LoopInfo` has the layout of `struct loop_info64`, which the kernel only reads.
-    unsafe { ioctl(device, LOOP_SET_STATUS64, &raw mut info) }?;
+pub(crate) fn set_loop_info(device: BorrowedFd<'_>, info: &loop_info64) -> io::Result<()> {
+    let mut info = *info;
+    // SAFETY: LOOP_SET_STATUS64 takes a `struct loop_info64`, which the kernel only reads.
+    unsafe { ioctl(device, LOOP_SET_STATUS64.into(), &raw mut info) }?;
     Ok(())
 }
 
@@ -451,7 +390,7 @@ pub(crate) fn set_loop_info(device: BorrowedFd<'_>, info: &LoopInfo) -> io::Resu
 /// # Errors
 /// The errno: `EPERM`, `ENXIO` when nothing is attached.
 pub fn limit_loop_device(device: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
-    set_loop_info(device, &LoopInfo { size_limit: bytes, ..loop_info(device)? })
+    set_loop_info(device, &loop_info64 { lo_sizelimit: bytes, ..loop_info(device)? })
 }
 
 /// Lets a loop device take note that its file has another size (losetup(8), `--set-capacity`).
@@ -460,7 +399,7 @@ pub fn limit_loop_device(device: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
 /// The errno: `ENXIO` when nothing is attached.
 pub fn update_loop_size(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: LOOP_SET_CAPACITY takes no argument.
-    unsafe { ioctl(device, LOOP_SET_CAPACITY, std::ptr::null_mut::<u8>()) }.map(drop)
+    unsafe { ioctl(device, LOOP_SET_CAPACITY.into(), std::ptr::null_mut::<u8>()) }.map(drop)
 }
 
 /// # Safety

@@ -10,7 +10,8 @@
 //! between the steps is there so that this does not happen: it is for the requests that wait, and nothing depends on it.
 
 use super::registry::{Nexus, Window};
-use crate::sys::raw::{LoopInfo, loop_info, set_loop_info};
+use crate::sys::raw::{loop_info, set_loop_info};
+use linux_raw_sys::loop_device::loop_info64;
 use rustix::fs::{Mode, OFlags};
 use std::fs;
 use std::io;
@@ -34,7 +35,7 @@ const TRY_PAUSE: Duration = Duration::from_millis(20);
 pub(crate) struct Attached {
     device: OwnedFd,
     pub(crate) nexus: Nexus,
-    pub(crate) info: LoopInfo,
+    pub(crate) info: loop_info64,
 }
 
 fn sysfs(index: u32, file: &str) -> io::Result<String> {
@@ -87,7 +88,7 @@ pub(crate) fn mend(backing: &Path, bytes: u64) -> io::Result<()> {
 impl Attached {
     /// Has its access been taken away?
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.info.offset == NOWHERE
+        self.info.lo_offset == NOWHERE
     }
 
     /// What it shows while it has access.
@@ -97,8 +98,8 @@ impl Attached {
         let or_none = |value| if cut_off { 0 } else { value };
         Window {
             nexus: self.nexus,
-            offset: or_none(self.info.offset),
-            size_limit: or_none(self.info.size_limit),
+            offset: or_none(self.info.lo_offset),
+            size_limit: or_none(self.info.lo_sizelimit),
         }
     }
 
@@ -107,7 +108,7 @@ impl Attached {
         if self.is_cut_off() {
             return Ok(());
         }
-        let offset = self.info.offset;
+        let offset = self.info.lo_offset;
         self.set(offset, CUT_BYTES)?;
         std::thread::sleep(CUT_PAUSE);
         self.set(NOWHERE, CUT_BYTES)
@@ -115,15 +116,15 @@ impl Attached {
 
     /// Gives it access to its window.
     pub(crate) fn restore(&mut self, window: Window) -> io::Result<()> {
-        if (self.info.offset, self.info.size_limit) == (window.offset, window.size_limit) {
+        if (self.info.lo_offset, self.info.lo_sizelimit) == (window.offset, window.size_limit) {
             return Ok(());
         }
         self.set(window.offset, window.size_limit)
     }
 
     fn set(&mut self, offset: u64, size_limit: u64) -> io::Result<()> {
-        self.info.offset = offset;
-        self.info.size_limit = size_limit;
+        self.info.lo_offset = offset;
+        self.info.lo_sizelimit = size_limit;
         for _ in 1..TRIES_MAX {
             match set_loop_info(self.device.as_fd(), &self.info) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(TRY_PAUSE),
