@@ -47,13 +47,10 @@ pub(crate) fn remove(mount_point: &Path) {
 
 /// Takes away the FUSE mount that a dead csvfs left, so that the next one can mount. Nothing to do is no error.
 fn detach_dead_mount(mount_point: &Path) {
-    let Ok(mounts) = fs::read_to_string("/proc/self/mountinfo") else { return };
-    let wanted = mount_point.to_string_lossy().replace(' ', "\\040");
-    let fuse_mounts = mounts
-        .lines()
-        .filter(|line| line.split(' ').nth(4) == Some(&wanted) && line.contains(" - fuse"))
-        .count();
-    for _ in 0..fuse_mounts {
+    let Ok(mounts) = csv_lun::mount_table::own() else { return };
+    for _ in
+        mounts.iter().filter(|mount| mount.mount_point == mount_point && mount.fs_type.starts_with("fuse"))
+    {
         if let Err(e) = unmount(mount_point, UnmountFlags::DETACH) {
             tracing::warn!(path = %mount_point.display(), error = %e, "cannot detach the stale mount");
         }

@@ -58,11 +58,9 @@ fn shut_down_disks(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
     if numbers.is_empty() {
         return Ok(());
     }
-    let mounts = fs::read_to_string(node::path_of(lab, node, "/proc/1/mountinfo")?)?;
-    // proc_pid_mountinfo(5): the device's number is the third field, the mount point the fifth.
-    let fields = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-    for fields in fields.filter(|fields| fields.get(2).is_some_and(|n| numbers.iter().any(|of| of == n))) {
-        let point = fields.get(4).copied().unwrap_or_default().replace("\\040", " ");
+    let mounts = csv_lun::mount_table::read(node::path_of(lab, node, "/proc/1/mountinfo")?)?;
+    for mount in mounts.iter().filter(|mount| numbers.contains(&mount.majmin)) {
+        let point = mount.mount_point.to_string_lossy().into_owned();
         let root = fs::File::open(node::path_of(lab, node, &point)?).with_context(|| point.clone())?;
         csv_lun::sys::fs_shutdown(&root, csv_lun::sys::SHUTDOWN_NOLOGFLUSH).with_context(|| point.clone())?;
     }

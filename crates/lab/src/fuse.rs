@@ -3,18 +3,18 @@
 //! connection.
 
 use super::sys::run_command;
-use std::fs;
+use csv_lun::mount_table::{self, MountInfo};
 use std::process::Command;
 
 /// Numbers of the FUSE connections that a process sees mounted: the device numbers of the mounts, as the
 /// kernel keeps them.
 pub(crate) fn connections(pid: i32) -> Vec<u32> {
-    let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
-    let number = |line: &str| {
-        let (major, minor) = line.split(' ').nth(2)?.split_once(':')?;
+    let mounts = mount_table::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
+    let number = |mount: &MountInfo| {
+        let (major, minor) = mount.majmin.split_once(':')?;
         Some(major.parse::<u32>().ok()? << 20 | minor.parse::<u32>().ok()?)
     };
-    mounts.lines().filter(|line| line.contains(".csvfs csvfs:")).filter_map(number).collect()
+    mounts.iter().filter(|mount| mount_table::volume_name(mount).is_some()).filter_map(number).collect()
 }
 
 /// Aborts connections; those that have ended are left out. In a mount namespace of its own, since not every

@@ -77,11 +77,9 @@ fn make_mounts(dir: &Path) -> anyhow::Result<()> {
 
 /// Takes volumes that the host itself has mounted out of this node: a copy would keep them busy.
 fn detach_volumes() {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    for line in mounts.lines().filter(|line| line.contains(".csvfs csvfs:")) {
-        if let Some(path) = line.split(' ').nth(4) {
-            let _ = unmount(path.replace("\\040", " "), UnmountFlags::DETACH);
-        }
+    let mounts = csv_lun::mount_table::own().unwrap_or_default();
+    for volume in mounts.iter().filter(|mount| csv_lun::mount_table::volume_name(mount).is_some()) {
+        let _ = unmount(&volume.mount_point, UnmountFlags::DETACH);
     }
 }
 

@@ -5,9 +5,9 @@ use super::spec::{Lab, LabNode};
 use super::sys::wait_until;
 use anyhow::{anyhow, bail};
 use csv_admin::client;
+use csv_lun::mount_table;
 use csv_types::ModeKind;
 use csv_types::admin::{Answer, Request, VolumeState};
-use std::fs;
 use std::time::Duration;
 
 /// Time for one question to a node that may be starting.
@@ -60,9 +60,8 @@ fn wait_for(
 
 fn check(lab: &Lab, node: &LabNode) -> anyhow::Result<()> {
     // By its source, because a rename can move its mount point.
-    let source = format!(".csvfs csvfs:{} ", lab.volume);
-    let mounts = fs::read_to_string(node::path_of(lab, node, "/proc/1/mountinfo")?)?;
-    if !mounts.contains(&source) {
+    let mounts = mount_table::read(node::path_of(lab, node, "/proc/1/mountinfo")?)?;
+    if !mounts.iter().any(|mount| mount_table::volume_name(mount) == Some(lab.volume.as_str())) {
         bail!("{} is not mounted", lab.volume);
     }
     serves(&state(lab, node)?, node)

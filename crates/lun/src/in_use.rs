@@ -20,9 +20,9 @@ pub fn is_mounted(path: &Path) -> io::Result<Option<String>> {
         return loop_device_on(path);
     }
     let (major, minor) = (rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev));
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    if let Some(point) = mount_point_of(&mounts, &format!("{major}:{minor}")) {
-        return Ok(Some(format!("it is mounted at {point}")));
+    let number = format!("{major}:{minor}");
+    if let Some(mount) = crate::mount_table::own()?.iter().find(|mount| mount.majmin == number) {
+        return Ok(Some(format!("it is mounted at {}", mount.mount_point.display())));
     }
     match rustix::fs::open(path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
         Ok(_) => Ok(None),
@@ -31,14 +31,6 @@ pub fn is_mounted(path: &Path) -> io::Result<Option<String>> {
         )),
         Err(errno) => Err(errno.into()),
     }
-}
-
-/// Mount point of a device in the text of `/proc/self/mountinfo`, with its octal escapes as they are.
-fn mount_point_of<'a>(mountinfo: &'a str, device: &str) -> Option<&'a str> {
-    mountinfo.lines().find_map(|line| {
-        let mut fields = line.split(' ');
-        (fields.nth(2)? == device).then(|| fields.nth(1))?
-    })
 }
 
 fn loop_device_on(path: &Path) -> io::Result<Option<String>> {
@@ -59,14 +51,6 @@ fn loop_device_on(path: &Path) -> io::Result<Option<String>> {
 mod tests {
     use super::*;
     use crate::testutil::{LoopDevice, Mounted, lun_file, run};
-
-    #[test]
-    fn mountinfo_is_searched_by_device_number() {
-        let text = "22 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n90 22 7:3 / /mnt/a\\040b rw - xfs /dev/loop3 rw\n";
-        assert_eq!(mount_point_of(text, "7:3"), Some("/mnt/a\\040b"));
-        assert_eq!(mount_point_of(text, "7:30"), None);
-        assert_eq!(mount_point_of(text, "4:0"), None);
-    }
 
     #[test]
     fn a_mounted_device_is_in_use_until_it_is_unmounted() {

@@ -25,6 +25,7 @@ pub mod fsck;
 mod geometry;
 pub mod in_use;
 pub mod label;
+pub mod mount_table;
 pub mod multipath;
 mod pending_writes;
 mod place;

@@ -408,8 +408,6 @@ fn clear_dead_mount(mount_point: &Path) -> Result<()> {
 }
 
 fn is_mounted(mount_point: &Path) -> Result<bool> {
-    let table =
-        std::fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
-    let wanted = mount_point.to_string_lossy().replace(' ', "\\040");
-    Ok(table.lines().any(|line| line.split(' ').nth(4) == Some(wanted.as_str())))
+    let mounts = csv_lun::mount_table::own().context("cannot read /proc/self/mountinfo")?;
+    Ok(mounts.iter().any(|mount| mount.mount_point == mount_point))
 }

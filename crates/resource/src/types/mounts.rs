@@ -1,6 +1,7 @@
 //! What is mounted, by `/proc/self/mountinfo` (proc_pid_mountinfo(5)): cheap, and never asks the file system itself.
 
 use crate::api::Failure;
+use csv_lun::mount_table::{self, MountInfo};
 use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -45,8 +46,7 @@ pub(crate) fn all() -> io::Result<Vec<Mount>> {
 /// # Errors
 /// When it cannot be read.
 pub(crate) fn of(mountinfo: &Path) -> io::Result<Vec<Mount>> {
-    let text = std::fs::read(mountinfo)?;
-    Ok(String::from_utf8_lossy(&text).lines().filter_map(parse).collect())
+    Ok(mount_table::read(mountinfo)?.into_iter().map(Mount::from).collect())
 }
 
 /// The volumes of the cluster on which something has files open, by mount point, each with the device of its mount.
@@ -108,45 +108,15 @@ fn unreadable(error: io::Error) -> Failure {
     Failure::new(format!("cannot read this node's mount table: {error}"))
 }
 
-fn parse(line: &str) -> Option<Mount> {
-    let (mount, fs) = line.split_once(" - ")?;
-    let mut fields = mount.split(' ').skip(2);
-    let device = fields.next()?.to_owned();
-    let point = PathBuf::from(unescape(fields.nth(1)?));
-    // ext4 since Linux 6.15 says why, too.
-    let read_only =
-        |options: &str| options.split(',').any(|option| matches!(option, "ro" | "emergency_ro" | "shutdown"));
-    let by_mount = read_only(fields.next()?);
-    let mut fields = fs.split(' ');
-    let kind = match fields.next()? {
-        // So that syncfs(2) reaches it.
-        "fuseblk.csvfs" => VOLUME_FS.to_owned(),
-        kind => kind.to_owned(),
-    };
-    let by_fs = fields.nth(1).is_some_and(read_only);
-    Some(Mount { device, point, fs: kind, read_only: by_mount || by_fs })
-}
-
-/// `\040` and the like.
-fn unescape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((before, after)) = rest.split_once('\\') {
-        out.push_str(before);
-        let code = after.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match code {
-            Some(code) => {
-                out.push(char::from(code));
-                rest = after.get(3..).unwrap_or_default();
-            }
-            None => {
-                out.push('\\');
-                rest = after;
-            }
-        }
+impl From<MountInfo> for Mount {
+    fn from(info: MountInfo) -> Mount {
+        // ext4 since Linux 6.15 says why, too.
+        let mut options = info.mount_options.keys().chain(info.super_options.keys());
+        let read_only = options.any(|option| matches!(option.as_str(), "ro" | "emergency_ro" | "shutdown"));
+        // A volume has that type so that syncfs(2) reaches it.
+        let fs = if info.fs_type == "fuseblk.csvfs" { VOLUME_FS.to_owned() } else { info.fs_type };
+        Mount { device: info.majmin, point: info.mount_point, fs, read_only }
     }
-    out.push_str(rest);
-    out
 }
 
 #[cfg(test)]
@@ -155,6 +125,7 @@ mod tests {
 
     #[test]
     fn lines_are_taken_apart() {
+        let parse = |line: &str| mount_table::parse(line.as_bytes()).map(Mount::from);
         let mount =
             parse("90 22 7:3 / /mnt/a\\040b rw,noatime shared:1 - ext4 /dev/loop3 ro,errors=remount-ro");
         let expected =
