@@ -1,6 +1,8 @@
 //! Programs of this node and the files that they have open, by /proc. Nothing here asks the mounted volume, which may be
 //! waiting for whoever asks: links and `fdinfo` are answered without it.
 
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs;
@@ -76,18 +78,14 @@ pub(crate) fn is_ending(pid: u32) -> bool {
 /// Is this thread, named as csvfs sees it, being killed? All threads of a process that ends have SIGKILL pending, whatever the signal was
 /// that ended it, and take it before they close their files.
 pub(crate) fn is_dying(thread: u32) -> bool {
-    std::fs::read_to_string(format!("/proc/{thread}/stat")).is_ok_and(|stat| ends(&stat))
+    Stat::from_file(format!("/proc/{thread}/stat")).is_ok_and(|stat| ends(&stat))
 }
 
-/// `stat` is that of proc_pid_stat(5).
-fn ends(stat: &str) -> bool {
+fn ends(stat: &Stat) -> bool {
     /// `PF_EXITING` in include/linux/sched.h.
-    const EXITING: u64 = 4;
+    const EXITING: u32 = 4;
     const KILL: u64 = 1 << (Signal::KILL.as_raw() - 1);
-    // The name may have spaces and brackets in it; fields 9 and 31 are meant.
-    let Some((_, fields)) = stat.rsplit_once(") ") else { return false };
-    let field = |number: usize| fields.split(' ').nth(number - 3).and_then(|field| field.parse::<u64>().ok());
-    field(9).is_some_and(|flags| flags & EXITING != 0) || field(31).is_some_and(|pending| pending & KILL != 0)
+    stat.flags & EXITING != 0 || stat.signal & KILL != 0
 }
 
 fn entries(dir: &Path) -> impl Iterator<Item = String> {
@@ -127,14 +125,15 @@ mod tests {
     #[test]
     fn only_death_counts() {
         let stat = |flags: u32, pending: u32| {
-            format!(
-                "7 (a) b) S 1 7 7 0 -1 {flags} 9 0 0 0 0 0 0 0 20 0 1 0 5 9 9 99 1 1 1 1 1 {pending} 0 0 0 0\n"
-            )
+            let rest = format!(
+                "S 1 7 7 0 -1 {flags} 9 0 0 0 0 0 0 0 20 0 1 0 5 9 9 99 1 1 1 1 1 {pending} 0 0 0 0 0 0\n"
+            );
+            Stat::from_read([&b"7 (a) \xff) "[..], rest.as_bytes()].concat().as_slice()).unwrap()
         };
         assert!(ends(&stat(4_194_304, 0x2102)), "SIGKILL beside others");
         assert!(ends(&stat(4_194_308, 0)), "it is closing its files");
         assert!(!ends(&stat(4_194_304, 0x2000)), "SIGALRM");
-        assert!(!ends(""), "a thread that is gone, or out of sight");
+        assert!(!is_dying(u32::MAX), "a thread that is gone, or out of sight");
         assert!(!is_dying(std::process::id()) && !is_ending(std::process::id()));
     }
 }

@@ -1,6 +1,8 @@
 //! A running csvfs, child or adopted, held by a pidfd so that its number can never mean another process.
 
 use anyhow::Context;
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::process::{
@@ -119,9 +121,7 @@ impl Process {
 
     /// Has it been killed, and is held by one of its threads in the kernel?
     pub(crate) fn is_held_dead(&self) -> bool {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap_or_default();
-        // The state stands behind the name, which may contain anything.
-        stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
+        Stat::from_file(format!("/proc/{}/stat", self.pid())).is_ok_and(|stat| stat.state == 'Z')
             && matches!(self.wait(None, Some(Duration::ZERO)), Ok(Woken::Timeout))
     }
 

@@ -3,6 +3,7 @@
 
 use crate::api::{Failure, Services};
 use parking_lot::Mutex;
+use procfs::FromRead;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
@@ -75,15 +76,13 @@ struct Stat {
 
 impl Stat {
     fn of(pid: i32) -> Option<Stat> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name, in parentheses, may contain anything. Fields 3, 4, 6 and 22 of proc_pid_stat(5).
-        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-        let state = fields.next()?;
-        let parent = fields.next()?.parse().ok()?;
-        let session = fields.nth(1)?.parse().ok()?;
-        let start = fields.nth(15)?.parse().ok()?;
-        let identity = Identity { pid, start };
-        (!matches!(state, "Z" | "X")).then_some(Stat { identity, parent, session })
+        let stat = procfs::process::Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+        let identity = Identity { pid, start: stat.starttime };
+        (!matches!(stat.state, 'Z' | 'X')).then_some(Stat {
+            identity,
+            parent: stat.ppid,
+            session: stat.session,
+        })
     }
 
     /// Of every process.

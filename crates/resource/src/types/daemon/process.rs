@@ -1,5 +1,7 @@
 //! Processes by number and start, who has files open, and whether somebody listens.
 
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
@@ -19,12 +21,8 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn find(pid: i32) -> Option<Process> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name may hold anything; the fields follow its last parenthesis.
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let state = fields.next()?;
-        let start = fields.nth(18)?.parse().ok()?;
-        (!matches!(state, "Z" | "X")).then_some(Process { pid, start })
+        let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+        (!matches!(stat.state, 'Z' | 'X')).then_some(Process { pid, start: stat.starttime })
     }
 
     pub(crate) fn is_alive(self) -> bool {
