@@ -16,8 +16,8 @@ use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileAttr, FileHandle, FileType,
-    Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, RenameFlags, ReplyAttr, ReplyData,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
+    Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, Owner, RenameFlags, ReplyAttr,
+    ReplyData, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
 };
 use parking_lot::Mutex;
 use proto::call::Op;
@@ -39,6 +39,9 @@ const BACKGROUND_MAX: u16 = 1024;
 /// How long the coordinator is waited for when somebody asks for the volume's space, which is known from before.
 const SPACE_LIMIT: Duration = Duration::from_millis(500);
 
+/// `FUSE_INVALID_UIDGID`. The kernel sends it only on idmapped mounts, which csvfs does not allow.
+const NO_ID: u32 = u32::MAX;
+
 /// The file system as fuser sees it.
 #[derive(Debug, Clone)]
 pub(crate) struct CsvFs {
@@ -55,9 +58,9 @@ fn fuse_errno(errno: Errno) -> FuseErrno {
 
 fn caller(request: &Request, umask: u32) -> Caller {
     Caller {
-        request: request.unique().0,
-        uid: request.uid(),
-        gid: request.gid(),
+        request: request.request_id().0,
+        uid: request.uid().unwrap_or(NO_ID),
+        gid: request.gid().unwrap_or(NO_ID),
         pid: request.pid(),
         umask,
         bound: false,
@@ -68,7 +71,7 @@ fn caller(request: &Request, umask: u32) -> Caller {
 /// Does a file that this process changes lose its set-id bits? With FUSE_HANDLE_KILLPRIV_V2 that is for csvfs to see to,
 /// and of these requests the kernel does not say it.
 fn loses_set_id(request: &Request) -> bool {
-    request.uid() != 0
+    request.uid() != Some(0)
 }
 
 /// Answers with `reply.$good(...)` or `reply.error`.
@@ -240,31 +243,35 @@ fn hidden_attr(hidden: HiddenAttr) -> FileAttr {
     }
 }
 
+/// Chooses the features and limits of the connection. `agreed`: the flags that the kernel already has, if any.
+fn configure(config: &mut KernelConfig, agreed: Option<u32>) {
+    let wanted = InitFlags::FUSE_POSIX_LOCKS
+        | InitFlags::FUSE_FLOCK_LOCKS
+        | InitFlags::FUSE_DONT_MASK
+        | InitFlags::FUSE_ASYNC_DIO
+        | InitFlags::FUSE_PARALLEL_DIROPS
+        | InitFlags::FUSE_POSIX_ACL
+        | InitFlags::FUSE_HANDLE_KILLPRIV_V2
+        | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
+        | InitFlags::FUSE_NO_OPENDIR_SUPPORT
+        | InitFlags::FUSE_SETXATTR_EXT;
+    // A connection that an earlier release has begun goes on without these.
+    let newer = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
+    let agreed = agreed.map(|flags| InitFlags::from_bits_retain(flags.into()));
+    let wanted = wanted | newer & agreed.unwrap_or(newer);
+    if let Err(missing) = config.add_capabilities(wanted & config.capabilities()) {
+        tracing::warn!(?missing, "the kernel's FUSE lacks capabilities");
+    }
+    let bytes = u32::try_from(super::device::IO_BYTES_MAX).unwrap_or(1 << 20);
+    let _ = config.set_max_write(bytes);
+    let _ = config.set_max_readahead(bytes);
+    let _ = config.set_max_background(BACKGROUND_MAX);
+    let _ = config.set_congestion_threshold(BACKGROUND_MAX);
+}
+
 impl Filesystem for CsvFs {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        let wanted = InitFlags::FUSE_POSIX_LOCKS
-            | InitFlags::FUSE_FLOCK_LOCKS
-            | InitFlags::FUSE_DONT_MASK
-            | InitFlags::FUSE_ASYNC_DIO
-            | InitFlags::FUSE_PARALLEL_DIROPS
-            | InitFlags::FUSE_POSIX_ACL
-            | InitFlags::FUSE_HANDLE_KILLPRIV_V2
-            | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
-            | InitFlags::FUSE_NO_OPENDIR_SUPPORT
-            | InitFlags::FUSE_SETXATTR_EXT;
-        // A connection that an earlier release has begun goes on without these.
-        let newer = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
-        let agreed = super::handshake::agreed(&self.client.book)
-            .map(|flags| InitFlags::from_bits_retain(flags.into()));
-        let wanted = wanted | newer & agreed.unwrap_or(newer);
-        if let Err(missing) = config.add_capabilities(wanted & config.capabilities()) {
-            tracing::warn!(?missing, "the kernel's FUSE lacks capabilities");
-        }
-        let bytes = u32::try_from(super::device::IO_BYTES_MAX).unwrap_or(1 << 20);
-        let _ = config.set_max_write(bytes);
-        let _ = config.set_max_readahead(bytes);
-        let _ = config.set_max_background(BACKGROUND_MAX);
-        let _ = config.set_congestion_threshold(BACKGROUND_MAX);
+        configure(config, super::handshake::agreed(&self.client.book));
         Ok(())
     }
 
@@ -284,6 +291,7 @@ impl Filesystem for CsvFs {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         if Hidden::owns(ino.0) {
@@ -329,6 +337,7 @@ impl Filesystem for CsvFs {
         mode: u32,
         umask: u32,
         rdev: u32,
+        _owner: Owner,
         reply: ReplyEntry,
     ) {
         let outcome = self.in_dir(parent, name).and_then(|at| {
@@ -345,6 +354,7 @@ impl Filesystem for CsvFs {
         name: &OsStr,
         mode: u32,
         umask: u32,
+        _owner: Owner,
         reply: ReplyEntry,
     ) {
         let outcome = self.in_dir(parent, name).and_then(|at| {
@@ -361,7 +371,15 @@ impl Filesystem for CsvFs {
         answer!(reply, outcome, _ => reply.ok());
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let target = bytes::Bytes::copy_from_slice(target.as_os_str().as_bytes());
         let outcome = self.in_dir(parent, name).and_then(|at| {
             let (parent, name) = at.wire();
@@ -378,6 +396,7 @@ impl Filesystem for CsvFs {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let outcome = self.in_dir(parent, name).and_then(|from| {
@@ -506,7 +525,7 @@ impl Filesystem for CsvFs {
         reply: ReplyIoctl,
     ) {
         if cmd == csv_lun::disk::OPCODE {
-            let inode = if request.uid() == 0 { self.inode(ino) } else { Err(Errno::PERM) };
+            let inode = if request.uid() == Some(0) { self.inode(ino) } else { Err(Errno::PERM) };
             let offer = inode.and_then(|inode| {
                 let offer = crate::disks::asked(&self.client, inode, in_data.iter().any(|byte| *byte != 0));
                 offer.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
@@ -526,7 +545,7 @@ impl Filesystem for CsvFs {
         };
         let outcome = match request.uid() {
             _ if Hidden::owns(ino.0) => Err(Errno::NOTTY),
-            0 => self.client.trim(caller(request, 0), ByteRange::at(start, len), min_len, None),
+            Some(0) => self.client.trim(caller(request, 0), ByteRange::at(start, len), min_len, None),
             _ => Err(Errno::PERM),
         };
         answer!(reply, outcome, done => {
@@ -598,7 +617,7 @@ impl CsvFs {
     /// The file behind a name that the kernel has looked up a moment ago.
     fn named(&self, request: &Request, at: InDir<'_>) -> Res<Option<proto::FileId>> {
         // The call that a former csvfs has sent says it, and may have been done since.
-        if self.client.chan.unanswered.has_renamed(request.unique().0) {
+        if self.client.chan.unanswered.has_renamed(request.request_id().0) {
             return Ok(None);
         }
         if let Some(file) = self.client.meta.meant(at.dir, at.name) {
@@ -670,6 +689,39 @@ impl CsvFs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::book::Book;
+    use crate::fuse::session::{Session, tests::init_request};
+    use crate::fuse::{abi, handshake};
+
+    struct Configured(Option<u32>);
+
+    impl Filesystem for Configured {
+        fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+            configure(config, self.0);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn connections_that_began_with_fuser_0_18_continue() {
+        const FLAGS: u32 = 0x7154_e463;
+        const READDIRPLUS: u32 = 0x6000;
+        for flags in [FLAGS, FLAGS & !READDIRPLUS] {
+            let pages = u32::try_from((1 << 20) / procfs::page_size()).unwrap();
+            // `fuse_init_out`, after its header.
+            let words = [0, 0, 0, 0, 7, 40, 128 << 10, flags, 0x0400_0400, 1 << 20, 1, pages, 0x10, 0];
+            let previous = words.map(u32::to_ne_bytes).concat();
+            let dir = tempfile::tempdir().unwrap();
+            let book = Book::begin(&Book::path(dir.path(), "v")).unwrap();
+            handshake::answered(&book, &previous, false).unwrap();
+            let reply = Session::negotiate(Configured(handshake::agreed(&book)), &init_request()).unwrap();
+            assert!(
+                handshake::answered(&book, &reply, true).is_ok(),
+                "{:x?}",
+                &reply[abi::OUT_HEADER_BYTES..]
+            );
+        }
+    }
 
     #[test]
     fn times_before_the_epoch_survive() {

@@ -123,6 +123,7 @@ impl Filesystem for Server {
         _: Option<SystemTime>,
         _: Option<SystemTime>,
         _: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         self.0.attributes(size, reply);
