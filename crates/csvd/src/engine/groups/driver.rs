@@ -175,6 +175,9 @@ impl Driver {
             self.follow_volumes();
         }
         self.tick();
+        if self.standing == Standing::In && self.knows_what_is_driven() && !self.finishing {
+            self.replace_outdated_host();
+        }
         self.hosts.cancel_abandoned();
         self.drop_ended();
         self.end_leftovers();

@@ -209,6 +209,18 @@ impl Driver {
         self.tell_gone(&lost.resources, why, lost.culprit.as_deref(), true, &[]);
     }
 
+    /// Replaces a host of an earlier release, which would not know the types, properties and verbs of the next feature level. Its
+    /// resources keep running. This waits until the node is in the cluster, because only the old host enforces the lease until then.
+    pub(super) fn replace_outdated_host(&mut self) {
+        let is_moving =
+            !self.incoming.is_empty() || self.driven.values().any(|driven| driven.leaving.is_some());
+        let outdated = if is_moving { None } else { self.hosts.take_outdated() };
+        let Some(lost) = outdated.and_then(|id| self.hosts.remove(id)) else { return };
+        let why = "it was replaced by the installed version";
+        self.forget_calls(&lost, why);
+        self.tell_gone(&lost.resources, why, None, true, &[]);
+    }
+
     /// Those of groups are told in one word with the rest.
     fn forget_calls(&mut self, lost: &Lost, why: &str) {
         for resource in &lost.resources {

@@ -100,6 +100,8 @@ pub(super) struct Hosts {
     scatter: Option<Instant>,
     /// Processes of former hosts that may not be gone yet.
     ended: Vec<Arc<Host>>,
+    /// Hosts whose program has been replaced by an upgrade.
+    outdated: BTreeSet<HostId>,
     /// Calls that failed at once, for the driver to answer.
     pub(super) failed: VecDeque<Failed>,
 }
@@ -120,6 +122,7 @@ impl Hosts {
             deaths: BTreeMap::new(),
             scatter: None,
             ended: Vec::new(),
+            outdated: BTreeSet::new(),
             failed: VecDeque::new(),
         }
     }
@@ -149,6 +152,9 @@ impl Hosts {
     }
 
     fn take_over(&mut self, id: HostId, name: &str, host: Host) {
+        if !self.runs_installed_program(&host) {
+            self.outdated.insert(id);
+        }
         for snapshot in host.welcome() {
             // Of two that have it open, the one where it is not offline counts; the other is of an earlier time.
             if snapshot.state != HostState::Offline || !self.places.contains_key(&snapshot.name) {
@@ -248,6 +254,20 @@ impl Hosts {
             self.fail_calls(id, &error.to_string());
         }
         id
+    }
+
+    /// A host that was taken over from an earlier csvd, runs other software than is installed, and has no call under way.
+    pub(super) fn take_outdated(&mut self) -> Option<HostId> {
+        self.outdated.retain(|id| self.links.contains_key(id));
+        let idle = self.outdated.iter().find(|id| self.calls.values().all(|call| call.host != **id)).copied();
+        idle.inspect(|id| _ = self.outdated.remove(id))
+    }
+
+    fn runs_installed_program(&self, host: &Host) -> bool {
+        use std::os::unix::fs::MetadataExt;
+        let identity = |path: &std::path::Path| path.metadata().map(|file| (file.dev(), file.ino())).ok();
+        let running = identity(format!("/proc/{}/exe", host.pid()).as_ref());
+        running.zip(identity(&self.program)).is_none_or(|(running, installed)| running == installed)
     }
 
     /// Puts a message into a host's queue.
