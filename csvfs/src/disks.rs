@@ -62,6 +62,8 @@ enum Obstacle {
     Fragmented(usize),
     #[error("an I/O on the LUN has failed")]
     PathFailed,
+    #[error("the disk is growing")]
+    Growing,
     #[error("device-mapper error: {0}")]
     Mapper(#[from] std::io::Error),
 }
@@ -131,6 +133,12 @@ impl Keeper {
             if let Err(error) = self.disk.mend_fallback() {
                 tracing::debug!(%error, "it is tried again at the next look");
             }
+            if self.disk.must_grow() {
+                (pause, next_try) = (LOOK_EVERY, Instant::now());
+                if let Err(error) = self.disk.grow() {
+                    self.tell_fallback(&error.into());
+                }
+            }
             if let Err(obstacle) = self.may_begin() {
                 (pause, next_try) = (LOOK_EVERY, Instant::now());
                 self.tell_fallback(&obstacle);
@@ -161,6 +169,8 @@ impl Keeper {
             Err(Obstacle::LockLost)
         } else if self.inode.io.lock().losses.is_untold() {
             Err(Obstacle::DataLost)
+        } else if self.disk.must_grow() {
+            Err(Obstacle::Growing)
         } else {
             Ok(())
         }

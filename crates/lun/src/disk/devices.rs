@@ -10,6 +10,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 const SECTOR_BYTES: u64 = 512;
 const UUID_PREFIX: &str = "CSVFS-";
@@ -18,6 +19,9 @@ const LOWER: &str = "-extents";
 /// By these numbers udev knows the loop devices that it must not look into (packaging/60-csvfs.rules).
 const LOOP_NUMBERS: std::ops::Range<usize> = 7000..8000;
 const LOOP_MAJOR: u32 = 7;
+/// For csvfs to grow a disk. It checks twice per second, unless it is waiting for layouts.
+const GROW_LIMIT: Duration = Duration::from_secs(60);
+const GROW_POLL: Duration = Duration::from_millis(50);
 
 /// Bytes of an image that lie in one piece on the LUN, in whole blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,8 +100,8 @@ impl Disk {
         // One that is being made has no table yet.
         let loop_device =
             upper.mapped.below()?.into_iter().find(|device| is_loop(*device)).ok_or(Errno::NXIO)?;
-        let sectors: u64 = attribute(upper.device, "size")?.parse().map_err(io::Error::other)?;
-        Ok(Disk { name, upper, lower, loop_device, inode, bytes: sectors * SECTOR_BYTES })
+        let bytes = size_of(upper.device)?;
+        Ok(Disk { name, upper, lower, loop_device, inode, bytes })
     }
 
     /// Makes the devices of an image that has none, with the fallback table. They keep `image` open.
@@ -194,10 +198,45 @@ impl Disk {
 
     /// Does its fallback lead to that file, and not into a mount that has ended?
     pub(super) fn stands_on(&self, image: &fs::Metadata) -> bool {
-        let name = sysfs(self.loop_device).canonicalize().unwrap_or_default();
-        let open = File::open(Path::new("/dev").join(name.file_name().unwrap_or_default()));
-        let info = open.and_then(|open| raw::loop_info(open.as_fd()));
+        let info = self.open_loop().and_then(|open| raw::loop_info(open.as_fd()));
         info.is_ok_and(|info| (info.lo_device, info.lo_inode) == (image.dev(), image.ino()))
+    }
+
+    fn open_loop(&self) -> io::Result<File> {
+        let name = sysfs(self.loop_device).canonicalize().unwrap_or_default();
+        File::open(Path::new("/dev").join(name.file_name().unwrap_or_default()))
+    }
+
+    /// Has csvfs grow the disk after its image has grown to `bytes`, and waits for that. The larger loop device is the request.
+    pub fn request_size(&self, bytes: u64) -> io::Result<()> {
+        raw::update_loop_size(self.open_loop()?.as_fd())?;
+        let began = Instant::now();
+        while size_of(self.upper.device)? < bytes {
+            if began.elapsed() > GROW_LIMIT {
+                return Err(io::Error::other(
+                    "the image has grown, but its block device has not; if this node runs csvfs from an earlier release, run \
+                     `csvctl volume renew`, and then repeat the command",
+                ));
+            }
+            std::thread::sleep(GROW_POLL);
+        }
+        Ok(())
+    }
+
+    /// Whether [`Disk::request_size`] waits for [`Disk::grow`].
+    #[must_use]
+    pub fn must_grow(&self) -> bool {
+        size_of(self.loop_device).is_ok_and(|bytes| bytes > self.bytes)
+    }
+
+    /// Grows the disk to the size of its loop device, and leaves it on the fallback. It waits for I/O that goes through csvfs, so the
+    /// caller must hold nothing.
+    pub fn grow(&mut self) -> io::Result<()> {
+        let bytes = size_of(self.loop_device)?;
+        self.lower.mapped.replace(&[linear(self.loop_device, 0, bytes)])?;
+        self.upper.mapped.replace(&[two_paths([self.lower.device, self.loop_device], bytes)])?;
+        self.bytes = bytes;
+        self.fall_back()
     }
 
     /// Its smallest I/O, in bytes.
@@ -364,6 +403,10 @@ fn numbers(device: u64) -> String {
 
 fn sysfs(device: u64) -> PathBuf {
     Path::new("/sys/dev/block").join(numbers(device))
+}
+
+fn size_of(device: u64) -> io::Result<u64> {
+    Ok(attribute(device, "size")?.parse::<u64>().map_err(io::Error::other)? * SECTOR_BYTES)
 }
 
 fn attribute(device: u64, name: &str) -> io::Result<String> {

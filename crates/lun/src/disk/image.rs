@@ -123,10 +123,7 @@ impl Image {
     /// It cannot be opened, or cannot be a disk on this node.
     pub fn open(mount_dir: &Path, path: &Path) -> Result<Image, AttachError> {
         let path = path.canonicalize()?;
-        let below = mount_dir.canonicalize().ok().and_then(|dir| path.strip_prefix(dir).ok());
-        let volume = below
-            .and_then(|below| mount_point::volume_at(mount_dir, below.iter().next()?))
-            .filter(|_| path.is_file());
+        let volume = volume_of(mount_dir, &path).filter(|_| path.is_file());
         let volume = volume.ok_or(AttachError::NotOnVolume)?;
         let file = File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(&path)?;
         let meta = file.metadata()?;
@@ -209,15 +206,42 @@ impl Image {
     }
 
     fn lock(&self, kind: i32, byte: i64) -> Result<(), AttachError> {
-        match fcntl(&self.file, FcntlArg::F_OFD_SETLK(&lock(kind, byte))) {
-            Ok(_) => Ok(()),
-            Err(nix::errno::Errno::EAGAIN) => Err(AttachError::InUse),
-            Err(errno) => Err(io::Error::from(errno).into()),
-        }
+        set_lock(&self.file, kind, byte)
     }
 
     fn disk(&self) -> io::Result<Option<Disk>> {
         Ok(Disk::all(Some(&self.volume))?.into_iter().find(|disk| disk.inode == self.meta.ino()))
+    }
+}
+
+/// The disk that an image has on this node, if it has one.
+///
+/// # Errors
+/// The image or the device-mapper cannot be read.
+pub fn attached_here(mount_dir: &Path, path: &Path) -> io::Result<Option<Disk>> {
+    let (path, meta) = (path.canonicalize()?, path.metadata()?);
+    let Some(volume) = volume_of(mount_dir, &path) else { return Ok(None) };
+    Ok(Disk::all(Some(&volume))?.into_iter().find(|disk| disk.inode == meta.ino() && disk.stands_on(&meta)))
+}
+
+fn volume_of(mount_dir: &Path, real: &Path) -> Option<String> {
+    mount_point::volume_at(mount_dir, real.strip_prefix(mount_dir.canonicalize().ok()?).ok()?.iter().next()?)
+}
+
+/// Keeps every QEMU from writing an image for as long as `file` is open.
+///
+/// # Errors
+/// [`AttachError::InUse`] if one may be writing it, on any node.
+pub fn bar_writers(file: &File) -> Result<(), AttachError> {
+    set_lock(file, libc::F_RDLCK, NO_OTHER_WRITES)?;
+    if is_locked(file, WRITES)? { Err(AttachError::InUse) } else { Ok(()) }
+}
+
+fn set_lock(file: &File, kind: i32, byte: i64) -> Result<(), AttachError> {
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&lock(kind, byte))) {
+        Ok(_) => Ok(()),
+        Err(nix::errno::Errno::EAGAIN) => Err(AttachError::InUse),
+        Err(errno) => Err(io::Error::from(errno).into()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! An image on a volume as a block device, whose I/O the kernel sends to the LUN without csvfs (decision 052).
 //!
 //! ```text
-//!   /dev/mapper/csvfs-VOLUME-INODE        multipath; its table never changes
+//!   /dev/mapper/csvfs-VOLUME-INODE        multipath; its table changes only when the image grows
 //!        │ first path          │ second path
 //!   ...-extents ── fallback ─► loop device ──► the image's file, through csvfs
 //!        │ direct
@@ -19,4 +19,7 @@ mod image;
 
 pub use devices::{Disk, IoCounts, Run, fall_back_all};
 pub(crate) use image::lock as byte_lock;
-pub use image::{AttachError, Image, LOSS_OPCODE, OPCODE, Offer, Sharing, WRITES, has_lost_data};
+pub use image::{
+    AttachError, Image, LOSS_OPCODE, OPCODE, Offer, Sharing, WRITES, attached_here, bar_writers,
+    has_lost_data,
+};
