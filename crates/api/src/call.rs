@@ -16,6 +16,7 @@ use std::sync::Arc;
 pub(crate) struct Api {
     pub(crate) node: Arc<dyn Backend>,
     pub(crate) access: Access,
+    pub(crate) disk_moves: crate::vm_disks::moves::Moves,
     pub(crate) formatting: crate::formatting::Formatting,
     pub(crate) guests: Arc<crate::guests::GuestStatus>,
     pub(crate) images: Arc<crate::images::ImageWatch>,

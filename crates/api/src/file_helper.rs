@@ -39,6 +39,7 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         Operation::CreateDirectory { .. }
         | Operation::Delete { .. }
         | Operation::CloneDefinition { .. }
+        | Operation::VmDisks(_)
         | Operation::StartUpload(_)
         | Operation::DiscardUpload { .. } => &CHANGES,
     }

@@ -24,6 +24,7 @@ mod images;
 mod metrics;
 mod monitor;
 pub mod names;
+mod new_vm;
 mod notify;
 mod openapi;
 mod ports;
@@ -40,6 +41,7 @@ pub mod simulated;
 mod snapshots;
 mod tasks;
 mod views;
+mod vm_disks;
 mod wait;
 mod web;
 

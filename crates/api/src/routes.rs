@@ -1,9 +1,9 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{
-    access, balance, balancers, cluster, control, disks, files, groups, growth, libvirt, lines, moves,
-    networks, new_volume, nodes, quorum, renames, resources, schedules, snapshots, subvolumes, types, upkeep,
-    vms, volumes, watch,
+    access, balance, balancers, cluster, control, disk_moves, disks, files, groups, growth, libvirt, lines,
+    moves, networks, new_volume, nodes, quorum, renames, resources, schedules, snapshots, subvolumes, types,
+    upkeep, vm_devices, vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
@@ -58,6 +58,7 @@ pub(crate) fn all() -> Router {
         of_snapshots,
         of_groups,
         of_vms,
+        of_devices,
         of_people,
     ] {
         add(&mut router);
@@ -333,6 +334,49 @@ fn of_vms(router: &mut Router) {
         .one(on_line("POST /v1/lines/{id}/read", "Read guest output; wait up to ten seconds."), lines::read);
     router.exchange(on_line("POST /v1/lines/{id}/write", "Send input to the guest."), lines::write);
     router.one(on_line("DELETE /v1/lines/{id}", "Close the connection."), lines::close);
+}
+
+fn of_devices(router: &mut Router) {
+    router.list(
+        read("GET /v1/vms/{name}/disks", "List a VM's disks, CD drives and other files."),
+        vm_devices::disks,
+    );
+    router.change(
+        administer("POST /v1/vms/{name}/disks", "Add a disk. Result: `name`, `pending`."),
+        vm_devices::add_disk,
+    );
+    router.change(
+        administer("PUT /v1/vms/{name}/disks/{disk}", "Grow a disk, or limit its I/O."),
+        vm_devices::put_disk,
+    );
+    router.order(
+        administer("DELETE /v1/vms/{name}/disks/{disk}", "Remove a disk; keep its image."),
+        vm_devices::remove_disk,
+    );
+    router.change(
+        administer("PUT /v1/vms/{name}/cd", "Insert or eject a CD. Result: `name`, `pending`."),
+        vm_devices::put_cd,
+    );
+    router.list(read("GET /v1/vms/{name}/nics", "List a VM's network cards."), vm_devices::nics);
+    router.change(
+        administer("PUT /v1/vms/{name}/nics/{nic}", "Set a network card's VLAN tag and model."),
+        vm_devices::put_nic,
+    );
+    router.change(administer("PUT /v1/vms/{name}/size", "Set a VM's memory and CPUs."), vm_devices::put_size);
+    router.change(
+        administer(
+            "POST /v1/vms/{name}/disks/{disk}/move",
+            "Move a disk to another volume. Result: `path`, `pause_ms`.",
+        ),
+        disk_moves::move_disk,
+    );
+    router.change(
+        administer(
+            "POST /v1/volumes/{name}/evacuate",
+            "Move the files of all VMs off a volume. Result: `moved`, `remaining`.",
+        ),
+        disk_moves::evacuate,
+    );
 }
 
 fn of_people(router: &mut Router) {

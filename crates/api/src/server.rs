@@ -38,6 +38,7 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     let api = Arc::new(Api {
         node,
         access: Default::default(),
+        disk_moves: Default::default(),
         formatting: Default::default(),
         guests: Arc::default(),
         images: Arc::default(),
@@ -63,6 +64,8 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-web", &api, |api| api.web.supervise(&*api.node))?;
     spawn("api-notify", &api, |api| notify::run(api))?;
     spawn("api-schedules", &api, |api| crate::snapshots::scheduler::run(api))?;
+    spawn("api-disk-moves", &api, |api| crate::vm_disks::moves::Moves::sweep(api))?;
+    spawn("api-cpu-models", &api, |api| crate::new_vm::record_cpu_models(api))?;
     spawn("api-history", &api, |api| keep_history(api))
 }
 

@@ -4,7 +4,9 @@ use crate::output::{self, Bar, columns, either};
 use crate::target::Target;
 use anyhow::{Context as _, bail, ensure};
 use csv_lun::disk::{Disk, Image, Sharing};
+use csv_resource::types::devices::is_named_qcow2;
 use csv_resource::types::holders;
+use csv_resource::types::images::{self, Opener};
 use csv_types::FS_BLOCK_BYTES;
 use serde::Serialize;
 use std::fs::File;
@@ -43,6 +45,15 @@ pub(crate) enum DiskCommand {
         /// Image file or its device.
         file: PathBuf,
     },
+    /// Grow an image that no guest of the cluster uses, and its block device if it is attached on this node. For a virtual
+    /// machine's disk, use `csvctl vm resize-disk`.
+    Grow {
+        /// Image file: qcow2 if the name ends in .qcow2, otherwise raw.
+        file: PathBuf,
+        /// New size, such as 60G.
+        #[arg(value_parser = csv_lab::parse_size)]
+        size: u64,
+    },
     /// List the disks attached on this node and their I/O modes.
     List,
 }
@@ -69,15 +80,7 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
     }
     let config = target.enter()?;
     match command {
-        DiskCommand::Create { file, size, sparse } => {
-            let bar = Bar::new();
-            let made = create(&file, size, sparse, |percent| {
-                bar.show("writing zeros".to_owned(), Some(percent));
-                if json { writeln!(std::io::stdout(), "{percent}") } else { Ok(()) }
-            });
-            bar.clear();
-            made.with_context(|| format!("cannot create {}", file.display()))
-        }
+        DiskCommand::Create { file, size, sparse } => create_here(&file, size, sparse, json),
         DiskCommand::Attach { file, shared } => {
             let sharing = if shared { Sharing::Shared } else { Sharing::Alone };
             let disk = attach(&config.mount_dir, &file, sharing)
@@ -89,8 +92,37 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
             Ok(())
         }
         DiskCommand::Detach { file } => detach(&file),
+        DiskCommand::Grow { file, size } => {
+            ensure!(size.is_multiple_of(FS_BLOCK_BYTES), "the size must be a multiple of 4K");
+            images::grow(&config.mount_dir, &file, is_named_qcow2(&file), size, Opener::Nobody)
+                .with_context(|| format!("cannot grow {}", file.display()))
+        }
         DiskCommand::List => list(json),
     }
+}
+
+/// Creates an image for another command, which prints its own result.
+pub(crate) fn create_image(
+    api: &crate::api::Api,
+    file: &Path,
+    bytes: u64,
+    sparse: bool,
+) -> anyhow::Result<()> {
+    if api.local.is_some() {
+        create_here(file, bytes, sparse, false)
+    } else {
+        create_remotely(api, file, bytes, sparse)
+    }
+}
+
+fn create_here(file: &Path, bytes: u64, sparse: bool, json: bool) -> anyhow::Result<()> {
+    let bar = Bar::new();
+    let made = create(file, bytes, sparse, |percent| {
+        bar.show("writing zeros".to_owned(), Some(percent));
+        if json { writeln!(std::io::stdout(), "{percent}") } else { Ok(()) }
+    });
+    bar.clear();
+    made.with_context(|| format!("cannot create {}", file.display()))
 }
 
 fn create_remotely(api: &crate::api::Api, file: &Path, bytes: u64, sparse: bool) -> anyhow::Result<()> {
@@ -121,7 +153,7 @@ fn create(
         .suffix(".partial")
         .tempfile_in(dir)?;
     let file = partial.as_file();
-    if path.extension().is_some_and(|extension| extension == "qcow2") {
+    if is_named_qcow2(&path) {
         format_qcow2(partial.path(), bytes, sparse)?;
     } else if sparse {
         file.set_len(bytes)?;

@@ -127,6 +127,7 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Disk>> {
             .properties
             .iter()
             .filter(|(key, _)| key.trim_end_matches(|c: char| c.is_ascii_digit()) == "disk")
+            .filter(|(_, value)| !value.trim().starts_with(csv_resource::types::vm::EMPTY_DRIVE))
         {
             // Options follow a comma; one in the path is written twice.
             let path = value.replace(",,", "\0").split(',').next().unwrap_or_default().replace('\0', ",");

@@ -119,7 +119,7 @@ fn deferred(node: &dyn Backend, db: &ClusterDb, command: &Command) -> Option<Str
 }
 
 /// Whether the resource runs, starts or stops on some node.
-pub(super) fn is_active(db: &ClusterDb, of: &db::Resource) -> bool {
+pub(crate) fn is_active(db: &ClusterDb, of: &db::Resource) -> bool {
     db.groups.get(&of.group).is_some_and(|group| group.owner.is_some())
         && !matches!(of.status.state, ResourceState::Offline | ResourceState::Failed)
 }

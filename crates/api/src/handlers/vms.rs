@@ -57,7 +57,7 @@ pub(crate) fn get(call: &Call) -> Result<Vm> {
 
 pub(crate) fn put(
     call: &Call,
-    VmSpec { properties, preferred, running, placement }: VmSpec,
+    VmSpec { mut properties, preferred, running, placement }: VmSpec,
 ) -> Result<Change> {
     let (db, exists, placement) = (call.node().fresh_db()?, call.exists()?, placement.unwrap_or_default());
     if placement.online.is_some() {
@@ -66,6 +66,9 @@ pub(crate) fn put(
     let before = if exists == Some(true) { Some(named(&db, call)?) } else { named(&db, call).ok() };
     let (kind, group) =
         before.map_or((names::MACHINE, call.name()), |machine| (&machine.kind, &machine.group));
+    if before.is_none() {
+        crate::new_vm::add_defaults(&db, &mut properties);
+    }
     let placement = GroupSpec { preferred: preferred.or(placement.preferred), ..placement };
     let spec = ResourceSpec {
         kind: Some(kind.to_owned()),
@@ -96,6 +99,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
 
 /// Removes a stopped VM, and its group if that holds nothing else.
 pub(super) fn take_out(node: &dyn Backend, db: &ClusterDb, machine: &Resource) -> Result<bool> {
+    crate::vm_disks::moves::check_idle(db, &machine.name)?;
     let (name, is_alone) = (&machine.name, names::resources_of(db, &machine.group).count() == 1);
     let mut commands = vec![Command::ResourceRemove { name: name.clone() }];
     commands.extend(is_alone.then(|| Command::GroupRemove { name: machine.group.clone() }));
@@ -138,6 +142,9 @@ fn run(call: &Call, keeps_history: bool) -> Result<Change> {
             node.control(&machine.name, "start")?;
         }
         return Ok(is_off.into());
+    }
+    if !resources::is_active(&db, machine) {
+        crate::vm_disks::moves::check_idle(&db, &machine.name)?;
     }
     let is_placed = group.owner.is_some() && (keeps_history || state == ResourceState::Failed);
     if group.want_online && (is_placed || !machine.want_online || has_neighbour(&db, machine)) {

@@ -11,6 +11,7 @@ use csv_admin::model::Problem;
 use csv_cluster::db::{ClusterDb, VolumeState};
 use csv_host::files::{Job, Operation};
 use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader};
 use std::path::{Component, Path};
 
 /// From this level on, every node that can become a coordinator handles shared blocks.
@@ -75,6 +76,24 @@ pub(crate) fn in_helper<T: serde::de::DeserializeOwned>(
     let job = Job { mount_dir: node.config().mount_dir.clone(), volume: volume.to_owned(), operation };
     let reply = programs::run(programs::csvctl(node, limit_s).arg("file-helper"), &job)?;
     serde_json::from_slice::<Result<T>>(&reply).map_err(Problem::internal)?
+}
+
+/// As [`in_helper`], for an operation that prints its progress in percent. It stops when `show` fails.
+pub(crate) fn follow_helper(
+    node: &dyn Backend,
+    operation: Operation,
+    limit_s: u32,
+    show: impl Fn(u8) -> Result<()>,
+) -> Result<()> {
+    let job = Job { mount_dir: node.config().mount_dir.clone(), volume: String::new(), operation };
+    let mut child = programs::start(programs::csvctl(node, limit_s).arg("file-helper"), &job)?;
+    let lines = child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).lines());
+    let reply = lines.map_while(std::io::Result::ok).find_map(|line| match line.parse() {
+        Ok(percent) => show(percent).err().map(Err),
+        Err(_) => Some(serde_json::from_str(&line).unwrap_or_else(|error| Err(Problem::internal(error)))),
+    });
+    let ended = programs::finish(child);
+    reply.unwrap_or_else(|| ended.and(Err(Problem::internal("csvctl file-helper exited without a reply"))))
 }
 
 /// A time as part of a name, such as `20261228T050000Z`.

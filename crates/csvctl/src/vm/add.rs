@@ -15,7 +15,7 @@ pub(crate) struct AddArgs {
     #[arg(value_name = "VM")]
     name: String,
     /// Add a disk: an image on a volume or a block device, followed by comma-separated options
-    /// (format=raw|qcow2, bus=virtio|scsi|sata, readonly=on, attach=off); may be repeated.
+    /// (format=raw|qcow2, bus=virtio|scsi|sata, readonly=on, attach=off, iops=N, mibps=N); may be repeated.
     #[arg(long = "disk", value_name = "PATH[,OPTION...]")]
     disks: Vec<String>,
     /// Memory in MiB, or with a unit such as 4G [default: 1024].

@@ -2,7 +2,7 @@
 //! libvirt, by default in a group of its name; what is not here is done with `csvctl group` and `csvctl resource`.
 
 mod add;
-
+pub(crate) mod devices;
 mod power;
 mod show;
 
@@ -26,7 +26,10 @@ pub(crate) enum VmCommand {
         name: String,
     },
     /// Create a virtual machine from a disk image on a volume, in a group of the same name.
+    #[command(visible_alias = "create")]
     Add(add::AddArgs),
+    #[command(flatten)]
+    Device(devices::DeviceCommand),
     /// Import a libvirt guest that is running on this node into the cluster. It keeps running and remains
     /// visible in virsh and virt-manager.
     Import {
@@ -70,7 +73,14 @@ pub(crate) enum VmCommand {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Shut a virtual machine down and start it again, which applies its pending changes.
+    Reboot {
+        /// Name of the virtual machine.
+        #[arg(value_name = "VM")]
+        name: String,
+    },
     /// Move a virtual machine and its whole group to another node, by default with live migration.
+    #[command(visible_alias = "migrate")]
     Move {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
@@ -125,6 +135,8 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
         VmCommand::List => show::list(api),
         VmCommand::Show { name } => show::show(api, &name),
         VmCommand::Add(args) => add::run(api, args),
+        VmCommand::Device(command) => devices::run(command, api),
+        VmCommand::Reboot { name } => power::reboot(api, &name),
         VmCommand::Import { domain, group } => {
             let import = VmImport { group };
             let change = api.call("POST", &path("vms", &domain, "/import"), &import)?;

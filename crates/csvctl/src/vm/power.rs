@@ -3,7 +3,7 @@
 use crate::api::{Api, action, path};
 use crate::output::either;
 use crate::resource;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use csv_admin::model::{self, Awaited, Resource, Vm, VmStop};
 use csv_types::groups::{DOMAIN, MACHINE};
 use serde_json::json;
@@ -76,10 +76,25 @@ pub(super) fn stop(api: &Api, name: &str, StopHow { save, kill }: StopHow, no_wa
     switch(api, name, "stop", &VmStop { how }, no_wait)
 }
 
+pub(super) fn reboot(api: &Api, name: &str) -> Result<()> {
+    let Resource { name, state, properties, .. } = resource_of(api, name)?;
+    ensure!(state == "online", "{name} is not running ({state}); start it with `csvctl vm start {name}`");
+    if properties.get("offline_action").is_some_and(|action| action != "shutdown") {
+        api.call::<model::Output>(
+            "POST",
+            &path("resources", &name, "/control"),
+            &json!({ "verb": "shutdown" }),
+        )?;
+    }
+    api.order("POST", &action("vms", &name, "stop", false), &VmStop::default())?;
+    switch(api, &name, "start", &(), false)
+        .with_context(|| format!("{name} was shut down, but has not started"))
+}
+
 pub(super) fn remove(api: &Api, name: &str) -> Result<()> {
     let mut properties = resource_of(api, name)?.properties;
     api.remove("vms", name)?;
-    properties.retain(|key, _| key.starts_with("disk") || key == "definition");
+    properties.retain(|key, value| key.starts_with("disk") && value.starts_with('/') || key == "definition");
     let files = Vec::from_iter(properties.into_values());
     let kept = either(files.is_empty(), "", &format!("; these files were kept: {}", files.join("; ")));
     api.show(&json!({ "name": name, "kept": files }), || format!("virtual machine {name} was removed{kept}"))

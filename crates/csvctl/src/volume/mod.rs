@@ -104,6 +104,13 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Move the disks of all virtual machines to another volume, also while they run.
+    Evacuate {
+        /// Name of the volume.
+        name: String,
+        #[command(flatten)]
+        options: crate::vm::devices::MoveArgs,
+    },
     /// Bring a volume online.
     Online {
         /// Name of the volume.
@@ -212,6 +219,14 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             let change = api()?.order("POST", &action("volumes", &name, "move", no_wait), &order)?;
             ensure!(change.changed, "{} already owns {name}", order.to);
             Ok(())
+        }
+        VolumeCommand::Evacuate { name, options } => {
+            options.run(&api()?, &path("volumes", &name, "/evacuate"), |result| {
+                format!(
+                    "moved {} files; no VM or resource uses {name} any more",
+                    result["moved"].as_array().map_or(0, Vec::len)
+                )
+            })
         }
         VolumeCommand::Online { name } => switch(&name, "start"),
         VolumeCommand::Offline { name } => switch(&name, "stop"),

@@ -18,20 +18,29 @@ pub(super) fn file((from, source): (&Volume, &VolumePath), to: &Volume, path: &V
         ..problem
     })?;
     let (size, original) = (content.limit(), content.into_inner());
-    create(to, path, &original, |copy| {
-        let mut buffer = vec![0; IO_BYTES];
-        let mut at = 0;
-        while let Some(start) = next_data(&original, at)?.filter(|start| *start < size) {
-            let end = rustix::fs::seek(&original, SeekFrom::Hole(start))?.min(size);
-            for offset in (start..end).step_by(IO_BYTES) {
-                let piece = &mut buffer[..usize::try_from(end - offset).unwrap_or(IO_BYTES).min(IO_BYTES)];
-                original.read_exact_at(piece, offset)?;
-                copy.write_all_at(piece, offset)?;
-            }
-            at = end.max(start + 1);
+    create(to, path, &original, |copy| data(&original, copy, size, |_, _| Ok(())))
+}
+
+/// Copies all but the holes. `copied` gets the end and the length of each piece.
+pub(super) fn data(
+    original: &File,
+    copy: &File,
+    size: u64,
+    mut copied: impl FnMut(u64, u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut buffer = vec![0; IO_BYTES];
+    let mut at = 0;
+    while let Some(start) = next_data(original, at)?.filter(|start| *start < size) {
+        let end = rustix::fs::seek(original, SeekFrom::Hole(start))?.min(size);
+        for offset in (start..end).step_by(IO_BYTES) {
+            let piece = &mut buffer[..usize::try_from(end - offset).unwrap_or(IO_BYTES).min(IO_BYTES)];
+            original.read_exact_at(piece, offset)?;
+            copy.write_all_at(piece, offset)?;
+            copied(offset + piece.len() as u64, piece.len() as u64)?;
         }
-        copy.set_len(size)
-    })
+        at = end.max(start + 1);
+    }
+    copy.set_len(size)
 }
 
 fn next_data(file: &File, from: u64) -> io::Result<Option<u64>> {

@@ -12,12 +12,14 @@ mod open;
 #[cfg(test)]
 mod tests;
 mod uploads;
+mod vm_disks;
 mod vm_restore;
 mod volume;
 
 pub use delete::Usage;
 pub use old_paths::OldPaths;
 pub use open::{NodeOpenFiles, OpenFiles};
+pub use vm_disks::{DiskJob, DiskStep};
 
 use csv_admin::model::{DirectoryQuery, NewUpload, Problem};
 use csv_cluster::db::Resource;
@@ -80,6 +82,8 @@ pub enum Operation {
     CheckOldPaths(OldPaths),
     /// `()`. Checks that the `files` of a VM's snapshot can be restored without harm to the `others`.
     CheckVmRestore { files: Renames, others: Vec<Resource>, volumes: BTreeMap<String, bool> },
+    /// As its [`DiskStep`] says.
+    VmDisks(Box<DiskJob>),
 }
 
 /// Runs the job on standard input.
@@ -145,6 +149,10 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
             &name,
             &renames,
         )?),
+        Operation::VmDisks(job) => {
+            let done = vm_disks::run(&mount_dir, &job, &mut |percent| writeln!(io::stdout(), "{percent}"));
+            done.map(Reply::Json).map_err(|error| Problem::conflict(format!("{error:#}")))
+        }
         Operation::CheckOldPaths(old) => json(old.obstacles(&mount_dir, &name)),
         Operation::CheckVmRestore { files, others, volumes } => json(vm_restore::check(
             &Locator::new(&mount_dir, &volumes, &|_| {}),

@@ -284,7 +284,8 @@ fn machine_images(kind: &str, properties: &Properties) -> Vec<Image> {
         let is_qcow2 = format.or(path.extension().and_then(OsStr::to_str)) == Some("qcow2");
         Image { path, is_qcow2 }
     };
-    properties.iter().filter(|(name, _)| is_disk(name)).map(|(_, value)| image(value)).collect()
+    let images = properties.iter().filter(|(name, _)| is_disk(name)).map(|(_, value)| image(value));
+    images.filter(|image| image.path != Path::new(vm::EMPTY_DRIVE)).collect()
 }
 
 /// The disk images that a libvirt definition names.

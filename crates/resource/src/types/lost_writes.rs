@@ -8,12 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The images of the disks that QEMU's `query-block` reports as failed; `None` if that cannot be determined.
-pub(crate) fn failed_in_qemu(blocks: &Value, images: &[PathBuf]) -> Option<Vec<PathBuf>> {
+/// `images` has them by device.
+pub(crate) fn failed_in_qemu(blocks: &Value, images: &BTreeMap<&str, PathBuf>) -> Option<Vec<PathBuf>> {
     let has_failed = |block: &&Value| block["io-status"].as_str().is_some_and(|status| status != "ok");
-    let image = |block: &Value| {
-        let index: usize = block["inserted"]["node-name"].as_str()?.strip_prefix("disk")?.parse().ok()?;
-        images.get(index).cloned()
-    };
+    let image = |block: &Value| images.get(block["qdev"].as_str()?).cloned();
     let failed: Vec<PathBuf> =
         blocks.as_array()?.iter().filter(has_failed).map(image).collect::<Option<_>>()?;
     (!failed.is_empty()).then_some(failed)
@@ -52,9 +50,9 @@ mod tests {
 
     #[test]
     fn only_failed_disks_are_named_unless_they_are_unknown() {
-        let (images, second) = (["/a", "/b"].map(PathBuf::from), Some(vec![PathBuf::from("/b")]));
-        let block =
-            |node: &str, status: &str| json!({ "inserted": { "node-name": node }, "io-status": status });
+        let images = BTreeMap::from([("disk0", "/a".into()), ("disk1", "/b".into())]);
+        let second = Some(vec![PathBuf::from("/b")]);
+        let block = |node: &str, status: &str| json!({ "qdev": node, "io-status": status });
         let qemu = |other: Value| failed_in_qemu(&json!([{}, block("disk0", "ok"), other]), &images);
         assert_eq!(qemu(block("disk1", "nospace")), second);
         assert_eq!((qemu(block("disk1", "ok")), qemu(block("extra", "failed"))), (None, None));

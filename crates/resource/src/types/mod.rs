@@ -4,12 +4,15 @@ mod application;
 mod balancer;
 pub mod csv;
 mod daemon;
+pub mod devices;
 pub mod disk;
+pub mod disk_move;
 mod fault;
 pub mod files;
 pub mod freeze;
 mod guest_stats;
 pub mod holders;
+pub mod images;
 pub mod ip;
 mod launch;
 mod library;
@@ -92,6 +95,9 @@ pub fn find(kind: &str, library: Option<&Path>) -> Result<Box<dyn ResourceType>,
 /// The feature level from which every node can run a built-in resource with these properties.
 #[must_use]
 pub fn min_level(kind: &str, properties: &std::collections::BTreeMap<String, String>) -> u32 {
+    if kind == csv_types::groups::MACHINE && vm::needs_level_7(properties) {
+        return 7;
+    }
     let is_new_name =
         kind == "NetworkName" && name::LEVEL_6_PROPERTIES.iter().any(|name| properties.contains_key(*name));
     if is_new_name || kind == csv_types::groups::BALANCER { 6 } else { 0 }

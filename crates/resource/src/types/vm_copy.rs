@@ -59,7 +59,7 @@ pub fn state_files(
     if files.is_empty() { Err("it has no writable disk".to_owned()) } else { Ok(files) }
 }
 
-fn nvram_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
+pub(crate) fn nvram_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
     let source = node.children().find_map(|child| child.attribute("file"));
     source.or(node.text()).map(str::trim).filter(|path| node.has_tag_name("nvram") && path.starts_with('/'))
 }
@@ -138,11 +138,14 @@ pub fn clone_definition(text: &str, name: &str, renames: &Renames) -> Result<Str
     edits.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
     let mut text = text.to_owned();
     for (range, value) in edits {
-        let escaped =
-            value.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;").replace('"', "&quot;");
-        text.replace_range(range, &escaped);
+        text.replace_range(range, &escaped(&value));
     }
     Ok(text)
+}
+
+/// A text as the content of an XML element or attribute.
+pub(crate) fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;").replace('"', "&quot;")
 }
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 use super::domain::{Domain, Phase};
 use crate::api::{Failure, Resource};
 use crate::types::freeze::{self, Frozen, Step};
+use crate::types::{devices, disk_move};
 use serde_json::{Value, json};
 
 /// Verbs, with what they do.
-pub(super) const VERBS: [(&str, &str); 19] = [
+pub(super) const VERBS: [(&str, &str); 22] = [
     ("paths", "show the addresses of the display and serial console: {}"),
     ("status", "show the state of the domain: {}"),
     crate::types::guest_stats::VERB,
@@ -17,6 +18,9 @@ pub(super) const VERBS: [(&str, &str); 19] = [
     ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
     freeze::FREEZE,
     freeze::THAW,
+    devices::CHANGE,
+    devices::GROW,
+    disk_move::VERB,
     ("kill", "make the next offline power off the guest immediately: {}"),
     (
         "give-back",
@@ -37,6 +41,9 @@ const BUTTONS: [(&str, &str); 4] =
 
 impl Domain {
     pub(super) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
+        if !["status", "stats", "paths", "kill"].contains(&verb) {
+            disk_move::settle_switch(self)?;
+        }
         if let Some((_, button)) = BUTTONS.iter().find(|(name, _)| *name == verb) {
             if self.phase() != Some(Phase::Running) {
                 return Err(Failure::new("the guest does not run on this node now"));
@@ -56,6 +63,9 @@ impl Domain {
                 let told = |what| self.virsh.ask(&[what, &uuid]).ok().map(|said| said.trim().to_owned());
                 return Ok(json!({ "screen": told("vncdisplay"), "serial": told("ttyconsole") }));
             }
+            "change-device" => return self.change_device(devices::arguments(verb, arguments)?),
+            "grow-disk" => return self.grow_disk(devices::arguments(verb, arguments)?),
+            "move-disk" => return disk_move::run(self, arguments),
             "kill" => self.kills_next = true,
             "give-back" => self.give_back()?,
             "incoming" => return self.incoming(arguments),
@@ -63,6 +73,7 @@ impl Domain {
             "freeze" => return self.with_agent(|frozen, agent| frozen.freeze(agent)),
             "thaw" => return self.with_agent(|frozen, agent| frozen.thaw(agent)),
             "migrate" => {
+                disk_move::refuse_during(self, "migrate the guest")?;
                 self.with_agent(|frozen, agent| frozen.end(agent));
                 return self.migrate(arguments);
             }

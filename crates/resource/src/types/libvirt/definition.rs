@@ -70,7 +70,7 @@ impl Definition {
     }
 }
 
-fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
+pub(super) fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
     node.children().find(|child| child.has_tag_name(name))
 }
 
@@ -180,6 +180,27 @@ pub fn write(path: &Path, text: &str) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(&part, path)?;
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+}
+
+/// Edits the definition at `path`, and stores the result if `is_stored`. An edit is refused if it ties the domain to a node.
+///
+/// # Errors
+/// The edit or its result is refused, or the file cannot be read or written; the former definition is there.
+pub fn edit(
+    path: &Path,
+    mount_dir: &Path,
+    is_stored: bool,
+    edit: impl FnOnce(&str) -> Result<String, String>,
+) -> Result<(), String> {
+    let failed = |error: io::Error| format!("{}: {error}", path.display());
+    // A link is left by a move of the definition.
+    let real = path.canonicalize().map_err(failed)?;
+    let before = fs::read_to_string(&real).map_err(failed)?;
+    let after = edit(&before)?;
+    if Definition::read(&before, mount_dir).is_ok() {
+        Definition::read(&after, mount_dir)?;
+    }
+    if is_stored && after != before { write(&real, &after).map_err(failed) } else { Ok(()) }
 }
 
 #[cfg(test)]

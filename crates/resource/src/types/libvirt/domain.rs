@@ -18,6 +18,7 @@ use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
 use crate::api::{Context, EventLevel, Failure, Resource};
 use crate::processes::{self, Identity};
+use crate::types::disk_move::{self, Job};
 use crate::types::freeze::Frozen;
 use crate::types::keep;
 use crate::types::lost_writes;
@@ -81,6 +82,12 @@ pub(super) struct Here {
     /// The files that these disks have replaced since the guest started.
     #[serde(default)]
     pub(super) superseded: Superseded,
+    /// The disk move in progress.
+    #[serde(default)]
+    pub(super) moving: Option<Job>,
+    /// The definition that the guest was started from, or the path that it has been moved to since.
+    #[serde(default)]
+    pub(super) definition: Option<std::path::PathBuf>,
 }
 
 /// See the module's text.
@@ -102,12 +109,12 @@ pub(super) struct Domain {
     followed: Option<Revision>,
     /// Its disks. While they stay the same the volume is not accessed, since it may be paused.
     followed_disks: Option<Disks>,
-    hanging: Bounded,
+    pub(super) hanging: Bounded,
 }
 
 impl Domain {
-    pub(super) fn open(name: &str, context: Context, settings: Settings, place: Place) -> Domain {
-        let here = context.saved().map(serde_json::from_value).and_then(|here| {
+    pub(super) fn open(name: &str, context: Context, mut settings: Settings, place: Place) -> Domain {
+        let here: Option<Here> = context.saved().map(serde_json::from_value).and_then(|here| {
             let senseless = |error: &serde_json::Error| {
                 let text =
                     format!("the domain state saved by the previous resource host is invalid: {error}");
@@ -115,6 +122,11 @@ impl Domain {
             };
             here.inspect_err(senseless).ok()
         });
+        if let Some(path) =
+            here.iter().filter(|here| here.phase != Phase::Off).find_map(|here| here.definition.clone())
+        {
+            settings.definition = path;
+        }
         Domain {
             virsh: Virsh::new(&context, name, place),
             frozen: Frozen::open(&context.node().run_dir, name),
@@ -172,8 +184,9 @@ impl Domain {
         let path = self.settings.definition.clone();
         let mount_dir = self.context.node().mount_dir.clone();
         let shown = path.display().to_string();
-        let read = move || Ok(std::fs::read_to_string(path));
-        let text = self.hanging.long(&self.context, "reading the domain's definition", read)?;
+        let read = move || Ok((disk_move::moved_to(&path), std::fs::read_to_string(path)));
+        let (moved, text) = self.hanging.long(&self.context, "reading the domain's definition", read)?;
+        self.settings.definition = moved.unwrap_or_else(|| self.settings.definition.clone());
         let text = text.map_err(|error| {
             Failure::NotHere(format!("the domain's definition {shown} cannot be read on this node: {error}"))
         })?;
@@ -197,6 +210,8 @@ impl Domain {
             sent: None,
             disks: Sources::new(),
             superseded: Superseded::default(),
+            moving: None,
+            definition: Some(self.settings.definition.clone()),
         })
     }
 
@@ -235,6 +250,9 @@ impl Domain {
     }
 
     fn start(&mut self) -> Result<(), Failure> {
+        let path = self.settings.definition.clone();
+        let settle = move || super::mirror::settle_moves(&path);
+        self.settings.definition = self.hanging.long(&self.context, "checking the domain's disks", settle)?;
         let definition = self.definition()?;
         let (path, disks) = (self.settings.definition.clone(), definition.disks.clone());
         let check = move || Ok(live::check_current(&path, &disks));
@@ -268,9 +286,18 @@ impl Domain {
 
     /// Durably stores the disks that the running guest uses in the definition; see [`live`].
     pub(super) fn follow_disks(&mut self) -> Result<(), Failure> {
+        // The definition must not name the target of a move that could still be revoked.
+        disk_move::settle_switch(self)?;
+        self.follow_settled_disks()
+    }
+
+    pub(super) fn follow_settled_disks(&mut self) -> Result<(), Failure> {
         let here = self.here()?.clone();
         let revision = self.virsh.revision(&here.domain);
-        let disks = Disks::read(&self.virsh.live_definition(&here.uuid)?).map_err(Failure::Failed)?;
+        let mut disks = Disks::read(&self.virsh.live_definition(&here.uuid)?).map_err(Failure::Failed)?;
+        if let Some(job) = &here.moving {
+            disks = disks.without_mirror_to(&job.plan.target);
+        }
         if self.followed_disks.as_ref().is_some_and(|followed| followed.same_files(&disks)) {
             self.followed = revision;
             return Ok(());
@@ -361,8 +388,9 @@ impl Domain {
     }
 
     /// Moves what somebody has changed in libvirt to the definition on the volume, so that it counts on every node.
-    fn follow_changes(&mut self) {
-        if self.is_given_back() {
+    pub(super) fn follow_changes(&mut self) {
+        // A definition that is being moved is followed afterwards.
+        if self.is_given_back() || disk_move::is_switching(self) {
             return;
         }
         match self.take_definition() {
@@ -427,6 +455,7 @@ impl Domain {
         if self.phase() != Some(Phase::Running) {
             return Err(Failure::new("the domain does not run here"));
         }
+        disk_move::refuse_during(self, "return the guest to libvirt")?;
         // What somebody has changed goes back with it.
         self.follow_changes();
         self.follow_disks()?;
@@ -540,7 +569,7 @@ impl Domain {
                 Err(Failure::new("the guest's kernel panicked; see its console for details"))
             }
             ("paused", "watchdog") => Err(Failure::new("the guest hangs and was stopped by its watchdog")),
-            ("paused", "I/O error") => {
+            ("paused", "I/O error") if !disk_move::is_switching(self) => {
                 let live = self.virsh.live_definition(uuid).ok().and_then(|text| Disks::read(&text).ok());
                 let sources = live.map_or(self.here()?.disks.clone(), |live| live.sources());
                 let errors = self.virsh.ask(&["domblkerror", uuid]).unwrap_or_default();
@@ -641,7 +670,7 @@ impl Resource for Domain {
             return self.end();
         }
         // It can neither write what it has nor be waited for.
-        if let Err(lost) = self.look() {
+        if let Err(lost) = self.look().and_then(|_| disk_move::settle(self)) {
             self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
         } else {
             self.follow_disks_or_warn();

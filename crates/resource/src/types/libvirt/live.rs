@@ -7,7 +7,7 @@
 //! libvirt cannot be made to wait for this, so a node may die first. Two checks then refuse the start ([`check_current`]): a marker
 //! file exists for as long as a block job can pivot, and a snapshot leaves an overlay that is newer than its base and the definition.
 
-use super::definition;
+use super::definition::{self, child};
 use crate::types::vm::backing_file;
 use csv_types::mount_point::may_be_same;
 use roxmltree::{Document, Node};
@@ -93,10 +93,6 @@ pub(super) struct Disks {
     end: Option<usize>,
 }
 
-fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
-    node.children().find(|child| child.has_tag_name(name))
-}
-
 fn source(node: Node<'_, '_>) -> Option<String> {
     let source = child(node, "source")?;
     ["file", "dev", "name", "volume"].iter().find_map(|key| source.attribute(*key)).map(str::to_owned)
@@ -133,6 +129,18 @@ impl Disks {
 
     pub(super) fn sources(&self) -> Sources {
         self.by_target.iter().map(|(target, disk)| (target.clone(), disk.source.clone())).collect()
+    }
+
+    pub(super) fn is_mirroring_to(&self, target: &Path) -> bool {
+        self.by_target.values().any(|disk| disk.mirror.as_deref().map(Path::new) == Some(target))
+    }
+
+    /// Omits the block job of a disk move, which needs no marker: its outcome is recorded on the volume.
+    pub(super) fn without_mirror_to(mut self, target: &Path) -> Disks {
+        for disk in self.by_target.values_mut() {
+            disk.mirror.take_if(|mirror| Path::new(mirror) == target);
+        }
+        self
     }
 
     /// Do both use the same files?

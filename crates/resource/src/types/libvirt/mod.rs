@@ -7,6 +7,7 @@
 //! | `virsh` | asking libvirt, its log, and QEMU's process |
 //! | `domain` | the state, and the entry points |
 //! | `live` | keeps the definition on the disks that the guest writes |
+//! | `xml`, `hotplug`, `mirror` | changes of devices, and disk moves |
 //! | `moves` | live migration |
 //! | `control`, `stats` | verbs |
 //!
@@ -44,21 +45,25 @@
 mod control;
 mod definition;
 mod domain;
+mod hotplug;
 mod inodes;
 mod live;
+mod mirror;
 mod moves;
 mod stats;
 #[cfg(test)]
 mod tests;
 mod virsh;
+mod xml;
 
 use super::settings::{Properties, flag, number, optional, path, required, text, words};
 use crate::api::{Context, Failure, Form, Resource, ResourceType, Spec, TypeInfo};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use definition::{Definition, write};
+pub use definition::{Definition, edit, write};
 pub use virsh::{CONFIG, GRAMMAR, SHARED_KEY};
+pub use xml::{changed, devices, moved};
 
 /// How nodes reach each other's libvirt, unless the resource says otherwise. ssh must not ask anything.
 const URI: &str = "qemu+ssh://NODE/system?no_tty=1";

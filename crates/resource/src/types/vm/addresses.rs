@@ -82,16 +82,15 @@ impl Addresses {
     /// The addresses of all devices of `config`. Those in `kept` stay, if they are valid.
     pub(crate) fn assign(config: &Config, kept: &Addresses) -> Addresses {
         let mut all = Addresses::default();
-        let disks = || config.disk_names.iter().zip(&config.disks);
-        let on = |bus| disks().filter(|(_, disk)| disk.bus == bus).map(|(name, _)| name.clone()).collect();
+        let on = |bus| config.drives().filter(|(_, on)| *on == bus).map(|(name, _)| name.clone()).collect();
         all.number(Kind::Scsi, on(Bus::Scsi), config, kept);
         all.number(Kind::Sata, on(Bus::Sata), config, kept);
         all.number(Kind::Mac, config.nic_names.clone(), config, kept);
         // In the order of the command line.
         let mut pci = vec!["rng".to_owned()];
-        pci.extend(disks().any(|(_, disk)| disk.bus == Bus::Scsi).then(|| "scsi".to_owned()));
-        for (name, disk) in disks() {
-            let device = match disk.bus {
+        pci.extend(config.has_scsi().then(|| "scsi".to_owned()));
+        for (name, bus) in config.drives() {
+            let device = match bus {
                 Bus::Virtio => Some(name.clone()),
                 Bus::Sata => all.get(Kind::Sata, name).map(|port| format!("ahci{}", port / SATA_PORTS)),
                 Bus::Scsi => None,

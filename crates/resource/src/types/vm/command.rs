@@ -280,19 +280,24 @@ impl Args<'_> {
     }
 
     fn disks(&mut self, opened: Vec<Vec<Layer>>) {
-        let disks = &self.config.disks;
-        if disks.iter().any(|disk| disk.bus == Bus::Scsi) {
+        let config = self.config;
+        if config.has_scsi() {
             self.add(["-device", &format!("virtio-scsi-pci,id=scsi{}", self.slot("scsi"))]);
         }
-        let mut controllers = std::collections::BTreeSet::new();
-        for (index, (disk, layers)) in disks.iter().zip(opened).enumerate() {
-            let (node, name) = (format!("disk{index}"), &self.config.disk_names[index]);
-            let blockdev = self.blockdev(disk, layers, &node);
-            self.add(["-blockdev", &blockdev.to_string()]);
+        let (mut controllers, mut opened) = (std::collections::BTreeSet::new(), opened.into_iter());
+        for (index, (name, bus)) in config.drives().enumerate() {
+            let (node, disk) = (format!("disk{index}"), config.disks.get(index));
+            let mut drive = String::new();
+            if let Some((disk, layers)) = disk.zip(opened.next()) {
+                let mut blockdev =
+                    image_node(disk, layers, false, |layer| self.file(layer.file, &layer.path));
+                blockdev["node-name"] = node.clone().into();
+                self.add(["-blockdev", &blockdev.to_string()]);
+                drive = format!("drive={node},");
+            }
             // A request that fails stops the guest, which goes on with the same request once its storage is back.
-            let common =
-                format!("drive={node},id={node}-device,bootindex={},werror=stop,rerror=stop", index + 1);
-            let device = match disk.bus {
+            let common = format!("{drive}id={node}-device,bootindex={},werror=stop,rerror=stop", index + 1);
+            let device = match bus {
                 // A thread of its own, so that neither another disk nor the monitor holds it up.
                 Bus::Virtio => {
                     self.add(["-object", &format!("iothread,id={node}-thread")]);
@@ -300,7 +305,7 @@ impl Args<'_> {
                 }
                 Bus::Scsi => {
                     let scsi = self.addresses.get(Kind::Scsi, name).unwrap_or_default();
-                    format!("scsi-hd,bus=scsi.0,scsi-id={scsi},{common}")
+                    format!("{},bus=scsi.0,scsi-id={scsi},{common}", scsi_driver(disk))
                 }
                 Bus::Sata => {
                     let sata = self.addresses.get(Kind::Sata, name).unwrap_or_default();
@@ -309,43 +314,12 @@ impl Args<'_> {
                         let slot = self.slot(&format!("ahci{controller}"));
                         self.add(["-device", &format!("ich9-ahci,id=ahci{controller}{slot}")]);
                     }
-                    // ATA has no read-only disks.
-                    let kind = if disk.readonly { "ide-cd" } else { "ide-hd" };
+                    let kind = if disk.is_none_or(Disk::is_cd) { "ide-cd" } else { "ide-hd" };
                     format!("{kind},bus=ahci{controller}.{port},{common}")
                 }
             };
             self.add(["-device", &device]);
         }
-    }
-
-    /// An image, past the node's page cache: another node must see at once what was written, and a power cut must lose nothing
-    /// that the guest was told is written.
-    fn blockdev(&mut self, disk: &Disk, layers: Vec<Layer>, node: &str) -> Value {
-        let cache = json!({ "direct": true, "no-flush": false });
-        let mut whole = Value::Null;
-        // What it is based on comes first, and is never written.
-        for (index, layer) in layers.into_iter().enumerate().rev() {
-            let readonly = disk.readonly || index > 0;
-            let driver = if layer.is_block_device { "host_device" } else { "file" };
-            // The kernel ends an asynchronous read at the size that it knows. Images of QEMU's own format grow, and after a migration
-            // they have done so on another node.
-            let aio = if layer.format == Format::Raw { "native" } else { "threads" };
-            // Zeros that may be unmapped would make holes in an attached image, which cannot be attached again then.
-            let discard = if layer.is_block_device { "ignore" } else { "unmap" };
-            let mut image = json!({
-                "driver": layer.format.name(), "read-only": readonly, "discard": discard, "cache": cache,
-                "file": {
-                    "driver": driver, "filename": self.file(layer.file, &layer.path), "read-only": readonly, "locking": "on",
-                    "aio": aio, "discard": discard, "cache": cache,
-                },
-            });
-            if layer.format == Format::Qcow2 {
-                image["backing"] = whole;
-            }
-            whole = image;
-        }
-        whole["node-name"] = node.into();
-        whole
     }
 
     fn cards(&mut self, taps: Vec<OwnedFd>) {
@@ -361,9 +335,10 @@ impl Args<'_> {
             let (mac, slot) = (nic.mac(&self.node.cluster_id, self.name, number), self.slot(name));
             self.add(["-netdev", &netdev]);
             // No boot from the network, whose program would have to be of one size on all nodes.
+            let driver = nic.driver();
             self.add([
                 "-device",
-                &format!("virtio-net-pci,id=nic{index}-device,netdev=nic{index},mac={mac},romfile={slot}"),
+                &format!("{driver},id=nic{index}-device,netdev=nic{index},mac={mac},romfile={slot}"),
             ]);
         }
     }
@@ -407,8 +382,47 @@ impl Args<'_> {
     }
 }
 
+/// The device for a SCSI disk, or for an empty CD drive.
+pub(crate) fn scsi_driver(disk: Option<&Disk>) -> &'static str {
+    if disk.is_none_or(Disk::is_cd) { "scsi-cd" } else { "scsi-hd" }
+}
+
+/// An image, past the node's page cache: another node must see at once what was written, and a power cut must lose nothing
+/// that the guest was told is written. `give` hands each file to QEMU, the last one first, and returns its name there.
+pub(crate) fn image_node(
+    disk: &Disk,
+    layers: Vec<Layer>,
+    stays_thick: bool,
+    mut give: impl FnMut(Layer) -> String,
+) -> Value {
+    let cache = json!({ "direct": true, "no-flush": false });
+    let mut whole = Value::Null;
+    // What it is based on comes first, and is never written.
+    for (index, layer) in layers.into_iter().enumerate().rev() {
+        let (readonly, format) = (disk.readonly || index > 0, layer.format);
+        let driver = if layer.is_block_device { "host_device" } else { "file" };
+        // The kernel ends an asynchronous read at the size that it knows. Images of QEMU's own format grow, and after a migration
+        // they have done so on another node.
+        let aio = if format == Format::Raw { "native" } else { "threads" };
+        // Zeros that may be unmapped would make holes in an attached image, which cannot be attached again then.
+        let discard = if layer.is_block_device || stays_thick { "ignore" } else { "unmap" };
+        let mut image = json!({
+            "driver": format.name(), "read-only": readonly, "discard": discard, "cache": cache,
+            "file": {
+                "driver": driver, "filename": give(layer), "read-only": readonly, "locking": "on",
+                "aio": aio, "discard": discard, "cache": cache,
+            },
+        });
+        if format == Format::Qcow2 {
+            image["backing"] = whole;
+        }
+        whole = image;
+    }
+    whole
+}
+
 /// Could QEMU open the device? One that is not root gets at it by the device's group.
-fn may_use(device: &Path, as_root: bool) -> bool {
+pub(super) fn may_use(device: &Path, as_root: bool) -> bool {
     use std::os::unix::fs::MetadataExt;
     const GROUP_READ_WRITE: u32 = 0o060;
     let meta = std::fs::File::options().read(true).write(true).open(device).and_then(|file| file.metadata());

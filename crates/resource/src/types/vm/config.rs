@@ -1,7 +1,7 @@
 //! Properties of a virtual machine, read.
 
 use super::addresses::{ADDRESSES, Addresses};
-use super::disk::Disk;
+use super::disk::{Bus, Disk, empty_drive};
 use super::edit::{self, PREVIOUS_NVRAM, PREVIOUS_SAVED_STATE};
 use super::nic::Nic;
 use super::{screen, stable};
@@ -9,6 +9,10 @@ use crate::types::settings::{Properties, flag, number, path, text};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// The property that gives a VM a SCSI controller although it has no SCSI disk.
+pub const HOTPLUG: &str = "hotplug";
+/// The default of the property `qemu`.
+pub(crate) const QEMU: &str = "qemu-system-x86_64";
 /// Disks and cards of one machine.
 const NUMBERED_MAX: usize = 16;
 /// Default of `migration_ports`: QEMU's and libvirt's usual range.
@@ -58,6 +62,9 @@ pub(crate) struct Config {
     /// The property of each disk, and of each network card.
     pub(crate) disk_names: Vec<String>,
     pub(crate) nic_names: Vec<String>,
+    /// The CD drives without a CD, by property. They are not among `disks`.
+    pub(crate) empty_drives: Vec<(String, Bus)>,
+    pub(crate) hotplug: bool,
     /// The recorded addresses only; see [`Addresses::assign`].
     pub(crate) addresses: Addresses,
     pub(crate) previous_nvram: Vec<PathBuf>,
@@ -100,8 +107,12 @@ impl Config {
     /// # Errors
     /// What is wrong, in words that name the property.
     pub(crate) fn read(properties: &Properties) -> Result<Config, String> {
-        let (mut disks, mut disk_names) = (Vec::new(), Vec::new());
+        let (mut disks, mut disk_names, mut empty_drives) = (Vec::new(), Vec::new(), Vec::new());
         for (name, value) in numbered(properties, "disk")? {
+            if let Some(bus) = empty_drive(name, value)? {
+                empty_drives.push((name.to_owned(), bus));
+                continue;
+            }
             disks.push(Disk::parse(name, value)?);
             disk_names.push(name.to_owned());
         }
@@ -117,6 +128,8 @@ impl Config {
             disks,
             disk_names,
             nic_names,
+            empty_drives,
+            hotplug: flag(properties, HOTPLUG, false),
             addresses: Addresses::parse(text(properties, ADDRESSES).unwrap_or_default())?,
             previous_nvram: edit::paths(properties, PREVIOUS_NVRAM)?,
             previous_states: edit::paths(properties, PREVIOUS_SAVED_STATE)?,
@@ -154,11 +167,26 @@ impl Config {
             bandwidth_mib: number(properties, "migration_bandwidth_mib", 0),
             downtime_ms: number(properties, "migration_downtime_ms", 300),
             ports: ports(properties)?,
-            qemu: text(properties, "qemu").unwrap_or("qemu-system-x86_64").to_owned(),
+            qemu: text(properties, "qemu").unwrap_or(QEMU).to_owned(),
             extra_args: split_arguments(text(properties, "extra_args").unwrap_or_default())?,
         };
         config.fits_together()?;
         Ok(config)
+    }
+
+    /// The disk of that property.
+    pub(crate) fn disk(&self, name: &str) -> Option<&Disk> {
+        self.disks.get(self.disk_names.iter().position(|known| known == name)?)
+    }
+
+    /// The property and bus of each disk, and then of each empty CD drive.
+    pub(crate) fn drives(&self) -> impl Iterator<Item = (&String, Bus)> {
+        let empty = self.empty_drives.iter().map(|(name, bus)| (name, *bus));
+        self.disk_names.iter().zip(self.disks.iter().map(|disk| disk.bus)).chain(empty)
+    }
+
+    pub(crate) fn has_scsi(&self) -> bool {
+        self.hotplug || self.drives().any(|(_, bus)| bus == Bus::Scsi)
     }
 
     /// Does the guest's screen ask for a password? Whoever reaches a port, any user of the node too, would have the keyboard.

@@ -5,7 +5,7 @@ use super::config::OfflineAction;
 use super::machine::Machine;
 use super::running::{Phase, QUICK};
 use crate::api::{EventLevel, Failure};
-use crate::types::freeze;
+use crate::types::{devices, disk_move, freeze};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -16,7 +16,7 @@ use std::time::Duration;
 const QMP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Verbs, with what they do.
-pub(crate) const VERBS: [(&str, &str); 23] = [
+pub(crate) const VERBS: [(&str, &str); 26] = [
     ("status", "show the VM's state and hardware: {}"),
     crate::types::guest_stats::VERB,
     ("pause", "pause the guest's CPUs; the resource stays online: {}"),
@@ -29,6 +29,9 @@ pub(crate) const VERBS: [(&str, &str); 23] = [
     ("kill", "make the next offline power off the guest immediately: {}"),
     freeze::FREEZE,
     freeze::THAW,
+    devices::CHANGE,
+    devices::GROW,
+    disk_move::VERB,
     ("discard-saved", "discard the saved state, so that the next start is a cold boot: {}"),
     ("screendump", "write a screenshot (PPM; needs vnc): {path}"),
     ("qmp", "run a QEMU monitor (QMP) command unchanged: {execute, arguments}"),
@@ -47,7 +50,13 @@ pub(crate) const VERBS: [(&str, &str); 23] = [
 
 impl Machine {
     pub(crate) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
+        if !["status", "stats", "paths", "kill"].contains(&verb) {
+            disk_move::settle_switch(self)?;
+        }
         match verb {
+            "change-device" => self.change_device(&devices::arguments(verb, arguments)?),
+            "grow-disk" => self.grow_disk(devices::arguments(verb, arguments)?),
+            "move-disk" => disk_move::run(self, arguments),
             "status" => self.tell_status(),
             "stats" => super::stats::collect(self, self.online_running()?),
             "paths" => Ok(self.tell_paths()),
@@ -96,6 +105,7 @@ impl Machine {
             "qmp" => self.raw(arguments),
             "incoming" => self.incoming(arguments),
             "migrate" => {
+                disk_move::refuse_during(self, "migrate the guest")?;
                 self.frozen.end(freezer(self.place.agent()));
                 self.migrate(arguments)
             }
@@ -132,7 +142,7 @@ impl Machine {
     }
 
     /// A QEMU whose guest is here, not one that waits for a guest or has sent it away.
-    fn online_running(&self) -> Result<&super::running::Running, Failure> {
+    pub(super) fn online_running(&self) -> Result<&super::running::Running, Failure> {
         let running = self.running()?;
         match running.phase {
             Phase::Running => Ok(running),

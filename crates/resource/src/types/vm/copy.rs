@@ -15,7 +15,7 @@ pub(crate) fn state_files(properties: &Properties) -> Result<(Vec<PathBuf>, Vec<
     Ok((disks, variables.filter(|_| config.firmware != Firmware::Bios).collect()))
 }
 
-fn join_commas(parts: impl Iterator<Item = String>) -> String {
+pub(super) fn join_commas(parts: impl Iterator<Item = String>) -> String {
     parts.map(|part| part.replace(',', ",,")).collect::<Vec<_>>().join(",")
 }
 

@@ -5,6 +5,7 @@
 
 use super::qcow2;
 use crate::api::Failure;
+use crate::types::devices::{LIMIT_MAX, is_named_qcow2};
 use crate::types::mounts::Volumes;
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
@@ -40,6 +41,32 @@ pub(crate) enum Bus {
     Sata,
 }
 
+/// Stands in the place of the path for a CD drive without a CD.
+pub const EMPTY: &str = "none";
+
+/// The most that a guest may read and write together, per second.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub(crate) iops: Option<u64>,
+    pub(crate) mibps: Option<u64>,
+}
+
+fn limit(name: &str, key: &str, text: &str) -> Result<Option<u64>, String> {
+    let number = text.parse().ok().filter(|number| (1..=LIMIT_MAX).contains(number));
+    number.map(Some).ok_or_else(|| format!("{name}: {key} takes 1 to {LIMIT_MAX}, not \"{text}\""))
+}
+
+/// The bus of the CD drive that the property `name` describes, if that drive is empty.
+pub(crate) fn empty_drive(name: &str, text: &str) -> Result<Option<Bus>, String> {
+    let parts = split_commas(text.trim());
+    match Vec::from_iter(parts.iter().map(String::as_str)).as_slice() {
+        [EMPTY] | [EMPTY, "bus=sata"] => Ok(Some(Bus::Sata)),
+        [EMPTY, "bus=scsi"] => Ok(Some(Bus::Scsi)),
+        [EMPTY, ..] => Err(format!("{name} is an empty CD drive, whose only option is bus=sata|scsi")),
+        _ => Ok(None),
+    }
+}
+
 /// A disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Disk {
@@ -51,6 +78,9 @@ pub(crate) struct Disk {
     pub(crate) readonly: bool,
     /// QEMU gets a block device for it where that can be done.
     pub(crate) attach: bool,
+    /// It has `media=cdrom`, which a read-only SATA disk does not need.
+    pub(crate) is_scsi_cd: bool,
+    pub(crate) limits: Limits,
 }
 
 /// Takes `a,b=c` apart at single commas; two commas stand for one.
@@ -80,8 +110,7 @@ impl Disk {
         if !path.starts_with('/') {
             return Err(format!("{name} must begin with the absolute path of an image, not \"{path}\""));
         }
-        let qcow2 = Path::new(&path).extension().is_some_and(|extension| extension == "qcow2");
-        let format = if qcow2 { Format::Qcow2 } else { Format::Raw };
+        let format = if is_named_qcow2(Path::new(&path)) { Format::Qcow2 } else { Format::Raw };
         let mut disk = Disk {
             path: PathBuf::from(path),
             format,
@@ -89,6 +118,8 @@ impl Disk {
             bus: Bus::Virtio,
             readonly: false,
             attach: true,
+            is_scsi_cd: false,
+            limits: Limits::default(),
         };
         for part in parts {
             disk.format_given |= part.starts_with("format=");
@@ -102,16 +133,31 @@ impl Disk {
                 "readonly=off" => disk.readonly = false,
                 "attach=auto" => disk.attach = true,
                 "attach=off" => disk.attach = false,
+                "media=cdrom" => disk.is_scsi_cd = true,
+                iops if iops.starts_with("iops=") => {
+                    disk.limits.iops = limit(name, "iops", &iops["iops=".len()..])?
+                }
+                mibps if mibps.starts_with("mibps=") => {
+                    disk.limits.mibps = limit(name, "mibps", &mibps["mibps=".len()..])?;
+                }
                 other => {
                     return Err(format!(
                         "{name} does not accept \"{other}\" after the path; valid options are \
-                         format=raw|qcow2, bus=virtio|scsi|sata, readonly=on|off and attach=auto|off \
+                         format=raw|qcow2, bus=virtio|scsi|sata, readonly=on|off, attach=auto|off, media=cdrom, iops=N and mibps=N \
                          (double any comma in the path)"
                     ));
                 }
             }
         }
+        if disk.is_scsi_cd && (disk.bus != Bus::Scsi || !disk.readonly) {
+            return Err(format!("{name}: media=cdrom needs bus=scsi and readonly=on"));
+        }
         Ok(disk)
+    }
+
+    pub(crate) fn is_cd(&self) -> bool {
+        // ATA has no read-only disks.
+        self.is_scsi_cd || self.bus == Bus::Sata && self.readonly
     }
 
     /// Opens the image, and those that it is based on, as QEMU is to have them. May hang with its storage. A block device that
@@ -288,7 +334,9 @@ mod tests {
                 format_given: false,
                 bus: Bus::Scsi,
                 readonly: true,
-                attach: true
+                attach: true,
+                is_scsi_cd: false,
+                limits: Limits::default(),
             }
         );
         assert_eq!(Disk::parse("disk", "/a/b.qcow2").unwrap().format, Format::Qcow2);
@@ -309,6 +357,8 @@ mod tests {
             bus: Bus::Virtio,
             readonly: false,
             attach: true,
+            is_scsi_cd: false,
+            limits: Limits::default(),
         };
         assert!(matches!(disk(Format::Raw).open(false), Err(Failure::NotHere(_))));
         std::fs::write(&path, b"").unwrap();
@@ -332,6 +382,8 @@ mod tests {
             bus: Bus::Virtio,
             readonly: false,
             attach: true,
+            is_scsi_cd: false,
+            limits: Limits::default(),
         };
         std::fs::write(&top, qcow2::header("middle", Some("qcow2"), 0)).unwrap();
         assert!(matches!(disk.open(false), Err(Failure::NotHere(text)) if text.contains("middle")));
@@ -375,6 +427,8 @@ mod tests {
                 bus: Bus::Virtio,
                 readonly,
                 attach: true,
+                is_scsi_cd: false,
+                limits: Limits::default(),
             };
             disk.open(allowed).map(|layers| layers[0].is_block_device)
         };

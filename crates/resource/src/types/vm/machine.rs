@@ -5,9 +5,10 @@ use super::attach::{Choice, attach};
 use super::command::{self, Hardware, Place, Start};
 use super::config::{Config, OfflineAction};
 use super::disk::Layer;
+use super::drives::Drives;
 use super::inodes;
 use super::monitor::Monitor;
-use super::nic::{self, Link};
+use super::nic::{self, Link, Tap};
 use super::pending;
 use super::preflight;
 use super::process::{Process, User, leftovers, log_tail};
@@ -16,6 +17,7 @@ use super::running::{Halted, Phase, Running, tidy};
 use super::stable;
 use super::watch::Watch;
 use crate::api::{Context, EventLevel, Failure, Resource, Spec};
+use crate::types::disk_move::{self, Job};
 use crate::types::freeze::Frozen;
 use crate::types::keep;
 use crate::types::lost_writes;
@@ -59,6 +61,13 @@ pub(crate) struct Saved {
     volumes: Volumes,
     #[serde(default)]
     last_failure: Option<String>,
+    /// Absent in what earlier releases kept, whose guests have the drives of their command line.
+    #[serde(default)]
+    drives: Option<Drives>,
+    #[serde(default)]
+    moving: Option<Job>,
+    #[serde(default)]
+    is_target_attached: bool,
 }
 
 /// See the module.
@@ -129,12 +138,15 @@ impl Machine {
             phase: running.phase,
             volumes: running.volumes.clone(),
             last_failure: self.last_failure.clone(),
+            drives: Some(running.drives.clone()),
+            moving: running.moving.clone(),
+            is_target_attached: running.is_target_attached,
         });
         saved.map_or_else(|| self.context.save(None), |saved| keep(&self.context, &saved))
     }
 
     /// Keeps a new phase. That its QEMU is here is kept already, so a failure is only told.
-    fn remember_phase(&self) {
+    pub(super) fn remember_phase(&self) {
         if let Err(failure) = self.remember() {
             self.context.event(EventLevel::Error, &failure.to_string());
         }
@@ -209,9 +221,20 @@ impl Machine {
         Ok(if Config::read(&found).is_ok() { found } else { self.configured.properties.clone() })
     }
 
-    fn launch_or_litter(&mut self, hardware: Option<Hardware>, start: Start) -> Result<(), Failure> {
+    /// The hardware of a guest that is about to start. The target of a migration leaves disk moves to its source.
+    fn prepare(&mut self, hardware: Option<Hardware>, start: Start) -> Result<Hardware, Failure> {
         let mut hardware = hardware.unwrap_or_else(|| command::hardware(&self.configured));
-        self.configure(&mut hardware)?;
+        if start != Start::Incoming {
+            let config = self.config_of(&hardware)?;
+            let settle = move || super::mirror::settle_moves(&config);
+            hardware.properties =
+                Some(self.hanging.long(&self.context, "checking the VM's images", settle)?);
+        }
+        self.configure(&mut hardware).map(|()| hardware)
+    }
+
+    fn launch_or_litter(&mut self, hardware: Option<Hardware>, start: Start) -> Result<(), Failure> {
+        let mut hardware = self.prepare(hardware, start)?;
         self.attached.clear();
         let user = self.user(&hardware);
         self.make_place(user)
@@ -219,7 +242,11 @@ impl Machine {
         let mut opened =
             preflight::check(&self.config, &hardware, start, user, &self.context, &mut self.hanging)?;
         opened.disks = self.attach_disks(std::mem::take(&mut opened.disks), &mut hardware, start)?;
-        opened.taps = self.taps().map(|(tap, _)| nic::open_tap(&tap)).collect::<Result<_, _>>()?;
+        opened.taps = self
+            .taps_of(&self.config)
+            .iter()
+            .map(|tap| nic::open_tap(&tap.name))
+            .collect::<Result<_, _>>()?;
         let volumes = Volumes::below(opened.disks.iter().flatten().map(|layer| &layer.path))?;
         let node = self.context.node();
         let mut line =
@@ -227,10 +254,13 @@ impl Machine {
         let mut saved = Saved {
             pid: 0,
             start_ticks: 0,
-            hardware: hardware.clone(),
+            hardware,
             phase: Phase::Starting,
-            volumes: volumes.clone(),
+            volumes,
             last_failure: self.last_failure.clone(),
+            drives: None,
+            moving: None,
+            is_target_attached: false,
         };
         // Before there is a process: from here on a next host looks for one, by its command line.
         keep(&self.context, &saved)?;
@@ -256,18 +286,7 @@ impl Machine {
                 Err(failure) => failure,
             }
         })?;
-        let phase = Phase::Starting;
-        let phase_since = Instant::now();
-        let mut running = Running {
-            monitor,
-            process,
-            watch,
-            hardware,
-            volumes,
-            phase,
-            phase_since,
-            block_devices: OnceLock::new(),
-        };
+        let mut running = self.as_running(monitor, process, watch, saved);
         // The alias "q35" means another machine in another version of QEMU.
         let kind = running.ask("qom-get", json!({ "path": "/machine", "property": "type" }));
         if let Some(kind) = kind.ok().as_ref().and_then(|kind| kind.as_str()) {
@@ -275,7 +294,30 @@ impl Machine {
         }
         self.running = Some(running);
         self.remember_phase();
-        self.lock_screen().and_then(|()| self.attach_cards()).inspect_err(|_| drop(self.end()))
+        let ready = self.lock_screen().and_then(|()| self.attach_cards());
+        ready.and_then(|()| self.running()?.limit_all(&self.config)).inspect_err(|_| drop(self.end()))
+    }
+
+    fn as_running(
+        &self,
+        monitor: Monitor,
+        process: Arc<Process>,
+        watch: Arc<Watch>,
+        saved: Saved,
+    ) -> Running {
+        Running {
+            monitor,
+            process,
+            watch,
+            hardware: saved.hardware,
+            volumes: saved.volumes,
+            phase: saved.phase,
+            phase_since: Instant::now(),
+            block_devices: OnceLock::new(),
+            drives: saved.drives.unwrap_or_else(|| Drives::of(&self.config)),
+            moving: saved.moving,
+            is_target_attached: saved.is_target_attached,
+        }
     }
 
     /// Puts block devices in the place of images, and notes in `hardware` of which, and which files the images are.
@@ -349,14 +391,14 @@ impl Machine {
         }
     }
 
-    /// Names of the taps, each with its bridge.
-    fn taps(&self) -> impl Iterator<Item = (String, &str)> {
+    pub(super) fn taps_of(&self, config: &Config) -> Vec<Tap> {
         let node = self.context.node();
-        self.config.nics.iter().enumerate().filter_map(move |(index, card)| {
+        let tap = |(index, (card, property)): (usize, (&nic::Nic, &String))| {
             let Link::Bridge(bridge) = &card.link else { return None };
-            let run_dir = node.run_dir.to_string_lossy();
-            Some((nic::tap_name(&node.cluster_id, &self.name, &run_dir, index), bridge.as_str()))
-        })
+            let name = nic::tap_name(&node.cluster_id, &self.name, &node.run_dir.to_string_lossy(), index);
+            Some(Tap { name, property: property.clone(), bridge: bridge.clone(), vlan: card.vlan })
+        };
+        config.nics.iter().zip(&config.nic_names).enumerate().filter_map(tap).collect()
     }
 
     fn lock_screen(&self) -> Result<(), Failure> {
@@ -376,7 +418,7 @@ impl Machine {
     }
 
     fn attach_cards(&self) -> Result<(), Failure> {
-        self.taps().try_for_each(|(tap, bridge)| nic::attach(&self.context, &tap, bridge))
+        self.taps_of(&self.config).iter().try_for_each(|tap| nic::attach(&self.context, tap))
     }
 
     /// Lets the guest of a started QEMU run; from here on the machine is online.
@@ -553,7 +595,11 @@ impl Machine {
     fn retry_storage(&mut self, what: &str) -> Result<(), Failure> {
         let paths: Vec<_> = self.config.disks.iter().map(|disk| disk.path.clone()).collect();
         let blocks = self.running()?.ask("query-block", serde_json::json!({})).unwrap_or_default();
-        let failed = lost_writes::failed_in_qemu(&blocks, &paths).unwrap_or_else(|| paths.clone());
+        let drives = &self.running()?.drives;
+        let devices = self.config.disk_names.iter().zip(&paths);
+        let images =
+            devices.filter_map(|(name, path)| Some((drives.device(name).ok()?, path.clone()))).collect();
+        let failed = lost_writes::failed_in_qemu(&blocks, &images).unwrap_or_else(|| paths.clone());
         lost_writes::check_nothing_lost(&mut self.hanging, failed)?;
         let served = self.hanging.call(READ_LIMIT, "reading the VM's images", move || {
             let read = paths.iter().try_for_each(|path| read_first_block(path));
@@ -613,6 +659,10 @@ impl Machine {
         if self.off {
             return Ok(());
         }
+        // The guest stays paused until the volumes show which file is its disk.
+        if let Err(failure) = disk_move::settle_switch(self) {
+            return if self.running.is_some() { Ok(()) } else { Err(failure) };
+        }
         let status = self.running()?.status()?;
         self.judge(&status)
     }
@@ -640,8 +690,7 @@ impl Resource for Machine {
                     running.watch.end().unwrap_or_else(|| "QEMU has exited".to_owned()),
                 ));
             }
-            let status = running.status()?;
-            return self.judge(&status);
+            return self.look_closely();
         }
         let gone = || Failure::new("the previous resource host left no virtual machine to take over");
         let saved = self.context.saved().ok_or_else(gone)?;
@@ -664,17 +713,8 @@ impl Resource for Machine {
         let connected = self.connect(&process, ADOPT_LIMIT);
         let (monitor, watch) =
             connected.map_err(|error| Failure::new(format!("QEMU (process {}): {error}", process.pid())))?;
-        let mut running = Running {
-            monitor,
-            process,
-            watch,
-            hardware: saved.hardware,
-            volumes: saved.volumes,
-            phase: saved.phase,
-            phase_since: Instant::now(),
-            block_devices: OnceLock::new(),
-        };
-        self.last_failure = saved.last_failure;
+        self.last_failure = saved.last_failure.take();
+        let mut running = self.as_running(monitor, process, watch, saved);
         let status = running.status()?;
         if running.phase == Phase::Starting && status == "running" {
             // The host died between letting it go on and keeping that it does.
@@ -683,7 +723,7 @@ impl Resource for Machine {
         running.watch.quiet(running.phase != Phase::Running);
         self.running = Some(running);
         self.remember_phase();
-        self.judge(&status)
+        self.look_closely()
     }
 
     fn online(&mut self) -> Result<(), Failure> {
@@ -727,7 +767,7 @@ impl Resource for Machine {
             Phase::Running => {}
         }
         // It can neither write what it has nor be saved.
-        if let Err(lost) = running.volumes.check() {
+        if let Err(lost) = running.volumes.check().and_then(|()| disk_move::settle(self)) {
             self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
             self.last_failure = Some(lost.to_string());
             return self.end();

@@ -7,6 +7,7 @@ use super::machine::Machine;
 use super::running::Phase;
 use super::transfer::{self, Transfer};
 use crate::api::{EventLevel, Failure};
+use crate::types::devices::arguments as read;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -144,10 +145,6 @@ fn hour() -> u64 {
 
 fn half_a_minute() -> u64 {
     30_000
-}
-
-fn read<'a, T: Deserialize<'a>>(verb: &str, arguments: &'a Value) -> Result<T, Failure> {
-    T::deserialize(arguments).map_err(|error| Failure::Config(format!("arguments of \"{verb}\": {error}")))
 }
 
 impl Machine {

@@ -8,6 +8,8 @@
 //! | `command`, `preflight`, `process`, `monitor` | QEMU's command line, what is looked at before, its process, its monitor |
 //! | `watch`, `agent` | what is heard of it: events, its end, the guest's agent |
 //! | `machine`, `control`, `stats` | entry points and verbs |
+//! | `change`, `hotplug`, `drives`, `mirror` | changes of devices, and disk moves |
+//! | `cpu` | the CPU model of a new VM |
 //! | `transfer`, `save`, `migrate` | sending the guest to a file or another node |
 //!
 //! # What is promised
@@ -73,17 +75,22 @@
 mod addresses;
 mod agent;
 mod attach;
+mod change;
 mod command;
 mod config;
 mod control;
 mod copy;
+pub mod cpu;
 mod disk;
+mod drives;
 mod edit;
 mod firmware;
 mod foreign;
+mod hotplug;
 mod inodes;
 mod machine;
 mod migrate;
+mod mirror;
 mod monitor;
 mod nic;
 mod pending;
@@ -102,18 +109,41 @@ mod transfer;
 mod watch;
 
 use crate::api::{Context, Failure, Resource, ResourceType, Spec, TypeInfo};
+pub use change::{changed, devices, moved, pluggable_bus};
 use config::Config;
+pub use config::HOTPLUG;
 pub(crate) use copy::{clone_properties, state_files};
+pub use disk::EMPTY as EMPTY_DRIVE;
 pub(crate) use disk::split_commas;
 pub(crate) use edit::{EARLIER_PATHS, kept_files, nvram_path};
 pub use edit::{may_have_edited_disks, preserved_by_edit};
 pub(crate) use migrate::in_uri;
 pub(crate) use pending::SECRET;
 pub use pending::{Difference, differences};
-pub(crate) use qcow2::backing_file;
+pub(crate) use qcow2::{MAGIC as QCOW2_MAGIC, backing_file};
 pub(crate) use save::{metadata_path, saved_properties};
 pub(crate) use screen::PRIVATE_SOCKET;
+pub(crate) use stable::hash as stable_hash;
 use std::collections::BTreeMap;
+
+/// Whether the properties use what only nodes of feature level 7 know.
+pub(crate) fn needs_level_7(properties: &BTreeMap<String, String>) -> bool {
+    Config::read(properties).is_ok_and(|config| {
+        config.hotplug
+            || !config.empty_drives.is_empty()
+            || config.disks.iter().any(|disk| disk.is_scsi_cd || disk.limits != disk::Limits::default())
+            || config.nics.iter().any(|nic| nic.vlan.is_some() || nic.model != super::devices::NIC_MODELS[0])
+    })
+}
+
+/// Checks the backing files of a qcow2 image as a start does, before their data is copied into an image that a guest can read.
+///
+/// # Errors
+/// The image or one of them would be refused.
+pub fn check_backing_files(image: &std::path::Path) -> Result<(), Failure> {
+    let disk = disk::Disk::parse("disk", "/,format=qcow2,readonly=on").map_err(Failure::Config)?;
+    disk::Disk { path: image.to_owned(), ..disk }.open(false).map(drop)
+}
 
 /// The type.
 #[derive(Debug, Clone, Copy, Default)]

@@ -149,7 +149,15 @@ impl Monitor {
     /// # Errors
     /// See [`QmpError`].
     pub(crate) fn add(&self, file: &impl AsFd, limit: Duration) -> Result<u64, QmpError> {
-        let added = self.send("add-fd", json!({}), Some(file), limit)?;
+        self.add_named(file, "", limit)
+    }
+
+    /// As [`Monitor::add`]. QEMU lists the set with `name`.
+    ///
+    /// # Errors
+    /// See [`QmpError`].
+    pub(crate) fn add_named(&self, file: &impl AsFd, name: &str, limit: Duration) -> Result<u64, QmpError> {
+        let added = self.send("add-fd", json!({ "opaque": name }), Some(file), limit)?;
         added["fdset-id"].as_u64().ok_or_else(|| QmpError::Refused("QEMU did not return an fdset ID".into()))
     }
 

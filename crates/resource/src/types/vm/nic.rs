@@ -7,6 +7,7 @@
 use super::disk::split_commas;
 use super::stable;
 use crate::api::{Context, Failure};
+use crate::types::devices::{NIC_MODELS, VLAN_MAX};
 use crate::types::run::Program;
 use nix::libc;
 use std::fs::File;
@@ -39,20 +40,44 @@ pub(crate) enum Link {
 pub(crate) struct Nic {
     pub(crate) link: Link,
     pub(crate) mac: Option<String>,
+    /// One of [`NIC_MODELS`].
+    pub(crate) model: &'static str,
+    /// The bridge puts the guest's untagged frames into this VLAN.
+    pub(crate) vlan: Option<u16>,
+}
+
+/// The tap device of a card.
+#[derive(Debug)]
+pub(crate) struct Tap {
+    pub(crate) name: String,
+    pub(crate) property: String,
+    pub(crate) bridge: String,
+    pub(crate) vlan: Option<u16>,
 }
 
 impl Nic {
     /// Reads the property `name`; `None` for no card.
     pub(crate) fn parse(name: &str, text: &str) -> Result<Option<Nic>, String> {
-        let takes =
-            || format!("{name} takes tap,bridge=NAME[,mac=..], user[,mac=..] or none, not \"{text}\"");
+        let takes = || {
+            format!(
+                "{name} takes tap,bridge=NAME[,vlan=1..{VLAN_MAX}], user or none, and then [,mac=..][,model={}], not \"{text}\"",
+                NIC_MODELS.join("|")
+            )
+        };
         let mut parts = split_commas(text.trim()).into_iter();
         let kind = parts.next().unwrap_or_default();
-        let (mut bridge, mut mac) = (None, None);
+        let (mut bridge, mut mac, mut model, mut vlan) = (None, None, NIC_MODELS[0], None);
         for part in parts {
             match part.split_once('=') {
                 Some(("bridge", value)) if kind == "tap" => bridge = Some(value.to_owned()),
                 Some(("mac", value)) => mac = Some(checked_mac(name, value)?),
+                Some(("model", value)) => {
+                    model = NIC_MODELS.into_iter().find(|known| *known == value).ok_or_else(takes)?
+                }
+                Some(("vlan", value)) if kind == "tap" => {
+                    vlan =
+                        Some(value.parse().ok().filter(|id| (1..=VLAN_MAX).contains(id)).ok_or_else(takes)?);
+                }
                 _ => return Err(takes()),
             }
         }
@@ -65,7 +90,12 @@ impl Nic {
             }
             _ => return Err(takes()),
         };
-        Ok(Some(Nic { link, mac }))
+        Ok(Some(Nic { link, mac, model, vlan }))
+    }
+
+    /// QEMU's name for its model.
+    pub(crate) fn driver(&self) -> &'static str {
+        if self.model == NIC_MODELS[0] { "virtio-net-pci" } else { self.model }
     }
 
     /// Its address: the one given, else one that is the same on every node and at every start.
@@ -104,19 +134,41 @@ pub(crate) fn open_tap(name: &str) -> Result<OwnedFd, Failure> {
     Ok(tun.into())
 }
 
-/// Puts a tap on its bridge and up.
-pub(crate) fn attach(context: &Context, tap: &str, bridge: &str) -> Result<(), Failure> {
-    if !std::path::Path::new("/sys/class/net").join(bridge).join("bridge").exists() {
+/// Puts a tap on its bridge and into its VLAN, and then up, so that no frame reaches another VLAN.
+pub(crate) fn attach(context: &Context, Tap { name: tap, bridge, vlan, .. }: &Tap) -> Result<(), Failure> {
+    let settings = std::path::Path::new("/sys/class/net").join(bridge).join("bridge");
+    if !settings.exists() {
         return Err(Failure::NotHere(format!(
             "this node has no bridge \"{bridge}\" for the virtual machine's network card; create it (ip \
              link add {bridge} type bridge) or specify another"
         )));
     }
+    let setting =
+        |name: &str| std::fs::read_to_string(settings.join(name)).unwrap_or_default().trim().to_owned();
+    if vlan.is_some() && setting("vlan_filtering") != "1" {
+        return Err(Failure::NotHere(format!(
+            "the bridge {bridge} on this node ignores VLANs, so the guest would be in the wrong network; make it \
+             VLAN-aware (ip link set {bridge} type bridge vlan_filtering 1), or remove vlan from the network card"
+        )));
+    }
     let what = format!("the network card could not be added to the bridge {bridge}");
-    Program::new("ip", "iproute2", IP_LIMIT)
-        .args(["link", "set", "dev", tap, "master", bridge, "up"])
-        .succeed(context, &what)
-        .map(drop)
+    let run = |program, args: &[&str]| {
+        Program::new(program, "iproute2", IP_LIMIT)
+            .args(args.iter().copied())
+            .succeed(context, &what)
+            .map(drop)
+    };
+    // Leaving the bridge clears the VLANs that the tap had.
+    run("ip", &["link", "set", "dev", tap, "down", "nomaster"])?;
+    run("ip", &["link", "set", "dev", tap, "master", bridge])?;
+    if let Some(vlan) = vlan {
+        let default = setting("default_pvid");
+        if default != "0" {
+            run("bridge", &["vlan", "del", "dev", tap, "vid", &default])?;
+        }
+        run("bridge", &["vlan", "add", "dev", tap, "vid", &vlan.to_string(), "pvid", "untagged"])?;
+    }
+    run("ip", &["link", "set", "dev", tap, "up"])
 }
 
 fn interface_name(name: &str) -> bool {
@@ -145,7 +197,15 @@ mod tests {
     #[test]
     fn cards_are_read() {
         assert_eq!(Nic::parse("nic", "none"), Ok(None));
-        assert_eq!(Nic::parse("nic", "user"), Ok(Some(Nic { link: Link::User, mac: None })));
+        assert_eq!(
+            Nic::parse("nic", "user"),
+            Ok(Some(Nic { link: Link::User, mac: None, model: "virtio", vlan: None }))
+        );
+        let tagged = Nic::parse("nic", "tap,bridge=br0,vlan=4094,model=e1000").unwrap().unwrap();
+        assert_eq!((tagged.vlan, tagged.driver()), (Some(4094), "e1000"));
+        for bad in ["user,vlan=5", "tap,bridge=b,vlan=0", "tap,bridge=b,vlan=4095", "user,model=ne2k"] {
+            assert!(Nic::parse("nic", bad).is_err(), "{bad}");
+        }
         let tap = Nic::parse("nic", "tap,bridge=br0,mac=52:54:00:AA:00:01").unwrap().unwrap();
         assert_eq!(tap.link, Link::Bridge("br0".into()));
         assert_eq!(tap.mac("c", "vm", 0), "52:54:00:aa:00:01");
@@ -157,7 +217,7 @@ mod tests {
 
     #[test]
     fn addresses_are_stable_and_differ() {
-        let nic = Nic { link: Link::User, mac: None };
+        let nic = Nic::parse("nic", "user").unwrap().unwrap();
         assert_eq!(nic.mac("c", "vm", 0), nic.mac("c", "vm", 0));
         assert_ne!(nic.mac("c", "vm", 0), nic.mac("c", "vm", 1));
         assert_ne!(nic.mac("c", "vm", 0), nic.mac("c2", "vm", 0));

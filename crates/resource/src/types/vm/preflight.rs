@@ -143,6 +143,11 @@ pub(crate) fn explain(said: &[String], how: &str) -> Failure {
             "QEMU runs unprivileged and cannot open files on this node; if extra_args needs that, set user=root: {text}"
         ));
     }
+    if has(&["support requested feature"]) {
+        return Failure::NotHere(format!(
+            "this node's CPU lacks features of the VM's CPU model; set cpu to a model that all nodes support: {text}"
+        ));
+    }
     if has(&["KVM", "kvm"]) {
         return Failure::NotHere(format!(
             "KVM does not work on this node; set accelerator=tcg to run without it: {text}"

@@ -64,6 +64,7 @@ impl Process {
         let file = fs::File::options().create(true).append(true).mode(0o600).open(&log);
         let file = file.map_err(|error| failed(&log.display().to_string(), &error))?;
         let again = file.try_clone().map_err(|error| failed("its log", &error))?;
+        let program = installed_name(program);
         if !is_installed(program) {
             return Err(Failure::NotHere(format!(
                 "{program} was not found on this node; install the package qemu-system-x86"
@@ -185,6 +186,16 @@ fn stat(pid: i32) -> Option<(char, u64)> {
     let state = fields.next()?.chars().next()?;
     // Field 22 of proc(5), the state being field 3.
     Some((state, fields.nth(18)?.parse().ok()?))
+}
+
+/// Red Hat's distributions install QEMU only under another name.
+pub(crate) fn installed_name(program: &str) -> &str {
+    const RED_HAT: &str = "/usr/libexec/qemu-kvm";
+    if program == super::config::QEMU && !is_installed(program) && is_installed(RED_HAT) {
+        RED_HAT
+    } else {
+        program
+    }
 }
 
 fn is_installed(program: &str) -> bool {

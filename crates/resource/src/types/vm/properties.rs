@@ -9,6 +9,7 @@ pub(crate) fn info() -> TypeInfo {
     let verbs = super::control::VERBS;
     let mut properties = hardware();
     properties.extend(devices());
+    properties.extend(process());
     properties.extend(behaviour());
     properties.extend(records());
     TypeInfo {
@@ -32,9 +33,10 @@ fn hardware() -> Vec<Property> {
         several(
             "disk",
             None,
-            "disk, disk1, ..: PATH[,format=raw|qcow2][,bus=virtio|scsi|sata][,readonly=on][,attach=off]; \
+            "disk, disk1, ..: PATH[,format=raw|qcow2][,bus=virtio|scsi|sata][,readonly=on][,attach=off][,iops=N][,mibps=N]; \
              PATH is an image (on a cluster volume, where its lock applies to all nodes) or a block \
-             device (see allow_block_devices); double any comma in it. A read-only sata disk is a CD-ROM. \
+             device (see allow_block_devices); double any comma in it. A read-only sata disk is a CD-ROM, and so is a read-only scsi disk with \
+             media=cdrom; none[,bus=sata|scsi] is an empty CD drive. \
              The format defaults to qcow2 for names with that extension, otherwise raw",
         ),
         optional(
@@ -43,6 +45,12 @@ fn hardware() -> Vec<Property> {
             Some("false"),
             "allow a block device as a writable disk; QEMU's locks on it apply to one node only, so only \
              the cluster prevents concurrent writes by two VMs, or by a frozen node that resumes",
+        ),
+        optional(
+            super::HOTPLUG,
+            Form::Bool,
+            Some("false"),
+            "add a SCSI controller, so that disks and CD drives can be added while the guest runs; set for new VMs",
         ),
         optional("memory_mib", number(16, 16 << 20), Some("1024"), "memory, in MiB; 64 KiB less without KVM"),
         optional("cpus", number(1, 512), Some("1"), "number of virtual CPUs"),
@@ -62,8 +70,8 @@ fn hardware() -> Vec<Property> {
             "cpu",
             Form::Text,
             Some("max (tcg), Westmere (kvm)"),
-            "CPU model; the KVM default is supported by every x86-64 server of the last decade, so the VM \
-             can migrate between different CPUs; \"host\" exposes all CPU features and allows migration \
+            "CPU model; a new VM gets the best one that all nodes support with KVM, so that it \
+             can migrate between them; \"host\" exposes all CPU features and allows migration \
              only between identical CPUs",
         ),
     ]
@@ -89,7 +97,8 @@ fn devices() -> Vec<Property> {
         several(
             "nic",
             Some("none"),
-            "nic, nic1, ..: tap,bridge=NAME[,mac=..], user[,mac=..] (outbound only) or none; the default \
+            "nic, nic1, ..: tap,bridge=NAME[,vlan=ID], user (outbound only) or none, and then \
+             [,mac=..][,model=virtio|e1000|e1000e|rtl8139|vmxnet3]; the default \
              MAC address is derived from the cluster and VM names, so it is stable",
         ),
         optional(
@@ -118,6 +127,11 @@ fn devices() -> Vec<Property> {
             Some("false"),
             "add a channel for the QEMU guest agent and monitor its heartbeat",
         ),
+    ]
+}
+
+fn process() -> Vec<Property> {
+    vec![
         optional("qemu", Form::Text, Some("qemu-system-x86_64"), "QEMU executable, by name or path"),
         optional(
             "sandbox",

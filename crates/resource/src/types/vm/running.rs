@@ -1,10 +1,12 @@
 //! A QEMU that is there, and what is asked of it.
 
 use super::command::{Hardware, Place};
+use super::drives::Drives;
 use super::monitor::{Monitor, QmpError};
 use super::process::Process;
 use super::watch::Watch;
 use crate::api::Failure;
+use crate::types::disk_move::Job;
 use crate::types::mounts::Volumes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -63,6 +65,11 @@ pub(crate) struct Running {
     pub(crate) phase_since: Instant,
     /// The first reply to `query-block`. That command blocks QEMU's main loop while a volume stalls, so it is not polled.
     pub(crate) block_devices: OnceLock<Value>,
+    pub(crate) drives: Drives,
+    /// The disk move in progress.
+    pub(crate) moving: Option<Job>,
+    /// QEMU has the target of that move as a block device.
+    pub(crate) is_target_attached: bool,
 }
 
 impl Running {
@@ -200,6 +207,9 @@ mod tests {
             phase,
             phase_since: Instant::now(),
             block_devices: OnceLock::new(),
+            drives: Drives::default(),
+            moving: None,
+            is_target_attached: false,
         }
     }
 

@@ -3,6 +3,7 @@
 use super::addresses::{Addresses, Kind};
 use super::agent;
 use super::config::Config;
+use super::drives::Drives;
 use super::machine::Machine;
 use super::running::Running;
 use crate::api::Failure;
@@ -22,7 +23,7 @@ pub(super) fn collect(machine: &Machine, running: &Running) -> Result<Value, Fai
         let devices = query("query-block")?;
         running.block_devices.get_or_init(|| devices)
     };
-    let disks = disks(&machine.config, devices, &query("query-blockstats")?);
+    let disks = disks(&machine.config, &running.drives, devices, &query("query-blockstats")?);
     guest_stats::reply(running.process.pid(), &disks, &interfaces)
 }
 
@@ -54,12 +55,11 @@ fn bindings(reported: &Value) -> Bindings {
         .collect()
 }
 
-fn disks(config: &Config, devices: &Value, counters: &Value) -> Vec<DiskStats> {
+fn disks(config: &Config, drives: &Drives, devices: &Value, counters: &Value) -> Vec<DiskStats> {
     let mut disks = Vec::new();
-    for (index, (disk, name)) in config.disks.iter().zip(&config.disk_names).enumerate() {
-        let node = format!("disk{index}");
-        let medium = items(devices).map(|device| &device["inserted"]).find(|of| of["node-name"] == node);
-        let counted = items(counters).find(|of| of["node-name"] == node);
+    for (disk, name) in config.disks.iter().zip(&config.disk_names) {
+        let medium = drives.find(name, devices).map(|device| &device["inserted"]);
+        let counted = drives.find(name, counters);
         let counter = |key: &str| counted.and_then(|of| of["stats"][key].as_u64()).unwrap_or_default();
         disks.push(DiskStats {
             name: name.clone(),
@@ -83,14 +83,14 @@ mod tests {
 
     #[test]
     fn disks_are_named_after_their_properties() {
-        let config = Config::read(&properties(&[("disk", "/a"), ("disk7", "/b")])).unwrap();
+        let config = Config::read(&properties(&[("disk", "/a"), ("disk7", "/b,bus=scsi")])).unwrap();
         let devices =
-            json!([{}, { "inserted": { "node-name": "disk1", "image": { "virtual-size": 4096 } } }]);
+            json!([{}, { "qdev": "disk1-device", "inserted": { "image": { "virtual-size": 4096 } } }]);
         let counters = json!([
-            { "node-name": "pflash0", "stats": { "wr_bytes": 1 } },
-            { "node-name": "disk1", "stats": { "wr_bytes": 512 } },
+            { "qdev": "/machine/system.flash0", "stats": { "wr_bytes": 1 } },
+            { "qdev": "disk1-device", "stats": { "wr_bytes": 512 } },
         ]);
-        let found = disks(&config, &devices, &counters);
+        let found = disks(&config, &Drives::of(&config), &devices, &counters);
         let found: Vec<_> =
             found.iter().map(|of| (of.name.as_str(), of.size_bytes, of.written_bytes)).collect();
         assert_eq!(found, [("disk", 0, 0), ("disk7", 4096, 512)]);

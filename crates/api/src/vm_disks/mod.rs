@@ -1,0 +1,191 @@
+//! The devices of a VM of either type, running or stopped: listing them, changing them, and moving their files.
+
+pub(crate) mod moves;
+
+use crate::handlers::resources::is_active;
+use crate::snapshots::{in_helper, readable};
+use crate::{Backend, Result, names};
+use csv_admin::model::{Problem, VmDisk};
+use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceChange, ResourceState};
+use csv_host::files::{DiskJob, DiskStep, Operation};
+use csv_host::request;
+use csv_resource::types::devices::{self, Change, Devices, Growth};
+use csv_resource::types::vm;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// From this feature level on, every node knows the verbs and options that are used here, and revokes a move before a start.
+pub(crate) const DEVICES_LEVEL: u32 = 7;
+/// Allocating a large image takes a while.
+const HELPER_LIMIT_S: u32 = 600;
+
+pub(crate) fn check_level(db: &ClusterDb) -> Result<()> {
+    if db.feature_level >= DEVICES_LEVEL {
+        return Ok(());
+    }
+    let detail =
+        format!("this needs feature level {DEVICES_LEVEL}, but the cluster is at {}", db.feature_level);
+    Err(Problem::new(409, detail, "Upgrade all nodes, then run `csvctl cluster update-level`."))
+}
+
+/// A VM as the database has it at one moment.
+pub(crate) struct Guest<'a> {
+    node: &'a dyn Backend,
+    pub(crate) db: Arc<ClusterDb>,
+    pub(crate) vm: Resource,
+}
+
+impl<'a> Guest<'a> {
+    pub(crate) fn of(node: &'a dyn Backend, db: Arc<ClusterDb>, name: &str) -> Result<Guest<'a>> {
+        let vm = names::machine(&db, name).map_err(Problem::not_found)?.clone();
+        Ok(Guest { node, db, vm })
+    }
+
+    pub(crate) fn fresh(node: &'a dyn Backend, name: &str) -> Result<Guest<'a>> {
+        Guest::of(node, node.fresh_db()?, name)
+    }
+
+    /// For a step that applies to any resource.
+    pub(crate) fn any(node: &'a dyn Backend, db: Arc<ClusterDb>, resource: Resource) -> Guest<'a> {
+        Guest { node, db, vm: resource }
+    }
+
+    /// The same VM after a change.
+    pub(crate) fn again(&self) -> Result<Guest<'a>> {
+        Guest::fresh(self.node, &self.vm.name)
+    }
+
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.vm.kind == names::MACHINE
+    }
+
+    /// False if it is stopped and nothing is about to start it. Fails in any state between.
+    pub(crate) fn is_running(&self) -> Result<bool> {
+        let group = names::group(&self.db, &self.vm.group).map_err(Problem::not_found)?;
+        let is_wanted = group.want_online && self.vm.want_online;
+        if !is_wanted && !is_active(&self.db, &self.vm) {
+            return Ok(false);
+        }
+        let is_moving = matches!(group.state, GroupState::Releasing { .. });
+        if self.vm.status.state == ResourceState::Online && self.db.group_owner_stands(group) && !is_moving {
+            return Ok(true);
+        }
+        let detail = format!("{} is starting, stopping, moving or has failed", self.vm.name);
+        Err(Problem::new(409, detail, "Try again when it is running, or stop it with `csvctl vm stop`."))
+    }
+
+    fn operation(&self, step: DiskStep) -> Operation {
+        let needs_others = matches!(step, DiskStep::Check { .. } | DiskStep::Plan { .. });
+        let others = self.db.resources.values().filter(|other| needs_others && other.name != self.vm.name);
+        let (vm, volumes) = (self.vm.clone(), readable(&self.db));
+        Operation::VmDisks(Box::new(DiskJob { vm, others: others.cloned().collect(), volumes, step }))
+    }
+
+    /// Runs a step that needs the volumes.
+    pub(crate) fn on_volumes<T: DeserializeOwned>(&self, step: DiskStep) -> Result<T> {
+        in_helper(self.node, "", self.operation(step), HELPER_LIMIT_S)
+    }
+
+    fn control(&self, verb: &str, arguments: impl Serialize) -> Result<Value> {
+        self.node.ask(request::Control {
+            resource: self.vm.name.clone(),
+            verb: verb.to_owned(),
+            arguments: json!(arguments),
+        })
+    }
+
+    pub(crate) fn devices(&self) -> Result<Devices> {
+        if self.is_built_in() {
+            vm::devices(&self.vm.properties).map_err(Problem::conflict)
+        } else {
+            self.on_volumes(DiskStep::List)
+        }
+    }
+
+    /// The disks that the guest has now, which differ from the configured ones while changes are pending.
+    pub(crate) fn running_disks(&self) -> Result<Vec<VmDisk>> {
+        if !self.is_running()? {
+            return Ok(Vec::new());
+        }
+        let status = self.node.control(&self.vm.name, crate::guest::STATUS)?;
+        if self.is_built_in() {
+            let properties = serde_json::from_value(status["properties"].clone()).unwrap_or_default();
+            return Ok(vm::devices(&properties).unwrap_or_default().disks);
+        }
+        let sources: BTreeMap<String, String> =
+            serde_json::from_value(status["hardware"]["disks"].clone()).unwrap_or_default();
+        let disk = |(name, path): (String, String)| VmDisk {
+            path: Some(path),
+            ..VmDisk::new(&name, csv_admin::model::DiskKind::Disk)
+        };
+        Ok(sources.into_iter().map(disk).collect())
+    }
+
+    /// The disk with that name or path.
+    pub(crate) fn disk(&self, typed: &str) -> Result<VmDisk> {
+        let disks = self.devices()?.disks;
+        let found = disks
+            .iter()
+            .find(|disk| disk.name.eq_ignore_ascii_case(typed) || disk.path.as_deref() == Some(typed));
+        found.cloned().ok_or_else(|| {
+            let known = names::told(disks.iter().map(|disk| disk.name.as_str()));
+            Problem::not_found(format!("{} has no disk {typed:?}; it has {known}", self.vm.name))
+        })
+    }
+
+    /// Sets the properties that differ in `after`.
+    fn store(&self, after: &BTreeMap<String, String>) -> Result<bool> {
+        let before = &self.vm.properties;
+        let keys = before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key));
+        let properties: BTreeMap<_, _> = keys.map(|key| (key.clone(), after.get(key).cloned())).collect();
+        if properties.is_empty() {
+            return Ok(false);
+        }
+        self.node.order(Command::ResourceSet {
+            name: self.vm.name.clone(),
+            change: ResourceChange { properties, ..Default::default() },
+        })
+    }
+
+    /// Changes the running guest, and then the configuration. Returns a note if the guest gets the change only later.
+    pub(crate) fn change(&self, change: &Change) -> Result<Option<String>> {
+        let name = &self.vm.name;
+        moves::check_idle(&self.db, name)?;
+        let refused = |why| Problem::invalid(format!("cannot change {name}: {why}"));
+        let after = self
+            .is_built_in()
+            .then(|| vm::changed(&self.vm.properties, change))
+            .transpose()
+            .map_err(refused)?;
+        let reply = match self.is_running()? {
+            true => self.control(devices::CHANGE.0, change)?,
+            false if after.is_none() => self.on_volumes(DiskStep::Edit(change.clone()))?,
+            false => Value::Null,
+        };
+        let repeat = |problem| Problem {
+            next: "The guest may have the change already. Repeat the command.".to_owned(),
+            ..problem
+        };
+        after.map(|after| self.store(&after)).transpose().map_err(repeat)?;
+        let later = |why| {
+            format!("the change takes effect at the next cold start (`csvctl vm reboot {name}`): {why}")
+        };
+        Ok(reply["pending"].as_str().map(later))
+    }
+
+    pub(crate) fn grow(&self, disk: VmDisk, size_bytes: u64) -> Result<()> {
+        moves::check_idle(&self.db, &self.vm.name)?;
+        if disk.readonly || disk.kind != csv_admin::model::DiskKind::Disk {
+            return Err(Problem::invalid(format!("{} is not a writable disk, so it cannot grow", disk.name)));
+        }
+        match self.running_disks()?.iter().find(|running| running.path == disk.path) {
+            Some(running) => {
+                self.control(devices::GROW.0, Growth { disk: running.name.clone(), size_bytes }).map(drop)
+            }
+            None => self.on_volumes(DiskStep::Grow { disk, size_bytes }),
+        }
+    }
+}

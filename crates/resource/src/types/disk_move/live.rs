@@ -1,0 +1,281 @@
+//! The part of a move that runs in the VM's resource host.
+//!
+//! QEMU mirrors the disk. For the switch the guest is paused, QEMU pivots to the copy, and the move is committed. Both files are
+//! equal during that pause, so a crash on either side of the commit loses nothing. The guest continues only when it is known that
+//! QEMU has the file that the next start would open.
+
+use super::plan::Plan;
+use super::reached;
+use crate::api::Failure;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// For a step on the volumes. A failover of their coordinator takes less.
+pub(crate) const VOLUME_LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const VERB: (&str, &str) =
+    ("move-disk", "one step of `csvctl vm move-disk`; step=stop ends a move that is stuck: {step, id}");
+
+/// The arguments of the verb.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(tag = "step", rename_all = "kebab-case")]
+pub enum Step {
+    /// Begins to copy, at `mibps` MiB/s unless that is 0.
+    Start { plan: Plan, mibps: u64 },
+    /// Replies with [`Progress`].
+    Poll { id: String },
+    /// Switches the guest to the copy. Replies with `pause_ms`.
+    Switch { id: String },
+    /// Ends the move, or any move without `id`. A switch that has begun is completed.
+    Stop { id: Option<String> },
+}
+
+/// How much has been copied.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    pub done_bytes: u64,
+    pub total_bytes: u64,
+    /// The copy is complete, and gets every further write.
+    pub is_ready: bool,
+}
+
+/// A move in progress. It is kept for the next resource host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub(crate) plan: Plan,
+    /// Set when the switch begins: whether the guest is to be resumed after it.
+    pub(crate) resumes: Option<bool>,
+}
+
+/// What a type of VM provides. Each method may be repeated.
+pub(crate) trait Mirror {
+    fn run_dir(&self) -> &Path;
+    fn job(&self) -> Option<Job>;
+    fn record(&mut self, job: Option<Job>) -> Result<(), Failure>;
+    /// Runs `work` on the volumes, for a bounded time.
+    fn on_volumes(&mut self, plan: &Plan, work: fn(&Plan) -> std::io::Result<bool>) -> Result<bool, Failure>;
+    /// Fails unless the guest runs on the plan's source.
+    fn start(&mut self, plan: &Plan, mibps: u64) -> Result<(), Failure>;
+    /// Fails if the mirror has ended.
+    fn progress(&mut self, plan: &Plan) -> Result<Progress, Failure>;
+    fn is_running(&mut self) -> Result<bool, Failure>;
+    fn set_paused(&mut self, paused: bool) -> Result<(), Failure>;
+    /// Makes the guest use the target.
+    fn pivot(&mut self, plan: &Plan) -> Result<(), Failure>;
+    /// Ends the mirror if there is one. Returns true if the guest uses the target.
+    fn end_mirror(&mut self, job: &Job) -> Result<bool, Failure>;
+    /// Records the target as the guest's file.
+    fn follow(&mut self, plan: &Plan) -> Result<(), Failure>;
+    /// Finishes what can wait until the guest runs again, such as closing the file that it does not use.
+    fn release(&mut self) -> Result<(), Failure>;
+    /// Powers the guest off, so that it is restarted.
+    fn abandon(&mut self, why: &str) -> Result<(), Failure>;
+}
+
+/// Runs the verb.
+pub(crate) fn run(vm: &mut impl Mirror, arguments: &Value) -> Result<Value, Failure> {
+    match crate::types::devices::arguments(VERB.0, arguments)? {
+        Step::Start { plan, mibps } => start(vm, plan, mibps).map(|()| json!({})),
+        Step::Poll { id } => {
+            job_of(vm, &id).and_then(|job| vm.progress(&job.plan)).map(|progress| json!(progress))
+        }
+        Step::Switch { id } => switch(vm, &id),
+        Step::Stop { id } => {
+            if vm.job().is_some_and(|job| id.is_none_or(|id| id == job.plan.id)) {
+                settle(vm)?;
+            }
+            Ok(json!({}))
+        }
+    }
+}
+
+/// Refuses `what` while a disk is being moved.
+pub(crate) fn refuse_during(vm: &impl Mirror, what: &str) -> Result<(), Failure> {
+    vm.job().map_or(Ok(()), |Job { plan, .. }| {
+        Err(Failure::new(format!(
+            "cannot {what} while {} is being moved; wait for the move, or cancel its task",
+            plan.configured.display()
+        )))
+    })
+}
+
+fn job_of(vm: &impl Mirror, id: &str) -> Result<Job, Failure> {
+    let job = vm.job().filter(|job| job.plan.id == id);
+    job.ok_or_else(|| Failure::new("the guest was stopped or restarted during the copy"))
+}
+
+fn check_open(vm: &mut impl Mirror, plan: &Plan) -> Result<(), Failure> {
+    let is_open = vm.on_volumes(plan, Plan::is_open)?;
+    is_open.then_some(()).ok_or_else(|| Failure::new("the move was revoked, or one of its files was removed"))
+}
+
+fn start(vm: &mut impl Mirror, plan: Plan, mibps: u64) -> Result<(), Failure> {
+    refuse_during(vm, "move another file")?;
+    check_open(vm, &plan)?;
+    // A guest that was migrated while it was paused holds no locks on its images.
+    if !vm.is_running()? {
+        return Err(Failure::new("the guest is paused; resume it or stop it first"));
+    }
+    vm.record(Some(Job { plan: plan.clone(), resumes: None }))?;
+    vm.start(&plan, mibps).inspect_err(|_| drop(settle(vm)))
+}
+
+fn switch(vm: &mut impl Mirror, id: &str) -> Result<Value, Failure> {
+    let plan = job_of(vm, id)?.plan;
+    if !vm.progress(&plan)?.is_ready {
+        return Err(Failure::new("the copy is not complete"));
+    }
+    // Most of the copy becomes durable here, so that the pause is short.
+    vm.on_volumes(&plan, |plan| std::fs::File::open(&plan.target)?.sync_all().map(|()| true))?;
+    check_open(vm, &plan)?;
+    let resumes = Some(vm.is_running()?);
+    vm.record(Some(Job { plan: plan.clone(), resumes }))?;
+    let began = Instant::now();
+    let pivoted =
+        vm.set_paused(true).inspect(|()| reached(vm.run_dir(), "paused")).and_then(|()| vm.pivot(&plan));
+    reached(vm.run_dir(), "pivoted");
+    let ended = conclude(vm);
+    let pause_ms = began.elapsed().as_secs_f64() * 1000.0;
+    ended.and_then(|()| close(vm)).and(pivoted).map(|()| json!({ "pause_ms": pause_ms.round() }))
+}
+
+/// Ends the move in progress, on the file that QEMU has. After an error the guest stays paused, and this must be repeated.
+pub(crate) fn settle(vm: &mut impl Mirror) -> Result<(), Failure> {
+    if vm.job().is_some() { conclude(vm).and_then(|()| close(vm)) } else { Ok(()) }
+}
+
+/// Whether a switch has begun and is not settled.
+pub(crate) fn is_switching(vm: &impl Mirror) -> bool {
+    vm.job().is_some_and(|job| job.resumes.is_some())
+}
+
+/// Settles a switch that was interrupted. Until this has succeeded, the guest must not run.
+pub(crate) fn settle_switch(vm: &mut impl Mirror) -> Result<(), Failure> {
+    if is_switching(vm) { settle(vm) } else { Ok(()) }
+}
+
+fn conclude(vm: &mut impl Mirror) -> Result<(), Failure> {
+    let Some(job) = vm.job() else { return Ok(()) };
+    if vm.end_mirror(&job)? {
+        if !vm.on_volumes(&job.plan, Plan::commit)? {
+            let why = format!("the move of {} was revoked during its switch", job.plan.configured.display());
+            vm.abandon(&why)?;
+            return Err(Failure::Failed(why));
+        }
+        reached(vm.run_dir(), "committed");
+        vm.follow(&job.plan)?;
+    }
+    if job.resumes == Some(true) { vm.set_paused(false) } else { Ok(()) }
+}
+
+fn close(vm: &mut impl Mirror) -> Result<(), Failure> {
+    vm.release()?;
+    vm.record(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::plan::tests::plan;
+    use super::super::{Outcome, settle_before_start};
+    use super::*;
+    use std::path::PathBuf;
+
+    /// A guest that writes a number whenever it can, in a host that dies after a given number of calls.
+    struct Guest {
+        job: Option<Job>,
+        file: PathBuf,
+        mirror: Option<PathBuf>,
+        is_paused: bool,
+        written: u32,
+        calls_left: usize,
+    }
+
+    impl Guest {
+        fn call(&mut self) -> Result<(), Failure> {
+            if !self.is_paused {
+                self.written += 1;
+                for file in [&self.file].into_iter().chain(&self.mirror) {
+                    std::fs::write(file, self.written.to_string()).unwrap();
+                }
+            }
+            self.calls_left = self.calls_left.checked_sub(1).ok_or(Failure::Cancelled)?;
+            Ok(())
+        }
+    }
+
+    impl Mirror for Guest {
+        fn run_dir(&self) -> &Path {
+            &self.file
+        }
+        fn job(&self) -> Option<Job> {
+            self.job.clone()
+        }
+        fn record(&mut self, job: Option<Job>) -> Result<(), Failure> {
+            self.call().map(|()| self.job = job)
+        }
+        fn on_volumes(
+            &mut self,
+            plan: &Plan,
+            work: fn(&Plan) -> std::io::Result<bool>,
+        ) -> Result<bool, Failure> {
+            self.call().map(|()| work(plan).unwrap())
+        }
+        fn start(&mut self, plan: &Plan, _: u64) -> Result<(), Failure> {
+            self.call().map(|()| self.mirror = Some(plan.target.clone()))
+        }
+        fn progress(&mut self, _: &Plan) -> Result<Progress, Failure> {
+            self.call().map(|()| Progress { is_ready: self.mirror.is_some(), ..Progress::default() })
+        }
+        fn is_running(&mut self) -> Result<bool, Failure> {
+            self.call().map(|()| !self.is_paused)
+        }
+        fn set_paused(&mut self, paused: bool) -> Result<(), Failure> {
+            self.call().map(|()| self.is_paused = paused)
+        }
+        fn pivot(&mut self, _: &Plan) -> Result<(), Failure> {
+            self.call().map(|()| self.file = self.mirror.take().unwrap())
+        }
+        fn end_mirror(&mut self, job: &Job) -> Result<bool, Failure> {
+            self.call().map(|()| self.mirror = None).map(|()| self.file == job.plan.target)
+        }
+        fn follow(&mut self, _: &Plan) -> Result<(), Failure> {
+            self.call()
+        }
+        fn release(&mut self) -> Result<(), Failure> {
+            self.call()
+        }
+        fn abandon(&mut self, _: &str) -> Result<(), Failure> {
+            panic!("nothing has revoked the move")
+        }
+    }
+
+    #[test]
+    fn no_write_is_lost_wherever_the_host_or_the_node_dies() {
+        let mut outcomes = std::collections::BTreeSet::new();
+        for (calls_left, node_dies) in (0..20).flat_map(|calls| [(calls, false), (calls, true)]) {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("disk");
+            std::fs::write(&file, "0").unwrap();
+            let plan = plan("disk", &file, &dir.path().join("to"));
+            plan.prepare().unwrap();
+            let mut guest = Guest { job: None, file, mirror: None, is_paused: false, written: 0, calls_left };
+            let steps = [Step::Start { plan: plan.clone(), mibps: 0 }, Step::Switch { id: plan.id.clone() }];
+            let finished = steps.iter().all(|step| run(&mut guest, &json!(step)).is_ok());
+            if node_dies {
+                settle_before_start(&plan.source).unwrap();
+            } else {
+                guest.calls_left = usize::MAX;
+                run(&mut guest, &json!(Step::Stop { id: None })).unwrap();
+                assert!(!guest.is_paused && guest.job.is_none());
+            }
+            let outcome = plan.decide().unwrap();
+            plan.clean_up(outcome).unwrap();
+            let image = if outcome == Outcome::Committed { &plan.target } else { &plan.source };
+            assert_eq!(std::fs::read_to_string(image).unwrap(), guest.written.to_string(), "{calls_left}");
+            assert!(node_dies || guest.file == *image);
+            outcomes.insert((finished, outcome == Outcome::Committed));
+        }
+        assert_eq!(outcomes, [(false, false), (false, true), (true, true)].into());
+    }
+}
