@@ -11,7 +11,7 @@ export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
-.PHONY: help deps build console install install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
+.PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
 .PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -23,7 +23,7 @@ help:
 	@echo "  make console        Build only the web console, in target/console"
 	@echo "  make man            Generate the csvctl manual pages, in out/man"
 	@echo "  make reference      Generate docs/reference and docs/openapi.json from the code"
-	@echo "  make deb, make rpm  Build a package, in out/"
+	@echo "  make deb, make rpm  Build the packages, in out/"
 	@echo "  make install        Install binaries, systemd units and documentation under DESTDIR"
 	@echo "Test"
 	@echo "  make test           Run the quick suite: format, lints, unit tests and the main end-to-end tests"
@@ -85,11 +85,15 @@ PERLDIR ?= $(PREFIX)/share/perl5
 CONSOLEDIR := $(PREFIX)/share/cockpit/csvfs
 # Whose names PAM's common rules have: debian or redhat.
 PAM_STYLE ?= $(if $(wildcard /etc/pam.d/common-auth),debian,redhat)
-install: install-docs
+install: install-node install-proxmox
+
+install-proxmox:
+	install -D -m 644 packaging/proxmox/CsvfsPlugin.pm $(DESTDIR)$(PERLDIR)/PVE/Storage/Custom/CsvfsPlugin.pm
+
+install-node: install-docs
 	install -d $(addprefix $(DESTDIR),$(PREFIX)/bin $(LIBEXECDIR) $(UNITDIR)/ClusterStorage-.mount.d /etc/csv \
 		/etc/multipath/conf.d /etc/pam.d $(PREFIX)/lib/sysusers.d $(CONSOLEDIR) $(PREFIX)/share/csvfs \
-		$(PREFIX)/lib/udev/rules.d $(PREFIX)/share/man/man1 $(PREFIX)/share/bash-completion/completions \
-		$(PERLDIR)/PVE/Storage/Custom)
+		$(PREFIX)/lib/udev/rules.d $(PREFIX)/share/man/man1 $(PREFIX)/share/bash-completion/completions)
 	install -m 755 $(addprefix target/release/,$(PROGRAMS)) $(DESTDIR)$(LIBEXECDIR)
 	ln -sf $(LIBEXECDIR)/csvctl $(DESTDIR)$(PREFIX)/bin/csvctl
 	install -m 644 packaging/*.service $(DESTDIR)$(UNITDIR)
@@ -97,7 +101,6 @@ install: install-docs
 	install -m 644 packaging/*.rules $(DESTDIR)$(PREFIX)/lib/udev/rules.d
 	install -D -m 644 packaging/needrestart.conf $(DESTDIR)/etc/needrestart/conf.d/csvfs.conf
 	install -m 644 packaging/multipath.conf $(DESTDIR)/etc/multipath/conf.d/csvfs.conf
-	install -m 644 packaging/proxmox/CsvfsPlugin.pm $(DESTDIR)$(PERLDIR)/PVE/Storage/Custom
 	test -e $(DESTDIR)/etc/csv/csv.toml || install -m 644 packaging/csv.toml $(DESTDIR)/etc/csv
 	test -e $(DESTDIR)/etc/pam.d/csvfs || install -m 644 packaging/pam.$(PAM_STYLE) $(DESTDIR)/etc/pam.d/csvfs
 	install -m 644 packaging/sysusers.conf $(DESTDIR)$(PREFIX)/lib/sysusers.d/csvfs.conf
@@ -277,7 +280,8 @@ test-vm: build
 # Debian with systemd, multipath and libvirt, set up by the commands of docs/quick-start.md.
 test-hosts: deb rpm test-build
 	@scripts/deps.sh guests hosts || echo "test-hosts: what the hosts need cannot be installed here"
-	CSV_PACKAGE=$(CURDIR)/$$(ls out/csvfs_*.deb | tail -n 1) CSV_RPM=$(CURDIR)/$$(ls out/csvfs-*.rpm | tail -n 1) $(SUDO) \
+	CSV_PACKAGE=$(CURDIR)/$$(ls out/csvfs_*.deb | tail -n 1) CSV_RPM=$(CURDIR)/$$(ls out/csvfs-*.rpm | tail -n 1) \
+		CSV_PLUGIN_PACKAGE=$(CURDIR)/$$(ls out/csvfs-proxmox_*.deb | tail -n 1) $(SUDO) \
 		$(CARGO) test --workspace --test hosts -- --nocapture --test-threads=1
 
 # The last commit with feature level 4. UPGRADE_FROM=7fcfdc8 is the last one before level 3.

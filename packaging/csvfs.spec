@@ -17,9 +17,9 @@ node if it loses its storage path. The included cluster engine provides membersh
 and live migration.
 
 %install
-make -C %{source_dir} install DESTDIR=%{buildroot} PAM_STYLE=redhat
-# Proxmox VE and needrestart belong to Debian.
-rm -r %{buildroot}/usr/share/perl5 %{buildroot}/etc/needrestart
+make -C %{source_dir} install-node DESTDIR=%{buildroot} PAM_STYLE=redhat
+# needrestart belongs to Debian.
+rm -r %{buildroot}/etc/needrestart
 
 %files
 %dir /etc/csv

@@ -8,11 +8,11 @@ mkdir -p out
 case ${1:-} in
     deb)
         scripts/deps.sh deb
-        rm -f out/csvfs_*.deb
+        rm -f out/csvfs_*.deb out/csvfs-proxmox_*.deb
         dpkg-buildpackage --build=binary --no-sign --no-pre-clean
-        mv ../csvfs_*.deb out/
+        mv ../csvfs_*.deb ../csvfs-proxmox_*.deb out/
         rm -f ../csvfs_*.buildinfo ../csvfs_*.changes
-        lintian --fail-on error,warning out/csvfs_*.deb
+        lintian --fail-on error,warning out/csvfs_*.deb out/csvfs-proxmox_*.deb
         ;;
     rpm)
         scripts/deps.sh rpm

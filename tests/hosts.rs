@@ -34,8 +34,9 @@ use std::time::{Duration, Instant};
 
 /// A command on an emulated host.
 const COMMAND_LIMIT: Duration = Duration::from_secs(600);
-/// What the page calls the package.
-const PACKAGE: &str = "csvfs_0.1.0-1_amd64.deb";
+/// The variable that names each package, and the package's file name in the manual.
+const PACKAGES: [(&str, &str); 2] =
+    [("CSV_PACKAGE", "csvfs_0.1.0-1_amd64.deb"), ("CSV_PLUGIN_PACKAGE", "csvfs-proxmox_0.1.0-1_all.deb")];
 /// An emulated machine stands still now and then.
 const SETTINGS: [&str; 3] = ["start_timeout_ms 120000", "lease_ms 60000", "heartbeat_misses 50"];
 /// Most lines that a host may need, by the page.
@@ -98,7 +99,7 @@ fn take_commands(rig: &Rig) {
 
 fn run(rig: &Rig) -> anyhow::Result<()> {
     for host in &rig.nodes {
-        give_package(host, "CSV_PACKAGE", PACKAGE)?;
+        PACKAGES.iter().try_for_each(|(variable, name)| give_package(host, variable, name))?;
     }
     set_up(rig)?;
     let wanted = std::env::var("CSV_TEST_PARTS").ok();
@@ -167,6 +168,9 @@ fn look(rig: &Rig) -> anyhow::Result<()> {
         let ways = host.sh("multipath -ll | grep -c 'active ready running'")?;
         anyhow::ensure!(ways.trim() == "2", "{} has {} ways", host.name, ways.trim());
         looks_taken(host)?;
+        has_proxmox_plugin(host)?;
+        // The image had Samba before csvfs, so the package must leave it enabled.
+        host.sh("systemctl is-enabled smbd.service")?;
     }
     let removal = rig.nodes[0].start("apt-get remove -y csvfs", COMMAND_LIMIT)?.wait()?;
     let said = removal.stdout + &removal.stderr;
@@ -174,6 +178,14 @@ fn look(rig: &Rig) -> anyhow::Result<()> {
         !removal.status.success() && said.contains("csvctl cluster leave"),
         "apt removes csvfs while a volume is mounted: {said}"
     );
+    Ok(())
+}
+
+/// The plugin is installed, and belongs to its own package.
+fn has_proxmox_plugin(host: &Vm) -> anyhow::Result<()> {
+    let file = "/usr/share/perl5/PVE/Storage/Custom/CsvfsPlugin.pm";
+    let owner = host.sh(&format!("test -f {file} && dpkg-query --search {file}"))?;
+    anyhow::ensure!(owner.starts_with("csvfs-proxmox: "), "on {}, the plugin belongs to {owner}", host.name);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 
 use super::libvirt::Guest;
 use super::linux_guest::LinuxGuest;
-use super::{give_package, start_typed, type_page};
+use super::{give_package, has_proxmox_plugin, start_typed, type_page};
 use anyhow::{Context as _, bail, ensure};
 use csv_tests::guest::channel::Running;
 use csv_tests::guest::net::Network;
@@ -206,6 +206,9 @@ const BEFORE: &str = "CSV_PACKAGE_BEFORE";
 fn go_back(host: &Vm) -> anyhow::Result<()> {
     give_package(host, BEFORE, "before.deb")?;
     start_typed(host, "apt install --reinstall --allow-downgrades ./before.deb")?.ok()?;
+    // An earlier package may contain the plugin itself. It then gets the file back, so that the upgrade has to move it again.
+    host.sh("dpkg-deb --field /csv/own/before.deb Pre-Depends | grep -q csvfs-proxmox ||
+        { dpkg --purge csvfs-proxmox && dpkg --install /csv/own/before.deb; }")?;
     host.sh("csvctl volume renew Volume1").map(drop)
 }
 
@@ -229,6 +232,7 @@ pub(crate) fn update(rig: &Rig) -> anyhow::Result<()> {
         guest.hold_back()?;
         let before = pids(host)?;
         type_while_all_write(rig, host, &install)?;
+        has_proxmox_plugin(host)?;
         let (csvd, csvfs) = pids(host)?;
         ensure!(csvd != before.0, "{}: the old csvd runs on", host.name);
         ensure!(csvfs == before.1, "{}: csvfs was started anew", host.name);
