@@ -3,7 +3,7 @@ package PVE::Storage::Custom::CsvfsPlugin;
 # A cluster volume as a storage of Proxmox VE. To Proxmox it is a directory that all nodes share, so DirPlugin handles
 # images, qcow2 snapshots, templates and backups. This file knows what is different: where the volume is, when it is
 # there, that it may keep whoever asks waiting while its coordinator changes, and that raw images can have snapshots
-# and clones (see RawImage at the end).
+# and clones (see RawImage below) and be attached as block devices (see Attachments at the end).
 #
 # Proxmox's pvestatd calls activate_storage() and status() every ten seconds, one storage after the other, so neither
 # of them may wait for a volume that is silent.
@@ -33,6 +33,7 @@ use constant ANSWER_S => 0.5;
 use constant MOUNT_S => 5;
 
 use constant RAW_IMAGE => __PACKAGE__ . '::RawImage';
+use constant ATTACHMENTS => __PACKAGE__ . '::Attachments';
 
 # Tests put others in their place.
 our $VOLUMES = '/ClusterStorage';
@@ -124,6 +125,7 @@ sub activate_storage {
 sub status {
     my ($class, $storeid, $scfg, $cache) = @_;
 
+    ATTACHMENTS->new($scfg)->release_idle_in_background();
     my $space = ask($scfg) // last_answer($scfg) // return undef;
     my ($block, $total, $available, $free) = @$space;
     return ($total * $block, $available * $block, ($total - $free) * $block, 1);
@@ -136,11 +138,19 @@ sub qemu_blockdev_options {
     my $file = $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, $machine, $options, @more);
     return $file if !$scfg->{'csvfs-attach'} || !can_be_attached($volname) || $options->{'snapshot-name'};
 
-    # Both ends of a migration have it, and Proxmox itself sees to it that a guest runs once.
-    my $said = eval { csvctl_disk('attach', '--shared', $file->{filename}) } // '';
-    return { driver => 'host_device', filename => $1 } if $said =~ m!^(/dev/mapper/\S+)$!m;
+    my $device = eval { ATTACHMENTS->new($scfg)->attach($file->{filename}) };
+    return { driver => 'host_device', filename => $device } if $device;
     warn "$storeid:$volname is used as a file: $@";
     return $file;
+}
+
+# Proxmox calls this before it gives the image's file to qemu-img, which a leftover device would lock out.
+sub activate_volume {
+    my ($class, $storeid, $scfg, @more) = @_;
+
+    eval { ATTACHMENTS->new($scfg)->release_idle(); 1 }
+        or warn "storage '$storeid': cannot detach unused disks; see `csvctl disk list`: $@";
+    return $class->SUPER::activate_volume($storeid, $scfg, @more);
 }
 
 sub deactivate_volume {
@@ -278,7 +288,7 @@ sub rename_volume {
     my ($class, $scfg, $storeid, $volname, @more) = @_;
 
     if (my $image = $class->raw_image($scfg, $volname)) {
-        attempt("reassign $storeid:$volname", sub { $image->check_no_snapshots() });
+        attempt("reassign $storeid:$volname", sub { $image->check_no_snapshots(); $class->detach($scfg, $volname) });
     }
     return $class->SUPER::rename_volume($scfg, $storeid, $volname, @more);
 }
@@ -287,7 +297,8 @@ sub create_base {
     my ($class, $storeid, $scfg, $volname, @more) = @_;
 
     if (my $image = $class->raw_image($scfg, $volname)) {
-        attempt("convert $storeid:$volname to a template", sub { $image->check_no_snapshots() });
+        my $prepare = sub { $image->check_no_snapshots(); $class->detach($scfg, $volname) };
+        attempt("convert $storeid:$volname to a template", $prepare);
     }
     return $class->SUPER::create_base($storeid, $scfg, $volname, @more);
 }
@@ -406,6 +417,10 @@ sub numbers {
 
 sub wait_for_mount {
     my ($storeid, $scfg, $cache) = @_;
+
+    die "storage '$storeid': csvfs is not installed on this node; install it, or limit the storage to the csvfs nodes with"
+        . " `pvesm set $storeid --nodes NODES`\n"
+        if !-x $CSVCTL;
 
     # pvestatd asks for all storages with one $cache: where no volume is mounted, it waits for the first one only.
     my $limit_s = $cache->{'csvfs-waited'}++ ? 0 : MOUNT_S;
@@ -639,6 +654,141 @@ sub csvctl {
     my @capture = (outfunc => sub { $output .= "$_[0]\n" }, errfunc => sub { $errors .= ($_[0] =~ s/^csvctl: //r) . "\n" });
     eval { PVE::Tools::run_command([$CSVCTL, @$arguments], @capture, @options); 1 } or die $errors || $@;
     return $output;
+}
+
+# The block devices that this plugin has attached for one volume on this node.
+#
+# A device holds QEMU's locks on its image for the whole cluster. Proxmox does not call deactivate_volume() after
+# `qm showcmd`, a clone of a running guest or a hot unplug, so devices that no process has open are detached here.
+#
+# Each device has a record file; one that an administrator has attached has none, and is left alone. QEMU may open a
+# device minutes after it was attached, so the attaching process adds a claim to the record. The claim ends when that
+# process exits, when the device is seen open, or after CLAIM_S.
+package PVE::Storage::Custom::CsvfsPlugin::Attachments;
+
+use Fcntl qw(:flock);
+use JSON::PP qw(decode_json);
+use POSIX ();
+
+# Limits the claims of Proxmox's long-lived API workers. Far longer than the start of a guest with huge pages.
+use constant CLAIM_S => 3600;
+# udev opens a new device briefly, so that an open one is taken for QEMU's only after this time.
+use constant PROBE_S => 30;
+
+my $DEVICE_NAME = qr/csvfs-[^\s\/]+/;
+
+sub new {
+    my ($class, $scfg) = @_;
+
+    my ($volume) = (PVE::Storage::Custom::CsvfsPlugin::mounted_as($scfg))[0] =~ m/\A(.+)\z/s;
+    return bless({ directory => "$KEPT/$volume~attached" }, $class);
+}
+
+# Returns the path of the device.
+sub attach {
+    my ($self, $image) = @_;
+
+    mkdir($_) for $KEPT, $self->{directory};
+    my $lock = $self->take_lock(LOCK_SH) or die "cannot lock $self->{directory}: $!\n";
+    # Both ends of a migration have it, and Proxmox itself ensures that a guest runs only once.
+    my $output = PVE::Storage::Custom::CsvfsPlugin::csvctl_disk('attach', '--shared', $image);
+    my ($name) = $output =~ m!^/dev/mapper/($DEVICE_NAME)$!m or die "csvctl did not print a device: $output\n";
+
+    my $path = "$self->{directory}/$name";
+    my $record;
+    my $is_recorded = open($record, '>>', $path) && print({$record} process_id($$) . ' ' . uptime_s() . "\n") && close($record);
+    # The image is locked by now, so the guest could not use the file instead.
+    warn "cannot write $path: $!; if the disk stays attached, run `csvctl disk detach $image`\n" if !$is_recorded;
+    return "/dev/mapper/$name";
+}
+
+# Detaches the recorded devices that are neither open nor claimed. Does nothing while another process attaches or releases.
+sub release_idle {
+    my ($self) = @_;
+
+    return if !$self->names();
+    my $lock = $self->take_lock(LOCK_EX | LOCK_NB) or return;
+    my $disks = decode_json(PVE::Storage::Custom::CsvfsPlugin::RawImage::csvctl(['disk', 'list', '--json']));
+    my %disks = map { $_->{device} => $_ } @$disks;
+    my $errors = '';
+    for my $name ($self->names()) {
+        my ($record, $device) = ("$self->{directory}/$name", "/dev/mapper/$name");
+        if (!$disks{$device}) {
+            unlink($record);
+        } elsif ($disks{$device}->{open}) {
+            truncate($record, 0) if time() - ((stat($record))[9] // 0) > PROBE_S;
+        } elsif (!is_claimed($record)) {
+            # The kernel refuses if a process has opened the device since.
+            eval { PVE::Storage::Custom::CsvfsPlugin::csvctl_disk('detach', $device); unlink($record); 1 } or $errors .= $@;
+        }
+    }
+    die $errors if $errors;
+}
+
+# For pvestatd, which must not wait: detaching closes a file on the volume. Its next call retries after a failure.
+sub release_idle_in_background {
+    my ($self) = @_;
+
+    return if !$self->names();
+    my $child = fork() // return;
+    if ($child == 0) {
+        # The grandchild belongs to init, so the caller has nothing to reap. Neither runs the caller's handlers or END blocks.
+        $SIG{$_} = 'DEFAULT' for qw(CHLD HUP INT QUIT TERM);
+        eval { drop_inherited_files(); $self->release_idle() } if (fork() // 1) == 0;
+        POSIX::_exit(0);
+    }
+    waitpid($child, 0);
+}
+
+# The caller's locks, sockets and pipes must not stay open. They are replaced, since Perl still counts them as in use.
+sub drop_inherited_files {
+    my $null = POSIX::open('/dev/null', POSIX::O_RDWR()) // die "cannot open /dev/null: $!\n";
+    opendir(my $list, '/proc/self/fd') or die "cannot read /proc/self/fd: $!\n";
+    my @inherited = grep { $_ != fileno($list) } map { m/\A(\d+)\z/ ? $1 : () } readdir($list);
+    closedir($list);
+    POSIX::dup2($null, $_) for @inherited;
+}
+
+sub names {
+    my ($self) = @_;
+
+    opendir(my $list, $self->{directory}) or return ();
+    return map { m/\A($DEVICE_NAME)\z/ ? $1 : () } readdir($list);
+}
+
+# Returns the handle that holds the lock, or undef.
+sub take_lock {
+    my ($self, $mode) = @_;
+
+    open(my $lock, '>>', "$self->{directory}/lock") or return undef;
+    until (flock($lock, $mode)) {
+        return undef if !$!{EINTR};
+    }
+    return $lock;
+}
+
+sub is_claimed {
+    my ($record) = @_;
+
+    open(my $claims, '<', $record) or return 0;
+    for my $claim (readline($claims)) {
+        my ($process, $pid, $since_s) = $claim =~ m/\A((\d+) \d+) (\d+)$/ or next;
+        return 1 if process_id($pid) eq $process && uptime_s() - $since_s < CLAIM_S;
+    }
+    return 0;
+}
+
+# The PID and start time of a running process, which together are unique until the next boot. Empty if it has exited.
+sub process_id {
+    my ($pid) = @_;
+
+    open(my $stat, '<', "/proc/$pid/stat") or return '';
+    my ($state, $started) = (split(' ', (readline($stat) // '') =~ s/\A.*\) //sr))[0, 19];
+    return defined($started) && $state ne 'Z' ? "$pid $started" : '';
+}
+
+sub uptime_s {
+    return int(Time::HiRes::clock_gettime(Time::HiRes::CLOCK_MONOTONIC()));
 }
 
 1;

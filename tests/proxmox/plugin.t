@@ -100,6 +100,13 @@ subtest 'versions of the storage interface' => sub {
     }
 };
 
+subtest 'a node without csvfs' => sub {
+    local $PVE::Storage::Custom::CsvfsPlugin::CSVCTL = "$dir/missing";
+    ok(!eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'does not activate the storage');
+    like($@, qr/csvfs is not installed on this node.*pvesm set vol1 --nodes/, 'with advice');
+    is_deeply([glob("$volume/*")], [], 'and writes nothing to the mount point');
+};
+
 subtest 'a volume that is not mounted' => sub {
     my $calls = csvctl("echo 'csvctl: Volume1 is offline; bring it online' >&2; exit 1");
     my $cache = {};
@@ -220,7 +227,7 @@ END
 
 subtest 'a raw image is a block device where that is wanted' => sub {
     plan(skip_all => 'before Proxmox VE 9 nobody asks') if !PVE::Storage::DirPlugin->can('qemu_blockdev_options');
-    my ($name, $scfg) = ('101/vm-101-disk-0.raw', { path => $volume });
+    my ($name, $scfg) = ('101/vm-101-disk-0.raw', { path => $volume, volume => 'Volume1' });
     my $image = "$volume/images/$name";
     make_path(dirname($image));
     write_file($image, '');
