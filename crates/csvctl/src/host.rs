@@ -2,8 +2,9 @@
 
 use crate::target::Target;
 use clap::Subcommand;
-use csv_host::setup::{iscsi, libvirt};
+use csv_host::setup::{iscsi, libvirt, proxmox};
 use std::io;
+use std::path::PathBuf;
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
@@ -26,8 +27,18 @@ pub(crate) enum Program {
         #[arg(long)]
         yes: bool,
     },
-    /// Configure libvirt for live migration of guests whose disks are on cluster volumes.
+    /// Configure libvirt and SELinux to run and migrate guests whose disks are on cluster volumes.
     Libvirt {
+        /// Apply the changes without confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Configure the firewall and LVM of a Proxmox VE node, and check that every node of its cluster has the
+    /// storage plugin.
+    Proxmox {
+        /// Set the local directory to which vzdump copies containers that it cannot snapshot.
+        #[arg(long, value_name = "DIR")]
+        vzdump_tmpdir: Option<PathBuf>,
         /// Apply the changes without confirmation.
         #[arg(long)]
         yes: bool,
@@ -44,5 +55,8 @@ pub(crate) fn run(command: &HostCommand, target: &Target, json: bool) -> anyhow:
     match command {
         HostCommand::Setup(Program::Iscsi { portals, yes }) => iscsi::set_up(portals, *yes),
         HostCommand::Setup(Program::Libvirt { yes }) => libvirt::set_up(&config.mount_dir, *yes),
+        HostCommand::Setup(Program::Proxmox { vzdump_tmpdir, yes }) => {
+            proxmox::set_up(&config, vzdump_tmpdir.as_deref(), *yes)
+        }
     }
 }

@@ -4,6 +4,8 @@
 pub mod address;
 pub mod check;
 pub mod facts;
+#[cfg(test)]
+mod fake_host;
 pub mod files;
 pub mod groups;
 pub mod libvirt;

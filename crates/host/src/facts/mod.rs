@@ -10,11 +10,20 @@
 mod command;
 mod disks;
 mod iscsi;
+pub(crate) mod lvm;
 mod multipath;
+mod nvme;
+pub(crate) mod proxmox;
+pub(crate) mod selinux;
 mod software;
+mod system;
 
 pub use command::{Asker, RunError, Said, try_run};
 pub use multipath::{ISCSI_PROTOCOL, iscsi_recovery_s};
+pub use nvme::NvmeController;
+pub use proxmox::{ProxmoxFacts, ProxmoxStorage};
+pub use selinux::LibvirtSelinux;
+pub(crate) use system::System;
 
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -44,6 +53,12 @@ pub struct HostFacts {
     pub multipath: MultipathFacts,
     /// Targets of iSCSI; the first may be nameless and stands for those that are found from now on.
     pub iscsi_targets: Vec<IscsiTarget>,
+    /// Controllers of NVMe over Fabrics.
+    pub nvme_controllers: Vec<NvmeController>,
+    /// Absent unless the host has both libvirt and SELinux.
+    pub libvirt_selinux: Option<LibvirtSelinux>,
+    /// Absent unless the host has Proxmox VE.
+    pub proxmox: Option<ProxmoxFacts>,
     /// LUNs.
     pub luns: Vec<Lun>,
     /// Programs that did not answer in time: what they would have told is missing in the rest.
@@ -221,6 +236,7 @@ fn collect() -> HostFacts {
         let luns = scope.spawn(|| disks::luns(&asker));
         let targets = scope.spawn(|| iscsi::targets(&asker));
         let multipath = scope.spawn(|| multipath::facts(&asker));
+        let proxmox = scope.spawn(|| proxmox::facts(&asker));
         HostFacts {
             boot_id: boot_id(),
             units: software::units(&asker),
@@ -229,6 +245,9 @@ fn collect() -> HostFacts {
             initiators: iscsi::initiators(),
             multipath: multipath.join().unwrap_or_default(),
             iscsi_targets: targets.join().unwrap_or_default(),
+            nvme_controllers: nvme::controllers(Path::new(nvme::SYSFS)),
+            libvirt_selinux: selinux::of_libvirt(&asker),
+            proxmox: proxmox.join().unwrap_or_default(),
             luns: luns.join().unwrap_or_default(),
             silent: Vec::new(),
         }

@@ -8,7 +8,8 @@ use std::fs;
 use std::path::Path;
 
 /// Debian knows `iscsi.service` as another name of its own `open-iscsi.service`.
-const UNITS: [&str; 3] = ["csvd.service", "multipathd.service", "iscsi.service"];
+const UNITS: [&str; 5] =
+    ["csvd.service", "multipathd.service", "iscsi.service", "smbd.service", "nmbd.service"];
 const PACKAGES: [&str; 4] = ["csvfs", "multipath-tools", "open-iscsi", "samba"];
 /// Modules by the names of their files, with underscores.
 const MODULES: [&str; 5] = ["fuse", "ext4", "xfs", "dm_multipath", "iscsi_tcp"];

@@ -1,17 +1,22 @@
 //! libvirt lets a guest move only if all its files are on a shared file system, and knows some by their names. csvfs is not
-//! among them. Since libvirt 11 its `qemu.conf` can name directories that are shared all the same.
+//! among them. Since libvirt 11 its `qemu.conf` can name directories that are shared all the same. With SELinux, guests also
+//! need a boolean to open files on a volume.
 
-use super::{is_wanted, systemctl};
+use super::{is_wanted, replace_file, systemctl};
+use crate::facts::selinux::{self, BOOLEAN};
+use crate::facts::{Asker, Said, System};
 use crate::terminal::say;
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use csv_resource::types::libvirt::{CONFIG, GRAMMAR, SHARED_KEY};
 use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 /// What has to read the file again. Guests go on while they do.
 const SERVICES: [&str; 2] = ["virtqemud.service", "libvirtd.service"];
+/// A permanent change rebuilds the policy.
+const SETSEBOOL_LIMIT: Duration = Duration::from_secs(300);
 
 /// How libvirt stands with the directory of the volumes.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,42 +48,69 @@ pub(crate) fn look(dir: &Path) -> anyhow::Result<Standing> {
 
 /// `csvctl host setup libvirt`.
 pub fn set_up(dir: &Path, yes: bool) -> anyhow::Result<()> {
-    let text = match look(dir)? {
-        Standing::Absent => bail!("{CONFIG} does not exist; install libvirt first (libvirt-daemon-system)"),
-        Standing::Shared => {
-            say(format_args!("{CONFIG} already lists {} as shared; nothing to do", dir.display()));
-            return Ok(());
-        }
-        Standing::TooOld => bail!(
-            "this libvirt version cannot be configured with shared directories; the one in Debian 13 can. \
-             Until you upgrade, migrate guests with `virsh migrate --live --unsafe`, which is safe on a \
-             cluster volume if their disks have cache='none'"
-        ),
-        Standing::ToChange(text) => text,
-    };
-    say(format_args!(
-        "{CONFIG}: add {} to {SHARED_KEY} and restart libvirt; guests keep running.",
-        dir.display()
-    ));
-    if !yes && !is_wanted()? {
+    let confirm = || if yes { Ok(true) } else { is_wanted() };
+    apply(&Asker::default(), look(dir)?, dir, confirm)
+}
+
+fn apply(
+    system: &dyn System,
+    standing: Standing,
+    dir: &Path,
+    confirm: impl FnOnce() -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    let dir = dir.display();
+    ensure!(
+        standing != Standing::Absent,
+        "{CONFIG} does not exist; install libvirt first (libvirt-daemon-system)"
+    );
+    // Also in permissive mode, which can end at any time.
+    let needs_boolean = selinux::of_libvirt(system).is_some_and(|selinux| !selinux.allows_fuse);
+    if needs_boolean {
+        say(format_args!(
+            "SELinux: turn on {BOOLEAN} permanently, so that guests can open files on volumes."
+        ));
+    }
+    let new_config = if let Standing::ToChange(text) = &standing { Some(text) } else { None };
+    if new_config.is_some() {
+        say(format_args!("{CONFIG}: add {dir} to {SHARED_KEY} and restart libvirt; guests keep running."));
+    }
+    let has_changes = needs_boolean || new_config.is_some();
+    if has_changes && !confirm()? {
         bail!("nothing was changed; use `--yes` to apply the changes without confirmation");
     }
-    let new = format!("{CONFIG}.csvfs");
-    let permissions = fs::metadata(CONFIG)?.permissions();
-    // It may have passwords in it.
-    let _left = fs::remove_file(&new);
-    let file = fs::File::options().write(true).create_new(true).mode(0o600).open(&new);
-    file.and_then(|mut file| file.write_all(text.as_bytes()))
-        .with_context(|| format!("cannot write {new}"))?;
-    fs::set_permissions(&new, permissions)?;
-    fs::rename(&new, CONFIG).with_context(|| format!("cannot replace {CONFIG}"))?;
+    if needs_boolean {
+        system.run("setsebool", &["-P", BOOLEAN, "on"], SETSEBOOL_LIMIT).and_then(Said::ok).map_err(|why| {
+            anyhow!(
+                "cannot turn on the SELinux boolean {BOOLEAN}: {why}; check that policycoreutils is installed, and \
+                 run this command again as root"
+            )
+        })?;
+    }
+    if let Some(text) = new_config {
+        replace_file(&system.path(CONFIG), text)?;
+        restart()?;
+    }
+    ensure!(
+        standing != Standing::TooOld,
+        "this libvirt version cannot be configured with shared directories; the one in Debian 13 can. \
+         Until you upgrade, migrate guests with `virsh migrate --live --unsafe`, which is safe on a \
+         cluster volume if their disks have cache='none'"
+    );
+    if has_changes {
+        say(format_args!("done; repeat this on every node that guests can migrate to"));
+    } else {
+        say(format_args!("{CONFIG} already lists {dir} as shared; nothing to do"));
+    }
+    Ok(())
+}
+
+fn restart() -> anyhow::Result<()> {
     // One of them is there, and runs while somebody needs it.
     for service in SERVICES {
         if systemctl(&["is-active", "--quiet", service])? && !systemctl(&["restart", service])? {
             bail!("{CONFIG} was changed, but {service} failed to restart; see `journalctl -u {service}`");
         }
     }
-    say(format_args!("done; repeat this on every node that guests can migrate to"));
     Ok(())
 }
 
@@ -124,6 +156,7 @@ fn list(text: &str) -> Option<(usize, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fake_host::FakeHost;
 
     const DIR: &str = "/ClusterStorage";
     const AS_IT_COMES: &str = "user = \"x\"\n# Text.\n#shared_filesystems = [\n#  \"/path/to/images\"\n#]\n";
@@ -143,6 +176,29 @@ mod tests {
         assert_eq!(changed("shared_filesystems = [ \"/nfs\" ]\n"), "\"/ClusterStorage\", \"/nfs\"");
         let lines = "shared_filesystems=[\n  # \"/ClusterStorage\",\n  \"/a\",\n  \"/b\"\n]\nz = 1\n";
         assert!(changed(lines).starts_with("\"/ClusterStorage\","));
+    }
+
+    #[test]
+    fn the_selinux_boolean_is_set_whatever_the_file_needs() {
+        let host = FakeHost::new();
+        let boolean = "/sys/fs/selinux/booleans/virt_use_fusefs";
+        for (file, text) in
+            [(CONFIG, ""), ("/sys/fs/selinux/enforce", "0"), (boolean, "0 0"), ("/output/setsebool", "")]
+        {
+            host.write(file, text);
+        }
+        let run = |standing, yes| {
+            apply(&host, standing, Path::new(DIR), || Ok(yes)).map_err(|error| error.to_string())
+        };
+        assert!(run(Standing::Shared, false).unwrap_err().contains("--yes"));
+        assert!(host.calls("setsebool").is_empty());
+        run(Standing::Shared, true).unwrap();
+        assert!(run(Standing::TooOld, true).unwrap_err().contains("--unsafe"));
+        assert_eq!(host.calls("setsebool"), ["setsebool -P virt_use_fusefs on"; 2]);
+        host.write("/error/setsebool", "denied");
+        assert!(run(Standing::Shared, true).unwrap_err().contains("virt_use_fusefs: denied"));
+        host.write(boolean, "1 1");
+        run(Standing::Shared, false).unwrap();
     }
 
     #[test]

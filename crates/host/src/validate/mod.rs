@@ -8,11 +8,14 @@ mod cluster;
 mod compare;
 mod host;
 mod html;
+mod nvme;
+mod proxmox;
 mod report;
 mod setup;
 mod storage;
 
 use crate::check::ClusterFacts;
+use crate::facts::Asker;
 use crate::node;
 use crate::node::NotStarted;
 use crate::request;
@@ -95,9 +98,13 @@ pub fn run(config: &Path, luns: &[PathBuf]) -> anyhow::Result<Report> {
     let mut run = Run::new(host::COUNT + setup::COUNT);
     host::run(&mut run, &configuration);
     run.begin("storage of this host");
-    setup::run(&mut run, host::AREA, &crate::facts::facts(), true);
+    let facts = crate::facts::facts();
+    setup::run(&mut run, host::AREA, &facts, true);
     let database = || node::database(&configuration.local).ok();
     let db = join_in(&mut run, &configuration);
+    if let Some(facts) = &facts.proxmox {
+        proxmox::cluster(&mut run, &Asker::default(), facts, &configuration.local, db.as_ref());
+    }
     let mut luns: BTreeSet<PathBuf> = luns.iter().cloned().collect();
     if let Some(db) = &db {
         check_cluster(&mut run, &configuration, db, &mut luns);

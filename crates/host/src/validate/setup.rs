@@ -1,9 +1,12 @@
 //! How one host is set up for shared storage, judged by what [`crate::facts`] found there: services and
 //! packages, kernel modules, the configurations of multipath and iSCSI, and the ways to its LUNs.
 
-use super::RESTART;
 use super::report::{Outcome, Run, Verdict, failed, passed, warning};
-use crate::facts::{HostFacts, ISCSI_PROTOCOL, IscsiTarget, Lun, LunPath, MultipathFacts, Unit};
+use super::{RESTART, nvme, proxmox};
+use crate::facts::selinux::BOOLEAN;
+use crate::facts::{
+    HostFacts, ISCSI_PROTOCOL, IscsiTarget, LibvirtSelinux, Lun, LunPath, MultipathFacts, Unit,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// About how many checks there are.
@@ -13,6 +16,8 @@ const PAUSE_GOOD_S: i64 = 30;
 const MULTIPATHD: &str = "multipathd.service";
 /// Names of the service that logs in at boot.
 const ISCSI: [&str; 2] = ["open-iscsi.service", "iscsi.service"];
+/// The host's own Samba services on Debian, which its package enables.
+const SAMBA: [&str; 2] = ["smbd.service", "nmbd.service"];
 /// Most LUNs that one result names.
 const NAMED_MAX: usize = 3;
 
@@ -25,7 +30,12 @@ pub(super) fn run(run: &mut Run, area: &str, host: &HostFacts, all: bool) {
         ("kernel modules", modules(host.missing_modules.as_deref())),
         ("multipath settings", multipath(&host.multipath)),
         ("iSCSI settings", iscsi(host)),
+        ("NVMe-oF settings", nvme_fabrics(host)),
         ("paths to LUNs", luns(&host.luns)),
+        ("Samba services", Vec::from_iter(samba(&host.units))),
+        ("SELinux", Vec::from_iter(host.libvirt_selinux.map(selinux))),
+        ("LVM filter", Vec::from_iter(host.proxmox.as_ref().and_then(proxmox::lvm_filter))),
+        ("vzdump", Vec::from_iter(host.proxmox.as_ref().and_then(proxmox::vzdump))),
     ];
     for (name, verdicts) in results {
         for verdict in verdicts.into_iter().filter(|verdict| all || verdict.outcome != Outcome::Passed) {
@@ -91,6 +101,45 @@ fn services(host: &HostFacts) -> Vec<Verdict> {
         ));
     }
     unless_wrong(wrong, "multipath and iSCSI are started at boot where they are needed")
+}
+
+fn samba(units: &[Unit]) -> Option<Verdict> {
+    let installed: Vec<&Unit> =
+        units.iter().filter(|unit| unit.is_installed && SAMBA.contains(&unit.name.as_str())).collect();
+    let on = installed.iter().filter(|unit| unit.is_active || unit.is_enabled);
+    let on: Vec<&str> = on.map(|unit| unit.name.trim_end_matches(".service")).collect();
+    if on.is_empty() {
+        return (!installed.is_empty()).then(|| passed("the host's own smbd and nmbd are off"));
+    }
+    Some(warning(
+        format!(
+            "running or started at boot: {}. They accept connections from the network, and csvfs does not use them",
+            on.join(", ")
+        ),
+        format!(
+            "unless this host is meant to be a Samba server, run `systemctl disable --now {}`",
+            on.join(" ")
+        ),
+    ))
+}
+
+fn selinux(selinux: LibvirtSelinux) -> Verdict {
+    if selinux.allows_fuse {
+        return passed(format!("{BOOLEAN} is on"));
+    }
+    let when = if selinux.is_enforcing { "" } else { " once SELinux is enforcing" };
+    warning(
+        format!("{BOOLEAN} is off: libvirt guests cannot open disks on volumes{when}"),
+        "run `csvctl host setup libvirt`",
+    )
+}
+
+fn nvme_fabrics(host: &HostFacts) -> Vec<Verdict> {
+    if host.nvme_controllers.is_empty() {
+        return Vec::new();
+    }
+    let wrong = by_verdict(nvme::problems(&host.nvme_controllers, PAUSE_GOOD_S));
+    unless_wrong(wrong, "I/O on a lost path fails in time, and the path is reconnected")
 }
 
 fn state(unit: &Unit) -> &'static str {
@@ -421,7 +470,7 @@ pub(super) fn difference(one: &Lun, other: &Lun) -> Option<String> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::facts::{MultipathSetting, Package};
+    use crate::facts::{MultipathSetting, NvmeController, Package, ProxmoxFacts, ProxmoxStorage};
 
     fn unit(name: &str, is_installed: bool, is_active: bool, is_enabled: bool) -> Unit {
         Unit { name: name.into(), is_installed, is_active, is_enabled, started_unix_s: None }
@@ -539,6 +588,51 @@ pub(super) mod tests {
             host.units[2].is_installed = false;
         });
         names(Outcome::Warning, &["will not rejoin"], |host| host.units[0].is_enabled = false);
+    }
+
+    #[test]
+    fn samba_services_that_are_on_are_named() {
+        let samba = |smbd: [bool; 2], nmbd: [bool; 2]| {
+            let units = [unit(SAMBA[0], true, smbd[0], smbd[1]), unit(SAMBA[1], true, nmbd[0], nmbd[1])];
+            move |host: &mut HostFacts| host.units.extend(units)
+        };
+        assert_eq!(wrong(samba([false; 2], [false; 2])), []);
+        names(Outcome::Warning, &["disable --now smbd nmbd`"], samba([true, false], [false, true]));
+        names(Outcome::Warning, &["disable --now nmbd`"], samba([false; 2], [true; 2]));
+    }
+
+    #[test]
+    fn the_selinux_boolean_is_judged() {
+        let set = |is_enforcing, allows_fuse| {
+            move |host: &mut HostFacts| {
+                host.libvirt_selinux = Some(LibvirtSelinux { is_enforcing, allows_fuse })
+            }
+        };
+        assert_eq!(wrong(set(true, true)), []);
+        names(
+            Outcome::Warning,
+            &["virt_use_fusefs is off", "volumes -> run `csvctl host setup libvirt`"],
+            set(true, false),
+        );
+        names(Outcome::Warning, &["once SELinux is enforcing"], set(false, false));
+    }
+
+    #[test]
+    fn nvme_and_proxmox_findings_are_reported() {
+        names(Outcome::Warning, &["nvme1, nvme2: ctrl_loss_tmo is 600 s", "--ctrl-loss-tmo=-1"], |host| {
+            let controller = |name: &str| NvmeController {
+                name: name.into(),
+                ctrl_loss_tmo_s: Some(600),
+                fast_io_fail_tmo_s: Some(5),
+            };
+            host.nvme_controllers = vec![controller("nvme1"), controller("nvme2")];
+        });
+        names(Outcome::Warning, &["LVM filter", "storage vol1", "host setup proxmox"], |host| {
+            let storages =
+                vec![ProxmoxStorage { name: "vol1".into(), attaches_disks: true, holds_backups: false }];
+            host.proxmox =
+                Some(ProxmoxFacts { storages, lvm_filter: Some(Vec::new()), ..Default::default() });
+        });
     }
 
     #[test]
