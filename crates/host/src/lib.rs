@@ -8,6 +8,7 @@ pub mod facts;
 mod fake_host;
 pub mod files;
 pub mod groups;
+pub mod import;
 pub mod libvirt;
 pub mod node;
 pub mod open_files;

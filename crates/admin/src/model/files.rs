@@ -1,5 +1,6 @@
 //! Files on volumes. Every `path` is relative to the root of its volume.
 
+use super::typed;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -106,4 +107,59 @@ pub struct Upload {
 pub struct UploadQuery {
     /// Where the body begins in the file. It must equal the upload's `offset_bytes`. The default is 0.
     pub offset_bytes: Option<u64>,
+}
+
+/// Converts a disk image to a new file. Both paths are absolute and on volumes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDiskImport {
+    /// The image to convert. Its extents and backing files must be in its directory or below.
+    pub source: String,
+    /// The image to create: qcow2 if the name ends in .qcow2, otherwise raw.
+    pub target: String,
+    /// The format of the source. By default it is detected.
+    #[serde(default, deserialize_with = "typed::keyword")]
+    pub format: Option<ImageFormat>,
+    /// Allocate space only for data. A sparse image is slower and cannot be attached.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub sparse: bool,
+}
+
+/// The result of a disk import.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DiskImport {
+    pub target: String,
+    pub target_format: ImageFormat,
+    pub source_format: ImageFormat,
+    /// The size that the guest sees.
+    pub size_bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ImageFormat {
+    Raw,
+    Qcow2,
+    Vmdk,
+    Vhdx,
+    /// QEMU calls it vpc.
+    #[serde(alias = "vpc")]
+    Vhd,
+    Vdi,
+    Qed,
+}
+
+impl std::str::FromStr for ImageFormat {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<ImageFormat, &'static str> {
+        serde_json::from_value(csv_types::input::keyword(name).into())
+            .map_err(|_| "choose raw, qcow2, vmdk, vhdx, vhd, vdi or qed")
+    }
+}
+
+impl std::fmt::Display for ImageFormat {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&crate::text::word(self))
+    }
 }

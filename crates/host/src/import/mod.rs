@@ -1,0 +1,121 @@
+//! Converts a disk image of any supported format to a new raw or qcow2 image (docs/existing-images.md).
+//!
+//! The source is untrusted: it can name other files, and it can change at any time. Two things confine it. `source` checks every
+//! name before it is followed, which gives clear errors. `sandbox` hides the rest of the host, which also holds if the source
+//! changes after that check.
+
+mod descriptor;
+mod location;
+mod partial;
+mod qemu_img;
+mod sandbox;
+mod source;
+#[cfg(test)]
+mod tests;
+
+pub use location::Location;
+
+use anyhow::{Context, ensure};
+use csv_admin::model::{DiskImport, ImageFormat};
+use csv_types::FS_BLOCK_BYTES;
+use partial::Partial;
+use qemu_img::QemuImg;
+use serde::{Deserialize, Serialize};
+use source::Source;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+#[derive(Debug)]
+pub struct Import {
+    pub source: Location,
+    pub target: Location,
+    /// The format of the source, if it is not to be detected.
+    pub format: Option<ImageFormat>,
+    pub sparse: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Step {
+    Inspecting,
+    Allocating,
+    Converting,
+    Flushing,
+    Verifying,
+    /// Reported once, as the last chance to abort.
+    Finishing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    pub step: Step,
+    /// Of this step.
+    pub percent: Option<u8>,
+}
+
+/// Receives the progress, at least twice a second while qemu-img runs. An error aborts the import.
+pub type Report<'a> = &'a (dyn Fn(Progress) -> io::Result<()> + Sync);
+
+fn announce(report: Report<'_>, step: Step, percent: Option<u8>) -> anyhow::Result<()> {
+    report(Progress { step, percent }).context("the import was aborted")
+}
+
+impl Import {
+    /// The target gets its name only when it is verified and durable. Requires root.
+    pub fn run(&self, report: Report<'_>) -> anyhow::Result<DiskImport> {
+        let partial = Partial::create(&self.target)?;
+        let imported = sandbox::run(&self.source, &partial, || self.fill(partial.file(), report))?;
+        announce(report, Step::Finishing, None)?;
+        partial.publish()?;
+        Ok(imported)
+    }
+
+    /// Runs in the sandbox.
+    fn fill(&self, file: &File, report: Report<'_>) -> anyhow::Result<DiskImport> {
+        let qemu_img = QemuImg { report };
+        let source = Source::inspect(&qemu_img, Step::Inspecting, &self.source, self.format)?;
+        source.check_integrity(&qemu_img)?;
+        let size_bytes = source.size_bytes.next_multiple_of(FS_BLOCK_BYTES);
+        let is_qcow2 = self.target.name.ends_with(".qcow2");
+        let format = if is_qcow2 { ImageFormat::Qcow2 } else { ImageFormat::Raw };
+
+        announce(report, Step::Allocating, None)?;
+        let allocated = if is_qcow2 {
+            qemu_img.create_qcow2(size_bytes, self.sparse)
+        } else {
+            allocate_raw(file, size_bytes, self.sparse).map_err(Into::into)
+        };
+        allocated.with_context(|| {
+            format!("cannot allocate {} (check the free space with `df`)", crate::terminal::size(size_bytes))
+        })?;
+        // The first write to a block that is only allocated costs a journal commit, so a raw image gets its zeros now.
+        qemu_img.convert(source.top(), format, !self.sparse && !is_qcow2)?;
+
+        announce(report, Step::Flushing, None)?;
+        file.sync_all().context("cannot flush the new image")?;
+        // The comparison must read the storage, not the page cache.
+        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+        qemu_img.compare(source.top(), format)?;
+        ensure!(
+            Source::inspect(&qemu_img, Step::Verifying, &self.source, self.format)? == source,
+            "the source changed during the import; stop whatever writes to it, and try again"
+        );
+        Ok(DiskImport {
+            target: self.target.path().display().to_string(),
+            target_format: format,
+            source_format: source.top().format,
+            size_bytes,
+        })
+    }
+}
+
+fn allocate_raw(file: &File, size_bytes: u64, sparse: bool) -> io::Result<()> {
+    if sparse {
+        return file.set_len(size_bytes);
+    }
+    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, size_bytes)?;
+    // qemu-img does not write the padding after the end of the source.
+    let block = vec![0; usize::try_from(FS_BLOCK_BYTES).map_err(io::Error::other)?];
+    file.write_all_at(&block, size_bytes - FS_BLOCK_BYTES)
+}
