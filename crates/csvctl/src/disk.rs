@@ -1,5 +1,7 @@
 //! `csvctl disk`: images as block devices, whose I/O the kernel sends to the LUN by itself (docs/disks.md).
 
+mod import;
+
 use crate::output::{self, Bar, columns, either};
 use crate::target::Target;
 use anyhow::{Context as _, bail, ensure};
@@ -31,6 +33,10 @@ pub(crate) enum DiskCommand {
         #[arg(long)]
         sparse: bool,
     },
+    /// Convert a VMDK, VHDX, VHD, VDI, QED, qcow2 or raw image to a new image on a volume, and verify the
+    /// result. With --json, print the progress and the result as one object per line, and abort if the output
+    /// is closed.
+    Import(import::ImportArgs),
     /// Attach a raw image as a block device on this node, and print the device path, which is the same on all
     /// nodes.
     Attach {
@@ -78,8 +84,12 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
     if let (DiskCommand::Create { file, size, sparse }, true) = (&command, target.is_remote()) {
         return create_remotely(&target.api(json)?, file, *size, *sparse);
     }
+    if let (DiskCommand::Import(args), true) = (&command, target.is_remote()) {
+        return import::remotely(args, &target.api(json)?);
+    }
     let config = target.enter()?;
     match command {
+        DiskCommand::Import(args) => import::here(&args, &config.mount_dir, json),
         DiskCommand::Create { file, size, sparse } => create_here(&file, size, sparse, json),
         DiskCommand::Attach { file, shared } => {
             let sharing = if shared { Sharing::Shared } else { Sharing::Alone };

@@ -31,8 +31,8 @@ pub(crate) fn refuse(disk: &Disk) -> Result<(), Failure> {
     let found = found.map_err(|error| Failure::new(format!("the image {path} cannot be read: {error}")))?;
     let Some((name, driver)) = found else { return Ok(()) };
     Err(Failure::Config(format!(
-        "the image {path} is in the format {name}, which is not supported; convert it with `qemu-img \
-         convert -p -f {driver} -O raw {path} NEW.img` and use the new file, or set format=raw to present \
+        "the image {path} is in the format {name}, which is not supported; convert it with `csvctl \
+         disk import --format {driver} {path} NEW.img` and use the new file, or set format=raw to present \
          the file to the guest as it is"
     )))
 }
@@ -76,7 +76,7 @@ mod tests {
         ] {
             sh("qemu-img", &["create", "-q", "-f", driver, "-o", option, &path, "4M"]);
             let error = check("").unwrap_err().to_string();
-            assert!(error.contains(&format!("qemu-img convert -p -f {driver} ")), "{option}: {error}");
+            assert!(error.contains(&format!("csvctl disk import --format {driver} ")), "{option}: {error}");
             assert_eq!(check(",format=raw"), Ok(()));
         }
         std::fs::write(&path, b"raw").unwrap();
