@@ -15,6 +15,7 @@ pub mod open_files;
 pub mod repair;
 pub mod replication;
 pub mod request;
+pub mod rolling_update;
 pub mod setup;
 pub mod terminal;
 #[cfg(any(test, feature = "testbed"))]
