@@ -1,5 +1,7 @@
 //! `csvctl cluster` and `csvctl db`.
 
+mod rolling_update;
+
 use crate::api::{Api, path};
 use crate::args::{key_value, secret};
 use crate::output::{self, columns};
@@ -93,6 +95,9 @@ pub(crate) enum ClusterCommand {
     Balance(balance::BalanceArgs),
     /// Validate this host, its LUNs and, if the host is a member, the cluster.
     Validate(crate::validate::ValidateArgs),
+    /// Update one node at a time: check that the cluster can spare it, drain it, run a command on this host,
+    /// wait until the node is up and can use its volumes, and resume it. Stops at the first failure.
+    RollingUpdate(rolling_update::RollingUpdateArgs),
     /// Raise the cluster feature level to the highest that all nodes support. Nodes with older software can
     /// no longer join.
     UpdateLevel,
@@ -151,6 +156,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         }
         ClusterCommand::Evict { node } => api.remove("nodes", &node),
         ClusterCommand::Balance(args) => balance::run(&api, args),
+        ClusterCommand::RollingUpdate(args) => rolling_update::run(&api, &args),
         ClusterCommand::Validate(_) => bail!("internal error: `cluster validate` is dispatched separately"),
         ClusterCommand::Status => status(&api),
         ClusterCommand::Settings { key: Some(key), value: Some(value) } => {
