@@ -1,9 +1,9 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{
-    access, balance, balancers, cluster, control, disk_moves, disks, files, groups, growth, libvirt, lines,
-    moves, networks, new_volume, nodes, quorum, renames, resources, schedules, snapshots, subvolumes, types,
-    upkeep, vm_devices, vms, volumes, watch,
+    access, balance, balancers, cluster, control, disk_imports, disk_moves, disks, files, groups, growth,
+    libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources, schedules, snapshots,
+    subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
@@ -145,6 +145,13 @@ fn of_storage(router: &mut Router) {
     router.order(administer("POST /v1/volumes/{name}/start", "Bring a volume online."), volumes::start);
     router.order(administer("POST /v1/volumes/{name}/stop", "Take a volume offline."), volumes::stop);
     router.list(read("GET /v1/disks", "List the disks of QEMU virtual machines."), disks::list);
+    router.change(
+        administer(
+            "POST /v1/disk-imports",
+            "Import a disk image. Result: `target`, `target_format`, `source_format`, `size_bytes`.",
+        ),
+        disk_imports::start,
+    );
     router.list(administer("GET /v1/luns", "List this node's disks."), disks::luns);
 }
 

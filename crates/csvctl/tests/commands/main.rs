@@ -3,10 +3,12 @@
 
 mod cluster;
 mod groups;
+mod imports;
 mod old_csvd;
 mod output;
 mod proxy;
 mod resources;
+mod rolling_update;
 mod routes;
 mod vms;
 
