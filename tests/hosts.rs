@@ -8,7 +8,7 @@
 //! `CSV_TEST_HOLD=1` takes lines `h1 COMMAND` from standard input, runs them on that host, also while parts run, and keeps the
 //! machines up until the input ends. `part NAME` does a part again.
 //!
-//! Where QEMU, a kernel or Debian cannot be had, the suite says so and ends well.
+//! Without QEMU, a kernel or a Debian image, the suite fails and names what is missing.
 
 #[path = "hosts/disks.rs"]
 mod disks;
@@ -47,10 +47,7 @@ fn three_servers_become_a_cluster_by_the_book() -> anyhow::Result<()> {
     let began = Instant::now();
     let rig = match Rig::start_hosts()? {
         Start::Up(rig) => rig,
-        Start::Skipped(why) => {
-            println!("hosts: SKIPPED: {why}");
-            return Ok(());
-        }
+        Start::Skipped(why) => anyhow::bail!("hosts: SKIPPED, so nothing was tested: {why}"),
     };
     println!("hosts: four machines up in {:.0} s", began.elapsed().as_secs_f64());
     let result = std::thread::scope(|scope| {
