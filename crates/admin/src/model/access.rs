@@ -124,7 +124,7 @@ pub struct Oidc {
     pub client_id: String,
     #[serde(deserialize_with = "typed::trimmed")]
     pub client_secret: String,
-    /// Defaults to `openid profile groups`.
+    /// Defaults to `openid profile`, plus `groups` where the provider supports it.
     pub scope: Option<String>,
     /// The ID token claim that lists the user's groups. Defaults to `groups`.
     pub groups_claim: Option<String>,
