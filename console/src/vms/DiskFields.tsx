@@ -12,6 +12,7 @@ import { volumeTitle } from "../volumes/names";
 import { diskValue } from "./devices";
 
 const BUSES = { virtio: "VirtIO (fastest)", scsi: "VirtIO SCSI", sata: "SATA (needs no extra driver)" };
+const BUSES_OR_AUTOMATIC = { automatic: "Automatic (recommended)", ...BUSES };
 
 export interface DiskChoice {
   source: "new" | "existing";
@@ -20,7 +21,7 @@ export interface DiskChoice {
   size: string;
   sparse: boolean;
   existing: string;
-  bus: keyof typeof BUSES;
+  bus: keyof typeof BUSES_OR_AUTOMATIC;
 }
 
 export interface DiskForm extends DiskChoice {
@@ -32,7 +33,7 @@ export interface DiskForm extends DiskChoice {
   edit: (edits: Partial<DiskChoice>) => void;
 }
 
-export function useDiskForm(defaultFile: string): DiskForm {
+export function useDiskForm(defaultFile: string, defaultBus: DiskChoice["bus"] = "virtio"): DiskForm {
   const [edits, setEdits] = useState<Partial<DiskChoice>>({});
   const polled = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely);
   const online = polled.data?.filter(({ state }) => state === "online");
@@ -43,7 +44,7 @@ export function useDiskForm(defaultFile: string): DiskForm {
     size: "20G",
     sparse: false,
     existing: "",
-    bus: "virtio",
+    bus: defaultBus,
     ...edits,
   };
   const path = disk.source === "new" ? `${disk.volume?.path}/${disk.file}` : disk.existing.trim();
@@ -57,7 +58,14 @@ export function useDiskForm(defaultFile: string): DiskForm {
   };
 }
 
-export function DiskFields({ disk }: { disk: DiskForm }): ReactNode {
+/** The API can choose the bus only for a VM that exists. */
+export function DiskFields({
+  disk,
+  offersAutomaticBus,
+}: {
+  disk: DiskForm;
+  offersAutomaticBus?: boolean;
+}): ReactNode {
   const user = usePoll<Schemas["Disk"][]>("/v1/disks", EVERY_MS.rarely).data?.find(
     ({ path }) => path === disk.path,
   );
@@ -86,7 +94,12 @@ export function DiskFields({ disk }: { disk: DiskForm }): ReactNode {
           title={`${user.vm} already uses this image. Only one VM can write to it at a time.`}
         />
       )}
-      <Choice label="Bus" value={disk.bus} onChange={(bus) => disk.edit({ bus })} options={BUSES} />
+      <Choice<string>
+        label="Bus"
+        value={disk.bus}
+        onChange={(bus) => disk.edit({ bus: bus as DiskChoice["bus"] })}
+        options={offersAutomaticBus ? BUSES_OR_AUTOMATIC : BUSES}
+      />
     </>
   );
 }

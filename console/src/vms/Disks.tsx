@@ -1,22 +1,24 @@
 // A VM's disks: those that it runs with, their I/O, and those that are configured.
 import type { ReactNode } from "react";
-import { EVERY_MS, usePoll } from "../api/poll";
-import { useRefusal } from "../api/role";
-import type { Schemas, Vm } from "../api/types";
+import { path } from "../api/client";
+import { usePoll } from "../api/poll";
+import type { Schemas, Vm, VmDisk } from "../api/types";
 import { bytes, NOTHING, number } from "../format";
-import { ConfirmAction, DialogAction } from "../parts/Dialog";
+import { DialogAction } from "../parts/Dialog";
 import { List } from "../parts/List";
+import { Loaded } from "../parts/Loaded";
 import { Panel } from "../parts/Page";
 import { CdDialog, DiskDialog } from "./DeviceDialogs";
-import { devicesIn, isActive, isLibvirt, nextDevice, parseDisk, type Properties } from "./devices";
-import { PendingMark, WHEN_APPLIED } from "./Pending";
-import { editVm } from "./requests";
+import { devicesEveryMs, isLibvirt, nextDevice, type Properties } from "./devices";
+import { DiskActions } from "./DiskActions";
+import { PendingMark } from "./Pending";
 import type { Usage } from "./usage";
 
 const COUNTERS = {
   read: ["read_bytes", "reads", "read_time_ns"],
   write: ["written_bytes", "writes", "write_time_ns"],
 } as const;
+const KINDS = { disk: "", cdrom: " (CD)", nvram: " (UEFI variables)", definition: " (libvirt XML)" };
 
 interface Props {
   vm: Vm;
@@ -24,67 +26,98 @@ interface Props {
   usage: Usage;
 }
 
-type Row = Pick<Schemas["DiskStats"], "name" | "path"> & { size_bytes?: number };
-
-function useRows({ vm, properties, usage }: Props): Row[] {
-  // Only administrators get properties; the cluster's list of disks is open to every role.
-  const needsList = useRefusal("administer") && (!isActive(vm) || usage.failure);
-  const listed = usePoll<Schemas["Disk"][]>(needsList ? "/v1/disks" : undefined, EVERY_MS.rarely).data ?? [];
-  if (needsList)
-    return listed.filter((disk) => disk.vm === vm.name).map(({ path }) => ({ name: NOTHING, path }));
-  const running = usage.stats?.disks ?? [];
-  const others = devicesIn(Object.keys(properties), "disk").filter(
-    (name) => !running.some((disk) => disk.name === name),
-  );
-  return [...running, ...others.map((name) => ({ name, path: parseDisk(properties[name]!).file }))];
+/** A disk whose removal is pending is only running, and one whose addition is pending is only configured. */
+interface Row {
+  name: string;
+  configured?: VmDisk;
+  running?: Schemas["DiskStats"];
 }
 
-export function Disks(props: Props): ReactNode {
-  const { vm, properties, usage } = props;
-  const rows = useRows(props);
-  const added = { vm, property: nextDevice(vm, properties, "disk") };
+function rowsOf(disks: VmDisk[], running: Schemas["DiskStats"][] = []): Row[] {
+  const names = new Set([...disks, ...running].map(({ name }) => name));
+  return [...names].map((name) => ({
+    name,
+    configured: disks.find((disk) => disk.name === name),
+    running: running.find((disk) => disk.name === name),
+  }));
+}
+
+export function Disks({ vm, properties, usage }: Props): ReactNode {
+  const polled = usePoll<VmDisk[]>(path`/v1/vms/${vm.name}/disks`, devicesEveryMs(vm));
+  const disks = polled.data ?? [];
+  const unavailable = disks.some((disk) => disk.moving_to) && "Wait for the disk move, or cancel it.";
+  const adding = { on: `to ${vm.name}`, needs: "administer", unavailable } as const;
+  const hasDrive = disks.some(({ kind }) => kind === "cdrom");
+  const next = isLibvirt(vm)
+    ? `disk${disks.filter(({ kind }) => kind === "disk").length}`
+    : nextDevice(vm, properties, "disk");
   const actions = (
     <>
       <DialogAction
         verb="Add disk"
-        on={`to ${vm.name}`}
-        needs="administer"
-        dialog={(opened) => <DiskDialog {...opened} {...added} />}
+        {...adding}
+        dialog={(opened) => <DiskDialog {...opened} vm={vm} file={`${vm.name}-${next}.img`} />}
       />
       <DialogAction
         verb="Add CD drive"
-        on={`to ${vm.name}`}
-        needs="administer"
-        dialog={(opened) => <CdDialog {...opened} {...added} />}
+        {...adding}
+        unavailable={unavailable || (hasDrive && isLibvirt(vm) && "Add further CD drives in libvirt.")}
+        dialog={(opened) => <CdDialog {...opened} vm={vm} property={hasDrive ? next : undefined} />}
       />
     </>
   );
   return (
-    <Panel title="Disks" actions={!isLibvirt(vm) && actions}>
-      <List
-        of="disks"
-        rows={rows}
-        keyOf={({ name, path }) => (name === NOTHING ? path : name)}
-        empty={isLibvirt(vm) && !usage.stats && <p className="subtle">Shown while the VM runs.</p>}
-        columns={{
-          Name: ({ name }) => (
-            <>
-              {name}
-              {parseDisk(properties[name] ?? "").isCd && " (CD)"}
-              <PendingMark vm={vm} property={name} />
-            </>
-          ),
-          Image: ({ path }) => <p>{path || NOTHING}</p>,
-          Size: ({ size_bytes }) => (size_bytes ? bytes(size_bytes) : NOTHING),
-          Reads: ({ name }) => <Io usage={usage} name={name} direction="read" />,
-          Writes: ({ name }) => <Io usage={usage} name={name} direction="write" />,
-          Actions: ({ name }) =>
-            properties[name] ? <DiskActions vm={vm} property={name} value={properties[name]} /> : NOTHING,
-        }}
-      />
+    <Panel title="Disks" actions={polled.data && actions}>
+      <Loaded from={polled}>
+        {() => (
+          <List
+            of="disks"
+            rows={rowsOf(disks, usage.stats?.disks)}
+            keyOf={({ name }) => name}
+            columns={{
+              Name: ({ name, configured }) => (
+                <>
+                  {name}
+                  {configured && KINDS[configured.kind]}
+                  <PendingMark vm={vm} property={name} />
+                </>
+              ),
+              Image: (row) => <ImagePath {...row} />,
+              Size: ({ running }) => (running?.size_bytes ? bytes(running.size_bytes) : NOTHING),
+              Reads: ({ name }) => <Io usage={usage} name={name} direction="read" />,
+              Writes: ({ name }) => <Io usage={usage} name={name} direction="write" />,
+              Limits: ({ configured }) => limitsOf(configured),
+              Actions: ({ configured, running }) =>
+                configured ? (
+                  <DiskActions
+                    vm={vm}
+                    disk={configured}
+                    sizeBytes={running?.size_bytes}
+                    unavailable={unavailable}
+                  />
+                ) : (
+                  NOTHING
+                ),
+            }}
+          />
+        )}
+      </Loaded>
     </Panel>
   );
 }
+
+function ImagePath({ configured, running }: Row): ReactNode {
+  return (
+    <>
+      <p>{(configured ?? running)?.path || (configured?.kind === "cdrom" ? "Empty" : NOTHING)}</p>
+      {configured?.moving_to && <p className="subtle">Moving to {configured.moving_to}</p>}
+    </>
+  );
+}
+
+const limitsOf = (disk?: VmDisk): string =>
+  [disk?.iops && `${disk.iops} IOPS`, disk?.mibps && `${disk.mibps} MiB/s`].filter(Boolean).join(", ") ||
+  NOTHING;
 
 function Io({
   usage,
@@ -110,31 +143,5 @@ function Io({
       </p>
       <p className="subtle">{bytes(total)} in total</p>
     </>
-  );
-}
-
-function DiskActions(device: { vm: Vm; property: string; value: string }): ReactNode {
-  const { vm, property, value } = device;
-  const { file, isCd } = parseDisk(value);
-  return (
-    <div className="row">
-      {isCd && (
-        <DialogAction
-          verb="Change"
-          on={property}
-          needs="administer"
-          dialog={(opened) => <CdDialog {...opened} {...device} />}
-        />
-      )}
-      <ConfirmAction
-        verb="Detach"
-        on={property}
-        needs="administer"
-        isDanger
-        onConfirm={(title) => editVm(title, vm, { [property]: null })}
-      >
-        The image {file} is kept. {WHEN_APPLIED}
-      </ConfirmAction>
-    </div>
   );
 }

@@ -26,7 +26,7 @@ export function EditVm({ vm, ...opened }: Opened & { vm: Vm }): ReactNode {
     >
       <p>
         {isLibvirt(vm)
-          ? "These are the cluster's settings. Change the guest's hardware in libvirt."
+          ? "These are the cluster's settings. Change memory, CPUs, disks and network interfaces on the VM's page, and other hardware in libvirt."
           : WHEN_APPLIED}
       </p>
       <Loaded from={resource}>

@@ -1,22 +1,40 @@
 // The form fields for a network interface.
 import type { ReactNode } from "react";
+import type { VmNic } from "../api/types";
+import { SelectField } from "../forms/SelectField";
 import { Choice } from "../parts/Dialog";
 import { TextField } from "../parts/Fields";
 
 export const LINKS = { user: "NAT (outbound only)", tap: "Bridge", none: "No network" };
+const MODELS = ["virtio", "e1000", "e1000e", "rtl8139", "vmxnet3"];
 
-export interface NicChoice {
+/** The settings that the interfaces of built-in and libvirt VMs have in common. */
+export interface Card {
+  vlan: string;
+  model: string;
+}
+
+export interface NicChoice extends Card {
   link: keyof typeof LINKS;
   bridge: string;
   mac: string;
 }
 
 /** NAT works on every node without preparation. */
-export const DEFAULT_NIC: NicChoice = { link: "user", bridge: "br0", mac: "" };
+export const DEFAULT_NIC: NicChoice = { link: "user", bridge: "br0", mac: "", vlan: "", model: "virtio" };
 
-export function nicValue({ link, bridge, mac }: NicChoice): string {
+export const cardOf = ({ vlan, model }: VmNic): Card => ({ vlan: String(vlan ?? ""), model });
+
+export function nicValue({ link, bridge, mac, vlan, model }: NicChoice): string {
   if (link === "none") return link;
-  return [link, link === "tap" && `bridge=${bridge}`, mac.trim() && `mac=${mac}`].filter(Boolean).join(",");
+  const parts = [
+    link,
+    link === "tap" && `bridge=${bridge}`,
+    link === "tap" && Number(vlan) !== 0 && `vlan=${vlan.trim()}`,
+    mac.trim() && `mac=${mac}`,
+    model !== DEFAULT_NIC.model && `model=${model}`,
+  ];
+  return parts.filter(Boolean).join(",");
 }
 
 export function parseNic(value: string): NicChoice {
@@ -24,8 +42,8 @@ export function parseNic(value: string): NicChoice {
   return { ...DEFAULT_NIC, ...Object.fromEntries(parts.map((part) => part.split("="))), link };
 }
 
-export const describeNic = ({ link, bridge }: NicChoice): string =>
-  link === "tap" ? `Bridge ${bridge}` : LINKS[link];
+export const describeNic = ({ link, bridge, vlan }: NicChoice): string =>
+  link === "tap" ? `Bridge ${bridge}${Number(vlan) ? `, VLAN ${vlan}` : ""}` : LINKS[link];
 
 export function NicFields({
   nic,
@@ -59,6 +77,37 @@ export function NicFields({
           onChange={(mac) => onChange({ ...nic, mac })}
         />
       )}
+      {nic.link !== "none" && <CardFields card={nic} hasVlan={nic.link === "tap"} onChange={onChange} />}
+    </>
+  );
+}
+
+export function CardFields<T extends Card>({
+  card,
+  hasVlan,
+  onChange,
+}: {
+  card: T;
+  hasVlan: boolean;
+  onChange: (card: T) => void;
+}): ReactNode {
+  return (
+    <>
+      {hasVlan && (
+        <TextField
+          label="VLAN tag"
+          help="1 to 4094, or empty for none. The bridge must be VLAN-aware."
+          value={card.vlan}
+          onChange={(vlan) => onChange({ ...card, vlan })}
+        />
+      )}
+      <SelectField
+        label="Model"
+        help="virtio is the fastest. The others are for guests without its driver."
+        value={card.model}
+        options={MODELS}
+        onChange={(model) => onChange({ ...card, model })}
+      />
     </>
   );
 }

@@ -9,6 +9,7 @@ import { WorkloadActions } from "../parts/WorkloadActions";
 import { CloneVm } from "../snapshots/CloneVm";
 import { isActive, isLibvirt } from "./devices";
 import { EditVm } from "./EditVm";
+import { ResizeVm } from "./ResizeVm";
 
 /** The VM's page no longer exists once `removal` has succeeded. */
 async function leaveAfter(removal: Promise<unknown>): Promise<void> {
@@ -53,6 +54,12 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
         on={name}
         needs="administer"
         dialog={(opened) => <EditVm {...opened} vm={vm} />}
+      />
+      <DialogAction
+        verb="Resize"
+        on={name}
+        needs="administer"
+        dialog={(opened) => <ResizeVm {...opened} vm={vm} />}
       />
       <DialogAction
         verb="Clone"

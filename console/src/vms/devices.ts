@@ -1,4 +1,5 @@
 // The numbered properties that describe the disks and network interfaces of a built-in VM.
+import { EVERY_MS } from "../api/poll";
 import type { Vm } from "../api/types";
 
 export type DeviceKind = "disk" | "nic";
@@ -7,6 +8,8 @@ export type Properties = Record<string, string>;
 export const isLibvirt = (vm: Vm): boolean => vm.kind === "LibvirtDomain";
 /** It has a guest that responds to verbs. */
 export const isActive = (vm: Vm): boolean => ["running", "paused"].includes(vm.state);
+/** To list the devices of a libvirt guest, the node starts a process that reads its definition. */
+export const devicesEveryMs = (vm: Vm): number => (isLibvirt(vm) ? EVERY_MS.rarely : EVERY_MS.list);
 
 const numberOf = (name: string): number => Number(name.replace(/^\D+/, ""));
 
@@ -25,12 +28,3 @@ export function nextDevice(vm: Vm, properties: Properties, kind: DeviceKind): st
 export const diskValue = (file: string, ...options: string[]): string =>
   [file.replaceAll(",", ",,"), ...options].join(",");
 export const cdValue = (file: string): string => diskValue(file, "bus=sata", "readonly=on");
-
-export function parseDisk(value: string): { file: string; isCd: boolean } {
-  const file = /^(?:[^,]|,,)*/.exec(value)![0];
-  const options = value.slice(file.length).split(",");
-  return {
-    file: file.replaceAll(",,", ","),
-    isCd: options.includes("bus=sata") && options.includes("readonly=on"),
-  };
-}

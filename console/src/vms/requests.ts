@@ -1,19 +1,29 @@
 // The requests that create and edit a VM.
 import { path, query, request } from "../api/client";
 import { complete, submit } from "../api/orders";
-import type { Change, Resource, Schemas, Vm } from "../api/types";
+import type { Change, Schemas, Vm, VmDisk } from "../api/types";
+import { wholeNumber } from "../forms/numbers";
 import type { DiskChoice } from "./DiskFields";
-import { nextDevice, type Properties } from "./devices";
+import type { Properties } from "./devices";
+import type { Card } from "./NicFields";
 
 /** Null removes a property. */
 export const editVm = (title: string, vm: Vm, properties: Record<string, string | null>): Promise<Change> =>
   submit(title, "PUT", path`/v1/vms/${vm.name}` + query({ exists: true }), { properties });
 
-/** Chooses the property only now: other devices may have been added while the image was created. */
-export async function attachDisk(title: string, name: string, value: string): Promise<Change> {
-  const vm = await request<Vm>("GET", path`/v1/vms/${name}`);
-  const { properties } = await request<Resource>("GET", path`/v1/resources/${name}`);
-  return editVm(title, vm, { [nextDevice(vm, properties, "disk")]: value });
+export const setDisk = (title: string, vm: Vm, disk: VmDisk, spec: Schemas["VmDiskSpec"]): Promise<unknown> =>
+  complete(title, "PUT", path`/v1/vms/${vm.name}/disks/${disk.name}`, spec);
+
+export const setCd = (title: string, vm: Vm, spec: Schemas["VmCdSpec"]): Promise<unknown> =>
+  complete(title, "PUT", path`/v1/vms/${vm.name}/cd`, spec);
+
+/** Sends only what differs from `saved`: a libvirt guest can have a model that the API does not accept. */
+export function setCard(title: string, vm: Vm, nic: string, saved: Card, card: Card): Promise<unknown> {
+  const spec: Schemas["VmNicSpec"] = {
+    vlan: card.vlan === saved.vlan ? undefined : wholeNumber("VLAN tag", card.vlan),
+    model: card.model === saved.model ? undefined : card.model,
+  };
+  return complete(title, "PUT", path`/v1/vms/${vm.name}/nics/${nic}`, spec);
 }
 
 /** Creates the image of a new disk. An existing file is refused, because it may hold another VM's data. */
