@@ -1,16 +1,17 @@
-// Growing, trimming and checking a volume. Results come from the node's tasks, so they survive a page reload.
+// Growing, trimming, checking and evacuating a volume. Results come from the node's tasks, so they survive a page reload.
 import type { ReactNode } from "react";
 import { path } from "../api/client";
 import { order, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Task, Volume } from "../api/types";
 import { dateTime } from "../format";
-import { ConfirmAction } from "../parts/Dialog";
+import { ConfirmAction, DialogAction } from "../parts/Dialog";
 import { Empty } from "../parts/Empty";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
 import { Action, Panel } from "../parts/Page";
 import { TaskResult, type VolumeResult } from "../parts/TaskResult";
+import { MoveDisks } from "../vms/MoveDisks";
 
 export function Maintenance({ volume: { name, state } }: { volume: Volume }): ReactNode {
   const common = { on: name, needs: "administer" } as const;
@@ -58,9 +59,32 @@ export function Maintenance({ volume: { name, state } }: { volume: Volume }): Re
         >
           Scan for damage without writing to the LUN. For a complete check, take the volume offline first.
         </Panel>
+        <Panel title="Evacuate" actions={<Evacuate name={name} unavailable={unavailable} />}>
+          Move the disks and other files of all VMs to another volume, while the guests run.
+        </Panel>
       </div>
       <Results name={name} />
     </>
+  );
+}
+
+function Evacuate({ name, unavailable }: { name: string; unavailable: string | false }): ReactNode {
+  return (
+    <DialogAction
+      verb="Evacuate"
+      on={name}
+      needs="administer"
+      unavailable={unavailable}
+      dialog={(opened) => (
+        <MoveDisks
+          {...opened}
+          except={name}
+          onMove={(title, move) => submit(title, "POST", path`/v1/volumes/${name}/evacuate`, move)}
+        >
+          The files of all VMs on {name} move to the destination, one at a time. Other files stay.
+        </MoveDisks>
+      )}
+    />
   );
 }
 
