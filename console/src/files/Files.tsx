@@ -11,6 +11,7 @@ import { TextField } from "../parts/Fields";
 import { Action, Panel } from "../parts/Page";
 import { Browser, type Entry } from "./Browser";
 import { CloneFile } from "./CloneFile";
+import { ImportDisk } from "./ImportDisk";
 import { join } from "./paths";
 import { TransferList } from "./TransferList";
 import { UnfinishedUploads } from "./UnfinishedUploads";
@@ -41,6 +42,12 @@ export function Files({ volume, root }: { volume: string; root: string }): React
         on={`in ${directory || volume}`}
         needs="administer"
         dialog={(opened) => <NewDirectory {...opened} {...place} />}
+      />
+      <DialogAction
+        verb="Import disk"
+        on={`into ${directory || volume}`}
+        needs="administer"
+        dialog={(opened) => <ImportDisk {...opened} directory={directory ? join(root, directory) : root} />}
       />
     </>
   );
