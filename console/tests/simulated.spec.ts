@@ -203,13 +203,15 @@ test("a drain that loses its reply, its connection and its task still reports it
   expect(resumed).toEqual([awaits]);
 });
 
-test("a new disk does not replace a device that was added while its image was created", async ({ page }) => {
+test("a new disk is added only after its image was created", async ({ page }) => {
   const answers = await open(page, "none");
   const task = { id: "image", state: "running" };
   const properties: Record<string, string> = { disk: "/ClusterStorage/Volume1/vm1.img" };
   Object.assign(answers, {
     "vms/vm1": { ...vm(1), state: "stopped" },
     "resources/vm1": { properties },
+    "vms/vm1/disks": [],
+    "vms/vm1/nics": [],
     disks: [],
     "volumes/Volume1/disks/vm1-disk1.img": { changed: true, task },
     "tasks/image": task,
@@ -217,11 +219,52 @@ test("a new disk does not replace a device that was added while its image was cr
   await go(page, "vms/vm1");
   await button(page, "Add disk to vm1").click();
   await Promise.all([page.waitForRequest("**/v1/tasks/image"), button(page, "Add disk").click()]);
-  properties.disk1 = "/ClusterStorage/Volume1/debian.iso,bus=sata,readonly=on";
   expect(await sent(page, async () => void (task.state = "done"))).toEqual([
-    "PUT",
-    "/v1/vms/vm1",
-    { properties: { disk2: "/ClusterStorage/Volume1/vm1-disk1.img,bus=virtio" } },
+    "POST",
+    "/v1/vms/vm1/disks",
+    { path: "/ClusterStorage/Volume1/vm1-disk1.img" },
+  ]);
+});
+
+test("an interface keeps its VLAN tag and model when its bridge changes", async ({ page }) => {
+  const answers = await open(page, "none");
+  Object.assign(answers, {
+    "vms/vm1": { ...vm(1), state: "stopped" },
+    "resources/vm1": { properties: { nic: "tap,bridge=br0,vlan=7,model=e1000" } },
+    "vms/vm1/nics": [{ name: "nic", bridge: "br0", vlan: 7, model: "e1000" }],
+  });
+  await go(page, "vms/vm1");
+  await button(page, "Change nic").click();
+  await page.getByLabel("Bridge name").fill("br1");
+  expect(await sentTo(page, () => confirm(page, "Change"))).toEqual([
+    "PUT vms/vm1?exists=true",
+    { properties: { nic: "tap,bridge=br1,vlan=7,model=e1000" } },
+  ]);
+});
+
+test("a libvirt guest gets a VLAN tag, and its volume is evacuated", async ({ page }) => {
+  const answers = await open(page, "none");
+  Object.assign(answers, {
+    "vms/vm1": { ...vm(1), state: "stopped", kind: "LibvirtDomain" },
+    "resources/vm1": { properties: {} },
+    "vms/vm1/nics": [{ name: "nic", bridge: "br0", model: "pcnet" }],
+    "vms/vm1/nics/nic": { changed: true },
+    "volumes/Volume1": volume(1),
+    "volumes/Volume1/evacuate": { changed: true },
+  });
+  await go(page, "vms/vm1");
+  await button(page, "Change nic").click();
+  await page.getByLabel("VLAN tag").fill("7");
+  expect(await sentTo(page, () => confirm(page, "Change"))).toEqual(["PUT vms/vm1/nics/nic", { vlan: 7 }]);
+
+  await go(page, "volumes/Volume1");
+  await tab(page, "Maintenance").click();
+  await button(page, "Evacuate Volume1").press("Enter");
+  await page.getByLabel("Destination").selectOption("Volume2");
+  await page.getByLabel("Rate limit").fill("50");
+  expect(await sentTo(page, () => confirm(page, "Evacuate"))).toEqual([
+    "POST volumes/Volume1/evacuate",
+    { to: "Volume2", mibps: 50 },
   ]);
 });
 
