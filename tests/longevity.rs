@@ -35,6 +35,19 @@ fn four_nodes() -> anyhow::Result<()> {
     run(&Plan::scripted(4, "four", "xfs", &script)?)
 }
 
+/// Only one VM is left after the second step, so each operation meets the state that the one before it has created.
+#[test]
+fn daily_operations() -> anyhow::Result<()> {
+    let script = [
+        &["add-shared-disk", "remove-vm", "eject-cd", "add-disk", "insert-cd", "limit-disk", "set-vm"][..],
+        &["snapshot-vm", "move-disk", "resize-disk", "migrate-live", "eject-cd", "change-paused-vm"],
+        &["save-vm", "move-disk", "resize-disk", "start-vm", "remove-disk", "edit-disk", "move-disk"],
+        &["restore-vm", "move-disk", "shrink-disk", "start-vm", "move-disk-onto-file", "move-disk-in-place"],
+        &["rolling-update"],
+    ];
+    run(&Plan::scripted(5, "three", "xfs", &script.concat())?)
+}
+
 #[test]
 #[ignore = "runs for an hour: make test-soak"]
 fn soak() -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 
 use super::checks;
 use super::guest::{Image, Serial};
+use super::hardware::{Hardware, Limits};
 use super::model::{Boot, Node, Power, Vm};
 use super::world::World;
 use crate::lab::{MOUNT, VOLUME};
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const GROWTH_BYTES: u64 = 128 << 20;
+const MEMORY_MIB: u64 = 32;
 
 /// Prefers a VM that was just edited, because a pending change is what migrations and saves get wrong.
 pub(super) fn pick_vm(world: &mut World<'_>, states: &[Power]) -> Result<(usize, String)> {
@@ -52,17 +54,31 @@ pub(super) fn add_vm_on(world: &mut World<'_>, node: &str) -> Result<()> {
     let name = format!("v{number}");
     let images = [1, 2].map(|side| Image::new(10 * number + side, format!("{MOUNT}/{name}-{side}.img")));
     let sector = world.lab.dir().join("boot-sector");
-    for Image { id, path, .. } in &images {
+    for Image { id, path, size_bytes, .. } in &images {
         std::fs::write(&sector, world.guest.with_id(*id))?;
-        let script = format!("cp {} {path}; truncate -s 16M {path}; sync {path} {MOUNT}", sector.display());
+        let script =
+            format!("cp {} {path}; truncate -s {size_bytes} {path}; sync {path} {MOUNT}", sector.display());
         world.lab.sh(node, &script)?;
     }
     let serial = Serial::new(world.lab.dir().join(format!("{name}.serial")));
     let port = format!("serial=file:{}", serial.path.display());
-    let hardware = ["--disk", &images[0].path, "--memory", "32", "--set", "accelerator=tcg", "--set", &port];
+    let memory = MEMORY_MIB.to_string();
+    let hardware =
+        ["--disk", &images[0].path, "--memory", &memory, "--set", "accelerator=tcg", "--set", &port];
     world.ctl(&[&["vm", "add", &name, "--node", node, "--start"], &hardware[..]].concat())?;
     let (power, boot, node) = (Power::Running, Boot::Started, node.to_owned());
-    world.model.vms.push(Vm { name, power, boot, images, configured: 0, serial, fresh_records: 0, node });
+    let (configured, running) = (Hardware::new(MEMORY_MIB), Hardware::new(MEMORY_MIB));
+    world.model.vms.push(Vm {
+        name,
+        power,
+        boot,
+        images,
+        configured,
+        running,
+        serial,
+        fresh_records: 0,
+        node,
+    });
     Ok(())
 }
 
@@ -72,9 +88,19 @@ pub(super) fn remove_vm(world: &mut World<'_>) -> Result<()> {
         turn_off(world, index, Power::Stopped)?;
     }
     world.ctl(&["vm", "remove", &name])?;
-    let [first, second] = world.model.vms.remove(index).images;
+    let Vm { images, configured, .. } = world.model.vms.remove(index);
+    remove_files(world, images.iter().map(|image| &image.path).chain(configured.data_disk()))
+}
+
+/// Durably deletes files, which must exist.
+pub(super) fn remove_files<'a>(
+    world: &mut World<'_>,
+    paths: impl IntoIterator<Item = &'a String>,
+) -> Result<()> {
     let node = world.up_node()?;
-    world.lab.sh(&node, &format!("rm {} {}; sync {MOUNT}", first.path, second.path)).map(drop)
+    let script =
+        String::from_iter(paths.into_iter().map(|path| format!("rm {path}; sync $(dirname {path})\n")));
+    world.lab.sh(&node, &script).map(drop)
 }
 
 fn edit(world: &mut World<'_>, name: String, property: &str) -> Result<()> {
@@ -87,15 +113,18 @@ fn edit(world: &mut World<'_>, name: String, property: &str) -> Result<()> {
 pub(super) fn edit_disk(world: &mut World<'_>) -> Result<()> {
     let (index, name) = pick_vm(world, &[Power::Running, Power::Stopped])?;
     let vm = &mut world.model.vms[index];
-    vm.configured = 1 - vm.configured;
-    let property = format!("disk={}", vm.images[vm.configured].path);
+    vm.configured.side = 1 - vm.configured.side;
+    // The limits are options in the same property.
+    vm.configured.limits = Limits::default();
+    let property = format!("disk={}", vm.images[vm.configured.side].path);
     edit(world, name, &property)
 }
 
 pub(super) fn edit_memory(world: &mut World<'_>) -> Result<()> {
-    let (_, name) = pick_vm(world, &[Power::Running, Power::Stopped])?;
-    let property = format!("memory_mib={}", world.pick(&[40, 48, 56, 64])?);
-    edit(world, name, &property)
+    let (index, name) = pick_vm(world, &[Power::Running, Power::Stopped])?;
+    let memory_mib = world.pick(&[40, 48, 56, 64])?;
+    world.model.vms[index].configured.memory_mib = memory_mib;
+    edit(world, name, &format!("memory_mib={memory_mib}"))
 }
 
 /// The guest ignores the power button, so it is stopped with `--kill`.

@@ -17,6 +17,8 @@ const SLOTS: usize = 1024;
 const ID_OFFSET: usize = 440;
 /// The part of an image that the guest uses.
 pub(super) const USED_BYTES: usize = (FIRST + SLOTS) * SECTOR_BYTES;
+/// The size of an image until it is resized.
+const NEW_IMAGE_BYTES: u64 = 16 << 20;
 
 /// The assembled guest.
 #[derive(Debug)]
@@ -102,6 +104,7 @@ impl Serial {
 pub(super) struct Image {
     pub(super) id: u32,
     pub(super) path: String,
+    pub(super) size_bytes: u64,
     /// The newest synced record in each slot; 0 for none.
     synced: Vec<u32>,
     newest: u32,
@@ -109,7 +112,7 @@ pub(super) struct Image {
 
 impl Image {
     pub(super) fn new(id: u32, path: String) -> Image {
-        Image { id, path, synced: vec![0; SLOTS], newest: 0 }
+        Image { id, path, size_bytes: NEW_IMAGE_BYTES, synced: vec![0; SLOTS], newest: 0 }
     }
 
     /// Notes a record that a guest reported as synced.

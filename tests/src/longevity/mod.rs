@@ -6,6 +6,7 @@
 //! * no snapshot has changed, and no clone shows another file's writes;
 //! * no guest was restarted unless a fault affected its node;
 //! * every VM that should run does so within 60 s, without a command;
+//! * every VM has the predicted size, disks and limits, and no disk move has left a file behind (`hardware.rs`);
 //! * CLI and API show the true state.
 //!
 //! All settings have their defaults, except that a lab turns quarantine off, which would keep a node out for two hours after
@@ -22,8 +23,10 @@
 
 mod administration;
 mod checks;
+mod daily;
 mod faults;
 mod guest;
+mod hardware;
 mod load;
 mod model;
 mod operations;
@@ -191,6 +194,7 @@ fn check(world: &mut World<'_>) -> Result<()> {
     checks::settle(world)?;
     checks::data(world)?;
     snapshots::check(world)?;
+    hardware::check(world)?;
     world.model.end_step();
     Ok(())
 }

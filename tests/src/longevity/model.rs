@@ -1,6 +1,7 @@
 //! What the cluster should look like after the steps so far.
 
 use super::guest::{Image, Report, Serial};
+use super::hardware::Hardware;
 use super::snapshots::Copies;
 use anyhow::{Context as _, Result, bail, ensure};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +39,10 @@ pub(super) struct Vm {
     pub(super) boot: Boot,
     /// An edit switches between these.
     pub(super) images: [Image; 2],
-    /// Index of the image that the next boot uses.
-    pub(super) configured: usize,
+    /// What the next boot uses.
+    pub(super) configured: Hardware,
+    /// What the guest has while it is running or saved.
+    pub(super) running: Hardware,
     pub(super) serial: Serial,
     /// Records that the guest has synced since the cluster began to settle.
     pub(super) fresh_records: u64,
@@ -63,13 +66,14 @@ impl Vm {
                     "the guest of {name} (last on {}) was restarted, although no fault affected its node and no command stopped it",
                     self.node
                 );
-                let configured = &self.images[self.configured];
+                let configured = &self.images[self.configured.side];
                 ensure!(
                     image == configured.id,
                     "the guest of {name} booted from image {image}, but its disk is {} (image {})",
                     configured.path,
                     configured.id
                 );
+                self.running = self.configured.clone();
                 if self.boot == Boot::Started {
                     self.boot = Boot::Never;
                 }

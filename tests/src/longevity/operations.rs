@@ -6,7 +6,7 @@
 use super::model::Power::{Running, Saved, Stopped};
 use super::model::{Model, Node, Power};
 use super::world::World;
-use super::{administration as admin, faults, snapshots};
+use super::{administration as admin, daily, faults, snapshots};
 use anyhow::{Context as _, Result};
 
 /// A guest spins while its disk stalls, so more would starve a small host.
@@ -66,6 +66,20 @@ pub(super) const OPERATIONS: &[Operation] = &[
     vm_entry("clone-disk", 6, snapshots::may_copy, snapshots::clone),
     vm_entry("restore-vm", 5, snapshots::may_restore, snapshots::restore),
     vm_entry("delete-copy", 8, |model| !model.copies.is_empty(), snapshots::delete),
+    vm_entry("set-vm", 4, always, daily::set),
+    vm_entry("resize-disk", 4, always, daily::resize_disk),
+    vm_entry("shrink-disk", 1, always, daily::shrink_disk),
+    vm_entry("limit-disk", 4, always, daily::limit_disk),
+    vm_entry("add-disk", 4, daily::may_add_disk, daily::add_disk),
+    vm_entry("add-shared-disk", 1, |model| model.vms.len() > 1, daily::add_shared_disk),
+    vm_entry("remove-disk", 4, daily::may_remove_disk, daily::remove_disk),
+    vm_entry("insert-cd", 3, |model| has(model, &[Running, Stopped]), daily::insert_cd),
+    vm_entry("eject-cd", 2, |model| has(model, &[Running, Stopped]), daily::eject_cd),
+    vm_entry("move-disk", 12, always, daily::move_disk),
+    vm_entry("move-disk-in-place", 1, always, daily::move_disk_in_place),
+    vm_entry("move-disk-onto-file", 1, always, daily::move_disk_onto_file),
+    vm_entry("change-paused-vm", 2, |model| has(model, &[Running]), daily::change_paused_vm),
+    entry("rolling-update", 1, daily::may_update, daily::rolling_update),
     entry("drain", 5, has_two_up, admin::drain),
     entry("renew", 6, always, admin::renew),
     entry("move-volume", 8, has_two_up, admin::move_volume),

@@ -1,11 +1,13 @@
 //! Snapshots, clones and restores of the guests' disks.
 
-use super::administration::{despite_balancer, pick_vm, turn_off};
+use super::administration::{despite_balancer, pick_vm, remove_files, turn_off};
 use super::guest::{Image, USED_BYTES};
+use super::hardware::Hardware;
 use super::model::{Model, Power, Vm};
 use super::world::World;
 use crate::lab::MOUNT;
 use anyhow::{Context as _, Result, ensure};
+use std::collections::BTreeSet;
 
 const COPIES_MAX: usize = 4;
 const COPYABLE: [Power; 2] = [Power::Running, Power::Stopped];
@@ -16,9 +18,9 @@ const MARKED_BYTES: usize = 64 << 10;
 struct Snapshot {
     name: String,
     vm: String,
-    /// Which of the VM's images it holds.
-    side: usize,
-    /// That image's model before the snapshot was taken.
+    /// What the VM ran with, or would have started with.
+    hardware: Hardware,
+    /// The model of its boot disk before the snapshot was taken, with the path and size of that time.
     image: Image,
 }
 
@@ -77,17 +79,26 @@ fn read(world: &mut World<'_>, path: &str) -> Result<Vec<u8>> {
 /// The snapshot must hold every record that the guest has synced before it.
 pub(super) fn take(world: &mut World<'_>) -> Result<()> {
     let (index, vm) = pick_vm(world, &COPYABLE)?;
-    let (short, before) = (world.model.copies.new_name(), world.model.vms[index].images.clone());
+    let (short, before) = (world.model.copies.new_name(), &world.model.vms[index]);
+    // A running guest keeps its hardware after an edit.
+    let hardware = if before.power == Power::Running { &before.running } else { &before.configured }.clone();
+    let image = before.images[hardware.side].clone();
     despite_balancer(world, index, |world| world.ctl(&["vm", "snapshot", &vm, &short]))?;
     let (name, node) = (format!("{vm}@{short}"), world.up_node()?);
-    // A running guest keeps its image after an edit, so the snapshot tells which one it has.
-    let file = world.lab.sh(&node, &format!("ls {MOUNT}/.snapshots/{name}"))?;
-    let side = before.iter().position(|image| image.path == format!("{MOUNT}/{}", file.trim()));
-    let side = side.with_context(|| format!("{name} holds {file:?} instead of one disk of {vm}"))?;
-    let path = format!("{MOUNT}/.snapshots/{name}/{}", file.trim());
-    let (bytes, image) = (read(world, &path)?, before[side].clone());
+    let root = format!("{MOUNT}/.snapshots/{name}");
+    let files =
+        world.lab.sh(&node, &format!(r"find {root} -name '.*' -prune -o -type f -printf '{MOUNT}/%P\n'"))?;
+    let disks =
+        BTreeSet::from_iter([&image.path].into_iter().chain(hardware.data_disk()).map(String::as_str));
+    ensure!(BTreeSet::from_iter(files.lines()) == disks, "{name} holds {files:?} instead of {disks:?}");
+    let path = image.path.replacen(MOUNT, &root, 1);
+    let bytes = read(world, &path)?;
     image.check(&bytes).with_context(|| format!("in snapshot {name}"))?;
-    world.model.copies.kept.push(Copy { path, bytes, snapshot: Some(Snapshot { name, vm, side, image }) });
+    world.model.copies.kept.push(Copy {
+        path,
+        bytes,
+        snapshot: Some(Snapshot { name, vm, hardware, image }),
+    });
     Ok(())
 }
 
@@ -95,7 +106,7 @@ pub(super) fn take(world: &mut World<'_>) -> Result<()> {
 pub(super) fn clone(world: &mut World<'_>) -> Result<()> {
     let (index, _) = pick_vm(world, &COPYABLE)?;
     let vm = &world.model.vms[index];
-    let (image, name) = (vm.images[vm.configured].clone(), world.model.copies.new_name());
+    let (image, name) = (vm.images[vm.configured.side].clone(), world.model.copies.new_name());
     let (path, node) = (format!("{MOUNT}/{name}.img"), world.up_node()?);
     world.ctl(&["clone", &image.path, &path])?;
     let mut bytes = read(world, &path)?;
@@ -110,6 +121,8 @@ pub(super) fn clone(world: &mut World<'_>) -> Result<()> {
 }
 
 /// Stops the VM if necessary. Its next boot continues from the records in the snapshot.
+///
+/// A restore returns each disk to the path that it had, and keeps the files that were added or moved since. These are deleted here.
 pub(super) fn restore(world: &mut World<'_>) -> Result<()> {
     let (index, snapshot) = world.pick(&restorable(&world.model))?;
     if world.model.vms[index].power == Power::Running {
@@ -122,8 +135,13 @@ pub(super) fn restore(world: &mut World<'_>) -> Result<()> {
     let copy = world.model.copies.kept.iter().find(is_it).context("the snapshot is gone")?;
     ensure!(copy.bytes == bytes, "{} differs from {} after the restore", snapshot.image.path, copy.path);
     let vm = &mut world.model.vms[index];
-    (vm.images[snapshot.side], vm.configured) = (snapshot.image, snapshot.side);
-    Ok(())
+    let Snapshot { hardware, image, .. } = snapshot;
+    let moved = Some(&vm.images[hardware.side].path).filter(|path| **path != image.path);
+    let added = vm.configured.data_disk().filter(|_| hardware.data_disk().is_none());
+    let unused = Vec::from_iter(moved.into_iter().chain(added).cloned());
+    vm.images[hardware.side] = image;
+    vm.configured = hardware;
+    remove_files(world, &unused)
 }
 
 pub(super) fn delete(world: &mut World<'_>) -> Result<()> {
