@@ -108,7 +108,8 @@ impl Guards {
             worker.look(file, (at, cells), By::Call, false)?;
             std::thread::sleep(Duration::from_millis(worker.rng.below(30)));
         }
-        sync_guarded(worker, file, written)
+        // The fsync of a new agent says nothing about what the previous one has written.
+        if worker.left == left { sync_guarded(worker, file, written) } else { Ok(()) }
     }
 }
 
