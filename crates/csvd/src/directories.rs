@@ -261,6 +261,7 @@ mod tests {
             let update = || directories.update(dir, || Some(plan(point, &["A"])));
             fs::create_dir(dir.join("V")).unwrap();
             assert_eq!(update(), None);
+            let _may_be_unsupported = set_immutable(&dir.join(point), false);
             fs::create_dir(dir.join(point).join("Sub")).unwrap();
             let before = entries(dir);
             for name in ["A", "Sub", ".volume-V"] {

@@ -19,7 +19,10 @@ fn a_vm_is_created_whole_or_not_at_all() {
     }
     cluster.ok("vm add web --disk /a,bus=scsi --disk b --memory 2G --node n2");
     let (shown, b) = (cluster.json("vm show web"), cluster.dir.path().join("b"));
-    assert_eq!(shown["properties"], json!({ "disk": "/a,bus=scsi", "disk1": b, "memory_mib": "2048" }));
+    assert_eq!(
+        shown["properties"],
+        json!({ "disk": "/a,bus=scsi", "disk1": b, "hotplug": "true", "memory_mib": "2048" })
+    );
     assert_eq!(shown["placement"]["preferred"], json!(["n2"]));
     cluster.refuses(1, "vm stop web --save", "nothing to save");
     assert_eq!(cluster.json(r#"api POST /v1/vms/web/stop {"how":"save"}"#)["changed"], false);
