@@ -248,6 +248,8 @@ impl Work<'_> {
     fn copy(&self, plan: &Plan, mibps: u64, report: &mut dyn FnMut(u8) -> io::Result<()>) -> Result<()> {
         let source = File::open(&plan.source)?;
         csv_lun::disk::bar_writers(&source)?;
+        // A volume reports lost writes only to those who have the file open at the time.
+        let (target, before) = (File::options().write(true).open(&plan.target)?, source.metadata()?);
         let mut reported = Instant::now();
         let mut progress = |percent: u8| {
             if reported.elapsed() < REPORT_EVERY {
@@ -262,8 +264,7 @@ impl Work<'_> {
             }
             flatten(plan, mibps, &mut progress)?;
         } else {
-            let (target, size) = (File::options().write(true).open(&plan.target)?, source.metadata()?.len());
-            let (began, mut copied) = (Instant::now(), 0);
+            let (began, size, mut copied) = (Instant::now(), before.len(), 0);
             copy::data(&source, &target, size, |end, bytes| {
                 copied += bytes;
                 let due = Duration::from_millis((copied * 1000).checked_div(mibps << 20).unwrap_or(0));
@@ -271,6 +272,14 @@ impl Work<'_> {
                 progress(u8::try_from(u128::from(end) * 100 / u128::from(size)).unwrap_or(100))
             })?;
         }
+        target.sync_all()?;
+        // QEMU's locks do not keep other programs from writing.
+        let after = source.metadata()?;
+        ensure!(
+            (after.len(), after.modified()?) == (before.len(), before.modified()?),
+            "another program has modified {} during the copy",
+            plan.source.display()
+        );
         if plan.commit()? { Ok(()) } else { Err(revoked().into()) }
     }
 

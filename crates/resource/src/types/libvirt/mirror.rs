@@ -6,7 +6,7 @@ use super::domain::{Domain, Here};
 use super::{definition, xml};
 use crate::api::{Failure, Resource};
 use crate::types::disk_move::{DEFINITION, Job, Mirror, Plan, Progress, VOLUME_LIMIT, settle_before_start};
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// Revokes the moves of a guest that is about to start, and stores the targets of those that are committed. Returns the path of its
@@ -46,7 +46,9 @@ impl Domain {
 /// Copies the definition unless that move is committed already.
 fn copy_definition(plan: &Plan) -> io::Result<bool> {
     if plan.is_open()? {
-        std::fs::write(&plan.target, std::fs::read(&plan.source)?)?;
+        let mut target = std::fs::File::create(&plan.target)?;
+        target.write_all(&std::fs::read(&plan.source)?)?;
+        target.sync_all()?;
     }
     plan.commit()
 }
