@@ -276,6 +276,14 @@ pub trait Resource: Send {
     /// It is not alive: it has failed.
     fn is_alive(&mut self) -> Result<(), Failure>;
 
+    /// Offers the current specification before each verb, for one that restarts the resource while it stays online.
+    ///
+    /// # Errors
+    /// The verb is refused.
+    fn before_verb(&mut self, _verb: &str, _spec: &Spec) -> Result<(), Failure> {
+        Ok(())
+    }
+
     /// Did it come online otherwise than by [`Resource::online`], as the guest of a virtual machine that was sent here? Then it
     /// goes on as it is, and another specification counts from the next time on.
     fn has_arrived(&self) -> bool {

@@ -8,7 +8,7 @@
 mod rig;
 
 use csv_resource::api::{Failure, Resource};
-use rig::{Console, Lab, PATIENCE, counts_on_disk, guest, kill, open, pid, run, status, verb};
+use rig::{Console, Lab, PATIENCE, counts_on_disk, guest, kill, open, pid, run, spec, status, verb};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -287,8 +287,10 @@ fn a_guest_that_shuts_itself_down_fails_or_stays_off() {
     drop(vm);
     let mut vm = open(&node, name, &properties);
     assert_eq!((vm.adopt(), vm.is_alive()), (Ok(()), Ok(())));
+    let edited = lab.properties(name, "count", &[("on_guest_shutdown", "stay"), ("cpus", "2")]);
+    vm.before_verb("start", &spec(name, &edited)).unwrap();
     verb(&mut *vm, "start", &none());
-    assert!(matches!(status(&mut *vm).as_str(), "running" | "ended"));
+    assert_eq!(verb(&mut *vm, "status", &none())["properties"]["cpus"], "2");
     vm.terminate().unwrap();
     // Offline is not off: it may be online elsewhere.
     let error = vm.control("start", &none()).unwrap_err();

@@ -289,9 +289,8 @@ impl Drop for Lab {
     }
 }
 
-/// Opens a machine as a resource host does.
-pub(crate) fn open(node: &Arc<Node>, name: &str, properties: &[(String, String)]) -> Box<dyn Resource> {
-    let spec = Spec {
+pub(crate) fn spec(name: &str, properties: &[(String, String)]) -> Spec {
+    Spec {
         name: name.to_owned(),
         kind: "VirtualMachine".into(),
         group: "g".into(),
@@ -303,7 +302,12 @@ pub(crate) fn open(node: &Arc<Node>, name: &str, properties: &[(String, String)]
         pending_timeout_ms: 180_000,
         generation: 1,
         library: None,
-    };
+    }
+}
+
+/// Opens a machine as a resource host does.
+pub(crate) fn open(node: &Arc<Node>, name: &str, properties: &[(String, String)]) -> Box<dyn Resource> {
+    let spec = spec(name, properties);
     check_properties(&VirtualMachine.info(), &spec.properties).unwrap();
     VirtualMachine.check(&spec.properties).unwrap();
     VirtualMachine.open(spec, Arc::clone(node) as Context).unwrap()

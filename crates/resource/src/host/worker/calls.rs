@@ -77,7 +77,11 @@ impl Thread {
             Kind::Terminate => self.terminate(resource, asked),
             Kind::IsAlive => self.is_alive_now(resource, asked),
             Kind::Control { verb, arguments } => {
-                let answer = self.enter(|| resource.control(&verb, &arguments));
+                let spec = self.worker.inner.lock().spec.clone();
+                let answer = self.enter(|| {
+                    resource.before_verb(&verb, &spec)?;
+                    resource.control(&verb, &arguments)
+                });
                 if let Err(Broken { failure, panicked: true }) = &answer {
                     self.fail_if_online(failure);
                 }

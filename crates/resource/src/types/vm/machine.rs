@@ -225,10 +225,7 @@ impl Machine {
     fn prepare(&mut self, hardware: Option<Hardware>, start: Start) -> Result<Hardware, Failure> {
         let mut hardware = hardware.unwrap_or_else(|| command::hardware(&self.configured));
         if start != Start::Incoming {
-            let config = self.config_of(&hardware)?;
-            let settle = move || super::mirror::settle_moves(&config);
-            hardware.properties =
-                Some(self.hanging.long(&self.context, "checking the VM's images", settle)?);
+            hardware.properties = Some(self.settle_moves(self.config_of(&hardware)?)?);
         }
         self.configure(&mut hardware).map(|()| hardware)
     }
@@ -733,6 +730,8 @@ impl Resource for Machine {
         self.off = false;
         self.config = self.configured.clone();
         self.end_leftovers()?;
+        // A guest that was saved just after a disk move has its state next to the new file.
+        self.config = Config::read(&self.settle_moves(self.configured.clone())?).map_err(Failure::Config)?;
         if self.resume_saved()? {
             return Ok(());
         }
@@ -814,6 +813,13 @@ impl Resource for Machine {
 
     fn follows_failure(&mut self, why: String) {
         self.last_failure = Some(why);
+    }
+
+    fn before_verb(&mut self, verb: &str, spec: &Spec) -> Result<(), Failure> {
+        if verb == "start" {
+            self.configured = Config::read(&spec.properties).map_err(Failure::Config)?;
+        }
+        Ok(())
     }
 
     fn has_arrived(&self) -> bool {

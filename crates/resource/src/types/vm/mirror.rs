@@ -28,7 +28,7 @@ fn movable(config: &Config) -> Vec<(String, PathBuf)> {
 }
 
 /// Revokes the moves of a VM that is about to start, and returns its properties with the targets of those that are committed.
-pub(super) fn settle_moves(config: &Config) -> Result<Properties, String> {
+fn settle_moves(config: &Config) -> Result<Properties, String> {
     movable(config).into_iter().try_fold(config.properties.clone(), |properties, (name, path)| {
         match settle_before_start(&path)
             .map_err(|error| format!("cannot check {}: {error}", path.display()))?
@@ -40,6 +40,10 @@ pub(super) fn settle_moves(config: &Config) -> Result<Properties, String> {
 }
 
 impl Machine {
+    pub(super) fn settle_moves(&mut self, config: Config) -> Result<Properties, Failure> {
+        self.hanging.long(&self.context, "checking the VM's images", move || settle_moves(&config))
+    }
+
     fn mirror_job(&self) -> Result<Option<Value>, Failure> {
         let jobs = self.running()?.ask("query-block-jobs", json!({}))?;
         Ok(jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["device"] == JOB)).cloned())
@@ -66,12 +70,14 @@ impl Machine {
         let is_planned = |(name, path): &(String, PathBuf)| {
             *name == plan.disk && may_be_same(&self.context.node().mount_dir, path, &plan.configured)
         };
-        let open = self.running()?.hardware.inodes.get(&*plan.configured.to_string_lossy());
+        let (used, inodes) =
+            (movable(&self.config).into_iter().find(is_planned), &self.running()?.hardware.inodes);
+        let open = used.as_ref().and_then(|(_, path)| inodes.get(&*path.to_string_lossy()));
         let disk = match self.config.disk(&plan.disk) {
             Some(disk) => disk.clone(),
             None => Disk::parse(NVRAM, "/,attach=off").map_err(Failure::Config)?,
         };
-        if !movable(&self.config).iter().any(is_planned)
+        if used.is_none()
             || open.is_some_and(|inode| *inode != plan.inode)
             || (disk.format == Format::Qcow2) != plan.is_qcow2
         {
