@@ -4,6 +4,7 @@ use super::{resources, volumes};
 use crate::call::Call;
 use crate::guest::STATUS;
 use crate::snapshots::{in_helper, readable};
+use crate::vm_disks::moves::{Purpose, check_unaffected};
 use crate::{Backend, Result};
 use csv_admin::model::{Change, Problem, VolumeRename};
 use csv_cluster::db::{ClusterDb, Command, DirectoryChange, Resource, Volume};
@@ -64,6 +65,7 @@ pub(crate) fn drop_old_paths(call: &Call) -> Result<Change> {
 }
 
 fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<()> {
+    check_unaffected(node, db, (&volume.name, &[String::new()]), Purpose::Change)?;
     let mut all = Vec::new();
     for resource in db.resources.values() {
         let is_active = resources::is_active(db, resource);

@@ -1,6 +1,7 @@
 //! A snapshot as users see it: one part on each volume, all taken at one instant, with one name and one ID.
 
 use super::store::{Failure, Outcome, Store};
+use crate::vm_disks::moves::{Purpose, check_unaffected};
 use crate::{Backend, Result};
 use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::ClusterDb;
@@ -220,8 +221,15 @@ pub(crate) fn take(
     quiesce: &mut dyn Quiesce,
 ) -> Outcome<Vec<Part>> {
     let volumes: Vec<String> = paths.keys().cloned().collect();
+    let check_moves = || {
+        let db = node.fresh_db()?;
+        paths
+            .iter()
+            .try_for_each(|(volume, own)| check_unaffected(node, &db, (volume, own), Purpose::Snapshot))
+    };
     let mut tries = 1..TRIES_MAX;
     loop {
+        check_moves()?;
         let created_unix_ms = node.view()?.now_unix_ms;
         let mut label =
             Label { id: Uuid::new_v4(), created_unix_ms, volumes: volumes.clone(), ..label.clone() };
@@ -229,7 +237,7 @@ pub(crate) fn take(
         let mut attempt = Attempt { node, key: label.key(), begun: Vec::new() };
         let paused = attempt.pause(&label, paths);
         let released = attempt.release(paths.len() > 1);
-        let (ended, finished) = (quiesce.end(), attempt.finish());
+        let (ended, finished) = (quiesce.end().and_then(|()| check_moves()), attempt.finish());
         match paused.and(released).and(ended.map_err(Failure::from)).and(finished) {
             Ok(parts) => return Ok(parts),
             Err(failure) => {
@@ -312,6 +320,11 @@ pub(crate) fn restore(
     let mut done: Vec<&str> = Vec::new();
     let selected = parts.iter().filter(|part| paths.is_empty() || paths.contains_key(&part.volume));
     let paths_of = |part: &Part| paths.get(&part.volume).cloned().unwrap_or_default();
+    let db = node.fresh_db()?;
+    for part in selected.clone() {
+        let replaced = paths.get(&part.volume).unwrap_or(&part.label().paths);
+        check_unaffected(node, &db, (&part.volume, replaced), Purpose::Change)?;
+    }
     // A refusal by the first volume leaves everything unchanged anyway.
     for part in selected.clone().skip(1) {
         part.ask(node, Request::CheckRestore { key: part.key(), paths: paths_of(part) })?;

@@ -6,7 +6,7 @@ use crate::handlers::resources::is_active;
 use crate::snapshots::{in_helper, readable};
 use crate::{Backend, Result, names};
 use csv_admin::model::{Problem, VmDisk};
-use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceChange, ResourceState};
+use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceChange, ResourceState, Volume};
 use csv_host::files::{DiskJob, DiskStep, Operation};
 use csv_host::request;
 use csv_resource::types::devices::{self, Change, Devices, Growth};
@@ -21,6 +21,8 @@ use std::sync::Arc;
 pub(crate) const DEVICES_LEVEL: u32 = 7;
 /// Allocating a large image takes a while.
 const HELPER_LIMIT_S: u32 = 600;
+/// Clients poll for the list of devices, so their helpers must not pile up while a volume hangs.
+const LIST_LIMIT_S: u32 = 10;
 
 pub(crate) fn check_level(db: &ClusterDb) -> Result<()> {
     if db.feature_level >= DEVICES_LEVEL {
@@ -101,7 +103,7 @@ impl<'a> Guest<'a> {
         if self.is_built_in() {
             vm::devices(&self.vm.properties).map_err(Problem::conflict)
         } else {
-            self.on_volumes(DiskStep::List)
+            in_helper(self.node, "", self.operation(DiskStep::List), LIST_LIMIT_S)
         }
     }
 
@@ -122,6 +124,24 @@ impl<'a> Guest<'a> {
             ..VmDisk::new(&name, csv_admin::model::DiskKind::Disk)
         };
         Ok(sources.into_iter().map(disk).collect())
+    }
+
+    /// A running guest keeps the paths from before a volume was renamed.
+    fn is_same_file(&self, one: &VmDisk, other: &VmDisk) -> bool {
+        let mount_dir = self.node.config().mount_dir.to_string_lossy();
+        let path = |disk: &VmDisk| Some(self.db.respell(&mount_dir, disk.path.as_ref()?, Volume::directory));
+        path(one) == path(other)
+    }
+
+    /// Fails if the guest runs with another image under the name of this configured disk.
+    pub(crate) fn check_not_replaced(&self, disk: &VmDisk) -> Result<()> {
+        let is_other = |running: &VmDisk| running.name == disk.name && !self.is_same_file(running, disk);
+        let Some(path) = self.running_disks()?.into_iter().find(is_other).and_then(|running| running.path)
+        else {
+            return Ok(());
+        };
+        let detail = format!("{} still runs with {path} as its {}", self.vm.name, disk.name);
+        Err(Problem::new(409, detail, "Restart the VM to apply its pending changes, or undo them."))
     }
 
     /// The disk with that name or path.
@@ -181,7 +201,7 @@ impl<'a> Guest<'a> {
         if disk.readonly || disk.kind != csv_admin::model::DiskKind::Disk {
             return Err(Problem::invalid(format!("{} is not a writable disk, so it cannot grow", disk.name)));
         }
-        match self.running_disks()?.iter().find(|running| running.path == disk.path) {
+        match self.running_disks()?.iter().find(|running| self.is_same_file(running, &disk)) {
             Some(running) => {
                 self.control(devices::GROW.0, Growth { disk: running.name.clone(), size_bytes }).map(drop)
             }

@@ -59,6 +59,34 @@ pub(crate) fn check_idle(db: &ClusterDb, vm: &str) -> Result<()> {
     records(db).find(|record| record.vm == vm).map_or(Ok(()), |record| Err(busy(&record)))
 }
 
+/// What is about to be done with some files and directories.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A snapshot must hold neither a partial copy, nor a link in the place of a file that it names.
+    Snapshot,
+    /// Neither file of a move may be replaced, or lose its path.
+    Change,
+}
+
+/// Fails while a move concerns one of these paths on a volume. An empty path is its root.
+pub(crate) fn check_unaffected(
+    node: &dyn Backend,
+    db: &ClusterDb,
+    (volume, paths): (&str, &[String]),
+    purpose: Purpose,
+) -> Result<()> {
+    let covers = |file: &Path, by_directory: bool| {
+        locate(node, db, &file.to_string_lossy()).is_ok_and(|(on, file)| {
+            let matches = |path: &String| *path == file || by_directory && Path::new(&file).starts_with(path);
+            on == volume && paths.iter().any(matches)
+        })
+    };
+    let is_affected = |Record { plan, .. }: &Record| {
+        covers(&plan.target, true) || covers(&plan.source, purpose == Purpose::Change)
+    };
+    records(db).find(is_affected).map_or(Ok(()), |record| Err(busy(&record)))
+}
+
 /// Where a file goes for the destination `to`: a volume, a subvolume or a directory.
 pub(crate) fn target(node: &dyn Backend, db: &ClusterDb, file: &str, to: &str) -> Result<PathBuf> {
     let (mount_dir, file) = (&node.config().mount_dir, Path::new(file));
@@ -262,11 +290,16 @@ fn resolve(node: &dyn Backend, record: &Record) -> Result<Outcome> {
             guest.control(MOVE_DISK, Step::Stop { id: Some(plan.id.clone()) })?;
         }
         outcome = guest.on_volumes(DiskStep::Decide(plan.clone()))?;
+        // Once another node has resolved the move, the VM's files may have been changed again.
+        let unresolved = || {
+            Guest::fresh(node, &record.vm)
+                .map(|guest| guest.db.properties.contains_key(&record.key()).then_some(guest))
+        };
         if outcome == Outcome::Committed {
-            configure(&Guest::fresh(node, &record.vm)?, plan)?;
+            unresolved()?.map_or(Ok(()), |guest| configure(&guest, plan))?;
             reached(&node.config().run_dir, "configured");
         }
-        Guest::fresh(node, &record.vm)?.on_volumes::<()>(DiskStep::Finish(plan.clone(), outcome))?;
+        unresolved()?.map_or(Ok(()), |guest| guest.on_volumes(DiskStep::Finish(plan.clone(), outcome)))?;
         reached(&node.config().run_dir, "cleaned");
     }
     if node.order(Command::Property { key: record.key(), value: None })? {
