@@ -9,7 +9,6 @@ import { bytes } from "../format";
 import { wholeNumber } from "../forms/numbers";
 import { Dialog, type Opened } from "../parts/Dialog";
 import { TextField } from "../parts/Fields";
-import { cdValue } from "./devices";
 import { DiskFields, useDiskForm } from "./DiskFields";
 import { CardFields, cardOf, DEFAULT_NIC, NicFields, nicValue, parseNic } from "./NicFields";
 import { WHEN_APPLIED } from "./Pending";
@@ -99,21 +98,14 @@ export function LimitDialog({ vm, disk, ...opened }: Props & { disk: VmDisk }): 
   );
 }
 
-/** Without `drive`, the VM gets a CD drive. The API adds only the first, so a further one needs its `property`. */
-export function CdDialog({
-  vm,
-  drive,
-  property,
-  ...opened
-}: Props & { drive?: VmDisk; property?: string }): ReactNode {
+/** Without `drive`, the VM gets a CD drive. */
+export function CdDialog({ vm, drive, ...opened }: Props & { drive?: VmDisk }): ReactNode {
   const [iso, setIso] = useState(drive?.path ?? "");
   const save = (title: string): Promise<unknown> =>
-    property
-      ? editVm(title, vm, { [property]: cdValue(iso.trim()) })
-      : setCd(title, vm, { path: iso.trim(), drive: drive?.name });
+    setCd(title, vm, { path: iso.trim(), drive: drive?.name ?? "new" });
   return (
     <Dialog {...opened} isDisabled={!iso.trim()} onConfirm={save}>
-      {!drive && <p>{property ? WHEN_APPLIED : WHEN_PLUGGED}</p>}
+      {!drive && <p>{WHEN_PLUGGED}</p>}
       <Form>
         <FilePicker label="ISO image" value={iso} onChange={setIso} />
       </Form>

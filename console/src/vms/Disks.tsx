@@ -47,7 +47,6 @@ export function Disks({ vm, properties, usage }: Props): ReactNode {
   const disks = polled.data ?? [];
   const unavailable = disks.some((disk) => disk.moving_to) && "Wait for the disk move, or cancel it.";
   const adding = { on: `to ${vm.name}`, needs: "administer", unavailable } as const;
-  const hasDrive = disks.some(({ kind }) => kind === "cdrom");
   const next = isLibvirt(vm)
     ? `disk${disks.filter(({ kind }) => kind === "disk").length}`
     : nextDevice(vm, properties, "disk");
@@ -61,8 +60,7 @@ export function Disks({ vm, properties, usage }: Props): ReactNode {
       <DialogAction
         verb="Add CD drive"
         {...adding}
-        unavailable={unavailable || (hasDrive && isLibvirt(vm) && "Add further CD drives in libvirt.")}
-        dialog={(opened) => <CdDialog {...opened} vm={vm} property={hasDrive ? next : undefined} />}
+        dialog={(opened) => <CdDialog {...opened} vm={vm} />}
       />
     </>
   );

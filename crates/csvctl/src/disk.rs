@@ -57,7 +57,7 @@ pub(crate) enum DiskCommand {
         /// Image file: qcow2 if the name ends in .qcow2, otherwise raw.
         file: PathBuf,
         /// New size, such as 60G.
-        #[arg(value_parser = csv_lab::parse_size)]
+        #[arg(value_parser = parse_mibs)]
         size: u64,
     },
     /// List the disks attached on this node and their I/O modes.
@@ -145,6 +145,13 @@ fn create_remotely(api: &crate::api::Api, file: &Path, bytes: u64, sparse: bool)
     );
     let spec = csv_admin::model::DiskSpec { size_mib: (bytes >> 20).try_into()?, sparse: Some(sparse) };
     api.order("PUT", &path, &spec).map(drop)
+}
+
+/// A size in bytes that is a whole number of MiB, as the API takes it.
+pub(crate) fn parse_mibs(text: &str) -> Result<u64, String> {
+    let bytes: u64 = csv_types::input::Unit::Bytes.parse(text)?;
+    let is_valid = (1..=64 << 40).contains(&bytes) && bytes.is_multiple_of(1 << 20);
+    is_valid.then_some(bytes).ok_or_else(|| "expected a multiple of 1M up to 64T, such as 60G".to_owned())
 }
 
 /// The image gets its name when it is whole, so that one that was cut short is never taken for it.

@@ -99,7 +99,7 @@ pub struct VmDiskSpec {
 pub struct VmCdSpec {
     /// An ISO image on a volume. Null ejects the CD.
     pub path: Option<String>,
-    /// Needed if the VM has several CD drives. A VM without one gets one.
+    /// Needed if the VM has several CD drives. `new` adds a drive, which a VM without one gets anyway.
     pub drive: Option<String>,
 }
 

@@ -14,6 +14,9 @@ use csv_resource::types::devices::{self, LIMIT_MAX, NIC_MODELS, VLAN_MAX};
 use csv_resource::types::vm;
 use serde_json::json;
 
+/// In the place of a CD drive's name, asks for one more drive.
+const NEW_DRIVE: &str = "new";
+
 /// The name of the disk or network card in the path.
 pub(super) fn device(call: &Call) -> String {
     call.names.last().cloned().unwrap_or_default()
@@ -109,8 +112,9 @@ fn drive(guest: &Guest<'_>, typed: &str) -> Result<VmDisk> {
 pub(crate) fn remove_disk(call: &Call) -> Result<Change> {
     let typed = device(call);
     task(call, "Remove a disk", move |guest| {
-        let disk = drive(guest, &typed)?.name;
-        Ok((disk.clone(), guest.change(&devices::Change::RemoveDisk { disk })?))
+        let disk = drive(guest, &typed)?;
+        guest.check_not_replaced(&disk)?;
+        Ok((disk.name.clone(), guest.change(&devices::Change::RemoveDisk { disk: disk.name })?))
     })
 }
 
@@ -127,7 +131,10 @@ pub(crate) fn put_disk(call: &Call, VmDiskSpec { size_mib, iops, mibps }: VmDisk
                 disk.name
             )));
         }
-        size_mib.map_or(Ok(()), |mib| guest.grow(disk.clone(), u64::from(mib) << 20))?;
+        if let Some(mib) = size_mib {
+            guest.check_not_replaced(&disk)?;
+            guest.grow(disk.clone(), u64::from(mib) << 20)?;
+        }
         let limit = iops.or(mibps).map(|_| devices::Change::Limit { disk: disk.name.clone(), iops, mibps });
         Ok((disk.name, limit.map(|limit| guest.change(&limit)).transpose()?.flatten()))
     })
@@ -141,6 +148,9 @@ pub(crate) fn put_cd(call: &Call, VmCdSpec { path, drive: typed }: VmCdSpec) -> 
             disks.iter().filter(|disk| disk.kind == DiskKind::Cdrom).map(|disk| disk.name.as_str()),
         );
         let disk = match (typed, drives.as_slice(), &path) {
+            (Some(typed), _, Some(path)) if typed.eq_ignore_ascii_case(NEW_DRIVE) => {
+                new_name(guest, &disks, path, bus)?
+            }
             (Some(typed), ..) => drive(guest, &typed)?.name,
             (None, [only], _) => (*only).to_owned(),
             (None, [], Some(path)) => new_name(guest, &disks, path, bus)?,

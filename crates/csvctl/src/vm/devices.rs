@@ -30,7 +30,7 @@ pub(crate) enum DeviceCommand {
         /// Image on a volume: qcow2 if the name ends in .qcow2, otherwise raw.
         file: PathBuf,
         /// Create the image first, with this size, such as 40G.
-        #[arg(long, value_parser = csv_lab::parse_size)]
+        #[arg(long, value_parser = crate::disk::parse_mibs)]
         size: Option<u64>,
         /// With --size, allocate space on first write.
         #[arg(long, requires = "size")]
@@ -119,7 +119,7 @@ pub(crate) struct DiskArgs {
 pub(crate) struct DriveArgs {
     /// Name of the virtual machine.
     vm: String,
-    /// Name of the CD drive, if there are several.
+    /// Name of the CD drive, if there are several. For `insert-cd`, `new` adds a drive.
     #[arg(long)]
     drive: Option<String>,
 }
@@ -147,11 +147,7 @@ pub(crate) enum Size {
 fn size(text: &str) -> Result<Size, String> {
     let (make, number): (fn(u64) -> Size, _) =
         text.strip_prefix('+').map_or((Size::Total, text), |rest| (Size::Increase, rest));
-    let bytes = csv_lab::parse_size(number).map_err(|error| error.to_string())?;
-    bytes
-        .is_multiple_of(1 << 20)
-        .then(|| make(bytes))
-        .ok_or_else(|| "expected a multiple of 1M, such as 60G".to_owned())
+    crate::disk::parse_mibs(number).map(make)
 }
 
 fn bus(text: &str) -> Result<DiskBus, String> {
