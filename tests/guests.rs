@@ -69,20 +69,20 @@ fn reservations_persist_after_multipathd_registers_a_path() -> anyhow::Result<()
 #[test]
 fn a_cluster_survives_its_faults() -> anyhow::Result<()> {
     let rig = with_rig("cluster", Kernel::Own, faults::run)?;
-    rig.map_or(Ok(()), |rig| rig.finish(Some("ext4")))
+    rig.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
 }
 
 #[test]
 fn a_cluster_survives_its_faults_where_the_kernel_guards_mounted_disks() -> anyhow::Result<()> {
     let rig = with_rig("guarded cluster", Kernel::Guarded, faults::run)?;
-    rig.map_or(Ok(()), |rig| rig.finish(Some("ext4")))
+    rig.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
 }
 
 #[test]
 fn attached_disks_survive_their_faults() -> anyhow::Result<()> {
     let rig =
         with_rig("disks", Kernel::Guarded, |rig| disks::run(rig).inspect_err(|_| faults::print_events(rig)))?;
-    rig.map_or(Ok(()), |rig| rig.finish(Some("ext4")))
+    rig.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
 }
 
 #[test]
