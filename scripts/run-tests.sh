@@ -87,7 +87,7 @@ with() {
 
 # Prints the project's files, except for those that scripts/lint-exempt.txt lists.
 new_files() {
-    find . \( -name .git -o -name node_modules -o -path ./target -o -path ./out -o -path ./debian/csvfs \
+    find . \( -name .git -o -name node_modules -o -path ./target -o -path ./out -o -path ./debian/csvfs -o -path ./debian/csvfs-proxmox \
         -o -path ./debian/.debhelper \) -prune -o -type f -printf '%P\n' | grep -vxFf scripts/lint-exempt.txt | sort
 }
 
