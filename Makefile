@@ -12,7 +12,7 @@ export CSV_TEST_INSTALLED := 1
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
-.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
+.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -36,6 +36,7 @@ help:
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (an hour)"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
+	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (15 minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
@@ -166,7 +167,7 @@ bench: build
 # These lab tests record latencies. Here they run one at a time, with release binaries.
 LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::coordinator_killed around::around_a_volume \
 	resources::two_hundred shares:: vms::machines_of_a_crashed_node_run_again vms::machines_move_while_they_run \
-	domain::tickets balancer::
+	domain::tickets balancer:: vm_disks::disks_change
 
 bench-latency: build
 	@scripts/deps.sh tests services
@@ -270,6 +271,9 @@ test-services: test-build
 	@scripts/deps.sh services
 	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 domain:: balancer::
 	$(SUDO) scripts/run-in-guest.sh tests/subvolume-quotas.sh $(CURDIR)/target/debug/csvctl
+
+test-disk-moves: test-build
+	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 vm_disks::
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Says so where it cannot run.
 test-vm: build

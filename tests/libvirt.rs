@@ -9,6 +9,7 @@ use csv_cluster::db::{GroupState, MoveKind};
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
 use csv_tests::membership::start_csvd;
+use csv_tests::vm_disks::{self, SECOND, SECOND_LUN, guest_sees, refused};
 use csv_tests::vmguest::{Guest, Machine, standstill};
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -65,11 +66,14 @@ fn define(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
         "<domain type='qemu'><name>{NAME}</name><memory unit='MiB'>{memory}</memory><vcpu>1</vcpu>
          <os><type arch='x86_64' machine='q35'>hvm</type>
          <kernel>{MOUNT}/kernel</kernel><initrd>{MOUNT}/initrd</initrd>
-         <cmdline>{cmdline}</cmdline></os><features><acpi/></features>
+         <cmdline>{cmdline} csv.devices</cmdline></os><features><acpi/></features>
          <cpu mode='custom' match='exact'><model fallback='allow'>Nehalem</model></cpu>
          <devices><emulator>/usr/bin/qemu-system-x86_64</emulator>
          <disk type='file' device='disk'><driver name='qemu' type='raw' cache='none'/><source file='{image}'/>
          <target dev='vda' bus='virtio'/></disk>
+         <disk type='file' device='cdrom'><target dev='sda' bus='sata'/><readonly/></disk>
+         <controller type='pci' model='pcie-root'/>
+         <controller type='pci' model='pcie-root-port'/><controller type='pci' model='pcie-root-port'/>
          <serial type='file'><source path='{console}' append='on'/><target port='0'/></serial>
          <controller type='usb' model='none'/><memballoon model='none'/><video><model type='none'/></video>
          </devices></domain>",
@@ -192,6 +196,37 @@ fn snapshot_has_the_live_disks(lab: &Lab) -> anyhow::Result<()> {
     lab.sh("n1", &script).map(drop)
 }
 
+/// The guest runs on n1, and ends there with its files where they were.
+fn disks_change_and_move(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
+    let script = format!(
+        "cd {MOUNT}; head -c 1M /dev/urandom >cd.iso; csvctl vm insert-cd {NAME} cd.iso
+         csvctl vm add-disk {NAME} b.qcow2 --size 8M; csvctl vm resize-disk {NAME} vdb 16M; csvctl vm limit-disk {NAME} vdb --iops 200"
+    );
+    lab.sh("n1", &script)?;
+    guest_sees(machine, "vda=48 vdb=16 cds=0")?;
+    refused(lab, "n1", "volume evacuate Volume1 --to Volume2", "cd.iso")?;
+    let script = format!(
+        "test ! -e {image}; csvctl vm move {NAME} --to n2 --live; csvctl vm move {NAME} --to n1 --live
+         virsh blkdeviotune {NAME} vdb | grep 'total_iops_sec *: 200'; virsh domblklist {NAME} | grep cd.iso
+         grep -c -e {SECOND}/b.qcow2 -e {SECOND}/{NAME}.img -e '>200<' -e cd.iso {SECOND}/{NAME}.img.xml | grep -x 4
+         csvctl vm eject-cd {NAME}; csvctl vm remove-disk {NAME} vdb; rm {SECOND}/b.qcow2
+         csvctl volume evacuate Volume2 --to Volume1; test -z \"$(find {SECOND}/ -name '{NAME}*' -o -name '.csv-move*')\"",
+        image = machine.image()
+    );
+    lab.sh("n1", &script)?;
+    guest_sees(machine, "vda=48 cds=0")
+}
+
+/// The next start uses the result.
+fn changes_while_stopped(lab: &Lab) -> anyhow::Result<()> {
+    let script = format!(
+        "csvctl vm set {NAME} --memory 160; csvctl vm resize-disk {NAME} vda 56M
+         for to in Volume2 Volume1; do for file in definition vda; do csvctl vm move-disk {NAME} $file --to $to; done; done
+         grep \"<memory unit='MiB'>160<\" {MOUNT}/{NAME}.img.xml"
+    );
+    lab.sh("n1", &script).map(drop)
+}
+
 /// The guest is stopped. The rest of the test runs on the restored files.
 fn is_restored_and_cloned(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     let (image, definition) =
@@ -209,7 +244,8 @@ fn is_restored_and_cloned(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
 fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
     let guest = Guest::make()?;
     let args = ["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"];
-    let lab = Lab::up_with("libvirt", "xfs", &args)?;
+    let lab = Lab::up_with("libvirt", "xfs", &[&args[..], &SECOND_LUN].concat())?;
+    vm_disks::add_second_volume(&lab)?;
     NODES.iter().try_for_each(|node| start_libvirt(&lab, node))?;
     let machine = Machine::make(&lab, &guest, "n1", NAME)?;
     define(&lab, &machine)?;
@@ -224,6 +260,7 @@ fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
     );
     moves(&lab, &machine)?;
     comes_back(&lab, &machine)?;
+    disks_change_and_move(&lab, &machine)?;
 
     // Neither the resource host nor libvirt is what the guest hangs on.
     lab.sh("n1", "pkill -KILL csv-rhs; kill -KILL $(cat /run/libvirt/libvirtd.pid)")?;
@@ -238,6 +275,7 @@ fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
     ensure!(machine.console.unmounted() > unmounted, "the guest was not shut down in good order");
     ensure!(lab.sh("n1", "virsh list --all --name")?.trim().is_empty(), "libvirt knows a guest that is off");
     is_restored_and_cloned(&lab, &machine)?;
+    changes_while_stopped(&lab)?;
     lab.ctl("n1", &["vm", "start", NAME])?;
     machine.console.wait_boot(2, BOOT)?;
     hosts_die_in_moves(&lab, &machine)?;

@@ -9,13 +9,14 @@ use std::io::Write as _;
 use std::path::Path;
 
 /// Name, the limit of every sample in milliseconds, and what is measured.
-const LATENCIES: [(&str, f64, &str); 10] = [
+const LATENCIES: [(&str, f64, &str); 11] = [
     ("coordinator-failover", 45_000.0, "longest metadata call when the coordinator loses power"),
     ("volume-move", 45_000.0, "longest metadata call during planned moves"),
     ("direct-read-without-coordinator", 2_000.0, "longest direct read while no node coordinates"),
     ("listing-with-hung-node", 5_000.0, "ls -l while another node's csvfs hangs"),
     ("vm-failover", 10_000.0, "from a power cut until the VM runs on another node"),
     ("live-migration-downtime", 1_000.0, "pause of a guest in a live migration"),
+    ("disk-move-pause", 500.0, "pause of a guest when its disk is moved"),
     ("share-failover", 10_000.0, "from a power cut until an SMB client writes again"),
     ("kerberos-share-failover", 30_000.0, "the same in a domain, with the client's earlier ticket"),
     ("balancer-back-end-crash", 10_000.0, "from a power cut of a back end until all requests succeed"),

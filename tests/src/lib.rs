@@ -36,6 +36,7 @@ pub mod preload;
 pub mod rng;
 pub mod tools;
 pub mod trouble;
+pub mod vm_disks;
 pub mod vmguest;
 pub mod wait;
 

@@ -20,6 +20,7 @@ done
 [ -n "$button" ] || say "failed no power button"
 $b mkdir /disk
 $b mount -t ext4 /dev/vda /disk || say "failed no disk"
+if $b grep -q csv.devices /proc/cmdline; then /devices.sh & fi
 /usr/bin/csv-test-counter /disk/journal "$button" || say "failed the counter"
 $b umount /disk && say unmounted
 $b poweroff -f

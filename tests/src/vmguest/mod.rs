@@ -46,7 +46,8 @@ shift 3
 root=$(mktemp -d "$dir/programs.XXXXXX")
 trap 'rm -rf "$root" "$root.gz" "$root.all"' EXIT
 cp "$init" "$root/init"
-chmod +x "$root/init"
+cp "${init%/*}/devices.sh" "$root"
+chmod +x "$root/init" "$root/devices.sh"
 mkdir -p "$root/usr/bin"
 for program in "$@"; do
     strip -o "$root/usr/bin/${program##*/}" "$program"
@@ -78,7 +79,7 @@ impl Guest {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let made = wait::run(Command::new(here.join("../scripts/guest-kernel.sh")).arg(&dir), MAKE_DEADLINE)?;
         made.ok("the guests' kernel cannot be had; scripts/guest-kernel.sh needs Debian's package sources")?;
-        let (mut archive, initrd) = (Command::new("bash"), dir.join(init).with_extension("gz"));
+        let (mut archive, initrd) = (Command::new("bash"), dir.join(format!("{init}-{}.gz", programs.len())));
         archive.args(["-c", ARCHIVE, "bash"]).args([&dir, &initrd, &here.join("src/vmguest").join(init)]);
         wait::run(archive.args(programs), DEADLINE)?
             .ok("the guests' programs cannot be packed (scripts/deps.sh)")?;
