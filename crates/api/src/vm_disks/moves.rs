@@ -132,6 +132,10 @@ impl Moves {
         let mut moved =
             Moved { vm: name.clone(), disk: disk.name.clone(), path: target.clone(), pause_ms: None };
         let id = uuid::Uuid::new_v4().simple().to_string();
+        if is_live {
+            // This does nothing, but fails in a resource host of an earlier release, where the move could not be resolved.
+            guest.control(MOVE_DISK, Step::Stop { id: Some(id.clone()) })?;
+        }
         let Some(plan) = guest.on_volumes(DiskStep::Plan { id: id.clone(), disk, target, is_live })? else {
             let properties =
                 vm::moved(&guest.vm.properties, NVRAM, &moved.path).map_err(Problem::conflict)?;

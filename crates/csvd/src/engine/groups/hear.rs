@@ -209,12 +209,21 @@ impl Driver {
         self.tell_gone(&lost.resources, why, lost.culprit.as_deref(), true, &[]);
     }
 
-    /// Replaces a host of an earlier release, which would not know the types, properties and verbs of the next feature level. Its
-    /// resources keep running. This waits until the node is in the cluster, because only the old host enforces the lease until then.
+    /// Replaces a host of an earlier release, which would not know the types, properties and verbs of the next feature level. This
+    /// waits until the node is in the cluster, because only the old host enforces the lease until then.
+    ///
+    /// The host must have nothing but VMs, which keep running. Other types would be adopted with their pending edits, and fail. The
+    /// VMs' volumes must be available, because a host that is blocked on one would not exit.
     pub(super) fn replace_outdated_host(&mut self) {
         let is_moving =
             !self.incoming.is_empty() || self.driven.values().any(|driven| driven.leaving.is_some());
-        let outdated = if is_moving { None } else { self.hosts.take_outdated() };
+        let is_adoptable = |name: &str| {
+            self.driven.values().any(|driven| {
+                let resource = driven.config.as_ref().and_then(|config| config.resources.get(name));
+                resource.is_some_and(|resource| resource.is_machine()) && driven.local.waits().is_empty()
+            })
+        };
+        let outdated = if is_moving { None } else { self.hosts.take_outdated(is_adoptable) };
         let Some(lost) = outdated.and_then(|id| self.hosts.remove(id)) else { return };
         let why = "it was replaced by the installed version";
         self.forget_calls(&lost, why);

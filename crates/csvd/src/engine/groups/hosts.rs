@@ -256,10 +256,15 @@ impl Hosts {
         id
     }
 
-    /// A host that was taken over from an earlier csvd, runs other software than is installed, and has no call under way.
-    pub(super) fn take_outdated(&mut self) -> Option<HostId> {
+    /// A host that was taken over from an earlier csvd, runs other software than is installed, has no call under way, and
+    /// only resources that `is_adoptable` accepts.
+    pub(super) fn take_outdated(&mut self, is_adoptable: impl Fn(&str) -> bool) -> Option<HostId> {
         self.outdated.retain(|id| self.links.contains_key(id));
-        let idle = self.outdated.iter().find(|id| self.calls.values().all(|call| call.host != **id)).copied();
+        let is_idle = |id: &&HostId| {
+            self.calls.values().all(|call| call.host != **id)
+                && self.places.iter().all(|(resource, host)| host != *id || is_adoptable(resource))
+        };
+        let idle = self.outdated.iter().find(is_idle).copied();
         idle.inspect(|id| _ = self.outdated.remove(id))
     }
 
@@ -289,7 +294,16 @@ impl Hosts {
 
     /// Everything may stay online for so long from now on.
     pub(super) fn lease(&mut self, for_ms: u64) {
-        self.say_all(&ToHost::Lease { for_ms, at_boot_ms: Some(crate::engine::boot_ms()) });
+        let lease = ToHost::Lease { for_ms, at_boot_ms: Some(crate::engine::boot_ms()) };
+        // With an expired lease, a host that was slow to start could not adopt its resources.
+        for link in self.links.values_mut() {
+            if let State::Starting(queue) = &mut link.state
+                && let Some(first @ ToHost::Lease { .. }) = queue.first_mut()
+            {
+                *first = lease.clone();
+            }
+        }
+        self.say_all(&lease);
     }
 
     /// Is everybody there?
