@@ -29,10 +29,13 @@ pub(crate) fn record_cpu_models(api: &Api) -> ! {
     }
 }
 
-/// Adds what the request leaves open.
-pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Option<String>>) {
+/// Adds what the request leaves open. Returns a note if some nodes keep the VM from getting a current CPU model.
+pub(crate) fn add_defaults(
+    db: &ClusterDb,
+    properties: &mut BTreeMap<String, Option<String>>,
+) -> Option<String> {
     if db.feature_level < DEVICES_LEVEL {
-        return;
+        return None;
     }
     let given = |name: &str| {
         properties.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
@@ -44,10 +47,20 @@ pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Opt
         |node: &csv_cluster::db::Node| serde_json::from_str(db.properties.get(&key(&node.name))?).ok();
     let nodes: Option<Vec<BTreeSet<String>>> = db.nodes.values().map(models).collect();
     let cpu = nodes.filter(|_| !is_emulated).and_then(|nodes| cpu::best_common(&nodes));
+    let unknown =
+        Vec::from_iter(db.nodes.values().filter(|node| models(node).is_none()).map(|node| &*node.name));
+    let is_held_back = !is_emulated && given("cpu").is_none() && (1..db.nodes.len()).contains(&unknown.len());
+    let note = is_held_back.then(|| {
+        format!(
+            "the VM has an old CPU model, because QEMU with KVM was not found on {}; choose one with `csvctl vm set --set cpu=MODEL`",
+            crate::names::told(unknown.into_iter())
+        )
+    });
     let defaults = [(HOTPLUG, Some(true.to_string())), ("cpu", cpu)];
     let missing =
         Vec::from_iter(defaults.into_iter().filter(|(name, value)| value.is_some() && given(name).is_none()));
     properties.extend(missing.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    note
 }
 
 #[cfg(test)]
@@ -68,6 +81,7 @@ mod tests {
         db.feature_level = DEVICES_LEVEL;
         db.properties.insert(key("n1"), r#"["Haswell-v4","Broadwell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]), None, "n2 has no KVM");
+        assert!(add_defaults(&db, &mut BTreeMap::new()).unwrap().contains("not found on n2"));
         db.properties.insert(key("n2"), r#"["Haswell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]).unwrap(), "Haswell-v4,enforce");
         assert_eq!((cpu(&db, &[("Accelerator", "TCG")]), cpu(&db, &[("CPU", "host")])), (None, None));

@@ -66,9 +66,7 @@ pub(crate) fn put(
     let before = if exists == Some(true) { Some(named(&db, call)?) } else { named(&db, call).ok() };
     let (kind, group) =
         before.map_or((names::MACHINE, call.name()), |machine| (&machine.kind, &machine.group));
-    if before.is_none() {
-        crate::new_vm::add_defaults(&db, &mut properties);
-    }
+    let note = before.is_none().then(|| crate::new_vm::add_defaults(&db, &mut properties)).flatten();
     let placement = GroupSpec { preferred: preferred.or(placement.preferred), ..placement };
     let spec = ResourceSpec {
         kind: Some(kind.to_owned()),
@@ -84,7 +82,7 @@ pub(crate) fn put(
     if db.groups.contains_key(group) {
         commands.reverse();
     }
-    let edit = resources::edit(call.node(), &db, commands.concat())?;
+    let edit = resources::edit(call.node(), &db, commands.concat())?.with_notes(note);
     Ok(match running {
         Some(true) => edit.then(run(call, true)?),
         Some(false) => edit.then(stop(call, VmStop::default())?),
