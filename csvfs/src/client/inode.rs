@@ -38,6 +38,8 @@ pub(crate) struct Inode {
     pub(crate) locked: AtomicBool,
     /// The restart state file says that a crash of the coordinator could lose data written here.
     is_unsynced: AtomicBool,
+    /// It says that the LUN's cache may hold data written here.
+    is_unflushed: AtomicBool,
     /// Of a directory: the name under which the kernel has it.
     name: Mutex<Option<Name>>,
     /// Of a directory: what was shown last. One that is removed while somebody has it open keeps that.
@@ -245,8 +247,13 @@ impl InodeTable {
     /// With the inodes that a former csvfs has noted, if there are any.
     pub(crate) fn of(book: Arc<Book>) -> InodeTable {
         let noted = book.all(Kind::Inode);
+        // The writes of an attached disk are not recorded while its table is loaded.
+        let is_writable = |flags: u64| flags & u64::from(libc::O_ACCMODE.cast_unsigned()) != 0;
+        let open = book.all(Kind::Open).into_iter();
+        let writable: HashSet<u64> =
+            open.filter_map(|(_, [ino, _, flags, ..])| is_writable(flags).then_some(ino)).collect();
         let table = InodeTable { book, ..InodeTable::default() };
-        for ([nodeid, ..], [ino, generation, count, is_synced, ..]) in noted {
+        for ([nodeid, ..], [ino, generation, count, is_synced, is_flushed, ..]) in noted {
             let file = FileId { ino, generation: u32::try_from(generation).unwrap_or_default() };
             if nodeid == ROOT {
                 table.set_root(file);
@@ -256,9 +263,13 @@ impl InodeTable {
             // As it may have been: who asks in vain loses a moment.
             inode.setid.store(true, Ordering::Relaxed);
             inode.locked.store(true, Ordering::Relaxed);
-            // Earlier releases leave this word 0.
+            // Earlier releases leave these words 0.
             inode.is_unsynced.store(is_synced == 0, Ordering::Relaxed);
-            inode.io.lock().on_device.made(Epoch::default());
+            if is_flushed == 0 || writable.contains(&ino) {
+                inode.is_unflushed.store(true, Ordering::Relaxed);
+                inode.io.lock().on_device.made(Epoch::default());
+                table.note(&inode, count);
+            }
             table.nodes.write().by_node.insert(nodeid, (Arc::new(inode), count));
         }
         table
@@ -266,19 +277,21 @@ impl InodeTable {
 
     fn note(&self, inode: &Inode, count: u64) {
         let FileId { ino, generation } = inode.file;
-        let words = [ino, generation.into(), count, u64::from(!inode.is_unsynced())];
+        let is_flushed = !inode.is_unflushed.load(Ordering::Relaxed);
+        let words = [ino, generation.into(), count, (!inode.is_unsynced()).into(), is_flushed.into()];
         self.book.put(Key(Kind::Inode, [inode.nodeid, 0, 0, 0]), value(words));
     }
 
-    /// Records for the next csvfs whether a crash of the coordinator could lose data of this file. Call it under the
-    /// lock under which that has changed, before the write is acknowledged.
+    /// Records for the next csvfs whether a crash of the coordinator or a failed flush could lose data of this file. Call it
+    /// under the lock under which that has changed, before the write is acknowledged.
     pub(crate) fn note_unsynced(&self, file: FileId, io: &FileIo) {
         let is_unsynced = io.at_coordinator.any() || io.logged != super::logged::Logged::default();
         let nodes = self.nodes.read();
-        if let Some((inode, count)) =
-            nodes.by_node.get(&nodes.number(file)).filter(|(inode, _)| inode.file == file)
-            && inode.is_unsynced.swap(is_unsynced, Ordering::Relaxed) != is_unsynced
-        {
+        let known = nodes.by_node.get(&nodes.number(file)).filter(|(inode, _)| inode.file == file);
+        let Some((inode, count)) = known else { return };
+        let changed = [(&inode.is_unsynced, is_unsynced), (&inode.is_unflushed, io.on_device.any())]
+            .map(|(flag, value)| flag.swap(value, Ordering::Relaxed) != value);
+        if changed.contains(&true) {
             self.note(inode, *count);
         }
     }
@@ -428,6 +441,7 @@ impl Inode {
             nodeid,
             file,
             is_unsynced: AtomicBool::new(false),
+            is_unflushed: AtomicBool::new(false),
             name: Mutex::default(),
             last_shown: Mutex::default(),
             setid: AtomicBool::new(false),
@@ -461,6 +475,34 @@ mod tests {
         assert!(!io.lose_device_cache());
         assert!(matches!(io.cache.begin_write(range, 512, &mut Vec::new()), Outcome::Hit(_)));
         assert!(io.lose_device_cache());
+    }
+
+    #[test]
+    fn after_a_restart_a_failed_flush_loses_only_files_that_may_be_unflushed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = Book::path(dir.path(), "v");
+        let book = Arc::new(Book::begin(&path).unwrap());
+        let table = InodeTable::of(book.clone());
+        let files = [11, 12, 13, 14, 15].map(|ino| FileId { ino, generation: 1 });
+        let [read, written, flushed, open, _of_earlier_release] = files.map(|file| table.reference(file));
+        for inode in [&written, &flushed] {
+            let mut io = inode.io.lock();
+            io.on_device.made(Epoch::default());
+            table.note_unsynced(inode.file, &io);
+        }
+        let mut io = flushed.io.lock();
+        io.on_device.done(1);
+        table.note_unsynced(flushed.file, &io);
+        for (inode, flags) in [(&read, 0), (&open, 2)] {
+            book.put(Key(Kind::Open, [inode.file.ino, 0, 0, 0]), value([inode.file.ino, 1, flags]));
+        }
+        book.put(Key(Kind::Inode, [15, 0, 0, 0]), value([15, 1, 1, 1]));
+        for _restart in 0..2 {
+            let next = InodeTable::of(Arc::new(Book::go_on(&path).unwrap()));
+            let lost = files.map(|file| next.by_file(file).unwrap().io.lock().lose_device_cache());
+            assert_eq!(lost, [false, true, false, true, true]);
+            next.book.remove(Key(Kind::Open, [14, 0, 0, 0]));
+        }
     }
 
     #[test]

@@ -323,7 +323,11 @@ impl VolumeClient {
             self.inodes.note_written(inode.file);
             self.meta.changed(inode.file);
         }
+        let was_flushed = !io.on_device.any();
         io.on_device.made(csv_types::Epoch::default());
+        if was_flushed {
+            self.inodes.note_unsynced(inode.file, io);
+        }
         io.note(&self.book, inode.file);
     }
 }

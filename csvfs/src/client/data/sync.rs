@@ -234,7 +234,9 @@ impl VolumeClient {
             self.sync_there(caller, inode, at_coordinator, datasync)?;
         }
         if let Some(begun) = on_device {
-            inode.io.lock().on_device.done(begun);
+            let mut io = inode.io.lock();
+            io.on_device.done(begun);
+            self.inodes.note_unsynced(inode.file, &io);
         }
         // The coordinator may have changed meanwhile, and the next one has nothing to write of what the
         // former lost.
