@@ -340,6 +340,8 @@ fn a_flush_that_failed_is_told_to_everybody() -> anyhow::Result<()> {
     lab.lab("lose-cache", &["n1"])?;
     for round in ["told", "told once"] {
         for (number, program) in programs.iter_mut().enumerate() {
+            // This closes a duplicate of the descriptor and ignores the result, as a child process does.
+            program.call(&Op::ReadCells { slot: 0, by: csv_tests::ops::By::Map, at: 0, cells: 1 })?;
             let reply = program.call(&Op::Sync { slot: 0 })?;
             let lost = matches!(reply, Reply::Failed { errno: libc::EIO });
             ensure!(lost == (round == "told"), "program {number}, to be {round}: {}", reply.brief());

@@ -17,6 +17,13 @@ use std::time::{Duration, Instant};
 /// How often somebody who waits for another one's commit looks whether he was killed.
 const KILLED_LOOK: Duration = Duration::from_millis(100);
 
+/// Whether an open file that is told of a loss is told again the next time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Repeat {
+    Always,
+    ForGuest,
+}
+
 impl VolumeClient {
     /// Tells the coordinator the size and the time of what was written under a grant.
     pub(crate) fn commit(&self, caller: Caller, inode: &Arc<Inode>) -> Result<(), Errno> {
@@ -94,10 +101,12 @@ impl VolumeClient {
         self.has_uncommitted(inode) || inode.io.lock().losses.concern(caller.handle)
     }
 
-    /// close(2): commits, and tells the open file once when acknowledged data may be lost (safety rule 7):
+    /// close(2): commits, and tells the open file when acknowledged data may be lost (safety rule 7):
     /// the lease ended over a size that was not committed, a coordinator went down without writing back what
     /// went through it, or a flush of the LUN failed. Who has the file open for reading hears of it from
     /// fsync only.
+    ///
+    /// The report stays for the next fsync. This may be the close of a duplicate, as in a child process, whose result nobody checks.
     ///
     /// # Errors
     /// EIO for lost data; those of the commit.
@@ -107,16 +116,20 @@ impl VolumeClient {
         if self.handles.lock().get(&caller.handle).is_some_and(reads) {
             return Ok(());
         }
-        self.tell_lost(caller, inode)
+        self.report_loss(caller, inode, Repeat::Always)
     }
 
     /// Tells an open file that acknowledged data may be lost: once, but a guest's disk each time. QEMU repeats a flush that has
     /// failed when its guest is let go on, and the guest would take the success of that one for the answer.
     fn tell_lost(&self, caller: Caller, inode: &Inode) -> Result<(), Errno> {
+        self.report_loss(caller, inode, Repeat::ForGuest)
+    }
+
+    fn report_loss(&self, caller: Caller, inode: &Inode, repeat: Repeat) -> Result<(), Errno> {
         if !inode.io.lock().losses.concern(caller.handle) {
             return Ok(());
         }
-        let tell = if self.locks.is_guest_disk(caller.handle) {
+        let tell = if repeat == Repeat::Always || self.locks.is_guest_disk(caller.handle) {
             inode.io.lock().losses.tell_again(caller.handle)
         } else {
             let tell = inode.io.lock().losses.tell(caller.handle);
