@@ -42,7 +42,8 @@ fn run(seed: u64, faults: &[&Trouble]) -> anyhow::Result<BTreeMap<&'static str, 
                 std::thread::sleep(Duration::from_millis(500 + rng.below(1500)));
                 let said = (fault.strike)(&mut Scene { lab: &lab, rng: &mut rng, shared })?;
                 count += 1;
-                println!("{} s, fault {count}: {said}", began.elapsed().as_secs());
+                let tick = shared.book().oracle.tick();
+                println!("{} s, tick {tick}, fault {count}: {said}", began.elapsed().as_secs());
                 trouble::healthy(&lab)?;
             }
             Ok(())

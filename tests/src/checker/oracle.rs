@@ -11,6 +11,8 @@ use std::ops::Range;
 /// How many of the last things that happened a fault's message shows.
 const LOG_LEN: usize = 4000;
 const LOG_SHOWN: usize = 40;
+const BLOCK_LOG_LEN: usize = 10;
+const BLOCK_CELLS: u64 = 4096 / CELL_BYTES;
 
 /// What a cell holds; nothing stands for zeros.
 pub type Value = Option<Stamp>;
@@ -66,6 +68,8 @@ pub struct Oracle {
     places: BTreeMap<String, History<u64>>,
     writes: u64,
     log: VecDeque<(Moment, Option<u32>, String)>,
+    /// The last changes of each block, by file and block number. Its damage may be found long after they have left `log`.
+    block_logs: BTreeMap<(u32, u64), VecDeque<String>>,
 }
 
 impl Oracle {
@@ -87,6 +91,19 @@ impl Oracle {
         if self.log.len() > LOG_LEN {
             self.log.pop_front();
         }
+    }
+
+    /// As [`Oracle::note`], and also for each block that the change touches.
+    pub fn note_change(&mut self, change: &Change, text: String) {
+        let end = change.at + change.values.len() as u64;
+        for block in change.at / BLOCK_CELLS..end.div_ceil(BLOCK_CELLS) {
+            let log = self.block_logs.entry((change.file, block)).or_default();
+            log.push_back(format!("\n  {} {text}", self.now + 1));
+            if log.len() > BLOCK_LOG_LEN {
+                log.pop_front();
+            }
+        }
+        self.note(Some(change.file), text);
     }
 
     /// The last things that happened, to a file if one is named.
@@ -261,11 +278,18 @@ impl Oracle {
                 seen.iter().find(|seen| !cell.possible(since, self.lost_until).any(|value| is(value, seen)));
             if let Some(wrong) = wrong {
                 return Err(format!(
-                    "file {file} cell {number} (byte {}) has {}, read since {since}, lost until {}; it can be: {}",
+                    "file {file} cell {number} (byte {}) has {}, read since {since}, lost until {}; it can be: {}\n\
+                     changes of its block:{}\nlast events:",
                     number * CELL_BYTES,
                     tell(wrong),
                     self.lost_until,
-                    cell.tell()
+                    cell.tell(),
+                    self.block_logs
+                        .get(&(file, number / BLOCK_CELLS))
+                        .into_iter()
+                        .flatten()
+                        .cloned()
+                        .collect::<String>()
                 ));
             }
         }

@@ -270,7 +270,7 @@ impl<'a> Worker<'a> {
         let (at, cells) = (change.at, change.values.len());
         let text =
             format!("{name}: {op:?} on cells {at}+{cells}, size {:?}: {reply:?}, {ms} ms", change.size);
-        book.oracle.note(Some(change.file), text);
+        book.oracle.note_change(change, text);
         Ok(whole)
     }
 
