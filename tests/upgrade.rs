@@ -100,8 +100,17 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
     if level < KEYS_LEVEL {
         no_node_can_join(&lab)?;
     }
+    let move_disk = format!("vm move-disk vm disk --to {MOUNT}/moved");
+    csv_tests::vm_disks::refused(&lab, "n1", &move_disk, "update-level")?;
     lab.ctl("n1", &["cluster", "update-level"])?;
     ensure!(groups.db()?.feature_level == FEATURE_LEVEL, "the feature level was not raised");
+    // The guest still has the hardware that the earlier release gave it.
+    lab.sh(
+        "n1",
+        &format!(
+            "csvctl {move_disk}; csvctl vm limit-disk vm disk --iops 1000; test -f {MOUNT}/moved/vm.img"
+        ),
+    )?;
     // Nodes whose credentials are from the earlier release, and one that joined with this one.
     lab.ctl("n3", &["cluster", "leave"])?;
     let token = lab.ctl("n1", &["cluster", "token"])?;
@@ -128,6 +137,11 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
         println!("SKIPPED: the earlier release cannot be upgraded in place");
         return lab.finish();
     }
+    let (machine, groups) = (Machine::make(&lab, &Guest::make()?, "n1", "vm")?, Groups::of(&lab, "n1"));
+    groups.add("vm", &["--preferred", "n1"])?;
+    groups.add_resource(&machine.resource())?;
+    groups.online("vm")?;
+    machine.console.wait_boot(1, BOOT)?;
     let nodes = ["n2", "n1", "n3"];
     let workers = nodes.map(|node| handover::work(&lab, node));
     lab.use_programs(&tools::csvctl()?);
@@ -144,5 +158,11 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
     for (node, worker) in nodes.into_iter().zip(workers) {
         handover::check_work(&lab, node, worker?)?;
     }
+    // Only a resource host of this release can move the disk.
+    lab.ctl("n1", &["cluster", "update-level"])?;
+    lab.ctl("n1", &["vm", "move-disk", "vm", "disk", "--to", &format!("{MOUNT}/moved")])?;
+    machine.console.wait_more(3, DEADLINE)?;
+    machine.console.check(1)?;
+    lab.ctl("n1", &["vm", "stop", "vm", "--kill"])?;
     lab.finish()
 }
