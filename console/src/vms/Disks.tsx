@@ -57,11 +57,7 @@ export function Disks({ vm, properties, usage }: Props): ReactNode {
         {...adding}
         dialog={(opened) => <DiskDialog {...opened} vm={vm} file={`${vm.name}-${next}.img`} />}
       />
-      <DialogAction
-        verb="Add CD drive"
-        {...adding}
-        dialog={(opened) => <CdDialog {...opened} vm={vm} />}
-      />
+      <DialogAction verb="Add CD drive" {...adding} dialog={(opened) => <CdDialog {...opened} vm={vm} />} />
     </>
   );
   return (
