@@ -25,7 +25,8 @@ pub fn read(mountinfo: impl AsRef<Path>) -> io::Result<Vec<MountInfo>> {
     Ok(std::fs::read(mountinfo)?.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
-/// Parses one line. `mount_point` is the exact path; the other fields have octal escapes, also for non-ASCII bytes.
+/// Parses one line. `mount_point` is the exact path, and so is `mount_source` if it is UTF-8. The other fields have octal
+/// escapes, also for non-ASCII bytes.
 #[must_use]
 pub fn parse(line: &[u8]) -> Option<MountInfo> {
     let mut ascii = String::with_capacity(line.len());
@@ -37,6 +38,8 @@ pub fn parse(line: &[u8]) -> Option<MountInfo> {
     }
     let mut mount = MountInfo::from_line(&ascii).ok()?;
     mount.mount_point = unescape(mount.mount_point.as_os_str().as_bytes()).into();
+    mount.mount_source =
+        mount.mount_source.map(|source| unescape(source.as_bytes()).into_string().unwrap_or(source));
     Some(mount)
 }
 
@@ -78,6 +81,7 @@ mod tests {
         };
         assert_eq!(name("fuse.csvfs csvfs:V").as_deref(), Some("V"));
         assert_eq!(name("fuseblk.csvfs csvfs:V").as_deref(), Some("V"));
+        assert_eq!(name("fuse.csvfs csvfs:Daten_ä\\0402").as_deref(), Some("Daten_ä 2"));
         assert_eq!((name("nfs csvfs:V"), name("tmpfs ")), (None, None));
     }
 
