@@ -63,6 +63,6 @@ mod tests {
         });
         order.run();
         assert_eq!(*done.lock(), [1, 2, 3, 4]);
-        assert!(add(5), "the next one begins anew");
+        assert!(add(5), "the next one starts again");
     }
 }

@@ -1,5 +1,5 @@
 //! libvirt lets a guest move only if all its files are on a shared file system, and knows some by their names. csvfs is not
-//! among them. Since libvirt 11 its `qemu.conf` can name directories that are shared all the same. With SELinux, guests also
+//! among them. Since libvirt 11 its `qemu.conf` can name directories that are shared nevertheless. With SELinux, guests also
 //! need a boolean to open files on a volume.
 
 use super::{is_wanted, replace_file, systemctl};
