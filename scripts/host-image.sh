@@ -1,6 +1,6 @@
 #!/bin/bash
 # Makes the disk of a real host for `make test-hosts`: Debian 13 with systemd, open-iscsi, multipath-tools and libvirt, in
-# DIR/base.img, with its kernel beside it (DIR/vmlinuz, DIR/initrd.img). Does nothing when it is as new as this script.
+# DIR/base.img, with its kernel beside it (DIR/vmlinuz, DIR/initrd.img). Does nothing if this version of the script built it.
 #
 #   scripts/host-image.sh DIR
 #
@@ -10,7 +10,10 @@ set -euo pipefail
 self=$(realpath "$0")
 mkdir -p "$1"
 dir=$(realpath "$1")
-[[ $dir/base.img -nt $self && -s $dir/vmlinuz ]] && exit 0
+exec 9>"$dir/lock"
+flock 9
+version=$(sha256sum <"$self")
+[[ -s $dir/base.img ]] && grep -qsxF "$version" "$dir/version" && exit 0
 
 SUITE=trixie
 PACKAGES=(
@@ -18,7 +21,7 @@ PACKAGES=(
     linux-image-amd64 initramfs-tools
     # what an administrator's hosts have before csvfs comes
     open-iscsi multipath-tools lsscsi sg3-utils libvirt-daemon-system libvirt-clients libvirt-daemon-driver-qemu
-    qemu-system-x86 qemu-utils udisks2 openssh-server openssh-client
+    qemu-system-x86 qemu-utils udisks2 openssh-server openssh-client swtpm swtpm-tools
     # what the package of csvfs depends on, since the hosts reach no archive
     samba libsmbclient0 e2fsprogs xfsprogs fuse3 util-linux fio rsync
     # for the other package of csvfs
@@ -64,13 +67,38 @@ cat >"$root/etc/systemd/system/bed-agent.service" <<'UNIT'
 Description=Runs what the test asks for
 After=bed-own.service network.target
 [Service]
-ExecStart=/csv/own/agent guest /dev/virtio-ports/csv
+# It runs from a copy: QEMU cannot save a VM until the share is unmounted.
+ExecStartPre=/usr/bin/install /csv/own/agent /csv/agent
+ExecStart=/csv/agent guest /dev/virtio-ports/csv
 Restart=always
 KillMode=process
 [Install]
 WantedBy=multi-user.target
 UNIT
 chroot "$root" systemctl enable bed-own.service bed-agent.service
+
+# The array boots this image too, with this script in place of systemd.
+cat >"$root/csv/array-init" <<'INIT'
+#!/bin/sh
+export PATH=/usr/sbin:/usr/bin
+modprobe 9pnet_virtio
+mount -t 9p -o trans=virtio,version=9p2000.L,cache=none own /csv/own
+install /csv/own/init /csv/init
+exec /csv/init
+INIT
+chmod +x "$root/csv/array-init"
+
+# No test needs these, and each takes seconds of an emulated CPU.
+chroot "$root" systemctl set-default multi-user.target
+chroot "$root" systemctl mask timers.target getty.target serial-getty@.service e2scrub_reap.service ldconfig.service \
+    systemd-hwdb-update.service systemd-journal-catalog-update.service systemd-pstore.service systemd-binfmt.service \
+    sys-kernel-debug.mount sys-kernel-tracing.mount modprobe@drm.service modprobe@efi_pstore.service
+printf 'blacklist %s\n' floppy pcspkr psmouse ata_piix ata_generic i2c_piix4 joydev >"$root/etc/modprobe.d/unused.conf"
+# Samba's services stay enabled, because a test checks that the package leaves them so, but they do not start.
+for unit in smbd nmbd; do
+    mkdir -p "$root/etc/systemd/system/$unit.service.d"
+    printf '[Unit]\nConditionVirtualization=no\n' >"$root/etc/systemd/system/$unit.service.d/unused.conf"
+done
 
 # All hosts have one key, by which root gets from each to each.
 mkdir -p -m 700 "$root/root/.ssh"
@@ -96,3 +124,5 @@ mkfs.ext4 -q -F -E lazy_itable_init=1 -d "$work/root" "$work/base.img"
 cp "$work"/root/boot/vmlinuz-* "$dir/vmlinuz"
 cp "$work"/root/boot/initrd.img-* "$dir/initrd.img"
 mv "$work/base.img" "$dir/base.img"
+# The time distinguishes two builds, whose overlays are not interchangeable.
+printf '%s\n' "$version" "$(date +%s)" >"$dir/version"
