@@ -8,6 +8,7 @@ License:        (MIT OR Apache-2.0) AND GPL-3.0-or-later AND MIT AND MPL-2.0 AND
 Requires:       samba e2fsprogs xfsprogs fuse3 iproute util-linux systemd pam
 Requires(post): systemd
 Recommends:     ca-certificates qemu-kvm device-mapper-multipath chrony
+Suggests:       swtpm-tools
 Conflicts:      device-mapper-multipath < 0.9.0
 
 %description

@@ -18,7 +18,13 @@ const COUNTERS = {
   read: ["read_bytes", "reads", "read_time_ns"],
   write: ["written_bytes", "writes", "write_time_ns"],
 } as const;
-const KINDS = { disk: "", cdrom: " (CD)", nvram: " (UEFI variables)", definition: " (libvirt XML)" };
+const KINDS = {
+  disk: "",
+  cdrom: " (CD)",
+  nvram: " (UEFI variables)",
+  definition: " (libvirt XML)",
+  tpm: " (TPM state)",
+};
 
 interface Props {
   vm: Vm;

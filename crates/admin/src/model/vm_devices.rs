@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 /// A disk, a CD drive, or another file of a VM that can be moved, as configured.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VmDisk {
-    /// Its property, such as `disk1`, or libvirt's target, such as `vda`; or `nvram` or `definition`.
+    /// Its property, such as `disk1`, or libvirt's target, such as `vda`; or `nvram`, `tpm` or `definition`.
     pub name: String,
     pub kind: DiskKind,
     /// Null for an empty CD drive.
@@ -42,7 +42,7 @@ impl VmDisk {
     }
 }
 
-/// `nvram` stands for the UEFI variables, and `definition` for the XML of a libvirt guest.
+/// `nvram` stands for the UEFI variables, `tpm` for the state of a TPM, and `definition` for the XML of a libvirt guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskKind {
@@ -50,6 +50,7 @@ pub enum DiskKind {
     Cdrom,
     Nvram,
     Definition,
+    Tpm,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

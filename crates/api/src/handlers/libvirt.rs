@@ -5,7 +5,7 @@ use crate::call::Call;
 use crate::names::{self, DOMAIN};
 use crate::pursuit::Pursuit;
 use crate::tasks::Cancel;
-use crate::{Backend, Result, programs};
+use crate::{Backend, Result, programs, vm_disks};
 use anyhow::bail;
 use csv_admin::model::{Change, GroupSpec, Problem, ResourceSpec, VmImport};
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceChange, ResourceState};
@@ -62,6 +62,17 @@ fn refuse_elsewhere(db: &ClusterDb, group: &str, me: NodeId) -> anyhow::Result<(
     }
 }
 
+/// Nodes of an earlier release refuse to start a guest with a TPM.
+fn check_level(db: &ClusterDb, of: &Domain) -> Result<()> {
+    if !of.has_tpm {
+        return Ok(());
+    }
+    vm_disks::check_level(db).map_err(|problem| Problem {
+        detail: format!("cannot import {} with its TPM: {}", of.name, problem.detail),
+        ..problem
+    })
+}
+
 fn describe(node: &dyn Backend, domain: &str, save: bool) -> Result<Domain> {
     let mut command = programs::csvctl(node, DESCRIBE_LIMIT_S);
     programs::report(command.arg("describe-domain").args(save.then_some("--save")).args(["--", domain]))
@@ -90,7 +101,9 @@ pub(crate) fn import(call: &Call, VmImport { group }: VmImport) -> Result<Change
     if call.name().contains(char::is_control) {
         return Err(Problem::invalid("the name of a guest has no control characters"));
     }
-    refuse_known(&db, &describe(node, call.name(), false)?).map_err(Problem::conflict)?;
+    let found = describe(node, call.name(), false)?;
+    refuse_known(&db, &found).map_err(Problem::conflict)?;
+    check_level(&db, &found)?;
     group.iter().try_for_each(|group| refuse_elsewhere(&db, group, me)).map_err(Problem::conflict)?;
     let domain = call.name().to_owned();
     call.single_task(format!("Import {domain}"), Cancel::Impossible, move |api, task| {
@@ -159,8 +172,18 @@ mod tests {
             definition: format!("/ClusterStorage/V/{name}.img.xml").into(),
             memory_mib: 2048,
             cpus: 2,
+            has_tpm: false,
             disks: vec![format!("/ClusterStorage/V/{name}.img").into()],
         }
+    }
+
+    #[test]
+    fn a_tpm_needs_all_nodes_upgraded() {
+        let (mut db, with_tpm) = (Bed::nodes(1).db, Domain { has_tpm: true, ..guest("web1") });
+        db.feature_level = vm_disks::DEVICES_LEVEL - 1;
+        assert!(check_level(&db, &guest("web1")).is_ok() && check_level(&db, &with_tpm).is_err());
+        db.feature_level += 1;
+        assert!(check_level(&db, &with_tpm).is_ok());
     }
 
     #[test]

@@ -103,7 +103,7 @@ fn drive(guest: &Guest<'_>, typed: &str) -> Result<VmDisk> {
     let disk = guest.disk(typed)?;
     match disk.kind {
         DiskKind::Disk | DiskKind::Cdrom => Ok(disk),
-        DiskKind::Nvram | DiskKind::Definition => {
+        DiskKind::Nvram | DiskKind::Definition | DiskKind::Tpm => {
             Err(Problem::invalid(format!("{} can only be moved", disk.name)))
         }
     }

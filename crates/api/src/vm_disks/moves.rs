@@ -200,7 +200,12 @@ fn check_movable(guest: &Guest<'_>, disk: &VmDisk, is_live: bool) -> Result<()> 
             "libvirt cannot move the UEFI variables of a running guest",
             "Stop the VM, and repeat the command.",
         ),
-        DiskKind::Disk | DiskKind::Cdrom | DiskKind::Nvram | DiskKind::Definition => return Ok(()),
+        DiskKind::Tpm if is_live => {
+            ("the TPM state of a running guest is in use", "Stop the VM, and repeat the command.")
+        }
+        DiskKind::Disk | DiskKind::Cdrom | DiskKind::Nvram | DiskKind::Definition | DiskKind::Tpm => {
+            return Ok(());
+        }
     };
     Err(Problem::new(409, format!("cannot move {} of {}: {why}", disk.name, guest.vm.name), next))
 }

@@ -34,7 +34,8 @@ pub fn state_files(
 ) -> Result<Renames, String> {
     let (required, variables) = if kind == DOMAIN {
         let text = locator.definition(kind, properties).ok_or("its definition cannot be read")?;
-        let mut files = Definition::read(&text, mount_dir)?.disks;
+        let Definition { disks: mut files, tpm, .. } = Definition::read(&text, mount_dir)?;
+        files.extend(tpm.recorded);
         files.extend(properties.get("definition").map(PathBuf::from));
         let document = Document::parse(&text).map_err(|error| error.to_string())?;
         (files, document.descendants().filter_map(nvram_of).map(PathBuf::from).collect())
@@ -62,6 +63,13 @@ pub fn state_files(
 pub(crate) fn nvram_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
     let source = node.children().find_map(|child| child.attribute("file"));
     source.or(node.text()).map(str::trim).filter(|path| node.has_tag_name("nvram") && path.starts_with('/'))
+}
+
+/// The element in a definition's `<metadata>` that names the state file of its TPM.
+pub(crate) const TPM_STATE: &str = "tpm-state";
+
+pub(crate) fn tpm_state_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
+    node.attribute("file").filter(|_| node.has_tag_name(TPM_STATE))
 }
 
 /// The path for the clone of a file: in the same directory, named after the new VM.
@@ -119,7 +127,7 @@ pub fn clone_definition(text: &str, name: &str, renames: &Renames) -> Result<Str
         edits.extend(node.first_child().filter(Node::is_text).map(|child| child.range()).zip(content));
         for attribute in node.attributes() {
             let value = match (tag, attribute.name()) {
-                ("source", "file") => renames.get(attribute.value()).cloned(),
+                ("source" | TPM_STATE, "file") => renames.get(attribute.value()).cloned(),
                 ("source", "path") | ("log", "file")
                     if tag == "log"
                         || node.parent().is_some_and(|device| device.attribute("type") == Some("file")) =>

@@ -33,5 +33,7 @@ pub fn reached(run_dir: &std::path::Path, step: &str) {
 pub const MOVE_DISK: &str = VERB.0;
 /// Stands in the place of a disk's name for the UEFI variables of a VM.
 pub const NVRAM: &str = "nvram";
+/// The name under which the TPM state of a libvirt guest is moved.
+pub const TPM: &str = "tpm";
 /// The same for the definition of a libvirt guest.
 pub const DEFINITION: &str = "definition";

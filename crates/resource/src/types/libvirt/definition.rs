@@ -1,6 +1,7 @@
 //! The definition of a domain: libvirt's XML. The cluster reads in it what it has to know, and whether each node can
 //! run the domain; the rest is libvirt's.
 
+use super::tpm::xml::Tpm;
 use roxmltree::{Document, Node};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,11 +9,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
 /// Parts of a domain that tie it to a node, by the name of their element.
-const TIES: [(&str, &str); 5] = [
+const TIES: [(&str, &str); 4] = [
     ("hostdev", "a host device is passed through to it (<hostdev>)"),
     ("filesystem", "it uses a directory of this node (<filesystem>)"),
     ("shmem", "it shares memory with a process on this node (<shmem>)"),
-    ("tpm", "its TPM state is stored on this node (<tpm>)"),
     ("commandline", "its arguments for QEMU (<qemu:commandline>) may refer to node-local resources"),
 ];
 
@@ -32,6 +32,8 @@ pub struct Definition {
     pub cpus: u64,
     /// Files of the disks that it writes.
     pub disks: Vec<PathBuf>,
+    /// Its emulated TPM.
+    pub tpm: Tpm,
 }
 
 impl Definition {
@@ -58,6 +60,13 @@ impl Definition {
                 Err(why) => wrong.push(why),
             }
         }
+        let tpm = Tpm::read(root).inspect_err(|why| wrong.push((*why).to_owned())).unwrap_or_default();
+        if let Some(file) = tpm.recorded.as_ref().filter(|file| !is_on_volume(file, mount_dir)) {
+            wrong.push(format!(
+                "its TPM state {} is not on a cluster volume; move it to one while the guest is off",
+                file.display()
+            ));
+        }
         if !wrong.is_empty() {
             return Err(wrong.join("; "));
         }
@@ -66,7 +75,7 @@ impl Definition {
         let memory =
             memory.and_then(|node| bytes(node.text()?, unit)).ok_or("its <memory> is not a valid size")?;
         let cpus = word("vcpu").and_then(|count| count.parse().ok()).unwrap_or(1);
-        Ok(Definition { name: name.to_owned(), uuid, memory_mib: memory >> 20, cpus, disks })
+        Ok(Definition { name: name.to_owned(), uuid, memory_mib: memory >> 20, cpus, disks, tpm })
     }
 }
 
@@ -232,6 +241,7 @@ mod tests {
             memory_mib: 2048,
             cpus: 2,
             disks: vec!["/ClusterStorage/V/web1.img".into()],
+            tpm: Tpm::default(),
         };
         assert_eq!(Definition::read(&text, Path::new(VOLUMES)), Ok(expected));
     }

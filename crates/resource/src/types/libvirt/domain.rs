@@ -14,6 +14,7 @@
 
 use super::definition::{self, Definition};
 use super::live::{self, Disks, Sources, Superseded};
+use super::tpm::{self, TpmState};
 use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
 use crate::api::{Context, EventLevel, Failure, Resource};
@@ -88,6 +89,9 @@ pub(super) struct Here {
     /// The definition that the guest was started from, or the path that it has been moved to since.
     #[serde(default)]
     pub(super) definition: Option<std::path::PathBuf>,
+    /// The state file of its TPM.
+    #[serde(default)]
+    pub(super) tpm: Option<std::path::PathBuf>,
 }
 
 /// See the module's text.
@@ -101,6 +105,7 @@ pub(super) struct Domain {
     /// The next offline ends the guest at once.
     pub(super) kills_next: bool,
     pub(super) frozen: Frozen,
+    pub(super) tpm: TpmState,
     /// libvirt has it back, and the next offline leaves it alone.
     given_back: Option<Instant>,
     /// What was told last, so that it is told once.
@@ -128,6 +133,7 @@ impl Domain {
             settings.definition = path;
         }
         Domain {
+            tpm: TpmState::new(context.clone(), place.tpms.clone()),
             virsh: Virsh::new(&context, name, place),
             frozen: Frozen::open(&context.node().run_dir, name),
             context,
@@ -168,6 +174,7 @@ impl Domain {
         self.here = None;
         (self.kills_next, self.given_back) = (false, None);
         self.frozen.clear();
+        self.tpm.release();
         self.context.forget();
     }
 
@@ -212,6 +219,7 @@ impl Domain {
             superseded: Superseded::default(),
             moving: None,
             definition: Some(self.settings.definition.clone()),
+            tpm: of.tpm.file(&self.settings.definition),
         })
     }
 
@@ -225,7 +233,24 @@ impl Domain {
             self.context.event(EventLevel::Error, &failure.to_string());
             self.here = Some(here);
         }
+        self.follow_tpm();
         Ok(())
+    }
+
+    /// Stores the TPM's changes from now on, if QEMU's image locks prove that no other node has started the guest.
+    fn follow_tpm(&mut self) {
+        if let Some(Here { uuid, tpm: Some(file), volumes, .. }) = &self.here
+            && self.qemu_is_there()
+            && volumes.check().is_ok()
+            && let Err(why) = self.tpm.follow(uuid, file)
+        {
+            self.tell(EventLevel::Warning, why);
+        }
+    }
+
+    fn complete_start(&mut self, of: &Definition) -> Result<(), Failure> {
+        self.tpm.store_new(of, &self.settings.definition)?;
+        self.runs()
     }
 
     /// A definition that libvirt has although the domain does not run is of another time: it is kept beside the
@@ -257,11 +282,13 @@ impl Domain {
         let (path, disks) = (self.settings.definition.clone(), definition.disks.clone());
         let check = move || Ok(live::check_current(&path, &disks));
         self.hanging.long(&self.context, "checking the domain's disks", check)?.map_err(Failure::Config)?;
+        let tpm_state = self.tpm.load(&definition, &self.settings.definition)?;
         self.put_aside(&definition)?;
+        self.tpm.install(&definition.uuid, tpm_state)?;
         self.expect(&definition, Phase::Starting)?;
         let path = self.settings.definition.to_string_lossy().into_owned();
         let created = self.virsh.order(&["create", &path], START_LIMIT);
-        if let Err(failure) = created.and_then(|_| self.runs()) {
+        if let Err(failure) = created.and_then(|_| self.complete_start(&definition)) {
             self.end()?;
             return Err(explain(failure));
         }
@@ -276,7 +303,9 @@ impl Domain {
             Some(state) if state.is_active() && !state.is_between() => {}
             Some(_) | None => return Err(Failure::new("the domain does not run here")),
         }
+        self.tpm.take_over(&definition, &self.settings.definition)?;
         self.expect(&definition, Phase::Running)?;
+        self.follow_tpm();
         let text = format!("{} is already running on this node; the cluster now manages it", definition.name);
         self.context.event(EventLevel::Info, &text);
         self.follow_changes();
@@ -364,7 +393,11 @@ impl Domain {
             // Refused when there is nothing to end, which is seen next.
             let _ = self.virsh.order(&["destroy", &here.uuid], DESTROY_LIMIT);
         }
-        match self.wait_until_let_go(&here.uuid) {
+        let released = self.wait_until_let_go(&here.uuid);
+        if released.is_ok() || qemu.is_some() {
+            self.tpm.finish(&here.uuid);
+        }
+        match released {
             Ok(()) => self.follow_changes(),
             Err(failure) if qemu.is_none() => return Err(failure),
             Err(failure) => {
@@ -420,6 +453,10 @@ impl Domain {
             let failed = |error: std::io::Error| format!("{}: {error}", path.display());
             let (text, kept) =
                 superseded.correct(&mount_dir, &text, || std::fs::read_to_string(&path).map_err(failed))?;
+            let text = match std::fs::read_to_string(&path) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => text,
+                stored => tpm::xml::keep_state(&text, &stored.map_err(failed)?)?,
+            };
             definition::write(&path, &text).map(|()| kept).map_err(failed)
         };
         // Also when the domain is ended because the volume is out of reach.
@@ -536,6 +573,7 @@ impl Domain {
         if self.look()? {
             return Ok(());
         }
+        self.follow_tpm();
         if self.phase() == Some(Phase::Sending) {
             return self.settle(false).map(drop);
         }
@@ -591,10 +629,11 @@ impl Domain {
 
     /// The domain is not here any more: that is a failure, unless its guest shut itself down and may.
     fn ended(&mut self) -> Result<(), Failure> {
-        let here = self.here()?;
+        let here = self.here()?.clone();
         let reason = self.virsh.end(&here.domain, here.log_from);
         let why = match reason.as_deref() {
             Some("shutdown") if self.settings.stays_shut_down => {
+self.tpm.finish(&here.uuid);
                 self.follow_changes();
                 self.context.event(EventLevel::Info, "the guest shut itself down and stays off");
                 return self.enter_phase(Phase::Off);
@@ -642,7 +681,11 @@ impl Resource for Domain {
                 if self.virsh.state(uuid)?.is_none_or(|state| !state.is_active() || state.is_between()) {
                     return Err(Failure::new("the guest was never started"));
                 }
-                self.runs()
+                if self.here()?.tpm.is_none() {
+                    return self.runs();
+                }
+                let definition = self.definition()?;
+                self.complete_start(&definition)
             }
             Some(Phase::Running | Phase::Migrated | Phase::Incoming | Phase::Off) => self.look_closely(),
         }
@@ -673,6 +716,7 @@ impl Resource for Domain {
         if let Err(lost) = self.look().and_then(|_| disk_move::settle(self)) {
             self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
         } else {
+            self.follow_tpm();
             self.follow_disks_or_warn();
             self.with_agent(|frozen, agent| frozen.end(agent));
             if !self.kills_next {

@@ -8,6 +8,7 @@
 //! | `domain` | the state, and the entry points |
 //! | `live` | keeps the definition on the disks that the guest writes |
 //! | `xml`, `hotplug`, `mirror` | changes of devices, and disk moves |
+//! | `tpm` | keeps the state of an emulated TPM on a volume |
 //! | `moves` | live migration |
 //! | `control`, `stats` | verbs |
 //!
@@ -53,6 +54,7 @@ mod moves;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod tpm;
 mod virsh;
 mod xml;
 
@@ -62,6 +64,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use definition::{Definition, edit, write};
+pub use tpm::xml::Tpm;
 pub use virsh::{CONFIG, GRAMMAR, SHARED_KEY};
 pub use xml::{changed, devices, moved};
 
@@ -204,4 +207,21 @@ pub fn find_running(domain: &str, mount_dir: &Path) -> Result<(Definition, Strin
     let text = virsh.definition(domain)?;
     let definition = Definition::read(&text, mount_dir).map_err(Failure::Config)?;
     Ok((definition, text))
+}
+
+/// Stores the result of [`find_running`] at `path`, and the state of the guest's TPM next to it.
+///
+/// # Errors
+/// The TPM's state cannot be read, or a file cannot be written.
+pub fn import(of: &Definition, text: &str, path: &Path) -> Result<(), Failure> {
+    let text = if of.tpm.is_present {
+        let live = virsh::Virsh::of_nobody().live_definition(&of.uuid)?;
+        let live = xml::parse(&live).map_err(Failure::Failed)?;
+        let live = Tpm::read(live.root_element()).map_err(Failure::new)?;
+        tpm::import(virsh::Place::default().tpms.join(&of.uuid), path, text, live.is_present)
+    } else {
+        tpm::xml::with_state(text, None)
+    };
+    write(path, &text.map_err(Failure::Failed)?)
+        .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }

@@ -59,6 +59,7 @@ impl Domain {
         // Of an earlier attempt.
         self.terminate()?;
         let definition = self.definition()?;
+        self.tpm.clear(&definition, &self.settings.definition)?;
         self.put_aside(&definition)?;
         self.expect(&definition, Phase::Incoming)?;
         let disks = Sources::deserialize(&arguments["hardware"]["disks"]).unwrap_or_default();
@@ -130,6 +131,7 @@ impl Domain {
             self.enter_phase(Phase::Running)?;
             return Err(Failure::new("the guest stopped during migration to another node"));
         }
+        self.tpm.release();
         self.enter(Here { phase: Phase::Migrated, qemu: None, ..here })?;
         Ok(Phase::Migrated)
     }

@@ -1,5 +1,7 @@
 //! The entry points, with a stand-in for virsh (`virsh.sh`) and for QEMU.
 
+mod tpm;
+
 use super::LibvirtDomain;
 use super::virsh::{self, Place};
 use crate::api::{Failure, Resource};
@@ -64,7 +66,14 @@ impl Rig {
         fs::write(&program, text.replace("=UUID", &format!("={}", self.uuid))).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let (config, grammar) = (libvirt.join("qemu.conf"), libvirt.join("qemu.aug"));
-        let place = Place { virsh: program, logs: libvirt.clone(), status: libvirt.clone(), config, grammar };
+        let place = Place {
+            virsh: program,
+            logs: libvirt.clone(),
+            status: libvirt.clone(),
+            tpms: libvirt.join("swtpm"),
+            config,
+            grammar,
+        };
         let pair = |key: &str, value: String| (key.to_owned(), value);
         Node {
             // Programs of one test are no strays of another one.

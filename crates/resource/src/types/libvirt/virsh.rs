@@ -39,6 +39,8 @@ pub(super) struct Place {
     pub(super) logs: PathBuf,
     /// Where libvirt stores the live definition of each running domain.
     pub(super) status: PathBuf,
+    /// Where swtpm stores the TPM state of each domain.
+    pub(super) tpms: PathBuf,
     pub(super) config: PathBuf,
     pub(super) grammar: PathBuf,
 }
@@ -49,6 +51,7 @@ impl Default for Place {
             virsh: std::env::var_os("CSV_VIRSH").unwrap_or_else(|| "virsh".into()).into(),
             logs: "/var/log/libvirt/qemu".into(),
             status: "/run/libvirt/qemu".into(),
+            tpms: "/var/lib/libvirt/swtpm".into(),
             config: CONFIG.into(),
             grammar: GRAMMAR.into(),
         }

@@ -43,6 +43,11 @@ case $command in
     create)
         [ ! -e "$dir/refuses" ] || fail "$(cat "$dir/refuses")"
         cp "$1" "$dir/web1.xml"
+        tpm=$dir/swtpm/$uuid/tpm2
+        if grep -q '<tpm>' "$1" && [ ! -e "$tpm" ]; then
+            mkdir -p "$tpm"
+            printf new >"$tpm/tpm2-00.permall"
+        fi
         start "$dir" "running (booted)"
         ;;
     destroy) runs "$dir" || fail "domain is not running"; end "$dir" destroyed ;;

@@ -2,8 +2,8 @@
 
 use super::definition::child;
 use crate::types::devices::{Change, Devices, NIC_MODELS, changed as limit_after, is_named_qcow2};
-use crate::types::disk_move::NVRAM;
-use crate::types::vm_copy::{escaped, nvram_of};
+use crate::types::disk_move::{NVRAM, TPM};
+use crate::types::vm_copy::{escaped, nvram_of, tpm_state_of};
 use csv_admin::model::{DiskKind, VmDisk, VmNic};
 use csv_admin::text::word;
 use roxmltree::{Document, Node};
@@ -109,6 +109,8 @@ pub fn devices(text: &str) -> Result<Devices, String> {
     let variables = document.descendants().find_map(nvram_of);
     let variables =
         variables.map(|path| VmDisk { path: Some(path.to_owned()), ..VmDisk::new(NVRAM, DiskKind::Nvram) });
+    let tpm = document.descendants().find_map(tpm_state_of);
+    let tpm = tpm.map(|path| VmDisk { path: Some(path.to_owned()), ..VmDisk::new(TPM, DiskKind::Tpm) });
     let nic = |(index, node): (usize, Node<'_, '_>)| VmNic {
         name: nic_name(index),
         bridge: attribute(node, "source", "bridge")
@@ -118,7 +120,7 @@ pub fn devices(text: &str) -> Result<Devices, String> {
         vlan: child(node, "vlan").and_then(|vlan| attribute(vlan, "tag", "id")?.parse().ok()),
     };
     Ok(Devices {
-        disks: of_kind(&document, "disk").filter_map(describe).chain(variables).collect(),
+        disks: of_kind(&document, "disk").filter_map(describe).chain(variables).chain(tpm).collect(),
         nics: of_kind(&document, "interface").enumerate().map(nic).collect(),
     })
 }
@@ -222,7 +224,7 @@ pub fn changed(text: &str, change: &Change) -> Result<String, String> {
     Ok(edits.apply(text))
 }
 
-/// The definition after a disk or the UEFI variables have moved. The copy of an image has no backing file.
+/// The definition after a disk, the UEFI variables or the TPM state have moved. The copy of an image has no backing file.
 ///
 /// # Errors
 /// It is not XML.
@@ -237,6 +239,9 @@ pub fn moved(text: &str, from: &Path, to: &Path) -> Result<String, String> {
         } else if nvram_of(node).map(Path::new) == Some(from) {
             edits.0.extend(node.first_child().map(|content| (content.range(), target.clone())));
         }
+    }
+    for node in document.descendants().filter(|node| tpm_state_of(*node).map(Path::new) == Some(from)) {
+        edits.0.extend(node.attribute_node("file").map(|file| (file.range_value(), target.clone())));
     }
     Ok(edits.apply(text))
 }
