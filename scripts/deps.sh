@@ -16,7 +16,7 @@ PACKAGES=(
     # programs that the tests run on volumes; PostgreSQL too, where it is installed
     libcap2-bin rsync sqlite3 tar
     # tests of resource types; libvirt without its services
-    bind9 bind9-dnsutils resource-agents libvirt-daemon libvirt-daemon-driver-qemu libvirt-clients
+    bind9 bind9-dnsutils resource-agents libvirt-daemon libvirt-daemon-driver-qemu libvirt-clients swtpm swtpm-tools
     # lab, tests, benchmarks, virtual machine demo
     acl attr busybox-static cpio fio kmod ovmf procps psmisc qemu-system-x86 qemu-utils xz-utils zstd
 )

@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use csv_cluster::db::{GroupState, MoveKind};
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::libvirt::{START, start_libvirt};
 use csv_tests::membership::start_csvd;
 use csv_tests::vm_disks::{self, SECOND, SECOND_LUN, guest_sees, refused};
 use csv_tests::vmguest::{Guest, Machine, standstill};
@@ -20,42 +21,6 @@ const BOOT: Duration = Duration::from_secs(90);
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// libvirt's name for the guest, and the cluster's.
 const NAME: &str = "web1";
-
-/// libvirt with files of its own, open to the other nodes without a key: the lab's network is its own. Nodes of a lab
-/// are one machine, which libvirt is not to notice.
-const LIBVIRTD: &str = r#"
-for dir in /run/libvirt /var/lib/libvirt /var/log/libvirt /var/cache/libvirt /etc/libvirt; do
-    mkdir -p $dir && mount -t tmpfs libvirt $dir
-done
-# Debian makes the user with libvirt's services, which a lab does without.
-for file in passwd group; do
-    { grep -v ^libvirt-qemu: /etc/$file; echo "libvirt-qemu:x:64055:$([ $file = group ] || echo 64055::/:/bin/false)"; } \
-        >/run/libvirt/$file
-    mount --bind /run/libvirt/$file /etc/$file
-done
-cat >/etc/libvirt/libvirtd.conf <<END
-listen_tls = 0
-listen_tcp = 1
-auth_tcp = "none"
-auth_unix_rw = "none"
-host_uuid = "00000000-0000-4000-8000-00000000000$1"
-END
-cat >/etc/libvirt/qemu.conf <<END
-user = "root"
-group = "root"
-security_driver = "none"
-namespaces = [ ]
-cgroup_controllers = [ ]
-stdio_handler = "file"
-END
-"#;
-const START: &str = "libvirtd --daemon --listen --pid-file /run/libvirt/libvirtd.pid
-until virsh version >/dev/null 2>&1; do sleep 0.2; done";
-
-fn start_libvirt(lab: &Lab, node: &str) -> anyhow::Result<()> {
-    let number = node.trim_start_matches('n');
-    lab.sh(node, &format!("set -e; set -- {number}; {LIBVIRTD} {START}")).map(drop)
-}
 
 /// The guest of [`Machine`], as libvirt starts it.
 fn define(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {

@@ -26,6 +26,7 @@ pub mod groups;
 pub mod guest;
 pub mod lab;
 pub mod latency;
+pub mod libvirt;
 pub mod longevity;
 pub mod membership;
 pub mod model;
