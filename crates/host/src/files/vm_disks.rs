@@ -1,6 +1,7 @@
 //! The file operations behind changes and moves of a VM's disks.
 
 use super::copy;
+use crate::import::qemu_img::parse_percent;
 use anyhow::{Context, Error, Result, bail, ensure};
 use csv_admin::model::{DiskKind, VmDisk};
 use csv_cluster::db::Resource;
@@ -332,10 +333,7 @@ fn flatten(plan: &Plan, mibps: u64, progress: &mut dyn FnMut(u8) -> io::Result<(
         command.arg(&plan.source).arg(&plan.target).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = started.context("cannot run qemu-img; install qemu-utils")?;
     let lines = child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).split(b'\r'));
-    let percent = |line: Vec<u8>| {
-        String::from_utf8(line).ok()?.trim().strip_prefix('(')?.split_once('.')?.0.parse().ok()
-    };
-    let followed = lines.map_while(Result::ok).filter_map(percent).try_for_each(progress);
+    let followed = lines.map_while(Result::ok).filter_map(|line| parse_percent(&line)).try_for_each(progress);
     if followed.is_err() {
         child.kill()?;
     }

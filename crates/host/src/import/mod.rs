@@ -7,7 +7,7 @@
 mod descriptor;
 mod location;
 mod partial;
-mod qemu_img;
+pub(crate) mod qemu_img;
 mod sandbox;
 mod source;
 #[cfg(test)]

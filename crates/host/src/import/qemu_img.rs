@@ -206,7 +206,7 @@ fn command(arguments: &[&str]) -> Command {
 }
 
 /// Parses `    (12.49/100%)`.
-fn parse_percent(line: &[u8]) -> Option<u8> {
+pub(crate) fn parse_percent(line: &[u8]) -> Option<u8> {
     let number = str::from_utf8(line).ok()?.trim().strip_prefix('(')?.strip_suffix("/100%)")?;
     number.split('.').next()?.parse().ok()
 }
