@@ -4,7 +4,9 @@ use super::run::Bounded;
 use crate::api::Failure;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The images of the disks that QEMU's `query-block` reports as failed; `None` if that cannot be determined.
@@ -41,6 +43,20 @@ pub(crate) fn check_nothing_lost(hanging: &mut Bounded, images: Vec<PathBuf>) ->
          see `csvctl events --local` for the cause",
         image.display()
     )))
+}
+
+/// Flushes the image of a running guest, and returns true if none of its writes has been lost. The guest still gets its own report
+/// of a loss. Blocks while the volume does.
+pub(crate) fn is_intact(mount_dir: &Path, image: &Path) -> io::Result<bool> {
+    let Some(disk) = csv_lun::disk::attached_here(mount_dir, image)? else {
+        File::open(image)?.sync_all()?;
+        return Ok(!csv_lun::disk::has_lost_data(image)?);
+    };
+    if File::open(disk.path())?.sync_all().is_ok() {
+        return Ok(true);
+    }
+    // The flush has bypassed csvfs, which records the loss when it gets this query.
+    csv_lun::disk::has_lost_data(image).map(|_| false)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use super::plan::Plan;
 use super::reached;
 use crate::api::Failure;
+use crate::types::lost_writes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -48,13 +49,19 @@ pub(crate) struct Job {
     pub(crate) resumes: Option<bool>,
 }
 
+/// A step that blocks while a volume does.
+pub(crate) trait VolumeWork: FnOnce(&Plan) -> std::io::Result<bool> + Send + 'static {}
+
+impl<F: FnOnce(&Plan) -> std::io::Result<bool> + Send + 'static> VolumeWork for F {}
+
 /// What a type of VM provides. Each method may be repeated.
 pub(crate) trait Mirror {
     fn run_dir(&self) -> &Path;
+    fn mount_dir(&self) -> &Path;
     fn job(&self) -> Option<Job>;
     fn record(&mut self, job: Option<Job>) -> Result<(), Failure>;
     /// Runs `work` on the volumes, for a bounded time.
-    fn on_volumes(&mut self, plan: &Plan, work: fn(&Plan) -> std::io::Result<bool>) -> Result<bool, Failure>;
+    fn on_volumes(&mut self, plan: &Plan, work: impl VolumeWork) -> Result<bool, Failure>;
     /// Fails unless the guest runs on the plan's source.
     fn start(&mut self, plan: &Plan, mibps: u64) -> Result<(), Failure>;
     /// Fails if the mirror has ended.
@@ -121,16 +128,32 @@ fn start(vm: &mut impl Mirror, plan: Plan, mibps: u64) -> Result<(), Failure> {
     vm.start(&plan, mibps).inspect_err(|_| drop(settle(vm)))
 }
 
+/// If the source has lost writes, the copy has the old data too, but a flush of the copy would succeed. A loss after this check
+/// does not matter, because a complete mirror reads the source no more.
+fn check_source(vm: &mut impl Mirror, plan: &Plan) -> Result<(), Failure> {
+    let mount_dir = vm.mount_dir().to_owned();
+    if !vm.on_volumes(plan, move |plan: &Plan| lost_writes::is_intact(&mount_dir, &plan.source))? {
+        return Err(Failure::new(
+            "the image may have lost writes of the guest (see `csvctl events`); restart the VM and repeat the move",
+        ));
+    }
+    // The pause may be for a failed flush of an attached disk, which only QEMU has seen so far.
+    if !vm.is_running()? {
+        return Err(Failure::new("the guest was paused during the copy; repeat the move when it runs"));
+    }
+    Ok(())
+}
+
 fn switch(vm: &mut impl Mirror, id: &str) -> Result<Value, Failure> {
     let plan = job_of(vm, id)?.plan;
     if !vm.progress(&plan)?.is_ready {
         return Err(Failure::new("the copy is not complete"));
     }
     // Most of the copy becomes durable here, so that the pause is short.
-    vm.on_volumes(&plan, |plan| std::fs::File::open(&plan.target)?.sync_all().map(|()| true))?;
+    vm.on_volumes(&plan, |plan: &Plan| std::fs::File::open(&plan.target)?.sync_all().map(|()| true))?;
     check_open(vm, &plan)?;
-    let resumes = Some(vm.is_running()?);
-    vm.record(Some(Job { plan: plan.clone(), resumes }))?;
+    check_source(vm, &plan)?;
+    vm.record(Some(Job { plan: plan.clone(), resumes: Some(true) }))?;
     let began = Instant::now();
     let pivoted =
         vm.set_paused(true).inspect(|()| reached(vm.run_dir(), "paused")).and_then(|()| vm.pivot(&plan));
@@ -208,17 +231,16 @@ mod tests {
         fn run_dir(&self) -> &Path {
             &self.file
         }
+        fn mount_dir(&self) -> &Path {
+            Path::new("/ClusterStorage")
+        }
         fn job(&self) -> Option<Job> {
             self.job.clone()
         }
         fn record(&mut self, job: Option<Job>) -> Result<(), Failure> {
             self.call().map(|()| self.job = job)
         }
-        fn on_volumes(
-            &mut self,
-            plan: &Plan,
-            work: fn(&Plan) -> std::io::Result<bool>,
-        ) -> Result<bool, Failure> {
+        fn on_volumes(&mut self, plan: &Plan, work: impl VolumeWork) -> Result<bool, Failure> {
             self.call().map(|()| work(plan).unwrap())
         }
         fn start(&mut self, plan: &Plan, _: u64) -> Result<(), Failure> {
@@ -250,16 +272,32 @@ mod tests {
         }
     }
 
+    fn prepared(dir: &Path, calls_left: usize) -> (Guest, Plan) {
+        let file = dir.join("disk");
+        std::fs::write(&file, "0").unwrap();
+        let plan = plan("disk", &file, &dir.join("to"));
+        plan.prepare().unwrap();
+        (Guest { job: None, file, mirror: None, is_paused: false, written: 0, calls_left }, plan)
+    }
+
+    #[test]
+    fn a_guest_that_has_paused_during_the_copy_keeps_its_image() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut guest, plan) = prepared(dir.path(), usize::MAX);
+        start(&mut guest, plan.clone(), 0).unwrap();
+        guest.is_paused = true;
+        assert!(switch(&mut guest, &plan.id).unwrap_err().to_string().contains("paused during the copy"));
+        settle(&mut guest).unwrap();
+        assert!(guest.is_paused && guest.file == plan.source);
+        assert_eq!(plan.decide().unwrap(), Outcome::Revoked);
+    }
+
     #[test]
     fn no_write_is_lost_wherever_the_host_or_the_node_dies() {
         let mut outcomes = std::collections::BTreeSet::new();
         for (calls_left, node_dies) in (0..20).flat_map(|calls| [(calls, false), (calls, true)]) {
             let dir = tempfile::tempdir().unwrap();
-            let file = dir.path().join("disk");
-            std::fs::write(&file, "0").unwrap();
-            let plan = plan("disk", &file, &dir.path().join("to"));
-            plan.prepare().unwrap();
-            let mut guest = Guest { job: None, file, mirror: None, is_paused: false, written: 0, calls_left };
+            let (mut guest, plan) = prepared(dir.path(), calls_left);
             let steps = [Step::Start { plan: plan.clone(), mibps: 0 }, Step::Switch { id: plan.id.clone() }];
             let finished = steps.iter().all(|step| run(&mut guest, &json!(step)).is_ok());
             if node_dies {

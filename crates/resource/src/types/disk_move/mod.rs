@@ -14,7 +14,7 @@ mod live;
 mod plan;
 
 pub(crate) use live::{
-    Job, Mirror, VERB, VOLUME_LIMIT, is_switching, refuse_during, run, settle, settle_switch,
+    Job, Mirror, VERB, VOLUME_LIMIT, VolumeWork, is_switching, refuse_during, run, settle, settle_switch,
 };
 pub use live::{Progress, Step};
 pub use plan::{Outcome, Plan};

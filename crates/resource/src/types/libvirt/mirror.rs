@@ -5,7 +5,9 @@
 use super::domain::{Domain, Here};
 use super::{definition, xml};
 use crate::api::{Failure, Resource};
-use crate::types::disk_move::{DEFINITION, Job, Mirror, Plan, Progress, VOLUME_LIMIT, settle_before_start};
+use crate::types::disk_move::{
+    DEFINITION, Job, Mirror, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
+};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -58,6 +60,10 @@ impl Mirror for Domain {
         &self.context.node().run_dir
     }
 
+    fn mount_dir(&self) -> &Path {
+        &self.context.node().mount_dir
+    }
+
     fn job(&self) -> Option<Job> {
         self.here.as_ref()?.moving.clone()
     }
@@ -66,7 +72,7 @@ impl Mirror for Domain {
         self.enter(Here { moving: job, ..self.here()?.clone() })
     }
 
-    fn on_volumes(&mut self, plan: &Plan, work: fn(&Plan) -> io::Result<bool>) -> Result<bool, Failure> {
+    fn on_volumes(&mut self, plan: &Plan, work: impl VolumeWork) -> Result<bool, Failure> {
         let plan = plan.clone();
         let work = move || work(&plan).map_err(|error| format!("{}: {error}", plan.source.display()));
         self.hanging.call(VOLUME_LIMIT, "moving a disk", work)

@@ -7,12 +7,13 @@ use super::drives::node_name;
 use super::machine::Machine;
 use super::running::SLOW;
 use crate::api::Failure;
-use crate::types::disk_move::{Job, Mirror, NVRAM, Plan, Progress, VOLUME_LIMIT, settle_before_start};
+use crate::types::disk_move::{
+    Job, Mirror, NVRAM, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
+};
 use crate::types::images::Shape;
 use crate::types::settings::Properties;
 use csv_types::mount_point::may_be_same;
 use serde_json::{Value, json};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -96,6 +97,10 @@ impl Mirror for Machine {
         &self.context.node().run_dir
     }
 
+    fn mount_dir(&self) -> &Path {
+        &self.context.node().mount_dir
+    }
+
     fn job(&self) -> Option<Job> {
         self.running.as_ref()?.moving.clone()
     }
@@ -105,7 +110,7 @@ impl Mirror for Machine {
         self.remember()
     }
 
-    fn on_volumes(&mut self, plan: &Plan, work: fn(&Plan) -> io::Result<bool>) -> Result<bool, Failure> {
+    fn on_volumes(&mut self, plan: &Plan, work: impl VolumeWork) -> Result<bool, Failure> {
         let plan = plan.clone();
         let work = move || work(&plan).map_err(|error| format!("{}: {error}", plan.source.display()));
         self.hanging.call(VOLUME_LIMIT, "moving a disk", work)
