@@ -636,7 +636,8 @@ impl Domain {
 self.tpm.finish(&here.uuid);
                 self.follow_changes();
                 self.context.event(EventLevel::Info, "the guest shut itself down and stays off");
-                return self.enter_phase(Phase::Off);
+                // A disk move ends with the guest.
+                return self.enter(Here { phase: Phase::Off, moving: None, ..self.here()?.clone() });
             }
             Some("shutdown") => "the guest shut itself down".to_owned(),
             Some("destroyed") => {

@@ -40,6 +40,11 @@ impl Domain {
         Ok(number("cur=").zip(number("end=")))
     }
 
+    fn qemu_has_open(&self, path: &Path) -> Result<bool, Failure> {
+        let path = path.to_string_lossy().into_owned();
+        Ok(self.here()?.qemu.is_some_and(|qemu| !super::inodes::open_in(qemu.pid, [&path]).is_empty()))
+    }
+
     fn live_source(&self, disk: &str) -> Result<Option<PathBuf>, Failure> {
         Ok(self.live_disk(disk)?.and_then(|live| live.path).map(PathBuf::from))
     }
@@ -144,7 +149,19 @@ impl Mirror for Domain {
         }
         let live = super::live::Disks::read(&self.live_xml()?).map_err(Failure::Failed)?;
         if !live.is_mirroring_to(&plan.target) {
-            return Ok(live.sources().get(&plan.disk).is_some_and(|source| plan.target == Path::new(source)));
+            let has_pivoted =
+                live.sources().get(&plan.disk).is_some_and(|source| plan.target == Path::new(source));
+            // If libvirt dies before it has recorded a pivot, it takes the job for aborted, although QEMU has switched. The guest
+            // is still paused, so the source is current.
+            if !has_pivoted && resumes.is_some() && self.qemu_has_open(&plan.target)? {
+                let why = format!(
+                    "libvirt has lost track of the switch to {}; repeat the move",
+                    plan.target.display()
+                );
+                self.abandon(&why)?;
+                return Err(Failure::Failed(why));
+            }
+            return Ok(has_pivoted);
         }
         // This waits for the job. It fails while libvirt completes a pivot, and is repeated then.
         self.command("blockjob", &[&plan.disk, "--abort"])?;
