@@ -5,6 +5,7 @@
 //!                 .csv-move-HASH/ID           the ticket: that link, until the commit renames it
 //! target volume   web1.img                    the copy
 //!                 .csv-move-ID                the anchor: a hard link, which proves that this move created the copy
+//! both            .csv-move-ID.trash/         files are deleted through this directory
 //! ```
 //!
 //! A move is revoked by deleting its ticket. The volume executes either that or the rename, so a late commit cannot succeed.
@@ -84,6 +85,16 @@ impl Plan {
         self.target.with_file_name(format!("{PREFIX}{}", self.id))
     }
 
+    fn trash(&self, beside: &Path) -> PathBuf {
+        beside.with_file_name(format!("{PREFIX}{}.trash", self.id))
+    }
+
+    /// Moves a file to the trash, unless another node has finished the clean-up meanwhile. The name may then belong to a later move.
+    fn discard(&self, path: &Path) -> io::Result<()> {
+        if_exists(fs::rename(path, self.trash(path).join("file")))?;
+        sync_parent(path)
+    }
+
     fn is_source(&self, file: &Metadata) -> bool {
         file.is_file() && file.ino() == self.inode
     }
@@ -104,6 +115,10 @@ impl Plan {
             return Err(io::Error::other("the image was replaced"));
         }
         self.target.parent().map_or(Ok(()), fs::create_dir_all)?;
+        for path in [&self.source, &self.target] {
+            fs::DirBuilder::new().mode(0o700).create(self.trash(path))?;
+            sync_parent(path)?;
+        }
         let target =
             File::options().read(true).write(true).create_new(true).mode(0o600).open(self.anchor())?;
         std::os::unix::fs::fchown(&target, Some(source.uid()), Some(source.gid()))?;
@@ -161,15 +176,17 @@ impl Plan {
     /// Something may be left.
     pub fn clean_up(&self, outcome: Outcome) -> io::Result<()> {
         if outcome == Outcome::Revoked && self.owns_target()? {
-            remove(&self.target)?;
+            self.discard(&self.target)?;
         }
+        if_exists(fs::remove_dir_all(self.trash(&self.target)))?;
         remove(&self.anchor())?;
         if outcome == Outcome::Committed && self.outcome()? == Outcome::Committed {
-            remove(&self.source)?;
+            self.discard(&self.source)?;
         }
+        if_exists(fs::remove_dir_all(self.trash(&self.source)))?;
         match if_exists(fs::remove_dir(tickets(&self.source))) {
             // Another move of this file has begun.
-            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => sync_parent(&self.source),
             removed => removed.and_then(|_| sync_parent(&self.source)),
         }
     }
@@ -273,6 +290,19 @@ pub(crate) mod tests {
         assert!(!first.commit().unwrap());
         first.clean_up(first.decide().unwrap()).unwrap();
         assert!(second.is_open().unwrap());
+    }
+
+    #[test]
+    fn a_late_clean_up_cannot_delete_the_image_of_the_next_move() {
+        let (dir, first) = prepared();
+        first.clean_up(first.decide().unwrap()).unwrap();
+        first.discard(&first.source).unwrap();
+        let second = Plan { id: "second".into(), ..first.clone() };
+        second.prepare().unwrap();
+        assert!(second.commit().unwrap());
+        second.clean_up(Outcome::Committed).unwrap();
+        first.discard(&first.target).unwrap();
+        assert_eq!(files(&dir), ["b/disk"]);
     }
 
     #[test]
