@@ -104,7 +104,10 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
         DiskCommand::Detach { file } => detach(&file),
         DiskCommand::Grow { file, size } => {
             ensure!(size.is_multiple_of(FS_BLOCK_BYTES), "the size must be a multiple of 4K");
-            images::grow(&config.mount_dir, &file, is_named_qcow2(&file), size, Opener::Nobody)
+            let is_qcow2 = is_named_qcow2(&file);
+            let checked = if is_qcow2 { Ok(()) } else { images::check_raw(&file) };
+            checked
+                .and_then(|()| images::grow(&config.mount_dir, &file, is_qcow2, size, Opener::Nobody))
                 .with_context(|| format!("cannot grow {}", file.display()))
         }
         DiskCommand::List => list(json),

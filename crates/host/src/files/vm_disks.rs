@@ -99,10 +99,6 @@ fn path_of(disk: &VmDisk) -> Result<&Path> {
     disk.path.as_deref().map(Path::new).with_context(|| format!("{} has no file", disk.name))
 }
 
-fn is_qcow2(disk: &VmDisk) -> bool {
-    disk.format.as_deref() == Some("qcow2")
-}
-
 impl Work<'_> {
     /// The path without links, or `None` if it is missing on its volume.
     fn find(&self, path: &Path) -> Result<Option<PathBuf>> {
@@ -171,7 +167,8 @@ impl Work<'_> {
     fn grow(&self, disk: &VmDisk, size_bytes: u64) -> Result<()> {
         let real = self.existing(path_of(disk)?)?;
         self.check_not_saved()?;
-        let grown = images::grow(self.mount_dir, &real, is_qcow2(disk), size_bytes, Opener::Nobody);
+        let grown = images::is_qcow2(disk.format.as_deref())
+            .and_then(|is_qcow2| images::grow(self.mount_dir, &real, is_qcow2, size_bytes, Opener::Nobody));
         grown.with_context(|| format!("cannot grow {}", real.display()))
     }
 
@@ -194,13 +191,8 @@ impl Work<'_> {
         }
         let source = self.existing(configured)?;
         self.check_unshared(&source)?;
-        let format = disk.format.as_deref().unwrap_or("raw");
-        ensure!(
-            ["raw", "qcow2"].contains(&format),
-            "it is in the format {format}; convert it with `csvctl disk import`"
-        );
         let file = File::open(&source)?;
-        let shape = Shape::read(&file, is_qcow2(disk))?;
+        let shape = Shape::read(&file, images::is_qcow2(disk.format.as_deref())?)?;
         ensure!(
             !shape.has_internal_snapshots || !is_live && !shape.has_backing_file,
             "it has internal qcow2 snapshots, which would be lost; delete them, or stop the VM if the image has no backing file"
@@ -208,10 +200,20 @@ impl Work<'_> {
         let directory = target.ancestors().find(|dir| dir.exists()).context("the target has no directory")?;
         let space = rustix::fs::statvfs(directory)?;
         let free_bytes = space.f_bavail * space.f_frsize;
+        let is_filled = self.vm.kind != MACHINE
+            && libvirt::check_move(&self.definition()?, disk, is_live).map_err(Error::msg)?
+                == libvirt::Holes::Filled;
+        let needed_bytes = if is_filled {
+            shape.size_bytes
+        } else if shape.has_backing_file {
+            shape.size_bytes.min(shape.used_bytes + images::backing_bytes(&source))
+        } else {
+            shape.used_bytes
+        };
         ensure!(
-            shape.used_bytes < free_bytes,
-            "it takes {} MiB, but {} has {} MiB free",
-            shape.used_bytes >> 20,
+            needed_bytes < free_bytes,
+            "its copy takes up to {} MiB, but {} has {} MiB free",
+            needed_bytes >> 20,
             directory.display(),
             free_bytes >> 20
         );

@@ -1,6 +1,6 @@
 //! Reads the size of a disk image, creates one like it, and grows it. Everything here blocks while the volume does.
 
-use super::vm::QCOW2_MAGIC;
+use super::vm::{QCOW2_MAGIC, backing_file, recognize_foreign};
 use rustix::fs::FallocateFlags;
 use std::fs::File;
 use std::io;
@@ -77,6 +77,47 @@ fn qemu_img(verb: &str, path: &Path, size_bytes: u64) -> io::Result<()> {
     output.status.success().then_some(()).ok_or_else(complaint)
 }
 
+/// Whether libvirt's or a built-in VM's `format` is qcow2, as opposed to raw.
+///
+/// # Errors
+/// It is neither. Growing or mirroring such an image as a raw file would damage it.
+pub fn is_qcow2(format: Option<&str>) -> io::Result<bool> {
+    match format {
+        None | Some("raw") => Ok(false),
+        Some("qcow2") => Ok(true),
+        Some(other) => Err(io::Error::other(format!(
+            "it is in the format {other}; convert it with `csvctl disk import`"
+        ))),
+    }
+}
+
+/// Checks an image that only its name declares as raw.
+///
+/// # Errors
+/// It has the signature of another format.
+pub fn check_raw(path: &Path) -> io::Result<()> {
+    if !path.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut file = File::open(path)?;
+    if Shape::read(&file, true).is_ok() {
+        return Err(io::Error::other(
+            "it has a qcow2 header; give it the extension .qcow2, or use `csvctl vm resize-disk`",
+        ));
+    }
+    is_qcow2(recognize_foreign(&mut file)?.map(|(name, _)| name)).map(drop)
+}
+
+/// The space that the backing files of a qcow2 image take.
+#[must_use]
+pub fn backing_bytes(path: &Path) -> u64 {
+    /// Ends a cycle.
+    const CHAIN_MAX: usize = 256;
+    let chain =
+        std::iter::successors(backing_file(path), |file| file.is_file().then(|| backing_file(file))?);
+    chain.take(CHAIN_MAX).filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
+}
+
 /// Who has an image open while it grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opener {
@@ -116,6 +157,18 @@ pub fn grow(mount_dir: &Path, path: &Path, is_qcow2: bool, size_bytes: u64, by: 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_formats_are_not_taken_for_raw() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(4096).unwrap();
+        check_raw(file.path()).unwrap();
+        for (at, signature, name) in [(4096 - 512, &b"conectix"[..], "VHD"), (0, &QCOW2_MAGIC[..], "qcow2")] {
+            file.as_file().write_all_at(signature, at).unwrap();
+            assert!(check_raw(file.path()).unwrap_err().to_string().contains(name));
+        }
+        assert!(is_qcow2(Some("vpc")).is_err());
+    }
 
     #[test]
     fn an_image_keeps_its_kind_when_it_grows_and_never_shrinks() {

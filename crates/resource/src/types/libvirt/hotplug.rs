@@ -131,12 +131,15 @@ impl Domain {
     pub(super) fn grow_disk(&mut self, Growth { disk, size_bytes }: Growth) -> Result<Value, Failure> {
         refuse_during(self, "grow a disk")?;
         let live = self.live_disk(&disk)?.filter(|live| !live.readonly);
-        let found = live.and_then(|live| Some((live.path?, live.format.as_deref() == Some("qcow2"))));
-        let (path, is_qcow2) =
+        let found = live.and_then(|live| Some((live.path?, live.format)));
+        let (path, format) =
             found.ok_or_else(|| Failure::Config(format!("the guest has no writable {disk}")))?;
         let mount_dir = self.context.node().mount_dir.clone();
         let grow = move || {
-            images::grow(&mount_dir, path.as_ref(), is_qcow2, size_bytes, Opener::Guest)
+            images::is_qcow2(format.as_deref())
+                .and_then(|is_qcow2| {
+                    images::grow(&mount_dir, path.as_ref(), is_qcow2, size_bytes, Opener::Guest)
+                })
                 .map_err(|error| format!("cannot grow {path}: {error}"))
         };
         self.hanging.long(&self.context, "growing the image", grow)?;

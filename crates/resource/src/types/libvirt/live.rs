@@ -223,8 +223,8 @@ pub(super) fn check_current(path: &Path, disks: &[PathBuf]) -> Result<(), String
     let (marker, shown) = (marker(path), path.display());
     if let Ok(jobs) = fs::read_to_string(&marker) {
         return Err(format!(
-            "the guest stopped during a block job ({jobs}), which may have pivoted; make sure that {shown} names the file with \
-             the guest's latest data, then remove {}",
+            "the guest runs or stopped during a block job ({jobs}), which may have pivoted; when that has ended, make sure that \
+             {shown} names the file with the guest's latest data, then remove {}",
             marker.display()
         ));
     }

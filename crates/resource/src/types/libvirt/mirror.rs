@@ -3,11 +3,13 @@
 //! The definition is moved by the same steps. Only this resource writes it, so it needs neither a mirror nor a pause.
 
 use super::domain::{Domain, Here};
+use super::xml::Holes;
 use super::{definition, xml};
 use crate::api::{Failure, Resource};
 use crate::types::disk_move::{
     DEFINITION, Job, Mirror, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
 };
+use csv_admin::model::{DiskKind, VmDisk};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -30,6 +32,26 @@ pub(super) fn settle_moves(configured: &Path) -> Result<PathBuf, String> {
         definition::write(&path, &text).map_err(|error| format!("{}: {error}", path.display()))?;
     }
     Ok(path)
+}
+
+/// Checks that a file of the guest with this definition can be moved. Blocks while the volume does.
+///
+/// # Errors
+/// The move would change what the guest reads, or how it is stored.
+pub fn check_move(definition: &Path, disk: &VmDisk, is_live: bool) -> Result<Holes, String> {
+    let text =
+        std::fs::read_to_string(definition).map_err(|error| format!("{}: {error}", definition.display()))?;
+    // A move would leave behind the evidence that the definition is out of date. That of a running guest is current.
+    let written = xml::devices(&text)?.disks.into_iter().filter(|disk| !is_live && !disk.readonly);
+    super::live::check_current(
+        definition,
+        &Vec::from_iter(written.filter_map(|disk| disk.path).map(PathBuf::from)),
+    )?;
+    if is_live && disk.kind == DiskKind::Disk {
+        xml::check_mirror(&text, &disk.name)
+    } else {
+        Ok(Holes::Kept)
+    }
 }
 
 impl Domain {

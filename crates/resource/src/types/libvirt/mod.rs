@@ -64,9 +64,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use definition::{Definition, edit, write};
+pub use mirror::check_move;
 pub use tpm::xml::Tpm;
 pub use virsh::{CONFIG, GRAMMAR, SHARED_KEY};
-pub use xml::{changed, devices, moved};
+pub use xml::{Holes, changed, devices, moved};
 
 /// How nodes reach each other's libvirt, unless the resource says otherwise. ssh must not ask anything.
 const URI: &str = "qemu+ssh://NODE/system?no_tty=1";

@@ -85,6 +85,26 @@ pub(super) fn is_mirror_ready(text: &str, disk: &str) -> Result<bool, String> {
     Ok(attribute(disk_named(&parse(text)?, disk)?, "mirror", "ready") == Some("yes"))
 }
 
+/// What a move does to the holes of a sparse image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holes {
+    Kept,
+    /// QEMU may write zeros there.
+    Filled,
+}
+
+/// Checks that `virsh blockcopy` can move a disk.
+pub(super) fn check_mirror(text: &str, disk: &str) -> Result<Holes, String> {
+    let document = parse(text)?;
+    let disk = disk_named(&document, disk)?;
+    if disk.descendants().any(|node| node.has_tag_name("encryption")) {
+        return Err("it is encrypted, and a live copy would not be; stop the guest first".to_owned());
+    }
+    let driver = |name| attribute(disk, "driver", name);
+    let stays_sparse = driver("type") == Some("qcow2") || driver("discard") == Some("unmap");
+    Ok(if stays_sparse { Holes::Kept } else { Holes::Filled })
+}
+
 fn describe(disk: Node<'_, '_>) -> Option<VmDisk> {
     let owned = |element, name| attribute(disk, element, name).map(str::to_owned);
     let limit = |name| {
@@ -260,6 +280,16 @@ mod tests {
         let text = changed(DOMAIN, &change).unwrap();
         assert_eq!(changed(&text, &change).unwrap(), text, "a change can be repeated");
         (text.clone(), devices(&text).unwrap())
+    }
+
+    #[test]
+    fn a_mirror_may_fill_holes_and_must_not_decrypt() {
+        let with =
+            |element: &str| check_mirror(&DOMAIN.replace("<iotune>", &format!("{element}<iotune>")), "vda");
+        assert_eq!(with(""), Ok(Holes::Filled));
+        assert_eq!(with("<driver type='qcow2'/>"), Ok(Holes::Kept));
+        assert_eq!(with("<driver type='raw' discard='unmap'/>"), Ok(Holes::Kept));
+        assert!(with("<encryption format='luks'/>").unwrap_err().contains("encrypted"));
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(crate) fn refuse(disk: &Disk) -> Result<(), Failure> {
     )))
 }
 
-fn recognize(file: &mut File) -> io::Result<Option<(&'static str, &'static str)>> {
+pub(crate) fn recognize(file: &mut File) -> io::Result<Option<(&'static str, &'static str)>> {
     let length = file.seek(SeekFrom::End(0))?;
     let mut sector = |at| {
         let mut bytes = Vec::new();

@@ -117,6 +117,7 @@ pub use disk::EMPTY as EMPTY_DRIVE;
 pub(crate) use disk::split_commas;
 pub(crate) use edit::{EARLIER_PATHS, kept_files, nvram_path};
 pub use edit::{may_have_edited_disks, preserved_by_edit};
+pub(crate) use foreign::recognize as recognize_foreign;
 pub(crate) use migrate::in_uri;
 pub(crate) use pending::SECRET;
 pub use pending::{Difference, differences};
