@@ -2,7 +2,7 @@
 //! do on it, and what the product does when a node loses power, freezes and wakes up, loses its path to the LUN or its
 //! network, and when the storage restarts. Failover times are printed, of emulated machines; speed is measured by `make bench-guests` only.
 //!
-//! Where QEMU or a kernel cannot be had, the suite says so and ends well.
+//! A test that cannot run is reported as skipped and fails, so that it is never counted as passed.
 
 #[path = "guests/cluster.rs"]
 mod cluster;
@@ -19,80 +19,75 @@ mod speed;
 
 use csv_tests::guest::{Kernel, Rig, Start};
 
+/// Runs a test and reports its result and time. If `fs` names a file system, the LUN is checked afterwards.
 fn with_rig(
     test: &str,
-    kernel: Kernel,
-    run: impl FnOnce(&Rig) -> anyhow::Result<()>,
-) -> anyhow::Result<Option<Box<Rig>>> {
-    with_rig_from(test, || Rig::start(kernel), run)
-}
-
-fn with_rig_from(
-    test: &str,
     start: impl FnOnce() -> anyhow::Result<Start>,
+    fs: Option<&str>,
     run: impl FnOnce(&Rig) -> anyhow::Result<()>,
-) -> anyhow::Result<Option<Box<Rig>>> {
+) -> anyhow::Result<()> {
     let started = std::time::Instant::now();
-    let rig = match start()? {
+    let report = |outcome: &str| println!("{test}: {outcome} after {:.0} s", started.elapsed().as_secs_f64());
+    let rig = match start().inspect_err(|_| report("FAILED"))? {
         Start::Up(rig) => rig,
         Start::Skipped(why) => {
-            println!("{test}: SKIPPED: {why}");
-            return Ok(None);
+            report("SKIPPED");
+            anyhow::bail!("{test} cannot run here: {why}");
         }
     };
-    println!("{test}: four guests up in {:.1} s", started.elapsed().as_secs_f64());
-    let result = run(&rig);
-    if result.is_err() {
-        rig.print_logs();
-    }
-    result.map(|()| Some(rig))
+    report("four guests up");
+    let result = run(&rig).inspect_err(|_| rig.print_logs()).and_then(|()| rig.finish(fs));
+    report(if result.is_ok() { "passed" } else { "FAILED" });
+    result
 }
 
 #[test]
 fn reservations_on_a_kernel_disk() -> anyhow::Result<()> {
-    let rig = with_rig("reservations", Kernel::Own, reservations::run)?;
-    rig.map_or(Ok(()), |rig| rig.finish(None))
+    with_rig("reservations", || Rig::start(Kernel::Own), None, reservations::run)
 }
 
 #[test]
 fn reservations_persist_after_a_node_unregisters() -> anyhow::Result<()> {
-    let rig = with_rig("unregistering", Kernel::Own, reservations::persist_after_unregistering)?;
-    rig.map_or(Ok(()), |rig| rig.finish(None))
+    with_rig("unregistering", || Rig::start(Kernel::Own), None, reservations::persist_after_unregistering)
 }
 
 #[test]
 fn reservations_persist_after_multipathd_registers_a_path() -> anyhow::Result<()> {
-    let rig = with_rig_from("multipathd", Rig::start_with_two_paths, reservations::persist_after_path_flap)?;
-    rig.map_or(Ok(()), |rig| rig.finish(None))
+    with_rig("multipathd", Rig::start_with_two_paths, None, reservations::persist_after_path_flap)
 }
 
 #[test]
 fn a_cluster_survives_its_faults() -> anyhow::Result<()> {
-    let rig = with_rig("cluster", Kernel::Own, faults::run)?;
-    rig.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
+    with_rig("cluster", || Rig::start(Kernel::Own), Some("xfs"), faults::run)
 }
 
 #[test]
 fn a_cluster_survives_its_faults_where_the_kernel_guards_mounted_disks() -> anyhow::Result<()> {
-    let rig = with_rig("guarded cluster", Kernel::Guarded, faults::run)?;
-    rig.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
+    with_rig("guarded cluster", || Rig::start(Kernel::Guarded), Some("xfs"), faults::run)
 }
 
 #[test]
 fn attached_disks_survive_their_faults() -> anyhow::Result<()> {
-    let rig =
-        with_rig("disks", Kernel::Guarded, |rig| disks::run(rig).inspect_err(|_| faults::print_events(rig)))?;
-    rig.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
+    with_rig(
+        "disks",
+        || Rig::start(Kernel::Guarded),
+        Some("xfs"),
+        |rig| disks::run(rig).inspect_err(|_| faults::print_events(rig)),
+    )
 }
 
 #[test]
 fn attached_disks_follow_changes_of_their_images() -> anyhow::Result<()> {
-    let run = |rig: &Rig| disks::run_image_changes(rig).inspect_err(|_| faults::print_events(rig));
-    with_rig("disk images", Kernel::Guarded, run)?.map_or(Ok(()), |rig| rig.finish(Some("xfs")))
+    with_rig(
+        "disk images",
+        || Rig::start(Kernel::Guarded),
+        Some("xfs"),
+        |rig| disks::run_image_changes(rig).inspect_err(|_| faults::print_events(rig)),
+    )
 }
 
 #[test]
 #[ignore = "a benchmark: make bench-guests"]
 fn speed() -> anyhow::Result<()> {
-    with_rig("speed", Kernel::Own, speed::run)?.map_or(Ok(()), |rig| rig.finish(None))
+    with_rig("speed", || Rig::start(Kernel::Own), None, speed::run)
 }

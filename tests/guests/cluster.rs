@@ -14,9 +14,17 @@ const ONLINE: &str = "Online";
 /// For everything that a cluster of emulated machines comes to by itself.
 pub(crate) const CONVERGE: Duration = Duration::from_secs(150);
 
-/// Emulated machines share two processors or less: none may count as silent for being slow.
-const SETTINGS: [&str; 4] =
-    ["lease_ms=45000", "heartbeat_ms=2000", "recall_ms=5000", "quarantine_failures=0"];
+/// Every setting that these tests override.
+const SETTINGS: [&str; 4] = [
+    // The lease must cover four times the heartbeat tolerance.
+    "lease_ms=45000",
+    // Four emulated machines under fio share two CPUs or fewer, and a slow one must not be declared down.
+    "heartbeat_ms=2000",
+    // Shortens the wait for a csvfs that a test has stopped.
+    "recall_ms=5000",
+    // One node can fail more than three times in a test.
+    "quarantine_failures=0",
+];
 
 /// A volume in `csvctl volume list --json`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

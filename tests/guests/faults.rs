@@ -29,6 +29,7 @@ fn all(rig: &Rig) -> anyhow::Result<()> {
     rig.nodes.iter().try_for_each(load::check_common)?;
     println!("cluster: three nodes, {VOLUME} on {owner}, in {:.1} s", started.elapsed().as_secs_f64());
     let wanted = std::env::var("CSV_TEST_FAULT").unwrap_or_default();
+    ensure!(FAULTS.iter().any(|(name, _)| name.contains(&wanted)), "CSV_TEST_FAULT matches no fault");
     for (name, fault) in FAULTS.into_iter().filter(|(name, _)| name.contains(&wanted)) {
         let started = Instant::now();
         fault(rig).with_context(|| format!("fault: {name}"))?;
