@@ -1,86 +1,21 @@
-//! What happens to hosts that are in use: their ways to the storage go, they are updated, they reboot. Each time another one, or
+//! What happens to hosts that are in use: their ways to the storage go, they are stopped, they reboot. Each time another one, or
 //! the same, writes records on the volume, of which none may fail or be lost.
 
 use super::libvirt::Guest;
 use super::linux_guest::LinuxGuest;
-use super::{give_package, has_proxmox_plugin, start_typed, type_page};
+use super::manual::start_typed;
+use super::writer::{MOUNT, WRITER_LIMIT, Writer, await_mode, coordinator, finish_all};
 use anyhow::{Context as _, bail, ensure};
-use csv_tests::guest::channel::Running;
 use csv_tests::guest::net::Network;
 use csv_tests::guest::rig::LUN_BYTES;
 use csv_tests::guest::{Rig, Vm};
-use csv_tests::page::{self, On};
 use csv_types::admin::Event;
 use std::time::{Duration, Instant};
 
-/// For as long as a writer is wanted.
-const WRITER_LIMIT: Duration = Duration::from_secs(3600);
 /// For a host whose services wait for each other.
 const BOOT_LIMIT: Duration = Duration::from_secs(600);
-const MOUNT: &str = "/ClusterStorage/Volume1";
 /// How often both fabrics are pulled; `CSV_TEST_FULL=1` does it ten times.
 const PULLS: usize = 2;
-
-/// Writes records on one host.
-struct Writer<'a> {
-    host: &'a Vm,
-    running: Running,
-}
-
-impl<'a> Writer<'a> {
-    fn start(host: &'a Vm) -> anyhow::Result<Writer<'a>> {
-        let name = &host.name;
-        // What another one has left would be taken for its progress.
-        host.sh("rm -f /run/stamps")?;
-        let script = format!("exec /csv/own/agent stamp {MOUNT}/{name}.stamps /run/stamps 1");
-        let running = host.start(&script, WRITER_LIMIT)?;
-        let writer = Writer { host, running };
-        writer.writes_on()?;
-        Ok(writer)
-    }
-
-    /// Waits until it has written more than before.
-    fn writes_on(&self) -> anyhow::Result<()> {
-        let script = "last() { od -An -t u8 -N 8 /run/stamps 2>/dev/null || echo 0; }
-            from=$(last); until [ $(last) -gt $((from + 5)) ]; do sleep 0.2; done";
-        self.host.sh(script).map(drop).with_context(|| {
-            let said = self.running.ended().unwrap_or_else(|| "it stands still".to_owned());
-            format!("the writer on {} does not get on: {said}", self.host.name)
-        })
-    }
-
-    /// Ends it. Nothing may have failed, and everything that was durable must be there.
-    fn finish(self) -> anyhow::Result<Duration> {
-        self.writes_on()?;
-        ensure!(self.running.ended().is_none(), "the writer on {} has ended", self.host.name);
-        let file = format!("{MOUNT}/{}.stamps", self.host.name);
-        self.host.sh("pkill -KILL -f '[a]gent stamp '")?;
-        let script = format!("/csv/own/agent stamps {file} $(od -An -t u8 -N 8 /run/stamps)");
-        self.host.sh(&script)?;
-        let pause = self.host.sh("od -An -t u8 -j 8 -N 8 /run/stamps")?;
-        Ok(Duration::from_millis(pause.trim().parse()?))
-    }
-}
-
-/// Ends writers, and tells their longest pauses in words.
-fn finish_all(writers: Vec<Writer<'_>>) -> anyhow::Result<String> {
-    let mut pauses = Vec::new();
-    for writer in writers {
-        let host = writer.host;
-        pauses.push(format!("{:.1} s on {}", writer.finish()?.as_secs_f64(), host.name));
-    }
-    Ok(format!("longest pause {}", pauses.join(", ")))
-}
-
-/// Waits until a host reaches the data in that way, as it says itself.
-pub(crate) fn await_mode(host: &Vm, mode: &str) -> anyhow::Result<Duration> {
-    let began = Instant::now();
-    let name = &host.name;
-    let script =
-        format!("until csvctl volume state | grep '^{name} ' | grep -q '  {mode} '; do sleep 0.2; done");
-    host.sh(&script).with_context(|| format!("{name} is not {mode}"))?;
-    Ok(began.elapsed())
-}
 
 /// The host's own clock, by which its events are dated, in Unix milliseconds.
 fn clock_ms(host: &Vm) -> anyhow::Result<u64> {
@@ -105,6 +40,8 @@ pub(crate) fn late_fabric(rig: &Rig) -> anyhow::Result<()> {
     let fences = || host.sh("csvctl events --local | grep -cE 'suspended|new-life' || true");
     // multipath takes a single path only of a LUN that it knows, which a new host does not.
     host.sh("sed -i '/^[^#]/d' /etc/multipath/wwids")?;
+    // With the default of 8 retries, the boot waits two minutes for the missing portal.
+    host.sh("iscsiadm -m node --op update -n node.session.initial_login_retry_max -v 1")?;
     rig.network.cut(&late)?;
     host.reboot()?;
     // open-iscsi keeps the boot waiting for the portal that does not answer.
@@ -156,8 +93,8 @@ pub(crate) fn grow(rig: &Rig) -> anyhow::Result<()> {
 
 /// Both fabrics of a host that writes are pulled, and plugged in again.
 pub(crate) fn pull_fabrics(rig: &Rig) -> anyhow::Result<()> {
-    let coordinator = rig.nodes[0].sh("csvctl volume list | awk '$1 == \"Volume1\" {print $4}'")?;
-    let host = rig.nodes.iter().find(|host| host.name != coordinator.trim()).context("no other host")?;
+    let coordinator = coordinator(rig, "Volume1")?;
+    let host = rig.nodes.iter().find(|host| host.name != coordinator.name).context("no other host")?;
     await_mode(host, "direct")?;
     let guest = Guest::start(rig, host)?;
     // At full speed it would take the host's one processor for itself.
@@ -199,61 +136,6 @@ pub(crate) fn pull_fabrics(rig: &Rig) -> anyhow::Result<()> {
     guest.finish()
 }
 
-/// Names the package of an earlier state, from which hosts are updated.
-const BEFORE: &str = "CSV_PACKAGE_BEFORE";
-
-/// Gives a host the package before this one.
-fn go_back(host: &Vm) -> anyhow::Result<()> {
-    give_package(host, BEFORE, "before.deb")?;
-    start_typed(host, "apt install --reinstall --allow-downgrades ./before.deb")?.ok()?;
-    // An earlier package may contain the plugin itself. It then gets the file back, so that the upgrade has to move it again.
-    host.sh("dpkg-deb --field /csv/own/before.deb Pre-Depends | grep -q csvfs-proxmox ||
-        { dpkg --purge csvfs-proxmox && dpkg --install /csv/own/before.deb; }")?;
-    host.sh("csvctl volume renew Volume1").map(drop)
-}
-
-/// The processes of csvd and csvfs.
-pub(crate) fn pids(host: &Vm) -> anyhow::Result<(String, String)> {
-    Ok((host.sh("pidof csvd")?, host.sh("pidof csvfs")?))
-}
-
-/// Each host is updated in turn as the page says, while all write and a guest runs on it: csvd is another one afterwards, and csvfs
-/// only when that is asked for.
-pub(crate) fn update(rig: &Rig) -> anyhow::Result<()> {
-    if std::env::var_os(BEFORE).is_some() {
-        rig.nodes.iter().try_for_each(go_back)?;
-    }
-    let steps = page::steps(include_str!("../../docs/upgrading.md"));
-    type_page(rig, &steps.iter().filter(|step| step.on == On::First).cloned().collect::<Vec<_>>())?;
-    let each = steps.into_iter().filter(|step| step.on == On::Each).map(|step| step.command);
-    let (renew, install): (Vec<_>, Vec<_>) = each.partition(|command| command.contains("renew"));
-    for host in &rig.nodes {
-        let guest = Guest::start(rig, host)?;
-        guest.hold_back()?;
-        let before = pids(host)?;
-        type_while_all_write(rig, host, &install)?;
-        has_proxmox_plugin(host)?;
-        let (csvd, csvfs) = pids(host)?;
-        ensure!(csvd != before.0, "{}: the old csvd runs on", host.name);
-        ensure!(csvfs == before.1, "{}: csvfs was started anew", host.name);
-        type_while_all_write(rig, host, &renew)?;
-        ensure!(pids(host)?.1 != before.1, "{}: the old csvfs runs on", host.name);
-        guest.finish()?;
-    }
-    Ok(())
-}
-
-/// Types commands on a host, and prints for how long the writer of each host stood still meanwhile.
-fn type_while_all_write(rig: &Rig, host: &Vm, commands: &[String]) -> anyhow::Result<()> {
-    let writers: Vec<_> = rig.nodes.iter().map(Writer::start).collect::<Result<_, _>>()?;
-    for command in commands {
-        // Both packages have one version number.
-        start_typed(host, &command.replace("apt install", "apt install --reinstall"))?.ok()?;
-    }
-    println!("hosts: {}: {}: {}", host.name, commands.join("; "), finish_all(writers)?);
-    Ok(())
-}
-
 /// A node that is stopped as `validate` advises stays so until it is started, and is not stopped under a guest.
 pub(crate) fn stop(rig: &Rig) -> anyhow::Result<()> {
     let host = &rig.nodes[1];
@@ -283,6 +165,8 @@ pub(crate) fn reboot(rig: &Rig) -> anyhow::Result<()> {
         start_typed(host, SLEEPING_GUESTS)?.ok()?;
         let began = Instant::now();
         host.reboot()?;
+        // The agent starts before the boot is complete.
+        host.start("while systemctl list-jobs | grep -q csv; do sleep 2; done", BOOT_LIMIT)?.ok()?;
         host.sh(&format!("csvctl volume wait; systemctl is-active csv-volumes; mountpoint {MOUNT}"))?;
         println!("hosts: {} has rebooted in {:.0} s", host.name, began.elapsed().as_secs_f64());
         println!("hosts: {}", finish_all(writers)?);

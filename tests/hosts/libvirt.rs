@@ -1,7 +1,7 @@
 //! A guest of libvirt, with its disk on a volume, moves round the hosts while it writes: by virsh, as docs/libvirt.md
 //! says, and as a guest of the cluster.
 
-use super::type_page;
+use super::manual::{WEB, type_page};
 use anyhow::{Context as _, ensure};
 use csv_tests::guest::{Rig, Vm};
 use csv_tests::page::{self, On, Step};
@@ -11,24 +11,31 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The guest that moves.
-pub(crate) const WEB: &str = "web1";
 const IMAGE_BYTES: u64 = 64 << 20;
 const SECTOR_BYTES: usize = 512;
+/// Prints how many consecutive sectors after the boot sector contain their own number.
+const COUNT: &str = "perl -e '$n = 0; read STDIN, $s, 512;
+    $n++ while read(STDIN, $s, 512) && unpack(q(V), $s) == $n + 1; print $n'";
 const TOOL_LIMIT: Duration = Duration::from_secs(60);
 /// For a guest in an emulated machine to move.
 const MOVE_LIMIT: Duration = Duration::from_secs(600);
 /// Moves; `CSV_TEST_FULL=1` makes them 20.
 const MOVES: usize = 3;
 
-/// Without KVM, and with nothing that a machine needs that does nothing but write.
-const DOMAIN: &str = "<domain type='qemu'><name>NAME</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
+/// Has only the devices that the guest needs to write.
+const DOMAIN: &str = "<domain type='TYPE'><name>NAME</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
     <os><type arch='x86_64' machine='pc'>hvm</type></os>
-    <cpu mode='custom' match='exact'><model fallback='allow'>qemu64</model></cpu>
+    <cpu mode='custom' match='exact' check='none'><model fallback='allow'>qemu64</model></cpu>
     <devices><emulator>/usr/bin/qemu-system-x86_64</emulator>
     <disk type='file' device='disk'><driver name='qemu' type='raw' cache='none'/>
     <source file='/ClusterStorage/Volume1/NAME.img'/><target dev='vda' bus='virtio'/></disk>
     <controller type='usb' model='none'/><memballoon model='none'/><video><model type='none'/></video></devices></domain>";
+
+/// KVM on the host's emulated AMD-V avoids running one emulator inside another.
+pub(crate) fn domain_type(host: &Vm) -> anyhow::Result<String> {
+    std::env::var("CSV_TEST_DOMAIN_TYPE")
+        .or_else(|_| host.sh("test -c /dev/kvm && printf kvm || printf qemu"))
+}
 
 /// Where a guest's disk is, unless it has moved.
 pub(crate) fn image(guest: &str) -> String {
@@ -57,7 +64,10 @@ fn start(rig: &Rig, host: &Vm, guest: &str) -> anyhow::Result<()> {
 /// The same with its disk elsewhere.
 fn start_from(rig: &Rig, host: &Vm, guest: &str, image: &str) -> anyhow::Result<()> {
     fs::write(host.own().join("sector"), boot_sector(&rig.common.dir)?)?;
-    let domain = DOMAIN.replace(&self::image("NAME"), image).replace("NAME", guest);
+    let domain = DOMAIN
+        .replace(&self::image("NAME"), image)
+        .replace("NAME", guest)
+        .replace("TYPE", &domain_type(host)?);
     fs::write(host.own().join("guest.xml"), domain)?;
     host.sh(&format!(
         "cp /csv/own/sector {image} && truncate -s {IMAGE_BYTES} {image}
@@ -77,10 +87,8 @@ fn end(host: &Vm, guest: &str, image: &str, sectors: u64) -> anyhow::Result<()> 
 
 /// Each sector that the guest wrote has its own number, without a gap.
 pub(crate) fn check(host: &Vm, image: &str, sectors: u64) -> anyhow::Result<()> {
-    host.sh(&format!(
-        "od -An -v -t u4 -w{SECTOR_BYTES} -j {SECTOR_BYTES} -N $(({sectors} * {SECTOR_BYTES})) {image} |
-         awk '$1 != NR {{ print \"sector \" NR \" has \" $1; exit 1 }}'"
-    ))?;
+    let found: u64 = host.sh(&format!("{COUNT} <{image}"))?.parse()?;
+    ensure!(found >= sectors, "{image} has lost sector {} of {sectors}", found + 1);
     Ok(())
 }
 
@@ -118,33 +126,37 @@ impl<'a> Guest<'a> {
         Ok(())
     }
 
+    /// The cluster imports the guest, moves its disk to another volume, and returns it to libvirt.
+    pub(crate) fn move_disk(&mut self, volume: &str) -> anyhow::Result<()> {
+        let Guest { name, image, .. } = &self;
+        let script = format!(
+            "csvctl vm import {name}; csvctl vm move-disk {name} vda --to {volume}; test ! -e {image}
+             csvctl vm export {name}"
+        );
+        self.host.start(&script, MOVE_LIMIT)?.ok()?;
+        self.image = self.image.replace("Volume1", volume);
+        Ok(())
+    }
+
     /// It is the same process that still writes, and nothing of what it wrote is lost.
     pub(crate) fn finish(self) -> anyhow::Result<()> {
-        let before = written(&self.rig.nodes[0], &self.image, 0)?;
-        let sectors = written(&self.rig.nodes[0], &self.image, before)?;
+        let sectors = writes_on(&self.rig.nodes[0], &self.image)?;
         let process = self.host.sh(&format!("pgrep -f '[g]uest={},'", self.name))?;
         ensure!(process == self.process, "{} was started anew", self.name);
         end(self.host, &self.name, &self.image, sectors)
     }
 }
 
-/// Sets libvirt up by the page. What else stands there?
-fn set_up(rig: &Rig) -> anyhow::Result<Vec<Step>> {
+/// The manual's command that moves `web1` to `h2`.
+pub(crate) fn move_command() -> anyhow::Result<String> {
     let steps = page::steps(include_str!("../../docs/libvirt.md"));
-    let (set_up, rest): (Vec<_>, Vec<_>) = steps.into_iter().partition(|step| step.on == On::Every);
-    type_page(rig, &set_up)?;
-    Ok(rest)
-}
-
-/// Sets libvirt up, and returns the page's command that moves `web1` to `h2`.
-pub(crate) fn move_command(rig: &Rig) -> anyhow::Result<String> {
-    Ok(set_up(rig)?.into_iter().next().context("the page moves no guest")?.command)
+    Ok(steps.into_iter().find(|step| step.on != On::Every).context("the page moves no guest")?.command)
 }
 
 /// Has the guest go round.
 pub(crate) fn migrate(rig: &Rig) -> anyhow::Result<()> {
     start(rig, &rig.nodes[0], WEB)?;
-    let command = move_command(rig)?;
+    let command = move_command()?;
     let mut sectors = written(&rig.nodes[0], &image(WEB), 0)?;
     let count = if csv_tests::full() { 20 } else { MOVES };
     for (from, to) in (0..count).map(|at| (at % rig.nodes.len(), (at + 1) % rig.nodes.len())) {
@@ -169,7 +181,6 @@ pub(crate) fn migrate(rig: &Rig) -> anyhow::Result<()> {
 /// killed, and goes back to libvirt.
 pub(crate) fn join_cluster(rig: &Rig) -> anyhow::Result<()> {
     let first = &rig.nodes[0];
-    set_up(rig)?;
     // Its disk comes to the volume while it runs.
     start_from(rig, first, WEB, "/var/lib/libvirt/images/web1.img")?;
     type_page(rig, &page::steps(include_str!("../../docs/existing-images.md")))?;
@@ -230,9 +241,11 @@ fn home(rig: &Rig) -> anyhow::Result<&Vm> {
 
 /// Waits until a guest has written more sectors than that, as a host sees its disk. How many?
 pub(crate) fn written(host: &Vm, image: &str, than: u64) -> anyhow::Result<u64> {
-    let script = format!(
-        "last() {{ od -An -v -t u4 -w{SECTOR_BYTES} -j {SECTOR_BYTES} {image} | awk '$1 != NR {{ exit }} {{ n = NR }} END {{ print n + 0 }}'; }}
-         until [ $(last) -gt {than} ]; do sleep 0.5; done; last"
-    );
+    let script = format!("until n=$({COUNT} <{image}) && [ $n -gt {than} ]; do sleep 1; done; echo $n");
     Ok(host.sh(&script)?.trim().parse()?)
+}
+
+/// Waits until a guest has written more than it has now, and returns its number of sectors.
+pub(crate) fn writes_on(host: &Vm, image: &str) -> anyhow::Result<u64> {
+    written(host, image, written(host, image, 0)?)
 }

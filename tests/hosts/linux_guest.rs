@@ -1,7 +1,7 @@
 //! A guest of libvirt with a system: Linux, which keeps a journal on its ext4 and tells its console of every line that is durable.
-//! Emulated twice over it takes minutes to boot, so one of them goes from host to host.
+//! It can take minutes to boot, so one of them goes from host to host.
 
-use super::libvirt::{image, move_command};
+use super::libvirt::{domain_type, image, move_command};
 use anyhow::ensure;
 use csv_tests::guest::{Rig, Vm};
 use csv_tests::vmguest::{self, Line, console};
@@ -9,16 +9,16 @@ use std::fs;
 use std::time::Duration;
 
 const NAME: &str = "journal";
-/// Its boot takes nine minutes of the host's processor.
+/// Without KVM on the host, its boot takes nine minutes of the host's processor.
 const GUEST_LIMIT: Duration = Duration::from_secs(1500);
 /// Each host has what the guest said while it ran there.
 const CONSOLE: &str = "/var/log/libvirt/qemu/journal.console";
 /// The guest says these besides its lines; its processor is too old for that module.
 const HARMLESS: [&str; 2] = ["unmounted", "failed insmod crc32c-intel.ko"];
-const DOMAIN: &str = "<domain type='qemu'><name>NAME</name><memory unit='MiB'>128</memory><vcpu>1</vcpu>
+const DOMAIN: &str = "<domain type='TYPE'><name>NAME</name><memory unit='MiB'>128</memory><vcpu>1</vcpu>
     <os><type arch='x86_64' machine='pc'>hvm</type><kernel>IMAGE.kernel</kernel><initrd>IMAGE.initrd</initrd>
     <cmdline>console=ttyS0 quiet mitigations=off nowatchdog no_timer_check cryptomgr.notests</cmdline></os>
-    <features><acpi/></features><cpu mode='custom' match='exact'><model fallback='allow'>qemu64</model></cpu>
+    <features><acpi/></features><cpu mode='custom' match='exact' check='none'><model fallback='allow'>qemu64</model></cpu>
     <devices><emulator>/usr/bin/qemu-system-x86_64</emulator>
     <disk type='file' device='disk'><driver name='qemu' type='raw' cache='none'/>
     <source file='IMAGE'/><target dev='vda' bus='virtio'/></disk>
@@ -36,12 +36,12 @@ pub(crate) struct LinuxGuest<'a> {
 impl<'a> LinuxGuest<'a> {
     /// Starts it on the first host, and waits for its first lines.
     pub(crate) fn start(rig: &'a Rig) -> anyhow::Result<LinuxGuest<'a>> {
-        let guest = LinuxGuest { rig, host: &rig.nodes[0], migrate: move_command(rig)? };
+        let guest = LinuxGuest { rig, host: &rig.nodes[0], migrate: move_command()? };
         let (system, own, image) = (vmguest::Guest::make()?, guest.host.own(), image(NAME));
         fs::copy(&system.kernel, own.join("kernel"))?;
         fs::copy(&system.initrd, own.join("initrd"))?;
         let domain = DOMAIN.replace("NAME", NAME).replace("IMAGE", &image).replace("CONSOLE", CONSOLE);
-        fs::write(own.join("guest.xml"), domain)?;
+        fs::write(own.join("guest.xml"), domain.replace("TYPE", &domain_type(guest.host)?))?;
         guest.run(&format!(
             "cp /csv/own/kernel {image}.kernel && cp /csv/own/initrd {image}.initrd && mkfs.ext4 -q -F {image} 48M &&
              virsh define /csv/own/guest.xml && virsh start {NAME}"
@@ -66,7 +66,7 @@ impl<'a> LinuxGuest<'a> {
     /// Moves it live, unless it is there.
     pub(crate) fn move_to(&mut self, host: &'a Vm) -> anyhow::Result<()> {
         if host.name != self.host.name {
-            self.run(&self.migrate.replace(super::libvirt::WEB, NAME).replace("h2", &host.name))?;
+            self.run(&self.migrate.replace(super::manual::WEB, NAME).replace("h2", &host.name))?;
             self.host = host;
         }
         self.writes_on()

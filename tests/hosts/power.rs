@@ -1,15 +1,16 @@
 //! The host of a virtual machine loses its power.
 
-use super::faults::await_mode;
-use super::libvirt::{WEB, boot_sector, check, image, written};
-use super::{quick_start, type_page};
+use super::libvirt::{boot_sector, check, image, written};
+use super::manual::{WEB, quick_start, type_page};
+use super::writer::await_mode;
 use anyhow::{Context as _, ensure};
 use csv_tests::guest::{Rig, Vm};
 use std::fs::File;
 use std::io::Write as _;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const IMAGE_BYTES: u64 = 8 << 20;
+const FAILOVER_LIMIT: Duration = Duration::from_secs(240);
 
 /// Has the cluster run the virtual machine of the quick start.
 pub(crate) fn start_machine(rig: &Rig) -> anyhow::Result<()> {
@@ -31,6 +32,7 @@ pub(crate) fn cut(rig: &Rig) -> anyhow::Result<()> {
         if let Some(next) = home(rig, other)?.filter(|next| next.name != host.name) {
             break next;
         }
+        ensure!(began.elapsed() < FAILOVER_LIMIT, "the VM was not restarted on another host");
     };
     let started = began.elapsed().as_secs_f64();
     let sectors = written(other, &image(WEB), before)?;

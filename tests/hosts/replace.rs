@@ -1,16 +1,21 @@
 //! What docs/replacing.md says: a new machine takes the place of one that is lost, and everything moves from one disk array to
 //! another while guests run.
 
-use super::faults::{await_mode, pids};
-use super::libvirt::{Guest, WEB, check, image, written};
+use super::images::Image;
+use super::libvirt::{Guest, check, image, written};
+use super::manual::{COMMAND_LIMIT, WEB, quick_start, type_page};
 use super::power::start_machine;
-use super::{COMMAND_LIMIT, give_package, quick_start, type_page};
+use super::upgrade::pids;
+use super::writer::await_mode;
 use anyhow::{Context as _, ensure};
+use csv_tests::guest::storage::Storage;
 use csv_tests::guest::{Rig, Vm};
 use csv_tests::page::{On, Step, section, steps};
 use std::time::Instant;
 
 const PAGE: &str = include_str!("../../docs/replacing.md");
+const NEW_LUN: &str = "Move VMs to a new LUN";
+const NEW_ARRAY: &str = "Replace an array";
 /// Size of the LUNs of the second array, in bytes: a volume, and a disk witness.
 const LUNS_BYTES: [u64; 2] = [3 << 29, 192 << 20];
 
@@ -23,15 +28,35 @@ fn typed(heading: &str) -> anyhow::Result<Vec<Step>> {
     Ok(steps)
 }
 
+/// The commands below a heading that contain `word`.
+fn typed_with(heading: &str, word: &str) -> anyhow::Result<Vec<Step>> {
+    let steps: Vec<_> = typed(heading)?.into_iter().filter(|step| step.command.contains(word)).collect();
+    ensure!(!steps.is_empty(), "no command below {heading:?} contains {word:?}");
+    Ok(steps)
+}
+
+fn with_lun(steps: Vec<Step>, example: &str, lun: &str) -> Vec<Step> {
+    steps.into_iter().map(|step| Step { command: step.command.replace(example, lun), ..step }).collect()
+}
+
+/// Connects a second array, and creates Volume2 on it. The array runs until it is dropped.
+pub(crate) fn add_second_volume(rig: &Rig) -> anyhow::Result<Storage> {
+    let storage = rig.add_storage(&LUNS_BYTES)?;
+    type_page(rig, &typed_with(NEW_ARRAY, &storage.vm.fabric_addrs()[0])?)?;
+    let mut create = typed(NEW_LUN)?;
+    create.retain(|step| !step.command.contains("evacuate"));
+    type_page(rig, &with_lun(create, "mpathb", &lun_of(&rig.nodes[0], LUNS_BYTES[0])?))?;
+    Ok(storage)
+}
+
 /// A host is lost with its disk. The new one has nothing but the name and the address, and gets csvfs as an RPM.
 pub(crate) fn node(rig: &Rig) -> anyhow::Result<()> {
     let (first, host) = (&rig.nodes[0], rig.nodes.last().context("no host")?);
-    rig.replace_host(host)?;
+    rig.replace_host(host, &Image::Bare.dir()?)?;
     first
         .sh(&format!("until csvctl node list | grep '^{} ' | grep -q Down; do sleep 0.5; done", host.name))?;
     let began = Instant::now();
     let (cluster, _) = quick_start();
-    give_package(host, "CSV_RPM", "csvfs.rpm")?;
     let install = format!("{RPM} --install csvfs.rpm");
     let bare = cluster.into_iter().take_while(|step| step.on == On::Every).map(|step| {
         let command = if step.command.starts_with("apt") { install.clone() } else { step.command };
@@ -60,31 +85,17 @@ pub(crate) fn array(rig: &Rig) -> anyhow::Result<()> {
     start_machine(rig)?;
     let before = written(first, &image(WEB), 0)?;
 
-    let storage = rig.add_storage(&LUNS_BYTES)?;
-    let array = typed("Replace an array")?;
-    let with =
-        |word: &str| array.iter().filter(|step| step.command.contains(word)).cloned().collect::<Vec<_>>();
-    let [connect, witness, log_out] = ["csvctl host", "csvctl quorum", "iscsiadm"].map(with);
-    ensure!(
-        connect.iter().any(|step| step.command.contains(&storage.vm.fabric_addrs()[0])),
-        "the page has another array"
-    );
-    type_page(rig, &connect)?;
-    let [volume, witness_lun] = LUNS_BYTES.map(|bytes| lun_of(first, bytes));
-    let (volume, witness_lun) = (volume?, witness_lun?);
-    let named = |steps: Vec<Step>| -> Vec<Step> {
-        let name = |text: String| text.replace("mpathb", &volume).replace("mpathw", &witness_lun);
-        steps.into_iter().map(|step| Step { command: name(step.command), ..step }).collect()
-    };
-    type_page(rig, &named(typed("Move VMs to a new LUN")?))?;
+    let _storage = add_second_volume(rig)?;
+    type_page(rig, &typed_with(NEW_LUN, "evacuate")?)?;
     guest.change_volume("Volume2")?;
-    type_page(rig, &named(witness))?;
+    let witness = typed_with(NEW_ARRAY, "csvctl quorum")?;
+    type_page(rig, &with_lun(witness, "mpathw", &lun_of(first, LUNS_BYTES[1])?))?;
     type_page(rig, &typed("Remove a LUN")?)?;
-    type_page(rig, &log_out)?;
+    type_page(rig, &typed_with(NEW_ARRAY, "iscsiadm")?)?;
     rig.storage.vm.power_cut()?;
 
     let moved = image(WEB).replace("Volume1", "Volume2");
-    let sectors = written(first, &moved, before)?;
+    let sectors = written(first, &moved, written(first, &moved, before)?)?;
     println!("hosts: the first array is off; a machine of the cluster has gone on to {sectors} sectors");
     first.sh(&format!("csvctl vm stop {WEB} --kill && csvctl vm remove {WEB}"))?;
     check(first, &moved, sectors)?;

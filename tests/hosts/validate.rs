@@ -1,6 +1,6 @@
 //! Hosts that are set up wrongly, and what `csvctl cluster validate` says of them.
 
-use super::COMMAND_LIMIT;
+use super::manual::COMMAND_LIMIT;
 use anyhow::ensure;
 use csv_tests::guest::{Rig, Vm};
 

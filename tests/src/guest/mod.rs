@@ -13,7 +13,9 @@
 
 pub mod channel;
 pub mod net;
+mod qmp;
 pub mod rig;
+pub mod saved;
 pub mod serve;
 pub mod stamps;
 pub mod storage;

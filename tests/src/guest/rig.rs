@@ -1,6 +1,7 @@
 //! Making and removing a rig.
 
 use super::net::{self, Network};
+use super::saved;
 use super::storage::Storage;
 use super::vm::{Common, Role, Vm};
 use crate::{tools, wait};
@@ -8,6 +9,7 @@ use anyhow::{Context as _, bail};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// Names of the nodes.
@@ -22,7 +24,7 @@ const IMAGE_LIMIT: Duration = Duration::from_secs(1200);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 /// Exit status of `guest-kernel.sh` for "cannot be had here".
 const UNAVAILABLE: i32 = 3;
-/// Namespaces and directories of rigs are called so, with the number of the process behind.
+/// Namespaces and directories of rigs are called so, followed by the process ID and a serial number.
 const PREFIX: &str = "csv-guests-";
 
 /// Which kernel the guests run.
@@ -35,6 +37,10 @@ pub enum Kernel {
 }
 
 impl Kernel {
+    fn dir(self) -> anyhow::Result<PathBuf> {
+        Ok(tools::target_dir()?.join(format!("guests{}", self.needs().0)))
+    }
+
     /// Oldest version (empty: any), and what goes on its command line.
     fn needs(self) -> (&'static str, &'static str) {
         match self {
@@ -73,7 +79,7 @@ impl Rig {
     /// # Errors
     /// Something fails that could work here.
     pub fn start(kernel: Kernel) -> anyhow::Result<Start> {
-        Rig::start_of(kernel, Role::Node, false)
+        Rig::start_of(kernel, false)
     }
 
     /// The same, and g1 has two paths to the LUN. Its multipathd is this machine's, and is not started yet.
@@ -84,64 +90,80 @@ impl Rig {
         if !Path::new("/sbin/multipathd").exists() {
             return Ok(Start::Skipped("multipathd is missing; install multipath-tools".into()));
         }
-        Rig::start_of(Kernel::Own, Role::Node, true)
+        Rig::start_of(Kernel::Own, true)
     }
 
-    /// The same with real hosts. Nothing of the product is on them.
-    ///
-    /// # Errors
-    /// Something fails that could work here.
-    pub fn start_hosts() -> anyhow::Result<Start> {
-        Rig::start_of(Kernel::Own, Role::Host, false)
-    }
-
-    fn start_of(kernel: Kernel, role: Role, two_paths: bool) -> anyhow::Result<Start> {
-        if let Some(why) = missing()? {
+    fn start_of(kernel: Kernel, two_paths: bool) -> anyhow::Result<Start> {
+        let (version, _) = kernel.needs();
+        if let Some(why) = prepare("guest-kernel.sh", &kernel.dir()?, version)? {
             return Ok(Start::Skipped(why));
         }
-        let bin = tools::csvctl()?.parent().context("csvctl is in no directory")?.to_owned();
-        let target = bin.parent().unwrap_or(&bin);
-        let (version, kernel_args) = kernel.needs();
-        let kernel = target.join(format!("guests{version}"));
-        let hosts = (role == Role::Host).then(|| target.join("hosts"));
-        let images =
-            hosts.iter().map(|dir| ("host-image.sh", dir, "")).chain([("guest-kernel.sh", &kernel, version)]);
-        for (script, dir, version) in images {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(script);
-            let version = Some(version).filter(|version| !version.is_empty());
-            let made = wait::run(Command::new(path).arg(dir).args(version), IMAGE_LIMIT)?;
-            if made.status.code() == Some(UNAVAILABLE) {
-                return Ok(Start::Skipped(made.stderr.trim().to_owned()));
-            }
-            made.ok(script)?;
+        let mut rig = Rig::new(kernel, None)?;
+        rig.storage.vm.power_on(&rig.common)?;
+        rig.storage.vm.wait_up()?;
+        for (number, name) in (1..).zip(NODES) {
+            let node = rig.new_node(name, number, two_paths && number == 1)?;
+            node.power_on(&rig.common)?;
+            rig.nodes.push(node);
         }
+        rig.nodes.iter().try_for_each(Vm::wait_up)?;
+        Ok(Start::Up(Box::new(rig)))
+    }
+
+    /// Creates real hosts and their array, all switched off. Call [`prepare_hosts`] first.
+    ///
+    /// # Errors
+    /// Their disks or networks cannot be created.
+    pub fn with_hosts() -> anyhow::Result<Rig> {
+        let mut rig = Rig::new(Kernel::Own, Some(host_image_dir()?))?;
+        for (number, name) in (1..).zip(HOSTS) {
+            rig.network.plug(name)?;
+            let disks = rig.common.create_system_disk(name)?;
+            rig.nodes.push(Vm::new(&rig.common, name, number, Role::Host, disks)?);
+        }
+        Ok(rig)
+    }
+
+    /// The storage and the nodes.
+    #[must_use]
+    pub fn guests(&self) -> Vec<&Vm> {
+        [&self.storage.vm].into_iter().chain(&self.nodes).collect()
+    }
+
+    /// Saves real hosts and their array in `dir`. They cannot continue afterwards.
+    ///
+    /// # Errors
+    /// A guest uses its share, or the state cannot be written.
+    pub fn save(&self, dir: &Path) -> anyhow::Result<()> {
+        saved::save(&self.guests(), dir)
+    }
+
+    /// Starts the guests of a new rig from the state that [`Rig::save`] wrote.
+    ///
+    /// # Errors
+    /// QEMU rejects the state, or a guest does not respond.
+    pub fn restore(&self, dir: &Path) -> anyhow::Result<()> {
+        saved::restore(&self.guests(), &self.common, dir)
+    }
+
+    /// A rig without nodes, whose storage is off.
+    fn new(kernel: Kernel, hosts: Option<PathBuf>) -> anyhow::Result<Rig> {
+        static SERIAL: AtomicU32 = AtomicU32::new(0);
+        let bin = tools::csvctl()?.parent().context("csvctl is in no directory")?.to_owned();
+        let (kernel, (_, kernel_args)) = (kernel.dir()?, kernel.needs());
         remove_stale();
         // A machine that still writes back what a build left keeps its guests waiting for seconds, and QEMU's initiators give up
         // their sessions then.
         nix::unistd::sync();
-        let name = format!("{PREFIX}{}", std::process::id());
+        let name = format!("{PREFIX}{}-{}", std::process::id(), SERIAL.fetch_add(1, Ordering::Relaxed));
         let dir = PathBuf::from("/var/tmp").join(&name);
         fs::create_dir(&dir).with_context(|| format!("making {}", dir.display()))?;
         let network = Network::create(&name)?;
         let common = Common { dir, kernel, bin, agent: tools::agent()?, namespace: name, kernel_args, hosts };
         let storage = Storage::first(&common, LUN_BYTES)?;
-        let mut rig = Rig { nodes: Vec::new(), storage, network, common, finished: false };
+        let rig = Rig { nodes: Vec::new(), storage, network, common, finished: false };
         rig.network.plug(&rig.storage.vm.name)?;
-        rig.storage.vm.power_on(&rig.common)?;
-        rig.storage.vm.wait_up()?;
-        for (number, name) in (1..).zip(if role == Role::Host { HOSTS } else { NODES }) {
-            let vm = if role == Role::Host {
-                rig.new_host(name, number)?
-            } else {
-                rig.new_node(name, number, two_paths && number == 1)?
-            };
-            rig.nodes.push(vm);
-        }
-        for node in &rig.nodes {
-            node.power_on(&rig.common)?;
-        }
-        rig.nodes.iter().try_for_each(Vm::wait_up)?;
-        Ok(Start::Up(Box::new(rig)))
+        Ok(rig)
     }
 
     fn new_node(&self, name: &str, number: u8, two_paths: bool) -> anyhow::Result<Vm> {
@@ -159,33 +181,13 @@ impl Rig {
         Vm::new(&self.common, name, number, Role::Node, disks)
     }
 
-    fn new_host(&self, name: &str, number: u8) -> anyhow::Result<Vm> {
-        self.network.plug(name)?;
-        let disk = self.make_system_disk(name)?;
-        // What the host has synced must survive its power cut, not this machine's.
-        let drive = format!("file={},if=virtio,format=qcow2,cache=writeback", disk.display());
-        Vm::new(&self.common, name, number, Role::Host, vec!["-drive".to_owned(), drive])
-    }
-
-    /// Makes the disk of a host, with a system on which nobody has worked.
-    fn make_system_disk(&self, name: &str) -> anyhow::Result<PathBuf> {
-        let base = self.common.hosts.as_ref().context("this rig has no hosts")?.join("base.img");
-        let disk = self.common.dir.join(format!("{name}.qcow2"));
-        let mut create = Command::new("qemu-img");
-        create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]).arg(base).arg(&disk);
-        wait::run(&mut create, COMMAND_LIMIT)?.ok("qemu-img create")?;
-        Ok(disk)
-    }
-
-    /// A host is lost, and a new machine gets its name and its address.
+    /// A host is lost, and a new machine gets its name and its address. It starts from the state saved in `dir`.
     ///
     /// # Errors
     /// The new one does not come up.
-    pub fn replace_host(&self, host: &Vm) -> anyhow::Result<()> {
+    pub fn replace_host(&self, host: &Vm, dir: &Path) -> anyhow::Result<()> {
         host.power_cut()?;
-        self.make_system_disk(&host.name)?;
-        host.power_on(&self.common)?;
-        host.wait_up()
+        saved::restore(&[host], &self.common, dir)
     }
 
     /// Connects another storage to the fabrics, with LUNs of these sizes.
@@ -270,6 +272,36 @@ impl Drop for Rig {
     }
 }
 
+/// The directory of the image that real hosts boot.
+///
+/// # Errors
+/// The test does not run from a target directory.
+pub fn host_image_dir() -> anyhow::Result<PathBuf> {
+    Ok(tools::target_dir()?.join("hosts"))
+}
+
+/// Builds the host image if necessary. Returns the reason if real hosts cannot run here.
+///
+/// # Errors
+/// Something fails that could work here.
+pub fn prepare_hosts() -> anyhow::Result<Option<String>> {
+    prepare("host-image.sh", &host_image_dir()?, "")
+}
+
+/// Runs the script that builds what guests boot. Returns the reason if they cannot run here.
+fn prepare(script: &str, dir: &Path, version: &str) -> anyhow::Result<Option<String>> {
+    if let Some(why) = missing()? {
+        return Ok(Some(why));
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(script);
+    let version = Some(version).filter(|version| !version.is_empty());
+    let built = wait::run(Command::new(path).arg(dir).args(version), IMAGE_LIMIT)?;
+    if built.status.code() == Some(UNAVAILABLE) {
+        return Ok(Some(built.stderr.trim().to_owned()));
+    }
+    built.ok(script).map(|_| None)
+}
+
 /// Why guests cannot run here.
 fn missing() -> anyhow::Result<Option<String>> {
     if !nix::unistd::geteuid().is_root() {
@@ -296,7 +328,8 @@ fn missing() -> anyhow::Result<Option<String>> {
 /// Removes what rigs left whose processes are gone.
 fn remove_stale() {
     let gone = |name: &str| {
-        name.strip_prefix(PREFIX).is_some_and(|pid| !Path::new("/proc").join(pid).join("exe").exists())
+        let pid = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
+        pid.is_some_and(|pid| !Path::new("/proc").join(pid).join("exe").exists())
     };
     let names = |dir: &str| -> Vec<String> {
         let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };

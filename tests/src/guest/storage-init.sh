@@ -1,11 +1,20 @@
 #!/bin/bash
-# First process of a guest that is a storage: the kernel's iSCSI target, set up through configfs alone, with LUN 1 on
-# /dev/vda, LUN 2 on /dev/vdb. Persistent reservations that were registered with APTPL are kept by the kernel in /csv/own/target and
+# First process of a guest that is a storage: the kernel's iSCSI target, set up through configfs alone, with one LUN on
+# each data disk. Persistent reservations that were registered with APTPL are kept by the kernel in /csv/own/target and
 # given back to it here before the LUN is exported, as after a power cut of a real storage.
 . /csv/own/env
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
 mount -t tmpfs -o mode=0755 run /run
 mount -t tmpfs tmp /tmp
+devices=(/dev/vd?)
+agent=/csv/own/agent
+# The array of real hosts boots their image from its first disk. It keeps no file of the share open, so that it can be saved.
+if [[ -n $FABRICS ]]; then
+    devices=("${devices[@]:1}")
+    modprobe -a virtio_console virtio_net virtio_rng target_core_iblock iscsi_target_mod
+    install $agent /csv/agent
+    agent=/csv/agent
+fi
 hostname "$NAME"
 ip link set lo up
 ip addr add "$ADDR/24" dev eth0
@@ -41,7 +50,7 @@ iqn=iqn.2024-01.org.csvfs:$NAME
 tpg=$target/iscsi/$iqn/tpgt_1
 mkdir -p $target/iscsi "$tpg"
 luns=
-for device in /dev/vd?; do
+for device in "${devices[@]}"; do
     lun=$((${luns##* } + 1))
     luns+=" $lun"
     disk=$target/core/iblock_0/lun$lun
@@ -71,5 +80,5 @@ for addr in ${FABRICS:-0.0.0.0}; do
 done
 echo 1 >"$tpg/enable"
 
-/csv/own/agent guest /dev/vport*p1 &
+$agent guest /dev/vport*p1 &
 while :; do wait -n || sleep 1; done

@@ -3,12 +3,10 @@
 use super::net::Network;
 use super::vm::{Common, Role, Vm};
 use crate::fsck;
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
+use serde_json::json;
 use std::fs::File;
-use std::io::{BufReader, Read as _, Write as _};
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::time::Duration;
 
 /// Name of the first one, and the last byte of its address.
 const FIRST: (&str, u8) = ("storage", 9);
@@ -18,7 +16,6 @@ const SECOND: (&str, u8) = ("array2", 8);
 const IQN: &str = "iqn.2024-01.org.csvfs";
 /// What QEMU calls the disk of the first LUN.
 const DISK: &str = "lun1";
-const MONITOR_LIMIT: Duration = Duration::from_secs(30);
 
 /// See the module.
 #[derive(Debug)]
@@ -27,7 +24,6 @@ pub struct Storage {
     pub vm: Vm,
     /// The file behind the first LUN.
     image: PathBuf,
-    monitor: PathBuf,
 }
 
 impl Storage {
@@ -48,17 +44,19 @@ impl Storage {
     }
 
     fn new(common: &Common, (name, number): (&str, u8), luns_bytes: &[u64]) -> anyhow::Result<Storage> {
-        let image = |lun: usize| common.dir.join(format!("{name}.lun{lun}"));
-        let monitor = common.dir.join(format!("{name}.monitor"));
-        let mut args = vec!["-monitor".to_owned(), format!("unix:{},server=on,wait=off", monitor.display())];
+        let dir = common.create_disk_dir(name)?;
+        let image = |lun: usize| dir.join(format!("lun{lun}"));
+        let mut args = common.create_system_disk(name)?;
+        // A flush of a restored LUN would wait until this machine has written the whole copy.
+        let cache = if common.hosts.is_some() { "unsafe" } else { "none" };
         for (lun, &bytes) in (1..).zip(luns_bytes) {
             let path = image(lun);
             File::create(&path).with_context(|| format!("making {}", path.display()))?.set_len(bytes)?;
-            let disk = format!("file={},if=virtio,id=lun{lun},format=raw,cache=none", path.display());
+            let disk = format!("file={},if=virtio,id=lun{lun},format=raw,cache={cache}", path.display());
             args.extend(["-drive".to_owned(), disk]);
         }
         let vm = Vm::new(common, name, number, Role::Storage, args)?;
-        Ok(Storage { vm, image: image(1), monitor })
+        Ok(Storage { vm, image: image(1) })
     }
 
     /// Arguments of QEMU that give a node the LUN as `/dev/sda`.
@@ -92,18 +90,7 @@ impl Storage {
     /// # Errors
     /// QEMU refuses, or says nothing.
     pub fn grow(&self, lun_bytes: u64) -> anyhow::Result<()> {
-        let mut monitor = UnixStream::connect(&self.monitor).context("the monitor of the storage")?;
-        monitor.set_read_timeout(Some(MONITOR_LIMIT))?;
-        let order = format!("block_resize {DISK} {lun_bytes}B\n");
-        monitor.write_all(order.as_bytes())?;
-        let mut said = String::new();
-        let mut bytes = BufReader::new(monitor).bytes();
-        // The first prompt is there before the order, the second when it is done.
-        while said.matches("(qemu) ").count() < 2 {
-            said.push(char::from(bytes.next().context("the monitor has ended")??));
-        }
-        ensure!(!said.contains("Error"), "the LUN does not grow: {said}");
-        Ok(())
+        self.vm.qmp("block_resize", &json!({ "device": DISK, "size": lun_bytes })).map(drop)
     }
 
     /// Power cut of the storage, and its start. Returns when it is up.

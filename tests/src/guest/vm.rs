@@ -2,10 +2,12 @@
 
 use super::channel::{Channel, Running};
 use super::net::{self, Network};
+use super::qmp;
 use crate::wait;
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A guest alone is up in 6 s, three on a busy machine in half a minute.
-const BOOT_LIMIT: Duration = Duration::from_secs(180);
+const BOOT_LIMIT: Duration = Duration::from_secs(300);
 /// A shutdown waits for guests and volumes first.
 const REBOOT_LIMIT: Duration = Duration::from_secs(600);
 const EXIT_LIMIT: Duration = Duration::from_secs(20);
@@ -25,6 +27,14 @@ const LOG_TAIL: usize = 60;
 
 /// Words that save the kernel of an emulated machine work: its processor does not speculate, and it has no secrets.
 const EMULATED: &str = "norandmaps mitigations=off init_on_alloc=0";
+
+/// x86-64-v2 with AMD-V for nested guests. It lacks what is slow to emulate: AVX, XSAVE, SMAP and fast string operations.
+const HOST_CPU: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq,+rdrand,+arat,+npt,+vgif";
+
+/// The CPU model of real hosts and their arrays.
+pub(super) fn host_cpu() -> String {
+    std::env::var("CSV_TEST_HOST_CPU").unwrap_or_else(|_| HOST_CPU.to_owned())
+}
 
 /// What a guest is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +53,14 @@ impl Role {
             Role::Node => "node",
             Role::Host => "host",
             Role::Storage => "storage",
+        }
+    }
+
+    /// Kernel arguments with which it boots the host image.
+    fn image_args(self) -> &'static str {
+        match self {
+            Role::Storage => "root=/dev/vda rw cryptomgr.notests no_timer_check init=/csv/array-init",
+            Role::Node | Role::Host => "root=/dev/vda rw cryptomgr.notests no_timer_check",
         }
     }
 
@@ -73,6 +91,29 @@ pub struct Common {
     pub namespace: String,
     /// Words that the guests' kernel command line has besides.
     pub kernel_args: &'static str,
+}
+
+impl Common {
+    /// Creates the directory for the disks of a guest.
+    pub(super) fn create_disk_dir(&self, guest: &str) -> anyhow::Result<PathBuf> {
+        let dir = self.dir.join(guest).join("disks");
+        fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
+        Ok(dir)
+    }
+
+    /// Creates an overlay of the host image, if this rig has one, and returns QEMU's arguments for it.
+    pub(super) fn create_system_disk(&self, guest: &str) -> anyhow::Result<Vec<String>> {
+        let Some(hosts) = &self.hosts else { return Ok(Vec::new()) };
+        let disk = self.create_disk_dir(guest)?.join("system.qcow2");
+        let mut create = Command::new("qemu-img");
+        create
+            .args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"])
+            .arg(hosts.join("base.img"))
+            .arg(&disk);
+        wait::run(&mut create, SCRIPT_LIMIT)?.ok("qemu-img create")?;
+        // What the guest has synced must survive its own power cut, not that of this machine.
+        Ok(vec!["-drive".to_owned(), format!("file={},if=virtio,format=qcow2,cache=unsafe", disk.display())])
+    }
 }
 
 /// See the module.
@@ -129,6 +170,15 @@ impl Vm {
         self.dir.join("own")
     }
 
+    pub(super) fn disk_dir(&self) -> PathBuf {
+        self.dir.join("disks")
+    }
+
+    pub(super) fn qmp(&self, command: &str, arguments: &Value) -> anyhow::Result<Value> {
+        qmp::execute(&self.dir.join("qmp"), command, arguments)
+            .with_context(|| format!("{}: {command}", self.name))
+    }
+
     /// Its address.
     #[must_use]
     pub fn addr(&self) -> String {
@@ -146,12 +196,17 @@ impl Vm {
     /// # Errors
     /// QEMU does not start.
     pub fn power_on(&self, common: &Common) -> anyhow::Result<()> {
+        self.power_on_with(common, &[])
+    }
+
+    /// The same with further arguments for QEMU.
+    pub(super) fn power_on_with(&self, common: &Common, args: &[&str]) -> anyhow::Result<()> {
         let socket = self.dir.join("channel");
         fs::remove_file(&socket).ok();
         let log = File::options().create(true).append(true).open(self.dir.join("qemu.log"))?;
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &common.namespace, "setpriv", "--pdeathsig", "KILL", "--"]);
-        command.args(self.qemu(common, &socket));
+        command.args(self.qemu(common, &socket)).args(args);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut child = command.spawn().context("starting QEMU")?;
         match Channel::connect(&self.name, &socket) {
@@ -178,19 +233,18 @@ impl Vm {
             format!("local,path={path},mount_tag={tag},security_model=none,multidevs=remap{options}")
         };
         let (kernel, initrd, root) = match &common.hosts {
-            Some(hosts) if self.role == Role::Host => {
-                (hosts.join("vmlinuz"), hosts.join("initrd.img"), "root=/dev/vda rw")
-            }
-            _ => (common.kernel.join("vmlinux"), common.kernel.join("initrd.gz"), ""),
+            Some(hosts) => (hosts.join("vmlinuz"), hosts.join("initrd.img"), self.role.image_args()),
+            None => (common.kernel.join("vmlinux"), common.kernel.join("initrd.gz"), ""),
         };
         let append = format!(
             "console=ttyS0 loglevel=5 panic=-1 net.ifnames=0 {EMULATED} csv.role={} {root} {}",
             self.role.word(),
             common.kernel_args
         );
+        let cpu = if common.hosts.is_some() { host_cpu() } else { "max,la57=off".to_owned() };
         let mut args: Vec<String> = ["qemu-system-x86_64", "-accel", accel]
             .into_iter()
-            .chain(["-cpu", "max,la57=off", "-smp", "1", "-m", memory, "-nodefaults", "-display", "none"])
+            .chain(["-cpu", &cpu, "-smp", "1", "-m", memory, "-nodefaults", "-display", "none"])
             .map(str::to_owned)
             .collect();
         // A node's root is in memory: it has nothing to come back to.
@@ -202,7 +256,9 @@ impl Vm {
         add("-kernel", kernel.display().to_string());
         add("-initrd", initrd.display().to_string());
         add("-append", append);
-        if self.role != Role::Host {
+        // Before the channel's socket, so that both exist once that one does.
+        add("-qmp", format!("unix:{},server=on,wait=off", self.dir.join("qmp").display()));
+        if common.hosts.is_none() {
             add("-virtfs", share("host", Path::new("/"), ",readonly=on"));
             add("-virtfs", share("bin", &common.bin, ",readonly=on"));
         }
@@ -231,6 +287,13 @@ impl Vm {
 
     /// Prints the ends of its logs: QEMU's, its console, and what programs left in `/csv/own/log`.
     pub fn print_logs(&self) {
+        println!("{}", self.logs(LOG_TAIL));
+    }
+
+    /// The last `count` lines of each of these logs.
+    #[must_use]
+    pub fn logs(&self, count: usize) -> String {
+        let mut tails = Vec::new();
         let mut logs = vec![self.dir.join("qemu.log"), self.dir.join("console.log")];
         let own = fs::read_dir(self.own().join("log")).into_iter().flatten().filter_map(Result::ok);
         logs.extend(own.map(|entry| entry.path()));
@@ -238,9 +301,10 @@ impl Vm {
             let text = fs::read(&path).unwrap_or_default();
             let text = String::from_utf8_lossy(&text);
             let lines: Vec<&str> = text.lines().collect();
-            println!("--- {}: end of {}", self.name, path.display());
-            lines[lines.len().saturating_sub(LOG_TAIL)..].iter().for_each(|line| println!("{line}"));
+            tails.push(format!("--- {}: end of {}", self.name, path.display()));
+            tails.push(lines[lines.len().saturating_sub(count)..].join("\n"));
         }
+        tails.join("\n")
     }
 
     fn channel(&self) -> anyhow::Result<Arc<Channel>> {
