@@ -12,7 +12,7 @@ export CSV_TEST_INSTALLED := 1
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
-.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-vm test-hosts test-trouble test-upgrade test-proxmox fuzz
+.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -40,7 +40,8 @@ help:
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
-	@echo "  make test-hosts     Test the packages on three emulated Debian hosts (90 minutes without KVM)"
+	@echo "  make test-hosts     Test the packages on three emulated Debian hosts; CSV_TEST_PARTS=NAME,... selects parts"
+	@echo "  make test-hosts-again The same with the packages that are already built"
 	@echo "  make test-proxmox   Test the Proxmox VE plugin on lab volumes; needs PVE_STORAGE_SOURCE (see tests/proxmox/run)"
 	@echo "  make fuzz           Fuzz the message parsers and network listeners for FUZZ_SECONDS ($(FUZZ_SECONDS))"
 	@echo "Measure"
@@ -275,27 +276,32 @@ test-services: test-build
 test-disk-moves: test-build
 	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 vm_disks::
 
-# Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Says so where it cannot run.
+# Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Fails where it cannot run.
 test-vm: build
 	@scripts/deps.sh guests || echo "test-vm: what the guests need cannot be installed here"
 	$(CARGO) build --release --workspace --example pr
 	$(SUDO) $(CARGO) test --release --workspace --test guests -- --nocapture --test-threads=1
-
-# Debian with systemd, multipath and libvirt, set up by the commands of docs/quick-start.md.
-test-hosts: deb rpm test-build
-	@scripts/deps.sh guests hosts || echo "test-hosts: what the hosts need cannot be installed here"
-	CSV_PACKAGE=$(CURDIR)/$$(ls out/csvfs_*.deb | tail -n 1) CSV_RPM=$(CURDIR)/$$(ls out/csvfs-*.rpm | tail -n 1) \
-		CSV_PLUGIN_PACKAGE=$(CURDIR)/$$(ls out/csvfs-proxmox_*.deb | tail -n 1) $(SUDO) \
-		$(CARGO) test --workspace --test hosts -- --nocapture --test-threads=1
 
 # The last commit with feature level 4. UPGRADE_FROM=7fcfdc8 is the last one before level 3.
 UPGRADE_FROM ?= de46177
 OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 
 test-upgrade: test-build
-	@mkdir -p $(OLD)/src && git archive $(UPGRADE_FROM) | tar -x -C $(OLD)/src
-	cd $(OLD)/src && CARGO_TARGET_DIR=$(OLD) $(CARGO) build --workspace --bins
-	CSV_TEST_OLD_CSVCTL=$(OLD)/debug/csvctl $(SUDO) $(CARGO) test --workspace --test lab -- upgrade:: --ignored --nocapture
+	scripts/previous-release.sh $(UPGRADE_FROM)
+	CSV_TEST_OLD_CSVCTL=$(OLD)/src/target/release/csvctl $(SUDO) $(CARGO) test --workspace --test lab -- upgrade:: --ignored --nocapture
+
+# Debian with systemd, multipath and libvirt, set up by the commands of docs/quick-start.md.
+test-hosts: deb rpm
+	$(if $(findstring upgrade,$(or $(CSV_TEST_PARTS),upgrade)),scripts/previous-release.sh $(UPGRADE_FROM) deb)
+	@$(MAKE) --no-print-directory test-hosts-again
+
+package = $(abspath $(lastword $(sort $(wildcard $(1)))))
+
+test-hosts-again:
+	@scripts/deps.sh guests hosts || echo "test-hosts: what the hosts need cannot be installed here"
+	CSV_PACKAGE=$(call package,out/csvfs_*.deb) CSV_PLUGIN_PACKAGE=$(call package,out/csvfs-proxmox_*.deb) \
+		CSV_RPM=$(call package,out/csvfs-[0-9]*.rpm) CSV_PACKAGE_BEFORE=$(call package,$(OLD)/csvfs.deb) $(SUDO) \
+		$(CARGO) test --release --workspace --test hosts -- --nocapture
 
 # Every trouble under load, on both file systems, CSV_TEST_SECONDS each.
 test-trouble: test-build
