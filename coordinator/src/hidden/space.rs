@@ -154,7 +154,7 @@ impl HiddenFs {
     /// As [`HiddenFs::make_written`], for several small, disjoint ranges of whole blocks inside the file, with one commit.
     ///
     /// The zeros go through the page cache, because its writeback sends them to the LUN concurrently. The caller guards the
-    /// ranges and holds the file's lock.
+    /// ranges, holds the file's lock, and has called [`HiddenFs::make_lendable`].
     ///
     /// # Errors
     /// As [`HiddenFs::make_written`]. Any of the ranges may then still have holes.
@@ -179,6 +179,11 @@ impl HiddenFs {
             }
             filled.and(rustix::fs::futimens(&fd, &mtime))
         })?;
+        match sys::write_back(&fd, sys::WriteBack::Finish).map_err(errno) {
+            // A thin LUN is full. Only these zeros were dirty, so no data is lost.
+            Err(Errno::NOSPC) => return Err(Errno::NOSPC),
+            other => self.latch.pass(other)?,
+        }
         self.drop_cache(file)?;
         self.is_journaled(file);
         Ok(())

@@ -179,7 +179,7 @@ fn a_failed_flush_fails_for_ever() {
 fn a_flush_that_the_lun_refuses_counts_as_failed() {
     on_each_fs(|rig| {
         let fs = rig.fs();
-        assert_eq!(fs.latch.pass(Err(Errno::NOSPC)), Err(Errno::NOSPC), "no failure of the LUN");
+        assert_eq!(fs.latch.pass(Err(Errno::INVAL)), Err(Errno::INVAL), "no failure of the LUN");
         assert_eq!(fs.latch.pass(Ok(())), Ok(()));
         assert_eq!(fs.latch.pass(Err(Errno::BADE)), Err(Errno::IO));
         assert_eq!(fs.latch.pass(Ok(())), Err(Errno::IO));
