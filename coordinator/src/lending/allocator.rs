@@ -7,6 +7,7 @@ use crate::coordinator::Coordinator;
 use crate::hidden::MapError;
 use crate::lending::layouts::Exclusive;
 use crate::state::Eof;
+use csv_layout::Access;
 use csv_proto::LayoutGet;
 use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
@@ -18,15 +19,24 @@ const CHUNK_BYTES_MAX: u64 = 64 << 20;
 /// What a layout request reports about the writer's future needs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hint {
-    /// No write waits for the space. Changes made since the node returned the end-of-file right must stay.
-    is_speculative: bool,
+    /// Set if no write waits for the space. Changes made since the node returned its layout must stay.
+    speculation: Option<Speculation>,
     chunk_bytes: u64,
+}
+
+/// Where a sequential writer expects to continue.
+#[derive(Debug, Clone, Copy)]
+enum Speculation {
+    PastEnd,
+    InHole { offset: u64 },
 }
 
 impl Hint {
     pub(crate) fn of(get: &LayoutGet) -> Hint {
         let chunk_bytes = get.want_ahead_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX).next_power_of_two();
-        Hint { is_speculative: get.ahead, chunk_bytes }
+        let place =
+            if get.extend { Speculation::PastEnd } else { Speculation::InHole { offset: get.offset } };
+        Hint { speculation: get.ahead.then_some(place), chunk_bytes }
     }
 }
 
@@ -60,6 +70,7 @@ impl<'a> Allocator<'a> {
     async fn fill_chunk(self, chunk: ByteRange, asked: ByteRange) -> Result<(), MapError> {
         let Allocator { coordinator, file, .. } = self;
         let guard = coordinator.guard(file, chunk, None, false).await?;
+        self.check_still_writing()?;
         let queued = coordinator.fill_queue.add(file, chunk, guard);
         let _turn = queued.turn().await;
         if queued.is_filled() {
@@ -141,7 +152,7 @@ impl<'a> Allocator<'a> {
         let _guard = coordinator.guard(file, tail, None, false).await?;
         let lock = coordinator.exclusive(file).await;
         coordinator.settle_locked(&lock, file)?;
-        self.check_still_extending()?;
+        self.check_still_writing()?;
         let size = coordinator.fs.attr(file)?.size;
         let last = ByteRange::new(coordinator.block_floor(size), coordinator.block_ceil(size));
         // The end has moved outside the guard, or is aligned by now. The request checks again.
@@ -190,9 +201,17 @@ impl<'a> Allocator<'a> {
         self.hint.chunk_bytes.min(free / 8)
     }
 
-    /// Refuses a speculative request from a node whose end-of-file right has been recalled.
-    pub(crate) fn check_still_extending(self) -> Result<(), Errno> {
-        if self.hint.is_speculative && !self.holds_eof() { Err(Errno::AGAIN) } else { Ok(()) }
+    /// Refuses a speculative request if the layout that it continues has been recalled.
+    pub(crate) fn check_still_writing(self) -> Result<(), Errno> {
+        let is_writing = match self.hint.speculation {
+            None => true,
+            Some(Speculation::PastEnd) => self.holds_eof(),
+            Some(Speculation::InHole { offset }) => {
+                let before = ByteRange::at(offset.saturating_sub(1), 1);
+                self.coordinator.core.lock().table.holds(self.node, self.file, before, Access::Write)
+            }
+        };
+        if is_writing { Ok(()) } else { Err(Errno::AGAIN) }
     }
 
     fn holds_eof(self) -> bool {

@@ -184,7 +184,14 @@ impl Coordinator {
             Err(MapError::NotLendable(reason)) => return Ok(Tried::Redirect(reason)),
             other => other?,
         };
-        let get = self.get(call.at, want.file, asked, want.access).await?;
+        let get = match self.get(call.at, want.file, asked, want.access).await {
+            // Discards and unaligned writes fragment a node's layouts, and nothing else would ever join them again.
+            Err(Errno::AGAIN) if self.core.lock().table.is_full(node, want.file) => {
+                drop(self.guard(want.file, ByteRange::ALL, None, false).await?);
+                return Ok(Tried::Again);
+            }
+            other => other?,
+        };
         if want.access != Access::Read {
             self.take_attr_leases(want.file, node).await;
         }
@@ -231,7 +238,7 @@ impl Coordinator {
         limit: ByteRange,
         node: NodeId,
     ) -> Result<Mapped, Fail> {
-        want.allocator(self, node).check_still_extending()?;
+        want.allocator(self, node).check_still_writing()?;
         self.flush_locked(lock, want.file)?;
         self.fs.make_lendable(want.file)?;
         if want.access != Access::Read {

@@ -1,7 +1,7 @@
 //! Holes read as zeros and take no space, and nothing that was cut comes back.
 
 use super::rig::*;
-use csv_proto::{Access, LayoutCommit, SetXattr, call::Op, reply};
+use csv_proto::{Access, LayoutCommit, Recall, SetXattr, call::Op, reply};
 use csv_types::FileId;
 use std::sync::Arc;
 
@@ -127,6 +127,43 @@ fn a_node_that_has_the_surrounding_map_is_granted_only_the_filled_hole() {
         assert_eq!((first.offset, first.end), (0, 64 * MIB));
         let second = b.granted(file, 8 * MIB, BLOCK, Access::Write);
         assert_eq!((second.offset, second.end), (8 * MIB, 8 * MIB + BLOCK));
+    });
+}
+
+#[test]
+fn a_node_with_too_many_separate_layouts_still_gets_one() {
+    on_each_fs(|rig| {
+        let b = rig.node(N2);
+        let file = b.create("f", 1);
+        b.ok(b.truncate(file, 64 * MIB));
+        let up_to_seq = b.granted(file, 0, BLOCK, Access::Write).seq;
+        for offset in (1..=4096).map(|number| 2 * number * BLOCK) {
+            b.give_back(&Recall {
+                file: Some(file.into()),
+                offset,
+                end: offset + BLOCK,
+                up_to_seq,
+                ..Recall::default()
+            });
+        }
+        wait_until(|| rig.co().core.lock().table.is_full(N2, file));
+        let grant = b.granted(file, 2 * BLOCK, BLOCK, Access::Write);
+        assert_eq!((grant.offset, grant.end), (0, 64 * MIB));
+    });
+}
+
+#[test]
+fn a_hole_is_filled_ahead_only_for_a_node_that_writes_before_it() {
+    on_each_fs(|rig| {
+        let (b, c) = (rig.node(N2), rig.node(N3));
+        let file = b.create("f", 1);
+        b.ok(b.truncate(file, 64 * MIB));
+        b.granted(file, 0, MIB, Access::Write);
+        let Op::LayoutGet(get) = b.get(file, MIB, BLOCK, Access::Write) else { unreachable!() };
+        let ahead = Op::LayoutGet(csv_proto::LayoutGet { ahead: true, ..get });
+        assert_eq!(c.call(ahead.clone()).errno, libc::EAGAIN);
+        assert!(rig.co().fs().attr(file).unwrap().blocks * 512 < 2 * MIB);
+        assert_eq!(grant(b.ok(ahead)).end, 2 * MIB + BLOCK);
     });
 }
 

@@ -308,6 +308,14 @@ impl LayoutCache {
         self.recalled(0, range, self.seq_seen, false, out);
     }
 
+    /// The start of the first hole in the part of `range` that is held for writing without a gap.
+    #[must_use]
+    pub fn first_hole(&self, range: ByteRange) -> Option<u64> {
+        let mut segments = Vec::new();
+        self.map.segments(range, Access::Write, false, &mut segments);
+        segments.iter().find(|segment| segment.lun_offset.is_none()).map(|segment| segment.file_offset)
+    }
+
     /// True if all of `range` is held as a hole, and can be given back without the end-of-file right.
     #[must_use]
     pub fn holds_hole(&self, range: ByteRange) -> bool {

@@ -223,6 +223,12 @@ impl LayoutTable {
         self.files.get(&file).is_some_and(|state| state.holds(node, range, access))
     }
 
+    /// True if the node has reached [`TableConfig::pieces_per_node_max`] in this file.
+    #[must_use]
+    pub fn is_full(&self, node: NodeId, file: FileId) -> bool {
+        self.files.get(&file).is_some_and(|state| state.piece_count(node) >= self.config.pieces_per_node_max)
+    }
+
     /// Was something recalled from the node that it has not returned yet?
     #[must_use]
     pub fn owes(&self, node: NodeId) -> bool {

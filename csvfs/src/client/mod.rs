@@ -41,7 +41,7 @@ pub(crate) mod mapped;
 pub(crate) mod meta;
 pub(crate) mod meter;
 pub(crate) mod modes;
-mod preallocation;
+pub(crate) mod preallocation;
 pub(crate) mod reach;
 pub(crate) mod session;
 pub(crate) mod smb_right;

@@ -1,7 +1,8 @@
-//! Decides when a node requests space past the end of a file, and how much.
+//! Decides when a node requests space ahead of a writer, past the end of a file or in a hole, and how much.
 
 use csv_layout::cache::EofRight;
 use csv_types::ByteRange;
+use std::ops::Range;
 
 /// Space requested ahead of a sequential writer, at first and at most.
 const AHEAD_BYTES_MIN: u64 = 1 << 20;
@@ -11,11 +12,27 @@ const AHEAD_BYTES_ENOUGH: u64 = 4 << 20;
 /// A write this close to the end of the last one counts as sequential.
 const SEQUENTIAL_BYTES: u64 = 16 << 20;
 
-/// The state of one file on this node. At most one request for its end is outstanding.
+/// A hole is filled ahead by this share of the contiguous writes before it, which bounds the space that a sparse file loses.
+const HOLE_AHEAD_DIVISOR: u64 = 8;
+
+/// Space that no write needs yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ahead {
+    /// From this offset past the end of the file.
+    End(u64),
+    /// From the start of this hole.
+    Hole(u64),
+}
+
+/// The state of one file on this node. At most one request for its end, or ahead of its writer, is outstanding.
 #[derive(Debug, Default)]
 pub(crate) struct Preallocation {
     ahead_bytes: u64,
     last_write_end: u64,
+    /// The latest writes, as far as each has continued the one before.
+    run: Range<u64>,
+    /// That run has reached a hole. Until then it only overwrites data, which must not allocate anything.
+    is_filling: bool,
     is_requested: bool,
     requests_ended: u64,
     /// The last early request got little, so the volume is nearly full. No more are sent until a write needs space.
@@ -70,6 +87,34 @@ impl Preallocation {
         Some(eof.alloc_end)
     }
 
+    /// Records a write. Returns the hole that the caller must request now, because a sequential writer will soon reach it.
+    pub(crate) fn begin_early_fill(
+        &mut self,
+        write: ByteRange,
+        first_hole: impl FnOnce(ByteRange) -> Option<u64>,
+    ) -> Option<u64> {
+        if write.start != self.run.end {
+            (self.run.start, self.is_filling) = (write.start, false);
+        }
+        self.run.end = write.end;
+        let share = ((self.run.end - self.run.start) / HOLE_AHEAD_DIVISOR).min(AHEAD_BYTES_MAX / 4);
+        if self.is_requested || self.is_refused || share < AHEAD_BYTES_MIN {
+            return None;
+        }
+        let ahead_bytes = 1 << share.ilog2();
+        let hole = first_hole(ByteRange::at(
+            write.start,
+            write.len() + if self.is_filling { ahead_bytes } else { 0 },
+        ))?;
+        (self.is_filling, self.is_requested, self.ahead_bytes) = (true, true, ahead_bytes);
+        Some(hole)
+    }
+
+    /// True if a write belongs to a long sequential run. Such writes share one request.
+    pub(crate) fn is_in_run(&self, write: ByteRange) -> bool {
+        self.run.end - self.run.start > AHEAD_BYTES_MIN && self.run.contains(&write.start)
+    }
+
     pub(crate) fn set_refused(&mut self, is_refused: bool) {
         self.is_refused = is_refused;
     }
@@ -118,6 +163,23 @@ mod tests {
         let eof = Some(EofRight { size: 0, alloc_end: AHEAD_BYTES_MIN, dirty: false });
         assert_eq!(prealloc.begin_early_request(eof, 300 << 10), None);
         assert_eq!(prealloc.begin_early_request(eof, 600 << 10), Some(AHEAD_BYTES_MIN));
+    }
+
+    #[test]
+    fn a_hole_is_filled_ahead_only_after_a_long_run() {
+        let mut prealloc = Preallocation::default();
+        let mut write = |mib: u64, hole: u64| {
+            prealloc.end_request();
+            prealloc.begin_early_fill(ByteRange::at(mib * MIB, MIB), |near| {
+                (hole * MIB < near.end).then_some(hole * MIB)
+            })
+        };
+        assert!((50..100).all(|mib| write(2 * mib, 2 * mib + 1).is_none()), "scattered");
+        assert!((0..32).all(|mib| write(mib, 32).is_none()), "an overwrite");
+        assert_eq!(write(32, 32), Some(32 * MIB));
+        assert!((33..36).all(|mib| write(mib, 40).is_none()), "the hole is far");
+        assert_eq!(write(36, 40), Some(40 * MIB));
+        assert_eq!(prealloc.ahead_bytes(), 4 * MIB);
     }
 
     #[test]

@@ -36,7 +36,8 @@ use super::standby::Standby;
 use super::waiting::Waiting;
 use crate::client::VolumeClient;
 use crate::client::channel::{Caller, Signal};
-use crate::client::inode::Inode;
+use crate::client::inode::{FileIo, Inode};
+use crate::client::preallocation::Ahead;
 use crate::client::reach::Spot;
 use crate::client::turns::Turn;
 use crate::client::unanswered::SENT_AGAIN;
@@ -567,13 +568,16 @@ impl Pump {
             return None;
         }
         let (outcome, ahead) = {
-            let mut io = inode.io.lock();
-            let outcome = io.cache.begin_write(range, FS_BLOCK_BYTES, &mut self.segments);
-            let eof = io.cache.eof();
-            (outcome, io.prealloc.begin_early_request(eof, range.end))
+            let FileIo { cache, prealloc, .. } = &mut *inode.io.lock();
+            let outcome = cache.begin_write(range, FS_BLOCK_BYTES, &mut self.segments);
+            let end = prealloc.begin_early_request(cache.eof(), range.end).map(Ahead::End);
+            (
+                outcome,
+                end.or(prealloc.begin_early_fill(range, |near| cache.first_hole(near)).map(Ahead::Hole)),
+            )
         };
-        if let Some(from) = ahead {
-            self.client.ask_ahead(inode, from);
+        if let Some(ahead) = ahead {
+            self.client.ask_ahead(inode, ahead);
         }
         let token = self.client.plain_hit(inode, outcome)?;
         let placed = match self.segments.as_slice() {

@@ -48,6 +48,10 @@ impl FileState {
         self.queue.iter().find(|(_, w)| !w.active).map(|(&arrival, w)| (arrival, w.request))
     }
 
+    pub(super) fn piece_count(&self, node: NodeId) -> usize {
+        self.grants.get(&node).map_or(0, Pieces::len)
+    }
+
     /// May the node get one more piece? Joins pieces when it may not.
     pub(super) fn has_room(&mut self, node: NodeId, pieces_max: usize) -> bool {
         let Some(pieces) = self.grants.get_mut(&node) else { return true };

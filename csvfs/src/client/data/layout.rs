@@ -2,6 +2,7 @@
 
 use crate::client::channel::Caller;
 use crate::client::inode::{FileIo, Inode};
+use crate::client::preallocation::Ahead;
 use crate::client::{VolumeClient, count};
 use csv_layout::{Access, Extent};
 use csv_proto as proto;
@@ -17,6 +18,9 @@ use std::time::{Duration, Instant};
 const REDIRECT_HOLD: Duration = Duration::from_secs(5);
 /// Pause before a layout is asked for again when the coordinator has too many such requests for the file.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
+
+/// An early request names this much of a hole, so that large writes do not span two allocations. The coordinator adds the rest.
+const HOLE_BYTES: u64 = 1 << 20;
 
 impl VolumeClient {
     /// Asks for a layout. The grant is taken into the cache by the receiving thread, in order with recalls.
@@ -83,17 +87,22 @@ impl VolumeClient {
         }
     }
 
-    /// Asks for the end-of-file right and space up to the end of `range`, or waits for the answer to somebody else who
-    /// does: several writes of one sequential writer come here together, and each would have space made for it alone.
+    /// Requests space with `request`, or waits for the reply to an outstanding request. Several writes of one sequential writer
+    /// arrive here together, and each would otherwise get an allocation and a commit of its own.
     ///
     /// # Errors
     /// As [`VolumeClient::get_layout`]; EINTR.
-    pub(super) fn get_end(&self, caller: Caller, inode: &Arc<Inode>, range: ByteRange) -> Result<(), Errno> {
+    pub(super) fn get_space(
+        &self,
+        caller: Caller,
+        inode: &Arc<Inode>,
+        request: impl FnOnce() -> Result<(), Errno>,
+    ) -> Result<(), Errno> {
         let others = inode.io.lock().prealloc.begin_request();
         if let Some(seen) = others {
             return self.wait_asked(caller, inode, seen);
         }
-        let outcome = self.get_layout(caller, inode, range, Access::Exclusive, true);
+        let outcome = request();
         self.asked(inode);
         self.closed(inode);
         outcome
@@ -139,15 +148,16 @@ impl VolumeClient {
         let eof = io.cache.eof();
         let from = io.prealloc.begin_early_request(eof, end);
         drop(io);
-        from.into_iter().for_each(|from| self.ask_ahead(inode, from));
+        from.into_iter().for_each(|from| self.ask_ahead(inode, Ahead::End(from)));
     }
 
-    /// Asks for more space behind a file whose writer will soon need it; nobody waits for that.
-    pub(crate) fn ask_ahead(self: &Arc<Self>, inode: &Arc<Inode>, from: u64) {
-        let get = proto::LayoutGet {
-            ahead: true,
-            ..layout_get(inode, ByteRange::at(from, 1), Access::Exclusive, true)
+    /// Requests space that a writer will soon need, without waiting for the reply.
+    pub(crate) fn ask_ahead(self: &Arc<Self>, inode: &Arc<Inode>, ahead: Ahead) {
+        let get = match ahead {
+            Ahead::End(from) => layout_get(inode, ByteRange::at(from, 1), Access::Exclusive, true),
+            Ahead::Hole(from) => layout_get(inode, ByteRange::at(from, HOLE_BYTES), Access::Write, false),
         };
+        let get = proto::LayoutGet { ahead: true, ..get };
         let want_ahead_bytes = get.want_ahead_bytes;
         let (client, receiver) = (self.clone(), inode.clone());
         let done = Box::new(move |outcome: Result<proto::Reply, Errno>| {
@@ -158,8 +168,15 @@ impl VolumeClient {
                     io.note(&client.book, receiver.file);
                 }
                 // What went wrong the writer finds out when it asks itself.
-                let came = io.cache.eof().map_or(0, |eof| eof.alloc_end.saturating_sub(from));
-                io.prealloc.set_refused(outcome.is_err() || came < want_ahead_bytes / 2);
+                let got_little = match ahead {
+                    Ahead::End(from) => {
+                        io.cache.eof().map_or(0, |eof| eof.alloc_end.saturating_sub(from))
+                            < want_ahead_bytes / 2
+                    }
+                    Ahead::Hole(from) => io.cache.first_hole(ByteRange::at(from, 1)).is_some(),
+                };
+                io.prealloc.set_refused(outcome.is_err() || got_little);
+                io.yielding.answered();
             }
             if outcome.is_ok_and(|reply| reply.errno == 0) {
                 count(&client.counts.layouts_granted, 1);
@@ -168,7 +185,9 @@ impl VolumeClient {
             client.asked(&receiver);
             client.closed(&receiver);
         });
+        inode.io.lock().yielding.asks();
         if self.chan.start(Caller::default(), Op::LayoutGet(get), done).is_err() {
+            inode.io.lock().yielding.answered();
             self.asked(inode);
         }
     }

@@ -123,7 +123,7 @@ impl VolumeClient {
         write: WriteAt<'_>,
     ) -> Result<Step<()>, Errno> {
         let whole = range.is_aligned(FS_BLOCK_BYTES);
-        let (small, extend) = {
+        let (small, extend, is_in_run) = {
             let mut io = inode.io.lock();
             let extend = range.end > io.known_size;
             let small = !write.for_other
@@ -135,18 +135,19 @@ impl VolumeClient {
                     if self.is_coordinator() { write.data.len() as u64 } else { COMMIT_AS_BYTES };
             }
             io.prealloc.missed(range);
-            (small, extend)
+            (small, extend, io.prealloc.is_in_run(range))
         };
         if small {
             return self.write_by_call(caller, inode, write).map(Step::Done);
         }
-        if extend {
-            self.get_end(caller, inode, range)?;
-        } else {
-            let access = if whole { Access::Write } else { Access::Exclusive };
-            self.return_hole(inode, range.align_out(FS_BLOCK_BYTES));
-            self.get_layout(caller, inode, range, access, false)?;
-        }
+        let request = || {
+            if !extend {
+                self.return_hole(inode, range.align_out(FS_BLOCK_BYTES));
+            }
+            let access = if whole && !extend { Access::Write } else { Access::Exclusive };
+            self.get_layout(caller, inode, range, access, extend)
+        };
+        if extend || is_in_run { self.get_space(caller, inode, request) } else { request() }?;
         Ok(Step::Again)
     }
 
