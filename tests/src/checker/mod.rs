@@ -5,6 +5,7 @@
 //! hold. A run has rounds: the workers work, trouble comes and goes, they end, and then every node must see
 //! the same, and what it may see.
 
+mod appends;
 mod blocks;
 mod guards;
 pub mod history;

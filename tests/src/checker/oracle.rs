@@ -3,6 +3,7 @@
 //! Pure: it is told what is sent and what is answered, and says whether what was read can be. Sizes are in
 //! cells.
 
+use super::appends::Appends;
 use super::history::{History, Moment};
 use crate::cells::{CELL_BYTES, Run, Seen, Stamp};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -67,6 +68,7 @@ pub struct Oracle {
     /// Attributes and names, each with the number of the write that made it so, or 0.
     places: BTreeMap<String, History<u64>>,
     writes: u64,
+    appends: Appends,
     log: VecDeque<(Moment, Option<u32>, String)>,
     /// The last changes of each block, by file and block number. Its damage may be found long after they have left `log`.
     block_logs: BTreeMap<(u32, u64), VecDeque<String>>,
@@ -162,6 +164,19 @@ impl Oracle {
             let between = book.between(size, now, lost_until);
             book.size.begin(between);
         }
+    }
+
+    /// The next write, which starts with this stamp, uses `O_APPEND`.
+    pub fn begin_append(&mut self, first: Stamp) {
+        let now = self.tick();
+        let Some(book) = self.files.get(&first.file) else { return };
+        let (min, max) = book.between(first.cell.into(), now, Moment::MAX);
+        self.appends.begin(first, now, min..=max);
+    }
+
+    /// That write has returned.
+    pub fn end_append(&mut self, first: Stamp) {
+        self.appends.end(first, self.lost_until);
     }
 
     /// It was answered and has done everything.
@@ -274,8 +289,13 @@ impl Oracle {
                 (Some(stamp), Seen::Stamp(found)) => stamp == *found,
                 _ => false,
             };
-            let wrong =
-                seen.iter().find(|seen| !cell.possible(since, self.lost_until).any(|value| is(value, seen)));
+            let is_appended = |seen: &Seen| {
+                let Seen::Stamp(found) = seen else { return false };
+                self.appends.explain(file, number, *found, self.lost_until)
+            };
+            let wrong = seen.iter().find(|seen| {
+                !cell.possible(since, self.lost_until).any(|value| is(value, seen)) && !is_appended(seen)
+            });
             if let Some(wrong) = wrong {
                 return Err(format!(
                     "file {file} cell {number} (byte {}) has {}, read since {since}, lost until {}; it can be: {}\n\

@@ -140,7 +140,12 @@ fn put(worker: &mut Worker<'_>, file: u32, (at, len): (u64, u64), size: u64, app
     let stamp = worker.stamp(file, at);
     let mut change = Change::write(at, len, stamp);
     change.size = (at + len > size).then_some(at + len);
-    worker.change(&Op::WriteCells { slot, by: By::Call, at, cells: len, stamp }, &change).map(drop)
+    if append {
+        worker.shared.book().oracle.begin_append(stamp);
+    }
+    worker.change(&Op::WriteCells { slot, by: By::Call, at, cells: len, stamp }, &change)?;
+    worker.shared.book().oracle.end_append(stamp);
+    Ok(())
 }
 
 fn set_size(worker: &mut Worker<'_>, file: u32) -> Result<()> {
