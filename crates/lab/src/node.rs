@@ -60,8 +60,9 @@ fn make_mounts(dir: &Path) -> anyhow::Result<()> {
     // Copies of other labs' namespaces would keep them alive for as long as this node lives.
     while unmount("/run/netns", UnmountFlags::DETACH).is_ok() {}
     detach_volumes();
+    // Samba's databases take 1.4 MiB of the run directory for each volume.
     let tmpfs = |path: &str| {
-        mount("csv-lab", path, "tmpfs", MountFlags::NOSUID, c"mode=0755,size=64m")
+        mount("csv-lab", path, "tmpfs", MountFlags::NOSUID, c"mode=0755,size=1g")
             .with_context(|| format!("cannot mount {path}"))
     };
     let bind = |name: &str, path: &str| {
