@@ -82,6 +82,10 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
         lab.wait_mode(node, "direct")?;
         write_on(&lab, node)?;
         upgraded.push(node);
+        if upgraded.len() == 2 {
+            let warning = lab.sh(node, "csvctl cluster update-level 2>&1")?;
+            ensure!(warning.contains(&format!("n2 last reported level {level}")), "{warning}");
+        }
         for other in ["n1", "n2", "n3"] {
             lab.use_programs(if upgraded.contains(&other) { &new } else { &old });
             still_writes(&lab, other).with_context(|| format!("{node} was upgraded"))?;

@@ -2,8 +2,8 @@
 
 use crate::handlers::{
     access, balance, balancers, cluster, control, disk_imports, disk_moves, disks, files, groups, growth,
-    libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources, schedules, snapshots,
-    subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
+    level, libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources, schedules,
+    snapshots, subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
@@ -85,7 +85,7 @@ fn of_cluster(router: &mut Router) {
     router.one(read("GET /v1/status", "Get the state of membership and consensus."), cluster::status);
     router.one(administer("GET /v1/database", "Dump the database, without secrets."), cluster::database);
     router.one(administer("POST /v1/backup", "Back up the database, with its secrets."), cluster::backup);
-    router.at_once(administer("POST /v1/feature-level", "Raise the feature level."), cluster::update_level);
+    router.at_once(administer("POST /v1/feature-level", "Raise the feature level."), level::raise);
     router.exchange(administer("POST /v1/join-tokens", "Create a join token."), cluster::join_token);
     router.one(read("GET /v1/quorum", "Get the voters and how many can fail."), quorum::get);
     router

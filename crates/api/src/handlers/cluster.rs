@@ -94,12 +94,6 @@ pub(crate) fn backup(call: &Call) -> Result<Backup> {
     Ok(Backup { text: call.node().ask(request::Backup {})? })
 }
 
-pub(crate) fn update_level(call: &Call) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    let level = db.nodes.values().map(|node| node.feature_level).min().unwrap_or(db.feature_level);
-    Ok(call.node().order(Command::RaiseFeatureLevel { level })?.into())
-}
-
 pub(crate) fn settings(call: &Call) -> Result<Vec<Setting>> {
     let shown = |SettingEntry { key, value, default, unit, takes, help }| Setting {
         name: key,

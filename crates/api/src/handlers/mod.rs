@@ -11,6 +11,7 @@ pub(crate) mod disks;
 pub(crate) mod files;
 pub(crate) mod groups;
 pub(crate) mod growth;
+pub(crate) mod level;
 pub(crate) mod libvirt;
 pub(crate) mod lines;
 pub(crate) mod moves;
