@@ -7,7 +7,7 @@ use csv_tests::lab::{Lab, MOUNT, VOLUME, is_note};
 use csv_tests::membership::{
     Small, join_as, kill_csvd, numbers, start_csvd, state_of, wait_state, wait_votes,
 };
-use csv_tests::wait;
+use csv_tests::{preload, wait};
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
@@ -266,6 +266,18 @@ fn evicted_while_away(lab: &Lab) -> anyhow::Result<()> {
     wait_state(lab, "n1", "n3", "Up")?;
     ensure!(numbers(lab, "n1")?["n3"] > number, "an evicted node came back under its old number");
     lab.wait_mode("n3", "block-redirected").map(drop)
+}
+
+/// Cluster time follows a clock step only later, and is two hours behind here.
+#[test]
+fn a_node_joins_after_the_clocks_were_corrected() -> anyhow::Result<()> {
+    let library = preload::library()?.display().to_string();
+    let lab = Lab::up_with_env("clocks", "ext4", &["--size", "512M"], &[("LD_PRELOAD", &library)])?;
+    lab.ctl("n3", &["cluster", "leave"])?;
+    lab.nodes().iter().try_for_each(|node| preload::set_clock(&lab, node, 7200))?;
+    lab.ctl("n3", &["cluster", "join", &token(&lab, "n1", 1)?])?;
+    wait_state(&lab, "n1", "n3", "Up")?;
+    lab.finish()
 }
 
 #[test]

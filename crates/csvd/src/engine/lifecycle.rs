@@ -158,9 +158,14 @@ impl Engine {
                 db.nodes.values().partition(|node| node.id == self.me());
             me.into_iter().chain(others).filter_map(door).take(TOKEN_MEMBERS_MAX).collect()
         };
-        let expires = self.cluster_ms().saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
-        let token = Token::create(self.identity.cluster_id, &self.identity.cluster_name, doors, expires)?;
-        let command = Command::TokenAdd { sha256: token.sha256(), expires_unix_ms: expires, uses };
+        // The joining host checks the token against its wall clock, and the database against cluster time, which lags behind a
+        // clock step.
+        let expires =
+            |now_ms: u64| now_ms.saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
+        let token =
+            Token::create(self.identity.cluster_id, &self.identity.cluster_name, doors, expires(unix_ms()))?;
+        let command =
+            Command::TokenAdd { sha256: token.sha256(), expires_unix_ms: expires(self.cluster_ms()), uses };
         self.propose(command, LIMIT).await?;
         Ok(token.encode()?)
     }
