@@ -19,7 +19,7 @@ use crate::in_use::is_mounted;
 use crate::label::{
     HEARTBEAT_PERIOD, LabelIoError, is_alive, label_area_at, read_label, wipe_labels, write_label,
 };
-use crate::probe::{Probe, probe, probe_fs};
+use crate::probe::{Probe, probe_before_format, probe_fs};
 use csv_ondisk::label::AREA_BYTES;
 use csv_ondisk::{FsKind, Label, LabelError, check_volume_name};
 use csv_types::{Epoch, LunOffset, NodeId, VolumeId};
@@ -187,7 +187,7 @@ pub fn create_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) ->
     if lun.is_read_only() {
         return Err(LunError::ReadOnly { path: request.lun.clone().into() }.into());
     }
-    refuse_occupied(request, &lun, &probe(&lun)?, progress)?;
+    refuse_occupied(request, &lun, &probe_before_format(&lun)?, progress)?;
     let label = new_label(request, request.fs, 0);
     let volume_id = label.volume_id;
     let mkfs = Mkfs {

@@ -1,5 +1,6 @@
 //! What is on a LUN, found by reading it only.
 
+mod blkid;
 mod signatures;
 mod superblock;
 
@@ -20,7 +21,7 @@ pub struct Probe {
     /// An ext4 or XFS file system.
     pub fs: Option<FsInfo>,
     /// Every known signature, in words with an article; the file system of `fs` is among them.
-    pub signatures: Vec<&'static str>,
+    pub signatures: Vec<String>,
 }
 
 impl Probe {
@@ -42,7 +43,7 @@ impl Probe {
             Some(Err(error)) => parts.push(format!("a csvfs label that cannot be used ({error})")),
             None => {}
         }
-        parts.extend(self.signatures.iter().map(|name| (*name).to_string()));
+        parts.extend(self.signatures.iter().cloned());
         if parts.is_empty() { "no known signature".into() } else { parts.join(" and ") }
     }
 }
@@ -64,8 +65,20 @@ pub fn probe(lun: &Lun) -> Result<Probe, LunError> {
     Ok(Probe {
         label,
         fs: parse_superblock(&head),
-        signatures: signatures::find(&head, &tail, lun.capacity_bytes()),
+        signatures: signatures::find(&head, &tail, lun.capacity_bytes())
+            .into_iter()
+            .map(str::to_owned)
+            .collect(),
     })
+}
+
+/// As [`probe`], but asks blkid about a LUN that seems blank.
+pub(crate) fn probe_before_format(lun: &Lun) -> Result<Probe, LunError> {
+    let mut found = probe(lun)?;
+    if found.is_blank() {
+        found.signatures.extend(blkid::find(lun.path()));
+    }
+    Ok(found)
 }
 
 /// The ext4 or XFS file system on a LUN.

@@ -8,7 +8,7 @@ use crate::device::{Lun, LunOptions};
 use crate::error::LunError;
 use crate::format::wipe;
 use crate::in_use::is_mounted;
-use crate::probe::probe;
+use crate::probe::probe_before_format;
 use crate::reservation::read_path;
 use csv_ondisk::witness::{BEAT_OFFSETS, HEADER_OFFSET, LUN_BYTES_MIN, REGION_OFFSET, SLOT_BYTES};
 use csv_ondisk::{Beat, WitnessError, WitnessHeader};
@@ -136,7 +136,7 @@ pub fn prepare(device: &Path, force: bool) -> Result<Lun, WitnessIoError> {
     if usize::try_from(lun.logical_block_bytes()).is_ok_and(|bytes| bytes > SLOT_BYTES) {
         return Err(WitnessIoError::Blocks { lun: path, have_bytes: lun.logical_block_bytes() });
     }
-    let found = probe(&lun)?;
+    let found = probe_before_format(&lun)?;
     if !found.is_blank() && !force {
         let next = match read_header(&lun) {
             Ok(_) => "If no cluster uses that witness any more, repeat with --force",

@@ -1,5 +1,6 @@
 use super::*;
 use crate::label::{ALIVE_BYTES, bump_epoch, set_alive_at};
+use crate::probe::probe;
 use crate::testutil::{LoopDevice, Mounted, lun_file, run};
 use rustix::fs::{Mode, OFlags};
 use std::os::unix::fs::FileExt;
@@ -40,6 +41,17 @@ fn check_volume(path: &Path, label: &Label) {
         FsKind::Ext4 => run("e2fsck", &["-f", "-n"], path),
         FsKind::Xfs => run("xfs_repair", &["-n"], path),
     }
+}
+
+#[test]
+fn a_format_that_only_blkid_knows_needs_force() {
+    let file = lun_file(XFS_LUN_BYTES);
+    run("mkfs.minix", &["-3"], file.path());
+    assert!(probe(&open(file.path())).unwrap().is_blank());
+    let error = create(&request(file.path(), FsKind::Ext4)).unwrap_err().to_string();
+    assert!(error.contains("a signature of the type minix"), "{error}");
+    let label = create(&CreateRequest { force: true, ..request(file.path(), FsKind::Ext4) }).unwrap();
+    check_volume(file.path(), &label);
 }
 
 #[test]
