@@ -5,8 +5,14 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Families of QEMU's server models, best first. No host runs both an Intel and an AMD family.
+/// Families of QEMU's server models, best first. AMD's precede Intel's: a recent EPYC also has all features of some Intel
+/// models, whereas no Intel CPU has AMD's SSE4a.
 const FAMILIES: [&str; 13] = [
+    "EPYC-Turin",
+    "EPYC-Genoa",
+    "EPYC-Milan",
+    "EPYC-Rome",
+    "EPYC",
     "GraniteRapids",
     "SapphireRapids",
     "Icelake-Server",
@@ -14,15 +20,12 @@ const FAMILIES: [&str; 13] = [
     "Skylake-Server",
     "Broadwell",
     "Haswell",
-    "EPYC-Turin",
-    "EPYC-Genoa",
-    "EPYC-Milan",
-    "EPYC-Rome",
-    "EPYC",
     "Westmere",
 ];
-/// What x86-64-v3 adds to Westmere, in QEMU's names.
-const LEVEL_3: [&str; 9] = ["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe", "xsave"];
+/// What x86-64-v3 adds to Westmere, in QEMU's names. `xsaveopt` makes QEMU raise the CPUID level to 13, below which Linux
+/// turns XSAVE and AVX off.
+const LEVEL_3: [&str; 10] =
+    ["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe", "xsave", "xsaveopt"];
 /// Stands in a node's list for the ability to run x86-64-v3, which nodes of different vendors can have in common.
 const ANY_LEVEL_3: &str = "x86-64-v3";
 const PROBE_LIMIT_S: &str = "30";
@@ -105,6 +108,7 @@ mod tests {
         let (old, amd) =
             ("Haswell-v2 Haswell-v4 Westmere-v1 x86-64-v3", "EPYC-Rome-v4 Westmere-v1 x86-64-v3");
         assert_eq!(best(&[new]).unwrap(), "Icelake-Server-v6,enforce");
+        assert_eq!(best(&["Broadwell-v2 EPYC-Milan-v2"]).unwrap(), "EPYC-Milan-v2,enforce");
         assert_eq!(best(&[new, old]).unwrap(), "Haswell-v4,enforce");
         assert!(best(&[new, amd]).unwrap().starts_with("Westmere-v1,+abm,+avx,+avx2,"));
         assert_eq!(best(&[new, "Westmere-v2"]).unwrap(), "Westmere-v2,enforce");
@@ -115,7 +119,10 @@ mod tests {
     fn qemu_starts_with_the_model_that_was_chosen_from_its_list() {
         let Some(models) = probe("tcg") else { return println!("skipped: QEMU is not installed") };
         assert!(models.contains(ANY_LEVEL_3), "QEMU emulates AVX2 since 7.2: {models:?}");
-        let script = "echo quit | qemu-system-x86_64 -nodefaults -display none -S -accel tcg -monitor stdio -cpu \"$0\"";
-        crate::types::testbed::sh("sh", &["-c", script, &best_common(&[models]).unwrap()]);
+        let script = "printf 'qom-get /machine/unattached/device[0] level\\nquit\\n' |
+            qemu-system-x86_64 -nodefaults -display none -S -accel tcg -monitor stdio -cpu \"$0\"";
+        let output = crate::types::testbed::sh("sh", &["-c", script, &best_common(&[models]).unwrap()]);
+        let level = output.lines().find_map(|line| line.trim().parse::<u32>().ok());
+        assert!(level >= Some(13), "a guest cannot use AVX at the CPUID level {level:?}");
     }
 }

@@ -148,9 +148,14 @@ pub(crate) fn explain(said: &[String], how: &str) -> Failure {
             "this node's CPU lacks features of the VM's CPU model; set cpu to a model that all nodes support: {text}"
         ));
     }
+    if has(&["unable to find CPU model"]) {
+        return Failure::NotHere(format!(
+            "this node's QEMU does not know the VM's CPU model; upgrade it, or set cpu to a model that all nodes support: {text}"
+        ));
+    }
     if has(&["KVM", "kvm"]) {
         return Failure::NotHere(format!(
-            "KVM does not work on this node; set accelerator=tcg to run without it: {text}"
+            "KVM does not work on this node; set accelerator=tcg and unset cpu to run without it: {text}"
         ));
     }
     if has(&["unsupported machine type"]) {
@@ -161,13 +166,7 @@ pub(crate) fn explain(said: &[String], how: &str) -> Failure {
     if has(&["Could not open", "/dev/net/tun", "could not load", "Address already in use"]) {
         return Failure::NotHere(format!("QEMU did not start on this node: {text}"));
     }
-    if has(&[
-        "nvalid option",
-        "nvalid parameter",
-        "not a valid device",
-        "unable to find CPU model",
-        "not found",
-    ]) {
+    if has(&["nvalid option", "nvalid parameter", "not a valid device", "not found"]) {
         return Failure::Config(format!(
             "QEMU rejected the VM's configuration (check cpu and extra_args): {text}"
         ));
@@ -220,7 +219,7 @@ mod tests {
         );
         let memory = explain("cannot set up guest memory 'pc.ram': Cannot allocate memory");
         assert!(matches!(memory, Failure::NotHere(_)));
-        assert!(matches!(explain("unable to find CPU model 'x'"), Failure::Config(_)));
+        assert!(matches!(explain("unable to find CPU model 'x'"), Failure::NotHere(_)));
         assert!(matches!(explain("unsupported machine type"), Failure::NotHere(_)));
         assert!(matches!(explain("something else"), Failure::Failed(_)));
     }
