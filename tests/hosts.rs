@@ -36,13 +36,15 @@ mod timers;
 mod upgrade;
 #[path = "hosts/validate.rs"]
 mod validate;
+#[path = "hosts/vlan.rs"]
+mod vlan;
 #[path = "hosts/writer.rs"]
 mod writer;
 
 use images::Image;
 use runner::Part;
 
-const PARTS: [Part; 18] = [
+const PARTS: [Part; 19] = [
     Part::new("look", look::run),
     Part::new("validate", validate::name_faults),
     Part::new("power", power::cut),
@@ -51,6 +53,7 @@ const PARTS: [Part; 18] = [
     Part::new("move", disk_move::run),
     Part::new("libvirt", libvirt::migrate),
     Part::new("import", libvirt::join_cluster),
+    Part::new("vlan", vlan::run),
     Part::new("grow", faults::grow),
     Part::new("late", faults::late_fabric),
     Part::new("fabrics", faults::pull_fabrics),

@@ -58,15 +58,22 @@ pub(crate) fn boot_sector(dir: &Path) -> anyhow::Result<Vec<u8>> {
 
 /// Has libvirt start a guest on a host.
 fn start(rig: &Rig, host: &Vm, guest: &str) -> anyhow::Result<()> {
-    start_from(rig, host, guest, &image(guest))
+    start_with_devices(rig, host, guest, &image(guest), "")
 }
 
-/// The same with its disk elsewhere.
-fn start_from(rig: &Rig, host: &Vm, guest: &str, image: &str) -> anyhow::Result<()> {
+/// The same with its disk at `image`, and with the XML of further devices.
+pub(crate) fn start_with_devices(
+    rig: &Rig,
+    host: &Vm,
+    guest: &str,
+    image: &str,
+    devices: &str,
+) -> anyhow::Result<()> {
     fs::write(host.own().join("sector"), boot_sector(&rig.common.dir)?)?;
     let domain = DOMAIN
         .replace(&self::image("NAME"), image)
         .replace("NAME", guest)
+        .replace("</devices>", &format!("{devices}</devices>"))
         .replace("TYPE", &domain_type(host)?);
     fs::write(host.own().join("guest.xml"), domain)?;
     host.sh(&format!(
@@ -182,7 +189,7 @@ pub(crate) fn migrate(rig: &Rig) -> anyhow::Result<()> {
 pub(crate) fn join_cluster(rig: &Rig) -> anyhow::Result<()> {
     let first = &rig.nodes[0];
     // Its disk comes to the volume while it runs.
-    start_from(rig, first, WEB, "/var/lib/libvirt/images/web1.img")?;
+    start_with_devices(rig, first, WEB, "/var/lib/libvirt/images/web1.img", "")?;
     type_page(rig, &page::steps(include_str!("../../docs/existing-images.md")))?;
     let mut sectors = written(&rig.nodes[0], &image(WEB), 0)?;
     first.sh("csvctl vm import web1")?;

@@ -2,6 +2,7 @@
 
 mod application;
 mod balancer;
+mod bridge;
 pub mod csv;
 mod daemon;
 pub mod devices;
@@ -39,6 +40,14 @@ use std::path::Path;
 use std::time::Duration;
 
 pub use launch::{LAUNCH, launch};
+
+/// `None` if the file is missing.
+fn if_exists<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
 
 /// Types that are always there.
 #[must_use]

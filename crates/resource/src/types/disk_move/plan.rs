@@ -10,6 +10,7 @@
 //!
 //! A move is revoked by deleting its ticket. The volume executes either that or the rename, so a late commit cannot succeed.
 
+use crate::types::if_exists;
 use crate::types::vm::stable_hash;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, Metadata};
@@ -48,13 +49,6 @@ pub enum Outcome {
     Revoked,
     /// The source was deleted or replaced by something else than this move. No image may be deleted.
     Unknown,
-}
-
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn unless_exists(result: io::Result<()>) -> io::Result<()> {

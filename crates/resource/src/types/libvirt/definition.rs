@@ -2,6 +2,7 @@
 //! run the domain; the rest is libvirt's.
 
 use super::tpm::xml::Tpm;
+use super::vlan::{self, Link};
 use roxmltree::{Document, Node};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -34,6 +35,8 @@ pub struct Definition {
     pub disks: Vec<PathBuf>,
     /// Its emulated TPM.
     pub tpm: Tpm,
+    /// What its network cards with a VLAN tag are connected to.
+    pub(super) tagged_links: Vec<Link>,
 }
 
 impl Definition {
@@ -75,7 +78,16 @@ impl Definition {
         let memory =
             memory.and_then(|node| bytes(node.text()?, unit)).ok_or("its <memory> is not a valid size")?;
         let cpus = word("vcpu").and_then(|count| count.parse().ok()).unwrap_or(1);
-        Ok(Definition { name: name.to_owned(), uuid, memory_mib: memory >> 20, cpus, disks, tpm })
+        let tagged_links = vlan::tagged_links(text)?;
+        Ok(Definition {
+            name: name.to_owned(),
+            uuid,
+            memory_mib: memory >> 20,
+            cpus,
+            disks,
+            tpm,
+            tagged_links,
+        })
     }
 }
 
@@ -236,6 +248,7 @@ mod tests {
         let os = "<nvram>/ClusterStorage/V/web1.nvram</nvram>";
         let text = domain(os, &(disk("/ClusterStorage/V/web1.img", "") + cd));
         let expected = Definition {
+            tagged_links: Vec::new(),
             name: "web1".into(),
             uuid: "5f1cda2c-0000-4000-8000-00000000000a".into(),
             memory_mib: 2048,

@@ -279,6 +279,7 @@ impl Domain {
         let settle = move || super::mirror::settle_moves(&path);
         self.settings.definition = self.hanging.long(&self.context, "checking the domain's disks", settle)?;
         let definition = self.definition()?;
+        self.check_links(&definition.tagged_links)?;
         let (path, disks) = (self.settings.definition.clone(), definition.disks.clone());
         let check = move || Ok(live::check_current(&path, &disks));
         self.hanging.long(&self.context, "checking the domain's disks", check)?.map_err(Failure::Config)?;

@@ -40,7 +40,7 @@ impl Domain {
     }
 
     /// The same, with a device's XML in a file.
-    fn command_with(&self, verb: &str, element: &str) -> Result<(), Failure> {
+    pub(super) fn command_with(&self, verb: &str, element: &str) -> Result<(), Failure> {
         let file = self.context.node().run_dir.join(format!("device-{}.xml", self.here()?.uuid));
         definition::write(&file, element)
             .map_err(|error| Failure::new(format!("{}: {error}", file.display())))?;
@@ -55,17 +55,24 @@ impl Domain {
         let (path, mount_dir) = (self.settings.definition.clone(), self.context.node().mount_dir.clone());
         let edit = |is_stored: bool| {
             let (path, mount_dir, change) = (path.clone(), mount_dir.clone(), change.clone());
-            move || definition::edit(&path, &mount_dir, is_stored, |text| xml::changed(text, &change))
+            move || {
+                let mut stored = String::new();
+                definition::edit(&path, &mount_dir, is_stored, |text| {
+                    text.clone_into(&mut stored);
+                    xml::changed(text, &change)
+                })?;
+                Ok(stored)
+            }
         };
-        self.hanging.long(&self.context, "checking the domain's definition", edit(false))?;
-        let pending = self.apply(&change)?;
+        let stored = self.hanging.long(&self.context, "checking the domain's definition", edit(false))?;
+        let pending = self.apply(&change, &stored)?;
         self.follow_disks()?;
         self.hanging.long(&self.context, "updating the domain's definition", edit(true))?;
         Ok(devices::reply(pending))
     }
 
     /// Returns why the running guest cannot get the change.
-    fn apply(&self, change: &Change) -> Result<Option<&'static str>, Failure> {
+    fn apply(&self, change: &Change, stored: &str) -> Result<Option<&'static str>, Failure> {
         match change {
             Change::AddDisk { disk, path, .. }
                 if self.live_disk(disk)?.is_some_and(|live| live.path.as_deref() == path.to_str()) => {}
@@ -100,11 +107,10 @@ impl Domain {
                 self.command("blkdeviotune", &Vec::from_iter(options))?;
             }
             Change::Nic { nic, vlan, model } => {
-                if vlan.is_some() {
-                    let tagged = Change::Nic { nic: nic.clone(), vlan: *vlan, model: None };
-                    let element =
-                        xml::changed(&self.live_xml()?, &tagged).and_then(|text| xml::interface(&text, nic));
-                    self.command_with("update-device", &element.map_err(Failure::Config)?)?;
+                if let Some(vlan) = vlan
+                    && !self.set_live_tag(stored, nic, *vlan)?
+                {
+                    return Ok(Some("the running guest has no network card with that MAC address"));
                 }
                 return Ok(model.as_ref().map(|_| "a running guest keeps the model of its network card"));
             }

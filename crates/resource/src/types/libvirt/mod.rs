@@ -56,6 +56,7 @@ mod stats;
 mod tests;
 mod tpm;
 mod virsh;
+mod vlan;
 mod xml;
 
 use super::settings::{Properties, flag, number, optional, path, required, text, words};

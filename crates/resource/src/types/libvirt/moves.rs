@@ -59,6 +59,7 @@ impl Domain {
         // Of an earlier attempt.
         self.terminate()?;
         let definition = self.definition()?;
+        self.check_links(&definition.tagged_links)?;
         self.tpm.clear(&definition, &self.settings.definition)?;
         self.put_aside(&definition)?;
         self.expect(&definition, Phase::Incoming)?;

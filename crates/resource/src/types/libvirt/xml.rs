@@ -56,7 +56,7 @@ fn of_kind<'a, 'input>(
     devices.filter(move |node| node.has_tag_name(tag))
 }
 
-fn attribute<'a>(node: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
+pub(super) fn attribute<'a>(node: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
     child(node, element)?.attribute(name)
 }
 
@@ -229,6 +229,13 @@ pub fn changed(text: &str, change: &Change) -> Result<String, String> {
             edits.set(disk, &["iotune"], &limits(disk, *iops, *mibps));
         }
         Change::Nic { nic, vlan, model } => {
+            let card = nic_named(&document, nic)?;
+            let kind = card.attribute("type").unwrap_or_default();
+            if limit_after(None, *vlan).is_some() && !["bridge", "network"].contains(&kind) {
+                return Err(format!(
+                    "{nic} has the type {kind:?}, so it cannot have a VLAN tag; connect it to a bridge"
+                ));
+            }
             let (mut replaced, mut content) = (Vec::new(), String::new());
             replaced.extend(vlan.map(|_| "vlan"));
             content.extend(limit_after(None, *vlan).map(|id| format!("<vlan><tag id='{id}'/></vlan>")));
@@ -237,7 +244,7 @@ pub fn changed(text: &str, change: &Change) -> Result<String, String> {
                 replaced.extend(["model"].into_iter().chain((model != NIC_MODELS[0]).then_some("driver")));
                 content += &format!("<model type='{}'/>", escaped(model));
             }
-            edits.set(nic_named(&document, nic)?, &replaced, &content);
+            edits.set(card, &replaced, &content);
         }
         Change::Size { memory_mib, cpus } => resize(&mut edits, document.root_element(), *memory_mib, *cpus)?,
     }

@@ -7,6 +7,7 @@
 use super::disk::split_commas;
 use super::stable;
 use crate::api::{Context, Failure};
+use crate::types::bridge;
 use crate::types::devices::{NIC_MODELS, VLAN_MAX};
 use crate::types::run::Program;
 use nix::libc;
@@ -136,20 +137,14 @@ pub(crate) fn open_tap(name: &str) -> Result<OwnedFd, Failure> {
 
 /// Puts a tap on its bridge and into its VLAN, and then up, so that no frame reaches another VLAN.
 pub(crate) fn attach(context: &Context, Tap { name: tap, bridge, vlan, .. }: &Tap) -> Result<(), Failure> {
-    let settings = std::path::Path::new("/sys/class/net").join(bridge).join("bridge");
-    if !settings.exists() {
+    if !bridge::exists(bridge) {
         return Err(Failure::NotHere(format!(
             "this node has no bridge \"{bridge}\" for the virtual machine's network card; create it (ip \
              link add {bridge} type bridge) or specify another"
         )));
     }
-    let setting =
-        |name: &str| std::fs::read_to_string(settings.join(name)).unwrap_or_default().trim().to_owned();
-    if vlan.is_some() && setting("vlan_filtering") != "1" {
-        return Err(Failure::NotHere(format!(
-            "the bridge {bridge} on this node ignores VLANs, so the guest would be in the wrong network; make it \
-             VLAN-aware (ip link set {bridge} type bridge vlan_filtering 1), or remove vlan from the network card"
-        )));
+    if vlan.is_some() {
+        bridge::check_vlan_filtering(bridge)?;
     }
     let what = format!("the network card could not be added to the bridge {bridge}");
     let run = |program, args: &[&str]| {
@@ -162,7 +157,7 @@ pub(crate) fn attach(context: &Context, Tap { name: tap, bridge, vlan, .. }: &Ta
     run("ip", &["link", "set", "dev", tap, "down", "nomaster"])?;
     run("ip", &["link", "set", "dev", tap, "master", bridge])?;
     if let Some(vlan) = vlan {
-        let default = setting("default_pvid");
+        let default = bridge::setting(bridge, "default_pvid");
         if default != "0" {
             run("bridge", &["vlan", "del", "dev", tap, "vid", &default])?;
         }

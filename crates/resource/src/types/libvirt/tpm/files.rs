@@ -1,5 +1,6 @@
 //! The two copies of a TPM's state: swtpm's working copy on this node, and the state file on a volume.
 
+use crate::types::if_exists;
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -20,13 +21,6 @@ fn suffixed(path: &Path, suffix: &str) -> PathBuf {
     path
 }
 
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
-    }
-}
-
 /// `None` if the file is missing or empty. Links are not followed, because swtpm's user owns the directory of the working copy.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, String> {
     let read = || {
@@ -36,7 +30,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, String> {
         file.read_to_end(&mut state)?;
         if file.limit() == 0 { Err(ErrorKind::FileTooLarge.into()) } else { Ok(state) }
     };
-    let state = unless_missing(read())
+    let state = if_exists(read())
         .map_err(|error| format!("cannot read the TPM state {}: {error}", path.display()))?;
     Ok(state.filter(|state| !state.is_empty()))
 }
@@ -72,7 +66,7 @@ impl WorkingCopy {
     }
 
     pub(super) fn remove(&self) -> Result<(), String> {
-        let removed = unless_missing(fs::remove_dir_all(&self.0));
+        let removed = if_exists(fs::remove_dir_all(&self.0));
         removed
             .map(drop)
             .map_err(|error| format!("cannot remove the TPM state {}: {error}", self.0.display()))
@@ -106,7 +100,7 @@ pub(super) struct StateFile(PathBuf);
 
 impl StateFile {
     pub(super) fn at(path: &Path) -> Result<StateFile, String> {
-        let real = unless_missing(path.canonicalize())
+        let real = if_exists(path.canonicalize())
             .map_err(|error| format!("cannot access the TPM state {}: {error}", path.display()))?;
         Ok(StateFile(real.unwrap_or_else(|| path.to_owned())))
     }
@@ -128,7 +122,7 @@ impl StateFile {
                 let id =
                     path.as_os_str().as_encoded_bytes().strip_prefix(prefix.as_os_str().as_encoded_bytes());
                 if id.is_some_and(|id| Uuid::try_parse_ascii(id).is_ok()) {
-                    unless_missing(fs::remove_file(path))?;
+                    if_exists(fs::remove_file(path))?;
                 }
             }
             Ok(())
