@@ -156,6 +156,11 @@ impl<'a> Guest<'a> {
         })
     }
 
+    /// Only for a note. A stopped VM must stay editable while its volume is unavailable, so an error counts as false.
+    fn is_saved(&self) -> bool {
+        in_helper(self.node, "", self.operation(DiskStep::IsSaved), LIST_LIMIT_S).unwrap_or(false)
+    }
+
     /// Sets the properties that differ in `after`.
     fn store(&self, after: &BTreeMap<String, String>) -> Result<bool> {
         let before = &self.vm.properties;
@@ -183,6 +188,9 @@ impl<'a> Guest<'a> {
         let reply = match self.is_running()? {
             true => self.control(devices::CHANGE.0, change)?,
             false if after.is_none() => self.on_volumes(DiskStep::Edit(change.clone()))?,
+            false if self.is_saved() => {
+                json!({ "pending": "the VM resumes with the devices that it was saved with" })
+            }
             false => Value::Null,
         };
         let repeat = |problem| Problem {

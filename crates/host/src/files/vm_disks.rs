@@ -40,6 +40,8 @@ pub struct DiskJob {
 pub enum DiskStep {
     /// `Devices`, from the definition of a libvirt guest.
     List,
+    /// `bool`: whether a built-in VM has a saved state.
+    IsSaved,
     /// `()`. Edits the definition of a stopped libvirt guest.
     Edit(Change),
     /// `()`. Checks an image before the VM gets it.
@@ -76,6 +78,7 @@ pub(super) fn run(
     let work = Work { vm: &job.vm, others: &job.others, mount_dir, locator };
     match &job.step {
         DiskStep::List => return Ok(json!(work.list()?)),
+        DiskStep::IsSaved => return Ok(json!(work.check_not_saved().is_err())),
         DiskStep::Edit(change) => work.edit(|text| libvirt::changed(text, change))?,
         DiskStep::Check { path, readonly } => work.check(path, *readonly)?,
         DiskStep::Grow { disk, size_bytes } => work.grow(disk, *size_bytes)?,
