@@ -40,6 +40,7 @@ export function DiskActions({ vm, disk, sizeBytes, unavailable }: Props): ReactN
         <DialogAction
           verb="Move"
           {...common}
+          unavailable={unavailable || (disk.readonly && "Read-only images cannot be moved.")}
           dialog={(opened) => (
             <MoveDisks
               {...opened}
