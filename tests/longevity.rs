@@ -42,6 +42,7 @@ fn daily_operations() -> anyhow::Result<()> {
         &["add-shared-disk", "remove-vm", "eject-cd", "add-disk", "insert-cd", "limit-disk", "set-vm"][..],
         &["snapshot-vm", "move-disk", "resize-disk", "migrate-live", "eject-cd", "change-paused-vm"],
         &["save-vm", "move-disk", "resize-disk", "start-vm", "remove-disk", "edit-disk", "move-disk"],
+        &["resize-disk"],
         &["restore-vm", "move-disk", "shrink-disk", "start-vm", "move-disk-onto-file", "move-disk-in-place"],
         &["rolling-update"],
     ];

@@ -25,6 +25,7 @@ enum Refusal {
     Saved,
     Paused,
     PendingEdit,
+    Replaced,
     Shrinking,
     TargetExists,
     Shared,
@@ -38,6 +39,7 @@ impl Refusal {
             Refusal::Saved => "has a saved state",
             Refusal::Paused => "the guest is paused",
             Refusal::PendingEdit => "the guest does not run on",
+            Refusal::Replaced => "still runs with",
             Refusal::Shrinking => "shrinking it would destroy data",
             Refusal::TargetExists => "already exists",
             Refusal::Shared => "is also used by",
@@ -98,6 +100,10 @@ fn refusal_if_saved(vm: &Vm) -> Option<Refusal> {
     (vm.power == Power::Saved).then_some(Refusal::Saved)
 }
 
+fn refusal_of_resize(vm: &Vm) -> Option<Refusal> {
+    refusal_if_saved(vm).or(has_pending_disk(vm).then_some(Refusal::Replaced))
+}
+
 /// The change is pending until the next boot, also for a saved VM.
 pub(super) fn set(world: &mut World<'_>) -> Result<()> {
     let (index, _) = pick_vm(world, &ANY)?;
@@ -108,12 +114,12 @@ pub(super) fn set(world: &mut World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Grows the configured image, which is not the guest's after an edit. At the largest size it changes nothing.
+/// Grows the boot disk. At the largest size it changes nothing.
 pub(super) fn resize_disk(world: &mut World<'_>) -> Result<()> {
     let (index, _) = pick_vm(world, &ANY)?;
     let prefers_increase = world.pick(&[false, true])?;
     let vm = &world.model.vms[index];
-    let (side, refusal) = (vm.configured.side, refusal_if_saved(vm));
+    let (side, refusal) = (vm.configured.side, refusal_of_resize(vm));
     let old_bytes = vm.images[side].size_bytes;
     let new_bytes = IMAGE_BYTES_MAX.min(old_bytes + GROWTH_BYTES);
     let may_increase = vm.power == Power::Running && !has_pending_disk(vm) && new_bytes > old_bytes;
@@ -133,7 +139,7 @@ pub(super) fn shrink_disk(world: &mut World<'_>) -> Result<()> {
     let (index, _) = pick_vm(world, &ANY)?;
     let vm = &world.model.vms[index];
     let size = format!("{}M", (vm.images[vm.configured.side].size_bytes >> 20) - 1);
-    let refusal = refusal_if_saved(vm).or(Some(Refusal::Shrinking));
+    let refusal = refusal_of_resize(vm).or(Some(Refusal::Shrinking));
     command(world, index, "resize-disk", &[BOOT_DISK, &size], refusal)
 }
 
@@ -299,7 +305,7 @@ pub(super) fn change_paused_vm(world: &mut World<'_>) -> Result<()> {
         vec!["vm", "move-disk", &name, BOOT_DISK, "--to", &directory],
         vec!["vm", "limit-disk", &name, BOOT_DISK, "--iops", "300"],
     ];
-    // An image that the guest does not have open would grow.
+    // A pending edit is refused first.
     if !has_pending_disk(&world.model.vms[index]) {
         commands.push(vec!["vm", "resize-disk", &name, BOOT_DISK, &size]);
     }
