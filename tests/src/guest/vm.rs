@@ -31,7 +31,7 @@ const EMULATED: &str = "norandmaps mitigations=off init_on_alloc=0";
 /// x86-64-v2 with AMD-V for nested guests. It lacks what is slow to emulate: AVX, XSAVE, SMAP and fast string operations.
 const HOST_CPU: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq,+rdrand,+arat,+npt,+vgif";
 
-/// The CPU model of real hosts and their arrays.
+/// The CPU model of the nodes and their arrays.
 pub(super) fn host_cpu() -> String {
     std::env::var("CSV_TEST_HOST_CPU").unwrap_or_else(|_| HOST_CPU.to_owned())
 }
@@ -241,7 +241,7 @@ impl Vm {
             self.role.word(),
             common.kernel_args
         );
-        let cpu = if common.hosts.is_some() { host_cpu() } else { "max,la57=off".to_owned() };
+        let cpu = host_cpu();
         let mut args: Vec<String> = ["qemu-system-x86_64", "-accel", accel]
             .into_iter()
             .chain(["-cpu", &cpu, "-smp", "1", "-m", memory, "-nodefaults", "-display", "none"])
