@@ -274,7 +274,7 @@ test-services: test-build
 	$(SUDO) scripts/run-in-guest.sh tests/subvolume-quotas.sh $(CURDIR)/target/debug/csvctl
 
 test-disk-moves: test-build
-	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 vm_disks::
+	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 vm_disks:: libvirt::
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Fails where it cannot run.
 test-vm: build

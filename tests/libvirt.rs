@@ -7,6 +7,7 @@
 use anyhow::{Context as _, ensure};
 use csv_cluster::db::{GroupState, MoveKind};
 use csv_tests::groups::Groups;
+use csv_tests::interrupted_move::{Disk, Fault, STEPS};
 use csv_tests::lab::{Lab, MOUNT};
 use csv_tests::libvirt::{START, start_libvirt};
 use csv_tests::membership::start_csvd;
@@ -205,19 +206,55 @@ fn is_restored_and_cloned(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     lab.sh("n1", &script).map(drop)
 }
 
-#[test]
-fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
-    let guest = Guest::make()?;
+/// A lab whose cluster has imported the running guest on n1.
+fn imported(guest: &Guest) -> anyhow::Result<(Lab, Machine)> {
     let args = ["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"];
-    let lab = Lab::up_with("libvirt", "xfs", &[&args[..], &SECOND_LUN].concat())?;
+    let lab = Lab::up_with_env(
+        "libvirt",
+        "xfs",
+        &[&args[..], &SECOND_LUN].concat(),
+        &[("CSV_RHS_TEST_TYPES", "1")],
+    )?;
     vm_disks::add_second_volume(&lab)?;
     NODES.iter().try_for_each(|node| start_libvirt(&lab, node))?;
-    let machine = Machine::make(&lab, &guest, "n1", NAME)?;
+    let machine = Machine::make(&lab, guest, "n1", NAME)?;
     define(&lab, &machine)?;
     machine.console.wait_boot(1, BOOT)?;
 
     lab.ctl("n1", &["vm", "import", NAME])?;
     Groups::of(&lab, "n1").set(NAME, "migration_uri", Some("qemu+tcp://ADDRESS/system"))?;
+    Ok((lab, machine))
+}
+
+#[test]
+#[ignore = "takes ten minutes: make test-disk-moves"]
+fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
+    let (lab, machine) = imported(&Guest::make()?)?;
+    let script = format!(
+        "csvctl cluster settings balance off; csvctl group set {NAME} --failover-threshold 100
+         csvctl resource set {NAME} --restart-threshold 100"
+    );
+    lab.sh("n1", &script)?;
+    let disk = Disk { lab: &lab, vm: NAME, name: "vda", uses_libvirt: true };
+    for fault in [Fault::Libvirtd, Fault::Process, Fault::Qemu, Fault::PowerCut] {
+        // The other steps do not depend on the type of the VM.
+        for step in &STEPS[2..9] {
+            disk.interrupt_move(step, fault)?;
+            machine.console.wait_more(3, BOOT)?;
+            is_only_on(&lab, &Groups::of(&lab, "n1").owner(NAME)?)?;
+        }
+    }
+    let boots = machine.console.last().map_or(0, |seen| seen.line.boot);
+    machine.console.check(boots)?;
+    lab.sh("n1", &format!("csvctl vm move-disk {NAME} vda --to Volume1; csvctl vm stop {NAME}"))?;
+    let synced = machine.check_durable(&machine.journal(&lab, "n1")?)?;
+    println!("all {synced} synced lines of {boots} boots are in the journal");
+    lab.finish()
+}
+
+#[test]
+fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
+    let (lab, machine) = imported(&Guest::make()?)?;
     is_only_on(&lab, "n1")?;
     ensure!(
         lab.sh("n1", "virsh list --all --persistent --name")?.trim().is_empty(),

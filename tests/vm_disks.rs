@@ -3,9 +3,9 @@
 use anyhow::{Context as _, ensure};
 use csv_admin::model::VmStats;
 use csv_tests::groups::Groups;
+use csv_tests::interrupted_move::{Disk, Fault, STEPS};
 use csv_tests::lab::{Lab, MOUNT};
-use csv_tests::membership::{kill_csvd, start_csvd};
-use csv_tests::vm_disks::{self, SECOND, SECOND_LUN, files, guest_sees, refused, reports, settled_image};
+use csv_tests::vm_disks::{self, SECOND, SECOND_LUN, files, guest_sees, refused, reports};
 use csv_tests::vmguest::{Guest, Machine};
 use csv_tests::{latency, wait};
 use serde_json::{Value, json};
@@ -14,21 +14,6 @@ use std::time::{Duration, Instant};
 const DEADLINE: Duration = Duration::from_secs(180);
 const VM: &str = "a";
 const IOPS: f64 = 200.0;
-/// The steps of a move, and whether the move is committed when it is interrupted there by a power cut.
-const STEPS: [(&str, bool); 10] = [
-    ("recorded", false),
-    ("prepared", false),
-    ("copying", false),
-    ("ready", false),
-    ("paused", false),
-    ("pivoted", false),
-    ("committed", true),
-    ("switched", true),
-    ("configured", true),
-    ("cleaned", true),
-];
-/// Those that run in the resource host.
-const HOST_STEPS: [&str; 3] = ["paused", "pivoted", "committed"];
 
 struct Rig {
     machine: Machine,
@@ -75,58 +60,21 @@ impl Rig {
         self.machine.console.wait_more(2, DEADLINE)
     }
 
-    fn other_volume(&self) -> anyhow::Result<&'static str> {
-        Ok(if settled_image(&self.lab, "n1", VM)?.starts_with(SECOND) { "Volume1" } else { "Volume2" })
+    fn disk(&self) -> Disk<'_> {
+        Disk { lab: &self.lab, vm: VM, name: "disk", uses_libvirt: false }
     }
 
     /// Moves the first disk while nothing fails.
     fn move_disk(&self) -> anyhow::Result<()> {
-        let moved = self.ctl(&format!("vm move-disk {VM} disk --to {}", self.other_volume()?))?;
+        let moved = self.ctl(&format!("vm move-disk {VM} disk --to {}", self.disk().other_volume()?))?;
         let pause_ms = moved["pause_ms"].as_f64().with_context(|| moved.to_string())?;
         println!("the guest was paused for {pause_ms} ms");
         latency::record("disk-move-pause", Duration::from_secs_f64(pause_ms / 1000.0))?;
         self.machine.console.wait_more(2, DEADLINE)
     }
 
-    /// Interrupts a move at a step. The VM's node also drives the move, and loses power, or the process that runs the step.
-    fn interrupt(&self, (step, is_committed): (&str, bool), cuts_power: bool) -> anyhow::Result<()> {
-        let (lab, node, to) = (&self.lab, &self.owner()?, self.other_volume()?);
-        let others =
-            |files: Vec<String>| Vec::from_iter(files.into_iter().filter(|file| !file.ends_with("/a.img")));
-        let before = others(files(lab, node)?);
-        let script = format!(
-            "touch /run/csv/hold-{step}; csvctl vm move-disk {VM} disk --to {to} --no-wait
-             until test -e /run/csv/held-{step}; do sleep 0.05; done"
-        );
-        lab.sh(node, &script)?;
-        let release = format!("rm -f /run/csv/hold-{step} /run/csv/held-{step}");
-        let is_in_host = HOST_STEPS.contains(&step);
-        if cuts_power {
-            lab.lab("crash", &[node])?;
-            let survivor = if node == "n1" { "n2" } else { "n1" };
-            settled_image(lab, survivor, VM)?;
-            lab.lab("restart", &[node])?;
-            lab.sh(node, &format!("{release}; csvctl volume wait"))?;
-        } else if is_in_host {
-            lab.sh(node, &format!("pkill -STOP -x csv-rhs; {release}; pkill -KILL -x csv-rhs"))?;
-        } else {
-            kill_csvd(lab, node)?;
-            lab.sh(node, &release)?;
-            start_csvd(lab, node)?;
-        }
-        let image = settled_image(lab, "n1", VM)?;
-        println!("interrupted at {step} (power cut: {cuts_power}); the disk is {image}");
-        // The next resource host may complete a switch that has begun.
-        ensure!(
-            image.contains(to) == is_committed || step == "pivoted" && !cuts_power,
-            "after {step}, the disk is {image}"
-        );
-        let after = files(lab, "n1")?;
-        ensure!(
-            after.contains(&image) && after.len() == before.len() + 1 && others(after.clone()) == before,
-            "left: {after:?}"
-        );
-        Groups::of(lab, "n1").wait_online(VM, DEADLINE)?;
+    fn interrupt(&self, step: &str, fault: Fault) -> anyhow::Result<()> {
+        self.disk().interrupt_move(step, fault)?;
         self.machine.console.wait_more(3, DEADLINE)
     }
 
@@ -265,8 +213,11 @@ fn disks_change_and_move_under_a_guest() -> anyhow::Result<()> {
     a_volume_is_evacuated(&rig)?;
     rig.move_disk()?;
     rig.migrate()?;
-    rig.interrupt(STEPS[7], false)?;
+    rig.interrupt("switched", Fault::Process)?;
     rig.machine.console.check(1)?;
+    rig.ctl(&format!("vm stop {VM} --save"))?;
+    ensure!(rig.ctl(&format!("vm limit-disk {VM} disk --iops 5000"))?["pending"] == true);
+    rig.ctl(&format!("vm start {VM}"))?;
     rig.ctl(&format!("vm set {VM} --memory 160 --nic-model e1000"))?;
     rig.ctl(&format!("vm reboot {VM}"))?;
     ensure!(rig.ctl(&format!("vm show {VM}"))?["guest"]["properties"]["nic"] == "user,model=e1000");
@@ -293,10 +244,8 @@ fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
     }
     verifies_again()?;
     rig.machine.console.check(1)?;
-    for cuts_power in [false, true] {
-        STEPS
-            .into_iter()
-            .try_for_each(|step| rig.interrupt(step, cuts_power).and_then(|()| verifies_again()))?;
+    for fault in [Fault::Process, Fault::PowerCut, Fault::Qemu] {
+        STEPS.into_iter().try_for_each(|step| rig.interrupt(step, fault).and_then(|()| verifies_again()))?;
     }
     println!("fio has verified its file {} times", verified()?);
     rig.check_journal()?;

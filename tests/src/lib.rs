@@ -24,6 +24,7 @@ pub mod fio;
 pub mod fsck;
 pub mod groups;
 pub mod guest;
+pub mod interrupted_move;
 pub mod lab;
 pub mod latency;
 pub mod libvirt;
