@@ -84,7 +84,7 @@ fn kill_all(namespaces: &[String]) -> anyhow::Result<()> {
         members(&inodes).iter().flat_map(|pid| fuse::connections(pid.as_raw_nonzero().get())).collect();
     connections.sort_unstable();
     connections.dedup();
-    let gone = wait_until(KILL_LIMIT, || {
+    let kill = || {
         let members = members(&inodes);
         // The first processes of the nodes last: what ends together with its mount namespace may hang
         // (decision 041).
@@ -98,9 +98,11 @@ fn kill_all(namespaces: &[String]) -> anyhow::Result<()> {
             }
         }
         members.is_empty()
-    });
+    };
+    let gone = wait_until(KILL_LIMIT, kill);
     fuse::abort(&connections);
-    if !gone {
+    // The abort releases processes that waited for a volume, and only then is it the turn of the first ones.
+    if !gone && !wait_until(KILL_LIMIT, kill) {
         let pids: Vec<String> = members(&inodes).iter().map(|pid| pid.as_raw_nonzero().to_string()).collect();
         bail!("cannot kill processes {}; they are blocked in the kernel", pids.join(", "));
     }
