@@ -170,7 +170,9 @@ fn disks_change_and_move(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     );
     lab.sh("n1", &script)?;
     guest_sees(machine, "vda=48 vdb=16 cds=0")?;
-    refused(lab, "n1", "volume evacuate Volume1 --to Volume2", "cd.iso")?;
+    vm_disks::with_all_precautions(lab, || {
+        refused(lab, "n1", "volume evacuate Volume1 --to Volume2", "cd.iso")
+    })?;
     let script = format!(
         "test ! -e {image}; csvctl vm move {NAME} --to n2 --live; csvctl vm move {NAME} --to n1 --live
          virsh blkdeviotune {NAME} vdb | grep 'total_iops_sec *: 200'; virsh domblklist {NAME} | grep cd.iso
@@ -238,7 +240,7 @@ fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
     let disk = Disk { lab: &lab, vm: NAME, name: "vda", uses_libvirt: true };
     for fault in [Fault::Libvirtd, Fault::Process, Fault::Qemu, Fault::PowerCut] {
         // The other steps do not depend on the type of the VM.
-        for step in &STEPS[2..9] {
+        for step in &STEPS[2..10] {
             disk.interrupt_move(step, fault)?;
             machine.console.wait_more(3, BOOT)?;
             is_only_on(&lab, &Groups::of(&lab, "n1").owner(NAME)?)?;

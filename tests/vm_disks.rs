@@ -210,7 +210,7 @@ fn disks_change_and_move_under_a_guest() -> anyhow::Result<()> {
     let rig = Rig::up(&Guest::make()?, 128, &["--nodes", "2", "--witness"])?;
     devices_change_under_the_guest(&rig)?;
     a_move_can_be_cancelled(&rig)?;
-    a_volume_is_evacuated(&rig)?;
+    vm_disks::with_all_precautions(&rig.lab, || a_volume_is_evacuated(&rig))?;
     rig.move_disk()?;
     rig.migrate()?;
     rig.interrupt("switched", Fault::Process)?;
@@ -242,6 +242,8 @@ fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
     for _ in 0..20 {
         rig.move_disk()?;
     }
+    println!("with a background copy:");
+    vm_disks::with_all_precautions(&rig.lab, || (0..6).try_for_each(|_| rig.move_disk()))?;
     verifies_again()?;
     rig.machine.console.check(1)?;
     for fault in [Fault::Process, Fault::PowerCut, Fault::Qemu] {

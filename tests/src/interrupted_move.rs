@@ -10,9 +10,10 @@ use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(180);
 /// The steps of a move, in their order.
-pub const STEPS: [&str; 10] = [
+pub const STEPS: [&str; 11] = [
     "recorded",
     "prepared",
+    "started",
     "copying",
     "ready",
     "paused",
@@ -23,7 +24,7 @@ pub const STEPS: [&str; 10] = [
     "cleaned",
 ];
 /// The steps that run in the resource host.
-const HOST_STEPS: [&str; 3] = ["paused", "pivoted", "committed"];
+const HOST_STEPS: [&str; 4] = ["started", "paused", "pivoted", "committed"];
 
 /// What happens on the VM's node, which also drives the move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -27,6 +27,17 @@ pub fn add_second_volume(lab: &Lab) -> anyhow::Result<()> {
     lab.nodes().iter().try_for_each(|node| lab.ctl(node, &["volume", "wait"]).map(drop))
 }
 
+/// Runs `work` while disk moves take the precautions for QEMU 10.1.0: a pause for the scan of a qcow2 image, and a background copy.
+///
+/// # Errors
+/// A node cannot be reached, or `work` fails.
+pub fn with_all_precautions(lab: &Lab, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let on_all = |script| lab.nodes().iter().try_for_each(|node| lab.sh(node, script).map(drop));
+    on_all(r#"echo '{"qemu": {"major": 10, "minor": 1, "micro": 0}}' >/run/csv/qemu-version"#)?;
+    work()?;
+    on_all("rm /run/csv/qemu-version")
+}
+
 /// What `csvctl vm disks` lists.
 ///
 /// # Errors

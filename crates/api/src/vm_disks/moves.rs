@@ -109,7 +109,7 @@ pub(crate) struct Moved {
     vm: String,
     disk: String,
     path: PathBuf,
-    /// How long the guest was paused; null if it is stopped.
+    /// The longer of the guest's two pauses; null if it is stopped.
     pause_ms: Option<f64>,
 }
 
@@ -259,7 +259,7 @@ fn mirror(
     show: impl Fn(u8) -> Result<()>,
 ) -> Result<Option<f64>> {
     let run_dir = &guest.node.config().run_dir;
-    guest.control(MOVE_DISK, Step::Start { plan: plan.clone(), mibps })?;
+    let started = guest.control(MOVE_DISK, Step::Start { plan: plan.clone(), mibps })?;
     reached(run_dir, "copying");
     loop {
         let reply = guest.control(MOVE_DISK, Step::Poll { id: plan.id.clone() })?;
@@ -274,7 +274,7 @@ fn mirror(
     reached(run_dir, "ready");
     let reply = guest.control(MOVE_DISK, Step::Switch { id: plan.id.clone() })?;
     reached(run_dir, "switched");
-    Ok(reply["pause_ms"].as_f64())
+    Ok([started, reply].iter().filter_map(|step| step["pause_ms"].as_f64()).reduce(f64::max))
 }
 
 fn unknown(Record { vm, plan, .. }: &Record) -> String {

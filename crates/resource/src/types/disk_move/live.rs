@@ -4,6 +4,7 @@
 //! equal during that pause, so a crash on either side of the commit loses nothing. The guest continues only when it is known that
 //! QEMU has the file that the next start would open.
 
+use super::defects::{self, CopyMode, Precautions};
 use super::plan::Plan;
 use super::reached;
 use crate::api::Failure;
@@ -22,7 +23,7 @@ pub(crate) const VERB: (&str, &str) =
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "step", rename_all = "kebab-case")]
 pub enum Step {
-    /// Begins to copy, at `mibps` MiB/s unless that is 0.
+    /// Begins to copy, at `mibps` MiB/s unless that is 0. Replies with `pause_ms`.
     Start { plan: Plan, mibps: u64 },
     /// Replies with [`Progress`].
     Poll { id: String },
@@ -47,6 +48,15 @@ pub(crate) struct Job {
     pub(crate) plan: Plan,
     /// Set when the switch begins: whether the guest is to be resumed after it.
     pub(crate) resumes: Option<bool>,
+    /// The guest may be paused for the start of the mirror.
+    #[serde(default)]
+    pub(crate) is_starting: bool,
+}
+
+impl Job {
+    fn new(plan: &Plan) -> Job {
+        Job { plan: plan.clone(), resumes: None, is_starting: false }
+    }
 }
 
 /// A step that blocks while a volume does.
@@ -62,8 +72,12 @@ pub(crate) trait Mirror {
     fn record(&mut self, job: Option<Job>) -> Result<(), Failure>;
     /// Runs `work` on the volumes, for a bounded time.
     fn on_volumes(&mut self, plan: &Plan, work: impl VolumeWork) -> Result<bool, Failure>;
-    /// Fails unless the guest runs on the plan's source.
-    fn start(&mut self, plan: &Plan, mibps: u64) -> Result<(), Failure>;
+    /// The reply of the guest's QEMU to `query-version`.
+    fn qemu_version(&mut self) -> Result<Value, Failure>;
+    /// Does what needs no pause. Fails unless the guest runs on the plan's source.
+    fn prepare(&mut self, plan: &Plan) -> Result<(), Failure>;
+    /// Starts the mirror. The guest is paused.
+    fn start(&mut self, plan: &Plan, mibps: u64, mode: CopyMode) -> Result<(), Failure>;
     /// Fails if the mirror has ended.
     fn progress(&mut self, plan: &Plan) -> Result<Progress, Failure>;
     fn is_running(&mut self) -> Result<bool, Failure>;
@@ -83,7 +97,7 @@ pub(crate) trait Mirror {
 /// Runs the verb.
 pub(crate) fn run(vm: &mut impl Mirror, arguments: &Value) -> Result<Value, Failure> {
     match crate::types::devices::arguments(VERB.0, arguments)? {
-        Step::Start { plan, mibps } => start(vm, plan, mibps).map(|()| json!({})),
+        Step::Start { plan, mibps } => start(vm, &plan, mibps),
         Step::Poll { id } => {
             job_of(vm, &id).and_then(|job| vm.progress(&job.plan)).map(|progress| json!(progress))
         }
@@ -108,7 +122,7 @@ pub(crate) fn refuse_during(vm: &impl Mirror, what: &str) -> Result<(), Failure>
 }
 
 fn job_of(vm: &impl Mirror, id: &str) -> Result<Job, Failure> {
-    let job = vm.job().filter(|job| job.plan.id == id);
+    let job = vm.job().filter(|job| job.plan.id == id && !job.is_starting);
     job.ok_or_else(|| Failure::new("the guest was stopped or restarted during the copy"))
 }
 
@@ -117,26 +131,53 @@ fn check_open(vm: &mut impl Mirror, plan: &Plan) -> Result<(), Failure> {
     is_open.then_some(()).ok_or_else(|| Failure::new("the move was revoked, or one of its files was removed"))
 }
 
-fn start(vm: &mut impl Mirror, plan: Plan, mibps: u64) -> Result<(), Failure> {
+fn pause_since(began: Instant) -> Value {
+    json!({ "pause_ms": (began.elapsed().as_secs_f64() * 1000.0).round() })
+}
+
+fn start(vm: &mut impl Mirror, plan: &Plan, mibps: u64) -> Result<Value, Failure> {
     refuse_during(vm, "move another file")?;
-    check_open(vm, &plan)?;
+    check_open(vm, plan)?;
     // A guest that was migrated while it was paused holds no locks on its images.
     if !vm.is_running()? {
         return Err(Failure::new("the guest is paused; resume it or stop it first"));
     }
-    vm.record(Some(Job { plan: plan.clone(), resumes: None }))?;
-    vm.start(&plan, mibps).inspect_err(|_| drop(settle(vm)))
+    vm.record(Some(Job::new(plan)))?;
+    start_mirror(vm, plan, mibps).inspect_err(|_| drop(settle(vm)))
 }
 
-/// If the source has lost writes, the copy has the old data too, but a flush of the copy would succeed. A loss after this check
-/// does not matter, because a complete mirror reads the source no more.
-fn check_source(vm: &mut impl Mirror, plan: &Plan) -> Result<(), Failure> {
+/// See [`defects`] for the pause.
+fn start_mirror(vm: &mut impl Mirror, plan: &Plan, mibps: u64) -> Result<Value, Failure> {
+    vm.prepare(plan)?;
+    let Precautions { pauses_for_scan, mode } = Precautions::of(vm)?;
+    // QEMU's pause flushes the image too, but does not report a failure.
+    check_source(vm, plan)?;
+    vm.record(Some(Job { is_starting: true, ..Job::new(plan) }))?;
+    let began = Instant::now();
+    vm.set_paused(true)?;
+    vm.start(plan, mibps, mode)?;
+    reached(vm.run_dir(), "started");
+    if pauses_for_scan && plan.is_qcow2 {
+        defects::await_scan(vm, plan)?;
+    }
+    vm.set_paused(false)?;
+    let pause = pause_since(began);
+    vm.record(Some(Job::new(plan))).map(|()| pause)
+}
+
+/// If the source has lost writes, the copy has the old data too, but a flush of the copy would succeed.
+fn check_intact(vm: &mut impl Mirror, plan: &Plan) -> Result<(), Failure> {
     let mount_dir = vm.mount_dir().to_owned();
     if !vm.on_volumes(plan, move |plan: &Plan| lost_writes::is_intact(&mount_dir, &plan.source))? {
         return Err(Failure::new(
             "the image may have lost writes of the guest (see `csvctl events`); restart the VM and repeat the move",
         ));
     }
+    Ok(())
+}
+
+fn check_source(vm: &mut impl Mirror, plan: &Plan) -> Result<(), Failure> {
+    check_intact(vm, plan)?;
     // The pause may be for a failed flush of an attached disk, which only QEMU has seen so far.
     if !vm.is_running()? {
         return Err(Failure::new("the guest was paused during the copy; repeat the move when it runs"));
@@ -153,14 +194,15 @@ fn switch(vm: &mut impl Mirror, id: &str) -> Result<Value, Failure> {
     vm.on_volumes(&plan, |plan: &Plan| std::fs::File::open(&plan.target)?.sync_all().map(|()| true))?;
     check_open(vm, &plan)?;
     check_source(vm, &plan)?;
-    vm.record(Some(Job { plan: plan.clone(), resumes: Some(true) }))?;
+    vm.record(Some(Job { resumes: Some(true), ..Job::new(&plan) }))?;
     let began = Instant::now();
-    let pivoted =
-        vm.set_paused(true).inspect(|()| reached(vm.run_dir(), "paused")).and_then(|()| vm.pivot(&plan));
+    let paused = vm.set_paused(true).inspect(|()| reached(vm.run_dir(), "paused"));
+    // A background mirror has yet to read the guest's last writes from the source.
+    let pivoted = paused.and_then(|()| check_intact(vm, &plan)).and_then(|()| vm.pivot(&plan));
     reached(vm.run_dir(), "pivoted");
     let ended = conclude(vm);
-    let pause_ms = began.elapsed().as_secs_f64() * 1000.0;
-    ended.and_then(|()| close(vm)).and(pivoted).map(|()| json!({ "pause_ms": pause_ms.round() }))
+    let pause = pause_since(began);
+    ended.and_then(|()| close(vm)).and(pivoted).map(|()| pause)
 }
 
 /// Ends the move in progress, on the file that QEMU has. After an error the guest stays paused, and this must be repeated.
@@ -168,9 +210,9 @@ pub(crate) fn settle(vm: &mut impl Mirror) -> Result<(), Failure> {
     if vm.job().is_some() { conclude(vm).and_then(|()| close(vm)) } else { Ok(()) }
 }
 
-/// Whether a switch has begun and is not settled.
+/// Whether a switch, or the pause at the start, has begun and is not settled.
 pub(crate) fn is_switching(vm: &impl Mirror) -> bool {
-    vm.job().is_some_and(|job| job.resumes.is_some())
+    vm.job().is_some_and(|job| job.resumes.is_some() || job.is_starting)
 }
 
 /// Settles a switch that was interrupted. Until this has succeeded, the guest must not run.
@@ -180,6 +222,10 @@ pub(crate) fn settle_switch(vm: &mut impl Mirror) -> Result<(), Failure> {
 
 fn conclude(vm: &mut impl Mirror) -> Result<(), Failure> {
     let Some(job) = vm.job() else { return Ok(()) };
+    // Nothing can have pivoted, so the guest need not wait for a mirror whose target hangs.
+    if job.is_starting {
+        vm.set_paused(false)?;
+    }
     if vm.end_mirror(&job)? {
         if !vm.on_volumes(&job.plan, Plan::commit)? {
             let why = format!("the move of {} was revoked during its switch", job.plan.configured.display());
@@ -211,12 +257,16 @@ mod tests {
         mirror: Option<PathBuf>,
         is_paused: bool,
         written: u32,
+        /// Polls until the mirror has scanned the image. It misses earlier writes.
+        scan_left: u8,
+        has_missed_write: bool,
         calls_left: usize,
     }
 
     impl Guest {
         fn call(&mut self) -> Result<(), Failure> {
             if !self.is_paused {
+                self.has_missed_write |= self.mirror.is_some() && self.scan_left > 0;
                 self.written += 1;
                 for file in [&self.file].into_iter().chain(&self.mirror) {
                     std::fs::write(file, self.written.to_string()).unwrap();
@@ -243,11 +293,24 @@ mod tests {
         fn on_volumes(&mut self, plan: &Plan, work: impl VolumeWork) -> Result<bool, Failure> {
             self.call().map(|()| work(plan).unwrap())
         }
-        fn start(&mut self, plan: &Plan, _: u64) -> Result<(), Failure> {
+        fn qemu_version(&mut self) -> Result<Value, Failure> {
+            self.call().map(|()| json!({ "qemu": { "major": 8, "minor": 2, "micro": 2 } }))
+        }
+        fn prepare(&mut self, _: &Plan) -> Result<(), Failure> {
+            self.call()
+        }
+        fn start(&mut self, plan: &Plan, _: u64, _: CopyMode) -> Result<(), Failure> {
+            assert!(self.is_paused, "QEMU may crash");
             self.call().map(|()| self.mirror = Some(plan.target.clone()))
         }
         fn progress(&mut self, _: &Plan) -> Result<Progress, Failure> {
-            self.call().map(|()| Progress { is_ready: self.mirror.is_some(), ..Progress::default() })
+            self.call()?;
+            self.scan_left = self.scan_left.saturating_sub(1);
+            Ok(Progress {
+                is_ready: self.mirror.is_some() && self.scan_left == 0,
+                done_bytes: 0,
+                total_bytes: 1,
+            })
         }
         fn is_running(&mut self) -> Result<bool, Failure> {
             self.call().map(|()| !self.is_paused)
@@ -256,6 +319,7 @@ mod tests {
             self.call().map(|()| self.is_paused = paused)
         }
         fn pivot(&mut self, _: &Plan) -> Result<(), Failure> {
+            assert!(!self.has_missed_write, "the copy is incomplete");
             self.call().map(|()| self.file = self.mirror.take().unwrap())
         }
         fn end_mirror(&mut self, job: &Job) -> Result<bool, Failure> {
@@ -275,16 +339,28 @@ mod tests {
     fn prepared(dir: &Path, calls_left: usize) -> (Guest, Plan) {
         let file = dir.join("disk");
         std::fs::write(&file, "0").unwrap();
-        let plan = plan("disk", &file, &dir.join("to"));
+        let plan = Plan { is_qcow2: true, ..plan("disk", &file, &dir.join("to")) };
         plan.prepare().unwrap();
-        (Guest { job: None, file, mirror: None, is_paused: false, written: 0, calls_left }, plan)
+        (
+            Guest {
+                job: None,
+                file,
+                mirror: None,
+                is_paused: false,
+                written: 0,
+                scan_left: 2,
+                has_missed_write: false,
+                calls_left,
+            },
+            plan,
+        )
     }
 
     #[test]
     fn a_guest_that_has_paused_during_the_copy_keeps_its_image() {
         let dir = tempfile::tempdir().unwrap();
         let (mut guest, plan) = prepared(dir.path(), usize::MAX);
-        start(&mut guest, plan.clone(), 0).unwrap();
+        start(&mut guest, &plan, 0).unwrap();
         guest.is_paused = true;
         assert!(switch(&mut guest, &plan.id).unwrap_err().to_string().contains("paused during the copy"));
         settle(&mut guest).unwrap();
@@ -295,7 +371,7 @@ mod tests {
     #[test]
     fn no_write_is_lost_wherever_the_host_or_the_node_dies() {
         let mut outcomes = std::collections::BTreeSet::new();
-        for (calls_left, node_dies) in (0..20).flat_map(|calls| [(calls, false), (calls, true)]) {
+        for (calls_left, node_dies) in (0..36).flat_map(|calls| [(calls, false), (calls, true)]) {
             let dir = tempfile::tempdir().unwrap();
             let (mut guest, plan) = prepared(dir.path(), calls_left);
             let steps = [Step::Start { plan: plan.clone(), mibps: 0 }, Step::Switch { id: plan.id.clone() }];

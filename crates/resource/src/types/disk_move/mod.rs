@@ -7,12 +7,15 @@
 //! | --- | --- |
 //! | `plan` | the files of a move, its commit, and its revocation |
 //! | `live` | mirroring under a running guest, for both types of VM |
+//! | `defects` | precautions against defects of QEMU's mirror |
 //!
 //! The API records the move, drives it, and cleans up after any failure.
 
+mod defects;
 mod live;
 mod plan;
 
+pub(crate) use defects::CopyMode;
 pub(crate) use live::{
     Job, Mirror, VERB, VOLUME_LIMIT, VolumeWork, is_switching, refuse_during, run, settle, settle_switch,
 };

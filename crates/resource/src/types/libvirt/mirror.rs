@@ -7,9 +7,10 @@ use super::xml::Holes;
 use super::{definition, xml};
 use crate::api::{Failure, Resource};
 use crate::types::disk_move::{
-    DEFINITION, Job, Mirror, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
+    CopyMode, DEFINITION, Job, Mirror, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
 };
 use csv_admin::model::{DiskKind, VmDisk};
+use serde_json::Value;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -105,7 +106,13 @@ impl Mirror for Domain {
         self.hanging.call(VOLUME_LIMIT, "moving a disk", work)
     }
 
-    fn start(&mut self, plan: &Plan, mibps: u64) -> Result<(), Failure> {
+    /// `virsh version` has the installed QEMU, which can be newer than the guest's.
+    fn qemu_version(&mut self) -> Result<Value, Failure> {
+        let reply = self.command("qemu-monitor-command", &[r#"{"execute":"query-version"}"#])?;
+        Ok(serde_json::from_str::<Value>(&reply).unwrap_or_default()["return"].clone())
+    }
+
+    fn prepare(&mut self, plan: &Plan) -> Result<(), Failure> {
         let used = if plan.disk == DEFINITION {
             Some(self.settings.definition.clone())
         } else {
@@ -119,6 +126,10 @@ impl Mirror for Domain {
                 plan.disk
             )));
         }
+        Ok(())
+    }
+
+    fn start(&mut self, plan: &Plan, mibps: u64, mode: CopyMode) -> Result<(), Failure> {
         if plan.disk == DEFINITION {
             return Ok(());
         }
@@ -127,12 +138,10 @@ impl Mirror for Domain {
             format!("--format={}", if plan.is_qcow2 { "qcow2" } else { "raw" }),
             format!("--bandwidth={mibps}"),
         ];
-        let fixed = [&plan.disk, "--reuse-external", "--transient-job", "--synchronous-writes"];
-        self.command(
-            "blockcopy",
-            &Vec::from_iter(fixed.into_iter().chain(options.iter().map(String::as_str))),
-        )
-        .map(drop)
+        let mut arguments = vec![plan.disk.as_str(), "--reuse-external", "--transient-job"];
+        arguments.extend((mode == CopyMode::WriteBlocking).then_some("--synchronous-writes"));
+        arguments.extend(options.iter().map(String::as_str));
+        self.command("blockcopy", &arguments).map(drop)
     }
 
     fn progress(&mut self, plan: &Plan) -> Result<Progress, Failure> {
@@ -165,7 +174,7 @@ impl Mirror for Domain {
         }
     }
 
-    fn end_mirror(&mut self, Job { plan, resumes }: &Job) -> Result<bool, Failure> {
+    fn end_mirror(&mut self, Job { plan, resumes, .. }: &Job) -> Result<bool, Failure> {
         if plan.disk == DEFINITION {
             return Ok(resumes.is_some() && self.on_volumes(plan, copy_definition)?);
         }

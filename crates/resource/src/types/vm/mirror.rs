@@ -8,7 +8,7 @@ use super::machine::Machine;
 use super::running::SLOW;
 use crate::api::Failure;
 use crate::types::disk_move::{
-    Job, Mirror, NVRAM, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
+    CopyMode, Job, Mirror, NVRAM, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
 };
 use crate::types::images::Shape;
 use crate::types::settings::Properties;
@@ -116,17 +116,25 @@ impl Mirror for Machine {
         self.hanging.call(VOLUME_LIMIT, "moving a disk", work)
     }
 
-    fn start(&mut self, plan: &Plan, mibps: u64) -> Result<(), Failure> {
-        let (disk, source) = (self.target_of(plan)?, self.running()?.node_of(&plan.disk)?);
+    fn qemu_version(&mut self) -> Result<Value, Failure> {
+        self.running()?.ask("query-version", json!({}))
+    }
+
+    fn prepare(&mut self, plan: &Plan) -> Result<(), Failure> {
+        let disk = self.target_of(plan)?;
         let is_thick =
             |plan: &Plan| Ok(Shape::read(&std::fs::File::open(&plan.target)?, plan.is_qcow2)?.is_thick());
         let stays_thick = self.on_volumes(plan, is_thick)?;
         let added = self.add_image(&plan.id, &disk, stays_thick)?;
         self.running_mut()?.is_target_attached = added.is_attached;
-        self.remember()?;
-        // With write-blocking, every write of the guest goes to both files, so the copy converges under any load.
+        self.remember()
+    }
+
+    fn start(&mut self, plan: &Plan, mibps: u64, mode: CopyMode) -> Result<(), Failure> {
+        let (source, target) = (self.running()?.node_of(&plan.disk)?, node_name(&plan.id));
+        let mode = if mode == CopyMode::WriteBlocking { "write-blocking" } else { "background" };
         let mirror = json!({
-            "job-id": JOB, "device": source, "target": added.node, "sync": "full", "copy-mode": "write-blocking",
+            "job-id": JOB, "device": source, "target": target, "sync": "full", "copy-mode": mode,
             "speed": mibps << 20, "auto-dismiss": false,
         });
         self.running()?.ask_within("blockdev-mirror", mirror, SLOW).map(drop)
