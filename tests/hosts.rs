@@ -46,20 +46,7 @@ use runner::Part;
 
 const PARTS: [Part; 19] = [
     Part::new("look", look::run),
-    Part::new("validate", validate::name_faults),
-    Part::new("power", power::cut),
-    Part::new("disks", disks::attach),
-    Part::new("snapshots", snapshots::run),
-    Part::new("move", disk_move::run),
-    Part::new("libvirt", libvirt::migrate),
-    Part::new("import", libvirt::join_cluster),
     Part::new("vlan", vlan::run),
-    Part::new("grow", faults::grow),
-    Part::new("late", faults::late_fabric),
-    Part::new("fabrics", faults::pull_fabrics),
-    Part::new("restart", array_restart::run),
-    Part::new("stop", faults::stop),
-    Part::new("array", replace::array),
     Part::new("update", upgrade::reinstall),
     Part { package: Some(manual::RPM_PACKAGE), ..Part::new("node", replace::node) },
     Part {
@@ -68,6 +55,19 @@ const PARTS: [Part; 19] = [
         ..Part::new("upgrade", upgrade::from_previous)
     },
     Part::new("reboot", faults::reboot),
+    Part::new("validate", validate::name_faults),
+    Part::new("power", power::cut),
+    Part::new("disks", disks::attach),
+    Part::new("snapshots", snapshots::run),
+    Part::new("move", disk_move::run),
+    Part::new("libvirt", libvirt::migrate),
+    Part::new("import", libvirt::join_cluster),
+    Part::new("grow", faults::grow),
+    Part::new("late", faults::late_fabric),
+    Part::new("fabrics", faults::pull_fabrics),
+    Part::new("restart", array_restart::run),
+    Part::new("stop", faults::stop),
+    Part::new("array", replace::array),
 ];
 
 #[test]
