@@ -59,6 +59,13 @@ impl SmbRight {
         self.in_doubt.load(Ordering::Acquire)
     }
 
+    /// The outcome of the last renewal, or `None` while it is pending. It is read in one step, because another write may start
+    /// the next renewal at any time, and that is not a failure.
+    fn renewal(&self) -> Option<Result<(), Errno>> {
+        let state = self.state.lock();
+        (!state.asked).then(|| if self.is_in_doubt() { Err(Errno::IO) } else { Ok(()) })
+    }
+
     fn path(&self, kind: &str, file: &str) -> SmbPath {
         let mut state = self.state.lock();
         state.used = true;
@@ -159,20 +166,18 @@ impl VolumeClient {
         if !self.smb_right.is_in_doubt() {
             return Ok(());
         }
-        self.ask_smb_right(|state| !state.asked);
+        self.ask_smb_right(|state| !state.asked && self.smb_right.is_in_doubt());
         let killed = std::cell::Cell::new(false);
-        let is_over = || !self.smb_right.is_in_doubt() || !self.smb_right.state.lock().asked;
-        while !killed.get() && !is_over() {
+        while !killed.get() {
+            if let Some(outcome) = self.smb_right.renewal() {
+                return outcome;
+            }
             self.modes.wait_change(self.modes.kind(), || {
                 killed.set(killed.get() || self.chan.is_killed(caller));
-                killed.get() || is_over()
+                killed.get() || self.smb_right.renewal().is_some()
             });
         }
-        match (killed.get(), self.smb_right.is_in_doubt()) {
-            (true, _) => Err(Errno::INTR),
-            (false, true) => Err(Errno::IO),
-            (false, false) => Ok(()),
-        }
+        Err(Errno::INTR)
     }
 }
 
@@ -201,6 +206,19 @@ mod tests {
         right.answered(3, Ok(proto::Reply::default()));
         assert!(!right.is_in_doubt());
         assert_eq!(&*right.path("file", "-12-7").path, "/.csvfs/file-abc-12-7-3");
+    }
+
+    #[test]
+    fn only_a_failed_renewal_is_an_error() {
+        let right = SmbRight::default();
+        for (number, answer, outcome) in
+            [(1, Ok(proto::Reply::default()), Ok(())), (2, reply(Errno::STALE), Err(Errno::IO))]
+        {
+            assert_eq!(right.next(|_| true), Some(number));
+            assert_eq!(right.renewal(), None);
+            right.answered(number, answer);
+            assert_eq!(right.renewal(), Some(outcome));
+        }
     }
 
     #[test]
