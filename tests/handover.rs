@@ -116,6 +116,36 @@ fn programs_outlive_a_csvfs_that_is_killed() -> anyhow::Result<()> {
     run(&format!("kill -KILL $(cat /run/csv/{VOLUME}.pid)"), 10)
 }
 
+/// Sends a burst of large writes, and kills csvfs while its memory grows to receive them.
+const KILL_DURING_A_BURST: &str = r#"
+pid=$(cat "$pid_file")
+read -r _ before _ < /proc/$pid/statm
+fio --name=burst --filename="$image" --ioengine=libaio --direct=1 --rw=write --bs=1m --size=64m \
+    --iodepth=64 --iodepth_batch_submit=64 --verify=crc32c --verify_state_save=0 &
+enough=$((before + (16 << 20) / $(getconf PAGESIZE)))
+while read -r _ now _ < /proc/$pid/statm && [ "$now" -lt $enough ] && kill -0 $!; do :; done
+kill -KILL "$pid"
+wait $!
+"#;
+
+/// The kernel does not resend a request whose copy into csvfs was interrupted by the kill.
+#[test]
+fn writes_survive_a_kill_while_csvfs_receives_them() -> anyhow::Result<()> {
+    // The lab inherits this. With small pages, most kills arrive during a page fault.
+    rustix::thread::disable_transparent_huge_pages(true)?;
+    let lab = Lab::up("burst");
+    rustix::thread::disable_transparent_huge_pages(false)?;
+    let lab = lab?;
+    lab.sh("n1", &format!("dd if=/dev/zero of={MOUNT}/image bs=1M count=64 conv=fsync"))?;
+    let script = format!("pid_file=/run/csv/{VOLUME}.pid image={MOUNT}/image; {KILL_DURING_A_BURST}");
+    for round in 0..3 {
+        // A new csvfs has no buffers to reuse.
+        replace_csvfs(&lab, "n3", &format!("csvctl volume renew {VOLUME}"))?;
+        replace_csvfs(&lab, "n3", &script).with_context(|| format!("round {round}"))?;
+    }
+    lab.finish()
+}
+
 #[test]
 fn programs_outlive_a_csvfs_that_is_replaced() -> anyhow::Result<()> {
     run(&format!("csvctl volume renew {VOLUME}"), 10)

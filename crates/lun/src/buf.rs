@@ -34,6 +34,8 @@ struct Mapping {
     len: usize,
     /// What munmap(2) gets: the start is aligned within a larger mapping.
     whole: (NonNull<c_void>, usize),
+    /// The length that [`AlignedBuf::prefault`] has covered.
+    prefaulted: usize,
 }
 
 // SAFETY: the mapping is owned by this value alone, as a Vec's memory is.
@@ -65,7 +67,7 @@ impl Mapping {
         let start = unsafe { whole.cast::<u8>().add(shift) };
         // SAFETY: the range lies in the new mapping. Advice changes no contents; without it the pages are small ones.
         let _ = unsafe { mm::madvise(start.as_ptr().cast(), len, advice) };
-        Some(Mapping { start, len, whole: (whole, whole_len) })
+        Some(Mapping { start, len, whole: (whole, whole_len), prefaulted: 0 })
     }
 }
 
@@ -115,6 +117,19 @@ impl AlignedBuf {
             || AlignedBuf::new(len),
             |mapping| AlignedBuf { memory: Memory::Mapped(mapping), len },
         )
+    }
+
+    /// Backs the first `len` bytes with memory now, so that their first use takes no page fault. The contents stay, and a
+    /// repeated call costs nothing.
+    pub fn prefault(&mut self, len: usize) {
+        // Heap pages were written when they were allocated.
+        let Memory::Mapped(mapping) = &mut self.memory else { return };
+        let len = len.min(mapping.len);
+        if len > mapping.prefaulted {
+            mapping.prefaulted = len;
+            // SAFETY: the range lies in the mapping, and the advice changes no contents. If it fails, pages are mapped on use.
+            let _ = unsafe { mm::madvise(mapping.start.as_ptr().cast(), len, Advice::LinuxPopulateWrite) };
+        }
     }
 
     /// A buffer with a copy of `bytes`, padded with zeros to a multiple of `block_bytes`.
@@ -301,6 +316,24 @@ mod tests {
         assert!(buf.iter().all(|byte| *byte == 0));
         pool.put(buf);
         assert_eq!(pool.free_counts(), [0; 4]);
+    }
+
+    #[test]
+    fn prefault_maps_the_requested_pages_and_keeps_the_contents() {
+        // SAFETY: sysconf has no preconditions.
+        let page = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap();
+        let resident = |buf: &mut AlignedBuf| {
+            let mut pages = vec![0; buf.len() / page];
+            // SAFETY: the buffer is a page-aligned mapping, and `pages` has one byte for each of its pages.
+            assert_eq!(unsafe { libc::mincore(buf.as_mut_ptr().cast(), buf.len(), pages.as_mut_ptr()) }, 0);
+            pages.iter().filter(|state| *state & 1 == 1).count()
+        };
+        let mut buf = AlignedBuf::sparse(8 * page);
+        buf[0] = 7;
+        for (len, pages) in [(0, 1), (2 * page + 1, 3), (page, 3), (usize::MAX, 8)] {
+            buf.prefault(len);
+            assert_eq!((resident(&mut buf), buf[0]), (pages, 7), "{len}");
+        }
     }
 
     #[test]

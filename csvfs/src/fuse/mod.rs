@@ -22,6 +22,7 @@ mod lanes;
 pub(crate) mod locks;
 pub(crate) mod meta;
 mod moved_dirs;
+mod prefault;
 pub(crate) mod pump;
 mod redirect;
 mod session;

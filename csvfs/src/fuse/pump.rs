@@ -28,6 +28,7 @@ use super::hot::{Holds, Hot, caller, span};
 use super::lanes::Lanes;
 use super::locks;
 use super::meta::Meta;
+use super::prefault::Prefault;
 use super::redirect::Redirect;
 use super::signals::Signals;
 use super::slow::{Slow, Sync, WriteWhat};
@@ -99,6 +100,7 @@ pub(crate) struct Pump {
     /// else is there yet.
     is_crowded: bool,
     signals: Signals,
+    prefault: Prefault,
     /// A former csvfs has left requests.
     goes_on: bool,
     /// A request of this node has just been answered: the next request is near. When one has just been sent elsewhere, or was done
@@ -129,6 +131,7 @@ impl Pump {
     ) -> Pump {
         let (meta_pool, hidden_pool) = (Pool::new("csvfs-meta", 128), Pool::new("csvfs-hidden", 128));
         let waiting = Waiting::new(client.clone());
+        let prefault = Prefault::new(!client.handles.lock().is_empty());
         let meta = Meta::new(
             device.clone(),
             client.clone(),
@@ -164,6 +167,7 @@ impl Pump {
             woken: false,
             is_crowded: false,
             signals: Signals::default(),
+            prefault,
             goes_on,
             spins: true,
         }
@@ -212,7 +216,7 @@ impl Pump {
             self.turn.add(&self.client.turns);
             let mut drained = false;
             for _ in 0..BATCH {
-                match self.device.receive(&mut head, &mut payload[..IO_BYTES_MAX]) {
+                match self.device.receive(&mut head, self.prefault.prepare(&mut payload)) {
                     Ok(size) => {
                         spin.found();
                         self.start_deferred_async();
@@ -270,7 +274,7 @@ impl Pump {
         self.device.resend();
         let mut again: Vec<(u64, Head, AlignedBuf, usize)> = Vec::new();
         loop {
-            match self.device.receive(head, &mut payload[..IO_BYTES_MAX]) {
+            match self.device.receive(head, self.prefault.prepare(payload)) {
                 Ok(size) => {
                     let Some(header) = InHeader::parse(head) else { continue };
                     let data = self.payload_of(payload, size.saturating_sub(head.len()));
@@ -342,6 +346,7 @@ impl Pump {
         let Some(header) = InHeader::parse(head) else { return };
         let body = &head[abi::IN_HEADER_BYTES..];
         self.client.chan.unanswered.came(header.unique);
+        self.prefault.note(header.opcode);
         if abi::is_awaited(header.opcode) {
             self.client.meta.heard(header.pid);
         }

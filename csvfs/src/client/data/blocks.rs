@@ -18,11 +18,11 @@ const SMB_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const SMB_HOLD_MS: u64 = 5_000;
 
 impl VolumeClient {
-    /// Which way blocks go now.
-    pub(super) fn blocks(&self) -> Result<Blocks, Errno> {
+    /// Which way blocks go now. `None` on a node that has just left direct mode and has never had another coordinator.
+    pub(super) fn blocks(&self) -> Option<Blocks> {
         match (self.modes.kind(), self.modes.lun()) {
-            (ModeKind::Direct, Some(lun)) => Ok(Blocks::Direct(lun)),
-            _ => Ok(Blocks::Redirected(self.smb_pool()?, self.smb_blocks())),
+            (ModeKind::Direct, Some(lun)) => Some(Blocks::Direct(lun)),
+            _ => Some(Blocks::Redirected(self.smb_pool().ok()?, self.smb_blocks())),
         }
     }
 

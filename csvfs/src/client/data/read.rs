@@ -145,11 +145,15 @@ impl VolumeClient {
         segments: &[Segment],
     ) -> Result<Step<Vec<u8>>, Errno> {
         let mut data = vec![0; usize::try_from(range.len()).map_err(|_| Errno::INVAL)?];
-        let done = self.blocks().and_then(|blocks| {
+        let done = self.blocks().map_or(Ok(Moved::Again), |blocks| {
             for segment in segments {
-                let Some(spot) = Spot::of(inode.file, segment) else { continue };
                 let at = usize::try_from(segment.file_offset - range.start).map_err(|_| Errno::INVAL)?;
                 let len = usize::try_from(segment.len).map_err(|_| Errno::INVAL)?;
+                let Some(spot) = Spot::of(inode.file, segment) else {
+                    // The allocator's zeros may have no memory behind them; see `fuse::prefault`.
+                    std::hint::black_box(&mut data[at..at + len]).fill(0);
+                    continue;
+                };
                 let moved = self.read_blocks(&blocks, spot, &mut data[at..at + len])?;
                 if moved != Moved::Done {
                     return Ok(moved);

@@ -175,7 +175,7 @@ impl VolumeClient {
         segments: &[Segment],
         write: impl Fn(&Blocks, Spot, &[u8]) -> Result<Moved, Errno>,
     ) -> Result<Moved, Errno> {
-        let blocks = self.blocks()?;
+        let Some(blocks) = self.blocks() else { return Ok(Moved::Again) };
         for segment in segments {
             let at = usize::try_from(segment.file_offset - range.start).map_err(|_| Errno::INVAL)?;
             let len = usize::try_from(segment.len).map_err(|_| Errno::INVAL)?;
