@@ -4,6 +4,8 @@
 SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(CURDIR)/target/tools/bin
 export CARGO ?= cargo
+# All release builds select the same packages. The fuzzers would change library features, and so cause a second build.
+RELEASE := --release --workspace --exclude csv-fuzz
 CSVCTL := target/release/csvctl
 CSV_BENCH := target/release/csv-bench
 # What is missing although scripts/deps.sh has run fails tests, which skip themselves else.
@@ -71,7 +73,7 @@ target/console/index.html: $(CONSOLE_MODULES) docs/openapi.json \
 console: target/console/index.html
 
 build: deps console
-	$(CARGO) build --release --workspace --exclude csv-fuzz --bins
+	$(CARGO) build $(RELEASE) --bins
 
 # What a node runs.
 PROGRAMS := csvd csvfs csv-smbc csv-rhs csv-web csv-pam csvctl csv-bench
@@ -174,7 +176,7 @@ bench-latency: build
 	@scripts/deps.sh tests services
 	@mkdir -p out && rm -f out/bench-latency.txt
 	CSV_BENCH_LATENCIES=$(CURDIR)/out/bench-latency.txt $(SUDO) \
-		$(CARGO) test --release --workspace --test lab -- --include-ignored --test-threads=1 $(LATENCY_TESTS)
+		$(CARGO) test $(RELEASE) --test lab -- --include-ignored --test-threads=1 $(LATENCY_TESTS)
 	@$(CSV_BENCH) latency out/bench-latency.txt
 
 bench-upload: build
@@ -198,7 +200,7 @@ bench-peers: bench-guests
 bench-guests: build
 	@scripts/deps.sh guests peers
 	@mkdir -p out && echo {} > out/bench-guests.json
-	CSV_BENCH_OUT=$(CURDIR)/out/bench-guests.json $(SUDO) $(CARGO) test --release --workspace --test guests -- --ignored --nocapture speed
+	CSV_BENCH_OUT=$(CURDIR)/out/bench-guests.json $(SUDO) $(CARGO) test $(RELEASE) --test guests -- --ignored --nocapture speed
 
 man: build
 	@$(CSVCTL) man out/man
@@ -240,10 +242,10 @@ CSV_TEST_SHAPE ?= two three four
 
 test-soak: build
 	@scripts/deps.sh tests
-	$(CARGO) test --release --workspace --test lab --no-run
+	$(CARGO) test $(RELEASE) --test lab --no-run
 	@mkdir -p out; declare -A runs; failed=; for shape in $(CSV_TEST_SHAPE); do \
 		echo "test-soak: shape $$shape writes to out/soak-$$shape.log"; \
-		CSV_TEST_SHAPE=$$shape $(SUDO) $(CARGO) test --release --workspace --test lab -- longevity::soak --ignored --nocapture \
+		CSV_TEST_SHAPE=$$shape $(SUDO) $(CARGO) test $(RELEASE) --test lab -- longevity::soak --ignored --nocapture \
 			> out/soak-$$shape.log 2>&1 & runs[$$shape]=$$!; \
 	done; \
 	trap 'kill $${runs[@]}; exit 130' INT TERM; \
@@ -252,7 +254,7 @@ test-soak: build
 
 # Faults mostly wait, so four labs share them.
 CSV_TEST_FAULTS ?= 1000
-LAB_TEST := $(SUDO) $(CARGO) test --release --workspace --test lab -- --ignored --nocapture
+LAB_TEST := $(SUDO) $(CARGO) test $(RELEASE) --test lab -- --ignored --nocapture
 
 test-snapshots: build
 	@scripts/deps.sh tests snapshots
@@ -279,8 +281,8 @@ test-disk-moves: test-build
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Fails where it cannot run.
 test-vm: build
 	@scripts/deps.sh guests || echo "test-vm: what the guests need cannot be installed here"
-	$(CARGO) build --release --workspace --example pr
-	$(SUDO) $(CARGO) test --release --workspace --test guests -- --nocapture --test-threads=1
+	$(CARGO) build $(RELEASE) --example pr
+	$(SUDO) $(CARGO) test $(RELEASE) --test guests -- --nocapture --test-threads=1
 
 # The last commit with feature level 4. UPGRADE_FROM=7fcfdc8 is the last one before level 3.
 UPGRADE_FROM ?= de46177
@@ -301,7 +303,7 @@ test-hosts-again:
 	@scripts/deps.sh guests hosts || echo "test-hosts: what the hosts need cannot be installed here"
 	CSV_PACKAGE=$(call package,out/csvfs_*.deb) CSV_PLUGIN_PACKAGE=$(call package,out/csvfs-proxmox_*.deb) \
 		CSV_RPM=$(call package,out/csvfs-[0-9]*.rpm) CSV_PACKAGE_BEFORE=$(call package,$(OLD)/csvfs.deb) $(SUDO) \
-		$(CARGO) test --release --workspace --test hosts -- --nocapture
+		$(CARGO) test $(RELEASE) --test hosts -- --nocapture
 
 # Every trouble under load, on both file systems, CSV_TEST_SECONDS each.
 test-trouble: test-build
