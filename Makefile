@@ -38,7 +38,7 @@ help:
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (an hour)"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
-	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (15 minutes)"
+	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (25 minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
 	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (up to 40 minutes without KVM)"
