@@ -14,6 +14,7 @@ export CSV_TEST_INSTALLED := 1
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
+.PHONY: bench-workloads bench-size test-guest-image
 .PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -37,6 +38,7 @@ help:
 	@echo "  make test-console   Test the console in Chromium, including the long workflows"
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (an hour)"
+	@echo "  make test-guest-image Run Debian on a thin 2 TiB image through snapshots, moves and a crash (40 minutes)"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
 	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (25 minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
@@ -47,7 +49,9 @@ help:
 	@echo "  make test-proxmox   Test the Proxmox VE plugin on lab volumes; needs PVE_STORAGE_SOURCE (see tests/proxmox/run)"
 	@echo "  make fuzz           Fuzz the message parsers and network listeners for FUZZ_SECONDS ($(FUZZ_SECONDS))"
 	@echo "Measure"
-	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html"
+	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html. Includes bench-workloads"
+	@echo "  make bench-workloads Compare VM workloads with a local XFS and GlusterFS; ARGS=--help lists the options"
+	@echo "  make bench-size     Measure images with up to a million extents, and 300 open images; also takes ARGS"
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
 	@echo "  make bench-snapshots Measure snapshots, clones and incremental sends, and compare them with their targets"
@@ -163,9 +167,19 @@ vm-demo: build
 # The benchmark clones this repository, where it is one.
 CLONED := $(if $(wildcard .git),--repository .)
 
+BENCH_WORKLOADS = scripts/deps.sh peers && \
+	$(SUDO) scripts/with-xfs.sh scripts/with-glusterfs.sh scripts/bench-workloads.py target/release $(ARGS)
+
 bench: build
 	@mkdir -p out
 	@$(SUDO) scripts/with-xfs.sh $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
+	@$(BENCH_WORKLOADS)
+
+bench-workloads: build
+	@$(BENCH_WORKLOADS)
+
+bench-size: build
+	@$(SUDO) scripts/bench-size.py target/release $(ARGS)
 
 # These lab tests record latencies. Here they run one at a time, with release binaries.
 LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::coordinator_killed around::around_a_volume \
@@ -269,6 +283,10 @@ test-snapshots: build
 	trap 'kill $$runs; exit 130' INT TERM; \
 	for run in $$runs; do wait $$run || failed=yes; done; \
 	[[ -z $$failed ]] || { echo "test-snapshots failed; see out/snapshot-faults-*.log" >&2; exit 1; }
+
+test-guest-image: build
+	@scripts/deps.sh hosts
+	@$(SUDO) scripts/with-xfs.sh scripts/test-guest-image.py target/release $(ARGS)
 
 test-services: test-build
 	@scripts/deps.sh services

@@ -6,9 +6,7 @@ Runs as root in a lab of its own, and needs 12 GiB in /var/tmp. Exits with 1 if 
 
 import argparse
 import json
-import os
 import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -17,50 +15,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-VOLUME = "/ClusterStorage/Volume1"
-DATA_SERVER, COORDINATOR = "n1", "n2"
+from benchlib import COORDINATOR, DATA_SERVER, VOLUME, Lab, Result, output, start_lab
+
 FIO = "fio --output-format=json --direct=1 --ioengine=libaio --bs=4k --iodepth=16"
 # Ten times the extents may cost this many times as much.
 GROWTH_MAX = 12
 
 
 @dataclass
-class Result:
-    label: str
-    samples: list[float]
-    at_most: float | None = None
-    at_least: float | None = None
-
-    @property
-    def median(self) -> float:
-        return statistics.median(self.samples)
-
-    def report(self) -> bool:
-        too_high = self.at_most is not None and self.median > self.at_most
-        too_low = self.at_least is not None and self.median < self.at_least
-        limits = {"at most": self.at_most, "at least": self.at_least}
-        target = "".join(f"{word} {limit:g}" for word, limit in limits.items() if limit is not None)
-        verdict = "MISSED" if too_high or too_low else ""
-        print(f"{self.label:68} {self.median:9.4g}  {target:14} {verdict}".rstrip(), flush=True)
-        return not verdict
-
-
-@dataclass
 class Bench:
-    csvctl: Path
-    lab: str
+    lab: Lab
     local_xfs: Path
     rounds: int
 
     def sh(self, script: str, node: str | None = DATA_SERVER) -> str:
         """Run a script in the volume, or without a node in the local XFS."""
-        enter = [str(self.csvctl), "lab", "exec", "--name", self.lab, node, "--"] if node else []
-        words = [*enter, "bash", "-ec", f"cd {VOLUME if node else self.local_xfs}; {script}"]
-        return subprocess.check_output(words, text=True, timeout=900)
-
-    def seconds(self, command: str) -> float:
-        times = self.sh(f"begun=$EPOCHREALTIME; {command} >/dev/null; echo $begun $EPOCHREALTIME").split()
-        return float(times[1]) - float(times[0])
+        return self.lab.sh(script, node) if node else output("bash", "-ec", f"cd {self.local_xfs}; {script}")
 
     def fio(self, options: str, node: str | None = DATA_SERVER) -> list[dict[str, Any]]:
         jobs: list[dict[str, Any]] = json.loads(self.sh(f"{FIO} {options}", node))["jobs"]
@@ -88,10 +58,7 @@ class Bench:
         self.sh(
             "for name in $(ls .snapshots 2>/dev/null); do csvctl snapshot delete $name; done; rm -f *; sync ."
         )
-        # XFS frees the blocks in the background.
-        free = None
-        while free != (free := self.sh("sleep 1; stat --file-system --format=%a .")):
-            pass
+        self.lab.wait_for_free_space()
 
     def each_round(self, measure: Callable[[int], float]) -> list[float]:
         return [measure(number) for number in range(self.rounds)]
@@ -129,7 +96,7 @@ def large(bench: Bench) -> Iterator[Result]:
     clone += "for _ in range(1000): assert os.copy_file_range(source, target, 103 << 20, 0) == 103 << 20"
     bench.sh(f'python3 -c "{clone}"; sync large')
     for label, command in [("snapshot", "snapshot create large{} large"), ("clone", "clone large clone{}")]:
-        times = [bench.seconds("csvctl " + command.format(number)) for number in range(bench.rounds)]
+        times = [bench.lab.seconds("csvctl " + command.format(number)) for number in range(bench.rounds)]
         yield Result(f"{label} of 100 GiB in {bench.extents('large')} extents (s)", times, at_most=0.5)
 
 
@@ -181,7 +148,7 @@ def send(bench: Bench) -> Iterator[Result]:
         bench.sh(f"dd if=/dev/urandom of=image bs=1M seek={mib} count=10 conv=notrunc,fsync status=none")
     bench.sh("csvctl snapshot create new image")
     full, incremental = "csvctl snapshot send new", "csvctl snapshot send new --from old"
-    ratios = bench.each_round(lambda _: bench.seconds(incremental) / bench.seconds(full))
+    ratios = bench.each_round(lambda _: bench.lab.seconds(incremental) / bench.lab.seconds(full))
     yield Result("incremental send after 1 % changed, against a full send: time", ratios, at_most=0.05)
     sizes = [int(bench.sh(f"set -o pipefail; {command} | wc -c")) for command in (incremental, full)]
     yield Result("  bytes", [sizes[0] / sizes[1]], at_most=0.05)
@@ -206,7 +173,7 @@ def scaling(bench: Bench) -> Iterator[Result]:
         before = memory_mib("VmRSS")
         bench.sh("csvctl snapshot create base image")
         for label, command in commands.items():
-            times = [bench.seconds(command.format(number)) for number in range(bench.rounds)]
+            times = [bench.lab.seconds(command.format(number)) for number in range(bench.rounds)]
             costs.setdefault(label, []).append(statistics.median(times))
             yield Result(f"{label} of {extents} extents (s)", times)
         yield Result("  growth of the coordinator's memory (MiB)", [memory_mib("VmHWM") - before])
@@ -226,17 +193,12 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5, choices=range(1, 10))
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
     args = parser.parse_args()
-    bench = Bench(args.programs.resolve() / "csvctl", f"snap{os.getpid()}", args.local_xfs, args.rounds)
-    lab = ["--name", bench.lab]
-    up = [str(bench.csvctl), "lab", "up", *lab, "--fs", "xfs", "--size", "8G", "--prealloc"]
-    subprocess.run(up, check=True, stdout=subprocess.DEVNULL)
     met = []
-    try:
+    with start_lab(args.programs, "snap", "--size", "8G", "--prealloc") as lab:
+        bench = Bench(lab, args.local_xfs, args.rounds)
         for name in args.jobs:
             met += [result.report() for result in JOBS[name](bench)]
             bench.clear()
-    finally:
-        subprocess.run([bench.csvctl, "lab", "down", *lab], check=True, stdout=subprocess.DEVNULL)
     return 0 if all(met) else 1
 
 
