@@ -599,6 +599,15 @@ pub struct IoCounts {
     pub layouts_granted: u64,
     /// Layouts recalled from this node.
     pub layouts_recalled: u64,
+    /// Memory that this node's cached extents take.
+    #[serde(default)]
+    pub layout_cache_bytes: u64,
+    /// Extents and holes in that cache.
+    #[serde(default)]
+    pub layout_extents: u64,
+    /// Extents and holes that were evicted from it to stay within `layout_cache_mib`.
+    #[serde(default)]
+    pub layout_evictions: u64,
     /// Files open on this node.
     pub open_files: u64,
 }

@@ -121,6 +121,10 @@ pub struct LocalConfig {
     /// of its memory, and at least 512 MiB.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "mib")]
     pub memory_mib: Option<u64>,
+    /// Memory per volume for caching where files are stored on the LUN, in MiB or as a size such as `"1G"`. The default of
+    /// 256 MiB holds ten million extents and holes. To apply a change, restart csvd and run `csvctl volume renew`.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "mib")]
+    pub layout_cache_mib: Option<u64>,
     /// Table that maps the name of a volume, disk or disk witness to its device. Use multipath devices or names below
     /// `/dev/disk/by-id`, never `/dev/sdX`.
     #[serde(default)]
@@ -177,6 +181,7 @@ impl Default for LocalConfig {
             secrets_dir: default_secrets_dir(),
             watchdog: None,
             memory_mib: None,
+            layout_cache_mib: None,
             luns: BTreeMap::new(),
         }
     }

@@ -596,6 +596,7 @@ impl VolumeClient {
             layouts_granted: get(&c.layouts_granted),
             layouts_recalled: get(&c.layouts_recalled),
             open_files: self.handles.lock().len() as u64,
+            ..IoCounts::default()
         }
     }
 }
