@@ -144,7 +144,7 @@ lab: build
 	@if $(SUDO) $(CSVCTL) lab list --json | grep -q '"name": *"lab"'; then \
 		echo "removing the lab of an earlier run"; $(SUDO) $(CSVCTL) lab down --name lab; \
 	fi
-	@$(SUDO) $(CSVCTL) lab up --fs xfs
+	@$(SUDO) $(CSVCTL) lab up --fs xfs --set quarantine_failures=3
 	@$(SUDO) scripts/vm-demo.sh --lab lab n1 n3
 	@mkdir -p out
 	@$(SUDO) $(CSV_BENCH) --lab lab --quick --summary --html out/lab.html > out/lab-summary.txt
@@ -302,8 +302,8 @@ test-vm: build
 	$(CARGO) build $(RELEASE) --example pr
 	$(SUDO) $(CARGO) test $(RELEASE) --test guests -- --nocapture --test-threads=1
 
-# The last commit with feature level 4. UPGRADE_FROM=7fcfdc8 is the last one before level 3.
-UPGRADE_FROM ?= de46177
+# The previous release. de46177 is the last commit with feature level 4, and 7fcfdc8 the last one before level 3.
+UPGRADE_FROM ?= 69eb7c3d
 OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 
 test-upgrade: test-build
@@ -320,6 +320,7 @@ package = $(abspath $(lastword $(sort $(wildcard $(1)))))
 test-hosts-again:
 	@scripts/deps.sh guests hosts || echo "test-hosts: what the hosts need cannot be installed here"
 	CSV_PACKAGE=$(call package,out/csvfs_*.deb) CSV_PLUGIN_PACKAGE=$(call package,out/csvfs-proxmox_*.deb) \
+		CSV_PLUGIN_PACKAGE_BEFORE=$(call package,$(OLD)/csvfs-proxmox_*.deb) \
 		CSV_RPM=$(call package,out/csvfs-[0-9]*.rpm) CSV_PACKAGE_BEFORE=$(call package,$(OLD)/csvfs.deb) $(SUDO) \
 		$(CARGO) test $(RELEASE) --test hosts -- --nocapture
 

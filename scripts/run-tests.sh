@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.." || exit
 
 # The lab tests of the quick suite: each test whose name contains one of these. All others are in the long suite.
 QUICK_TESTS=(
-    coherence::ext4
+    coherence::xfs
     failover::appends_under_way_outlive_the_power_cut
     failover::coordinator_crashes
     handover::programs_outlive_a_csvfs_that_is_killed

@@ -45,7 +45,7 @@ fn type_examples(lab: &Lab, name: &str) -> anyhow::Result<()> {
 #[test]
 fn people_and_programs_are_served_and_refused() -> anyhow::Result<()> {
     let Some(clients) = clients() else { return Ok(()) };
-    let lab = Lab::up_with("api", "ext4", &["--size", "1G", "--set", "group_settle_ms=0"])?;
+    let lab = Lab::up_with("api", &["--size", "1G"])?;
     type_examples(&lab, "api.md")?;
     type_examples(&lab, "monitoring.md")?;
     run_cases(&lab, &clients, "served")
@@ -54,6 +54,6 @@ fn people_and_programs_are_served_and_refused() -> anyhow::Result<()> {
 #[test]
 fn ansible_makes_a_cluster_and_nonsense_does_it_no_harm() -> anyhow::Result<()> {
     let Some(clients) = clients() else { return Ok(()) };
-    let lab = Lab::up_with("ansible", "ext4", &["--size", "512M", "--disk", "512M:Machines"])?;
+    let lab = Lab::up_with("ansible", &["--size", "512M", "--disk", "512M:Machines"])?;
     run_cases(&lab, &clients, "automated")
 }

@@ -54,7 +54,7 @@ impl Drop for Disk {
 
 #[test]
 fn around_a_volume() -> anyhow::Result<()> {
-    let lab = Lab::up_with("around", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("around", &["--size", "512M"])?;
     nobody_waits_long_for_a_csvfs_that_hangs(&lab)?;
     the_space_is_known_without_a_coordinator(&lab)?;
     let copy = a_mount_point_takes_no_files(&lab)?;
@@ -224,7 +224,7 @@ fn typed(heading: &str) -> Vec<Vec<&'static str>> {
 /// The volume goes to a larger LUN, and back to the old one, by the page's own commands.
 #[test]
 fn a_lun_is_replaced_as_the_page_says() -> anyhow::Result<()> {
-    let lab = Lab::up_with("replace", "ext4", &["--size", "256M", "--nodes", "1"])?;
+    let lab = Lab::up_with("replace", &["--size", "512M", "--nodes", "1"])?;
     lab.sh("n1", &format!("echo before > {MOUNT}/state; sync {MOUNT}/state"))?;
     let (old, new) = (lab.lun_device("n1")?, Disk::larger(&lab)?);
     let run = |commands: &[&str]| -> anyhow::Result<()> {

@@ -5,6 +5,7 @@ use csv_admin::model::{BackendState, Balancer, BalancerBackend};
 use csv_tests::client::Client;
 use csv_tests::groups::Groups;
 use csv_tests::lab::Lab;
+use csv_tests::lab_setup::Setup;
 use csv_tests::{latency, wait};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -144,8 +145,7 @@ fn crash(lab: &Lab, client: &Client, node: &str, latency: &str) -> anyhow::Resul
 #[test]
 #[ignore = "runs 32 servers: make test-services"]
 fn back_ends_follow_the_cluster_and_the_balancer_fails_over() -> anyhow::Result<()> {
-    // The crashes come so early that the group would otherwise wait for its preferred node, as after a cold start.
-    let lab = Lab::up_with("balancer", "ext4", &["--size", "256M", "--set", "group_settle_ms=0"])?;
+    let lab = Lab::start(Setup::new("balancer", &["--size", "512M"]).with_early_failover())?;
     let (client, ports) = (Client::new(&lab)?, 9001..=9029);
     let mut others = client
         .command("node")

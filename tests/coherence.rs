@@ -3,10 +3,12 @@
 //! with the printed CSV_SEED.
 
 use anyhow::Context as _;
+use csv_tests::aged_image::AgedImage;
 use csv_tests::checker::ways::{Way, Ways};
 use csv_tests::checker::{Checker, LabNode, LocalNode, Node, Shared};
 use csv_tests::driver::Driver;
 use csv_tests::lab::{Lab, MODE_DEADLINE, MOUNT};
+use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use csv_tests::model::Model;
 use csv_tests::node_agent::NodeAgent;
 use csv_tests::preload;
@@ -50,7 +52,8 @@ fn disturb(lab: &Lab, rng: &mut Rng) -> anyhow::Result<&'static str> {
 
 fn run(fs: &str) -> anyhow::Result<()> {
     let seed = rng::seed(&format!("coherence on {fs}"));
-    let lab = Lab::up_with("coherence", fs, &["--size", "4G"])?;
+    let lab = Lab::start(Setup::new("coherence", &["--size", "4G"]).fs(fs, BOTH_FILE_SYSTEMS))?;
+    let aged = AgedImage::create(&lab, "aged.raw")?.start_load(&lab, "n3")?;
     let dir = format!("{MOUNT}/coherence");
     let mut driver = Driver::new(agents(&lab, &dir)?, Model::new(None), seed);
     // The faults have random numbers of their own, so that the operations stay the same without them.
@@ -70,6 +73,7 @@ fn run(fs: &str) -> anyhow::Result<()> {
     lab.redirect("n1", false)?;
     lab.redirect("n3", false)?;
     lab.lab("heal-path", &["n1"])?;
+    aged.stop()?.verify(&lab, "n2")?;
     let counts = lab.state("n1")?.io;
     println!(
         "coherence on {fs}: {} operations, {} faults, seed {seed}; n1 {counts:?}",
@@ -107,11 +111,14 @@ fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
     let seconds = std::env::var("CSV_TEST_SECONDS").ok().and_then(|text| text.parse().ok());
     let time = seconds.map_or(if short { SHORT } else { LONG }, Duration::from_secs);
     let troubles = trouble::chosen(short, fs)?;
-    // Power cuts are no reason to keep a node out here.
-    let args = ["--size", "512M", "--set", "quarantine_failures=0"];
-    let clock = if short { None } else { Some(preload::library()?.display().to_string()) };
-    let env: Vec<(&str, &str)> = clock.iter().map(|library| ("LD_PRELOAD", library.as_str())).collect();
-    let lab = Lab::up_with_env("trouble", fs, &args, &env)?;
+    let mut setup = Setup::new("trouble", &["--size", "768M"])
+        .fs(fs, BOTH_FILE_SYSTEMS)
+        .without_quarantine("random faults hit a node more than twice");
+    if !short {
+        setup =
+            setup.env("LD_PRELOAD", &preload::library()?.display().to_string(), "one fault steps a clock");
+    }
+    let lab = Lab::start(setup)?;
     let dir = format!("{MOUNT}/checked");
     lab.sh("n2", &format!("mkdir {dir}"))?;
     let nodes: Vec<LabNode<'_>> =
@@ -172,7 +179,7 @@ fn a_local_directory_has_no_faults() -> anyhow::Result<()> {
 
 #[test]
 fn in_short_trouble() -> anyhow::Result<()> {
-    in_trouble("ext4", true)
+    in_trouble("xfs", true)
 }
 
 #[test]

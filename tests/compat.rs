@@ -1,6 +1,7 @@
 //! Holds the public surface of earlier releases. `compat/surface.py` collects and compares it.
 
 use csv_tests::lab::Lab;
+use csv_tests::lab_setup::Setup;
 use csv_tests::{tools, wait};
 use std::process::Command;
 use std::time::Duration;
@@ -9,10 +10,9 @@ const DEADLINE: Duration = Duration::from_secs(900);
 
 #[test]
 fn the_surface_of_de46177_is_kept() -> anyhow::Result<()> {
-    let lab = Lab::up_with(
-        "compat",
-        "ext4",
-        &["--size", "512M", "--nodes", "2", "--all-paths", "--coordinator", "n2"],
+    let lab = Lab::start(
+        Setup::new("compat", &["--size", "512M", "--nodes", "2", "--all-paths", "--coordinator", "n2"])
+            .fs("ext4", "the record was made on ext4, and holds that in its JSON output"),
     )?;
     let mut check = Command::new("python3");
     check

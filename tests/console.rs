@@ -4,6 +4,7 @@
 use anyhow::{Context as _, ensure};
 use csv_tests::groups::Groups;
 use csv_tests::lab::Lab;
+use csv_tests::lab_setup::Setup;
 use csv_tests::vmguest::{Guest, Machine};
 use std::path::Path;
 use std::process::Command;
@@ -29,10 +30,10 @@ fn the_console_shows_and_steers_a_lab() -> anyhow::Result<()> {
     let playwright = console.join("node_modules/.bin/playwright");
     ensure!(playwright.exists(), "run `npm --prefix console ci && npm --prefix console run build` first");
     let guest = Guest::make()?;
-    // On a busy machine the balancer would move the guest between two scenes.
-    let args =
-        ["--size", "512M", "--disk", "512M:Volume2", "--set", "group_settle_ms=0", "--set", "balance=off"];
-    let lab = Lab::up_with("console", "ext4", &args)?;
+    let setup = Setup::new("console", &["--size", "512M", "--disk", "512M:Volume2"])
+        .fs("ext4", "the scenes need a volume without snapshots; they create Volume2 with XFS")
+        .set("balance=off", "on a busy host the balancer would move the guest between two scenes");
+    let lab = Lab::start(setup)?;
     start_machine(&lab, &guest)?;
     // Playwright has a deadline of its own, in playwright.config.ts.
     let status = Command::new(playwright)

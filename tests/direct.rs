@@ -135,18 +135,19 @@ pub(crate) fn a_sparse_image_stays_sparse(lab: &Lab) -> anyhow::Result<()> {
         script: &'static str,
         percent_max: u64,
     }
-    const USES: [Use; 2] = [
+    const USES: [Use; 3] = [
+        // A guest disk takes a unit of 1 MiB, or 256 blocks, for each isolated write.
         Use {
-            script: "fio --name=here-and-there --rw=randwrite --bs=4k --number_ios=300 --direct=1 --fallocate=none --filename=$image",
+            script: "fio --name=guest --rw=randwrite --bs=4k --number_ios=100 --direct=1 --fallocate=none --filename=$image",
+            percent_max: 26_000,
+        },
+        Use {
+            script: "fio --name=here-and-there --rw=randwrite --bs=4k --number_ios=300 --fallocate=none --filename=$image",
             percent_max: 800,
         },
         // mkfs allocates a journal on some file systems, and leaves a hole for it on others.
-        Use { script: "mkfs.ext4 -q -O ^has_journal -d /usr/include $image", percent_max: 120 },
+        Use { script: "mkfs.ext4 -q -O ^has_journal -d /usr/include $image", percent_max: 125 },
     ];
-    if lab.fs() != "ext4" {
-        println!("SKIPPED: the limits are those of an ext4 volume");
-        return Ok(());
-    }
     lab.wait_mode("n1", "direct")?;
     for Use { script, percent_max } in USES {
         let used_kib = |dir: &str| -> anyhow::Result<u64> {

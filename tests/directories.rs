@@ -40,7 +40,7 @@ fn wait_for_writes(lab: &Lab, node: &str) -> anyhow::Result<()> {
 
 #[test]
 fn a_volume_is_renamed_under_a_vm_and_fio_while_a_node_is_down() -> anyhow::Result<()> {
-    let lab = Lab::up_with("rename", "xfs", &["--size", "512M"])?;
+    let lab = Lab::up_with("rename", &["--size", "512M"])?;
     let guest = || sh(&lab, "n2", "pidof qemu-system-x86_64");
     sh(
         &lab,
@@ -99,7 +99,7 @@ fn a_volume_is_renamed_under_a_vm_and_fio_while_a_node_is_down() -> anyhow::Resu
 
 #[test]
 fn a_subvolume_of_a_renamed_volume_survives_a_total_outage_of_two_nodes() -> anyhow::Result<()> {
-    let lab = Lab::up_with("subvol", "xfs", &["--size", "512M", "--nodes", "2", "--witness", "--all-paths"])?;
+    let lab = Lab::up_with("subvol", &["--size", "512M", "--nodes", "2", "--witness", "--all-paths"])?;
     sh(&lab, "n2", "mkdir Sales; truncate --size 1M Sales/a")?;
     let script = format!(
         r#"csvctl subvolume create Sales; csvctl volume rename Volume1 IT; csvctl volume drop-old-paths IT

@@ -96,7 +96,7 @@ fn only_staff_sees_the_folder(domain: &Domain<'_>) -> anyhow::Result<String> {
 #[test]
 #[ignore = "needs a domain controller: make test-services"]
 fn tickets_files_and_rights_survive_failovers() -> anyhow::Result<()> {
-    let lab = Lab::up_with("domain", "xfs", &["--size", "512M"])?;
+    let lab = Lab::up_with("domain", &["--size", "512M"])?;
     let client = Client::new(&lab)?;
     let (mut domain, mut writer) = (Domain::provision(&client)?, Writer::default());
     add_name(&lab, &client, &domain)?;
@@ -203,8 +203,7 @@ fn bad_joins(lab: &Lab, domain: &Domain<'_>) -> anyhow::Result<()> {
 #[test]
 #[ignore = "needs a domain controller: make test-services"]
 fn two_nodes_join_edit_lose_power_and_leave() -> anyhow::Result<()> {
-    let lab =
-        Lab::up_with("domain2", "ext4", &["--size", "512M", "--nodes", "2", "--witness", "--all-paths"])?;
+    let lab = Lab::up_with("domain2", &["--size", "512M", "--nodes", "2", "--witness", "--all-paths"])?;
     let client = Client::new(&lab)?;
     let (domain, mut writer) = (Domain::provision(&client)?, Writer::default());
     add_name(&lab, &client, &domain)?;

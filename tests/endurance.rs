@@ -9,6 +9,7 @@ use anyhow::{Context as _, ensure};
 use csv_cluster::db::{GroupState, NewResource, NodeState};
 use csv_tests::groups::{Groups, resource};
 use csv_tests::lab::{Lab, VOLUME};
+use csv_tests::lab_setup::Setup;
 use csv_tests::membership::start_csvd;
 use csv_tests::rng::{Rng, seed};
 use csv_tests::vmguest::{Guest, Machine};
@@ -114,8 +115,12 @@ fn stand_still(lab: &Lab, node: &str, rng: &mut Rng) -> anyhow::Result<String> {
 fn up() -> anyhow::Result<Lab> {
     let library = preload::library()?.display().to_string();
     let args = ["--size", "512M", "--all-paths", "--disk", "64M:data"];
-    let args = args.iter().chain(&["--set", "group_settle_ms=0", "--set", "quarantine_failures=0"]);
-    Lab::up_with_env("endurance", "ext4", &args.copied().collect::<Vec<_>>(), &[("LD_PRELOAD", &library)])
+    Lab::start(
+        Setup::new("endurance", &args)
+            .with_early_failover()
+            .without_quarantine("random faults hit a node more than twice")
+            .env("LD_PRELOAD", &library, "faults step clocks and stall system disks"),
+    )
 }
 
 fn add(groups: Groups<'_>, name: &str, resources: Vec<NewResource>) -> anyhow::Result<()> {

@@ -3,8 +3,10 @@
 //! an error. Stalls are recorded for `make bench-latency`.
 
 use anyhow::{Context as _, bail, ensure};
+use csv_tests::aged_image::AgedImage;
 use csv_tests::driver::{Driver, Node as _};
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use csv_tests::membership::{kill_csvd, start_csvd};
 use csv_tests::model::Model;
 use csv_tests::node_agent::NodeAgent;
@@ -179,6 +181,7 @@ fn under_load(
     slow: &Mutex<Vec<(Instant, Duration)>>,
     act: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<f64> {
+    let aged = AgedImage::create(lab, "aged.raw")?.start_load(lab, "n1")?;
     let direct = Direct::start(lab, "n1")?;
     let dir = format!("{MOUNT}/meta");
     lab.sh("n1", &format!("mkdir -p {dir}"))?;
@@ -201,6 +204,7 @@ fn under_load(
     });
     let slowest = direct.end();
     let calls = worked?;
+    aged.stop()?.verify(lab, "n3")?;
     println!("load: {calls} metadata calls, none failed");
     slowest
 }
@@ -218,7 +222,10 @@ fn longest_since(slow: &Mutex<Vec<(Instant, Duration)>>, since: Instant) -> Dura
 #[test]
 fn coordinator_crashes() -> anyhow::Result<()> {
     let rounds = rounds(4, 20);
-    let lab = Lab::up_with("crash", "ext4", &["--size", "2G", "--all-paths"])?;
+    let lab = Lab::start(
+        Setup::new("crash", &["--size", "2G", "--all-paths"])
+            .without_quarantine("n2 loses power in every round"),
+    )?;
     let slow = Mutex::default();
     let mut outages = Vec::new();
     let mut growing = Growing::start(&lab)?;
@@ -257,7 +264,7 @@ fn coordinator_crashes() -> anyhow::Result<()> {
 #[test]
 fn planned_moves() -> anyhow::Result<()> {
     let moves = rounds(12, 50);
-    let lab = Lab::up_with("moves", "ext4", &["--size", "2G", "--all-paths"])?;
+    let lab = Lab::up_with("moves", &["--size", "2G", "--all-paths"])?;
     let slow = Mutex::default();
     let began = Instant::now();
     let slowest = under_load(&lab, &slow, || {
@@ -351,14 +358,18 @@ fn strike(lab: &Lab, rng: &mut Rng, sync: &mut dyn FnMut() -> anyhow::Result<()>
 #[test]
 fn random_faults() -> anyhow::Result<()> {
     let (seed, count) = (rng::seed("random_faults"), rounds(15, 100));
-    let lab = Lab::up_with("random", "ext4", &["--size", "4G"])?;
+    let lab =
+        Lab::start(Setup::new("random", &["--size", "4G"]).without_quarantine("most of the faults hit n2"))?;
     lab.wait_mode("n1", "direct")?;
     let dir = format!("{MOUNT}/random");
     lab.sh("n1", &format!("mkdir {dir}"))?;
     let agents = vec![NodeAgent::start(&lab, "n1", &dir)?, NodeAgent::start(&lab, "n3", &dir)?];
     let mut driver = Driver::new(agents, Model::new(None), seed);
     let mut rng = Rng::new(seed ^ 0xfa11);
+    let mut aged = AgedImage::create(&lab, "aged.raw")?;
+    aged.verify(&lab, "n1")?;
     for number in 0..count {
+        aged.exercise(&lab, "n1").with_context(|| format!("before fault {number}"))?;
         driver.run(30 + rng.below(60), |_| Ok(())).with_context(|| format!("before fault {number}"))?;
         // A volume that n1 coordinates cannot be hurt by what happens to n2.
         if rng.one_in(2) {
@@ -369,6 +380,7 @@ fn random_faults() -> anyhow::Result<()> {
         println!("fault {number}: {what}");
     }
     driver.run(300, |_| Ok(()))?;
+    aged.verify(&lab, "n2")?;
     for agent in driver.into_nodes() {
         agent.stop()?;
     }
@@ -390,8 +402,8 @@ fn what_syncfs_made_durable_survives_the_power_cut() -> anyhow::Result<()> {
         println!("syncfs: this kernel does not pass it on");
         return Ok(());
     }
-    let env = [("CSV_LAB_SYNCFS", "1")];
-    let lab = Lab::up_with_env("syncfs", "ext4", &["--size", "512M"], &env)?;
+    let reason = "a lab otherwise uses a plain FUSE mount, which ignores syncfs";
+    let lab = Lab::start(Setup::new("syncfs", &["--size", "512M"]).env("CSV_LAB_SYNCFS", "1", reason))?;
     for node in ["n2", "n1"] {
         let dir = format!("{MOUNT}/{node}");
         let write = format!("mkdir {dir}; for i in $(seq 200); do echo $i > {dir}/$i; done; sync -f {dir}");
@@ -411,7 +423,7 @@ fn what_syncfs_made_durable_survives_the_power_cut() -> anyhow::Result<()> {
 /// An append that is under way when the coordinator loses its power is done once by the next one, and no fsync takes it for lost.
 #[test]
 fn appends_under_way_outlive_the_power_cut() -> anyhow::Result<()> {
-    let lab = Lab::up_with("appends", "xfs", &["--size", "512M"])?;
+    let lab = Lab::up_with("appends", &["--size", "512M"])?;
     lab.sh(
         "n3",
         &format!(
@@ -441,9 +453,22 @@ fn appends_under_way_outlive_the_power_cut() -> anyhow::Result<()> {
 /// some of them in its intent log only; the program notices nothing, and all are there.
 #[test]
 fn a_burst_of_new_files_outlives_the_power_cut() -> anyhow::Result<()> {
+    burst_of_new_files("xfs")
+}
+
+#[test]
+fn a_burst_of_new_files_outlives_the_power_cut_on_ext4() -> anyhow::Result<()> {
+    burst_of_new_files("ext4")
+}
+
+fn burst_of_new_files(fs: &str) -> anyhow::Result<()> {
     /// A cut just behind a checkpoint leaves nothing to replay, and is tried again.
     const CUTS_MAX: usize = 4;
-    let lab = Lab::up_with("burst", "ext4", &["--size", "512M"])?;
+    let lab = Lab::start(
+        Setup::new("burst", &["--size", "512M"])
+            .fs(fs, BOTH_FILE_SYSTEMS)
+            .without_quarantine("n2 loses power up to four times"),
+    )?;
     lab.sh(
         "n3",
         &format!(
@@ -485,7 +510,7 @@ fn a_burst_of_new_files_outlives_the_power_cut() -> anyhow::Result<()> {
 /// and nobody is told so.
 #[test]
 fn what_a_move_has_written_back_is_not_reported_lost_at_the_next_power_cut() -> anyhow::Result<()> {
-    let lab = Lab::up_with("moved", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("moved", &["--size", "512M"])?;
     let mut writer = NodeAgent::start(&lab, "n2", MOUNT)?;
     let open = Op::Open { slot: 1, name: "log".to_owned(), how: How { create: true, ..How::default() } };
     lab.sh("n2", &format!("echo line > {MOUNT}/log"))?;

@@ -96,7 +96,7 @@ fn create_refuses_what_would_destroy() -> anyhow::Result<()> {
 
 #[test]
 fn names_and_full_volumes() -> anyhow::Result<()> {
-    let lab = Lab::up_with("names", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("names", &["--size", "512M"])?;
     names(&lab)?;
     full(&lab)?;
     lab.finish()
@@ -182,7 +182,7 @@ fn keeps_reading(lab: &Lab, node: &str) -> anyhow::Result<()> {
 #[test]
 fn coordinator_killed() -> anyhow::Result<()> {
     let seed = rng::seed("coordinator_killed");
-    let lab = Lab::up_with("kill", "ext4", &["--size", "2G"])?;
+    let lab = Lab::up_with("kill", &["--size", "2G"])?;
     lab.wait_mode("n1", "direct")?;
     lab.sh(
         "n1",
@@ -287,7 +287,7 @@ const PLACES: usize = 16;
 /// Strangers on the network get nothing, and who was a node is a stranger.
 #[test]
 fn strangers_are_refused() -> anyhow::Result<()> {
-    let lab = Lab::up_with("strange", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("strange", &["--size", "512M"])?;
     let config = Config::parse(&lab.sh("n2", "cat /run/csv/csv.toml")?)?;
     let secrets = config.local.secrets_dir.display().to_string();
     let volume = config.volume(VOLUME).context("no volume")?;
@@ -408,7 +408,7 @@ fn idle_callers_keep_nobody_out(lab: &Lab, config: &Config) -> anyhow::Result<()
 /// says why. (A server that goes down can refuse the right password for a moment.)
 #[test]
 fn a_refused_smb_password_fails_no_io() -> anyhow::Result<()> {
-    let lab = Lab::up_with("password", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("password", &["--size", "512M"])?;
     let config = csv_types::config::Config::parse(&lab.sh("n3", "cat /run/csv/csv.toml")?)?;
     let file = config.local.secrets_dir.join("smb.password").display().to_string();
     // csvd mends the file, and cannot do that to a mount point.

@@ -9,6 +9,7 @@
 use anyhow::{Context as _, ensure};
 use csv_tests::driver::Node as _;
 use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab_setup::Setup;
 use csv_tests::node_agent::NodeAgent;
 use csv_tests::ops::{Allocate, How, Op, Reply};
 use csv_tests::rng::{self, Rng};
@@ -80,8 +81,7 @@ fn free(agent: &mut NodeAgent, round: u64, rng: &mut Rng) -> anyhow::Result<&'st
 #[test]
 fn late_writes_never_hit_other_files() -> anyhow::Result<()> {
     let seed = rng::seed("freed_blocks");
-    let fs = std::env::var("CSV_TEST_FS").unwrap_or_else(|_| "ext4".into());
-    let lab = Lab::up_with("freed", &fs, &["--size", "512M"])?;
+    let lab = Lab::start(Setup::new("freed", &["--size", "512M"]).any_fs())?;
     let dir = format!("{MOUNT}/freed");
     lab.sh("n2", &format!("mkdir {dir}"))?;
     let agent_program = tools::agent()?.to_string_lossy().into_owned();
@@ -131,7 +131,7 @@ fn used_mib(lab: &Lab) -> anyhow::Result<u64> {
 #[test]
 fn free_space_goes_back_to_a_thin_lun() -> anyhow::Result<()> {
     const WRITTEN_MIB: u64 = 600;
-    let lab = Lab::up_with("trim", "ext4", &["--size", "2G"])?;
+    let lab = Lab::up_with("trim", &["--size", "2G"])?;
     let kept = format!("{MOUNT}/kept");
     lab.sh(
         "n1",

@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, bail};
 use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab_setup::Setup;
 use csv_tests::{rng, tools, wait};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -87,24 +88,37 @@ fn every_mode() -> anyhow::Result<()> {
     let program = tools::installed("fsx", VERSION)?;
     let seed = rng::seed("fsx");
     let lab = Lab::up("fsx")?;
-    let run_for = |node: &str, mode: &str, seed: u64, operations: u64| -> anyhow::Result<()> {
-        let file = format!("{MOUNT}/fsx-{node}-{mode}-{seed}");
-        let mut command = prepared(&lab, node, &program, seed, operations, &file)?;
-        let ended = wait::run(&mut command, DEADLINE)?;
-        ended.ok(&format!("fsx {node} {mode} seed {seed}"))?;
-        println!("fsx {node} {mode}: {operations} operations");
-        Ok(())
-    };
-    let run = |node: &str, mode: &str| run_for(node, mode, seed, operations());
+    let run = |node: &str, mode: &str| run_on(&lab, (node, mode), &program, seed, operations());
     // Each has a file of its own; at once on all nodes they wait less, and disturb one another as users do.
     at_once(&[&|| run("n1", "direct"), &|| run("n2", "coordinator"), &|| run("n3", "block-redirected")])?;
-    // Alone: it depends on where ext4 puts things.
-    run_for("n2", "coordinator", SEED_OF_REUSED_BLOCKS, operations().max(UNTIL_REUSED))?;
     lab.redirect("n1", true)?;
     run("n1", "fs-redirected")?;
     lab.redirect("n1", false)?;
     changing_modes(&lab, &program, seed)?;
     lab.finish()
+}
+
+#[test]
+fn a_block_of_an_extent_tree_is_reused_for_data() -> anyhow::Result<()> {
+    let program = tools::installed("fsx", VERSION)?;
+    let lab =
+        Lab::start(Setup::new("reuse", &["--size", "4G"]).fs("ext4", "the seed depends on its allocator"))?;
+    run_on(&lab, ("n2", "coordinator"), &program, SEED_OF_REUSED_BLOCKS, operations().max(UNTIL_REUSED))?;
+    lab.finish()
+}
+
+fn run_on(
+    lab: &Lab,
+    (node, mode): (&str, &str),
+    program: &Path,
+    seed: u64,
+    operations: u64,
+) -> anyhow::Result<()> {
+    let file = format!("{MOUNT}/fsx-{node}-{mode}-{seed}");
+    let mut command = prepared(lab, node, program, seed, operations, &file)?;
+    wait::run(&mut command, DEADLINE)?.ok(&format!("fsx {node} {mode} seed {seed}"))?;
+    println!("fsx {node} {mode}: {operations} operations");
+    Ok(())
 }
 
 type Run<'a> = &'a (dyn Fn() -> anyhow::Result<()> + Sync);

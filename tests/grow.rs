@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use csv_tests::wait;
 use rustix::thread::CapabilitySet;
 use std::time::Duration;
@@ -21,7 +22,9 @@ fn size_mib(lab: &Lab, node: &str) -> anyhow::Result<u64> {
 }
 
 fn grows(fs: &str) -> anyhow::Result<()> {
-    let lab = Lab::up_with("grow", fs, &["--all-paths", "--size", &format!("{BEFORE_MIB}M")])?;
+    let lab = Lab::start(
+        Setup::new("grow", &["--all-paths", "--size", &format!("{BEFORE_MIB}M")]).fs(fs, BOTH_FILE_SYSTEMS),
+    )?;
     lab.move_volume("n2")?;
     let refused =
         lab.exec("n3", &[lab.csvctl().as_os_str(), "volume".as_ref(), "grow".as_ref()], DEADLINE)?;

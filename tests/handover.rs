@@ -3,8 +3,10 @@
 //! locked, and every call is done once.
 
 use anyhow::{Context as _, ensure};
+use csv_tests::aged_image::AgedImage;
 use csv_tests::fio::Fio;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::Setup;
 use csv_tests::membership::replace_csvfs;
 use csv_tests::wait;
 use std::process::{Child, Stdio};
@@ -68,6 +70,7 @@ pub(crate) fn check_work(lab: &Lab, node: &str, mut worker: Child) -> anyhow::Re
 fn run(how: &str, times: usize) -> anyhow::Result<()> {
     let lab = Lab::up("handover")?;
     lab.wait_mode("n1", "direct")?;
+    let aged = AgedImage::create(&lab, "aged.raw")?.start_load(&lab, "n1")?;
     let nodes = ["n1", "n2"];
     let fios = nodes.map(|node| Fio::start(&lab, node, "handover"));
     let workers = nodes.map(|node| work(&lab, node));
@@ -86,6 +89,7 @@ fn run(how: &str, times: usize) -> anyhow::Result<()> {
     for fio in fios {
         fio?.stop(DEADLINE)?;
     }
+    aged.stop()?.verify(&lab, "n2")?;
     let events = lab.ctl("n1", &["events"])?;
     ensure!(!events.contains("must be fenced"), "a node was fenced for a csvfs that ended:\n{events}");
     lab.finish()
@@ -94,8 +98,8 @@ fn run(how: &str, times: usize) -> anyhow::Result<()> {
 /// An older kernel does not send requests again: only an end in good order keeps the files.
 #[test]
 fn with_an_older_kernel_programs_outlive_a_csvfs_that_is_replaced() -> anyhow::Result<()> {
-    let env = [("CSV_LAB_NO_RESEND", "1")];
-    let lab = Lab::up_with_env("older", "ext4", &["--size", "512M"], &env)?;
+    let reason = "the test is about kernels before 6.9";
+    let lab = Lab::start(Setup::new("older", &["--size", "512M"]).env("CSV_LAB_NO_RESEND", "1", reason))?;
     lab.wait_mode("n1", "direct")?;
     let worker = work(&lab, "n1")?;
     for _ in 0..3 {
@@ -154,7 +158,7 @@ fn programs_outlive_a_csvfs_that_is_replaced() -> anyhow::Result<()> {
 /// The coordinator crashes immediately after the restart, before any background sync can hide a false loss.
 #[test]
 fn a_synced_file_reports_no_loss_after_a_restart_and_a_failover() -> anyhow::Result<()> {
-    let lab = Lab::up_with("synced", "ext4", &["--size", "512M", "--all-paths"])?;
+    let lab = Lab::up_with("synced", &["--size", "512M", "--all-paths"])?;
     lab.wait_mode("n1", "direct")?;
     lab.move_volume("n2")?;
     let program = format!(
@@ -178,7 +182,7 @@ fn a_synced_file_reports_no_loss_after_a_restart_and_a_failover() -> anyhow::Res
 /// A successor that could not reach its coordinator would leave the node's programs waiting for ever.
 #[test]
 fn a_csvfs_stays_when_its_successor_cannot_use_the_certificate() -> anyhow::Result<()> {
-    let lab = Lab::up_with("unfit", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("unfit", &["--size", "512M"])?;
     lab.wait_mode("n1", "direct")?;
     let (pid, renew) = (format!("cat /run/csv/{VOLUME}.pid"), format!("csvctl volume renew {VOLUME}"));
     let before = lab.sh("n1", &pid)?;

@@ -78,7 +78,7 @@ const WORK: &str = "now() { echo $(($(date +%s%N) / 1000000)); }; began=$(now); 
 
 #[test]
 fn hostile_callers_hinder_nobody() -> anyhow::Result<()> {
-    let lab = Lab::up_with("hostile", "ext4", &["--size", "512M", "--nodes", "4"])?;
+    let lab = Lab::up_with("hostile", &["--size", "512M", "--nodes", "4"])?;
     let config = Config::parse(&lab.sh("n2", "cat /run/csv/csv.toml")?)?;
     let volume = config.volume(VOLUME).context("no volume")?;
     lab.sh("n4", &format!("cp -rL {} /run/csv/kept", config.local.secrets_dir.display()))?;

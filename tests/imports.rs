@@ -126,8 +126,7 @@ fn stops_at_a_failing_command(lab: &Lab) -> anyhow::Result<()> {
 
 #[test]
 fn imported_guests_boot_and_survive_rolling_updates() -> anyhow::Result<()> {
-    let lab =
-        Lab::up_with("imports", "ext4", &["--size", "2G", "--all-paths", "--set", "group_settle_ms=0"])?;
+    let lab = Lab::up_with("imports", &["--size", "2G", "--all-paths"])?;
     create_sources(&lab)?;
     ctl(&lab, &format!("disk import {}/guest.vmdk {MOUNT}/vmdk.img", lab.dir().display()))?;
     imports_through_the_api(&lab)?;

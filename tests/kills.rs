@@ -7,6 +7,7 @@ use anyhow::{Context as _, ensure};
 use csv_tests::driver::{Driver, Node as _};
 use csv_tests::fio::Fio;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use csv_tests::membership::{kill_csvd, replace_csvfs, start_csvd, wait_state};
 use csv_tests::model::Model;
 use csv_tests::node_agent::NodeAgent;
@@ -96,7 +97,7 @@ fn killer(lab: &Lab, seed: u64, stop: &Receiver<()>) -> anyhow::Result<u32> {
 
 fn run(fs: &str) -> anyhow::Result<()> {
     let seed = rng::seed(&format!("kills on {fs}"));
-    let lab = Lab::up_with("kills", fs, &["--size", "4G"])?;
+    let lab = Lab::start(Setup::new("kills", &["--size", "4G"]).fs(fs, BOTH_FILE_SYSTEMS))?;
     lab.wait_mode("n1", "direct")?;
     lab.sh("n1", &format!("mkdir {MOUNT}/kills"))?;
     let dir = format!("{MOUNT}/kills");

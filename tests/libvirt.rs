@@ -9,6 +9,7 @@ use csv_cluster::db::{GroupState, MoveKind};
 use csv_tests::groups::Groups;
 use csv_tests::interrupted_move::{Disk, Fault, STEPS};
 use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab_setup::Setup;
 use csv_tests::libvirt::{START, start_libvirt};
 use csv_tests::membership::start_csvd;
 use csv_tests::vm_disks::{self, SECOND, SECOND_LUN, guest_sees, refused};
@@ -208,15 +209,17 @@ fn is_restored_and_cloned(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     lab.sh("n1", &script).map(drop)
 }
 
+fn setup() -> Setup {
+    Setup::new("libvirt", &[&["--size", "512M", "--all-paths"], &SECOND_LUN[..]].concat()).env(
+        "CSV_RHS_TEST_TYPES",
+        "1",
+        "the test holds a disk move at each step",
+    )
+}
+
 /// A lab whose cluster has imported the running guest on n1.
-fn imported(guest: &Guest) -> anyhow::Result<(Lab, Machine)> {
-    let args = ["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"];
-    let lab = Lab::up_with_env(
-        "libvirt",
-        "xfs",
-        &[&args[..], &SECOND_LUN].concat(),
-        &[("CSV_RHS_TEST_TYPES", "1")],
-    )?;
+fn imported(setup: Setup, guest: &Guest) -> anyhow::Result<(Lab, Machine)> {
+    let lab = Lab::start(setup)?;
     vm_disks::add_second_volume(&lab)?;
     NODES.iter().try_for_each(|node| start_libvirt(&lab, node))?;
     let machine = Machine::make(&lab, guest, "n1", NAME)?;
@@ -231,7 +234,8 @@ fn imported(guest: &Guest) -> anyhow::Result<(Lab, Machine)> {
 #[test]
 #[ignore = "takes ten minutes: make test-disk-moves"]
 fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
-    let (lab, machine) = imported(&Guest::make()?)?;
+    let setup = setup().without_quarantine("a node loses power at every step of a move");
+    let (lab, machine) = imported(setup, &Guest::make()?)?;
     let script = format!(
         "csvctl cluster settings balance off; csvctl group set {NAME} --failover-threshold 100
          csvctl resource set {NAME} --restart-threshold 100"
@@ -256,7 +260,7 @@ fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
 
 #[test]
 fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
-    let (lab, machine) = imported(&Guest::make()?)?;
+    let (lab, machine) = imported(setup(), &Guest::make()?)?;
     is_only_on(&lab, "n1")?;
     ensure!(
         lab.sh("n1", "virsh list --all --persistent --name")?.trim().is_empty(),

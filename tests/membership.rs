@@ -4,6 +4,7 @@
 use anyhow::{Context as _, ensure};
 use csv_net::{JoinError, JoinOptions, JoinRequest, NodeKey, Token};
 use csv_tests::lab::{Lab, MOUNT, VOLUME, is_note};
+use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{
     Small, join_as, kill_csvd, numbers, start_csvd, state_of, wait_state, wait_votes,
 };
@@ -62,7 +63,7 @@ fn token(lab: &Lab, node: &str, uses: u32) -> anyhow::Result<String> {
 
 #[test]
 fn nodes_come_and_go() -> anyhow::Result<()> {
-    let lab = Lab::up_with("member", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("member", &["--size", "512M"])?;
     settings(&lab)?;
     drain_and_resume(&lab)?;
     evictions(&lab)?;
@@ -272,7 +273,11 @@ fn evicted_while_away(lab: &Lab) -> anyhow::Result<()> {
 #[test]
 fn a_node_joins_after_the_clocks_were_corrected() -> anyhow::Result<()> {
     let library = preload::library()?.display().to_string();
-    let lab = Lab::up_with_env("clocks", "ext4", &["--size", "512M"], &[("LD_PRELOAD", &library)])?;
+    let lab = Lab::start(Setup::new("clocks", &["--size", "512M"]).env(
+        "LD_PRELOAD",
+        &library,
+        "the test steps the clocks",
+    ))?;
     lab.ctl("n3", &["cluster", "leave"])?;
     lab.nodes().iter().try_for_each(|node| preload::set_clock(&lab, node, 7200))?;
     lab.ctl("n3", &["cluster", "join", &token(&lab, "n1", 1)?])?;
@@ -282,7 +287,7 @@ fn a_node_joins_after_the_clocks_were_corrected() -> anyhow::Result<()> {
 
 #[test]
 fn damaged_and_full_databases() -> anyhow::Result<()> {
-    let lab = Lab::up_with("database", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("database", &["--size", "512M"])?;
     lab.sh("n1", &format!("head -c 4M /dev/urandom > {MOUNT}/data; sync {MOUNT}/data"))?;
     let sum = lab.sh("n1", &format!("b3sum < {MOUNT}/data"))?;
     let flip = "f=$(ls log-*.seg | head -1); at=$(($(stat -c %s $f) / 2)); \
@@ -365,7 +370,7 @@ fn full_disk(lab: &Lab) -> anyhow::Result<()> {
 
 #[test]
 fn a_lost_cluster_is_restored() -> anyhow::Result<()> {
-    let lab = Lab::up_with("restore", "ext4", &["--size", "512M", "--all-paths"])?;
+    let lab = Lab::up_with("restore", &["--size", "512M", "--all-paths"])?;
     let dir = tempfile::tempdir_in("/var/tmp")?;
     let file = |name: &str| dir.path().join(name).display().to_string();
     lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", "45000"])?;
@@ -423,7 +428,7 @@ fn a_lost_cluster_is_restored() -> anyhow::Result<()> {
 /// a cluster that has gone on without them.
 #[test]
 fn a_cluster_without_quorum_is_started_by_force() -> anyhow::Result<()> {
-    let lab = Lab::up_with("force", "ext4", &["--size", "512M", "--all-paths"])?;
+    let lab = Lab::up_with("force", &["--size", "512M", "--all-paths"])?;
     let cluster = dump(&lab, "n3")?["name"].as_str().context("the dump has no name")?.to_owned();
     let force = ["cluster", "start", "--force", "--yes-i-know", &cluster];
     lab.sh("n1", &format!("echo before > {MOUNT}/before; sync {MOUNT}/before"))?;
@@ -487,7 +492,7 @@ fn spoiled(dir: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn validation() -> anyhow::Result<()> {
-    let lab = Lab::up_with("validate", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("validate", &["--size", "512M"])?;
     let dir = tempfile::tempdir_in("/var/tmp")?;
     let html = dir.path().join("report.html");
     let spare = dir.path().join("spare.img");
@@ -549,7 +554,7 @@ fn validation() -> anyhow::Result<()> {
 /// Machines are reinstalled one after the other. In the end nobody is there whom an old copy of the database knows.
 #[test]
 fn every_node_is_replaced_in_turn() -> anyhow::Result<()> {
-    let lab = Lab::up_with("replaced", "ext4", &["--size", "512M", "--all-paths"])?;
+    let lab = Lab::up_with("replaced", &["--size", "512M", "--all-paths"])?;
     let before = numbers(&lab, "n1")?;
     for (node, other) in [("n1", "n2"), ("n2", "n3"), ("n3", "n1"), ("n1", "n2")] {
         lab.sh(node, "rm -rf /var/lib/csv/cluster /etc/csv/secrets/*")?;

@@ -145,7 +145,7 @@ fn an_address_changes(lab: &Lab) -> anyhow::Result<()> {
 
 #[test]
 fn two_networks() -> anyhow::Result<()> {
-    let lab = Lab::up_with("networks", "ext4", &["--size", "512M", "--networks", "2"])?;
+    let lab = Lab::up_with("networks", &["--size", "512M", "--networks", "2"])?;
     data_goes_where_it_is_to(&lab)?;
     networks_fail(&lab)?;
     a_restart_without_the_first_address(&lab)?;

@@ -83,7 +83,7 @@ fn qemu(groups: Groups<'_>) -> anyhow::Result<u64> {
 
 #[test]
 fn resources_wait_for_their_volume_and_start_when_it_is_back() -> anyhow::Result<()> {
-    let lab = Lab::up_with("outages", "ext4", &["--size", "256M", "--all-paths"])?;
+    let lab = Lab::up_with("outages", &["--size", "512M", "--all-paths"])?;
     let groups = Groups::of(&lab, "n1");
     add_resources(&lab)?;
 
@@ -130,7 +130,7 @@ fn wait_alert(lab: &Lab, node: &str, words: &str, is_raised: bool) -> anyhow::Re
 fn a_disk_on_no_volume_and_a_deleted_image_raise_alerts() -> anyhow::Result<()> {
     const LOCAL: &str = "on no cluster volume";
     const DELETED: &str = "was deleted or renamed";
-    let lab = Lab::up_with("images", "ext4", &["--size", "256M", "--set", "group_settle_ms=0"])?;
+    let lab = Lab::up_with("images", &["--size", "512M"])?;
     let (groups, image) = (Groups::of(&lab, "n1"), format!("{MOUNT}/vm.img"));
     lab.sh("n1", &format!("truncate -s 16M {image}"))?;
     add_vm(groups, &image)?;

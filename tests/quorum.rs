@@ -22,8 +22,7 @@ fn wait_writable(lab: &Lab, node: &str) -> anyhow::Result<()> {
 
 #[test]
 fn the_survivor_keeps_its_applications_when_the_witness_holder_dies() -> anyhow::Result<()> {
-    let lab =
-        Lab::up_with("survivor", "ext4", &["--nodes", "2", "--witness", "--all-paths", "--size", "512M"])?;
+    let lab = Lab::up_with("survivor", &["--nodes", "2", "--witness", "--all-paths", "--size", "512M"])?;
     wait_votes(&lab, "n1")?;
     let holder = quorum(&lab, "n1")?["witness_at"].as_str().context("the witness has no holder")?.to_owned();
     let survivor = if holder == "n1" { "n2" } else { "n1" };
@@ -54,7 +53,7 @@ fn the_survivor_keeps_its_applications_when_the_witness_holder_dies() -> anyhow:
 
 #[test]
 fn any_two_of_three_nodes_have_quorum() -> anyhow::Result<()> {
-    let lab = Lab::up_with("twoof3", "ext4", &["--all-paths", "--size", "512M"])?;
+    let lab = Lab::up_with("twoof3", &["--all-paths", "--size", "512M"])?;
     wait_votes(&lab, "n1")?;
     // Neither a graceful stop nor a crash takes a vote away.
     for (verb, first, second, third) in [("stop", "n2", "n1", "n3"), ("crash", "n3", "n2", "n1")] {
@@ -78,7 +77,7 @@ fn any_two_of_three_nodes_have_quorum() -> anyhow::Result<()> {
 
 #[test]
 fn a_node_without_quorum_stops_without_a_handover() -> anyhow::Result<()> {
-    let lab = Lab::up_with("alone", "ext4", &["--all-paths", "--size", "512M"])?;
+    let lab = Lab::up_with("alone", &["--all-paths", "--size", "512M"])?;
     wait_votes(&lab, "n1")?;
     lab.lab("partition", &["n2"])?;
     // Its own database still lists the other two as up.
@@ -91,7 +90,7 @@ fn a_node_without_quorum_stops_without_a_handover() -> anyhow::Result<()> {
 
 #[test]
 fn a_former_sole_voter_does_not_stop_a_forced_cluster() -> anyhow::Result<()> {
-    let lab = Lab::up_with("former", "ext4", &["--nodes", "2", "--all-paths", "--size", "512M"])?;
+    let lab = Lab::up_with("former", &["--nodes", "2", "--all-paths", "--size", "512M"])?;
     ensure!(quorum(&lab, "n2")?["voters"] == serde_json::json!(["n1"]), "n1 is not the only voter");
     // n1 commits entries that n2 never gets.
     lab.lab("crash", &["n2"])?;

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use csv_tests::wait;
 use serde_json::Value;
 use std::fs::{File, OpenOptions};
@@ -13,7 +14,7 @@ const MIB: u64 = 1 << 20;
 const LUN_BYTES: u64 = 512 * MIB;
 
 fn lab(fs: &str) -> anyhow::Result<Lab> {
-    let lab = Lab::up_with("repair", fs, &["--all-paths", "--size", "512M"])?;
+    let lab = Lab::start(Setup::new("repair", &["--all-paths", "--size", "512M"]).fs(fs, BOTH_FILE_SYSTEMS))?;
     lab.sh("n1", &format!("cd {MOUNT}; echo precious >good; echo other >bad; sync good bad ."))?;
     Ok(lab)
 }
@@ -145,7 +146,7 @@ fn damage_to_xfs_is_reported_and_repaired() -> anyhow::Result<()> {
 
 #[test]
 fn a_label_that_is_lost_online_is_reported_and_prevents_a_move() -> anyhow::Result<()> {
-    let lab = lab("ext4")?;
+    let lab = lab("xfs")?;
     let owner = lab.owner("n1")?;
     lose_label(&lab)?;
     wait_alert(&lab, true)?;
@@ -165,7 +166,7 @@ fn a_label_that_is_lost_online_is_reported_and_prevents_a_move() -> anyhow::Resu
 
 #[test]
 fn a_grown_xfs_survives_a_power_cut_and_another_enlargement() -> anyhow::Result<()> {
-    let lab = Lab::up_with("repair", "xfs", &["--all-paths", "--size", "4G"])?;
+    let lab = Lab::up_with("repair", &["--all-paths", "--size", "4G"])?;
     lab.move_volume("n2")?;
     lab.sh("n1", &format!("echo precious >{MOUNT}/good; sync {MOUNT}/good"))?;
     lun(&lab)?.set_len(600 << 30)?;

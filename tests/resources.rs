@@ -6,7 +6,8 @@ use anyhow::{Context as _, ensure};
 use csv_cluster::db::{GroupState, MoveKind, NewResource, ResourceState};
 use csv_tests::groups::{Groups, resource};
 use csv_tests::lab::Lab;
-use csv_tests::membership::{kill_csvd, start_csvd, wait_votes};
+use csv_tests::lab_setup::Setup;
+use csv_tests::membership::{kill_csvd, start_csvd, wait_state, wait_votes};
 use csv_tests::{preload, wait};
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -14,18 +15,15 @@ use std::time::{Duration, Instant};
 const DEADLINE: Duration = Duration::from_secs(60);
 /// For a restart or a new host; nothing of it waits for a poll.
 const SOON: Duration = Duration::from_secs(10);
-/// A new cluster would wait for nodes that its groups prefer.
-const ARGS: &[&str] = &["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"];
 /// Of a resource that is told to hang.
 const HANG_MS: u64 = 1_000;
 /// For what is done besides waiting for a time-out, on a loaded machine.
 const SLACK: Duration = Duration::from_secs(5);
 const FOREVER: &str = "sh -c 'while :; do sleep 1000; done'";
 
-fn up(suite: &str, more: &[(&str, &str)]) -> anyhow::Result<Lab> {
-    let mut env = vec![("CSV_RHS_TEST_TYPES", "1")];
-    env.extend(more);
-    Lab::up_with_env(suite, "ext4", ARGS, &env)
+fn setup(suite: &str) -> Setup {
+    let reason = "the tests need resource types that hang or fail on request";
+    Setup::new(suite, &["--size", "512M", "--all-paths"]).env("CSV_RHS_TEST_TYPES", "1", reason)
 }
 
 /// A resource in a group of its own that stays on n1.
@@ -103,7 +101,7 @@ fn starts_again(groups: Groups<'_>, name: &str, before: u64) -> anyhow::Result<u
 /// A node that the cluster gave up while it had something online ends that, and is in again by itself.
 #[test]
 fn a_node_comes_back_after_a_short_cut() -> anyhow::Result<()> {
-    let lab = up("rcut", &[])?;
+    let lab = Lab::start(setup("rcut").with_early_failover())?;
     let groups = Groups::of(&lab, "n1");
     let node = groups.number("n3")?;
     for name in ["one", "two"] {
@@ -130,6 +128,10 @@ fn a_node_comes_back_after_a_short_cut() -> anyhow::Result<()> {
             Ok((!groups.db()?.nodes[&node].is_up()).then_some(()))
         })?;
         lab.lab("heal", &[])?;
+        if round == 3 {
+            wait_state(&lab, "n1", "n3", "Quarantined")?;
+            lab.ctl("n1", &["node", "clear-quarantine", "n3"])?;
+        }
         let healed = Instant::now();
         wait::until("n3 to be in again", DEADLINE, || {
             let db = groups.db()?;
@@ -148,7 +150,7 @@ const DISK_HOLDS: Duration = Duration::from_secs(12);
 #[test]
 fn a_slow_system_disk_ends_nothing() -> anyhow::Result<()> {
     let library = preload::library()?.display().to_string();
-    let lab = up("rdisk", &[("LD_PRELOAD", &library)])?;
+    let lab = Lab::start(setup("rdisk").env("LD_PRELOAD", &library, "the test stalls system disks"))?;
     let groups = Groups::of(&lab, "n1");
     for node in ["n1", "n2", "n3"] {
         let mut application = resource(node, node, "GenericApplication", &[("command", FOREVER)]);
@@ -200,7 +202,7 @@ fn a_slow_system_disk_ends_nothing() -> anyhow::Result<()> {
 
 #[test]
 fn what_is_killed_comes_back() -> anyhow::Result<()> {
-    let lab = up("rkill", &[])?;
+    let lab = Lab::start(setup("rkill").with_early_failover())?;
     let groups = Groups::of(&lab, "n1");
     let neighbours = Neighbours::start(groups)?;
     alone(groups, resource("app", "app", "GenericApplication", &[("command", FOREVER)]))?;
@@ -323,7 +325,7 @@ struct Expected {
 
 #[test]
 fn what_hangs_is_ended_in_its_time() -> anyhow::Result<()> {
-    let lab = up("rhang", &[])?;
+    let lab = Lab::start(setup("rhang"))?;
     let groups = Groups::of(&lab, "n1");
     let neighbours = Neighbours::start(groups)?;
     let of = |entry, late, state, timeouts| Expected { entry, late, state, timeouts };
@@ -456,7 +458,8 @@ fn types_of_all_kinds_go_through_their_lives() -> anyhow::Result<()> {
     let systemctl = dir.path().join("systemctl");
     std::fs::write(&systemctl, SYSTEMCTL)?;
     std::fs::set_permissions(&systemctl, std::fs::Permissions::from_mode(0o755))?;
-    let lab = up("rlife", &[("CSV_SYSTEMCTL", &systemctl.display().to_string())])?;
+    let stub = systemctl.display().to_string();
+    let lab = Lab::start(setup("rlife").env("CSV_SYSTEMCTL", &stub, "a lab node has no systemd"))?;
     let groups = Groups::of(&lab, "n1");
     let library = build_library(dir.path())?;
     groups.ctl(&["resource", "type-add", "HeartbeatFile", "--library", &library, "--required", "path"])?;
@@ -560,7 +563,7 @@ fn cost(lab: &Lab, node: &str, over: Duration) -> anyhow::Result<f64> {
 #[test]
 fn two_hundred_resources_cost_little() -> anyhow::Result<()> {
     const COUNT: usize = 200;
-    let lab = up("rmany", &[])?;
+    let lab = Lab::start(setup("rmany"))?;
     // Not where the cluster is led: that costs more, with and without resources.
     let groups = Groups::of(&lab, "n1");
     let node = "n3";
@@ -615,7 +618,7 @@ fn two_hundred_resources_cost_little() -> anyhow::Result<()> {
 
 #[test]
 fn files_follow_and_nonsense_is_refused() -> anyhow::Result<()> {
-    let lab = up("rbad", &[])?;
+    let lab = Lab::start(setup("rbad").with_early_failover())?;
     checkpoints(&lab)?;
     refused(&lab)?;
     address_in_use(&lab)?;
@@ -748,7 +751,7 @@ fn address_in_use(lab: &Lab) -> anyhow::Result<()> {
 /// The last node that may run it stops, as when all are shut down for a power failure. A guest may need minutes to end in good order.
 #[test]
 fn a_node_that_stops_gives_a_resource_the_time_that_it_was_promised() -> anyhow::Result<()> {
-    let lab = up("rslow", &[])?;
+    let lab = Lab::start(setup("rslow").with_early_failover())?;
     let groups = Groups::of(&lab, "n1");
     let slow = "sh -c 'trap \"sleep 35; touch /run/csv/ended; exit\" TERM; touch /run/csv/began; while :; do sleep 1; done'";
     alone(

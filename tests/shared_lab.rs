@@ -1,6 +1,8 @@
 //! The cases that inject no faults share one lab. Each uses its own files and leaves the lab's modes as it found them.
 
 use crate::{direct, locks, metadata, races};
+use csv_cluster::db::Settings;
+use csv_tests::groups::Groups;
 use csv_tests::lab::Lab;
 
 type Case = fn(&Lab) -> anyhow::Result<()>;
@@ -8,6 +10,7 @@ type Case = fn(&Lab) -> anyhow::Result<()>;
 const CASES: &[(&str, Case)] = &[
     // First, because it counts all requests of a node, including the cleanup after earlier cases.
     ("metadata caching", metadata::what_is_kept_is_right_and_saves_asking),
+    ("defaults", has_the_defaults_of_a_new_cluster),
     ("direct I/O", direct::data_does_not_cross_the_network),
     ("extent map", direct::data_stands_where_the_map_says),
     ("qcow2 clusters", direct::new_qcow2_clusters_are_written_directly),
@@ -18,6 +21,12 @@ const CASES: &[(&str, Case)] = &[
     ("stat during commits", races::stat_never_forgets_a_write),
     ("set-group-id", races::only_group_members_keep_set_group_id),
 ];
+
+fn has_the_defaults_of_a_new_cluster(lab: &Lab) -> anyhow::Result<()> {
+    let settings = Groups::of(lab, "n1").db()?.settings;
+    anyhow::ensure!(settings == Settings::default(), "the lab has {settings:?}");
+    Ok(())
+}
 
 #[test]
 fn cases_without_faults() -> anyhow::Result<()> {

@@ -7,6 +7,7 @@ use csv_cluster::db::{GroupState, NewResource};
 use csv_tests::client::{Client, KEY, Named, SECRET, ZONE};
 use csv_tests::groups::{Groups, resource};
 use csv_tests::lab::Lab;
+use csv_tests::lab_setup::Setup;
 use csv_tests::membership::wait_state;
 use csv_tests::{fsck, latency, wait};
 use std::collections::BTreeMap;
@@ -226,8 +227,8 @@ fn window(lab: &Lab, from: i32, to: i32) -> anyhow::Result<String> {
 #[test]
 fn a_share_fails_over_and_goes_back() -> anyhow::Result<()> {
     let args = ["--size", "512M", "--all-paths", "--disk", "128M:data"];
-    let times = ["--set", "group_settle_ms=0", "--set", "settle_ms=1000"];
-    let lab = Lab::up_with("shares", "ext4", &[&args[..], &times].concat())?;
+    let reason = "the failback would wait 30 s after the node has rejoined";
+    let lab = Lab::start(Setup::new("shares", &args).with_early_failover().set("settle_ms=1000", reason))?;
     let client = Client::new(&lab)?;
     let _named = Named::start(&client)?;
     let image = make_disk(&lab)?;

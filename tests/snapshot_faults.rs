@@ -1,12 +1,15 @@
 //! The data checker with snapshots, clones, restores and deletions, while faults follow each other closely. `CSV_SEED` repeats
-//! the sequence of faults.
+//! the sequence of faults. The layout budget is so small that the aged images force evictions all the time.
 
 use anyhow::{Context as _, ensure};
 use csv_tests::checker::ways::Ways;
 use csv_tests::checker::{Checker, LabNode, Node, Shared, Sharing};
-use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab::{Lab, MODE_DEADLINE, MOUNT};
+use csv_tests::lab_setup::Setup;
 use csv_tests::rng::{self, Rng};
 use csv_tests::trouble::{self, Scene, Trouble};
+use csv_tests::wait;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -25,9 +28,41 @@ const WEIGHTS: [(&str, usize); 9] = [
     ("alone", 1),
 ];
 
+/// About 1,400 extents and holes, of the 40,000 that the checker's images have.
+const LAYOUT_BYTES: &str = "32768";
+
+fn setup() -> Setup {
+    Setup::new("snapfaults", &["--size", "1536M"]).env(
+        "CSV_LAB_LAYOUT_BYTES",
+        LAYOUT_BYTES,
+        "evictions must coincide with faults",
+    )
+}
+
+/// A lower bound of one node's layout evictions. Its counter restarts with csvfs.
+#[derive(Debug, Default, Clone, Copy)]
+struct Evictions {
+    last: u64,
+    total: u64,
+}
+
+impl Evictions {
+    fn sample(&mut self, lab: &Lab, node: &str) -> anyhow::Result<()> {
+        let now = wait::until(&format!("the counters of {node}"), MODE_DEADLINE, || {
+            let rows: Vec<Value> = serde_json::from_str(&lab.ctl(node, &["volume", "state", "--json"])?)?;
+            let own = rows.iter().find(|row| row["node"] == node);
+            Ok(own.map(|row| row["io"]["layout_evictions"].as_u64().unwrap_or(0)))
+        })?;
+        self.total += now.checked_sub(self.last).unwrap_or(now);
+        self.last = now;
+        Ok(())
+    }
+}
+
 /// Returns how often each action has succeeded and failed.
-fn run(seed: u64, faults: &[&Trouble]) -> anyhow::Result<BTreeMap<&'static str, [u32; 2]>> {
-    let lab = Lab::up_with("snapfaults", "xfs", &["--size", "768M"])?;
+fn run(setup: Setup, seed: u64, faults: &[&Trouble]) -> anyhow::Result<BTreeMap<&'static str, [u32; 2]>> {
+    let lab = Lab::start(setup)?;
+    let mut evictions = [Evictions::default(); 3];
     let dir = format!("{MOUNT}/checked");
     lab.sh("n2", &format!("mkdir {dir}"))?;
     let nodes: Vec<LabNode<'_>> =
@@ -40,6 +75,7 @@ fn run(seed: u64, faults: &[&Trouble]) -> anyhow::Result<BTreeMap<&'static str, 
         let strike = |shared: &Shared| {
             for fault in round.iter().take_while(|_| !shared.is_over()) {
                 std::thread::sleep(Duration::from_millis(500 + rng.below(1500)));
+                evictions.iter_mut().zip(lab.nodes()).try_for_each(|(seen, node)| seen.sample(&lab, node))?;
                 let said = (fault.strike)(&mut Scene { lab: &lab, rng: &mut rng, shared })?;
                 count += 1;
                 let tick = shared.book().oracle.tick();
@@ -53,13 +89,18 @@ fn run(seed: u64, faults: &[&Trouble]) -> anyhow::Result<BTreeMap<&'static str, 
     }
     let counts = checker.sharing.as_ref().context("nothing was shared")?.counts().clone();
     println!("{count} faults; succeeded and failed: {counts:?}; {}", checker.summary());
-    lab.finish().map(|()| counts)
+    let evictions = evictions.map(|seen| seen.total);
+    println!("layout evictions by node: at least {evictions:?}");
+    lab.finish()?;
+    ensure!(!evictions.contains(&0), "a node has evicted no layout: {evictions:?}");
+    Ok(counts)
 }
 
 #[test]
 fn each_quick_fault_once() -> anyhow::Result<()> {
     let faults = ["none", "move", "csvfs-killed", "power"].map(trouble::named);
-    let counts = run(rng::seed("snapshot faults"), &faults.into_iter().collect::<anyhow::Result<Vec<_>>>()?)?;
+    let counts =
+        run(setup(), rng::seed("snapshot faults"), &faults.into_iter().collect::<anyhow::Result<Vec<_>>>()?)?;
     ensure!(counts.values().any(|[succeeded, _]| *succeeded > 0), "nothing has succeeded: {counts:?}");
     Ok(())
 }
@@ -75,7 +116,8 @@ fn soak() -> anyhow::Result<()> {
     let lots = chosen.as_ref().map_or(lots, |names| names.split(',').collect());
     let mut rng = Rng::new(!seed);
     let faults = (0..count).map(|_| trouble::named(lots[rng.index(lots.len())]));
-    let counts = run(seed, &faults.collect::<anyhow::Result<Vec<_>>>()?)?;
+    let setup = setup().without_quarantine("each node loses power many times");
+    let counts = run(setup, seed, &faults.collect::<anyhow::Result<Vec<_>>>()?)?;
     for action in ["snapshot", "clone", "write", "restore", "delete"] {
         ensure!(counts.get(action).is_some_and(|[succeeded, _]| *succeeded > 0), "no {action} has succeeded");
     }

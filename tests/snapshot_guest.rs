@@ -43,7 +43,7 @@ fn boot(lab: &Lab, snapshot: &str) -> anyhow::Result<u64> {
 fn every_snapshot_boots_with_all_committed_transactions() -> anyhow::Result<()> {
     let guest =
         Guest::with_programs("database-init.sh", &["/usr/bin/sqlite3".into(), "/usr/sbin/qemu-ga".into()])?;
-    let lab = Lab::up_with("snapdb", "xfs", &["--size", "2G", "--all-paths"])?;
+    let lab = Lab::up_with("snapdb", &["--size", "2G", "--all-paths"])?;
     let (groups, console) = (Groups::of(&lab, "n1"), lab.dir().join("db.console"));
     lab.sh("n1", &format!("mkfs.ext4 -q -F {MOUNT}/db.img 64M; sync {MOUNT}/db.img"))?;
     let properties: [(&str, &str); 8] = [

@@ -1,8 +1,10 @@
 //! Clones and snapshots on XFS with default settings: n1 coordinates, n2 writes directly, n3 has no path to the LUN.
 
 use anyhow::{Context as _, ensure};
+use csv_tests::aged_image::AgedImage;
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab_setup::Setup;
 use csv_tests::wait;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
@@ -40,7 +42,7 @@ fn json(lab: &Lab, node: &str, command: &str) -> anyhow::Result<Value> {
 }
 
 fn up(suite: &str) -> anyhow::Result<Lab> {
-    let lab = Lab::up_with(suite, "xfs", &["--size", "512M", "--coordinator", "n1"])?;
+    let lab = Lab::up_with(suite, &["--size", "512M", "--coordinator", "n1"])?;
     sh(&lab, "n2", "mkdir d; head -c 8M /dev/urandom >d/a; truncate -s 16M d/a; sync d/a d .")?;
     Ok(lab)
 }
@@ -96,6 +98,30 @@ fn writes_from_any_node_reach_neither_a_snapshot_nor_a_clone() -> anyhow::Result
     sh(&lab, "n1", "csvctl snapshot release two; csvctl snapshot delete two; csvctl snapshot delete one")?;
     ensure!(json(&lab, "n2", "snapshot list")? == serde_json::json!([]));
     is_everywhere(&lab, "d/a", &first)?;
+    lab.finish()
+}
+
+#[test]
+fn an_aged_image_is_snapshotted_cloned_sent_and_restored() -> anyhow::Result<()> {
+    let lab = Lab::up_with("snapaged", &["--size", "1G", "--coordinator", "n1"])?;
+    let mut image = AgedImage::with_extents(&lab, "aged.raw", 20_000)?;
+    image.exercise(&lab, "n2")?;
+    image.verify(&lab, "n2")?;
+    sh(&lab, "n2", "csvctl snapshot create one aged.raw; csvctl clone aged.raw clone.raw")?;
+    let (mut snapshot, mut clone) =
+        (image.copied_to(".snapshots/one/aged.raw"), image.copied_to("clone.raw"));
+    let load = image.start_load(&lab, "n2")?;
+    clone.exercise(&lab, "n3")?;
+    let stream = lab.dir().join("stream").display().to_string();
+    sh(&lab, "n1", &format!("csvctl snapshot create two aged.raw; csvctl snapshot send one >{stream}"))?;
+    lab.move_volume("n2")?;
+    for copy in [&load.stop()?, &snapshot, &clone] {
+        copy.verify(&lab, "n1")?;
+    }
+    sh(&lab, "n1", "csvctl snapshot restore one; csvctl snapshot delete one")?;
+    snapshot.copied_to("aged.raw").verify(&lab, "n2")?;
+    sh(&lab, "n2", &format!("csvctl snapshot receive --volume Volume1 <{stream}"))?;
+    snapshot.verify(&lab, "n1")?;
     lab.finish()
 }
 
@@ -225,7 +251,10 @@ fn a_running_vm_is_snapshotted_cloned_and_restored() -> anyhow::Result<()> {
 
 #[test]
 fn on_ext4_a_clone_is_a_copy_and_a_snapshot_is_refused() -> anyhow::Result<()> {
-    let lab = Lab::up_with("snapext4", "ext4", &["--size", "256M"])?;
+    let lab = Lab::start(
+        Setup::new("snapext4", &["--size", "256M"])
+            .fs("ext4", "the test is about a volume without snapshots"),
+    )?;
     sh(&lab, "n2", "head -c 3M /dev/urandom >a")?;
     ensure!(json(&lab, "n2", "clone a b")?["shared"] == false);
     is_everywhere(&lab, "b", &hash(&lab, "n2", "a")?)?;
@@ -304,7 +333,7 @@ fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
 fn a_schedule_replicates_and_goes_on_after_a_total_outage() -> anyhow::Result<()> {
     const PAIR: [&str; 2] = ["n1", "n2"];
     let args = ["--size", "512M", "--nodes", "2", "--witness", "--all-paths", "--disk", "512M:Far"];
-    let lab = Lab::up_with("snaprepl", "xfs", &args)?;
+    let lab = Lab::up_with("snaprepl", &args)?;
     sh(
         &lab,
         "n1",

@@ -5,6 +5,7 @@
 use anyhow::{Context as _, ensure};
 use csv_tests::driver::Node as _;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use csv_tests::node_agent::NodeAgent;
 use csv_tests::ops::{How, Op, Reply};
 use csv_tests::wait;
@@ -37,7 +38,7 @@ fn volume(lab: &Lab) -> anyhow::Result<Volume> {
 /// told so, everything else goes on, and the volume stays.
 #[test]
 fn a_damaged_block_moves_no_volume() -> anyhow::Result<()> {
-    let lab = Lab::up_with("damaged", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("damaged", &["--size", "512M"])?;
     let before = volume(&lab)?;
     let file = format!("{MOUNT}/file");
     lab.sh("n1", &format!("dd if=/dev/urandom of={file} bs=1M count=8 oflag=direct conv=fsync status=none"))?;
@@ -96,22 +97,36 @@ fn make_files(lab: &Lab, node: &str, tag: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the volume as its next owner has it.
+fn recovers_from_a_shutdown(lab: &Lab) -> anyhow::Result<Volume> {
+    let before = volume(lab)?;
+    make_files(lab, "n1", "before")?;
+    shut_down(lab, before.owner.as_deref().context("no owner")?)?;
+    let begun = Instant::now();
+    // A data server's calls wait, and are answered by the next owner.
+    make_files(lab, "n1", "after")?;
+    println!("shutdown: n1 went on after {} ms at most", begun.elapsed().as_millis());
+    let after = volume(lab)?;
+    ensure!(after.state == "Online" && after.epoch == before.epoch + 1, "{before:?}, {after:?}");
+    let events = lab.ctl("n1", &["events"])?;
+    ensure!(!events.contains("must be fenced"), "somebody was fenced:\n{events}");
+    Ok(after)
+}
+
+#[test]
+fn an_ext4_that_shut_down_is_recovered() -> anyhow::Result<()> {
+    let setup = Setup::new("ext4down", &["--size", "512M", "--all-paths"]).fs("ext4", BOTH_FILE_SYSTEMS);
+    let lab = Lab::start(setup)?;
+    recovers_from_a_shutdown(&lab)?;
+    lab.finish()
+}
+
 /// The owner gives a file system up that has shut down, and the next one recovers it: the others notice
 /// nothing. When that happens to each owner at once, the volume waits, and says why.
 #[test]
 fn a_file_system_that_shut_down_is_recovered() -> anyhow::Result<()> {
-    let lab = Lab::up_with("shutdown", "ext4", &["--size", "512M", "--all-paths"])?;
-    let before = volume(&lab)?;
-    make_files(&lab, "n1", "before")?;
-    shut_down(&lab, before.owner.as_deref().context("no owner")?)?;
-    let begun = Instant::now();
-    // A data server's calls wait, and are answered by the next owner.
-    make_files(&lab, "n1", "after")?;
-    println!("shutdown: n1 went on after {} ms at most", begun.elapsed().as_millis());
-    let after = volume(&lab)?;
-    ensure!(after.state == "Online" && after.epoch == before.epoch + 1, "{before:?}, {after:?}");
-    let events = lab.ctl("n1", &["events"])?;
-    ensure!(!events.contains("must be fenced"), "somebody was fenced:\n{events}");
+    let lab = Lab::up_with("shutdown", &["--size", "512M", "--all-paths"])?;
+    let after = recovers_from_a_shutdown(&lab)?;
 
     let (begun, mut said) = (Instant::now(), String::new());
     while begun.elapsed() < IN_VAIN {
@@ -162,7 +177,7 @@ first, again = [[errno(os.fsync, file) for file in files] for _ in range(2)]
 assert first[0] == 5 and first[2] == 0 and again == [0, 0, 0], (first, again)
 assert first[1] == 5 or len(os.listdir("changed")) >= made, "fsync succeeded for lost names"
 "#;
-    let lab = Lab::up_with("fsyncdir", "xfs", &["--size", "512M", "--all-paths"])?;
+    let lab = Lab::up_with("fsyncdir", &["--size", "512M", "--all-paths"])?;
     let owner = lab.owner("n1")?;
     let others: Vec<&String> = lab.nodes().iter().filter(|node| **node != owner).collect();
     let (dir, argv) = (lab.dir().display().to_string(), ["/usr/bin/python3", "-c", PROGRAM, MOUNT]);
@@ -225,7 +240,7 @@ fn beside(lab: &Lab, node: &str, tag: &str, steps: &[&str]) -> anyhow::Result<()
 /// goes on there, and the I/O ends well when the LUN does.
 #[test]
 fn io_that_hangs_stops_nothing_else() -> anyhow::Result<()> {
-    let lab = Lab::up_with("hung", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("hung", &["--size", "512M"])?;
     let (file, other) = (format!("{MOUNT}/file"), format!("{MOUNT}/other"));
     for file in [&file, &other] {
         lab.sh(
@@ -285,7 +300,7 @@ fn io_that_hangs_stops_nothing_else() -> anyhow::Result<()> {
 /// A node is stopped while a write of its own is under way. Only a fence aborts that, so the node must not give its key back.
 #[test]
 fn a_node_that_stops_with_io_under_way_is_fenced() -> anyhow::Result<()> {
-    let lab = Lab::up_with("stuck", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("stuck", &["--size", "512M"])?;
     let (write, written) =
         (Op::Write { slot: 0, offset: 0, len: 4096, seed: 1 }, Reply::Count { count: 4096 });
     // The node that has made the cluster holds the reservation, and is fenced at its first stop for that reason.
@@ -317,7 +332,7 @@ fn a_node_that_stops_with_io_under_way_is_fenced() -> anyhow::Result<()> {
 #[test]
 fn a_flush_that_failed_is_told_to_everybody() -> anyhow::Result<()> {
     const LEN: u64 = 1 << 20;
-    let lab = Lab::up_with("flush", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("flush", &["--size", "512M"])?;
     lab.sh(
         "n1",
         &format!(

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab_setup::Setup;
 use csv_tests::libvirt::start_libvirt;
 use csv_tests::vm_disks::refused;
 use csv_tests::wait;
@@ -96,7 +97,7 @@ fn total_outage(lab: &Lab, owner: &str) -> Result<()> {
 
 #[test]
 fn a_tpm_keeps_its_contents() -> Result<()> {
-    let lab = Lab::up_with("tpm", "xfs", &["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"])?;
+    let lab = Lab::start(Setup::new("tpm", &["--size", "512M", "--all-paths"]).with_early_failover())?;
     NODES.iter().try_for_each(|node| start_libvirt(&lab, node))?;
     define(&lab)?;
     let mut guest = Guest { lab: &lab, name: "win", seen_bytes: 0 };

@@ -5,8 +5,10 @@
 use crate::handover;
 use anyhow::{Context as _, ensure};
 use csv_cluster::db::{FEATURE_LEVEL, KEYS_LEVEL, TAKES_ANEW_LEVEL};
+use csv_tests::aged_image::AgedImage;
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{kill_csvd, replace_csvfs, start_csvd, wait_state};
 use csv_tests::vmguest::{Guest, Machine};
 use csv_tests::{tools, wait};
@@ -16,6 +18,12 @@ use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const BOOT: Duration = Duration::from_secs(90);
+/// Releases up to 69eb7c3d cannot reclaim a much larger map.
+const AGED_EXTENTS: u64 = 20_000;
+/// The feature level that introduced snapshots. Its coordinators also have an outcome log.
+const SNAPSHOTS_LEVEL: u32 = 6;
+/// The feature level that introduced disk moves.
+const DEVICES_LEVEL: u32 = 7;
 
 /// Writes on the volume for as long as it may, and says when it cannot.
 const WRITER: &str =
@@ -49,14 +57,35 @@ fn no_node_can_join(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// An aged image that the earlier release has written to, and its snapshot if that release can take one.
+fn aged_image(lab: &Lab, level: u32) -> anyhow::Result<(AgedImage, Option<AgedImage>)> {
+    let mut image = AgedImage::with_extents(lab, "aged.raw", AGED_EXTENTS)?;
+    image.exercise(lab, "n1")?;
+    if level < SNAPSHOTS_LEVEL || lab.fs() != "xfs" {
+        return Ok((image, None));
+    }
+    lab.ctl("n1", &["snapshot", "create", "old", &format!("{MOUNT}/aged.raw")])?;
+    let snapshot = image.copied_to(".snapshots/old/aged.raw");
+    Ok((image, Some(snapshot)))
+}
+
+/// Checks both, and that this release restores the snapshot.
+fn check_aged(lab: &Lab, image: &AgedImage, snapshot: Option<AgedImage>) -> anyhow::Result<()> {
+    image.verify(lab, "n2")?;
+    let Some(mut snapshot) = snapshot else { return Ok(()) };
+    snapshot.verify(lab, "n1")?;
+    lab.ctl("n2", &["snapshot", "restore", "old"])?;
+    snapshot.copied_to("aged.raw").verify(lab, "n3")
+}
+
 #[test]
 #[ignore = "needs the programs of an earlier release: make test-upgrade"]
 fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
     let old = std::env::var_os("CSV_TEST_OLD_CSVCTL").context("CSV_TEST_OLD_CSVCTL names no csvctl")?;
     let (old, new) = (PathBuf::from(old), tools::csvctl()?);
     let guest = Guest::make()?;
-    let args = ["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"];
-    let mut lab = Lab::up_by(&old, "upgrade", "ext4", &args, &[])?;
+    let args = ["--size", "1G", "--all-paths"];
+    let mut lab = Lab::start(Setup::new("upgrade", &args).any_fs().release(&old))?;
 
     let machine = Machine::make(&lab, &guest, "n1", "vm")?;
     let groups = Groups::of(&lab, "n1");
@@ -65,7 +94,8 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
     groups.online("vm")?;
     machine.console.wait_boot(1, BOOT)?;
     let level = groups.db()?.feature_level;
-    ensure!(level < FEATURE_LEVEL, "the earlier release has feature level {level} already");
+    let (mut aged, snapshot) = aged_image(&lab, level)?;
+    aged.verify(&lab, "n1")?;
     for node in ["n1", "n2", "n3"] {
         write_on(&lab, node)?;
     }
@@ -82,13 +112,14 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
         lab.wait_mode(node, "direct")?;
         write_on(&lab, node)?;
         upgraded.push(node);
-        if upgraded.len() == 2 {
+        if upgraded.len() == 2 && level < FEATURE_LEVEL {
             let warning = lab.sh(node, "csvctl cluster update-level 2>&1")?;
             ensure!(warning.contains(&format!("n2 last reported level {level}")), "{warning}");
         }
         for other in ["n1", "n2", "n3"] {
             lab.use_programs(if upgraded.contains(&other) { &new } else { &old });
             still_writes(&lab, other).with_context(|| format!("{node} was upgraded"))?;
+            aged.exercise(&lab, other).with_context(|| format!("{node} was upgraded"))?;
         }
         machine.console.wait_more(3, DEADLINE).with_context(|| format!("{node} was upgraded"))?;
         machine.console.check(1)?;
@@ -100,12 +131,21 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
         lab.use_programs(if next.is_some() { &old } else { &new });
     }
 
-    let groups = Groups::of(&lab, "n1");
+    check_aged(&lab, &aged, snapshot)?;
+    raise_the_level(&lab, &machine, level)?;
+    lab.finish()
+}
+
+/// Uses what the new feature level allows, and stops the VM.
+fn raise_the_level(lab: &Lab, machine: &Machine, level: u32) -> anyhow::Result<()> {
+    let groups = Groups::of(lab, "n1");
     if level < KEYS_LEVEL {
-        no_node_can_join(&lab)?;
+        no_node_can_join(lab)?;
     }
     let move_disk = format!("vm move-disk vm disk --to {MOUNT}/moved");
-    csv_tests::vm_disks::refused(&lab, "n1", &move_disk, "update-level")?;
+    if level < DEVICES_LEVEL {
+        csv_tests::vm_disks::refused(lab, "n1", &move_disk, "update-level")?;
+    }
     lab.ctl("n1", &["cluster", "update-level"])?;
     ensure!(groups.db()?.feature_level == FEATURE_LEVEL, "the feature level was not raised");
     // The guest still has the hardware that the earlier release gave it.
@@ -124,10 +164,9 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
     machine.console.wait_more(3, DEADLINE)?;
     machine.console.check(1)?;
     for node in ["n1", "n2"] {
-        still_writes(&lab, node)?;
+        still_writes(lab, node)?;
     }
-    groups.offline("vm")?;
-    lab.finish()
+    groups.offline("vm")
 }
 
 /// Upgrades each node without a drain, under a process whose every operation fails if it is repeated or lost.
@@ -136,8 +175,9 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
 fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
     let old = std::env::var_os("CSV_TEST_OLD_CSVCTL").context("CSV_TEST_OLD_CSVCTL names no csvctl")?;
     let mut lab =
-        Lab::up_by(&PathBuf::from(old), "in-place", "ext4", &["--size", "512M", "--all-paths"], &[])?;
-    if Groups::of(&lab, "n1").db()?.feature_level < TAKES_ANEW_LEVEL {
+        Lab::start(Setup::new("in-place", &["--size", "1G", "--all-paths"]).any_fs().release(old.as_ref()))?;
+    let level = Groups::of(&lab, "n1").db()?.feature_level;
+    if level < TAKES_ANEW_LEVEL {
         println!("SKIPPED: the earlier release cannot be upgraded in place");
         return lab.finish();
     }
@@ -146,6 +186,8 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
     groups.add_resource(&machine.resource())?;
     groups.online("vm")?;
     machine.console.wait_boot(1, BOOT)?;
+    let (aged, snapshot) = aged_image(&lab, level)?;
+    let load = aged.start_load(&lab, "n1")?;
     let nodes = ["n2", "n1", "n3"];
     let workers = nodes.map(|node| handover::work(&lab, node));
     lab.use_programs(&tools::csvctl()?);
@@ -157,11 +199,16 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
             || replace_csvfs(&lab, node, &format!("{} volume renew {VOLUME}", lab.csvctl().display()));
         // The volume is about to leave its last coordinator without an outcome log. That one can close a connection with a
         // call unanswered, whose outcome nobody knows then (docs/upgrading.md).
-        if node != nodes[0] && lab.owner(node)? == node { handover::paused(&lab, renew)? } else { renew()? }
+        if level < SNAPSHOTS_LEVEL && node != nodes[0] && lab.owner(node)? == node {
+            handover::paused(&lab, renew)?
+        } else {
+            renew()?
+        }
     }
     for (node, worker) in nodes.into_iter().zip(workers) {
         handover::check_work(&lab, node, worker?)?;
     }
+    check_aged(&lab, &load.stop()?, snapshot)?;
     // Only a resource host of this release can move the disk.
     lab.ctl("n1", &["cluster", "update-level"])?;
     lab.ctl("n1", &["vm", "move-disk", "vm", "disk", "--to", &format!("{MOUNT}/moved")])?;

@@ -41,8 +41,7 @@ fn card_slot(lab: &Lab) -> anyhow::Result<Value> {
 }
 
 fn up() -> anyhow::Result<Lab> {
-    let lab =
-        Lab::up_with("vmconfig", "ext4", &["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"])?;
+    let lab = Lab::up_with("vmconfig", &["--size", "512M", "--all-paths"])?;
     let (mut sector, guest) = (COUNTER.to_vec(), lab.dir().join("guest"));
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);

@@ -5,6 +5,7 @@ use csv_admin::model::VmStats;
 use csv_tests::groups::Groups;
 use csv_tests::interrupted_move::{Disk, Fault, STEPS};
 use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab_setup::Setup;
 use csv_tests::vm_disks::{self, SECOND, SECOND_LUN, files, guest_sees, refused, reports};
 use csv_tests::vmguest::{Guest, Machine};
 use csv_tests::{latency, wait};
@@ -15,20 +16,20 @@ const DEADLINE: Duration = Duration::from_secs(180);
 const VM: &str = "a";
 const IOPS: f64 = 200.0;
 
+fn setup(shape: &[&str]) -> Setup {
+    Setup::new("vmdisks", &[&["--size", "1G", "--all-paths"], &SECOND_LUN[..], shape].concat())
+        .set("balance=off", "on a busy host the balancer would move the guest between two steps")
+        .env("CSV_RHS_TEST_TYPES", "1", "the test holds a disk move at each step")
+}
+
 struct Rig {
     machine: Machine,
     lab: Lab,
 }
 
 impl Rig {
-    fn up(guest: &Guest, memory_mib: u32, shape: &[&str]) -> anyhow::Result<Rig> {
-        let options = ["--size", "1G", "--all-paths", "--set", "group_settle_ms=0", "--set", "balance=off"];
-        let lab = Lab::up_with_env(
-            "vmdisks",
-            "ext4",
-            &[&options, &SECOND_LUN[..], shape].concat(),
-            &[("CSV_RHS_TEST_TYPES", "1")],
-        )?;
+    fn up(guest: &Guest, memory_mib: u32, setup: Setup) -> anyhow::Result<Rig> {
+        let lab = Lab::start(setup)?;
         vm_disks::add_second_volume(&lab)?;
         let machine = Machine::make(&lab, guest, "n1", VM)?;
         let mut properties = machine.resource().properties;
@@ -207,7 +208,7 @@ fn a_volume_is_evacuated(rig: &Rig) -> anyhow::Result<()> {
 
 #[test]
 fn disks_change_and_move_under_a_guest() -> anyhow::Result<()> {
-    let rig = Rig::up(&Guest::make()?, 128, &["--nodes", "2", "--witness"])?;
+    let rig = Rig::up(&Guest::make()?, 128, setup(&["--nodes", "2", "--witness"]))?;
     devices_change_under_the_guest(&rig)?;
     a_move_can_be_cancelled(&rig)?;
     vm_disks::with_all_precautions(&rig.lab, || a_volume_is_evacuated(&rig))?;
@@ -233,7 +234,8 @@ fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
         "init.sh",
         &[csv_tests::tools::beside("csv-test-counter")?, "/usr/bin/fio".into()],
     )?;
-    let rig = Rig::up(&guest, 512, &[])?;
+    let rig =
+        Rig::up(&guest, 512, setup(&[]).without_quarantine("a node loses power at every step of a move"))?;
     let verified = || anyhow::Ok(reports(&rig.machine, "csv-fio:")?.len());
     let verifies_again = || {
         let from: usize = verified()?;
@@ -257,7 +259,7 @@ fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
 #[test]
 #[ignore = "needs an idle machine: make test-disk-moves"]
 fn a_limited_disk_gets_its_rate() -> anyhow::Result<()> {
-    let rig = Rig::up(&Guest::make()?, 128, &[])?;
+    let rig = Rig::up(&Guest::make()?, 128, setup(&[]))?;
     rig.ctl(&format!("vm add-disk {VM} {MOUNT}/b.img --size 8M"))?;
     guest_sees(&rig.machine, "sda=8 vda=48 cds=0")?;
     let unlimited = rig.read_rate()?;

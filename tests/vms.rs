@@ -6,8 +6,10 @@
 
 use anyhow::{Context as _, ensure};
 use csv_cluster::db::{GroupState, MoveKind, NewResource, ResourceState};
+use csv_tests::aged_image::AgedImage;
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{kill_csvd, start_csvd};
 use csv_tests::vmguest::{Guest, Machine, standstill};
 use csv_tests::{latency, wait};
@@ -17,11 +19,13 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// For a guest without KVM to boot, several at a time.
 const BOOT: Duration = Duration::from_secs(90);
 
-fn up(suite: &str) -> anyhow::Result<(Lab, Guest)> {
+fn setup(suite: &str) -> Setup {
+    Setup::new(suite, &["--size", "1G", "--all-paths"])
+}
+
+fn up(setup: Setup) -> anyhow::Result<(Lab, Guest)> {
     let guest = Guest::make()?;
-    // A new cluster would wait for nodes that its groups prefer.
-    let args = ["--size", "512M", "--all-paths", "--set", "group_settle_ms=0"];
-    Ok((Lab::up_with(suite, "ext4", &args)?, guest))
+    Ok((Lab::start(setup)?, guest))
 }
 
 /// A machine that counts on a node.
@@ -61,7 +65,7 @@ fn qemu(groups: Groups<'_>, machine: &Machine) -> anyhow::Result<u64> {
 /// One node after the other loses power, the last one that which coordinates the volume.
 #[test]
 fn machines_of_a_crashed_node_run_again() -> anyhow::Result<()> {
-    let (lab, guest) = up("vmcrash")?;
+    let (lab, guest) = up(setup("vmcrash").with_early_failover())?;
     let machines = ["n1", "n2", "n3"].map(|node| start(&lab, &guest, node, &format!("vm-{node}")));
     let machines: Vec<Machine> = machines.into_iter().collect::<anyhow::Result<_>>()?;
     let mut boots = [1, 1, 1];
@@ -120,7 +124,7 @@ fn machines_of_a_crashed_node_run_again() -> anyhow::Result<()> {
 /// The storage loses its cache. QEMU stops the guest at the flush that fails; if it went on, it would take lost writes for durable.
 #[test]
 fn a_machine_whose_writes_are_lost_is_started_anew() -> anyhow::Result<()> {
-    let (lab, guest) = up("vmlost")?;
+    let (lab, guest) = up(setup("vmlost"))?;
     let machine = start(&lab, &guest, "n1", "vm")?;
     machine.console.wait_boot(1, BOOT)?;
     machine.console.wait_more(4, DEADLINE)?;
@@ -135,7 +139,10 @@ fn a_machine_whose_writes_are_lost_is_started_anew() -> anyhow::Result<()> {
 /// Moves around the nodes, a drain, moves that fail.
 #[test]
 fn machines_move_while_they_run() -> anyhow::Result<()> {
-    let (lab, guest) = up("vmmove")?;
+    let (lab, guest) = up(setup("vmmove"))?;
+    // The guest's file system is at the start of this image. Every node holds its whole map, as after a long run there.
+    let aged = AgedImage::create(&lab, "vm.img")?;
+    lab.nodes().iter().try_for_each(|node| aged.verify(&lab, node))?;
     let machine = start(&lab, &guest, "n1", "vm")?;
     machine.console.wait_boot(1, BOOT)?;
     let moves = std::env::var("CSV_TEST_MOVES").ok().and_then(|text| text.parse().ok());
@@ -148,6 +155,7 @@ fn machines_move_while_they_run() -> anyhow::Result<()> {
     end(&lab, "n1", &second, 1)?;
     csvfs_ends(&lab, &machine)?;
     end(&lab, "n1", &machine, 2)?;
+    aged.verify(&lab, "n3")?;
     lab.finish()
 }
 
@@ -302,7 +310,7 @@ fn wait_for_qemu(lab: &Lab, machine: &Machine, node: &str) -> anyhow::Result<()>
 /// the minute after which a guest that was sent and goes on nowhere counts as lost.
 #[test]
 fn machines_of_one_group_move_together() -> anyhow::Result<()> {
-    let (lab, guest) = up("vmpair")?;
+    let (lab, guest) = up(setup("vmpair"))?;
     let groups = Groups::of(&lab, "n1");
     groups.add("pair", &["--preferred", "n1"])?;
     let machines = ["first", "second"].map(|name| -> anyhow::Result<Machine> {
@@ -372,7 +380,7 @@ fn target_csvd_killed(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
 /// No memory for it anywhere; an image that is not there; an image that another machine has.
 #[test]
 fn what_cannot_run_says_why() -> anyhow::Result<()> {
-    let (lab, guest) = up("vmbad")?;
+    let (lab, guest) = up(setup("vmbad"))?;
     let groups = Groups::of(&lab, "n1");
     let machine = start(&lab, &guest, "n1", "good")?;
     machine.console.wait_boot(1, BOOT)?;

@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, ensure};
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
+use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{volume_row, wait_state, wait_volume};
 use csv_tests::wait::{self, Ended};
 use serde_json::Value;
@@ -41,7 +42,7 @@ fn is_kept(lab: &Lab, node: &str) -> anyhow::Result<()> {
 
 #[test]
 fn offline_and_removed() -> anyhow::Result<()> {
-    let lab = Lab::up_with("volumes", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("volumes", &["--size", "512M"])?;
     lab.sh("n3", &format!("echo kept > {MOUNT}/file && sync {MOUNT}/file"))?;
     a_lun_looks_taken_on_every_node(&lab)?;
     offline_is_offline_for_everybody(&lab)?;
@@ -178,9 +179,9 @@ fn a_volume_on_a_dead_lun_can_be_removed_from_its_owner() -> anyhow::Result<()> 
 
 /// After `fail_paths` no node reaches the LUN any more, nor the keys on it.
 fn remove_from_dead_lun(fail_paths: impl FnOnce(&Lab) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    // An owner that cannot close the volume is waited for so long.
-    let args = ["--size", "512M", "--all-paths", "--set", "release_timeout_ms=10000"];
-    let lab = Lab::up_with("dead", "ext4", &args)?;
+    let setup = Setup::new("dead", &["--size", "512M", "--all-paths"])
+        .set("release_timeout_ms=10000", "the test would wait two minutes for the owner to close the volume");
+    let lab = Lab::start(setup)?;
     lab.sh("n3", &format!("echo kept > {MOUNT}/file && sync {MOUNT}/file"))?;
     let registry = lab.lun_image().with_extension("img.pr");
     let aside = registry.with_extension("aside");
@@ -214,7 +215,7 @@ fn remove_from_dead_lun(fail_paths: impl FnOnce(&Lab) -> anyhow::Result<()>) -> 
 /// A reservation ends with its holder's key, and without one the LUN takes the writes of nodes that were fenced.
 #[test]
 fn the_lun_stays_reserved_whichever_node_stops() -> anyhow::Result<()> {
-    let lab = Lab::up_with("reserved", "ext4", &["--size", "512M", "--all-paths"])?;
+    let lab = Lab::up_with("reserved", &["--size", "512M", "--all-paths"])?;
     let lun = csv_lun::reservation::Reservations::open(&lab.lun_image())?;
     for node in ["n2", "n1", "n3"] {
         lab.lab("stop", &[node])?;
@@ -229,7 +230,7 @@ fn the_lun_stays_reserved_whichever_node_stops() -> anyhow::Result<()> {
 /// A site shuts down: no node waits until one that stops too has taken its volume.
 #[test]
 fn all_nodes_stop_at_the_same_time() -> anyhow::Result<()> {
-    let lab = Lab::up_with("site", "ext4", &["--size", "512M"])?;
+    let lab = Lab::up_with("site", &["--size", "512M"])?;
     // n3 has no path, so the volume waits on n2 until n3 stops too.
     lab.lab("stop", &["n1"])?;
     std::thread::scope(|scope| {
@@ -249,8 +250,8 @@ fn all_nodes_stop_at_the_same_time() -> anyhow::Result<()> {
 #[test]
 fn a_name_that_is_not_ascii_has_an_smb_export() -> anyhow::Result<()> {
     let args =
-        ["--size", "256M", "--nodes", "2", "--all-paths", "--coordinator", "n2", "--volume", "Daten_ä"];
-    let lab = Lab::up_with("umlaut", "ext4", &args)?;
+        ["--size", "512M", "--nodes", "2", "--all-paths", "--coordinator", "n2", "--volume", "Daten_ä"];
+    let lab = Lab::up_with("umlaut", &args)?;
     lab.lab("block-control", &["n2"])?;
     lab.sh("n1", "mkdir /ClusterStorage/Daten_ä/new")?;
     lab.sh("n2", "test -d /ClusterStorage/Daten_ä/new").map(drop)

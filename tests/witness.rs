@@ -182,7 +182,5 @@ fn each_of_the_three_may_be_lost() -> anyhow::Result<()> {
 }
 
 fn two_nodes() -> anyhow::Result<Lab> {
-    let args = ["--nodes", "2", "--witness", "--size", "512M"];
-    let times = ["--set", "witness_renew_ms=1000", "--set", "witness_challenge_ms=4000"];
-    Lab::up_with("witness", "ext4", &[&args[..], &times].concat())
+    Lab::up_with("witness", &["--nodes", "2", "--witness", "--size", "512M"])
 }

@@ -1,6 +1,6 @@
 //! Saved images of running hosts, cached next to the host image under a checksum of everything that they were built from.
 
-use super::manual::{PACKAGES, PREVIOUS_PACKAGE, Package, type_page};
+use super::manual::{PACKAGES, Package, previous_packages, type_page};
 use super::setup;
 use anyhow::Context as _;
 use csv_tests::guest::rig::host_image_dir;
@@ -33,7 +33,7 @@ impl Image {
         Ok(match self {
             Image::Bare => (&[], setup::bare()),
             Image::Current => (&PACKAGES, setup::current()?),
-            Image::Previous => (&[PREVIOUS_PACKAGE], setup::previous()?),
+            Image::Previous => (previous_packages(), setup::previous()?),
         })
     }
 

@@ -26,6 +26,14 @@ pub(crate) const PACKAGES: [Package; 2] = [
 pub(crate) const RPM_PACKAGE: Package = Package { variable: "CSV_RPM", file: "csvfs.rpm" };
 pub(crate) const PREVIOUS_PACKAGE: Package = Package { variable: "CSV_PACKAGE_BEFORE", file: "before.deb" };
 
+const PREVIOUS_PLUGIN: Package =
+    Package { variable: "CSV_PLUGIN_PACKAGE_BEFORE", file: "before-proxmox.deb" };
+
+/// The packages of the previous release. Early releases have the Proxmox VE plugin in their only package.
+pub(crate) fn previous_packages() -> &'static [Package] {
+    if PREVIOUS_PLUGIN.path().is_ok() { &[PREVIOUS_PACKAGE, PREVIOUS_PLUGIN] } else { &[PREVIOUS_PACKAGE] }
+}
+
 impl Package {
     pub(crate) fn path(self) -> anyhow::Result<String> {
         let path = std::env::var(self.variable).ok().filter(|path| !path.is_empty());

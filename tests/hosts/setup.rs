@@ -1,6 +1,6 @@
 //! The steps that lead to a saved image.
 
-use super::manual::{PREVIOUS_PACKAGE, quick_start};
+use super::manual::{previous_packages, quick_start};
 use super::timers::{self, SETUP};
 use anyhow::{Context as _, ensure};
 use csv_tests::page::{self, On, Step};
@@ -30,11 +30,12 @@ pub(crate) fn current() -> anyhow::Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The same with the single package of the previous release.
+/// The same with the packages of the previous release.
 pub(crate) fn previous() -> anyhow::Result<Vec<Step>> {
     let mut steps = current()?;
+    let files = Vec::from_iter(previous_packages().iter().map(|package| format!("./{}", package.file)));
     let install = steps.iter_mut().find(|step| step.command.starts_with("apt install"));
     install.context("the quick start installs nothing")?.command =
-        format!("apt install --no-install-recommends ./{}", PREVIOUS_PACKAGE.file);
+        format!("apt install --no-install-recommends {}", files.join(" "));
     Ok(steps)
 }

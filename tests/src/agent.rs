@@ -3,10 +3,10 @@
 
 use crate::aio;
 use crate::cells::{self, CELL_BYTES, Stamp};
-use crate::ops::{Allocate, By, How, LockKind, LockMode, Op, Reply};
+use crate::ops::{Allocate, By, How, LockKind, LockMode, Op, Reply, Whence};
 use crate::rng::pattern;
 use nix::fcntl::{FallocateFlags, FcntlArg, fallocate, fcntl};
-use rustix::fs::FlockOperation;
+use rustix::fs::{FlockOperation, SeekFrom};
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -57,6 +57,8 @@ impl Agent {
             Op::Truncate { name, size } => truncate(&self.root.join(name), *size),
             Op::Allocate { slot, kind, offset, len } => allocate(self.file(*slot)?, *kind, *offset, *len),
             Op::Sync { slot } => self.file(*slot)?.sync_all().map(done),
+            Op::SyncData { slot } => self.file(*slot)?.sync_data().map(done),
+            Op::Seek { slot, offset, whence } => seek(self.file(*slot)?, *offset, *whence),
             Op::Rename { from, to } => std::fs::rename(self.root.join(from), self.root.join(to)).map(done),
             Op::Link { from, to } => std::fs::hard_link(self.root.join(from), self.root.join(to)).map(done),
             Op::Unlink { name } => std::fs::remove_file(self.root.join(name)).map(done),
@@ -254,6 +256,14 @@ fn copy(from: &File, to: &File, mut from_offset: u64, mut to_offset: u64, len: u
         }
     }
     Ok(Reply::Count { count: done as u64 })
+}
+
+fn seek(file: &File, offset: u64, whence: Whence) -> io::Result<Reply> {
+    let from = match whence {
+        Whence::Data => SeekFrom::Data(offset),
+        Whence::Hole => SeekFrom::Hole(offset),
+    };
+    Ok(Reply::Offset { offset: rustix::fs::seek(file, from)? })
 }
 
 fn get_attribute(path: &std::path::Path) -> io::Result<Reply> {

@@ -4,6 +4,7 @@
 
 use crate::rng::Rng;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// Size of a cell.
 pub const CELL_BYTES: u64 = 512;
@@ -89,8 +90,7 @@ impl Run {
 /// Fills a buffer of whole cells.
 pub fn fill(buffer: &mut [u8], first: Stamp) {
     for (cell, at) in buffer.chunks_exact_mut(CELL).zip(0..) {
-        let grain = first.after(at).grain();
-        cell.chunks_exact_mut(GRAIN).for_each(|to| to.copy_from_slice(&grain));
+        cell.copy_from_slice([first.after(at).grain(); CELL / GRAIN].as_flattened());
     }
 }
 
@@ -100,7 +100,10 @@ pub fn look(bytes: &[u8]) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::new();
     for cell in bytes.chunks(CELL) {
         let mut seen = Vec::new();
-        for grain in cell.chunks(GRAIN).map(Seen::of) {
+        // One comparison spares decoding every grain of a cell that is not torn.
+        let is_uniform = cell.len() == CELL && cell[GRAIN..] == cell[..CELL - GRAIN];
+        let distinct = if is_uniform { &cell[..GRAIN] } else { cell };
+        for grain in distinct.chunks(GRAIN).map(Seen::of) {
             if !seen.contains(&grain) {
                 seen.push(grain);
             }
@@ -111,6 +114,24 @@ pub fn look(bytes: &[u8]) -> Vec<Run> {
         }
     }
     runs
+}
+
+/// Compares what was read from `cells` with what each must hold; `None` stands for zeros.
+///
+/// # Errors
+/// The first cell that differs or is missing.
+pub fn compare(
+    runs: &[Run],
+    cells: Range<u64>,
+    expected: impl Fn(u64) -> Option<Stamp>,
+) -> anyhow::Result<()> {
+    let mut read = runs.iter().flat_map(Run::each);
+    for cell in cells {
+        let (found, expected) =
+            (read.next().unwrap_or_default(), [expected(cell).map_or(Seen::Zeros, Seen::Stamp)]);
+        anyhow::ensure!(found == expected, "cell {cell} holds {found:?} instead of {expected:?}");
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -126,6 +147,10 @@ mod tests {
         let written = Run { cells: 3, seen: vec![Seen::Stamp(stamp)] };
         assert_eq!(look(&bytes), [zeros(1), written.clone(), zeros(2)]);
         assert_eq!(written.each().nth(2).unwrap(), [Seen::Stamp(stamp.after(2))]);
+        let expected = |cell| u32::try_from(cell).ok().map(|cell| stamp.after(cell));
+        let runs = [written];
+        compare(&runs, 0..3, expected).unwrap();
+        assert!(compare(&runs, 0..4, expected).is_err() && compare(&runs, 1..4, expected).is_err());
         // A torn cell, and one with a wrong bit.
         bytes[2 * CELL..2 * CELL + 100].fill(0);
         bytes[5 * CELL] = 1;

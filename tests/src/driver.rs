@@ -306,6 +306,8 @@ impl<N: Node> Driver<N> {
             | Op::WriteCells { .. }
             | Op::ReadCells { .. }
             | Op::Copy { .. }
+            | Op::SyncData { .. }
+            | Op::Seek { .. }
             | Op::SetAttribute { .. }
             | Op::GetAttribute { .. } => {}
         }

@@ -34,7 +34,10 @@ pub fn fill(dir: &Path, chunks: u64, files_max: u64) -> anyhow::Result<u64> {
         match written {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::StorageFull => {
-                std::fs::remove_file(&path).with_context(|| format!("removing {}", path.display()))?;
+                // On XFS even the inode may not fit.
+                if path.exists() {
+                    std::fs::remove_file(&path).with_context(|| format!("removing {}", path.display()))?;
+                }
                 return Ok(number);
             }
             Err(error) => return Err(error).with_context(|| format!("writing {}", path.display())),

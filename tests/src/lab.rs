@@ -3,6 +3,7 @@
 //! A failed suite takes its lab down too, unless `CSV_TEST_KEEP=1`. [`Lab::finish`] is the good end: it stops the
 //! nodes cleanly, checks the file system on the LUN, and only then takes the lab down.
 
+use crate::lab_setup::Setup;
 use crate::wait::{self, Ended};
 use crate::{at_exit, fsck, tools};
 use anyhow::{Context as _, bail};
@@ -84,53 +85,42 @@ impl Lab {
     /// # Errors
     /// Not root, csvctl not built, or the lab did not come up.
     pub fn up(suite: &str) -> anyhow::Result<Lab> {
-        let fs = std::env::var("CSV_TEST_FS").unwrap_or_else(|_| "ext4".into());
-        Lab::up_with(suite, &fs, &["--size", "4G"])
+        Lab::start(Setup::new(suite, &["--size", "4G"]).any_fs())
     }
 
-    /// With a file system and more arguments of `csvctl lab up`.
+    /// With other nodes, paths or LUNs, and the defaults of a new cluster. See [`Setup::new`].
     ///
     /// # Errors
     /// See [`Lab::up`].
-    pub fn up_with(suite: &str, fs: &str, args: &[&str]) -> anyhow::Result<Lab> {
-        Lab::up_with_env(suite, fs, args, &[])
+    pub fn up_with(suite: &str, shape: &[&str]) -> anyhow::Result<Lab> {
+        Lab::start(Setup::new(suite, shape))
     }
 
-    /// With an environment for every program of the lab: csvd has it, and passes it on.
+    /// With overrides of the defaults.
     ///
     /// # Errors
     /// See [`Lab::up`].
-    pub fn up_with_env(suite: &str, fs: &str, args: &[&str], env: &[(&str, &str)]) -> anyhow::Result<Lab> {
-        Lab::up_by(&tools::csvctl()?, suite, fs, args, env)
-    }
-
-    /// With the programs beside that csvctl.
-    ///
-    /// # Errors
-    /// See [`Lab::up`].
-    pub fn up_by(
-        csvctl: &Path,
-        suite: &str,
-        fs: &str,
-        args: &[&str],
-        env: &[(&str, &str)],
-    ) -> anyhow::Result<Lab> {
+    pub fn start(setup: Setup) -> anyhow::Result<Lab> {
+        let (Setup { suite, fs, .. }, args) = (&setup, setup.args()?);
         if !nix::unistd::geteuid().is_root() {
             bail!("the end-to-end suites need root: they make network namespaces, loop devices and mounts");
         }
         let turn = take_turn()?;
         // Names of interfaces and namespaces are made from it, and those are short.
         let name = format!("t{}{}", suite.chars().take(3).collect::<String>(), std::process::id() % 100_000);
-        let csvctl = csvctl.to_owned();
+        let csvctl = setup.csvctl.clone().map_or_else(tools::csvctl, Ok)?;
         let dir = labs_dir()?.join(&name);
         let count = args.iter().position(|arg| *arg == "--nodes").and_then(|at| args.get(at + 1));
         let count: usize = count.map_or(Ok(3), |count| count.parse()).context("--nodes")?;
         let nodes = (1..=count).map(|number| format!("n{number}")).collect();
-        let env = env.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        let env = setup.env.clone();
         let lab = Lab { name, fs: fs.to_owned(), csvctl, dir, nodes, env, up: true, _turn: turn };
         println!("{suite}: lab {} on {fs}", lab.name);
+        for (what, reason) in &setup.overrides {
+            println!("{suite}: {what}, because {reason}");
+        }
         let mut command = lab.csvctl_command();
-        command.args(["lab", "up", "--name", &lab.name, "--fs", fs, "--dir"]).arg(&lab.dir).args(args);
+        command.args(["lab", "up", "--name", &lab.name, "--dir"]).arg(&lab.dir).args(args);
         wait::run(&mut command, UP_DEADLINE)?.ok("csvctl lab up")?;
         Ok(lab)
     }

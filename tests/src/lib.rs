@@ -6,12 +6,14 @@
 //! up at once as there are processors, whatever the test runner does in parallel.
 //!
 //! Environment: `CSVCTL` (path of csvctl), `CSV_SEED` (repeat a run), `CSV_TEST_FULL=1` (the long versions),
-//! `CSV_TEST_FS` (`ext4` or `xfs`), `CSV_TEST_KEEP=1` (leave a lab up after a failure, to look at it),
+//! `CSV_TEST_FS` (`xfs` or `ext4`), `CSV_TEST_KEEP=1` (leave a lab up after a failure, to look at it),
 //! `CSV_TEST_LABS` (labs at once), `CSV_TEST_DIR` (where labs are). For `coherence` in trouble: `CSV_TEST_SECONDS` (how long),
 //! `CSV_TEST_TROUBLE` and `CSV_TEST_WAYS` (names with commas between: only these troubles, only these ways to
 //! reach files).
 
+pub mod aged_image;
 pub mod agent;
+pub mod aging;
 pub mod aio;
 mod at_exit;
 pub mod cells;
@@ -26,6 +28,7 @@ pub mod groups;
 pub mod guest;
 pub mod interrupted_move;
 pub mod lab;
+pub mod lab_setup;
 pub mod latency;
 pub mod libvirt;
 pub mod longevity;

@@ -120,6 +120,8 @@ impl Model {
             | Op::WriteCells { .. }
             | Op::ReadCells { .. }
             | Op::Copy { .. }
+            | Op::SyncData { .. }
+            | Op::Seek { .. }
             | Op::OpenToRead { .. }
             | Op::SetAttribute { .. }
             | Op::GetAttribute { .. } => Err(libc::ENOSYS),

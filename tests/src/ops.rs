@@ -85,6 +85,16 @@ pub enum Op {
         /// Which.
         slot: u32,
     },
+    /// fdatasync.
+    SyncData {
+        slot: u32,
+    },
+    /// lseek to the next data or hole.
+    Seek {
+        slot: u32,
+        offset: u64,
+        whence: Whence,
+    },
     /// rename, replacing.
     Rename {
         /// Old name.
@@ -175,6 +185,14 @@ pub enum By {
     Aio,
     /// A shared mapping, which is written back before the answer.
     Map,
+}
+
+/// `SEEK_DATA` or `SEEK_HOLE`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Whence {
+    Data,
+    Hole,
 }
 
 /// Open flags.
@@ -269,6 +287,8 @@ pub enum Reply {
     },
     /// Value of an attribute, if the file has it.
     Attribute { value: Option<u64> },
+    /// The result of a seek.
+    Offset { offset: u64 },
     /// The call failed.
     Failed {
         /// Linux errno.

@@ -6,6 +6,7 @@
 //! `csv-test-agent verify DIR MIB FILES` compares every byte of them.
 //! `csv-test-agent guest PORT` serves the channel of a guest. `csv-test-agent stamp FILE ACKNOWLEDGED FIRST` writes numbered
 //! records until it is killed or an error ends it, without FIRST from 1 on and again after an error; `csv-test-agent stamps FILE LAST` checks that none up to that number is lost.
+//! `csv-test-agent age FILE EXTENTS` fragments a file for `csv_tests::aging`.
 //! `csv-test-agent longevity ...` runs the workers of `csv_tests::longevity`.
 
 use anyhow::{Context as _, bail};
@@ -37,6 +38,9 @@ fn main() -> anyhow::Result<()> {
         ["verify", dir, mib, count] => {
             files::verify(dir.as_ref(), mib.parse().context("MIB")?, count.parse().context("FILES")?)
         }
+        ["age", file, zones] => {
+            csv_tests::aging::write(file.as_ref(), &serde_json::from_str::<Vec<_>>(zones)?)
+        }
         ["longevity", ref rest @ ..] => csv_tests::longevity::worker::main(rest),
         ["guest", port] => guest::serve(port.as_ref()),
         ["stamp", file, acknowledged, first] => {
@@ -47,7 +51,7 @@ fn main() -> anyhow::Result<()> {
         _ => {
             bail!(
                 "usage: csv-test-agent serve DIR | admin SOCKET JSON | fill DIR MIB | verify DIR MIB FILES | guest PORT | \
-                 stamp FILE ACKNOWLEDGED [FIRST] | stamps FILE LAST | longevity ..."
+                 stamp FILE ACKNOWLEDGED [FIRST] | stamps FILE LAST | age FILE EXTENTS | longevity ..."
             )
         }
     }

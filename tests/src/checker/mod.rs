@@ -9,6 +9,7 @@ mod appends;
 mod blocks;
 mod guards;
 pub mod history;
+mod images;
 pub mod locks;
 pub mod log;
 pub mod oracle;

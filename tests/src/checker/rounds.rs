@@ -2,12 +2,13 @@
 
 use super::blocks::Blocks;
 use super::guards::{self, GUARDED_CELLS, Guards, KINDS};
+use super::images;
 use super::log::Log;
 use super::oracle::Claim;
 use super::sharing::Sharing;
 use super::tails::{self, HEAD_CELLS, LOG_CELLS_MAX, SIZE_MAX, Tails};
 use super::ways::Ways;
-use super::worker::{Excuse, Excused, Node, Shared, Worker, file_name};
+use super::worker::{Excuse, Excused, IMAGES, Node, Shared, Worker, file_name};
 use crate::cells::CELL_BYTES;
 use crate::ops::{By, How, Op, Reply};
 use crate::rng::Rng;
@@ -26,8 +27,9 @@ const ALL_CELLS: u64 = 2 * LOG_CELLS_MAX;
 /// Longest region of one worker.
 const REGION_CELLS_MAX: u64 = 120;
 /// Workers of a node: most overwrite blocks, so that many writes are under way when something happens.
-const ROLES: u8 = 5;
+const ROLES: u8 = 6;
 const TAILS_ROLE: u8 = 3;
+const IMAGES_ROLE: u8 = 4;
 /// More than there are files.
 const SYNC_TRIES: u32 = 200;
 /// Number of the first who only checks.
@@ -39,6 +41,7 @@ enum Load {
     Blocks(Blocks),
     Tails(Tails),
     Guards(Guards),
+    Images { apart: bool },
     Idle,
 }
 
@@ -80,6 +83,10 @@ impl<'a> Checker<'a> {
         for file in TAILS.into_iter().chain(QUIET) {
             make(&file_name(file), HEAD_CELLS)?;
             shared.book().oracle.add(file, HEAD_CELLS, SIZE_MAX);
+        }
+        for file in IMAGES {
+            let zones = images::add(&mut shared.book().oracle, file);
+            nodes[0].create_aged(&file_name(file), &zones)?;
         }
         make(&file_name(LOG), 0)?;
         shared.book().log = Log::new(LOG);
@@ -157,6 +164,7 @@ impl<'a> Checker<'a> {
                 let files = TAILS.into_iter().filter(|file| may(*file)).collect();
                 Load::Tails(Tails { files, quiet: QUIET.to_vec(), log: own.is_none().then_some(LOG) })
             }
+            IMAGES_ROLE => Load::Images { apart: own.is_some() },
             _ if own.is_some() => Load::Idle,
             _ => {
                 let workers = ROLES * u8::try_from(self.nodes.len()).unwrap_or(1);
@@ -189,6 +197,9 @@ impl<'a> Checker<'a> {
         }
         for file in QUIET {
             claims[tails(self.rng.index(nodes))].push((file, HEAD_CELLS..SIZE_MAX));
+        }
+        for (node, images) in images::deal(&mut self.rng, nodes, apart).into_iter().enumerate() {
+            claims[node * usize::from(ROLES) + usize::from(IMAGES_ROLE)] = images;
         }
         Ok(claims)
     }
@@ -304,6 +315,7 @@ fn run(mut worker: Worker<'_>, mut load: Load) -> Result<()> {
             Load::Blocks(load) => load.step(&mut worker)?,
             Load::Tails(load) => load.step(&mut worker)?,
             Load::Guards(load) => load.step(&mut worker)?,
+            Load::Images { apart } => images::step(&mut worker, *apart)?,
             Load::Idle => std::thread::sleep(Duration::from_millis(100)),
         }
     }
@@ -311,7 +323,7 @@ fn run(mut worker: Worker<'_>, mut load: Load) -> Result<()> {
 }
 
 fn share(mut worker: Worker<'_>, sharing: &mut Sharing<'_>) -> Result<()> {
-    let files: Vec<u32> = BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).collect();
+    let files: Vec<u32> = BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).chain(IMAGES).collect();
     while !worker.shared.is_over() {
         sharing.step(&mut worker, &files)?;
     }
@@ -331,7 +343,7 @@ fn sync_all(judge: &mut Worker<'_>) -> Result<()> {
 /// Reads everything and compares. The first one to do so after a round says how it is; the others have to see
 /// the same.
 fn check_all(judge: &mut Worker<'_>, first: bool) -> Result<()> {
-    let files = BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).chain(QUIET).chain(GUARDED);
+    let files = BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).chain(QUIET).chain(GUARDED).chain(IMAGES);
     for file in files {
         let reply = whole(judge, file)?;
         let mut book = judge.shared.book();
@@ -364,7 +376,7 @@ fn check_all(judge: &mut Worker<'_>, first: bool) -> Result<()> {
 
 fn whole(judge: &mut Worker<'_>, file: u32) -> Result<(u64, Vec<crate::cells::Run>)> {
     let slot = judge.slot(file, false, false)?.with_context(|| format!("file {file} cannot be opened"))?;
-    let cells = ALL_CELLS;
+    let cells = if IMAGES.contains(&file) { images::HEAD_CELLS } else { ALL_CELLS };
     match judge.call(&Op::ReadCells { slot, by: By::Call, at: 0, cells })? {
         Ok(Reply::Cells { bytes, runs }) => Ok((bytes, runs)),
         other => bail!("{}: reading file {file}: {other:?}", judge.name()),

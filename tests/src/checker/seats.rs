@@ -2,7 +2,9 @@
 //! about a file system that is.
 
 use super::worker::{Node, Seat};
+use crate::aged_image::SIZE_BYTES;
 use crate::agent::Agent;
+use crate::aging::{self, Extents};
 use crate::lab::Lab;
 use crate::node_agent::{ANSWER_DEADLINE, NodeAgent};
 use crate::ops::{Op, Reply};
@@ -29,6 +31,10 @@ impl Node for LabNode<'_> {
 
     fn sit(&self) -> anyhow::Result<Box<dyn Seat>> {
         Ok(Box::new(NodeAgent::start(self.lab, &self.node, &self.dir)?))
+    }
+
+    fn create_aged(&self, name: &str, zones: &[Extents]) -> anyhow::Result<()> {
+        aging::create(self.lab, &format!("{}/{name}", self.dir), SIZE_BYTES, zones)
     }
 }
 
@@ -69,6 +75,12 @@ impl Node for LocalNode {
 
     fn sit(&self) -> anyhow::Result<Box<dyn Seat>> {
         Ok(Box::new(Agent::new(self.dir.clone())))
+    }
+
+    fn create_aged(&self, name: &str, zones: &[Extents]) -> anyhow::Result<()> {
+        let path = self.dir.join(name);
+        std::fs::File::create_new(&path)?.set_len(SIZE_BYTES)?;
+        aging::write(&path, zones)
     }
 }
 

@@ -3,7 +3,8 @@
 //! A new snapshot or clone must hold something that the oracle allowed while it was being made. From then on a snapshot never
 //! changes, and a clone changes only by this worker's writes and restores.
 
-use super::worker::{Worker, file_name};
+use super::images;
+use super::worker::{IMAGES, Worker, file_name};
 use crate::cells::{Run, Seen, Stamp};
 use crate::lab::{Lab, MOUNT};
 use crate::ops::{By, How, Op, Reply};
@@ -15,7 +16,10 @@ const SNAPSHOTS_MAX: usize = 5;
 const CLONES_MAX: usize = 4;
 /// No file of the checker has this slot or this number.
 const SLOT: u32 = 1 << 20;
-const ALL_CELLS: u64 = 1 << 16;
+/// All that changes of an image, and more than any other file has.
+const ALL_CELLS: u64 = images::HEAD_CELLS;
+/// How many of the other extents are checked in a new copy of an image.
+const TAIL_SAMPLES: usize = 16;
 const WRITE_CELLS_MAX: u64 = 64;
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -207,6 +211,9 @@ impl<'a> Sharing<'a> {
             }
             let mut all = Vec::new();
             for (file, path) in copies {
+                if IMAGES.contains(file) {
+                    check_tail(worker, *file, path)?;
+                }
                 let Some((bytes, runs)) = read(worker, path)? else { return Ok(None) };
                 let oracle = &worker.shared.book().oracle;
                 if let Err(wrong) = oracle.check(*file, since, (0, ALL_CELLS), (bytes, &runs)) {
@@ -349,6 +356,18 @@ fn read(worker: &mut Worker<'_>, path: &str) -> Result<Option<(u64, Vec<Run>)>> 
     Ok(worker.call(&Op::Close { slot: SLOT })?.ok().map(|_| (bytes, runs)))
 }
 
+fn check_tail(worker: &mut Worker<'_>, image: u32, copy: &str) -> Result<()> {
+    if worker.call(&Op::OpenToRead { slot: SLOT, name: absolute(copy) })?.is_err() {
+        return Ok(());
+    }
+    for _ in 0..TAIL_SAMPLES {
+        if !images::check_tail(worker, SLOT, image).with_context(|| format!("in {copy}"))? {
+            return Ok(());
+        }
+    }
+    worker.call(&Op::Close { slot: SLOT }).map(drop)
+}
+
 fn verify(worker: &mut Worker<'_>, path: &str, expected: &Contents) -> Result<()> {
     let Some((_, runs)) = read(worker, path)? else { return Ok(()) };
     expected.check(&Contents::of(&runs)).with_context(|| {
@@ -381,6 +400,10 @@ mod tests {
 
         fn sit(&self) -> Result<Box<dyn Seat>> {
             Ok(Box::new(self.clone()))
+        }
+
+        fn create_aged(&self, name: &str, _: &[crate::aging::Extents]) -> Result<()> {
+            bail!("a scripted node cannot create {name}")
         }
     }
 

@@ -6,6 +6,7 @@ use super::locks::Locks;
 use super::log::Log;
 use super::oracle::{Change, Claim, Oracle};
 use super::ways::Ways;
+use crate::aging::Extents;
 use crate::cells::Stamp;
 use crate::ops::{By, How, Op, Reply};
 use crate::rng::Rng;
@@ -19,6 +20,9 @@ use std::time::{Duration, Instant};
 const REVIVE_PAUSE: Duration = Duration::from_millis(300);
 /// No fault of the cluster: the network of a dead agent, a mount that is gone.
 const GONE: i32 = libc::ENOTCONN;
+
+/// The numbers of the files that are aged guest disks.
+pub(super) const IMAGES: [u32; 2] = [41, 42];
 
 /// Something that does operations on a node until it leaves or dies.
 pub trait Seat: Send {
@@ -40,6 +44,11 @@ pub trait Node: Sync + std::fmt::Debug {
     /// # Errors
     /// The node is down.
     fn sit(&self) -> anyhow::Result<Box<dyn Seat>>;
+    /// Creates a sparse file with these extents.
+    ///
+    /// # Errors
+    /// It cannot be created.
+    fn create_aged(&self, name: &str, zones: &[Extents]) -> anyhow::Result<()>;
 }
 
 /// An error that programs may see while something is wrong.
@@ -180,7 +189,7 @@ impl<'a> Worker<'a> {
                 && match excuse.of {
                     Excused::All => true,
                     Excused::UnderLock => self.has_lock,
-                    Excused::Sync => matches!(op, Op::Sync { .. } | Op::SyncDir),
+                    Excused::Sync => matches!(op, Op::Sync { .. } | Op::SyncData { .. } | Op::SyncDir),
                 }
         };
         let excused = book.excuses.iter().any(|excuse| on(excuse) && excuse.errors.contains(&errno));
@@ -323,9 +332,12 @@ impl<'a> Worker<'a> {
     /// # Errors
     /// As `call`.
     pub(super) fn sync(&mut self, file: u32) -> anyhow::Result<()> {
-        let Some(slot) = self.slot(file, false, false)? else { return Ok(()) };
+        // A guest flushes with fdatasync, on the descriptor that it writes with.
+        let is_image = IMAGES.contains(&file);
+        let Some(slot) = self.slot(file, is_image, false)? else { return Ok(()) };
+        let op = if is_image { Op::SyncData { slot } } else { Op::Sync { slot } };
         let since = self.shared.book().oracle.tick();
-        let synced = self.call(&Op::Sync { slot })?.is_ok();
+        let synced = self.call(&op)?.is_ok();
         let claims: Vec<Claim> = self.claims.iter().filter(|claim| claim.0 == file).cloned().collect();
         let mut book = self.shared.book();
         if synced {
@@ -361,5 +373,5 @@ impl<'a> Worker<'a> {
 /// Name of a file of the checker.
 #[must_use]
 pub(super) fn file_name(file: u32) -> String {
-    format!("f{file}")
+    if IMAGES.contains(&file) { format!("f{file}.raw") } else { format!("f{file}") }
 }

@@ -3,13 +3,14 @@
 //!
 //! After every step (`checks.rs`):
 //! * no synced record is missing, and no guest has used another's disk;
+//! * an aged image, which a random node writes after each step, has the expected data;
 //! * no snapshot has changed, and no clone shows another file's writes;
 //! * no guest was restarted unless a fault affected its node;
 //! * every VM that should run does so within 60 s, without a command;
 //! * every VM has the predicted size, disks and limits, and no disk move has left a file behind (`hardware.rs`);
 //! * CLI and API show the true state.
 //!
-//! All settings have their defaults, except that a lab turns quarantine off, which would keep a node out for two hours after
+//! All settings have their defaults, except that a long run turns quarantine off, which would keep a node out for two hours after
 //! its third crash. The operations are listed in `operations.rs`.
 //!
 //! | variable | meaning | default |
@@ -17,7 +18,7 @@
 //! | `CSV_SEED` | seed; it repeats the operations, but not the timing | from the clock |
 //! | `CSV_TEST_STEPS` | number of steps | 1,000, or one per listed operation |
 //! | `CSV_TEST_SHAPE` | `two` (nodes, and a disk witness), `three` or `four` | `three` |
-//! | `CSV_TEST_FS` | `ext4` or `xfs` | from the seed |
+//! | `CSV_TEST_FS` | `ext4` or `xfs` | `xfs` |
 //! | `CSV_TEST_OPERATIONS` | comma-separated operations to repeat in this order | random ones |
 //! | `CSV_TEST_LOAD` | `off` runs only the guests, without the load on shared files | on |
 
@@ -35,7 +36,9 @@ mod snapshots;
 pub mod worker;
 mod world;
 
+use crate::aged_image::AgedImage;
 use crate::lab::Lab;
+use crate::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use crate::rng::{self, Rng};
 use crate::{tools, wait};
 use anyhow::{Context as _, Result, bail};
@@ -87,7 +90,7 @@ impl Plan {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let seed = rng::seed("longevity");
         let shape = variable("CSV_TEST_SHAPE").unwrap_or_else(|| "three".into());
-        let fs = variable("CSV_TEST_FS").unwrap_or_else(|| ["ext4", "xfs"][Rng::new(seed).index(2)].into());
+        let fs = variable("CSV_TEST_FS").unwrap_or_else(|| "xfs".into());
         let names = variable("CSV_TEST_OPERATIONS").unwrap_or_default();
         let mut plan = Plan::scripted(seed, &shape, &fs, &names.split_terminator(',').collect::<Vec<_>>())?;
         if let Some(steps) = variable("CSV_TEST_STEPS") {
@@ -121,9 +124,14 @@ pub fn run(plan: &Plan) -> Result<()> {
         other => bail!("there is no cluster shape {other:?}; the shapes are two, three and four"),
     };
     println!("longevity: {}", plan.replay_command(plan.steps));
-    let mut args = vec!["--size", "512M", "--all-paths", "--nodes", nodes];
+    let mut args = vec!["--size", "768M", "--all-paths", "--nodes", nodes];
     args.extend(has_witness.then_some("--witness"));
-    let lab = Lab::up_with("longevity", &plan.fs, &args)?;
+    let mut setup = Setup::new("longevity", &args).fs(&plan.fs, BOTH_FILE_SYSTEMS);
+    if plan.steps > plan.script.len() as u64 {
+        setup = setup.without_quarantine("a long run crashes each node many times");
+    }
+    let lab = Lab::start(setup)?;
+    let aged = AgedImage::create(&lab, "aged.raw")?;
     let lun = SlowLun::insert(&lab)?;
     let may_resize = rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
     let model = Model {
@@ -145,6 +153,7 @@ pub fn run(plan: &Plan) -> Result<()> {
         model,
         rng,
         load: None,
+        aged,
         history: Vec::new(),
         began: Instant::now(),
     };
@@ -164,6 +173,7 @@ fn set_up(world: &mut World<'_>) -> Result<()> {
     world.record("set-up");
     checks::settle(world)?;
     for node in ["n1", "n2"] {
+        world.aged.verify(world.lab, node)?;
         administration::add_vm_on(world, node)?;
     }
     check(world)
@@ -193,6 +203,8 @@ fn step(world: &mut World<'_>, plan: &Plan, number: u64) -> Result<()> {
 fn check(world: &mut World<'_>) -> Result<()> {
     checks::settle(world)?;
     checks::data(world)?;
+    let node = world.up_node()?;
+    world.aged.exercise(world.lab, &node)?;
     snapshots::check(world)?;
     hardware::check(world)?;
     world.model.end_step();
@@ -211,6 +223,8 @@ fn shut_down(world: &mut World<'_>) -> Result<()> {
         }
     }
     check(world)?;
+    let node = world.up_node()?;
+    world.aged.verify(world.lab, &node)?;
     world.inject("stop", &[])
 }
 

@@ -4,6 +4,7 @@ use super::guest::BootSector;
 use super::load::Load;
 use super::model::{Boot, Model, Node, Power};
 use super::slow_lun::SlowLun;
+use crate::aged_image::AgedImage;
 use crate::lab::Lab;
 use crate::rng::Rng;
 use anyhow::{Context as _, Result};
@@ -19,6 +20,7 @@ pub(super) struct World<'a> {
     /// Seeded for each step, so that one choice that depends on timing does not change all later ones.
     pub(super) rng: Rng,
     pub(super) load: Option<Load>,
+    pub(super) aged: AgedImage,
     /// Every step, with its commands and faults.
     pub(super) history: Vec<String>,
     pub(super) began: Instant,
