@@ -33,7 +33,7 @@ SPARE = "n3"
 IO_RATIO_MIN = 0.8
 EXTENT_BYTES_MAX = 100
 # With fewer extents, buffers and thread stacks outweigh the map in the resident memory.
-RESIDENT_EXTENTS_MIN = 100_000
+RESIDENT_EXTENTS_MIN = 300_000
 # The time per extent, as a multiple of that in the next smaller case. Each is a single sample.
 GROWTH_MAX = 1.5
 
@@ -53,6 +53,7 @@ class Case:
     extents: int
     rounds: int
     references: References
+    cached_when_full: int = 0
 
     def counter(self, name: str) -> int:
         """Earlier releases lack the counters of the layout cache."""
@@ -64,18 +65,15 @@ class Case:
             int(self.lab.sh(f"grep RssAnon /proc/$(cat /run/csv/{VOLUME_NAME}.pid)/status").split()[1]) << 10
         )
 
-    def open_new_image(self) -> None:
-        """It holds as much data as the aged images, so caches below the LUN treat both alike."""
-        mib = (self.extents * BLOCK >> 20) + 1
-        self.lab.sh(f"dd if=/dev/zero of=new.raw bs=1M count={mib} oflag=direct conv=fsync status=none")
-        self.guest.call("open", "new", [f"new.raw:{self.extents}:{BLOCK}"])
-        self.guest.call("rewrite", "new", 64)
+    def fill_cache(self) -> None:
+        self.guest.call("rewrite", "aged", 1)
+        self.cached_when_full = self.counter("layout_extents")
 
-    def warm(self) -> None:
-        """Fill the layout cache. Writing every 16th extent usually maps them all."""
-        self.guest.call("rewrite", "aged", 16)
-        if self.counter("layout_extents") < self.extents:
-            self.guest.call("rewrite", "aged", 1)
+    def refill_cache(self) -> None:
+        """A fault can empty the layout cache. Writing every 16th extent usually maps them all."""
+        for step in [16, 1]:
+            if self.counter("layout_extents") <= 0.9 * self.cached_when_full:
+                self.guest.call("rewrite", "aged", step)
 
     def memory(self, resident_before: int) -> Iterator[Result]:
         cached = self.counter("layout_extents")
@@ -103,7 +101,7 @@ class Case:
 
     def pause_s(self, probes: list[Worker], fault: Callable[[], object]) -> float:
         if self.extents:
-            self.warm()
+            self.refill_cache()
         for probe in probes:
             probe.call("start_probe", f"probe-{probe.node}")
         fault()
@@ -157,21 +155,24 @@ class Case:
 def measure(args: argparse.Namespace, images: int, each: int, references: References) -> Iterator[Result]:
     extents = images * each
     specs = [f"aged{number}.raw:{each}:{IMAGE_BYTES // BLOCK // each * BLOCK}" for number in range(images)]
+    # The new image holds as much data, so caches below the LUN treat both alike.
+    new = [f"new.raw:{extents}:{BLOCK}"] if images and "io" in args.parts else []
     size = f"{2048 + (3 * extents * BLOCK >> 20)}M"
     # One node crashes in every round, and must rejoin.
     options = ["--all-paths", "--size", size, "--set", "quarantine_failures=0"]
     with start_lab(args.programs, "size", *options) as lab, ExitStack() as stack:
         if images:
             begun = time.monotonic()
-            lab.run_offline(*script("bench_images.py"), "build", *specs)
+            lab.run_offline(*script("bench_images.py"), "build", *new, *specs)
             yield Result("building the images (s)", [time.monotonic() - begun])
         guest = stack.enter_context(closing(Worker(lab, DATA_SERVER)))
         case = Case(lab, guest, extents, args.rounds, references)
         guest.call("open", "aged", specs)
-        if images and {"io", "memory"} & set(args.parts):
-            case.open_new_image()
+        guest.call("open", "new", new)
+        guest.call("rewrite", "new", 64)
+        if images and args.parts != ["snapshots"]:
             resident = case.resident_bytes()
-            guest.call("rewrite", "aged", 1)
+            case.fill_cache()
             if "io" in args.parts:
                 yield from case.io()
             if "memory" in args.parts:

@@ -85,7 +85,11 @@ def build(specs: list[str]) -> None:
     for spec in specs:
         image = Image.open(spec, os.O_CREAT | os.O_EXCL)
         os.ftruncate(image.fd, image.offsets.stop)
-        image.write(queue)
+        if image.offsets.step == BLOCK:
+            for at in image.offsets[::BULK_DEPTH]:
+                os.pwritev(image.fd, [queue.buffer] * BULK_DEPTH, at)
+        else:
+            image.write(queue)
         os.close(image.fd)
 
 

@@ -3,7 +3,6 @@
 bench_jobs.py GROUP SCALE   runs a group in the current directory, and prints each job's seconds as JSON
 """
 
-import ctypes
 import json
 import os
 import subprocess
@@ -20,7 +19,18 @@ KIB, MIB = 1 << 10, 1 << 20
 # A step of a prime number of blocks visits all blocks of an image in scattered order.
 PRIME = 5003
 AGED_IMAGE, AGED_STRIDE = "aged.raw", 400 * KIB
+# Discards every other 32 KiB from 64 MiB on, with one call each, as QEMU does. Like every job, it is a
+# process, and the targets include its start.
+FSTRIM = """
+import ctypes, os, sys
 PUNCH_HOLE_KEEP_SIZE = 3
+fallocate = ctypes.CDLL(None, use_errno=True).fallocate
+fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_long, ctypes.c_long]
+image = os.open("a.raw", os.O_RDWR)
+for number in range(int(sys.argv[1])):
+    if fallocate(image, PUNCH_HOLE_KEEP_SIZE, (64 << 20) + number * (64 << 10), 32 << 10):
+        sys.exit(f"cannot punch a hole in a.raw: {os.strerror(ctypes.get_errno())}")
+"""
 
 Action = Callable[[], object]
 
@@ -92,15 +102,8 @@ def sectors(jobs: Jobs) -> None:
 
 
 def trim(jobs: Jobs) -> None:
-    fallocate = ctypes.CDLL(None, use_errno=True).fallocate
-    fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_long, ctypes.c_long]
-
     def fstrim() -> None:
-        """Discard every other 32 KiB of the second half, with one call each, as QEMU does."""
-        with open("a.raw", "r+b") as image:
-            for number in range(jobs.scaled(1024)):
-                if fallocate(image.fileno(), PUNCH_HOLE_KEEP_SIZE, 64 * MIB + number * 64 * KIB, 32 * KIB):
-                    raise OSError(ctypes.get_errno(), "cannot punch a hole", image.name)
+        subprocess.run([sys.executable, "-S", "-c", FSTRIM, str(jobs.scaled(1024))], check=True)
 
     thick("a.raw", 128)
     jobs.time("fstrim-during-writes", fstrim, jobs.io(4000, "-w -d 4 -s 4k -S 16k a.raw"))

@@ -120,9 +120,9 @@ class Lab:
         finally:
             output("losetup", "--detach", device)
         self.ctl("volume", "online", VOLUME_NAME)
-        self.move_volume(COORDINATOR)
         for node in (COORDINATOR, DATA_SERVER):
             self.ctl("volume", "wait", VOLUME_NAME, node=node)
+        self.move_volume(COORDINATOR)
 
 
 class Worker:

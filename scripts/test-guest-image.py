@@ -182,7 +182,7 @@ class Guest:
     def check_events(self) -> None:
         """QEMU pauses a guest instead of passing it an I/O error, so only the cluster's events show one."""
         for event in self.lab.query("events"):
-            is_failure = event["code"] in FAILURE_EVENTS or "storage lost" in event["message"]
+            is_failure = event["id"] in FAILURE_EVENTS or "storage lost" in event["message"]
             require(not (is_failure and VM in event["subject"]), f"the VM had a failure: {event['message']}")
 
     def run(self, seconds: float, every_s: int) -> None:

@@ -35,7 +35,7 @@ chmod +x "$work/setup" "$work/customize"
 
 echo "build-installer: downloading and installing Debian 13" >&2
 if ! mmdebstrap --mode=root --variant=minbase --dpkgopt=force-unsafe-io \
-    --include=systemd-sysv,udev,kmod,linux-image-cloud-amd64,initramfs-tools,zstd,e2fsprogs,fio,postgresql-17,qemu-guest-agent \
+    --include=systemd-sysv,udev,kmod,linux-image-cloud-amd64,initramfs-tools,zstd,e2fsprogs,fio,postgresql-17 \
     --dpkgopt='path-exclude=/usr/share/locale/*' --dpkgopt='path-exclude=/usr/share/doc/*' \
     --setup-hook="$work/setup" --customize-hook="$work/customize" \
     trixie "$work/root" http://deb.debian.org/debian >"$work/log" 2>&1; then

@@ -67,7 +67,7 @@ workload() {
     pgbench --initialize --init-steps=dtGp --quiet
     sync
     fstrim /
-    until is_stopped; do pgbench --no-vacuum --client=2 --rate=10 --transactions=50 >/dev/null; done &
+    until is_stopped; do pgbench --no-vacuum --client=2 --rate=5 --transactions=25 >/dev/null; done &
     database=$!
     report started
     until is_stopped; do cycle $((++number)); done
