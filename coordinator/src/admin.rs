@@ -9,6 +9,9 @@ use csv_proto::server_message;
 use csv_types::{ByteRange, NodeId};
 use rustix::io::Errno;
 
+/// Extents and holes in one page of a map. That many always fit into a message.
+const MAP_PAGE_EXTENTS: usize = 16_384;
+
 impl Coordinator {
     /// The state that each node reported last, as JSON.
     #[must_use]
@@ -52,21 +55,24 @@ impl Coordinator {
         }
     }
 
-    /// Where a file lies on the LUN. Blocks.
+    /// One page of a file's map from `offset` on, and the offset of the next page, if any. Blocks.
     ///
     /// # Errors
     /// As lookup; EOPNOTSUPP when the file is kept in a way that has no plain place.
-    pub fn map_path(&self, path: &[u8]) -> Result<Vec<Extent>, Errno> {
+    pub fn map_path(&self, path: &[u8], offset: u64) -> Result<(Vec<Extent>, Option<u64>), Errno> {
         let mut file = self.fs.root();
         for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
             let attr = self.fs.lookup(file, name)?;
             file = id_in(attr.file)?;
         }
         let size = self.fs.attr(file)?.size;
-        self.fs.map(file, ByteRange::new(0, size)).map_err(|error| match error {
+        let page = self.fs.map_first(file, ByteRange::new(offset, size), MAP_PAGE_EXTENTS);
+        let extents = page.map_err(|error| match error {
             crate::hidden::MapError::NotLendable(_) => Errno::OPNOTSUPP,
             crate::hidden::MapError::Errno(errno) => errno,
-        })
+        })?;
+        let next = extents.last().map(Extent::end).filter(|end| *end < size);
+        Ok((extents, next))
     }
 
     /// The state that nodes reported, for a call.

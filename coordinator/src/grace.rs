@@ -5,6 +5,8 @@
 //! Grace ends when every node has reclaimed, or when the lease of those who have not come back is over and they are fenced. A node that has
 //! come back and is still reclaiming then is waited for, as long as it goes on and a few leases at most; else it is
 //! given up, and grace ends after its session has ended: what it has not reclaimed may have blocks in flight.
+//!
+//! All nodes wait meanwhile. So a node that can be fenced is not given its whole lease if its reclaim stalls or keeps restarting.
 
 use crate::coordinator::Coordinator;
 use crate::state::{Core, Grace};
@@ -16,6 +18,29 @@ use tokio::sync::watch;
 
 /// Nodes that go on reclaiming put the end of grace off by no more than this many leases.
 const MORE_LEASES_MAX: u32 = 4;
+/// A reclaim that has broken its connection this often will do so again.
+const RESTARTS_MAX: u32 = 5;
+/// With a very short lease, a quarter of it could be an ordinary scheduling delay.
+const STALL_MIN: Duration = Duration::from_secs(1);
+
+/// How a node's reclaim advances.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    connection: u64,
+    at: Instant,
+    restarts: u32,
+}
+
+impl Grace {
+    /// A new connection restarts the reclaim.
+    fn progress_of(&mut self, node: NodeId, connection: u64, now: Instant) -> &mut Progress {
+        let progress = self.progress.entry(node).or_insert(Progress { connection, at: now, restarts: 0 });
+        if progress.connection != connection {
+            *progress = Progress { connection, at: now, restarts: progress.restarts + 1 };
+        }
+        progress
+    }
+}
 
 impl Coordinator {
     /// Reads the list; somebody in it means grace.
@@ -105,7 +130,8 @@ impl Coordinator {
         if let Some(grace) = core.grace.as_mut()
             && let Some(session) = core.sessions.get(&node)
         {
-            grace.progress.insert(node, (session.connection, Instant::now()));
+            let now = Instant::now();
+            grace.progress_of(node, session.connection, now).at = now;
         }
     }
 
@@ -152,22 +178,22 @@ impl Coordinator {
         });
     }
 
-    /// Nodes that have come back and are not waited for any longer: those that are being fenced, and, when time is over,
+    /// Nodes that have come back and are not waited for any longer: those that are being fenced or whose reclaim fails, and, when time is over,
     /// those that have stopped to reclaim.
     fn given_up(&self, core: &mut Core, now: Instant) -> Vec<NodeId> {
         let silence = Duration::from_millis(self.options.lease_ms / 4);
         let Some(grace) = core.grace.as_mut() else { return Vec::new() };
         let mut given_up = Vec::new();
-        for node in &grace.waiting {
-            let Some(session) = core.sessions.get(node) else { continue };
-            let progress = grace.progress.entry(*node).or_insert((session.connection, now));
-            if progress.0 != session.connection {
-                // It begins again.
-                *progress = (session.connection, now);
-            }
-            let stopped = now.duration_since(progress.1) >= silence || now >= grace.until_max;
-            if session.doomed || (now >= grace.until && stopped) {
-                given_up.push(*node);
+        for node in grace.waiting.clone() {
+            let Some(session) = core.sessions.get(&node) else { continue };
+            let Progress { at, restarts, .. } = *grace.progress_of(node, session.connection, now);
+            let silent_for = now.duration_since(at);
+            // While one of its calls runs, the delay is the coordinator's own.
+            let is_stalled = silent_for >= silence.max(STALL_MIN) && session.calls() == 0;
+            let has_failed = self.can_fence(node) && (is_stalled || restarts >= RESTARTS_MAX);
+            let stopped = silent_for >= silence || now >= grace.until_max;
+            if session.doomed || has_failed || (now >= grace.until && stopped) {
+                given_up.push(node);
             }
         }
         given_up

@@ -15,7 +15,7 @@
 //! coordinator.block_check(&SmbRight, lun_offset: u64, len: u64, write: bool) -> Result<(), Errno>
 //! coordinator.states() -> Vec<String>                    latest state_json of each node
 //! coordinator.order(Order)                               redirect, maintenance
-//! coordinator.map_path(&[u8]) -> Result<Vec<csv_layout::Extent>, Errno>   blocking
+//! coordinator.map_path(&[u8], offset) -> Result<(Vec<csv_layout::Extent>, Option<u64>), Errno>   blocking
 //! coordinator.fs() -> &HiddenFs
 //! coordinator.crash()                                    as a power cut
 //! coordinator.stop()?                                    blocking: recalls, settles, syncs

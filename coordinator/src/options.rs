@@ -89,6 +89,8 @@ pub struct Limits {
     pub replies_per_session_max: usize,
     /// Open handles of one session; one more is answered with ENFILE.
     pub opens_per_session_max: usize,
+    /// Extents that one session may use through the block service; beyond that its I/O goes through the file system.
+    pub indexed_extents_per_session_max: usize,
     /// Worker threads.
     pub threads_max: usize,
     /// Files with metadata leases; beyond it replies carry no lease.
@@ -103,6 +105,7 @@ impl Default for Limits {
             calls_per_session_max: 1024,
             replies_per_session_max: 4096,
             opens_per_session_max: 1 << 18,
+            indexed_extents_per_session_max: 1 << 17,
             threads_max: 128,
             leased_files_max: 1 << 18,
             intent_period: Duration::from_secs(1),

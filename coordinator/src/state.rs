@@ -165,13 +165,16 @@ impl FileState {
 }
 
 /// How a get will be answered once the table grants it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) extents: Vec<Extent>,
     pub(crate) size: u64,
     pub(crate) eof: Option<Eof>,
     /// The file has set-id bits.
     pub(crate) set_id: bool,
+    pub(crate) is_never_shared: bool,
+    /// The node may use the extents through the block service.
+    pub(crate) is_indexed: bool,
 }
 
 /// A get that the table has not granted yet.
@@ -195,8 +198,8 @@ pub(crate) struct Grace {
     pub(crate) waiting: BTreeSet<NodeId>,
     /// Given up while they reclaimed, with the session that has to end before anything of theirs is free.
     pub(crate) ending: BTreeMap<NodeId, u64>,
-    /// When a node in `waiting` was last seen to reclaim, and over which connection.
-    pub(crate) progress: BTreeMap<NodeId, (u64, Instant)>,
+    /// Of the nodes in `waiting` that have reconnected.
+    pub(crate) progress: BTreeMap<NodeId, crate::grace::Progress>,
 }
 
 /// All of it.

@@ -274,22 +274,26 @@ fn snapshot(app: &App, request: &snapshot::Request) -> Result<Answer> {
 }
 
 fn map(app: &Arc<App>, path: &str) -> Result<Answer> {
-    let op = Op::MapFile(proto::MapFile { path: bytes::Bytes::copy_from_slice(path.as_bytes()) });
-    let reply = app
-        .client
-        .chan
-        .call(Default::default(), op)
-        .map_err(|error| anyhow::anyhow!("{path} cannot be mapped: {error}"))?;
-    let Some(Body::Map(map)) = reply.body else { anyhow::bail!("unexpected reply from the coordinator") };
-    let extents = map
-        .extents
-        .iter()
-        .filter(|extent| !extent.zeros)
-        .map(|extent| MapExtent {
+    // Each takes up to 80 bytes of the reply.
+    const EXTENTS_MAX: usize = csv_types::admin::ANSWER_BYTES_MAX / 128;
+    let (mut extents, mut offset) = (Vec::new(), Some(0));
+    while offset.is_some() {
+        let op = Op::MapFile(proto::MapFile { path: bytes::Bytes::copy_from_slice(path.as_bytes()), offset });
+        let reply = app.client.chan.call(Default::default(), op);
+        let reply = reply.map_err(|error| anyhow::anyhow!("{path} cannot be mapped: {error}"))?;
+        let Some(Body::Map(page)) = reply.body else {
+            anyhow::bail!("unexpected reply from the coordinator")
+        };
+        extents.extend(page.extents.iter().filter(|extent| !extent.zeros).map(|extent| MapExtent {
             file_offset: extent.file_offset,
             lun_offset: extent.lun_offset,
             len: extent.len,
-        })
-        .collect();
+        }));
+        anyhow::ensure!(
+            extents.len() <= EXTENTS_MAX,
+            "{path} has more than {EXTENTS_MAX} extents, too many to list; `csvctl disk compact` reduces their number"
+        );
+        offset = page.next;
+    }
     Ok(Answer::Map { extents })
 }

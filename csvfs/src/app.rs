@@ -164,6 +164,7 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
         node_name: config.local.node.clone(),
         node: me,
         op_timeout: Duration::from_millis(config.cluster.op_timeout_ms),
+        maps: crate::client::layouts::LayoutMaps::configured(&config.local),
         modes: Modes::new(lun, events.clone()),
         events,
         book: device.book.clone(),

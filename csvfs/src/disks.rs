@@ -9,7 +9,7 @@ use crate::client::inode::Inode;
 use crate::client::{VolumeClient, count};
 use anyhow::{Context as _, Result};
 use csv_layout::Access;
-use csv_layout::cache::{IoToken, Outcome, Segment};
+use csv_layout::cache::{Content, IoToken, Outcome, Segment};
 use csv_lun::disk::{self, Disk, IoCounts, Offer, Run};
 use csv_types::{ByteRange, FS_BLOCK_BYTES, ModeKind};
 use rustix::io::Errno;
@@ -22,8 +22,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Layouts are asked for in pieces of so many bytes: a guest waits while the holes of one are filled.
 const ASKED_BYTES: u64 = 16 << 20;
-/// A quarter of what a layout cache holds.
-const RUNS_MAX: usize = csv_layout::cache::PIECES_MAX / 4;
+/// Extents in one direct table.
+const RUNS_MAX: usize = crate::client::layouts::PINNED_EXTENTS_MAX;
 /// Before Linux 6.11 each flush of a guest becomes one for each run.
 const RUNS_FLUSHED_APART_MAX: usize = 64;
 
@@ -58,7 +58,7 @@ enum Obstacle {
     Shared,
     #[error("cannot get its layout: {0}")]
     Refused(Errno),
-    #[error("the image has more than {0} extents; copy it to reduce fragmentation")]
+    #[error("the image has more than {0} extents; run `csvctl disk compact` on it")]
     Fragmented(usize),
     #[error("an I/O on the LUN has failed")]
     PathFailed,
@@ -214,10 +214,9 @@ impl Keeper {
                 return Ok(());
             }
             if had.replace(held) >= Some(held) {
-                return Err(self.why_not_lent());
+                return Err(self.why_not_lent(held));
             }
-            // All that is held has to fit into one reclaim. Grants cut runs into more pieces.
-            if self.inode.io.lock().cache.pieces() > 2 * RUNS_MAX {
+            if self.inode.io.lock().cache.contents(ByteRange::new(0, held)).nth(RUNS_MAX).is_some() {
                 return Err(Obstacle::Fragmented(RUNS_MAX));
             }
             self.may_go_on()?;
@@ -227,9 +226,10 @@ impl Keeper {
         }
     }
 
-    fn why_not_lent(&self) -> Obstacle {
-        let held = self.inode.io.lock().cache.held();
-        let is_shared = held.iter().flat_map(|grant| &grant.extents).any(|extent| extent.is_shared);
+    fn why_not_lent(&self, offset: u64) -> Obstacle {
+        let io = self.inode.io.lock();
+        let is_shared =
+            io.cache.contents(ByteRange::at(offset, 1)).any(|(_, content)| content == Content::Shared);
         if is_shared { Obstacle::Shared } else { Obstacle::NotLent }
     }
 

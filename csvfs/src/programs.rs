@@ -44,6 +44,12 @@ pub(crate) fn name(pid: u32) -> String {
     fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim_end().to_owned()
 }
 
+/// True if a thread runs QEMU or one of its tools. Thread names do not tell, because QEMU changes them.
+pub(crate) fn is_qemu(thread: u32) -> bool {
+    let program = fs::read_link(format!("/proc/{thread}/exe")).unwrap_or_default();
+    program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"qemu-"))
+}
+
 /// The process that a thread belongs to, the one that started it, and so on.
 pub(crate) fn with_starters(thread: u32) -> impl Iterator<Item = u32> {
     let mut next = Some(thread);

@@ -91,6 +91,16 @@ impl HiddenFs {
     /// # Errors
     /// [`MapError::NotLendable`] with the reason; an errno.
     pub fn map(&self, file: FileId, range: ByteRange) -> std::result::Result<Vec<Extent>, MapError> {
+        self.map_first(file, range, usize::MAX)
+    }
+
+    /// As [`HiddenFs::map`], but only the first `count` extents and holes.
+    pub(crate) fn map_first(
+        &self,
+        file: FileId,
+        range: ByteRange,
+        count: usize,
+    ) -> std::result::Result<Vec<Extent>, MapError> {
         let fd = self.data_fd(file)?;
         let flags = rustix::fs::ioctl_getflags(&fd)?;
         for (flag, reason) in [
@@ -103,7 +113,18 @@ impl HiddenFs {
                 return Err(MapError::NotLendable(reason));
             }
         }
-        let extents = lendable(&extents_of(&fd, range, true)?, range)?;
+        let (mut extents, mut left) = (Vec::new(), range);
+        while !left.is_empty() && extents.len() < count {
+            // A hole can precede each extent.
+            let wanted = (count - extents.len()).div_ceil(2);
+            let raw = sys::fiemap_first(&fd, left.start, left.len(), true, wanted).map_err(errno)?;
+            let end = raw.get(wanted - 1).map_or(left.end, |last| left.end.min(last.file_offset + last.len));
+            lendable(&raw, ByteRange::new(left.start, end))?
+                .into_iter()
+                .for_each(|extent| extent.append_to(&mut extents));
+            left.start = end;
+        }
+        extents.truncate(count);
         // Blocks that were shared on a mount without csvfs lack the precautions of `Reflinks::prepare`.
         if extents.iter().any(|extent| extent.is_shared) && self.reflinks().history(file)?.is_none() {
             return Err(MapError::SHARED);
@@ -187,6 +208,21 @@ impl HiddenFs {
         self.drop_cache(file)?;
         self.is_journaled(file);
         Ok(())
+    }
+
+    /// Allocates the holes in ranges inside the file as unwritten space. They still read as zeros and no block moves, so this needs
+    /// the file's lock but no guard. Not durable on return.
+    pub(crate) fn reserve_ranges(
+        &self,
+        file: FileId,
+        mut ranges: impl Iterator<Item = ByteRange>,
+    ) -> Result<()> {
+        let fd = self.changing_fd(file)?;
+        let mtime = keep_mtime(&fd)?;
+        let reserve = |range: ByteRange| {
+            rustix::fs::fallocate(&fd, FallocateFlags::KEEP_SIZE, range.start, range.len())
+        };
+        self.unseen(file, &fd, || ranges.try_for_each(reserve).and(rustix::fs::futimens(&fd, &mtime)))
     }
 
     fn fill(&self, file: FileId, fd: &OwnedFd, gaps: &[Gap]) -> Result<()> {
@@ -292,33 +328,25 @@ fn lendable(raw: &[RawExtent], range: ByteRange) -> std::result::Result<Vec<Exte
         if let Some(reason) = reason_not_lendable(extent.flags) {
             return Err(MapError::NotLendable(reason));
         }
-        push(&mut extents, ByteRange::new(next, piece.start), None, false);
+        hole(ByteRange::new(next, piece.start)).append_to(&mut extents);
         let written = extent.flags & sys::EXTENT_UNWRITTEN == 0;
-        let place = written.then(|| LunOffset(extent.lun_offset + (piece.start - extent.file_offset)));
-        push(&mut extents, piece, place, written && extent.flags & sys::EXTENT_SHARED != 0);
+        let lun_offset = written.then(|| LunOffset(extent.lun_offset + (piece.start - extent.file_offset)));
+        let is_shared = written && extent.flags & sys::EXTENT_SHARED != 0;
+        Extent { lun_offset, is_shared, is_reserved: !written, ..hole(piece) }.append_to(&mut extents);
         next = piece.end;
     }
-    push(&mut extents, ByteRange::new(next, range.end), None, false);
+    hole(ByteRange::new(next, range.end)).append_to(&mut extents);
     Ok(extents)
 }
 
-/// Joins what continues the last extent, so that neither holes nor extents come in splinters.
-fn push(extents: &mut Vec<Extent>, range: ByteRange, place: Option<LunOffset>, is_shared: bool) {
-    if range.is_empty() {
-        return;
+fn hole(range: ByteRange) -> Extent {
+    Extent {
+        file_offset: range.start,
+        len: range.len(),
+        lun_offset: None,
+        is_shared: false,
+        is_reserved: false,
     }
-    if let Some(last) = extents.last_mut() {
-        let continues = match (last.lun_offset, place) {
-            (None, None) => true,
-            (Some(before), Some(now)) => before.0 + last.len == now.0,
-            (None, Some(_)) | (Some(_), None) => false,
-        };
-        if continues && last.is_shared == is_shared && last.end() == range.start {
-            last.len += range.len();
-            return;
-        }
-    }
-    extents.push(Extent { file_offset: range.start, len: range.len(), lun_offset: place, is_shared });
 }
 
 fn gaps_of(raw: &[RawExtent], range: ByteRange) -> Vec<Gap> {
@@ -362,10 +390,15 @@ mod tests {
             raw(50, 7000, 50, sys::EXTENT_LAST),
         ];
         let extents = lendable(&list, ByteRange::new(5, 60)).unwrap();
-        let want = [(5, 15, Some(1005)), (20, 30, None), (50, 10, Some(7000))];
+        let want =
+            [(5, 15, Some(1005)), (20, 10, None), (30, 10, None), (40, 10, None), (50, 10, Some(7000))];
         let got: Vec<_> =
             extents.iter().map(|e| (e.file_offset, e.len, e.lun_offset.map(|place| place.0))).collect();
         assert_eq!(got, want);
+        assert_eq!(
+            extents.iter().map(|e| e.is_reserved).collect::<Vec<_>>(),
+            [false, false, true, false, false]
+        );
     }
 
     #[test]

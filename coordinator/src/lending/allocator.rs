@@ -5,9 +5,11 @@
 
 use crate::coordinator::Coordinator;
 use crate::hidden::MapError;
+use crate::lending::fill_queue::BATCHED_BYTES_MAX;
 use crate::lending::layouts::Exclusive;
+use crate::lending::units;
 use crate::state::Eof;
-use csv_layout::Access;
+use csv_layout::{Access, UNIT_BYTES};
 use csv_proto::LayoutGet;
 use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
@@ -22,6 +24,7 @@ pub(crate) struct Hint {
     /// Set if no write waits for the space. Changes made since the node returned its layout must stay.
     speculation: Option<Speculation>,
     chunk_bytes: u64,
+    is_guest_disk: bool,
 }
 
 /// Where a sequential writer expects to continue.
@@ -36,7 +39,7 @@ impl Hint {
         let chunk_bytes = get.want_ahead_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX).next_power_of_two();
         let place =
             if get.extend { Speculation::PastEnd } else { Speculation::InHole { offset: get.offset } };
-        Hint { speculation: get.ahead.then_some(place), chunk_bytes }
+        Hint { speculation: get.ahead.then_some(place), chunk_bytes, is_guest_disk: get.guest_disk }
     }
 }
 
@@ -60,14 +63,17 @@ impl<'a> Allocator<'a> {
         if !self.has_holes(asked)? {
             return Ok(None);
         }
-        let chunk =
-            self.chunk_for(asked)?.intersect(&self.grantable(self.coordinator.fs.attr(self.file)?.size));
-        self.fill_chunk(chunk, asked).await?;
+        let Allocator { coordinator: Coordinator { fs, .. }, file, .. } = self;
+        let asked = asked.align_out(fs.align());
+        let in_units = self.hint.is_guest_disk && units::has_room(&fs.projects().statfs(file)?);
+        let chunk = if in_units { self.units_for(asked)? } else { self.chunk_for(asked)? };
+        let chunk = chunk.intersect(&self.grantable(fs.attr(file)?.size));
+        self.fill_chunk(chunk, asked, in_units).await?;
         Ok(Some(chunk))
     }
 
     /// Fills `chunk`, or only its part `asked` if the volume is nearly full.
-    async fn fill_chunk(self, chunk: ByteRange, asked: ByteRange) -> Result<(), MapError> {
+    async fn fill_chunk(self, chunk: ByteRange, asked: ByteRange, in_units: bool) -> Result<(), MapError> {
         let Allocator { coordinator, file, .. } = self;
         let guard = coordinator.guard(file, chunk, None, false).await?;
         self.check_still_writing()?;
@@ -80,18 +86,50 @@ impl<'a> Allocator<'a> {
         coordinator.flush_locked(&lock, file)?;
         coordinator.fs.make_lendable(file)?;
         let size = coordinator.fs.attr(file)?.size;
+        let reserve = |ranges: &[ByteRange]| {
+            if in_units {
+                self.reserve_units(ranges, size);
+            }
+        };
         // If the batch fails, each request tries on its own and gets its own error.
-        queued.fill_batch(size, |ranges| coordinator.fs.make_all_written(file, ranges).is_ok());
+        queued.fill_batch(size, |ranges| {
+            reserve(ranges);
+            coordinator.fs.make_all_written(file, ranges).is_ok()
+        });
         if queued.is_filled() {
             return Ok(());
         }
         let chunk = chunk.intersect(&self.grantable(size));
+        reserve(&[chunk]);
         match self.write_holes(&lock, chunk, size) {
             Err(MapError::Errno(Errno::NOSPC | Errno::DQUOT)) => {
                 self.write_holes(&lock, asked.intersect(&chunk), size)
             }
             other => other,
         }
+    }
+
+    /// Reserves the rest of the units that `ranges` fill in part. If that fails, the writes get only their own blocks.
+    fn reserve_units(self, ranges: &[ByteRange], size: u64) {
+        let inside = ByteRange::new(0, self.coordinator.block_floor(size));
+        let partial = ranges.iter().filter(|range| !range.is_aligned(UNIT_BYTES));
+        let units = partial.map(|range| range.align_out(UNIT_BYTES).intersect(&inside));
+        let mut units = units.filter(|unit| !unit.is_empty()).peekable();
+        if units.peek().is_some()
+            && let Err(errno) = self.coordinator.fs.reserve_ranges(self.file, units)
+        {
+            tracing::debug!(%errno, file = %self.file, "cannot reserve a whole allocation unit");
+        }
+    }
+
+    /// What to zero for a write to a guest disk. The written space before it is partly padding, so only a node that has seen a
+    /// sequential writer gets more than the write's own units.
+    fn units_for(self, asked: ByteRange) -> Result<ByteRange, MapError> {
+        if self.hint.speculation.is_some() {
+            return Ok(self.chunk_for(asked)?.align_out(UNIT_BYTES));
+        }
+        let whole = asked.align_out(UNIT_BYTES);
+        Ok(if units::is_dense(asked, &self.coordinator.fs.map(self.file, whole)?) { whole } else { asked })
     }
 
     /// The blocks that the node can be granted without extending the file.
@@ -102,7 +140,6 @@ impl<'a> Allocator<'a> {
     /// The blocks of a write, plus as many as are contiguously written before them. A sequential writer therefore doubles its
     /// allocation each time, and a random writer leaves the file sparse.
     fn chunk_for(self, asked: ByteRange) -> Result<ByteRange, MapError> {
-        let asked = asked.align_out(self.coordinator.align());
         let before = ByteRange::new(asked.start.saturating_sub(self.hint.chunk_bytes), asked.start);
         let extents = self.coordinator.fs.map(self.file, before)?;
         let written = extents.iter().rev().take_while(|extent| extent.lun_offset.is_some());
@@ -124,11 +161,14 @@ impl<'a> Allocator<'a> {
     /// A hole that reaches past the end of the file increases the on-disk size, so the logical size is recorded first.
     fn write_holes(self, lock: &Exclusive, range: ByteRange, size: u64) -> Result<(), MapError> {
         let Allocator { coordinator, file, .. } = self;
-        for hole in self.holes(range)? {
-            if hole.end <= size {
-                coordinator.fs.make_written(file, hole)?;
-                continue;
-            }
+        let (inside, at_end): (Vec<_>, Vec<_>) =
+            self.holes(range)?.into_iter().partition(|hole| hole.end <= size);
+        if inside.len() > 1 && inside.iter().all(|hole| hole.len() <= BATCHED_BYTES_MAX) {
+            coordinator.fs.make_all_written(file, &inside)?;
+        } else if let Some((first, last)) = inside.first().zip(inside.last()) {
+            coordinator.fs.make_written(file, ByteRange::new(first.start, last.end))?;
+        }
+        for hole in at_end {
             self.record_size_once(size)?;
             let written = coordinator.fs.make_written(file, hole);
             coordinator.settle_locked(lock, file)?;

@@ -23,7 +23,7 @@ pub struct Lent {
     pub range: ByteRange,
 }
 
-/// The extents that were granted to one node.
+/// The extents that were granted to one node for use through the block service.
 #[derive(Debug, Default)]
 pub(crate) struct Granted {
     private: Pieces,
@@ -32,6 +32,11 @@ pub(crate) struct Granted {
 }
 
 impl Granted {
+    pub(crate) fn count(&self) -> usize {
+        let all = std::iter::once(&self.private).chain(self.sharing.values());
+        all.map(|pieces| pieces.by_lun.len() + pieces.aliases.len()).sum()
+    }
+
     /// Notes a grant's extents in place of what was known of `range`.
     pub(crate) fn granted(&mut self, file: FileId, range: ByteRange, seq: u64, extents: &[Extent]) {
         if extents.iter().any(|extent| extent.is_shared) {
@@ -272,6 +277,11 @@ fn busy(core: &Core, file: FileId, range: ByteRange, except: NodeId) -> bool {
 pub(crate) const NOBODY: NodeId = NodeId(0);
 
 impl Coordinator {
+    pub(super) fn is_index_full(&self, node: NodeId) -> bool {
+        let max = self.options.limits.indexed_extents_per_session_max;
+        self.core.lock().sessions.get(&node).is_some_and(|session| session.pieces.count() >= max)
+    }
+
     /// May the node with this right touch these LUN bytes now?
     ///
     /// # Errors
@@ -343,7 +353,7 @@ mod tests {
     const G: FileId = FileId { ino: 13, generation: 1 };
 
     fn extent(file_offset: u64, len: u64, lun: u64) -> Extent {
-        Extent { file_offset, len, lun_offset: Some(LunOffset(lun)), is_shared: false }
+        Extent { file_offset, len, lun_offset: Some(LunOffset(lun)), is_shared: false, is_reserved: false }
     }
 
     /// What is lent at these LUN bytes: file and range.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Zeroing a larger range takes longer than its own commit.
-const BATCHED_BYTES_MAX: u64 = 128 << 10;
+pub(super) const BATCHED_BYTES_MAX: u64 = 128 << 10;
 
 /// The guarded ranges whose requests wait for their turn. `G` is the guard.
 pub(crate) struct FillQueue<G> {

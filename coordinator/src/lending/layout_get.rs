@@ -10,6 +10,7 @@ use crate::coordinator::Coordinator;
 use crate::hidden::{MapError, SET_ID_BITS};
 use crate::lending::allocator::{Allocator, Hint};
 use crate::lending::layouts::{Exclusive, access_of};
+use crate::lending::map_window::{MapWindow, hull};
 use crate::sharing::Unsharer;
 use crate::state::{Eof, Plan};
 use csv_layout::table::LayoutTable;
@@ -20,9 +21,8 @@ use rustix::io::Errno;
 
 /// A get looks at its file again this often when the file changed meanwhile.
 const TRIES_MAX: usize = 16;
-/// A grant covers no more than this, and no more extents.
+/// The largest request, and the aligned region that a reader or an exclusive writer is granted around its request.
 const GRANT_BYTES_MAX: u64 = 1 << 30;
-const GRANT_EXTENTS_MAX: usize = 2048;
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
 
@@ -36,6 +36,17 @@ struct Want {
     extend: bool,
     hint: Hint,
     shared: SharedBlocks,
+    window: MapWindow,
+    client: Client,
+}
+
+/// How the requesting node uses a grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Client {
+    Direct,
+    Redirected,
+    /// An earlier release. It may use the block service at any time, and needs the extents of its whole range.
+    Earlier,
 }
 
 impl Want {
@@ -66,19 +77,37 @@ impl Want {
             return allocator.prepare_tail().await.map(|()| None);
         }
         let changed = [unshared, allocator.fill(asked).await?].into_iter().flatten();
-        Ok(changed.reduce(|a, b| ByteRange::new(a.start.min(b.start), a.end.max(b.end))))
+        Ok(changed.reduce(hull))
     }
 
-    fn map(self, coordinator: &Coordinator, range: ByteRange) -> Result<Vec<Extent>, MapError> {
-        let extents = Unsharer::new(coordinator, self.file).map(range)?;
+    fn map(
+        self,
+        coordinator: &Coordinator,
+        asked: ByteRange,
+        limit: ByteRange,
+    ) -> Result<Vec<Extent>, MapError> {
+        let limit = if self.client == Client::Earlier { around(asked, limit) } else { limit };
+        let unsharer = Unsharer::new(coordinator, self.file);
+        let extents = self.window.map(asked, limit, |range, count| unsharer.map_first(range, count))?;
         if self.shared == SharedBlocks::Unknown && extents.iter().any(|extent| extent.is_shared) {
             return Err(MapError::SHARED);
         }
         Ok(extents)
     }
 
-    /// True if the node holds the byte before `range`. It then has the surrounding map already, which in a sparse image has
-    /// thousands of extents, and needs only `range`. An isolated grant is still wide, because the table limits their number.
+    /// The range to grant with these extents. A writer gets all that it can, so that it holds one range however the file is fragmented.
+    /// Readers and exclusive writers get less, because their ranges cause recalls when another node writes.
+    fn range(self, extents: &[Extent], asked: ByteRange, limit: ByteRange) -> ByteRange {
+        let described = Extent::hull(extents);
+        match self.access {
+            _ if self.client == Client::Earlier => described,
+            Access::Write => hull(described, limit),
+            Access::Read | Access::Exclusive => hull(described, around(asked, limit)),
+        }
+    }
+
+    /// True if the node holds the byte before `range`. It then needs no wide grant, which would include the holes that it has just
+    /// returned for its other first writes. An isolated grant is still wide, because the table limits their number.
     fn adjoins(self, table: &LayoutTable, node: NodeId, range: ByteRange) -> bool {
         let before = ByteRange::new(range.start.saturating_sub(1), range.start);
         !before.is_empty() && table.holds(node, self.file, before, self.access)
@@ -116,6 +145,10 @@ impl Coordinator {
             extend: get.extend,
             hint: Hint::of(&get),
             shared: get.shared(),
+            window: MapWindow::of(&get),
+            client: get.window.map_or(Client::Earlier, |window| {
+                if window.redirected { Client::Redirected } else { Client::Direct }
+            }),
         };
         let done = self.get_until_it_stays(call, want).await;
         if want.extend && !matches!(done, Ok(Done::Sent)) {
@@ -132,6 +165,9 @@ impl Coordinator {
             }
             if order.fs_redirected {
                 return Ok(redirect("UserRequest", false));
+            }
+            if want.client == Client::Redirected && self.is_index_full(call.at.node) {
+                return Ok(redirect("this node uses too many extents for block-redirected I/O", false));
             }
             match self.try_get(call, want).await? {
                 Tried::Granted => return Ok(Done::Sent),
@@ -196,8 +232,12 @@ impl Coordinator {
             self.take_attr_leases(want.file, node).await;
         }
         let lock = self.exclusive(want.file).await;
-        let limit = filled.filter(|filled| want.adjoins(&self.core.lock().table, node, *filled));
-        let limit = limit.map_or(get.limit, |filled| filled.intersect(&get.limit));
+        let want = Want { window: want.window.including(filled.unwrap_or(asked)), ..want };
+        let limit = match filled.filter(|filled| want.adjoins(&self.core.lock().table, node, *filled)) {
+            Some(filled) if want.client == Client::Earlier => filled.intersect(&get.limit),
+            Some(_) => want.window.range.intersect(&get.limit),
+            None => get.limit,
+        };
         match self.map_get(&lock, want, asked, limit, node)? {
             Mapped::Again => Ok(Tried::Again),
             Mapped::Redirect(reason) => Ok(Tried::Redirect(reason)),
@@ -260,8 +300,18 @@ impl Coordinator {
         match mapped {
             Ok(Mapped::Plan(range, plan)) => {
                 // Also for reading: the node may hold an older right to write in this range, and the new map applies to it.
-                self.fs.reflinks().commit_sharing(want.file)?;
-                Ok(Mapped::Plan(range, Plan { set_id: mode & SET_ID_BITS != 0, ..plan }))
+                if want.extend
+                    || plan.extents.iter().any(|extent| extent.lun_offset.is_some() && !extent.is_shared)
+                {
+                    self.fs.reflinks().commit_sharing(want.file)?;
+                }
+                let plan = Plan {
+                    set_id: mode & SET_ID_BITS != 0,
+                    is_never_shared: self.fs.reflinks().history(want.file)?.is_none(),
+                    is_indexed: want.client != Client::Direct,
+                    ..plan
+                };
+                Ok(Mapped::Plan(range, plan))
             }
             Ok(mapped) => Ok(mapped),
             Err(MapError::NotLendable(reason)) => Ok(Mapped::Redirect(reason)),
@@ -287,14 +337,12 @@ impl Coordinator {
         if want.access != Access::Read && want.allocator(self, node).has_holes(asked)? {
             return Ok(Mapped::Again);
         }
-        let window = around(asked, limit.intersect(&inside));
-        let extents = match want.map(self, window) {
-            Err(MapError::NotLendable(_)) if window != asked => want.map(self, asked)?,
+        let limit = limit.intersect(&inside);
+        let extents = match want.map(self, asked, limit) {
+            Err(MapError::NotLendable(_)) if limit != asked => want.map(self, asked, asked)?,
             other => other?,
         };
-        let extents = trim(extents, want.offset);
-        let range = hull(&extents);
-        Ok(Mapped::Plan(range, Plan { extents, size, eof: None, set_id: false }))
+        Ok(Mapped::Plan(want.range(&extents, asked, limit), Plan { extents, size, ..Plan::default() }))
     }
 
     /// The end-of-file right: the size is journaled, then space behind it is made, then it is granted.
@@ -312,49 +360,30 @@ impl Coordinator {
         }
         let from = self.block_floor(want.offset);
         let alloc_end = allocator.extend(ByteRange::new(from, want.end), size)?;
-        let window =
+        let tail = ByteRange::new(from, alloc_end);
+        let limit =
             around(ByteRange::new(asked.start, alloc_end), limit.intersect(&ByteRange::new(0, alloc_end)));
-        let extents = want.map(self, window)?;
-        let extents = if extents.len() > GRANT_EXTENTS_MAX {
-            // From the request on there is all of it; the rest is asked for when it is needed.
-            let near = ByteRange::new(from.max(asked.start), alloc_end);
-            want.map(self, near)?
-        } else {
-            extents
-        };
-        let start = hull(&extents).start.min(asked.start);
+        let extents = want.map(self, tail, limit)?;
+        let start = want.range(&extents, tail, limit).start.min(asked.start);
         // The grant's own number is known when it is made.
         let eof = Eof { node, start: asked.start, alloc_end, since_seq: 0 };
         Ok(Mapped::Plan(
             ByteRange::new(start, u64::MAX),
-            Plan { extents, size, eof: Some(eof), set_id: false },
+            Plan { extents, size, eof: Some(eof), ..Plan::default() },
         ))
     }
 }
 
 /// `asked` and what lies around it in `limit`: all of that when it is not too much, else a part of it.
 fn around(asked: ByteRange, limit: ByteRange) -> ByteRange {
-    if limit.len() <= GRANT_BYTES_MAX {
-        return ByteRange::new(limit.start.min(asked.start), limit.end.max(asked.end));
-    }
-    let near = asked.align_out(GRANT_BYTES_MAX).intersect(&limit);
-    ByteRange::new(near.start.min(asked.start), near.end.max(asked.end))
-}
-
-/// So many extents as a grant may have, the one with `offset` among them.
-fn trim(extents: Vec<Extent>, offset: u64) -> Vec<Extent> {
-    if extents.len() <= GRANT_EXTENTS_MAX {
-        return extents;
-    }
-    let at = extents.partition_point(|extent| extent.end() <= offset);
-    let from = at.saturating_sub(GRANT_EXTENTS_MAX / 4);
-    extents.into_iter().skip(from).take(GRANT_EXTENTS_MAX).collect()
-}
-
-/// From the first extent's start to the last one's end.
-fn hull(extents: &[Extent]) -> ByteRange {
-    let start = extents.first().map_or(0, |extent| extent.file_offset);
-    ByteRange::new(start, extents.last().map_or(start, Extent::end))
+    hull(
+        asked,
+        if limit.len() <= GRANT_BYTES_MAX {
+            limit
+        } else {
+            asked.align_out(GRANT_BYTES_MAX).intersect(&limit)
+        },
+    )
 }
 
 fn redirect(reason: &str, permanent: bool) -> Done {
@@ -372,15 +401,5 @@ mod tests {
         let got = around(ByteRange::new(5 << 30, (5 << 30) + 4096), limit);
         assert_eq!(got, ByteRange::new(5 << 30, 6 << 30));
         assert_eq!(around(ByteRange::new(0, 1), ByteRange::new(0, 1 << 20)), ByteRange::new(0, 1 << 20));
-    }
-
-    #[test]
-    fn trimming_keeps_the_requested_extent() {
-        let extents: Vec<Extent> = (0..10_000)
-            .map(|i| Extent { file_offset: i * 10, len: 10, lun_offset: None, is_shared: false })
-            .collect();
-        let kept = trim(extents, 55_555);
-        assert_eq!(kept.len(), GRANT_EXTENTS_MAX);
-        assert!(hull(&kept).contains(&ByteRange::at(55_555, 1)));
     }
 }

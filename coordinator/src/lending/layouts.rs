@@ -169,7 +169,8 @@ impl Coordinator {
             state.zeros_behind_end = false;
         }
         if let Some(session) = core.session(node, get.call.session) {
-            session.pieces.granted(file, range, seq, &plan.extents);
+            let indexed = if plan.is_indexed { &plan.extents[..] } else { &[] };
+            session.pieces.granted(file, Extent::hull(&plan.extents), seq, indexed);
         }
         let grant = LayoutGrant {
             seq,
@@ -181,6 +182,7 @@ impl Coordinator {
             alloc_end: plan.eof.map_or(0, |eof| eof.alloc_end),
             extents: plan.extents.iter().map(wire_extent).collect(),
             set_id: plan.set_id,
+            never_shared: plan.is_never_shared,
         };
         let reply = Reply { id: get.call.id, body: Some(reply::Body::Grant(grant)), ..Reply::default() };
         self.reply(core, get.call, reply);
@@ -344,5 +346,6 @@ pub(crate) fn wire_extent(extent: &Extent) -> LayoutExtent {
         zeros: extent.lun_offset.is_none(),
         lun_offset: extent.lun_offset.map_or(0, |place| place.0),
         shared: extent.is_shared,
+        hole: extent.lun_offset.is_none() && !extent.is_reserved,
     }
 }

@@ -7,6 +7,7 @@ use crate::lending::layouts::{Guard, access_of};
 use crate::lending::metadata_leases::Change;
 use crate::operations::once::Once;
 use crate::state::{Core, Eof};
+use csv_layout::Extent;
 use csv_layout::table::Input;
 use csv_proto::{GetAttr, LayoutCommit, LayoutGrant, LayoutReclaim, RemoveXattr, SetAttr, SetXattr};
 use csv_types::{ByteRange, FileId};
@@ -106,20 +107,31 @@ impl Coordinator {
     pub(crate) fn layout_reclaim(&self, call: &Call, reclaim: LayoutReclaim) -> Result<Done, Fail> {
         let file = csv_proto::file_id(reclaim.file)?;
         may_reclaim(&mut self.core.lock(), call)?;
-        self.fs.attr(file)?;
+        let size = self.fs.attr(file)?.size;
+        let known =
+            ByteRange::new(0, reclaim.grants.iter().map(|grant| grant.alloc_end).fold(size, u64::max));
         for grant in reclaim.grants {
-            self.reclaim_grant(call, file, &grant)?;
+            // Not from the message: the block service is to trust nobody but the file system.
+            let extents = if reclaim.rights_only {
+                Vec::new()
+            } else {
+                self.fs.map(file, grant.range().intersect(&known))?
+            };
+            self.reclaim_grant(call, file, &grant, &extents)?;
         }
         Ok(Done::nothing())
     }
 
-    fn reclaim_grant(&self, call: &Call, file: FileId, grant: &LayoutGrant) -> Result<(), Fail> {
+    fn reclaim_grant(
+        &self,
+        call: &Call,
+        file: FileId,
+        grant: &LayoutGrant,
+        extents: &[Extent],
+    ) -> Result<(), Fail> {
         let node = call.at.node;
         let range = csv_proto::byte_range(grant.offset, grant.end)?;
         let access = access_of(grant.access)?;
-        let known = self.fs.attr(file)?.size.max(grant.alloc_end);
-        // Not from the message: the block service is to trust nobody but the file system.
-        let extents = self.fs.map(file, range.intersect(&ByteRange::new(0, known)))?;
         let core = &mut *self.core.lock();
         // Once more: grace may have ended, or the session, while the file was looked at.
         may_reclaim(core, call)?;
@@ -131,7 +143,7 @@ impl Coordinator {
             ));
         }
         if let Some(session) = core.session(node, call.at.session) {
-            session.pieces.granted(file, range, grant.seq, &extents);
+            session.pieces.granted(file, range, grant.seq, extents);
         }
         let state = core.file(file);
         // Nobody lent it while it was being cached here: this coordinator has only just begun.

@@ -92,6 +92,7 @@ mod tests {
             len,
             lun_offset: lun.map(LunOffset),
             is_shared: false,
+            is_reserved: false,
         };
         extents.iter().map(extent).collect()
     }

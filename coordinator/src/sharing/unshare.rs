@@ -38,9 +38,16 @@ impl<'a> Unsharer<'a> {
     /// The extents to grant. What an unfinished copy still needs counts as shared, and so does a file that may have
     /// reservations (rule 2).
     pub(crate) fn map(self, range: ByteRange) -> Result<Vec<Extent>, MapError> {
+        self.map_first(range, usize::MAX)
+    }
+
+    /// As [`Unsharer::map`], but only the first `count` extents and holes.
+    pub(crate) fn map_first(self, range: ByteRange, count: usize) -> Result<Vec<Extent>, MapError> {
         let mut needed = self.coordinator.sharing.pending.needed(self.file, range);
         needed.extend(self.coordinator.fs.reflinks().is_unclean(self.file).then_some(ByteRange::ALL));
-        Ok(mark_shared(self.coordinator.fs.map(self.file, range)?, needed))
+        let mut extents = mark_shared(self.coordinator.fs.map_first(self.file, range, count)?, needed);
+        extents.truncate(count);
+        Ok(extents)
     }
 
     fn first_shared(self, range: ByteRange) -> Result<Option<u64>, MapError> {
@@ -242,6 +249,7 @@ fn mark_shared(extents: Vec<Extent>, mut ranges: Vec<ByteRange>) -> Vec<Extent> 
                 len,
                 lun_offset,
                 is_shared: extent.is_shared || is_needed,
+                ..extent
             });
             at += len;
         }
@@ -260,6 +268,7 @@ mod tests {
             len,
             lun_offset: lun.map(LunOffset),
             is_shared,
+            is_reserved: false,
         };
         let map = vec![
             extent(0, 50, Some(1000), false),

@@ -9,8 +9,12 @@ use std::time::{Duration, Instant};
 
 /// A short lease, a file of which n2 holds a piece, a crash, and n2 at the next coordinator.
 fn crashed(rig: &mut Rig) -> (Arc<Node>, FileId, Op) {
+    crashed_with_lease(rig, 1000)
+}
+
+fn crashed_with_lease(rig: &mut Rig, lease_ms: u64) -> (Arc<Node>, FileId, Op) {
     rig.coordinator.take().unwrap().crash();
-    rig.lease_ms = 1000;
+    rig.lease_ms = lease_ms;
     rig.recall_ms = 500;
     rig.start();
     let b = rig.node(N2);
@@ -24,7 +28,11 @@ fn crashed(rig: &mut Rig) -> (Arc<Node>, FileId, Op) {
     rig.start();
     let b = Node::connect(rig.co(), N2, [2; 16], epoch);
     assert!(b.welcome().grace);
-    (b, file, Op::LayoutReclaim(LayoutReclaim { file: Some(file.into()), grants: vec![grant] }))
+    (
+        b,
+        file,
+        Op::LayoutReclaim(LayoutReclaim { file: Some(file.into()), grants: vec![grant], rights_only: false }),
+    )
 }
 
 #[test]
@@ -140,5 +148,31 @@ fn grace_lasts_until_a_node_that_hangs_before_its_reclaim_is_fenced() {
         rig.fences.store(false, Ordering::SeqCst);
         let (_writer, ..) = crashed(rig);
         held_until_fenced(rig, || rig.co().is_in_grace());
+    });
+}
+
+#[test]
+fn a_reclaim_that_keeps_restarting_does_not_hold_up_other_nodes() {
+    on(crate::FsKind::Xfs, |rig| {
+        rig.has_reservations = true;
+        let (b, file, reclaim) = crashed_with_lease(rig, 3_600_000);
+        for _ in 0..5 {
+            b.ok(reclaim.clone());
+            b.plug([2; 16], rig.epoch);
+        }
+        let a = rig.node(N1);
+        a.ok(a.truncate(file, 0));
+        assert!(rig.event("fenced").contains("n2"));
+    });
+}
+
+#[test]
+fn a_stalled_reclaim_is_not_given_its_whole_lease() {
+    on(crate::FsKind::Xfs, |rig| {
+        rig.has_reservations = true;
+        let (_b, ..) = crashed_with_lease(rig, 8000);
+        rig.co().core.lock().grace.as_mut().unwrap().until += Duration::from_secs(3600);
+        assert!(rig.event("fence").contains("reclaiming"));
+        rig.event("grace-end");
     });
 }

@@ -41,7 +41,11 @@ fn what_waits_is_sent_on_and_layouts_stay() {
             (Node::connect(rig.co(), N1, [1; 16], epoch), Node::connect(rig.co(), N2, [2; 16], epoch));
         assert!(a.welcome().grace && b.welcome().grace && !b.welcome().unsynced_lost);
         reclaimed(&a);
-        b.ok(Op::LayoutReclaim(LayoutReclaim { file: Some(file.into()), grants: vec![grant] }));
+        b.ok(Op::LayoutReclaim(LayoutReclaim {
+            file: Some(file.into()),
+            grants: vec![grant],
+            rights_only: false,
+        }));
         reclaimed(&b);
         assert!(rig.event("grace-end").contains("every node"));
         b.grew(file, 5000);

@@ -1,5 +1,6 @@
 //! The coordinator against nodes in this process, on real file systems on loop devices.
 
+mod aged;
 mod attributes;
 mod grace;
 mod grants;

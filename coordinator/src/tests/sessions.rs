@@ -225,7 +225,11 @@ fn grace_lets_nodes_reclaim_and_nobody_else_in() {
         }
         b.ok(Op::Setlk(reclaim));
         b.grew(file, 10_000);
-        b.ok(Op::LayoutReclaim(LayoutReclaim { file: Some(file.into()), grants: vec![grant.clone()] }));
+        b.ok(Op::LayoutReclaim(LayoutReclaim {
+            file: Some(file.into()),
+            grants: vec![grant.clone()],
+            rights_only: false,
+        }));
         assert!(!a.answered(cut) && !a.answered(get));
         assert!(b.recalls().is_empty());
         b.send(client_message::Body::ReclaimDone(ReclaimDone {}));
@@ -256,7 +260,11 @@ fn an_open_file_whose_end_moves_is_reclaimed_before_its_layout() {
             reclaim: true,
             kill_suidgid: false,
         }));
-        b.ok(Op::LayoutReclaim(LayoutReclaim { file: Some(file.into()), grants: vec![grant] }));
+        b.ok(Op::LayoutReclaim(LayoutReclaim {
+            file: Some(file.into()),
+            grants: vec![grant],
+            rights_only: false,
+        }));
         b.send(client_message::Body::ReclaimDone(ReclaimDone {}));
         assert!(rig.event("grace-end").contains("every node"));
     });

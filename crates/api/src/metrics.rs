@@ -202,6 +202,10 @@ fn io(page: &mut Page, own: &[&admin::VolumeState]) {
     each("control_calls_total", "Calls to the coordinator.", |row| row.io.control_calls);
     each("layouts_granted_total", "Layouts granted to this node.", |row| row.io.layouts_granted);
     each("layouts_recalled_total", "Layouts recalled from this node.", |row| row.io.layouts_recalled);
+    each("layout_cache_bytes", "Memory that cached extents take.", |row| row.io.layout_cache_bytes);
+    each("layout_evictions_total", "Extents evicted to stay within `layout_cache_mib`.", |row| {
+        row.io.layout_evictions
+    });
     page.family("io_duration_seconds", "Latency from a kernel request to its reply.");
     for row in own {
         for (op, latencies) in

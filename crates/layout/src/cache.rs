@@ -25,13 +25,18 @@
 //! and gets of one node in the order in which they were sent; rights do not. When a coordinator dies, the owner
 //! commits a returned size again at the next one, calls `forget_recalls` and reclaims what `held` tells.
 
+mod extents;
 mod flight;
 mod held;
 mod map;
+mod range_map;
 mod tombs;
+mod usage;
 
+pub use extents::{Content, ExtentMap};
 pub use flight::{IO_MAX, IoToken};
 pub use held::HeldGrant;
+pub use usage::Usage;
 
 use crate::mutation::{Mutant, Mutation};
 use crate::{Access, Extent};
@@ -42,8 +47,8 @@ use tombs::Tombs;
 
 /// Recalls that may wait for I/O at once. Further ones take effect but are answered only when sent again.
 pub const RECALLS_MAX: usize = 1024;
-/// Pieces held apart; beyond that all but the newest grant are forgotten.
-pub const PIECES_MAX: usize = 1 << 16;
+/// Separate ranges that a node holds of one file. This bounds a reclaim, and stays below the coordinator's limit.
+pub const RANGES_MAX: usize = 2048;
 
 /// Where a part of an I/O lies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,7 +160,7 @@ impl LayoutCache {
     pub fn begin_read(&mut self, range: ByteRange, out: &mut Vec<Segment>) -> Outcome {
         out.clear();
         let range = self.readable(range);
-        if self.is_behind_end(range) || !self.map.segments(range, Access::Read, false, out) {
+        if self.is_behind_end(range) || !self.map.segments(range, Access::Read, out) {
             out.clear();
             return Outcome::Miss;
         }
@@ -191,11 +196,11 @@ impl LayoutCache {
         let need = if kind == IoKind::Rmw { Access::Exclusive } else { Access::Write };
         let held = match kind {
             // The blocks around the exact bytes are read and written too, so they must be held and on the LUN.
-            IoKind::Rmw => self.map.segments(blocks, need, true, out),
+            IoKind::Rmw => self.map.segments(blocks, need, out),
             IoKind::Read | IoKind::Write => true,
         };
         out.clear();
-        if !held || !self.map.segments(range, need, true, out) {
+        if !held || !self.map.segments(range, need, out) {
             out.clear();
             return Outcome::Miss;
         }
@@ -251,17 +256,16 @@ impl LayoutCache {
                 range = ByteRange::new(range.start, range.end.min(all.start));
             }
         }
-        if self.map.len() + 2 * extents.len() >= PIECES_MAX {
-            let end = self.eof.or(self.eof_leaving).map(|eof| eof_range(eof.right.size));
-            let keep = end.map_or(range, |end| ByteRange::new(end.start.min(range.start), u64::MAX));
-            self.map.keep_only(keep);
+        // Its extents may be older than the cached ones.
+        if seq < self.seq_seen {
+            return;
         }
         if self.mutation.is(Mutant::CacheIgnoresTombstones) {
-            self.map.add(range, seq, access, extents);
+            self.map.add(range, access, extents);
             return;
         }
         for part in self.tombs.alive(range, seq) {
-            self.map.add(part, seq, access, extents);
+            self.map.add(part, access, extents);
         }
     }
 
@@ -288,19 +292,38 @@ impl LayoutCache {
             if !self.mutation.is(Mutant::CacheLosesSize) {
                 range = ByteRange::new(range.start.min(all.start), u64::MAX);
             }
-            self.map.take(all, up_to_seq, false);
+            self.map.take(all, false);
             self.size_limit = Some(eof.right.size);
             self.eof = None;
             self.eof_leaving = Some(eof);
             with_eof = true;
         }
         self.tombs.bury(range, up_to_seq);
-        self.map.take(range, up_to_seq, keep_read);
+        self.map.take(range, keep_read);
         if self.recalls.len() < RECALLS_MAX {
             let before_order = self.flight.order();
             self.recalls.push(Recalled { recall_id, range, up_to_seq, keep_read, with_eof, before_order });
         }
         self.answer(out);
+        self.limit_ranges(out);
+    }
+
+    /// Returns the most fragmented part of the file if more than [`RANGES_MAX`] ranges are held. The next grant there is whole again.
+    pub fn limit_ranges(&mut self, out: &mut Vec<Return>) {
+        if self.map.range_count() > RANGES_MAX
+            && let Some(span) = self.map.densest(self.before_eof_right(), RANGES_MAX / 8)
+        {
+            self.give_back(span, out);
+        }
+    }
+
+    /// The bytes that can be returned without the end-of-file right.
+    #[must_use]
+    pub fn before_eof_right(&self) -> ByteRange {
+        ByteRange::new(
+            0,
+            self.eof.or(self.eof_leaving).map_or(u64::MAX, |eof| eof_range(eof.right.size).start),
+        )
     }
 
     /// Gives a range up without being asked. The return comes as for a recall.
@@ -311,18 +334,31 @@ impl LayoutCache {
     /// The start of the first hole in the part of `range` that is held for writing without a gap.
     #[must_use]
     pub fn first_hole(&self, range: ByteRange) -> Option<u64> {
-        let mut segments = Vec::new();
-        self.map.segments(range, Access::Write, false, &mut segments);
-        segments.iter().find(|segment| segment.lun_offset.is_none()).map(|segment| segment.file_offset)
+        let mut contents = self.map.extents.contents(self.map.allowed(range, Access::Write));
+        contents.find(|(_, content)| !content.is_data()).map(|(hole, _)| hole.start)
     }
 
-    /// True if all of `range` is held as a hole, and can be given back without the end-of-file right.
+    /// True if all of `range` is inside the file and known to read as zeros without any I/O.
     #[must_use]
     pub fn holds_hole(&self, range: ByteRange) -> bool {
-        let mut segments = Vec::new();
-        self.eof.or(self.eof_leaving).is_none_or(|eof| !eof_range(eof.right.size).overlaps(&range))
-            && self.map.segments(range, Access::Read, false, &mut segments)
-            && segments.iter().all(|segment| segment.lun_offset.is_none())
+        let mut zeros = self.contents(range).take_while(|(_, content)| !content.is_data());
+        zeros.any(|(hole, _)| hole.end == range.end)
+    }
+
+    /// The contents of `range`, as far as they are cached and certainly inside the file.
+    pub fn contents(&self, range: ByteRange) -> impl Iterator<Item = (ByteRange, Content)> {
+        self.map.extents.contents(range.intersect(&self.inside()))
+    }
+
+    /// The cached extents.
+    #[must_use]
+    pub fn extents(&self) -> &ExtentMap {
+        &self.map.extents
+    }
+
+    /// The cached extents, for accounting and eviction.
+    pub fn extents_mut(&mut self) -> &mut ExtentMap {
+        &mut self.map.extents
     }
 
     /// Everything was revoked: new I/O misses at once; `out` gets a `Return` of everything (now or from `end`)
@@ -380,23 +416,17 @@ impl LayoutCache {
     /// Is all of the range held with at least this access?
     #[must_use]
     pub fn covers(&self, range: ByteRange, access: Access) -> bool {
-        let mut segments = Vec::new();
-        self.map.segments(range, access, false, &mut segments)
+        self.map.allows(range, access)
     }
 
     /// Up to where the file may be written from its start on without asking, in bytes.
     #[must_use]
     pub fn writable_len(&self) -> u64 {
-        let mut segments = Vec::new();
-        self.map.segments(ByteRange::ALL, Access::Write, true, &mut segments);
-        let len = segments.last().map_or(0, |last| last.file_offset + last.len);
-        len.min(self.eof().map(|eof| eof.size).or(self.size_limit).unwrap_or(len))
-    }
-
-    /// In how many pieces the file is held, up to about [`PIECES_MAX`].
-    #[must_use]
-    pub fn pieces(&self) -> usize {
-        self.map.len()
+        let contents = self.contents(self.map.allowed(ByteRange::ALL, Access::Write));
+        contents
+            .take_while(|(_, content)| *content == Content::Private)
+            .last()
+            .map_or(0, |(last, _)| last.end)
     }
 
     /// Does a recall wait for the end of some I/O?
@@ -421,13 +451,23 @@ impl LayoutCache {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let eof = self.eof.is_some() || self.eof_leaving.is_some();
-        self.map.is_empty() && self.flight.len() == 0 && self.recalls.is_empty() && !eof
+        self.map.range_count() == 0 && self.flight.len() == 0 && self.recalls.is_empty() && !eof
     }
 
     /// The file's size as the newest grant without the end-of-file right told it. It holds until the next one: the
     /// end cannot come nearer without a recall, and behind it nothing is done without asking again.
     pub fn set_size_limit(&mut self, size: u64) {
         self.size_limit = Some(size);
+    }
+
+    /// Call this before [`LayoutCache::granted`]. In a file that has never shared blocks, a grant for writing also applies to the
+    /// extents that were cached for reading.
+    pub fn set_never_shared(&mut self, is_never_shared: bool) {
+        self.map.is_never_shared = is_never_shared;
+    }
+
+    fn inside(&self) -> ByteRange {
+        ByteRange::new(0, self.eof().map(|eof| eof.size).or(self.size_limit).unwrap_or(u64::MAX))
     }
 
     #[inline]

@@ -10,7 +10,10 @@ mod rights;
 #[cfg(test)]
 mod model;
 
-use csv_types::LunOffset;
+use csv_types::{ByteRange, LunOffset};
+
+/// Guest disks are allocated in aligned units of this size.
+pub const UNIT_BYTES: u64 = 1 << 20;
 
 /// What a grant allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,6 +45,8 @@ pub struct Extent {
     pub lun_offset: Option<LunOffset>,
     /// Another file maps the same blocks. They may be read, but never written under the grant.
     pub is_shared: bool,
+    /// Unwritten space, which a discard would free.
+    pub is_reserved: bool,
 }
 
 impl Extent {
@@ -49,5 +54,32 @@ impl Extent {
     #[must_use]
     pub fn end(&self) -> u64 {
         self.file_offset.saturating_add(self.len)
+    }
+
+    /// Its bytes in the file.
+    #[must_use]
+    pub fn range(&self) -> ByteRange {
+        ByteRange::at(self.file_offset, self.len)
+    }
+
+    /// Appends it to a map, joined with the last extent if it continues that.
+    pub fn append_to(self, extents: &mut Vec<Extent>) {
+        let continuation = |last: &Extent| Extent {
+            file_offset: last.end(),
+            len: self.len,
+            lun_offset: last.lun_offset.map(|at| LunOffset(at.0 + last.len)),
+            ..*last
+        };
+        match extents.last_mut() {
+            Some(last) if continuation(last) == self => last.len += self.len,
+            Some(_) | None => extents.extend((self.len > 0).then_some(self)),
+        }
+    }
+
+    /// From the first extent's start to the last one's end.
+    #[must_use]
+    pub fn hull(extents: &[Extent]) -> ByteRange {
+        let start = extents.first().map_or(0, |extent| extent.file_offset);
+        ByteRange::new(start, extents.last().map_or(start, Extent::end))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A grant adds, a return takes away by sequence number. Keeping one number per access makes both exact: a `Read`
 //! granted inside a held `Exclusive` does not weaken it, and a return of the older `Exclusive` leaves the newer
-//! `Read` alone. Table and cache use the same arithmetic, so what a cache holds is always a part of what the
+//! `Read` alone. A cache releases at least what its return names, so what a cache holds is always a part of what the
 //! table believes: the cache takes rights away before it sends the return, the table after it received it.
 
 use crate::Access;

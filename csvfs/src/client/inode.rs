@@ -46,6 +46,8 @@ pub(crate) struct Inode {
     pub(crate) last_shown: Mutex<Option<Box<proto::Attr>>>,
     /// Layout and what belongs to it.
     pub(crate) io: Mutex<FileIo>,
+    /// Signalled when an I/O under a layout ends.
+    pub(crate) io_ended: Condvar,
     /// Held by whoever tells the coordinator size and time.
     pub(crate) commits: Mutex<()>,
     /// Appends of this node: the kernel sends a large one in pieces, all at once, and each belongs behind the
@@ -71,6 +73,7 @@ pub(crate) struct Name {
 pub(crate) struct FileIo {
     /// Grants held.
     pub(crate) cache: LayoutCache,
+    pub(crate) requests: super::layouts::FileRequests,
     pub(super) yielding: super::yielding::Yielding,
     /// Size in the newest attributes or grant; a hint unless the end-of-file right is held.
     pub(crate) known_size: u64,
@@ -96,6 +99,8 @@ pub(crate) struct FileIo {
     pub(crate) losses: Losses,
     /// Device writes that no flush of the LUN has covered.
     pub(crate) on_device: Unsynced,
+    /// The first sync after an open always flushes the LUN. A guest that has migrated here may have left writes in its cache.
+    pub(crate) unflushed_opens: Unsynced,
     /// The request of the last append that has moved the end of the file.
     pub(crate) appended: u64,
     /// What the book says of this.
@@ -447,6 +452,7 @@ impl Inode {
             setid: AtomicBool::new(false),
             locked: AtomicBool::new(false),
             io: Mutex::new(FileIo::default()),
+            io_ended: Condvar::new(),
             commits: Mutex::default(),
             in_order: InOrder::default(),
             may_be_mapped: AtomicBool::new(false),
@@ -469,6 +475,7 @@ mod tests {
             len: 4096,
             lun_offset: Some(csv_types::LunOffset(1 << 20)),
             is_shared: false,
+            is_reserved: false,
         };
         io.cache.granted(1, range, csv_layout::Access::Write, &[extent], None);
         assert!(matches!(io.cache.begin_read(range, &mut Vec::new()), Outcome::Hit(_)));
@@ -536,9 +543,15 @@ mod tests {
         drop(io);
         assert_eq!(listed(), [12]);
         let mut io = written.io.lock();
-        let extents =
-            [proto::LayoutExtent { file_offset: 0, len: 4096, zeros: false, lun_offset: 0, shared: false }]
-                .into();
+        let extents = [proto::LayoutExtent {
+            file_offset: 0,
+            len: 4096,
+            zeros: false,
+            lun_offset: 0,
+            shared: false,
+            hole: false,
+        }]
+        .into();
         let (access, end) = (proto::Access::Exclusive.into(), u64::MAX);
         io.take_grant(&proto::LayoutGrant {
             seq: 1,
@@ -574,6 +587,7 @@ mod tests {
             zeros: false,
             lun_offset: 1 << 20,
             shared: false,
+            hole: false,
         };
         let exclusive = proto::Access::Exclusive.into();
         let grant = proto::LayoutGrant {
@@ -608,6 +622,7 @@ mod tests {
             zeros: false,
             lun_offset: 1 << 30,
             shared: false,
+            hole: false,
         };
         let grant = proto::LayoutGrant {
             seq: 1,

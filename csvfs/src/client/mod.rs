@@ -8,6 +8,7 @@
 //!   changed.
 //! * [`smb_right`]: what keeps a lost write of an SMB worker from coming back.
 //! * [`inode`]: the kernel's inodes and what is held of each file's layout; [`yielding`]: how much of it goes back at a recall.
+//! * [`layouts`]: the memory budget of those layouts, and what is requested; [`sparse`]: seeks and discards that they decide.
 //! * [`data`]: reads and writes that the hot path could not answer at once.
 //! * [`modes`]: direct, block-redirected, fs-redirected, paused; why, and since when.
 //! * [`held_locks`]: locks taken through this node, so that they can be reclaimed; [`lost_locks`]: those that could not be; [`lock_rows`]: whose
@@ -32,6 +33,7 @@ pub(crate) mod former;
 pub(crate) mod held_locks;
 pub(crate) mod inode;
 pub(crate) mod kernel_names;
+pub(crate) mod layouts;
 mod listings;
 mod lock_rows;
 mod logged;
@@ -45,6 +47,7 @@ pub(crate) mod preallocation;
 pub(crate) mod reach;
 pub(crate) mod session;
 pub(crate) mod smb_right;
+pub(crate) mod sparse;
 mod told;
 pub(crate) mod trim;
 pub(crate) mod turns;
@@ -122,6 +125,7 @@ pub(crate) struct VolumeClient {
     pub(crate) chan: Channel,
     pub(crate) control: Control,
     pub(crate) inodes: InodeTable,
+    maps: layouts::LayoutMaps,
     pub(crate) modes: Arc<Modes>,
     pub(crate) reach: reach::Reach,
     pub(crate) claim: claim::Claim,
@@ -179,6 +183,7 @@ pub(crate) struct ClientOptions {
     pub(crate) op_timeout: Duration,
     pub(crate) events: Arc<Events>,
     pub(crate) modes: Modes,
+    pub(crate) maps: layouts::LayoutMaps,
     /// What a former csvfs has left, if there is anything.
     pub(crate) book: Arc<Book>,
 }
@@ -206,6 +211,7 @@ impl VolumeClient {
             chan: Channel::after(options.op_timeout, unanswered, session.first_number(), lease.epoch),
             control: Control::default(),
             inodes: InodeTable::of(book.clone()),
+            maps: options.maps,
             modes: Arc::new(options.modes),
             reach: reach::Reach::default(),
             claim: claim::Claim::default(),
@@ -566,6 +572,7 @@ impl VolumeClient {
     /// The kernel forgot an inode: what is held of its layout goes back.
     pub(crate) fn forgotten(&self, inode: &inode::Inode) {
         self.forget_pages(inode, u64::MAX);
+        self.maps.remove(inode);
         let mut returns = Vec::new();
         let mut io = inode.io.lock();
         io.cache.invalidate_all(&mut returns);
@@ -595,8 +602,10 @@ impl VolumeClient {
             control_calls: get(&self.chan.calls),
             layouts_granted: get(&c.layouts_granted),
             layouts_recalled: get(&c.layouts_recalled),
+            layout_cache_bytes: self.maps.usage().bytes() as u64,
+            layout_extents: self.maps.usage().extents() as u64,
+            layout_evictions: self.maps.evictions(),
             open_files: self.handles.lock().len() as u64,
-            ..IoCounts::default()
         }
     }
 }

@@ -53,6 +53,10 @@ impl Preallocation {
         self.requests_ended
     }
 
+    pub(crate) fn last_write_end(&self) -> u64 {
+        self.last_write_end
+    }
+
     pub(crate) fn wrote(&mut self, end: u64) {
         self.last_write_end = end;
     }

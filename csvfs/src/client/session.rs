@@ -25,11 +25,15 @@ use proto::call::Op;
 use proto::client_message::Body as Out;
 use proto::server_message::Body as In;
 use rustix::io::Errno;
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Nothing tells when the last I/O ends, so it is looked for this often.
 const QUIET_LOOK: std::time::Duration = std::time::Duration::from_millis(10);
+
+/// All nodes wait for a reclaim, so a node with many files has up to this many calls outstanding.
+const RECLAIM_THREADS_MAX: usize = 16;
 
 /// Why nobody reaches a coordinator while the administrator has the volume offline.
 pub(crate) const IS_OFFLINE: &str = "the volume was taken offline";
@@ -134,7 +138,7 @@ impl VolumeClient {
 
     fn reclaim_all(self: &Arc<Self>, layouts: bool) -> Result<(), Errno> {
         let handles: Vec<_> = self.handles.lock().iter().map(|(id, open)| (*id, *open)).collect();
-        for (handle, open) in handles {
+        concurrently(&handles, |&(handle, open)| {
             // Creation and truncation have happened.
             let flags = open.flags & !(libc_flags::CREAT | libc_flags::EXCL | libc_flags::TRUNC);
             let file = Some(open.file.into());
@@ -143,26 +147,32 @@ impl VolumeClient {
                 let text = format!("an open file ({}) could not be reclaimed: {error}", open.file);
                 self.events.report("reclaim-refused", text);
             }
-        }
+            Ok(())
+        })?;
         self.reclaim_locks()?;
         if layouts {
-            self.reclaim_layouts()?;
+            self.reclaim_layouts(&handles.iter().map(|(_, open)| open.file).collect())?;
         }
         Ok(())
     }
 
     fn reclaim_locks(&self) -> Result<(), Errno> {
-        let mut lost = false;
-        for lock in self.locks.replay() {
-            let Ok(file) = proto::file_id(lock.file) else { continue };
-            if self.locks.holds(file, lock.flock, lock.owner)
-                && self.gone_is_fine(self.chan.call_reclaim(Op::Setlk(lock)))?.is_err()
-            {
-                self.lose_lock(file, lock.flock, lock.owner);
-                lost = true;
+        let (lost, locks) = (AtomicBool::new(false), self.locks.replay());
+        // The requests of one file keep their order.
+        let by_file: Vec<_> = locks.chunk_by(|a, b| a.file == b.file).collect();
+        concurrently(&by_file, |locks| {
+            for &lock in *locks {
+                let Ok(file) = proto::file_id(lock.file) else { continue };
+                if self.locks.holds(file, lock.flock, lock.owner)
+                    && self.gone_is_fine(self.chan.call_reclaim(Op::Setlk(lock)))?.is_err()
+                {
+                    self.lose_lock(file, lock.flock, lock.owner);
+                    lost.store(true, Ordering::Relaxed);
+                }
             }
-        }
-        if lost {
+            Ok(())
+        })?;
+        if lost.into_inner() {
             let barred = |call: &proto::Call| match &call.op {
                 Some(Op::Write(op)) => self.bars_call(call, op.file),
                 Some(Op::Fallocate(op)) => self.bars_call(call, op.file),
@@ -198,28 +208,21 @@ impl VolumeClient {
         }
     }
 
-    fn reclaim_layouts(self: &Arc<Self>) -> Result<(), Errno> {
+    fn reclaim_layouts(self: &Arc<Self>, open: &HashSet<FileId>) -> Result<(), Errno> {
         let link_number = self.links.load(Ordering::Acquire);
-        for inode in self.inodes.all() {
-            let grants = {
-                let mut io = inode.io.lock();
-                io.cache.forget_recalls();
-                io.held_grants()
-            };
-            if grants.is_empty() {
-                continue;
-            }
-            let op = proto::LayoutReclaim { file: Some(inode.file.into()), grants };
+        concurrently(&self.inodes.all(), |inode| {
+            let reclaim = inode.io.lock().begin_reclaim(inode.file, open.contains(&inode.file));
+            let Some(op) = reclaim else { return Ok(()) };
             if let Err(error) = self.gone_is_fine(self.chan.call_reclaim(Op::LayoutReclaim(op)))? {
                 let text = format!("the layout of {} could not be reclaimed: {error}", inode.file);
                 self.events.report("reclaim-refused", text);
-                self.drop_layout(&inode);
+                self.drop_layout(inode);
                 if !self.wait_off_lun(link_number, || inode.io.lock().cache.in_flight() == 0) {
                     return Err(Errno::NOTCONN);
                 }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// A refusal concerns one object; a broken link ends the reclaim.
@@ -375,6 +378,20 @@ impl VolumeClient {
             load: self.meter.load(),
         }
     }
+}
+
+/// Calls `reclaim` for each item, in several threads if there are many, until one fails.
+fn concurrently<T: Sync>(items: &[T], reclaim: impl Fn(&T) -> Result<(), Errno> + Sync) -> Result<(), Errno> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let mut taken = std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed)));
+        taken.try_for_each(&reclaim).inspect_err(|_| next.store(items.len(), Ordering::Relaxed))
+    };
+    std::thread::scope(|scope| {
+        let spawn = |_| std::thread::Builder::new().name("reclaim".into()).spawn_scoped(scope, work).ok();
+        let threads: Vec<_> = (1..RECLAIM_THREADS_MAX.min(items.len() / 8)).filter_map(spawn).collect();
+        work().and(threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Err(Errno::IO))))
+    })
 }
 
 /// Open flags as the protocol carries them (those of x86-64 and arm64 Linux alike).

@@ -37,7 +37,9 @@ pub(crate) const CREATE: u32 = 35;
 pub(crate) const INTERRUPT: u32 = 36;
 pub(crate) const DESTROY: u32 = 38;
 pub(crate) const BATCH_FORGET: u32 = 42;
+pub(crate) const FALLOCATE: u32 = 43;
 pub(crate) const READDIRPLUS: u32 = 44;
+pub(crate) const LSEEK: u32 = 46;
 pub(crate) const SYNCFS: u32 = 50;
 
 /// `FUSE_WRITE_CACHE`: writeback of pages; the process is not the writer.
@@ -266,6 +268,36 @@ impl FsyncIn {
     pub(crate) fn parse(bytes: &[u8]) -> Option<FsyncIn> {
         const FSYNC_FDATASYNC: u32 = 1;
         Some(FsyncIn { handle: u64_at(bytes, 0)?, data_only: u32_at(bytes, 8)? & FSYNC_FDATASYNC != 0 })
+    }
+}
+
+/// `fuse_lseek_in`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LseekIn {
+    pub(crate) offset: u64,
+    pub(crate) whence: i32,
+}
+
+impl LseekIn {
+    /// From the bytes after the header.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<LseekIn> {
+        Some(LseekIn { offset: u64_at(bytes, 8)?, whence: u32_at(bytes, 16)?.cast_signed() })
+    }
+}
+
+/// `fuse_fallocate_in`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FallocateIn {
+    pub(crate) handle: u64,
+    pub(crate) range: ByteRange,
+    pub(crate) mode: i32,
+}
+
+impl FallocateIn {
+    /// From the bytes after the header.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<FallocateIn> {
+        let range = ByteRange::at(u64_at(bytes, 8)?, u64_at(bytes, 16)?);
+        Some(FallocateIn { handle: u64_at(bytes, 0)?, range, mode: u32_at(bytes, 24)?.cast_signed() })
     }
 }
 

@@ -12,6 +12,7 @@ use crate::client::channel::{Caller, check};
 use crate::client::data::WriteAt;
 use crate::client::inode::{Inode, ROOT};
 use crate::client::meta::InDir;
+use crate::client::sparse::{DISCARD_MODE, Sparse};
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use fuser::{
@@ -476,18 +477,28 @@ impl Filesystem for CsvFs {
                 let kill_setid = loses_set_id(request);
                 let write = WriteAt { offset, data, append: false, kill_setid, for_other: false };
                 self.client.keep_ahead(&inode, offset + length);
-                return self.client.write(who, &inode, write).map(|()| None);
+                return self.client.write(who, &inode, write);
             }
-            self.client.commit(who, &inode)?;
-            let mode = mode.cast_unsigned();
-            let op = proto::Fallocate {
-                file: Some(inode.file.into()),
-                offset,
-                len: length,
-                mode,
-                kill_suidgid: loses_set_id(request),
+            let change = |range: ByteRange| {
+                // The time of an earlier write cannot undo this change's, so only a size must arrive first.
+                if inode.io.lock().has_new_size() {
+                    self.client.commit(who, &inode)?;
+                }
+                let op = proto::Fallocate {
+                    file: Some(inode.file.into()),
+                    offset: range.start,
+                    len: range.len(),
+                    mode: mode.cast_unsigned(),
+                    kill_suidgid: loses_set_id(request),
+                };
+                self.change_data(request, &inode, Op::Fallocate(op)).map(drop)
             };
-            self.change_data(request, &inode, Op::Fallocate(op))
+            let range = ByteRange::at(offset, length);
+            if mode != DISCARD_MODE {
+                return change(range);
+            }
+            self.kill_set_id(request, &inode)?;
+            Sparse { client: &self.client, inode: &inode, caller: who }.discard(range, change)
         });
         answer!(reply, outcome, _ => reply.ok());
     }
@@ -501,15 +512,11 @@ impl Filesystem for CsvFs {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let outcome = self.file(ino).and_then(|file| {
+        let outcome = self.inode(ino).and_then(|inode| {
             let offset = u64::try_from(offset).map_err(|_| Errno::NXIO)?;
-            let op = proto::Seek { file: Some(file.into()), offset, whence: whence.cast_unsigned() };
-            match self.call(request, Op::Seek(op))? {
-                Some(Body::Count(found)) => Ok(found.value.cast_signed()),
-                Some(_) | None => Err(Errno::PROTO),
-            }
+            Sparse { client: &self.client, inode: &inode, caller: caller(request, 0) }.seek(offset, whence)
         });
-        answer!(reply, outcome, offset => reply.offset(offset));
+        answer!(reply, outcome, offset => reply.offset(offset.cast_signed()));
     }
 
     /// Only fstrim(8) and whoever attaches a disk are understood. The kernel copies their argument in and out.

@@ -474,7 +474,9 @@ impl Meta {
             inode.may_be_mapped.store(true, Ordering::Relaxed);
         }
         self.client.opened(handle, OpenHandle { file: inode.file, flags, pid });
-        inode.io.lock().losses.opened(handle);
+        let mut io = inode.io.lock();
+        io.losses.opened(handle);
+        io.unflushed_opens.made(csv_types::Epoch::default());
     }
 
     fn create(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {

@@ -29,6 +29,7 @@ mod session;
 mod signals;
 mod sizes;
 mod slow;
+mod sparse;
 mod spin;
 mod standby;
 mod waiting;

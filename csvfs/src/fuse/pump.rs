@@ -32,6 +32,7 @@ use super::prefault::Prefault;
 use super::redirect::Redirect;
 use super::signals::Signals;
 use super::slow::{Slow, Sync, WriteWhat};
+use super::sparse::cached_reply;
 use super::spin::Spin;
 use super::standby::Standby;
 use super::waiting::Waiting;
@@ -403,8 +404,16 @@ impl Pump {
                 self.meta.take(&header, &whole[..len]);
                 self.spins = calls == self.client.chan.calls.load(Ordering::Relaxed);
             }
+            abi::LSEEK | abi::FALLOCATE if self.answer_from_map(&header, body) => {}
             _ => self.fuser.forward(header.unique, whole_request(head, payload, size)),
         }
+    }
+
+    fn answer_from_map(&mut self, header: &InHeader, body: &[u8]) -> bool {
+        let reply =
+            self.inode(header.nodeid).and_then(|inode| cached_reply(&self.client, &inode, header, body));
+        self.spins = reply.inspect(|reply| self.device.reply(header.unique, reply)).is_some();
+        self.spins
     }
 
     fn forget(&mut self, nodeid: u64, references: u64) {
@@ -473,6 +482,7 @@ impl Pump {
         }
         match self.hot_read(header, io, &inode) {
             Some(hot) => self.deferred = Some(hot),
+            None if self.read_hole(header, io, &inode) => self.spins = true,
             None => {
                 let (caller, len) = (Caller { handle: io.handle, ..caller(header) }, io.size as usize);
                 self.spins = false;
@@ -481,6 +491,19 @@ impl Pump {
                 }
             }
         }
+    }
+
+    /// Answers a read that the cached map shows to be all zeros.
+    fn read_hole(&self, header: &InHeader, io: IoIn, inode: &Inode) -> bool {
+        let range = ByteRange::at(io.offset, u64::from(io.size));
+        if self.direct_lun().is_none() || !inode.io.lock().cache.holds_hole(range) {
+            return false;
+        }
+        let mut zeros = self.client.bufs.get(io.size as usize);
+        zeros.fill(0);
+        self.device.reply(header.unique, &zeros);
+        crate::client::count(&self.client.counts.direct_reads, 1);
+        true
     }
 
     fn hot_read(&mut self, header: &InHeader, io: IoIn, inode: &Arc<Inode>) -> Option<Hot> {

@@ -163,6 +163,7 @@ impl Redirect {
             if io.redirected_until.is_some_and(|until| Instant::now() < until) {
                 return None;
             }
+            io.forget_unindexed();
             match write {
                 true => io.cache.begin_write(range, FS_BLOCK_BYTES, segments),
                 false => io.cache.begin_read(range, segments),

@@ -239,7 +239,10 @@ fn mapping_far_behind_the_end_is_a_hole_and_making_too_much_is_refused() {
         let fs = rig.fs();
         let file = rig.file(b"f");
         let extents = fs.map(file, ByteRange::new(0, 1 << 40)).unwrap();
-        assert_eq!(extents, [Extent { file_offset: 0, len: 1 << 40, lun_offset: None, is_shared: false }]);
+        assert_eq!(
+            extents,
+            [Extent { file_offset: 0, len: 1 << 40, lun_offset: None, is_shared: false, is_reserved: false }]
+        );
         assert_eq!(fs.map(file, ByteRange::new(7, 7)).unwrap(), []);
         assert_eq!(fs.make_written(file, ByteRange::ALL).unwrap_err(), Errno::FBIG);
         assert_eq!(fs.make_written(rig.root(), ByteRange::new(0, 1)).unwrap_err(), Errno::ISDIR);

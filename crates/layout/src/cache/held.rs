@@ -2,22 +2,19 @@
 //! on ranges that the old coordinator recalled; both must be told, or the new one could give the blocks away.
 
 use super::flight::IoKind;
-use super::map::Place;
 use super::{EofRight, LayoutCache, eof_range};
-use crate::{Access, Extent};
+use crate::Access;
 use csv_types::ByteRange;
 
 /// One thing held, for reclaim at a new coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldGrant {
-    /// Newest grant that gave it.
+    /// The newest grant of the file, or that of the end-of-file right.
     pub seq: u64,
     /// Where.
     pub range: ByteRange,
     /// Strongest access.
     pub access: Access,
-    /// Known places, in file order; empty for I/O that is still in flight on something recalled already.
-    pub extents: Vec<Extent>,
     /// Present in one of the grants when the end-of-file right is held.
     pub eof: Option<EofRight>,
 }
@@ -35,39 +32,10 @@ impl LayoutCache {
     /// ranges that an earlier coordinator recalled.
     #[must_use]
     pub fn held(&self) -> Vec<HeldGrant> {
-        let mut held: Vec<HeldGrant> = Vec::new();
-        let mut last_rights = None;
-        for piece in self.map.iter() {
-            let Some(access) = piece.rights.access() else { continue };
-            let is_shared = matches!(piece.place, Place::Shared(_));
-            let extent = |lun_offset| Extent {
-                file_offset: piece.range.start,
-                len: piece.range.len(),
-                lun_offset,
-                is_shared,
-            };
-            let extent = match piece.place {
-                Place::Lun(at) | Place::Shared(at) => Some(extent(Some(at))),
-                Place::Zeros => Some(extent(None)),
-                Place::Unknown => None,
-            };
-            match held.last_mut() {
-                Some(grant) if grant.range.end == piece.range.start && last_rights == Some(piece.rights) => {
-                    grant.range.end = piece.range.end;
-                    grant.extents.extend(extent);
-                }
-                _ => held.push(HeldGrant {
-                    seq: piece.rights.seq(),
-                    range: piece.range,
-                    access,
-                    extents: extent.into_iter().collect(),
-                    eof: None,
-                }),
-            }
-            last_rights = Some(piece.rights);
-        }
+        let grant = |(range, access)| HeldGrant { seq: self.seq_seen, range, access, eof: None };
+        let mut held: Vec<HeldGrant> = self.map.rights(self.before_eof_right()).map(grant).collect();
+        held.extend(self.held_eof());
         self.held_in_flight(&mut held);
-        self.held_eof(&mut held);
         held
     }
 
@@ -79,22 +47,15 @@ impl LayoutCache {
                 IoKind::Rmw => Access::Exclusive,
             };
             if !io.range.is_empty() && !self.map.allows(io.range, access) {
-                let extents = Vec::new();
-                held.push(HeldGrant { seq: self.seq_seen, range: io.range, access, extents, eof: None });
+                held.push(HeldGrant { seq: self.seq_seen, range: io.range, access, eof: None });
             }
         }
     }
 
-    fn held_eof(&self, held: &mut Vec<HeldGrant>) {
-        let Some(eof) = self.eof.or(self.eof_leaving) else { return };
-        let to_the_end =
-            |grant: &&mut HeldGrant| grant.range.end == u64::MAX && grant.access == Access::Exclusive;
-        if let Some(grant) = held.iter_mut().find(to_the_end) {
-            grant.eof = Some(eof.right);
-        } else {
-            let (range, access) = (eof_range(eof.right.size), Access::Exclusive);
-            let extents = Vec::new();
-            held.push(HeldGrant { seq: eof.seq, range, access, extents, eof: Some(eof.right) });
-        }
+    /// The right keeps its own number: a restarted csvfs knows no other, and commits its sizes under that one.
+    fn held_eof(&self) -> Option<HeldGrant> {
+        let eof = self.eof.or(self.eof_leaving)?;
+        let range = eof_range(eof.right.size);
+        Some(HeldGrant { seq: eof.seq, range, access: Access::Exclusive, eof: Some(eof.right) })
     }
 }

@@ -1,324 +1,190 @@
-//! The pieces of one file that this node holds: rights and place of every byte, in file order.
+//! What this node holds of one file: its rights, as a few merged ranges, and a cache of the extents under them.
 //!
-//! A sorted vector, because the hot path only searches it; changes are rare and rebuild the part that they touch.
+//! Extents stay valid for as long as some right to their bytes is held, because the coordinator recalls a range before it changes
+//! its mapping. The exception is that a file can begin to share blocks that nodes hold only for reading.
 //!
-//! Invariants: pieces are not empty, sorted, disjoint, and hold some right.
+//! Rights have no sequence numbers here. A recall therefore also takes newer grants in its range, which is safe like all forgetting.
 
 use super::Segment;
-use crate::rights::Rights;
+use super::extents::ExtentMap;
+use super::range_map::{Entry, RangeMap, Value};
 use crate::{Access, Extent};
-use csv_types::{ByteRange, LunOffset};
+use csv_types::ByteRange;
 
-/// Where a piece lies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
-    /// On the LUN, first byte at this offset.
-    Lun(LunOffset),
-    /// As `Lun`, but shared with another file, and so only for reading.
-    Shared(LunOffset),
-    /// Nowhere: reads as zeros.
-    Zeros,
-    /// The grant did not say, as behind the allocated end of a file whose end may be moved.
-    Unknown,
+impl Value for Access {
+    #[inline]
+    fn advanced(self, _: u64) -> Access {
+        self
+    }
 }
 
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Piece {
-    pub(super) range: ByteRange,
-    pub(super) rights: Rights,
-    pub(super) place: Place,
-    /// Grant that told the place; a newer one knows better (a hole may have been filled).
-    place_seq: u64,
-}
-
-/// See the module's text.
 #[derive(Debug, Default)]
 pub(super) struct Map {
-    pieces: Vec<Piece>,
-}
-
-impl Place {
-    fn moved(self, bytes: u64) -> Place {
-        match self {
-            Place::Lun(at) => Place::Lun(LunOffset(at.0 + bytes)),
-            Place::Shared(at) => Place::Shared(LunOffset(at.0 + bytes)),
-            Place::Zeros | Place::Unknown => self,
-        }
-    }
-}
-
-impl Piece {
-    /// The part in `range`, which must overlap.
-    fn cut(&self, range: ByteRange) -> Piece {
-        let range = self.range.intersect(&range);
-        Piece { range, place: self.place.moved(range.start - self.range.start), ..*self }
-    }
-
-    /// Does `next` go on where this ends, in all respects?
-    fn continues(&self, next: &Piece) -> bool {
-        self.range.end == next.range.start
-            && self.rights == next.rights
-            && self.place_seq == next.place_seq
-            && self.place.moved(self.range.len()) == next.place
-    }
+    rights: RangeMap<Access>,
+    pub(super) extents: ExtentMap,
+    /// The newest grant has reported that the file never shared blocks.
+    pub(super) is_never_shared: bool,
 }
 
 impl Map {
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Piece> {
-        self.pieces.iter()
+    pub(super) fn rights(&self, range: ByteRange) -> impl Iterator<Item = (ByteRange, Access)> {
+        self.rights.within(range).map(|entry| (entry.range, entry.value))
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.pieces.len()
+    pub(super) fn range_count(&self) -> usize {
+        self.rights.len()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
-    }
-
-    /// Forgets all pieces that do not overlap `keep`.
-    pub(super) fn keep_only(&mut self, keep: ByteRange) {
-        self.pieces.retain(|piece| piece.range.overlaps(&keep));
+    /// The start of `range`, as far as at least `need` is held without a gap.
+    #[inline]
+    pub(super) fn allowed(&self, range: ByteRange, need: Access) -> ByteRange {
+        let held = self.rights.contiguous(range).take_while(|entry| entry.value >= need);
+        ByteRange::new(range.start, held.last().map_or(range.start, |entry| entry.range.end))
     }
 
     /// Is at least `need` held on all of `range`?
     #[inline]
     pub(super) fn allows(&self, range: ByteRange, need: Access) -> bool {
-        let mut at = range.start;
-        for piece in &self.pieces[self.first(range.start)..] {
-            if at >= range.end || piece.range.start > at || !piece.rights.allows(need) {
-                break;
-            }
-            at = piece.range.end;
-        }
-        at >= range.end
+        self.allowed(range, need).end >= range.end
     }
 
-    /// Appends the segments of `range`; false when `need` is not held on all of it, a place is not known or, for
-    /// `on_lun`, is not the file's own on the LUN. `out` then has what lies in front of that.
+    /// Appends the segments of `range`. Returns false unless all of it is held with `need`, is cached and, for writing, is private.
     #[inline]
-    pub(super) fn segments(
-        &self,
-        range: ByteRange,
-        need: Access,
-        on_lun: bool,
-        out: &mut Vec<Segment>,
-    ) -> bool {
-        let mut at = range.start;
-        for piece in &self.pieces[self.first(range.start)..] {
-            if at >= range.end {
-                break;
+    pub(super) fn segments(&self, range: ByteRange, need: Access, out: &mut Vec<Segment>) -> bool {
+        let is_write = need != Access::Read;
+        (!is_write || self.allows(range, need)) && self.extents.segments(range, is_write, out)
+    }
+
+    /// Takes a grant. Its extents may describe only a part of `range`.
+    pub(super) fn add(&mut self, range: ByteRange, access: Access, extents: &[Extent]) {
+        let (mut raised, mut at) = (Vec::new(), range.start);
+        for held in self.rights.within(range) {
+            if held.value > access {
+                raised.extend([Entry { range: ByteRange::new(at, held.range.start), value: access }, held]);
+                at = held.range.end;
+            } else if held.value == Access::Read && access != Access::Read && !self.is_never_shared {
+                self.extents.forget(held.range);
             }
-            if piece.range.start > at || !piece.rights.allows(need) {
-                return false;
-            }
-            let lun_offset = match piece.place {
-                Place::Lun(lun) => Some(LunOffset(lun.0 + (at - piece.range.start))),
-                Place::Shared(lun) if !on_lun => Some(LunOffset(lun.0 + (at - piece.range.start))),
-                Place::Zeros if !on_lun => None,
-                Place::Shared(_) | Place::Zeros | Place::Unknown => return false,
-            };
-            let end = piece.range.end.min(range.end);
-            push(out, Segment { file_offset: at, len: end - at, lun_offset });
-            at = end;
         }
-        at >= range.end
+        raised.push(Entry { range: ByteRange::new(at, range.end), value: access });
+        self.rights.replace(range, raised);
+        self.extents.insert(range, extents);
     }
 
-    /// Takes up a grant. `extents` may be in any order and need not fill the range.
-    pub(super) fn add(&mut self, range: ByteRange, seq: u64, access: Access, extents: &[Extent]) {
-        let mut told: Vec<Extent> = extents.iter().filter(|e| e.len != 0).copied().collect();
-        told.sort_by_key(|extent| extent.file_offset);
-        self.rebuild(range, |before, at, limit| {
-            let extent = told.get(told.partition_point(|extent| extent.end() <= at));
-            // Extents that overlap one another would break the search; what it misses then is not known.
-            let extent = extent.filter(|extent| extent.end() > at);
-            let (place, end) = match extent {
-                Some(extent) if extent.file_offset <= at => {
-                    let place = extent
-                        .lun_offset
-                        .map_or(Place::Zeros, if extent.is_shared { Place::Shared } else { Place::Lun });
-                    (place.moved(at - extent.file_offset), extent.end())
-                }
-                Some(extent) => (Place::Unknown, extent.file_offset),
-                None => (Place::Unknown, limit),
-            };
-            let range = ByteRange::new(at, end.min(limit));
-            let mut piece = Piece { range, rights: Rights::NONE, place, place_seq: seq };
-            if let Some(old) = before {
-                piece.rights = old.rights;
-                if place == Place::Unknown || (old.place_seq > seq && old.place != Place::Unknown) {
-                    (piece.place, piece.place_seq) = (old.place, old.place_seq);
-                }
-            }
-            piece.rights.add(access, seq);
-            piece
-        });
+    /// Releases all rights in `range`, or with `keep_read` only those to write.
+    pub(super) fn take(&mut self, range: ByteRange, keep_read: bool) {
+        let mut kept = Vec::new();
+        if keep_read {
+            kept.extend(self.rights.within(range).map(|held| Entry { value: Access::Read, ..held }));
+        } else {
+            self.extents.forget(range);
+        }
+        self.rights.replace(range, kept);
     }
 
-    /// Gives rights up; see [`Rights::take`].
-    pub(super) fn take(&mut self, range: ByteRange, up_to_seq: u64, keep_read: bool) {
-        self.rebuild(range, |before, at, limit| {
-            let range = ByteRange::new(at, limit);
-            let nothing = Piece { range, rights: Rights::NONE, place: Place::Unknown, place_seq: 0 };
-            let mut piece = before.copied().unwrap_or(nothing);
-            piece.rights.take(up_to_seq, keep_read);
-            piece
-        });
+    /// The shortest span inside `range` that contains `count` separate ranges.
+    pub(super) fn densest(&self, range: ByteRange, count: usize) -> Option<ByteRange> {
+        let held: Vec<ByteRange> = self.rights(range).map(|(range, _)| range).collect();
+        held.windows(count)
+            .map(|run| ByteRange::new(run[0].start, run[count - 1].end))
+            .min_by_key(ByteRange::len)
     }
-
-    /// Index of the first piece that ends behind `at`.
-    #[inline]
-    fn first(&self, at: u64) -> usize {
-        self.pieces.partition_point(|piece| piece.range.end <= at)
-    }
-
-    /// Replaces what lies in `range`. `make(before, at, limit)` gives the new piece that starts at `at` and ends
-    /// at `limit` or earlier; `before` is what lay at `at..limit`, if anything did.
-    fn rebuild(&mut self, range: ByteRange, make: impl Fn(Option<&Piece>, u64, u64) -> Piece) {
-        if range.is_empty() {
-            return;
-        }
-        let first = self.first(range.start);
-        let last = first + self.pieces[first..].partition_point(|piece| piece.range.start < range.end);
-        // One piece more on each side, so that pieces which now continue one another are joined.
-        let (from, to) = (first.saturating_sub(1), (last + 1).min(self.pieces.len()));
-        let mut fresh: Vec<Piece> = Vec::with_capacity(to - from + 3);
-        fresh.extend(&self.pieces[from..first]);
-        let old = &self.pieces[first..last];
-        if let Some(head) = old.first().filter(|piece| piece.range.start < range.start) {
-            fresh.push(head.cut(ByteRange::new(0, range.start)));
-        }
-        let mut at = range.start;
-        while at < range.end {
-            let next = old.get(old.partition_point(|piece| piece.range.end <= at));
-            let here = next.filter(|piece| piece.range.start <= at);
-            let limit = match (here, next) {
-                (Some(here), _) => here.range.end,
-                (None, Some(next)) => next.range.start,
-                (None, None) => range.end,
-            };
-            let limit = limit.min(range.end);
-            let before = here.map(|piece| piece.cut(ByteRange::new(at, limit)));
-            let piece = make(before.as_ref(), at, limit);
-            at = piece.range.end;
-            join(&mut fresh, piece);
-        }
-        if let Some(tail) = old.last().filter(|piece| piece.range.end > range.end) {
-            join(&mut fresh, tail.cut(ByteRange::new(range.end, u64::MAX)));
-        }
-        for piece in &self.pieces[last..to] {
-            join(&mut fresh, *piece);
-        }
-        self.pieces.splice(from..to, fresh);
-    }
-}
-
-/// Appends a piece that holds something, joined with the last when it continues that.
-fn join(pieces: &mut Vec<Piece>, piece: Piece) {
-    if piece.rights.is_none() {
-        return;
-    }
-    match pieces.last_mut() {
-        Some(last) if last.continues(&piece) => last.range.end = piece.range.end,
-        _ => pieces.push(piece),
-    }
-}
-
-/// Appends a segment, joined with the last when it goes on where that ends on the LUN too.
-#[inline]
-fn push(out: &mut Vec<Segment>, next: Segment) {
-    if let Some(last) = out.last_mut() {
-        let joins = match (last.lun_offset, next.lun_offset) {
-            (Some(a), Some(b)) => a.0 + last.len == b.0,
-            (None, None) => true,
-            (Some(_), None) | (None, Some(_)) => false,
-        };
-        if joins {
-            last.len += next.len;
-            return;
-        }
-    }
-    out.push(next);
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::{Content, Usage};
     use super::*;
+    use csv_types::LunOffset;
+    use std::sync::Arc;
 
     fn r(start: u64, end: u64) -> ByteRange {
         ByteRange::new(start, end)
     }
 
     fn extent(file_offset: u64, len: u64, lun: Option<u64>) -> Extent {
-        Extent { file_offset, len, lun_offset: lun.map(LunOffset), is_shared: false }
+        Extent { file_offset, len, lun_offset: lun.map(LunOffset), is_shared: false, is_reserved: false }
     }
 
     fn ranges(map: &Map) -> Vec<ByteRange> {
-        map.iter().map(|piece| piece.range).collect()
+        map.rights(ByteRange::ALL).map(|(range, _)| range).collect()
+    }
+
+    fn hits(map: &Map, range: ByteRange, need: Access) -> bool {
+        map.segments(range, need, &mut Vec::new())
     }
 
     #[test]
     fn grants_are_cut_and_joined() {
         let mut map = Map::default();
-        map.add(r(100, 200), 1, Access::Write, &[extent(0, 1000, Some(5000))]);
+        map.add(r(100, 200), Access::Write, &[extent(0, 1000, Some(5000))]);
         assert_eq!(ranges(&map), [r(100, 200)]);
-        map.take(r(140, 160), 1, false);
+        map.take(r(140, 160), false);
         assert_eq!(ranges(&map), [r(100, 140), r(160, 200)]);
-        map.add(r(140, 160), 1, Access::Write, &[extent(140, 20, Some(5140))]);
-        assert_eq!(ranges(&map), [r(100, 200)]);
+        assert_eq!(map.extents.first_gap(r(130, 150)), Some(r(140, 160)));
+        map.add(r(140, 160), Access::Write, &[extent(140, 20, Some(5140))]);
+        assert_eq!((ranges(&map), map.extents.count()), (vec![r(100, 200)], 1));
         let mut out = Vec::new();
-        assert!(map.segments(r(150, 200), Access::Write, true, &mut out));
+        assert!(map.segments(r(150, 200), Access::Write, &mut out));
         assert_eq!(out, [Segment { file_offset: 150, len: 50, lun_offset: Some(LunOffset(5150)) }]);
-        assert!(!map.segments(r(150, 201), Access::Read, false, &mut Vec::new()));
-        assert!(!map.segments(r(150, 160), Access::Exclusive, false, &mut Vec::new()));
-    }
-
-    #[test]
-    fn newer_place_wins_whatever_the_order() {
-        for newest_first in [false, true] {
-            let mut map = Map::default();
-            let hole = extent(0, 100, None);
-            let filled = extent(0, 100, Some(700));
-            if newest_first {
-                map.add(r(0, 100), 2, Access::Write, &[filled]);
-                map.add(r(0, 100), 1, Access::Read, &[hole]);
-            } else {
-                map.add(r(0, 100), 1, Access::Read, &[hole]);
-                map.add(r(0, 100), 2, Access::Write, &[filled]);
-            }
-            let mut out = Vec::new();
-            assert!(map.segments(r(10, 20), Access::Write, true, &mut out));
-            assert_eq!(out[0].lun_offset, Some(LunOffset(710)));
-        }
+        assert!(!hits(&map, r(150, 201), Access::Read));
+        assert!(!hits(&map, r(150, 160), Access::Exclusive));
     }
 
     #[test]
     fn shared_blocks_are_read_and_not_written_until_a_newer_grant_makes_them_private() {
         let mut map = Map::default();
         let private = extent(0, 100, Some(700));
-        map.add(r(0, 100), 1, Access::Read, &[private]);
-        map.add(r(0, 100), 2, Access::Write, &[Extent { is_shared: true, ..private }]);
-        map.add(r(40, 60), 3, Access::Write, &[private]);
+        map.add(r(0, 100), Access::Read, &[private]);
+        map.add(r(0, 100), Access::Write, &[Extent { is_shared: true, ..private }]);
+        map.add(r(40, 60), Access::Write, &[private]);
         let mut out = Vec::new();
-        assert!(map.segments(r(10, 90), Access::Read, false, &mut out));
+        assert!(map.segments(r(10, 90), Access::Read, &mut out));
         assert_eq!(out, [Segment { file_offset: 10, len: 80, lun_offset: Some(LunOffset(710)) }]);
-        let is_writable = |range| map.segments(range, Access::Write, true, &mut Vec::new());
+        let is_writable = |range| hits(&map, range, Access::Write);
         assert_eq!([r(39, 60), r(40, 60), r(40, 61)].map(is_writable), [false, true, false]);
+    }
+
+    #[test]
+    fn extents_that_were_held_for_reading_become_writable_only_in_a_file_that_never_shared() {
+        for is_never_shared in [false, true] {
+            let mut map = Map { is_never_shared, ..Map::default() };
+            map.add(r(0, 100), Access::Write, &[extent(0, 100, Some(700))]);
+            map.take(r(50, 100), true);
+            map.add(r(0, 200), Access::Write, &[extent(100, 100, Some(900))]);
+            assert!(hits(&map, r(0, 50), Access::Write));
+            assert_eq!(hits(&map, r(50, 60), Access::Write), is_never_shared);
+        }
     }
 
     #[test]
     fn unknown_places_are_no_hit_and_zeros_only_for_reads() {
         let mut map = Map::default();
-        map.add(r(0, 300), 1, Access::Exclusive, &[extent(100, 100, None), extent(0, 100, Some(0))]);
+        map.add(r(0, 300), Access::Exclusive, &[extent(0, 100, Some(0)), extent(100, 100, None)]);
         let mut out = Vec::new();
-        assert!(map.segments(r(50, 200), Access::Read, false, &mut out));
+        assert!(map.segments(r(50, 200), Access::Read, &mut out));
         assert_eq!(out.len(), 2);
-        assert!(!map.segments(r(50, 200), Access::Write, true, &mut Vec::new()));
-        assert!(!map.segments(r(199, 201), Access::Read, false, &mut Vec::new()));
-        assert!(map.allows(r(0, 300), Access::Exclusive));
-        map.add(r(200, 300), 2, Access::Exclusive, &[extent(200, 100, Some(900))]);
-        assert!(map.segments(r(0, 100), Access::Write, true, &mut Vec::new()));
-        assert!(map.segments(r(200, 300), Access::Write, true, &mut Vec::new()));
+        assert!(!hits(&map, r(50, 200), Access::Write));
+        assert!(!hits(&map, r(199, 201), Access::Read));
+        map.add(r(200, 300), Access::Read, &[extent(200, 100, Some(900))]);
+        assert!(hits(&map, r(0, 100), Access::Exclusive) && hits(&map, r(200, 300), Access::Exclusive));
+        map.extents.mark_reserved(r(50, 150));
+        let contents: Vec<_> = map.extents.contents(r(0, 200)).map(|(_, content)| content).collect();
+        assert_eq!(contents, [Content::Private, Content::Reserved, Content::Hole]);
+    }
+
+    #[test]
+    fn eviction_frees_memory_and_keeps_the_rights() {
+        let (usage, mut map) = (Arc::new(Usage::default()), Map::default());
+        map.extents.charge_to(&usage);
+        let extents: Vec<_> = (0..100).map(|n| extent(n * 10, 10, Some(n * 20))).collect();
+        map.add(r(0, 1000), Access::Write, &extents);
+        assert_eq!(usage.extents(), 100);
+        map.extents.sweep(0);
+        map.extents.sweep(0);
+        assert_eq!(usage.extents(), 96);
+        assert!(!hits(&map, r(0, 1), Access::Read) && map.allows(r(0, 1000), Access::Write));
+        drop(map);
+        assert_eq!((usage.bytes(), usage.extents()), (0, 0));
     }
 }

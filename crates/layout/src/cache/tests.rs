@@ -17,6 +17,7 @@ fn extents(range: ByteRange) -> [Extent; 1] {
         len: range.len(),
         lun_offset: Some(LunOffset(LUN + range.start)),
         is_shared: false,
+        is_reserved: false,
     }]
 }
 
@@ -99,7 +100,7 @@ fn writes_that_are_not_whole_blocks_need_exclusive() {
 #[test]
 fn holes_read_as_zeros_and_are_not_written() {
     let mut bed = Bed::with(r(0, 0), Access::Read);
-    let hole = Extent { file_offset: 0, len: 4096, lun_offset: None, is_shared: false };
+    let hole = Extent { file_offset: 0, len: 4096, lun_offset: None, is_shared: false, is_reserved: false };
     bed.cache.granted(1, r(0, 4096), Access::Exclusive, &[hole], None);
     assert!(matches!(bed.read(r(0, 10)), Outcome::Hit(_)));
     assert_eq!(bed.segments, [Segment { file_offset: 0, len: 10, lun_offset: None }]);
@@ -254,13 +255,13 @@ fn held_names_grants_the_end_and_io_on_recalled_ranges() {
     let token = bed.write_hit(r(0, 512));
     bed.recall(2, r(0, 1024), 3);
     let held = bed.cache.held();
-    let what: Vec<_> = held.iter().map(|g| (g.range, g.access, g.extents.len(), g.eof.is_some())).collect();
+    let what: Vec<_> = held.iter().map(|g| (g.range, g.access, g.eof.is_some())).collect();
     assert_eq!(
         what,
         [
-            (r(1024, 4096), Access::Write, 1, false),
-            (r(4096, u64::MAX), Access::Exclusive, 1, true),
-            (r(0, 512), Access::Write, 0, false),
+            (r(1024, 4096), Access::Write, false),
+            (r(4096, u64::MAX), Access::Exclusive, true),
+            (r(0, 512), Access::Write, false),
         ]
     );
     bed.cache.forget_recalls();
@@ -317,4 +318,51 @@ fn without_the_end_of_file_right_nothing_begins_behind_the_size() {
     assert_eq!(bed.cache.begin_write(r(4999, 5001), 512, &mut out), Outcome::Miss);
     assert!(matches!(bed.cache.begin_write(r(4990, 5000), 512, &mut out), Outcome::HitRmw(_)));
     assert!(matches!(bed.read(r(4096, 5000)), Outcome::Hit(_)));
+}
+
+#[test]
+fn a_late_grant_does_not_replace_newer_extents() {
+    let mut bed = Bed::with(r(0, 0), Access::Read);
+    let [filled] = extents(r(0, 4096));
+    bed.cache.granted(3, r(0, 4096), Access::Write, &[filled], None);
+    bed.cache.granted(2, r(0, 4096), Access::Read, &[Extent { lun_offset: None, ..filled }], None);
+    assert!(matches!(bed.write(r(0, 512)), Outcome::Hit(_)));
+}
+
+#[test]
+fn any_number_of_first_writes_is_reclaimed_as_one_range() {
+    let all = r(0, 2 << 40);
+    let mut bed = Bed::with(r(0, 0), Access::Read);
+    bed.cache.granted(1, all, Access::Write, &[Extent { lun_offset: None, ..extents(all)[0] }], None);
+    for number in 1..=70_000 {
+        let block = ByteRange::at(number << 20, 4096);
+        bed.cache.give_back(block, &mut Vec::new());
+        bed.cache.granted(number + 1, block, Access::Write, &extents(block), None);
+    }
+    assert_eq!(bed.cache.held(), [HeldGrant { seq: 70_001, range: all, access: Access::Write, eof: None }]);
+    assert_eq!(bed.cache.extents().count(), 140_001);
+}
+
+#[test]
+fn too_many_ranges_cost_only_the_fragmented_part() {
+    let mut bed = Bed::with(r(0, 1 << 40), Access::Write);
+    for number in 1..=3 * RANGES_MAX as u64 {
+        bed.recall(2 * number, ByteRange::at((1 << 39) + number * 8192, 4096), 1);
+    }
+    assert!((RANGES_MAX / 2..=RANGES_MAX).contains(&bed.cache.held().len()));
+    assert!(matches!(bed.write(r(0, 1 << 39)), Outcome::Hit(_)));
+    assert!(matches!(bed.write(r(3 << 38, 1 << 40)), Outcome::Hit(_)));
+}
+
+#[test]
+fn a_recall_beyond_the_limit_takes_effect_and_is_answered_when_it_is_resent() {
+    let mut bed = Bed::with(r(0, 8192), Access::Write);
+    let token = bed.write_hit(r(0, 512));
+    for number in 1..=RECALLS_MAX as u64 {
+        assert_eq!(bed.recall(2 * number, r(0, 512), 1), []);
+    }
+    assert_eq!(bed.recall(9000, r(4096, 8192), 1), []);
+    assert_eq!(bed.read(r(4096, 8192)), Outcome::Miss);
+    assert_eq!(bed.end(token, true).len(), RECALLS_MAX);
+    assert_eq!(bed.recall(9000, r(4096, 8192), 1).len(), 1);
 }

@@ -117,13 +117,16 @@ impl World {
                 range = ByteRange::new(range.start, floor(state.size));
             }
         }
-        let blocks = range.intersect(&ByteRange::new(0, BLOCKS * BLOCK));
+        // Every other grant describes only what was requested.
+        let described = if seq.is_multiple_of(2) { range.intersect(&get.range) } else { range };
+        let blocks = described.intersect(&ByteRange::new(0, BLOCKS * BLOCK));
         let extents = (blocks.start / BLOCK..blocks.end / BLOCK)
             .map(|block| Extent {
                 file_offset: block * BLOCK,
                 len: BLOCK,
                 lun_offset: Some(self.lun_offset(file, block)),
                 is_shared: false,
+                is_reserved: false,
             })
             .collect();
         if !range.is_empty() {
@@ -227,7 +230,7 @@ impl World {
 
     fn reclaim(&mut self, node: usize, file: usize) {
         self.clients[node].caches[file].forget_recalls();
-        for HeldGrant { seq, range, access, eof, .. } in self.clients[node].caches[file].held() {
+        for HeldGrant { seq, range, access, eof } in self.clients[node].caches[file].held() {
             if let Some(right) = eof {
                 let state = &mut self.files[file];
                 assert!(state.eof_holder.is_none(), "two nodes claim the end of file {file}");

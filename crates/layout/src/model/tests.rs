@@ -16,6 +16,7 @@ enum Action {
     Guard { file: usize, blocks: ByteRange, to_end: bool, except: Option<usize>, keep_read: bool },
     Release { which: usize, truncate: bool },
     GiveBack { node: usize, file: usize, blocks: ByteRange },
+    Evict { node: usize, file: usize, block: u64 },
     Advance { ms: u64 },
     Fence,
     LoseLease { node: usize },
@@ -47,6 +48,7 @@ fn action() -> impl Strategy<Value = Action> {
         5 => (which(), any::<bool>()).prop_map(|(which, truncate)| Action::Release { which, truncate }),
         2 => (0..NODES, 0..FILES, blocks())
             .prop_map(|(node, file, blocks)| Action::GiveBack { node, file, blocks }),
+        3 => (0..NODES, 0..FILES, 0..BLOCKS).prop_map(|(node, file, block)| Action::Evict { node, file, block }),
         5 => (1..400u64).prop_map(|ms| Action::Advance { ms }),
         1 => Just(Action::Fence),
         1 => (0..NODES).prop_map(|node| Action::LoseLease { node }),
@@ -102,6 +104,11 @@ impl World {
             Action::Release { which, truncate } => self.release_any(which, truncate)?,
             Action::GiveBack { node, file, blocks } => {
                 self.give_back(node, file, ByteRange::new(blocks.start * BLOCK, blocks.end * BLOCK));
+            }
+            Action::Evict { node, file, block } => {
+                let extents = self.clients[node].caches[file].extents_mut();
+                extents.sweep(block * BLOCK);
+                extents.sweep(block * BLOCK);
             }
             Action::Advance { ms } => self.advance(ms),
             Action::Fence => {

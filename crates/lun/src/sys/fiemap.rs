@@ -87,16 +87,30 @@ const _: () = assert!(size_of::<FiemapExtent>() == 56);
 /// The kernel's errno (`EOPNOTSUPP`: the file system has no FIEMAP); `E2BIG` past [`EXTENTS_MAX`] extents: ask
 /// for a smaller range; `EIO` when the file system's answer makes no progress.
 pub fn fiemap(file: impl AsFd, start: u64, len: u64, sync: bool) -> io::Result<Vec<RawExtent>> {
+    fiemap_first(file, start, len, sync, usize::MAX)
+}
+
+/// As [`fiemap`], but stops at `count` extents. If that many are returned, nothing is known about the rest of the range.
+///
+/// # Errors
+/// As [`fiemap`].
+pub fn fiemap_first(
+    file: impl AsFd,
+    start: u64,
+    len: u64,
+    sync: bool,
+    count: usize,
+) -> io::Result<Vec<RawExtent>> {
     let end = start.saturating_add(len);
     let mut found = Vec::new();
     let mut next = start;
     let mut batch = new_batch();
-    while next < end {
+    while next < end && found.len() < count {
         batch.start = next;
         batch.length = end - next;
         batch.flags = if sync && found.is_empty() { uapi::FIEMAP_FLAG_SYNC } else { 0 };
         batch.mapped_extents = 0;
-        batch.extent_count = u32::try_from(BATCH).map_err(io::Error::other)?;
+        batch.extent_count = u32::try_from(BATCH.min(count - found.len())).map_err(io::Error::other)?;
         ask(&file, &mut batch)?;
         let mapped = usize::try_from(batch.mapped_extents).map_err(io::Error::other)?;
         let Some(extents) = batch.extents.get(..mapped) else {

@@ -18,7 +18,7 @@ pub use clock::{ClockStatus, clock_status};
 pub use fiemap::{
     EXTENT_DATA_ENCRYPTED, EXTENT_DATA_INLINE, EXTENT_DATA_TAIL, EXTENT_DELALLOC, EXTENT_ENCODED,
     EXTENT_LAST, EXTENT_MERGED, EXTENT_NOT_ALIGNED, EXTENT_SHARED, EXTENT_UNKNOWN, EXTENT_UNWRITTEN,
-    EXTENTS_MAX, RawExtent, fiemap, fiemap_batch_end,
+    EXTENTS_MAX, RawExtent, fiemap, fiemap_batch_end, fiemap_first,
 };
 pub use fs::{
     CacheStat, SHUTDOWN_DEFAULT, SHUTDOWN_LOGFLUSH, SHUTDOWN_NOLOGFLUSH, TRIM_OPCODE, WriteBack,

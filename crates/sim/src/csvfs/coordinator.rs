@@ -466,6 +466,7 @@ impl Coordinator {
             len: BLOCK_BYTES,
             lun_offset: self.meta.place(file, fblock).map(|block| LunOffset(u64::from(block) * BLOCK_BYTES)),
             is_shared: false,
+            is_reserved: false,
         };
         let extents = fblocks(range).map(extent).collect();
         self.tell(ctx, node, session, What::Grant { request, file, seq, range, access, extents });

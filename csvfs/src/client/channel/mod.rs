@@ -541,7 +541,10 @@ impl Channel {
         if reclaim && state.link.is_none() || caller.bound && !state.open {
             return Err(Errno::NOTCONN);
         }
-        self.wait_for_place(&mut state, caller, &op, deadline)?;
+        // The calls that fill the table are themselves waiting for the reclaim.
+        if !reclaim {
+            self.wait_for_place(&mut state, caller, &op, deadline)?;
+        }
         if state.closed {
             return Err(Errno::SHUTDOWN);
         }

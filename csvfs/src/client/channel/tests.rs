@@ -410,3 +410,17 @@ fn nobody_waits_for_a_coordinator_while_the_volume_is_offline_by_order() {
     assert!(caller.join().unwrap().is_ok(), "as in a failover");
     channel.close();
 }
+
+#[test]
+fn a_reclaim_does_not_wait_behind_the_calls_that_wait_for_it() {
+    let (channel, link) = (Channel::new(Duration::from_secs(20)), Arc::new(FakeLink::default()));
+    let start = || channel.start(Caller::default(), stat_op(), Box::new(drop));
+    assert!((0..CALLS_MAX).all(|_| start().is_ok()) && start().is_err());
+    channel.linked(link.clone(), Epoch(1));
+    std::thread::scope(|scope| {
+        let reclaim = scope.spawn(|| channel.call_reclaim(stat_op()));
+        until(|| calls(&link).len() == 1);
+        channel.replied(proto::Reply { id: calls(&link)[0].id, ..Default::default() });
+        assert!(reclaim.join().unwrap().is_ok());
+    });
+}

@@ -1,15 +1,17 @@
 //! LUN blocks: straight to the device, or over SMB to the coordinator's block service.
 
+use super::scattered::Scattered;
 use super::{Blocks, Moved, SMB_BYTES_MAX};
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
 use crate::client::reach::{Spot, through_file};
 use crate::client::{VolumeClient, count, now_ms};
 use csv_coordinator::Coordinator;
+use csv_layout::cache::Segment;
 use csv_lun::{AlignedBuf, IoOp, Lun, LunError};
 use csv_types::{ByteRange, ModeKind};
 use rustix::io::Errno;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Pause before redirected blocks are tried again.
@@ -24,6 +26,21 @@ impl VolumeClient {
             (ModeKind::Direct, Some(lun)) => Some(Blocks::Direct(lun)),
             _ => Some(Blocks::Redirected(self.smb_pool().ok()?, self.smb_blocks())),
         }
+    }
+
+    /// Lets `transfer` move several segments of a direct I/O together, and adds its bytes to `counter`. Returns true if it has.
+    pub(super) fn scatter(
+        &self,
+        inode: &Inode,
+        segments: &[Segment],
+        counter: &AtomicU64,
+        transfer: impl FnOnce(Scattered<'_>) -> Option<u64>,
+    ) -> bool {
+        let Some(lun) = &self.modes.lun().filter(|_| segments.len() > 1 && self.modes.is_direct()) else {
+            return false;
+        };
+        let io = Scattered { lun, reach: &self.reach, bufs: &self.bufs, file: inode.file, segments };
+        transfer(io).inspect(|bytes| count(counter, *bytes)).is_some()
     }
 
     /// Reads any bytes that are lent.

@@ -1,21 +1,18 @@
-//! Asking for layouts, and what a grant looks like on the wire.
+//! Sending layout requests and early returns. [`crate::client::layouts`] decides their contents.
 
 use crate::client::channel::Caller;
 use crate::client::inode::{FileIo, Inode};
+use crate::client::layouts::Need;
 use crate::client::preallocation::Ahead;
 use crate::client::{VolumeClient, count};
-use csv_layout::{Access, Extent};
+use csv_layout::Access;
 use csv_proto as proto;
-use csv_types::{ByteRange, LunOffset};
+use csv_types::{ByteRange, ModeKind};
 use proto::call::Op;
-use proto::reply::Body;
 use rustix::io::Errno;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long a file that cannot be lent is left alone before the next try.
-const REDIRECT_HOLD: Duration = Duration::from_secs(5);
 /// Pause before a layout is asked for again when the coordinator has too many such requests for the file.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -24,20 +21,23 @@ const HOLE_BYTES: u64 = 1 << 20;
 
 impl VolumeClient {
     /// Asks for a layout. The grant is taken into the cache by the receiving thread, in order with recalls.
-    pub(crate) fn get_layout(
-        &self,
-        caller: Caller,
-        inode: &Arc<Inode>,
-        range: ByteRange,
-        access: Access,
-        extend: bool,
-    ) -> Result<(), Errno> {
-        self.request_layout(caller, inode, layout_get(inode, range, access, extend))
+    pub(crate) fn get_layout(&self, caller: Caller, inode: &Arc<Inode>, need: Need) -> Result<(), Errno> {
+        let get = self.begin_request(inode, need);
+        let blocks = need.range.align_out(csv_types::FS_BLOCK_BYTES);
+        if need.access != Access::Read && !need.extend && inode.io.lock().cache.holds_hole(blocks) {
+            self.return_early(inode, blocks);
+        }
+        self.request_layout(caller, inode, get)
+    }
+
+    fn begin_request(&self, inode: &Arc<Inode>, need: Need) -> proto::LayoutGet {
+        let need = Need { is_redirected: self.modes.kind() == ModeKind::BlockRedirected, ..need };
+        self.maps.begin_request(inode, need, |file| self.attached.has(file))
     }
 
     /// As [`VolumeClient::get_layout`] for writing, but blocks that the file shares stay shared, and so cannot be written.
     pub(crate) fn get_layout_as_is(&self, inode: &Arc<Inode>, range: ByteRange) -> Result<(), Errno> {
-        let get = layout_get(inode, range, Access::Write, false);
+        let get = self.begin_request(inode, Need::new(range, Access::Write));
         self.request_layout(
             Caller::default(),
             inode,
@@ -45,33 +45,35 @@ impl VolumeClient {
         )
     }
 
-    /// Returns a hole that is about to be filled. Otherwise the coordinator would have to recall it first. Mapped pages need no
-    /// invalidation, because the kernel drops those of the write that follows.
-    pub(super) fn return_hole(&self, inode: &Inode, range: ByteRange) {
+    /// Returns a range that is about to be filled or discarded. Otherwise the coordinator would have to recall it first. Mapped
+    /// pages need no invalidation, because the kernel drops those of the operation that follows.
+    pub(crate) fn return_early(&self, inode: &Inode, range: ByteRange) {
         let (mut io, mut returns) = (inode.io.lock(), Vec::new());
-        if !io.cache.holds_hole(range) {
+        if io.cache.is_empty() || !io.cache.before_eof_right().contains(&range) {
             return;
         }
         io.cache.give_back(range, &mut returns);
-        // Nothing was written in a hole, so the time of the last write goes with a later return.
+        // The time of the last write goes with a later return or commit.
         returns.iter().for_each(|back| self.send_return(inode.file, back, None));
     }
 
     fn request_layout(&self, caller: Caller, inode: &Arc<Inode>, get: proto::LayoutGet) -> Result<(), Errno> {
-        let (access, op) = (access_of(get.access), Op::LayoutGet(get));
         let (receiver, book) = (inode.clone(), self.book.clone());
         let on_reply = Box::new(move |reply: &proto::Reply, _| {
             let mut io = receiver.io.lock();
-            receiver.take_layout_reply(&mut io, reply);
+            receiver.take_layout_reply(&mut io, &get, reply);
             io.note(&book, receiver.file);
         });
-        inode.io.lock().yielding.asks();
-        let outcome = self.chan.call_with(caller, op, Some(on_reply), self.op_timeout);
-        inode.io.lock().yielding.answered();
+        let outcome = self.chan.call_with(caller, Op::LayoutGet(get), Some(on_reply), self.op_timeout);
+        let (mut io, mut returns) = (inode.io.lock(), Vec::new());
+        io.end_request(&get);
+        io.cache.limit_ranges(&mut returns);
+        self.send_returns(inode.file, &mut io, &returns);
+        drop(io);
         match outcome {
             Ok(_) => {
                 count(&self.counts.layouts_granted, 1);
-                if access != Access::Read {
+                if get.access() != proto::Access::Read {
                     self.meta.changed(inode.file);
                 }
                 Ok(())
@@ -153,18 +155,18 @@ impl VolumeClient {
 
     /// Requests space that a writer will soon need, without waiting for the reply.
     pub(crate) fn ask_ahead(self: &Arc<Self>, inode: &Arc<Inode>, ahead: Ahead) {
-        let get = match ahead {
-            Ahead::End(from) => layout_get(inode, ByteRange::at(from, 1), Access::Exclusive, true),
-            Ahead::Hole(from) => layout_get(inode, ByteRange::at(from, HOLE_BYTES), Access::Write, false),
+        let need = match ahead {
+            Ahead::End(from) => Need { extend: true, ..Need::new(ByteRange::at(from, 1), Access::Exclusive) },
+            Ahead::Hole(from) => Need::new(ByteRange::at(from, HOLE_BYTES), Access::Write),
         };
-        let get = proto::LayoutGet { ahead: true, ..get };
+        let get = proto::LayoutGet { ahead: true, ..self.begin_request(inode, need) };
         let want_ahead_bytes = get.want_ahead_bytes;
         let (client, receiver) = (self.clone(), inode.clone());
         let done = Box::new(move |outcome: Result<proto::Reply, Errno>| {
             {
                 let mut io = receiver.io.lock();
                 if let Ok(reply) = &outcome {
-                    receiver.take_layout_reply(&mut io, reply);
+                    receiver.take_layout_reply(&mut io, &get, reply);
                     io.note(&client.book, receiver.file);
                 }
                 // What went wrong the writer finds out when it asks itself.
@@ -176,7 +178,7 @@ impl VolumeClient {
                     Ahead::Hole(from) => io.cache.first_hole(ByteRange::at(from, 1)).is_some(),
                 };
                 io.prealloc.set_refused(outcome.is_err() || got_little);
-                io.yielding.answered();
+                io.end_request(&get);
             }
             if outcome.is_ok_and(|reply| reply.errno == 0) {
                 count(&client.counts.layouts_granted, 1);
@@ -185,55 +187,9 @@ impl VolumeClient {
             client.asked(&receiver);
             client.closed(&receiver);
         });
-        inode.io.lock().yielding.asks();
         if self.chan.start(Caller::default(), Op::LayoutGet(get), done).is_err() {
-            inode.io.lock().yielding.answered();
+            inode.io.lock().end_request(&get);
             self.asked(inode);
-        }
-    }
-}
-
-fn layout_get(inode: &Inode, range: ByteRange, access: Access, extend: bool) -> proto::LayoutGet {
-    proto::LayoutGet {
-        file: Some(inode.file.into()),
-        offset: range.start,
-        len: range.len(),
-        access: wire_access(access).into(),
-        extend,
-        want_ahead_bytes: inode.io.lock().prealloc.ahead_bytes(),
-        ahead: false,
-        shared: proto::SharedBlocks::Unshare.into(),
-    }
-}
-
-fn wire_access(access: Access) -> proto::Access {
-    match access {
-        Access::Read => proto::Access::Read,
-        Access::Write => proto::Access::Write,
-        Access::Exclusive => proto::Access::Exclusive,
-    }
-}
-
-fn access_of(wire: i32) -> Access {
-    match proto::Access::try_from(wire) {
-        Ok(proto::Access::Exclusive) => Access::Exclusive,
-        Ok(proto::Access::Write) => Access::Write,
-        // A coordinator that knows more kinds than this node gives at least the right to read.
-        Ok(proto::Access::Read) | Err(_) => Access::Read,
-    }
-}
-
-impl Inode {
-    /// What the answer to a request for a layout says.
-    fn take_layout_reply(&self, io: &mut FileIo, reply: &proto::Reply) {
-        match &reply.body {
-            Some(Body::Grant(grant)) => {
-                self.setid.fetch_or(grant.set_id, Ordering::Relaxed);
-                io.take_grant(grant);
-            }
-            Some(Body::Redirect(_)) => io.redirected_until = Some(Instant::now() + REDIRECT_HOLD),
-            Some(Body::Attr(attr)) => io.known_size = attr.size,
-            Some(_) | None => {}
         }
     }
 }
@@ -246,66 +202,7 @@ impl FileIo {
     }
 
     /// Has the coordinator refused to lend this file a moment ago?
-    pub(super) fn is_redirected(&self) -> bool {
+    pub(crate) fn is_redirected(&self) -> bool {
         self.redirected_until.is_some_and(|until| Instant::now() < until)
-    }
-
-    /// Takes a grant into the cache.
-    pub(crate) fn take_grant(&mut self, grant: &proto::LayoutGrant) {
-        let extents: Vec<Extent> = grant
-            .extents
-            .iter()
-            .filter(|extent| extent.len > 0)
-            .map(|extent| Extent {
-                file_offset: extent.file_offset,
-                len: extent.len,
-                lun_offset: (!extent.zeros).then_some(LunOffset(extent.lun_offset)),
-                is_shared: extent.shared,
-            })
-            .collect();
-        let eof = grant.eof.then_some(csv_layout::cache::EofRight {
-            size: grant.size,
-            alloc_end: grant.alloc_end,
-            dirty: false,
-        });
-        if eof.is_none() {
-            self.cache.set_size_limit(grant.size);
-        }
-        self.cache.granted(grant.seq, grant.range(), access_of(grant.access), &extents, eof);
-        self.known_size = grant.size;
-        // Small writes need the end of the file or exclusive blocks. qcow2 alternates them with writes that need neither.
-        if access_of(grant.access) != Access::Write {
-            self.small_written = 0;
-        }
-        self.small_reads = 0;
-    }
-
-    /// The grants held, as the protocol writes them (for reclaim).
-    pub(crate) fn held_grants(&self) -> Vec<proto::LayoutGrant> {
-        self.cache
-            .held()
-            .into_iter()
-            .map(|held| proto::LayoutGrant {
-                seq: held.seq,
-                offset: held.range.start,
-                end: held.range.end,
-                access: wire_access(held.access).into(),
-                eof: held.eof.is_some(),
-                size: held.eof.as_ref().map_or(self.known_size, |eof| eof.size),
-                alloc_end: held.eof.as_ref().map_or(0, |eof| eof.alloc_end),
-                set_id: false,
-                extents: held
-                    .extents
-                    .iter()
-                    .map(|extent| proto::LayoutExtent {
-                        file_offset: extent.file_offset,
-                        len: extent.len,
-                        zeros: extent.lun_offset.is_none(),
-                        lun_offset: extent.lun_offset.map_or(0, |place| place.0),
-                        shared: extent.is_shared,
-                    })
-                    .collect(),
-            })
-            .collect()
     }
 }

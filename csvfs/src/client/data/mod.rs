@@ -13,6 +13,7 @@ mod blocks;
 mod layout;
 mod pages;
 mod read;
+mod scattered;
 mod sync;
 mod write;
 
@@ -27,6 +28,7 @@ use super::{VolumeClient, proto_now};
 use csv_layout::cache::{IoToken, Outcome, Return};
 use csv_lun::LunError;
 use csv_types::ModeKind;
+use parking_lot::MutexGuard;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,6 +40,8 @@ const ROUNDS_MAX: u32 = 64;
 /// still fails then is a damaged block.
 const FAILED_MAX: u32 = 15;
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
+/// How often a write that waits for another one checks its mode and whether its process was killed.
+const COLLISION_CHECK: Duration = Duration::from_millis(100);
 /// Looks at the path before the owner of the file system gives it up, and the pause between them.
 const PATH_LOOKS: u32 = 5;
 const PATH_PAUSE: Duration = Duration::from_millis(100);
@@ -82,6 +86,8 @@ pub(super) enum Way {
 pub(super) enum Step<T> {
     Done(T),
     Again,
+    /// It has waited for a colliding write of this node.
+    Waited,
     /// See [`Moved::Failed`].
     Failed,
 }
@@ -314,6 +320,16 @@ impl VolumeClient {
             self.note_written(inode, &mut io);
         }
         self.send_returns(inode.file, &mut io, &returns);
+        inode.io_ended.notify_all();
+    }
+
+    /// Locks a file's layout for an I/O in the current mode.
+    fn lock_for_io<'a>(&self, inode: &'a Inode) -> MutexGuard<'a, FileIo> {
+        let mut io = inode.io.lock();
+        if self.modes.kind() == ModeKind::BlockRedirected {
+            io.forget_unindexed();
+        }
+        io
     }
 
     /// Blocks of a file were written on the LUN: it has another time, and something to be flushed.

@@ -1,10 +1,11 @@
 //! Pages of mappings that programs have changed and the kernel writes back. Of each page only the bytes that
 //! were changed go into the file ([`crate::client::mapped`] says why), and none of them makes it longer.
 
-use super::{Blocks, Moved, ROUNDS_MAX, Step, Way, WriteAt};
+use super::{Blocks, COLLISION_CHECK, Moved, ROUNDS_MAX, Step, Way, WriteAt};
 use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
+use crate::client::layouts::Need;
 use crate::client::mapped::{changed, merge};
 use crate::client::reach::Spot;
 use csv_layout::Access;
@@ -74,7 +75,7 @@ impl VolumeClient {
         }
     }
 
-    fn reads_directly(&self, handle: u64) -> bool {
+    pub(super) fn reads_directly(&self, handle: u64) -> bool {
         const O_DIRECT: u32 = libc::O_DIRECT.cast_unsigned();
         self.handles.lock().get(&handle).is_some_and(|open| open.flags & O_DIRECT != 0)
     }
@@ -139,11 +140,11 @@ impl VolumeClient {
             };
             match self.merge_held(inode, range, change)? {
                 Some(Step::Done(())) => return Ok(()),
-                Some(Step::Again) => {}
+                Some(Step::Again | Step::Waited) => {}
                 Some(Step::Failed) => self.failed_again(inode, &mut failed)?,
                 None => {
                     inode.io.lock().prealloc.missed(range);
-                    self.get_layout(caller, inode, range, Access::Exclusive, false)?;
+                    self.get_layout(caller, inode, Need::new(range, Access::Exclusive))?;
                 }
             }
         }
@@ -158,10 +159,15 @@ impl VolumeClient {
         change: Change<'_>,
     ) -> Result<Option<Step<()>>, Errno> {
         let mut segments = Vec::new();
+        let mut io = self.lock_for_io(inode);
         let outcome = match self.lease_alive() {
-            true => inode.io.lock().cache.begin_change(range, FS_BLOCK_BYTES, &mut segments),
+            true => io.cache.begin_change(range, FS_BLOCK_BYTES, &mut segments),
             false => Outcome::Miss,
         };
+        if outcome == Outcome::Busy {
+            inode.io_ended.wait_for(&mut io, COLLISION_CHECK);
+        }
+        drop(io);
         match outcome {
             Outcome::Hit(token) | Outcome::HitRmw(token) => {
                 let done =
@@ -171,10 +177,7 @@ impl VolumeClient {
                     });
                 self.written(inode, token, range, done, None).map(Some)
             }
-            Outcome::Busy => {
-                std::thread::yield_now();
-                Ok(Some(Step::Again))
-            }
+            Outcome::Busy => Ok(Some(Step::Waited)),
             Outcome::Miss => Ok(None),
         }
     }

@@ -4,6 +4,7 @@ use super::{Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way};
 use crate::client::attrs::attr_of;
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
+use crate::client::layouts::Need;
 use crate::client::reach::Spot;
 use crate::client::{VolumeClient, count};
 use csv_layout::Access;
@@ -45,7 +46,7 @@ impl VolumeClient {
             }
             match self.read_round(caller, inode, offset, len)? {
                 Step::Done(data) => return Ok(data),
-                Step::Again => {}
+                Step::Again | Step::Waited => {}
                 Step::Failed => self.failed_again(inode, &mut failed)?,
             }
         }
@@ -64,7 +65,7 @@ impl VolumeClient {
         };
         let mut segments = Vec::new();
         let outcome = {
-            let mut io = inode.io.lock();
+            let mut io = self.lock_for_io(inode);
             if io.is_redirected() {
                 drop(io);
                 return self.read_through_fs(caller, inode, offset, len).map(Step::Done);
@@ -99,7 +100,7 @@ impl VolumeClient {
             let len = usize::try_from(range.len()).unwrap_or(usize::MAX);
             return self.read_by_call(caller, inode, range.start, len).map(Step::Done);
         }
-        self.get_layout(caller, inode, range, Access::Read, false)?;
+        self.get_layout(caller, inode, Need::new(range, Access::Read))?;
         Ok(Step::Again)
     }
 
@@ -145,8 +146,9 @@ impl VolumeClient {
         segments: &[Segment],
     ) -> Result<Step<Vec<u8>>, Errno> {
         let mut data = vec![0; usize::try_from(range.len()).map_err(|_| Errno::INVAL)?];
+        let is_read = self.scatter(inode, segments, &self.counts.direct_read_bytes, |io| io.read(&mut data));
         let done = self.blocks().map_or(Ok(Moved::Again), |blocks| {
-            for segment in segments {
+            for segment in segments.iter().filter(|segment| !is_read || segment.lun_offset.is_none()) {
                 let at = usize::try_from(segment.file_offset - range.start).map_err(|_| Errno::INVAL)?;
                 let len = usize::try_from(segment.len).map_err(|_| Errno::INVAL)?;
                 let Some(spot) = Spot::of(inode.file, segment) else {

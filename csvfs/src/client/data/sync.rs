@@ -5,9 +5,8 @@ use crate::client::channel::{Answerer, Caller};
 use crate::client::inode::{FileIo, Inode};
 use crate::client::losses::Tell;
 use crate::client::{OpenHandle, VolumeClient};
-use csv_layout::Access;
 use csv_proto as proto;
-use csv_types::{ByteRange, Epoch, FileId};
+use csv_types::{Epoch, FileId};
 use parking_lot::MutexGuard;
 use proto::call::Op;
 use rustix::io::Errno;
@@ -234,13 +233,14 @@ impl VolumeClient {
         self.tell_lost(caller, inode)?;
         // Asked once: who has the file system mounted may change meanwhile, and one of the two must be done.
         let by_device = self.reach.is_device();
+        let opens = inode.io.lock().unflushed_opens;
         let (on_device, at_coordinator, ask_coordinator) = {
             let io = inode.io.lock();
             // Where the file system is mounted only its own sync reaches the disk.
             let ask = !datasync || !by_device || self.has_data_elsewhere(&io);
             (io.on_device.any().then(|| io.on_device.begin()), io.at_coordinator.begin(), ask)
         };
-        if on_device.is_some() && by_device {
+        if (on_device.is_some() || opens.any() && !ask_coordinator) && by_device {
             self.flush_lun()?;
         }
         if ask_coordinator || !self.modes.is_direct() {
@@ -251,6 +251,13 @@ impl VolumeClient {
             io.on_device.done(begun);
             self.inodes.note_unsynced(inode.file, &io);
         }
+        inode.io.lock().unflushed_opens.done(opens.begin());
+        if datasync && by_device && self.modes.is_direct() {
+            let widening = inode.io.lock().widening_after_flush();
+            if let Some(Err(error)) = widening.map(|need| self.get_layout(caller, inode, need)) {
+                tracing::debug!(%error, file = %inode.file, "the next flush goes to the coordinator too");
+            }
+        }
         // The coordinator may have changed meanwhile, and the next one has nothing to write of what the
         // former lost.
         self.tell_lost(caller, inode)
@@ -260,14 +267,14 @@ impl VolumeClient {
     fn has_data_elsewhere(&self, io: &FileIo) -> bool {
         // Nothing is held of a file that seems to be empty: others may have written it, and its name may be
         // in the intent log.
-        let held = io.known_size > 0 && io.cache.covers(ByteRange::new(0, io.known_size), Access::Write);
-        io.at_coordinator.any() || !held || !self.lease_alive()
+        io.at_coordinator.any() || !io.holds_whole_file() || !self.lease_alive()
     }
 
     /// Has fdatasync(2) nothing to do?
     pub(crate) fn has_durable_data(&self, caller: Caller, inode: &Inode) -> bool {
         let io = inode.io.lock();
         !io.on_device.any()
+            && !io.unflushed_opens.any()
             && !io.has_new_size()
             && !io.losses.concern(caller.handle)
             && !self.has_data_elsewhere(&io)

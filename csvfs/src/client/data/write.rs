@@ -1,9 +1,10 @@
 //! Writing.
 
-use super::{Blocks, Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way, WriteAt};
+use super::{Blocks, COLLISION_CHECK, Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way, WriteAt};
 use crate::client::attrs::attr_of;
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
+use crate::client::layouts::Need;
 use crate::client::reach::Spot;
 use crate::client::unanswered::SENT_AGAIN;
 use crate::client::{VolumeClient, count};
@@ -42,8 +43,8 @@ impl VolumeClient {
             return self.write_by_call(caller, inode, write);
         }
         let mut deadline = Instant::now() + self.op_timeout;
-        let mut failed = 0;
-        for _ in 0..ROUNDS_MAX {
+        let (mut failed, mut rounds) = (0, 0);
+        while rounds < ROUNDS_MAX {
             // The grant of the last round may have told of them.
             if write.kill_setid && inode.setid.load(Ordering::Relaxed) {
                 self.kill_setid(caller, inode)?;
@@ -60,7 +61,8 @@ impl VolumeClient {
             }
             match self.write_round(caller, inode, write)? {
                 Step::Done(()) => return Ok(()),
-                Step::Again => {}
+                Step::Again => rounds += 1,
+                Step::Waited => deadline = Instant::now() + self.op_timeout,
                 Step::Failed => self.failed_again(inode, &mut failed)?,
             }
         }
@@ -76,7 +78,7 @@ impl VolumeClient {
         let mut segments = Vec::new();
         let len = write.data.len() as u64;
         let (range, outcome) = {
-            let mut io = inode.io.lock();
+            let mut io = self.lock_for_io(inode);
             if io.is_redirected() {
                 drop(io);
                 return self.write_through_fs(caller, inode, write).map(Step::Done);
@@ -99,6 +101,9 @@ impl VolumeClient {
                 true => io.cache.begin_write(range, FS_BLOCK_BYTES, &mut segments),
                 false => Outcome::Miss,
             };
+            if outcome == Outcome::Busy {
+                inode.io_ended.wait_for(&mut io, COLLISION_CHECK);
+            }
             (range, outcome)
         };
         let append = write.append.then_some(caller.request);
@@ -107,10 +112,7 @@ impl VolumeClient {
             Outcome::HitRmw(token) => {
                 self.write_unaligned(inode, token, range, write.data, &segments, append)
             }
-            Outcome::Busy => {
-                std::thread::yield_now();
-                Ok(Step::Again)
-            }
+            Outcome::Busy => Ok(Step::Waited),
             Outcome::Miss => self.write_missed(caller, inode, range, write),
         }
     }
@@ -140,15 +142,20 @@ impl VolumeClient {
         if small {
             return self.write_by_call(caller, inode, write).map(Step::Done);
         }
-        let request = || {
-            if !extend {
-                self.return_hole(inode, range.align_out(FS_BLOCK_BYTES));
-            }
-            let access = if whole && !extend { Access::Write } else { Access::Exclusive };
-            self.get_layout(caller, inode, range, access, extend)
-        };
+        let is_guest_disk = self.writes_guest_disk(caller);
+        inode.io.lock().requests.is_guest_disk = is_guest_disk;
+        let access = if whole && !extend { Access::Write } else { Access::Exclusive };
+        let request = || self.get_layout(caller, inode, Need { extend, ..Need::new(range, access) });
         if extend || is_in_run { self.get_space(caller, inode, request) } else { request() }?;
         Ok(Step::Again)
+    }
+
+    /// Decides only how space is allocated, so a wrong answer costs some space or some fragmentation. Proxmox VE turns QEMU's locks
+    /// off, and `cache=writeback` does not use `O_DIRECT`, so any one sign is enough.
+    fn writes_guest_disk(&self, caller: Caller) -> bool {
+        self.reads_directly(caller.handle)
+            || self.locks.is_guest_disk(caller.handle)
+            || programs::is_qemu(caller.pid)
     }
 
     pub(super) fn write_held(
@@ -160,6 +167,9 @@ impl VolumeClient {
         segments: &[Segment],
         append: Option<u64>,
     ) -> Result<Step<()>, Errno> {
+        if self.scatter(inode, segments, &self.counts.direct_write_bytes, |io| io.write(data)) {
+            return self.written(inode, token, range, Ok(Moved::Done), append);
+        }
         let done = self.write_segments(inode, range, data, segments, |blocks, spot, piece| {
             self.write_blocks(blocks, spot, piece)
         });
