@@ -39,6 +39,7 @@ mod snapshot_faults;
 mod snapshot_guest;
 mod snapshots;
 mod storage_errors;
+mod thin_images;
 mod tpm;
 mod upgrade;
 mod vm_config;

@@ -1,6 +1,6 @@
 //! The cases that inject no faults share one lab. Each uses its own files and leaves the lab's modes as it found them.
 
-use crate::{direct, locks, metadata, races};
+use crate::{direct, locks, metadata, races, thin_images};
 use csv_cluster::db::Settings;
 use csv_tests::groups::Groups;
 use csv_tests::lab::Lab;
@@ -11,6 +11,11 @@ const CASES: &[(&str, Case)] = &[
     // First, because it counts all requests of a node, including the cleanup after earlier cases.
     ("metadata caching", metadata::what_is_kept_is_right_and_saves_asking),
     ("defaults", has_the_defaults_of_a_new_cluster),
+    // Before the large files, because a nearly full volume does not allocate in units.
+    ("discards", thin_images::a_discard_frees_reserved_space_and_any_number_of_extents),
+    ("allocation units", thin_images::qemu_is_recognised_without_locks_and_direct_io),
+    ("local operations", thin_images::seeks_discards_and_flushes_stay_on_the_node),
+    ("sector writes", thin_images::sector_writes_to_one_block_wait_for_each_other),
     ("direct I/O", direct::data_does_not_cross_the_network),
     ("extent map", direct::data_stands_where_the_map_says),
     ("qcow2 clusters", direct::new_qcow2_clusters_are_written_directly),

@@ -141,3 +141,19 @@ fn a_long_map_comes_in_pages() {
         assert_eq!(written, 9000);
     });
 }
+
+#[test]
+fn a_long_copy_returns_a_short_count() {
+    // XFS would clone.
+    on(FsKind::Ext4, |rig| {
+        let a = rig.node(N1);
+        let (src, dst) = (Some(image(rig, &a, 0).into()), a.create("copy", 2));
+        a.ok(Op::CopyRange(csv_proto::CopyRange {
+            src,
+            dst: Some(dst.into()),
+            len: SIZE,
+            ..Default::default()
+        }));
+        assert_eq!(a.size(dst), 64 * MIB);
+    });
+}
