@@ -63,17 +63,16 @@ fn free(agent: &mut NodeAgent, round: u64, rng: &mut Rng) -> anyhow::Result<&'st
             ("punch", vec![Op::Open { slot: 1, name: name(), how: CREATE }, punch, Op::Close { slot: 1 }])
         }
         2 => ("unlink", vec![Op::Unlink { name: name() }]),
-        _ => {
-            let create = Op::Open { slot: 2, name: "new".into(), how: CREATE };
-            let rename = Op::Rename { from: "new".into(), to: name() };
-            ("rename over it", vec![create, Op::Close { slot: 2 }, rename])
-        }
+        _ => ("rename over it", vec![Op::Rename { from: format!("new{round}"), to: name() }]),
     };
     for op in ops {
         let reply = agent.call(&op)?;
         // A name that is not there yet, or no space for a new one, is no fault of this test.
         let fine = matches!(reply, Reply::Done | Reply::Failed { errno: 2 | 28 });
         ensure!(fine, "n2 {op:?}: {}", reply.brief());
+        if reply != Reply::Done {
+            break;
+        }
     }
     Ok(what)
 }
@@ -83,7 +82,8 @@ fn late_writes_never_hit_other_files() -> anyhow::Result<()> {
     let seed = rng::seed("freed_blocks");
     let lab = Lab::start(Setup::new("freed", &["--size", "512M"]).any_fs())?;
     let dir = format!("{MOUNT}/freed");
-    lab.sh("n2", &format!("mkdir {dir}"))?;
+    // A full XFS cannot create the files that replace the victim.
+    lab.sh("n2", &format!("mkdir {dir}; cd {dir}; touch $(seq -f new%g {})", rounds()))?;
     let agent_program = tools::agent()?.to_string_lossy().into_owned();
     let mut rng = Rng::new(seed);
     let (stop, writes) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -131,6 +131,7 @@ fn used_mib(lab: &Lab) -> anyhow::Result<u64> {
 #[test]
 fn free_space_goes_back_to_a_thin_lun() -> anyhow::Result<()> {
     const WRITTEN_MIB: u64 = 600;
+    const DISCARD_DEADLINE: Duration = Duration::from_secs(30);
     let lab = Lab::up_with("trim", &["--size", "2G"])?;
     let kept = format!("{MOUNT}/kept");
     lab.sh(
@@ -159,9 +160,13 @@ fn free_space_goes_back_to_a_thin_lun() -> anyhow::Result<()> {
             }
             _ => lab.sh(node, &format!("fstrim -v {MOUNT}"))?,
         };
-        let after = used_mib(&lab)?;
+        // XFS returns from FITRIM before its discards have completed, on a local disk too.
+        let after = wait::until("the discards to complete", DISCARD_DEADLINE, || {
+            let after = used_mib(&lab)?;
+            ensure!(after + WRITTEN_MIB * 9 / 10 <= full, "{node}: {full} MiB before, {after} after: {said}");
+            Ok(Some(after))
+        })?;
         println!("trim on {node}: {before} MiB, {full} with the file, {after} without it: {}", said.trim());
-        ensure!(after + WRITTEN_MIB * 9 / 10 <= full, "{node}: {full} MiB before, {after} after: {said}");
     }
     let refused =
         lab.exec("n1", &["setpriv", "--reuid=1000", "--clear-groups", "fstrim", MOUNT], DEADLINE)?;

@@ -1,4 +1,4 @@
-//! Fragments a sparse file as years of scattered guest writes would, in about a second.
+//! Fragments a sparse file as years of scattered guest writes would, within seconds.
 //!
 //! Writes through csvfs would each wait for a commit, and a guest disk would take 1 MiB for each. So the blocks are written through
 //! the coordinator's own mount of the file system. That is safe only for a new file, of which no node holds a layout.
@@ -17,6 +17,8 @@ use std::path::Path;
 pub const BLOCK_CELLS: u64 = 8;
 /// Cells in one MiB.
 pub const MIB_CELLS: u64 = 2048;
+/// Where [`Extents::scattered`] begin.
+pub const SCATTERED_FROM_CELL: u64 = 1024 * MIB_CELLS;
 
 /// Evenly spaced extents of one block each, with holes between them. Every cell names its file and its position.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -32,7 +34,7 @@ impl Extents {
     /// From 1 GiB on, 4 MiB apart. The start of the file is left for a guest, and most allocation units stay empty.
     #[must_use]
     pub const fn scattered(file: u32, count: u64) -> Extents {
-        Extents { file, first_cell: 1024 * MIB_CELLS, stride_cells: 4 * MIB_CELLS, count }
+        Extents { file, first_cell: SCATTERED_FROM_CELL, stride_cells: 4 * MIB_CELLS, count }
     }
 
     /// The first cell of an extent.

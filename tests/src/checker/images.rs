@@ -6,7 +6,7 @@
 use super::oracle::{Change, Claim, Oracle};
 use super::ways::Way;
 use super::worker::{IMAGES, Worker};
-use crate::aging::{BLOCK_CELLS, Extents, MIB_CELLS};
+use crate::aging::{BLOCK_CELLS, Extents, MIB_CELLS, SCATTERED_FROM_CELL};
 use crate::cells::{self, CELL_BYTES, Run, Seen};
 use crate::ops::{Allocate, By, Op, Reply, Whence};
 use crate::rng::Rng;
@@ -16,7 +16,6 @@ use std::time::Duration;
 
 /// The part of an image that changes.
 pub(super) const HEAD_CELLS: u64 = 16 * MIB_CELLS;
-const TAIL_EXTENTS: u64 = 10_000;
 const IO_CELLS_MAX: u64 = 64;
 const IDLE: Duration = Duration::from_millis(20);
 
@@ -26,12 +25,8 @@ fn head(file: u32) -> Extents {
     Extents { file, first_cell: 0, stride_cells, count: HEAD_CELLS / 2 / stride_cells }
 }
 
-fn tail(file: u32) -> Extents {
-    Extents::scattered(file, TAIL_EXTENTS)
-}
-
 /// Adds a new image to the oracle, and returns the extents that it must be created with.
-pub(super) fn add(oracle: &mut Oracle, file: u32) -> [Extents; 2] {
+pub(super) fn add(oracle: &mut Oracle, file: u32, tail_extents: u64) -> [Extents; 2] {
     oracle.add(file, HEAD_CELLS, HEAD_CELLS);
     let values = (0..HEAD_CELLS).map(|cell| head(file).value(cell)).collect();
     let aged = Change { file, at: 0, values, size: None };
@@ -39,7 +34,7 @@ pub(super) fn add(oracle: &mut Oracle, file: u32) -> [Extents; 2] {
     oracle.finish(&aged);
     let now = oracle.tick();
     oracle.synced(&[(file, 0..HEAD_CELLS)], now);
-    [head(file), tail(file)]
+    [head(file), Extents::scattered(file, tail_extents)]
 }
 
 /// The claims of each node for one round. One image has a single writer, like the disk of a guest that migrates between rounds.
@@ -148,7 +143,7 @@ fn seek(worker: &mut Worker<'_>, file: u32, at: u64, whence: Whence) -> Result<(
 fn check_seek(oracle: &Oracle, (file, since): (u32, u64), whence: Whence, skipped: Range<u64>) -> Result<()> {
     let found = skipped.end;
     ensure!(
-        (skipped.start..=tail(file).first_cell).contains(&found),
+        (skipped.start..=SCATTERED_FROM_CELL).contains(&found),
         "that is before the start or past the next aged extent"
     );
     let hole = match whence {
@@ -166,7 +161,8 @@ fn check_seek(oracle: &Oracle, (file, since): (u32, u64), whence: Whence, skippe
 /// Checks the data or a border of a random extent that never changes, in an image or a copy of it. Returns false after an error
 /// that a fault explains.
 pub(super) fn check_tail(worker: &mut Worker<'_>, slot: u32, file: u32) -> Result<bool> {
-    let (extents, index) = (tail(file), worker.rng.below(TAIL_EXTENTS - 1));
+    let extents = Extents::scattered(file, worker.node.aged_extents());
+    let index = worker.rng.below(extents.count - 1);
     let (at, cells) = (extents.start(index), 2 * BLOCK_CELLS);
     let (op, end) = match worker.rng.below(4) {
         0 => (Op::Seek { slot, offset: at * CELL_BYTES, whence: Whence::Hole }, at + BLOCK_CELLS),
@@ -194,7 +190,7 @@ mod tests {
     #[test]
     fn data_that_is_reported_as_a_hole_is_found() {
         let mut oracle = Oracle::default();
-        let [head, tail] = add(&mut oracle, 1);
+        let [head, tail] = add(&mut oracle, 1, 2);
         let since = oracle.tick();
         let is_valid = |whence, skipped| check_seek(&oracle, (1, since), whence, skipped).is_ok();
         assert!(is_valid(Whence::Data, BLOCK_CELLS..head.start(1)));

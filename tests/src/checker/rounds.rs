@@ -85,7 +85,7 @@ impl<'a> Checker<'a> {
             shared.book().oracle.add(file, HEAD_CELLS, SIZE_MAX);
         }
         for file in IMAGES {
-            let zones = images::add(&mut shared.book().oracle, file);
+            let zones = images::add(&mut shared.book().oracle, file, nodes[0].aged_extents());
             nodes[0].create_aged(&file_name(file), &zones)?;
         }
         make(&file_name(LOG), 0)?;

@@ -77,6 +77,11 @@ impl Node for LocalNode {
         Ok(Box::new(Agent::new(self.dir.clone())))
     }
 
+    fn aged_extents(&self) -> u64 {
+        // A host that discards freed blocks takes milliseconds to delete each extent.
+        50
+    }
+
     fn create_aged(&self, name: &str, zones: &[Extents]) -> anyhow::Result<()> {
         let path = self.dir.join(name);
         std::fs::File::create_new(&path)?.set_len(SIZE_BYTES)?;

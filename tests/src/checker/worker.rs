@@ -44,6 +44,10 @@ pub trait Node: Sync + std::fmt::Debug {
     /// # Errors
     /// The node is down.
     fn sit(&self) -> anyhow::Result<Box<dyn Seat>>;
+    /// How many extents an image has besides those that the workers change.
+    fn aged_extents(&self) -> u64 {
+        10_000
+    }
     /// Creates a sparse file with these extents.
     ///
     /// # Errors
@@ -125,7 +129,7 @@ pub(super) struct Worker<'a> {
     pub(super) has_lock: bool,
     /// Agents that have left; whatever was open or locked went with them.
     pub(super) left: u32,
-    node: &'a dyn Node,
+    pub(super) node: &'a dyn Node,
     seat: Option<Box<dyn Seat>>,
     open: BTreeSet<u32>,
 }
