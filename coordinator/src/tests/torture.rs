@@ -45,6 +45,7 @@ impl Writer<'_> {
             want_ahead_bytes: 0,
             ahead: false,
             shared: csv_proto::SharedBlocks::Unshare.into(),
+            ..LayoutGet::default()
         }))
     }
 
