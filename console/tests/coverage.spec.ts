@@ -10,10 +10,13 @@ const UNUSED: Record<string, string> = {
   "GET /v1/io": "shown for each volume, from GET /v1/volumes/{name}/io",
   "GET /v1/nodes/{name}": "GET /v1/nodes has the same fields",
   "GET /v1/quorum": "GET /v1/status has the same fields",
+  "GET /v1/snapshots/{name}/changes": "the pages of GET /v1/snapshots/{name}/diff",
+  "GET /v1/volumes/{name}/snapshot-usage": "GET /v1/snapshots adds up its pages",
   "POST /v1/lines/{id}/read": "called by guest/channel.ts, with a computed path",
   "POST /v1/lines/{id}/write": "called by guest/channel.ts, with a computed path",
   "DELETE /v1/lines/{id}": "called by guest/channel.ts, with a computed path",
   "POST /v1/volumes/{name}/received-snapshots": "only for `csvctl snapshot receive`",
+  "POST /v1/disk-compactions": "only for `csvctl disk compact`; the console shows and cancels its task",
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
   "PUT /v1/cluster": "a host serves no console before it is in a cluster",
 };

@@ -73,6 +73,12 @@ impl Coordinator {
         *self.grace.borrow()
     }
 
+    /// True from the start of a handover or stop. Long work checks this between its steps.
+    pub(crate) fn is_ending(&self) -> bool {
+        let core = self.core.lock();
+        core.moving || core.stopping || core.stopped
+    }
+
     /// Runs `work` on the pool.
     pub(crate) fn spawn<F>(&self, work: impl FnOnce(Arc<Coordinator>) -> F)
     where

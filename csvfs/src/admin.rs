@@ -143,7 +143,7 @@ fn handle(app: &Arc<App>, request: Request) -> Result<Answer> {
         Request::Crash { .. } => app.crash(),
         Request::Map { path, .. } => map(app, &path),
         Request::Trim { from, .. } => trim(app, from),
-        Request::Snapshot { what, .. } => snapshot(app, &what),
+        Request::Snapshot { what, job, .. } => snapshot(app, &snapshot::Envelope { request: what, job }),
         Request::Renew { .. } => app.renew().map(|()| Answer::Ok),
         Request::Locks { .. } => Ok(Answer::Locks { rows: app.client.lock_rows(), silent: Vec::new() }),
         Request::Events { after } => Ok(Answer::Events { events: app.client.events.after(after) }),
@@ -243,10 +243,10 @@ fn trim(app: &Arc<App>, from: u64) -> Result<Answer> {
     }
 }
 
-fn snapshot(app: &App, request: &snapshot::Request) -> Result<Answer> {
+fn snapshot(app: &App, envelope: &snapshot::Envelope) -> Result<Answer> {
     let call = proto::SnapshotCall {
-        request_json: serde_json::to_vec(request)?.into(),
-        read_only: request.is_read_only(),
+        request_json: serde_json::to_vec(envelope)?.into(),
+        read_only: envelope.request.is_read_only(),
     };
     match app
         .client

@@ -537,7 +537,9 @@ sub inventory {
     my ($self) = @_;
 
     my $volume = $self->{volume};
-    my $inventory = decode_json(csvctl(['api', 'GET', "/v1/snapshots?volume=$volume"], timeout => QUERY_S));
+    # The list of a whole volume could take longer than the timeout.
+    my $route = "/v1/snapshots?volume=$volume&prefix=$self->{prefix}";
+    my $inventory = decode_json(csvctl(['api', 'GET', $route], timeout => QUERY_S));
     my ($why) = values %{ $inventory->{unavailable_volumes} };
     die "volume $volume cannot be queried: $why; see `csvctl volume list`\n" if defined($why);
     return $inventory;

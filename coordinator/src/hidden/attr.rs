@@ -78,6 +78,7 @@ impl HiddenFs {
                 break attr;
             }
         };
+        self.freeing().check_intact(fd, file)?;
         attr.ctime = attr.ctime.map(|on_disk| self.shown_change_time(file, on_disk));
         if self.is_orphan(file) || (file == self.root && attr.nlink > 2) {
             // The name in our own directory, and our own directory in the root, are nobody else's business.

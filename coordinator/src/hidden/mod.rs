@@ -27,6 +27,7 @@ mod data;
 mod dir;
 mod fdcache;
 mod flush;
+mod freeing;
 mod intent_log;
 mod intents;
 mod latch;
@@ -39,9 +40,11 @@ mod outcomes;
 mod projects;
 mod reflink;
 mod replay;
+mod reserve;
 mod size;
 mod space;
 mod spares;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -55,10 +58,11 @@ pub use damage::Damage;
 pub(crate) use intent_log::BURST_MIN;
 pub use mount::{FsKind, MountError};
 pub(crate) use outcomes::{Applied, CallKey, Outcome, OutcomeLog, Ownership, Slot, Span, State};
-pub(crate) use reflink::{History, SnapshotFile};
+pub(crate) use reflink::{Holder, Piece};
 pub(crate) use replay::Replayed;
 pub use space::MapError;
 pub(crate) use spares::Kind;
+pub(crate) use staging::Staging;
 pub(crate) use xattr::CAPABILITY;
 
 use csv_lun::sys;
@@ -112,6 +116,7 @@ pub struct HiddenFs {
     no_write_zeroes: AtomicBool,
     zeroed: Mutex<zeroed::Store>,
     reflink: reflink::State,
+    reserve: reserve::Reserve,
     projects: projects::State,
     /// Noted sizes removed so far, see `size.rs`.
     settled: AtomicU64,

@@ -200,6 +200,22 @@ impl Coordinator {
         except: Option<NodeId>,
         keep_read: bool,
     ) -> Result<Guard, Errno> {
+        // This can take long, so it is done while others can still use the range.
+        self.sharing.before_change(&self.fs, file, range);
+        let guard = self.recall(file, range, except, keep_read).await?;
+        // Another copy may have begun meanwhile.
+        self.sharing.before_change(&self.fs, file, range);
+        Ok(guard)
+    }
+
+    /// As [`Coordinator::guard`], for a caller that changes no data and so need not wait for unfinished copies of the file.
+    pub(crate) async fn recall(
+        &self,
+        file: FileId,
+        range: ByteRange,
+        except: Option<NodeId>,
+        keep_read: bool,
+    ) -> Result<Guard, Errno> {
         let (guard, held) = {
             let core = &mut *self.core.lock();
             if core.stopped {
@@ -213,7 +229,6 @@ impl Coordinator {
         };
         held.await.map_err(|_| Errno::SHUTDOWN)?;
         self.block_idle(file, range, except.unwrap_or(NOBODY)).await;
-        self.sharing.before_change(&self.fs, file, range);
         Ok(guard)
     }
 

@@ -19,6 +19,11 @@ impl Coordinator {
                 .is_some_and(|state| state.opens > 0 || state.mapping > 0 || state.eof.is_some())
     }
 
+    /// True if the file must become an orphan when it loses its last name. The caller holds its lock.
+    pub(crate) fn needs_orphan(&self, file: FileId) -> bool {
+        self.in_use(file) || self.fs.freeing().is_slow(file)
+    }
+
     /// Holds a file open for a moment, if it is small and the volume has room ([`super::lingering`]).
     pub(crate) fn linger(&self, file: FileId, attr: &Attr) {
         if !self.fs.has_room() {
@@ -58,11 +63,38 @@ impl Coordinator {
             }
             needed
         };
-        if !needed {
+        if needed {
+            return;
+        }
+        let Ok(Some(size)) = self.fs.freeing().begin(file) else { return self.delete_orphan(file) };
+        drop((lock, guard));
+        // After another error, the kernel frees the rest.
+        if self.empty_orphan(file, size).await != Err(Errno::SHUTDOWN)
+            && let Ok(_guard) = self.guard(file, ByteRange::ALL, None, false).await
+        {
+            let _lock = self.exclusive(file).await;
             self.delete_orphan(file);
         }
-        drop(lock);
-        drop(guard);
+    }
+
+    /// Truncates a marked orphan by one window of extents at a time. Fails with ESHUTDOWN when the coordinator ends.
+    async fn empty_orphan(&self, file: FileId, size: u64) -> Result<(), Errno> {
+        let check = || if self.is_ending() { Err(Errno::SHUTDOWN) } else { Ok(()) };
+        let (mut starts, mut at) = (Vec::new(), 0);
+        while at < size {
+            check()?;
+            starts.push(at);
+            at =
+                self.sharing.in_turn(|| self.fs.reflinks().window(file, ByteRange::new(at, size))).await?.end;
+        }
+        for start in starts.into_iter().rev() {
+            self.maintenance_over().await;
+            check()?;
+            let _guard = self.guard(file, ByteRange::new(start, u64::MAX), None, false).await?;
+            let _lock = self.exclusive(file).await;
+            self.sharing.in_turn(|| self.fs.freeing().truncate(file, start)).await?;
+        }
+        Ok(())
     }
 
     fn delete_orphan(&self, file: FileId) {

@@ -57,7 +57,7 @@ impl Coordinator {
         if !needed {
             return Ok(None);
         }
-        let guard = self.guard(file, ByteRange::ALL, None, false).await?;
+        let guard = self.recall(file, ByteRange::ALL, None, false).await?;
         // Cut to its size later, the file would lose its capabilities by that.
         self.settle_locked(&self.exclusive(file).await, file)?;
         Ok(Some(guard))

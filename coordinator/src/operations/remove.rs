@@ -28,7 +28,7 @@ impl Coordinator {
                 self.linger(file, &attr);
             }
             let once = self.removing(call, parent, name, file);
-            if last && self.in_use(file) {
+            if last && self.needs_orphan(file) {
                 once.run_plain(|| self.fs.orphan_in(parent, name, file))?;
                 self.orphaned(file);
             } else {
@@ -123,8 +123,9 @@ impl Coordinator {
         if last {
             self.linger(file, target);
         }
-        let rename = || once.run_plain(|| self.fs.rename(from.0, from.1, to.0, to.1, 0));
-        if !last || !self.in_use(file) {
+        let rename =
+            || once.run_plain(|| self.fs.with_reserve(|| self.fs.rename(from.0, from.1, to.0, to.1, 0)));
+        if !last || !self.needs_orphan(file) {
             rename()?;
             self.died(file, last);
             return Ok(());

@@ -1,16 +1,16 @@
 //! Copies a tree of files as it is at one instant, into the workspace. Snapshots, clones and restores all begin with this.
 //!
-//! The instant is when the layouts of all files are back. A waiting write is not acknowledged, so the copies are consistent with
-//! each other as after a power cut. Only empty files are created while writers wait; see [`super::pending`] for the rest.
+//! Only an empty file is created while a file's writers wait ([`super::pause`]); see [`super::pending`] for the rest.
 
+use super::Result;
+use super::jobs::{Copied, Job};
+use super::pause::Pause;
 use super::pending::PendingCopy;
 use super::tree::{Entry, Tree};
-use super::workspace::{Place, Workspace};
-use super::{Catalog, Result};
+use super::workspace::Place;
 use crate::coordinator::Coordinator;
 use crate::hidden::{CAPABILITY, id_in};
-use crate::lending::layouts::{Guard, Shared};
-use csv_proto::{Attr, SetAttr};
+use csv_proto::SetAttr;
 use csv_types::snapshot::{Refusal, RefusalKind};
 use csv_types::{ByteRange, FileId};
 use rustix::fs::FileType;
@@ -19,8 +19,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often the tree is listed again because a directory was added before it could be locked.
-const TRIES_MAX: usize = 16;
+const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -32,34 +31,18 @@ pub(super) enum Purpose {
     Restore,
 }
 
-/// While this exists, the sources cannot change.
-pub(super) struct Pause {
-    _guards: Vec<Guard>,
-    _names: Vec<Shared>,
-    began: Instant,
-}
-
-impl Pause {
-    /// Lets writers continue, and returns how long they had to wait.
-    pub(super) fn end(self) -> Duration {
-        self.began.elapsed()
-    }
-}
-
-/// The copy of one entry of the tree.
-pub(super) struct Copied {
-    pub(super) file: FileId,
-    /// The source's attributes at the instant.
-    pub(super) attr: Attr,
-}
-
 pub(super) struct Capture<'a> {
     coordinator: &'a Coordinator,
+    job: &'a Job,
     purpose: Purpose,
-    pub(super) place: Place,
-    pub(super) tree: Tree,
+    place: &'a Place,
+    tree: &'a Tree,
     /// In the order of the tree's entries.
-    pub(super) copies: Vec<Copied>,
+    copies: Vec<Option<Copied>>,
+    /// For hard links.
+    by_source: HashMap<FileId, Copied>,
+    /// They are set last, so that no copy inherits one from its directory.
+    default_acls: Vec<(FileId, Vec<u8>)>,
     /// Each source counts as open, so that it outlives its name.
     pending: Vec<(FileId, Arc<PendingCopy>)>,
 }
@@ -71,59 +54,76 @@ impl Drop for Capture<'_> {
 }
 
 impl<'a> Capture<'a> {
-    /// Fixes the instant. The caller must end with [`Capture::discard`], also after it has published the copy.
-    pub(super) async fn begin(
+    pub(super) fn new(
         coordinator: &'a Coordinator,
+        job: &'a Job,
         purpose: Purpose,
-        root: FileId,
-        paths: &[String],
-    ) -> Result<(Capture<'a>, Pause)> {
-        let place = Workspace(coordinator).new_place()?;
-        let (tree, names) = list_locked(coordinator, root, paths).await?;
-        let mut capture =
-            Capture { coordinator, purpose, place, tree, copies: Vec::new(), pending: Vec::new() };
-        let began = Instant::now();
-        match capture.create_all().await {
-            Ok(guards) => Ok((capture, Pause { _guards: guards, _names: names, began })),
-            Err(error) => {
-                drop(names);
-                capture.discard().await;
-                Err(error)
-            }
+        place: &'a Place,
+        tree: &'a Tree,
+    ) -> Capture<'a> {
+        let (copies, by_source) = (vec![None; tree.entries.len()], HashMap::new());
+        Capture {
+            coordinator,
+            job,
+            purpose,
+            place,
+            tree,
+            copies,
+            by_source,
+            default_acls: Vec::new(),
+            pending: Vec::new(),
         }
     }
 
-    async fn create_all(&mut self) -> Result<Vec<Guard>> {
-        let coordinator = self.coordinator;
-        let mut guards = Vec::new();
-        for file in self.tree.all(FileType::RegularFile) {
-            guards.push(coordinator.guard(file, ByteRange::ALL, None, false).await?);
+    /// Returns the complete copy of each entry, and how long the urgent files were paused.
+    pub(super) async fn run(mut self, mut pause: Pause) -> Result<(Vec<Copied>, Duration)> {
+        let entries = &self.tree.entries;
+        for at in std::mem::take(&mut pause.urgent) {
+            self.create_with_parents(at, &mut pause)?;
         }
-        let mut linked: HashMap<FileId, FileId> = HashMap::new();
-        for entry in self.tree.entries.clone() {
-            let (dir, name) = match entry.parent {
-                Some(at) => (self.copies[at].file, entry.name.clone()),
-                None => (self.place.dir, self.place.name.clone()),
-            };
-            let copied = if let Some(&file) = linked.get(&entry.file) {
-                coordinator.fs.link(file, dir, &name)?;
-                Copied { file, attr: coordinator.fs.attr(entry.file)? }
+        let paused = pause.began.elapsed();
+        for at in (0..entries.len()).filter(|at| entries[*at].kind != FileType::RegularFile) {
+            self.create_with_parents(at, &mut pause)?;
+        }
+        pause.directories.clear();
+        (0..entries.len()).try_for_each(|at| self.create_with_parents(at, &mut pause))?;
+        self.clone_blocks().await?;
+        self.set_attributes().await?;
+        Ok((self.copies.iter().flatten().copied().collect(), paused))
+    }
+
+    fn step(&self, percent: u8) -> Result<()> {
+        check_serving(self.coordinator)?;
+        self.job.note_progress(Instant::now(), percent)
+    }
+
+    /// Creates the copies of an entry and its directories, unless they exist, and ends the entry's pause.
+    fn create_with_parents(&mut self, at: usize, pause: &mut Pause) -> Result<()> {
+        let (coordinator, entries, place) = (self.coordinator, &self.tree.entries, self.place);
+        let upwards = std::iter::successors(Some(at), |at| entries[*at].parent);
+        let missing: Vec<usize> = upwards.take_while(|at| self.copies[*at].is_none()).collect();
+        for at in missing.into_iter().rev() {
+            self.step(0)?;
+            let entry = &entries[at];
+            let parent = entry.parent.and_then(|parent| self.copies[parent]);
+            let (dir, name) = parent.map_or((place.dir, &place.name), |parent| (parent.file, &entry.name));
+            if let Some(copied) = self.by_source.get(&entry.file) {
+                coordinator.fs.link(copied.file, dir, name)?;
             } else {
-                self.create(&entry, dir, &name).await?
-            };
-            linked.insert(entry.file, copied.file);
-            self.copies.push(copied);
+                let held = pause.files.remove(&entry.file);
+                held.as_ref().map_or(Ok(()), |(lock, _)| coordinator.settle_locked(lock, entry.file))?;
+                let copied = self.create(entry, dir, name)?;
+                self.copy_xattrs(entry.file, copied.file)?;
+                self.by_source.insert(entry.file, copied);
+            }
+            self.copies[at] = self.by_source.get(&entry.file).copied();
         }
-        // Last, so that no copy inherits the default ACL of its directory.
-        linked.into_iter().try_for_each(|(source, copy)| self.copy_xattrs(source, copy))?;
-        Ok(guards)
+        Ok(())
     }
 
-    async fn create(&mut self, entry: &Entry, dir: FileId, name: &[u8]) -> Result<Copied, Errno> {
-        let (coordinator, fs) = (self.coordinator, &self.coordinator.fs);
+    fn create(&mut self, entry: &Entry, dir: FileId, name: &[u8]) -> Result<Copied, Errno> {
+        let fs = &self.coordinator.fs;
         let is_regular = entry.kind == FileType::RegularFile;
-        let lock = if is_regular { Some(coordinator.exclusive(entry.file).await) } else { None };
-        lock.as_ref().map_or(Ok(()), |lock| coordinator.settle_locked(lock, entry.file))?;
         let attr = fs.attr(entry.file)?;
         // A special file can get a project only from its directory.
         let inherited =
@@ -181,7 +181,7 @@ impl<'a> Capture<'a> {
     }
 
     /// File capabilities are left out: XFS removes them whenever the copy's blocks move.
-    fn copy_xattrs(&self, source: FileId, copy: FileId) -> Result<(), Errno> {
+    fn copy_xattrs(&mut self, source: FileId, copy: FileId) -> Result<(), Errno> {
         let fs = &self.coordinator.fs;
         for name in fs.listxattr(source, true)? {
             // XFS lists ACLs a second time under these names.
@@ -190,22 +190,38 @@ impl<'a> Capture<'a> {
             }
             match fs.getxattr(source, &name) {
                 Err(Errno::NODATA) => {}
+                value if name == DEFAULT_ACL => self.default_acls.push((copy, value?)),
                 value => fs.setxattr(copy, &name, &value?, 0, false)?,
             }
         }
         Ok(())
     }
 
-    /// Clones the blocks, and gives the copies the owners, modes and times of their sources. The pause must have ended.
-    pub(super) async fn complete(&mut self) -> Result<()> {
+    async fn clone_blocks(&mut self) -> Result<()> {
         let coordinator = self.coordinator;
+        let total: u128 = self.pending.iter().map(|(_, copy)| u128::from(copy.size)).sum();
+        let mut done = 0;
         for (_, copy) in &self.pending {
-            while copy.advance(&coordinator.fs, ByteRange::ALL)? {
-                check_serving(coordinator)?;
+            while let Some(end) =
+                coordinator.sharing.in_turn(|| copy.advance(&coordinator.fs, ByteRange::ALL)).await?
+            {
+                self.step(u8::try_from((done + u128::from(end)) * 100 / total).unwrap_or(100))?;
             }
+            done += u128::from(copy.size);
         }
         self.release_sources();
-        for (entry, Copied { file, attr }) in self.tree.entries.iter().zip(&self.copies) {
+        Ok(())
+    }
+
+    /// Gives the copies the default ACLs, owners, modes and times of their sources.
+    async fn set_attributes(&self) -> Result<()> {
+        let coordinator = self.coordinator;
+        for (dir, acl) in &self.default_acls {
+            coordinator.fs.setxattr(*dir, DEFAULT_ACL, acl, 0, false)?;
+        }
+        for (at, entry) in self.tree.entries.iter().enumerate() {
+            let Some(Copied { file, attr }) = &self.copies[at] else { continue };
+            self.step(100)?;
             // A writer that moves the copy puts its modification time back afterwards.
             let _lock = coordinator.exclusive(*file).await;
             self.restored_project(entry)
@@ -214,7 +230,7 @@ impl<'a> Capture<'a> {
             let (uid, gid, atime, mtime) = (Some(attr.uid), Some(attr.gid), attr.atime, attr.mtime);
             coordinator.fs.setattr(*file, &SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() })?;
         }
-        Ok(check_serving(coordinator)?)
+        Ok(())
     }
 
     fn release_sources(&mut self) {
@@ -225,43 +241,10 @@ impl<'a> Capture<'a> {
             self.coordinator.look_after(core, source);
         }
     }
-
-    /// Removes whatever of the copy is still in the workspace.
-    pub(super) async fn discard(mut self) {
-        self.release_sources();
-        Workspace(self.coordinator).discard(&self.place).await;
-    }
-}
-
-/// Lists the tree with all its directories locked, so that no name in it changes.
-async fn list_locked(
-    coordinator: &Coordinator,
-    root: FileId,
-    paths: &[String],
-) -> Result<(Tree, Vec<Shared>)> {
-    let list = || Tree::list(&coordinator.fs, root, paths, Catalog(coordinator).directory());
-    let mut dirs = list()?.all(FileType::Directory);
-    for _ in 0..TRIES_MAX {
-        let mut locks = Vec::new();
-        for dir in &dirs {
-            locks.push(coordinator.shared(*dir).await);
-        }
-        let tree = list()?;
-        let found = tree.all(FileType::Directory);
-        if found.is_subset(&dirs) {
-            return Ok((tree, locks));
-        }
-        dirs = found;
-    }
-    Err(RefusalKind::Interrupted.because("directories kept being created below the paths; try again").into())
 }
 
 pub(super) fn check_serving(coordinator: &Coordinator) -> Result<(), Refusal> {
-    if *coordinator.moved.borrow() || coordinator.core.lock().stopped {
-        Err(coordinator_changed())
-    } else {
-        Ok(())
-    }
+    if coordinator.is_ending() { Err(coordinator_changed()) } else { Ok(()) }
 }
 
 pub(super) fn coordinator_changed() -> Refusal {

@@ -109,7 +109,7 @@ impl Catalog<'_> {
     }
 
     /// The directory and record of the snapshot with this name. The record is `None` if it is damaged.
-    fn named(self, name: &str) -> Result<Option<(FileId, Option<Snapshot>)>> {
+    pub(super) fn named(self, name: &str) -> Result<Option<(FileId, Option<Snapshot>)>> {
         let Some(dir) = self.directory().filter(|_| csv_proto::component(name.as_bytes()).is_ok()) else {
             return Ok(None);
         };
@@ -135,11 +135,14 @@ impl Catalog<'_> {
             .ok_or_else(|| RefusalKind::NotFound.because(format!("snapshot {} does not exist", key.name)))?)
     }
 
-    fn names(self) -> Result<Vec<String>, Errno> {
+    pub(super) fn names(self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<String>, Errno> {
         let Some(dir) = self.directory() else { return Ok(Vec::new()) };
         let names = names_in(&self.0.fs, dir, usize::MAX)?;
-        let mut names: Vec<String> =
-            names.into_iter().filter_map(|name| String::from_utf8(name).ok()).collect();
+        let mut names: Vec<String> = names
+            .into_iter()
+            .filter_map(|name| String::from_utf8(name).ok())
+            .filter(|name| is_wanted(name))
+            .collect();
         names.sort();
         Ok(names)
     }
@@ -148,12 +151,11 @@ impl Catalog<'_> {
     pub(super) async fn check_new(self, snapshot: &Snapshot) -> Result<()> {
         let name = &snapshot.label.name;
         csv_types::snapshot::check_name(name).map_err(|why| RefusalKind::Invalid.because(why))?;
-        encode(snapshot)?;
-        let names = self.names()?;
-        if names.contains(name) {
+        encode(&Snapshot { files: u64::MAX, bytes: u64::MAX, pause_us: u64::MAX, ..snapshot.clone() })?;
+        if self.named(name)?.is_some() {
             return Err(name_taken(name).into());
         }
-        if names.len() >= SNAPSHOTS_MAX {
+        if snapshot_count(self.0) >= Some(SNAPSHOTS_MAX as u64) {
             let text = format!("the volume already has {SNAPSHOTS_MAX} snapshots; delete some");
             return Err(RefusalKind::Full.because(text).into());
         }
@@ -245,7 +247,9 @@ impl Catalog<'_> {
         {
             let _names = self.0.exclusive(dir).await;
             if is_meant()? {
-                self.0.fs.rename(dir, name.as_bytes(), place.dir, &place.name, 0)?;
+                self.0
+                    .fs
+                    .with_reserve(|| self.0.fs.rename(dir, name.as_bytes(), place.dir, &place.name, 0))?;
             }
         }
         self.commit(dir).await?;
@@ -253,17 +257,18 @@ impl Catalog<'_> {
         Ok(())
     }
 
-    pub(super) fn list(self, after: Option<&str>, with_usage: bool) -> Result<Reply> {
+    pub(super) fn list(self, after: Option<&str>, prefix: &str, with_usage: bool) -> Result<Reply> {
         let (began, is_supported) = (Instant::now(), self.0.fs.reflinks().is_enabled());
         let (mut snapshots, mut damaged, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for name in self.names()?.iter().filter(|name| Some(name.as_str()) > after) {
+        for name in &self.names(|name| Some(name) > after && name.starts_with(prefix))? {
             if !snapshots.is_empty() && (bytes > PAGE_BYTES || began.elapsed() > PAGE_TIME) {
                 return Ok(Reply::Page { is_supported, snapshots, damaged, has_more: true });
             }
             let Some((root, record)) = self.named(name)? else { continue };
             let Some(mut snapshot) = record else {
                 bytes += name.len();
-                damaged.push(name.clone());
+                // A page can only end with an intact snapshot. The rest is listed once these are deleted.
+                damaged.extend((bytes <= PAGE_BYTES + name.len()).then(|| name.clone()));
                 continue;
             };
             match with_usage.then(|| self.own_bytes(root)).transpose() {
@@ -298,8 +303,15 @@ impl Catalog<'_> {
     }
 
     fn own_bytes(self, root: FileId) -> Result<u64> {
-        let files = Tree::whole(&self.0.fs, root)?.all(FileType::RegularFile);
-        Ok(files.into_iter().map(|file| self.0.fs.reflinks().own_bytes(file)).sum::<Result<u64, Errno>>()?)
+        let mut sum = 0;
+        for file in Tree::whole(&self.0.fs, root)?.all(FileType::RegularFile) {
+            let mut at = 0;
+            while at < u64::MAX {
+                let (bytes, end) = self.0.fs.freeing().own_bytes(file, at)?;
+                (sum, at) = (sum + bytes, end);
+            }
+        }
+        Ok(sum)
     }
 }
 
@@ -313,7 +325,7 @@ pub fn snapshot_count(coordinator: &Coordinator) -> Option<u64> {
     }
 }
 
-pub(super) fn name_taken(name: &str) -> Refusal {
+fn name_taken(name: &str) -> Refusal {
     RefusalKind::Conflict
         .because(format!("snapshot {name} already exists; choose another name, or delete it"))
 }

@@ -14,15 +14,20 @@
 
 mod capture;
 mod catalog;
+mod compaction;
 mod compare;
+mod jobs;
+mod pause;
 mod pending;
 mod range_clone;
 mod requests;
 mod restore;
+mod runner;
 mod subvolumes;
 mod taking;
 mod tree;
 mod unshare;
+mod usage;
 mod workspace;
 
 pub(crate) use catalog::Catalog;
@@ -39,11 +44,14 @@ use csv_types::snapshot::Refusal;
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
 
+/// Concurrent steps of background work. More would take the threads and the journal from calls.
+const STEPS_MAX: usize = 4;
+
 /// The coordinator's state for snapshots and clones.
 pub(crate) struct Sharing {
     pending: pending::PendingCopies,
-    takings: taking::Takings,
-    moves: unshare::MoveQueues,
+    jobs: jobs::Jobs,
+    turns: std::sync::Arc<tokio::sync::Semaphore>,
     stuck_readers: unshare::StuckReaders,
     directory: catalog::Directory,
 }
@@ -53,11 +61,23 @@ impl Sharing {
         let directory = catalog::Directory::load(fs)?;
         Ok(Sharing {
             pending: pending::PendingCopies::default(),
-            takings: taking::Takings::default(),
-            moves: unshare::MoveQueues::default(),
+            jobs: jobs::Jobs::default(),
+            turns: tokio::sync::Semaphore::new(STEPS_MAX).into(),
             stuck_readers: unshare::StuckReaders::default(),
             directory,
         })
+    }
+
+    /// Runs one step of cloning or freeing a file. Steps start in the order of their arrival.
+    pub(crate) async fn in_turn<T>(&self, step: impl FnOnce() -> T) -> T {
+        let _turn = self.turns.acquire().await;
+        step()
+    }
+
+    /// Keeps all steps waiting, as a file of any size would.
+    #[cfg(test)]
+    pub(crate) fn suspend(&self) -> tokio::sync::OwnedSemaphorePermit {
+        self.turns.clone().try_acquire_many_owned(STEPS_MAX.try_into().unwrap()).unwrap()
     }
 
     /// Called for every guard: completes the unfinished copies of a range before it changes.

@@ -38,22 +38,22 @@ impl Ranges {
 pub(super) struct PendingCopy {
     source: FileId,
     target: FileId,
-    size: u64,
+    pub(super) size: u64,
     /// What is still to be cloned, or the error that has ended the copy.
     left: Mutex<Result<Ranges, Errno>>,
 }
 
 impl PendingCopy {
-    /// Clones one window of what is left in `range`. Returns false if nothing was left there.
-    pub(super) fn advance(&self, fs: &HiddenFs, range: ByteRange) -> Result<bool, Errno> {
+    /// Clones one window of what is left in `range`. Returns its end, or `None` if nothing was left there.
+    pub(super) fn advance(&self, fs: &HiddenFs, range: ByteRange) -> Result<Option<u64>, Errno> {
         let mut left = self.left.lock();
         let ranges = left.as_mut().map_err(|errno| *errno)?;
-        let Some(part) = ranges.within(range).next() else { return Ok(false) };
+        let Some(part) = ranges.within(range).next() else { return Ok(None) };
         let cloned = fs.reflinks().window(self.source, part).and_then(|window| {
             let inside = window.intersect(&ByteRange::new(0, self.size));
             fs.reflinks().clone_range(self.source, inside, self.target, inside.start)?;
             ranges.remove(window);
-            Ok(true)
+            Ok(Some(inside.end))
         });
         if let Err(errno) = cloned {
             *left = Err(errno);
@@ -106,7 +106,7 @@ impl PendingCopies {
     /// Clones `range` for every copy that needs it. An error fails that copy and not the writer.
     pub(super) fn complete(&self, fs: &HiddenFs, source: FileId, range: ByteRange) {
         for copy in self.of(source) {
-            while copy.advance(fs, range.align_out(UNIT_BYTES)) == Ok(true) {}
+            while let Ok(Some(_)) = copy.advance(fs, range.align_out(UNIT_BYTES)) {}
         }
     }
 }

@@ -1,16 +1,16 @@
 //! Decodes a request about snapshots or clones, runs it, and encodes the reply.
 
-use super::restore::Mode;
-use super::{Catalog, Error, Result, Subvolumes, compare, restore, taking};
+use super::runner::Caller;
+use super::{Catalog, Error, Result, Subvolumes, compaction, compare, restore, taking, usage};
 use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
 use csv_proto::{Data, SnapshotCall, reply};
-use csv_types::snapshot::{RefusalKind, Reply, Request};
+use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request};
 use rustix::io::Errno;
 
 pub(crate) async fn serve(coordinator: &Coordinator, call: &Call, op: SnapshotCall) -> Result<Done, Fail> {
-    let request = serde_json::from_slice(&op.request_json).map_err(|_| Errno::NOSYS)?;
-    let reply = match run(coordinator, call, request).await {
+    let Envelope { request, job } = serde_json::from_slice(&op.request_json).map_err(|_| Errno::NOSYS)?;
+    let reply = match run(Caller { coordinator, call, job }, request).await {
         Ok(reply) => reply,
         Err(Error::Refused(refusal)) => Reply::Refused(refusal),
         Err(Error::Failed(fail)) if fail.errno == Errno::NOSPC => Reply::Refused(
@@ -26,11 +26,17 @@ pub(crate) async fn serve(coordinator: &Coordinator, call: &Call, op: SnapshotCa
     Ok(reply::Body::Data(Data { data }).into())
 }
 
-async fn run(coordinator: &Coordinator, call: &Call, request: Request) -> Result<Reply> {
+async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
+    let Caller { coordinator, call, .. } = caller;
     let catalog = Catalog(coordinator);
     if !coordinator.fs.reflinks().is_enabled() && !matches!(request, Request::List { .. }) {
-        let lacking =
-            if matches!(request, Request::Subvolumes { .. }) { "have subvolumes" } else { "share blocks" };
+        let lacking = if matches!(request, Request::Subvolumes { .. }) {
+            "have subvolumes"
+        } else if matches!(request, Request::Compact(_)) {
+            "compact files"
+        } else {
+            "share blocks"
+        };
         let text = format!(
             "volume {} cannot {lacking}, because it is ext4 or an XFS of an earlier release. Create a new volume, \
              which uses XFS with reflink, and move the files there",
@@ -40,21 +46,21 @@ async fn run(coordinator: &Coordinator, call: &Call, request: Request) -> Result
     }
     match request {
         Request::Subvolumes { request } => return Subvolumes(coordinator).serve(request).await,
+        Request::Compact(step) => return compaction::run(coordinator, &step).await.map(Reply::Compacted),
         _ if call.applied.is_some() => {}
         Request::Begin { label, from, hold } => taking::begin(coordinator, *label, from, hold).await?,
         Request::Release(key) => taking::release(coordinator, &key).await?,
         Request::Hold { key, is_held } => catalog.hold(&key, is_held).await?,
-        Request::Delete(key) => catalog.delete(&key).await?,
+        Request::Delete(key) => taking::delete(coordinator, &key).await?,
         Request::DeleteDamaged { name } => catalog.delete_damaged(&name).await?,
-        Request::Restore { key, paths } => {
-            restore::restore(coordinator, call, &key, &paths, Mode::Apply).await?
+        Request::Restore { key, paths } => return restore::restore(caller, key, paths).await,
+        Request::CheckRestore { key, paths } => drop(restore::plan_restore(caller, key, paths).await?),
+        Request::Clone { source, target } => return restore::clone(caller, &source, &target).await,
+        Request::Finish(key) => return taking::finish(caller, &key).await,
+        Request::List { after, with_usage, prefix } => {
+            return catalog.list(after.as_deref(), &prefix, with_usage);
         }
-        Request::CheckRestore { key, paths } => {
-            restore::restore(coordinator, call, &key, &paths, Mode::Check).await?
-        }
-        Request::Clone { source, target } => restore::clone(coordinator, call, &source, &target).await?,
-        Request::Finish(key) => return Ok(Reply::Taken(Box::new(taking::finish(coordinator, &key).await?))),
-        Request::List { after, with_usage } => return catalog.list(after.as_deref(), with_usage),
+        Request::Usage(from) => return usage::measure(coordinator, &from),
         Request::Files { key, skip } => return catalog.files(&key, skip),
         Request::Compare { old, new, offset } => {
             return compare::compare(coordinator, old.as_deref(), &new, offset).await;

@@ -2,29 +2,53 @@
 //!
 //! The copies are complete before the first rename, so each path has either its old or its new contents after a crash.
 
-use super::capture::{Capture, Purpose, check_serving};
-use super::tree::{components, resolve};
+use super::capture::Purpose;
+use super::jobs::{Captured, Copied};
+use super::runner::{Caller, Plan};
+use super::tree::{Tree, components, resolve};
 use super::{Catalog, Result};
-use crate::calls::Call;
 use crate::coordinator::Coordinator;
 use crate::hidden::{Slot, State, id_in};
 use crate::lending::block_io::NOBODY;
 use crate::lending::metadata_leases::Change;
 use crate::operations::once::Once;
-use csv_types::snapshot::{Key, Refusal, RefusalKind};
+use csv_types::snapshot::{Key, Refusal, RefusalKind, Reply};
 use csv_types::{ByteRange, FileId};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The close of a process that has just exited may still be on its way.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 const CLOSE_POLL: Duration = Duration::from_millis(20);
 
-pub(super) async fn clone(coordinator: &Coordinator, call: &Call, source: &str, target: &str) -> Result<()> {
+pub(super) async fn clone(caller: Caller<'_>, source: &str, target: &str) -> Result<Reply> {
+    let job = caller.join(async { plan_clone(caller.coordinator, source.to_owned(), target) }).await?;
+    caller.poll(&job, |captured| publish_clone(caller, target, captured)).await
+}
+
+fn plan_clone(coordinator: &Coordinator, source: String, target: &str) -> Result<Plan> {
     let fs = &coordinator.fs;
-    let root = resolve(fs, fs.root(), &components(source)?, source)?;
+    let root = resolve(fs, fs.root(), &components(&source)?, &source)?;
+    let purpose = Purpose::Clone(fs.projects().of(free_name(coordinator, target)?.0)?.unwrap_or(0));
+    let confirm = Box::new(move |Coordinator { fs, .. }: &Coordinator| {
+        check_same(resolve(fs, fs.root(), &components(&source)?, &source)?, root, &source)
+    });
+    Ok(Plan { purpose, root, paths: vec![String::new()], hold: false, confirm })
+}
+
+fn check_same(found: FileId, expected: FileId, name: &str) -> Result<()> {
+    if found == expected {
+        return Ok(());
+    }
+    Err(RefusalKind::Interrupted.because(format!("{name:?} was replaced meanwhile; try again")).into())
+}
+
+/// The directory and name of a path that can be created.
+fn free_name<'a>(coordinator: &Coordinator, target: &'a str) -> Result<(FileId, &'a [u8])> {
+    let fs = &coordinator.fs;
     let names = components(target)?;
     let exists = || RefusalKind::Conflict.because(format!("{target:?} already exists; choose another name"));
     let (name, parents) = names.split_last().ok_or_else(exists)?;
@@ -44,72 +68,50 @@ pub(super) async fn clone(coordinator: &Coordinator, call: &Call, source: &str, 
     if coordinator.existing(dir, name)?.is_some() {
         return Err(exists().into());
     }
-    let purpose = Purpose::Clone(fs.projects().of(dir)?.unwrap_or(0));
-    let (mut capture, pause) = Capture::begin(coordinator, purpose, root, &[String::new()]).await?;
-    drop(pause);
-    let outcome = async {
-        // The source may be part of a snapshot whose deletion began before the listing ended.
-        if resolve(fs, fs.root(), &components(source)?, source)? != root {
-            return Err(RefusalKind::Interrupted
-                .because(format!("{source:?} was replaced meanwhile; try again"))
-                .into());
-        }
-        capture.complete().await?;
-        let (_names, place) = (coordinator.exclusive(dir).await, &capture.place);
-        check_wanted(coordinator, call)?;
-        if coordinator.existing(dir, name)?.is_some() {
-            return Err(exists().into());
-        }
-        let once = Once::new(coordinator, call, Some(State::ChangingName(Slot::new(dir, name, 0))));
-        once.run_plain(|| fs.rename(place.dir, &place.name, dir, name, libc::RENAME_NOREPLACE))?;
-        Ok(fs.commit()?)
-    }
-    .await;
-    capture.discard().await;
-    coordinator.changed(NOBODY, &[Change::directory(dir)]).await;
-    outcome
+    Ok((dir, name))
 }
 
-/// A caller that has timed out must not see the change happen later.
-fn check_wanted(coordinator: &Coordinator, call: &Call) -> Result<()> {
-    check_serving(coordinator)?;
-    if coordinator.core.lock().is_withdrawn(call.at) { Err(Errno::INTR.into()) } else { Ok(()) }
+async fn publish_clone(caller: Caller<'_>, target: &str, captured: Arc<Captured>) -> Result<()> {
+    let (coordinator, fs, place) = (caller.coordinator, &caller.coordinator.fs, &captured.place);
+    let (dir, name) = free_name(coordinator, target)?;
+    let names = coordinator.exclusive(dir).await;
+    caller.check_wanted()?;
+    check_same(free_name(coordinator, target)?.0, dir, target)?;
+    let once = Once::new(coordinator, caller.call, Some(State::ChangingName(Slot::new(dir, name, 0))));
+    once.run_plain(|| fs.rename(place.dir, &place.name, dir, name, libc::RENAME_NOREPLACE))?;
+    let committed = fs.commit();
+    drop(names);
+    coordinator.changed(NOBODY, &[Change::directory(dir)]).await;
+    Ok(committed?)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
+enum Mode {
     /// Stops before the first change.
     Check,
     Apply,
 }
 
-pub(super) async fn restore(
-    coordinator: &Coordinator,
-    call: &Call,
-    key: &Key,
-    paths: &[String],
-    mode: Mode,
-) -> Result<()> {
-    let (root, _) = Catalog(coordinator).need(key)?;
-    let everything = [String::new()];
-    let paths = if paths.is_empty() { &everything } else { paths };
-    let (mut capture, pause) = Capture::begin(coordinator, Purpose::Restore, root, paths).await?;
-    drop(pause);
-    let outcome = async {
-        // A deletion withdraws the snapshot before it removes any file, so the listing was complete if it still exists.
-        if Catalog(coordinator).need(key)?.0 != root {
-            return Err(RefusalKind::Interrupted
-                .because("the snapshot was replaced meanwhile; try again")
-                .into());
-        }
-        if mode == Mode::Apply {
-            capture.complete().await?;
-        }
-        Merge { coordinator, call, capture: &capture }.run(mode).await
-    }
-    .await;
-    capture.discard().await;
-    outcome
+/// Fails if the restore would be refused now, so that the user does not learn that only after the cloning.
+pub(super) async fn plan_restore(caller: Caller<'_>, key: Key, paths: Vec<String>) -> Result<Plan> {
+    let coordinator = caller.coordinator;
+    let (root, _) = Catalog(coordinator).need(&key)?;
+    let paths = if paths.is_empty() { vec![String::new()] } else { paths };
+    let tree = Tree::list(&coordinator.fs, root, &paths, None)?;
+    Merge { coordinator, caller, tree: &tree, copies: &[] }.run(Mode::Check).await?;
+    let confirm = Box::new(move |coordinator: &Coordinator| {
+        check_same(Catalog(coordinator).need(&key)?.0, root, &key.name)
+    });
+    Ok(Plan { purpose: Purpose::Restore, root, paths, hold: false, confirm })
+}
+
+pub(super) async fn restore(caller: Caller<'_>, key: Key, paths: Vec<String>) -> Result<Reply> {
+    let job = caller.join(plan_restore(caller, key, paths)).await?;
+    let publish = |captured: Arc<Captured>| async move {
+        let Captured { tree, copies, .. } = &*captured;
+        Merge { coordinator: caller.coordinator, caller, tree, copies }.run(Mode::Apply).await
+    };
+    caller.poll(&job, publish).await
 }
 
 /// One rename of a restore.
@@ -130,8 +132,10 @@ impl Move {
 /// Merges a captured tree into the volume. Existing directories keep their attributes and their other entries.
 struct Merge<'a> {
     coordinator: &'a Coordinator,
-    call: &'a Call,
-    capture: &'a Capture<'a>,
+    caller: Caller<'a>,
+    tree: &'a Tree,
+    /// Empty in [`Mode::Check`].
+    copies: &'a [Copied],
 }
 
 impl Merge<'_> {
@@ -153,7 +157,7 @@ impl Merge<'_> {
     }
 
     fn plan(&self) -> Result<Vec<Move>> {
-        let tree = &self.capture.tree;
+        let tree = self.tree;
         // For each entry, the existing directory that it stands for.
         let mut dirs = vec![Some(self.coordinator.fs.root())];
         let mut moves = Vec::new();
@@ -188,7 +192,7 @@ impl Merge<'_> {
         let core = self.coordinator.core.lock();
         let is_open = |file| core.files.get(&file).is_some_and(|state| state.opens > 0);
         let open = moves.iter().find(|step| step.replaced_file().is_some_and(is_open))?;
-        let path = self.capture.tree.path(open.entry);
+        let path = self.tree.path(open.entry);
         Some(
             RefusalKind::Conflict
                 .because(format!("{path:?} is open; stop the VM or program that uses it, and try again")),
@@ -205,7 +209,7 @@ impl Merge<'_> {
             locks.push(coordinator.exclusive(*dir).await);
         }
         for file in &files {
-            guards.push(coordinator.guard(*file, ByteRange::ALL, None, false).await?);
+            guards.push(coordinator.recall(*file, ByteRange::ALL, None, false).await?);
         }
         for file in &files {
             locks.push(coordinator.exclusive(*file).await);
@@ -213,10 +217,10 @@ impl Merge<'_> {
         if self.plan()? != moves || self.first_open(moves).is_some() {
             return Ok(false);
         }
-        check_wanted(coordinator, self.call)?;
+        self.caller.check_wanted()?;
         moves.iter().try_for_each(|step| self.inherit_snapshots(*step))?;
         // A second run could replace data that was written after the first.
-        let once = Once::new(coordinator, self.call, Some(State::UNKNOWN));
+        let once = Once::new(coordinator, self.caller.call, Some(State::UNKNOWN));
         let mut done = 0;
         let renamed =
             once.run_plain(|| moves.iter().try_for_each(|step| self.rename(*step).map(|()| done += 1)));
@@ -236,7 +240,7 @@ impl Merge<'_> {
 
     /// The restored file may share blocks with any snapshot of the file that it replaces.
     fn inherit_snapshots(&self, step: Move) -> Result<(), Errno> {
-        let (reflinks, copy) = (self.coordinator.fs.reflinks(), self.capture.copies[step.entry].file);
+        let (reflinks, copy) = (self.coordinator.fs.reflinks(), self.copies[step.entry].file);
         let Some(replaced) = step.replaced_file() else { return Ok(()) };
         self.coordinator.fs.leave_log(replaced)?;
         match (reflinks.history(replaced)?, reflinks.history(copy)?) {
@@ -248,9 +252,16 @@ impl Merge<'_> {
     }
 
     fn rename(&self, step: Move) -> Result<(), Errno> {
-        let (fs, entry) = (&self.coordinator.fs, &self.capture.tree.entries[step.entry]);
-        let from = self.capture.copies[entry.parent.unwrap_or(0)].file;
-        fs.rename(from, &entry.name, step.dir, &entry.name, 0)?;
+        let (fs, entry) = (&self.coordinator.fs, &self.tree.entries[step.entry]);
+        let from = self.copies[entry.parent.unwrap_or(0)].file;
+        let is_slow_to_free =
+            |file| fs.attr(file).is_ok_and(|attr| attr.nlink == 1) && fs.freeing().is_slow(file);
+        // If the rename fails, only the orphan name is removed later.
+        let orphan =
+            step.replaced_file().filter(|file| is_slow_to_free(*file) && fs.orphan_keep(*file).is_ok());
+        let renamed = fs.rename(from, &entry.name, step.dir, &entry.name, 0);
+        orphan.into_iter().for_each(|file| self.coordinator.orphaned(file));
+        renamed?;
         let has_no_name = |file: &FileId| !fs.attr(*file).is_ok_and(|attr| attr.nlink > 0);
         step.replaced_file().filter(has_no_name).into_iter().for_each(|file| fs.forget(file));
         Ok(())

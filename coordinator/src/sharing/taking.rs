@@ -1,91 +1,25 @@
-//! Takes a snapshot in a task of its own, which the three requests of [`csv_types::snapshot`] start, release and wait for.
+//! Takes a snapshot, which the three requests of [`csv_types::snapshot`] start, release and publish.
 //!
-//! ```text
-//! Pausing ──> Paused ──(Release, or no hold)──> Cloning ──> Ended
-//!    └───────────┴──(error, handover, hold expired)──┴────────┘
-//! ```
-//!
-//! The state is lost with the coordinator. The next one knows the snapshot only if it was published, and then by its ID.
+//! The next coordinator knows the snapshot only if it was published, and then by its ID.
 
-use super::capture::{Capture, Pause, Purpose, coordinator_changed};
-use super::catalog::name_taken;
+use super::capture::{Purpose, coordinator_changed};
+use super::jobs::{Captured, Job, Stage};
+use super::runner::{Caller, Plan};
 use super::tree::{components, resolve};
-use super::{Catalog, Error, Result};
-use crate::calls::Fail;
+use super::{Catalog, Result};
 use crate::coordinator::Coordinator;
 use crate::hidden::HiddenFs;
 use csv_types::FileId;
-use csv_types::snapshot::{Key, Label, Refusal, RefusalKind, Snapshot};
-use parking_lot::Mutex;
+use csv_types::snapshot::{Key, Label, RefusalKind, Reply, Snapshot};
 use rustix::fs::FileType;
-use rustix::io::Errno;
-use std::collections::VecDeque;
-use std::time::Duration;
-use tokio::sync::watch;
+use std::sync::Arc;
 
-const HOLD_LIMIT: Duration = Duration::from_secs(10);
-/// Of snapshots that are being taken, and of those whose outcome is remembered.
-const TAKINGS_MAX: usize = 256;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Stage {
-    Pausing,
-    Paused,
-    Cloning,
-    Ended(Result<(), Cause>),
-}
-
-/// An [`Error`] that several requests can return.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Cause {
-    Refused(Refusal),
-    Failed(Errno),
-}
-
-impl From<Cause> for Error {
-    fn from(cause: Cause) -> Error {
-        match cause {
-            Cause::Refused(refusal) => Error::Refused(refusal),
-            Cause::Failed(errno) => errno.into(),
-        }
-    }
-}
-
-#[derive(Default)]
-pub(super) struct Takings(Mutex<VecDeque<(Key, watch::Sender<Stage>)>>);
-
-impl Takings {
-    fn add(&self, key: Key) -> Result<watch::Sender<Stage>, Refusal> {
-        let all = &mut *self.0.lock();
-        let has_ended = |stage: &watch::Sender<Stage>| matches!(*stage.borrow(), Stage::Ended(_));
-        all.retain(|(other, stage)| other.name != key.name || !has_ended(stage));
-        if all.iter().any(|(other, _)| other.name == key.name) {
-            return Err(name_taken(&key.name));
-        }
-        if all.len() >= TAKINGS_MAX {
-            let oldest = all.iter().position(|(_, stage)| has_ended(stage));
-            all.remove(
-                oldest
-                    .ok_or_else(|| RefusalKind::Interrupted.because("too many snapshots are being taken"))?,
-            );
-        }
-        let stage = watch::Sender::new(Stage::Pausing);
-        all.push_back((key, stage.clone()));
-        Ok(stage)
-    }
-
-    fn get(&self, key: &Key) -> Option<watch::Sender<Stage>> {
-        self.0.lock().iter().find(|(other, _)| other == key).map(|(_, stage)| stage.clone())
-    }
-}
-
-/// Waits for a stage that `is_reached` accepts, and returns the error if the snapshot has failed.
-async fn wait(stage: &watch::Sender<Stage>, is_reached: impl Fn(&Stage) -> bool) -> Result<()> {
-    let reached = stage.subscribe().wait_for(|stage| is_reached(stage)).await.map(|stage| stage.clone());
-    match reached.map_err(|_| coordinator_changed())? {
-        Stage::Ended(outcome) => Ok(outcome?),
-        Stage::Pausing | Stage::Paused | Stage::Cloning => Ok(()),
-    }
+fn job_of(coordinator: &Coordinator, key: &Key) -> Option<Arc<Job>> {
+    coordinator
+        .sharing
+        .jobs
+        .get(key.id)
+        .filter(|job| job.label.as_ref().is_some_and(|label| label.name == key.name))
 }
 
 /// Returns when the instant is fixed.
@@ -107,10 +41,10 @@ pub(super) async fn begin(
     };
     check_sources(coordinator, root, &paths)?;
     catalog.check_new(&snapshot).await?;
-    let stage = coordinator.sharing.takings.add(snapshot.label.key())?;
-    let job = Job { snapshot, root, paths, hold, stage: stage.clone() };
-    coordinator.spawn(|coordinator| async move { job.run(&coordinator).await });
-    wait(&stage, |stage| *stage != Stage::Pausing).await
+    let job = coordinator.sharing.jobs.add(snapshot.label.id, Some(snapshot.label))?;
+    let plan = Plan { purpose: Purpose::Snapshot, root, paths, hold, confirm: Box::new(|_| Ok(())) };
+    plan.start(coordinator, Arc::clone(&job));
+    job.wait(|stage| !matches!(stage, Stage::Pausing)).await.map(drop)
 }
 
 /// Resolves the directory of a received snapshot. Its top directory must be private to root, because a user who may rename
@@ -143,89 +77,40 @@ fn check_sources(coordinator: &Coordinator, root: FileId, paths: &[String]) -> R
 
 /// Succeeds only if writes have been paused ever since `begin` returned.
 pub(super) async fn release(coordinator: &Coordinator, key: &Key) -> Result<()> {
-    let Some(stage) = coordinator.sharing.takings.get(key) else { return Err(coordinator_changed().into()) };
-    stage.send_if_modified(|stage| advance(stage, &Stage::Paused, Stage::Cloning));
-    wait(&stage, |_| true).await
+    let job = job_of(coordinator, key).ok_or_else(coordinator_changed)?;
+    job.switch(|stage| matches!(stage, Stage::Paused), Stage::Cloning);
+    job.wait(|_| true).await.map(drop)
 }
 
-fn advance(stage: &mut Stage, from: &Stage, to: Stage) -> bool {
-    let is_at = stage == from;
-    if is_at {
-        *stage = to;
-    }
-    is_at
+pub(super) async fn finish(caller: Caller<'_>, key: &Key) -> Result<Reply> {
+    let catalog = Catalog(caller.coordinator);
+    let Some(job) = job_of(caller.coordinator, key) else {
+        return Ok(Reply::Taken(Box::new(catalog.find(key)?.ok_or_else(coordinator_changed)?.1)));
+    };
+    let reply = caller
+        .poll(&job, |captured| publish(caller, job.label.clone().unwrap_or_default(), captured))
+        .await?;
+    Ok(if reply == Reply::Done { Reply::Taken(Box::new(catalog.need(key)?.1)) } else { reply })
 }
 
-pub(super) async fn finish(coordinator: &Coordinator, key: &Key) -> Result<Snapshot> {
-    if let Some(stage) = coordinator.sharing.takings.get(key) {
-        wait(&stage, |stage| matches!(stage, Stage::Ended(_))).await?;
-        return Ok(Catalog(coordinator).need(key)?.1);
+async fn publish(caller: Caller<'_>, label: Label, captured: Arc<Captured>) -> Result<()> {
+    let pause_us = u64::try_from(captured.pause.as_micros()).unwrap_or(u64::MAX);
+    let mut snapshot = Snapshot { label, pause_us, ..Snapshot::default() };
+    for copy in
+        captured.copies.iter().filter(|copy| FileType::from_raw_mode(copy.attr.mode) == FileType::RegularFile)
+    {
+        snapshot.files += 1;
+        snapshot.bytes = snapshot.bytes.saturating_add(copy.attr.size);
     }
-    Ok(Catalog(coordinator).find(key)?.ok_or_else(coordinator_changed)?.1)
+    caller.check_wanted()?;
+    Catalog(caller.coordinator).publish(&captured.place, captured.copies[0].file, &snapshot).await
 }
 
-struct Job {
-    snapshot: Snapshot,
-    root: FileId,
-    paths: Vec<String>,
-    hold: bool,
-    stage: watch::Sender<Stage>,
-}
-
-impl Job {
-    async fn run(mut self, coordinator: &Coordinator) {
-        let outcome = match Capture::begin(coordinator, Purpose::Snapshot, self.root, &self.paths).await {
-            Ok((mut capture, pause)) => {
-                let outcome = self.complete(coordinator, &mut capture, pause).await;
-                capture.discard().await;
-                outcome
-            }
-            Err(error) => Err(error),
-        };
-        self.stage.send_replace(Stage::Ended(outcome.map_err(|error| match error {
-            Error::Refused(refusal) => Cause::Refused(refusal),
-            Error::Failed(Fail { errno, .. }) => Cause::Failed(errno),
-        })));
+/// Deletes a snapshot, also one that is still being taken.
+pub(super) async fn delete(coordinator: &Coordinator, key: &Key) -> Result<()> {
+    if let Some(job) = job_of(coordinator, key) {
+        job.fail(RefusalKind::NotFound.because(format!("snapshot {} was deleted", key.name)));
+        let _published_or_not = job.wait(|_| false).await;
     }
-
-    async fn complete(
-        &mut self,
-        coordinator: &Coordinator,
-        capture: &mut Capture<'_>,
-        pause: Pause,
-    ) -> Result<()> {
-        self.stage.send_replace(if self.hold { Stage::Paused } else { Stage::Cloning });
-        self.released(coordinator).await?;
-        self.snapshot.pause_us = u64::try_from(pause.end().as_micros()).unwrap_or(u64::MAX);
-        capture.complete().await?;
-        for copy in capture
-            .copies
-            .iter()
-            .filter(|copy| FileType::from_raw_mode(copy.attr.mode) == FileType::RegularFile)
-        {
-            self.snapshot.files += 1;
-            self.snapshot.bytes = self.snapshot.bytes.saturating_add(copy.attr.size);
-        }
-        Catalog(coordinator).publish(&capture.place, capture.copies[0].file, &self.snapshot).await
-    }
-
-    async fn released(&self, coordinator: &Coordinator) -> Result<(), Refusal> {
-        let (mut stage, mut moved) = (self.stage.subscribe(), coordinator.moved.subscribe());
-        let is_over = async {
-            tokio::select! {
-                _ = stage.wait_for(|stage| *stage != Stage::Paused) => {}
-                _ = moved.wait_for(|moved| *moved) => {}
-            }
-        };
-        coordinator.pool.timeout(HOLD_LIMIT, is_over).await;
-        let expired = RefusalKind::Interrupted
-            .because("another volume of the snapshot did not pause in time; try again");
-        // One step decides between this and a late release.
-        let ended = Stage::Ended(Err(Cause::Refused(expired.clone())));
-        if self.stage.send_if_modified(|stage| advance(stage, &Stage::Paused, ended)) {
-            Err(expired)
-        } else {
-            Ok(())
-        }
-    }
+    Catalog(coordinator).delete(key).await
 }

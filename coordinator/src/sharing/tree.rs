@@ -60,6 +60,8 @@ pub(super) struct Entry {
     pub(super) name: Vec<u8>,
     pub(super) file: FileId,
     pub(super) kind: FileType,
+    /// When it was listed.
+    pub(super) size: u64,
 }
 
 /// Selected files and the directories that lead to them. The root is first, and a directory precedes its entries.
@@ -77,8 +79,9 @@ impl Tree {
         paths: &[String],
         skipped: Option<FileId>,
     ) -> Result<Tree> {
-        let kind = FileType::from_raw_mode(fs.attr(root)?.mode);
-        let root = Entry { parent: None, name: Vec::new(), file: root, kind };
+        let Attr { mode, size, .. } = fs.attr(root)?;
+        let root =
+            Entry { parent: None, name: Vec::new(), file: root, kind: FileType::from_raw_mode(mode), size };
         let mut tree = Tree { entries: vec![root], by_name: HashMap::new() };
         let mut unlisted = Vec::new();
         for path in paths {
@@ -123,7 +126,7 @@ impl Tree {
         }
         let (file, kind) = (id_in(attr.file)?, FileType::from_raw_mode(attr.mode));
         self.by_name.insert((parent, name.to_vec()), self.entries.len());
-        self.entries.push(Entry { parent: Some(parent), name: name.to_vec(), file, kind });
+        self.entries.push(Entry { parent: Some(parent), name: name.to_vec(), file, kind, size: attr.size });
         Ok(self.entries.len() - 1)
     }
 

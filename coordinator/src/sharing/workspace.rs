@@ -103,7 +103,7 @@ impl Workspace<'_> {
     async fn remove_file(self, dir: FileId, name: &[u8], file: FileId) -> Result<(), Errno> {
         let Workspace(coordinator) = self;
         let _lock = coordinator.exclusive(file).await;
-        if coordinator.fs.attr(file)?.nlink <= 1 && coordinator.in_use(file) {
+        if coordinator.fs.attr(file)?.nlink <= 1 && coordinator.needs_orphan(file) {
             coordinator.fs.orphan_in(dir, name, file)?;
             coordinator.orphaned(file);
         } else {

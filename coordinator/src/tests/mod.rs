@@ -2,6 +2,9 @@
 
 mod aged;
 mod attributes;
+mod compaction;
+mod first_writes;
+mod full_volume;
 mod grace;
 mod grants;
 mod handover;
@@ -13,6 +16,7 @@ mod resent;
 pub(crate) mod rig;
 mod sessions;
 mod sharing;
+mod snapshot_limits;
 mod snapshots;
 mod stress;
 mod subvolumes;

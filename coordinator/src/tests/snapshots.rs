@@ -7,7 +7,8 @@ use csv_proto::{Access, Call, Link, MkDir, Open, Rename, RmDir, SetAttr, SetXatt
 use csv_types::snapshot::{Change, RefusalKind, Reply, Request, Snapshot};
 
 fn list(node: &Node) -> Vec<Snapshot> {
-    let Ok(Reply::Page { snapshots, .. }) = ask(node, &Request::List { after: None, with_usage: true })
+    let Ok(Reply::Page { snapshots, .. }) =
+        ask(node, &Request::List { after: None, with_usage: true, prefix: String::new() })
     else {
         panic!()
     };
@@ -234,7 +235,7 @@ fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
         for (name, record) in [("b", b"{\"vers".to_vec()), ("c", Vec::new()), ("d", foreign)] {
             reflinks.set_snapshot_record(at(rig, &format!(".snapshots/{name}")), &record).unwrap();
         }
-        let page = ask(&b, &Request::List { after: None, with_usage: true });
+        let page = ask(&b, &Request::List { after: None, with_usage: true, prefix: String::new() });
         let Ok(Reply::Page { snapshots, damaged, .. }) = page else { panic!("{page:?}") };
         assert_eq!(snapshots.iter().map(|snapshot| &snapshot.label.name).collect::<Vec<_>>(), ["a", "e"]);
         assert_eq!(damaged, ["b", "c", "d"]);

@@ -1,14 +1,14 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{
-    access, balance, balancers, cluster, control, disk_imports, disk_moves, disks, files, groups, growth,
-    level, libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources, schedules,
-    snapshots, subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
+    access, balance, balancers, cluster, control, disk_compactions, disk_imports, disk_moves, disks, files,
+    groups, growth, level, libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources,
+    schedules, snapshots, subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
-    DiffQuery, DirectoryQuery, EventFilter, FileQuery, Precondition, ResourceFilter, Role, SnapshotFilter,
-    SnapshotQuery, UploadQuery,
+    DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery, Precondition, ResourceFilter, Role,
+    SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery,
 };
 use serde_json::Value;
 
@@ -252,6 +252,11 @@ fn of_snapshots(router: &mut Router) {
     );
     let diff = administer("GET /v1/snapshots/{name}/diff", "List what has changed since another snapshot.");
     router.list(Route { query: query::<DiffQuery>, ..diff }, snapshots::diff);
+    let changes = administer("GET /v1/snapshots/{name}/changes", "Get one page of a diff of any size.");
+    router.one(Route { query: query::<DiffPageQuery>, ..changes }, snapshots::changes);
+    let usage =
+        read("GET /v1/volumes/{name}/snapshot-usage", "Get one page of the space that snapshots use.");
+    router.one(Route { query: query::<UsagePageQuery>, ..usage }, snapshots::usage);
     router.change(
         administer(
             "POST /v1/volumes/{name}/received-snapshots",
@@ -262,6 +267,13 @@ fn of_snapshots(router: &mut Router) {
     router.change(
         administer("POST /v1/clones", "Clone a file or directory. Result: `source`, `target`, `shared`."),
         snapshots::clone,
+    );
+    router.change(
+        administer(
+            "POST /v1/disk-compactions",
+            "Defragment a disk image. Result: `extents_before`, `extents_after`, `copied_bytes`, `unshared_bytes`.",
+        ),
+        disk_compactions::start,
     );
     router.change(
         operate(

@@ -72,6 +72,9 @@ pub enum Request {
         volume: String,
         /// What to do.
         what: crate::snapshot::Request,
+        /// See [`crate::snapshot::Envelope::job`].
+        #[serde(default)]
+        job: Option<uuid::Uuid>,
     },
     /// End csvfs in good order, so that the one that is installed now goes on with its work.
     Renew {

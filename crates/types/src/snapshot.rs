@@ -9,12 +9,12 @@ use uuid::Uuid;
 /// The directory in a volume's root that holds its snapshots.
 pub const DIRECTORY: &str = ".snapshots";
 /// The number of snapshots that a volume can hold.
-pub const SNAPSHOTS_MAX: usize = 1024;
+pub const SNAPSHOTS_MAX: usize = 16_384;
 /// The number of files and directories in one snapshot or clone.
 pub const ENTRIES_MAX: usize = 10_000;
 /// No snapshot is taken on a volume of which this percentage is in use.
 pub const FULL_PERCENT: u64 = 95;
-/// How long csvfs waits for the coordinator's reply.
+/// How long csvfs waits for one reply of the coordinator. Longer work takes several calls; see [`Envelope::job`].
 pub const CALL_LIMIT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// What the creator of a snapshot records with it.
@@ -92,6 +92,28 @@ impl Label {
     }
 }
 
+/// What csvfs sends to the coordinator. Earlier releases read it as a plain [`Request`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Envelope {
+    /// What to do.
+    #[serde(flatten)]
+    pub request: Request,
+    /// If present, the coordinator may reply with [`Reply::Working`]. The caller then repeats the request with the same ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<Uuid>,
+}
+
+/// Where a measurement of space continues. The default is the start.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageCursor {
+    /// The name of a snapshot.
+    pub name: String,
+    /// The index of one of its files.
+    pub file: usize,
+    /// In bytes.
+    pub offset: u64,
+}
+
 /// A request to a coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
@@ -107,15 +129,20 @@ pub enum Request {
     },
     /// Lets writes continue.
     Release(Key),
-    /// Waits until the snapshot is durable, and returns it.
+    /// Waits until the snapshot is complete, publishes it durably, and returns it.
     Finish(Key),
     /// Returns a page of snapshots, ordered by name.
     List {
         /// The last name of the previous page.
         after: Option<String>,
-        /// Also computes [`Snapshot::own_bytes`], which reads every extent.
+        /// Also computes [`Snapshot::own_bytes`] within this call. For earlier releases, which lack `Usage`.
         with_usage: bool,
+        /// Selects the names that start with this. Earlier releases ignore it.
+        #[serde(default)]
+        prefix: String,
     },
+    /// Measures a part of the space that snapshots do not share.
+    Usage(UsageCursor),
     /// Sets or clears [`Snapshot::is_held`].
     Hold {
         /// The snapshot.
@@ -123,7 +150,7 @@ pub enum Request {
         /// The new value.
         is_held: bool,
     },
-    /// Deletes a snapshot. It is no error if it does not exist.
+    /// Deletes a snapshot, or stops its creation. It is no error if it does not exist.
     Delete(Key),
     /// Deletes a snapshot whose record, and therefore ID, cannot be read. An intact one with this name is left alone.
     DeleteDamaged {
@@ -167,6 +194,8 @@ pub enum Request {
         /// Where to continue.
         offset: u64,
     },
+    /// Defragments a part of a file.
+    Compact(crate::compaction::Step),
     /// Lists or changes subvolumes, which need the same kind of volume as snapshots.
     Subvolumes {
         /// What to do.
@@ -181,8 +210,10 @@ impl Request {
         matches!(
             self,
             Request::List { .. }
+                | Request::Usage(_)
                 | Request::Files { .. }
                 | Request::Compare { .. }
+                | Request::Compact(crate::compaction::Step { dry_run: true, .. })
                 | Request::Finish(_)
                 | Request::Subvolumes { request: crate::subvolume::Request::List }
         )
@@ -206,6 +237,18 @@ pub struct Change {
 pub enum Reply {
     /// The request succeeded.
     Done,
+    /// A `Finish`, `Restore` or `Clone` is in progress, and has changed nothing yet.
+    Working {
+        /// Of the files' sizes.
+        percent: u8,
+    },
+    /// The reply to `Usage`.
+    Usage {
+        /// Bytes by the name of the snapshot. Those of all pages add up to [`Snapshot::own_bytes`].
+        own_bytes: std::collections::BTreeMap<String, u64>,
+        /// Where to continue, unless all snapshots have been measured.
+        next: Option<UsageCursor>,
+    },
     /// The reply to `Finish`.
     Taken(Box<Snapshot>),
     /// The reply to `List`.
@@ -234,6 +277,8 @@ pub enum Reply {
         /// Where to continue, unless the file ends here.
         next: Option<u64>,
     },
+    /// The reply to `Compact`.
+    Compacted(crate::compaction::Progress),
     /// The reply to `Subvolumes`.
     Subvolumes(crate::subvolume::Listing),
     /// Nothing was changed.
@@ -316,6 +361,16 @@ mod tests {
         for bad in ["", ".", "..", "-rf", ".hidden", "a/b", "a b", "a\n", &"x".repeat(129)] {
             assert!(check_name(bad).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn an_envelope_and_a_plain_request_can_be_read_as_each_other() {
+        let request = Request::Finish(Label::default().key());
+        let envelope = Envelope { request: request.clone(), job: Some(Uuid::from_u128(1)) };
+        let (new, old) = (serde_json::to_vec(&envelope).unwrap(), serde_json::to_vec(&request).unwrap());
+        assert_eq!(serde_json::from_slice::<Envelope>(&new).unwrap(), envelope);
+        assert_eq!(serde_json::from_slice::<Request>(&new).unwrap(), request);
+        assert_eq!(serde_json::from_slice::<Envelope>(&old).unwrap(), Envelope { request, job: None });
     }
 
     #[test]

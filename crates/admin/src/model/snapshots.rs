@@ -73,7 +73,9 @@ pub struct SnapshotFilter {
     pub volume: Option<String>,
     /// List only the snapshots of this VM.
     pub vm: Option<String>,
-    /// Compute `own_bytes`, which takes time for each extent.
+    /// List only the snapshots whose name starts with this.
+    pub prefix: Option<String>,
+    /// Compute `own_bytes`, which takes time for each extent. A volume's `snapshot-usage` returns it in pages.
     #[serde(default, deserialize_with = "typed::switch")]
     pub usage: Option<bool>,
 }
@@ -90,6 +92,63 @@ pub struct DiffQuery {
     pub volume: Option<String>,
     /// The snapshot to compare with. Without it, all data counts as added.
     pub from: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+pub struct DiffPageQuery {
+    /// Required if the snapshot spans several volumes.
+    pub volume: Option<String>,
+    /// The snapshot to compare with. Without it, all data counts as added.
+    pub from: Option<String>,
+    /// The `next` of the previous page.
+    pub cursor: Option<String>,
+}
+
+/// A part of the differences between two snapshots.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DiffPage {
+    /// The ranges of the last file may continue on later pages.
+    pub files: Vec<FileDiff>,
+    /// How much has been compared.
+    pub percent: u8,
+    /// Null on the last page.
+    pub next: Option<String>,
+}
+
+impl DiffPage {
+    /// Adds the files to those of the earlier pages, and returns `next`.
+    pub fn append_to(self, all: &mut Vec<FileDiff>) -> Option<String> {
+        for file in self.files {
+            match all.last_mut() {
+                Some(last) if last.path == file.path => last.ranges.extend(file.ranges),
+                Some(_) | None => all.push(file),
+            }
+        }
+        self.next
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+pub struct UsagePageQuery {
+    /// The `next` of the previous page.
+    pub cursor: Option<String>,
+}
+
+/// A part of the space that the snapshots of a volume do not share.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct UsagePage {
+    /// By the name of the snapshot. Add up the values of all pages.
+    pub own_bytes: BTreeMap<String, u64>,
+    /// Null on the last page.
+    pub next: Option<String>,
+}
+
+impl UsagePage {
+    /// Adds the bytes to those of the earlier pages, and returns `next`.
+    pub fn add_to(self, sums: &mut BTreeMap<String, u64>) -> Option<String> {
+        self.own_bytes.into_iter().for_each(|(name, bytes)| *sums.entry(name).or_default() += bytes);
+        self.next
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]

@@ -20,14 +20,11 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Schedule>> {
     Ok(Plan::all(&*call.node().db()?).into_iter().map(Plan::view).collect())
 }
 
-fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
-    check_name(call.name()).map_err(Problem::invalid)?;
+fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
+    check_name(name).map_err(Problem::invalid)?;
     let is_kept = (1..SNAPSHOTS_MAX).contains(&usize::try_from(spec.keep).unwrap_or(0));
     for (is_wrong, why) in [
-        (
-            call.name().len() > NAME_BYTES_MAX,
-            format!("the name of a schedule is limited to {NAME_BYTES_MAX} bytes"),
-        ),
+        (name.len() > NAME_BYTES_MAX, format!("the name of a schedule is limited to {NAME_BYTES_MAX} bytes")),
         (spec.paths.is_empty() == spec.vm.is_none(), "a schedule needs either paths or a VM".to_owned()),
         (spec.every_s < EVERY_S_MIN, format!("the interval must be at least {EVERY_S_MIN} s")),
         (!is_kept, format!("a schedule keeps 1 to {} snapshots", SNAPSHOTS_MAX - 1)),
@@ -36,6 +33,11 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
             return Err(Problem::invalid(why));
         }
     }
+    Ok(())
+}
+
+fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
+    check_settings(call.name(), spec)?;
     let paths = match &spec.vm {
         Some(name) => vm::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?,
         None => spec.paths.clone(),
@@ -57,7 +59,7 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
             needed.push(typed.clone());
         }
     }
-    let Inventory { capable, unavailable, .. } = Inventory::read(call.node(), db, None, false);
+    let Inventory { capable, unavailable, .. } = Inventory::read(call.node(), db, None, call.name(), false);
     match needed.iter().find(|volume| !capable.contains(volume) && !unavailable.contains_key(*volume)) {
         Some(volume) => Err(Problem::new(
             409,
@@ -68,6 +70,13 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
     }
 }
 
+fn check_room(schedules: usize) -> Result<()> {
+    if schedules < SCHEDULES_MAX {
+        return Ok(());
+    }
+    Err(Problem::conflict(format!("the cluster already has {SCHEDULES_MAX} schedules")))
+}
+
 pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
     let (node, db, name) = (call.node(), call.node().fresh_db()?, call.name());
     check_level(&db)?;
@@ -76,9 +85,7 @@ pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
     match (call.exists()?, &before) {
         (Some(false), Some(_)) => return Err(Problem::conflict(format!("schedule {name} already exists"))),
         (Some(true), None) => return Err(Problem::not_found(format!("there is no schedule {name:?}"))),
-        (_, None) if Plan::all(&db).len() >= SCHEDULES_MAX => {
-            return Err(Problem::conflict(format!("the cluster already has {SCHEDULES_MAX} schedules")));
-        }
+        (_, None) => check_room(Plan::all(&db).len())?,
         _ => {}
     }
     let since = before
@@ -94,4 +101,23 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let stored = keys(call.name()).into_iter().filter(|key| db.properties.contains_key(key));
     Ok(call.node().order_all(&db, stored.map(|key| Command::Property { key, value: None }).collect())?.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_beyond_their_limits_are_refused() {
+        let check = |name_bytes, every_s, keep| {
+            let spec = ScheduleSpec { vm: Some("vm".into()), every_s, keep, ..ScheduleSpec::default() };
+            check_settings(&"x".repeat(name_bytes), &spec).map_err(|problem| problem.detail)
+        };
+        check(100, 10, 16_383).unwrap();
+        check_room(255).unwrap();
+        assert!(check_room(256).unwrap_err().detail.contains("256 schedules"));
+        assert!(check(101, 10, 1).unwrap_err().contains("100 bytes"));
+        assert!(check(1, 9, 1).unwrap_err().contains("10 s"));
+        assert!(check(1, 10, 16_384).unwrap_err().contains("16383"));
+    }
 }

@@ -2,26 +2,31 @@
 
 use super::{groups, resources, volumes};
 use crate::call::Call;
+use crate::snapshots::diff::Diff;
 use crate::snapshots::sets::{self, Inventory, Part};
-use crate::snapshots::store::Store;
+use crate::snapshots::store::{Outcome, Store, retrying};
 use crate::snapshots::{by_volume, check_level, locate, schedule, stamp, vm};
-use crate::tasks::Cancel;
+use crate::tasks::{Cancel, Running};
 use crate::{Backend, Result, names};
 use csv_admin::model::{
-    Change, DiffQuery, FileDiff, GroupSpec, NewClone, NewSnapshot, NewVmSnapshot, Problem, ReceivedSnapshot,
-    ResourceSpec, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotOrigin, SnapshotQuery,
-    SnapshotRestore, Snapshots, VmClone, VmRestore,
+    Change, DiffPage, DiffPageQuery, DiffQuery, FileDiff, GroupSpec, NewClone, NewSnapshot, NewVmSnapshot,
+    Problem, ReceivedSnapshot, ResourceSpec, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotOrigin,
+    SnapshotQuery, SnapshotRestore, Snapshots, UsagePage, UsagePageQuery, VmClone, VmRestore,
 };
 use csv_cluster::db::{ClusterDb, Command};
 use csv_resource::types::vm_copy;
 use csv_types::snapshot::{Label, Request, VmLabel, check_name};
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-fn inventory(call: &Call, volume: Option<&str>, with_usage: bool) -> Result<Inventory> {
+fn inventory(call: &Call, volume: Option<&str>, prefix: &str, with_usage: bool) -> Result<Inventory> {
     let db = call.node().db()?;
     let volume = volume.map(|volume| volumes::named(&db, volume)).transpose()?;
-    Ok(Inventory::read(call.node(), &db, volume.map(|volume| volume.name.as_str()), with_usage))
+    Ok(Inventory::read(call.node(), &db, volume.map(|volume| volume.name.as_str()), prefix, with_usage))
+}
+
+fn report(task: &Running) -> impl Fn(u8) {
+    |percent| task.show(format!("{percent} % done"), Some(percent))
 }
 
 fn views(node: &dyn Backend, parts: &[Part], role: Role) -> Vec<Snapshot> {
@@ -29,9 +34,11 @@ fn views(node: &dyn Backend, parts: &[Part], role: Role) -> Vec<Snapshot> {
 }
 
 pub(crate) fn list(call: &Call) -> Result<Snapshots> {
-    let SnapshotFilter { volume, vm, usage } = call.query()?;
+    let SnapshotFilter { volume, vm, prefix, usage } = call.query()?;
+    let prefix = prefix.unwrap_or_default();
     let Inventory { mut parts, capable, unavailable, damaged } =
-        inventory(call, volume.as_deref(), usage == Some(true))?;
+        inventory(call, volume.as_deref(), &prefix, usage == Some(true))?;
+    parts.retain(|part| part.label().name.starts_with(&prefix));
     parts.retain(|part| vm.is_none() || part.label().vm.as_ref().map(|of| &of.name) == vm.as_ref());
     let snapshots = views(call.node(), &parts, call.session.role);
     Ok(Snapshots {
@@ -42,9 +49,15 @@ pub(crate) fn list(call: &Call) -> Result<Snapshots> {
     })
 }
 
+pub(crate) fn usage(call: &Call) -> Result<UsagePage> {
+    let db = call.node().db()?;
+    let store = Store { node: call.node(), volume: &volumes::named(&db, call.name())?.name };
+    Ok(store.usage_page(call.query::<UsagePageQuery>()?.cursor.as_deref())?)
+}
+
 /// The parts that the request selects. Without a volume, these are all that can be found.
 fn selected(call: &Call) -> Result<Vec<Part>> {
-    inventory(call, call.query::<SnapshotQuery>()?.volume.as_deref(), false)?.find(call.name())
+    inventory(call, call.query::<SnapshotQuery>()?.volume.as_deref(), call.name(), false)?.find(call.name())
 }
 
 /// A change must not fall to a replica because its original is deleted or offline.
@@ -66,7 +79,8 @@ pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> R
     }
     let paths = by_volume(call.node(), &db, &paths)?;
     call.task(format!("Take snapshot {name}"), Cancel::Impossible, move |api, task| {
-        let parts = sets::take(&*api.node, &Label { name, ..Label::default() }, &paths, &mut ())?;
+        let parts =
+            sets::take(&*api.node, &Label { name, ..Label::default() }, &paths, &mut (), &report(task))?;
         task.set_result(views(&*api.node, &parts, Role::Read));
         Ok(())
     })
@@ -74,7 +88,7 @@ pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> R
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     let volume = call.query::<SnapshotQuery>()?.volume;
-    let inventory = inventory(call, volume.as_deref(), false)?;
+    let inventory = inventory(call, volume.as_deref(), call.name(), false)?;
     if let Some(volume) = inventory.find_damaged(call.name())? {
         let (volume, name) = (volume.to_owned(), call.name().to_owned());
         return call.task(format!("Delete snapshot {name}"), Cancel::Impossible, move |api, _| {
@@ -113,22 +127,33 @@ pub(crate) fn restore(call: &Call, SnapshotRestore { paths }: SnapshotRestore) -
     if paths.is_empty() && call.query::<SnapshotQuery>()?.volume.is_none() {
         sets::check_complete(&parts)?;
     }
-    call.task(format!("Restore snapshot {}", call.name()), Cancel::Impossible, move |api, _| {
-        sets::restore(&*api.node, &parts, &paths)
+    call.task(format!("Restore snapshot {}", call.name()), Cancel::Impossible, move |api, task| {
+        sets::restore(&*api.node, &parts, &paths, &report(task))
     })
 }
 
 pub(crate) fn diff(call: &Call) -> Result<Vec<FileDiff>> {
+    compare(call, |diff| diff.whole())
+}
+
+pub(crate) fn changes(call: &Call) -> Result<DiffPage> {
+    let cursor = call.query::<DiffPageQuery>()?.cursor;
+    compare(call, |diff| diff.page(cursor.as_deref()))
+}
+
+fn compare<T>(call: &Call, read: impl FnOnce(Diff<'_>) -> Outcome<T>) -> Result<T> {
     let [new] = &selected(call)?[..] else {
         return Err(Problem::invalid(format!(
             "snapshot {} spans several volumes; select one with --volume",
             call.name()
         )));
     };
-    let old =
-        call.query::<DiffQuery>()?.from.map(|name| inventory(call, Some(&new.volume), false)?.find(&name));
+    let old = call
+        .query::<DiffQuery>()?
+        .from
+        .map(|name| inventory(call, Some(&new.volume), &name, false)?.find(&name));
     let old = old.transpose()?.map(|parts| parts[0].key());
-    Ok(Store { node: call.node(), volume: &new.volume }.diff(old.as_ref(), &new.key())?)
+    Ok(read(Diff { store: Store { node: call.node(), volume: &new.volume }, old, new: new.key() })?)
 }
 
 pub(crate) fn adopt(
@@ -154,14 +179,13 @@ pub(crate) fn adopt(
     call.task(format!("Publish snapshot {}", label.name), Cancel::Impossible, move |api, task| {
         let (node, key, series) = (&*api.node, label.key(), label.schedule.clone());
         let store = Store { node, volume: &volume };
-        store.ask(Request::Begin { label: Box::new(label), from: Some(directory), hold: false })?;
-        task.set_result(
-            Part { volume: volume.clone(), snapshot: store.finish(&key)? }.view(node, Role::Read),
-        );
+        let begin = Request::Begin { label: Box::new(label), from: Some(directory), hold: false };
+        let snapshot = retrying(|| store.ask(begin.clone()).and_then(|_| store.finish(&key, &report(task))))?;
+        task.set_result(Part { volume: volume.clone(), snapshot }.view(node, Role::Read));
         let Some(keep) = keep.filter(|_| series.is_some()) else { return Ok(()) };
-        let mut parts = Inventory::read(node, &db, Some(&volume), false).parts;
+        let mut parts = Inventory::read(node, &db, Some(&volume), "", false).parts;
         parts.retain(|part| part.label().is_received && part.label().schedule == series);
-        let expired = schedule::beyond(parts.iter(), keep);
+        let expired = BTreeSet::from_iter(schedule::beyond(parts.iter(), keep));
         parts.retain(|part| part.label().id != id && expired.contains(&part.label().id));
         sets::delete(node, &parts)
     })
@@ -174,7 +198,8 @@ pub(crate) fn clone(call: &Call, NewClone { source, target }: NewClone) -> Resul
         return Err(Problem::invalid("a new name cannot contain control characters"));
     }
     call.task(format!("Clone {source} to {target}"), Cancel::Impossible, move |api, task| {
-        let is_shared = Store { node: &*api.node, volume: &from.0 }.clone_to(&from.1, (&to.0, &to.1))?;
+        let is_shared =
+            Store { node: &*api.node, volume: &from.0 }.clone_to(&from.1, (&to.0, &to.1), &report(task))?;
         task.note((!is_shared).then(|| {
             "the file was copied, because only files of one volume with snapshots can share blocks".to_owned()
         }));
@@ -193,8 +218,13 @@ pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) 
     let name = format!("{prefix}{short}");
     check_name(short).and(check_name(&name)).map_err(Problem::invalid)?;
     call.task(format!("Take snapshot {name}"), Cancel::Impossible, move |api, task| {
-        let (parts, note) =
-            vm::take(&*api.node, &machine, Label { name, ..Label::default() }, freeze != Some(false))?;
+        let (parts, note) = vm::take(
+            &*api.node,
+            &machine,
+            Label { name, ..Label::default() },
+            freeze != Some(false),
+            &report(task),
+        )?;
         task.note(note);
         task.set_result(views(&*api.node, &parts, Role::Read));
         Ok(())
@@ -247,9 +277,9 @@ pub(crate) fn restore_vm(call: &Call, VmRestore { snapshot }: VmRestore) -> Resu
     }
     let properties = vm_copy::restored_properties(&label.kind, &label.properties, &label.files);
     rehearse(&db, &define(&db, &name, label.kind.clone(), properties.clone())?)?;
-    call.single_task(format!("Restore {name} to {snapshot}"), Cancel::Impossible, move |api, _| {
+    call.single_task(format!("Restore {name} to {snapshot}"), Cancel::Impossible, move |api, task| {
         vm::check_restore(&*api.node, &db, &label)?;
-        sets::restore(&*api.node, &parts, &BTreeMap::new())?;
+        sets::restore(&*api.node, &parts, &BTreeMap::new(), &report(task))?;
         let redefine = || {
             let db = api.node.fresh_db()?;
             api.node.order_all(&db, define(&db, &name, label.kind, properties)?).map(drop)
@@ -269,7 +299,8 @@ pub(crate) fn clone_vm(call: &Call, VmClone { name, snapshot }: VmClone) -> Resu
     }
     rehearse(&db, &define(&db, &name, names::MACHINE.to_owned(), BTreeMap::new())?)?;
     call.single_task(format!("Clone {source} to {name}"), Cancel::Impossible, move |api, task| {
-        let mut cloning = vm::Cloning::new(&*api.node, &name);
+        let report = report(task);
+        let mut cloning = vm::Cloning::new(&*api.node, &name, &report);
         let outcome = cloning.run(&source, snapshot.as_deref()).and_then(|(kind, properties)| {
             let db = api.node.fresh_db()?;
             if db.resources.contains_key(&name) {

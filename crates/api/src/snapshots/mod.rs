@@ -1,5 +1,8 @@
 //! Snapshots across volumes, snapshots of VMs, and schedules. Each volume's coordinator does the work and holds the records.
 
+pub(crate) mod diff;
+#[cfg(test)]
+mod limit_tests;
 pub(crate) mod schedule;
 pub(crate) mod scheduler;
 pub(crate) mod sets;
@@ -81,11 +84,12 @@ pub(crate) fn in_helper<T: serde::de::DeserializeOwned>(
 /// As [`in_helper`], for an operation that prints its progress in percent. It stops when `show` fails.
 pub(crate) fn follow_helper(
     node: &dyn Backend,
+    volume: &str,
     operation: Operation,
     limit_s: u32,
     show: impl Fn(u8) -> Result<()>,
 ) -> Result<()> {
-    let job = Job { mount_dir: node.config().mount_dir.clone(), volume: String::new(), operation };
+    let job = Job { mount_dir: node.config().mount_dir.clone(), volume: volume.to_owned(), operation };
     let mut child = programs::start(programs::csvctl(node, limit_s).arg("file-helper"), &job)?;
     let lines = child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).lines());
     let reply = lines.map_while(std::io::Result::ok).find_map(|line| match line.parse() {

@@ -5,6 +5,7 @@ use csv_admin::model::{Alert, AlertKind, Schedule, ScheduleSpec, Severity};
 use csv_admin::text::rfc3339;
 use csv_cluster::db::ClusterDb;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use uuid::Uuid;
 
 /// Exists from the first schedule on. Until then, polling needs no copy of the database.
@@ -176,10 +177,11 @@ impl Plan {
 
 /// The IDs of the snapshots that are not held and not among the newest `keep`. `parts` is ordered by age.
 pub(crate) fn beyond<'a>(parts: impl Iterator<Item = &'a Part> + Clone, keep: u32) -> Vec<Uuid> {
-    let is_held = |id: &Uuid| parts.clone().any(|part| part.label().id == *id && part.snapshot.is_held);
-    let mut ids: Vec<Uuid> = parts.clone().map(|part| part.label().id).collect();
+    let held: BTreeSet<Uuid> =
+        parts.clone().filter(|part| part.snapshot.is_held).map(|part| part.label().id).collect();
+    let mut ids: Vec<Uuid> = parts.map(|part| part.label().id).collect();
     ids.dedup();
-    ids.retain(|id| !is_held(id));
+    ids.retain(|id| !held.contains(id));
     ids.truncate(ids.len().saturating_sub(usize::try_from(keep.max(1)).unwrap_or(usize::MAX)));
     ids
 }

@@ -7,7 +7,7 @@ use crate::call::Api;
 use crate::{Backend, Result, monitor, programs};
 use csv_admin::model::Problem;
 use csv_types::snapshot::{FULL_PERCENT, Label};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ const POLL: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(30);
 /// Of each kind, so that slow transfers never delay a snapshot.
 const JOBS_MAX: usize = 4;
+/// A longer transfer is stopped, and resumed from its last checkpoint.
 const TRANSFER_LIMIT_S: u32 = 7 * 24 * 3600;
 const ERROR_CHARS_MAX: usize = 500;
 
@@ -131,7 +132,7 @@ fn take_and_prune(node: &dyn Backend, plan: Plan) -> Result<()> {
             error: None,
         };
         let db = node.fresh_db()?;
-        let inventory = Inventory::read(node, &db, None, false);
+        let inventory = Inventory::read(node, &db, None, &plan.name, false);
         inventory.check_listed(&progress.volumes)?;
         // A transfer may have begun meanwhile.
         let (plan, parts) = (Plan::named(&db, &plan.name), inventory.parts);
@@ -151,7 +152,7 @@ fn delete(node: &dyn Backend, parts: &[Part], id: Uuid) -> Result<()> {
 /// Returns the parts of this interval's snapshot.
 fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<Vec<Part>> {
     let (db, name, spec) = (node.fresh_db()?, plan.snapshot_name(slot), &plan.definition.spec);
-    let inventory = Inventory::read(node, &db, None, false);
+    let inventory = Inventory::read(node, &db, None, &name, false);
     if plan.progress.slot_unix_ms == Some(slot) {
         // Only the pruning is being retried. An unlisted snapshot must not be taken again.
         inventory.check_listed(&plan.progress.volumes)?;
@@ -168,8 +169,8 @@ fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<Vec<Part>> {
     if parts.is_empty() {
         let label = Label { name, schedule: Some(plan.name.clone()), ..Label::default() };
         parts = match &spec.vm {
-            Some(name) => vm::take(node, name, label, true)?.0,
-            None => sets::take(node, &label, &by_volume(node, &db, &spec.paths)?, &mut ())?,
+            Some(name) => vm::take(node, name, label, true, &drop)?.0,
+            None => sets::take(node, &label, &by_volume(node, &db, &spec.paths)?, &mut (), &drop)?,
         };
     }
     Ok(parts)
@@ -181,7 +182,7 @@ fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
     }
     let (key, mut replica) = (&keys(&plan.name)[2], plan.replica.clone());
     let outcome = node.fresh_db().and_then(|db| {
-        let parts = Inventory::read(node, &db, None, false).parts;
+        let parts = Inventory::read(node, &db, None, &plan.name, false).parts;
         let part = match parts.iter().find(|part| plan.owns(part) && Some(part.label().id) == replica.sending)
         {
             Some(interrupted) if transfer(node, &plan, interrupted, &["--resume-only"])? => interrupted,
@@ -242,8 +243,8 @@ fn full_volumes(api: &Api) -> Vec<String> {
 /// Deletes the oldest scheduled snapshot on a full volume. Each schedule keeps its newest one.
 fn make_room(node: &dyn Backend, volume: &str) -> Result<()> {
     let db = node.fresh_db()?;
-    let parts = Inventory::read(node, &db, None, false).parts;
-    let spare: Vec<Uuid> = Plan::all(&db).iter().flat_map(|plan| plan.expired(&parts, 1)).collect();
+    let parts = Inventory::read(node, &db, None, "", false).parts;
+    let spare: BTreeSet<Uuid> = Plan::all(&db).iter().flat_map(|plan| plan.expired(&parts, 1)).collect();
     let is_spare =
         |part: &&Part| part.volume == volume && !part.label().is_received && spare.contains(&part.label().id);
     let Some(oldest) = parts.iter().find(is_spare) else { return Ok(()) };
@@ -257,7 +258,7 @@ fn make_room(node: &dyn Backend, volume: &str) -> Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::super::schedule::tests::hourly;
     use super::super::sets::tests::part;
     use super::*;
@@ -272,8 +273,12 @@ mod tests {
     use parking_lot::Mutex;
     use serde_json::{Value, json};
 
+    type Script = dyn Fn(&str, &Request) -> Reply + Send + Sync;
+
     /// A leader with the schedule `h` on volume A, and with an empty volume B.
-    struct Leader {
+    pub(crate) struct Leader {
+        /// Replaces the volumes' replies.
+        script: Option<Box<Script>>,
         config: LocalConfig,
         bed: Mutex<Bed>,
         /// Those of A.
@@ -298,7 +303,18 @@ mod tests {
                 snapshot
             });
             let (snapshots, unlisted) = (Mutex::new(snapshots.collect()), Mutex::new(""));
-            Leader { config, bed: Mutex::new(bed), snapshots, unlisted, events: Mutex::default() }
+            Leader {
+                script: None,
+                config,
+                bed: Mutex::new(bed),
+                snapshots,
+                unlisted,
+                events: Mutex::default(),
+            }
+        }
+
+        pub(crate) fn scripted(script: impl Fn(&str, &Request) -> Reply + Send + Sync + 'static) -> Leader {
+            Leader { script: Some(Box::new(script)), ..Leader::new() }
         }
 
         fn plan(&self) -> Plan {
@@ -346,7 +362,10 @@ mod tests {
 
         #[expect(clippy::wildcard_enum_match_arm, reason = "a schedule sends no other requests")]
         fn volume(&self, request: &admin::Request) -> Result<Answer> {
-            let admin::Request::Snapshot { volume, what } = request else { panic!("{request:?}") };
+            let admin::Request::Snapshot { volume, what, .. } = request else { panic!("{request:?}") };
+            if let Some(script) = &self.script {
+                return Ok(Answer::Snapshot { reply: script(volume, what) });
+            }
             let mut all = self.snapshots.lock();
             let reply = match what {
                 Request::List { .. } if volume == *self.unlisted.lock() => {
@@ -391,6 +410,38 @@ mod tests {
         let Progress { slot_unix_ms, error, .. } = leader.plan().progress;
         assert_eq!(error, None);
         assert_eq!(leader.names(), ["s4".to_owned(), leader.plan().snapshot_name(slot_unix_ms.unwrap())]);
+    }
+
+    #[test]
+    fn a_schedule_prunes_among_the_maximum_of_snapshots() {
+        let leader = Leader::new();
+        let model = leader.snapshots.lock()[0].clone();
+        leader.snapshots.lock().extend((5..csv_types::snapshot::SNAPSHOTS_MAX as u64).map(|number| {
+            let (id, name) = (Uuid::from_u128(number.into()), format!("s{number}"));
+            Snapshot {
+                label: Label { id, name, created_unix_ms: number, ..model.label.clone() },
+                ..model.clone()
+            }
+        }));
+        make_room(&leader, "A").unwrap();
+        assert_eq!((leader.names().len(), leader.names()[0].as_str()), (16_382, "s2"));
+    }
+
+    #[test]
+    fn one_schedule_too_many_waits_for_a_thread() {
+        let (mut jobs, gate) = (Jobs::default(), Arc::new(Mutex::new(true)));
+        let _closed = gate.lock();
+        for number in 0..=JOBS_MAX {
+            let gate = gate.clone();
+            jobs.start(&number.to_string(), move || *gate.lock());
+        }
+        assert_eq!((jobs.running.len(), jobs.failed_at.len()), (JOBS_MAX, 0));
+    }
+
+    #[test]
+    fn a_long_error_is_truncated() {
+        let failure = Err(Problem::conflict("ä".repeat(2 * ERROR_CHARS_MAX)));
+        assert_eq!(report(&Leader::new(), &hourly(), None, &failure), Some("ä".repeat(ERROR_CHARS_MAX)));
     }
 
     #[test]

@@ -1,17 +1,14 @@
 //! A snapshot as users see it: one part on each volume, all taken at one instant, with one name and one ID.
 
-use super::store::{Failure, Outcome, Store};
+use super::store::{Failure, Outcome, Report, Store, retrying, unexpected};
 use crate::vm_disks::moves::{Purpose, check_unaffected};
 use crate::{Backend, Result};
 use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::ClusterDb;
 use csv_types::mount_point;
-use csv_types::snapshot::{DIRECTORY, Key, Label, RefusalKind, Request, Snapshot, damage_message};
+use csv_types::snapshot::{DIRECTORY, Key, Label, Reply, Request, Snapshot, damage_message};
 use std::collections::BTreeMap;
 use uuid::Uuid;
-
-/// How often a snapshot is started again after a failover has interrupted it.
-const TRIES_MAX: usize = 3;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Part {
@@ -81,11 +78,12 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    /// Queries one volume, or all.
+    /// Queries one volume, or all, for the names that start with `prefix`. An earlier release also returns the others.
     pub(crate) fn read(
         node: &dyn Backend,
         db: &ClusterDb,
         only: Option<&str>,
+        prefix: &str,
         with_usage: bool,
     ) -> Inventory {
         let (mut inventory, readable) = (Inventory::default(), super::readable(db));
@@ -94,9 +92,9 @@ impl Inventory {
         for volume in may_have.map(|volume| &volume.name).filter(|name| only.is_none_or(|only| only == *name))
         {
             let listed = match readable[volume] {
-                true => {
-                    Store { node, volume }.list(with_usage).map_err(|failure| Problem::from(failure).detail)
-                }
+                true => Store { node, volume }
+                    .list(prefix, with_usage)
+                    .map_err(|failure| Problem::from(failure).detail),
                 false => Err("it is not online".to_owned()),
             };
             match listed {
@@ -179,7 +177,7 @@ impl Inventory {
 
 /// A snapshot of this cluster that is dated in the future was taken before the clock was set back. It must not count as the newest.
 fn sort_by_age(parts: &mut [Part], now_unix_ms: u64) {
-    parts.sort_by_key(|part| {
+    parts.sort_by_cached_key(|part| {
         let Label { created_unix_ms, is_received, name, .. } = part.label();
         (*is_received || *created_unix_ms <= now_unix_ms, *created_unix_ms, name.clone())
     });
@@ -219,6 +217,7 @@ pub(crate) fn take(
     label: &Label,
     paths: &BTreeMap<String, Vec<String>>,
     quiesce: &mut dyn Quiesce,
+    report: Report<'_>,
 ) -> Outcome<Vec<Part>> {
     let volumes: Vec<String> = paths.keys().cloned().collect();
     let check_moves = || {
@@ -227,8 +226,7 @@ pub(crate) fn take(
             .iter()
             .try_for_each(|(volume, own)| check_unaffected(node, &db, (volume, own), Purpose::Snapshot))
     };
-    let mut tries = 1..TRIES_MAX;
-    loop {
+    retrying(|| {
         check_moves()?;
         let created_unix_ms = node.view()?.now_unix_ms;
         let mut label =
@@ -237,17 +235,13 @@ pub(crate) fn take(
         let mut attempt = Attempt { node, key: label.key(), begun: Vec::new() };
         let paused = attempt.pause(&label, paths);
         let released = attempt.release(paths.len() > 1);
-        let (ended, finished) = (quiesce.end().and_then(|()| check_moves()), attempt.finish());
-        match paused.and(released).and(ended.map_err(Failure::from)).and(finished) {
-            Ok(parts) => return Ok(parts),
-            Err(failure) => {
-                attempt.discard();
-                if !failure.is(RefusalKind::Interrupted) || tries.next().is_none() {
-                    return Err(failure);
-                }
-            }
-        }
-    }
+        let ended = quiesce.end().and_then(|()| check_moves()).map_err(Failure::from);
+        paused
+            .and(released)
+            .and(ended)
+            .and_then(|()| attempt.finish(report))
+            .inspect_err(|_| attempt.discard())
+    })
 }
 
 struct Attempt<'a> {
@@ -280,17 +274,35 @@ impl<'a> Attempt<'a> {
         replies.into_iter().collect()
     }
 
-    /// Waits for every volume, also after an error, so that no part appears after [`Attempt::discard`].
-    fn finish(&self) -> Outcome<Vec<Part>> {
-        let part = |store: &Store<'_>| {
-            Ok(Part { volume: store.volume.to_owned(), snapshot: store.finish(&self.key)? })
-        };
-        self.begun.iter().map(part).collect::<Vec<_>>().into_iter().collect()
+    /// Polls the volumes in turn, because a coordinator discards work that is not polled.
+    fn finish(&self, report: Report<'_>) -> Outcome<Vec<Part>> {
+        let mut parts = BTreeMap::new();
+        while parts.len() < self.begun.len() {
+            let mut slowest = 100;
+            for store in &self.begun {
+                if parts.contains_key(store.volume) {
+                    continue;
+                }
+                let reply = store.call(Request::Finish(self.key.clone()), Some(self.key.id))?;
+                if let Reply::Working { percent } = reply {
+                    slowest = percent.min(slowest);
+                    continue;
+                }
+                let Reply::Taken(snapshot) = reply else { return unexpected() };
+                parts.insert(store.volume, Part { volume: store.volume.to_owned(), snapshot: *snapshot });
+            }
+            report(slowest);
+        }
+        Ok(parts.into_values().collect())
     }
 
     fn discard(&self) {
         for store in &self.begun {
-            if let Err(failure) = store.ask(Request::Delete(self.key.clone())) {
+            // The first deletion stops the work. An earlier release continues and publishes it, so that is awaited.
+            let delete = || store.ask(Request::Delete(self.key.clone()));
+            let deleted =
+                delete().and_then(|reply| store.finish(&self.key, &drop).map_or(Ok(reply), |_| delete()));
+            if let Err(failure) = deleted {
                 let (name, why) = (&self.key.name, Problem::from(failure).detail);
                 let text = format!(
                     "a part of the failed snapshot {name} may remain on {}; delete it: {why}",
@@ -313,6 +325,7 @@ pub(crate) fn restore(
     node: &dyn Backend,
     parts: &[Part],
     paths: &BTreeMap<String, Vec<String>>,
+    report: Report<'_>,
 ) -> Result<()> {
     if let Some(volume) = paths.keys().find(|volume| !parts.iter().any(|part| part.volume == **volume)) {
         return Err(Problem::invalid(format!("the snapshot has no part on {volume}")));
@@ -331,7 +344,8 @@ pub(crate) fn restore(
     }
     for part in selected {
         let request = Request::Restore { key: part.key(), paths: paths_of(part) };
-        part.ask(node, request).map_err(|problem| match done.is_empty() {
+        let restored = retrying(|| Store { node, volume: &part.volume }.follow(&request, report));
+        restored.map_err(Problem::from).map_err(|problem| match done.is_empty() {
             true => problem,
             false => Problem {
                 next: format!(

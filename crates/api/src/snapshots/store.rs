@@ -1,16 +1,32 @@
 //! The snapshots of one volume, as its coordinator serves them.
 
-use super::in_helper;
+use super::follow_helper;
 use crate::{Backend, Result};
-use csv_admin::model::{ChangedRange, FileChange, FileDiff, Problem};
+use csv_admin::model::{Problem, UsagePage};
 use csv_host::files::Operation;
 use csv_types::admin::{self, Answer};
-use csv_types::snapshot::{DIRECTORY, Key, Refusal, RefusalKind, Reply, Request, Snapshot};
+use csv_types::snapshot::{Key, Refusal, RefusalKind, Reply, Request, Snapshot, UsageCursor};
 use std::collections::{BTreeMap, BTreeSet};
+use uuid::Uuid;
 
-const COPY_LIMIT_S: u32 = 24 * 3600;
-/// A diff with more ranges is refused.
-const RANGES_MAX: usize = 1 << 20;
+/// Zero is no limit. A copy that stalls fails with the timeout of its read or write.
+const COPY_LIMIT_S: u32 = 0;
+/// How often work is started if failovers interrupt it.
+const TRIES_MAX: usize = 3;
+
+/// Receives the percentage of long work that is done.
+pub(crate) type Report<'a> = &'a dyn Fn(u8);
+
+/// Starts `attempt` again after an interruption, which has changed nothing.
+pub(crate) fn retrying<T>(mut attempt: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+    for _ in 1..TRIES_MAX {
+        match attempt() {
+            Err(failure) if failure.is(RefusalKind::Interrupted) => {}
+            outcome => return outcome,
+        }
+    }
+    attempt()
+}
 
 /// Why a request has failed.
 #[derive(Debug)]
@@ -48,9 +64,16 @@ impl From<Failure> for Problem {
 
 pub(crate) type Outcome<T> = std::result::Result<T, Failure>;
 
-fn unexpected<T>() -> Outcome<T> {
+pub(super) fn unexpected<T>() -> Outcome<T> {
     Err(Problem::internal("csvfs has sent a reply of the wrong kind").into())
 }
+
+pub(super) fn parse_cursor<T: serde::de::DeserializeOwned>(cursor: &str) -> Result<T> {
+    serde_json::from_str(cursor)
+        .map_err(|_| Problem::invalid("the cursor is invalid; use the `next` of the previous page"))
+}
+
+type Listing = (Vec<Snapshot>, BTreeSet<String>);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Store<'a> {
@@ -60,7 +83,12 @@ pub(crate) struct Store<'a> {
 
 impl Store<'_> {
     pub(crate) fn ask(self, what: Request) -> Outcome<Reply> {
-        let request = admin::Request::Snapshot { volume: self.volume.to_owned(), what };
+        self.call(what, None)
+    }
+
+    /// With `job`, the reply may be [`Reply::Working`].
+    pub(super) fn call(self, what: Request, job: Option<Uuid>) -> Outcome<Reply> {
+        let request = admin::Request::Snapshot { volume: self.volume.to_owned(), what, job };
         let Answer::Snapshot { reply } = self.node.volume(&request)? else { return unexpected() };
         if let Reply::Refused(Refusal { kind, message }) = reply {
             return Err(Failure::Refused(kind.because(format!("{}: {message}", self.volume))));
@@ -68,19 +96,56 @@ impl Store<'_> {
         Ok(reply)
     }
 
-    pub(crate) fn finish(self, key: &Key) -> Outcome<Snapshot> {
-        let Reply::Taken(snapshot) = self.ask(Request::Finish(key.clone()))? else { return unexpected() };
+    /// Repeats a request until its work is done. The coordinator refuses it if the work stops advancing.
+    pub(super) fn follow(self, what: &Request, report: Report<'_>) -> Outcome<Reply> {
+        let job = Uuid::new_v4();
+        loop {
+            let reply = self.call(what.clone(), Some(job))?;
+            let Reply::Working { percent } = reply else { return Ok(reply) };
+            report(percent);
+        }
+    }
+
+    pub(crate) fn finish(self, key: &Key, report: Report<'_>) -> Outcome<Snapshot> {
+        let Reply::Taken(snapshot) = self.follow(&Request::Finish(key.clone()), report)? else {
+            return unexpected();
+        };
         Ok(*snapshot)
     }
 
-    /// The intact snapshots and the names of the damaged ones. `None` if the volume cannot have snapshots.
-    pub(crate) fn list(self, with_usage: bool) -> Outcome<Option<(Vec<Snapshot>, BTreeSet<String>)>> {
+    pub(crate) fn usage_page(self, cursor: Option<&str>) -> Outcome<UsagePage> {
+        let from: Option<UsageCursor> = cursor.map(parse_cursor).transpose()?;
+        let Reply::Usage { own_bytes, next } = self.ask(Request::Usage(from.unwrap_or_default()))? else {
+            return unexpected();
+        };
+        Ok(UsagePage { own_bytes, next: next.map(|next| serde_json::json!(next).to_string()) })
+    }
+
+    /// The intact snapshots and the names of the damaged ones, of those that start with `prefix`. `None` if the volume cannot have
+    /// snapshots.
+    pub(crate) fn list(self, prefix: &str, with_usage: bool) -> Outcome<Option<Listing>> {
+        // An earlier release measures only as part of the list. Any other cause fails the list too.
+        let Some(Ok(mut page)) = with_usage.then(|| self.usage_page(None)) else {
+            return self.list_pages(prefix, with_usage);
+        };
+        let mut sums = BTreeMap::new();
+        while let Some(cursor) = page.add_to(&mut sums) {
+            page = self.usage_page(Some(&cursor))?;
+        }
+        let mut listing = self.list_pages(prefix, false)?;
+        for snapshot in listing.iter_mut().flat_map(|(snapshots, _)| snapshots) {
+            snapshot.own_bytes = sums.get(&snapshot.label.name).copied();
+        }
+        Ok(listing)
+    }
+
+    fn list_pages(self, prefix: &str, with_usage: bool) -> Outcome<Option<Listing>> {
         let mut all: Vec<Snapshot> = Vec::new();
         let mut all_damaged = BTreeSet::new();
         loop {
             let after = all.last().map(|snapshot| snapshot.label.name.clone());
             let Reply::Page { is_supported, snapshots, damaged, has_more } =
-                self.ask(Request::List { after, with_usage })?
+                self.ask(Request::List { after, with_usage, prefix: prefix.to_owned() })?
             else {
                 return unexpected();
             };
@@ -93,20 +158,30 @@ impl Store<'_> {
     }
 
     /// Clones `source`, or copies it if that is impossible. Returns true for a clone.
-    pub(crate) fn clone_to(self, source: &str, (volume, target): (&str, &str)) -> Result<bool> {
+    pub(crate) fn clone_to(
+        self,
+        source: &str,
+        (volume, target): (&str, &str),
+        report: Report<'_>,
+    ) -> Result<bool> {
         if volume == self.volume && super::check_level(&*self.node.db()?).is_ok() {
-            match self.ask(Request::Clone { source: source.to_owned(), target: target.to_owned() }) {
+            let request = Request::Clone { source: source.to_owned(), target: target.to_owned() };
+            match retrying(|| self.follow(&request, report)) {
                 Err(failure) if failure.is(RefusalKind::Unsupported) => {}
                 other => return Ok(other.map(|_| true)?),
             }
         }
         let (source_volume, source, path) = (self.volume.to_owned(), source.to_owned(), target.to_owned());
-        in_helper::<()>(self.node, volume, Operation::Copy { source_volume, source, path }, COPY_LIMIT_S)?;
+        let copy = Operation::Copy { source_volume, source, path, with_progress: true };
+        follow_helper(self.node, volume, copy, COPY_LIMIT_S, |percent| {
+            report(percent);
+            Ok(())
+        })?;
         Ok(false)
     }
 
     /// The size of each regular file of a snapshot, by its path.
-    fn files(self, key: &Key) -> Outcome<BTreeMap<String, u64>> {
+    pub(super) fn files(self, key: &Key) -> Outcome<BTreeMap<String, u64>> {
         let (mut all, mut from) = (BTreeMap::new(), Some(0));
         while let Some(skip) = from {
             let Reply::Files { files, next } = self.ask(Request::Files { key: key.clone(), skip })? else {
@@ -116,54 +191,5 @@ impl Store<'_> {
             from = next;
         }
         Ok(all)
-    }
-
-    pub(crate) fn diff(self, old: Option<&Key>, new: &Key) -> Outcome<Vec<FileDiff>> {
-        let mut before = old.map(|old| self.files(old)).transpose()?.unwrap_or_default();
-        let (mut diffs, mut room) = (Vec::new(), RANGES_MAX);
-        for (path, size_bytes) in self.files(new)? {
-            let is_exact = !path.contains(char::REPLACEMENT_CHARACTER);
-            let old_size = before.remove(&path).filter(|_| is_exact);
-            let ranges = if is_exact {
-                self.compare(old.filter(|_| old_size.is_some()), new, &path, room)?
-            } else {
-                vec![ChangedRange { offset_bytes: 0, length_bytes: size_bytes, hole: false }]
-            };
-            room = room.saturating_sub(ranges.len());
-            if old_size != Some(size_bytes) || !ranges.is_empty() {
-                let change = old_size.map_or(FileChange::Added, |_| FileChange::Modified);
-                diffs.push(FileDiff { path, change, size_bytes, ranges });
-            }
-        }
-        let removed = |(path, size_bytes)| FileDiff {
-            path,
-            change: FileChange::Removed,
-            size_bytes,
-            ranges: Vec::new(),
-        };
-        diffs.extend(before.into_iter().map(removed));
-        // The files were addressed by name, so both snapshots must still be the same ones.
-        old.into_iter().chain([new]).try_for_each(|key| self.finish(key).map(drop))?;
-        Ok(diffs)
-    }
-
-    fn compare(self, old: Option<&Key>, new: &Key, path: &str, room: usize) -> Outcome<Vec<ChangedRange>> {
-        let path_in = |key: &Key| format!("{DIRECTORY}/{}/{path}", key.name);
-        let (mut ranges, mut from) = (Vec::new(), Some(0));
-        while let Some(offset) = from {
-            let request = Request::Compare { old: old.map(path_in), new: path_in(new), offset };
-            let Reply::Changes { changes, next } = self.ask(request)? else { return unexpected() };
-            ranges.extend(changes.iter().map(|change| ChangedRange {
-                offset_bytes: change.offset,
-                length_bytes: change.len,
-                hole: change.is_hole,
-            }));
-            if ranges.len() > room {
-                let detail = format!("the snapshots differ in more than {RANGES_MAX} ranges");
-                return Err(Problem::new(409, detail, "Take snapshots of fewer files, or more often.").into());
-            }
-            from = next;
-        }
-        Ok(ranges)
     }
 }

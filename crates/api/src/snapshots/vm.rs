@@ -1,7 +1,7 @@
 //! Snapshots and clones of a VM: its writable disks, its firmware variables and its definition.
 
 use super::sets::{self, Inventory, Part, Quiesce};
-use super::store::{Outcome, Store};
+use super::store::{Outcome, Report, Store};
 use super::{by_volume, in_helper, locate, readable};
 use crate::guest::STATUS;
 use crate::{Backend, Result, names};
@@ -87,19 +87,20 @@ pub(crate) fn take(
     vm: &str,
     label: Label,
     may_freeze: bool,
+    report: Report<'_>,
 ) -> Outcome<(Vec<Part>, Option<String>)> {
     let db = node.fresh_db()?;
     let (described, is_running) = describe(node, &db, names::machine(&db, vm).map_err(Problem::not_found)?)?;
     let paths = by_volume(node, &db, described.files.values())?;
     let mut freeze = Freeze { node, vm, is_wanted: may_freeze && is_running, is_frozen: false, note: None };
-    let parts = sets::take(node, &Label { vm: Some(described), ..label }, &paths, &mut freeze)?;
+    let parts = sets::take(node, &Label { vm: Some(described), ..label }, &paths, &mut freeze, report)?;
     Ok((parts, freeze.note))
 }
 
 /// A complete snapshot of the VM, which need not exist any more. A received one is never used: its definition could run any
 /// program.
 pub(crate) fn find(node: &dyn Backend, db: &ClusterDb, vm: &str, name: &str) -> Result<(Vec<Part>, VmLabel)> {
-    let mut inventory = Inventory::read(node, db, None, false);
+    let mut inventory = Inventory::read(node, db, None, "", false);
     inventory
         .parts
         .retain(|part| !part.label().is_received && part.label().vm.as_ref().is_some_and(|of| of.name == vm));
@@ -141,13 +142,14 @@ pub(crate) fn check_restore(node: &dyn Backend, db: &ClusterDb, label: &VmLabel)
 pub(crate) struct Cloning<'a> {
     node: &'a dyn Backend,
     name: &'a str,
+    report: Report<'a>,
     created: Vec<String>,
     pub(crate) notes: Vec<String>,
 }
 
 impl<'a> Cloning<'a> {
-    pub(crate) fn new(node: &'a dyn Backend, name: &'a str) -> Cloning<'a> {
-        Cloning { node, name, created: Vec::new(), notes: Vec::new() }
+    pub(crate) fn new(node: &'a dyn Backend, name: &'a str, report: Report<'a>) -> Cloning<'a> {
+        Cloning { node, name, report, created: Vec::new(), notes: Vec::new() }
     }
 
     /// Creates the files, and returns the type and the properties of the new VM.
@@ -163,7 +165,7 @@ impl<'a> Cloning<'a> {
         }
         let name = format!("{}clone-{}", prefix(vm), &uuid::Uuid::new_v4().simple().to_string()[..8]);
         let label = Label { name: name.clone(), ..Label::default() };
-        match super::check_level(&db).map(|()| take(node, vm, label, true)) {
+        match super::check_level(&db).map(|()| take(node, vm, label, true, self.report)) {
             Ok(Ok((parts, note))) => {
                 self.notes.extend(note);
                 let copied = self.copy(&db, &parts[0].label().vm.clone().unwrap_or_default(), Some(&name));
@@ -222,7 +224,11 @@ impl<'a> Cloning<'a> {
                 let operation = Operation::CloneDefinition { source, path: target, name, renames };
                 in_helper::<()>(self.node, &volume, operation, HELPER_LIMIT_S)?;
             } else {
-                Store { node: self.node, volume: &volume }.clone_to(&source, (&volume, &target))?;
+                Store { node: self.node, volume: &volume }.clone_to(
+                    &source,
+                    (&volume, &target),
+                    self.report,
+                )?;
             }
             self.created.push(renames[named].clone());
         }

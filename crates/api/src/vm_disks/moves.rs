@@ -249,7 +249,7 @@ fn copy(
         return Err(Problem::conflict("the VM was started"));
     }
     let copy = guest.operation(DiskStep::Copy { plan: plan.clone(), mibps });
-    follow_helper(node, copy, COPY_LIMIT_S, show).map(|()| None)
+    follow_helper(node, "", copy, COPY_LIMIT_S, show).map(|()| None)
 }
 
 fn mirror(

@@ -1,5 +1,6 @@
 //! `csvctl snapshot` and `csvctl clone`.
 
+mod progress;
 mod schedule;
 mod transfer;
 
@@ -8,12 +9,15 @@ use crate::output::{self, columns, either, since, size};
 use crate::target::Target;
 use anyhow::{Result, ensure};
 use csv_admin::model::{
-    Change, FileDiff, NewClone, NewSnapshot, Snapshot, SnapshotHold, SnapshotRestore, Snapshots,
+    Change, DiffPage, FileDiff, NewClone, NewSnapshot, Problem, Snapshot, SnapshotHold, SnapshotRestore,
+    Snapshots, UsagePage,
 };
 use csv_admin::rest::segment;
 use csv_admin::text::word;
 use csv_types::snapshot::damage_message;
+use progress::with_bar;
 use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Args)]
@@ -193,9 +197,41 @@ fn notes(part: &Snapshot) -> String {
     [vm, schedule].into_iter().chain(flags).flatten().collect::<Vec<_>>().join(", ")
 }
 
+/// The `own_bytes` of a volume's snapshots, by name.
+fn usage(api: &Api, volume: &str) -> Result<BTreeMap<String, u64>> {
+    let read = |cursor: Option<&str>| {
+        api.get::<UsagePage>(&path(
+            "volumes",
+            volume,
+            &format!("/snapshot-usage{}", query(&[("cursor", cursor)])),
+        ))
+    };
+    with_bar(|bar| {
+        let Ok(mut page) = read(None) else {
+            // csvd or the coordinator may run an earlier release, which measures only as part of the list.
+            let parts = fetch(api, Some(volume), None, true)?.snapshots.into_iter();
+            return Ok(parts.filter_map(|part| Some((part.origin.name, part.own_bytes?))).collect());
+        };
+        let mut sums = BTreeMap::new();
+        while let Some(cursor) = page.add_to(&mut sums) {
+            bar.show(format!("Measuring snapshot {} on {volume}; --no-usage skips this", sums.len()), None);
+            page = read(Some(&cursor))?;
+        }
+        Ok(sums)
+    })
+}
+
 fn list(api: &Api, volume: Option<&str>, vm: Option<&str>, with_usage: bool) -> Result<()> {
-    let Snapshots { snapshots, unavailable_volumes, damaged_snapshots, .. } =
-        fetch(api, volume, vm, with_usage)?;
+    let Snapshots { mut snapshots, unavailable_volumes, damaged_snapshots, .. } =
+        fetch(api, volume, vm, false)?;
+    let measured: BTreeSet<String> =
+        snapshots.iter().filter(|_| with_usage).map(|part| part.volume.clone()).collect();
+    for volume in measured {
+        let sums = usage(api, &volume)?;
+        for part in snapshots.iter_mut().filter(|part| part.volume == volume) {
+            part.own_bytes = sums.get(&part.origin.name).copied();
+        }
+    }
     for (volume, why) in unavailable_volumes {
         eprintln!("csvctl: warning: the snapshots of {volume} are not listed: {why}");
     }
@@ -213,8 +249,8 @@ fn list(api: &Api, volume: Option<&str>, vm: Option<&str>, with_usage: bool) -> 
 }
 
 fn show(api: &Api, Selection { name, volume }: &Selection) -> Result<()> {
-    let Snapshots { snapshots: mut parts, damaged_snapshots, .. } =
-        fetch(api, volume.as_deref(), None, false)?;
+    let Snapshots { snapshots: mut parts, damaged_snapshots, .. } = api
+        .get(&format!("/v1/snapshots{}", query(&[("volume", volume.as_deref()), ("prefix", Some(name))])))?;
     parts.retain(|part| part.origin.name == *name);
     if let Some((volume, _)) = damaged_snapshots.iter().find(|(_, names)| names.contains(name)) {
         ensure!(!parts.is_empty(), damage_message(volume, name));
@@ -243,7 +279,29 @@ fn show(api: &Api, Selection { name, volume }: &Selection) -> Result<()> {
 }
 
 fn changes(api: &Api, old: Option<&str>, name: &str, volume: Option<&str>) -> Result<Vec<FileDiff>> {
-    api.get(&path("snapshots", name, &format!("/diff{}", query(&[("volume", volume), ("from", old)]))))
+    let route = |route: &str, cursor: Option<&str>| {
+        path(
+            "snapshots",
+            name,
+            &format!("/{route}{}", query(&[("volume", volume), ("from", old), ("cursor", cursor)])),
+        )
+    };
+    let is_missing = |problem: &Problem| problem.status == 404;
+    with_bar(|bar| {
+        let mut page: DiffPage = match api.get(&route("changes", None)) {
+            // An earlier csvd has no pages.
+            Err(error) if error.downcast_ref().is_some_and(is_missing) => {
+                return api.get(&route("diff", None));
+            }
+            other => other?,
+        };
+        let mut files = Vec::new();
+        loop {
+            bar.show(format!("Finding the changes in {name}"), Some(page.percent));
+            let Some(cursor) = page.append_to(&mut files) else { return Ok(files) };
+            page = api.get(&route("changes", Some(&cursor)))?;
+        }
+    })
 }
 
 fn diff(api: &Api, old: &str, new: &Selection) -> Result<()> {

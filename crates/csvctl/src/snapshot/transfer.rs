@@ -1,5 +1,6 @@
 //! `csvctl snapshot send`, `receive` and `replicate`. The data passes through this process, so they run on a node.
 
+use super::progress::Metered;
 use super::{Selection, changes, fetch};
 use crate::api::{Api, path};
 use crate::output;
@@ -10,6 +11,7 @@ use csv_host::replication::{self, Destination, Inbox, Receiver, Token};
 use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{IsTerminal, Read, Write};
 use std::os::fd::AsFd;
@@ -75,7 +77,7 @@ pub(crate) struct ReplicateArgs {
 #[derive(Debug, Serialize, Deserialize)]
 struct Status {
     /// The IDs of the snapshots that the volume has.
-    snapshots: Vec<Uuid>,
+    snapshots: BTreeSet<Uuid>,
     tokens: Vec<String>,
 }
 
@@ -149,6 +151,10 @@ impl Source {
             );
             Ok(())
         };
+        let data = diff.iter().flat_map(|file| &file.ranges).filter(|range| !range.hole);
+        let is_whole = token.position == Default::default();
+        let output =
+            Metered::new(output, "Sent", is_whole.then(|| data.map(|range| range.length_bytes).sum()));
         for path in replication::send(
             Path::new(&snapshot.directory),
             &SnapshotOrigin { id: id_of(snapshot).to_string(), ..snapshot.origin.clone() },
@@ -216,8 +222,13 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
         return api.show(&status, || status.tokens.join("\n"));
     }
     let input: Box<dyn Read> = match &args.input {
-        Some(path) => Box::new(File::open(path).with_context(|| format!("cannot open {}", path.display()))?),
+        Some(path) => {
+            let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+            let bytes = file.metadata()?.len();
+            Box::new(Metered::new(file, "Received", Some(bytes)))
+        }
         None if std::io::stdin().is_terminal() => bail!("no stream was given; use a pipe or --input"),
+        // The sender shows the progress, often on the same terminal.
         None => Box::new(std::io::stdin().lock()),
     };
     let receiver = Receiver::open(input)?;

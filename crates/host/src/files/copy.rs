@@ -11,14 +11,24 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 
-/// Copies a regular file with its holes, its owner and its mode.
-pub(super) fn file((from, source): (&Volume, &VolumePath), to: &Volume, path: &VolumePath) -> Result<()> {
+/// Copies a regular file with its holes, its owner and its mode. `report` gets each new percentage.
+pub(super) fn file(
+    (from, source): (&Volume, &VolumePath),
+    to: &Volume,
+    path: &VolumePath,
+    report: impl Fn(u64) -> io::Result<()>,
+) -> Result<()> {
     let content = from.content(source).map_err(|problem| Problem {
         next: "Only a regular file can be copied to another volume, or on one without snapshots.".to_owned(),
         ..problem
     })?;
     let (size, original) = (content.limit(), content.into_inner());
-    create(to, path, &original, |copy| data(&original, copy, size, |_, _| Ok(())))
+    let mut reported = 0;
+    let copied = |end: u64, _| {
+        let percent = end / size.div_ceil(100);
+        if std::mem::replace(&mut reported, percent) == percent { Ok(()) } else { report(percent) }
+    };
+    create(to, path, &original, |copy| data(&original, copy, size, copied))
 }
 
 /// Copies all but the holes. `copied` gets the end and the length of each piece.
@@ -43,7 +53,7 @@ pub(super) fn data(
     copy.set_len(size)
 }
 
-fn next_data(file: &File, from: u64) -> io::Result<Option<u64>> {
+pub(crate) fn next_data(file: &File, from: u64) -> io::Result<Option<u64>> {
     match rustix::fs::seek(file, SeekFrom::Data(from)) {
         Err(Errno::NXIO) => Ok(None),
         other => Ok(Some(other?)),
@@ -107,12 +117,12 @@ mod tests {
         original.set_len(32 << 20).unwrap();
         original.set_permissions(PermissionsExt::from_mode(0o4640)).unwrap();
         let [a, b] = ["a", "b"].map(|name| VolumePath::parse(name).unwrap());
-        file((&volume, &a), &volume, &b).unwrap();
+        file((&volume, &a), &volume, &b, |_| Ok(())).unwrap();
         let [before, after] = ["a", "b"].map(|name| std::fs::read(dir.path().join(name)).unwrap());
         let metadata = dir.path().join("b").metadata().unwrap();
         assert!(before == after && metadata.blocks() * 512 < 4 << 20);
         assert_eq!(metadata.mode() & 0o7777, 0o640);
-        assert_eq!(file((&volume, &a), &volume, &b).unwrap_err().status, 409);
+        assert_eq!(file((&volume, &a), &volume, &b, |_| Ok(())).unwrap_err().status, 409);
         assert_eq!(dir.path().read_dir().unwrap().count(), 2);
     }
 }

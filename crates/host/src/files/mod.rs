@@ -16,6 +16,7 @@ mod vm_disks;
 mod vm_restore;
 mod volume;
 
+pub(crate) use copy::next_data;
 pub use delete::Usage;
 pub use old_paths::OldPaths;
 pub use open::{NodeOpenFiles, OpenFiles};
@@ -67,8 +68,14 @@ pub enum Operation {
     WriteUpload { id: String, offset_bytes: u64 },
     /// `bool`: whether it existed.
     DiscardUpload { id: String },
-    /// `()`.
-    Copy { source_volume: String, source: String, path: String },
+    /// `()`. `with_progress` first prints a line for each percent.
+    Copy {
+        source_volume: String,
+        source: String,
+        path: String,
+        #[serde(default)]
+        with_progress: bool,
+    },
     /// `()`. Writes the definition for the clone `name` of a libvirt guest.
     CloneDefinition { source: String, path: String, name: String, renames: Renames },
     /// What [`state_files`] returns. `volumes` tells which may be read.
@@ -138,9 +145,15 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
             json(uploads::write(&volume()?, &id, offset_bytes, data)?)
         }
         Operation::DiscardUpload { id } => json(uploads::discard(&volume()?, &id)?),
-        Operation::Copy { source_volume, source, path } => {
+        Operation::Copy { source_volume, source, path, with_progress } => {
+            let report = |percent| if with_progress { writeln!(io::stdout(), "{percent}") } else { Ok(()) };
             let from = Volume::mounted(&mount_point::of(&mount_dir, &source_volume))?;
-            json(copy::file((&from, &VolumePath::parse(&source)?), &volume()?, &VolumePath::parse(&path)?)?)
+            json(copy::file(
+                (&from, &VolumePath::parse(&source)?),
+                &volume()?,
+                &VolumePath::parse(&path)?,
+                report,
+            )?)
         }
         Operation::CloneDefinition { source, path, name, renames } => json(copy::definition(
             &volume()?,

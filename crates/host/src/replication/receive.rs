@@ -31,6 +31,8 @@ pub(crate) const DIRECTORY: &str = ".csv-receive";
 const CHECKPOINT_BYTES: u64 = 256 << 20;
 /// Free space is checked after this much data, so that a transfer cannot fill the volume under its VMs.
 const SPACE_CHECK_BYTES: usize = 8 << 20;
+/// One call frees at most this much, so that its time does not depend on the size of the file.
+const PUNCH_BYTES: u64 = 64 << 20;
 
 /// The unfinished transfers of a volume.
 #[derive(Debug)]
@@ -302,10 +304,7 @@ impl Stage {
     /// Returns true after the last frame.
     fn apply(&mut self, frame: Frame<'_>, reached: Position) -> Result<bool> {
         match frame {
-            Frame::Hole(at, len) => {
-                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                rustix::fs::fallocate(self.file(at.entry)?, punch, at.offset, len)?;
-            }
+            Frame::Hole(at, len) => punch(self.file(at.entry)?, at.offset, at.offset + len)?,
             Frame::Data(at, data) => {
                 self.file(at.entry)?.write_all_at(data, at.offset).context("cannot write to the volume")?;
                 self.unsynced += data.len() as u64;
@@ -349,6 +348,18 @@ impl Stage {
         self.unsynced = 0;
         write_durably(&self.dir.join("progress"), self.token.to_string().as_bytes())
     }
+}
+
+fn punch(file: &File, mut at: u64, end: u64) -> Result<()> {
+    while at < end {
+        let len = PUNCH_BYTES.min(end - at);
+        rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, len)?;
+        at += len;
+        if at < end {
+            at = crate::files::next_data(file, at)?.unwrap_or(end);
+        }
+    }
+    Ok(())
 }
 
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
@@ -396,4 +407,23 @@ fn set_attributes(path: &Path, entry: &Entry) -> Result<()> {
     let time = Timespec { tv_sec: entry.modified.0, tv_nsec: entry.modified.1.into() };
     let times = Timestamps { last_access: time, last_modification: time };
     Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_hole_is_punched_in_steps_and_only_in_its_range() {
+        let (file, end) = (tempfile::tempfile().unwrap(), 1000 * PUNCH_BYTES);
+        let offsets = [0, 1, PUNCH_BYTES + 1, 7 * PUNCH_BYTES, end - 1, end];
+        offsets.iter().for_each(|at| file.write_all_at(&[7], *at).unwrap());
+        punch(&file, 1, end).unwrap();
+        let read = |at| {
+            let mut byte = [9];
+            file.read_exact_at(&mut byte, at).unwrap();
+            byte[0]
+        };
+        assert_eq!(offsets.map(read), [7, 0, 0, 0, 0, 7]);
+    }
 }

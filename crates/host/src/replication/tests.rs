@@ -142,3 +142,43 @@ fn a_destination_cannot_carry_options_or_commands() {
         assert!(parse(bad).is_err(), "{bad:?}");
     }
 }
+
+#[test]
+fn a_stream_beyond_a_limit_is_refused_and_leaves_nothing() {
+    use csv_ondisk::stream::{Content, Encoder, Entry, Frame, PREAMBLE};
+    let origin =
+        SnapshotOrigin { id: Uuid::from_u128(7).to_string(), name: "s".into(), ..SnapshotOrigin::default() };
+    let origin = serde_json::to_vec(&origin).unwrap();
+    let directory = |parent, name: String, xattrs: usize| {
+        Frame::Entry(Entry {
+            parent,
+            name: name.into(),
+            content: Content::Directory,
+            mode: 0o755,
+            owner: (0, 0),
+            modified: (0, 0),
+            xattrs: (0..xattrs).map(|number| (format!("user.{number}").into(), vec![0; 60 << 10])).collect(),
+        })
+    };
+    let refusal = |count, entry: &dyn Fn(u32) -> Frame<'static>| {
+        let (mut encoder, mut bytes, to) =
+            (Encoder::default(), PREAMBLE.to_vec(), tempfile::tempdir().unwrap());
+        let start = [
+            Frame::Begin { base: None, resume: Position::default(), origin: &origin },
+            directory(0, String::new(), 0),
+        ];
+        start.iter().for_each(|frame| bytes.extend_from_slice(encoder.encode(frame)));
+        (0..count).for_each(|number| bytes.extend_from_slice(encoder.encode(&entry(number))));
+        let error = receive(to.path(), &bytes, None).unwrap_err();
+        assert_eq!(to.path().join(INBOX_DIR).read_dir().unwrap().count(), 0);
+        format!("{error:#}")
+    };
+    for (error, expected) in [
+        (refusal(10_001, &|number| directory(0, number.to_string(), 0)), "too many entries"),
+        (refusal(70, &|number| directory(0, number.to_string(), 16)), "too many entries"),
+        (refusal(13, &|number| directory(number, "x".repeat(255), 0)), "a path is too long"),
+        (refusal(1, &|_| directory(0, "x".into(), 18)), "damaged"),
+    ] {
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -1,0 +1,138 @@
+//! Runs a capture in a task of its own, and lets calls wait for it. [`super::jobs`] has the stages.
+
+use super::Result;
+use super::capture::{Capture, Purpose, check_serving};
+use super::jobs::{Captured, Cause, Job, Stage};
+use super::pause::Pause;
+use super::workspace::{Place, Workspace};
+use crate::calls::Call;
+use crate::coordinator::Coordinator;
+use csv_types::FileId;
+use csv_types::snapshot::{RefusalKind, Reply};
+use rustix::io::Errno;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+const HOLD_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 10 });
+/// A call reports progress after this time.
+const POLL_TIME: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 500 });
+
+/// Checks that the listing is complete: the deletion of a snapshot withdraws it before it removes any file.
+pub(super) type Confirm = Box<dyn Fn(&Coordinator) -> Result<()> + Send + Sync>;
+
+/// What a job captures.
+pub(super) struct Plan {
+    pub(super) purpose: Purpose,
+    pub(super) root: FileId,
+    pub(super) paths: Vec<String>,
+    /// Writes stay paused until a call ends [`Stage::Paused`].
+    pub(super) hold: bool,
+    pub(super) confirm: Confirm,
+}
+
+impl Plan {
+    pub(super) fn start(self, coordinator: &Coordinator, job: Arc<Job>) {
+        coordinator.spawn(|coordinator| async move {
+            let workspace = Workspace(&coordinator);
+            let place = match workspace.new_place() {
+                Ok(place) => place,
+                Err(errno) => return job.fail(errno),
+            };
+            if let Err(error) = self.run(&coordinator, &job, &place).await {
+                job.fail(error);
+            }
+            // A call may be publishing the copy.
+            let _reported_by_calls = job.wait(|_| false).await;
+            workspace.discard(&place).await;
+        });
+    }
+
+    async fn run(&self, coordinator: &Coordinator, job: &Job, place: &Place) -> Result<()> {
+        let (tree, pause) = Pause::begin(coordinator, self.root, &self.paths).await?;
+        (self.confirm)(coordinator)?;
+        job.switch(
+            |stage| matches!(stage, Stage::Pausing),
+            if self.hold { Stage::Paused } else { Stage::Cloning },
+        );
+        released(coordinator, job).await;
+        let captured = Capture::new(coordinator, job, self.purpose, place, &tree).run(pause).await;
+        let captured =
+            captured.map(|(copies, pause)| Captured { place: place.clone(), tree, copies, pause })?;
+        job.switch(|stage| matches!(stage, Stage::Cloning), Stage::Ready(Arc::new(captured)));
+        while coordinator.pool.timeout(POLL_TIME, job.wait(|_| false)).await.is_none() {
+            job.note_progress(Instant::now(), 100)?;
+        }
+        Ok(())
+    }
+}
+
+/// Waits for the end of [`Stage::Paused`], and fails the job if that takes too long.
+async fn released(coordinator: &Coordinator, job: &Job) {
+    let mut moved = coordinator.moved.subscribe();
+    let is_over = async {
+        tokio::select! {
+            _ = job.wait(|stage| !matches!(stage, Stage::Paused)) => {}
+            _ = moved.wait_for(|moved| *moved) => {}
+        }
+    };
+    coordinator.pool.timeout(HOLD_LIMIT, is_over).await;
+    let expired =
+        RefusalKind::Interrupted.because("another volume of the snapshot did not pause in time; try again");
+    // One step decides between this and a late release.
+    job.switch(|stage| matches!(stage, Stage::Paused), Stage::Ended(Err(Cause::Refused(expired))));
+}
+
+/// A call that waits for a job.
+#[derive(Clone, Copy)]
+pub(super) struct Caller<'a> {
+    pub(super) coordinator: &'a Coordinator,
+    pub(super) call: &'a Call,
+    /// Absent from an earlier release, which cannot poll.
+    pub(super) job: Option<Uuid>,
+}
+
+impl Caller<'_> {
+    /// The job that an earlier call has started with this ID, or else a new one. After a failover the work thus starts again.
+    pub(super) async fn join(self, plan: impl Future<Output = Result<Plan>>) -> Result<Arc<Job>> {
+        let (jobs, id) = (&self.coordinator.sharing.jobs, self.job.unwrap_or_else(Uuid::new_v4));
+        if let Some(job) = jobs.get(id) {
+            return Ok(job);
+        }
+        let (plan, job) = (plan.await?, jobs.add(id, None)?);
+        plan.start(self.coordinator, Arc::clone(&job));
+        Ok(job)
+    }
+
+    /// Returns [`Reply::Working`], or [`Reply::Done`] after one call has run `publish`.
+    pub(super) async fn poll<F: Future<Output = Result<()>>>(
+        self,
+        job: &Job,
+        publish: impl FnOnce(Arc<Captured>) -> F,
+    ) -> Result<Reply> {
+        let stage = loop {
+            let ready = job.wait(|stage| matches!(stage, Stage::Ready(_)));
+            if let Some(stage) = self.coordinator.pool.timeout(POLL_TIME, ready).await {
+                break stage?;
+            }
+            let percent = job.note_poll(Instant::now());
+            if self.job.is_some() {
+                return Ok(Reply::Working { percent });
+            }
+            self.check_wanted().unwrap_or_else(|error| job.fail(error));
+        };
+        if let Stage::Ready(captured) = stage
+            && job.switch(|stage| matches!(stage, Stage::Ready(_)), Stage::Publishing)
+        {
+            let outcome = publish(captured).await;
+            job.switch(|_| true, Stage::Ended(outcome.map_err(Cause::from)));
+        }
+        job.wait(|_| false).await.map(|_| Reply::Done)
+    }
+
+    /// A caller that has timed out must not see the change happen later.
+    pub(super) fn check_wanted(self) -> Result<()> {
+        check_serving(self.coordinator)?;
+        if self.coordinator.core.lock().is_withdrawn(self.call.at) { Err(Errno::INTR.into()) } else { Ok(()) }
+    }
+}
