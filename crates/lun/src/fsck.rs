@@ -5,6 +5,7 @@
 use crate::bare_mount::replay_log;
 use crate::device::{Lun, LunOptions};
 use crate::error::LunError;
+use crate::features::{KernelTooOld, ToolTooOld};
 use crate::format::{clear_mmp, ends_within, find_program};
 use crate::probe::ext4_needs_recovery;
 use csv_ondisk::FsKind;
@@ -12,6 +13,8 @@ use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -45,6 +48,12 @@ pub enum FsckError {
     /// The LUN cannot be read.
     #[error(transparent)]
     Lun(#[from] LunError),
+    /// The tool does not know a feature of the file system.
+    #[error(transparent)]
+    ToolTooOld(#[from] ToolTooOld),
+    /// The kernel does not know one, and cannot replay the log. The log was kept.
+    #[error(transparent)]
+    KernelTooOld(#[from] KernelTooOld),
     /// The tool did not start.
     #[error("cannot run {program}: {error}; install e2fsprogs and xfsprogs")]
     Start {
@@ -164,12 +173,7 @@ impl Fsck<'_> {
     /// # Errors
     /// `LogNotReplayed` unless `may_discard_log`; `NotMounted`; the tool failed.
     pub fn repair(&self, may_discard_log: bool, observe: &mut dyn FnMut()) -> Result<LogFate, FsckError> {
-        let replay = || match replay_log(self.device, self.fs) {
-            Ok(()) => Ok(LogFate::Kept),
-            Err(errno) if !may_be_damage(self.fs, errno) => Err(FsckError::NotMounted(errno)),
-            Err(_) if may_discard_log => Ok(LogFate::Discarded),
-            Err(errno) => Err(FsckError::LogNotReplayed(errno)),
-        };
+        let replay = || self.replay(may_discard_log);
         // Observing can take long, and the exclusive use may end meanwhile.
         let observe = |program| {
             observe();
@@ -179,6 +183,21 @@ impl Fsck<'_> {
         match self.fs {
             FsKind::Ext4 => self.repair_ext4(replay, observe),
             FsKind::Xfs => self.repair_xfs(replay, observe),
+        }
+    }
+
+    fn replay(&self, may_discard_log: bool) -> Result<LogFate, FsckError> {
+        let replayed = replay_log(self.device, self.fs);
+        if replayed == Err(Errno::INVAL)
+            && let Some(too_old) = KernelTooOld::find(self.device, self.fs)
+        {
+            return Err(too_old.into());
+        }
+        match replayed {
+            Ok(()) => Ok(LogFate::Kept),
+            Err(errno) if !may_be_damage(self.fs, errno) => Err(FsckError::NotMounted(errno)),
+            Err(_) if may_discard_log => Ok(LogFate::Discarded),
+            Err(errno) => Err(FsckError::LogNotReplayed(errno)),
         }
     }
 
@@ -239,6 +258,7 @@ impl Fsck<'_> {
         output: Option<&Path>,
     ) -> Result<(&'static str, ExitStatus), FsckError> {
         self.note(&format!("$ {program} {} {}", args.join(" "), self.device.display()));
+        let output_at = self.transcript.metadata().map_or(0, |metadata| metadata.len());
         let path = find_program(program);
         let start = || {
             let stdin = match self.supervisor {
@@ -262,7 +282,21 @@ impl Fsck<'_> {
             let _killed = child.kill();
         }
         let status = child.wait().map_err(|error| FsckError::Start { program, error })?;
+        if !status.success()
+            && let Some(too_old) = self.refusal(output_at)
+        {
+            return Err(too_old.into());
+        }
         stopped.map_or(Ok((program, status)), |why| Err(FsckError::Stopped { program, why }))
+    }
+
+    /// A tool refuses unknown features in the first lines of its output.
+    fn refusal(&self, output_at: u64) -> Option<ToolTooOld> {
+        // The transcript may be open only for writing.
+        let transcript = File::open(format!("/proc/self/fd/{}", self.transcript.as_raw_fd())).ok()?;
+        let mut output = [0; 4096];
+        let len = transcript.read_at(&mut output, output_at).ok()?;
+        ToolTooOld::find(self.fs, &String::from_utf8_lossy(&output[..len]))
     }
 
     /// Waits until a supervised tool exits, or returns why it must be killed.

@@ -20,6 +20,7 @@ mod device;
 pub mod disk;
 mod error;
 mod fault;
+pub mod features;
 pub mod format;
 pub mod fsck;
 mod geometry;

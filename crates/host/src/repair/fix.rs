@@ -116,9 +116,13 @@ impl Repair<'_> {
     fn repair_fs(&self, fsck: &Fsck<'_>, dir: &Path, report: &mut Report) -> Result<()> {
         let (name, progress) = (self.target.volume, self.target.progress);
         progress("checking the file system");
-        // A checker that gives up on the damage is no reason not to repair it.
-        if matches!(self.is_sound(fsck), Ok(true)) {
-            return Ok(());
+        match self.is_sound(fsck) {
+            Ok(true) => return Ok(()),
+            Err(error) if matches!(error.downcast_ref(), Some(FsckError::ToolTooOld(_))) => {
+                return Err(error);
+            }
+            // A checker that gives up on the damage is no reason not to repair it.
+            Ok(false) | Err(_) => {}
         }
         if !self.options.no_backup {
             progress("saving the metadata");

@@ -2,6 +2,7 @@
 //! our own, so that a distribution's defaults cannot bring in a feature that layouts do not stand.
 
 use super::CreateError;
+use crate::features::ToolTooOld;
 use csv_ondisk::FsKind;
 use csv_types::FS_BLOCK_BYTES;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -39,6 +40,24 @@ const MKE2FS_CONF: &str = "\
 \t\tinode_ratio = 65536
 \t}
 ";
+
+/// Every optional feature of xfsprogs 7.2 besides `reflink` and `exchange`. Newer versions enable more by default, which
+/// would lock out nodes with an older kernel or xfs_repair.
+const XFS_FEATURES: [(&str, &str, &str); 12] = [
+    // Ignores the host's file of defaults.
+    ("-c", "defaults=", "/dev/null"),
+    ("-m", "finobt=", "1"),
+    ("-m", "inobtcount=", "1"),
+    ("-m", "bigtime=", "1"),
+    ("-m", "rmapbt=", "0"),
+    ("-m", "metadir=", "0"),
+    ("-i", "projid32bit=", "1"),
+    ("-i", "sparse=", "1"),
+    ("-i", "nrext64=", "0"),
+    ("-n", "ftype=", "1"),
+    ("-n", "parent=", "0"),
+    ("-r", "zoned=", "0"),
+];
 
 /// Label of the file system, by which lsblk(8) and others tell it from one that may be mounted; packaging/69-csvfs.rules knows it.
 const FS_LABEL: &str = "csv-volume";
@@ -79,7 +98,7 @@ impl Mkfs<'_> {
         conf.write_all(MKE2FS_CONF.as_bytes()).map_err(|error| failed(format!("temporary file: {error}")))?;
         let args = match self.fs {
             FsKind::Ext4 => self.ext4_args(),
-            FsKind::Xfs => self.xfs_args(),
+            FsKind::Xfs => self.xfs_args(&usage(&program_path)),
         };
         let output = Command::new(program_path)
             .args(args)
@@ -109,14 +128,18 @@ impl Mkfs<'_> {
     }
 
     /// Every file inherits the copy-on-write extent size of one block, which also marks the volume as one for snapshots.
-    fn xfs_args(&self) -> Vec<OsString> {
+    fn xfs_args(&self, usage: &str) -> Vec<OsString> {
         let meta = format!("crc=1,reflink={},uuid={}", u8::from(self.reflink), self.uuid);
         let data = format!("size={}{}", self.fs_bytes, if self.reflink { ",cowextsize=1" } else { "" });
         let sector = format!("size={}", self.logical_block_bytes);
         let mut args = strings(&["-f", "-q", "-b", "size=4096", "-m", &meta, "-d", &data, "-s", &sector]);
         args.extend(strings(&["-L", FS_LABEL]));
-        if self.xfs_exchange {
-            args.extend(strings(&["-i", "exchange=1"]));
+        let exchange = ("-i", "exchange=", if self.xfs_exchange { "1" } else { "0" });
+        // A mkfs.xfs refuses options that it does not know, and cannot enable their features either.
+        for (section, option, value) in XFS_FEATURES.into_iter().chain([exchange]) {
+            if usage.contains(option) {
+                args.extend(strings(&[section, &format!("{option}{value}")]));
+            }
         }
         args.push(self.lun.into());
         args
@@ -157,7 +180,7 @@ pub enum Corrected {
 /// replays the journal first. Ends it after `limit`; what it has done until then is good.
 ///
 /// # Errors
-/// `e2fsck` is missing, or cannot be run.
+/// `e2fsck` is missing, too old, or cannot be run.
 pub fn correct_ext4(device: &Path, limit: Duration) -> std::io::Result<Corrected> {
     let program = find_program("e2fsck").unwrap_or_else(|| "e2fsck".into());
     let output = tempfile::tempfile()?;
@@ -180,6 +203,9 @@ pub fn correct_ext4(device: &Path, limit: Duration) -> std::io::Result<Corrected
     let mut said = String::new();
     (&output).rewind()?;
     (&output).read_to_string(&mut said)?;
+    if let Some(too_old) = ToolTooOld::find(FsKind::Ext4, &said).filter(|_| !status.success()) {
+        return Err(std::io::Error::other(too_old));
+    }
     let last = said.lines().last().unwrap_or_default().trim().to_owned();
     // e2fsck(8): 1 and 2 mean that errors were corrected.
     Ok(if matches!(status.code(), Some(0..=3)) { Corrected::Yes(last) } else { Corrected::No(last) })
@@ -195,7 +221,8 @@ pub(crate) fn ends_within(child: &Child, limit: Duration) -> std::io::Result<boo
 
 /// What a mkfs says when it is run without arguments: its options.
 fn usage(program: &Path) -> String {
-    let said = Command::new(program).stdin(Stdio::null()).output().map(|output| output.stderr);
+    let said =
+        Command::new(program).env("LC_ALL", "C").stdin(Stdio::null()).output().map(|output| output.stderr);
     String::from_utf8_lossy(&said.unwrap_or_default()).into_owned()
 }
 
@@ -216,6 +243,21 @@ fn find_in(program: impl AsRef<OsStr>, dirs: impl Iterator<Item = PathBuf>) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_feature_is_named_if_mkfs_knows_it() {
+        let named = |usage, xfs_exchange| {
+            let (lun, fs, uuid) = (Path::new("lun"), FsKind::Xfs, Uuid::nil());
+            let mkfs =
+                Mkfs { lun, fs, xfs_exchange, reflink: true, fs_bytes: 1, logical_block_bytes: 512, uuid };
+            let args = mkfs.xfs_args(usage).join(OsStr::new(" ")).into_string().unwrap();
+            args.split_once(FS_LABEL).unwrap().1.trim().to_owned()
+        };
+        assert_eq!(named("[-m rmapbt=0|1]", false), "-m rmapbt=0 lun");
+        let newer = "[-m metadir=0|1] [-i exchange=0|1] [-n parent=0|1]";
+        assert_eq!(named(newer, false), "-m metadir=0 -n parent=0 -i exchange=0 lun");
+        assert_eq!(named(newer, true), "-m metadir=0 -n parent=0 -i exchange=1 lun");
+    }
 
     #[test]
     fn programs_are_found_in_order_or_not_at_all() {

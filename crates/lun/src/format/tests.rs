@@ -278,3 +278,18 @@ fn no_label_is_written_into_a_file_system_or_under_registered_nodes() {
     assert_eq!(read_label(&open(file.path())).unwrap(), Some(kept));
     assert!(reservations.read_keys().unwrap().keys.is_empty());
 }
+
+/// Fails when the installed mkfs enables a feature that is not named yet.
+#[test]
+fn the_features_do_not_depend_on_the_version_of_mkfs() {
+    // The three feature fields of each superblock.
+    let xfs = (FsKind::Xfs, 208, [0, 0xd, 0xb].map(u32::to_be_bytes));
+    let ext4 = (FsKind::Ext4, 0x45c, [0x3c, 0x3c2, 0x46b].map(u32::to_le_bytes));
+    for (fs, offset, expected) in [xfs, ext4] {
+        let (file, mut found) = (lun_file(XFS_LUN_BYTES), [0; 12]);
+        create(&CreateRequest { reflink: true, ..request(file.path(), fs) }).unwrap();
+        file.as_file().read_exact_at(&mut found, offset).unwrap();
+        assert_eq!(found, expected.as_flattened(), "{fs}");
+        assert!(crate::features::KernelTooOld::find(file.path(), fs).is_none());
+    }
+}
