@@ -64,8 +64,13 @@ impl Coordinator {
         text.lines().map(parse).collect()
     }
 
-    /// The new list beside the old one, then in place of it: a crash leaves one of the two, whole.
+    /// A node must be able to connect to a full volume, or it could not delete anything.
     fn write_roster(&self, nodes: &BTreeSet<NodeId>) -> Result<(), Errno> {
+        self.fs.with_reserve(|| self.replace_roster(nodes))
+    }
+
+    /// The new list beside the old one, then in place of it: a crash leaves one of the two, whole.
+    fn replace_roster(&self, nodes: &BTreeSet<NodeId>) -> Result<(), Errno> {
         let dir = self.fs.csvfs_dir();
         match self.fs.unlink(dir, NEW_NAME) {
             Ok(()) | Err(Errno::NOENT) => {}

@@ -7,6 +7,7 @@
 use super::{
     APPEND_LOCKS, FD_CACHE_MAX, FdCache, HiddenFs, INTERNAL_NAME, OrphanSet, decode_handle, errno, id_in,
 };
+use csv_lun::features::KernelTooOld;
 use csv_lun::sys;
 use csv_types::{FS_BLOCK_BYTES, FileId};
 use parking_lot::Mutex;
@@ -106,6 +107,16 @@ pub enum MountError {
         /// Kernel's words.
         log: String,
     },
+    /// The file system has features that this kernel lacks.
+    #[error("cannot mount {device}: {why} {log}")]
+    KernelTooOld {
+        /// The path.
+        device: PathBuf,
+        /// The features, and what to do.
+        why: KernelTooOld,
+        /// The kernel's messages.
+        log: String,
+    },
     /// The file system is damaged.
     #[error(
         "{device}: the {kind} file system is damaged: take the volume offline and run `csvctl volume repair` {log}"
@@ -201,6 +212,7 @@ impl HiddenFs {
             no_write_zeroes: AtomicBool::new(false),
             zeroed: Mutex::default(),
             reflink,
+            reserve: super::reserve::Reserve::new(kind),
             projects,
             settled: AtomicU64::new(0),
             change_times: Mutex::default(),
@@ -357,7 +369,13 @@ fn explain(errno: Errno, device: &Path, kind: FsKind, read_only: bool, log: Stri
         Errno::BUSY if kind == FsKind::Ext4 => MountError::InUseElsewhere { device, log },
         Errno::BUSY => MountError::InUseHere { device, log },
         Errno::ROFS if read_only => MountError::NeedsRecovery { device, log },
-        Errno::INVAL => MountError::NotFormatted { device, kind, log },
+        Errno::INVAL => match KernelTooOld::find(
+            &device,
+            if kind == FsKind::Xfs { csv_ondisk::FsKind::Xfs } else { csv_ondisk::FsKind::Ext4 },
+        ) {
+            Some(why) => MountError::KernelTooOld { device, why, log },
+            None => MountError::NotFormatted { device, kind, log },
+        },
         // EUCLEAN and EBADMSG are what both file systems call corruption and bad checksums.
         Errno::UCLEAN | Errno::BADMSG => MountError::Damaged { device, kind, log },
         errno => MountError::Other { device, kind, errno, log },

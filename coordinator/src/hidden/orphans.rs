@@ -30,7 +30,8 @@ impl HiddenFs {
             return self.name_changes.change(|| rustix::fs::unlinkat(&dir, &name, AtFlags::empty()));
         }
         let (orphans_dir, orphan) = (self.open_path(self.orphans_dir)?, orphan_name(file)?);
-        self.name_changes.change(|| rustix::fs::renameat(&dir, &name, &orphans_dir, &orphan))?;
+        self.name_changes
+            .change(|| self.with_reserve(|| rustix::fs::renameat(&dir, &name, &orphans_dir, &orphan)))?;
         orphans.0.insert(file);
         Ok(())
     }
@@ -47,7 +48,9 @@ impl HiddenFs {
         }
         let orphans_dir = self.open_path(self.orphans_dir)?;
         let fd = self.open_path(file)?;
-        rustix::fs::linkat(&fd, c"", &orphans_dir, &orphan_name(file)?, AtFlags::EMPTY_PATH)?;
+        self.with_reserve(|| {
+            rustix::fs::linkat(&fd, c"", &orphans_dir, &orphan_name(file)?, AtFlags::EMPTY_PATH)
+        })?;
         orphans.0.insert(file);
         Ok(())
     }

@@ -54,14 +54,19 @@ pub(crate) fn on_each_fs(test: impl Fn(&mut Rig)) {
 }
 
 pub(crate) fn on(kind: FsKind, test: impl Fn(&mut Rig)) {
+    on_unmounted(kind, |rig| {
+        rig.start();
+        test(rig);
+    });
+}
+
+pub(crate) fn on_unmounted(kind: FsKind, test: impl Fn(&mut Rig)) {
     if !rustix::process::geteuid().is_root() {
         // Past the harness, which swallows the output of tests that pass.
         writeln!(std::io::stderr(), "SKIPPED: needs root for loop devices and mounts").unwrap();
         return;
     }
-    let mut rig = Rig::new(kind);
-    rig.start();
-    test(&mut rig);
+    test(&mut Rig::new(kind));
 }
 
 pub(crate) fn wait_until(done: impl Fn() -> bool) {
@@ -106,6 +111,14 @@ impl Rig {
             epoch: 0,
             _dir: dir,
         }
+    }
+
+    /// Sets the incompatible features of a new XFS, which the installed mkfs.xfs may not know, and tries to mount it.
+    pub(crate) fn set_xfs_features(&self, added: u32) -> Result<(), MountError> {
+        let flags = u32::from_be_bytes(*self.read_lun(0, 4096)[216..].first_chunk().unwrap()) | added;
+        let write = format!("write -d features_incompat {flags}");
+        run("xfs_db", &["-x", "-c", "sb 0", "-c", &write, self.device.to_str().unwrap()]);
+        HiddenFs::mount(&self.device, self.kind, false).map(drop)
     }
 
     /// Starts the next coordinator.

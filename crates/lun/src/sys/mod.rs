@@ -13,6 +13,7 @@ mod memory_disk;
 mod quota;
 pub(crate) mod raw;
 mod reflink;
+mod reserve;
 
 pub use clock::{ClockStatus, clock_status};
 pub use fiemap::{
@@ -32,3 +33,4 @@ pub use memory_disk::memory_disk;
 pub use quota::{project_bytes, project_of, set_project, set_project_limit, xfs_has_quotas};
 pub use raw::{limit_loop_device, update_loop_size};
 pub use reflink::{clone_range, cow_extent_bytes, free_cow_reservations, set_cow_extent_bytes};
+pub use reserve::{ReservedBlocks, set_xfs_reserved_blocks, xfs_reserved_blocks};
