@@ -194,7 +194,7 @@ fn pread_full(fd: &OwnedFd, buf: &mut [u8], offset: u64) -> Result<usize> {
 }
 
 /// Stops at the first odd length: only the end of the file gives one, and going on from there is not aligned.
-fn pread_direct(fd: &OwnedFd, buf: &mut [u8], offset: u64) -> Result<usize> {
+pub(super) fn pread_direct(fd: &OwnedFd, buf: &mut [u8], offset: u64) -> Result<usize> {
     let mut done = 0;
     while done < buf.len() && done.is_multiple_of(DIRECT_ALIGN) {
         match rustix::io::pread(fd, &mut buf[done..], offset + done as u64) {

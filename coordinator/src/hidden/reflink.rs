@@ -20,18 +20,25 @@ const COW_EXTENT_BYTES: u32 = 4096;
 const HISTORY_NAME: &str = "trusted.csv.shared";
 const SNAPSHOT_NAME: &str = "trusted.csv.snapshot";
 const VALUE_BYTES_MAX: usize = 64 << 10;
+/// A first write moves at most this many snapshots, because each takes time.
+const HOLDERS_MAX: usize = 8;
+/// One more entry shows whether older snapshots share a block too.
+const HISTORY_MAX: usize = HOLDERS_MAX + 1;
 
 /// Stored with every file that has ever shared blocks.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct History {
-    /// Its copies in snapshots. Only a hint: they may be deleted, or share nothing with it any more.
+    /// Its latest copies in snapshots, oldest first. Only a hint: they may be deleted, or share nothing with it any more.
     #[prost(message, repeated, tag = "1")]
     snapshots: Vec<csv_proto::FileId>,
 }
 
 impl History {
+    /// Earlier releases stored more than [`HISTORY_MAX`] entries.
     pub(crate) fn snapshots(&self) -> impl Iterator<Item = FileId> {
-        self.snapshots.iter().filter_map(|file| id_in(Some(*file)).ok())
+        self.snapshots[self.snapshots.len().saturating_sub(HISTORY_MAX)..]
+            .iter()
+            .filter_map(|file| id_in(Some(*file)).ok())
     }
 
     pub(crate) fn add_snapshot(&mut self, copy: FileId) {
@@ -122,9 +129,11 @@ impl Reflinks<'_> {
         let (fd, before) = (fs.data_fd(file)?, self.history(file)?);
         let mut history = before.clone().unwrap_or_default();
         change(&mut history);
-        history.snapshots.retain(|copy| {
+        let exists = |copy: &csv_proto::FileId| {
             id_in(Some(*copy)).and_then(|copy| fs.open_path(copy)).err() != Some(Errno::STALE)
-        });
+        };
+        history.snapshots = history.snapshots.into_iter().rev().filter(exists).take(HISTORY_MAX).collect();
+        history.snapshots.reverse();
         if before.as_ref() == Some(&history) {
             return Ok(());
         }
@@ -159,8 +168,11 @@ impl Reflinks<'_> {
 
     /// Gives the file its own copy of the shared blocks in `range`. Not durable on return.
     pub(crate) fn unshare(self, file: FileId, range: ByteRange) -> Result<()> {
+        let pieces = self.shared(file, range)?;
+        if pieces.is_empty() {
+            return Ok(());
+        }
         let fd = self.0.changing_fd(file)?;
-        let pieces = shared_pieces(&fd, range)?;
         self.keeping_times(file, &fd, || {
             pieces.iter().try_for_each(|piece| self.copy_out(file, &fd, piece.range))
         })
@@ -171,8 +183,31 @@ impl Reflinks<'_> {
         shared_pieces(&*self.0.data_fd(file)?, range)
     }
 
+    /// The parts of `range` that hold data.
+    pub(crate) fn written(self, file: FileId, range: ByteRange) -> Result<Vec<Piece>> {
+        written_pieces(&*self.0.data_fd(file)?, range)
+    }
+
+    /// The snapshots that map some of the file's `pieces`, in the order of their IDs. Empty if there may be too many to move.
+    pub(crate) fn holders(self, file: FileId, pieces: &[Piece]) -> Result<Vec<Holder>> {
+        let (history, mut holders) = (self.history(file)?.unwrap_or_default(), Vec::new());
+        for (at, copy) in history.snapshots().enumerate() {
+            let Some(fd) = self.open_copy(copy)? else { continue };
+            let ranges = overlap(&fd, pieces)?;
+            if ranges.is_empty() {
+                continue;
+            }
+            if at == 0 && history.snapshots.len() > HOLDERS_MAX {
+                break;
+            }
+            holders.push(Holder { file: copy, fd, ranges });
+        }
+        holders.sort_by_key(|holder| holder.file);
+        Ok(holders)
+    }
+
     /// Opens a file of a snapshot. `None` if it has been deleted.
-    pub(crate) fn open_copy(self, file: FileId) -> Result<Option<SnapshotFile>> {
+    fn open_copy(self, file: FileId) -> Result<Option<OwnedFd>> {
         // Not through the cache of descriptors, which would keep the blocks of a file that is deleted meanwhile.
         let fd = match self.0.open_path(file) {
             Err(Errno::STALE) => return Ok(None),
@@ -183,37 +218,16 @@ impl Reflinks<'_> {
         }
         match self.0.open_handle(file, OFlags::RDWR) {
             Err(Errno::STALE) => Ok(None),
-            other => Ok(Some(SnapshotFile { file, fd: other? })),
+            other => other.map(Some),
         }
     }
 
-    /// Moves snapshot files off the blocks of `pieces`. Those that share a block now share its one new copy afterwards. Not
-    /// durable on return.
-    pub(crate) fn move_off(self, copies: &[SnapshotFile], pieces: &[Piece]) -> Result<()> {
-        let mut left = copies.iter().map(|copy| copy.overlap(pieces)).collect::<Result<Vec<_>>>()?;
-        for (at, first) in copies.iter().enumerate() {
-            for range in std::mem::take(&mut left[at]) {
-                self.change_copy(first, || self.copy_out(first.file, &first.fd, range))?;
-                for (other, ranges) in copies.iter().zip(&mut left).skip(at + 1) {
-                    for common in
-                        ranges.iter().map(|own| own.intersect(&range)).filter(|common| !common.is_empty())
-                    {
-                        let (from, to) = ((&first.fd, common.start), (&other.fd, common.start));
-                        self.change_copy(other, || sys::clone_range(from, to, common.len()))?;
-                    }
-                    *ranges = ranges.iter().flat_map(|own| own.subtract(&range)).collect();
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn change_copy(self, copy: &SnapshotFile, change: impl FnOnce() -> Result<()>) -> Result<()> {
-        self.0.journaled.lock().remove(&copy.file);
-        self.keeping_times(copy.file, &copy.fd, change)
-    }
-
-    fn keeping_times(self, file: FileId, fd: &OwnedFd, change: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(super) fn keeping_times(
+        self,
+        file: FileId,
+        fd: &OwnedFd,
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let mtime = keep_mtime(fd)?;
         self.0.unseen(file, fd, || change().and(rustix::fs::futimens(fd, &mtime)))
     }
@@ -229,7 +243,7 @@ impl Reflinks<'_> {
         copied.and(rustix::fs::fadvise(fd, 0, None, Advice::DontNeed))
     }
 
-    fn with_room(self, change: impl Fn() -> Result<()>) -> Result<()> {
+    pub(super) fn with_room<T>(self, change: impl Fn() -> Result<T>) -> Result<T> {
         match change() {
             Err(Errno::NOSPC) if self.0.empty_store() => change(),
             other => other,
@@ -256,26 +270,13 @@ impl Reflinks<'_> {
         self.0.reflink.forget(file);
         Ok(())
     }
-
-    /// The bytes that deleting the file would free.
-    pub(crate) fn own_bytes(self, file: FileId) -> Result<u64> {
-        let fd = self.0.open_handle(file, OFlags::RDONLY)?;
-        let (mut at, mut bytes) = (0, 0);
-        while at < u64::MAX {
-            let window = ByteRange::new(at, sys::fiemap_batch_end(&fd, at, u64::MAX - at).map_err(errno)?);
-            let extents = sys::fiemap(&fd, window.start, window.len(), false).map_err(errno)?;
-            let own = extents.iter().filter(|extent| extent.flags & sys::EXTENT_SHARED == 0);
-            bytes += own.map(|extent| Piece::of(extent, window).range.len()).sum::<u64>();
-            at = window.end;
-        }
-        Ok(bytes)
-    }
 }
 
 /// A range of a file that is contiguous on the LUN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Piece {
-    range: ByteRange,
+    pub(crate) range: ByteRange,
+    pub(crate) is_shared: bool,
     /// The LUN offset minus the file offset, modulo 2^64. Files with the same value in the same range map the same blocks.
     shift: u64,
 }
@@ -283,30 +284,48 @@ pub(crate) struct Piece {
 impl Piece {
     fn of(extent: &RawExtent, within: ByteRange) -> Piece {
         let range = ByteRange::at(extent.file_offset, extent.len).intersect(&within);
-        Piece { range, shift: extent.lun_offset.wrapping_sub(extent.file_offset) }
+        let is_shared = extent.flags & sys::EXTENT_SHARED != 0;
+        Piece { range, is_shared, shift: extent.lun_offset.wrapping_sub(extent.file_offset) }
+    }
+
+    /// Groups pieces that follow each other in the file without a gap.
+    pub(crate) fn runs(pieces: &[Piece]) -> impl Iterator<Item = &[Piece]> {
+        pieces.chunk_by(|a, b| a.range.end == b.range.start)
+    }
+
+    /// From the start of the first piece to the end of the last.
+    pub(crate) fn hull(pieces: &[Piece]) -> ByteRange {
+        let start = pieces.first().map_or(0, |first| first.range.start);
+        ByteRange::new(start, pieces.last().map_or(start, |last| last.range.end))
+    }
+
+    /// The number of extents. FIEMAP splits an extent of which only a part is shared.
+    pub(crate) fn extents(pieces: &[Piece]) -> u64 {
+        pieces.chunk_by(|a, b| a.range.end == b.range.start && a.shift == b.shift).count() as u64
     }
 }
 
-/// An open regular file of a snapshot.
+/// An open file of a snapshot that shares blocks with a writable file.
 #[derive(Debug)]
-pub(crate) struct SnapshotFile {
+pub(crate) struct Holder {
     pub(crate) file: FileId,
-    fd: OwnedFd,
+    pub(super) fd: OwnedFd,
+    /// Where both map the same blocks.
+    pub(super) ranges: Vec<ByteRange>,
 }
 
-impl SnapshotFile {
-    /// The ranges in which it maps the same blocks as `pieces`, which are in order. A partial last block is left out, because
-    /// it cannot be cloned into a longer file.
-    pub(crate) fn overlap(&self, pieces: &[Piece]) -> Result<Vec<ByteRange>> {
-        let (Some(first), Some(last)) = (pieces.first(), pieces.last()) else { return Ok(Vec::new()) };
-        let size = rustix::fs::fstat(&self.fd)?.st_size.cast_unsigned();
-        let whole_blocks = ByteRange::new(0, size - size % csv_types::FS_BLOCK_BYTES);
-        let own = shared_pieces(
-            &self.fd,
-            ByteRange::new(first.range.start, last.range.end).intersect(&whole_blocks),
-        )?;
-        Ok(common_blocks(&own, pieces))
-    }
+/// The ranges in which a file maps the same blocks as `pieces`, which are in order. A partial last block is left out, because
+/// cloning a whole block there would extend the file.
+fn overlap(fd: &OwnedFd, pieces: &[Piece]) -> Result<Vec<ByteRange>> {
+    let size = rustix::fs::fstat(fd)?.st_size.cast_unsigned();
+    let whole_blocks = ByteRange::new(0, size - size % csv_types::FS_BLOCK_BYTES);
+    let mut ranges = common_blocks(&shared_pieces(fd, Piece::hull(pieces).intersect(&whole_blocks))?, pieces);
+    ranges.dedup_by(|next, last| {
+        let is_adjacent = last.end == next.start;
+        last.end = if is_adjacent { next.end } else { last.end };
+        is_adjacent
+    });
+    Ok(ranges)
 }
 
 fn common_blocks(ours: &[Piece], theirs: &[Piece]) -> Vec<ByteRange> {
@@ -321,10 +340,15 @@ fn common_blocks(ours: &[Piece], theirs: &[Piece]) -> Vec<ByteRange> {
     common
 }
 
+/// XFS never shares unwritten extents: a clone has holes there.
 fn shared_pieces(fd: &OwnedFd, range: ByteRange) -> Result<Vec<Piece>> {
+    Ok(written_pieces(fd, range)?.into_iter().filter(|piece| piece.is_shared).collect())
+}
+
+fn written_pieces(fd: &OwnedFd, range: ByteRange) -> Result<Vec<Piece>> {
     let extents = sys::fiemap(fd, range.start, range.len(), true).map_err(errno)?;
-    let shared = extents.iter().filter(|extent| extent.flags & sys::EXTENT_SHARED != 0);
-    Ok(shared.map(|extent| Piece::of(extent, range)).filter(|piece| !piece.range.is_empty()).collect())
+    let written = extents.iter().filter(|extent| extent.flags & sys::EXTENT_UNWRITTEN == 0);
+    Ok(written.map(|extent| Piece::of(extent, range)).filter(|piece| !piece.range.is_empty()).collect())
 }
 
 pub(super) fn read_value(fd: &OwnedFd, name: &str) -> Result<Option<Vec<u8>>> {
@@ -350,7 +374,7 @@ mod tests {
 
     #[test]
     fn only_equal_addresses_at_equal_offsets_are_common() {
-        let piece = |start, end, shift| Piece { range: ByteRange::new(start, end), shift };
+        let piece = |start, end, shift| Piece { range: ByteRange::new(start, end), is_shared: true, shift };
         let ours = [piece(0, 40, 100), piece(40, 60, 500)];
         let theirs = [piece(10, 20, 100), piece(20, 30, 900), piece(30, 50, 100), piece(50, 90, 500)];
         let common = [(10, 20), (30, 40), (50, 60)].map(|(start, end)| ByteRange::new(start, end));

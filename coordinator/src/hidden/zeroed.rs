@@ -117,7 +117,7 @@ impl HiddenFs {
         Ok(Piece { fd, offset: 0 })
     }
 
-    fn nameless_file(&self) -> Result<OwnedFd> {
+    pub(super) fn nameless_file(&self) -> Result<OwnedFd> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
         rustix::fs::openat(self.open_path(self.csvfs_dir)?, c".", flags, Mode::RUSR | Mode::WUSR)
     }

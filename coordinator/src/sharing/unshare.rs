@@ -1,21 +1,21 @@
 //! Makes shared blocks private before a node may write them.
 //!
-//! Snapshots move to new blocks and the file stays in place, so they never fragment it. If a clone still shares the blocks, the
-//! file itself moves.
+//! The data is copied once. If only a few snapshots share it, they get the copy and the file stays in place, so they do not
+//! fragment it. Otherwise the file gets the copy.
 
 use crate::coordinator::Coordinator;
-use crate::hidden::{History, MapError, SnapshotFile};
+use crate::hidden::{Holder, MapError, Piece, Staging};
 use crate::lending::layouts::Guard;
 use csv_layout::Extent;
 use csv_layout::table::LayoutTable;
 use csv_types::{ByteRange, FileId, LunOffset, NodeId};
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// The units of copying. A file that moves uses the larger one, because each copy adds an extent to it.
-const SNAPSHOT_UNIT_BYTES: u64 = 256 << 10;
-const WRITER_UNIT_BYTES: u64 = 1 << 20;
+/// The unit of copying. A larger one slows first writes down, and a smaller one adds more extents.
+const UNIT_BYTES: u64 = 256 << 10;
 /// The most that is copied ahead of a sequential writer.
 const AHEAD_BYTES_MAX: u64 = 8 << 20;
 /// A stuck reader of a snapshot must not stop a guest. After this time the file moves instead.
@@ -65,81 +65,78 @@ impl<'a> Unsharer<'a> {
     /// Makes `asked` private, and some blocks around it. Returns the range that it worked on, if any.
     pub(crate) async fn unshare(self, asked: ByteRange) -> Result<Option<ByteRange>, MapError> {
         let Unsharer { coordinator, file } = self;
-        let Some(history) = coordinator.fs.reflinks().history(file)? else { return Ok(None) };
+        if coordinator.fs.reflinks().history(file)?.is_none() {
+            return Ok(None);
+        }
         if coordinator.fs.reflinks().is_unclean(file) {
-            let _guard = coordinator.guard(file, ByteRange::ALL, None, false).await?;
+            let _guard = coordinator.recall(file, ByteRange::ALL, None, false).await?;
             let _lock = coordinator.exclusive(file).await;
             coordinator.fs.reflinks().clean(file)?;
         }
         let asked = asked.align_out(coordinator.align());
         let Some(first) = self.first_shared(asked)? else { return Ok(None) };
-        if history.snapshots().next().is_some() {
-            let chunk = self.chunk(asked, first, SNAPSHOT_UNIT_BYTES)?;
-            match self.move_snapshots(&history, chunk).await {
+        let chunk = self.chunk(asked, first)?;
+        let _guard = coordinator.guard(file, chunk, None, false).await?;
+        // Another request for the same unit may have had the guard first.
+        if self.first_shared(asked)?.is_some() {
+            match self.copy(chunk).await {
                 // The few blocks of the write itself may still fit.
                 Ok(()) | Err(Errno::NOSPC) => {}
                 Err(errno) => return Err(errno.into()),
             }
-            if self.first_shared(asked)?.is_none() {
-                return Ok(Some(chunk));
-            }
         }
-        let chunk = self.chunk(asked, first, WRITER_UNIT_BYTES)?;
-        let _guard = coordinator.guard(file, chunk, None, false).await?;
-        let lock = coordinator.exclusive(file).await;
-        coordinator.flush_locked(&lock, file)?;
-        match coordinator.fs.reflinks().unshare(file, chunk) {
-            Err(Errno::NOSPC) => coordinator.fs.reflinks().unshare(file, asked)?,
-            other => other?,
+        // XFS copies those, and a partial last block, which cannot be cloned.
+        if self.first_shared(asked)?.is_some() {
+            let lock = coordinator.exclusive(file).await;
+            coordinator.flush_locked(&lock, file)?;
+            coordinator.fs.reflinks().unshare(file, asked)?;
         }
         Ok(Some(chunk))
     }
 
     /// The units that `asked` touches. A writer that has run out of private blocks at the start of a unit is probably
     /// sequential, and gets as much again as it has behind it.
-    fn chunk(self, asked: ByteRange, first_shared: u64, unit: u64) -> Result<ByteRange, MapError> {
+    fn chunk(self, asked: ByteRange, first_shared: u64) -> Result<ByteRange, MapError> {
         let mut ahead = 0;
-        if first_shared.is_multiple_of(unit) {
+        if first_shared.is_multiple_of(UNIT_BYTES) {
             let before =
                 self.map(ByteRange::new(first_shared.saturating_sub(AHEAD_BYTES_MAX), first_shared))?;
             let private =
                 before.iter().rev().take_while(|extent| extent.lun_offset.is_some() && !extent.is_shared);
             ahead = private.map(|extent| extent.len).sum();
         }
-        Ok(ByteRange::new(asked.start, asked.end.saturating_add(ahead)).align_out(unit))
+        Ok(ByteRange::new(asked.start, asked.end.saturating_add(ahead)).align_out(UNIT_BYTES))
     }
 
-    /// The file's own mapping does not change, so it needs no guard (rule 1).
-    async fn move_snapshots(self, history: &History, chunk: ByteRange) -> Result<(), Errno> {
-        let Unsharer { coordinator, file } = self;
-        let reflinks = coordinator.fs.reflinks();
-        coordinator.sharing.before_change(&coordinator.fs, file, chunk);
-        let pieces = reflinks.shared(file, chunk)?;
-        let mut copies: Vec<SnapshotFile> = Vec::new();
-        for copy in history.snapshots() {
-            if let Some(copy) = reflinks.open_copy(copy)?
-                && !copy.overlap(&pieces)?.is_empty()
-            {
-                copies.push(copy);
-            }
+    /// Copies the shared whole blocks of `chunk`, which the caller guards. No lock is held while the data is read and written.
+    async fn copy(self, chunk: ByteRange) -> Result<(), Errno> {
+        let (Unsharer { coordinator, file }, fs) = (self, &self.coordinator.fs);
+        let whole_blocks = ByteRange::new(0, coordinator.block_floor(fs.attr(file)?.size));
+        let pieces = fs.reflinks().shared(file, chunk.intersect(&whole_blocks))?;
+        if pieces.is_empty() {
+            return Ok(());
         }
-        copies.sort_by_key(|copy| copy.file);
-        // Concurrent writers of the same chunk queue here, where that does not count against the readers' limit.
-        let _turn = coordinator.sharing.moves.turn(file).await;
-        let Some(_guards) = self.guard_copies(&copies, chunk).await? else { return Ok(()) };
+        let mut staging = Staging::new(fs, file)?;
+        for run in Piece::runs(&pieces).map(Piece::hull) {
+            staging.allocate(run)?;
+            staging.copy(run)?;
+        }
+        let mut holders = fs.reflinks().holders(file, &pieces)?;
+        // These guards may be out of order with the file's. Their time limit prevents a deadlock.
+        let guards = self.guard_copies(&holders, chunk).await?;
+        if guards.is_none() {
+            holders.clear();
+        }
+        let files: BTreeSet<FileId> = holders.iter().map(|holder| holder.file).chain([file]).collect();
         let mut locks = Vec::new();
-        for copy in &copies {
-            locks.push(coordinator.exclusive(copy.file).await);
+        for file in files {
+            locks.push(coordinator.exclusive(file).await);
         }
-        reflinks.move_off(&copies, &pieces)
+        staging.move_holders(&holders)
     }
 
     /// Returns `None` if a reader does not return its layout in time, or has not yet answered an earlier recall.
-    async fn guard_copies(
-        self,
-        copies: &[SnapshotFile],
-        chunk: ByteRange,
-    ) -> Result<Option<Vec<Guard>>, Errno> {
+    async fn guard_copies(self, copies: &[Holder], chunk: ByteRange) -> Result<Option<Vec<Guard>>, Errno> {
         let (coordinator, stuck) = (self.coordinator, &self.coordinator.sharing.stuck_readers);
         if stuck.hold_any(&coordinator.core.lock().table, copies, chunk) {
             return Ok(None);
@@ -194,7 +191,7 @@ impl StuckReaders {
     }
 
     /// Returns true if a stuck reader holds a layout in `range` of one of `copies`.
-    fn hold_any(&self, table: &LayoutTable, copies: &[SnapshotFile], range: ByteRange) -> bool {
+    fn hold_any(&self, table: &LayoutTable, copies: &[Holder], range: ByteRange) -> bool {
         let mut overdue = self.0.lock();
         overdue.retain(|layout| layout.since.elapsed() < STUCK_RETRY && layout.is_outstanding(table));
         let is_stuck = |node| overdue.iter().any(|layout| layout.node == node);
@@ -203,21 +200,6 @@ impl StuckReaders {
                 .iter()
                 .flat_map(|copy| table.grants(copy.file))
                 .any(|(node, held, ..)| held.overlaps(&range) && is_stuck(node))
-    }
-}
-
-/// Lets one request at a time move the snapshots of a file. Files share a fixed number of queues.
-pub(super) struct MoveQueues([tokio::sync::Mutex<()>; 64]);
-
-impl Default for MoveQueues {
-    fn default() -> MoveQueues {
-        MoveQueues(std::array::from_fn(|_| tokio::sync::Mutex::new(())))
-    }
-}
-
-impl MoveQueues {
-    async fn turn(&self, file: FileId) -> tokio::sync::MutexGuard<'_, ()> {
-        self.0[usize::from(file.ino.to_le_bytes()[0]) % self.0.len()].lock().await
     }
 }
 

@@ -66,7 +66,8 @@ pub(super) fn contents(rig: &Rig, path: &str) -> Vec<u8> {
 pub(super) fn image(node: &Node, name: &str, bytes: u64) -> (FileId, Vec<u8>) {
     let handle = node.new_id();
     let file = node.create(name, handle);
-    let data: Vec<u8> = (0..bytes).map(|at| (at / BLOCK % 199 + 1).to_le_bytes()[0]).collect();
+    let mut data = vec![0; usize::try_from(bytes).unwrap()];
+    data.chunks_mut(4096).zip((1..200).cycle()).for_each(|(block, byte)| block.fill(byte));
     node.write(file, 0, data.clone());
     node.ok(Op::Close(csv_proto::Close { handle, file: Some(file.into()) }));
     (file, data)
@@ -90,7 +91,7 @@ pub(super) fn write_directly(
     model[usize::try_from(offset).unwrap()..][..4096].fill(byte);
 }
 
-fn places(rig: &Rig, file: FileId, range: ByteRange) -> Vec<u64> {
+pub(super) fn places(rig: &Rig, file: FileId, range: ByteRange) -> Vec<u64> {
     let extents = rig.co().fs().map(file, range).unwrap();
     extents
         .iter()
