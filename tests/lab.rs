@@ -4,6 +4,7 @@ mod api;
 mod around;
 mod balancer;
 mod coherence;
+mod compaction;
 mod compat;
 mod console;
 mod direct;

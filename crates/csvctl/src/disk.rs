@@ -1,5 +1,6 @@
 //! `csvctl disk`: images as block devices, whose I/O the kernel sends to the LUN by itself (docs/disks.md).
 
+mod compact;
 mod import;
 
 use crate::output::{self, Bar, columns, either};
@@ -60,6 +61,9 @@ pub(crate) enum DiskCommand {
         #[arg(value_parser = parse_mibs)]
         size: u64,
     },
+    /// Defragment an image, which may be in use. Shows the cost first, and asks for confirmation if blocks that snapshots
+    /// or clones share would take additional space. To stop it, use `csvctl task cancel`.
+    Compact(compact::CompactArgs),
     /// List the disks attached on this node and their I/O modes.
     List,
 }
@@ -87,8 +91,12 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
     if let (DiskCommand::Import(args), true) = (&command, target.is_remote()) {
         return import::remotely(args, &target.api(json)?);
     }
+    if let (DiskCommand::Compact(args), true) = (&command, target.is_remote()) {
+        return compact::run(args, &target.api(json)?);
+    }
     let config = target.enter()?;
     match command {
+        DiskCommand::Compact(args) => compact::run(&args, &crate::api::Api::local(config, json)),
         DiskCommand::Import(args) => import::here(&args, &config.mount_dir, json),
         DiskCommand::Create { file, size, sparse } => create_here(&file, size, sparse, json),
         DiskCommand::Attach { file, shared } => {

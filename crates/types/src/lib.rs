@@ -5,6 +5,7 @@
 //! time except parsing.
 
 pub mod admin;
+pub mod compaction;
 pub mod config;
 pub mod groups;
 pub mod ids;

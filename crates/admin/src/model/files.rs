@@ -125,6 +125,32 @@ pub struct NewDiskImport {
     pub sparse: bool,
 }
 
+/// Defragments a disk image, which may be in use.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDiskCompaction {
+    /// The absolute path of the image.
+    pub path: String,
+    /// Also copy blocks that snapshots or clones share, which takes additional space.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub unshare: bool,
+    /// Only estimate the result.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub dry_run: bool,
+}
+
+/// The result of a compaction, or its estimate.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DiskCompaction {
+    pub path: String,
+    pub dry_run: bool,
+    pub extents_before: u64,
+    pub extents_after: u64,
+    pub copied_bytes: u64,
+    /// The additional space, for blocks that are no longer shared.
+    pub unshared_bytes: u64,
+}
+
 /// The result of a disk import.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DiskImport {

@@ -5,6 +5,7 @@ pub(crate) mod balance;
 pub(crate) mod balancers;
 pub(crate) mod cluster;
 pub(crate) mod control;
+pub(crate) mod disk_compactions;
 pub(crate) mod disk_imports;
 pub(crate) mod disk_moves;
 pub(crate) mod disks;
