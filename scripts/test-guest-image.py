@@ -32,6 +32,7 @@ SILENCE_MAX_S = 600
 GUEST_ERROR = re.compile(r"guest: failed|I/O error|EXT4-fs error|Kernel panic|blocked for more than")
 # ResourceFailed, ResourceRestarted and ResourceHung.
 FAILURE_EVENTS = {5104, 5106, 5107}
+LIVE_MIGRATED_EVENT = 5015
 BEGUN = time.monotonic()
 
 
@@ -160,7 +161,11 @@ class Guest:
 
     def migrate(self) -> None:
         self.node = self.idle_node()
-        log(self.lab.ctl("vm", "move", VM, "--to", self.node, "--live").strip())
+        before = self.lab.query("events")[-1]["number"]
+        self.lab.ctl("vm", "move", VM, "--to", self.node, "--live")
+        codes = {event["id"] for event in self.lab.query("events") if event["number"] > before}
+        require(LIVE_MIGRATED_EVENT in codes, f"the move to {self.node} was not a live migration")
+        log(f"migrated the guest to {self.node}")
 
     def move_volume(self) -> None:
         self.lab.move_volume(node := self.idle_node())
@@ -175,9 +180,9 @@ class Guest:
         self.lab.run("restart", node)
 
     def list_snapshots(self) -> list[tuple[float, str]]:
-        labels = [each["label"] for each in self.lab.query("snapshot", "list", "--no-usage", "--vm", VM)]
-        self.snapshots |= {label["name"] for label in labels}
-        return sorted((label["created_unix_ms"] / 1000, label["name"]) for label in labels)
+        snapshots = self.lab.query("snapshot", "list", "--no-usage", "--vm", VM)
+        self.snapshots |= {each["name"] for each in snapshots}
+        return sorted((each["created_unix_ms"] / 1000, each["name"]) for each in snapshots)
 
     def check_events(self) -> None:
         """QEMU pauses a guest instead of passing it an I/O error, so only the cluster's events show one."""
