@@ -37,6 +37,7 @@ mod name_changes;
 mod names;
 mod orphans;
 mod outcomes;
+mod private_blocks;
 mod projects;
 mod reflink;
 mod replay;

@@ -4,7 +4,9 @@
 
 use super::attr::keep_mtime;
 use super::data::read_only_fd;
+use super::private_blocks::PrivateBlocks;
 use super::{FsKind, HiddenFs, Result, errno, id_in, or_by_path, proc_path};
+use csv_layout::Extent;
 use csv_lun::sys::{self, RawExtent};
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
@@ -57,17 +59,19 @@ pub(super) struct State {
     is_enabled: bool,
     /// Files in which a copy-on-write has failed, and may have left reservations. None survives a mount.
     unclean: Mutex<HashSet<FileId>>,
+    private: Mutex<PrivateBlocks>,
 }
 
 impl State {
     pub(super) fn probe(root: &OwnedFd, kind: FsKind) -> Result<State> {
         let has_reflink = kind == FsKind::Xfs && sys::xfs_has_reflink(root)?;
         let is_enabled = has_reflink && sys::cow_extent_bytes(root)? == Some(COW_EXTENT_BYTES);
-        Ok(State { has_reflink, is_enabled, unclean: Mutex::default() })
+        Ok(State { has_reflink, is_enabled, ..State::default() })
     }
 
     pub(super) fn forget(&self, file: FileId) {
         self.unclean.lock().remove(&file);
+        self.private.lock().forget(file);
     }
 }
 
@@ -102,9 +106,32 @@ impl Reflinks<'_> {
     }
 
     /// Makes it durable that other files have left this one's blocks. Data that reaches such a block before that would be in
-    /// those files after a crash.
+    /// those files after a crash. This covers the maps of [`Reflinks::note_map`]. The caller holds the file's lock.
     pub(crate) fn commit_sharing(self, file: FileId) -> Result<()> {
-        if self.history(file)?.is_some() { self.0.commit() } else { Ok(()) }
+        let is_committed = self.0.reflink.private.lock().is_committed(file);
+        if !is_committed && self.history(file)?.is_some() {
+            self.0.commit()?;
+            self.0.reflink.private.lock().set_committed(file);
+        }
+        Ok(())
+    }
+
+    /// Must see every map before it is granted. The caller holds the file's lock.
+    pub(crate) fn note_map(self, file: FileId, extents: &[Extent]) {
+        let private = extents.iter().filter(|extent| !extent.is_shared);
+        let blocks = private.filter_map(|extent| Some(ByteRange::at(extent.lun_offset?.0, extent.len)));
+        self.0.reflink.private.lock().mapped(file, blocks);
+    }
+
+    /// Commits a change of `range`, so that its grant need not. The caller guards the range, and should hold no lock.
+    pub(crate) fn commit_private(self, file: FileId, range: ByteRange) -> Result<()> {
+        let pieces = self.written(file, range).and_then(|pieces| self.0.commit().map(|()| pieces));
+        let mut private = self.0.reflink.private.lock();
+        for piece in pieces.inspect_err(|_| private.forget(file))?.iter().filter(|piece| !piece.is_shared) {
+            private
+                .record(file, ByteRange::at(piece.range.start.wrapping_add(piece.shift), piece.range.len()));
+        }
+        Ok(())
     }
 
     /// Makes the blocks of `range` durably private before the coordinator changes their contents (rule 3). XFS would overwrite a
@@ -156,6 +183,7 @@ impl Reflinks<'_> {
     /// Makes `target` share a range of `source`, from the offset `at` on. Both are prepared.
     pub(crate) fn clone_range(self, source: FileId, range: ByteRange, target: FileId, at: u64) -> Result<()> {
         let (from, to) = (self.0.data_fd(source)?, self.0.changing_fd(target)?);
+        [source, target].into_iter().for_each(|file| self.0.reflink.private.lock().forget(file));
         let clone = || sys::clone_range((&from, range.start), (&to, at), range.len()).map_err(read_only_fd);
         self.watch(target, self.with_room(clone))
     }

@@ -53,13 +53,14 @@ impl<'a> Staging<'a> {
         Ok(())
     }
 
-    /// Gives the new blocks to the file, which is prepared for sharing and locked. Not durable on return.
+    /// Gives the new blocks to the file, which is prepared for sharing and locked. The caller must commit before it
+    /// releases the guard, also after an error.
     pub(crate) fn move_file(self) -> Result<()> {
         self.clone_into_file(&self.copied)
     }
 
     /// Gives the new blocks to `holders` wherever that leaves the file alone on its old blocks, and to the file elsewhere. The
-    /// caller guards and locks all of them. Not durable on return.
+    /// caller guards and locks all of them. It must commit before it releases the guards, also after an error.
     ///
     /// XFS does not report how many files share a block, so only moving the holders shows whether there are others. If so,
     /// the holders move back. No node can have written the old blocks in between, because the file is guarded.
@@ -95,7 +96,6 @@ impl<'a> Staging<'a> {
             return Ok(());
         }
         self.fs.leave_log(file)?;
-        self.fs.journaled.lock().remove(&file);
         let clone = |range: &ByteRange| sys::clone_range((from, range.start), (to, range.start), range.len());
         self.fs.reflinks().keeping_times(file, to, || ranges.iter().try_for_each(clone).map_err(read_only_fd))
     }

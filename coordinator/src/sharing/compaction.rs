@@ -118,12 +118,11 @@ impl Compactor<'_> {
                 self.count(&run, extents);
             }
         }
-        {
-            let _lock = coordinator.exclusive(file).await;
-            fs.reflinks().prepare(file, |_| ())?;
-            staging.move_file()?;
-        }
-        Ok(fs.commit()?)
+        let lock = coordinator.exclusive(file).await;
+        fs.reflinks().prepare(file, |_| ())?;
+        let moved = staging.move_file();
+        drop(lock);
+        Ok(fs.reflinks().commit_private(file, window).and(moved)?)
     }
 
     /// Guests need the last free space for their own first writes.

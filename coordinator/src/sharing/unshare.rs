@@ -35,14 +35,19 @@ impl<'a> Unsharer<'a> {
         Unsharer { coordinator, file }
     }
 
-    /// The extents to grant. What an unfinished copy still needs counts as shared, and so does a file that may have
+    /// The extents of `range`. What an unfinished copy still needs counts as shared, and so does a file that may have
     /// reservations (rule 2).
     pub(crate) fn map(self, range: ByteRange) -> Result<Vec<Extent>, MapError> {
-        self.map_first(range, usize::MAX)
+        self.extents(range, usize::MAX)
     }
 
-    /// As [`Unsharer::map`], but only the first `count` extents and holes.
+    /// As [`Unsharer::map`], but only the first `count` extents and holes. Every map for a grant comes from here (rule 3).
     pub(crate) fn map_first(self, range: ByteRange, count: usize) -> Result<Vec<Extent>, MapError> {
+        self.extents(range, count)
+            .inspect(|extents| self.coordinator.fs.reflinks().note_map(self.file, extents))
+    }
+
+    fn extents(self, range: ByteRange, count: usize) -> Result<Vec<Extent>, MapError> {
         let mut needed = self.coordinator.sharing.pending.needed(self.file, range);
         needed.extend(self.coordinator.fs.reflinks().is_unclean(self.file).then_some(ByteRange::ALL));
         let mut extents = mark_shared(self.coordinator.fs.map_first(self.file, range, count)?, needed);
@@ -132,7 +137,9 @@ impl<'a> Unsharer<'a> {
         for file in files {
             locks.push(coordinator.exclusive(file).await);
         }
-        staging.move_holders(&holders)
+        let moved = staging.move_holders(&holders);
+        drop(locks);
+        fs.reflinks().commit_private(file, chunk).and(moved)
     }
 
     /// Returns `None` if a reader does not return its layout in time, or has not yet answered an earlier recall.

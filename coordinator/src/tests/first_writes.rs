@@ -116,3 +116,27 @@ fn a_sequential_writer_gets_at_most_8_mib_ahead_and_the_partial_last_block() {
         assert!(contents(rig, "f") == before && contents(rig, ".snapshots/s/f") == before);
     });
 }
+
+#[test]
+fn rule_3_holds_for_blocks_that_are_shared_again_or_were_not_copied() {
+    for is_shared_again in [false, true] {
+        on_xfs(|rig| {
+            let b = rig.node(N2);
+            let (file, mut data) = image(&b, "f", MIB);
+            clone(&b, "f", "g").unwrap();
+            write_directly(rig, &b, (file, &mut data), 0, 0xdd);
+            let (other, offset) = if is_shared_again { ("h", 0) } else { ("g", 2 * UNIT) };
+            if is_shared_again {
+                clone(&b, "f", "h").unwrap();
+                write_directly(rig, &b, (file, &mut data), 3 * UNIT, 0xdd);
+            }
+            let before = contents(rig, other);
+            // Not committed, like a request of the coordinator's own node.
+            rig.co().fs().truncate(at(rig, other), 0).unwrap();
+            write_directly(rig, &b, (file, &mut data), offset, 0xee);
+            drop(b);
+            power_cut(rig);
+            assert!(before.starts_with(&contents(rig, other)) && contents(rig, "f") == data, "{other}");
+        });
+    }
+}
