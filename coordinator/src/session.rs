@@ -173,6 +173,7 @@ impl Coordinator {
         let token = core.sessions.get(&node).map(|session| session.token.clone()).unwrap_or_default();
         let grace = core.grace.as_ref().is_some_and(|grace| grace.members.contains(&node));
         Welcome {
+            reclaims_rights: true,
             epoch: self.options.epoch.0,
             resumed,
             volume_id: self.options.volume_id.as_bytes().to_vec().into(),

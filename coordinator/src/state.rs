@@ -217,7 +217,7 @@ pub(crate) struct Core {
     /// Nodes for which a fence is being asked for.
     pub(crate) fencing: BTreeSet<NodeId>,
     pub(crate) pushes: BTreeMap<u64, Push>,
-    pub(crate) block_waits: Vec<(FileId, ByteRange, NodeId, oneshot::Sender<()>)>,
+    pub(crate) block_waits: Vec<crate::lending::block_io::BlockWait>,
     pub(crate) smb_io: SmbIo,
     pub(crate) lingering: crate::lending::lingering::Lingering,
     pub(crate) grace: Option<Grace>,

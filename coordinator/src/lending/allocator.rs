@@ -17,6 +17,8 @@ use rustix::io::Errno;
 /// Space is allocated in chunks between these sizes, depending on the writer's hint.
 const CHUNK_BYTES_MIN: u64 = 1 << 20;
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
+/// In a guest disk, one unit is allocated ahead for this much data directly before a sequential write.
+const RUN_PER_UNIT_AHEAD_BYTES: u64 = 8 * UNIT_BYTES;
 
 /// What a layout request reports about the writer's future needs.
 #[derive(Debug, Clone, Copy)]
@@ -122,13 +124,20 @@ impl<'a> Allocator<'a> {
         }
     }
 
-    /// What to zero for a write to a guest disk. The written space before it is partly padding, so only a node that has seen a
-    /// sequential writer gets more than the write's own units.
+    /// What to zero for a write to a guest disk. The written space before it is partly padding, so only a long sequential run
+    /// gets more than the write's own units.
     fn units_for(self, asked: ByteRange) -> Result<ByteRange, MapError> {
         if self.hint.speculation.is_some() {
-            return Ok(self.chunk_for(asked)?.align_out(UNIT_BYTES));
+            // Recalling the byte before the hole would cancel the request.
+            return Ok(ByteRange::new(asked.start, self.chunk_for(asked)?.align_out(UNIT_BYTES).end));
         }
         let whole = asked.align_out(UNIT_BYTES);
+        if self.hint.chunk_bytes >= RUN_PER_UNIT_AHEAD_BYTES {
+            let units_ahead = (self.chunk_for(asked)?.end - asked.end) / RUN_PER_UNIT_AHEAD_BYTES;
+            if units_ahead > 0 {
+                return Ok(ByteRange::new(asked.start, whole.end.saturating_add(units_ahead * UNIT_BYTES)));
+            }
+        }
         Ok(if units::is_dense(asked, &self.coordinator.fs.map(self.file, whole)?) { whole } else { asked })
     }
 

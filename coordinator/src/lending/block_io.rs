@@ -244,7 +244,7 @@ impl Drop for BlockGuard {
                 core.file(*file).block_io.retain(|(id, _, _)| *id != self.id);
                 core.tidy(*file);
             }
-            wake(&mut core);
+            wake(&mut core, self.id);
             core.smb_io.end(self.under);
             if core.moving {
                 coordinator.quiet.notify_all();
@@ -253,24 +253,20 @@ impl Drop for BlockGuard {
     }
 }
 
-/// Lets those go on who wait for I/O that is over.
-fn wake(core: &mut Core) {
-    let waits = std::mem::take(&mut core.block_waits);
-    for (file, range, except, done) in waits {
-        if busy(core, file, range, except) {
-            core.block_waits.push((file, range, except, done));
-        } else {
-            // The waiter may have given up.
-            drop(done);
-        }
-    }
+/// A wait for the I/O that was in flight when it began. Later I/O does not count, or a busy node could prolong it without end.
+#[derive(Debug)]
+pub(crate) struct BlockWait {
+    ios: Vec<u64>,
+    /// Dropping this ends the wait.
+    _done: oneshot::Sender<()>,
 }
 
-fn busy(core: &Core, file: FileId, range: ByteRange, except: NodeId) -> bool {
-    let state = core.files.get(&file);
-    state.is_some_and(|state| {
-        state.block_io.iter().any(|(_, node, io)| *node != except && io.overlaps(&range))
-    })
+/// Ends the waits for which `ended` was the last I/O.
+fn wake(core: &mut Core, ended: u64) {
+    core.block_waits.retain_mut(|wait| {
+        wait.ios.retain(|id| *id != ended);
+        !wait.ios.is_empty()
+    });
 }
 
 /// A node id that no node has: nobody is excepted.
@@ -318,16 +314,21 @@ impl Coordinator {
         Ok(BlockGuard { coordinator: self.me.clone(), id, under, lent })
     }
 
-    /// Waits until no block I/O of other nodes than `except` is under way in the range. It is the own LUN that such
+    /// Waits for the block I/O that nodes other than `except` now have in flight in the range. It is the own LUN that such
     /// I/O waits for, so it ends.
     pub(crate) async fn block_idle(&self, file: FileId, range: ByteRange, except: NodeId) {
         let idle = {
             let mut core = self.core.lock();
-            if !busy(&core, file, range, except) {
+            let all = core.files.get(&file).into_iter().flat_map(|state| &state.block_io);
+            let ios: Vec<u64> = all
+                .filter(|(_, node, io)| *node != except && io.overlaps(&range))
+                .map(|(id, ..)| *id)
+                .collect();
+            if ios.is_empty() {
                 return;
             }
             let (tx, rx) = oneshot::channel();
-            core.block_waits.push((file, range, except, tx));
+            core.block_waits.push(BlockWait { ios, _done: tx });
             rx
         };
         // An error is the signal: the sender is dropped when the range is idle.

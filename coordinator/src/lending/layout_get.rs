@@ -223,7 +223,7 @@ impl Coordinator {
         let get = match self.get(call.at, want.file, asked, want.access).await {
             // Discards and unaligned writes fragment a node's layouts, and nothing else would ever join them again.
             Err(Errno::AGAIN) if self.core.lock().table.is_full(node, want.file) => {
-                drop(self.guard(want.file, ByteRange::ALL, None, false).await?);
+                drop(self.recall(want.file, ByteRange::ALL, None, false).await?);
                 return Ok(Tried::Again);
             }
             other => other?,

@@ -89,6 +89,8 @@ impl VolumeClient {
         let keep_layouts = (welcome.grace || welcome.resumed) && lease_was_alive;
         if !keep_layouts {
             self.drop_layouts();
+        } else if !welcome.reclaims_rights {
+            self.inodes.all().iter().for_each(|inode| inode.io.lock().release_idle_rights());
         }
         self.renew_lease(hello_ms);
         if !first {

@@ -20,6 +20,8 @@ use std::sync::Arc;
 pub(crate) const DISCARD_MODE: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
 /// Extents that are examined under one hold of the inode's lock, or freed by one call.
 const STEP_EXTENTS_MAX: usize = 1024;
+/// After this many layout requests, a search is left to the coordinator.
+const FETCHES_MAX: usize = 4;
 
 /// How far a search has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +97,8 @@ impl Sparse<'_> {
                 Search::Found(at) if !one_step.contains(&range) => self.step_of(ByteRange::new(at, left.end)),
                 Search::Found(at) | Search::Reached(at) => ByteRange::new(at, left.end),
             };
+            // Another node may have reserved the rest of the first unit, which recalls no cached hole.
+            let step = step.align_out(UNIT_BYTES).intersect(&left);
             self.client.return_early(self.inode, step.align_out(FS_BLOCK_BYTES));
             punch(step)?;
             left.start = step.end;
@@ -113,12 +117,12 @@ impl Sparse<'_> {
         self.caller.request & SENT_AGAIN != 0
     }
 
-    /// For a small file, one call is cheaper than a layout.
+    /// For a small file, one call is cheaper than a layout. In block-redirected mode, a scan would fill the block service's index.
     fn uses_map(self) -> bool {
         let client = self.client;
-        let has_layouts = matches!(client.modes.kind(), ModeKind::Direct | ModeKind::BlockRedirected);
+        let is_direct = client.modes.kind() == ModeKind::Direct;
         let io = self.inode.io.lock();
-        has_layouts
+        is_direct
             && client.lease_alive()
             && !client.has_doubts()
             && io.known_size > UNIT_BYTES
@@ -140,14 +144,19 @@ impl Sparse<'_> {
 
     /// Searches and fetches the map for as long as that advances.
     fn search(self, mut range: ByteRange, matches: fn(Content) -> bool) -> Result<Search, Errno> {
-        let mut fetched_at = None;
+        let (mut fetched_at, mut fetches) = (None, 0);
         loop {
             match self.search_cached(range, matches) {
                 Search::Reached(at) if at > range.start && at < range.end => range.start = at,
-                Search::Reached(at) if at < range.end && fetched_at != Some(at) && self.may_fetch(at) => {
+                Search::Reached(at)
+                    if at < range.end
+                        && fetched_at != Some(at)
+                        && fetches < FETCHES_MAX
+                        && self.may_fetch(at) =>
+                {
                     let need = Need { is_scan: true, ..Need::new(ByteRange::at(at, 1), Access::Read) };
                     self.client.get_layout(self.caller, self.inode, need)?;
-                    fetched_at = Some(at);
+                    (fetched_at, fetches) = (Some(at), fetches + 1);
                 }
                 result @ (Search::Found(_) | Search::Reached(_)) => return Ok(result),
             }

@@ -140,6 +140,7 @@ impl VolumeClient {
             };
             match self.merge_held(inode, range, change)? {
                 Some(Step::Done(())) => return Ok(()),
+                Some(Step::Waited) if self.attached.has(inode.file) => break,
                 Some(Step::Again | Step::Waited) => {}
                 Some(Step::Failed) => self.failed_again(inode, &mut failed)?,
                 None => {

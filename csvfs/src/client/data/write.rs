@@ -77,6 +77,7 @@ impl VolumeClient {
     ) -> Result<Step<()>, Errno> {
         let mut segments = Vec::new();
         let len = write.data.len() as u64;
+        let is_attached = self.attached.has(inode.file);
         let (range, outcome) = {
             let mut io = self.lock_for_io(inode);
             if io.is_redirected() {
@@ -101,8 +102,11 @@ impl VolumeClient {
                 true => io.cache.begin_write(range, FS_BLOCK_BYTES, &mut segments),
                 false => Outcome::Miss,
             };
-            if outcome == Outcome::Busy {
-                inode.io_ended.wait_for(&mut io, COLLISION_CHECK);
+            if outcome == Outcome::Busy
+                && !is_attached
+                && inode.io_ended.wait_for(&mut io, COLLISION_CHECK).timed_out()
+            {
+                return Ok(Step::Again);
             }
             (range, outcome)
         };
@@ -112,6 +116,8 @@ impl VolumeClient {
             Outcome::HitRmw(token) => {
                 self.write_unaligned(inode, token, range, write.data, &segments, append)
             }
+            // A direct table counts as a write that lasts until it is recalled.
+            Outcome::Busy if is_attached => self.write_by_call(caller, inode, write).map(Step::Done),
             Outcome::Busy => Ok(Step::Waited),
             Outcome::Miss => self.write_missed(caller, inode, range, write),
         }

@@ -20,8 +20,8 @@ use std::sync::{Arc, Weak};
 const BUDGET_MIB_DEFAULT: u64 = 256;
 /// Extents requested in each direction from a miss.
 const PREFETCH_EXTENTS: u32 = 1024;
-/// The same in a full cache, where each of them displaces one that may be needed sooner.
-const PREFETCH_EXTENTS_WHEN_FULL: u32 = 32;
+/// The same if each of them displaces a cached one, or takes room in the index of the coordinator's block service.
+const PREFETCH_EXTENTS_FEW: u32 = 32;
 /// An attached disk needs its whole map, unless that has more extents than this and so cannot become a direct table.
 pub(crate) const PINNED_EXTENTS_MAX: usize = 16_384;
 /// Steps of the sweep per miss. One step can evict more than a miss adds to a full cache.
@@ -87,7 +87,11 @@ impl LayoutMaps {
         io.begin_request(
             inode.file,
             need,
-            if is_full { PREFETCH_EXTENTS_WHEN_FULL } else { PREFETCH_EXTENTS },
+            if need.is_redirected || is_full && !need.is_scan {
+                PREFETCH_EXTENTS_FEW
+            } else {
+                PREFETCH_EXTENTS
+            },
         )
     }
 
