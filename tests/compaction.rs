@@ -55,12 +55,13 @@ fn an_image_is_compacted_in_use_and_through_a_failover() -> Result<()> {
         seq 0 127 | awk '{ print "copy_range -s", (127 - $1) * 256 "k -d", $1 * 256 "k -l 256k seed" }' | xfs_io a
         dd if=a of=expected bs=4M status=none; csvctl clone a b; csvctl snapshot create s b"#;
     sh(&lab, "n2", fragment)?;
+    let extents = lab.map("n2", "a")?.len();
     let estimate = json(&lab, "disk compact a --dry-run")?;
-    ensure!(estimate["extents_before"] == 128 && estimate["unshared_bytes"] == IMAGE_BYTES, "{estimate}");
+    ensure!(estimate["extents_before"] == extents && estimate["unshared_bytes"] == IMAGE_BYTES, "{estimate}");
     let refusal = sh(&lab, "n3", "! csvctl disk compact a </dev/null 2>&1")?;
     ensure!(refusal.contains("--yes"), "{refusal}");
     let kept = json(&lab, "disk compact a --keep-shared")?;
-    ensure!(kept["extents_after"] == 128 && kept["copied_bytes"] == 0, "{kept}");
+    ensure!(kept["extents_after"] == extents && kept["copied_bytes"] == 0, "{kept}");
 
     let done = compact_under_load(&lab)?;
     ensure!(done["copied_bytes"] == IMAGE_BYTES && lab.map("n2", "a")?.len() <= 4, "{done}");
