@@ -279,7 +279,9 @@ def main() -> int:
     args.logs = args.logs.resolve()
     args.logs.mkdir(parents=True, exist_ok=True)
     output(SOURCES / "build-installer.sh", CACHE)
-    with start_lab(args.programs, "guest", "--all-paths", "--size", args.size) as lab:
+    # Labs turn quarantine off, unlike a new cluster.
+    options = ["--all-paths", "--size", args.size, "--set", "quarantine_failures=3"]
+    with start_lab(args.programs, "guest", *options) as lab:
         try:
             met = [result.report() for result in test(lab, args)]
         except Failure as failure:
