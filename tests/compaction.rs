@@ -69,7 +69,12 @@ fn an_image_is_compacted_in_use_and_through_a_failover() -> Result<()> {
 
     let state = disturbed(&lab, |id| lab.ctl("n2", &["api", "POST", &format!("/v1/tasks/{id}/cancel")]))?;
     ensure!(state == "cancelled" && lab.map("n2", "b")?.len() > 64, "{state}");
-    let state = disturbed(&lab, |_| lab.lab("crash", &["n1"]).and_then(|_| lab.lab("restart", &["n1"])))?;
+    let state = disturbed(&lab, |_| {
+        lab.lab("crash", &["n1"])?;
+        // Only the next coordinator can answer for a name that is not cached.
+        sh(&lab, "n2", "test ! -e missing")
+    })?;
+    lab.lab("restart", &["n1"])?;
     ensure!(state == "done" && lab.map("n2", "b")?.len() <= 4, "{state}");
     sh(&lab, "n2", "cmp b .snapshots/s/b")?;
     lab.finish()
