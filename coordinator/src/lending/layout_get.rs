@@ -14,7 +14,7 @@ use crate::lending::map_window::{MapWindow, hull};
 use crate::sharing::Unsharer;
 use crate::state::{Eof, Plan};
 use csv_layout::table::LayoutTable;
-use csv_layout::{Access, Extent};
+use csv_layout::{Access, Extent, UNIT_BYTES};
 use csv_proto::{Attr, LayoutGet, Redirect, SharedBlocks, reply};
 use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
@@ -52,6 +52,12 @@ enum Client {
 impl Want {
     fn allocator(self, coordinator: &Coordinator, node: NodeId) -> Allocator<'_> {
         Allocator::new(coordinator, self.file, node, self.hint)
+    }
+
+    /// A node whose size is out of date asks to extend a file that it only overwrites. Extending allocates everything from the
+    /// write to the end of the file, which in a thin image could fill the volume.
+    fn extends(self, size: u64) -> bool {
+        self.extend && self.end.saturating_add(UNIT_BYTES) > size
     }
 
     /// The part of the request that must be private before it is granted.
@@ -207,6 +213,7 @@ impl Coordinator {
         if attr.mode & S_IFMT != S_IFREG {
             return Err(Fail::new(Errno::INVAL, "only regular files have layouts"));
         }
+        let want = Want { extend: want.extends(attr.size), ..want };
         let asked = if want.extend {
             ByteRange::new(self.block_floor(want.offset).min(self.block_floor(attr.size)), u64::MAX)
         } else {
@@ -355,7 +362,7 @@ impl Coordinator {
         node: NodeId,
     ) -> Result<Mapped, MapError> {
         let allocator = want.allocator(self, node);
-        if asked.start > self.block_floor(size) || !allocator.is_tail_prepared()? {
+        if asked.start > self.block_floor(size) || !want.extends(size) || !allocator.is_tail_prepared()? {
             return Ok(Mapped::Again);
         }
         let from = self.block_floor(want.offset);

@@ -44,6 +44,19 @@ fn a_writer_gets_the_whole_file_and_a_bounded_part_of_its_map() {
 }
 
 #[test]
+fn a_writer_that_does_not_know_the_size_allocates_only_its_blocks() {
+    on_each_fs(|rig| {
+        let b = rig.node(N2);
+        let file = image(rig, &b, 1);
+        let Op::LayoutGet(get) = b.get(file, MIB, BLOCK, Access::Exclusive) else { unreachable!() };
+        let granted = grant(b.ok(Op::LayoutGet(LayoutGet { extend: true, ..get })));
+        assert_eq!((granted.size, granted.eof), (SIZE, false));
+        place(&granted, MIB);
+        assert_eq!(rig.co().fs().attr(file).unwrap().blocks * 512, 2 * BLOCK);
+    });
+}
+
+#[test]
 fn a_guest_disk_filled_in_random_order_has_one_extent_per_unit() {
     on(FsKind::Xfs, |rig| {
         let b = rig.node(N2);
