@@ -77,6 +77,7 @@ pub(crate) struct FileIo {
     pub(super) yielding: super::yielding::Yielding,
     /// Size in the newest attributes or grant; a hint unless the end-of-file right is held.
     pub(crate) known_size: u64,
+    pub(crate) sectors: super::data::sectors::WaitingSectors,
     /// When this node last wrote under a grant, if the coordinator was not told yet.
     pub(crate) wrote_at: Option<proto::Time>,
     /// The time that the coordinator is being told.

@@ -14,6 +14,7 @@ mod layout;
 mod pages;
 mod read;
 mod scattered;
+pub(super) mod sectors;
 mod sync;
 mod write;
 

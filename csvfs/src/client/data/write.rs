@@ -3,7 +3,7 @@
 use super::{Blocks, COLLISION_CHECK, Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way, WriteAt};
 use crate::client::attrs::attr_of;
 use crate::client::channel::Caller;
-use crate::client::inode::Inode;
+use crate::client::inode::{FileIo, Inode};
 use crate::client::layouts::Need;
 use crate::client::reach::Spot;
 use crate::client::unanswered::SENT_AGAIN;
@@ -14,6 +14,7 @@ use csv_layout::Access;
 use csv_layout::cache::{IoToken, Outcome, Segment};
 use csv_proto as proto;
 use csv_types::{ByteRange, FS_BLOCK_BYTES};
+use parking_lot::MutexGuard;
 use proto::call::Op;
 use proto::reply::Body;
 use rustix::io::Errno;
@@ -102,11 +103,8 @@ impl VolumeClient {
                 true => io.cache.begin_write(range, FS_BLOCK_BYTES, &mut segments),
                 false => Outcome::Miss,
             };
-            if outcome == Outcome::Busy
-                && !is_attached
-                && inode.io_ended.wait_for(&mut io, COLLISION_CHECK).timed_out()
-            {
-                return Ok(Step::Again);
+            if outcome == Outcome::Busy && !is_attached {
+                return Ok(self.wait_for_blocks(inode, &mut io, write));
             }
             (range, outcome)
         };
@@ -117,10 +115,30 @@ impl VolumeClient {
                 self.write_unaligned(inode, token, range, write.data, &segments, append)
             }
             // A direct table counts as a write that lasts until it is recalled.
-            Outcome::Busy if is_attached => self.write_by_call(caller, inode, write).map(Step::Done),
-            Outcome::Busy => Ok(Step::Waited),
+            Outcome::Busy => self.write_by_call(caller, inode, write).map(Step::Done),
             Outcome::Miss => self.write_missed(caller, inode, range, write),
         }
+    }
+
+    /// Waits for a write that has some of the same blocks, and that may write these bytes too.
+    fn wait_for_blocks(
+        &self,
+        inode: &Inode,
+        io: &mut MutexGuard<'_, FileIo>,
+        write: WriteAt<'_>,
+    ) -> Step<()> {
+        let is_partial = !write.append && (write.data.len() as u64) < FS_BLOCK_BYTES;
+        let queued = is_partial.then(|| io.sectors.add(write.offset, write.data));
+        inode.io_ended.wait_for(io, COLLISION_CHECK);
+        if let Some(id) = queued {
+            inode.io_ended.wait_while(io, |io| io.sectors.is_in_flight(id));
+            if io.sectors.remove(id) {
+                self.count_write();
+                return Step::Done(());
+            }
+        }
+        // Going through the coordinator would recall the block, and get this node fenced if the LUN is only slow.
+        Step::Waited
     }
 
     pub(super) fn write_missed(
@@ -189,7 +207,7 @@ impl VolumeClient {
         range: ByteRange,
         data: &[u8],
         segments: &[Segment],
-        write: impl Fn(&Blocks, Spot, &[u8]) -> Result<Moved, Errno>,
+        mut write: impl FnMut(&Blocks, Spot, &[u8]) -> Result<Moved, Errno>,
     ) -> Result<Moved, Errno> {
         let Some(blocks) = self.blocks() else { return Ok(Moved::Again) };
         for segment in segments {
@@ -239,13 +257,33 @@ impl VolumeClient {
         segments: &[Segment],
         append: Option<u64>,
     ) -> Result<Step<()>, Errno> {
+        let mut combined = Vec::new();
         let done = self.write_segments(inode, range, data, segments, |blocks, spot, piece| {
-            self.change_blocks(blocks, spot, piece)
+            self.change_blocks(blocks, spot, piece, |offset, buf| {
+                let mut io = inode.io.lock();
+                let size = io.cache.eof().map_or(io.known_size, |eof| eof.size);
+                combined.extend(io.sectors.apply(offset, buf, size));
+            })
         });
+        if !combined.is_empty() {
+            let (mut io, is_written) = (inode.io.lock(), done == Ok(Moved::Done));
+            if is_written {
+                // A flush may follow their replies before this write has ended.
+                self.note_written(inode, &mut io);
+            }
+            io.sectors.finish(&combined, is_written);
+        }
         self.written(inode, token, range, done, append)
     }
 
-    pub(super) fn change_blocks(&self, blocks: &Blocks, spot: Spot, data: &[u8]) -> Result<Moved, Errno> {
+    /// `amend` gets the file offset and the contents of the blocks before they are written.
+    fn change_blocks(
+        &self,
+        blocks: &Blocks,
+        spot: Spot,
+        data: &[u8],
+        amend: impl FnOnce(u64, &mut [u8]),
+    ) -> Result<Moved, Errno> {
         let exact = ByteRange::at(spot.at.0, data.len() as u64);
         let wide = exact.align_out(FS_BLOCK_BYTES);
         let edge_len = usize::try_from(FS_BLOCK_BYTES).map_err(|_| Errno::INVAL)?;
@@ -267,6 +305,7 @@ impl VolumeClient {
             }
         }
         buf[head..head + data.len()].copy_from_slice(data);
+        amend(spot.begin_at(wide.start).offset, &mut buf);
         self.write_blocks(blocks, spot.begin_at(wide.start), &buf)
     }
 
