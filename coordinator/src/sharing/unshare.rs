@@ -6,16 +6,14 @@
 use crate::coordinator::Coordinator;
 use crate::hidden::{Holder, MapError, Piece, Staging};
 use crate::lending::layouts::Guard;
-use csv_layout::Extent;
 use csv_layout::table::LayoutTable;
+use csv_layout::{COPY_UNIT_BYTES, Extent};
 use csv_types::{ByteRange, FileId, LunOffset, NodeId};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// The unit of copying. A larger one slows first writes down, and a smaller one adds more extents.
-const UNIT_BYTES: u64 = 256 << 10;
 /// The most that is copied ahead of a sequential writer.
 const AHEAD_BYTES_MAX: u64 = 8 << 20;
 /// A stuck reader of a snapshot must not stop a guest. After this time the file moves instead.
@@ -103,14 +101,14 @@ impl<'a> Unsharer<'a> {
     /// sequential, and gets as much again as it has behind it.
     fn chunk(self, asked: ByteRange, first_shared: u64) -> Result<ByteRange, MapError> {
         let mut ahead = 0;
-        if first_shared.is_multiple_of(UNIT_BYTES) {
+        if first_shared.is_multiple_of(COPY_UNIT_BYTES) {
             let before =
                 self.map(ByteRange::new(first_shared.saturating_sub(AHEAD_BYTES_MAX), first_shared))?;
             let private =
                 before.iter().rev().take_while(|extent| extent.lun_offset.is_some() && !extent.is_shared);
             ahead = private.map(|extent| extent.len).sum();
         }
-        Ok(ByteRange::new(asked.start, asked.end.saturating_add(ahead)).align_out(UNIT_BYTES))
+        Ok(ByteRange::new(asked.start, asked.end.saturating_add(ahead)).align_out(COPY_UNIT_BYTES))
     }
 
     /// Copies the shared whole blocks of `chunk`, which the caller guards. No lock is held while the data is read and written.

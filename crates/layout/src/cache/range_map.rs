@@ -171,7 +171,7 @@ mod tests {
     fn it_agrees_with_a_map_of_single_bytes() {
         let piece = (1..4u64, proptest::option::of(0..3u64));
         let change = (0..100u64, proptest::collection::vec(piece, 1..12));
-        let check = |changes: Vec<(u64, Vec<(u64, Option<u64>)>)>| {
+        let check = |changes: Vec<(u64, Vec<(u64, _)>)>| {
             let (mut map, mut bytes) = (RangeMap::default(), BTreeMap::new());
             for (start, pieces) in changes {
                 let (mut at, mut entries) = (start, Vec::new());

@@ -5,7 +5,8 @@ use crate::client::inode::{FileIo, Inode};
 use crate::client::layouts::Need;
 use crate::client::preallocation::Ahead;
 use crate::client::{VolumeClient, count};
-use csv_layout::Access;
+use csv_layout::cache::Content;
+use csv_layout::{Access, COPY_UNIT_BYTES};
 use csv_proto as proto;
 use csv_types::{ByteRange, ModeKind};
 use proto::call::Op;
@@ -23,11 +24,24 @@ impl VolumeClient {
     /// Asks for a layout. The grant is taken into the cache by the receiving thread, in order with recalls.
     pub(crate) fn get_layout(&self, caller: Caller, inode: &Arc<Inode>, need: Need) -> Result<(), Errno> {
         let get = self.begin_request(inode, need);
-        let blocks = need.range.align_out(csv_types::FS_BLOCK_BYTES);
-        if need.access != Access::Read && !need.extend && inode.io.lock().cache.holds_hole(blocks) {
-            self.return_early(inode, blocks);
+        if need.access != Access::Read && !need.extend {
+            self.return_before_first_write(inode, need.range.align_out(csv_types::FS_BLOCK_BYTES));
         }
         self.request_layout(caller, inode, get)
+    }
+
+    fn return_before_first_write(&self, inode: &Inode, blocks: ByteRange) {
+        let (is_hole, is_shared) = {
+            let cache = &inode.io.lock().cache;
+            (cache.holds_hole(blocks), cache.contents(blocks).any(|(_, content)| content == Content::Shared))
+        };
+        if is_hole {
+            self.return_early(inode, blocks);
+        } else if is_shared {
+            let copied = blocks.align_out(COPY_UNIT_BYTES);
+            self.return_early(inode, copied);
+            self.pages_stale(inode, copied);
+        }
     }
 
     fn begin_request(&self, inode: &Arc<Inode>, need: Need) -> proto::LayoutGet {
@@ -45,8 +59,8 @@ impl VolumeClient {
         )
     }
 
-    /// Returns a range that is about to be filled or discarded. Otherwise the coordinator would have to recall it first. Mapped
-    /// pages need no invalidation, because the kernel drops those of the operation that follows.
+    /// Returns a range that is about to be filled, copied or discarded. Otherwise the coordinator would have to recall it first.
+    /// The kernel drops only the mapped pages of the operation that follows.
     pub(crate) fn return_early(&self, inode: &Inode, range: ByteRange) {
         let (mut io, mut returns) = (inode.io.lock(), Vec::new());
         if io.cache.is_empty() || !io.cache.before_eof_right().contains(&range) {
