@@ -103,12 +103,9 @@ impl HiddenFs {
     /// # Errors
     /// As link; ENOENT for an orphan: it has no name any more and gets none.
     pub fn link(&self, file: FileId, new_parent: FileId, new_name: &[u8]) -> Result<Attr> {
-        if self.is_orphan(file) {
-            return Err(Errno::NOENT);
-        }
         let (dir, name) = self.place(new_parent, new_name)?;
         let fd = self.open_path(file)?;
-        rustix::fs::linkat(&fd, c"", &dir, &name, AtFlags::EMPTY_PATH)?;
+        self.unless_orphan(file, || rustix::fs::linkat(&fd, c"", &dir, &name, AtFlags::EMPTY_PATH))?;
         self.attr_of(&fd, file)
     }
 

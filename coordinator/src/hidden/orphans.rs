@@ -20,6 +20,10 @@ impl HiddenFs {
     /// # Errors
     /// ENOENT when the name stands for another file (by now) or none; else as rename.
     pub fn orphan_in(&self, parent: FileId, name: &[u8], file: FileId) -> Result<()> {
+        self.with_reserve(|| self.rename_to_orphan(parent, name, file))
+    }
+
+    fn rename_to_orphan(&self, parent: FileId, name: &[u8], file: FileId) -> Result<()> {
         if self.lookup(parent, name)?.file != Some(file.into()) {
             return Err(Errno::NOENT);
         }
@@ -30,8 +34,7 @@ impl HiddenFs {
             return self.name_changes.change(|| rustix::fs::unlinkat(&dir, &name, AtFlags::empty()));
         }
         let (orphans_dir, orphan) = (self.open_path(self.orphans_dir)?, orphan_name(file)?);
-        self.name_changes
-            .change(|| self.with_reserve(|| rustix::fs::renameat(&dir, &name, &orphans_dir, &orphan)))?;
+        self.name_changes.change(|| rustix::fs::renameat(&dir, &name, &orphans_dir, &orphan))?;
         orphans.0.insert(file);
         Ok(())
     }
@@ -42,15 +45,17 @@ impl HiddenFs {
     /// # Errors
     /// As link; nothing when it is an orphan already.
     pub fn orphan_keep(&self, file: FileId) -> Result<()> {
+        self.with_reserve(|| self.link_as_orphan(file))
+    }
+
+    fn link_as_orphan(&self, file: FileId) -> Result<()> {
         let mut orphans = self.orphans.lock();
         if orphans.0.contains(&file) {
             return Ok(());
         }
         let orphans_dir = self.open_path(self.orphans_dir)?;
         let fd = self.open_path(file)?;
-        self.with_reserve(|| {
-            rustix::fs::linkat(&fd, c"", &orphans_dir, &orphan_name(file)?, AtFlags::EMPTY_PATH)
-        })?;
+        rustix::fs::linkat(&fd, c"", &orphans_dir, &orphan_name(file)?, AtFlags::EMPTY_PATH)?;
         orphans.0.insert(file);
         Ok(())
     }
@@ -66,6 +71,12 @@ impl HiddenFs {
         drop(orphans);
         self.forget(file);
         Ok(())
+    }
+
+    /// Runs `link` unless the file is an orphan, which it cannot become meanwhile. An orphan may be truncated.
+    pub(super) fn unless_orphan(&self, file: FileId, link: impl FnOnce() -> Result<()>) -> Result<()> {
+        let orphans = self.orphans.lock();
+        if orphans.0.contains(&file) { Err(Errno::NOENT) } else { link() }
     }
 
     /// All orphans, in order of their ids.

@@ -20,6 +20,7 @@ const KEPT_PARTS: u64 = 2;
 #[derive(Debug)]
 pub(super) struct Reserve {
     kind: FsKind,
+    /// Locked before the set of orphans, which every lookup needs.
     borrower: Mutex<()>,
 }
 
