@@ -258,7 +258,7 @@ fn snapshot(app: &App, envelope: &snapshot::Envelope) -> Result<Answer> {
         Ok(_) => anyhow::bail!("unexpected reply from the coordinator"),
         Err(Errno::NOSYS) => {
             let text = format!(
-                "the owner of {} runs a release without snapshots; upgrade it first",
+                "the owner of {} runs a release that does not support this request; upgrade it first",
                 app.volume.name
             );
             Ok(Answer::Snapshot {

@@ -24,6 +24,12 @@ impl Coordinator {
         self.in_use(file) || self.fs.freeing().is_slow(file)
     }
 
+    /// True if the space of a deleted file is about to become free.
+    pub(crate) fn is_freeing(&self) -> bool {
+        let is_freed = |file| self.core.lock().files.get(&file).is_some_and(|state| state.freeing);
+        self.fs.orphans().into_iter().any(is_freed)
+    }
+
     /// Holds a file open for a moment, if it is small and the volume has room ([`super::lingering`]).
     pub(crate) fn linger(&self, file: FileId, attr: &Attr) {
         if !self.fs.has_room() {

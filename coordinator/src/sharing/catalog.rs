@@ -259,10 +259,11 @@ impl Catalog<'_> {
 
     pub(super) fn list(self, after: Option<&str>, prefix: &str, with_usage: bool) -> Result<Reply> {
         let (began, is_supported) = (Instant::now(), self.0.fs.reflinks().is_enabled());
+        let is_freeing = self.0.is_freeing();
         let (mut snapshots, mut damaged, mut bytes) = (Vec::new(), Vec::new(), 0);
         for name in &self.names(|name| Some(name) > after && name.starts_with(prefix))? {
             if !snapshots.is_empty() && (bytes > PAGE_BYTES || began.elapsed() > PAGE_TIME) {
-                return Ok(Reply::Page { is_supported, snapshots, damaged, has_more: true });
+                return Ok(Reply::Page { is_supported, snapshots, damaged, is_freeing, has_more: true });
             }
             let Some((root, record)) = self.named(name)? else { continue };
             let Some(mut snapshot) = record else {
@@ -279,7 +280,7 @@ impl Catalog<'_> {
             bytes += encode(&snapshot).map_or(RECORD_BYTES_MAX, |record| record.len());
             snapshots.push(snapshot);
         }
-        Ok(Reply::Page { is_supported, snapshots, damaged, has_more: false })
+        Ok(Reply::Page { is_supported, snapshots, damaged, is_freeing, has_more: false })
     }
 
     pub(super) fn files(self, key: &Key, skip: usize) -> Result<Reply> {

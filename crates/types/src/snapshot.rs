@@ -262,6 +262,9 @@ pub enum Reply {
         damaged: Vec<String>,
         /// More snapshots follow.
         has_more: bool,
+        /// The space of deleted files is still being freed.
+        #[serde(default)]
+        is_freeing: bool,
     },
     /// The reply to `Files`.
     Files {

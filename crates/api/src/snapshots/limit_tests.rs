@@ -75,7 +75,13 @@ fn an_earlier_coordinator_measures_usage_in_its_list() {
     let node = Leader::scripted(|_, request| match request {
         Request::List { with_usage, .. } => {
             let snapshots = vec![Snapshot { own_bytes: with_usage.then_some(7), ..Snapshot::default() }];
-            Reply::Page { is_supported: true, snapshots, damaged: Vec::new(), has_more: false }
+            Reply::Page {
+                is_supported: true,
+                snapshots,
+                damaged: Vec::new(),
+                has_more: false,
+                is_freeing: false,
+            }
         }
         _ => Reply::Refused(RefusalKind::Unsupported.because("unknown request")),
     });

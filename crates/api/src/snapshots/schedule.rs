@@ -126,6 +126,17 @@ impl Plan {
             .find(|part| self.owns(part) && Some(part.label().created_unix_ms) == self.progress.taken_unix_ms)
     }
 
+    /// How many of the newest snapshots to keep. One that a crash has left without some of its parts is kept in addition.
+    pub(crate) fn keep_among(&self, parts: &[Part]) -> u32 {
+        let own: Vec<Part> = parts.iter().filter(|part| self.owns(part)).cloned().collect();
+        let sets = own.chunk_by(|a, b| a.label().id == b.label().id);
+        let mut keep = self.definition.spec.keep;
+        for (age, set) in (0..).zip(sets.rev().filter(|set| !set.iter().any(|part| part.snapshot.is_held))) {
+            keep = keep.saturating_add((age < keep && super::sets::check_complete(set).is_err()).into());
+        }
+        keep
+    }
+
     /// The snapshots beyond the newest `keep`, oldest first. `parts` is ordered by age.
     pub(crate) fn expired(&self, parts: &[Part], keep: u32) -> Vec<Uuid> {
         let needed = [

@@ -137,7 +137,7 @@ fn take_and_prune(node: &dyn Backend, plan: Plan) -> Result<()> {
         // A transfer may have begun meanwhile.
         let (plan, parts) = (Plan::named(&db, &plan.name), inventory.parts);
         let plan = plan.map(|plan| Plan { progress: progress.clone(), ..plan });
-        let expired = plan.map(|plan| plan.expired(&parts, plan.definition.spec.keep)).unwrap_or_default();
+        let expired = plan.map(|plan| plan.expired(&parts, plan.keep_among(&parts))).unwrap_or_default();
         expired.into_iter().try_for_each(|id| delete(node, &parts, id))
     });
     progress.error = report(node, &plan, plan.progress.error.as_ref(), &outcome);
@@ -242,6 +242,9 @@ fn full_volumes(api: &Api) -> Vec<String> {
 
 /// Deletes the oldest scheduled snapshot on a full volume. Each schedule keeps its newest one.
 fn make_room(node: &dyn Backend, volume: &str) -> Result<()> {
+    if (super::store::Store { node, volume }).is_freeing()? {
+        return Ok(());
+    }
     let db = node.fresh_db()?;
     let parts = Inventory::read(node, &db, None, "", false).parts;
     let spare: BTreeSet<Uuid> = Plan::all(&db).iter().flat_map(|plan| plan.expired(&parts, 1)).collect();
@@ -376,6 +379,7 @@ pub(super) mod tests {
                     snapshots: if volume == "A" { all.clone() } else { Vec::new() },
                     damaged: vec!["damaged".into()],
                     has_more: false,
+                    is_freeing: false,
                 },
                 Request::Begin { label, .. } => {
                     all.push(Snapshot { label: (**label).clone(), ..Snapshot::default() });
@@ -425,6 +429,27 @@ pub(super) mod tests {
         }));
         make_room(&leader, "A").unwrap();
         assert_eq!((leader.names().len(), leader.names()[0].as_str()), (16_382, "s2"));
+    }
+
+    #[test]
+    fn nothing_is_pruned_early_while_space_is_being_freed() {
+        let mut leader = Leader::new();
+        let snapshots = leader.snapshots.lock().clone();
+        leader.script = Some(Box::new(move |_, request| {
+            assert!(matches!(request, Request::List { .. }), "{request:?}");
+            let (snapshots, damaged) = (snapshots.clone(), Vec::new());
+            Reply::Page { is_supported: true, snapshots, damaged, has_more: false, is_freeing: true }
+        }));
+        make_room(&leader, "A").unwrap();
+        assert!(leader.events.lock().is_empty());
+    }
+
+    #[test]
+    fn an_incomplete_snapshot_displaces_no_complete_one() {
+        let leader = Leader::new();
+        leader.snapshots.lock()[3].label.volumes = vec!["A".into(), "B".into()];
+        take_and_prune(&leader, leader.plan()).unwrap();
+        assert_eq!(leader.names()[..2], ["s3", "s4"]);
     }
 
     #[test]

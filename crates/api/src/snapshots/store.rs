@@ -139,12 +139,19 @@ impl Store<'_> {
         Ok(listing)
     }
 
+    /// True if the space of deleted files and snapshots is still being freed.
+    pub(crate) fn is_freeing(self) -> Outcome<bool> {
+        // No name has this prefix.
+        let reply = self.ask(Request::List { after: None, with_usage: false, prefix: "/".into() })?;
+        Ok(matches!(reply, Reply::Page { is_freeing: true, .. }))
+    }
+
     fn list_pages(self, prefix: &str, with_usage: bool) -> Outcome<Option<Listing>> {
         let mut all: Vec<Snapshot> = Vec::new();
         let mut all_damaged = BTreeSet::new();
         loop {
             let after = all.last().map(|snapshot| snapshot.label.name.clone());
-            let Reply::Page { is_supported, snapshots, damaged, has_more } =
+            let Reply::Page { is_supported, snapshots, damaged, has_more, .. } =
                 self.ask(Request::List { after, with_usage, prefix: prefix.to_owned() })?
             else {
                 return unexpected();
