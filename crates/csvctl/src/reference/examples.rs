@@ -56,9 +56,11 @@ fn wrong_commands_and_options_are_found() {
 #[test]
 fn the_manual_names_only_commands_and_options_that_exist() {
     let mut unknown = Vec::new();
-    for directory in [repository(), repository().join("docs")] {
+    for directory in [repository(), repository().join("docs"), repository().join("docs/reference")] {
         for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
-            if path.extension().is_some_and(|extension| extension == "md") {
+            if path.extension().is_some_and(|extension| extension == "md")
+                && !path.ends_with("reference/commands.md")
+            {
                 let found = unknown_words(&std::fs::read_to_string(&path).unwrap());
                 unknown.extend(found.iter().map(|word| format!("{}: {word}", path.display())));
             }

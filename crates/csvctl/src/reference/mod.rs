@@ -86,7 +86,7 @@ fn the_events_page_is_current() {
     let mut page = String::from(
         "# Cluster events\n\n\
          Event numbers are stable and never reused; message texts may change. [Event logs](../events.md) explains\n\
-         the log format and lists the events that stay in a node's local log.\n",
+         the log format. [Other events](local-events.md) stay in a node's local log.\n",
     );
     let mut kinds = EventKind::ALL.to_vec();
     kinds.sort_by_key(|kind| kind.id());
