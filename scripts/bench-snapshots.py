@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from benchlib import COORDINATOR, DATA_SERVER, VOLUME, Lab, Result, output, start_lab
+from benchlib import script as python_script
 
 FIO = "fio --output-format=json --direct=1 --ioengine=libaio --bs=4k --iodepth=16"
 # Ten times the extents may cost this many times as much.
@@ -45,8 +46,10 @@ class Bench:
         self.fio(f"--name=fill --filename={name} --rw=write --bs=1M --size={mib}M --end_fsync=1", node)
 
     def scatter(self, name: str, extents: int, step: int) -> None:
-        self.sh(f"truncate -s {extents * step} {name}")
-        self.fio(f"--name=scatter --filename={name} --rw=write:{step - 4096} --number_ios={extents}")
+        """Writing through csvfs would join nearby blocks into one extent."""
+        self.lab.run_offline(*python_script("bench_images.py"), "build", f"{name}:{extents}:{step}")
+        if (found := self.extents(name)) != extents:
+            sys.exit(f"{name} has {found} extents instead of {extents}, so its times would mean nothing")
 
     def extents(self, name: str) -> int:
         pieces = json.loads(self.sh(f"csvctl volume map {VOLUME}/{name} --json"))
