@@ -47,11 +47,13 @@ struct Evictions {
 }
 
 impl Evictions {
+    /// The first sample waits until the load has filled the node's budget, so that every fault meets evictions.
     fn sample(&mut self, lab: &Lab, node: &str) -> anyhow::Result<()> {
-        let now = wait::until(&format!("the counters of {node}"), MODE_DEADLINE, || {
+        let now = wait::until(&format!("layout evictions on {node}"), MODE_DEADLINE, || {
             let rows: Vec<Value> = serde_json::from_str(&lab.ctl(node, &["volume", "state", "--json"])?)?;
             let own = rows.iter().find(|row| row["node"] == node);
-            Ok(own.map(|row| row["io"]["layout_evictions"].as_u64().unwrap_or(0)))
+            let count = own.map(|row| row["io"]["layout_evictions"].as_u64().unwrap_or(0));
+            Ok(count.filter(|count| self.total + count > 0))
         })?;
         self.total += now.checked_sub(self.last).unwrap_or(now);
         self.last = now;
@@ -92,7 +94,6 @@ fn run(setup: Setup, seed: u64, faults: &[&Trouble]) -> anyhow::Result<BTreeMap<
     let evictions = evictions.map(|seen| seen.total);
     println!("layout evictions by node: at least {evictions:?}");
     lab.finish()?;
-    ensure!(!evictions.contains(&0), "a node has evicted no layout: {evictions:?}");
     Ok(counts)
 }
 

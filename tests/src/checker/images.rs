@@ -17,6 +17,7 @@ use std::time::Duration;
 /// The part of an image that changes.
 pub(super) const HEAD_CELLS: u64 = 16 * MIB_CELLS;
 const IO_CELLS_MAX: u64 = 64;
+const TAIL_BURST: u32 = 24;
 const IDLE: Duration = Duration::from_millis(20);
 
 /// The first half of the head is fragmented, and the second half is empty.
@@ -79,11 +80,18 @@ pub(super) fn step(worker: &mut Worker<'_>, apart: bool) -> Result<()> {
             let at = worker.rng.below(HEAD_CELLS - IO_CELLS_MAX);
             inspect(worker, any, at..at + IO_CELLS_MAX)
         }
-        _ => match worker.slot(any, true, false)? {
-            Some(slot) => check_tail(worker, slot, any).map(drop),
-            None => Ok(()),
-        },
+        _ => read_tail(worker, any),
     }
+}
+
+/// Reads enough scattered extents in a row to exceed a small layout budget before a snapshot or a fault empties the cache.
+fn read_tail(worker: &mut Worker<'_>, file: u32) -> Result<()> {
+    let count = if worker.rng.one_in(4) { TAIL_BURST } else { 1 };
+    for _ in 0..count {
+        let Some(slot) = worker.slot(file, true, false)? else { break };
+        check_tail(worker, slot, file)?;
+    }
+    Ok(())
 }
 
 /// The pieces of an unaligned asynchronous write collide in the blocks that they share.
