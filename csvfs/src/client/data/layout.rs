@@ -211,8 +211,12 @@ impl VolumeClient {
 impl FileIo {
     /// Is a write of this range one of whole blocks that does not move the end of the file?
     pub(crate) fn overwrites(&self, range: ByteRange, block: u64) -> bool {
-        let size = self.cache.eof().map_or(self.known_size, |eof| eof.size);
-        range.end <= size && range.is_aligned(block)
+        range.end <= self.size() && range.is_aligned(block)
+    }
+
+    /// The latest size that this node knows.
+    pub(super) fn size(&self) -> u64 {
+        self.cache.eof().map_or(self.known_size, |eof| eof.size)
     }
 
     /// Has the coordinator refused to lend this file a moment ago?

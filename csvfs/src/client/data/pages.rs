@@ -125,8 +125,8 @@ impl VolumeClient {
     fn merge(&self, caller: Caller, inode: &Arc<Inode>, change: Change<'_>) -> Result<(), Errno> {
         self.chan.settle(caller, inode.file)?;
         let mut deadline = Instant::now() + self.op_timeout;
-        let mut failed = 0;
-        for _ in 0..ROUNDS_MAX {
+        let (mut failed, mut rounds) = (0, 0);
+        while rounds < ROUNDS_MAX {
             let way = self.next_way(caller, &mut deadline)?;
             if self.lost.bars_write(caller, inode.file) {
                 return Err(Errno::IO);
@@ -141,9 +141,11 @@ impl VolumeClient {
             match self.merge_held(inode, range, change)? {
                 Some(Step::Done(())) => return Ok(()),
                 Some(Step::Waited) if self.attached.has(inode.file) => break,
-                Some(Step::Again | Step::Waited) => {}
+                Some(Step::Waited) => deadline = Instant::now() + self.op_timeout,
+                Some(Step::Again) => rounds += 1,
                 Some(Step::Failed) => self.failed_again(inode, &mut failed)?,
                 None => {
+                    rounds += 1;
                     inode.io.lock().prealloc.missed(range);
                     self.get_layout(caller, inode, Need::new(range, Access::Exclusive))?;
                 }

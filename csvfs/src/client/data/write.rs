@@ -261,7 +261,7 @@ impl VolumeClient {
         let done = self.write_segments(inode, range, data, segments, |blocks, spot, piece| {
             self.change_blocks(blocks, spot, piece, |offset, buf| {
                 let mut io = inode.io.lock();
-                let size = io.cache.eof().map_or(io.known_size, |eof| eof.size);
+                let size = io.size();
                 combined.extend(io.sectors.apply(offset, buf, size));
             })
         });
