@@ -7,7 +7,7 @@ use csv_types::ByteRange;
 use csv_types::snapshot::Request;
 use std::collections::BTreeSet;
 
-const UNIT: u64 = 256 << 10;
+const UNIT: u64 = 128 << 10;
 const FIRST_MIB: ByteRange = ByteRange { start: 0, end: MIB };
 
 /// The space that the first MiB of these files takes together.

@@ -126,7 +126,7 @@ fn snapshots_move_together_and_the_image_stays_in_place() {
         assert_eq!(places(rig, file, all), home);
         assert!(contents(rig, "f") == data);
         let moved = places(rig, at(rig, ".snapshots/s1/f"), all);
-        assert_eq!(moved.iter().zip(&home).filter(|(now, then)| now != then).count(), 64, "256 KiB");
+        assert_eq!(moved.iter().zip(&home).filter(|(now, then)| now != then).count(), 32, "128 KiB");
         for path in [".snapshots/s1/f", ".snapshots/s2/f", ".snapshots/s3/f"] {
             assert!(contents(rig, path) == before, "{path}");
             assert_eq!(places(rig, at(rig, path), all), moved, "{path} has no copy of its own");

@@ -216,12 +216,12 @@ fn changes_and_usage_come_from_the_block_addresses() {
             offset: 0,
         };
         let changes = vec![
-            Change { offset: MIB, len: MIB / 4, is_hole: false },
+            Change { offset: MIB, len: MIB / 8, is_hole: false },
             Change { offset: 3 * MIB, len: MIB, is_hole: true },
         ];
         assert_eq!(ask(&b, &compare), Ok(Reply::Changes { changes, next: None }));
         let usage: Vec<_> = list(&b).iter().map(|snapshot| snapshot.own_bytes).collect();
-        assert_eq!(usage, [Some(0), Some(MIB + MIB / 4)], "new, old");
+        assert_eq!(usage, [Some(0), Some(MIB + MIB / 8)], "new, old");
     });
 }
 

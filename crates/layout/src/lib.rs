@@ -15,7 +15,8 @@ use csv_types::{ByteRange, LunOffset};
 /// Guest disks are allocated in aligned units of this size.
 pub const UNIT_BYTES: u64 = 1 << 20;
 /// Shared blocks are copied in aligned units of this size. A larger one slows first writes down, and a smaller one adds more extents.
-pub const COPY_UNIT_BYTES: u64 = 256 << 10;
+/// It equals the default copy-on-write unit of XFS.
+pub const COPY_UNIT_BYTES: u64 = 128 << 10;
 
 /// What a grant allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
