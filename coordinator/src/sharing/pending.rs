@@ -89,7 +89,7 @@ impl PendingCopies {
         }
     }
 
-    fn of(&self, source: FileId) -> Vec<Arc<PendingCopy>> {
+    pub(super) fn of(&self, source: FileId) -> Vec<Arc<PendingCopy>> {
         self.0.read().get(&source).cloned().unwrap_or_default()
     }
 

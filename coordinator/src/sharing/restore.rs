@@ -190,13 +190,18 @@ impl Merge<'_> {
     /// A program that has a replaced file open would go on writing to a file without a name.
     fn first_open(&self, moves: &[Move]) -> Option<Refusal> {
         let core = self.coordinator.core.lock();
-        let is_open = |file| core.files.get(&file).is_some_and(|state| state.opens > 0);
-        let open = moves.iter().find(|step| step.replaced_file().is_some_and(is_open))?;
-        let path = self.tree.path(open.entry);
-        Some(
-            RefusalKind::Conflict
-                .because(format!("{path:?} is open; stop the VM or program that uses it, and try again")),
-        )
+        let (step, file, opens) = moves.iter().find_map(|step| {
+            let file = step.replaced_file()?;
+            Some((step, file, core.files.get(&file).map(|state| state.opens).filter(|opens| *opens > 0)?))
+        })?;
+        let path = self.tree.path(step.entry);
+        // Each unfinished copy holds its source open.
+        let text = if opens > self.coordinator.sharing.pending.of(file).len() {
+            format!("{path:?} is open; stop the VM or program that uses it, and try again")
+        } else {
+            format!("a snapshot or clone of {path:?} is in progress; try again when it has finished")
+        };
+        Some(RefusalKind::Conflict.because(text))
     }
 
     /// Returns false, and changes nothing, if the plan is out of date.
