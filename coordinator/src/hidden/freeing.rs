@@ -13,6 +13,8 @@ use std::os::fd::OwnedFd;
 
 /// Marks an orphan that may have lost data, and must never be opened again.
 const MARK_NAME: &str = "trusted.csv.freeing";
+/// The mark's value is its format version.
+const MARK: [u8; 1] = [1];
 /// A file with more windows of extents than this is freed in steps.
 const QUICK_WINDOWS_MAX: usize = 16;
 /// The least space that such a file takes. Smaller files are deleted without reading their extents.
@@ -54,7 +56,7 @@ impl Freeing<'_> {
             return Ok(None);
         }
         // The journal keeps the order of changes, so no truncation becomes durable before this.
-        self.0.with_reserve(|| rustix::fs::fsetxattr(&fd, MARK_NAME, &[], XattrFlags::empty()))?;
+        self.0.with_reserve(|| rustix::fs::fsetxattr(&fd, MARK_NAME, &MARK, XattrFlags::empty()))?;
         Ok(Some(stat.st_size.cast_unsigned()))
     }
 

@@ -66,6 +66,22 @@ fn a_restore_and_a_clone_report_progress_and_survive_a_move() {
 }
 
 #[test]
+fn a_restore_names_the_snapshot_that_is_in_its_way() {
+    on_xfs(|rig| {
+        let b = rig.node(N2);
+        image(&b, "f", MIB);
+        let restore = Request::Restore { key: snapshot(&b, "old", &["f"]), paths: Vec::new() };
+        let (suspended, (key, request)) = (rig.co().sharing.suspend(), begin("new", &["f"], false));
+        ask(&b, &request).unwrap();
+        let refusal = ask(&b, &restore).unwrap_err();
+        assert!(refusal.to_string().contains("is in progress"), "{refusal}");
+        drop(suspended);
+        finish(&b, &key).unwrap();
+        ask(&b, &restore).unwrap();
+    });
+}
+
+#[test]
 fn unfinished_snapshots_delay_no_writer_and_appear_only_on_request() {
     on_xfs(|rig| {
         let b = rig.node(N2);
@@ -187,6 +203,23 @@ fn a_fragmented_file_is_freed_in_steps_across_a_move() {
         hand_over(rig);
         wait_until(|| rig.co().fs().orphans().is_empty());
         assert!(contents(rig, "kept") == data);
+    });
+}
+
+#[test]
+fn no_file_is_left_partly_freed_until_the_feature_level_is_raised() {
+    on_xfs(|rig| {
+        rig.feature_level = 7;
+        hand_over(rig);
+        let b = rig.node(N2);
+        let [before, after] = ["before", "after"].map(|name| aged(rig, &b, name));
+        let _suspended = rig.co().sharing.suspend();
+        b.ok(b.unlink("before"));
+        wait_until(|| !rig.co().fs().is_orphan(before));
+        rig.co().raise_feature_level(8);
+        b.ok(b.unlink("after"));
+        wait_until(|| rig.co().fs().attr(after).is_err());
+        assert!(rig.co().fs().is_orphan(after));
     });
 }
 

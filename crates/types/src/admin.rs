@@ -168,10 +168,13 @@ pub enum RoleOrder {
         /// Who.
         nodes: Vec<NodeId>,
     },
-    /// Nodes have joined or left the cluster.
+    /// Nodes have joined or left the cluster, or its feature level was raised.
     Nodes {
         /// All of them now.
         nodes: Vec<NodeConfig>,
+        /// See [`TakeOrder::feature_level`].
+        #[serde(default)]
+        feature_level: u32,
     },
     /// At which addresses this node is to be reached.
     Listen {
@@ -206,6 +209,9 @@ pub struct TakeOrder {
     pub key: Option<u64>,
     /// All nodes of the cluster.
     pub nodes: Vec<NodeConfig>,
+    /// The cluster's feature level, which decides the formats that a coordinator may write. 0 from a csvd below level 8.
+    #[serde(default)]
+    pub feature_level: u32,
     /// Nodes that can write the LUN no more: nobody waits for what they held.
     pub gone: Vec<NodeId>,
     /// Everybody who is not `nodes` less `gone` is known to be fenced, so the guards against another node that has the

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 /// Highest feature level that this software knows. 2: groups and resources. 3: every node knows the others by their
 /// keys, so no authority is needed.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 /// From this level on nodes join with a key of their own.
 pub const KEYS_LEVEL: u32 = 3;
 

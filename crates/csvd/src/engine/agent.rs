@@ -107,7 +107,7 @@ struct Memory {
     /// How far the disk had come when it was registered on, until it is seen to go on as the LUN does.
     stood_at: Option<LifeSign>,
     /// The nodes that csvfs knows of in its present role.
-    told_nodes: Option<(RoleKind, Vec<NodeConfig>)>,
+    told_nodes: Option<(RoleKind, RoleOrder)>,
     /// Since when csvfs of the owner is gone.
     closing: Option<Instant>,
     /// Failed registrations in a row.
@@ -921,6 +921,7 @@ impl Agent {
             epoch,
             key: self.volume_key(engine, &db),
             nodes: engine.node_configs(&db),
+            feature_level: db.feature_level,
             gone,
             certain,
             check: db.properties.contains_key(&check_key(&self.volume.name)),
@@ -964,10 +965,11 @@ impl Agent {
             Some(role @ (RoleKind::Owner { .. } | RoleKind::Follower { .. })) => role,
             Some(RoleKind::Nobody) | None => return,
         };
-        let now = (role, engine.node_configs(&engine.db.read()));
-        if memory.told_nodes.as_ref() != Some(&now)
-            && self.order(RoleOrder::Nodes { nodes: now.1.clone() }).is_ok()
-        {
+        let now = {
+            let db = engine.db.read();
+            (role, RoleOrder::Nodes { nodes: engine.node_configs(&db), feature_level: db.feature_level })
+        };
+        if memory.told_nodes.as_ref() != Some(&now) && self.order(now.1.clone()).is_ok() {
             memory.told_nodes = Some(now);
         }
         let listen = engine.own_addresses(&engine.db.read());
