@@ -45,11 +45,15 @@ pub(crate) fn check_installed() -> anyhow::Result<()> {
     }
 }
 
-/// The command line.
+/// The command line. fio's buffers get huge pages, as those of csvfs do. Otherwise the block layer would split a large request
+/// to the raw LUN into many more segments, and csvfs would seem faster than its disk.
 pub(crate) fn argv(shape: Shape, target: &Target, extent: Extent) -> Vec<String> {
     let mut argv: Vec<String> = [
+        "env",
+        "GLIBC_TUNABLES=glibc.malloc.hugetlb=1",
         "fio",
         "--name=bench",
+        "--iomem_align=2m",
         "--ioengine=libaio",
         "--direct=1",
         "--numjobs=1",

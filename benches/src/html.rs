@@ -82,7 +82,8 @@ fn chart(job: Job, rows: &[&Row], html: &mut String) {
         };
         let ratio = row.ratio_to_raw.map_or(String::new(), |ratio| format!(", {:.0}% of raw", ratio * 100.0));
         let ratio = row.time_to_local_xfs.map_or(ratio, |times| format!(", {times:.1} times local XFS"));
-        Bar { label: row.mode.to_string(), rate: row.iops, text: rate + &ratio, colour: colour(row.mode) }
+        let text = rate + &ratio + if row.is_noisy { " (noisy)" } else { "" };
+        Bar { label: row.mode.to_string(), rate: row.iops, text, colour: colour(row.mode) }
     };
     let bars: Vec<Bar> = rows.iter().map(bar).collect();
     draw(&job.to_string(), &what.unwrap_or_default().replace('`', ""), &bars, html);

@@ -1,7 +1,7 @@
 //! `csv-bench`: how close each way to the data comes to the raw LUN.
 //!
 //! The same fio jobs run on the raw LUN, on the coordinator and on the other nodes in each of their modes, all on
-//! the same stretch of the same LUN. Rounds are interleaved (raw first, then every mode, then the next round), so
+//! the same stretch of the same LUN. Rounds are interleaved (each has every mode, in alternating order), so
 //! that drift of the machine hits all alike; the ratio of a row is the median of its rounds' own ratios.
 //!
 //! The raw job writes to the LUN from a node that does not have it mounted, as csvfs does there, inside the

@@ -6,6 +6,11 @@ use crate::jobs::{Job, ModeName};
 use serde::Serialize;
 use std::fmt::Write as _;
 
+/// A figure is noisy if its best round is more than this many times its worst.
+const SPREAD_MAX: f64 = 1.3;
+/// Explains [`Row::mark`].
+const NOISE_NOTE: &str = "? too noisy to trust: the rounds differ by more than 30%, or there was only one";
+
 /// One run of one job in one mode.
 #[derive(Debug, Clone)]
 pub(crate) struct Measured {
@@ -47,6 +52,15 @@ pub(crate) struct Row {
     /// Slowest and fastest round, to see how steady the machine was.
     pub(crate) iops_min: f64,
     pub(crate) iops_max: f64,
+    /// The rounds do not confirm the ratio to the raw LUN or, without one, the rate.
+    pub(crate) is_noisy: bool,
+}
+
+impl Row {
+    /// Follows the row's figure.
+    pub(crate) fn mark(&self) -> &'static str {
+        if self.is_noisy { " ?" } else { "" }
+    }
 }
 
 /// What was measured on.
@@ -102,6 +116,8 @@ fn row(measured: &[Measured], job: Job, mode: ModeName, rounds: u32) -> Option<R
     let own: Vec<&Measured> = measured.iter().filter(|m| m.job == job && m.mode == mode).collect();
     let field = |pick: fn(&Measured) -> f64| median(own.iter().map(|m| pick(m)).collect());
     let iops = || own.iter().map(|m| m.sample.iops);
+    let to_raw = ratios(measured, &own, ModeName::Raw);
+    let figures = if mode == ModeName::Raw || to_raw.is_empty() { iops().collect() } else { to_raw };
     Some(Row {
         mode,
         job,
@@ -128,16 +144,31 @@ fn row(measured: &[Measured], job: Job, mode: ModeName, rounds: u32) -> Option<R
         rounds,
         iops_min: iops().fold(f64::INFINITY, f64::min),
         iops_max: iops().fold(0.0, f64::max),
+        is_noisy: is_noisy(&figures),
     })
 }
 
 /// Median of the rounds' own ratios: what slows a whole round down drops out.
 fn ratio(measured: &[Measured], own: &[&Measured], base: ModeName) -> Option<f64> {
+    median(ratios(measured, own, base))
+}
+
+fn is_noisy(rounds: &[f64]) -> bool {
+    let worst = rounds.iter().copied().fold(f64::INFINITY, f64::min);
+    rounds.len() < 2 || rounds.iter().any(|figure| *figure > worst * SPREAD_MAX)
+}
+
+/// The note for the end of a table, if one of its rows is marked.
+pub(crate) fn noise_note(rows: &[Row]) -> Option<&'static str> {
+    rows.iter().any(|row| row.is_noisy).then_some(NOISE_NOTE)
+}
+
+fn ratios(measured: &[Measured], own: &[&Measured], base: ModeName) -> Vec<f64> {
     let per_round = |m: &&Measured| {
         let same = |b: &&Measured| b.mode == base && b.job == m.job && b.round == m.round;
         measured.iter().find(same).map(|b| m.sample.iops / b.sample.iops)
     };
-    median(own.iter().filter_map(per_round).collect())
+    own.iter().filter_map(per_round).collect()
 }
 
 pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
@@ -185,7 +216,7 @@ pub(crate) fn table(outcome: &Outcome) -> String {
     for row in &outcome.rows {
         let _ = writeln!(
             text,
-            "{:<20} {:<17} {:<5} {:>10.0} {:>10} {:>9.0} {:>9.0} {:>7} {:>8} {:>7} {:>7} {:>9.1}",
+            "{:<20} {:<17} {:<5} {:>10.0} {:>10} {:>9.0} {:>9.0} {:>7} {:>8} {:>7} {:>7} {:>9.1}{}",
             row.job,
             row.mode,
             row.node,
@@ -197,7 +228,8 @@ pub(crate) fn table(outcome: &Outcome) -> String {
             number(row.ratio_to_coordinator),
             number(row.ratio_to_smb_library),
             number(row.ratio_to_control_port),
-            row.cpu_us_per_io
+            row.cpu_us_per_io,
+            row.mark()
         );
     }
     for (row, times) in outcome.rows.iter().filter_map(|row| Some((row, row.time_to_local_xfs?))) {
@@ -214,6 +246,7 @@ pub(crate) fn table(outcome: &Outcome) -> String {
             row.node, row.mode
         );
     }
+    text.extend(noise_note(&outcome.rows));
     text.truncate(text.trim_end().len());
     text
 }
@@ -287,6 +320,12 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_steady_ratio_is_trusted_although_the_machine_was_not_steady() {
+        let noisy: Vec<bool> = outcome().rows.iter().map(|row| row.is_noisy).collect();
+        assert_eq!(noisy[..3], [true, false, true], "raw, direct, and a single round");
+    }
+
+    #[test]
     fn json_has_the_agreed_fields_and_null_where_raw_has_no_job() {
         let rows = serde_json::to_value(outcome().rows).unwrap();
         let create = &rows[4];
@@ -316,7 +355,7 @@ pub(crate) mod tests {
     #[test]
     fn table_has_a_line_per_row() {
         let text = table(&outcome());
-        assert_eq!(text.lines().count(), 2 + 6 + 1);
+        assert_eq!(text.lines().count(), 2 + 6 + 2);
         assert!(text.contains("0.910") && text.contains("1500 bytes per open file"), "{text}");
     }
 }

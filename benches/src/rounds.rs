@@ -115,7 +115,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// One round of one fio job: the raw LUN, then every mode.
+    /// One round of one fio job: the raw LUN and every mode.
     fn data_round(
         &self,
         job: Job,
@@ -124,7 +124,7 @@ impl Stage<'_> {
         measured: &mut Vec<Measured>,
     ) -> anyhow::Result<()> {
         let raw = (ModeName::Raw, self.raw_node.clone());
-        for (mode, node) in std::iter::once(&raw).chain(self.data_ways()) {
+        for (mode, node) in alternating(std::iter::once(&raw).chain(self.data_ways()), round) {
             bar.set_message(format!("{job} {mode} on {node}"));
             let run = || match mode {
                 ModeName::SmbLibrary => self.smb_library(job, node),
@@ -281,7 +281,7 @@ impl Stage<'_> {
 
     /// One round of the metadata jobs. Only those that were asked for are kept.
     fn meta_round(&self, round: u32, bar: &ProgressBar, measured: &mut Vec<Measured>) -> anyhow::Result<()> {
-        for (mode, node) in &self.ways {
+        for (mode, node) in alternating(&self.ways, round) {
             self.in_mode(*mode, node, || {
                 for job in self.plan.meta_jobs() {
                     bar.set_message(format!("{job} {mode} on {node}"));
@@ -321,6 +321,15 @@ impl Stage<'_> {
         }
         Ok(Some(result))
     }
+}
+
+/// Reverses every second round, so that no mode always finds the caches as another has left them.
+fn alternating<T>(ways: impl IntoIterator<Item = T>, round: u32) -> Vec<T> {
+    let mut ways: Vec<T> = ways.into_iter().collect();
+    if round % 2 == 1 {
+        ways.reverse();
+    }
+    ways
 }
 
 /// The directory of a metadata job. Each mode has its own, since one that another node has changed lately is slower for that.

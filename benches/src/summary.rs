@@ -1,7 +1,7 @@
 //! The five lines of figures that `make lab` ends with: the three I/O modes against the raw LUN.
 
 use crate::jobs::{Job, ModeName};
-use crate::report::Row;
+use crate::report::{Row, noise_note};
 
 const JOBS: [(Job, &str); 4] = [
     (Job::RandreadQd32, "4 KiB read, QD 32"),
@@ -23,8 +23,14 @@ pub(crate) fn table(rows: &[Row]) -> String {
     let mut lines = vec![line("I/O mode", JOBS.map(|(_, title)| title.to_owned()))];
     for (mode, name) in MODES {
         let find = |job| rows.iter().find(|row| row.job == job && row.mode == mode);
-        lines.push(line(name, JOBS.map(|(job, _)| find(job).and_then(cell).unwrap_or_else(|| "-".into()))));
+        lines.push(line(
+            name,
+            JOBS.map(|(job, _)| {
+                find(job).and_then(|row| Some(cell(row)? + row.mark())).unwrap_or_else(|| "-".into())
+            }),
+        ));
     }
+    lines.extend(noise_note(rows).map(|note| format!("  {note}")));
     lines.join("\n")
 }
 
@@ -51,10 +57,11 @@ mod tests {
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         let expected = [
-            "raw LUN 1000 IOPS - - -",
+            "raw LUN 1000 IOPS ? - - -",
             "direct 91% of raw - - -",
-            "block-redirected 30% of raw - - -",
+            "block-redirected 30% of raw ? - - -",
             "fs-redirected - - - -",
+            noise_note(&rows).unwrap(),
         ];
         assert_eq!(lines[1..], expected);
     }
