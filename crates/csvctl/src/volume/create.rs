@@ -32,11 +32,11 @@ pub(crate) struct Args {
     /// Name of the volume: its directory under /ClusterStorage.
     #[arg(long)]
     name: String,
-    /// File system: xfs, which has snapshots, or ext4 [default: xfs; ext4 below feature level 6, for a LUN under
+    /// File system: xfs, which has snapshots, or ext4 [default: xfs; ext4 if the cluster does not support snapshots, for a LUN under
     /// 301 MiB, and with --cluster-id unless --reflink is given].
     #[arg(long, value_name = "FS", value_parser = |text: &str| input::keyword(text).parse::<FsKind>())]
     fs: Option<FsKind>,
-    /// With --cluster-id, declare that the cluster is at feature level 6 or later, so that XFS can have snapshots.
+    /// With --cluster-id, declare that the cluster supports snapshots, so that XFS can have them.
     #[arg(long, requires = "cluster_id", conflicts_with = "keep_data")]
     reflink: bool,
     /// With --fs xfs, keep up to 1 GiB of zeroed blocks ready for first writes. Requires Linux 6.10 or later
