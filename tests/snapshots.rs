@@ -79,7 +79,7 @@ fn writes_from_any_node_reach_neither_a_snapshot_nor_a_clone() -> anyhow::Result
     for change in
         ["echo x >>one/d/a", "rm one/d/a", "mv one/d/a one/d/z", "touch one/new", "chmod 777 one/d/a"]
     {
-        refused(&lab, "n2", &format!("cd .snapshots; {change}"), "")?;
+        refused(&lab, "n2", &format!("export LC_ALL=C; cd .snapshots; {change}"), "Read-only file system")?;
     }
     lab.lab("crash", &["n1"])?;
     sh(&lab, "n2", "put d/a 1024 8")?;

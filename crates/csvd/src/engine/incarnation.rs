@@ -68,7 +68,12 @@ mod tests {
         let far = first.get() + 1_000_000;
         assert_eq!(again.renew(far).unwrap(), Some(far + 1));
         fs::remove_file(dir.path().join("incarnation")).unwrap();
-        assert!(Incarnation::load(dir.path()).unwrap().get() > 0);
+        let rebooted = Incarnation::load(dir.path()).unwrap();
+        assert!((first.get()..far).contains(&rebooted.get()), "a boot starts from the clock");
+        // The database knows a later one, as after the clock was set back.
+        assert_eq!(rebooted.renew(far + 1).unwrap(), Some(far + 2));
+        assert_eq!(rebooted.renew(0).unwrap(), Some(far + 3));
+        assert_eq!(Incarnation::load(dir.path()).unwrap().get(), far + 3);
     }
 
     #[test]
