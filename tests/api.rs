@@ -11,14 +11,13 @@ use std::time::Duration;
 const HERE: &str = env!("CARGO_MANIFEST_DIR");
 const DEADLINE: Duration = Duration::from_secs(900);
 
-/// The programs that `scripts/deps.sh tests` installs, unless they are missing and may be.
-fn clients() -> Option<PathBuf> {
+/// The directory of the Python clients.
+fn clients() -> PathBuf {
     let dir = Path::new(HERE).join("../target/tools/python/bin");
-    if !dir.is_dir() && std::env::var_os("CSV_TEST_INSTALLED").is_none() {
-        println!("skipped: run `scripts/deps.sh tests` first");
-        return None;
+    if !dir.is_dir() {
+        csv_skip::because("the API's clients are not installed; run scripts/deps.sh long");
     }
-    Some(dir)
+    dir
 }
 
 /// Runs a directory of cases in the network of n1, from which they reach all nodes and nothing else.
@@ -44,7 +43,7 @@ fn type_examples(lab: &Lab, name: &str) -> anyhow::Result<()> {
 
 #[test]
 fn people_and_programs_are_served_and_refused() -> anyhow::Result<()> {
-    let Some(clients) = clients() else { return Ok(()) };
+    let clients = clients();
     let lab = Lab::up_with("api", &["--size", "1G"])?;
     type_examples(&lab, "api.md")?;
     type_examples(&lab, "monitoring.md")?;
@@ -53,7 +52,7 @@ fn people_and_programs_are_served_and_refused() -> anyhow::Result<()> {
 
 #[test]
 fn ansible_makes_a_cluster_and_nonsense_does_it_no_harm() -> anyhow::Result<()> {
-    let Some(clients) = clients() else { return Ok(()) };
+    let clients = clients();
     let lab = Lab::up_with("ansible", &["--size", "512M", "--disk", "512M:Machines"])?;
     run_cases(&lab, &clients, "automated")
 }

@@ -9,7 +9,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const VERSION: &str = "0.3.2";
 const DEADLINE: Duration = Duration::from_secs(1800);
 /// Between two changes of the mode.
 const CHANGE_EVERY: Duration = Duration::from_secs(1);
@@ -52,7 +51,7 @@ fn arguments(config: &str, seed: u64, operations: u64, artifacts: &str, file: &s
 /// fsx must find a fault, else its silence means nothing: a second writer scribbles into the file.
 #[test]
 fn a_scribbler_is_noticed() -> anyhow::Result<()> {
-    let program = tools::installed("fsx", VERSION)?;
+    let program = tools::installed("fsx")?;
     let dir = tempfile::tempdir_in("/var/tmp")?;
     let (config, file) = (dir.path().join("fsx.toml"), dir.path().join("file"));
     std::fs::write(&config, CONFIG)?;
@@ -85,7 +84,7 @@ fn a_scribbler_is_noticed() -> anyhow::Result<()> {
 
 #[test]
 fn every_mode() -> anyhow::Result<()> {
-    let program = tools::installed("fsx", VERSION)?;
+    let program = tools::installed("fsx")?;
     let seed = rng::seed("fsx");
     let lab = Lab::up("fsx")?;
     let run = |node: &str, mode: &str| run_on(&lab, (node, mode), &program, seed, operations());
@@ -100,7 +99,7 @@ fn every_mode() -> anyhow::Result<()> {
 
 #[test]
 fn a_block_of_an_extent_tree_is_reused_for_data() -> anyhow::Result<()> {
-    let program = tools::installed("fsx", VERSION)?;
+    let program = tools::installed("fsx")?;
     let lab =
         Lab::start(Setup::new("reuse", &["--size", "4G"]).fs("ext4", "the seed depends on its allocator"))?;
     run_on(&lab, ("n2", "coordinator"), &program, SEED_OF_REUSED_BLOCKS, operations().max(UNTIL_REUSED))?;

@@ -21,7 +21,7 @@ fn size_mib(lab: &Lab, node: &str) -> anyhow::Result<u64> {
     text.trim().trim_end_matches('M').parse().with_context(|| text.clone())
 }
 
-fn grows(fs: &str) -> anyhow::Result<()> {
+fn grows(fs: &str, is_allowed: bool) -> anyhow::Result<()> {
     let lab = Lab::start(
         Setup::new("grow", &["--all-paths", "--size", &format!("{BEFORE_MIB}M")]).fs(fs, BOTH_FILE_SYSTEMS),
     )?;
@@ -41,7 +41,7 @@ fn grows(fs: &str) -> anyhow::Result<()> {
     lab.sh("n3", &writer)?;
     let lun = std::fs::OpenOptions::new().write(true).open(lab.lun_image())?;
     lun.set_len(AFTER_MIB << 20)?;
-    if fs == "ext4" && !rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE) {
+    if !is_allowed {
         return refused_whole(&lab, &sum);
     }
     println!("{fs}: {}", lab.ctl("n3", &["volume", "grow", VOLUME])?.trim());
@@ -81,7 +81,7 @@ fn grows(fs: &str) -> anyhow::Result<()> {
     lab.finish()
 }
 
-/// The kernel would refuse it on this machine: that is said, and the volume is as it was, its label too.
+/// The kernel would refuse it: that is said, and the volume is as it was, its label too.
 fn refused_whole(lab: &Lab, sum: &str) -> anyhow::Result<()> {
     let grow = lab.exec("n3", &[lab.csvctl().as_os_str(), "volume".as_ref(), "grow".as_ref()], DEADLINE)?;
     let text = grow.failed("growing without CAP_SYS_RESOURCE")?;
@@ -96,10 +96,21 @@ fn refused_whole(lab: &Lab, sum: &str) -> anyhow::Result<()> {
 
 #[test]
 fn ext4_grows() -> anyhow::Result<()> {
-    grows("ext4")
+    if !rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE) {
+        csv_skip::because("growing a mounted ext4 needs CAP_SYS_RESOURCE");
+    }
+    grows("ext4", true)
+}
+
+#[test]
+fn a_refused_growth_leaves_ext4_unchanged() -> anyhow::Result<()> {
+    csv_skip::unless_privileged();
+    // The nodes inherit this thread's limit.
+    rustix::thread::remove_capability_from_bounding_set(CapabilitySet::SYS_RESOURCE)?;
+    grows("ext4", false)
 }
 
 #[test]
 fn xfs_grows() -> anyhow::Result<()> {
-    grows("xfs")
+    grows("xfs", true)
 }

@@ -32,7 +32,7 @@ fn with_rig(
         Start::Up(rig) => rig,
         Start::Skipped(why) => {
             report("SKIPPED");
-            anyhow::bail!("{test} cannot run here: {why}");
+            csv_skip::because(why);
         }
     };
     report("four guests up");

@@ -11,7 +11,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const VERSION: &str = "0.2.2";
 const DEADLINE: Duration = Duration::from_secs(900);
 /// How many tests of this version there are to pass; fewer would mean that the runner did not do its work. Not among
 /// them are those that remount, and `link::link_count_max`: glibc knows no LINK_MAX of FUSE and the suite skips it.
@@ -22,7 +21,7 @@ const REMOUNTING: &str = "erofs";
 const REMOUNTING_MIN: usize = 13;
 
 /// So long the suite runs before something happens to the coordinator.
-const MEANWHILE: Duration = Duration::from_secs(3);
+const MEANWHILE: Duration = Duration::from_secs(2);
 
 /// The suite's `mount`, first in the PATH. mount(8) would give a remount of a FUSE file system to a helper that can
 /// only mount. The kernel is busy until it has passed on that a removed file was closed, which takes a moment.
@@ -123,7 +122,8 @@ fn judge(place: &str, text: &str, passed_min: usize) -> anyhow::Result<()> {
 /// The measure itself: all of it passes on a plain ext4, so what fails on a volume is the volume's fault.
 #[test]
 fn plain_ext4() -> anyhow::Result<()> {
-    let program = tools::installed("pjdfstest", VERSION)?;
+    csv_skip::unless_privileged();
+    let program = tools::installed("pjdfstest")?;
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("pjdfstest.toml");
     std::fs::write(&config, self::config(false))?;
@@ -143,7 +143,7 @@ fn plain_ext4() -> anyhow::Result<()> {
 
 #[test]
 fn every_node_and_mode() -> anyhow::Result<()> {
-    let program = tools::installed("pjdfstest", VERSION)?;
+    let program = tools::installed("pjdfstest")?;
     let lab = Lab::up("posix")?;
     let run = |node: &str, mode: &str| -> anyhow::Result<()> {
         lab.wait_mode(node, mode)?;
@@ -185,7 +185,7 @@ fn with_blocked_ports(name: &str) -> anyhow::Result<Lab> {
 
 #[test]
 fn metadata_by_smb() -> anyhow::Result<()> {
-    let program = tools::installed("pjdfstest", VERSION)?;
+    let program = tools::installed("pjdfstest")?;
     let lab = with_blocked_ports("smb")?;
     for node in ["n1", "n3"] {
         let dir = format!("{MOUNT}/{node}");
@@ -201,16 +201,20 @@ fn metadata_by_smb() -> anyhow::Result<()> {
 /// The volume is moved meanwhile, and then its coordinator loses power.
 #[test]
 fn metadata_by_smb_while_the_coordinator_changes() -> anyhow::Result<()> {
-    let program = tools::installed("pjdfstest", VERSION)?;
+    let program = tools::installed("pjdfstest")?;
     let lab = with_blocked_ports("cut")?;
     let dir = format!("{MOUNT}/n3");
     lab.sh("n3", &format!("mkdir -m 0755 {dir}"))?;
     let text = std::thread::scope(|scope| {
         let running = scope.spawn(|| suite(&lab, "n3", &program, &dir, false));
-        std::thread::sleep(MEANWHILE);
-        let changed = lab.move_volume("n1").and_then(|()| {
+        let has_begun = || Ok(lab.sh("n3", "pidof pjdfstest").ok());
+        let changed = wait::until("pjdfstest to start", DEADLINE, has_begun).and_then(|pid| {
             std::thread::sleep(MEANWHILE);
-            lab.lab("crash", &["n1"])
+            lab.move_volume("n1")?;
+            std::thread::sleep(MEANWHILE);
+            lab.lab("crash", &["n1"])?;
+            ensure!(!running.is_finished(), "pjdfstest ({}) ended before the power cut", pid.trim());
+            Ok(())
         });
         let text = running.join().map_err(|_| anyhow!("the suite panicked"))?;
         changed.and(text)

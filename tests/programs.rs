@@ -164,10 +164,6 @@ fn mapping_beside_an_append(lab: &Lab) -> anyhow::Result<()> {
 
 /// PostgreSQL on the coordinator, under load, when that loses power: another node goes on with all that was acknowledged.
 fn database_survives(lab: &Lab) -> anyhow::Result<()> {
-    if lab.sh("n2", "ls -d /usr/lib/postgresql/*/bin").is_err() {
-        println!("programs: SKIPPED: PostgreSQL is not installed (Debian's package `postgresql`)");
-        return Ok(());
-    }
     // Nodes have a /tmp of their own. The database's user writes there.
     let outside = tempfile::tempdir_in("/var/tmp")?;
     std::fs::set_permissions(outside.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
@@ -202,6 +198,16 @@ fn programs_find_a_file_system() -> anyhow::Result<()> {
     times_move_at_writes(&lab)?;
     removed_elsewhere(&lab)?;
     mapping_beside_an_append(&lab)?;
+    lab.finish()
+}
+
+#[test]
+fn postgresql_survives_a_power_cut() -> anyhow::Result<()> {
+    let mut versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    if !versions.any(|version| version.path().join("bin/initdb").exists()) {
+        csv_skip::because("Debian's package postgresql is not installed");
+    }
+    let lab = Lab::up("postgres")?;
     database_survives(&lab)?;
     lab.finish()
 }

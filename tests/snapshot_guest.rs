@@ -41,8 +41,10 @@ fn boot(lab: &Lab, snapshot: &str) -> anyhow::Result<u64> {
 #[test]
 #[ignore = "takes ten minutes: make test-snapshots"]
 fn every_snapshot_boots_with_all_committed_transactions() -> anyhow::Result<()> {
-    let guest =
-        Guest::with_programs("database-init.sh", &["/usr/bin/sqlite3".into(), "/usr/sbin/qemu-ga".into()])?;
+    let guest = Guest::with_programs(
+        "database-init.sh",
+        &["/usr/bin/sqlite3".into(), csv_tests::tools::installed("qemu-ga")?],
+    )?;
     let lab = Lab::up_with("snapdb", &["--size", "2G", "--all-paths"])?;
     let (groups, console) = (Groups::of(&lab, "n1"), lab.dir().join("db.console"));
     lab.sh("n1", &format!("mkfs.ext4 -q -F {MOUNT}/db.img 64M; sync {MOUNT}/db.img"))?;

@@ -178,8 +178,7 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
         Lab::start(Setup::new("in-place", &["--size", "1G", "--all-paths"]).any_fs().release(old.as_ref()))?;
     let level = Groups::of(&lab, "n1").db()?.feature_level;
     if level < TAKES_ANEW_LEVEL {
-        println!("SKIPPED: the earlier release cannot be upgraded in place");
-        return lab.finish();
+        csv_skip::because("the earlier release cannot be upgraded in place");
     }
     let (machine, groups) = (Machine::make(&lab, &Guest::make()?, "n1", "vm")?, Groups::of(&lab, "n1"));
     groups.add("vm", &["--preferred", "n1"])?;

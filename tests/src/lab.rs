@@ -102,9 +102,7 @@ impl Lab {
     /// See [`Lab::up`].
     pub fn start(setup: Setup) -> anyhow::Result<Lab> {
         let (Setup { suite, fs, .. }, args) = (&setup, setup.args()?);
-        if !nix::unistd::geteuid().is_root() {
-            bail!("the end-to-end suites need root: they make network namespaces, loop devices and mounts");
-        }
+        csv_skip::unless_privileged();
         let turn = take_turn()?;
         // Names of interfaces and namespaces are made from it, and those are short.
         let name = format!("t{}{}", suite.chars().take(3).collect::<String>(), std::process::id() % 100_000);

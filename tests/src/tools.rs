@@ -1,14 +1,8 @@
 //! Programs that the suites run: csvctl, our own agent, and two test suites of others, which are built once into
 //! `target/tools`.
 
-use crate::wait;
 use anyhow::{Context as _, bail};
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
-
-/// Building a tool on a slow machine.
-const BUILD_DEADLINE: Duration = Duration::from_secs(1800);
 
 /// The target directory of this build: the test binaries lie in `<target>/<profile>/deps`.
 pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
@@ -54,25 +48,14 @@ pub fn beside(name: &str) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// A program from crates.io, installed at a fixed version into `target/tools`.
+/// A program that `scripts/deps.sh` has put into `target/tools`. Skips the test if it is missing.
 ///
 /// # Errors
-/// It cannot be built; the message has cargo's last words.
-pub fn installed(name: &str, version: &str) -> anyhow::Result<PathBuf> {
-    let root = target_dir()?.join("tools");
-    let program = root.join("bin").join(name);
-    // Tests that want it at the same time would each build it.
-    std::fs::create_dir_all(&root)?;
-    let turn = std::fs::File::create(root.join(format!("{name}.lock")))?;
-    rustix::fs::flock(&turn, rustix::fs::FlockOperation::LockExclusive)?;
-    if program.is_file() {
-        return Ok(program);
+/// The target directory cannot be found.
+pub fn installed(name: &str) -> anyhow::Result<PathBuf> {
+    let program = target_dir()?.join("tools/bin").join(name);
+    if !program.is_file() {
+        csv_skip::because(format!("{name} is not in target/tools; run the test through make"));
     }
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // Unoptimised: they run for a minute, and mostly wait for the file system.
-    command
-        .args(["install", "--quiet", "--debug", "--locked", name, "--version", version, "--root"])
-        .arg(&root);
-    wait::run(&mut command, BUILD_DEADLINE)?.ok(&format!("cargo install {name}"))?;
     Ok(program)
 }

@@ -8,7 +8,6 @@ use csv_proto::{Rename, call::Op};
 use csv_types::FileId;
 use csv_types::snapshot::Request;
 use rustix::io::Errno;
-use std::io::Write as _;
 
 const EXCHANGE_AND_PARENT: u32 = 0xc0;
 
@@ -21,9 +20,7 @@ pub(super) fn fill(rig: &Rig, filler: FileId) {
 
 fn with_parent_pointers(test: impl Fn(&mut Rig)) {
     on_unmounted(FsKind::Xfs, |rig| match rig.set_xfs_features(EXCHANGE_AND_PARENT) {
-        Err(error @ MountError::KernelTooOld { .. }) => {
-            writeln!(std::io::stderr(), "SKIPPED: {error}").unwrap()
-        }
+        Err(error @ MountError::KernelTooOld { .. }) => csv_skip::because(error),
         mounted => {
             mounted.unwrap();
             rig.start();

@@ -7,7 +7,6 @@ use crate::{Coordinator, FsKind, Limits, Options};
 use csv_types::{Epoch, FileId, NodeId};
 use parking_lot::{Condvar, Mutex};
 use std::fs::File;
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -62,11 +61,7 @@ pub(crate) fn on(kind: FsKind, test: impl Fn(&mut Rig)) {
 }
 
 pub(crate) fn on_unmounted(kind: FsKind, test: impl Fn(&mut Rig)) {
-    if !rustix::process::geteuid().is_root() {
-        // Past the harness, which swallows the output of tests that pass.
-        writeln!(std::io::stderr(), "SKIPPED: needs root for loop devices and mounts").unwrap();
-        return;
-    }
+    csv_skip::unless_privileged();
     test(&mut Rig::new(kind));
 }
 

@@ -283,10 +283,7 @@ mod tests {
 
     #[test]
     fn a_name_that_ends_in_qcow2_gets_that_format() {
-        if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
-            println!("skipped: qemu-img is not installed");
-            return;
-        }
+        csv_skip::unless_installed("qemu-img");
         let (dir, bytes) = (tempfile::tempdir().unwrap(), 4 * PIECE_BYTES);
         for sparse in [false, true] {
             let path = dir.path().join(format!("{sparse}.qcow2"));

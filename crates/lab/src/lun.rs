@@ -201,10 +201,7 @@ mod tests {
 
     #[test]
     fn a_device_that_another_lab_has_taken_is_not_detached() {
-        if !rustix::process::geteuid().is_root() {
-            println!("SKIPPED: loop devices need root");
-            return;
-        }
+        csv_skip::unless_privileged();
         let other = tempfile::tempdir_in("/var/tmp").unwrap();
         let dir = other.path().canonicalize().unwrap();
         create_image(&dir.join("lun"), 1 << 20).unwrap();

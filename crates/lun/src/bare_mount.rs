@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn a_grown_xfs_survives_a_power_cut_after_changes_in_the_new_space() {
         const END: u64 = 8 << 30;
-        let Some(device) = LoopDevice::new(END, 512) else { return };
+        let device = LoopDevice::new(END, 512);
         run("mkfs.xfs", &["-q", "-d", "size=320m"], device.path());
         grow_xfs(device.path(), LunOffset(END)).unwrap();
         let lun = Lun::open(device.path(), LunOptions::default()).unwrap();

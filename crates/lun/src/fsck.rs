@@ -371,19 +371,19 @@ mod tests {
     }
 
     /// An XFS whose log holds the file `kept`.
-    fn xfs_after_a_power_cut() -> Option<LoopDevice> {
-        let device = LoopDevice::new(320 << 20, 512)?;
+    fn xfs_after_a_power_cut() -> LoopDevice {
+        let device = LoopDevice::new(320 << 20, 512);
         run("mkfs.xfs", &["-q"], device.path());
         let mounted = Mounted::new(device.path());
         let file = File::create(mounted.point().join("kept")).unwrap();
         crate::sys::fs_shutdown(file, crate::sys::SHUTDOWN_LOGFLUSH).unwrap();
         drop(mounted);
-        Some(device)
+        device
     }
 
     #[test]
     fn a_dirty_log_is_replayed_even_if_it_may_be_discarded() {
-        let Some(device) = xfs_after_a_power_cut() else { return };
+        let device = xfs_after_a_power_cut();
         let transcript = tempfile::tempfile().unwrap();
         let fsck = Fsck { device: device.path(), fs: FsKind::Xfs, transcript: &transcript, supervisor: None };
         fsck.save_metadata(tempfile::NamedTempFile::new().unwrap().path()).unwrap();
@@ -400,7 +400,7 @@ mod tests {
 
     #[test]
     fn a_log_that_cannot_be_replayed_is_discarded_only_on_request() {
-        let Some(device) = xfs_after_a_power_cut() else { return };
+        let device = xfs_after_a_power_cut();
         let transcript = tempfile::tempfile().unwrap();
         let fsck = Fsck { device: device.path(), fs: FsKind::Xfs, transcript: &transcript, supervisor: None };
         // The replay has to change the block of the root inode.

@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn a_mounted_device_is_in_use_until_it_is_unmounted() {
-        let Some(device) = LoopDevice::new(64 << 20, 512) else { return };
+        let device = LoopDevice::new(64 << 20, 512);
         assert_eq!(is_mounted(device.path()).unwrap(), None);
         run("mkfs.ext4", &["-q", "-F"], device.path());
         let mounted = Mounted::new(device.path());
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_file_below_a_loop_device_is_in_use() {
-        let Some(device) = LoopDevice::new(1 << 20, 512) else { return };
+        let device = LoopDevice::new(1 << 20, 512);
         let user = is_mounted(device.backing()).unwrap().unwrap();
         assert!(user.contains(device.path().to_str().unwrap()), "{user}");
         assert_eq!(is_mounted(lun_file(1 << 20).path()).unwrap(), None);

@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn writes_are_pending_until_the_ring_and_its_device_are_closed() {
-        let Some(device) = LoopDevice::new(1 << 20, 512) else { return };
+        let device = LoopDevice::new(1 << 20, 512);
         let lun = Arc::new(Lun::open(device.path(), LunOptions::default()).unwrap());
         lun.write_at(&AlignedBuf::new(4096), 4096, LunOffset(0)).unwrap();
         assert!(!has_pending_writes(device.path()).unwrap(), "a blocking write ends before its process");

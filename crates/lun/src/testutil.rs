@@ -41,17 +41,14 @@ pub(crate) struct LoopDevice {
 }
 
 impl LoopDevice {
-    /// `None` when not run as root: the tests that need a block device cannot run then.
-    pub(crate) fn new(len: u64, sector_bytes: u32) -> Option<LoopDevice> {
+    pub(crate) fn new(len: u64, sector_bytes: u32) -> LoopDevice {
         LoopDevice::with_args(len, &["--sector-size", &sector_bytes.to_string()])
     }
 
     /// With further arguments to losetup.
-    pub(crate) fn with_args(len: u64, args: &[&str]) -> Option<LoopDevice> {
-        if !rustix::process::geteuid().is_root() {
-            return None;
-        }
-        Some(LoopDevice::attach(Arc::new(lun_file(len)), args))
+    pub(crate) fn with_args(len: u64, args: &[&str]) -> LoopDevice {
+        csv_skip::unless_privileged();
+        LoopDevice::attach(Arc::new(lun_file(len)), args)
     }
 
     /// Another loop device on the same file.

@@ -212,13 +212,12 @@ mod tests {
     async fn nodes_call_from_ports_of_root() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let is_root = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").unwrap()) == 0;
+        csv_skip::unless_privileged();
         let mut open = Vec::new();
         for _ in 0..3 {
             open.push(connect(addr).await.unwrap());
             let (_, from) = listener.accept().await.unwrap();
-            // Others can have such a port where net.ipv4.ip_unprivileged_port_start says so.
-            assert!(!is_root || NODE_PORTS.contains(&from.port()), "{from}");
+            assert!(NODE_PORTS.contains(&from.port()), "{from}");
         }
     }
 }

@@ -333,8 +333,9 @@ fn units_go_through_their_life() {
 
 #[test]
 fn the_ocf_agent_dummy_goes_through_its_life() {
-    // From the package resource-agents, which scripts/deps.sh installs.
-    assert!(Path::new("/usr/lib/ocf/resource.d/heartbeat/Dummy").exists(), "run scripts/deps.sh");
+    if !Path::new("/usr/lib/ocf/resource.d/heartbeat/Dummy").exists() {
+        csv_skip::because("the package resource-agents is not installed");
+    }
     let info = csv_resource::types::find("ocf:heartbeat:Dummy", None).unwrap().info();
     assert!(info.properties.iter().any(|property| property.name == "state" && !property.required));
     assert_eq!(info.looks_alive.as_secs(), 10);

@@ -8,7 +8,7 @@
 mod rig;
 
 use csv_resource::api::{Failure, Resource};
-use rig::{Console, Lab, PATIENCE, counts_on_disk, guest, kill, open, pid, run, spec, status, verb};
+use rig::{Console, Lab, PATIENCE, counts_on_disk, kill, open, pid, run, spec, status, verb};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -22,9 +22,6 @@ fn none() -> Value {
 
 #[test]
 fn a_machine_is_watched_paused_adopted_and_shut_down() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "counter");
     let (node, image, console) = (lab.node("n1"), lab.image("disk.img"), lab.console(name));
     let properties = lab.properties(name, "count button", &[("disk", image.to_str().unwrap())]);
@@ -63,9 +60,6 @@ fn a_machine_is_watched_paused_adopted_and_shut_down() {
 
 #[test]
 fn a_qemu_that_is_killed_is_reported_at_once_and_a_deaf_guest_is_killed() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "idle");
     let node = lab.node("n1");
     let mut vm = open(&node, name, &lab.properties(name, "idle", &[("shutdown_timeout_s", "1")]));
@@ -86,9 +80,6 @@ fn a_qemu_that_is_killed_is_reported_at_once_and_a_deaf_guest_is_killed() {
 
 #[test]
 fn what_a_dead_host_left_is_ended_before_a_start() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "a name with, comma");
     let node = lab.node("n1");
     let properties = lab.properties("left", "idle", &[]);
@@ -111,9 +102,6 @@ fn what_a_dead_host_left_is_ended_before_a_start() {
 
 #[test]
 fn a_saved_machine_goes_on_where_it_was() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "sleeper");
     let (n1, n2, image, console) = (lab.node("n1"), lab.node("n2"), lab.image("disk.img"), lab.console(name));
     let disk = image.to_str().unwrap();
@@ -156,9 +144,6 @@ fn a_saved_machine_goes_on_where_it_was() {
 
 #[test]
 fn a_guest_goes_on_only_without_a_saved_state() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "unsaved");
     let (node, image, console) = (lab.node("n1"), lab.image("disk.img"), lab.console(name));
     let disk = image.to_str().unwrap();
@@ -217,9 +202,6 @@ fn a_guest_goes_on_only_without_a_saved_state() {
 
 #[test]
 fn what_cannot_be_started_says_why() {
-    if guest().is_none() {
-        return;
-    }
     let lab = Lab::new();
     let node = lab.node("n1");
     let (image, qcow2) = (lab.image("disk.img"), lab.qcow2("disk.qcow2"));
@@ -266,9 +248,6 @@ fn what_cannot_be_started_says_why() {
 
 #[test]
 fn a_guest_that_shuts_itself_down_fails_or_stays_off() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "short");
     let node = lab.node("n1");
     let mut vm = open(&node, name, &lab.properties(name, "poweroff", &[]));
@@ -301,9 +280,6 @@ fn a_guest_that_shuts_itself_down_fails_or_stays_off() {
 
 #[test]
 fn the_agent_of_a_guest_is_its_heartbeat() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "agent");
     let node = lab.node("n1");
     let more = [("guest_agent", "true"), ("agent_timeout_s", "5")];
@@ -325,10 +301,7 @@ fn the_agent_of_a_guest_is_its_heartbeat() {
 
 #[test]
 fn a_guest_whose_storage_is_lost_waits_and_goes_on() {
-    if guest().is_none() || !rustix::process::geteuid().is_root() {
-        println!("skipped: needs root for a file system that is full");
-        return;
-    }
+    csv_skip::unless_privileged();
     let (lab, name) = (Lab::new(), "full");
     let node = lab.node("n1");
     let (small, whole) = (lab.path("small"), lab.path("whole"));
@@ -397,9 +370,6 @@ fn stays(source: &mut dyn Resource, console: &Console) {
 
 #[test]
 fn a_guest_moves_while_it_counts() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "mover");
     let names = ["n1", "n2"];
     let (properties, raw, qcow2) = machine(&lab, name, "41000-41019");
@@ -447,9 +417,6 @@ fn a_guest_moves_while_it_counts() {
 
 #[test]
 fn a_migration_that_fails_leaves_the_guest_where_it_was() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "stayer");
     let (properties, _, _) = machine(&lab, name, "41020-41039");
     let (n1, n2) = (lab.node("n1"), lab.node("n2"));
@@ -512,9 +479,6 @@ fn a_paused_guest_is_taken_back_paused(source: &mut dyn Resource, target: &mut d
 
 #[test]
 fn whoever_dies_in_a_migration_the_guest_goes_on() {
-    if guest().is_none() {
-        return;
-    }
     let (lab, name) = (Lab::new(), "survivor");
     let (properties, raw, _) = machine(&lab, name, "41060-41079");
     let (n1, n2) = (lab.node("n1"), lab.node("n2"));
@@ -594,10 +558,7 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
 
 #[test]
 fn qemu_gets_nothing_but_its_machine() {
-    if guest().is_none() || !rustix::process::geteuid().is_root() {
-        println!("skipped: only root can start it as another user");
-        return;
-    }
+    csv_skip::unless_privileged();
     let lab = Lab::new();
     let node = lab.node("n1");
     let secret = lab.path("secret");
@@ -632,9 +593,7 @@ fn qemu_gets_nothing_but_its_machine() {
 
 #[test]
 fn every_device_starts_and_moves() {
-    if guest().is_none() {
-        return;
-    }
+    csv_skip::unless_privileged();
     let lab = Lab::new();
     let bridge = Bridge::make();
     for machine in ["q35", "pc"] {
@@ -658,14 +617,14 @@ fn every_device_starts_and_moves() {
             ("nic", "user"),
             ("migration_ports", "41040-41059"),
         ];
-        let card = bridge.as_ref().map(|bridge| format!("tap,bridge={}", bridge.0));
-        more.extend(card.as_ref().map(|card| ("nic1", card.as_str())));
+        let card = format!("tap,bridge={}", bridge.0);
+        more.push(("nic1", &card));
         let properties = lab.properties(machine, "idle", &more);
         let (n1, n2) = (lab.node("n1"), lab.node("n2"));
         let (mut source, mut target) = (open(&n1, machine, &properties), open(&n2, machine, &properties));
         source.online().unwrap();
         assert_eq!(source.is_alive(), Ok(()));
-        assert_eq!(bridge.as_ref().map_or(1, Bridge::ports), 1, "its card is on the bridge");
+        assert_eq!(bridge.ports(), 1, "its card is on the bridge");
         assert_eq!(asked_by_screen(&screen), [VNC_AUTHENTICATION], "nobody gets in without the password");
         let picture = lab.path("picture.ppm");
         verb(&mut *source, "screendump", &json!({ "path": picture }));
@@ -675,7 +634,7 @@ fn every_device_starts_and_moves() {
         verb(&mut *target, "arrived", &none());
         verb(&mut *source, "migrated", &none());
         assert_eq!(target.is_alive(), Ok(()));
-        assert_eq!(bridge.as_ref().map_or(1, Bridge::ports), 1, "and vanishes with its QEMU");
+        assert_eq!(bridge.ports(), 1, "and vanishes with its QEMU");
         target.terminate().unwrap();
     }
 }
@@ -695,20 +654,14 @@ fn asked_by_screen(socket: &Path) -> Vec<u8> {
     kinds
 }
 
-/// A bridge of this test, where one can be made.
+/// A bridge of this test.
 struct Bridge(String);
 
 impl Bridge {
-    fn make() -> Option<Bridge> {
-        let bridge = Bridge(format!("csvt{}", std::process::id()));
-        let made =
-            std::process::Command::new("ip").args(["link", "add", &bridge.0, "type", "bridge"]).output();
-        if made.is_ok_and(|output| output.status.success()) {
-            return Some(bridge);
-        }
-        println!("without a bridge: it needs root, iproute2, and the kernel's bridges");
-        std::mem::forget(bridge);
-        None
+    fn make() -> Bridge {
+        let name = format!("csvt{}", std::process::id());
+        run("ip", &["link", "add", &name, "type", "bridge"]);
+        Bridge(name)
     }
 
     fn ports(&self) -> usize {

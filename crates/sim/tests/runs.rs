@@ -67,7 +67,7 @@ fn fresh_seeds() {
 
 #[test]
 fn one_seed() {
-    let Some(seed) = number("CSV_SIM_SEED") else { return };
+    let seed = number("CSV_SIM_SEED").unwrap_or(1);
     let sim = Sim::new(seed, Bugs::default());
     let sim = if number("CSV_SIM_PRINT").is_some() { sim.printing() } else { sim };
     match sim.run() {

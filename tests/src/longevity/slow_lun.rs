@@ -258,9 +258,7 @@ mod tests {
 
     #[test]
     fn a_held_write_lands_after_a_later_one() {
-        if !nix::unistd::geteuid().is_root() {
-            return println!("SKIPPED: mounting needs root");
-        }
+        csv_skip::unless_privileged();
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(4096).unwrap();
         let backing = mount(file.path()).unwrap();

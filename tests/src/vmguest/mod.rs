@@ -3,7 +3,7 @@
 //! ([`Console`]), and reads the journal itself from the disk's image ([`Machine::journal`]).
 //!
 //! Kernel and modules are Debian's (scripts/guest-kernel.sh, kept in `target/tmp/vm-guest`); where they cannot be had the suites
-//! fail, and say why.
+//! are skipped.
 
 pub mod console;
 pub mod counter;
@@ -37,6 +37,9 @@ pub struct Guest {
     /// The archive with the guest's programs.
     pub initrd: PathBuf,
 }
+
+/// The exit status of scripts/guest-kernel.sh if this machine offers no kernel.
+const UNAVAILABLE: i32 = 3;
 
 /// Behind the archive of scripts/guest-kernel.sh, so that this /init is the one that counts.
 const ARCHIVE: &str = r#"
@@ -78,7 +81,10 @@ impl Guest {
         let dir = tools::target_dir()?.join("tmp/vm-guest");
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let made = wait::run(Command::new(here.join("../scripts/guest-kernel.sh")).arg(&dir), MAKE_DEADLINE)?;
-        made.ok("the guests' kernel cannot be had; scripts/guest-kernel.sh needs Debian's package sources")?;
+        if made.status.code() == Some(UNAVAILABLE) {
+            csv_skip::because(made.stderr);
+        }
+        made.ok("scripts/guest-kernel.sh")?;
         let (mut archive, initrd) = (Command::new("bash"), dir.join(format!("{init}-{}.gz", programs.len())));
         archive.args(["-c", ARCHIVE, "bash"]).args([&dir, &initrd, &here.join("src/vmguest").join(init)]);
         wait::run(archive.args(programs), DEADLINE)?

@@ -4,7 +4,6 @@ use crate::hidden::{FsKind, HiddenFs, MountError};
 use csv_proto::{Attr, Cred};
 use csv_types::FileId;
 use std::fs::File;
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -23,24 +22,12 @@ pub(super) struct Rig {
 }
 
 pub(super) fn on_each_fs(test: impl Fn(&mut Rig)) {
-    if !is_root() {
-        return;
-    }
+    csv_skip::unless_privileged();
     for kind in [FsKind::Ext4, FsKind::Xfs] {
         let mut rig = Rig::formatted(kind, &[]);
         rig.mount();
         test(&mut rig);
     }
-}
-
-/// Says so when not.
-pub(super) fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        // Past the harness, which swallows the output of tests that pass.
-        writeln!(std::io::stderr(), "SKIPPED: needs root for loop devices and mounts").unwrap();
-    }
-    root
 }
 
 pub(super) fn run(program: &str, args: &[&str]) -> String {

@@ -1,14 +1,13 @@
 //! What is lent: where it lies, that it is zeros, and that the page cache hides nothing.
 
 use super::data::pattern;
-use super::rig::{is_root, run};
+use super::rig::run;
 use super::{Rig, on_each_fs};
 use crate::hidden::{FsKind, MapError};
 use csv_layout::Extent;
 use csv_proto::{SetAttr, Time};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -217,9 +216,7 @@ fn a_dropped_cache_hides_nothing() {
 
 #[test]
 fn data_inside_the_inode_is_not_lent() {
-    if !is_root() {
-        return;
-    }
+    csv_skip::unless_privileged();
     let mut rig = Rig::formatted(FsKind::Ext4, &["-O", "inline_data"]);
     rig.mount();
     let fs = rig.fs();
@@ -249,10 +246,11 @@ fn mapping_far_behind_the_end_is_a_hole_and_making_too_much_is_refused() {
     });
 }
 
-/// An XFS whose files can exchange blocks, with a full store over what was rubbish. `None` where the kernel is too old.
-fn with_store() -> Option<Rig> {
+/// An XFS whose files can exchange blocks, with a full store over what was rubbish.
+fn with_store() -> Rig {
     const EXCHANGE_RANGE: u32 = 1 << 6;
-    let mut rig = is_root().then(|| Rig::formatted(FsKind::Xfs, &[]))?;
+    csv_skip::unless_privileged();
+    let mut rig = Rig::formatted(FsKind::Xfs, &[]);
     // mkfs.xfs knows the feature only since 6.10, and it is nothing but this bit.
     let xfs_db =
         |command: &str| run("xfs_db", &["-x", "-c", "sb 0", "-c", command, rig.device.to_str().unwrap()]);
@@ -260,8 +258,7 @@ fn with_store() -> Option<Rig> {
     let features = u32::from_str_radix(features.rsplit("0x").next().unwrap(), 16).unwrap();
     xfs_db(&format!("write -d features_incompat {}", features | EXCHANGE_RANGE));
     if let Err(error) = rig.try_mount(false) {
-        writeln!(std::io::stderr(), "SKIPPED: needs Linux 6.10: {error}").unwrap();
-        return None;
+        csv_skip::because(format!("needs Linux 6.10: {error}"));
     }
     rig.mount();
     rig.fs().truncate(fill_up(&rig, b"rubbish"), 0).unwrap();
@@ -269,7 +266,7 @@ fn with_store() -> Option<Rig> {
     assert_eq!(tend(&rig), 0, "nobody has needed it yet");
     rig.fs().make_written(rig.file(b"first"), ByteRange::new(0, MIB)).unwrap();
     assert!(tend(&rig) > 1);
-    Some(rig)
+    rig
 }
 
 /// Lets the store do what it does after a quiet while, and counts the steps.
@@ -285,7 +282,7 @@ fn bytes_written(rig: &Rig) -> u64 {
 
 #[test]
 fn blocks_from_the_store_are_zeros_that_are_not_written_again() {
-    let Some(mut rig) = with_store() else { return };
+    let mut rig = with_store();
     let (file, before) = (rig.file(b"image"), bytes_written(&rig));
     rig.fs().make_written(file, ByteRange::new(0, 10 * MIB)).unwrap();
     assert!(bytes_written(&rig) - before < MIB);
@@ -302,7 +299,7 @@ fn blocks_from_the_store_are_zeros_that_are_not_written_again() {
 
 #[test]
 fn a_full_volume_gets_the_store_back() {
-    let Some(rig) = with_store() else { return };
+    let rig = with_store();
     fill_up(&rig, b"all");
     assert_eq!(tend(&rig), 1);
     rig.fs().write(rig.file(b"more"), 0, &vec![1; 8 << 20]).unwrap();

@@ -5,20 +5,19 @@ use serde_json::{Value, json};
 use std::process::Command;
 
 /// A cluster whose directory holds an empty `a.vmdk` of 1 MiB and one sector.
-fn with_image() -> Option<Cluster> {
+fn with_image() -> Cluster {
+    csv_skip::unless_privileged();
+    csv_skip::unless_installed("qemu-img");
     let cluster = Cluster::new();
     let mut create = Command::new("qemu-img");
     create.args(["create", "-q", "-f", "vmdk", "a.vmdk", "1049088"]).current_dir(cluster.dir.path());
-    if !rustix::process::geteuid().is_root() || !create.status().is_ok_and(|status| status.success()) {
-        println!("skipped: this test needs root and qemu-img");
-        return None;
-    }
-    Some(cluster)
+    assert!(create.status().unwrap().success());
+    cluster
 }
 
 #[test]
 fn an_import_reports_its_progress_and_result_and_replaces_nothing() {
-    let Some(cluster) = with_image() else { return };
+    let cluster = with_image();
     let printed = cluster.ok("--json disk import a.vmdk a.img --format VMDK");
     let lines: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(lines.contains(&json!({ "step": "converting", "percent": 100 })), "{printed}");
@@ -35,7 +34,7 @@ fn an_import_reports_its_progress_and_result_and_replaces_nothing() {
 
 #[test]
 fn closing_the_output_aborts_the_import() {
-    let Some(cluster) = with_image() else { return };
+    let cluster = with_image();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let output =

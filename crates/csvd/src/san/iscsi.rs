@@ -372,10 +372,9 @@ mod tests {
     /// With a real connection, whose other end falls silent without a word.
     #[test]
     fn a_dead_connection_is_found_and_ended() {
+        csv_skip::unless_privileged();
         // For this thread only, and for the programs that it starts.
-        if unshare(CloneFlags::CLONE_NEWNET).is_err() {
-            return;
-        }
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let own = std::fs::read_link("/proc/thread-self/ns/net").unwrap();
         let storage = Elsewhere(Command::new("unshare").args(["-n", "sleep", "60"]).spawn().unwrap());
         while std::fs::read_link(storage.namespace()).is_ok_and(|there| there == own) {

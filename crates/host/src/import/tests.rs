@@ -17,13 +17,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new() -> Option<Fixture> {
-        if !rustix::process::geteuid().is_root()
-            || Command::new("qemu-img").arg("--version").output().is_err()
-        {
-            println!("skipped: this test needs root and qemu-img");
-            return None;
-        }
+    fn new() -> Fixture {
+        csv_skip::unless_privileged();
+        csv_skip::unless_installed("qemu-img");
         let (dir, mut disk) = (tempfile::tempdir().unwrap(), vec![0; DISK_BYTES]);
         disk[..200_000].iter_mut().zip((1..=251).cycle()).for_each(|(byte, value)| *byte = value);
         disk[DISK_BYTES - 512..].fill(7);
@@ -33,7 +29,7 @@ impl Fixture {
         }
         std::fs::write(fixture.root.join("in/disk"), &fixture.disk).unwrap();
         std::fs::write(fixture.root.join("secret"), vec![9; DISK_BYTES]).unwrap();
-        Some(fixture)
+        fixture
     }
 
     /// Runs a script in the source's directory.
@@ -101,7 +97,7 @@ fn with_action_at(step: Step, action: impl FnOnce() + Send, import: impl FnOnce(
 
 #[test]
 fn every_format_becomes_an_allocated_raw_image() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     for (name, options, format) in [
         ("a.vmdk", "vmdk -o subformat=monolithicSparse", ImageFormat::Vmdk),
         ("b.vmdk", "vmdk -o subformat=monolithicFlat", ImageFormat::Vmdk),
@@ -123,7 +119,7 @@ fn every_format_becomes_an_allocated_raw_image() {
 
 #[test]
 fn chains_extents_and_links_within_the_directory_are_followed() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     fixture.sh(r#"
         mkdir sub; head -c 1M disk > sub/one; tail -c +1048577 disk > two
         printf 'version=1\nCID=12\nparentCID=ffffffff\ncreateType="vmfs"\n' > split.vmdk
@@ -148,7 +144,7 @@ fn chains_extents_and_links_within_the_directory_are_followed() {
 
 #[test]
 fn the_target_can_be_sparse_or_qcow2() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     for (name, sparse, driver) in
         [("a.img", true, "raw"), ("b.qcow2", true, "qcow2"), ("c.qcow2", false, "qcow2")]
     {
@@ -164,7 +160,7 @@ fn the_target_can_be_sparse_or_qcow2() {
 
 #[test]
 fn nothing_outside_the_directory_is_followed() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     let overlay = |backing: &str| format!("qemu-img create -u -f qcow2 -F raw -b {backing} a.qcow2 1M");
     let flat = |extent: &str| {
         format!(
@@ -190,7 +186,7 @@ fn nothing_outside_the_directory_is_followed() {
 
 #[test]
 fn the_sandbox_holds_when_the_source_changes_after_its_inspection() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     fixture.sh("qemu-img create -f qcow2 -F raw -b disk a.qcow2");
     with_action_at(
         Step::Allocating,
@@ -201,7 +197,7 @@ fn the_sandbox_holds_when_the_source_changes_after_its_inspection() {
 
 #[test]
 fn a_change_of_the_source_or_the_target_is_detected() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     for (script, why) in [
         ("printf x | dd of=../out/.new.partial bs=1 seek=2M conv=notrunc", "differs from the source"),
         ("printf x | dd of=disk conv=notrunc", "differs from the source"),
@@ -218,7 +214,7 @@ fn a_change_of_the_source_or_the_target_is_detected() {
 
 #[test]
 fn sources_that_would_give_wrong_data_are_refused() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     let cut =
         |options: &str, file: &str| format!("qemu-img convert -f raw -O {options}; truncate -s -200K {file}");
     let chain = "qemu-img convert -f raw -O vmdk disk base.vmdk
@@ -248,7 +244,7 @@ fn sources_that_would_give_wrong_data_are_refused() {
 
 #[test]
 fn a_header_in_a_raw_disk_does_not_expose_its_neighbours() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     fixture.refuses(&[
         ("qemu-img create -f qcow2 -F raw -b disk guest.img", "guest.img", "--format qcow2"),
         ("cp guest.img guest.raw", "guest.raw", "looks like qcow2"),
@@ -263,7 +259,7 @@ fn a_header_in_a_raw_disk_does_not_expose_its_neighbours() {
 
 #[test]
 fn an_abort_at_any_step_leaves_nothing() {
-    let Some(fixture) = Fixture::new() else { return };
+    let fixture = Fixture::new();
     let seen = Mutex::new(Vec::new());
     let record = |progress| {
         seen.lock().unwrap().push(progress);

@@ -33,7 +33,7 @@ fn file_lun_keeps_what_was_written() {
 
 #[test]
 fn block_device_tells_its_geometry() {
-    let Some(device) = LoopDevice::new(8 << 20, 4096) else { return };
+    let device = LoopDevice::new(8 << 20, 4096);
     let lun = Lun::open(device.path(), LunOptions::default()).unwrap();
     assert!(lun.is_block_device());
     assert_eq!((lun.capacity_bytes(), lun.logical_block_bytes()), (8 << 20, 4096));
@@ -121,7 +121,7 @@ fn a_reservation_conflict_is_no_path_failure() {
 /// Two loop devices on one file are two nodes: each has a page cache of its own.
 #[test]
 fn what_another_node_wrote_is_seen_after_the_page_cache_is_dropped() {
-    let Some(ours) = LoopDevice::new(1 << 20, 512) else { return };
+    let ours = LoopDevice::new(1 << 20, 512);
     let theirs = ours.second();
     let buffered = std::fs::File::open(ours.path()).unwrap();
     let first_byte = || {
@@ -140,7 +140,7 @@ fn what_another_node_wrote_is_seen_after_the_page_cache_is_dropped() {
 /// A loop device on a loop device: the lower one can be made shorter behind the upper one's back.
 #[test]
 fn a_page_that_somebody_else_could_not_write_is_no_failed_flush() {
-    let Some(lower) = LoopDevice::new(1 << 20, 512) else { return };
+    let lower = LoopDevice::new(1 << 20, 512);
     let losetup = |args: &[&str], path: &Path| {
         let output = std::process::Command::new("losetup").args(args).arg(path).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

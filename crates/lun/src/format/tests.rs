@@ -56,7 +56,7 @@ fn a_format_that_only_blkid_knows_needs_force() {
 
 #[test]
 fn ext4_volume_on_a_block_device_mounts_and_has_no_unlendable_features() {
-    let Some(device) = LoopDevice::new(EXT4_LUN_BYTES_MIN, 512) else { return };
+    let device = LoopDevice::new(EXT4_LUN_BYTES_MIN, 512);
     let mut steps = Vec::new();
     let label = create_volume(&request(device.path(), FsKind::Ext4), &mut |s| steps.push(s.to_string()));
     let label = label.unwrap();
@@ -86,7 +86,7 @@ fn ext4_volume_on_a_block_device_mounts_and_has_no_unlendable_features() {
 #[test]
 fn xfs_volume_has_no_reflinks_and_the_sector_of_the_device() {
     for sector_bytes in [512, 4096] {
-        let Some(device) = LoopDevice::new(XFS_LUN_BYTES, sector_bytes) else { return };
+        let device = LoopDevice::new(XFS_LUN_BYTES, sector_bytes);
         let label = create(&request(device.path(), FsKind::Xfs)).unwrap();
         check_volume(device.path(), &label);
         let mounted = Mounted::new(device.path());
@@ -141,7 +141,7 @@ fn what_is_there_is_named_and_kept_without_force() {
 
 #[test]
 fn force_does_not_override_a_mount() {
-    let Some(device) = LoopDevice::new(EXT4_LUN_BYTES_MIN, 512) else { return };
+    let device = LoopDevice::new(EXT4_LUN_BYTES_MIN, 512);
     let forced = CreateRequest { force: true, ..request(device.path(), FsKind::Ext4) };
     let label = create(&forced).unwrap();
     let mounted = Mounted::new(device.path());
@@ -189,14 +189,14 @@ fn small_read_only_and_badly_named_luns_are_refused() {
     let bad = CreateRequest { name: "a/b".into(), ..request(file.path(), FsKind::Ext4) };
     assert!(matches!(create(&bad), Err(CreateError::Name(_))));
 
-    let Some(device) = LoopDevice::with_args(EXT4_LUN_BYTES_MIN, &["--read-only"]) else { return };
+    let device = LoopDevice::with_args(EXT4_LUN_BYTES_MIN, &["--read-only"]);
     let error = create(&request(device.path(), FsKind::Ext4)).unwrap_err();
     assert!(matches!(error, CreateError::Lun(LunError::ReadOnly { .. })), "{error}");
 }
 
 #[test]
 fn a_create_that_fails_in_the_middle_leaves_no_volume() {
-    let Some(device) = LoopDevice::new(EXT4_LUN_BYTES_MIN, 512) else { return };
+    let device = LoopDevice::new(EXT4_LUN_BYTES_MIN, 512);
     let forced = CreateRequest { force: true, ..request(device.path(), FsKind::Ext4) };
     create(&forced).unwrap();
     // Somebody claims the device under mkfs, which has to fail then.

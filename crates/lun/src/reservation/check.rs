@@ -304,7 +304,7 @@ mod tests {
         let file = lun_file(1 << 20);
         let _registry = RegistryFile::of(file.path());
         all_pass(file.path());
-        let Some(device) = LoopDevice::new(1 << 20, 512) else { return };
+        let device = LoopDevice::new(1 << 20, 512);
         let _registry = RegistryFile::of(device.backing());
         all_pass(device.path());
     }

@@ -23,17 +23,14 @@ struct Pair {
 }
 
 impl Pair {
-    fn new(bytes: u64) -> Option<Pair> {
-        let Some(first) = LoopDevice::new(bytes, 512) else {
-            eprintln!("skipped: loop devices need root");
-            return None;
-        };
+    fn new(bytes: u64) -> Pair {
+        let first = LoopDevice::new(bytes, 512);
         let second = first.second();
         let registry = RegistryFile::of(first.backing());
         let nodes = [&first, &second].map(|device| Reservations::open(device.path()).unwrap());
         let pair = Pair { devices: [first, second], nodes, registry };
         pair.join();
-        Some(pair)
+        pair
     }
 
     fn join(&self) {
@@ -63,7 +60,7 @@ impl Pair {
 
 #[test]
 fn a_fence_takes_the_victims_access_and_its_reservation() {
-    let Some(pair) = Pair::new(1 << 20) else { return };
+    let pair = Pair::new(1 << 20);
     let luns = [pair.lun(0), pair.lun(1)];
     let buf = AlignedBuf::new(4096);
     for lun in &luns {
@@ -105,7 +102,7 @@ fn a_fence_takes_the_victims_access_and_its_reservation() {
 
 #[test]
 fn a_broken_path_is_no_conflict_while_the_key_is_registered() {
-    let Some(pair) = Pair::new(1 << 20) else { return };
+    let pair = Pair::new(1 << 20);
     let lun = pair.lun(1);
     let at = LunOffset(4096);
     assert!(lun.io_error(IoOp::Write, at, rustix::io::Errno::IO).is_path_failure());
@@ -142,7 +139,7 @@ fn write_deep(pair: &Pair, len: usize, tell: &mpsc::Sender<u64>) -> LunError {
 fn no_queued_write_lands_after_a_fence() {
     const LEN: usize = 512 << 10;
     const ROUNDS: usize = 10;
-    let Some(pair) = Pair::new(64 << 20) else { return };
+    let pair = Pair::new(64 << 20);
     let survivor = pair.lun(0);
     let mut marker = AlignedBuf::new(LEN);
     marker.fill(0x5a);
@@ -168,7 +165,7 @@ fn no_queued_write_lands_after_a_fence() {
 #[test]
 #[ignore = "run by the tests that need a process of its own"]
 fn writer_process() {
-    let Ok(device) = std::env::var("CSV_TEST_WRITER") else { return };
+    let Ok(device) = std::env::var("CSV_TEST_WRITER") else { csv_skip::because("not started by a test") };
     let lun = Lun::open(Path::new(&device), LunOptions::default()).unwrap();
     let mut buf = AlignedBuf::new(65536);
     for count in 0_u64.. {
@@ -232,7 +229,7 @@ impl Drop for Writer {
 
 #[test]
 fn a_frozen_process_that_wakes_up_after_its_fence_cannot_write() {
-    let Some(pair) = Pair::new(1 << 20) else { return };
+    let pair = Pair::new(1 << 20);
     let mut writer = Writer::start(pair.devices[1].path());
     assert_eq!(writer.says(), "under way");
     writer.signal(Signal::STOP);
@@ -245,7 +242,7 @@ fn a_frozen_process_that_wakes_up_after_its_fence_cannot_write() {
 
 #[test]
 fn a_file_system_on_the_victim_writes_no_more() {
-    let Some(pair) = Pair::new(64 << 20) else { return };
+    let pair = Pair::new(64 << 20);
     let victim = pair.devices[1].path();
     run("mkfs.ext4", &["-q", "-F"], victim);
     {
@@ -276,7 +273,7 @@ fn a_file_system_on_the_victim_writes_no_more() {
 
 #[test]
 fn of_two_that_fence_each_other_exactly_one_wins() {
-    let Some(pair) = Pair::new(1 << 20) else { return };
+    let pair = Pair::new(1 << 20);
     let buf = AlignedBuf::new(4096);
     for _ in 0..10 {
         let luns = [pair.lun(0), pair.lun(1)];
@@ -302,7 +299,7 @@ fn of_two_that_fence_each_other_exactly_one_wins() {
 
 #[test]
 fn a_path_that_was_attached_anew_must_register_again() {
-    let Some(Pair { devices, nodes, registry }) = Pair::new(1 << 20) else { return };
+    let Pair { devices, nodes, registry } = Pair::new(1 << 20);
     let [_first, second] = devices;
     let again = second.reattach();
     let node = Reservations::open(again.path()).unwrap();
@@ -316,7 +313,7 @@ fn a_path_that_was_attached_anew_must_register_again() {
 
 #[test]
 fn unregistering_under_a_reservation_takes_ones_own_access() {
-    let Some(pair) = Pair::new(1 << 20) else { return };
+    let pair = Pair::new(1 << 20);
     let lun = pair.lun(0);
     let buf = AlignedBuf::new(4096);
     pair.nodes[0].unregister(KEYS[0]).unwrap();
@@ -329,7 +326,7 @@ fn unregistering_under_a_reservation_takes_ones_own_access() {
 
 #[test]
 fn another_type_of_reservation_is_not_taken_over() {
-    let Some(pair) = Pair::new(1 << 20) else { return };
+    let pair = Pair::new(1 << 20);
     pair.nodes[1].release(KEYS[1], WERO).unwrap();
     pair.nodes[1].reserve(KEYS[1], ReservationType::WriteExclusive).unwrap();
     let error = pair.nodes[0].ensure_reserved(KEYS[0]).unwrap_err();

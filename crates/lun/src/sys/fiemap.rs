@@ -199,8 +199,9 @@ mod tests {
         }
         let extents = match fiemap(&file, 0, u64::MAX, true) {
             Ok(extents) => extents,
-            // A file system without FIEMAP (tmpfs, overlay) cannot run this test.
-            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return,
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                csv_skip::because("this file system has no FIEMAP")
+            }
             Err(error) => panic!("fiemap: {error}"),
         };
         let offsets: Vec<u64> = extents.iter().map(|e| e.file_offset).collect();

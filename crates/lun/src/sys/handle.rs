@@ -100,9 +100,7 @@ mod tests {
 
     #[test]
     fn handle_survives_rename_and_goes_stale_after_unlink() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        csv_skip::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let dir_fd = std::fs::File::open(dir.path()).unwrap();
         std::fs::write(dir.path().join("a"), b"hello").unwrap();

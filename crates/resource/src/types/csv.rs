@@ -210,9 +210,7 @@ mod tests {
 
     #[test]
     fn it_comes_online_once_mounted_and_fails_when_it_stays_away() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        csv_skip::unless_privileged();
         let bed = Bed::new();
         let mut volume = volume(&bed, Duration::ZERO);
         let point = volume.point.to_str().unwrap().to_owned();
@@ -244,9 +242,7 @@ mod tests {
     #[test]
     fn a_volume_that_hangs_is_tolerated_for_a_time_and_lets_go_when_it_answers() {
         use std::os::fd::AsRawFd as _;
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        csv_skip::unless_privileged();
         let bed = Bed::new();
         let mut volume = volume(&bed, Duration::from_secs(3600));
         (volume.fs, volume.listing_limit) = (VOLUME_FS, Duration::from_millis(200));

@@ -24,39 +24,22 @@ pub(crate) struct Guest {
     pub(crate) initrd: PathBuf,
 }
 
-/// The guest, or `None`, with a line that says why, where there can be none.
-pub(crate) fn guest() -> Option<&'static Guest> {
-    static GUEST: OnceLock<Result<Guest, String>> = OnceLock::new();
-    match GUEST.get_or_init(make_guest) {
-        Ok(guest) => Some(guest),
-        Err(why) => {
-            println!("skipped: {why}");
-            None
-        }
-    }
+/// Skips the test if no guest can be made.
+fn guest() -> &'static Guest {
+    static GUEST: OnceLock<Guest> = OnceLock::new();
+    GUEST.get_or_init(make_guest)
 }
 
-fn make_guest() -> Result<Guest, String> {
-    for program in ["qemu-system-x86_64", "qemu-img", "busybox", "cpio", "gcc", "setsid"] {
-        if Command::new("sh")
-            .args(["-c", &format!("command -v {program}")])
-            .output()
-            .unwrap()
-            .stdout
-            .is_empty()
-        {
-            let text = format!("{program} is not installed");
-            // `make` has installed what its tests need.
-            assert!(std::env::var_os("CSV_TEST_INSTALLED").is_none(), "{text}; see scripts/deps.sh");
-            return Err(text);
-        }
+fn make_guest() -> Guest {
+    for program in ["qemu-system-x86_64", "qemu-img", "cpio", "gcc", "setsid"] {
+        csv_skip::unless_installed(program);
     }
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("vm-guest");
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let made =
         Command::new(here.join("../../scripts/guest-kernel.sh")).arg(&dir).output().expect("guest-kernel.sh");
     if made.status.code() == Some(UNAVAILABLE) {
-        return Err(String::from_utf8_lossy(&made.stderr).into_owned());
+        csv_skip::because(String::from_utf8_lossy(&made.stderr));
     }
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     // A second archive behind the first replaces its /init.
@@ -69,7 +52,7 @@ fn make_guest() -> Result<Guest, String> {
         cat "$1/initrd.gz" "$root.gz" >"$root.all"; rm "$root.gz"; mv "$root.all" "$1/initrd-vm.gz"
     "#;
     run("bash", &["-c", script, "bash", dir.to_str().unwrap(), here.join("tests/vm").to_str().unwrap()]);
-    Ok(Guest { kernel: dir.join("vmlinux"), initrd: dir.join("initrd-vm.gz") })
+    Guest { kernel: dir.join("vmlinux"), initrd: dir.join("initrd-vm.gz") }
 }
 
 /// Runs a program that must succeed; what it wrote.
@@ -188,6 +171,7 @@ pub(crate) struct Lab {
 
 impl Lab {
     pub(crate) fn new() -> Lab {
+        guest();
         let mut params = rcgen::CertificateParams::default();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
         params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
@@ -252,7 +236,7 @@ impl Lab {
 
     /// Properties of a guest that does what `words` say, with its console in `<name>.console`.
     pub(crate) fn properties(&self, name: &str, words: &str, more: &[(&str, &str)]) -> Vec<(String, String)> {
-        let guest = guest().unwrap();
+        let guest = guest();
         let words: Vec<String> = words.split(' ').map(|word| format!("vm.{word}")).collect();
         let mut properties = vec![
             ("accelerator".to_owned(), "tcg".to_owned()),

@@ -148,9 +148,10 @@ mod tests {
     const USER: u32 = 1234;
 
     /// A link as a user would make it. `None`: only root can.
-    fn users_link(target: &Path, link: &Path) -> Option<()> {
+    fn users_link(target: &Path, link: &Path) {
+        csv_skip::unless_privileged();
         symlink(target, link).unwrap();
-        lchown(link, Some(USER), Some(USER)).ok()
+        lchown(link, Some(USER), Some(USER)).unwrap();
     }
 
     fn read(path: &Path) -> Result<String> {
@@ -175,8 +176,8 @@ mod tests {
         for name in ["by-root/secret", "file-by-root", "near-by-root", "by-root/../real/secret"] {
             assert_eq!(read(&at(name)).unwrap(), "secret", "{name}");
         }
-        let Some(()) = users_link(&at("real"), &at("by-user")) else { return };
-        users_link(&at("real/secret"), &at("file-by-user")).unwrap();
+        users_link(&at("real"), &at("by-user"));
+        users_link(&at("real/secret"), &at("file-by-user"));
         for name in ["by-user/secret", "file-by-user"] {
             assert_eq!(read(&at(name)).unwrap_err().kind(), ErrorKind::PermissionDenied, "{name}");
         }

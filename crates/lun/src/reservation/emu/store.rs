@@ -224,7 +224,9 @@ mod tests {
     /// As after a request that came to a device without access on a file system that takes any offset.
     #[test]
     fn a_file_that_a_stray_request_made_huge_is_cut_back() {
-        let Ok(file) = tempfile::NamedTempFile::new_in("/dev/shm") else { return };
+        let Ok(file) = tempfile::NamedTempFile::new_in("/dev/shm") else {
+            csv_skip::because("needs /dev/shm")
+        };
         let _registry = RegistryFile::of(file.path());
         file.as_file().set_len(1 << 20).unwrap();
         let store = store(file.path());
@@ -234,7 +236,7 @@ mod tests {
         };
         store.change(PrOp::Clear, count_up).unwrap();
         if file.as_file().set_len(loopdev::NOWHERE + 4096).is_err() {
-            return;
+            csv_skip::because("/dev/shm limits the size of files");
         }
         store.settled(PrOp::Fence).unwrap();
         assert_eq!(file.as_file().metadata().unwrap().len(), 1 << 20);
@@ -259,7 +261,7 @@ mod tests {
     /// Whoever preempted died after the change was written and before it was carried out.
     #[test]
     fn a_change_left_undone_is_carried_out_by_the_next() {
-        let Some(device) = LoopDevice::new(1 << 20, 512) else { return };
+        let device = LoopDevice::new(1 << 20, 512);
         let _registry = RegistryFile::of(device.backing());
         let store = store(device.backing());
         let index = device.path().to_str().unwrap().trim_start_matches("/dev/loop").parse().unwrap();

@@ -29,12 +29,10 @@ struct Rig {
 }
 
 impl Rig {
-    /// Each test has its own loopback address, so that no other takes its port. `None` if the test cannot run.
-    fn new(number: u8, protocol: &str, more: &[(&str, &str)]) -> Option<Rig> {
-        if !rustix::process::geteuid().is_root() || Command::new("haproxy").arg("-v").output().is_err() {
-            println!("SKIPPED: needs root and haproxy");
-            return None;
-        }
+    /// Each test has its own loopback address, so that no other takes its port.
+    fn new(number: u8, protocol: &str, more: &[(&str, &str)]) -> Rig {
+        csv_skip::unless_privileged();
+        csv_skip::unless_installed("haproxy");
         let mut servers =
             Command::new("node").args(["-e", SERVERS, protocol]).stdout(Stdio::piped()).spawn().unwrap();
         let ports = BufReader::new(servers.stdout.take().unwrap()).lines().take(2);
@@ -49,7 +47,7 @@ impl Rig {
         let address = properties(&[("address", &format!("{}/8", at.ip()))]);
         spec.depends_on.push(Dependency { name: "ip".into(), kind: "IPAddress".into(), properties: address });
         let bed = Bed::new();
-        Some(Rig { balancer: bed.open(&LoadBalancer, spec.clone()), bed, spec, servers, at })
+        Rig { balancer: bed.open(&LoadBalancer, spec.clone()), bed, spec, servers, at }
     }
 
     /// The back ends that reply to eight calls on one connection.
@@ -76,7 +74,7 @@ impl Drop for Rig {
 #[test]
 fn tcp_balances_connections_and_the_other_modes_single_calls() {
     for (mode, protocol, expected) in [("tcp", "http", 1), ("http", "http", 2), ("grpc", "http2", 2)] {
-        let Some(mut rig) = Rig::new(1, protocol, &[("mode", mode)]) else { return };
+        let mut rig = Rig::new(1, protocol, &[("mode", mode)]);
         rig.balancer.online().unwrap();
         assert_eq!(rig.repliers(protocol).len(), expected, "{mode}");
     }
@@ -84,7 +82,7 @@ fn tcp_balances_connections_and_the_other_modes_single_calls() {
 
 #[test]
 fn affinity_survives_a_restart_and_a_new_host_adopts_haproxy() {
-    let Some(mut rig) = Rig::new(2, "http", &[("mode", "http"), ("affinity", "source")]) else { return };
+    let mut rig = Rig::new(2, "http", &[("mode", "http"), ("affinity", "source")]);
     rig.balancer.online().unwrap();
     let first = rig.repliers("http");
     assert_eq!(first.len(), 1);
@@ -101,7 +99,7 @@ fn affinity_survives_a_restart_and_a_new_host_adopts_haproxy() {
 
 #[test]
 fn a_failed_check_takes_a_back_end_out() {
-    let Some(mut rig) = Rig::new(3, "http", &[("mode", "http"), ("check", "/health")]) else { return };
+    let mut rig = Rig::new(3, "http", &[("mode", "http"), ("check", "/health")]);
     rig.balancer.online().unwrap();
     let down = (0..600).find_map(|_| {
         std::thread::sleep(Duration::from_millis(100));
@@ -115,7 +113,7 @@ fn a_failed_check_takes_a_back_end_out() {
 
 #[test]
 fn a_busy_port_is_named_and_nothing_is_started() {
-    let Some(mut rig) = Rig::new(4, "http", &[]) else { return };
+    let mut rig = Rig::new(4, "http", &[]);
     let _busy = TcpListener::bind(rig.at).unwrap();
     let error = rig.balancer.online().unwrap_err().to_string();
     assert!(error.contains(&format!("{}: Address already in use", rig.at)), "{error}");

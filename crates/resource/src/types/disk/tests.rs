@@ -14,11 +14,8 @@ struct Lun {
 }
 
 impl Lun {
-    /// `None` when not run as root.
-    fn new(mkfs: &[&str], megabytes: u64) -> Option<Lun> {
-        if !rustix::process::geteuid().is_root() {
-            return None;
-        }
+    fn new(mkfs: &[&str], megabytes: u64) -> Lun {
+        csv_skip::unless_privileged();
         // Where direct I/O works; /tmp may be a tmpfs.
         let file = NamedTempFile::new_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         file.as_file().set_len(megabytes << 20).unwrap();
@@ -31,10 +28,10 @@ impl Lun {
             let device = sh("losetup", &["--find", "--show", "--direct-io=on", &path]);
             lun.devices.push(device.trim().to_owned());
         }
-        Some(lun)
+        lun
     }
 
-    fn ext4() -> Option<Lun> {
+    fn ext4() -> Lun {
         Lun::new(&["mkfs.ext4", "-q", "-F"], 64)
     }
 
@@ -98,7 +95,7 @@ fn contradictions_are_refused() {
 
 #[test]
 fn a_disk_comes_online_is_adopted_and_goes_in_good_order() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     let mut resource = disk(&bed, 1, &[("options", "noatime"), ("check", "always")]);
     assert!(resource.looks_alive().is_err());
@@ -132,7 +129,7 @@ fn a_disk_comes_online_is_adopted_and_goes_in_good_order() {
 
 #[test]
 fn the_next_owner_shuts_the_old_one_out_which_tells_at_once() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let (old, new) = (lun.node(1), lun.node(2));
     let mut first = disk(&old, 1, &[]);
     first.online().unwrap();
@@ -169,7 +166,7 @@ fn the_next_owner_shuts_the_old_one_out_which_tells_at_once() {
 
 #[test]
 fn terminate_leaves_a_busy_disk_that_nobody_can_write() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     let mut resource = disk(&bed, 1, &[]);
     resource.online().unwrap();
@@ -195,7 +192,7 @@ fn terminate_leaves_a_busy_disk_that_nobody_can_write() {
 
 #[test]
 fn a_disk_that_is_not_what_it_should_be_is_refused() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     let refused = |bed: &Bed, more: &[(&str, &str)]| disk(bed, 1, more).online().unwrap_err();
     let error = refused(&bed, &[("fs", "xfs")]);
@@ -231,7 +228,7 @@ fn a_disk_that_is_not_what_it_should_be_is_refused() {
 
 #[test]
 fn a_volume_of_the_cluster_and_an_empty_disk_are_refused() {
-    let Some(lun) = Lun::new(&[], 64) else { return };
+    let lun = Lun::new(&[], 64);
     let bed = lun.node(1);
     let error = disk(&bed, 1, &[]).online().unwrap_err();
     assert!(matches!(&error, Failure::Config(text) if text.contains("mkfs.ext4")), "{error}");
@@ -251,7 +248,7 @@ fn a_volume_of_the_cluster_and_an_empty_disk_are_refused() {
 
 #[test]
 fn xfs_replays_its_log_and_needs_no_reservation_when_told_so() {
-    let Some(lun) = Lun::new(&["mkfs.xfs", "-q"], 320) else { return };
+    let lun = Lun::new(&["mkfs.xfs", "-q"], 320);
     let bed = lun.node(1);
     let mut resource = disk(&bed, 1, &[("fs", "xfs"), ("reservations", "off")]);
     resource.online().unwrap();
@@ -267,7 +264,7 @@ fn xfs_replays_its_log_and_needs_no_reservation_when_told_so() {
 
 #[test]
 fn a_file_system_with_errors_is_corrected_or_refused() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     let image = lun.file.path().to_str().unwrap();
     sh("debugfs", &["-w", "-R", "set_super_value free_inodes_count 1", image]);
@@ -285,7 +282,7 @@ fn a_file_system_with_errors_is_corrected_or_refused() {
 
 #[test]
 fn a_file_system_that_has_gone_read_only_is_not_alive() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     let mut resource = disk(&bed, 1, &[("options", "errors=remount-ro")]);
     resource.online().unwrap();
@@ -320,7 +317,7 @@ impl Drop for Mounted {
 
 #[test]
 fn a_mount_point_behind_a_symbolic_link_is_followed_to_its_end() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     fs::create_dir(bed.dir().join("real")).unwrap();
     std::os::unix::fs::symlink(bed.dir().join("real"), bed.dir().join("link")).unwrap();
@@ -343,7 +340,7 @@ fn a_mount_point_behind_a_symbolic_link_is_followed_to_its_end() {
 
 #[test]
 fn a_disk_with_another_mount_of_it_is_kept_and_shut_down_by_terminate() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let (bed, other) = (lun.node(1), lun.node(2));
     let mut resource = disk(&bed, 1, &[]);
     resource.online().unwrap();
@@ -378,7 +375,7 @@ fn another_mount_of_xfs_or_of_a_read_only_disk_is_shut_down_as_well() {
         (&["mkfs.xfs", "-q"][..], &[("fs", "xfs")][..]),
         (&["mkfs.ext4", "-q", "-F"][..], &[("options", "ro")][..]),
     ] {
-        let Some(lun) = Lun::new(mkfs, 320) else { return };
+        let lun = Lun::new(mkfs, 320);
         let bed = lun.node(1);
         let mut resource = disk(&bed, 1, more);
         resource.online().unwrap();
@@ -392,7 +389,7 @@ fn another_mount_of_xfs_or_of_a_read_only_disk_is_shut_down_as_well() {
 
 #[test]
 fn a_disk_that_is_mounted_in_another_namespace_counts_as_used() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     let mut resource = disk(&bed, 1, &[]);
     resource.online().unwrap();
@@ -420,7 +417,7 @@ fn a_disk_that_is_mounted_in_another_namespace_counts_as_used() {
 
 #[test]
 fn a_disk_with_a_mount_over_it_is_not_given_up() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     let mut resource = disk(&bed, 1, &[("reservations", "off")]);
     resource.online().unwrap();
@@ -435,7 +432,7 @@ fn a_disk_with_a_mount_over_it_is_not_given_up() {
 
 #[test]
 fn a_disk_is_not_taken_when_that_cannot_be_kept() {
-    let Some(lun) = Lun::ext4() else { return };
+    let lun = Lun::ext4();
     let bed = lun.node(1);
     bed.set_full(true);
     let mut resource = disk(&bed, 1, &[]);
@@ -450,7 +447,7 @@ fn a_disk_is_not_taken_when_that_cannot_be_kept() {
 /// The earlier owner's registration may land at any moment of the later one's.
 #[test]
 fn of_two_that_take_a_disk_at_once_the_later_owner_has_it() {
-    let Some(lun) = Lun::new(&[], 8) else { return };
+    let lun = Lun::new(&[], 8);
     let nodes = [lun.node(1), lun.node(2)];
     for round in 1..40_u64 {
         let claims = [0, 1].map(|at| {

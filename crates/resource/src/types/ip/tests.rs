@@ -15,11 +15,8 @@ struct Net {
 }
 
 impl Net {
-    /// `None` when not run as root.
-    fn new() -> Option<Net> {
-        if !rustix::process::geteuid().is_root() {
-            return None;
-        }
+    fn new() -> Net {
+        csv_skip::unless_privileged();
         let number = NETS.fetch_add(1, Ordering::Relaxed);
         let name = |side: &str| format!("csvip-{}-{number}{side}", std::process::id());
         let net = Net { left: name("l"), right: name("r") };
@@ -41,7 +38,7 @@ impl Net {
                 std::thread::sleep(Duration::from_millis(20));
             }
         }
-        Some(net)
+        net
     }
 
     fn mac(space: &str) -> String {
@@ -92,7 +89,7 @@ fn contradictions_are_refused() {
 #[test]
 fn an_address_comes_moves_the_neighbours_and_goes() {
     for (addr, with_prefix) in [("10.77.0.5", "10.77.0.5/24"), ("fd77::5", "fd77::5/64")] {
-        let Some(net) = Net::new() else { return };
+        let net = Net::new();
         let stale = ["neigh", "replace", addr, "lladdr", "02:00:00:00:00:99", "dev", "eth0", "nud", "stale"];
         sh("ip", &[&["-n", &net.right], stale.as_slice()].concat());
         let bed = Bed::new();
@@ -128,7 +125,7 @@ fn an_address_comes_moves_the_neighbours_and_goes() {
 #[test]
 fn an_address_in_use_is_refused_with_its_mac_and_noticed_later() {
     for (addr, taken) in [("10.77.0.5/24", "10.77.0.2/24"), ("fd77::5/64", "fd77::2/64")] {
-        let Some(net) = Net::new() else { return };
+        let net = Net::new();
         let bed = Bed::new();
         let mac = Net::mac(&net.right);
         net.on_left(|| {
@@ -149,7 +146,7 @@ fn an_address_in_use_is_refused_with_its_mac_and_noticed_later() {
 
 #[test]
 fn a_link_without_carrier_is_not_alive() {
-    let Some(net) = Net::new() else { return };
+    let net = Net::new();
     let bed = Bed::new();
     net.on_left(|| {
         let mut resource = address(&bed, &[("address", "10.77.0.5/24")]);
@@ -174,7 +171,7 @@ fn a_link_without_carrier_is_not_alive() {
 
 #[test]
 fn addresses_of_one_subnet_come_and_go_by_themselves() {
-    let Some(net) = Net::new() else { return };
+    let net = Net::new();
     let (first_bed, second_bed) = (Bed::new(), Bed::new());
     net.on_left(|| {
         let pairs = [("address", "10.88.0.5/24"), ("interface", "eth0"), ("label", "web")];

@@ -283,10 +283,7 @@ mod tests {
 
     #[test]
     fn an_unrecorded_snapshot_refuses_the_start() {
-        if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
-            println!("skipped: qemu-img is not installed");
-            return;
-        }
+        csv_skip::unless_installed("qemu-img");
         let dir = tempfile::tempdir().unwrap();
         let [stored, base, top] = ["a.xml", "a", "a.night"].map(|name| dir.path().join(name));
         for path in [&stored, &base] {

@@ -20,10 +20,10 @@ struct Named {
 }
 
 impl Named {
-    /// `None` where BIND is not installed.
-    fn new() -> Option<Named> {
-        Command::new("named").arg("-v").output().ok()?;
-        let dir = tempfile::Builder::new().prefix("named").tempdir().unwrap();
+    fn new() -> Named {
+        csv_skip::unless_installed("named");
+        // Debian's AppArmor profile allows named this directory, but not /tmp.
+        let dir = tempfile::tempdir_in("/var/cache/bind").or_else(|_| tempfile::tempdir()).unwrap();
         // Free for a moment at least, for TCP and most likely for UDP.
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let path = dir.path().display();
@@ -46,7 +46,7 @@ impl Named {
         std::fs::File::create(dir.path().join("conf")).unwrap().write_all(conf.as_bytes()).unwrap();
         let mut named = Named { dir, port, child: None };
         named.start();
-        Some(named)
+        named
     }
 
     fn start(&mut self) {
@@ -139,7 +139,7 @@ fn contradictions_are_refused() {
 
 #[test]
 fn an_alias_belongs_to_one_name_and_is_restored() {
-    let Some(named) = Named::new() else { return };
+    let named = Named::new();
     let (bed, other) = (Bed::new(), Bed::new());
     let properties = [("aliases", "www, Shop.lab.test"), ("remove_on_offline", "true")];
     let mut name = named.name(&bed, &properties);
@@ -161,7 +161,7 @@ fn an_alias_belongs_to_one_name_and_is_restored() {
 
 #[test]
 fn a_taken_alias_leaves_no_new_records_and_keeps_earlier_ones() {
-    let Some(named) = Named::new() else { return };
+    let named = Named::new();
     let refused = || {
         let error = named.name(&Bed::new(), &[("aliases", "docs, foreign")]).online().unwrap_err();
         assert!(error.to_string().contains("foreign.lab.test. is already in use"), "{error}");
@@ -176,7 +176,7 @@ fn a_taken_alias_leaves_no_new_records_and_keeps_earlier_ones() {
 
 #[test]
 fn a_name_is_registered_put_back_and_removed_only_when_asked() {
-    let Some(named) = Named::new() else { return };
+    let named = Named::new();
     let bed = Bed::new();
     let mut name = named.name(&bed, &[("reverse", "true"), ("remove_on_offline", "true"), ("ttl", "77")]);
     assert!(name.looks_alive().is_err());
@@ -210,7 +210,7 @@ fn a_name_is_registered_put_back_and_removed_only_when_asked() {
 
 #[test]
 fn ptr_records_are_checked_and_their_warning_lasts() {
-    let Some(named) = Named::new() else { return };
+    let named = Named::new();
     let check =
         |name: &mut dyn Resource| name.control("check", &Value::Null).unwrap()["warnings"].to_string();
     let ptr = [("reverse", "true"), ("addresses", "10.77.0.5")];
@@ -237,7 +237,7 @@ fn ptr_records_are_checked_and_their_warning_lasts() {
 
 #[test]
 fn a_foreign_name_is_refused_unless_it_may_be_replaced() {
-    let Some(named) = Named::new() else { return };
+    let named = Named::new();
     let error = named.name(&Bed::new(), &[("name", "foreign")]).online().unwrap_err();
     assert!(error.to_string().contains("10.77.0.99"), "{error}");
     assert_eq!(named.dig(&["foreign.lab.test", "A"]), "10.77.0.99");
@@ -252,7 +252,7 @@ fn a_foreign_name_is_refused_unless_it_may_be_replaced() {
 
 #[test]
 fn it_is_registered_again_by_the_clock() {
-    let Some(named) = Named::new() else { return };
+    let named = Named::new();
     let bed = Bed::new();
     named.name(&bed, &[]).online().unwrap();
     let long_ago = now_s() - 24 * 3600;
@@ -266,7 +266,7 @@ fn it_is_registered_again_by_the_clock() {
 
 #[test]
 fn a_wrong_key_and_a_server_that_is_down_are_told_apart() {
-    let Some(mut named) = Named::new() else { return };
+    let mut named = Named::new();
     for (property, value) in
         [("tsig_secret", "d3Jvbmc="), ("tsig_key", "another-key"), ("tsig_algorithm", "hmac-sha512")]
     {
@@ -294,7 +294,7 @@ fn a_wrong_key_and_a_server_that_is_down_are_told_apart() {
 
 #[test]
 fn the_secret_may_be_in_a_file_and_is_shown_nowhere() {
-    let Some(named) = Named::new() else { return };
+    let named = Named::new();
     let bed = Bed::new();
     let file = bed.dir().join("secret");
     std::fs::write(&file, format!("{SECRET}\n")).unwrap();

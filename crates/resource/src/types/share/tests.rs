@@ -16,12 +16,9 @@ struct Node {
 }
 
 impl Node {
-    /// `None` when not run as root or without Samba.
-    fn new(number: u32) -> Option<Node> {
-        Command::new("smbd").arg("-V").output().ok()?;
-        if !rustix::process::geteuid().is_root() {
-            return None;
-        }
+    fn new(number: u32) -> Node {
+        csv_skip::unless_installed("smbd");
+        csv_skip::unless_privileged();
         let node = Node { bed: Bed::of_node(number), port: free_port() };
         let volume = node.volume();
         fs::create_dir_all(&volume).unwrap();
@@ -30,7 +27,7 @@ impl Node {
             fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
         }
         sh("mount", &["-t", "tmpfs", "-o", "mode=0777", "csv-test", volume.to_str().unwrap()]);
-        Some(node)
+        node
     }
 
     fn volume(&self) -> PathBuf {
@@ -127,7 +124,7 @@ fn what_cannot_be_shared_is_refused() {
 
 #[test]
 fn permissions_and_enumeration_are_as_the_properties_say() {
-    let Some(node) = Node::new(1) else { return };
+    let node = Node::new(1);
     let users = [("read_users", "games"), ("write_users", "daemon"), ("access_based_enumeration", "true")];
     let mut share = node.share("a", &users);
     assert!(share.looks_alive().is_err());
@@ -174,7 +171,7 @@ fn permissions_and_enumeration_are_as_the_properties_say() {
 
 #[test]
 fn full_users_cannot_reach_the_secrets_of_another_server() {
-    let Some(node) = Node::new(1) else { return };
+    let node = Node::new(1);
     let mut share = node.share("a", &[("full_users", "daemon")]);
     share.online().unwrap();
     password(share.as_mut(), "daemon");
@@ -199,7 +196,7 @@ fn full_users_cannot_reach_the_secrets_of_another_server() {
 
 #[test]
 fn two_shares_have_one_server_which_goes_with_the_last() {
-    let Some(node) = Node::new(1) else { return };
+    let node = Node::new(1);
     let mut a = node.share("a", &[("guest", "true")]);
     let mut b = node.share("b", &[]);
     a.online().unwrap();
@@ -226,7 +223,7 @@ fn two_shares_have_one_server_which_goes_with_the_last() {
 
 #[test]
 fn a_new_host_takes_it_over_and_a_killed_server_is_noticed() {
-    let Some(node) = Node::new(1) else { return };
+    let node = Node::new(1);
     let mut first = node.share("a", &[("guest", "true")]);
     first.online().unwrap();
     drop(first);
@@ -267,7 +264,7 @@ fn a_new_host_takes_it_over_and_a_killed_server_is_noticed() {
 
 #[test]
 fn a_share_on_a_disk_needs_the_disk() {
-    let Some(node) = Node::new(1) else { return };
+    let node = Node::new(1);
     let disk = node.bed.dir().join("disk");
     fs::create_dir_all(disk.join("a")).unwrap();
     let mut spec = node.spec("a", &[("guest", "true")]);
@@ -290,7 +287,7 @@ fn a_share_on_a_disk_needs_the_disk() {
 
 #[test]
 fn passwords_follow_the_group_and_a_monitor_logs_on() {
-    let (Some(one), Some(two)) = (Node::new(1), Node::new(2)) else { return };
+    let (one, two) = (Node::new(1), Node::new(2));
     let dir = tempfile::tempdir().unwrap();
     let passdb = dir.path().join("passdb");
     let file = dir.path().join("password");

@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn qemu_starts_with_the_model_that_was_chosen_from_its_list() {
-        let Some(models) = probe("tcg") else { return println!("skipped: QEMU is not installed") };
+        csv_skip::unless_installed("qemu-system-x86_64");
+        let models = probe("tcg").unwrap();
         assert!(models.contains(ANY_LEVEL_3), "QEMU emulates AVX2 since 7.2: {models:?}");
         let script = "printf 'qom-get /machine/unattached/device[0] level\\nquit\\n' |
             qemu-system-x86_64 -nodefaults -display none -S -accel tcg -monitor stdio -cpu \"$0\"";

@@ -411,9 +411,7 @@ mod tests {
 
     #[test]
     fn a_block_device_that_can_be_written_must_be_allowed() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        csv_skip::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x");
         File::create(&file).unwrap().set_len(1 << 20).unwrap();

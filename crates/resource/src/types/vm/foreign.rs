@@ -59,10 +59,7 @@ mod tests {
 
     #[test]
     fn images_of_other_hypervisors_are_refused_unless_raw_is_given() {
-        if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
-            println!("skipped: qemu-img is not installed");
-            return;
-        }
+        csv_skip::unless_installed("qemu-img");
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.img").display().to_string();
         let check = |options: &str| refuse(&Disk::parse("disk", &format!("{path}{options}")).unwrap());

@@ -146,10 +146,7 @@ mod tests {
 
     #[test]
     fn headers_of_qemu_are_read() {
-        if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
-            println!("skipped: qemu-img is not installed");
-            return;
-        }
+        csv_skip::unless_installed("qemu-img");
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         sh("qemu-img", &["create", "-q", "-f", "raw", &path("base"), "1M"]);
