@@ -1,20 +1,23 @@
 # Main targets: `make lab` (a cluster on this host, with a VM and a short benchmark) and `make test`. `make help` lists the rest.
-# Each target installs what it needs (scripts/deps.sh; Debian). Labs need root.
+# Each target installs what it needs (scripts/deps.sh). Labs need root.
 
 SHELL := /bin/bash
-export PATH := $(PATH):$(HOME)/.cargo/bin:$(CURDIR)/target/tools/bin
+# A distribution's own Rust is often too old, so it comes last.
+export PATH := $(CURDIR)/target/tools/rust/bin:$(HOME)/.cargo/bin:$(CURDIR)/target/tools/bin:$(PATH):/usr/sbin:/sbin
 export CARGO ?= cargo
-# All release builds select the same packages. The fuzzers would change library features, and so cause a second build.
-RELEASE := --release --workspace --exclude csv-fuzz
+# All builds of a profile select the same packages. Others would change library features, and so cause a second build.
+PACKAGES := --workspace --exclude csv-fuzz
+RELEASE := --release $(PACKAGES)
 CSVCTL := target/release/csvctl
 CSV_BENCH := target/release/csv-bench
-# What is missing although scripts/deps.sh has run fails tests, which skip themselves else.
-export CSV_TEST_INSTALLED := 1
 # Labs are made of namespaces, mounts and loop devices.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo -E env PATH=$(PATH))
+SUDO := $(if $(filter 0,$(shell id -u)),,$(CURDIR)/scripts/as-root.sh)
+# Compiles as the user, and runs the tests as root.
+CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(SUDO)"')
+DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
-.PHONY: bench-workloads bench-size test-guest-image
+.PHONY: bench-workloads bench-size test-guest-image test-repeats test-release lab-deps lab-build
 .PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -30,7 +33,9 @@ help:
 	@echo "  make install        Install binaries, systemd units and documentation under DESTDIR"
 	@echo "Test"
 	@echo "  make test           Run the quick suite: format, lints, unit tests and the main end-to-end tests"
-	@echo "  make test-long      Run the other end-to-end tests and the fuzzers"
+	@echo "  make test-long      Run the other end-to-end tests"
+	@echo "  make test-release   Run all of these targets, resume an earlier run, and print one table (most of a day)"
+	@echo "  make test-repeats   Repeat end-to-end tests on ext4, on other cluster shapes and under random faults"
 	@echo "  make check          Check only format, lints and documentation"
 	@echo "  make check-links    Check the links in the repository and in the installed documentation"
 	@echo "  make test-unit      Run only the unit tests and the simulation"
@@ -61,7 +66,11 @@ help:
 	@echo "  make bench-peers    Compare with GlusterFS, OCFS2 and ext4; report in out/bench-peers.html"
 
 deps:
-	@scripts/deps.sh
+	@scripts/deps.sh build
+
+lab-deps:
+	@scripts/check-host.sh 5
+	@scripts/deps.sh build lab
 
 CONSOLE_MODULES := console/node_modules/.package-lock.json
 
@@ -132,7 +141,7 @@ check-links:
 
 # Without CSV_TEST_UPDATE, the same unit tests fail when a generated file is out of date.
 reference: deps
-	CSV_TEST_UPDATE=1 $(CARGO) test --workspace --lib --bin csvctl -- reference:: routes::
+	CSV_TEST_UPDATE=1 $(CARGO) test $(PACKAGES) --lib --bin csvctl -- reference:: routes::
 
 deb: build
 	@scripts/package.sh deb
@@ -140,28 +149,34 @@ deb: build
 rpm: build
 	@scripts/package.sh rpm
 
-lab: build
-	@if $(SUDO) $(CSVCTL) lab list --json | grep -q '"name": *"lab"'; then \
-		echo "removing the lab of an earlier run"; $(SUDO) $(CSVCTL) lab down --name lab; \
+LAB_CSVCTL := target/lab/csvctl
+LAB_BENCH := --quick --rounds 2 --modes direct,block-redirected,fs-redirected --jobs randread-qd32,randwrite-qd32,seqread-1m,seqwrite-1m
+
+lab-build: lab-deps console
+	$(CARGO) build --profile lab $(PACKAGES) $(addprefix --bin ,$(PROGRAMS))
+
+lab: lab-build
+	@if $(SUDO) $(LAB_CSVCTL) lab list --json | grep -q '"name": *"lab"'; then \
+		echo "removing the lab of an earlier run"; $(SUDO) $(LAB_CSVCTL) lab down --name lab; \
 	fi
-	@$(SUDO) $(CSVCTL) lab up --fs xfs --set quarantine_failures=3
+	@$(SUDO) $(LAB_CSVCTL) lab up --fs xfs --set quarantine_failures=3
 	@$(SUDO) scripts/vm-demo.sh --lab lab n1 n3
 	@mkdir -p out
-	@$(SUDO) $(CSV_BENCH) --lab lab --quick --summary --html out/lab.html > out/lab-summary.txt
+	@$(SUDO) target/lab/csv-bench --lab lab $(LAB_BENCH) --summary --html out/lab.html > out/lab-summary.txt
 	@echo
-	@echo "Started a three-node cluster, booted a VM on n1 and n3, took a snapshot and a clone of it, and ran a short benchmark:"
+	@echo "A short benchmark of the three-node cluster:"
 	@cat out/lab-summary.txt
-	@$(SUDO) $(CSVCTL) --lab lab lab console
+	@$(SUDO) $(LAB_CSVCTL) --lab lab lab console
 	@echo "The lab is still running. Try next:"
-	@echo "  $(if $(SUDO),sudo )$(CSVCTL) lab exec n1 -- bash   # a shell on n1; the volume is /ClusterStorage/Volume1"
-	@echo "  $(if $(SUDO),sudo )$(CSVCTL) lab crash n2          # power off the coordinator; 'lab restart n2' starts it again"
+	@echo "  $(if $(SUDO),sudo )$(LAB_CSVCTL) lab exec n1 -- bash   # a shell on n1; the volume is /ClusterStorage/Volume1"
+	@echo "  $(if $(SUDO),sudo )$(LAB_CSVCTL) lab crash n2          # power off the coordinator; 'lab restart n2' starts it again"
 	@echo "  make lab-down   # remove the lab"
 	@echo "Full report: $(CURDIR)/out/lab.html"
 
 lab-down:
-	@$(SUDO) $(CSVCTL) lab down --name lab
+	@$(SUDO) $(LAB_CSVCTL) lab down --name lab
 
-vm-demo: build
+vm-demo: lab-build
 	@$(SUDO) scripts/vm-demo.sh
 
 # The benchmark clones this repository, where it is one.
@@ -170,15 +185,15 @@ CLONED := $(if $(wildcard .git),--repository .)
 BENCH_WORKLOADS = scripts/deps.sh peers && \
 	$(SUDO) scripts/with-xfs.sh scripts/with-glusterfs.sh scripts/bench-workloads.py target/release $(ARGS)
 
-bench: build
+bench: lab-deps build
 	@mkdir -p out
 	@$(SUDO) scripts/with-xfs.sh $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
 	@$(BENCH_WORKLOADS)
 
-bench-workloads: build
+bench-workloads: lab-deps build
 	@$(BENCH_WORKLOADS)
 
-bench-size: build
+bench-size: lab-deps build
 	@$(SUDO) scripts/bench-size.py target/release $(ARGS)
 
 # These lab tests record latencies. Here they run one at a time, with release binaries.
@@ -186,24 +201,24 @@ LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::c
 	resources::two_hundred shares:: vms::machines_of_a_crashed_node_run_again vms::machines_move_while_they_run \
 	domain::tickets balancer:: vm_disks::disks_change
 
-bench-latency: build
-	@scripts/deps.sh tests services
+bench-latency: lab-deps build
+	@scripts/deps.sh unit services
 	@mkdir -p out && rm -f out/bench-latency.txt
-	CSV_BENCH_LATENCIES=$(CURDIR)/out/bench-latency.txt $(SUDO) \
-		$(CARGO) test $(RELEASE) --test lab -- --include-ignored --test-threads=1 $(LATENCY_TESTS)
+	CSV_BENCH_LATENCIES=$(CURDIR)/out/bench-latency.txt \
+		$(DOMAIN_TEST) $(RELEASE) --test lab -- --include-ignored --test-threads=1 $(LATENCY_TESTS)
 	@$(CSV_BENCH) latency out/bench-latency.txt
 
-bench-upload: build
+bench-upload: lab-deps build
 	@$(SUDO) scripts/bench-upload.py target/release
 
-bench-snapshots: build
+bench-snapshots: lab-deps build
 	@$(SUDO) scripts/with-xfs.sh scripts/bench-snapshots.py target/release
 
-bench-scale: build
+bench-scale: lab-deps build
 	@$(SUDO) scripts/bench-scale.py target/release $(if $(CASES),--cases $(CASES))
 
-bench-balancer: build
-	@scripts/deps.sh tests services
+bench-balancer: lab-deps build
+	@scripts/deps.sh unit services
 	@$(SUDO) scripts/bench-balancer.sh target/release
 
 bench-peers: bench-guests
@@ -211,10 +226,10 @@ bench-peers: bench-guests
 		--modes coordinator,direct,glusterfs,local,local-xfs \
 		--html out/bench-peers.html --out out/bench-peers.json --guests out/bench-guests.json
 
-bench-guests: build
-	@scripts/deps.sh guests peers
+bench-guests: lab-deps build
+	@scripts/deps.sh unit guests peers
 	@mkdir -p out && echo {} > out/bench-guests.json
-	CSV_BENCH_OUT=$(CURDIR)/out/bench-guests.json $(SUDO) $(CARGO) test $(RELEASE) --test guests -- --ignored --nocapture speed
+	CSV_BENCH_OUT=$(CURDIR)/out/bench-guests.json $(CARGO_TEST) $(RELEASE) --test guests -- --ignored --nocapture speed
 
 man: build
 	@$(CSVCTL) man out/man
@@ -222,44 +237,52 @@ man: build
 # scripts/run-tests.sh lists the checks and tests, and prints a summary of them.
 RUN_TESTS := SUDO='$(SUDO)' scripts/run-tests.sh
 
-check: deps $(CONSOLE_MODULES)
+check:
 	@$(RUN_TESTS) format lint
 
-# One build for the unit tests, the lab tests and the programs that they run. It always covers the whole workspace, because a
-# part of it would select other features of the libraries and build them again. The test tools are installed meanwhile.
+# One build for the unit tests, the lab tests and the programs that they run.
 test-build: deps console
-	scripts/deps.sh tests & tools=$$!; $(CARGO) build --workspace --all-targets; built=$$?; wait $$tools && exit $$built
+	$(CARGO) build $(PACKAGES) --bins --tests
 
 # `make test test-long` runs both suites as one, with one summary.
 PARTS_test := format lint unit quick
-PARTS_test-long := long fuzz
+PARTS_test-long := long
 SUITES := $(or $(filter test test-long,$(MAKECMDGOALS)),test)
 
 test test-long: suites
 	@:
 
-suites: deps $(CONSOLE_MODULES)
-	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(RUN_TESTS) $(foreach suite,$(SUITES),$(PARTS_$(suite)))
+suites:
+	@$(RUN_TESTS) $(foreach suite,$(SUITES),$(PARTS_$(suite)))
 
-test-unit: deps
+RELEASE_TARGETS := test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-proxmox \
+	test-snapshots test-guest-image test-soak test-trouble test-vm test-hosts
+
+test-release:
+	@scripts/test-release.sh $(RELEASE_TARGETS)
+
+test-repeats:
+	@$(RUN_TESTS) repeats
+
+test-unit:
 	@$(RUN_TESTS) unit
 
 # CSV_TEST_FULL=1 runs the long versions of the tests.
-test-e2e: deps
-	@TESTS='$(TESTS)' $(RUN_TESTS) quick long
+test-e2e:
+	@TESTS='$(TESTS)' $(RUN_TESTS) quick long repeats
 
-test-console: deps
+test-console:
 	@CSV_TEST_FULL=1 TESTS=console:: $(RUN_TESTS) quick long
 
 # tests/src/longevity/mod.rs lists the variables. The shapes mostly wait, so they run side by side, each with its own log.
 CSV_TEST_SHAPE ?= two three four
 
-test-soak: build
-	@scripts/deps.sh tests
+test-soak: lab-deps build
+	@scripts/deps.sh unit
 	$(CARGO) test $(RELEASE) --test lab --no-run
 	@mkdir -p out; declare -A runs; failed=; for shape in $(CSV_TEST_SHAPE); do \
 		echo "test-soak: shape $$shape writes to out/soak-$$shape.log"; \
-		CSV_TEST_SHAPE=$$shape $(SUDO) $(CARGO) test $(RELEASE) --test lab -- longevity::soak --ignored --nocapture \
+		CSV_TEST_SHAPE=$$shape $(CARGO_TEST) $(RELEASE) --test lab -- longevity::soak --ignored --nocapture \
 			> out/soak-$$shape.log 2>&1 & runs[$$shape]=$$!; \
 	done; \
 	trap 'kill $${runs[@]}; exit 130' INT TERM; \
@@ -268,11 +291,11 @@ test-soak: build
 
 # Faults mostly wait, so four labs share them.
 CSV_TEST_FAULTS ?= 1000
-LAB_TEST := $(SUDO) $(CARGO) test $(RELEASE) --test lab -- --ignored --nocapture
+LAB_TEST := $(CARGO_TEST) $(RELEASE) --test lab -- --ignored --nocapture
 
-test-snapshots: build
-	@scripts/deps.sh tests snapshots
-	$(SUDO) scripts/run-in-guest.sh "$$($(CARGO) test --workspace --lib --no-run --message-format json | \
+test-snapshots: lab-deps build
+	@scripts/deps.sh unit snapshots
+	$(SUDO) scripts/run-in-guest.sh "$$($(CARGO) test $(PACKAGES) --lib --no-run --message-format json | \
 		jq -r 'select(.target.name == "csv_coordinator").executable // empty')" --test-threads=1 sharing::rule_
 	$(LAB_TEST) snapshot_guest::
 	@mkdir -p out; runs=; failed=; for part in 1 2 3 4; do \
@@ -284,31 +307,33 @@ test-snapshots: build
 	for run in $$runs; do wait $$run || failed=yes; done; \
 	[[ -z $$failed ]] || { echo "test-snapshots failed; see out/snapshot-faults-*.log" >&2; exit 1; }
 
-test-guest-image: build
+test-guest-image: lab-deps build
 	@scripts/deps.sh hosts
 	@$(SUDO) scripts/with-xfs.sh scripts/test-guest-image.py target/release $(ARGS)
 
-test-services: test-build
-	@scripts/deps.sh services
-	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 domain:: balancer::
+test-services: lab-deps test-build
+	@scripts/deps.sh unit services
+	$(DOMAIN_TEST) $(PACKAGES) --test lab -- --ignored --nocapture --test-threads=1 domain:: balancer::
 	$(SUDO) scripts/run-in-guest.sh tests/subvolume-quotas.sh $(CURDIR)/target/debug/csvctl
 
-test-disk-moves: test-build
-	$(SUDO) $(CARGO) test --workspace --test lab -- --ignored --nocapture --test-threads=1 vm_disks:: libvirt::
+test-disk-moves: lab-deps test-build
+	@scripts/deps.sh long
+	$(CARGO_TEST) $(PACKAGES) --test lab -- --ignored --nocapture --test-threads=1 vm_disks:: libvirt::
 
 # Three nodes and a storage as virtual machines; needs no KVM. Not part of `test`. Fails where it cannot run.
-test-vm: build
-	@scripts/deps.sh guests || echo "test-vm: what the guests need cannot be installed here"
+test-vm: lab-deps build
+	@scripts/deps.sh unit guests || echo "test-vm: what the guests need cannot be installed here"
 	$(CARGO) build $(RELEASE) --example pr
-	$(SUDO) $(CARGO) test $(RELEASE) --test guests -- --nocapture --test-threads=1
+	$(CARGO_TEST) $(RELEASE) --test guests -- --nocapture --test-threads=1
 
 # The previous release. de46177 is the last commit with feature level 4, and 7fcfdc8 the last one before level 3.
 UPGRADE_FROM ?= 69eb7c3d
 OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 
-test-upgrade: test-build
+test-upgrade: lab-deps test-build
+	@scripts/deps.sh unit
 	scripts/previous-release.sh $(UPGRADE_FROM)
-	CSV_TEST_OLD_CSVCTL=$(OLD)/src/target/release/csvctl $(SUDO) $(CARGO) test --workspace --test lab -- upgrade:: --ignored --nocapture
+	CSV_TEST_OLD_CSVCTL=$(OLD)/src/target/release/csvctl $(CARGO_TEST) $(PACKAGES) --test lab -- upgrade:: --ignored --nocapture
 
 # Debian with systemd, multipath and libvirt, set up by the commands of docs/quick-start.md.
 test-hosts: deb rpm
@@ -318,21 +343,23 @@ test-hosts: deb rpm
 package = $(abspath $(lastword $(sort $(wildcard $(1)))))
 
 test-hosts-again:
-	@scripts/deps.sh guests hosts || echo "test-hosts: what the hosts need cannot be installed here"
+	@scripts/deps.sh unit guests hosts || echo "test-hosts: what the hosts need cannot be installed here"
 	CSV_PACKAGE=$(call package,out/csvfs_*.deb) CSV_PLUGIN_PACKAGE=$(call package,out/csvfs-proxmox_*.deb) \
 		CSV_PLUGIN_PACKAGE_BEFORE=$(call package,$(OLD)/csvfs-proxmox_*.deb) \
-		CSV_RPM=$(call package,out/csvfs-[0-9]*.rpm) CSV_PACKAGE_BEFORE=$(call package,$(OLD)/csvfs.deb) $(SUDO) \
-		$(CARGO) test $(RELEASE) --test hosts -- --nocapture
+		CSV_RPM=$(call package,out/csvfs-[0-9]*.rpm) CSV_PACKAGE_BEFORE=$(call package,$(OLD)/csvfs.deb) \
+		$(CARGO_TEST) $(RELEASE) --test hosts -- --nocapture
 
 # Every trouble under load, on both file systems, CSV_TEST_SECONDS each.
-test-trouble: test-build
-	$(SUDO) $(CARGO) test --workspace --test lab -- coherence:: --ignored --nocapture --test-threads=1
+test-trouble: lab-deps test-build
+	@scripts/deps.sh unit
+	$(CARGO_TEST) $(PACKAGES) --test lab -- coherence:: --ignored --nocapture --test-threads=1
 
 # Reports SKIPPED without Proxmox's storage layer, which Debian does not package.
-test-proxmox: build
+test-proxmox: lab-deps build
 	@$(SUDO) prove tests/proxmox/lab.t
 
 FUZZ_SECONDS ?= 60
 
-fuzz: deps
+fuzz:
+	@scripts/deps.sh build fuzz
 	@fuzz/run $(FUZZ_SECONDS)

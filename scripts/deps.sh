@@ -1,146 +1,167 @@
 #!/bin/bash
-# Installs what building, running and testing csvfs need on Debian: system packages and, where there is none or one
-# too old, the Rust toolchain. Does nothing, quickly, when all is there. The package lists are fetched once, and only
-# when something is missing.
+# Installs what is missing for some groups of scripts/packages.txt, by default `build`, and first says what that is.
 #
-#   scripts/deps.sh [checks] [tests] [guests] [snapshots] [services] [hosts] [deb] [rpm] [peers]
-#                                 also installs what `make check`, `make test`, `make test-vm`, `make test-hosts`,
-#                                 `make deb`, `make rpm` or `make bench-peers` needs
+#   scripts/deps.sh [GROUP...]
+#
+# System packages come from apt or dnf. None is removed or downgraded, and no service is started or enabled. Everything else goes
+# into target/tools.
 set -euo pipefail
+cd "$(dirname "$0")/.."
+# shellcheck source=scripts/apt.sh
+. scripts/apt.sh
 
-PACKAGES=(
-    # build
-    build-essential pkg-config libsmbclient-dev libpam0g-dev ca-certificates curl git
-    # run
-    samba smbclient e2fsprogs xfsprogs fuse3 iproute2 mount util-linux
-    # programs that the tests run on volumes; PostgreSQL too, where it is installed
-    libcap2-bin rsync sqlite3 tar
-    # tests of resource types; libvirt without its services
-    bind9 bind9-dnsutils resource-agents libvirt-daemon libvirt-daemon-driver-qemu libvirt-clients swtpm swtpm-tools
-    # lab, tests, benchmarks, virtual machine demo
-    acl attr busybox-static cpio fio kmod ovmf procps psmisc qemu-system-x86 qemu-utils xz-utils zstd
-)
 RUST_MIN=1.88
+RUST_INSTALLED=1.95.0
+tools=$PWD/target/tools
+# As in the Makefile.
+PATH=$tools/rust/bin:$HOME/.cargo/bin:$tools/bin:$PATH:/usr/sbin:/sbin
 
-for more in "$@"; do
-    case $more in
-        checks) PACKAGES+=(shellcheck) ;;
-        tests) PACKAGES+=(b3sum chromium haproxy jq openssl) ;;
-        services) PACKAGES+=(faketime krb5-user ldb-tools libnss-winbind samba-ad-dc samba-ad-provision samba-dsdb-modules winbind wrk) ;;
-        # QEMU's iSCSI initiator.
-        guests) PACKAGES+=(qemu-block-extra dmsetup multipath-tools) ;;
-        snapshots) PACKAGES+=(qemu-guest-agent) ;;
-        hosts) PACKAGES+=(mmdebstrap openssh-client) ;;
-        deb) PACKAGES+=(debhelper dpkg-dev fakeroot lintian bash-completion) ;;
-        peers) PACKAGES+=(glusterfs-server glusterfs-client ocfs2-tools) ;;
-        rpm) PACKAGES+=(rpm) ;;
-    esac
-done
+groups=" ${*:-build} "
+wants() { [[ $groups == *" $1 "* ]]; }
+say() { echo "deps: $*" >&2; }
+die() { say "$*"; exit 1; }
+has() { command -v "$1" >/dev/null; }
+as_root() { if ((EUID == 0)); then "$@"; else sudo "$@"; fi; }
 
-# These often come from elsewhere than Debian's packages.
-command -v npm >/dev/null || PACKAGES+=(nodejs npm)
-if [[ " $* " =~ \ (checks|tests)\  ]] && ! python3 -c 'import ensurepip' 2>/dev/null; then
-    PACKAGES+=(python3-venv)
-fi
-
-# Samba's module catia is in a package of its own up to Debian 12, and in samba itself from 13 on.
-if (. /etc/os-release && [[ ${ID:-} == debian && ${VERSION_ID:-99} -lt 13 ]]); then
-    PACKAGES+=(samba-vfs-modules)
-fi
-
-find_missing() {
-    local package status
-    missing=()
-    for package in "${PACKAGES[@]}"; do
-        status=$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null || true)
-        [[ $status == installed ]] || missing+=("$package")
+is_present() {
+    local probes probe
+    IFS='|' read -ra probes <<<"$1"
+    for probe in "${probes[@]}"; do
+        case $probe in
+            /*) compgen -G "$probe" ;;
+            pc:*) pkg-config --exists "${probe#pc:}" ;;
+            py:*) python3 -c "import ${probe#py:}" ;;
+            *) has "$probe" ;;
+        esac >/dev/null 2>&1 && return
     done
+    return 1
 }
 
-find_missing
-# Twice, since the first time can remove a package that came from elsewhere and does not fit, as a newer qemu-utils.
-for _ in 1 2; do
-    ((${#missing[@]})) || break
-    echo "deps: installing ${missing[*]}" >&2
-    as_root=()
-    if ((EUID != 0)); then
-        command -v sudo >/dev/null || { echo "deps: run this as root, packages are missing: ${missing[*]}" >&2; exit 1; }
-        as_root=(sudo)
-    fi
-    export DEBIAN_FRONTEND=noninteractive
-    log=$(mktemp)
-    trap 'rm -f "$log"' EXIT
-    # Samba's own services are not wanted: csvfs starts a private smbd, and only where it coordinates a volume.
-    if ! {
-        "${as_root[@]}" apt-get update -q &&
-        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 \
-            apt-get install -y -q --no-install-recommends "${missing[@]}"
-    } >"$log" 2>&1; then
-        tail -n 30 "$log" >&2
-        echo "deps: could not install ${missing[*]}; the lines above say why" >&2
-        exit 1
-    fi
-    find_missing
-done
+has_rust() {
+    local version
+    read -r _ version _ < <(rustc --version 2>/dev/null) && printf '%s\n' "$RUST_MIN" "$version" | sort --version-sort --check=quiet &&
+        has cargo && { ! wants checks || { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1; }
+}
 
-PATH=$PATH:$HOME/.cargo/bin
-have=$(rustc --version 2>/dev/null | awk '{print $2}' || true)
-if [[ -z $have || $(printf '%s\n' "$RUST_MIN" "$have" | sort -V | head -n 1) != "$RUST_MIN" ]]; then
-    echo "deps: installing Rust (found: ${have:-none}, needed: $RUST_MIN)" >&2
-    curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs |
-        sh -s -- -y -q --no-modify-path --profile minimal --component rustfmt --component clippy
-fi
-if ! command -v cargo-fmt >/dev/null || ! command -v cargo-clippy >/dev/null; then
-    rustup component add rustfmt clippy
-fi
+# Prints the first of the alternatives that apt offers, or else the last.
+apt_choice() {
+    local name
+    for name in ${1//|/ }; do
+        if [[ $1 == *"$name|"* ]] && apt_offers "$name"; then break; fi
+    done
+    echo "$name"
+}
 
-# The remaining tools go into target/tools.
-cd "$(dirname "$0")/.."
-tools=$PWD/target/tools
-PATH=$PATH:$tools/bin
+# RPM packages enable their services as the presets say.
+dnf_install() {
+    local preset=/run/systemd/system-preset/00-csvfs-deps.preset status=0
+    as_root mkdir -p "${preset%/*}" && as_root tee "$preset" <<<'disable *' >/dev/null || return
+    as_root dnf install --assumeyes --setopt=install_weak_deps=False --setopt=obsoletes=False --setopt=allow_downgrade=False "$@" ||
+        status=$?
+    as_root rm "$preset"
+    return "$status"
+}
+
+install_packages() {
+    local needed_by probe apt dnf package missing=() packages=()
+    while read -r needed_by probe apt dnf <&3; do
+        [[ $needed_by == [a-z]* && $groups =~ \ (${needed_by//,/|})\  ]] || continue
+        is_present "$probe" && continue
+        package=$dnf
+        if has_apt; then
+            apt_prepare
+            package=$(apt_choice "$apt")
+        fi
+        if [[ $package == - ]]; then
+            say "no package is known for $probe; whatever needs it cannot run"
+        else
+            missing+=("${probe%%|*}") packages+=("$package")
+        fi
+    done 3<scripts/packages.txt
+    ((${#missing[@]})) || return 0
+    has_apt || has dnf || die "this system has neither apt nor dnf; install these and try again: ${missing[*]}"
+    mapfile -t packages < <(printf '%s\n' "${packages[@]}" | sort -u)
+    as_root true || die "installing packages needs root or sudo; install these and try again: ${packages[*]}"
+    say "installing ${packages[*]}"
+    if has_apt; then apt_install "${packages[@]}"; else dnf_install "${packages[@]}"; fi ||
+        die "cannot install the packages, for the reason above; install them yourself and try again"
+}
+
+install_rust() {
+    local name work=$tools/rust-download
+    name=rust-$RUST_INSTALLED-$(uname -m)-unknown-linux-gnu
+    local url=${RUSTUP_DIST_SERVER:-https://static.rust-lang.org}/dist/$name.tar.xz
+    say "no complete Rust $RUST_MIN or later was found; unpacking $url into target/tools/rust"
+    mkdir -p "$work"
+    (cd "$work" && curl --fail --silent --show-error --location --remote-name-all "$url" "$url.sha256" &&
+        sha256sum --check --quiet "$name.tar.xz.sha256" && tar -xf "$name.tar.xz" &&
+        "$name/install.sh" --prefix="$tools/rust" --without=rust-docs --disable-ldconfig >/dev/null) ||
+        die "cannot install Rust; install $RUST_MIN or later, with rustfmt and clippy, and try again"
+    rm -r "$work"
+    hash -r
+}
+
+# unpack FILE PACKAGE: copies one file of a package that would conflict with another, start a service or edit the configuration.
+unpack() {
+    [[ ! -e $tools/$1 ]] && has_apt || return 0
+    local package work=$tools/unpacked
+    apt_prepare
+    package=$(apt_choice "$2")
+    say "unpacking target/tools/$1 from $package"
+    apt_unpack "$package" "$work" || die "cannot download $package, for the reason above"
+    install -D "$(find "$work" -type f -name "${1##*/}" ! -path "$work/usr/share/*" ! -path "$work/etc/*")" "$tools/$1"
+    rm -r "$work"
+}
 
 # python_tools NAME REQUIREMENTS: installs a virtual environment, unless it is up to date.
 python_tools() {
     cmp -s "$2" "$tools/$1/requirements.txt" && return
-    echo "deps: installing $2" >&2
+    say "installing $2 into target/tools"
     python3 -m venv --clear "$tools/$1" &&
         "$tools/$1/bin/pip" install --quiet --disable-pip-version-check --no-deps --no-compile --requirement "$2" &&
         cp "$2" "$tools/$1/requirements.txt"
 }
 
-# cargo_tool NAME VERSION: installs conda-forge's binary if micromamba is available, and else compiles it, which takes minutes.
+# compile NAME VERSION: builds a program from crates.io, unoptimised.
+compile() {
+    [[ ! -x $tools/bin/$1 ]] || return 0
+    say "compiling $1 $2 into target/tools"
+    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --debug --locked --root "$tools" --version "$2" "$1"
+}
+
+# cargo_tool NAME VERSION: prefers conda-forge's binary, because compiling takes minutes.
 cargo_tool() {
-    command -v "$1" >/dev/null && return
-    echo "deps: installing $1 $2" >&2
-    mkdir -p "$tools/bin"
-    if command -v micromamba >/dev/null &&
+    has "$1" && return
+    if has micromamba && say "installing $1 $2 into target/tools" &&
         micromamba create --quiet --yes --prefix "$tools/$1" --override-channels --channel conda-forge "$1=$2" >&2; then
         ln -sf "../$1/bin/$1" "$tools/bin/$1"
     else
-        cargo install --quiet --debug --locked --root "$tools" --version "$2" "$1"
+        compile "$@"
     fi
 }
 
-if [[ " $* " == *" checks "* ]]; then
-    python_tools linters scripts/lint-requirements.txt || echo "deps: could not install ruff and mypy; their checks will be skipped" >&2
-    cargo_tool cargo-deny 0.19.0 || echo "deps: could not install cargo-deny; its checks will be skipped" >&2
+for group in $groups; do
+    grep -qE "^([a-z]+,)*${group}[, ]" scripts/packages.txt || die "scripts/packages.txt has no group $group"
+done
+if wants long; then groups+="unit "; fi
+if wants unit; then groups+="lab runner "; fi
+if wants lab && ! has_apt; then groups+="busybox "; fi
+if { wants build || wants checks; } && ! has_rust; then groups+="rust "; fi
+
+mkdir -p "$tools/bin"
+install_packages
+if wants rust; then install_rust; fi
+if wants lab; then unpack bin/busybox busybox-static; fi
+if wants snapshots; then unpack bin/qemu-ga qemu-guest-agent; fi
+if wants services; then unpack lib/libnss_winbind.so.2 libnss-winbind; fi
+if wants checks; then
+    python_tools linters scripts/lint-requirements.txt || say "cannot install ruff and mypy; their checks will be skipped"
+    cargo_tool cargo-deny 0.19.0 || say "cannot install cargo-deny; its checks will be skipped"
 fi
-
-[[ " $* " == *" tests "* ]] || exit 0
-
-cargo_tool cargo-nextest 0.9.100 || echo "deps: could not install cargo-nextest; the tests will run one at a time" >&2
-# The clients of the suite `api`.
-python_tools python tests/api/requirements.txt
-# Up to Debian 12 promtool is in the package of the server, which would be started if it were installed.
-if [[ ! -x target/tools/bin/promtool ]]; then
-    echo "deps: unpacking promtool" >&2
-    download() { apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus; }
-    unpacked=$(mktemp -d)
-    (
-        cd "$unpacked"
-        download || { $( ((EUID == 0)) || echo sudo) apt-get update -qq && download; }
-        dpkg-deb --fsys-tarfile ./*.deb | tar -x ./usr/bin/promtool
-    )
-    install -D "$unpacked/usr/bin/promtool" target/tools/bin/promtool
-    rm -r "$unpacked"
+if wants runner; then cargo_tool cargo-nextest 0.9.100; fi
+if wants long; then
+    python_tools python tests/api/requirements.txt
+    unpack bin/promtool 'promtool|prometheus'
+    compile fsx 0.3.2
+    compile pjdfstest 0.2.2
 fi

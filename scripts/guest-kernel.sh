@@ -8,7 +8,9 @@
 # Where the distribution's own kernel is older than VERSION (6.6, as csvfs needs it), the one of its backports is taken. The machine's
 # package sources stay as they are. With CSV_GUEST_KERNEL=oldest, the oldest such kernel is taken instead of the current one.
 #
-# Exit status 3: the package cannot be had here (no network, another distribution).
+# Other distributions use the running kernel and its installed modules.
+#
+# Exit status 3: no kernel is available.
 set -euo pipefail
 
 self=$(realpath "$0")
@@ -17,7 +19,10 @@ dir=$(realpath "$1")
 
 say() { echo "guest-kernel: $*" >&2; }
 unavailable() { say "$*"; exit 3; }
+fail() { say "$*"; exit 1; }
 
+exec 9>"$dir/lock"
+flock 9
 [[ $dir/initrd.gz -nt $self && -s $dir/vmlinux ]] && exit 0
 
 # In the order in which they must be loaded; modprobe adds what they depend on.
@@ -25,58 +30,47 @@ COMMON=(virtio_pci virtio_net virtio_blk virtio_console virtio_rng 9pnet_virtio 
 NODE=(virtio_scsi sd_mod sg dm_mod dm_multipath dm_round_robin loop veth bridge fuse xfs ocfs2 ocfs2_dlmfs ocfs2_stack_o2cb)
 STORAGE=(configfs target_core_mod target_core_iblock iscsi_target_mod)
 
-command -v apt-get >/dev/null && command -v dpkg-deb >/dev/null || unavailable "this is not Debian"
-command -v busybox >/dev/null || unavailable "busybox is missing"
+. "${self%/*}/apt.sh"
+PATH=${self%/*/*}/target/tools/bin:$PATH:/usr/sbin:/sbin
+[[ $(uname -m) == x86_64 ]] || unavailable "the guests need an x86-64 host"
+command -v busybox >/dev/null && ! ldd "$(command -v busybox)" >/dev/null 2>&1 ||
+    unavailable "a statically linked busybox is missing; run scripts/deps.sh lab"
 
 work=$(mktemp -d "$dir/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
 KERNEL_MIN=${2:-6.6}
-apt=() # options of apt's programs
-find_package() {
-    apt-cache "${apt[@]}" depends linux-image-amd64 2>/dev/null | awk '/Depends: linux-image-/ {print $2; exit}'
-}
-download() { (cd "$work" && apt-get "${apt[@]}" download -q "$1" >/dev/null 2>&1); }
-too_old() { [[ $(printf '%s\n' "$KERNEL_MIN" "${1#linux-image-}" | sort -V | head -n 1) != "$KERNEL_MIN" ]]; }
+find_package() { apt_cache depends "$1" 2>/dev/null | awk '/Depends: linux-image-/ && !found++ {print $2}'; }
+too_old() { ! printf '%s\n' "$KERNEL_MIN" "${1#linux-image-}" | sort --version-sort --check=quiet; }
 
-use_backports() {
-    local codename
-    codename=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
-    mkdir -p "$work"/apt/{lists,cache/archives}/partial
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $codename-backports main" \
-        >"$work/apt/sources.list"
-    apt=(-o "Dir::Etc::sourcelist=$work/apt/sources.list" -o Dir::Etc::sourceparts=-
-        -o "Dir::State::lists=$work/apt/lists" -o "Dir::Cache=$work/apt/cache")
-    apt-get "${apt[@]}" update -q >/dev/null 2>&1 || unavailable "cannot read the packages of $codename-backports"
-    package=$(find_package)
-    [[ -n $package ]] && ! too_old "$package" || unavailable "no kernel of $KERNEL_MIN or later in $codename-backports"
-}
-
-say "fetching and unpacking Debian's kernel"
-package=$(find_package)
-if [[ -n $package ]] && too_old "$package"; then
-    use_backports
-fi
-if [[ -z $package ]] || ! download "$package"; then
-    apt-get update -q >/dev/null 2>&1 || unavailable "apt-get update failed; is there a network?"
-    package=$(find_package)
-    [[ -n $package ]] || unavailable "apt knows no linux-image-amd64"
-    if too_old "$package"; then
-        use_backports
+use_debian_kernel() {
+    local package packages
+    apt_prepare
+    packages=$(find_package linux-image-amd64) || fail "apt knows no linux-image-amd64; check the package sources"
+    if too_old "$packages"; then
+        apt_add_backports
+        packages=$(find_package "linux-image-amd64/$backports") || true
     fi
-    download "$package" || unavailable "cannot download $package"
-fi
-if [[ ${CSV_GUEST_KERNEL:-} == oldest ]]; then
-    rm "$work"/*.deb
-    for package in $(apt-cache "${apt[@]}" pkgnames linux-image- | grep -E '^linux-image-[0-9.]+([-+][a-z]*[0-9.]*)?-amd64$' |
-        grep -v -e -cloud- -e -rt- | sort -V); do
-        ! too_old "$package" && download "$package" && break
+    if [[ ${CSV_GUEST_KERNEL:-} == oldest ]]; then
+        packages=$(apt_cache pkgnames linux-image- | grep -E '^linux-image-[0-9.]+([-+][a-z]*[0-9.]*)?-amd64$' |
+            grep -v -e -cloud- -e -rt- | sort -V)
+    fi
+    tree=$work/tree
+    for package in $packages; do
+        ! too_old "$package" && say "unpacking $package" && apt_unpack "$package" "$tree" || continue
+        # From Debian 13 on, the modules are below /usr.
+        [[ -e $tree/lib ]] || ln -s usr/lib "$tree/lib"
+        version=$(ls "$tree/lib/modules")
+        depmod -b "$tree" "$version"
+        return
     done
-fi
-say "$package"
-dpkg-deb -x "$work"/*.deb "$work/tree"
-version=$(ls "$work/tree/lib/modules")
-depmod -b "$work/tree" "$version"
+    fail "cannot download Linux $KERNEL_MIN or later; check the package sources"
+}
+
+if has_apt && [[ $(os_release ID) == debian ]]; then use_debian_kernel; else tree= version=$(uname -r); fi
+image=$tree/boot/vmlinuz-$version
+[[ -r $image ]] || image=$tree/lib/modules/$version/vmlinuz
+[[ -r $image ]] || unavailable "cannot read $tree/boot/vmlinuz-$version, which guests boot on this distribution"
 
 # The compressed kernel lies in vmlinuz behind a small loader: the first place that unpacks to an ELF file is it.
 unpack_kernel() {
@@ -94,7 +88,7 @@ TOOLS
     say "no ELF file in $image"
     return 1
 }
-unpack_kernel "$work/tree/boot/vmlinuz-$version"
+unpack_kernel "$image"
 
 root=$work/initrd
 mkdir -p "$root"/{bin,dev,proc,sys,host,rw,root,modules}
@@ -104,10 +98,12 @@ cp "$(command -v busybox)" "$root/bin/busybox"
 modules() {
     local module
     for module in "$@"; do
-        modprobe -d "$work/tree" -S "$version" --show-depends "$module"
+        # Not every kernel has all of them, and most guests need only a few.
+        modprobe -d "$tree/" -S "$version" --quiet --show-depends "$module" || say "Linux $version has no module $module"
     done | awk '$1 == "insmod" && !seen[$2]++ {print $2}'
 }
-for role in NODE STORAGE; do
+PLAIN=()
+for role in NODE STORAGE PLAIN; do
     declare -n own=$role
     modules "${COMMON[@]}" "${own[@]}" | while read -r path; do
         name=$(basename "$path")

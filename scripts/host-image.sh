@@ -111,10 +111,12 @@ SETUP
 chmod +x "$work/setup"
 
 say "fetching Debian $SUITE and making a disk of it"
+. "${self%/*}/apt.sh"
+mirror=$(debian_mirror)
 list=$(IFS=,; echo "${PACKAGES[*]}")
 mmdebstrap --quiet --mode=root --variant=minbase --include="$list" \
     --aptopt='APT::Install-Recommends "false"' --dpkgopt='path-exclude=/usr/share/locale/*' \
-    --customize-hook="$work/setup \"\$1\"" "$SUITE" "$work/root" http://deb.debian.org/debian >"$work/log" 2>&1 || {
+    --customize-hook="$work/setup \"\$1\"" "$SUITE" "$work/root" ${mirror:+"$mirror"} >"$work/log" 2>&1 || {
     tail -n 20 "$work/log" >&2
     unavailable "Debian $SUITE cannot be fetched or installed"
 }

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Makes a package of what a node needs, after `make build`, in out/: `scripts/package.sh deb` or `rpm`. On Debian the tools are installed.
+# Makes a package of what a node needs, after `make build`, in out/: `scripts/package.sh deb` or `rpm`. It installs the tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 PATH=$PATH:$HOME/.cargo/bin

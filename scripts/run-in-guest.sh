@@ -23,7 +23,7 @@ mount /dev/vda /tmp
 echo "Linux \$(uname -r)"
 /csv/bin/$(printf '%q ' "${program##*/}" "$@")
 echo \$? >/csv/own/status
-busybox poweroff -f
+$(printf %q "$(PATH=$PWD/target/tools/bin:$PATH command -v busybox)") poweroff -f
 INIT
 chmod +x "$own/init"
 

@@ -1,15 +1,15 @@
 #!/bin/bash
 # Runs checks and tests for the Makefile, and ends with a summary in which every step is ok, FAILED or SKIPPED.
 #
-#   scripts/run-tests.sh [format] [lint] [unit] [quick] [long] [fuzz]
+#   scripts/run-tests.sh [format] [lint] [unit] [quick] [long] [repeats]
 #
-# quick and long are the two halves of the lab tests. With long, the steps that only need CPU time (lints, simulation,
-# fuzzing) run in the background at the lowest priority, because lab tests spend much of their time waiting.
+# quick, long and repeats are the three parts of the lab tests. With long, the steps that only need CPU time (lints and the
+# simulation) run in the background at the lowest priority, because lab tests spend much of their time waiting.
 # shellcheck disable=SC2317,SC2329  # step() calls most functions by name.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 
-# The lab tests of the quick suite: each test whose name contains one of these. All others are in the long suite.
+# The lab tests of the quick suite: each test whose name matches one of these.
 QUICK_TESTS=(
     coherence::xfs
     failover::appends_under_way_outlive_the_power_cut
@@ -20,11 +20,29 @@ QUICK_TESTS=(
     shared_lab::
     vms::machines_of_a_crashed_node_run_again
 )
+# These repeat other tests on another file system or cluster shape, or with many random faults. All others are in the long suite.
+REPEATS=(
+    coherence::ext4
+    coherence::in_short_trouble
+    endurance::
+    failover::random_faults
+    fsx::a_block_of_an_extent_tree
+    kills::ext4
+    longevity::four_nodes
+    longevity::three_nodes
+    longevity::two_nodes
+    membership::every_node_is_replaced_in_turn
+    'posix::metadata_by_smb$'
+    repair::damage_to_ext4
+    witness::each_of_the_three
+)
+# The exit status of scripts/check-host.sh if no lab can run.
+readonly NO_LAB=3
 # The exit status of a step that cannot run. See skip().
 readonly SKIP=77
 
 cargo=${CARGO:-cargo}
-read -ra as_root <<<"${SUDO:-}"
+as_root=()
 parts=" $* "
 wants() { [[ $parts == *" $1 "* ]]; }
 
@@ -38,41 +56,32 @@ else
     trap 'exit 130' INT TERM
 fi
 
-# step NAME COMMAND...: runs the command and adds its result to the summary.
+# step NAME COMMAND...: runs the command and adds its result to the summary. The command may write a remark to $report,
+# followed by lines of details.
 step() {
-    local name=$1 began=$SECONDS status result reason=
+    local name=$1 began=$SECONDS status result report=$work/report.$BASHPID
     shift
     echo "== $name"
+    : >"$report"
     "$@"
     status=$?
     case $status in
         0) result=ok ;;
-        "$SKIP") result=SKIPPED reason="  $(<"$work/reason.$BASHPID")" ;;
+        "$SKIP") result=SKIPPED ;;
         *) result=FAILED ;;
     esac
-    printf '%-8s %-28s %5d s%s\n' "$result" "$name" $((SECONDS - began)) "$reason" >>"$work/summary"
+    printf '%-8s %-28s %5d s  %s\n' "$result" "$name" $((SECONDS - began)) "$(head -n 1 "$report")" >>"$work/summary"
+    tail -n +2 "$report" >>"$work/details"
     [[ $result != FAILED ]]
 }
 
 skip() {
-    local file=$work/reason.$BASHPID
-    echo "$*" >"$file"
+    echo "$*" >"$report"
     return "$SKIP"
 }
 
-# Repeats each failed lab test with its error, because the summary is often all that is read of a long log.
-repeat_failures() {
-    [[ -s $work/lab ]] || return 0
-    awk '/^ +Summary \[/ { exit }
-        /^ +(FAIL|TIMEOUT|SIG[A-Z]+) \[/ { print; left = 0 }
-        /^ +(FAILED|ERROR) [a-z]+\/test_/ { print substr($0, 1, 400) }
-        /^ +(Error: |thread .* panicked at )/ { left = 8 }
-        /^ +([Ss]tack backtrace|PASS \[|SLOW \[)/ { left = 0 }
-        left > 0 && NF { print substr($0, 1, 400); left-- }' "$work/lab"
-}
-
 finish() {
-    repeat_failures
+    cat "$work/details"
     printf '\nSummary (%d min %d s)\n' $((SECONDS / 60)) $((SECONDS % 60))
     cat "$work/summary"
     if grep -q '^FAILED' "$work/summary"; then exit 1; fi
@@ -104,7 +113,7 @@ new_scripts() {
 each() { xargs --delimiter='\n' --no-run-if-empty "$@"; }
 
 linters=target/tools/linters/bin
-lint_shell() { new_scripts sh '(ba)?sh' | each shellcheck; }
+lint_shell() { new_scripts sh '(ba)?sh' | each shellcheck --external-sources; }
 lint_python() { new_scripts py 'python3?' | each "$linters/ruff" check --no-cache; }
 type_check_python() {
     new_scripts py 'python3?' | sed -E '\,(^|/)tests/,d' | each "$linters/mypy" --strict --scripts-are-modules --cache-dir target/mypy
@@ -135,45 +144,68 @@ lint() {
     step "security advisories" with cargo-deny check_advisories
 }
 
-has_nextest() { "$cargo" nextest --version >/dev/null 2>&1; }
-
 # nextest gets a list of what was built, because asking cargo would wait for the lints in the background.
-nextest=("$cargo" nextest run --no-fail-fast --cargo-metadata target/metadata.json --binaries-metadata target/binaries.json)
+nextest=("$cargo" nextest run --no-fail-fast --color never --final-status-level none
+    --cargo-metadata target/metadata.json --binaries-metadata target/binaries.json)
 
 build() {
-    make --no-print-directory test-build || return
-    has_nextest || return 0
-    "$cargo" metadata --format-version 1 >target/metadata.json &&
-        "$cargo" nextest list --workspace --list-type binaries-only --message-format json >target/binaries.json
+    make --no-print-directory test-build && "$cargo" metadata --format-version 1 >target/metadata.json &&
+        "$cargo" nextest list --workspace --exclude csv-fuzz --tests --list-type binaries-only --message-format json >target/binaries.json
 }
 
-unit_tests() {
-    if has_nextest; then
-        "${nextest[@]}" -E 'not (package(csv-sim) | package(csv-tests) & kind(test))'
-    else
-        "$cargo" test --workspace --exclude csv-tests --exclude csv-sim --lib --bins --tests --no-fail-fast &&
-            "$cargo" test --package csv-tests --lib
-    fi
+# run_tests FILTERSET [OPTION...]
+run_tests() {
+    scripts/report-tests.py "$report" "${as_root[@]}" "${nextest[@]}" -E "$@" || return
+    ! grep -q '^0 passed' "$report" || return "$SKIP"
 }
 
-simulation() {
-    if has_nextest; then "${nextest[@]}" -E 'package(csv-sim)'; else "$cargo" test --package csv-sim --no-fail-fast; fi
+proxmox_plugin() {
+    tests/proxmox/run --directives | tee "$work/proxmox" || return
+    sed -nE 's/.*(# skip|skipped:) (.*)/parts were skipped: \2/ip' "$work/proxmox" | sort -u >"$report"
 }
 
-# The arguments are filters, as `cargo test` takes them.
+matching() (IFS='|' && echo "test(/$*/)")
+
 lab_tests() {
-    if has_nextest; then
-        "${as_root[@]}" "${nextest[@]}" --test-threads $((3 * $(nproc))) -E 'package(csv-tests) & kind(test)' -- "$@" 2>&1 |
-            tee "$work/lab"
-    else
-        "${as_root[@]}" "$cargo" test --workspace --test lab --no-fail-fast -- --test-threads=1 "$@"
-    fi
+    local quick repeats chosen sets='none()'
+    quick=$(matching "${QUICK_TESTS[@]}") repeats=$(matching "${REPEATS[@]}")
+    if wants quick; then sets+=" | $quick"; fi
+    if wants long; then sets+=" | not ($quick | $repeats)"; fi
+    if wants repeats; then sets+=" | $repeats"; fi
+    read -ra chosen <<<"${TESTS:-}"
+    run_tests "package(csv-tests) & kind(test) & ($sets)" --test-threads $((3 * $(nproc))) -- "${chosen[@]}"
 }
+
+check_host() {
+    scripts/check-host.sh 15 2>&1 | tee "$work/host"
+    case $? in
+        0) read -ra as_root <<<"${SUDO:-}" ;;
+        "$NO_LAB")
+            [[ -z ${CSV_TEST_REQUIRE_LAB:-} ]] || return 1
+            CSV_TEST_NO_LAB=$(sed -n '/^check-host: /{s///p;q}' "$work/host")
+            export CSV_TEST_NO_LAB
+            skip "no lab can run: $CSV_TEST_NO_LAB"
+            ;;
+        *) return 1 ;;
+    esac
+}
+
+install_tools() {
+    local groups=(build)
+    if wants lint; then groups+=(checks); fi
+    if has_tests; then groups+=(unit); fi
+    if wants long || wants repeats; then groups+=(long); fi
+    # Without root, tests skip themselves for what cannot be installed.
+    { scripts/deps.sh "${groups[@]}" || { [[ -n ${CSV_TEST_NO_LAB:-} ]] && scripts/deps.sh build runner; }; } &&
+        make --no-print-directory --silent console/node_modules/.package-lock.json
+}
+
+has_lab_tests() { wants quick || wants long || wants repeats; }
+has_tests() { wants unit || has_lab_tests; }
 
 cpu_bound_steps() {
     if wants lint && wants long; then lint; fi
-    if wants unit; then step "simulation" simulation; fi
-    if wants fuzz; then step "fuzzers" fuzz/run "${FUZZ_SECONDS:-60}"; fi
+    if wants unit; then step "simulation" run_tests 'package(csv-sim)'; fi
 }
 
 if wants background; then
@@ -183,12 +215,11 @@ if wants background; then
     exit 0
 fi
 
+if has_tests; then step "host" check_host || finish; fi
+step "install" install_tools || finish
 if wants format; then step "format" check_format || finish; fi
-if wants lint; then
-    step "install linters" scripts/deps.sh checks
-    wants long || lint
-fi
-if wants unit || wants quick || wants long; then step "build" build || finish; fi
+if wants lint && ! wants long; then lint; fi
+if has_tests; then step "build" build || finish; fi
 
 if wants long; then
     BACKGROUND_WORK=$work setsid chrt --idle 0 scripts/run-tests.sh background "$@" </dev/null >"$work/background" 2>&1 &
@@ -198,19 +229,11 @@ else
 fi
 
 if wants unit; then
-    step "unit tests" unit_tests
-    step "Proxmox VE plugin" tests/proxmox/run
+    step "unit tests" run_tests 'not (package(csv-sim) | package(csv-tests) & kind(test))' --test-threads $(($(nproc) + 1))
+    step "Proxmox VE plugin" proxmox_plugin
+    step "build scripts" python3 -B -m unittest discover --start-directory tests/scripts
 fi
-if wants quick && wants long; then
-    read -ra chosen <<<"${TESTS:-}"
-    step "lab tests (quick and long)" lab_tests "${chosen[@]}"
-elif wants quick; then
-    step "lab tests (quick)" lab_tests "${QUICK_TESTS[@]}"
-elif wants long; then
-    skipped=()
-    for name in "${QUICK_TESTS[@]}"; do skipped+=(--skip "$name"); done
-    step "lab tests (long)" lab_tests "${skipped[@]}"
-fi
+if has_lab_tests; then step "lab tests" lab_tests; fi
 
 if [[ -n $background ]]; then
     step "wait for background steps" wait "$background"

@@ -5,7 +5,7 @@
 #
 #   scripts/vm-demo.sh [--lab NAME] [FIRST_NODE [SECOND_NODE]]
 #
-# The machine is made of Debian's own kernel package (unpacked, not installed) and a busybox root in a raw ext4 image
+# The machine is made of the kernel from scripts/guest-kernel.sh and a busybox root in a raw ext4 image
 # (made by mkfs.ext4 -d, so nothing is mounted). Kernel and image are kept in target/vm; the script may run again.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -17,49 +17,29 @@ if [[ ${1:-} == --lab ]]; then
 fi
 first=${1:-n1}
 second=${2:-n3}
-csvctl=${CSVCTL:-target/release/csvctl}
+csvctl=${CSVCTL:-target/lab/csvctl}
 volume=/ClusterStorage/Volume1
 boot_limit_s=180
 vm=$PWD/target/vm
+PATH=$PWD/target/tools/bin:$PATH
 mkdir -p "$vm"
 
 die() { echo "vm-demo: $*" >&2; exit 1; }
 
-# Debian's kernel and the modules for a virtio disk with ext4, as an initramfs.
+# The guests' initramfs, with an /init that starts from the disk.
 make_kernel() {
-    [[ -s $vm/vmlinuz && -s $vm/initrd.gz ]] && return
-    echo "vm-demo: fetching and unpacking Debian's kernel" >&2
-    local work package version root module path
-    work=$(mktemp -d "$vm/kernel.XXXXXX")
-    find_package() { apt-cache depends linux-image-amd64 2>/dev/null | awk '/Depends: linux-image-/ {print $2; exit}'; }
-    package=$(find_package)
-    if [[ -z $package ]] || ! (cd "$work" && apt-get download -q "$package" >/dev/null 2>&1); then
-        apt-get update -q >/dev/null 2>&1 || die "apt-get update failed; is there a network?"
-        package=$(find_package)
-        [[ -n $package ]] || die "apt knows no linux-image-amd64"
-        (cd "$work" && apt-get download -q "$package" >/dev/null) || die "cannot download $package"
-    fi
-    dpkg-deb -x "$work"/*.deb "$work/tree"
-    version=$(ls "$work/tree/lib/modules")
-    depmod -b "$work/tree" "$version"
-
-    root=$work/initrd
-    mkdir -p "$root"/{bin,dev,proc,sys,disk,modules}
-    cp "$(command -v busybox)" "$root/bin/busybox"
-    # In the order in which they must be loaded, each once.
-    for module in virtio_pci virtio_blk crc32c_generic ext4; do
-        modprobe -d "$work/tree" -S "$version" --show-depends "$module"
-    done | awk '$1 == "insmod" && !seen[$2]++ {print $2}' >"$work/modules"
-    while read -r path; do
-        cp "$path" "$root/modules/"
-        basename "$path" >>"$root/modules/order"
-    done <"$work/modules"
+    local root=$vm/initrd status=0
+    # Any version will do, since this guest runs no csvfs.
+    scripts/guest-kernel.sh "$vm" 0 || status=$?
+    ((status != 3)) || { echo "vm-demo: SKIPPED, because there is no kernel for the guest"; exit 0; }
+    ((status == 0)) || exit "$status"
+    mkdir -p "$root/disk"
     cat >"$root/init" <<'INIT'
 #!/bin/busybox sh
 busybox mount -t proc proc /proc
 busybox mount -t sysfs sys /sys
 busybox mount -t devtmpfs dev /dev
-while read -r module; do busybox insmod "/modules/$module"; done </modules/order
+while read -r module; do busybox insmod "/modules/$module"; done </modules/order.plain
 tries=0
 while [ ! -b /dev/vda ] && [ $tries -lt 100 ]; do busybox usleep 100000; tries=$((tries + 1)); done
 busybox mount -t ext4 /dev/vda /disk && exec busybox switch_root /disk /init
@@ -67,10 +47,7 @@ echo "vm-demo-guest: no disk"
 busybox poweroff -f
 INIT
     chmod +x "$root/init"
-    (cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) >"$work/initrd.gz"
-    mv "$work/initrd.gz" "$vm/initrd.gz"
-    cp "$work/tree/boot/vmlinuz-$version" "$vm/vmlinuz"
-    rm -rf "$work"
+    (cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) | cat "$vm/initrd.gz" - >"$vm/demo.gz"
 }
 
 # The disk of the guest: a busybox root with an /init that leaves a line per boot.
@@ -108,7 +85,7 @@ boot() {
     timeout "$boot_limit_s" "$csvctl" lab exec "${lab[@]}" "$node" -- \
         qemu-system-x86_64 -accel tcg,thread=multi,tb-size=128 -cpu max -smp 1 -m 256 \
         -nodefaults -no-reboot -display none -serial stdio \
-        -kernel "$vm/vmlinuz" -initrd "$vm/initrd.gz" \
+        -kernel "$vm/vmlinux" -initrd "$vm/demo.gz" \
         -append "console=ttyS0 quiet panic=-1 csv_node=$node" \
         -drive "file=$volume/vm-demo.img,format=raw,if=virtio,cache=none" \
         </dev/null >"$console" 2>&1 || { tail -n 20 "$console" >&2; die "the guest on $node failed; its console is $console"; }
@@ -147,7 +124,7 @@ tidy() {
 snapshot_and_clone() {
     trap tidy EXIT
     ctl vm add demo --disk "$volume/vm-demo.img" --memory 256 --set accelerator=tcg \
-        --set "kernel=$vm/vmlinuz" --set "initrd=$vm/initrd.gz" >/dev/null
+        --set "kernel=$vm/vmlinux" --set "initrd=$vm/demo.gz" >/dev/null
     start demo
     show vm snapshot demo first
     show vm clone demo demo-clone --snapshot first

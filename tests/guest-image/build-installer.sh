@@ -34,11 +34,14 @@ CUSTOMIZE
 chmod +x "$work/setup" "$work/customize"
 
 echo "build-installer: downloading and installing Debian 13" >&2
+# shellcheck source=scripts/apt.sh
+. "$(dirname "$0")/../../scripts/apt.sh"
+mirror=$(debian_mirror)
 if ! mmdebstrap --mode=root --variant=minbase --dpkgopt=force-unsafe-io \
     --include=systemd-sysv,udev,kmod,linux-image-cloud-amd64,initramfs-tools,zstd,e2fsprogs,fio,postgresql-17 \
     --dpkgopt='path-exclude=/usr/share/locale/*' --dpkgopt='path-exclude=/usr/share/doc/*' \
     --setup-hook="$work/setup" --customize-hook="$work/customize" \
-    trixie "$work/root" http://deb.debian.org/debian >"$work/log" 2>&1; then
+    trixie "$work/root" ${mirror:+"$mirror"} >"$work/log" 2>&1; then
     tail -n 30 "$work/log" >&2
     echo "build-installer: mmdebstrap failed; see its output above" >&2
     exit 1
