@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 /// How long a file is redirected after the coordinator has refused a layout.
 const REDIRECT_HOLD: Duration = Duration::from_secs(5);
 /// A miss this close to an outstanding prefetch requests only its own extents. The prefetch will probably bring the others.
+/// The distance is larger if the last prefetch has reached further.
 const PREFETCH_DISTANCE_BYTES: u64 = 64 << 20;
 /// A write to a shared extent refreshes this aligned region, which may have become private since it was cached.
 const REFRESH_BYTES: u64 = 8 << 20;
@@ -42,12 +43,24 @@ impl Need {
 pub(crate) struct FileRequests {
     /// The offset of each outstanding request, and whether it prefetches.
     outstanding: Vec<(u64, bool)>,
+    /// The length of the last grant that has mapped more than was needed.
+    prefetched_bytes: u64,
     /// The coordinator's block service may not know all cached extents.
     has_unindexed: bool,
     /// Its writer uses it as a guest's disk.
     pub(crate) is_guest_disk: bool,
     /// Consecutive flushes that found a gap in the rights.
     flushes_with_gap: u64,
+}
+
+impl FileRequests {
+    fn note_grant(&mut self, get: &proto::LayoutGet, grant: &proto::LayoutGrant) {
+        let Some(window) = get.window else { return };
+        self.has_unindexed |= !window.redirected;
+        if window.end - window.start > PREFETCH_DISTANCE_BYTES {
+            self.prefetched_bytes = grant.extents.iter().map(|extent| extent.len).sum();
+        }
+    }
 }
 
 impl Inode {
@@ -60,7 +73,7 @@ impl Inode {
         match &reply.body {
             Some(Body::Grant(grant)) => {
                 self.setid.fetch_or(grant.set_id, Ordering::Relaxed);
-                io.requests.has_unindexed |= get.window.is_some_and(|window| !window.redirected);
+                io.requests.note_grant(get, grant);
                 io.take_grant(grant);
             }
             Some(Body::Redirect(_)) => io.redirected_until = Some(Instant::now() + REDIRECT_HOLD),
@@ -103,9 +116,9 @@ impl FileIo {
 
     fn window_for(&self, Need { range, is_scan, .. }: Need) -> ByteRange {
         let extents = self.cache.extents();
-        let is_near = |(offset, prefetches): &(u64, bool)| {
-            *prefetches && offset.abs_diff(range.start) < PREFETCH_DISTANCE_BYTES
-        };
+        let distance = PREFETCH_DISTANCE_BYTES.max(self.requests.prefetched_bytes / 2);
+        let is_near =
+            |(offset, prefetches): &(u64, bool)| *prefetches && offset.abs_diff(range.start) < distance;
         match extents.first_gap(range) {
             _ if is_scan => ByteRange::new(range.start, u64::MAX),
             Some(gap) if !self.requests.outstanding.iter().any(is_near) => gap,
@@ -262,6 +275,20 @@ mod tests {
         let reclaim = io.begin_reclaim(FILE, false).unwrap();
         assert!(reclaim.grants.len() > IO_MAX + RANGES_MAX / 2);
         assert!(reclaim.encoded_len() < proto::MESSAGE_BYTES_MAX / 2);
+    }
+
+    #[test]
+    fn concurrent_misses_in_a_sparse_image_share_their_prefetches() {
+        for (mapped_bytes, expected) in [(8 << 20, 32), (32 << 30, 2)] {
+            let mut io = FileIo::default();
+            let miss = |gib: u64| Need::new(ByteRange::at(gib << 30, 4096), Access::Read);
+            let first = io.begin_request(FILE, miss(0), 1024);
+            let extents = vec![proto::LayoutExtent { len: mapped_bytes, ..Default::default() }];
+            io.requests.note_grant(&first, &proto::LayoutGrant { extents, ..Default::default() });
+            io.end_request(&first);
+            let windows = (100..132).map(|gib| io.begin_request(FILE, miss(gib), 1024).window.unwrap());
+            assert_eq!(windows.filter(|window| window.end - window.start > 4096).count(), expected);
+        }
     }
 
     #[test]
