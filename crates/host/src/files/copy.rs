@@ -3,6 +3,7 @@
 use super::volume::{At, Volume, VolumePath, entry_metadata, open_beneath};
 use super::{IO_BYTES, Result};
 use csv_admin::model::Problem;
+use csv_layout::UNIT_BYTES;
 use csv_resource::types::files::DEFINITION_BYTES_MAX;
 use csv_resource::types::vm_copy::{Renames, clone_definition};
 use rustix::fs::{AtFlags, OFlags, RenameFlags, SeekFrom};
@@ -60,6 +61,17 @@ pub(crate) fn next_data(file: &File, from: u64) -> io::Result<Option<u64>> {
     }
 }
 
+/// The space that the file's data takes if it is written as a guest's disk, in whole allocation units.
+pub(super) fn bytes_in_units(file: &File) -> io::Result<u64> {
+    let (mut bytes, mut end) = (0, 0);
+    while let Some(start) = next_data(file, end)? {
+        // A running guest may have discarded the data meanwhile.
+        end = rustix::fs::seek(file, SeekFrom::Hole(start))?.max(start + 1).next_multiple_of(UNIT_BYTES);
+        bytes += end - start / UNIT_BYTES * UNIT_BYTES;
+    }
+    Ok(bytes)
+}
+
 /// Writes the definition for the clone `name` of a libvirt guest.
 pub(super) fn definition(
     volume: &Volume,
@@ -107,6 +119,16 @@ fn create(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_unit_with_data_counts_once() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(1 << 30).unwrap();
+        for offset in [0, UNIT_BYTES / 2, 10 * UNIT_BYTES - 1, 500 * UNIT_BYTES + 8192] {
+            file.write_all_at(b"ab", offset).unwrap();
+        }
+        assert_eq!(bytes_in_units(&file).unwrap(), 4 * UNIT_BYTES);
+    }
 
     #[test]
     fn a_copy_keeps_holes_and_mode_and_replaces_nothing() {

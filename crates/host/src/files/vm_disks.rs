@@ -210,15 +210,19 @@ impl Work<'_> {
             shape.size_bytes
         } else if shape.has_backing_file {
             shape.size_bytes.min(shape.used_bytes + images::backing_bytes(&source))
+        } else if is_live && !shape.is_qcow2 && !shape.is_thick() && shape.size_bytes >= free_bytes {
+            copy::bytes_in_units(&file)?
         } else {
             shape.used_bytes
         };
+        let fits_if_stopped = !shape.has_backing_file && shape.used_bytes < free_bytes;
         ensure!(
             needed_bytes < free_bytes,
-            "its copy takes up to {} MiB, but {} has {} MiB free",
+            "its copy takes up to {} MiB, but {} has {} MiB free{}",
             needed_bytes >> 20,
             directory.display(),
-            free_bytes >> 20
+            free_bytes >> 20,
+            if fits_if_stopped { "; it fits if you stop the VM first" } else { "" }
         );
         Ok(Some(Plan {
             id: id.to_owned(),
