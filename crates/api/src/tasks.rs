@@ -162,7 +162,7 @@ impl Tasks {
         }
         if !task.can_cancel {
             let detail = format!("\"{}\" has finished, or cannot be interrupted", task.title);
-            return Err(Problem::new(409, detail, "Wait for it to finish, then reverse the change."));
+            return Err(Problem::new(409, detail, "Wait for its result with `csvctl task follow`."));
         }
         running.is_cancelled.store(true, Ordering::Relaxed);
         Ok(task)

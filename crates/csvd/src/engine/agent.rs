@@ -21,7 +21,6 @@ use csv_cluster::db::{ClusterDb, Command, Growth, VolumeSettings, check_key, par
 use csv_cluster::failover::{PathState, VolumeReport};
 use csv_lun::{Lun, LunOptions};
 use csv_types::admin::{Answer, Request, RoleKind, RoleOrder, RoleStatus, TakeOrder};
-use csv_types::config::NodeConfig;
 use csv_types::{Epoch, LifeSign, NodeId, Reason};
 use parking_lot::{Condvar, Mutex};
 use std::panic::{AssertUnwindSafe, catch_unwind};
