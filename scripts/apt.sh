@@ -71,6 +71,7 @@ apt_install() {
         for index in "${!packages[@]}"; do
             [[ ${packages[index]} != qemu-* ]] || packages[index]+=/$backports
         done
+        packages+=({qemu-system-common,qemu-system-data,seabios}"/$backports")
         echo "deps: QEMU comes from $backports, to match the installed qemu-utils" >&2
     fi
     apt_get --simulate "${install[@]}" "${packages[@]}" >"$log" 2>&1 || { tail -n 30 "$log" >&2; return 1; }
