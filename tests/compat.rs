@@ -1,4 +1,5 @@
-//! Holds the public surface of earlier releases. `compat/surface.py` collects and compares it.
+//! Holds the public surface of earlier releases. `compat/surface.py` collects and compares it. `compat/stored.sh` does the same
+//! for their stored data.
 
 use csv_tests::lab::Lab;
 use csv_tests::lab_setup::Setup;
@@ -8,18 +9,39 @@ use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(900);
 
+fn setup() -> Setup {
+    Setup::new("compat", &["--size", "512M", "--nodes", "2", "--all-paths", "--coordinator", "n2"])
+}
+
+fn run(check: &mut Command) -> anyhow::Result<()> {
+    wait::run(check.current_dir(env!("CARGO_MANIFEST_DIR")), DEADLINE)?.ok("the check").map(drop)
+}
+
+fn surface_is_kept(record: &str, setup: Setup) -> anyhow::Result<()> {
+    let lab = Lab::start(setup)?;
+    run(Command::new("python3")
+        .args(["compat/surface.py", "check", record])
+        .arg(lab.csvctl())
+        .args(["..", lab.name()]))
+}
+
 #[test]
 fn the_surface_of_de46177_is_kept() -> anyhow::Result<()> {
-    let lab = Lab::start(
-        Setup::new("compat", &["--size", "512M", "--nodes", "2", "--all-paths", "--coordinator", "n2"])
-            .fs("ext4", "the record was made on ext4, and holds that in its JSON output"),
-    )?;
-    let mut check = Command::new("python3");
-    check
-        .args(["compat/surface.py", "check", "compat/de46177.txt"])
-        .arg(tools::csvctl()?)
-        .args(["..", lab.name()]);
-    wait::run(check.current_dir(env!("CARGO_MANIFEST_DIR")), DEADLINE)?.ok("surface.py").map(drop)
+    let reason = "the record was made on ext4, and holds that in its JSON output";
+    surface_is_kept("compat/de46177.txt", setup().fs("ext4", reason))
+}
+
+#[test]
+fn the_surface_of_69eb7c3d_is_kept() -> anyhow::Result<()> {
+    surface_is_kept("compat/69eb7c3d.txt", setup())
+}
+
+#[test]
+fn the_stored_data_of_69eb7c3d_opens() -> anyhow::Result<()> {
+    csv_skip::unless_privileged();
+    run(Command::new("bash")
+        .args(["compat/stored.sh", "check", "compat/69eb7c3d.tar.xz"])
+        .arg(tools::csvctl()?))
 }
 
 #[test]

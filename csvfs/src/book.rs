@@ -304,6 +304,18 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_endian = "little")]
+    fn the_restart_state_of_69eb7c3d_opens() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compat/69eb7c3d.book"), &file).unwrap();
+        Book::check(file.path()).unwrap();
+        let book = Book::go_on(file.path()).unwrap();
+        for kind in [Kind::Session, Kind::Init, Kind::Inode, Kind::Open, Kind::Lock] {
+            assert!(!book.all(kind).is_empty(), "a running VM has left no {kind:?}");
+        }
+    }
+
+    #[test]
     fn without_a_book_nothing_is_noted() {
         let book = Book::default();
         book.put(of(1), value([1]));

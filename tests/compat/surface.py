@@ -186,6 +186,8 @@ def check():
     parts = (part.splitlines() for part in re.split(r"^== ", Path(FILE).read_text(), flags=re.M)[1:])
     recorded, lost = {title: set(facts) for title, *facts in parts}, []
     for title, collect, is_query in sections():
+        if not recorded:
+            break
         expected, end = recorded.pop(title, set()), time.monotonic() + SETTLE_S
         while (missing := unmet(expected, set(collect()))) and is_query and not lost and time.monotonic() < end:
             time.sleep(0.5)

@@ -1,0 +1,88 @@
+#!/bin/bash
+# Records what a release has stored when its whole cluster loses power, or checks that a build continues from there.
+#
+#   stored.sh record|check SAMPLE.tar.xz CSVCTL
+#
+# The sample holds the LUN, the disk witness and the directories of two nodes, with keys that were made only for it.
+# shellcheck disable=SC2016  # The nodes' shells expand their scripts.
+set -euo pipefail
+
+mode=$1 sample=$(realpath "$2") csvctl=$3
+# The name decides the nodes' addresses, which the sample has recorded.
+name=stored
+dir=/var/tmp/csv-lab/$name
+STORED=(lun.img witness.img n{1,2}/state n{1,2}/etc/secrets)
+# Compressible contents that tell their position.
+PRELUDE='
+    data() { seq -f "$1 %32765.0f" $(($2 * 32)); }
+    api() { curl --silent --show-error --fail-with-body --unix-socket /run/csv/api.http "http://localhost/v1/$1" "${@:2}"; }
+    eventually() { for _ in $(seq 240); do eval "$1" && return; sleep 0.5; done; false; }
+    kept=/var/lib/csv/kept'
+
+lab() { "$csvctl" lab "$1" --name "$name" "${@:2}"; }
+on() { lab exec "$1" -- bash -euxo pipefail -c "$PRELUDE; $2"; }
+on_volume() { on "$1" "eventually 'csvctl volume wait'; cd /ClusterStorage/Volume1; $2"; }
+cut_power() { lab crash n2 && lab crash n1; }
+
+record() {
+    on_volume n1 '
+        mkdir d $kept; data a 4 >d/image; truncate -s 1G d/image; ln -s image d/link; setfattr -n user.note -v kept d/image
+        csvctl snapshot create one d; csvctl snapshot hold one; csvctl clone d/image clone
+        data b 1 | dd of=d/image bs=1M conv=notrunc,fsync status=none
+        csvctl snapshot create two d; csvctl snapshot send two >$kept/full; csvctl snapshot create three d clone
+        csvctl snapshot send three --from two >$kept/incremental; csvctl snapshot delete two; csvctl snapshot delete three
+        head -c 3M $kept/full | csvctl snapshot receive --volume Volume1 && exit 1
+        csvctl snapshot schedule set daily $PWD/d --every 1d --keep 3
+        csvctl subvolume create Sales; data c 1 >/ClusterStorage/Sales/file; sync /ClusterStorage/Sales/file
+        id=$(api volumes/Volume1/uploads -d "{\"path\": \"uploaded\", \"size_bytes\": 2097152}" | jq -r .id)
+        data u 1 | api "volumes/Volume1/uploads/$id?offset_bytes=0" -T -
+        data v 32 >vm.img; sync vm.img; csvctl token create monitor --role read >/dev/null
+        csvctl cluster settings group_settle_ms 0
+        csvctl vm add vm --disk $PWD/vm.img --memory 32 --set accelerator=tcg --set offline_action=kill --node n1 --start
+        csvctl vm snapshot vm first; csvctl cluster backup $kept/backup
+        csvctl vm move-disk vm disk --to $PWD/moved --limit 1 --no-wait
+        eventually "test -s moved/vm.img"; sleep 2; cp /run/csv/Volume1.book $kept/book
+        # These are durable only in the intent log.
+        mkdir new; for number in $(seq 50); do : >new/$number; done'
+    cut_power
+    cp "$dir/n1/state/kept/book" "${sample%.tar.xz}.book"
+    tar --create --sparse --exclude=smb --exclude=log --exclude='*.jsonl' --exclude='*.mounted' -C "$dir" "${STORED[@]}" | xz -9 >"$sample"
+}
+
+check() {
+    cut_power
+    (cd "$dir" && rm -r "${STORED[@]}" ./*.pr && tar --extract --file "$sample")
+    # One node has quorum only if it can read the witness.
+    lab restart n2 --wait-s 0
+    on_volume n2 'test "$(ls new | wc -l)" = 50'
+    lab restart n1
+    on_volume n1 '
+        data a 4 | cmp -n 4M - .snapshots/one/d/link; data a 4 | cmp -n 4M - clone; data b 1 | cmp -n 1M - d/image
+        cmp -i 1M -n 8M d/image clone; test "$(stat -c %s d/image) $(getfattr --only-values -n user.note d/image)" = "1073741824 kept"
+        csvctl snapshot delete one && exit 1
+        data x 4 | dd of=clone bs=1M conv=notrunc,fsync status=none
+        csvctl snapshot restore one; data a 4 | cmp -n 4M - d/image
+        test -s .csv-receive/*/progress
+        csvctl snapshot receive --volume Volume1 <$kept/full; csvctl snapshot receive --volume Volume1 <$kept/incremental
+        data b 1 | cmp -n 1M - .snapshots/three/d/image; data a 4 | cmp -n 4M - .snapshots/three/clone
+        csvctl --json snapshot schedule list | jq -e ".[0] | .name == \"daily\" and .spec.keep == 3"
+        eventually "data c 1 | cmp - /ClusterStorage/Sales/file"
+        id=$(api volumes/Volume1/uploads | jq -r ".[0].id")
+        data u 2 | tail -c 1M | api "volumes/Volume1/uploads/$id?offset_bytes=1048576" -T -; data u 2 | cmp - uploaded
+        eventually "test ! -e moved/vm.img"; csvctl vm start vm; data v 32 | cmp - vm.img
+        csvctl vm stop vm --kill; eventually "csvctl vm restore vm first"; data v 32 | cmp - vm.img
+        csvctl token revoke monitor; csvctl cluster update-level'
+    cut_power
+    rm -r "$dir/n1/state/cluster"
+    lab restart n1 --wait-s 0
+    on n1 'eventually "test -S /run/csv/csvd.sock"; csvctl cluster restore $kept/backup --others-are-down'
+    on_volume n1 'csvctl --json token list | jq -e ".[0].name == \"monitor\""; data v 32 | cmp - vm.img'
+}
+
+lab up --nodes 2 --witness --all-paths --fs xfs --size 512M
+trap 'lab down' EXIT
+case $mode in
+    record) record ;;
+    check) check ;;
+    *) exit 2 ;;
+esac
