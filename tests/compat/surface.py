@@ -25,6 +25,8 @@ KEYWORDS |= {"name", "key", "unit", "online", "memory_mib", "cpus", "preferred",
 OPAQUE = {"db dump": {"properties", "tokens", "checkpoints", "members"}}
 # Facts that were changed on purpose. docs/upgrading.md announces each.
 RETIRED = {"csvctl volume create: --fs VALUE defaults to ext4"}
+# A subvolume has these only on a kernel without XFS quotas.
+OF_THE_HOST = {"[].used_bytes: NoneType", "[].warning: str"}
 
 
 def csvctl(*words):
@@ -148,7 +150,9 @@ def step(line):
     print(f"{line}: {ended.returncode} {ended.stderr.strip()}")
     yield f"exit {ended.returncode}"
     if ended.stdout.startswith(("{", "[")):
-        yield from json_facts(json.loads(ended.stdout), OPAQUE.get(line, ()))
+        # An import prints lines of progress before its result.
+        result = ended.stdout.splitlines()[-1] if line.startswith("disk import") else ended.stdout
+        yield from json_facts(json.loads(result), OPAQUE.get(line, ()))
     elif MODE == "check" and ended.stdout:
         sys.exit(f"csvctl --json {line} printed plain text: {ended.stdout}")
 
@@ -179,7 +183,7 @@ def unmet(expected, facts):
         name, _, fields = fact.partition(" requires ")
         return name in required and set(required[name].split()) <= {"nothing", *fields.split()}
 
-    return {fact for fact in expected - facts - RETIRED if not is_relaxed(fact)}
+    return {fact for fact in expected - facts - RETIRED - OF_THE_HOST if not is_relaxed(fact)}
 
 
 def check():
