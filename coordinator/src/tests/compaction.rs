@@ -81,15 +81,16 @@ fn shared_blocks_are_copied_only_on_request_and_not_on_a_full_volume() {
         let (before, unshare) = (data.clone(), Step { unshare: true, ..first() });
         snapshot(&b, "s", &["f"]);
         write_directly(rig, &b, (file, &mut data), 0, 0xee);
+        write_directly(rig, &b, (file, &mut data), MIB / 8 + BLOCK, 0xee);
         let cost = |progress: Progress| (progress.copied_bytes, progress.unshared_bytes);
-        assert_eq!(cost(step(&b, first())), (MIB / 8, 0));
+        assert_eq!(cost(step(&b, first())), (MIB / 4, 0));
         let filler = b.create("filler", 1);
         super::full_volume::fill(rig, filler);
         b.ok(b.truncate(filler, b.size(filler) - 8 * MIB));
         assert_eq!(ask(&b, &Request::Compact(unshare.clone())).unwrap_err().kind, RefusalKind::Full);
         b.ok(b.truncate(filler, 0));
         for dry_run in [true, false] {
-            assert_eq!(cost(step(&b, Step { dry_run, ..unshare.clone() })), (MIB, 7 * MIB / 8));
+            assert_eq!(cost(step(&b, Step { dry_run, ..unshare.clone() })), (MIB, 3 * MIB / 4));
         }
         assert!(contents(rig, "f") == data && contents(rig, ".snapshots/s/f") == before);
         for path in [".snapshots/s/f", "", "../f"] {
