@@ -272,6 +272,7 @@ fn evicted_while_away(lab: &Lab) -> anyhow::Result<()> {
 /// Cluster time follows a clock step only later, and is two hours behind here.
 #[test]
 fn a_node_joins_after_the_clocks_were_corrected() -> anyhow::Result<()> {
+    csv_skip::unless_privileged();
     let library = preload::library()?.display().to_string();
     let lab = Lab::start(Setup::new("clocks", &["--size", "512M"]).env(
         "LD_PRELOAD",

@@ -149,6 +149,7 @@ const DISK_HOLDS: Duration = Duration::from_secs(12);
 /// is, and nothing on it ends.
 #[test]
 fn a_slow_system_disk_ends_nothing() -> anyhow::Result<()> {
+    csv_skip::unless_privileged();
     let library = preload::library()?.display().to_string();
     let lab = Lab::start(setup("rdisk").env("LD_PRELOAD", &library, "the test stalls system disks"))?;
     let groups = Groups::of(&lab, "n1");

@@ -149,7 +149,6 @@ mod tests {
 
     /// A link as a user would make it. `None`: only root can.
     fn users_link(target: &Path, link: &Path) {
-        csv_skip::unless_privileged();
         symlink(target, link).unwrap();
         lchown(link, Some(USER), Some(USER)).unwrap();
     }
@@ -166,6 +165,7 @@ mod tests {
 
     #[test]
     fn links_of_root_are_followed_and_those_of_users_are_not() {
+        csv_skip::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::create_dir(at("real")).unwrap();
