@@ -2,6 +2,7 @@
 # Makes a kernel and an initramfs for guests (`make test-vm`, tests of virtual machines) from Debian's kernel package, which
 # is unpacked, not installed: DIR/vmlinux (a plain ELF file, which QEMU starts without a boot loader, in half the time of
 # vmlinuz), DIR/initrd.gz. Does nothing when both are there and as new as this script.
+# Guests that only need disks boot sooner with DIR/small.cpio and the kernel command line in DIR/cmdline.
 #
 #   scripts/guest-kernel.sh DIR [VERSION]
 #
@@ -102,8 +103,8 @@ modules() {
         modprobe -d "$tree/" -S "$version" --quiet --show-depends "$module" || say "Linux $version has no module $module"
     done | awk '$1 == "insmod" && !seen[$2]++ {print $2}'
 }
-PLAIN=()
-for role in NODE STORAGE PLAIN; do
+PLAIN=() SMALL=(virtio_scsi sd_mod)
+for role in NODE STORAGE PLAIN SMALL; do
     declare -n own=$role
     modules "${COMMON[@]}" "${own[@]}" | while read -r path; do
         name=$(basename "$path")
@@ -144,5 +145,9 @@ fail "cannot start /csv/own/init"
 INIT
 chmod +x "$root/init"
 (cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) >"$work/initrd.gz"
+(cd "$root" && { find . ! -name '*.ko' && sed 's,^,modules/,' modules/order.small; } | cpio -o -H newc --quiet) >"$dir/small.cpio"
+# Self-tests, hardening and tracing take a third of an emulated boot.
+echo console=ttyS0 quiet panic=-1 cryptomgr.notests mitigations=off init_on_alloc=0 rodata=off no_timer_check \
+    initcall_blacklist=tracer_init_tracefs,trace_eval_init,init_kprobe_trace,ftrace_check_for_weak_functions >"$dir/cmdline"
 mv "$work/vmlinux" "$dir/vmlinux"
 mv "$work/initrd.gz" "$dir/initrd.gz"

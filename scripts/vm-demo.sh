@@ -47,7 +47,7 @@ echo "vm-demo-guest: no disk"
 busybox poweroff -f
 INIT
     chmod +x "$root/init"
-    (cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) | cat "$vm/initrd.gz" - >"$vm/demo.gz"
+    (cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) | cat "$vm/small.cpio" - >"$vm/demo.initrd"
 }
 
 # The disk of the guest: a busybox root with an /init that leaves a line per boot.
@@ -85,8 +85,8 @@ boot() {
     timeout "$boot_limit_s" "$csvctl" lab exec "${lab[@]}" "$node" -- \
         qemu-system-x86_64 -accel tcg,thread=multi,tb-size=128 -cpu max -smp 1 -m 256 \
         -nodefaults -no-reboot -display none -serial stdio \
-        -kernel "$vm/vmlinux" -initrd "$vm/demo.gz" \
-        -append "console=ttyS0 quiet panic=-1 csv_node=$node" \
+        -kernel "$vm/vmlinux" -initrd "$vm/demo.initrd" \
+        -append "$(<"$vm/cmdline") csv_node=$node" \
         -drive "file=$volume/vm-demo.img,format=raw,if=virtio,cache=none" \
         </dev/null >"$console" 2>&1 || { tail -n 20 "$console" >&2; die "the guest on $node failed; its console is $console"; }
     grep -a '^vm-demo-guest' "$console" | tr -d '\r' || true
@@ -102,7 +102,7 @@ start() {
     local console=$vm/console-$1 end=$((SECONDS + boot_limit_s))
     rm -f "$console"
     ctl resource set "$1" --set "serial=file:$console" \
-        --set "cmdline=console=ttyS0 quiet panic=-1 csv_stay csv_node=$1" >/dev/null
+        --set "cmdline=$(<"$vm/cmdline") csv_stay csv_node=$1" >/dev/null
     show vm start "$1"
     until grep -aqs 'vm-demo-guest: idle' "$console"; do
         ((SECONDS < end)) || die "the guest of $1 did not boot; its console is $console"
@@ -124,7 +124,7 @@ tidy() {
 snapshot_and_clone() {
     trap tidy EXIT
     ctl vm add demo --disk "$volume/vm-demo.img" --memory 256 --set accelerator=tcg \
-        --set "kernel=$vm/vmlinux" --set "initrd=$vm/demo.gz" >/dev/null
+        --set "kernel=$vm/vmlinux" --set "initrd=$vm/demo.initrd" >/dev/null
     start demo
     show vm snapshot demo first
     show vm clone demo demo-clone --snapshot first

@@ -11,7 +11,7 @@ while read -r module; do
             insmod "/modules/$module"
             ;;
     esac
-done </modules/order.node
+done </modules/order.small
 mkdir -p /disk /run
 mount -t ext4 /dev/vda /disk || echo "database: failed to mount the disk"
 

@@ -7,7 +7,7 @@ while read -r module; do
     case $module in
         scsi*.ko | virtio_scsi.ko | t10*.ko | crc64*.ko | sd_mod.ko) insmod "/modules/$module" 2>/dev/null ;;
     esac
-done </modules/order.node
+done </modules/order.small
 
 verify() {
     while /usr/bin/fio --name=verify --filename=/disk/fio --size=8M --bs=16k --rw=randwrite --ioengine=libaio --iodepth=4 \

@@ -11,7 +11,7 @@ while read -r module; do
             $b insmod "/modules/$module" || say "failed insmod $module"
             ;;
     esac
-done </modules/order.node
+done </modules/order.small
 
 for input in /sys/class/input/event*; do
     read -r name <"$input/device/name"

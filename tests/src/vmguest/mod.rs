@@ -36,6 +36,7 @@ pub struct Guest {
     pub kernel: PathBuf,
     /// The archive with the guest's programs.
     pub initrd: PathBuf,
+    cmdline: String,
 }
 
 /// The exit status of scripts/guest-kernel.sh if this machine offers no kernel.
@@ -47,7 +48,7 @@ set -e
 dir=$1 initrd=$2 init=$3
 shift 3
 root=$(mktemp -d "$dir/programs.XXXXXX")
-trap 'rm -rf "$root" "$root.gz" "$root.all"' EXIT
+trap 'rm -rf "$root" "$root.all"' EXIT
 cp "$init" "$root/init"
 cp "${init%/*}/devices.sh" "$root"
 chmod +x "$root/init" "$root/devices.sh"
@@ -59,8 +60,7 @@ for program in "$@"; do
         cp -L "$lib" "$root$lib"
     done
 done
-(cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) >"$root.gz"
-cat "$dir/initrd.gz" "$root.gz" >"$root.all"
+(cd "$root" && find . | cpio -o -H newc --quiet) | cat "$dir/small.cpio" - >"$root.all"
 mv "$root.all" "$initrd"
 "#;
 
@@ -85,11 +85,12 @@ impl Guest {
             csv_skip::because(made.stderr);
         }
         made.ok("scripts/guest-kernel.sh")?;
-        let (mut archive, initrd) = (Command::new("bash"), dir.join(format!("{init}-{}.gz", programs.len())));
+        let (mut archive, initrd) = (Command::new("bash"), dir.join(format!("{init}-{}.cpio", programs.len())));
         archive.args(["-c", ARCHIVE, "bash"]).args([&dir, &initrd, &here.join("src/vmguest").join(init)]);
         wait::run(archive.args(programs), DEADLINE)?
             .ok("the guests' programs cannot be packed (scripts/deps.sh)")?;
-        Ok(Guest { kernel: dir.join("vmlinux"), initrd })
+        let cmdline = std::fs::read_to_string(dir.join("cmdline"))?.trim().to_owned();
+        Ok(Guest { kernel: dir.join("vmlinux"), initrd, cmdline })
     }
 }
 
@@ -135,7 +136,7 @@ impl Machine {
             ("accelerator", "tcg".to_owned()),
             ("kernel", self.guest.kernel.display().to_string()),
             ("initrd", self.guest.initrd.display().to_string()),
-            ("cmdline", "console=ttyS0 quiet panic=-1".to_owned()),
+            ("cmdline", self.guest.cmdline.clone()),
             ("serial", format!("file:{}", self.console.path().display())),
         ];
         let properties = properties.each_ref().map(|(key, value)| (*key, value.as_str()));

@@ -16,7 +16,7 @@ while read -r module; do
     case $module in
         virtio_blk* | crc* | mbcache* | jbd2* | ext4*) $b insmod "/modules/$module" 2>/dev/null ;;
     esac
-done </modules/order.node
+done </modules/order.small
 
 # An agent in a few lines: enough for a heartbeat.
 agent() {

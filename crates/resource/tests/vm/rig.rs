@@ -22,6 +22,7 @@ const UNAVAILABLE: i32 = 3;
 pub(crate) struct Guest {
     pub(crate) kernel: PathBuf,
     pub(crate) initrd: PathBuf,
+    cmdline: String,
 }
 
 /// Skips the test if no guest can be made.
@@ -48,11 +49,12 @@ fn make_guest() -> Guest {
         root=$(mktemp -d "$1/root.XXXXXX"); trap 'rm -rf "$root"' EXIT
         gcc -O1 -static -o "$root/button" "$2/button.c"
         cp "$2/init.sh" "$root/init"; chmod +x "$root/init"
-        (cd "$root" && find . | cpio -o -H newc --quiet | gzip -1) >"$root.gz"
-        cat "$1/initrd.gz" "$root.gz" >"$root.all"; rm "$root.gz"; mv "$root.all" "$1/initrd-vm.gz"
+        (cd "$root" && find . | cpio -o -H newc --quiet) | cat "$1/small.cpio" - >"$root.all"
+        mv "$root.all" "$1/vm.cpio"
     "#;
     run("bash", &["-c", script, "bash", dir.to_str().unwrap(), here.join("tests/vm").to_str().unwrap()]);
-    Guest { kernel: dir.join("vmlinux"), initrd: dir.join("initrd-vm.gz") }
+    let cmdline = std::fs::read_to_string(dir.join("cmdline")).unwrap().trim().to_owned();
+    Guest { kernel: dir.join("vmlinux"), initrd: dir.join("vm.cpio"), cmdline }
 }
 
 /// Runs a program that must succeed; what it wrote.
@@ -243,7 +245,7 @@ impl Lab {
             ("memory_mib".to_owned(), "256".to_owned()),
             ("kernel".to_owned(), guest.kernel.display().to_string()),
             ("initrd".to_owned(), guest.initrd.display().to_string()),
-            ("cmdline".to_owned(), format!("console=ttyS0 quiet panic=-1 {}", words.join(" "))),
+            ("cmdline".to_owned(), format!("{} {}", guest.cmdline, words.join(" "))),
             ("serial".to_owned(), format!("file:{}", self.console(name).path.display())),
         ];
         properties.extend(more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
