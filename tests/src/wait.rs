@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 /// Between two looks at a condition that has no event to wait for.
 const POLL: Duration = Duration::from_millis(50);
+const POLL_MAX: Duration = Duration::from_millis(500);
 
 /// Looks until `probe` gives a value; an error that lasts is part of the message at the deadline.
 ///
@@ -21,8 +22,10 @@ pub fn until<T>(
     deadline: Duration,
     mut probe: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    let end = Instant::now() + deadline;
+    let began = Instant::now();
+    let end = began + deadline;
     loop {
+        let probed = Instant::now();
         let last = match probe() {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => None,
@@ -32,7 +35,8 @@ pub fn until<T>(
             let seen = last.map_or(String::new(), |error| format!("; last error: {error:#}"));
             bail!("{what}: not within {} ms{seen}", deadline.as_millis());
         }
-        std::thread::sleep(POLL);
+        // Most probes start a process, which would take a third of a CPU throughout a long wait.
+        std::thread::sleep((probed.elapsed() * 10).min(began.elapsed() / 8).clamp(POLL, POLL_MAX));
     }
 }
 

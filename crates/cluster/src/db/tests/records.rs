@@ -166,8 +166,10 @@ fn what_a_witness_has_no_room_for_is_not_proposed() {
         key: format!("p{i}"),
         value: Some("\u{1}".repeat(PROPERTY_BYTES_MAX)),
     };
+    // Each check encodes the whole database, so they start just below the limit.
+    let unchecked = SNAPSHOT_BYTES_MAX / (6 * PROPERTY_BYTES_MAX + 20) - 4;
     let taken = (0..).take_while(|i| {
-        let fits = db.check_snapshot_room(&put(*i)).is_ok();
+        let fits = *i < unchecked || db.check_snapshot_room(&put(*i)).is_ok();
         fits && db.apply(&put(*i).by(n(1), 1)).is_ok()
     });
     let taken = taken.count();
