@@ -146,6 +146,7 @@ done
 if wants long; then groups+="unit "; fi
 if wants unit; then groups+="lab runner "; fi
 if wants lab && ! has_apt; then groups+="busybox "; fi
+if wants long && ! has_apt; then groups+="promtool "; fi
 if { wants build || wants checks; } && ! has_rust; then groups+="rust "; fi
 
 mkdir -p "$tools/bin"

@@ -175,7 +175,7 @@ def record():
             time.sleep(0 if is_query else 0.5)
 
 
-def unmet(expected, facts):
+def unmet(title, expected, facts):
     """A request may require fewer fields than it did."""
     required = dict(fact.split(" requires ") for fact in facts if " requires " in fact)
 
@@ -183,7 +183,8 @@ def unmet(expected, facts):
         name, _, fields = fact.partition(" requires ")
         return name in required and set(required[name].split()) <= {"nothing", *fields.split()}
 
-    return {fact for fact in expected - facts - RETIRED - OF_THE_HOST if not is_relaxed(fact)}
+    exempt = RETIRED | (OF_THE_HOST if "subvolume list" in title else set())
+    return {fact for fact in expected - facts - exempt if not is_relaxed(fact)}
 
 
 def check():
@@ -193,7 +194,9 @@ def check():
         if not recorded:
             break
         expected, end = recorded.pop(title, set()), time.monotonic() + SETTLE_S
-        while (missing := unmet(expected, set(collect()))) and is_query and not lost and time.monotonic() < end:
+        while (missing := unmet(title, expected, set(collect()))) and is_query and not lost:
+            if time.monotonic() >= end:
+                break
             time.sleep(0.5)
         lost += [f"{title}: {fact}" for fact in sorted(missing)]
     lost += [f"{title}: not run" for title in recorded]

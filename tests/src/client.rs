@@ -98,6 +98,7 @@ impl Client {
 #[derive(Debug)]
 pub struct Named {
     child: Child,
+    _files: tempfile::TempDir,
 }
 
 impl Named {
@@ -106,8 +107,9 @@ impl Named {
     /// # Errors
     /// It does not.
     pub fn start(client: &Client) -> anyhow::Result<Named> {
-        let dir = client.dir().join("named");
-        std::fs::create_dir_all(&dir)?;
+        // Debian's AppArmor profile allows named this directory, but not the lab's.
+        let files = tempfile::tempdir_in("/var/cache/bind").or_else(|_| tempfile::tempdir_in(client.dir()))?;
+        let dir = files.path().to_owned();
         let (path, addr) = (dir.display(), client.addr());
         let conf = format!(
             "options {{ directory \"{path}\"; listen-on {{ {addr}; }}; listen-on-v6 {{ none; }}; pid-file \"{path}/pid\";
@@ -125,7 +127,7 @@ impl Named {
         let mut command = client.command("named");
         command.args(["-g", "-n", "1", "-c"]).arg(dir.join("conf"));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        let mut named = Named { child: command.spawn().context("starting named")? };
+        let mut named = Named { child: command.spawn().context("starting named")?, _files: files };
         let answers = wait::until("named to answer", DEADLINE, || {
             ensure!(named.child.try_wait()?.is_none(), "named has ended");
             let at = format!("@{addr}");

@@ -4,6 +4,7 @@ import email
 import email.policy
 import json
 import re
+import shutil
 import tarfile
 import threading
 from pathlib import Path
@@ -13,7 +14,7 @@ from lab import ROOT, certificate, ctl, on, run, until
 from werkzeug import Request, Response
 from werkzeug.serving import make_server
 
-PROMTOOL = ROOT / "target/tools/bin/promtool"
+PROMTOOL = shutil.which("promtool") or ROOT / "target/tools/bin/promtool"
 MONITORING = ROOT / "packaging/monitoring"
 PAGE = ROOT / "docs/monitoring.md"
 REFERENCE = ROOT / "docs/reference/metrics.md"
