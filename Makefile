@@ -238,7 +238,7 @@ man: build
 RUN_TESTS := SUDO='$(SUDO)' scripts/run-tests.sh
 
 check:
-	@$(RUN_TESTS) format lint
+	@$(RUN_TESTS) format lint rustdoc
 
 # One build for the unit tests, the lab tests and the programs that they run.
 test-build: deps console
@@ -255,7 +255,7 @@ test test-long: suites
 suites:
 	@$(RUN_TESTS) $(foreach suite,$(SUITES),$(PARTS_$(suite)))
 
-RELEASE_TARGETS := test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-proxmox \
+RELEASE_TARGETS := check test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-proxmox \
 	test-snapshots test-guest-image test-soak test-trouble test-vm test-hosts
 
 test-release:

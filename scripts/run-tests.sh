@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs checks and tests for the Makefile, and ends with a summary in which every step is ok, FAILED or SKIPPED.
 #
-#   scripts/run-tests.sh [format] [lint] [unit] [quick] [long] [repeats]
+#   scripts/run-tests.sh [format] [lint] [rustdoc] [unit] [quick] [long] [repeats]
 #
 # quick, long and repeats are the three parts of the lab tests. With long, the steps that only need CPU time (lints and the
 # simulation) run in the background at the lowest priority, because lab tests spend much of their time waiting.
@@ -36,6 +36,8 @@ REPEATS=(
     repair::damage_to_ext4
     witness::each_of_the_three
 )
+# These test the simulation itself: each repeats it with up to 1,000 seeds, until it finds a bug that was put back.
+readonly SEED_SEARCHES='(binary_id(csv-sim::bugs) & test(/_found$/))'
 # The exit status of scripts/check-host.sh if no lab can run.
 readonly NO_LAB=3
 # The exit status of a step that cannot run. See skip().
@@ -138,8 +140,8 @@ lint() {
     step "eslint (new files)" lint_console
     step "documentation links" make --no-print-directory check-links
     step "console types" npm --prefix console run --silent check
-    step "clippy" "$cargo" clippy --workspace --all-targets -- -D warnings
-    step "rustdoc" env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps
+    # The variable spares the compilation of libFuzzer, which a check does not link.
+    step "clippy" env CUSTOM_LIBFUZZER_PATH=/dev/null "$cargo" clippy --workspace --all-targets -- -D warnings
     step "licences, bans, sources" with cargo-deny "$cargo" deny check licenses bans sources
     step "security advisories" with cargo-deny check_advisories
 }
@@ -205,7 +207,8 @@ has_tests() { wants unit || has_lab_tests; }
 
 cpu_bound_steps() {
     if wants lint && wants long; then lint; fi
-    if wants unit; then step "simulation" run_tests 'package(csv-sim)'; fi
+    if wants unit; then step "simulation" run_tests "package(csv-sim) - $SEED_SEARCHES"; fi
+    if wants repeats && [[ -z ${TESTS:-} ]]; then step "simulation with known bugs" run_tests "$SEED_SEARCHES"; fi
 }
 
 if wants background; then
@@ -219,6 +222,7 @@ if has_tests; then step "host" check_host || finish; fi
 step "install" install_tools || finish
 if wants format; then step "format" check_format || finish; fi
 if wants lint && ! wants long; then lint; fi
+if wants rustdoc; then step "rustdoc" env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps; fi
 if has_tests; then step "build" build || finish; fi
 
 if wants long; then

@@ -40,14 +40,17 @@ async function violations(page: Page, within = "html"): Promise<string[]> {
   return found.violations.flatMap(({ id, nodes }) => nodes.map(({ html }) => `${id}: ${html}`));
 }
 
-/** One run of axe, on the open dialog if there is one. It costs less than half of `checkAccess`. */
+/** One run of axe, on the open dialog if there is one. */
 export async function checkAxe(page: Page): Promise<void> {
   await expect(page.getByLabel("Loading")).toHaveCount(0);
   const within = (await dialog(page).count()) ? "[role=dialog]" : undefined;
   await expect.poll(() => violations(page, within)).toEqual([]);
 }
 
-/** Axe finds nothing and nothing sticks out, dark at 400 pixels and light at 1,600. */
+/**
+ * Axe finds nothing and nothing sticks out, dark at 400 pixels and light at 1,600.
+ * Only `make test-console` repeats axe for the dark layout.
+ */
 export async function checkAccess(page: Page) {
   await expect(page.getByLabel("Loading")).toHaveCount(0);
   for (const [colorScheme, width] of [
@@ -58,7 +61,8 @@ export async function checkAccess(page: Page) {
     await page.setViewportSize({ width, height: 900 });
     // The page lives, and axe may catch it between two states.
     await expect(async () => {
-      expect(await violations(page), colorScheme).toEqual([]);
+      if (colorScheme === "light" || process.env.CSV_TEST_FULL)
+        expect(await violations(page), colorScheme).toEqual([]);
       expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(width);
     }).toPass({ timeout: test.info().timeout / 4 });
   }
