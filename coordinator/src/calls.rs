@@ -65,6 +65,8 @@ pub(crate) struct Answer {
     pub(crate) leases: Vec<Note>,
     /// The call's change is lost unless the intent log is kept up to here.
     pub(crate) logged: Option<LogPosition>,
+    /// A call of this node was made durable.
+    pub(crate) is_durable: bool,
 }
 
 /// An answer, or the word that the reply has left already.
@@ -283,6 +285,12 @@ impl Coordinator {
             {
                 self.when_durable(&changes, done, move |co, result| co.answer(call, result, kept));
             }
+            Ok(Done::Answer(answer))
+                if call.at.node == self.options.own_node && self.changes_guest_disk(&changes) =>
+            {
+                let done = Answer { is_durable: true, ..answer }.into();
+                self.when_durable(&changes, done, move |co, result| co.answer(call, result, kept));
+            }
             result => self.answer(call, result, kept),
         }
     }
@@ -316,8 +324,8 @@ impl Coordinator {
             return;
         }
         let lease = metadata_leases::confirmed(core, &answer.leases);
-        let Answer { errno, reason, body, dir: dir_attr, logged, .. } = answer;
-        let reply = Reply { id: call.at.id, errno, reason, lease, dir_attr, logged, body };
+        let Answer { errno, reason, body, dir: dir_attr, logged, is_durable, .. } = answer;
+        let reply = Reply { id: call.at.id, errno, reason, lease, dir_attr, logged, is_durable, body };
         if keep && let Some(session) = core.session(call.at.node, call.at.session) {
             session.replies.put(reply.clone());
         }

@@ -132,6 +132,7 @@ impl Coordinator {
             doomed: false,
             reclaimed: false,
             replays_intents: hello.replays_intents,
+            claims_guest_disks: hello.claims_guest_disks,
             token: token(),
             smb_right: 0,
             running: HashMap::new(),
@@ -156,6 +157,7 @@ impl Coordinator {
             session.connection = connection;
             // A csvfs of another release may go on with the session.
             session.replays_intents = hello.replays_intents;
+            session.claims_guest_disks = hello.claims_guest_disks;
             session.heard = Instant::now();
             if let Some(old) = session.outbox.replace(outbox) {
                 old.close("the node has reconnected");
@@ -256,6 +258,10 @@ impl Coordinator {
             outbox.close(why);
         }
         core.pushes.retain(|_, push| push.node != node);
+        // A guest disk is not truncated to its committed size, because its node may return with a larger one.
+        for state in core.files.values_mut().filter(|state| state.is_guest_disk) {
+            state.eof.take_if(|eof| eof.node == node);
+        }
         self.step(core, Input::NodeGone { node });
         // The node may come back for its locks. Before anybody else gets one, the next coordinator must know that it has gone.
         core.locks.node_gone(node);

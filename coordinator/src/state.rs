@@ -50,6 +50,7 @@ pub(crate) struct Session {
     pub(crate) reclaimed: bool,
     /// As the next coordinator its node would replay the intent log.
     pub(crate) replays_intents: bool,
+    pub(crate) claims_guest_disks: bool,
     pub(crate) token: String,
     /// The only right that counts for I/O over SMB, see `lending::smb_right`.
     pub(crate) smb_right: u64,
@@ -126,6 +127,8 @@ pub(crate) struct FileState {
     /// Exclusive for changes of size, allocation or names; shared for buffered I/O and opens.
     pub(crate) lock: Arc<RwLock<()>>,
     pub(crate) opens: usize,
+    /// A node has claimed it for a guest, which can outlive this coordinator on any node.
+    pub(crate) is_guest_disk: bool,
     pub(crate) attr_leases: Vec<Lease>,
     pub(crate) names_leases: Vec<Lease>,
     pub(crate) eof: Option<Eof>,

@@ -229,6 +229,7 @@ impl App {
             session: bytes::Bytes::copy_from_slice(self.client.session.name.as_bytes()),
             last_epoch: 0,
             replays_intents: true,
+            claims_guest_disks: true,
             history: Some(self.client.chan.history()),
         }
     }

@@ -318,7 +318,8 @@ impl App {
         self.broken.store(broken, Ordering::Release);
         self.client.events.report(kind, text);
         if let Some(coordinator) = coordinator.upgrade() {
-            if coordinator.fs().has_lost_data() {
+            // A flush that failed for lack of a path has left the data in the array's cache.
+            if coordinator.fs().has_lost_data() && !self.client.modes.has_path_failed() {
                 self.client.device_lost();
             }
             self.client.close_way();

@@ -50,6 +50,19 @@ pub(crate) fn is_qemu(thread: u32) -> bool {
     program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"qemu-"))
 }
 
+/// True if the files that this thread opens for reading and writing are images for a guest or a loop device.
+pub(crate) fn opens_guest_disks(thread: u32) -> bool {
+    let program = fs::read_link(format!("/proc/{thread}/exe")).unwrap_or_default();
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with("qemu-")
+        || ["csv-rhs", "losetup", "mount"].contains(&name.trim_end_matches(" (deleted)"))
+}
+
+/// True for a kernel worker, which writes to a file only for a loop device. In a PID namespace it has no number.
+pub(crate) fn is_loop_worker(thread: u32) -> bool {
+    thread == 0 || name(thread).starts_with("kworker/")
+}
+
 /// The process that a thread belongs to, the one that started it, and so on.
 pub(crate) fn with_starters(thread: u32) -> impl Iterator<Item = u32> {
     let mut next = Some(thread);

@@ -422,6 +422,7 @@ impl App {
             suspended: role.is_some() && self.client.is_suspended(),
             refused_by_lun: self.client.is_refused_by_lun(),
             path_failed: self.client.modes.has_path_failed(),
+            path_stalled: self.client.modes.is_path_stalled(!self.client.handles.lock().is_empty()),
             unregistered: self.client.modes.is_unregistered(),
             broken: self.broken.load(Ordering::Acquire),
             life_sign: self.heartbeat.written(),

@@ -75,6 +75,7 @@ impl Served {
             session: vec![5; 16].into(),
             last_epoch: 0,
             replays_intents: true,
+            claims_guest_disks: true,
             history: None,
         };
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addr)).unwrap();

@@ -49,6 +49,7 @@ mod staging;
 #[cfg(test)]
 mod tests;
 mod times;
+mod writers;
 mod xattr;
 mod zeroed;
 
@@ -64,6 +65,7 @@ pub(crate) use replay::Replayed;
 pub use space::MapError;
 pub(crate) use spares::Kind;
 pub(crate) use staging::Staging;
+pub(crate) use writers::WriterRecord;
 pub(crate) use xattr::CAPABILITY;
 
 use csv_lun::sys;

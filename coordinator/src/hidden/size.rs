@@ -29,6 +29,16 @@ impl HiddenFs {
         self.unseen(file, &fd, || rustix::fs::fsetxattr(&fd, NAME, &size.to_le_bytes(), XattrFlags::empty()))
     }
 
+    /// Durably raises the logical size, unless the space past it has been truncated. Returns whether the file now has that size.
+    pub(crate) fn restore_logical_size(&self, file: FileId, size: u64) -> Result<bool> {
+        let on_disk = rustix::fs::fstat(self.data_fd(file)?)?.st_size.cast_unsigned();
+        if !self.logical_size(file)?.is_some_and(|noted| (noted..=on_disk).contains(&size)) {
+            return Ok(false);
+        }
+        self.set_logical_size(file, size)?;
+        self.commit().map(|()| true)
+    }
+
     /// The noted size, if the size on disk may run ahead.
     ///
     /// # Errors

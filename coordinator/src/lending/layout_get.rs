@@ -11,6 +11,7 @@ use crate::hidden::{MapError, SET_ID_BITS};
 use crate::lending::allocator::{Allocator, Hint};
 use crate::lending::layouts::{Exclusive, access_of};
 use crate::lending::map_window::{MapWindow, hull};
+use crate::operations::writers::Writers;
 use crate::sharing::Unsharer;
 use crate::state::{Eof, Plan};
 use csv_layout::table::LayoutTable;
@@ -365,6 +366,7 @@ impl Coordinator {
         if asked.start > self.block_floor(size) || !want.extends(size) || !allocator.is_tail_prepared()? {
             return Ok(Mapped::Again);
         }
+        Writers(self).note_tail(want.file, node)?;
         let from = self.block_floor(want.offset);
         let alloc_end = allocator.extend(ByteRange::new(from, want.end), size)?;
         let tail = ByteRange::new(from, alloc_end);

@@ -127,6 +127,13 @@ impl Coordinator {
         self.answered(waits, "did not report a file's size").await;
     }
 
+    /// Waits until each of these nodes has answered a query, or its session has ended.
+    pub(crate) async fn query_nodes(&self, file: FileId, nodes: BTreeSet<NodeId>) {
+        let ask = |node| self.push(&mut self.core.lock(), node, |id| query(id, file, false));
+        let waits = nodes.into_iter().filter_map(ask).collect();
+        self.answered(waits, "did not confirm its use of a guest disk").await;
+    }
+
     /// Waits until these nodes have told of every file that was closed there by now, for as long as that may take a node that is
     /// well. One that is not is asked in vain, and nothing follows from that.
     pub(crate) async fn closes_told(&self, nodes: Vec<NodeId>, file: FileId) {

@@ -112,6 +112,11 @@ impl Coordinator {
         made.map(|made| made.attr)
     }
 
+    /// A guest on this node outlives a fence of the coordinator, so its changes must be durable too.
+    pub(crate) fn changes_guest_disk(&self, changes: &Changes) -> bool {
+        changes.files().any(|file| self.core.lock().files.get(&file).is_some_and(|state| state.is_guest_disk))
+    }
+
     /// Makes what a call of another node has changed durable, and then gives `done` to `answer`; or EIO, when the LUN failed and
     /// what became of the changes is not known. May block.
     pub(crate) fn when_durable(

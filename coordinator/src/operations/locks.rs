@@ -3,6 +3,7 @@
 
 use crate::calls::{Answer, Call, Done, Fail};
 use crate::coordinator::Coordinator;
+use crate::operations::writers::Writers;
 use crate::state::{CallRef, Core, Waits};
 use csv_locks::{Input, Kind, LockRange, LockRequest, LockType, Owner, RequestId};
 use csv_proto::{GetLock, Lock, SetLock, reply};
@@ -72,7 +73,7 @@ impl Coordinator {
             let errno = Errno::INTR.raw_os_error();
             return self.answer_lock(core, at, Answer { errno, ..Answer::default() });
         }
-        if reclaim && !core.locks.may_reclaim(&request) {
+        if reclaim && !core.locks.may_reclaim(&request) && !Writers(self).covers_lock(core, &request) {
             let reason = "another node has had the lock since this node's session ended".to_owned();
             let errno = Errno::STALE.raw_os_error();
             return self.answer_lock(core, at, Answer { errno, reason, ..Answer::default() });

@@ -11,3 +11,4 @@ mod names;
 pub(crate) mod once;
 mod remove;
 pub(crate) mod rules;
+pub(crate) mod writers;

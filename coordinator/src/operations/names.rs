@@ -7,7 +7,9 @@ use crate::calls::{Answer, Call, Done, Fail};
 use crate::coordinator::Coordinator;
 use crate::hidden::{Applied, CredScope, Kind, Slot, State, id_in};
 use crate::lending::metadata_leases::{Change, Note, Subject};
+use crate::operations::dispatch::count;
 use crate::operations::once::Once;
+use crate::operations::writers::Writers;
 use crate::sharing::Subvolumes;
 use crate::state::{CallRef, Core};
 use csv_proto::{
@@ -197,6 +199,7 @@ impl Coordinator {
             }
         };
         if existed {
+            self.announce_writer(call, file, create.flags).await?;
             self.open_file(call, create.handle, file, create.flags, call.cred.uid != 0).await?;
         } else {
             self.changed(call.at.node, &[Change::directory_told(parent)]).await;
@@ -206,12 +209,33 @@ impl Coordinator {
 
     pub(crate) async fn open(&self, call: &Call, open: Open) -> Result<Done, Fail> {
         let file = file_id(open.file)?;
+        let is_new = !open.reclaim && !open.is_open;
+        if is_new || (open.is_open && !open.was_away) {
+            self.announce_writer(call, file, open.flags).await?;
+        }
         self.open_file(call, open.handle, file, open.flags, open.kill_suidgid).await?;
-        if open.reclaim {
+        if open.guest_disk {
+            let claimed = Writers(self).claim(call, file, &open).await;
+            if claimed.is_err() && (is_new || open.was_away) {
+                self.deregister(&mut self.core.lock(), call.at, open.handle);
+            }
+            if claimed? {
+                self.changed(call.at.node, &[Change::attr(file)]).await;
+                return Ok(count(open.uncommitted_size(), None).into());
+            }
+        }
+        if !is_new {
             // Size and time of a file are known only after grace, which waits for this.
             return Ok(Done::nothing());
         }
         Ok(self.attr_answer(call.at.node, file, Vec::new()).await?.into())
+    }
+
+    async fn announce_writer(&self, call: &Call, file: FileId, flags: u32) -> Result<(), Errno> {
+        if flags.cast_signed() & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY {
+            return Ok(());
+        }
+        Writers(self).displace_absent(file, call.at.node).await
     }
 
     async fn open_file(

@@ -21,3 +21,4 @@ mod snapshots;
 mod stress;
 mod subvolumes;
 mod torture;
+mod writers;

@@ -90,6 +90,7 @@ impl Node {
             session: session.to_vec().into(),
             last_epoch,
             replays_intents: self.replays_intents.load(Ordering::SeqCst),
+            claims_guest_disks: true,
             history: Some(csv_proto::CallHistory {
                 epoch: last_epoch,
                 last_call: Some(LAST_ID.load(Ordering::SeqCst)),

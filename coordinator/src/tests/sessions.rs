@@ -74,6 +74,7 @@ fn hello_must_fit() {
             session: vec![1; 16].into(),
             last_epoch: 0,
             replays_intents: true,
+            claims_guest_disks: true,
             history: None,
         };
         for bad in [
@@ -258,7 +259,7 @@ fn an_open_file_whose_end_moves_is_reclaimed_before_its_layout() {
             flags: 0,
             handle: 1,
             reclaim: true,
-            kill_suidgid: false,
+            ..Default::default()
         }));
         b.ok(Op::LayoutReclaim(LayoutReclaim {
             file: Some(file.into()),

@@ -331,6 +331,9 @@ pub struct RoleStatus {
     /// The path to the LUN has failed. The mode hides that while it has a reason that weighs more, as a redirection on request.
     #[serde(default)]
     pub path_failed: bool,
+    /// I/O to the LUN neither completes nor fails.
+    #[serde(default)]
+    pub path_stalled: bool,
     /// It does without the LUN, since csvd could not register on it.
     #[serde(default)]
     pub unregistered: bool,

@@ -111,6 +111,7 @@ impl VolumeClient {
     /// A program of this node has opened a file.
     pub(crate) fn opened(&self, handle: u64, open: OpenHandle) {
         self.note_open(handle, open, false);
+        self.chan.guests.opened(handle, open.flags);
         self.handles.lock().insert(handle, open);
     }
 
@@ -137,10 +138,15 @@ impl VolumeClient {
     /// process.
     pub(crate) fn has_lost(&self, file: FileId, io: &mut FileIo) {
         let open = self.open_as(file);
-        for handle in &open {
+        self.record_loss(&open);
+        io.losses.happened(open);
+    }
+
+    /// The next csvfs will report lost data to these open files.
+    pub(super) fn record_loss(&self, handles: &[u64]) {
+        for handle in handles {
             self.book.put(Key(Kind::Loss, [*handle, 0, 0, 0]), value([1]));
         }
-        io.losses.happened(open);
     }
 
     /// An open file has been told of lost data.

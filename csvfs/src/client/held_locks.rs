@@ -138,9 +138,15 @@ impl HeldLocks {
             .collect()
     }
 
-    /// Is this open file a guest's disk, by the lock that QEMU and attached disks take on an image that they write?
-    pub(crate) fn is_guest_disk(&self, handle: u64) -> bool {
-        let byte = csv_lun::disk::WRITES.cast_unsigned();
+    /// The locks of an open file will not be reclaimed. Returns the processes that took them.
+    pub(crate) fn lose_through(&self, handle: u64) -> Vec<u32> {
+        let lose = |(file, flock, owner)| self.lose(file, flock, owner).0;
+        self.owners_through(handle).into_iter().flat_map(lose).map(|lock| lock.pid).collect()
+    }
+
+    /// Whether exactly this byte is locked through an open file.
+    pub(crate) fn holds_byte(&self, handle: u64, byte: i64) -> bool {
+        let byte = byte.cast_unsigned();
         let is_mark = |lock: &proto::Lock| (lock.start, lock.end) == (byte, byte) && lock.r#type != UNLOCK;
         let owners = self.owners_through(handle);
         let granted = self.granted.lock();

@@ -98,6 +98,8 @@ pub(crate) struct FileIo {
     pub(crate) size_left: bool,
     /// Acknowledged data that may be lost.
     pub(crate) losses: Losses,
+    /// The uncommitted size of a guest disk whose layout was dropped, until a reclaim restores it.
+    pub(crate) stranded_size: Option<u64>,
     /// Device writes that no flush of the LUN has covered.
     pub(crate) on_device: Unsynced,
     /// The first sync after an open always flushes the LUN. A guest that has migrated here may have left writes in its cache.

@@ -13,6 +13,7 @@
 //! * [`modes`]: direct, block-redirected, fs-redirected, paused; why, and since when.
 //! * [`held_locks`]: locks taken through this node, so that they can be reclaimed; [`lost_locks`]: those that could not be; [`lock_rows`]: whose
 //!   they are.
+//! * [`guest_disks`], [`guest_claims`]: the images that guests write, and the rule that each has one writer.
 //! * [`mapped`]: what the kernel was shown of files that programs change through a mapping.
 //! * [`losses`]: who has to be told that acknowledged data may be lost; [`logged`]: writes in an intent log;
 //!   [`flushes`]: those of the LUN.
@@ -30,6 +31,8 @@ pub(crate) mod claim;
 pub(crate) mod data;
 mod flushes;
 pub(crate) mod former;
+pub(crate) mod guest_claims;
+pub(crate) mod guest_disks;
 pub(crate) mod held_locks;
 pub(crate) mod inode;
 pub(crate) mod kernel_names;
@@ -48,6 +51,7 @@ pub(crate) mod reach;
 pub(crate) mod session;
 pub(crate) mod smb_right;
 pub(crate) mod sparse;
+mod stall;
 mod told;
 pub(crate) mod trim;
 pub(crate) mod turns;
@@ -208,7 +212,13 @@ impl VolumeClient {
             mount_point: options.mount_point,
             node_name: options.node_name,
             node: options.node,
-            chan: Channel::after(options.op_timeout, unanswered, session.first_number(), lease.epoch),
+            chan: Channel::after(
+                options.op_timeout,
+                unanswered,
+                guest_disks::GuestDisks::of(book.clone()),
+                session.first_number(),
+                lease.epoch,
+            ),
             control: Control::default(),
             inodes: InodeTable::of(book.clone()),
             maps: options.maps,
@@ -247,6 +257,7 @@ impl VolumeClient {
             lease_ms: AtomicU64::new(lease.lease_ms),
         };
         client.go_on(closing);
+        guest_claims::GuestClaims(&client).inherit();
         client
     }
 
@@ -510,9 +521,13 @@ impl VolumeClient {
             let io = &mut *file.io.lock();
             io.logged.note(reply.logged);
             let unsynced = &mut io.at_coordinator;
-            if by.is_remote && reply.errno == 0 { unsynced.done(begun) } else { unsynced.made(by.epoch) }
+            if (by.is_remote || reply.is_durable) && reply.errno == 0 {
+                unsynced.done(begun)
+            } else {
+                unsynced.made(by.epoch)
+            }
         });
-        let reply = self.chan.call_with(caller, op, Some(note), self.op_timeout);
+        let reply = self.chan.call_with(caller, op, Some(note), self.chan.timeout(caller));
         self.inodes.note_unsynced(inode.file, &inode.io.lock());
         reply
     }

@@ -8,6 +8,7 @@
 //! mode back, so that a path that comes and goes does not make the mode flutter. A path that nobody uses is looked at now and then
 //! (`look_at_path`).
 
+use super::stall::StallProbe;
 use crate::events::Events;
 use csv_lun::{AlignedBuf, Lun, LunError};
 use csv_types::{LunOffset, Mode, ModeKind, Reason};
@@ -81,6 +82,7 @@ pub(crate) struct Modes {
     kind: AtomicU8,
     state: Mutex<State>,
     changed: Condvar,
+    stall: StallProbe,
     lun: RwLock<Option<Arc<Lun>>>,
     events: Arc<Events>,
 }
@@ -113,6 +115,7 @@ impl Modes {
             kind: AtomicU8::new(code(mode.kind)),
             state: Mutex::new(State { inputs, mode, since: SystemTime::now(), probing: false }),
             changed: Condvar::new(),
+            stall: StallProbe::default(),
             lun: RwLock::new(lun),
             events,
         }
@@ -227,6 +230,15 @@ impl Modes {
                 Err(error) => tracing::error!(%error, "cannot start the path probe"),
             }
         }
+    }
+
+    /// Whether a read of the LUN has been outstanding for too long. Only a volume that is in use is probed.
+    pub(crate) fn is_path_stalled(self: &Arc<Self>, is_in_use: bool) -> bool {
+        let (now, modes) = (std::time::Instant::now(), self.clone());
+        if is_in_use && self.is_direct() {
+            self.stall.start_if_due(now, move || _ = modes.path_answers());
+        }
+        self.stall.is_stalled(now)
     }
 
     fn probe_until_good(&self) {

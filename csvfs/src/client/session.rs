@@ -14,6 +14,7 @@
 
 use super::VolumeClient;
 use super::channel::{Caller, Link};
+use super::guest_claims::GuestClaims;
 use super::lock_rows::{Holder, holder};
 use super::lost_locks::Lost;
 use super::now_ms;
@@ -78,6 +79,7 @@ impl VolumeClient {
         }
         self.look_for_logged(welcome);
         if resumed {
+            self.give_up_sizes();
             self.renew_lease(hello_ms);
             self.chan.open(true);
             self.events.report("session-resumed", format!("session resumed in epoch {epoch}"));
@@ -88,6 +90,7 @@ impl VolumeClient {
         self.meta.clear();
         let keep_layouts = (welcome.grace || welcome.resumed) && lease_was_alive;
         if !keep_layouts {
+            self.chan.guests.session_lost();
             self.drop_layouts();
         } else if !welcome.reclaims_rights {
             self.inodes.all().iter().for_each(|inode| inode.io.lock().release_idle_rights());
@@ -141,21 +144,30 @@ impl VolumeClient {
     fn reclaim_all(self: &Arc<Self>, layouts: bool) -> Result<(), Errno> {
         let handles: Vec<_> = self.handles.lock().iter().map(|(id, open)| (*id, *open)).collect();
         concurrently(&handles, |&(handle, open)| {
-            // Creation and truncation have happened.
-            let flags = open.flags & !(libc_flags::CREAT | libc_flags::EXCL | libc_flags::TRUNC);
-            let file = Some(open.file.into());
-            let op = proto::Open { file, flags, handle, reclaim: true, kill_suidgid: false };
-            if let Err(error) = self.gone_is_fine(self.chan.call_reclaim(Op::Open(op)))? {
+            if self.chan.guests.is_displaced(handle) {
+                return Ok(());
+            }
+            let op = proto::Open { reclaim: true, ..GuestClaims(self).request(handle, open) };
+            let reply = self.gone_is_fine(self.chan.call_reclaim(Op::Open(op)))?;
+            if op.guest_disk {
+                GuestClaims(self).answered(&op, open.file, reply.as_ref().map_err(|errno| *errno));
+            }
+            if let Err(error) = reply {
                 let text = format!("an open file ({}) could not be reclaimed: {error}", open.file);
                 self.events.report("reclaim-refused", text);
             }
             Ok(())
         })?;
+        self.give_up_sizes();
         self.reclaim_locks()?;
         if layouts {
             self.reclaim_layouts(&handles.iter().map(|(_, open)| open.file).collect())?;
         }
         Ok(())
+    }
+
+    fn give_up_sizes(&self) {
+        self.inodes.all().iter().for_each(|inode| GuestClaims(self).give_up_size(inode));
     }
 
     fn reclaim_locks(&self) -> Result<(), Errno> {
@@ -219,6 +231,7 @@ impl VolumeClient {
                 let text = format!("the layout of {} could not be reclaimed: {error}", inode.file);
                 self.events.report("reclaim-refused", text);
                 self.drop_layout(inode);
+                GuestClaims(self).give_up_size(inode);
                 if !self.wait_off_lun(link_number, || inode.io.lock().cache.in_flight() == 0) {
                     return Err(Errno::NOTCONN);
                 }
@@ -228,9 +241,12 @@ impl VolumeClient {
     }
 
     /// A refusal concerns one object; a broken link ends the reclaim.
-    fn gone_is_fine(&self, outcome: Result<proto::Reply, Errno>) -> Result<Result<(), Errno>, Errno> {
+    fn gone_is_fine(
+        &self,
+        outcome: Result<proto::Reply, Errno>,
+    ) -> Result<Result<proto::Reply, Errno>, Errno> {
         match outcome {
-            Ok(_) => Ok(Ok(())),
+            Ok(reply) => Ok(Ok(reply)),
             Err(error @ (Errno::NOTCONN | Errno::SHUTDOWN)) => Err(error),
             Err(error) => Ok(Err(error)),
         }
@@ -239,7 +255,9 @@ impl VolumeClient {
     fn drop_layout(&self, inode: &super::inode::Inode) {
         let mut returns = Vec::new();
         let mut io = inode.io.lock();
-        if io.cache.eof().is_some_and(|eof| eof.dirty) {
+        if let Some(eof) = io.cache.eof().filter(|eof| eof.dirty)
+            && !GuestClaims(self).strand_size(inode.file, &mut io, eof.size)
+        {
             self.has_lost(inode.file, &mut io);
         }
         io.cache.invalidate_all(&mut returns);
@@ -394,11 +412,4 @@ fn concurrently<T: Sync>(items: &[T], reclaim: impl Fn(&T) -> Result<(), Errno> 
         let threads: Vec<_> = (1..RECLAIM_THREADS_MAX.min(items.len() / 8)).filter_map(spawn).collect();
         work().and(threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Err(Errno::IO))))
     })
-}
-
-/// Open flags as the protocol carries them (those of x86-64 and arm64 Linux alike).
-mod libc_flags {
-    pub(super) const CREAT: u32 = 0o100;
-    pub(super) const EXCL: u32 = 0o200;
-    pub(super) const TRUNC: u32 = 0o1000;
 }

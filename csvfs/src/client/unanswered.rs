@@ -200,7 +200,7 @@ const WRITE: u64 = 16;
 /// request. It is written down, so a number keeps its meaning.
 fn kind_of(op: &Op) -> Option<(u64, u64)> {
     let kind = match op {
-        Op::Open(op) if op.reclaim => return None,
+        Op::Open(op) if op.reclaim || op.is_open => return None,
         Op::Setlk(op) if op.reclaim => return None,
         // Clearing set-id bits is idempotent, and may precede another change of attributes in one request.
         Op::Setattr(op) if is_only_kill(op) => return None,

@@ -271,6 +271,12 @@ impl FsyncIn {
     }
 }
 
+/// The open file that a `fuse_getattr_in` names, if any.
+pub(crate) fn getattr_handle(bytes: &[u8]) -> Option<u64> {
+    const GETATTR_FH: u32 = 1;
+    if u32_at(bytes, 0)? & GETATTR_FH == 0 { None } else { u64_at(bytes, 8) }
+}
+
 /// `fuse_lseek_in`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LseekIn {

@@ -10,6 +10,7 @@ use crate::client::VolumeClient;
 use crate::client::attrs::{attr_of, with_own_writes};
 use crate::client::channel::{Caller, check};
 use crate::client::data::WriteAt;
+use crate::client::guest_claims::GuestClaims;
 use crate::client::inode::{Inode, ROOT};
 use crate::client::meta::InDir;
 use crate::client::sparse::{DISCARD_MODE, Sparse};
@@ -491,7 +492,7 @@ impl Filesystem for CsvFs {
                     mode: mode.cast_unsigned(),
                     kill_suidgid: loses_set_id(request),
                 };
-                self.change_data(request, &inode, Op::Fallocate(op)).map(drop)
+                self.change_data(request, who, &inode, Op::Fallocate(op)).map(drop)
             };
             let range = ByteRange::at(offset, length);
             if mode != DISCARD_MODE {
@@ -507,14 +508,15 @@ impl Filesystem for CsvFs {
         &self,
         request: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         offset: i64,
         whence: i32,
         reply: ReplyLseek,
     ) {
         let outcome = self.inode(ino).and_then(|inode| {
             let offset = u64::try_from(offset).map_err(|_| Errno::NXIO)?;
-            Sparse { client: &self.client, inode: &inode, caller: caller(request, 0) }.seek(offset, whence)
+            let caller = Caller { handle: fh.0, ..caller(request, 0) };
+            Sparse { client: &self.client, inode: &inode, caller }.seek(offset, whence)
         });
         answer!(reply, outcome, offset => reply.offset(offset.cast_signed()));
     }
@@ -575,7 +577,8 @@ impl Filesystem for CsvFs {
     ) {
         let outcome = self.inode(ino_in).and_then(|from| {
             let to = self.inode(ino_out)?;
-            self.client.commit(self.writer(request, Some(fh_out), &to)?, &from)?;
+            let who = self.writer(request, Some(fh_out), &to)?;
+            self.client.commit(who, &from)?;
             let op = proto::CopyRange {
                 src: Some(from.file.into()),
                 src_offset: offset_in,
@@ -585,7 +588,7 @@ impl Filesystem for CsvFs {
                 len: len.min(COPY_BYTES_MAX),
                 kill_suidgid: loses_set_id(request),
             };
-            match self.change_data(request, &to, Op::CopyRange(op))? {
+            match self.change_data(request, who, &to, Op::CopyRange(op))? {
                 Some(Body::Count(copied)) => Ok(u32::try_from(copied.value).unwrap_or(u32::MAX)),
                 Some(_) | None => Err(Errno::PROTO),
             }
@@ -654,9 +657,9 @@ impl CsvFs {
     }
 
     /// A call that changes a file's data.
-    fn change_data(&self, request: &Request, inode: &Arc<Inode>, op: Op) -> Res<Option<Body>> {
+    fn change_data(&self, request: &Request, who: Caller, inode: &Arc<Inode>, op: Op) -> Res<Option<Body>> {
         self.kill_set_id(request, inode)?;
-        let outcome = self.client.change_data(caller(request, 0), inode, op);
+        let outcome = self.client.change_data(who, inode, op);
         self.client.meta.changed(inode.file);
         outcome.map(|reply| reply.body)
     }
@@ -664,6 +667,7 @@ impl CsvFs {
     /// Who changes a file's data. EIO for a program that goes on without a lock that it has lost.
     fn writer(&self, request: &Request, fh: Option<FileHandle>, inode: &Inode) -> Res<Caller> {
         let who = Caller { handle: fh.map_or(0, |fh| fh.0), ..caller(request, 0) };
+        GuestClaims(&self.client).examine_writer(who)?;
         if self.client.lost.bars_write(who, inode.file) { Err(Errno::IO) } else { Ok(who) }
     }
 

@@ -3,6 +3,7 @@
 use super::abi::{self, LkIn};
 use crate::client::VolumeClient;
 use crate::client::channel::{Caller, check};
+use crate::client::guest_claims::GuestClaims;
 use crate::client::inode::Inode;
 use csv_pool::Pool;
 use csv_proto as proto;
@@ -74,6 +75,7 @@ pub(crate) fn run(
     set(client, caller, inode, SetWhat { owner: wanted.owner, flock, wait: false }, lock)?;
     if wanted.kind != UNLOCK {
         client.locks.taken_through(wanted.handle, inode.file, flock, wanted.owner);
+        GuestClaims(client).examine_locker(Caller { handle: wanted.handle, ..caller })?;
     }
     Ok(Vec::new())
 }
@@ -138,7 +140,7 @@ pub(crate) fn release(client: &VolumeClient, caller: Caller, inode: &Inode, owne
     let all = proto::Lock { start: 0, end: u64::MAX >> 1, r#type: UNLOCK, pid: caller.pid };
     let what = SetWhat { owner, flock: false, wait: false };
     // Not interruptible: the process may be dying of the very signal.
-    let who = Caller { request: 0, ..caller };
+    let who = Caller { request: 0, handle: 0, ..caller };
     for _ in 0..RELEASE_TRIES {
         match set(client, who, inode, what, all) {
             Ok(()) | Err(Errno::SHUTDOWN) => return,

@@ -23,10 +23,12 @@ use super::moved_dirs::MovedDirs;
 use super::waiting::Waiting;
 use crate::client::attrs::{attr_of, knows_better, with_own_writes};
 use crate::client::channel::{Caller, NotStarted, OnDone, check};
+use crate::client::guest_disks;
 use crate::client::inode::{Inode, ROOT};
 use crate::client::kernel_names::{KEEP, KEPT_MAX};
 use crate::client::meta::{Asked, InDir, InKernel, Known};
 use crate::client::{OpenHandle, VolumeClient};
+use crate::programs;
 use csv_pool::Pool;
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
@@ -108,7 +110,7 @@ impl Meta {
         }
         let done = match header.opcode {
             abi::LOOKUP => self.lookup(header, body),
-            abi::GETATTR => self.getattr(header),
+            abi::GETATTR => self.getattr(header, body),
             abi::OPEN => self.open(header, body),
             abi::CREATE => self.create(header, body),
             abi::FLUSH => self.flush(header, body),
@@ -372,7 +374,7 @@ impl Meta {
         out
     }
 
-    fn getattr(&self, header: &InHeader) -> Result<(), Errno> {
+    fn getattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let nodeid = header.nodeid;
         if Hidden::owns(nodeid) {
             self.in_pool(&self.hidden_pool, header.unique, move |meta| {
@@ -412,7 +414,8 @@ impl Meta {
                 );
             }
         };
-        self.start(caller(&header, 0), op, Box::new(done));
+        let handle = abi::getattr_handle(body).unwrap_or(0);
+        self.start(Caller { handle, ..caller(&header, 0) }, op, Box::new(done));
         Ok(())
     }
 
@@ -454,7 +457,9 @@ impl Meta {
     fn start_open(&self, who: Caller, inode: Arc<Inode>, OpenIn { flags, kill_suidgid }: OpenIn) {
         self.client.meta.opens(inode.nodeid);
         let handle = self.client.new_handle(who.request);
-        let op = proto::Open { file: Some(inode.file.into()), flags, handle, reclaim: false, kill_suidgid };
+        let guest_disk = guest_disks::is_candidate(flags) && programs::opens_guest_disks(who.pid);
+        let file = Some(inode.file.into());
+        let op = proto::Open { file, flags, handle, kill_suidgid, guest_disk, ..proto::Open::default() };
         self.call(who, Op::Open(op), move |meta, outcome| {
             let outcome = outcome.and_then(check);
             // After ESTALE the kernel looks the name up again, and must not be given the same file.
@@ -465,6 +470,7 @@ impl Meta {
                 meta.client.note(&inode, &attr);
             }
             meta.opened(&inode, handle, flags, who.pid);
+            meta.client.chan.guests.update(handle, |candidate| candidate.is_guest = guest_disk);
             Ok(abi::open_out(handle, flags).to_vec())
         });
     }
@@ -624,6 +630,7 @@ impl Meta {
     /// The last descriptor of an open file is closed. Nobody waits for the reply.
     fn release(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let CloseIn { handle, .. } = CloseIn::parse(body).ok_or(Errno::INVAL)?;
+        self.client.chan.guests.closed(handle);
         self.client.lost.released(handle);
         for unlock in self.client.locks.end_through(handle, header.pid) {
             self.unlock(unlock, locks::RELEASE_TRIES);

@@ -7,6 +7,7 @@ use super::waiting::Waiting;
 use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
+use crate::client::guest_claims::GuestClaims;
 use crate::client::inode::Inode;
 use csv_lun::AlignedBuf;
 use csv_pool::Pool;
@@ -151,7 +152,10 @@ impl Slow {
             kill_setid: what.kill_setid,
             for_other: false,
         };
-        let mut outcome = self.waiting.during(caller, inode.file, || client.write(caller, inode, write));
+        let mut outcome = self.waiting.during(caller, inode.file, || {
+            GuestClaims(client).examine_writer(caller)?;
+            client.write(caller, inode, write)
+        });
         client.bufs.put(buf);
         if outcome.is_ok() && what.sync != Sync::No {
             outcome = self

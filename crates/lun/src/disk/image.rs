@@ -25,7 +25,8 @@ pub const LOSS_OPCODE: Opcode = opcode::read::<u32>(0xc5, 2);
 /// QEMU locks these bytes of an image to say what it does, and what others must not do (block/file-posix.c). By the first one csvfs
 /// knows a guest's disk among open files.
 pub const WRITES: i64 = 101;
-const NO_OTHER_WRITES: i64 = 201;
+/// See [`WRITES`].
+pub const NO_OTHER_WRITES: i64 = 201;
 const NO_OTHER_RESIZES: i64 = 203;
 /// Every disk has a shared lock on this byte. Who wants to be alone has it exclusively for a moment, by which a node that is away loses
 /// its own (decision 033).
@@ -235,6 +236,12 @@ fn volume_of(mount_dir: &Path, real: &Path) -> Option<String> {
 pub fn bar_writers(file: &File) -> Result<(), AttachError> {
     set_lock(file, libc::F_RDLCK, NO_OTHER_WRITES)?;
     if is_locked(file, WRITES)? { Err(AttachError::InUse) } else { Ok(()) }
+}
+
+/// Whether QEMU or an attached disk takes a shared lock on this byte of an image.
+#[must_use]
+pub fn is_image_lock(byte: u64) -> bool {
+    matches!(byte.cast_signed(), 100..=104 | 200..=204 | ATTACHED)
 }
 
 fn set_lock(file: &File, kind: i32, byte: i64) -> Result<(), AttachError> {

@@ -20,6 +20,6 @@ mod image;
 pub use devices::{Disk, IoCounts, Run, fall_back_all};
 pub(crate) use image::lock as byte_lock;
 pub use image::{
-    AttachError, Image, LOSS_OPCODE, OPCODE, Offer, Sharing, WRITES, attached_here, bar_writers,
-    has_lost_data,
+    AttachError, Image, LOSS_OPCODE, NO_OTHER_WRITES, OPCODE, Offer, Sharing, WRITES, attached_here,
+    bar_writers, has_lost_data, is_image_lock,
 };

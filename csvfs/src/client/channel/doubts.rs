@@ -96,6 +96,7 @@ impl Channel {
         // As in `touched`: the lock must not take the next one of its owner along.
         let locked = if let Op::Setlk(set) = &undo { proto::file_id(set.file).ok() } else { None };
         let pending = Pending {
+            handle: 0,
             call: instead.clone(),
             sent: true,
             reclaim: false,
@@ -129,7 +130,7 @@ impl Channel {
         if !self.has_doubts() {
             return Ok(());
         }
-        let deadline = Instant::now() + self.op_timeout;
+        let deadline = Instant::now() + self.timeout(caller);
         let mut state = self.state.lock();
         while !state.closed && state.is_in_doubt(file) {
             self.wait_settled(&mut state, caller, None, deadline)?;

@@ -25,6 +25,7 @@ mod unsynced;
 
 pub(crate) use signals::Signal;
 
+use super::guest_disks::GuestDisks;
 use super::unanswered::Unanswered;
 use csv_pool::{IDLE_LIMIT, Service};
 use csv_proto as proto;
@@ -48,8 +49,8 @@ enum Cancelled {
 /// How long an interrupted call that was sent waits for a lost coordinator.
 const INTERRUPTED_WAIT: Duration = Duration::from_secs(5);
 
-/// A blocking lock waits until it is granted or its process is interrupted; this is only a bound.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// A blocking lock, a reclaim and a guest's I/O wait until they are answered or interrupted; this is only a bound.
+const WAIT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Blocking locks waiting at once, at most; one more is refused with ENOLCK.
 const LOCK_WAITS_MAX: usize = 8192;
@@ -126,6 +127,7 @@ struct Pending {
     reclaim: bool,
     /// See [`Caller`].
     bound: bool,
+    handle: u64,
     /// The coordinator is asked to end it early.
     cancelled: bool,
     /// Nobody waits any more; what it may have taken is given back when its reply comes, by `undo`.
@@ -248,7 +250,7 @@ fn undo(call: &proto::Call) -> Option<Op> {
         let unlock = proto::Lock { r#type: UNLOCK, ..lock };
         return Some(Op::Setlk(proto::SetLock { lock: Some(unlock), wait: false, ..*set }));
     }
-    if let Op::Open(open) = op {
+    if let Op::Open(open @ proto::Open { is_open: false, .. }) = op {
         return Some(Op::Close(proto::Close { handle: open.handle, file: open.file }));
     }
     if let Op::Create(create) = op {
@@ -276,6 +278,7 @@ pub(crate) struct Channel {
     offline: AtomicBool,
     next_call: AtomicU64,
     pub(crate) unanswered: Unanswered,
+    pub(crate) guests: GuestDisks,
     op_timeout: Duration,
     /// Calls sent since the start.
     pub(crate) calls: AtomicU64,
@@ -312,7 +315,8 @@ impl Channel {
     /// Whoever gets a signal is being killed, except for [`tests::SURVIVOR`].
     #[cfg(test)]
     pub(crate) fn new(op_timeout: Duration) -> Channel {
-        let channel = Channel::after(op_timeout, Unanswered::default(), 1, Epoch::default());
+        let channel =
+            Channel::after(op_timeout, Unanswered::default(), GuestDisks::default(), 1, Epoch::default());
         Channel { is_dying: |thread| thread != tests::SURVIVOR, ..channel }
     }
 
@@ -321,6 +325,7 @@ impl Channel {
     pub(crate) fn after(
         op_timeout: Duration,
         unanswered: Unanswered,
+        guests: GuestDisks,
         first_call: u64,
         epoch: Epoch,
     ) -> Channel {
@@ -338,9 +343,15 @@ impl Channel {
             next_call: AtomicU64::new(first_call),
             unanswered,
             op_timeout,
+            guests,
             calls: AtomicU64::new(0),
             is_dying: crate::programs::is_dying,
         }
+    }
+
+    /// How long an operation waits for the coordinator.
+    pub(crate) fn timeout(&self, caller: Caller) -> Duration {
+        if self.guests.contains(caller.handle) { WAIT_MAX } else { self.op_timeout }
     }
 
     /// Epoch of the ownership that the session belongs to.
@@ -383,7 +394,7 @@ impl Channel {
     /// The coordinator's errno; EIO after the time-out; EINTR when let go early; ENOMEDIUM while the volume is offline by order;
     /// ESHUTDOWN after `close`.
     pub(crate) fn call(&self, caller: Caller, op: Op) -> Result<proto::Reply, Errno> {
-        self.call_with(caller, op, None, self.op_timeout)
+        self.call_with(caller, op, None, self.timeout(caller))
     }
 
     /// As [`Channel::call`], with work to do in the receiving thread and a time-out of its own.
@@ -402,7 +413,7 @@ impl Channel {
     /// # Errors
     /// Only when there is no reply.
     pub(crate) fn ask(&self, caller: Caller, op: Op) -> Result<proto::Reply, Errno> {
-        self.run(caller, op, None, self.op_timeout, false)
+        self.run(caller, op, None, self.timeout(caller), false)
     }
 
     /// A call of the reclaim, which goes out before `open` and is not repeated on another link.
@@ -410,7 +421,7 @@ impl Channel {
     /// # Errors
     /// As [`Channel::call`]; ENOTCONN when the link broke.
     pub(crate) fn call_reclaim(&self, op: Op) -> Result<proto::Reply, Errno> {
-        check(self.run(Caller::default(), op, None, self.op_timeout, true)?)
+        check(self.run(Caller::default(), op, None, WAIT_MAX, true)?)
     }
 
     fn run(
@@ -452,7 +463,7 @@ impl Channel {
 
     /// As [`Channel::start`]; waits for a place among the calls under way.
     pub(crate) fn start_waiting(&self, caller: Caller, op: Op, done: OnDone) {
-        let deadline = Instant::now() + if is_lock_wait(&op) { LOCK_WAIT_MAX } else { self.op_timeout };
+        let deadline = Instant::now() + if is_lock_wait(&op) { WAIT_MAX } else { self.timeout(caller) };
         let mut state = self.state.lock();
         if let Err(errno) = self.wait_for_place(&mut state, caller, &op, deadline) {
             drop(state);
@@ -478,7 +489,8 @@ impl Channel {
             drop(state);
             return done(Err(errno));
         }
-        let deadline = (!is_lock_wait(&op)).then(|| Instant::now() + self.op_timeout);
+        let is_limited = !is_lock_wait(&op) && !self.guests.contains(caller.handle);
+        let deadline = is_limited.then(|| Instant::now() + self.op_timeout);
         let run = Run { done: Some(done), request: caller.request, deadline, on_timeout: Errno::IO };
         self.enter(&mut state, caller, op, End::Run(run), None, false);
         // Every deadline is as far away as the one before, so a thread that sleeps until one need not be woken.
@@ -551,6 +563,9 @@ impl Channel {
         if self.is_offline() && !reclaim {
             return Err(Errno::NOMEDIUM);
         }
+        if self.guests.is_displaced(caller.handle) {
+            return Err(Errno::IO);
+        }
         state.take_lock_wait(caller, &op)?;
         if self.ends_early(&mut state, caller, Some(&op)) {
             waiter.slot.lock().interrupted = true;
@@ -590,6 +605,7 @@ impl Channel {
             sent,
             reclaim,
             bound: caller.bound,
+            handle: caller.handle,
             cancelled: false,
             abandoned: false,
             undo: None,
@@ -628,7 +644,7 @@ impl Channel {
                 drop(slot);
                 match self.cancel(id) {
                     Cancelled::NotSent => return Err(Errno::INTR),
-                    Cancelled::Asked => {}
+                    Cancelled::Asked => deadline = deadline.min(Instant::now() + self.op_timeout),
                     // What became of it is not known. The link usually comes back soon; but Ctrl-C has to work.
                     Cancelled::Unreachable => {
                         deadline = deadline.min(Instant::now() + INTERRUPTED_WAIT);
@@ -851,6 +867,11 @@ impl Channel {
         self.end_calls(Errno::IO, |pending| barred(&pending.call));
     }
 
+    /// Fails the waiting calls of a guest disk that the coordinator has refused.
+    pub(crate) fn refuse_handle(&self, handle: u64) {
+        self.end_calls(Errno::IO, |pending| pending.handle == handle);
+    }
+
     /// Lock requests that wait for others to let go.
     pub(crate) fn lock_waits(&self) -> Vec<proto::SetLock> {
         let state = self.state.lock();
@@ -900,6 +921,8 @@ impl Channel {
     /// No more calls; those waiting end with EIO at their time-out or at once when interrupted.
     pub(crate) fn close(&self) {
         self.state.lock().closed = true;
+        // These have no deadline that would end them.
+        self.end_calls(Errno::SHUTDOWN, |pending| self.guests.contains(pending.handle));
         self.settled.notify_all();
         self.room.notify_all();
         self.deadlines.notify_all();

@@ -78,7 +78,8 @@ impl VolumeClient {
             receiver.take_layout_reply(&mut io, &get, reply);
             io.note(&book, receiver.file);
         });
-        let outcome = self.chan.call_with(caller, Op::LayoutGet(get), Some(on_reply), self.op_timeout);
+        let outcome =
+            self.chan.call_with(caller, Op::LayoutGet(get), Some(on_reply), self.chan.timeout(caller));
         let (mut io, mut returns) = (inode.io.lock(), Vec::new());
         io.end_request(&get);
         io.cache.limit_ranges(&mut returns);

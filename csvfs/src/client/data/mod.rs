@@ -240,7 +240,7 @@ impl VolumeClient {
                 ModeKind::Unavailable => return Err(Errno::IO),
                 ModeKind::Paused => {
                     self.wait_for(caller, ModeKind::Paused, || false)?;
-                    *deadline = Instant::now() + self.op_timeout;
+                    *deadline = Instant::now() + self.chan.timeout(caller);
                     continue;
                 }
                 ModeKind::FsRedirected | ModeKind::BlockRedirected if !self.smb_is_ready() => Way::Call,
@@ -251,7 +251,7 @@ impl VolumeClient {
                 // The file system is being mounted or unmounted here.
                 ModeKind::Direct if self.reach.is_closed() => {
                     self.wait_for(caller, ModeKind::Direct, || !self.reach.is_closed())?;
-                    *deadline = Instant::now() + self.op_timeout;
+                    *deadline = Instant::now() + self.chan.timeout(caller);
                     continue;
                 }
                 ModeKind::Direct | ModeKind::BlockRedirected => Way::Blocks,

@@ -32,7 +32,7 @@ impl VolumeClient {
         offset: u64,
         len: usize,
     ) -> Result<Vec<u8>, Errno> {
-        let mut deadline = Instant::now() + self.op_timeout;
+        let mut deadline = Instant::now() + self.chan.timeout(caller);
         let mut failed = 0;
         for _ in 0..ROUNDS_MAX {
             let way = self.next_way(caller, &mut deadline)?;
@@ -201,7 +201,7 @@ impl VolumeClient {
             return self.read_by_call(caller, inode, offset, len);
         }
         let pool = self.smb_pool()?;
-        let deadline = Instant::now() + self.op_timeout;
+        let deadline = Instant::now() + self.chan.timeout(caller);
         let mut data = vec![0; len];
         let mut done = 0;
         while done < len {

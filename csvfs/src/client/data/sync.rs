@@ -2,6 +2,7 @@
 
 use super::Moved;
 use crate::client::channel::{Answerer, Caller};
+use crate::client::guest_claims::GuestClaims;
 use crate::client::inode::{FileIo, Inode};
 use crate::client::losses::Tell;
 use crate::client::{OpenHandle, VolumeClient};
@@ -48,11 +49,11 @@ impl VolumeClient {
         // This runs before the next Welcome can say that unsynced data was lost.
         let note = Box::new(move |reply: &proto::Reply, by: Answerer| {
             // Another node's coordinator has made the size durable before it answered.
-            if size.is_some() && reply.errno == 0 && !by.is_remote {
+            if size.is_some() && reply.errno == 0 && !by.is_remote && !reply.is_durable {
                 file.io.lock().at_coordinator.made(by.epoch);
             }
         });
-        let outcome = self.chan.call_with(caller, op, Some(note), self.op_timeout);
+        let outcome = self.chan.call_with(caller, op, Some(note), self.chan.timeout(caller));
         self.meta.changed(inode.file);
         let mut io = inode.io.lock();
         io.telling = None;
@@ -76,7 +77,7 @@ impl VolumeClient {
     }
 
     fn turn_to_commit<'a>(&self, caller: Caller, inode: &'a Inode) -> Result<MutexGuard<'a, ()>, Errno> {
-        let deadline = Instant::now() + self.op_timeout;
+        let deadline = Instant::now() + self.chan.timeout(caller);
         loop {
             if let Some(turn) = inode.commits.try_lock_for(KILLED_LOOK) {
                 return Ok(turn);
@@ -97,7 +98,8 @@ impl VolumeClient {
 
     /// Has [`VolumeClient::flush`] anything to do?
     pub(crate) fn has_to_flush(&self, caller: Caller, inode: &Inode) -> bool {
-        self.has_uncommitted(inode) || inode.io.lock().losses.concern(caller.handle)
+        let io = inode.io.lock();
+        io.has_uncommitted() || io.stranded_size.is_some() || io.losses.concern(caller.handle)
     }
 
     /// close(2): commits, and tells the open file when acknowledged data may be lost (safety rule 7):
@@ -110,10 +112,14 @@ impl VolumeClient {
     /// # Errors
     /// EIO for lost data; those of the commit.
     pub(crate) fn flush(&self, caller: Caller, inode: &Arc<Inode>) -> Result<(), Errno> {
-        self.commit(caller, inode)?;
+        // With the usual timeout for a guest disk too: nothing interrupts the close of a process that is exiting.
+        self.commit(Caller { handle: 0, ..caller }, inode)?;
         let reads = |open: &OpenHandle| open.flags & libc::O_ACCMODE.cast_unsigned() == 0;
         if self.handles.lock().get(&caller.handle).is_some_and(reads) {
             return Ok(());
+        }
+        if inode.io.lock().stranded_size.is_some() {
+            return Err(Errno::IO);
         }
         self.report_loss(caller, inode, Repeat::Always)
     }
@@ -121,6 +127,9 @@ impl VolumeClient {
     /// Tells an open file that acknowledged data may be lost: once, but a guest's disk each time. QEMU repeats a flush that has
     /// failed when its guest is let go on, and the guest would take the success of that one for the answer.
     fn tell_lost(&self, caller: Caller, inode: &Inode) -> Result<(), Errno> {
+        if self.chan.guests.is_displaced(caller.handle) {
+            return Err(Errno::IO);
+        }
         self.report_loss(caller, inode, Repeat::ForGuest)
     }
 
@@ -128,7 +137,7 @@ impl VolumeClient {
         if !inode.io.lock().losses.concern(caller.handle) {
             return Ok(());
         }
-        let tell = if repeat == Repeat::Always || self.locks.is_guest_disk(caller.handle) {
+        let tell = if repeat == Repeat::Always || self.chan.guests.contains(caller.handle) {
             inode.io.lock().losses.tell_again(caller.handle)
         } else {
             let tell = inode.io.lock().losses.tell(caller.handle);
@@ -161,7 +170,8 @@ impl VolumeClient {
             return true;
         }
         let untold = inode.io.lock().losses.untold();
-        untold.into_iter().any(|handle| self.locks.is_guest_disk(handle))
+        untold.into_iter().any(|handle| self.chan.guests.contains(handle))
+            || self.open_as(inode.file).into_iter().any(|handle| self.lost.bars(handle))
     }
 
     /// The open files of this node that stand for `file`.
@@ -244,7 +254,11 @@ impl VolumeClient {
             self.flush_lun()?;
         }
         if ask_coordinator || !self.modes.is_direct() {
+            let was_stranded = inode.io.lock().stranded_size.is_some();
             self.sync_there(caller, inode, at_coordinator, datasync)?;
+            if was_stranded {
+                GuestClaims(self).give_up_size(inode);
+            }
         }
         if let Some(begun) = on_device {
             let mut io = inode.io.lock();
@@ -277,6 +291,7 @@ impl VolumeClient {
             && !io.unflushed_opens.any()
             && !io.has_new_size()
             && !io.losses.concern(caller.handle)
+            && !self.lost.bars(caller.handle)
             && !self.has_data_elsewhere(&io)
             && self.reach.is_device()
             && self.modes.is_direct()

@@ -43,7 +43,7 @@ impl VolumeClient {
         if write.append && self.chan.unanswered.has_sent_write(caller.request) {
             return self.write_by_call(caller, inode, write);
         }
-        let mut deadline = Instant::now() + self.op_timeout;
+        let mut deadline = Instant::now() + self.chan.timeout(caller);
         let (mut failed, mut rounds) = (0, 0);
         while rounds < ROUNDS_MAX {
             // The grant of the last round may have told of them.
@@ -63,7 +63,7 @@ impl VolumeClient {
             match self.write_round(caller, inode, write)? {
                 Step::Done(()) => return Ok(()),
                 Step::Again => rounds += 1,
-                Step::Waited => deadline = Instant::now() + self.op_timeout,
+                Step::Waited => deadline = Instant::now() + self.chan.timeout(caller),
                 Step::Failed => self.failed_again(inode, &mut failed)?,
             }
         }
@@ -178,7 +178,7 @@ impl VolumeClient {
     /// off, and `cache=writeback` does not use `O_DIRECT`, so any one sign is enough.
     fn writes_guest_disk(&self, caller: Caller) -> bool {
         self.reads_directly(caller.handle)
-            || self.locks.is_guest_disk(caller.handle)
+            || self.chan.guests.contains(caller.handle)
             || programs::is_qemu(caller.pid)
     }
 
@@ -358,7 +358,7 @@ impl VolumeClient {
             return self.write_by_call(caller, inode, write);
         }
         let pool = self.smb_pool()?;
-        let deadline = Instant::now() + self.op_timeout;
+        let deadline = Instant::now() + self.chan.timeout(caller);
         let mut done = 0;
         for piece in write.data.chunks(SMB_BYTES_MAX) {
             let offset = write.offset + done;
@@ -367,6 +367,11 @@ impl VolumeClient {
                 // Made anew each time: after a change of coordinator the session has another token.
                 self.settle_smb(caller)?;
                 let path = self.smb_file(inode);
+                // The path may belong to a new session, whose reclaim decides whether the caller may still write.
+                self.wait_for_reclaim(caller)?;
+                if self.lost.bars_write(caller, inode.file) {
+                    return Err(Errno::IO);
+                }
                 let wrote = pool.write_at(&path.path, offset, piece);
                 self.smb_wrote(&path, &wrote);
                 match wrote {
@@ -380,12 +385,7 @@ impl VolumeClient {
                         self.write_by_call(caller, inode, rest)?;
                         break;
                     }
-                    Err(error) => {
-                        self.smb_retry(caller, &error, deadline)?;
-                        if self.lost.bars_write(caller, inode.file) {
-                            return Err(Errno::IO);
-                        }
-                    }
+                    Err(error) => self.smb_retry(caller, &error, deadline)?,
                 }
             }
         }

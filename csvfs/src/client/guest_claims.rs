@@ -1,0 +1,174 @@
+//! Recognises guest disks, claims them at the coordinator, and stops those that it refuses.
+
+use super::channel::Caller;
+use super::inode::{FileIo, Inode};
+use super::lock_rows::{Holder, holder};
+use super::lost_locks::Lost;
+use super::{OpenHandle, VolumeClient};
+use crate::programs;
+use csv_lun::disk::{NO_OTHER_WRITES, WRITES};
+use csv_proto as proto;
+use csv_types::{ByteRange, FileId};
+use proto::call::Op;
+use rustix::io::Errno;
+
+#[derive(Clone, Copy)]
+pub(crate) struct GuestClaims<'a>(pub(crate) &'a VolumeClient);
+
+impl GuestClaims<'_> {
+    /// The call that registers an open handle again.
+    pub(super) fn request(self, handle: u64, open: OpenHandle) -> proto::Open {
+        let client = self.0;
+        let guest = client.chan.guests.get(handle).filter(|candidate| candidate.is_guest);
+        // QEMU's `share-rw=on`.
+        let is_shared =
+            || client.locks.holds_byte(handle, WRITES) && !client.locks.holds_byte(handle, NO_OTHER_WRITES);
+        proto::Open {
+            file: Some(open.file.into()),
+            flags: open.flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC).cast_unsigned(),
+            handle,
+            guest_disk: guest.is_some(),
+            was_away: guest.is_some_and(|guest| guest.was_away) && !is_shared(),
+            uncommitted_size: client
+                .inodes
+                .by_file(open.file)
+                .and_then(|inode| inode.io.lock().stranded_size),
+            ..proto::Open::default()
+        }
+    }
+
+    /// Takes the coordinator's reply to a [`GuestClaims::request`] for a guest disk.
+    pub(super) fn answered(self, request: &proto::Open, file: FileId, reply: Result<&proto::Reply, Errno>) {
+        let client = self.0;
+        match reply {
+            Ok(reply) => {
+                client.chan.guests.update(request.handle, |guest| guest.was_away = false);
+                if let (Some(proto::reply::Body::Count(_)), Some(inode)) =
+                    (&reply.body, client.inodes.by_file(file))
+                {
+                    let mut io = inode.io.lock();
+                    io.stranded_size = None;
+                    let unaffected =
+                        client.open_as(file).into_iter().filter(|handle| !io.losses.concern(*handle));
+                    unaffected.for_each(|handle| client.loss_told(handle));
+                }
+            }
+            Err(_) if request.was_away => self.displace(request.handle, file),
+            Err(_) => {}
+        }
+    }
+
+    /// Claims a handle that another program has opened and passed to QEMU or a loop device. Runs before each write that has no
+    /// layout, which includes the first one after a lost session.
+    pub(crate) fn examine_writer(self, caller: Caller) -> Result<(), Errno> {
+        let guests = &self.0.chan.guests;
+        match guests.get(caller.handle) {
+            Some(candidate) if candidate.is_guest && candidate.was_away => self.claim(caller),
+            Some(candidate) if !candidate.is_guest && candidate.examined != Some(caller.pid) => {
+                if programs::is_qemu(caller.pid) || programs::is_loop_worker(caller.pid) {
+                    return self.claim(caller);
+                }
+                guests.update(caller.handle, |candidate| candidate.examined = Some(caller.pid));
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Claims a handle that has taken the lock by which QEMU and attached disks announce their writes.
+    pub(crate) fn examine_locker(self, caller: Caller) -> Result<(), Errno> {
+        let is_unclaimed = self.0.chan.guests.get(caller.handle).is_some_and(|candidate| !candidate.is_guest);
+        if is_unclaimed && self.0.locks.holds_byte(caller.handle, WRITES) {
+            self.claim(caller)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Claims the guest disks among the files that a csvfs of an earlier release had open. Runs before the first connection.
+    pub(super) fn inherit(self) {
+        let (client, guests) = (self.0, &self.0.chan.guests);
+        let handles = client.handles.lock().clone();
+        for (handle, open) in handles {
+            guests.opened(handle, open.flags);
+            if guests.get(handle).is_some_and(|candidate| !candidate.is_guest)
+                && (client.locks.holds_byte(handle, WRITES) || programs::opens_guest_disks(open.pid))
+            {
+                guests.update(handle, |candidate| candidate.is_guest = true);
+                let caller = Caller { handle, ..Caller::default() };
+                let op = Op::Open(proto::Open { is_open: true, ..self.request(handle, open) });
+                // If too many calls are waiting, the next reclaim records it.
+                let _started = client.chan.start(caller, op, Box::new(drop));
+            }
+        }
+    }
+
+    fn claim(self, caller: Caller) -> Result<(), Errno> {
+        let client = self.0;
+        let open = client.handles.lock().get(&caller.handle).copied().ok_or(Errno::BADF)?;
+        client.chan.guests.update(caller.handle, |candidate| candidate.is_guest = true);
+        let request = proto::Open { uncommitted_size: None, ..self.request(caller.handle, open) };
+        match client.chan.call(caller, Op::Open(proto::Open { is_open: true, ..request })) {
+            // A reply from before a lost session confirms nothing.
+            Ok(_) if !request.was_away || client.is_reclaiming() => Ok(()),
+            Ok(reply) => {
+                self.answered(&request, open.file, Ok(&reply));
+                Ok(())
+            }
+            Err(Errno::STALE) => {
+                self.answered(&request, open.file, Err(Errno::STALE));
+                Err(Errno::IO)
+            }
+            Err(errno) => Err(errno),
+        }
+    }
+
+    /// Keeps the size of a guest disk whose layout is being dropped, for the next session. Returns false for other files.
+    pub(super) fn strand_size(self, file: FileId, io: &mut FileIo, size: u64) -> bool {
+        let handles = self.0.open_as(file);
+        if !handles.iter().any(|handle| self.0.chan.guests.contains(*handle)) {
+            return false;
+        }
+        io.stranded_size = Some(size);
+        // The next csvfs would not know the size.
+        self.0.record_loss(&handles);
+        true
+    }
+
+    /// A size that no reclaim has restored is lost.
+    pub(super) fn give_up_size(self, inode: &Inode) {
+        let mut io = inode.io.lock();
+        if io.stranded_size.take().is_some() {
+            self.0.has_lost(inode.file, &mut io);
+        }
+    }
+
+    fn displace(self, handle: u64, file: FileId) {
+        let client = self.0;
+        let mut lockers = Vec::new();
+        let mut is_new = false;
+        // Under the table's lock, so that a handle that is being closed leaves nothing behind.
+        client.chan.guests.update(handle, |guest| {
+            is_new = !std::mem::replace(&mut guest.is_displaced, true);
+            if is_new {
+                lockers = client.locks.lose_through(handle);
+                let processes = lockers.iter().copied().collect();
+                client.lost.add(Lost { file, flock: true, owner: 0, handles: [handle].into(), processes });
+            }
+        });
+        if !is_new {
+            return;
+        }
+        client.chan.refuse_handle(handle);
+        let Holder { pid, program, path } =
+            holder(&programs::open_files(&client.mount_point.path()), file, &lockers);
+        let text = format!(
+            "process {pid} ({program}) has lost the guest disk {path}: another node may have opened it for writing while this node \
+             was cut off. All its I/O to the disk fails with EIO; stop that guest or loop device"
+        );
+        client.events.report("lock-lost", text);
+        if let Some(inode) = client.inodes.by_file(file) {
+            client.pages_stale(&inode, ByteRange::ALL);
+        }
+    }
+}
