@@ -14,7 +14,7 @@ const LATENCIES: [(&str, f64, &str); 11] = [
     ("volume-move", 45_000.0, "longest metadata call during planned moves"),
     ("direct-read-without-coordinator", 2_000.0, "longest direct read while no node coordinates"),
     ("listing-with-hung-node", 5_000.0, "ls -l while another node's csvfs hangs"),
-    ("vm-failover", 10_000.0, "from a power cut until the VM runs on another node"),
+    ("vm-failover", 25_000.0, "from a power cut until the VM runs on another node"),
     ("live-migration-downtime", 1_000.0, "pause of a guest in a live migration"),
     ("disk-move-pause", 500.0, "pause of a guest when its disk is moved"),
     ("share-failover", 10_000.0, "from a power cut until an SMB client writes again"),
@@ -63,7 +63,7 @@ mod tests {
     fn the_worst_sample_counts_and_a_missing_one_fails() {
         let all: String = LATENCIES.iter().map(|(name, ..)| format!("{name} 10\n")).collect();
         assert!(report(&all).unwrap().1.is_empty());
-        assert_eq!(report(&format!("{all}vm-failover 20\nvm-failover 10001\n")).unwrap().1, ["vm-failover"]);
+        assert_eq!(report(&format!("{all}vm-failover 20\nvm-failover 25001\n")).unwrap().1, ["vm-failover"]);
         assert_eq!(report(&all.replace("volume-move 10\n", "")).unwrap().1, ["volume-move"]);
         assert!(report("unknown 1\n").is_err() && report("vm-failover fast\n").is_err());
     }

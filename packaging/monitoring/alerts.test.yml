@@ -124,3 +124,19 @@ tests:
       - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{labels: '{alertname="CsvCertificateEnding"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="node-quarantined",subject="n1"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvNodeQuarantined, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="n1", alertname="CsvNodeQuarantined"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="no-failover-capacity",subject="n1"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvNoFailoverCapacity, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="n1", alertname="CsvNoFailoverCapacity"}', value: 1}]

@@ -103,3 +103,15 @@ groups:
         annotations:
           summary: "The console's certificate expires within 30 days"
           description: Run csvctl web enable again. To use your own certificate, add --certificate and --key.
+      - alert: CsvNodeQuarantined
+        expr: max by (cluster, subject) (csv_alert{kind="node-quarantined"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} has failed repeatedly and is quarantined"
+          description: Fix its network or power, then run csvctl node clear-quarantine.
+      - alert: CsvNoFailoverCapacity
+        expr: max by (cluster, subject) (csv_alert{kind="no-failover-capacity"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Some VMs would stay down if {{ $labels.subject }} failed"
+          description: csvctl alert list names them. Add memory or a node, or stop other VMs.

@@ -47,6 +47,11 @@ export function GroupPolicyFields({ saved, edits, onChange }: Props): ReactNode 
         help="A duration such as 90min or 6h."
         {...bind("failover_period_ms", durationText(policy.failover_period_ms))}
       />
+      <TextField
+        label="VM restart delay"
+        help="How long VMs wait for a lost node to return, such as 60s, or default for the cluster's setting."
+        {...bind("vm_restart_delay_ms", durationText(policy.vm_restart_delay_ms))}
+      />
       <NameRows
         label="Start after"
         item="group"

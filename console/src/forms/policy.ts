@@ -9,6 +9,7 @@ export const GROUP_DEFAULTS: Schemas["GroupPolicy"] = {
   start_after: [],
   failover_threshold: null,
   failover_period_ms: 21_600_000,
+  vm_restart_delay_ms: null,
   failback: "never",
   anti_affinity: [],
   move_kind: "live",

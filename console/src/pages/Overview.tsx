@@ -25,6 +25,8 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "disk-not-shared": "vms",
   "snapshot-failed": "schedules",
   "replication-lagging": "schedules",
+  "node-quarantined": "nodes",
+  "no-failover-capacity": "nodes",
 };
 
 export function Overview({ cluster }: { cluster: Polled<Cluster> }) {

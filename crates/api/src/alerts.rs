@@ -1,6 +1,7 @@
 //! What needs an administrator, as a pure function of what a node knows. Console, metrics, mail and webhook all tell this one list.
 
 mod damage;
+mod outages;
 
 use crate::certificate::ENDING_MS;
 use crate::monitor::{Rows, space};
@@ -62,8 +63,9 @@ impl Facts {
     pub(crate) fn alerts(&self) -> Vec<Alert> {
         if let Some(why) = &self.status.cut_off {
             let text = format!(
-                "{} has no quorum and has stopped its I/O: {why}. {}",
+                "{} has no quorum and has stopped its I/O: {why}. {}{}",
                 self.status.node,
+                outages::paused_here(self),
                 self.status.quorum_advice()
             );
             return vec![alert(
@@ -79,6 +81,7 @@ impl Facts {
             self.restarts(),
             self.image_alerts.clone(),
             damage::alerts(&self.db),
+            outages::alerts(self),
             crate::snapshots::schedule::alerts(&self.db, self.view.now_unix_ms),
         ]
         .concat();
@@ -88,7 +91,7 @@ impl Facts {
                 Some(down) => alerts.push(down),
                 None => alerts.extend(
                     [
-                        self.stalled(volume),
+                        outages::hanging_path(self, volume).or_else(|| self.stalled(volume)),
                         self.redirected(volume),
                         self.filling(volume),
                         self.unfenced(volume),

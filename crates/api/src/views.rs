@@ -97,6 +97,7 @@ pub(crate) fn group(
             start_after: policy.start_after.clone(),
             failover_threshold: policy.failover_threshold,
             failover_period_ms: policy.failover_period_ms,
+            vm_restart_delay_ms: policy.vm_restart_delay_ms,
             failback: match policy.failback {
                 db::Failback::Never => Failback::Never,
                 db::Failback::AtOnce => Failback::AtOnce,

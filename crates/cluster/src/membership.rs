@@ -299,11 +299,11 @@ pub struct Observer {
 pub fn verdicts(db: &ClusterDb, heartbeats: &Heartbeats, observer: Observer) -> Vec<Command> {
     let verdict = |node: &Node| {
         if node.id == observer.me {
-            return heard_verdict(node, observer.incarnation, observer.now_unix_ms);
+            return heard_verdict(db, node, observer.incarnation, observer.now_unix_ms);
         }
         let peer = heartbeats.peer(node.id)?;
         if peer.heard {
-            return heard_verdict(node, peer.incarnation, observer.now_unix_ms);
+            return heard_verdict(db, node, peer.incarnation, observer.now_unix_ms);
         }
         let silent_ms = heartbeats.silent_ms(node.id)?;
         let silent = silent_ms >= db.settings.silence_ms() && !heartbeats.may_be_connecting(peer);
@@ -313,12 +313,17 @@ pub fn verdicts(db: &ClusterDb, heartbeats: &Heartbeats, observer: Observer) -> 
     db.nodes.values().filter_map(verdict).collect()
 }
 
-fn heard_verdict(node: &Node, incarnation: u64, now_unix_ms: u64) -> Option<Command> {
+fn heard_verdict(db: &ClusterDb, node: &Node, incarnation: u64, now_unix_ms: u64) -> Option<Command> {
     let newer = incarnation > node.incarnation;
     let up = match node.state {
+        NodeState::Up if !newer && node.is_barred() && !node.quarantined(now_unix_ms) => {
+            return Some(Command::NodeClearQuarantine { node: node.id });
+        }
         NodeState::Up => newer,
         NodeState::Isolated => incarnation >= node.incarnation,
-        NodeState::Joining | NodeState::Down => newer && !node.quarantined(now_unix_ms),
+        NodeState::Joining | NodeState::Down => {
+            newer && (db.feature_level >= crate::db::OUTAGES_LEVEL || !node.quarantined(now_unix_ms))
+        }
     };
     up.then_some(Command::NodeUp { node: node.id, incarnation })
 }

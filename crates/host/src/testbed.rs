@@ -149,7 +149,14 @@ impl Bed {
     pub fn view(&self) -> GroupView {
         let report = csv_cluster::failover::NodeReport { incarnation: 1, ..Default::default() };
         let reports = self.db.nodes.keys().map(|node| (*node, report.clone())).collect();
-        GroupView { now_unix_ms: self.now, wall_unix_ms: self.now, utc_offset_min: 0, me: n(1), reports }
+        GroupView {
+            now_unix_ms: self.now,
+            wall_unix_ms: self.now,
+            utc_offset_min: 0,
+            quorum_age_ms: None,
+            me: n(1),
+            reports,
+        }
     }
 
     pub fn want(&mut self, name: &str) {

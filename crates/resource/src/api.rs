@@ -264,6 +264,27 @@ pub trait Resource: Send {
     /// Something of it could not be ended: the resource must not be started elsewhere.
     fn terminate(&mut self) -> Result<(), Failure>;
 
+    /// Makes a guest stand still, without waiting for its storage. Only `resume` or `terminate` follows.
+    ///
+    /// # Errors
+    /// It may still run, and is terminated.
+    fn pause(&mut self) -> Result<(), Failure> {
+        Err(Failure::Unsupported("this resource type cannot be paused".to_owned()))
+    }
+
+    /// Undoes `pause`.
+    ///
+    /// # Errors
+    /// The guest is gone.
+    fn resume(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Whether `resume` has to be called again.
+    fn is_resuming(&self) -> bool {
+        false
+    }
+
     /// A quick look, cheap enough for every few seconds.
     ///
     /// # Errors

@@ -6,7 +6,7 @@
 //!
 //! **Lease.** A host may keep its resources online only while csvd says so: every [`ToHost::Lease`] gives it that much
 //! time from the moment at which it was said. When the time is over (csvd is gone, or cut off from the majority, so that another
-//! node may start the same resources) the host terminates everything, tells so when somebody connects, and ends nothing else.
+//! node may start the same resources) the host pauses or terminates everything, tells so when somebody connects, and ends nothing else.
 //!
 //! **Calls** are numbered by csvd, and answered once each. A call for a resource whose thread is busy waits for its turn,
 //! except `Cancel`. Lost connection: csvd asks with `Hello` how everything is, and repeats what it still wants; entry points
@@ -15,9 +15,12 @@
 use crate::api::{EventLevel, NodeInfo, Spec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// Version of the protocol; a host of another version is told to end once its resources are offline.
 pub const VERSION: u32 = 1;
+/// Pauses a guest until it is adopted again; the argument is its generation. As a verb, it is refused by hosts that do not know it.
+pub const PAUSE_VERB: &str = "pause-for-outage";
 /// Bytes of a line.
 pub const LINE_BYTES_MAX: usize = 4 << 20;
 /// Resources in one host.
@@ -51,6 +54,9 @@ pub enum ToHost {
         /// that of its arrival.
         #[serde(default)]
         at_boot_ms: Option<u64>,
+        /// The resources to pause at its end. All others are terminated.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        pause: BTreeSet<String>,
     },
     /// Answered with [`FromHost::Beat`], as `Lease`, whose end it does not change.
     Ping,
@@ -128,6 +134,8 @@ pub enum HostState {
     OnlinePending,
     /// Online, polled.
     Online,
+    /// A guest that waits for its node to rejoin the cluster; not polled.
+    Paused,
     /// In `offline` or `terminate`.
     OfflinePending,
     /// It failed; something of it may be left until `terminate` succeeds.
@@ -192,7 +200,7 @@ pub enum FromHost {
         /// Why.
         why: String,
     },
-    /// The lease was over; everything was terminated.
+    /// The lease was over; everything was paused or terminated.
     LeaseOver {
         /// What could not be ended, with reasons.
         left: Vec<(String, String)>,

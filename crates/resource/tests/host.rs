@@ -90,7 +90,7 @@ fn a_lease_counts_from_when_it_was_said() {
     // Ten seconds long, and eleven on its way.
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let now_ms = u64::try_from(now.tv_sec).unwrap() * 1000;
-    rhs.say(ToHost::Lease { for_ms: 10_000, at_boot_ms: Some(now_ms - 11_000) });
+    rhs.say(ToHost::Lease { for_ms: 10_000, at_boot_ms: Some(now_ms - 11_000), pause: [].into() });
     assert_eq!(rhs.lease_over(), []);
     assert!(!node.path("run/test/a").exists());
 }
@@ -341,7 +341,7 @@ fn a_new_connection_takes_over() {
     assert!(first.host.is_running());
     second.call("a", Entry::Online);
     assert_eq!(second.control("a", "count"), 1, "what the first asked for was done once");
-    assert!(first.host.say(&ToHost::Lease { for_ms: 1, at_boot_ms: None }).is_err());
+    assert!(first.host.say(&ToHost::Lease { for_ms: 1, at_boot_ms: None, pause: [].into() }).is_err());
     first.leave();
     second.call("a", Entry::IsAlive);
 }

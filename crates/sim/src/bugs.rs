@@ -35,6 +35,8 @@ pub struct Bugs {
     pub disk_not_confirmed: bool,
     /// What is left of a resource that was closed meanwhile is never forgotten.
     pub closed_is_left: bool,
+    /// A resource host resumes its paused guests as soon as it has a lease again.
+    pub lease_resumes_guests: bool,
     /// The leader reckons by its wall clock, which anybody may set.
     pub wall_clock_decides: bool,
     /// A node counts itself in contact for as long as it hears a leader, although that leader may not hear it and give it up.

@@ -154,6 +154,10 @@ pub enum Observation {
     WriteEnded { volume: VolumeNo, file: FileNo, fblock: u32, write: u64 },
     /// These writes were acknowledged by an fsync.
     Synced { volume: VolumeNo, writes: Vec<(FileNo, u32, u64)> },
+    /// The guest was booted under this generation.
+    GuestStarted(u64),
+    /// The guest that was paused under this generation runs again.
+    GuestResumed(u64),
     /// A client got something done.
     Progress(VolumeNo),
     /// The witness's voter answers a request; verified then.

@@ -62,6 +62,8 @@ pub struct Plan {
     pub aptpl: bool,
     /// A group with an application, and one with a disk, whose LUN stands behind those of the volumes.
     pub groups: bool,
+    /// With groups: also one with a VM, at the feature level that pauses guests.
+    pub guest: bool,
     /// When what happens (ms).
     pub faults: Vec<(u64, Fault)>,
     /// From then on nothing happens any more, and everything is mended.
@@ -87,6 +89,7 @@ impl Plan {
             aptpl: rng.chance(800),
             // By numbers of its own: the faults of a seed stay what they are.
             groups: rng.clone().chance(300),
+            guest: rng.clone().chance(200),
             faults: Vec::new(),
             quiet_ms,
         };

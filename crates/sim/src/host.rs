@@ -23,6 +23,8 @@ const OWN_CALL: u64 = 0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Application,
+    /// A VM, which fencing protects.
+    Guest,
     /// A file system on this LUN.
     Disk(VolumeNo),
 }
@@ -32,6 +34,9 @@ pub enum Kind {
 pub enum Entry {
     /// The host learns of the resource, under this ownership, or finds it.
     Open(Kind, u64),
+    /// As `Open`, and resumes a guest that was paused under this ownership.
+    Adopt(Kind, u64),
+    Pause(u64),
     Online,
     End,
     Close,
@@ -50,6 +55,8 @@ pub enum ToHost {
     /// Everything may stay online until then, by the monotonic clock.
     Lease {
         until_ms: u64,
+        /// These are paused then.
+        pause: BTreeSet<String>,
     },
     /// The time is over that the step of this number takes.
     Done(u64),
@@ -90,11 +97,29 @@ struct Resource {
     kind: Kind,
     generation: u64,
     online: bool,
+    /// The generation under which it was paused.
+    paused: Option<u64>,
     /// The key under which its disk was taken.
     key: Option<u64>,
     /// The call under way, the number of its step, and the step.
     doing: Option<(u64, Entry, u64, Step)>,
     waiting: VecDeque<(u64, Entry)>,
+}
+
+impl Resource {
+    fn pause(&mut self, generation: u64) -> Result<bool, String> {
+        if std::mem::take(&mut self.online) {
+            self.paused = Some(self.generation);
+        }
+        if self.paused == Some(generation) { Ok(false) } else { Err("it is not running".into()) }
+    }
+
+    fn resume(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(generation) = self.paused.take() {
+            self.online = true;
+            ctx.observe(Observation::GuestResumed(generation));
+        }
+    }
 }
 
 /// The process, with all that it looks after.
@@ -107,6 +132,7 @@ pub struct Host {
     lease_ms: Option<u64>,
     /// When the last lease ended.
     ended_ms: u64,
+    pausable: BTreeSet<String>,
     /// Resources that are being ended because it was over; `None` when csvd has heard that nothing is left.
     ending: Option<BTreeSet<String>>,
 }
@@ -129,7 +155,14 @@ impl Host {
     /// A new process.
     #[must_use]
     pub fn new(life: u64) -> Host {
-        Host { life, resources: BTreeMap::new(), lease_ms: None, ended_ms: 0, ending: None }
+        Host {
+            life,
+            resources: BTreeMap::new(),
+            lease_ms: None,
+            ended_ms: 0,
+            pausable: BTreeSet::new(),
+            ending: None,
+        }
     }
 
     /// Resources that are open, for a csvd that has just started.
@@ -158,7 +191,11 @@ impl Host {
                 self.watch_lease(ctx);
                 ctx.after(TICK_MS, Process::Host, Input::Host(ToHost::Tick));
             }
-            ToHost::Lease { until_ms } => {
+            ToHost::Lease { until_ms, pause } => {
+                self.pausable = pause;
+                if ctx.bugs.lease_resumes_guests {
+                    self.resources.values_mut().for_each(|resource| resource.resume(ctx));
+                }
                 if ctx.mono_ms() < until_ms {
                     self.lease_ms = Some(until_ms);
                 }
@@ -176,7 +213,9 @@ impl Host {
             let names: BTreeSet<String> = self.resources.keys().cloned().collect();
             self.ending = Some(names.clone());
             for name in names {
-                self.call(ctx, OWN_CALL, name, Entry::End);
+                let guest = self.resources.get(&name).filter(|_| self.pausable.contains(&name));
+                let entry = guest.map_or(Entry::End, |guest| Entry::Pause(guest.generation));
+                self.call(ctx, OWN_CALL, name, entry);
             }
         }
         if self.ending.as_ref().is_some_and(BTreeSet::is_empty) {
@@ -186,11 +225,12 @@ impl Host {
     }
 
     fn call(&mut self, ctx: &mut Ctx<'_>, call: u64, name: String, entry: Entry) {
-        if let Entry::Open(kind, generation) = entry {
+        if let Entry::Open(kind, generation) | Entry::Adopt(kind, generation) = entry {
             let resource = self.resources.entry(name.clone()).or_insert_with(|| Resource {
                 kind,
                 generation,
                 online: false,
+                paused: None,
                 key: None,
                 doing: None,
                 waiting: VecDeque::new(),
@@ -228,12 +268,26 @@ impl Host {
                 resource.key = Some(disk_key(ctx.me, resource.generation));
                 return ask(ctx, resource.kind, number, Request::ReadKeys);
             }
+            Entry::Pause(generation) => {
+                let paused = resource.pause(generation);
+                return self.finish(ctx, name, paused);
+            }
+            Entry::Adopt(_, generation) if resource.paused == Some(generation) => {
+                if self.lease_ms.is_none_or(|until_ms| until_ms <= ctx.mono_ms()) {
+                    return self.finish(ctx, name, Err("the lease is over".into()));
+                }
+                resource.resume(ctx);
+                OPEN_MS_MAX
+            }
             Entry::Online => {
-                resource.online = true;
+                if resource.kind == Kind::Guest {
+                    ctx.observe(Observation::GuestStarted(resource.generation));
+                }
+                (resource.online, resource.paused) = (true, None);
                 ONLINE_MS_MAX
             }
             Entry::End => END_MS_MAX,
-            Entry::Open(..) | Entry::Close => OPEN_MS_MAX,
+            Entry::Adopt(..) | Entry::Open(..) | Entry::Close => OPEN_MS_MAX,
         };
         let took_ms = ctx.rng.range(1, most_ms);
         ctx.after(took_ms, Process::Host, Input::Host(ToHost::Done(number)));
@@ -263,7 +317,7 @@ impl Host {
                     return self.forget(ctx, call, &name);
                 }
                 if entry == Entry::End {
-                    resource.online = false;
+                    (resource.online, resource.paused) = (false, None);
                     if resource.key.is_some() {
                         return next(ctx, unregister(None));
                     }

@@ -73,6 +73,7 @@ fn plan(nodes: u32, faults: Vec<(u64, Fault)>) -> Plan {
         loses_cache: false,
         aptpl: true,
         groups: false,
+        guest: false,
         faults,
         quiet_ms: 40_000,
     }
@@ -251,7 +252,8 @@ fn a_fence_that_is_taken_from_a_stale_log_is_found() {
 /// Each scenario with nothing put back.
 #[test]
 fn scenarios_are_mastered() {
-    for seed in 1_000..1_040 {
+    let seeds = if std::env::var_os("CSV_TEST_FULL").is_some() { 40 } else { 5 };
+    for seed in (1_000..).take(seeds) {
         for scenario in [
             moved_after_a_lost_lease,
             a_bad_network,
@@ -282,4 +284,27 @@ fn blocks_of_an_attached_disk_that_are_freed_by_the_clock_are_found() {
     let bugs = Bugs { freed_by_the_clock: true, ..Bugs::default() };
     finds_in(hangs(true), bugs, &DATA);
     assert!((0..10).all(|seed| hangs(false)(seed, bugs).is_ok()), "without a disk the lease is enough here");
+}
+
+/// Cuts each of `nodes` off from all others, and returns how often the guest was booted.
+fn guest_starts(seed: u64, nodes: &[u32], for_ms: u64, bugs: Bugs) -> Result<u64, Box<Failure>> {
+    let faults =
+        nodes.iter().map(|node| (25_000, Fault::Partition([NodeId(*node)].into(), for_ms))).collect();
+    let plan = Plan { groups: true, guest: true, quiet_ms: 26_000 + for_ms, ..plan(3, faults) };
+    Sim::with_plan(seed, plan, Rng::new(seed), bugs).run().map(|outcome| outcome.guest_starts)
+}
+
+#[test]
+fn a_guest_outlives_a_short_cut_and_a_long_loss_of_the_network() {
+    for (seed, nodes, for_ms) in
+        [(0, &[1][..], 15_000), (1, &[2], 15_000), (2, &[3], 15_000), (3, &[1, 2], 120_000)]
+    {
+        assert_eq!(guest_starts(seed, nodes, for_ms, Bugs::default()).unwrap(), 1, "{nodes:?}");
+    }
+}
+
+#[test]
+fn a_stale_guest_that_is_resumed_is_found() {
+    let run = |seed, bugs| (1..=3).try_for_each(|node| guest_starts(seed, &[node], 30_000, bugs).map(drop));
+    finds_in(run, Bugs { lease_resumes_guests: true, ..Bugs::default() }, &["started elsewhere"]);
 }

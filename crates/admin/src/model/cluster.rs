@@ -267,6 +267,8 @@ pub enum AlertKind {
     CertificateEnding,
     SnapshotFailed,
     ReplicationLagging,
+    NodeQuarantined,
+    NoFailoverCapacity,
     Test,
 }
 

@@ -64,6 +64,8 @@ pub struct GroupPolicy {
     /// Null stands for the default.
     pub failover_threshold: Option<u32>,
     pub failover_period_ms: u64,
+    /// Null stands for the cluster's setting.
+    pub vm_restart_delay_ms: Option<u64>,
     #[schema(value_type = String)]
     pub failback: Failback,
     pub anti_affinity: Vec<AntiAffinity>,
@@ -95,6 +97,10 @@ pub struct GroupSpec {
     #[serde(default, deserialize_with = "typed::milliseconds")]
     #[schema(value_type = Option<Quantity>)]
     pub failover_period_ms: Option<u64>,
+    /// How long its VMs wait for a lost node to return, or `default` for the cluster's setting.
+    #[serde(default, deserialize_with = "policy::interval_field", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Quantity>)]
+    pub vm_restart_delay_ms: Option<OrDefault<u64>>,
     /// `never`, `at-once`, or a daily window such as `22:00-04:00`.
     #[schema(value_type = Option<String>)]
     pub failback: Option<Failback>,

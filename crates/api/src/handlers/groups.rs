@@ -57,6 +57,7 @@ pub(super) fn difference(
         start_after: spec.start_after.unwrap_or(old.start_after),
         failover_threshold: spec.failover_threshold.map_or(old.failover_threshold, |given| given.0),
         failover_period_ms: spec.failover_period_ms.unwrap_or(old.failover_period_ms),
+        vm_restart_delay_ms: spec.vm_restart_delay_ms.map_or(old.vm_restart_delay_ms, |given| given.0),
         failback: match spec.failback {
             None => old.failback,
             Some(Failback::Never) => db::Failback::Never,

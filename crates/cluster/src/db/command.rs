@@ -16,7 +16,9 @@ use uuid::Uuid;
 
 /// Highest feature level that this software knows. 2: groups and resources. 3: every node knows the others by their
 /// keys, so no authority is needed.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
+/// From this level on, guests are paused during outages, and a quarantined node stays a member.
+pub const OUTAGES_LEVEL: u32 = 9;
 /// From this level on nodes join with a key of their own.
 pub const KEYS_LEVEL: u32 = 3;
 
@@ -306,6 +308,8 @@ pub enum Command {
     GroupReleaseCancelled { name: String, generation: u64, node: NodeId, reason: String },
     /// The manager: the owner is gone and no node can take it.
     GroupUnplaced { name: String, from_generation: u64, reason: String },
+    /// The manager: the owner has rejoined as `incarnation` with the guests paused, and keeps the group.
+    GroupResume { name: String, generation: u64, incarnation: u64 },
     /// The manager: it is not moved again for failure; it stays where it is, failed.
     GroupGiveUp { name: String, generation: u64, reason: String },
 
@@ -377,6 +381,13 @@ impl Command {
     #[expect(clippy::too_many_lines, reason = "a line for each command")]
     pub fn min_level(&self) -> u32 {
         match self {
+            Command::GroupResume { .. } => OUTAGES_LEVEL,
+            Command::Setting { key, .. } if key == "vm_restart_delay_ms" => OUTAGES_LEVEL,
+            Command::GroupAdd { policy, .. } | Command::GroupPolicy { policy, .. }
+                if policy.vm_restart_delay_ms.is_some() =>
+            {
+                OUTAGES_LEVEL
+            }
             Command::GroupAdd { .. }
             | Command::GroupPolicy { .. }
             | Command::GroupRemove { .. }

@@ -161,6 +161,7 @@ kinds! {
     GroupUnplaced = 5016, Error, "no node can host a group";
     GroupGivenUp = 5017, Error, "a group failed too often and no longer fails over";
     GroupMaintenance = 5018, Info, "a group's maintenance began or ended";
+    GroupResumed = 5019, Info, "a group's owner has rejoined and resumes its paused guests";
     ResourceAdded = 5101, Info, "a resource was added";
     ResourceOnline = 5102, Info, "a resource is online";
     ResourceOffline = 5103, Info, "a resource is offline";

@@ -171,6 +171,9 @@ pub struct GroupPolicy {
     pub anti_affinity: Vec<AntiAffinity>,
     /// How its virtual machines leave a node that is drained, and go by failback and balancing.
     pub move_kind: MoveKind,
+    /// Overrides the cluster setting of this name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vm_restart_delay_ms: Option<u64>,
 }
 
 impl Default for GroupPolicy {
@@ -185,6 +188,7 @@ impl Default for GroupPolicy {
             failback: Failback::Never,
             anti_affinity: Vec::new(),
             move_kind: MoveKind::Live,
+            vm_restart_delay_ms: None,
         }
     }
 }
@@ -241,6 +245,9 @@ pub struct Group {
     /// Failovers for failure (Unix ms), oldest first, at most [`GROUP_FAILURES_MAX`].
     #[serde(default)]
     pub failovers: Vec<u64>,
+    /// The nodes that it has left because it failed there, each once, the latest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_over_from: Vec<NodeId>,
     /// Where it failed since it was last online, oldest first, at most [`GROUP_FAILURES_MAX`].
     #[serde(default)]
     pub failures: Vec<GroupFailure>,
@@ -268,6 +275,7 @@ impl Group {
             last_owner: None,
             displaced: false,
             failovers: Vec::new(),
+            failed_over_from: Vec::new(),
             failures: Vec::new(),
             given_up: None,
         }

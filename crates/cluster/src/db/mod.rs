@@ -38,7 +38,7 @@ pub use apply::volumes::FREES_LUNS_LEVEL;
 pub use checkpoint::{FileHead, Followed};
 pub use command::{
     Answer, Applied, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode, NewResource,
-    Ownership, ResourceChange, decode_answer, encode_answer,
+    OUTAGES_LEVEL, Ownership, ResourceChange, decode_answer, encode_answer,
 };
 pub use events::{Event, EventKind, Events, Level, NewEvent};
 pub use group::{

@@ -38,7 +38,7 @@ pub struct Node {
     pub incarnation: u64,
     /// When it failed lately (Unix ms), oldest first; inside the quarantine window.
     pub failures: Vec<u64>,
-    /// Kept out until then (Unix ms).
+    /// Quarantined until then (Unix ms).
     pub quarantined_until_unix_ms: Option<u64>,
     /// By which the others know it: SHA-256 of its key or, when it joined below [`super::KEYS_LEVEL`],
     /// of its certificate, lower-case hex.
@@ -94,7 +94,7 @@ pub enum DisplayState {
     Draining,
     /// Not heard, not given up yet.
     Isolated,
-    /// Kept out after too many failures.
+    /// May own nothing, after too many failures.
     Quarantined,
 }
 
@@ -124,6 +124,7 @@ impl Node {
             NodeState::Joining => DisplayState::Joining,
             NodeState::Down => DisplayState::Down,
             NodeState::Up if self.leaving => DisplayState::Draining,
+            NodeState::Up if self.is_barred() => DisplayState::Quarantined,
             NodeState::Up => match self.admin {
                 AdminState::Active => DisplayState::Up,
                 AdminState::Paused => DisplayState::Paused,
@@ -132,10 +133,16 @@ impl Node {
         }
     }
 
-    /// Kept out at that time?
+    /// Quarantined at that time?
     #[must_use]
     pub fn quarantined(&self, now_unix_ms: u64) -> bool {
         self.quarantined_until_unix_ms.is_some_and(|until| now_unix_ms < until)
+    }
+
+    /// In quarantine as a member: it does I/O, but may own nothing. The leader lifts that when the time is up.
+    #[must_use]
+    pub fn is_barred(&self) -> bool {
+        self.is_up() && self.quarantined_until_unix_ms.is_some()
     }
 
     /// Is it in?
@@ -153,12 +160,12 @@ impl Node {
     /// May it be given a volume, as far as its own state goes?
     #[must_use]
     pub fn takes_volumes(&self) -> bool {
-        self.is_up() && self.admin == AdminState::Active && !self.leaving
+        self.is_up() && self.admin == AdminState::Active && !self.leaving && !self.is_barred()
     }
 
     /// Are its volumes to be moved away in good order?
     #[must_use]
     pub fn gives_volumes_up(&self) -> bool {
-        self.is_up() && (self.admin == AdminState::Draining || self.leaving)
+        self.is_up() && (self.admin == AdminState::Draining || self.leaving || self.is_barred())
     }
 }

@@ -259,6 +259,7 @@ settings! {
         max_parallel_starts: u64 = 8, 1..=256, "groups", "Maximum number of groups that start concurrently on one node.";
         group_start_wait_ms: u64 = 120_000, 0..=3_600_000, "ms", "Maximum time that a group waits for a higher-priority group to start.";
         group_settle_ms: u64 = 20_000, 0..=600_000, "ms", "How long groups wait for their last or a preferred owner after the whole cluster starts.";
+        vm_restart_delay_ms: u64 = 20_000, 0..=3_600_000, "ms", "How long the VMs of a node that was declared Down wait for it to return before they are restarted elsewhere.";
         balance_period_ms: u64 = 1_800_000, 60_000..=604_800_000, "ms", "Interval between load-balancing checks for virtual machines.";
         trim_period_ms: u64 = 604_800_000, 0..=31_536_000_000, "ms", "How often free space is discarded on thin LUNs; 0: only by csvctl volume trim.";
     }
@@ -340,8 +341,12 @@ impl Settings {
         for (key, value) in values {
             next.set_one(key, value)?;
         }
-        for (key, value) in values {
-            next.set(key, value)?;
+        let refusals: Vec<SettingError> =
+            values.iter().filter_map(|(key, value)| next.set(key, value).err()).collect();
+        // A contradiction refuses every value, so report one that takes part in it.
+        let is_cause = |refusal: &&SettingError| matches!(refusal, SettingError::Contradiction { key, why, .. } if why.contains(key.as_str()));
+        if let Some(refusal) = refusals.iter().find(is_cause).or(refusals.first()) {
+            return Err(refusal.clone());
         }
         *self = next;
         Ok(())
@@ -370,6 +375,15 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_contradiction_is_blamed_on_a_setting_that_takes_part() {
+        let values =
+            [("smb_workers", "4"), ("lease_ms", "60000")].map(|(key, value)| (key.into(), value.into()));
+        assert!(
+            Settings::default().set_all(&values).unwrap_err().to_string().starts_with("lease_ms cannot be")
+        );
+    }
 
     #[test]
     fn every_default_can_be_set_and_is_in_its_range() {

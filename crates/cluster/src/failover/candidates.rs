@@ -74,6 +74,9 @@ impl<'a> Planner<'a> {
         if !node.is_up() {
             return Err(Unfit::Because("is not up"));
         }
+        if node.is_barred() {
+            return Err(Unfit::Because("is quarantined"));
+        }
         if !node.takes_volumes() {
             return Err(Unfit::Because("is paused or leaving"));
         }

@@ -80,6 +80,9 @@ pub struct NodeReport {
     /// Its groups that cannot start because they wait for a volume. Early releases do not report them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub waiting_groups: BTreeSet<String>,
+    /// The generation of each group whose guests it keeps paused.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub paused_groups: BTreeMap<String, u64>,
 }
 
 impl NodeReport {
@@ -123,6 +126,9 @@ pub struct VolumeReport {
     pub lost_coordinator: bool,
     /// It has found that the LUN has no reservations. Early releases do not say so.
     pub cannot_fence: bool,
+    /// Its I/O to the LUN neither completes nor fails.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub path_stalled: bool,
 }
 
 /// A node's path to a LUN.

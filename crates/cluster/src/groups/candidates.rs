@@ -90,6 +90,8 @@ impl Unfit<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     failed_there: bool,
+    /// For a failed group: the position of the node among those that it has already tried.
+    tried: Option<usize>,
     rank: usize,
     not_last: bool,
     company: usize,
@@ -111,7 +113,7 @@ impl Key {
 
     fn describe(&self, group: &Group) -> String {
         let mut words = Vec::new();
-        if self.failed_there {
+        if self.failed_there || self.tried.is_some() {
             words.push("it failed there".to_owned());
         }
         if self.rank < group.policy.preferred.len() {
@@ -306,6 +308,7 @@ impl<'a> Planner<'a> {
             NodeState::Down => Some("is down"),
             NodeState::Isolated => Some("is isolated"),
             NodeState::Up if node.leaving => Some("is about to stop"),
+            NodeState::Up if node.is_barred() => Some("is quarantined"),
             NodeState::Up => match node.admin {
                 AdminState::Active => None,
                 AdminState::Paused => Some("is paused"),
@@ -352,6 +355,8 @@ impl<'a> Planner<'a> {
     /// The node's place in the order.
     pub(super) fn key(&self, group: &'a Group, node: NodeId) -> Key {
         let last = group.owner.or(group.last_owner);
+        let keeps_failing = matches!(group.state, GroupState::Failed { .. })
+            && group.failovers.last().is_some_and(|at| self.age_ms(*at) < group.policy.failover_period_ms);
         let (memory_mib, cpus) = self.needs(group);
         let home = self.counted_at(group) == Some(node);
         let promised = self.promised(node);
@@ -360,6 +365,7 @@ impl<'a> Planner<'a> {
         let with = |sum: u64, own: u64| if home { sum } else { sum.saturating_add(own) };
         Key {
             failed_there: self.failed_there(group, node),
+            tried: group.failed_over_from.iter().position(|tried| keeps_failing && *tried == node),
             rank: group.rank(node),
             not_last: !(group.policy.persistent && last == Some(node)),
             company: self.company(group, node, false).count(),
@@ -400,11 +406,16 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn assign(&mut self, group: &'a Group, to: NodeId, reason: String) {
+        let (name, from_generation) = (group.name.clone(), group.generation);
+        self.place(group, to, Command::GroupAssign { name, from_generation, to, reason });
+    }
+
+    /// Counts the group on the node that `command` gives it to.
+    pub(super) fn place(&mut self, group: &'a Group, to: NodeId, command: Command) {
         self.promise(group, to, true);
         self.arrive(group, to);
         self.touched.insert(&group.name);
-        let (name, from_generation) = (group.name.clone(), group.generation);
-        self.commands.push(Command::GroupAssign { name, from_generation, to, reason });
+        self.commands.push(command);
     }
 
     pub(super) fn release(

@@ -9,6 +9,7 @@
 //! 1. What is not wanted online is released to nobody; if its owner is gone, it has none any more.
 //! 2. What is wanted online and has no owner, or one that does not stand any more (down, started anew), gets one
 //!    (`starts`): by priority and start order, a few at a time on each node, after the former owner has stopped for certain.
+//!    VMs first wait for their owner to return (`resumes`).
 //! 3. What its owner has given up on goes to another node, at most so often as its policy allows (`moves::failures`).
 //! 4. What is on a node that is drained or about to stop moves away (`moves::drain`).
 //! 5. What is where a hard rule does not allow it any more moves away (`moves::hard_rules`).
@@ -16,7 +17,7 @@
 //! 7. Virtual machines leave nodes that are too busy, when all is quiet ([`super::balance`]).
 //!
 //! **When has a former owner stopped for certain?** At once, when it is there again (it takes a new incarnation only when all
-//! its groups have ended) or said goodbye; otherwise when it was not heard for as long as a node that is cut off goes on at most
+//! its resources have ended or are paused) or said goodbye; otherwise when it was not heard for as long as a node that is cut off goes on at most
 //! ([`ClusterDb::may_run_for_ms`]). Groups whose every resource guards itself (see [`Guard`]) or needs a disk do not wait. A
 //! group loses its owner only then, so one without an owner is nowhere.
 //!
@@ -25,6 +26,7 @@
 //! goes on, and the release leaves it without an owner for the next plan.
 
 mod moves;
+mod resumes;
 mod starts;
 #[cfg(test)]
 mod tests;
@@ -58,6 +60,9 @@ pub struct GroupView {
     pub me: NodeId,
     /// The newest report of each node that is heard.
     pub reports: BTreeMap<NodeId, NodeReport>,
+    /// How long the planning node has had quorum without interruption, if known.
+    #[serde(default)]
+    pub quorum_age_ms: Option<u64>,
 }
 
 /// What to do now. See the module's text.

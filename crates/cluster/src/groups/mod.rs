@@ -5,8 +5,10 @@
 
 pub mod balance;
 pub mod candidates;
+pub mod capacity;
 pub mod expr;
 pub mod leftovers;
 pub mod local;
 pub mod manager;
 pub mod outage;
+pub mod paused;

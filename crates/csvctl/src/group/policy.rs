@@ -4,7 +4,7 @@ use crate::args::{Names, Switch, duration_ms, duration_text, names as name_list}
 use crate::output::{dash, either, facts};
 use clap::ValueEnum;
 use csv_admin::model::policy::{
-    AntiAffinity, Failback, OrDefault, count_or_default, failback, priority, priority_word,
+    AntiAffinity, Failback, OrDefault, count_or_default, failback, or_default, priority, priority_word,
 };
 use csv_admin::model::{Group, GroupSpec, MoveHow};
 use csv_types::input::keyword;
@@ -44,6 +44,9 @@ pub(crate) struct PolicyArgs {
     /// Period for --failover-threshold, such as 6h.
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     failover_period: Option<u64>,
+    /// How long VMs wait for a lost node to return before they restart elsewhere. `default` is the cluster's vm_restart_delay_ms.
+    #[arg(long, value_name = "DURATION|default", value_parser = |text: &str| or_default(text, duration_ms))]
+    vm_restart_delay: Option<OrDefault<u64>>,
     /// When to fail back to the most preferred owner that the group had to leave: never, at-once, or within a
     /// daily time window.
     #[arg(long, value_name = "never|at-once|HH:MM-HH:MM", value_parser = failback)]
@@ -70,6 +73,7 @@ impl PolicyArgs {
             start_after: self.start_after.map(|names| names.0),
             failover_threshold: self.failover_threshold,
             failover_period_ms: self.failover_period,
+            vm_restart_delay_ms: self.vm_restart_delay,
             failback: self.failback,
             anti_affinity: self.anti_affinity.map(|classes| classes.0),
             move_kind: self.move_kind.map(|kind| match kind {
@@ -111,6 +115,7 @@ pub(super) fn text(Group { policy, failovers_allowed, .. }: &Group) -> String {
         ("start-after", dash(policy.start_after.join(","))),
         ("failover-threshold", policy.failover_threshold.map_or_else(default, |count| count.to_string())),
         ("failover-period", duration_text(policy.failover_period_ms)),
+        ("vm-restart-delay", policy.vm_restart_delay_ms.map_or_else(|| "default".to_owned(), duration_text)),
         ("failback", policy.failback.into()),
         ("anti-affinity", classes_word(&policy.anti_affinity)),
         ("move-kind", csv_admin::text::word(policy.move_kind)),

@@ -425,6 +425,7 @@ impl Agent {
             life_sign: status.and_then(|status| status.life_sign),
             hangs: self.hangs(memory, status),
             lost_coordinator: status.is_some_and(has_lost_coordinator),
+            path_stalled: status.is_some_and(|status| status.path_stalled),
             cannot_fence: matches!(memory.fencing, Some(Fencing::Leases)),
         };
         let changed = {

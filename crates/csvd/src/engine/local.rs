@@ -72,6 +72,12 @@ impl Engine {
         last.is_some_and(|at_ms| self.now_ms().saturating_sub(at_ms) <= limit_ms)
     }
 
+    /// How long this node has had quorum. It waits for no lock, so callers may hold the database's.
+    pub(crate) fn quorum_age_ms(&self) -> u64 {
+        let has_quorum = self.cut_off.try_lock().is_some_and(|why| why.is_none());
+        if has_quorum { self.now_ms().saturating_sub(self.cut_off_at_ms.load(Ordering::Relaxed)) } else { 0 }
+    }
+
     fn look_for_contact(&self) {
         let metrics = self.raft.metrics();
         let limit_ms = u64::try_from(self.contact_limit().as_millis()).unwrap_or(u64::MAX);
@@ -181,6 +187,7 @@ impl Engine {
                 let text =
                     format!("the cluster had declared this node down; it comes back as incarnation {number}");
                 self.event("", "new-life", text);
+                self.report_changed();
                 self.volumes.wake_all();
             }
             Err(error) => tracing::error!(%error, "cannot start a new incarnation"),
@@ -206,6 +213,7 @@ impl Engine {
             memory_used_mib: seen.used_mib,
             cpu_permille: seen.cpu_permille,
             waiting_groups: self.groups.waiting.lock().clone(),
+            paused_groups: self.groups.paused.lock().clone(),
         };
         let mut own = self.own_report.lock();
         let is_news = own.number == 0 || !own.report.differs_in_details_only(&report);

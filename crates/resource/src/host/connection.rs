@@ -129,7 +129,8 @@ impl Reader {
         match said {
             // Handled before.
             ToHost::Hello { .. } => {}
-            ToHost::Lease { for_ms, at_boot_ms } => {
+            ToHost::Lease { for_ms, at_boot_ms, pause } => {
+                *self.shared.pausable.lock() = pause;
                 self.shared.lease.grant(Duration::from_millis(for_ms), at_boot_ms.map(Duration::from_millis));
                 self.shared.outbox.answer(self.number, FromHost::Beat { stuck: self.shared.stuck() });
             }
@@ -143,6 +144,9 @@ impl Reader {
                     Entry::Offline => Kind::Offline,
                     Entry::Terminate => Kind::Terminate,
                     Entry::IsAlive => Kind::IsAlive,
+                    Entry::Control { verb, arguments } if verb == crate::protocol::PAUSE_VERB => {
+                        Kind::Pause(arguments.as_u64())
+                    }
                     Entry::Control { verb, arguments } => Kind::Control { verb, arguments },
                 };
                 self.submit(call, &name, kind);

@@ -85,7 +85,7 @@ impl Lease {
     pub(crate) fn watch_forever(&self, shared: &Shared) -> ! {
         loop {
             self.wait_until_over();
-            tracing::warn!("the lease expired; terminating all resources");
+            tracing::warn!("the lease expired; pausing or terminating all resources");
             let names = shared.names_to_end();
             {
                 let mut inner = self.inner.lock();
@@ -104,7 +104,7 @@ impl Lease {
             let left: Vec<(String, String)> = ending
                 .map(|(name, why)| (name.clone(), why.clone().unwrap_or_else(|| reason(name))))
                 .collect();
-            tracing::warn!(?left, "the lease expired; all resources were terminated");
+            tracing::warn!(?left, "the lease expired; all resources were paused or terminated");
             inner.over = Some(left.clone());
             shared.outbox.tell(FromHost::LeaseOver { left });
         }

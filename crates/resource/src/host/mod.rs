@@ -9,7 +9,7 @@
 //!
 //! Invariants
 //! * Nothing goes online, and nothing is taken over, without a lease; when it is over everything that is not offline
-//!   is terminated, all at the same time, whether or not somebody is connected.
+//!   is paused or terminated, all at the same time, whether or not somebody is connected.
 //! * Reader, writer and watcher never call an entry point and never wait for a resource; so beats are answered even when every
 //!   resource hangs.
 //! * An answer goes to the connection that asked, or nowhere.
@@ -33,7 +33,7 @@ use outbox::Outbox;
 use parking_lot::Mutex;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
@@ -53,6 +53,8 @@ const END_LIMIT: Duration = Duration::from_secs(1);
 pub(crate) struct Shared {
     outbox: Outbox,
     lease: Lease,
+    /// The resources to pause when the lease expires.
+    pausable: Mutex<BTreeSet<String>>,
     workers: Mutex<BTreeMap<String, Arc<Worker>>>,
     node: Mutex<Option<Arc<NodeInfo>>>,
 }

@@ -38,8 +38,13 @@ pub(crate) enum Kind {
     Online,
     Offline,
     Terminate,
+    /// With the generation that csvd expects.
+    Pause(Option<u64>),
     IsAlive,
-    Control { verb: String, arguments: Value },
+    Control {
+        verb: String,
+        arguments: Value,
+    },
     Close,
 }
 
@@ -47,6 +52,7 @@ pub(crate) enum Kind {
 #[derive(Debug)]
 pub(crate) enum Work {
     Job(Job),
+    Resume,
     LooksAlive,
     IsAlive,
 }
@@ -61,13 +67,13 @@ pub(crate) struct Running {
     /// Last progress that csvd was told.
     pub(crate) told: Option<Instant>,
     pub(crate) cancelled: bool,
-    /// The call is a terminate, not one that ends what is left of the resource on its way to something else.
+    /// The call is a terminate or a pause, not one that ends what is left of the resource on its way to something else.
     pub(crate) terminates: bool,
 }
 
 impl Running {
     pub(crate) fn new(entry: &'static str, asked: Option<Asked>) -> Running {
-        let terminates = entry == "terminate";
+        let terminates = matches!(entry, "terminate" | "pause");
         Running { entry, asked, sign: Instant::now(), told: None, cancelled: false, terminates }
     }
 
@@ -95,6 +101,8 @@ pub(crate) struct Inner {
     pub(crate) is_at: Option<Instant>,
     /// The resource's own report that it has failed.
     pub(crate) alarm: Option<String>,
+    /// The generation and the time of the last pause.
+    pub(crate) paused: Option<(u64, Instant)>,
 }
 
 impl Inner {
@@ -111,6 +119,7 @@ impl Inner {
             looks_at: None,
             is_at: None,
             alarm: None,
+            paused: None,
         }
     }
 

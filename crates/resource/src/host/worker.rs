@@ -25,6 +25,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+/// Between two attempts to complete a resumption.
+const RESUME_AGAIN: Duration = Duration::from_millis(200);
 /// Between two messages about progress of one call.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(200);
 
@@ -82,7 +84,7 @@ impl Worker {
     /// A call waits for its turn; a terminate goes in front, and nobody waits for anything else then.
     pub(crate) fn submit(&self, job: Job, shared: &Shared) {
         let mut inner = self.inner.lock();
-        if matches!(job.kind, Kind::Terminate) {
+        if matches!(job.kind, Kind::Terminate | Kind::Pause(_)) {
             self.put_in_front(&mut inner, job, shared);
         } else if inner.waiting.len() >= WAITING_MAX {
             let why = "too many calls are queued for this resource".to_owned();
@@ -97,7 +99,7 @@ impl Worker {
     fn put_in_front(&self, inner: &mut Inner, job: Job, shared: &Shared) {
         let (mut stays, given_up): (VecDeque<Job>, VecDeque<Job>) = std::mem::take(&mut inner.waiting)
             .into_iter()
-            .partition(|job| matches!(job.kind, Kind::Terminate | Kind::Close));
+            .partition(|job| matches!(job.kind, Kind::Terminate | Kind::Pause(_) | Kind::Close));
         for job in given_up {
             self.answer(job.asked, Err(given_up_outcome()), shared);
         }
@@ -180,11 +182,13 @@ impl Worker {
 
     /// The lease is over. False when there is nothing to end.
     pub(crate) fn end_for_lease(&self, shared: &Shared) -> bool {
+        let kind =
+            if shared.pausable.lock().contains(&self.name) { Kind::Pause(None) } else { Kind::Terminate };
         let mut inner = self.inner.lock();
         if inner.state == HostState::Offline {
             return false;
         }
-        self.put_in_front(&mut inner, Job { asked: None, kind: Kind::Terminate }, shared);
+        self.put_in_front(&mut inner, Job { asked: None, kind }, shared);
         drop(inner);
         self.wake.notify_all();
         true
@@ -230,7 +234,7 @@ impl Worker {
     }
 
     /// Waits for what is to do next, and marks it as running.
-    fn next(&self, shared: &Shared) -> Work {
+    fn next(&self, shared: &Shared, is_resuming: bool) -> Work {
         let mut inner = self.inner.lock();
         loop {
             if let Some(job) = inner.waiting.pop_front() {
@@ -243,7 +247,18 @@ impl Worker {
             {
                 self.fail(&mut inner, why, shared);
             }
-            match inner.next_poll() {
+            let poll = inner.next_poll();
+            if is_resuming
+                && inner.state == HostState::Online
+                && poll.is_none_or(|(_, at)| at > Instant::now())
+            {
+                if self.wake.wait_for(&mut inner, RESUME_AGAIN).timed_out() {
+                    inner.running = Some(Running::new("resume", None));
+                    return Work::Resume;
+                }
+                continue;
+            }
+            match poll {
                 None => self.wake.wait(&mut inner),
                 Some((thorough, at)) if at <= Instant::now() => {
                     inner.running =
@@ -274,6 +289,7 @@ fn entry_name(kind: &Kind) -> &'static str {
         Kind::Online => "online",
         Kind::Offline => "offline",
         Kind::Terminate => "terminate",
+        Kind::Pause(_) => "pause",
         Kind::IsAlive => "is_alive",
         Kind::Control { .. } => "control",
         Kind::Close => "close",

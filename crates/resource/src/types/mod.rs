@@ -24,6 +24,7 @@ mod member;
 mod mounts;
 pub mod name;
 mod ocf;
+mod pause;
 mod run;
 mod script;
 mod service;

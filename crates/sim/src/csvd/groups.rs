@@ -7,6 +7,7 @@ use crate::host::{Entry, FromHost, Host, Kind, ToHost};
 use csv_cluster::db::{ClusterDb, Command, Group, GroupState};
 use csv_cluster::groups::leftovers::{Leftovers, Next, Step};
 use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome};
+use csv_cluster::groups::paused::PausedGuests;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -35,6 +36,7 @@ enum Asker {
     },
     /// Nobody: it is ended.
     Leftover(Step),
+    Pause,
 }
 
 /// A call under way.
@@ -70,6 +72,8 @@ struct Seen<'a> {
 pub struct Groups {
     driven: BTreeMap<String, Driven>,
     leftovers: Leftovers,
+    pub(super) paused: PausedGuests,
+    was_out: bool,
     /// Resources that are open in the host, or about to be.
     open: BTreeSet<String>,
     calls: BTreeMap<u64, Call>,
@@ -101,7 +105,9 @@ impl Groups {
             match effect {
                 Effect::Open { resource, call, adopt, .. } => {
                     self.leftovers.spare(&resource);
-                    let entry = Entry::Open(kind(seen, &resource), generation);
+                    self.paused.release(&resource);
+                    let open = if adopt { Entry::Adopt } else { Entry::Open };
+                    let entry = open(kind(seen, &resource), generation);
                     self.call(ctx, resource, entry, asker(call, adopt));
                 }
                 Effect::Online { resource, call } => {
@@ -128,7 +134,7 @@ impl Groups {
 
     fn call(&mut self, ctx: &mut Ctx<'_>, resource: String, entry: Entry, asker: Asker) {
         let number = ctx.number();
-        if matches!(entry, Entry::Open(..)) {
+        if matches!(entry, Entry::Open(..) | Entry::Adopt(..)) {
             self.open.insert(resource.clone());
         }
         self.calls.insert(number, Call { resource: resource.clone(), entry, asker });
@@ -151,7 +157,9 @@ impl Groups {
             FromHost::LeaseOver => return self.lease_over(),
         };
         let Some(Call { resource, entry, asker }) = self.calls.remove(&number) else { return };
-        let opens = |call: &Call| call.resource == resource && matches!(call.entry, Entry::Open(..));
+        let opens = |call: &Call| {
+            call.resource == resource && matches!(call.entry, Entry::Open(..) | Entry::Adopt(..))
+        };
         if entry == Entry::Close && !self.calls.values().any(opens) {
             self.open.remove(&resource);
         }
@@ -167,6 +175,7 @@ impl Groups {
                 };
                 self.pending.push_back((name, generation, input));
             }
+            Asker::Pause => self.paused.answered(&resource, result.is_ok()),
             Asker::Leftover(step) => {
                 let next = self.leftovers.answered(&resource, step, result.is_ok(), ctx.mono_ms());
                 if let Next::Ask(step) = next {
@@ -189,9 +198,11 @@ impl Groups {
     /// Compares the database with what is driven, and the other way round. Returns what is to be proposed.
     fn look(&mut self, ctx: &mut Ctx<'_>, seen: &Seen<'_>) -> Vec<Command> {
         let now_ms = ctx.mono_ms();
+        self.hold_guests(ctx, seen);
         if seen.standing == Standing::In && now_ms >= self.leased_ms + LEASE_EVERY_MS {
             self.leased_ms = now_ms;
-            let lease = ToHost::Lease { until_ms: seen.lease_ms };
+            let lease =
+                ToHost::Lease { until_ms: seen.lease_ms, pause: self.paused.for_lease(seen.db, seen.me) };
             ctx.after(1, Process::Host, Happens::Host(lease));
         }
         self.feed_pending(ctx, seen);
@@ -225,9 +236,24 @@ impl Groups {
         self.quiet = seen.standing != Standing::Starting
             && self.leftovers.all_found()
             && self.driven.is_empty()
-            && self.open.is_empty()
+            && self.open.iter().all(|resource| self.paused.is_paused(resource))
             && self.leftovers.is_empty();
         self.tell(seen, now_ms)
+    }
+
+    fn hold_guests(&mut self, ctx: &mut Ctx<'_>, seen: &Seen<'_>) {
+        let was_out = std::mem::replace(&mut self.was_out, seen.standing == Standing::Out);
+        if self.was_out && !was_out {
+            for (resource, generation) in self.paused.hold(seen.db, seen.me, |name| self.open.contains(name))
+            {
+                self.driven.values_mut().for_each(|driven| driven.local.let_go(&resource));
+                self.leftovers.spare(&resource);
+                self.call(ctx, resource, Entry::Pause(generation), Asker::Pause);
+            }
+        }
+        if !ctx.bugs.lease_resumes_guests {
+            self.paused.release_stale(seen.db, seen.me);
+        }
     }
 
     fn stop(&mut self, ctx: &mut Ctx<'_>, seen: &Seen<'_>, name: &str) {
@@ -249,6 +275,9 @@ impl Groups {
             self.driven.iter().filter(|one| !is_mine(one)).map(|(name, _)| name.clone()).collect();
         gone.iter().for_each(|name| self.stop(ctx, seen, name));
         for (name, group) in mine {
+            if self.paused.is_pausing(name) {
+                continue;
+            }
             let driven = self.driven.entry(name.clone()).or_insert_with(|| Driven {
                 local: LocalGroup::new(group.generation),
                 config: None,
@@ -279,7 +308,10 @@ impl Groups {
         }
         let configs: Vec<&Config> =
             self.driven.values().filter_map(|driven| driven.config.as_ref()).collect();
-        let driven = |resource: &str| configs.iter().any(|config| config.resources.contains_key(resource));
+        let driven = |resource: &str| {
+            self.paused.contains(resource)
+                || configs.iter().any(|config| config.resources.contains_key(resource))
+        };
         for (resource, step) in self.leftovers.begin(ctx.mono_ms(), &self.open, driven) {
             self.ask_leftover(ctx, seen, resource, step);
         }
@@ -327,8 +359,11 @@ impl Groups {
 
 /// What a resource is; the LUN of a disk stands behind those of the volumes.
 fn kind(seen: &Seen<'_>, resource: &str) -> Kind {
-    let is_disk = seen.db.resources.get(resource).is_some_and(|of| of.kind == "PhysicalDisk");
-    if is_disk { Kind::Disk(seen.volumes) } else { Kind::Application }
+    match seen.db.resources.get(resource) {
+        Some(of) if of.kind == "PhysicalDisk" => Kind::Disk(seen.volumes),
+        Some(of) if of.is_machine() => Kind::Guest,
+        _ => Kind::Application,
+    }
 }
 
 impl Csvd {

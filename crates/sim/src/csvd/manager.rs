@@ -49,6 +49,7 @@ impl Csvd {
                 now_unix_ms,
                 wall_unix_ms: ctx.clock.unix_ms(ctx.now_ms),
                 utc_offset_min: 0,
+                quorum_age_ms: None,
                 me: self.me,
                 reports: reports.clone(),
             };

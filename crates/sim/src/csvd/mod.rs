@@ -273,7 +273,12 @@ impl Csvd {
     fn own_report(&self, machine: &Machine) -> NodeReport {
         let volumes = self.agents.iter().map(|agent| (volume_name(agent.volume), agent.report.clone()));
         let incarnation = machine.incarnation.unwrap_or(0);
-        NodeReport { incarnation, volumes: volumes.collect(), ..NodeReport::default() }
+        NodeReport {
+            incarnation,
+            volumes: volumes.collect(),
+            paused_groups: self.groups.paused.groups(),
+            ..NodeReport::default()
+        }
     }
 
     fn beat(&mut self, ctx: &mut Ctx<'_>, machine: &Machine) {

@@ -27,7 +27,13 @@ fn new_node(plan: &Plan, number: u32) -> NewNode {
     NewNode {
         name: format!("n{number}"),
         addr: std::net::Ipv4Addr::from(0x0a00_0000 + number).into(),
-        feature_level: if plan.witness { WITNESS_TIMERS_LEVEL } else { 2 },
+        feature_level: if plan.guest {
+            csv_cluster::db::OUTAGES_LEVEL
+        } else if plan.witness {
+            WITNESS_TIMERS_LEVEL
+        } else {
+            2
+        },
         version: "1".into(),
         cert_sha256: String::new(),
     }
@@ -90,6 +96,9 @@ fn log(plan: &Plan) -> Vec<Rc<Entry>> {
         commands.extend(new_group("application", "Application"));
         commands.extend(new_group("disk", "PhysicalDisk"));
     }
+    if plan.guest {
+        commands.extend(new_group("guest", "VirtualMachine"));
+    }
     let voters: BTreeSet<Voter> = (1..=plan.nodes).map(Voter::from).collect();
     let first = Payload::Voters(voters);
     let mut db = ClusterDb::default();
@@ -107,7 +116,9 @@ impl Sim {
     #[must_use]
     pub fn new(seed: u64, bugs: Bugs) -> Sim {
         let mut rng = Rng::new(seed);
-        let plan = Plan::new(&mut rng);
+        let mut plan = Plan::new(&mut rng);
+        // Lower seeds are fixed in tests, and must keep the runs in which they found a bug.
+        plan.guest &= seed >= 1 << 40;
         Sim::with_plan(seed, plan, rng, bugs)
     }
 

@@ -114,6 +114,8 @@ pub struct Outcome {
     pub takeovers: u64,
     /// Reads of nodes without registration.
     pub reads_while_fenced: u64,
+    /// How often the guest was booted.
+    pub guest_starts: u64,
 }
 
 /// See the module.
@@ -190,6 +192,7 @@ impl Sim {
             progress: self.oracle.progress.values().sum(),
             takeovers: self.oracle.db.volumes.values().map(|volume| volume.epoch.0).sum(),
             reads_while_fenced: self.oracle.reads_while_fenced,
+            guest_starts: self.oracle.guest_starts,
         })
     }
 

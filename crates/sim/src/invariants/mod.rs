@@ -62,6 +62,9 @@ pub struct Oracle {
     pub progress: BTreeMap<(usize, NodeId), u64>,
     /// Reads that the LUN gave to nodes without registration.
     pub reads_while_fenced: u64,
+    /// The highest generation under which the guest was booted.
+    guest_generation: u64,
+    pub guest_starts: u64,
     acknowledged: BTreeMap<usize, Proposal>,
 }
 
@@ -79,6 +82,8 @@ impl Oracle {
             data: Data::new(loses_cache),
             progress: BTreeMap::new(),
             reads_while_fenced: 0,
+            guest_generation: 0,
+            guest_starts: 0,
             acknowledged: BTreeMap::new(),
         }
     }
@@ -99,6 +104,15 @@ impl Oracle {
                     other => Err(format!("{} acknowledges {proposal:?} at {index}: {other:?}", node.id)),
                 }
             }
+            Observation::GuestStarted(generation) => {
+                self.guest_generation = self.guest_generation.max(generation);
+                self.guest_starts += 1;
+                Ok(())
+            }
+            Observation::GuestResumed(generation) if generation < self.guest_generation => {
+                Err(format!("{} resumes a guest that was started elsewhere since", node.id))
+            }
+            Observation::GuestResumed(_) => Ok(()),
             Observation::Fenced(volume, keys) => {
                 self.fenced.extend(keys.into_iter().map(|key| (volume, key)));
                 Ok(())

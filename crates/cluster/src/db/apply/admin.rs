@@ -85,7 +85,8 @@ impl ClusterDb {
         if node.quarantined_until_unix_ms.is_none() && node.failures.is_empty() {
             return unchanged();
         }
-        let message = format!("{} may rejoin; its failure count was reset", node.name);
+        let may = if node.is_barred() { "own volumes and groups again" } else { "rejoin" };
+        let message = format!("{} may {may}; its failure count was reset", node.name);
         self.change_node(at, id, EventKind::NodeQuarantineCleared, message, |node| {
             node.quarantined_until_unix_ms = None;
             node.failures.clear();

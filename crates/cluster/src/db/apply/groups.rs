@@ -1,6 +1,7 @@
 //! Commands about groups: what an administrator wants of them, and who has them.
 
 use super::super::ClusterDb;
+use super::super::OUTAGES_LEVEL;
 use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::group::{
@@ -70,6 +71,9 @@ impl ClusterDb {
         }
         if policy.failover_threshold.is_some_and(|threshold| threshold > THRESHOLD_MAX) {
             return invalid(format!("the failover threshold must be 0 to {THRESHOLD_MAX}"));
+        }
+        if policy.vm_restart_delay_ms.is_some_and(|delay_ms| delay_ms > 3_600_000) {
+            return invalid("the VM restart delay must be at most 1 hour".into());
         }
         if let Failback::Window { from_minute, to_minute } = policy.failback {
             let minute = |minute: u16| minute < MINUTES_PER_DAY;
@@ -296,6 +300,28 @@ impl ClusterDb {
         done()
     }
 
+    /// The generation stays, which proves to the owner that no other node has had the group.
+    pub(super) fn group_resume(&mut self, at: At, name: &str, generation: u64, incarnation: u64) -> Answer {
+        let group = self.need_generation(name, generation)?;
+        let owner = group.owner.and_then(|id| self.nodes.get(&id)).filter(|node| node.stands_as(incarnation));
+        let Some(owner) = owner.filter(|_| group.want_online).map(|node| node.id) else {
+            return Err(Self::group_state(group, "it was stopped, or its owner was lost again"));
+        };
+        let Some(group) = self.groups.get_mut(name).filter(|group| group.incarnation != incarnation) else {
+            return unchanged();
+        };
+        (group.incarnation, group.state) = (incarnation, GroupState::Pending);
+        (group.since_unix_ms, group.ordered_unix_ms) = (at, None);
+        // The owner has stopped these, so their absence is no failure.
+        for resource in self.resources.values_mut().filter(|of| of.group == name && !of.is_machine()) {
+            resource.status =
+                ResourceStatus { state: ResourceState::Unknown, why: String::new(), since_unix_ms: at };
+        }
+        let message = format!("group {name} resumes on {}, which has rejoined", self.node_name(owner));
+        self.emit(at, EventKind::GroupResumed, Some(owner), name, message);
+        done()
+    }
+
     pub(super) fn group_status(
         &mut self,
         at: At,
@@ -428,6 +454,14 @@ impl ClusterDb {
         );
         let Some(group) = self.groups.get_mut(name) else { return unchanged() };
         if cause == MoveCause::Failure {
+            if self.feature_level >= OUTAGES_LEVEL {
+                let is_series = group
+                    .failovers
+                    .last()
+                    .is_some_and(|last| at.saturating_sub(*last) < group.policy.failover_period_ms);
+                group.failed_over_from.retain(|node| is_series && Some(*node) != owner);
+                group.failed_over_from.extend(owner);
+            }
             group.failovers.push(at);
             trim(&mut group.failovers);
         }
@@ -564,6 +598,7 @@ impl ClusterDb {
         for group in self.groups.values_mut() {
             replace(&mut group.policy.preferred);
             group.failures.retain(|failure| failure.node != id);
+            group.failed_over_from.retain(|node| *node != id);
             group.last_owner = group.last_owner.filter(|node| *node != id);
             if group.owner == Some(id) {
                 group.owner = None;

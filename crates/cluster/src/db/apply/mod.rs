@@ -166,6 +166,9 @@ impl ClusterDb {
             Command::GroupReleaseCancelled { name, generation, node, reason } => {
                 self.group_release_cancelled(at, (name, *generation, *node), reason)
             }
+            Command::GroupResume { name, generation, incarnation } => {
+                self.group_resume(at, name, *generation, *incarnation)
+            }
             Command::GroupUnplaced { name, from_generation, reason } => {
                 self.group_unplaced(at, name, *from_generation, reason)
             }

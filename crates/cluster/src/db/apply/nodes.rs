@@ -1,5 +1,6 @@
 //! Commands about nodes.
 
+use super::super::OUTAGES_LEVEL;
 use super::super::command::{Answer, Applied, Init, KEYS_LEVEL, NewNode};
 use super::super::events::EventKind;
 use super::super::key::NODE_ID_MAX;
@@ -198,6 +199,7 @@ impl ClusterDb {
             current: node.incarnation,
         };
         let newer = incarnation > node.incarnation;
+        let quarantine_excludes = self.feature_level < OUTAGES_LEVEL;
         match node.state {
             NodeState::Up if incarnation == node.incarnation => return unchanged(),
             NodeState::Isolated if incarnation == node.incarnation => {}
@@ -205,7 +207,9 @@ impl ClusterDb {
                 return Err(stale);
             }
             NodeState::Joining | NodeState::Down => {
-                if let Some(until) = node.quarantined_until_unix_ms.filter(|until| at < *until) {
+                if let Some(until) =
+                    node.quarantined_until_unix_ms.filter(|until| quarantine_excludes && at < *until)
+                {
                     let failures = node.failures.len() as u64;
                     let left_s = (until - at).div_ceil(1000);
                     return Err(Refused::Quarantined { node: node.name.clone(), left_s, failures });
@@ -214,7 +218,7 @@ impl ClusterDb {
             NodeState::Up | NodeState::Isolated => {
                 let (leaving, reason) = (node.leaving, "it restarted before it was declared down");
                 self.take_down((at, by), id, reason, leaving);
-                if self.need_node(id)?.quarantined(at) {
+                if quarantine_excludes && self.need_node(id)?.quarantined(at) {
                     return done();
                 }
             }
@@ -223,7 +227,7 @@ impl ClusterDb {
         node.state = NodeState::Up;
         node.incarnation = incarnation;
         node.leaving = false;
-        node.quarantined_until_unix_ms = None;
+        node.quarantined_until_unix_ms.take_if(|until| quarantine_excludes || *until <= at);
         node.down_reason.clear();
         node.stopped = false;
         node.since_unix_ms = at;

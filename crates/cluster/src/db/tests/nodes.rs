@@ -166,8 +166,9 @@ fn a_restart_that_nobody_missed_fences_the_old_incarnation() {
 }
 
 #[test]
-fn three_failures_in_an_hour_keep_a_node_out() {
+fn three_failures_in_an_hour_keep_a_node_out_below_the_outages_level() {
     let mut bed = Bed::nodes(3);
+    bed.db.feature_level = crate::db::OUTAGES_LEVEL - 1;
     for round in 0..3 {
         bed.down(2);
         bed.now += 10 * MINUTE_MS;
@@ -204,9 +205,10 @@ fn quarantine_can_be_cleared_and_planned_stops_do_not_count() {
     assert_eq!(bed.db.nodes[&n(2)].failures.len(), 1, "the others are too long ago");
     bed.setting("quarantine_failures", "2");
     bed.down(2);
-    bed.refused(Command::NodeUp { node: n(2), incarnation: 99 }, "quarantined");
+    bed.up(2);
+    assert_eq!(bed.db.nodes[&n(2)].display_state(bed.now), DisplayState::Quarantined);
     bed.ok(Command::NodeClearQuarantine { node: n(2) });
-    bed.ok(Command::NodeUp { node: n(2), incarnation: 99 });
+    assert_eq!(bed.db.nodes[&n(2)].display_state(bed.now), DisplayState::Up);
 }
 
 #[test]

@@ -289,6 +289,11 @@ impl LocalGroup {
         }
     }
 
+    /// Forgets a resource that the caller is responsible for from now on. `Stop` must follow.
+    pub fn let_go(&mut self, resource: &str) {
+        self.units.remove(resource);
+    }
+
     /// When (by [`Now::now_ms`]) to call with `Tick`, if nothing else happens before; always later than the last step.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {

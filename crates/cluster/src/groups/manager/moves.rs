@@ -98,13 +98,19 @@ pub(super) fn drain(planner: &mut Planner<'_>) {
         let starts = group.state == GroupState::Pending
             && !planner.waits_for_volume(group)
             && planner.age_ms(group.since_unix_ms) < db.settings.group_start_wait_ms;
-        if owner.leaving || !starts {
+        if owner.leaving || !(starts || stays_in_quarantine(planner, group, owner)) {
             groups.push((group, owner));
         }
     }
     groups.sort_by_key(|(group, _)| (Reverse(group.policy.priority), &group.name));
     for (group, owner) in groups {
-        let what = if owner.leaving { "is about to stop" } else { "is being drained" };
+        let what = if owner.leaving {
+            "is about to stop"
+        } else if owner.is_barred() {
+            "is quarantined"
+        } else {
+            "is being drained"
+        };
         let reason = format!("{} {what}", owner.name);
         match planner.best(group, Some(owner.id)) {
             Ok(best) if planner.room_to_move() => {
@@ -237,4 +243,15 @@ fn in_window(planner: &Planner<'_>, failback: Failback) -> bool {
             if from < to { (from..to).contains(&minute) } else { minute >= from || minute < to }
         }
     }
+}
+
+/// Quarantine alone is no reason to restart a guest, so a running VM leaves only if it can migrate live.
+fn stays_in_quarantine(planner: &Planner<'_>, group: &Group, owner: &Node) -> bool {
+    let resources = planner.resources(&group.name);
+    let has_guest =
+        resources.iter().any(|of| of.is_machine() && of.status.state == crate::db::ResourceState::Online);
+    let moves_live = how(group) == MoveKind::Live
+        && resources.iter().all(|of| of.is_machine() || of.kind == "ClusterSharedVolume");
+    let has_failed = matches!(group.state, GroupState::Failed { .. });
+    owner.admin != crate::db::AdminState::Draining && has_guest && !moves_live && !has_failed
 }

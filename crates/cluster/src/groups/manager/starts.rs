@@ -6,6 +6,7 @@
 //! waits for a volume keeps no other group waiting after that time.
 
 use super::super::candidates::{Blocked, Key, Planner};
+use super::resumes;
 use crate::db::{Group, GroupState, MoveCause, NodeState};
 use csv_types::NodeId;
 use std::cmp::Reverse;
@@ -34,6 +35,7 @@ pub(super) fn start(planner: &mut Planner<'_>) {
             barrier = higher(barrier, group);
         }
     }
+    needing.retain(|group| !resumes::resume(planner, group));
     if needing.is_empty() {
         return;
     }
@@ -82,6 +84,9 @@ fn start_one<'a>(
     cold: bool,
 ) -> Outcome {
     let db = planner.db;
+    if let Some(why) = resumes::wait_reason(planner, group) {
+        return Outcome::Not(why);
+    }
     if !planner.has_stopped(group) {
         let last = group.owner.or(group.last_owner).map_or_else(String::new, |last| db.node_name(last));
         return Outcome::Not(format!("{last} may not have stopped it yet"));

@@ -9,12 +9,14 @@ use crate::engine::{Engine, unix_ms};
 use csv_cluster::db::{EventKind, Group, GroupState};
 use csv_cluster::groups::leftovers::Leftovers;
 use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome, Wait, Waits};
+use csv_cluster::groups::paused::PausedGuests;
 use csv_resource::api::NodeInfo;
 use csv_resource::client::HostEvent;
 use csv_resource::protocol::Entry;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -81,6 +83,9 @@ pub(super) struct Driver {
     pub(super) driven: BTreeMap<String, Driven>,
     pub(super) incoming: BTreeMap<String, Incoming>,
     pub(super) leftovers: Leftovers,
+    pub(super) paused: PausedGuests,
+    /// The resources in the groups of paused guests. Their next start does not count as a restart.
+    pub(super) interrupted: BTreeSet<String>,
     needs: Needs,
     /// For groups, in order; fed one after the other.
     pending: VecDeque<(Local, Input)>,
@@ -91,7 +96,7 @@ pub(super) struct Driver {
     caught_up: bool,
     catching_up: Option<Instant>,
     /// Everything is looked at again.
-    stale: bool,
+    pub(super) stale: bool,
     /// csvd stops: nothing is started any more.
     finishing: bool,
     leased: Option<Instant>,
@@ -111,6 +116,8 @@ impl Driver {
             driven: BTreeMap::new(),
             incoming: BTreeMap::new(),
             leftovers: Leftovers::default(),
+            paused: PausedGuests::default(),
+            interrupted: BTreeSet::new(),
             needs: Needs::default(),
             pending: VecDeque::new(),
             restoring: Vec::new(),
@@ -162,6 +169,15 @@ impl Driver {
             self.changes.mark_unchanged();
             self.stale = true;
         }
+        if let (Standing::Starting | Standing::In, Standing::Out(why)) = (&self.standing, &standing)
+            && !self.finishing
+        {
+            self.pause_guests();
+            self.stop_all(why);
+        }
+        if self.stale {
+            self.review_paused();
+        }
         if self.leased.is_none_or(|at| at.elapsed() >= LEASE_EVERY) || standing != self.standing {
             self.extend_leases(&standing);
         }
@@ -182,8 +198,9 @@ impl Driver {
         self.drop_ended();
         self.end_leftovers();
         self.feed_pending();
-        self.publish();
+        // In this order, so that the first report of a new incarnation has the paused guests.
         self.report_waiting();
+        self.publish();
     }
 
     fn see_standing(&self) -> Standing {
@@ -227,6 +244,9 @@ impl Driver {
             },
             News::Host { .. } => {}
             News::HostUp { id, result } => self.hosts.came_up(id, result),
+            News::Ask { what: What::Call { resource, entry }, reply } if self.paused.contains(&resource) => {
+                self.ask_paused(&resource, entry, reply)
+            }
             News::Ask { what, reply } => self.ask(what, reply),
             News::Expect { group, generation, paused, reply } => {
                 self.expect(group, generation, paused, reply);
@@ -245,6 +265,7 @@ impl Driver {
             News::MoveEnded { group, generation, failed } => self.move_ended(&group, generation, failed),
             News::Finish => {
                 self.finishing = true;
+                self.paused = PausedGuests::default();
                 self.stale = true;
             }
             News::Stop(why) => self.stop_all(&why),
@@ -327,6 +348,9 @@ impl Driver {
             return;
         }
         for (name, config) in mine {
+            if self.paused.is_pausing(&name) {
+                continue;
+            }
             let generation = config.group.generation;
             let driven = self.driven.entry(name.clone()).or_insert_with(|| Driven {
                 local: LocalGroup::new(generation),
@@ -382,7 +406,9 @@ impl Driver {
         let waiting = self.driven.iter().filter(|(_, driven)| driven.local.waits_for_volume());
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name.clone()).collect();
         let before = std::mem::replace(&mut *self.engine.groups.waiting.lock(), waiting.clone());
-        if before != waiting {
+        let paused = self.paused.groups();
+        let paused_before = std::mem::replace(&mut *self.engine.groups.paused.lock(), paused.clone());
+        if before != waiting || paused_before != paused {
             self.engine.report_changed();
         }
     }
@@ -501,6 +527,10 @@ impl Driver {
             return self.later(local, Input::Answer { resource, call, outcome });
         };
         self.leftovers.spare(resource);
+        self.paused.release(resource);
+        if self.standing == Standing::In && adopt && self.interrupted.remove(resource) {
+            self.driven.entry(local.group.clone()).and_modify(|driven| driven.local.lease_expired(resource));
+        }
         let lease_ms = self.lease_ms();
         let arrives = if adopt { self.arrives(&local.group, resource) } else { None };
         let adopt = adopt && arrives.is_none();
@@ -570,7 +600,9 @@ impl Driver {
             groups.tell.notify_one();
         }
         let looked = self.standing != Standing::Starting && self.leftovers.all_found();
-        let quiet = looked && self.driven.is_empty() && self.incoming.is_empty() && !self.anything_left();
+        let halted = looked && self.driven.is_empty() && self.incoming.is_empty() && !self.anything_left();
+        groups.halted.store(halted, Ordering::Release);
+        let quiet = halted && self.hosts.open_resources().next().is_none();
         if quiet && self.finishing {
             self.hosts.end_all();
         }

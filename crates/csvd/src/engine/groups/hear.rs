@@ -23,6 +23,7 @@ impl Driver {
                 | Asker::Arrival(..)
                 | Asker::Leftover(_)
                 | Asker::Outside(_)
+                | Asker::Pause
                 | Asker::Nobody) => self.answered(&failed.resource, asker, hosts::failed(failed.why)),
             }
         }
@@ -68,6 +69,7 @@ impl Driver {
                     protocol::Outcome::Failed { why, .. } => Err(why),
                 });
             }
+            Asker::Pause => self.pause_answered(resource, &outcome),
             Asker::Nobody => {}
         }
     }
@@ -121,7 +123,7 @@ impl Driver {
                 self.later(&local, Input::Progress { resource, call, text });
             }
             Some(Asker::Outside(_)) => self.move_progress(&resource, text),
-            Some(Asker::Arrival(..) | Asker::Leftover(_) | Asker::Nobody) | None => {}
+            Some(Asker::Arrival(..) | Asker::Leftover(_) | Asker::Pause | Asker::Nobody) | None => {}
         }
     }
 
@@ -147,7 +149,7 @@ impl Driver {
         }
     }
 
-    /// The host has ended everything, since it was not told for too long that it may go on. This csvd stood still, or was away.
+    /// The host has ended or paused everything, since it was not told for too long that it may go on. This csvd stood still, or was away.
     fn lease_over(&mut self, id: HostId, left: &[(String, String)]) {
         for (resource, why) in left {
             let text = format!(
@@ -234,6 +236,8 @@ impl Driver {
     fn forget_calls(&mut self, lost: &Lost, why: &str) {
         for resource in &lost.resources {
             self.leftovers.lost(resource, Self::now().now_ms);
+            self.paused.release(resource);
+            self.stale = true;
         }
         tracing::info!(
             host = lost.name,

@@ -104,6 +104,8 @@ pub(super) struct Hosts {
     outdated: BTreeSet<HostId>,
     /// Calls that failed at once, for the driver to answer.
     pub(super) failed: VecDeque<Failed>,
+    /// The resources to pause when the lease expires.
+    pub(super) pausable: BTreeSet<String>,
 }
 
 impl Hosts {
@@ -124,6 +126,7 @@ impl Hosts {
             ended: Vec::new(),
             outdated: BTreeSet::new(),
             failed: VecDeque::new(),
+            pausable: BTreeSet::new(),
         }
     }
 
@@ -294,7 +297,11 @@ impl Hosts {
 
     /// Everything may stay online for so long from now on.
     pub(super) fn lease(&mut self, for_ms: u64) {
-        let lease = ToHost::Lease { for_ms, at_boot_ms: Some(crate::engine::boot_ms()) };
+        let lease = ToHost::Lease {
+            for_ms,
+            at_boot_ms: Some(crate::engine::boot_ms()),
+            pause: self.pausable.clone(),
+        };
         // With an expired lease, a host that was slow to start could not adopt its resources.
         for link in self.links.values_mut() {
             if let State::Starting(queue) = &mut link.state
@@ -353,7 +360,14 @@ impl Hosts {
             None => {
                 let id = self.start(own, node);
                 // Whatever is said next needs it.
-                self.say(id, ToHost::Lease { for_ms: lease_ms, at_boot_ms: Some(crate::engine::boot_ms()) });
+                self.say(
+                    id,
+                    ToHost::Lease {
+                        for_ms: lease_ms,
+                        at_boot_ms: Some(crate::engine::boot_ms()),
+                        pause: self.pausable.clone(),
+                    },
+                );
                 id
             }
         };

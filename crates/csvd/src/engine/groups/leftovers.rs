@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 
 impl Driver {
     pub(super) fn anything_left(&self) -> bool {
-        self.hosts.open_resources().next().is_some() || !self.leftovers.is_empty()
+        self.hosts.open_resources().any(|resource| !self.paused.is_paused(resource))
+            || !self.leftovers.is_empty()
     }
 
     /// Begins to end what nobody looks after.
@@ -32,7 +33,9 @@ impl Driver {
             .map(String::as_str)
             .collect();
         let open = self.hosts.open_resources().cloned().collect();
-        let begun = self.leftovers.begin(Self::now().now_ms, &open, |resource| driven.contains(resource));
+        let begun = self.leftovers.begin(Self::now().now_ms, &open, |resource| {
+            driven.contains(resource) || self.paused.contains(resource)
+        });
         for (resource, step) in begun {
             tracing::info!(resource, "stopping a resource that no group on this node manages");
             self.ask_leftover(&resource, step);
@@ -44,7 +47,7 @@ impl Driver {
         let db = self.engine.db.read();
         let run_dir = &self.engine.config.run_dir;
         let noted = |name: &&String| csv_resource::host::state_file(run_dir, name).exists();
-        db.resources.keys().filter(noted).cloned().collect()
+        db.resources.keys().filter(|name| !self.paused.contains(name)).filter(noted).cloned().collect()
     }
 
     fn ask_leftover(&mut self, resource: &str, step: Step) {

@@ -18,7 +18,7 @@
 //! * **What nobody owns here is ended**: resources that are open in a host, or that a host has left a note of, and whose
 //!   group is not driven here and is not about to arrive.
 //! * **Volumes.** A resource starts only when the volumes that hold its files are available here (`needs`).
-//! * This node takes a new incarnation only when nothing of any group is left ([`Groups::is_quiet`]).
+//! * This node takes a new incarnation only when nothing of any group runs ([`Groups::is_quiet`]).
 
 mod availability;
 mod checkpoints;
@@ -33,6 +33,7 @@ mod migrate;
 mod needs;
 mod others_files;
 mod outside;
+mod paused;
 pub(crate) mod properties;
 mod release;
 mod spec;
@@ -50,6 +51,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
@@ -138,6 +140,8 @@ enum Asker {
     Arrival(Local, incoming::Step),
     /// Nobody: it is ended.
     Leftover(csv_cluster::groups::leftovers::Step),
+    /// The driver, for a guest that it holds.
+    Pause,
     /// Somebody outside.
     Outside(Reply),
     /// Nobody waits.
@@ -164,6 +168,10 @@ pub(crate) struct Groups {
     tell: Notify,
     /// Nothing of any group is left here.
     quiet: watch::Sender<bool>,
+    /// Nothing is left here but paused guests.
+    halted: AtomicBool,
+    /// Their groups, for this node's report.
+    pub(crate) paused: Mutex<BTreeMap<String, u64>>,
     /// Some group is driven here.
     driving: watch::Sender<bool>,
     /// Groups that wait for a volume, for this node's report.
@@ -186,6 +194,8 @@ impl Groups {
             told: Mutex::default(),
             tell: Notify::new(),
             quiet: watch::Sender::new(false),
+            halted: AtomicBool::new(false),
+            paused: Mutex::default(),
             driving: watch::Sender::new(false),
             waiting: Mutex::default(),
             moving: Mutex::default(),
@@ -235,13 +245,16 @@ impl Groups {
         arguments: Value,
         limit: Duration,
     ) -> Result<Value, String> {
+        if verb == csv_resource::protocol::PAUSE_VERB {
+            return Err(format!("the verb \"{verb}\" is reserved for the cluster; use \"pause\""));
+        }
         let entry = Entry::Control { verb: verb.to_owned(), arguments };
         self.ask(What::Call { resource: resource.to_owned(), entry }, limit).await
     }
 
-    /// Is nothing of any group left on this node?
+    /// Is nothing of any group left on this node, apart from paused guests?
     pub(crate) fn is_quiet(&self) -> bool {
-        *self.quiet.borrow()
+        self.halted.load(Ordering::Acquire)
     }
 
     /// How far the move of a group has come, if it moves while it runs.

@@ -34,6 +34,7 @@ impl Engine {
             utc_offset_min: offset_s / 60,
             me: self.me(),
             reports: self.all_reports(),
+            quorum_age_ms: Some(self.quorum_age_ms()),
         }
     }
 
@@ -120,7 +121,7 @@ pub(crate) fn end_hosts_of_a_former_life(run_dir: &Path) {
         let (tell, heard) = sync_channel(64);
         let hears = Box::new(move |event| drop(tell.try_send(event)));
         let Ok(Some(host)) = Host::adopt(run_dir, &name, nobody.clone(), hears) else { continue };
-        let _told = host.say(&ToHost::Lease { for_ms: 0, at_boot_ms: None });
+        let _told = host.say(&ToHost::Lease { for_ms: 0, at_boot_ms: None, pause: [].into() });
         let deadline = std::time::Instant::now() + END_LIMIT;
         loop {
             let left = deadline.saturating_duration_since(std::time::Instant::now());

@@ -1,5 +1,7 @@
 //! The thread of a resource: runs entry points, one after the other, and turns how they end into states and answers.
 
+mod pause;
+
 use super::super::Shared;
 use super::super::queue::{Asked, Job, Kind, Running, Work};
 use super::super::services::Offered;
@@ -53,7 +55,8 @@ impl Thread {
             self.done(Some(asked), Ok(Value::Null));
         }
         loop {
-            match self.worker.next(&self.shared) {
+            match self.worker.next(&self.shared, resource.is_resuming()) {
+                Work::Resume => self.resume_again(&mut resource),
                 Work::LooksAlive => self.look(&mut resource, false),
                 Work::IsAlive => self.look(&mut resource, true),
                 Work::Job(Job { asked, kind: Kind::Close }) => {
@@ -70,7 +73,12 @@ impl Thread {
     }
 
     fn call(&self, resource: &mut Box<dyn Resource>, Job { asked, kind }: Job) {
+        let is_paused = self.state() == HostState::Paused;
         match kind {
+            Kind::Pause(generation) => self.pause(resource, asked, generation),
+            Kind::Adopt if is_paused => self.resume(resource, asked),
+            Kind::Offline if is_paused => self.terminate(resource, asked),
+            Kind::Control { verb, .. } if is_paused => self.done(asked, self.answer_paused(&verb)),
             Kind::Adopt => self.adopt(resource, asked),
             Kind::Online => self.online(resource, asked),
             Kind::Offline => self.offline(resource, asked),
@@ -119,7 +127,9 @@ impl Thread {
             return self.done(asked, Ok(found(Ok(()))));
         }
         self.stage("adopt", HostState::OnlinePending);
-        let adopted = if self.shared.lease.holds() {
+        let adopted = if self.pause_marker().exists() {
+            Err(Failure::new("it was paused by a resource host that has exited").into())
+        } else if self.shared.lease.holds() {
             self.enter(|| resource.adopt())
         } else {
             Err(Failure::new("the resource host has no lease and cannot take over resources").into())
@@ -133,7 +143,7 @@ impl Thread {
         if before == HostState::Online {
             return self.done(asked, Ok(Value::Null));
         }
-        if before == HostState::Failed {
+        if matches!(before, HostState::Failed | HostState::Paused) {
             // Something of it may be left.
             self.stage("terminate", HostState::OfflinePending);
             if let Err(broken) = self.enter(|| resource.terminate()) {
@@ -143,6 +153,7 @@ impl Thread {
                 ));
                 return self.went_online(asked, Err(failure.into()));
             }
+            self.forget_pause();
         }
         self.stage("online", HostState::OnlinePending);
         // After the state: whoever ends the lease now sees it.
@@ -217,7 +228,10 @@ impl Thread {
 
     fn went_offline(&self, asked: Option<Asked>, ended: Result<(), Broken>) {
         match &ended {
-            Ok(()) => self.set(HostState::Offline, ""),
+            Ok(()) => {
+                self.forget_pause();
+                self.set(HostState::Offline, "");
+            }
             Err(broken) => self.set(HostState::Failed, &broken.failure.to_string()),
         }
         let left = ended.as_ref().err().map(|broken| broken.failure.to_string());

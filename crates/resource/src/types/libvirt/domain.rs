@@ -15,6 +15,7 @@
 use super::definition::{self, Definition};
 use super::live::{self, Disks, Sources, Superseded};
 use super::tpm::{self, TpmState};
+use super::virsh::DomainCpus;
 use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
 use crate::api::{Context, EventLevel, Failure, Resource};
@@ -24,6 +25,7 @@ use crate::types::freeze::Frozen;
 use crate::types::keep;
 use crate::types::lost_writes;
 use crate::types::mounts::Volumes;
+use crate::types::pause::Pause;
 use crate::types::run::Bounded;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -115,6 +117,9 @@ pub(super) struct Domain {
     /// Its disks. While they stay the same the volume is not accessed, since it may be paused.
     followed_disks: Option<Disks>,
     pub(super) hanging: Bounded,
+    pause: Pause,
+    /// Another node may have started the guest, so this one must store nothing about it on the volume.
+    is_paused: bool,
 }
 
 impl Domain {
@@ -146,6 +151,8 @@ impl Domain {
             followed: None,
             followed_disks: None,
             hanging: Bounded::default(),
+            pause: Pause::default(),
+            is_paused: false,
         }
     }
 
@@ -174,6 +181,7 @@ impl Domain {
         self.here = None;
         (self.kills_next, self.given_back) = (false, None);
         self.frozen.clear();
+        (self.pause, self.is_paused) = (Pause::default(), false);
         self.tpm.release();
         self.context.forget();
     }
@@ -424,7 +432,7 @@ impl Domain {
     /// Moves what somebody has changed in libvirt to the definition on the volume, so that it counts on every node.
     pub(super) fn follow_changes(&mut self) {
         // A definition that is being moved is followed afterwards.
-        if self.is_given_back() || disk_move::is_switching(self) {
+        if self.is_paused || self.is_given_back() || disk_move::is_switching(self) {
             return;
         }
         match self.take_definition() {
@@ -562,6 +570,16 @@ impl Domain {
                 here.volumes.check()?;
                 Ok(false)
             }
+        }
+    }
+
+    /// The UUID and the process of the guest to pause or resume, unless it has shut itself down.
+    fn guest(&self) -> Result<Option<(String, std::os::fd::OwnedFd)>, Failure> {
+        let here = self.here()?;
+        match (here.phase, here.qemu.and_then(Identity::hold)) {
+            (Phase::Off, _) => Ok(None),
+            (Phase::Running, Some(qemu)) => Ok(Some((here.uuid.clone(), qemu))),
+            _ => Err(Failure::new("the guest is not running on this node")),
         }
     }
 
@@ -733,6 +751,22 @@ impl Resource for Domain {
         self.end()
     }
 
+    fn pause(&mut self) -> Result<(), Failure> {
+        self.is_paused = true;
+        self.tpm.release();
+        self.guest()?.map_or(Ok(()), |(uuid, qemu)| self.pause.begin(&DomainCpus(&self.virsh, &uuid), &qemu))
+    }
+
+    fn is_resuming(&self) -> bool {
+        !self.pause.is_complete()
+    }
+
+    fn resume(&mut self) -> Result<(), Failure> {
+        self.is_paused = false;
+        self.follow_tpm();
+        self.guest()?.map_or(Ok(()), |(uuid, qemu)| self.pause.end(&DomainCpus(&self.virsh, &uuid), &qemu))
+    }
+
     fn looks_alive(&mut self) -> Result<(), Failure> {
         if self.look()? {
             return Ok(());
@@ -754,6 +788,7 @@ impl Resource for Domain {
     }
 
     fn control(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
+        self.pause.check_verb(verb)?;
         self.verb(verb, arguments)
     }
 }

@@ -224,6 +224,6 @@ pub fn import(of: &Definition, text: &str, path: &Path) -> Result<(), Failure> {
     } else {
         tpm::xml::with_state(text, None)
     };
-    write(path, &text.map_err(Failure::Failed)?)
+    write(path, &text.and_then(|text| xml::pausing_on_errors(&text)).map_err(Failure::Failed)?)
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }

@@ -205,8 +205,10 @@ impl Domain {
             }
             thread::sleep(LOOK);
         }
-        if arguments["paused"] != true {
-            self.virsh.ask(&["resume", &here.uuid])?;
+        // Even a paused guest must run once, so that QEMU takes its images; see `send_back`.
+        self.virsh.ask(&["resume", &here.uuid])?;
+        if arguments["paused"] == true {
+            self.virsh.ask(&["suspend", &here.uuid])?;
         }
         self.runs()?;
         Ok(json!({}))

@@ -4,6 +4,7 @@
 use super::definition::is_uuid;
 use crate::api::{Context, Failure, Services};
 use crate::processes::{self, Identity, Ran};
+use crate::types::pause::Cpus;
 use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -99,6 +100,37 @@ pub(super) struct Virsh {
     place: Place,
     uri: String,
     mark: String,
+}
+
+/// The CPUs of the domain with this UUID.
+pub(super) struct DomainCpus<'a>(pub(super) &'a Virsh, pub(super) &'a str);
+
+impl DomainCpus<'_> {
+    fn state(&self, limit: Duration) -> Result<State, Failure> {
+        self.0.order(&["domstate", "--reason", self.1], limit).map(|said| State::parse(&said))
+    }
+}
+
+impl Cpus for DomainCpus<'_> {
+    fn are_running(&self, limit: Duration) -> bool {
+        self.state(limit).is_ok_and(|state| state.word == "running")
+    }
+
+    fn request_stop(&self, limit: Duration) {
+        let _late = self.0.order(&["suspend", self.1], limit);
+    }
+
+    fn undo_stop(&self, limit: Duration) -> Result<(), Failure> {
+        let state = self.state(limit)?;
+        if !state.is_active() || ["I/O error", "watchdog", "crashed"].contains(&state.reason.as_str()) {
+            return Ok(());
+        }
+        // A domain counts as running while its suspension is queued. The resumption queues behind that.
+        match self.0.order(&["resume", self.1], limit) {
+            Err(failure) if !failure.to_string().contains("already running") => Err(failure),
+            _ => Ok(()),
+        }
+    }
 }
 
 impl Virsh {

@@ -149,13 +149,34 @@ fn source(path: Option<&Path>) -> String {
     path.map_or_else(String::new, |path| format!("<source file='{}'/>", escaped(&path.to_string_lossy())))
 }
 
+/// libvirt applies it to reads too.
+const PAUSE_ON_ERROR: &str = " error_policy='stop'";
+
+/// The definition in which every disk without an error policy pauses the guest when its I/O fails.
+pub(super) fn pausing_on_errors(text: &str) -> Result<String, String> {
+    let (document, mut edits) = (parse(text)?, Edits::default());
+    let disks =
+        of_kind(&document, "disk").filter(|disk| matches!(disk.attribute("device"), None | Some("disk")));
+    // QEMU has no error policy on these buses.
+    let disks = disks.filter(|disk| !matches!(attribute(*disk, "target", "bus"), Some("sd" | "xen")));
+    for driver in
+        disks.filter_map(|disk| child(disk, "driver")).filter(|of| !of.has_attribute("error_policy"))
+    {
+        if let Some(end) = driver.attributes().next_back().map(|last| last.range().end) {
+            edits.replace(end..end, PAUSE_ON_ERROR);
+        }
+    }
+    Ok(edits.apply(text))
+}
+
 /// The element of a new disk, or of a new CD drive.
 pub(super) fn new_disk(name: &str, path: Option<&Path>, bus: &str, is_cd: bool) -> String {
     let format = if path.is_some_and(is_named_qcow2) { "qcow2" } else { "raw" };
-    let (device, readonly) = if is_cd { ("cdrom", "<readonly/>") } else { ("disk", "") };
+    let (device, readonly, policy) =
+        if is_cd { ("cdrom", "<readonly/>", "") } else { ("disk", "", PAUSE_ON_ERROR) };
     format!(
-        "<disk type='file' device='{device}'><driver name='qemu' type='{format}' cache='none'/>{}<target dev='{}' bus='{bus}'/>\
-         {readonly}</disk>",
+        "<disk type='file' device='{device}'><driver name='qemu' type='{format}' cache='none'{policy}/>{}\
+         <target dev='{}' bus='{bus}'/>{readonly}</disk>",
         source(path),
         escaped(name)
     )
@@ -287,6 +308,16 @@ mod tests {
         let text = changed(DOMAIN, &change).unwrap();
         assert_eq!(changed(&text, &change).unwrap(), text, "a change can be repeated");
         (text.clone(), devices(&text).unwrap())
+    }
+
+    #[test]
+    fn disks_without_an_error_policy_get_one() {
+        let domain = |policy: &str| {
+            format!("<domain><devices><disk><driver name='qemu'{policy}/></disk></devices></domain>")
+        };
+        assert_eq!(pausing_on_errors(&domain("")), Ok(domain(" error_policy='stop'")));
+        let chosen = domain(" error_policy='report'");
+        assert_eq!(pausing_on_errors(&chosen), Ok(chosen));
     }
 
     #[test]

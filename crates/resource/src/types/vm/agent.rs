@@ -37,6 +37,15 @@ impl Heartbeat {
         self.last = None;
     }
 
+    /// The silence so far is not the guest's fault.
+    pub(crate) fn excuse(&mut self) {
+        self.last = self.last.map(|_| Instant::now());
+    }
+
+    pub(crate) fn is_silent_since(&self, asked: Instant) -> bool {
+        self.last.is_some_and(|last| last < asked)
+    }
+
     /// Asks for a sign of life.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ use crate::types::freeze::Frozen;
 use crate::types::keep;
 use crate::types::lost_writes;
 use crate::types::mounts::Volumes;
+use crate::types::pause::Pause;
 use crate::types::run::Bounded;
 use crate::types::settings::Properties;
 use rustix::io::Errno;
@@ -98,6 +99,7 @@ pub(crate) struct Machine {
     dead_since: Option<Instant>,
     pub(super) heartbeat: Heartbeat,
     pub(crate) hanging: Bounded,
+    pause: Pause,
 }
 
 impl Machine {
@@ -119,6 +121,7 @@ impl Machine {
             dead_since: None,
             heartbeat: Heartbeat::default(),
             hanging: Bounded::default(),
+            pause: Pause::default(),
         })
     }
 
@@ -441,6 +444,7 @@ impl Machine {
         self.running = None;
         (self.off, self.next_offline, self.kept_stopped) = (false, None, false);
         self.frozen.clear();
+        self.pause = Pause::default();
         self.sent_paused = false;
         self.tidy();
         self.config = self.configured.clone();
@@ -584,7 +588,13 @@ impl Machine {
         }
         self.frozen.expire(std::time::Instant::now(), agent::freezer(self.place.agent()));
         let resets = self.running()?.watch.resets();
-        self.heartbeat.check(&self.place.agent(), self.config.agent_timeout, resets)
+        let asked = Instant::now();
+        let heard = self.heartbeat.check(&self.place.agent(), self.config.agent_timeout, resets);
+        if self.heartbeat.is_silent_since(asked) && self.is_storage_blocked() {
+            self.heartbeat.excuse();
+            return Ok(());
+        }
+        heard
     }
 
     /// Lets a guest go on that was stopped at a failed request, once its images answer; the request is tried again, and stops it
@@ -660,8 +670,35 @@ impl Machine {
         if let Err(failure) = disk_move::settle_switch(self) {
             return if self.running.is_some() { Ok(()) } else { Err(failure) };
         }
-        let status = self.running()?.status()?;
-        self.judge(&status)
+        let mut status = self.running()?.poll_status(&|| self.context.cancelled());
+        if status.is_err() && self.context.cancelled() {
+            return Err(Failure::Cancelled);
+        }
+        // The storage may have returned just before it was probed.
+        if status.is_err() && !self.is_storage_blocked() {
+            status = self.running()?.status_within(READ_LIMIT);
+        }
+        if status.is_err() && self.is_storage_blocked() {
+            self.heartbeat.excuse();
+            return self.look();
+        }
+
+        self.judge(&status?)
+    }
+
+    /// A guest or a QEMU that waits for its images is silent, but has not failed.
+    fn is_storage_blocked(&mut self) -> bool {
+        let paths: Vec<_> = self.config.disks.iter().map(|disk| disk.path.clone()).collect();
+        let probe = |path: &std::path::PathBuf| {
+            read_first_block(path).and_then(|()| std::fs::File::open(path)?.sync_data())
+        };
+        let fails = move || {
+            Ok(paths
+                .iter()
+                .filter_map(|path| probe(path).err())
+                .any(|error| Errno::from_io_error(&error) == Some(Errno::IO)))
+        };
+        self.hanging.call(READ_LIMIT, "probing the VM's images", fails).unwrap_or(true)
     }
 
     /// Notes why the machine is going to be started again.
@@ -793,10 +830,30 @@ impl Resource for Machine {
         self.end_leftovers()
     }
 
+    fn pause(&mut self) -> Result<(), Failure> {
+        match &self.running {
+            Some(running) if running.phase == Phase::Running => {
+                self.pause.begin(running, running.process.fd())
+            }
+            None if self.off => Ok(()),
+            _ => Err(Failure::new("the guest is starting or being migrated")),
+        }
+    }
+
+    fn is_resuming(&self) -> bool {
+        self.running.is_some() && !self.pause.is_complete()
+    }
+
+    fn resume(&mut self) -> Result<(), Failure> {
+        self.heartbeat.excuse();
+        self.running.as_ref().map_or(Ok(()), |running| self.pause.end(running, running.process.fd()))
+    }
+
     fn looks_alive(&mut self) -> Result<(), Failure> {
         let mut look = self.look();
         // A guest that waits for its storage is not to wait for the next thorough look.
-        if look.is_ok() && self.running.as_ref().is_some_and(|running| running.watch.is_io_stopped()) {
+        let is_io_stopped = self.running.as_ref().is_some_and(|running| running.watch.is_io_stopped());
+        if look.is_ok() && is_io_stopped {
             look = self.look_closely();
         }
         self.noted(look)
@@ -829,6 +886,7 @@ impl Resource for Machine {
     }
 
     fn control(&mut self, verb: &str, arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
+        self.pause.check_verb(verb)?;
         self.verb(verb, arguments)
     }
 }

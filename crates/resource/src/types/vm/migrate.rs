@@ -282,10 +282,10 @@ impl Machine {
         }
         transfer::arrive(running, &self.context, Duration::from_millis(wanted.wait_ms))?;
         let _ = std::fs::remove_dir_all(self.place.tls());
+        // Only `cont` makes QEMU lock the images. Without it, QEMU aborts at the next migration.
+        self.go()?;
         if wanted.paused {
-            self.enter(Phase::Running);
-        } else {
-            self.go()?;
+            self.running()?.stop()?;
         }
         Ok(json!({ "status": self.running()?.status()? }))
     }

@@ -133,7 +133,17 @@ impl Monitor {
     /// # Errors
     /// See [`QmpError`].
     pub(crate) fn call(&self, command: &str, arguments: Value, limit: Duration) -> Result<Value, QmpError> {
-        self.send(command, arguments, None::<&UnixStream>, limit)
+        self.send(command, arguments, None::<&UnixStream>, limit, &|| false)
+    }
+
+    /// A command without effects, whose reply the caller may stop waiting for.
+    pub(crate) fn query(
+        &self,
+        command: &str,
+        limit: Duration,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Value, QmpError> {
+        self.send(command, json!({}), None::<&UnixStream>, limit, is_cancelled)
     }
 
     /// Gives QEMU an open file under a name.
@@ -141,7 +151,7 @@ impl Monitor {
     /// # Errors
     /// See [`QmpError`].
     pub(crate) fn give(&self, name: &str, file: &impl AsFd, limit: Duration) -> Result<(), QmpError> {
-        self.send("getfd", json!({ "fdname": name }), Some(file), limit).map(drop)
+        self.send("getfd", json!({ "fdname": name }), Some(file), limit, &|| false).map(drop)
     }
 
     /// Gives QEMU an open file as a set of descriptors, by whose number it can be opened there.
@@ -157,7 +167,7 @@ impl Monitor {
     /// # Errors
     /// See [`QmpError`].
     pub(crate) fn add_named(&self, file: &impl AsFd, name: &str, limit: Duration) -> Result<u64, QmpError> {
-        let added = self.send("add-fd", json!({ "opaque": name }), Some(file), limit)?;
+        let added = self.send("add-fd", json!({ "opaque": name }), Some(file), limit, &|| false)?;
         added["fdset-id"].as_u64().ok_or_else(|| QmpError::Refused("QEMU did not return an fdset ID".into()))
     }
 
@@ -167,6 +177,7 @@ impl Monitor {
         arguments: Value,
         file: Option<&impl AsFd>,
         limit: Duration,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Value, QmpError> {
         let (reply, answered) = sync_channel(1);
         let id = {
@@ -180,9 +191,17 @@ impl Monitor {
             id
         };
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments, "id": id }));
+        let deadline = std::time::Instant::now() + limit;
+        let wait = || loop {
+            let left = deadline.saturating_duration_since(std::time::Instant::now());
+            match answered.recv_timeout(left.min(Duration::from_millis(500))) {
+                Err(RecvTimeoutError::Timeout) if !left.is_zero() && !is_cancelled() => {}
+                ended => return ended,
+            }
+        };
         let result = match self.write(line.as_bytes(), file) {
             Err(_) => Err(QmpError::Closed),
-            Ok(()) => match answered.recv_timeout(limit) {
+            Ok(()) => match wait() {
                 Ok(Ok(value)) => Ok(value),
                 Ok(Err(refused)) => Err(QmpError::Refused(refused)),
                 Err(RecvTimeoutError::Disconnected) => Err(QmpError::Closed),

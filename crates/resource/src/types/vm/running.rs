@@ -8,6 +8,7 @@ use super::watch::Watch;
 use crate::api::Failure;
 use crate::types::disk_move::Job;
 use crate::types::mounts::Volumes;
+use crate::types::pause::Cpus;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::{Arc, OnceLock};
@@ -72,6 +73,23 @@ pub(crate) struct Running {
     pub(crate) is_target_attached: bool,
 }
 
+impl Cpus for Running {
+    fn are_running(&self, limit: Duration) -> bool {
+        self.status_within(limit).is_ok_and(|status| status == "running")
+    }
+
+    fn request_stop(&self, limit: Duration) {
+        let _late = self.ask_within("stop", json!({}), limit);
+    }
+
+    fn undo_stop(&self, limit: Duration) -> Result<(), Failure> {
+        if self.status_within(limit)? == "paused" {
+            self.ask_within("cont", json!({}), limit)?;
+        }
+        Ok(())
+    }
+}
+
 impl Running {
     /// Runs a command that is answered at once.
     pub(crate) fn ask(&self, command: &str, arguments: Value) -> Result<Value, Failure> {
@@ -106,7 +124,20 @@ impl Running {
 
     /// The state of the guest, as QEMU names it.
     pub(crate) fn status(&self) -> Result<String, Failure> {
-        let status = self.ask("query-status", json!({}))?;
+        self.status_within(QUICK)
+    }
+
+    /// As [`Running::status`], but gives way to a pause or a termination.
+    pub(crate) fn poll_status(&self, is_cancelled: &dyn Fn() -> bool) -> Result<String, Failure> {
+        let status = self
+            .monitor
+            .query("query-status", QUICK, is_cancelled)
+            .map_err(|error| self.in_words("query-status", &error))?;
+        Ok(status["status"].as_str().unwrap_or("unknown").to_owned())
+    }
+
+    pub(crate) fn status_within(&self, limit: Duration) -> Result<String, Failure> {
+        let status = self.ask_within("query-status", json!({}), limit)?;
         Ok(status["status"].as_str().unwrap_or("unknown").to_owned())
     }
 

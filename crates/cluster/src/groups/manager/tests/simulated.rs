@@ -160,7 +160,14 @@ impl World {
         };
         let reports = self.bed.db.nodes.keys().filter(heard).map(report).collect();
         let (now_unix_ms, wall_unix_ms) = (self.bed.now, self.bed.now);
-        GroupView { now_unix_ms, wall_unix_ms, utc_offset_min: 0, me: self.leader(), reports }
+        GroupView {
+            now_unix_ms,
+            wall_unix_ms,
+            utc_offset_min: 0,
+            quorum_age_ms: None,
+            me: self.leader(),
+            reports,
+        }
     }
 
     /// The leader: the first node that is up and not cut off.
@@ -408,8 +415,14 @@ fn cost_of_a_plan_with_nothing_to_do() {
         (node.id, report)
     };
     let reports = bed.db.nodes.values().map(report).collect();
-    let view =
-        GroupView { now_unix_ms: bed.now, wall_unix_ms: bed.now, utc_offset_min: 0, me: n(1), reports };
+    let view = GroupView {
+        now_unix_ms: bed.now,
+        wall_unix_ms: bed.now,
+        utc_offset_min: 0,
+        quorum_age_ms: None,
+        me: n(1),
+        reports,
+    };
     let began = std::time::Instant::now();
     let rounds = 200;
     for _ in 0..rounds {

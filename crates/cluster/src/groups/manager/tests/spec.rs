@@ -253,6 +253,7 @@ impl CaseFile {
             now_unix_ms: bed.now,
             wall_unix_ms: bed.now,
             utc_offset_min: self.utc_offset_min,
+            quorum_age_ms: None,
             me: bed.leader(None),
             reports: BTreeMap::new(),
         };
@@ -298,6 +299,7 @@ impl GroupSpec {
     fn policy(&self) -> GroupPolicy {
         let class = |hard: bool| move |class: &String| AntiAffinity { class: class.clone(), hard };
         GroupPolicy {
+            vm_restart_delay_ms: None,
             preferred: ids(&self.preferred),
             persistent: self.persistent,
             priority: self.priority,

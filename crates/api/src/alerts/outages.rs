@@ -1,0 +1,52 @@
+//! Alerts about nodes that are up, but hang, fail repeatedly, or could not be replaced.
+
+use super::{Facts, alert};
+use csv_admin::model::{Alert, AlertKind};
+use csv_admin::text::rfc3339;
+use csv_cluster::db::{Node, Volume};
+use csv_cluster::groups::capacity::stranded_vms;
+
+const NAMES_MAX: usize = 20;
+
+fn listed(names: &[String]) -> String {
+    match names.split_at_checked(NAMES_MAX).filter(|(_, rest)| !rest.is_empty()) {
+        Some((first, rest)) => format!("{} and {} more", first.join(", "), rest.len()),
+        None => names.join(", "),
+    }
+}
+
+pub(super) fn alerts(facts: &Facts) -> Vec<Alert> {
+    let up = facts.db.nodes.values().filter(|node| node.is_up());
+    up.flat_map(|node| [quarantine(node), capacity(facts, node)]).flatten().collect()
+}
+
+fn quarantine(node: &Node) -> Option<Alert> {
+    let (name, until) = (&node.name, rfc3339(node.quarantined_until_unix_ms?));
+    let text = format!("{name} has failed repeatedly, and gets no volumes or groups until {until}");
+    let next = format!("Fix its network or power, then run `csvctl node clear-quarantine {name}`.");
+    Some(alert(AlertKind::NodeQuarantined, name, text, &next))
+}
+
+fn capacity(facts: &Facts, node: &Node) -> Option<Alert> {
+    let vms = stranded_vms(&facts.db, &facts.view, node.id);
+    let text = format!("If {} fails, no other node has room for {}", node.name, listed(&vms));
+    let next = "Add memory or a node, stop other VMs, or relax hard anti-affinity.";
+    (!vms.is_empty()).then(|| alert(AlertKind::NoFailoverCapacity, &node.name, text, next))
+}
+
+pub(super) fn hanging_path(facts: &Facts, volume: &Volume) -> Option<Alert> {
+    let reports = facts.view.reports.iter();
+    let stalled =
+        reports.filter(|(_, report)| report.volumes.get(&volume.name).is_some_and(|of| of.path_stalled));
+    let nodes: Vec<String> = stalled.map(|(node, _)| facts.db.node_name(*node)).collect();
+    let text = format!("I/O to the LUN of {} hangs on {}", volume.name, listed(&nodes));
+    let next = "Check the array and the paths of these nodes. Their guests wait for their disks.";
+    (!nodes.is_empty()).then(|| alert(AlertKind::VolumeStalled, &volume.name, text, next))
+}
+
+/// A sentence for the alert of a node without quorum, or nothing.
+pub(super) fn paused_here(facts: &Facts) -> String {
+    let report = facts.view.reports.get(&facts.view.me);
+    let groups: Vec<String> = report.iter().flat_map(|report| report.paused_groups.keys().cloned()).collect();
+    if groups.is_empty() { String::new() } else { format!("It has paused the VMs of {}. ", listed(&groups)) }
+}
