@@ -36,6 +36,14 @@ REPEATS=(
     repair::damage_to_ext4
     witness::each_of_the_three
 )
+# The long suite has a few rounds of these, and the repeats have all.
+MORE_ROUNDS=(
+    fsx::every_mode
+    posix::every_node_and_mode
+    scenarios_are_mastered
+    vms::machines_move_while_they_run
+    witness::exactly_one_side_goes_on
+)
 # These test the simulation itself: each repeats it with up to 1,000 seeds, until it finds a bug that was put back.
 readonly SEED_SEARCHES='(binary_id(csv-sim::bugs) & test(/_found$/))'
 # The exit status of scripts/check-host.sh if no lab can run.
@@ -150,8 +158,8 @@ lint() {
 nextest=("$cargo" nextest run --no-fail-fast --color never --final-status-level none
     --cargo-metadata target/metadata.json --binaries-metadata target/binaries.json)
 
-build() {
-    make --no-print-directory test-build && "$cargo" metadata --format-version 1 >target/metadata.json &&
+list_tests() {
+    "$cargo" metadata --format-version 1 >target/metadata.json &&
         "$cargo" nextest list --workspace --exclude csv-fuzz --tests --list-type binaries-only --message-format json >target/binaries.json
 }
 
@@ -198,8 +206,16 @@ install_tools() {
     if has_tests; then groups+=(unit); fi
     if wants long || wants repeats; then groups+=(long); fi
     # Without root, tests skip themselves for what cannot be installed.
-    { scripts/deps.sh "${groups[@]}" || { [[ -n ${CSV_TEST_NO_LAB:-} ]] && scripts/deps.sh build runner; }; } &&
-        make --no-print-directory --silent console/node_modules/.package-lock.json
+    scripts/deps.sh "${groups[@]}" || { [[ -n ${CSV_TEST_NO_LAB:-} ]] && scripts/deps.sh build runner; }
+}
+
+# An installation mostly waits for the network and the disk, so the compiler runs beside it.
+build_and_install() {
+    local status=0
+    # The shell would make a background job ignore Ctrl-C.
+    env --default-signal=INT make --no-print-directory test-build &
+    install_tools || status=1
+    wait $! && ((status == 0)) && list_tests
 }
 
 has_lab_tests() { wants quick || wants long || wants repeats; }
@@ -219,11 +235,11 @@ if wants background; then
 fi
 
 if has_tests; then step "host" check_host || finish; fi
-step "install" install_tools || finish
+step "install for the build" make --no-print-directory --silent deps console/node_modules/.package-lock.json || finish
 if wants format; then step "format" check_format || finish; fi
+if has_tests; then step "build and install" build_and_install; else step "install" install_tools; fi || finish
 if wants lint && ! wants long; then lint; fi
 if wants rustdoc; then step "rustdoc" env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps; fi
-if has_tests; then step "build" build || finish; fi
 
 if wants long; then
     BACKGROUND_WORK=$work setsid chrt --idle 0 scripts/run-tests.sh background "$@" </dev/null >"$work/background" 2>&1 &
@@ -238,6 +254,7 @@ if wants unit; then
     step "build scripts" python3 -B -m unittest discover --start-directory tests/scripts
 fi
 if has_lab_tests; then step "lab tests" lab_tests; fi
+if wants repeats && [[ -z ${TESTS:-} ]]; then CSV_TEST_FULL=1 step "more rounds" run_tests "$(matching "${MORE_ROUNDS[@]}")"; fi
 
 if [[ -n $background ]]; then
     step "wait for background steps" wait "$background"

@@ -87,7 +87,9 @@ fn every_mode() -> anyhow::Result<()> {
     let program = tools::installed("fsx")?;
     let seed = rng::seed("fsx");
     let lab = Lab::up("fsx")?;
-    let run = |node: &str, mode: &str| run_on(&lab, (node, mode), &program, seed, operations());
+    let run = |node: &str, mode: &str| {
+        run_on(&lab, (node, mode), &program, seed, if csv_tests::full() { operations() } else { 1_500 })
+    };
     // Each has a file of its own; at once on all nodes they wait less, and disturb one another as users do.
     at_once(&[&|| run("n1", "direct"), &|| run("n2", "coordinator"), &|| run("n3", "block-redirected")])?;
     lab.redirect("n1", true)?;

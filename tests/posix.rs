@@ -162,10 +162,13 @@ fn every_node_and_mode() -> anyhow::Result<()> {
     let coordinator_mode = lab.state("n2")?.mode;
     run("n1", "direct")?;
     run("n2", &coordinator_mode)?;
-    run("n3", "block-redirected")?;
-    lab.redirect("n1", true)?;
-    run("n1", "fs-redirected")?;
-    lab.redirect("n1", false)?;
+    // The mode changes only the way of file data, of which the suite writes little.
+    if csv_tests::full() {
+        run("n3", "block-redirected")?;
+        lab.redirect("n1", true)?;
+        run("n1", "fs-redirected")?;
+        lab.redirect("n1", false)?;
+    }
     lab.finish()
 }
 

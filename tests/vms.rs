@@ -110,6 +110,8 @@ fn machines_of_a_crashed_node_run_again() -> anyhow::Result<()> {
         let now: Vec<u64> =
             others.iter().map(|index| qemu(groups, &machines[*index])).collect::<anyhow::Result<_>>()?;
         ensure!(now == untouched, "other machines were touched: QEMUs {untouched:?}, now {now:?}");
+        // The first round has covered the default.
+        lab.ctl("n1", &["cluster", "settings", "vm_restart_delay_ms", "0"])?;
         lab.lab("restart", &[crashed])?;
         lab.wait_mode(crashed, "direct")?;
         lab.move_volume("n2")?;
@@ -146,7 +148,7 @@ fn machines_move_while_they_run() -> anyhow::Result<()> {
     let machine = start(&lab, &guest, "n1", "vm")?;
     machine.console.wait_boot(1, BOOT)?;
     let moves = std::env::var("CSV_TEST_MOVES").ok().and_then(|text| text.parse().ok());
-    around(&lab, &machine, moves.unwrap_or(if csv_tests::full() { 60 } else { 8 }))?;
+    around(&lab, &machine, moves.unwrap_or(if csv_tests::full() { 60 } else { 3 }))?;
     let second = start(&lab, &guest, "n1", "second")?;
     second.console.wait_boot(1, BOOT)?;
     drain(&lab, &[&machine, &second])?;

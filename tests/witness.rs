@@ -12,7 +12,7 @@ use serde::Deserialize;
 use std::time::{Duration, Instant};
 
 /// In a quick run and in a long one.
-const CUTS: [u32; 2] = [6, 20];
+const CUTS: [u32; 2] = [2, 20];
 /// Until one side goes on; a crash of the witness's holder costs a challenge besides.
 const GO_ON: Duration = Duration::from_secs(30);
 /// Until the other side has noticed.
