@@ -34,6 +34,7 @@ mod quorum;
 mod races;
 mod repair;
 mod resources;
+mod ride_through;
 mod shared_lab;
 mod shares;
 mod snapshot_faults;

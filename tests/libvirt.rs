@@ -234,7 +234,8 @@ fn imported(setup: Setup, guest: &Guest) -> anyhow::Result<(Lab, Machine)> {
 #[test]
 #[ignore = "takes ten minutes: make test-disk-moves"]
 fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
-    let setup = setup().without_quarantine("a node loses power at every step of a move");
+    let setup =
+        setup().without_quarantine("a node loses power at every step of a move").without_restart_delay();
     let (lab, machine) = imported(setup, &Guest::make()?)?;
     let script = format!(
         "csvctl cluster settings balance off; csvctl group set {NAME} --failover-threshold 100

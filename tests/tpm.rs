@@ -97,7 +97,9 @@ fn total_outage(lab: &Lab, owner: &str) -> Result<()> {
 
 #[test]
 fn a_tpm_keeps_its_contents() -> Result<()> {
-    let lab = Lab::start(Setup::new("tpm", &["--size", "512M", "--all-paths"]).with_early_failover())?;
+    let lab = Lab::start(
+        Setup::new("tpm", &["--size", "512M", "--all-paths"]).with_early_failover().without_restart_delay(),
+    )?;
     NODES.iter().try_for_each(|node| start_libvirt(&lab, node))?;
     define(&lab)?;
     let mut guest = Guest { lab: &lab, name: "win", seen_bytes: 0 };

@@ -234,8 +234,11 @@ fn no_write_is_lost_wherever_a_move_is_interrupted() -> anyhow::Result<()> {
         "init.sh",
         &[csv_tests::tools::beside("csv-test-counter")?, "/usr/bin/fio".into()],
     )?;
-    let rig =
-        Rig::up(&guest, 512, setup(&[]).without_quarantine("a node loses power at every step of a move"))?;
+    let rig = Rig::up(
+        &guest,
+        512,
+        setup(&[]).without_quarantine("a node loses power at every step of a move").without_restart_delay(),
+    )?;
     let verified = || anyhow::Ok(reports(&rig.machine, "csv-fio:")?.len());
     let verifies_again = || {
         let from: usize = verified()?;

@@ -108,7 +108,8 @@ impl Named {
     /// It does not.
     pub fn start(client: &Client) -> anyhow::Result<Named> {
         // Debian's AppArmor profile allows named this directory, but not the lab's.
-        let files = tempfile::tempdir_in("/var/cache/bind").or_else(|_| tempfile::tempdir_in(client.dir()))?;
+        let files =
+            tempfile::tempdir_in("/var/cache/bind").or_else(|_| tempfile::tempdir_in(client.dir()))?;
         let dir = files.path().to_owned();
         let (path, addr) = (dir.display(), client.addr());
         let conf = format!(

@@ -80,6 +80,11 @@ impl Setup {
         self.set("quarantine_failures=0", reason)
     }
 
+    /// For a test of what follows a failover, rather than of when it happens.
+    pub fn without_restart_delay(self) -> Setup {
+        self.set("vm_restart_delay_ms=0", "the test is about what follows the restart of a VM")
+    }
+
     /// Makes groups fail over as in a cluster that has been up for a while.
     pub fn with_early_failover(self) -> Setup {
         self.set(

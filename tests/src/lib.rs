@@ -38,6 +38,7 @@ pub mod node_agent;
 pub mod ops;
 pub mod page;
 pub mod preload;
+pub mod recorder;
 pub mod rng;
 pub mod tools;
 pub mod trouble;

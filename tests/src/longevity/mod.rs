@@ -31,7 +31,7 @@ mod hardware;
 mod load;
 mod model;
 mod operations;
-mod slow_lun;
+pub mod slow_lun;
 mod snapshots;
 pub mod worker;
 mod world;

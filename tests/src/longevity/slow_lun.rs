@@ -1,4 +1,4 @@
-//! A LUN that can hold one write for seconds, as a failing path does.
+//! A LUN that can hold one write for seconds, as a failing path does, or stall or fail all commands, as an array does.
 //!
 //! The lab's own path faults live inside csvfs and end with that process. A held write has to outlive it, so a FUSE file
 //! is mounted over the lab's LUN image, below every node's loop device, and passes all I/O on to the image.
@@ -37,19 +37,40 @@ pub(super) enum Hold {
     Idle,
 }
 
+/// What the LUN does with the commands of all nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Service {
+    Normal,
+    Stalled,
+    Failing,
+}
+
 #[derive(Debug)]
 struct Backing {
+    service: Mutex<Service>,
+    changed: std::sync::Condvar,
     image: File,
     hold: Mutex<Hold>,
 }
 
 impl Backing {
+    fn admit(&self) -> io::Result<()> {
+        let service =
+            self.service.lock().and_then(|now| self.changed.wait_while(now, |now| *now == Service::Stalled));
+        if service.is_ok_and(|now| *now == Service::Normal) {
+            Ok(())
+        } else {
+            Err(io::Error::from_raw_os_error(libc::EIO))
+        }
+    }
+
     fn hold(&self) -> MutexGuard<'_, Hold> {
         self.hold.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write(&self, offset: u64, data: &[u8], reply: ReplyWrite) {
         let write = || {
+            self.admit()?;
             // A fenced loop device points far past the end of the image.
             if offset + data.len() as u64 > self.image.metadata()?.len() {
                 return Err(io::Error::from_raw_os_error(libc::EFBIG));
@@ -141,7 +162,7 @@ impl Filesystem for Server {
         reply: ReplyData,
     ) {
         let mut data = vec![0; size as usize];
-        match self.0.image.read_at(&mut data, offset) {
+        match self.0.admit().and_then(|()| self.0.image.read_at(&mut data, offset)) {
             Ok(bytes) => reply.data(&data[..bytes]),
             Err(error) => reply.error(Errno::from(error)),
         }
@@ -173,7 +194,10 @@ impl Filesystem for Server {
 
     /// The LUN has no volatile cache: the host's page cache survives every fault of the test.
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        reply.ok();
+        match self.0.admit() {
+            Ok(()) => reply.ok(),
+            Err(error) => reply.error(Errno::from(error)),
+        }
     }
 }
 
@@ -186,7 +210,12 @@ fn mount(path: &Path) -> Result<Arc<Backing>> {
             .open(path)
             .with_context(|| format!("opening {}", path.display()))
     };
-    let backing = Arc::new(Backing { image: open(path)?, hold: Mutex::new(Hold::Idle) });
+    let backing = Arc::new(Backing {
+        image: open(path)?,
+        hold: Mutex::new(Hold::Idle),
+        service: Mutex::new(Service::Normal),
+        changed: std::sync::Condvar::new(),
+    });
     let device = open(Path::new("/dev/fuse"))?;
     let options = format!("fd={},rootmode=100000,user_id=0,group_id=0,allow_other", device.as_raw_fd());
     rustix::mount::mount("slow-lun", path, "fuse", MountFlags::empty(), CString::new(options)?.as_c_str())
@@ -204,20 +233,28 @@ fn mount(path: &Path) -> Result<Arc<Backing>> {
 
 /// The mount over a lab's LUN. Dropping it powers off the nodes that still run, and unmounts.
 #[derive(Debug)]
-pub(super) struct SlowLun<'a> {
+pub struct SlowLun<'a> {
     lab: &'a Lab,
     backing: Arc<Backing>,
 }
 
 impl<'a> SlowLun<'a> {
     /// Restarts all nodes, because a node sees only the mounts that existed when it started.
-    pub(super) fn insert(lab: &'a Lab) -> Result<SlowLun<'a>> {
+    ///
+    /// # Errors
+    /// The mount or a restart fails.
+    pub fn insert(lab: &'a Lab) -> Result<SlowLun<'a>> {
         lab.lab("stop", &[])?;
         let lun = SlowLun { lab, backing: mount(&lab.lun_image())? };
         for node in lab.nodes() {
             lab.lab("restart", &[node, "--wait-s", "0"])?;
         }
         Ok(lun)
+    }
+
+    pub fn set_service(&self, service: Service) {
+        *self.backing.service.lock().unwrap_or_else(PoisonError::into_inner) = service;
+        self.backing.changed.notify_all();
     }
 
     pub(super) fn arm(&self) {
@@ -236,6 +273,7 @@ impl<'a> SlowLun<'a> {
 
 impl Drop for SlowLun<'_> {
     fn drop(&mut self) {
+        self.set_service(Service::Normal);
         for node in self.lab.nodes() {
             // Fails for a node that is already down.
             self.lab.lab("crash", &[node]).ok();

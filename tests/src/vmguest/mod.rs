@@ -85,7 +85,8 @@ impl Guest {
             csv_skip::because(made.stderr);
         }
         made.ok("scripts/guest-kernel.sh")?;
-        let (mut archive, initrd) = (Command::new("bash"), dir.join(format!("{init}-{}.cpio", programs.len())));
+        let (mut archive, initrd) =
+            (Command::new("bash"), dir.join(format!("{init}-{}.cpio", programs.len())));
         archive.args(["-c", ARCHIVE, "bash"]).args([&dir, &initrd, &here.join("src/vmguest").join(init)]);
         wait::run(archive.args(programs), DEADLINE)?
             .ok("the guests' programs cannot be packed (scripts/deps.sh)")?;
