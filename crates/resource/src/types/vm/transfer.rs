@@ -125,7 +125,9 @@ fn follow(running: &Running, context: &Context, transfer: &Transfer) -> Result<V
 /// QEMU says that it is complete a moment before it has counted, and before the guest's state is what it will be.
 fn whole_account(running: &Running, mut account: Value) -> Result<Value, Failure> {
     let deadline = Instant::now() + COUNT_LIMIT;
-    while account["total-time"].as_u64().unwrap_or(0) == 0 && Instant::now() < deadline {
+    while (account["total-time"].as_u64().unwrap_or(0) == 0 || running.status()? == "finish-migrate")
+        && Instant::now() < deadline
+    {
         running.watch.wait(Duration::from_millis(5));
         account = running.ask("query-migrate", json!({}))?;
     }
