@@ -214,8 +214,11 @@ pub fn run(mut command: LabCommand, lab: Option<&str>, json: bool) -> anyhow::Re
     match command {
         LabCommand::Up(args) => {
             let lab = up::run(&args)?;
-            let words = ["volume", "state", "--json"].map(Into::into);
-            enter::exec_csvctl(&lab, &lab.coordinator, &words[..if json { 3 } else { 2 }])?;
+            // In a new process, since one that has started a thread may be unable to enter a node.
+            std::process::Command::new(std::env::current_exe()?)
+                .args(["--lab", &lab.name, "--on", &lab.coordinator, "volume", "state"])
+                .args(json.then_some("--json"))
+                .status()?;
             if !json {
                 print_hints(&lab);
             }
