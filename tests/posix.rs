@@ -25,9 +25,10 @@ const MEANWHILE: Duration = Duration::from_secs(2);
 
 /// The suite's `mount`, first in the PATH. mount(8) would give a remount of a FUSE file system to a helper that can
 /// only mount. The kernel is busy until it has passed on that a removed file was closed, which takes a moment.
+/// Since util-linux 2.39, mount(8) repeats the current options through fsconfig(2), which the kernel refuses for all of FUSE.
 const MOUNT_SCRIPT: &str = r#"#!/bin/sh
 for try in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20; do
-  /bin/mount -i "$@" && exit 0
+  LIBMOUNT_FORCE_MOUNT2=always /bin/mount -i "$@" && exit 0
   sleep 0.05
 done
 exit 32

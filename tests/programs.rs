@@ -142,7 +142,7 @@ fn mapping_beside_an_append(lab: &Lab) -> anyhow::Result<()> {
     lab.sh("n1", &format!("head -c 1000 /dev/zero | tr '\\0' A > {MOUNT}/mapped"))?;
     let program = format!(
         "cd {MOUNT} && (echo 'mmap -rw 0 1000'; echo 'mwrite -S 0x58 0 1'; touch is-mapped; \
-         while [ -e is-mapped ]; do sleep 0.05; done; echo stat; echo 'mwrite -S 0x59 1 1'; echo 'msync -s') | xfs_io mapped"
+         while [ -e is-mapped ]; do sleep 0.05; done; echo 'stat -r'; echo 'mwrite -S 0x59 1 1'; echo 'msync -s') | xfs_io mapped"
     );
     std::thread::scope(|scope| {
         let maps = scope.spawn(|| lab.sh("n1", &program));

@@ -42,7 +42,9 @@ fn ride_through(shape: &[&str], guests: &[(&str, Manager, Image)], outages: &[(O
         std::thread::scope(|scope| {
             let checks: Vec<_> =
                 guests.iter().map(|guest| scope.spawn(|| guest.continues(DEADLINE))).collect();
-            checks.into_iter().try_for_each(|check| check.join().unwrap())
+            checks
+                .into_iter()
+                .try_for_each(|check| check.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         })
     };
     all_continue()?;

@@ -68,7 +68,8 @@ fn a_lun_looks_taken_on_every_node(lab: &Lab) -> anyhow::Result<()> {
             // Where the file system is mounted already, the kernel lets root mount it once more.
             if node != owner {
                 let said = lab.exec(node, &["mount", device, "/mnt"], DEADLINE)?.failed("mount")?;
-                ensure!(said.contains("busy"), "{node}: {said}");
+                // Since util-linux 2.39, mount(8) prints the kernel's message instead of EBUSY.
+                ensure!(said.contains("busy") || said.contains("Can't open blockdev"), "{node}: {said}");
             }
         }
     }

@@ -30,6 +30,8 @@ security_driver = "none"
 namespaces = [ ]
 cgroup_controllers = [ ]
 stdio_handler = "file"
+# sudo limits core files to 0, and libvirt may lack the capability to raise that.
+max_core = 0
 END
 "#;
 /// Starts libvirtd again on a node that [`start_libvirt`] has set up.
