@@ -33,6 +33,9 @@ stdio_handler = "file"
 # sudo limits core files to 0, and libvirt may lack the capability to raise that.
 max_core = 0
 END
+if grep -qs shared_filesystems /usr/lib*/libvirt/*/*driver_qemu.so /usr/lib/*/libvirt/*/*driver_qemu.so; then
+    echo 'shared_filesystems = [ "/ClusterStorage" ]' >>/etc/libvirt/qemu.conf
+fi
 "#;
 /// Starts libvirtd again on a node that [`start_libvirt`] has set up.
 pub const START: &str = "libvirtd --daemon --listen --pid-file /run/libvirt/libvirtd.pid
