@@ -241,7 +241,7 @@ settings! {
         quarantine_ms: u64 = 7_200_000, 1_000..=604_800_000, "ms", "How long a node stays quarantined.";
         lease_ms: u64 = 20_000, 1_000..=600_000, "ms", "How long a layout stays valid after the last contact with the coordinator.";
         recall_ms: u64 = 10_000, 500..=300_000, "ms", "A recalled layout must be returned within this time; less than lease_ms.";
-        op_timeout_ms: u64 = 60_000, 1_000..=3_600_000, "ms", "How long an operation waits for a coordinator before it fails with EIO.";
+        op_timeout_ms: u64 = 60_000, 1_000..=3_600_000, "ms", "How long an operation waits for a coordinator before it fails with EIO. Guest disks wait without a limit.";
         witness_renew_ms: u64 = 3_000, 100..=60_000, "ms", "How often the holder of the disk witness renews its reservation.";
         witness_challenge_ms: u64 = 6_000, 200..=120_000, "ms", "How long a challenger waits for a renewal before it takes the disk witness over; at least twice witness_renew_ms.";
         control_port: u16 = 7450, 1..=65_535, "TCP port", "Port of the control protocol on every node.";
