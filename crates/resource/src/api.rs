@@ -264,7 +264,7 @@ pub trait Resource: Send {
     /// Something of it could not be ended: the resource must not be started elsewhere.
     fn terminate(&mut self) -> Result<(), Failure>;
 
-    /// Makes a guest stand still, without waiting for its storage. Only `resume` or `terminate` follows.
+    /// Pauses a guest without waiting for its storage. Only `resume` or `terminate` follows.
     ///
     /// # Errors
     /// It may still run, and is terminated.

@@ -6,7 +6,7 @@
 //!
 //! **Lease.** A host may keep its resources online only while csvd says so: every [`ToHost::Lease`] gives it that much
 //! time from the moment at which it was said. When the time is over (csvd is gone, or cut off from the majority, so that another
-//! node may start the same resources) the host pauses or terminates everything, tells so when somebody connects, and ends nothing else.
+//! node may start the same resources) the host pauses or terminates everything, reports that when csvd connects, and keeps running.
 //!
 //! **Calls** are numbered by csvd, and answered once each. A call for a resource whose thread is busy waits for its turn,
 //! except `Cancel`. Lost connection: csvd asks with `Hello` how everything is, and repeats what it still wants; entry points

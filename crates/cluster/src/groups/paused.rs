@@ -98,7 +98,7 @@ impl PausedGuests {
         self.0.values().any(|guest| guest.group == group && !guest.is_confirmed)
     }
 
-    /// The resources that a host pauses by itself when its lease expires.
+    /// The resources that a host pauses when its lease expires.
     #[must_use]
     pub fn for_lease(&self, db: &ClusterDb, me: NodeId) -> BTreeSet<String> {
         pausable(db, me).map(|(resource, _)| &resource.name).chain(self.0.keys()).cloned().collect()

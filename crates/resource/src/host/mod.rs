@@ -9,7 +9,7 @@
 //!
 //! Invariants
 //! * Nothing goes online, and nothing is taken over, without a lease; when it is over everything that is not offline
-//!   is paused or terminated, all at the same time, whether or not somebody is connected.
+//!   is paused or terminated, all at the same time, whether or not csvd is connected.
 //! * Reader, writer and watcher never call an entry point and never wait for a resource; so beats are answered even when every
 //!   resource hangs.
 //! * An answer goes to the connection that asked, or nowhere.

@@ -149,7 +149,7 @@ impl Driver {
         }
     }
 
-    /// The host has ended or paused everything, since it was not told for too long that it may go on. This csvd stood still, or was away.
+    /// The lease expired because csvd was stalled or not running, so the host has paused or terminated its resources.
     fn lease_over(&mut self, id: HostId, left: &[(String, String)]) {
         for (resource, why) in left {
             let text = format!(
