@@ -363,6 +363,8 @@ impl Machine {
             copy_certificates(&self.context.node().secrets_dir, &dir)?;
             object["qom-type"] = "tls-creds-x509".into();
             object["verify-peer"] = true.into();
+            // Some versions, such as 10.0.2, refuse to load a certificate whose key only signs. The peer is still verified.
+            object["sanity-check"] = false.into();
         }
         if let Some(user) = user {
             hand_over(&dir, user).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
