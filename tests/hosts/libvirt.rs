@@ -24,7 +24,7 @@ const MOVES: usize = 3;
 
 /// Has only the devices that the guest needs to write.
 const DOMAIN: &str = "<domain type='TYPE'><name>NAME</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
-    <os><type arch='x86_64' machine='pc'>hvm</type></os>
+    <os><type arch='x86_64' machine='pc'>hvm</type></os><features><acpi/></features>
     <cpu mode='custom' match='exact' check='none'><model fallback='allow'>qemu64</model></cpu>
     <devices><emulator>/usr/bin/qemu-system-x86_64</emulator>
     <disk type='file' device='disk'><driver name='qemu' type='raw' cache='none'/>

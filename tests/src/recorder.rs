@@ -93,7 +93,8 @@ impl<'a> Recorder<'a> {
             Manager::Libvirt => {
                 let xml = format!(
                     "<domain type='qemu'><name>{name}</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
-                     <os><type arch='x86_64' machine='pc'>hvm</type></os><devices><disk type='file' device='disk'>
+                     <os><type arch='x86_64' machine='pc'>hvm</type></os><features><acpi/></features>
+                     <devices><disk type='file' device='disk'>
                      <driver name='qemu' type='{format}' cache='none'/><source file='{path}'/><target dev='vda' bus='virtio'/></disk>
                      <controller type='usb' model='none'/><memballoon model='none'/></devices></domain>"
                 );
