@@ -105,6 +105,14 @@ pub enum CreateError {
         /// The reason, and what to do.
         why: String,
     },
+    /// The caller's check has rejected the LUN.
+    #[error("{lun} was not formatted: {why}", lun = lun.display())]
+    CheckFailed {
+        /// The LUN.
+        lun: PathBuf,
+        /// The reason, and what to do.
+        why: String,
+    },
     /// The keys of a previous cluster could not be removed.
     #[error("cannot remove the reservation keys from {lun}: {error}; no label was written. Check the paths and repeat", lun = lun.display())]
     KeysNotCleared {
@@ -179,6 +187,18 @@ pub enum CreateError {
 /// # Errors
 /// Up to `TooSmall` and `MkfsMissing` the LUN is untouched; after any other it holds no volume.
 pub fn create_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) -> Result<Label, CreateError> {
+    create_checked_volume(request, progress, &mut || Ok(()))
+}
+
+/// As [`create_volume`]. `check` runs once it is certain that the LUN may be overwritten, before anything is wiped.
+///
+/// # Errors
+/// As [`create_volume`]; `CheckFailed` with the text that `check` returns.
+pub fn create_checked_volume(
+    request: &CreateRequest,
+    progress: &mut dyn FnMut(&str),
+    check: &mut dyn FnMut() -> Result<(), String>,
+) -> Result<Label, CreateError> {
     check_volume_name(&request.name).map_err(CreateError::Name)?;
     progress("inspecting the LUN");
     refuse_in_use(request)?;
@@ -201,6 +221,7 @@ pub fn create_volume(request: &CreateRequest, progress: &mut dyn FnMut(&str)) ->
     };
     // Before anything is wiped.
     mkfs.program()?;
+    check().map_err(|why| CreateError::CheckFailed { lun: request.lun.clone(), why })?;
 
     progress("wiping previous contents");
     wipe(&lun)?;

@@ -14,6 +14,7 @@
 //! LUN, and no error is retried: whoever asked decides between redirecting the I/O (the path
 //! failed) and stopping (the node was fenced).
 
+pub mod array;
 pub mod bare_mount;
 mod buf;
 mod device;

@@ -13,7 +13,8 @@
 //! * No operation registers a key that it was not told to. A node that lost its registration gets it back only by
 //!   registering, which it may do only once nothing of its earlier life can write any more: mounts, processes and
 //!   queued I/O from before the fence would have their access back as well.
-//! * Calls block: a SCSI or NVMe command for up to 20 s per try, the emulation for as long as the victim's I/O takes.
+//! * Calls block: a SCSI or NVMe command for up to the disk's own timeout per try, the emulation for as long as the victim's I/O
+//!   takes. A SCSI command that changes nothing is waited for at most 20 s.
 
 pub mod check;
 mod cluster;
@@ -27,8 +28,8 @@ mod types;
 
 pub use cluster::{FenceReport, FencedState, VictimOutcome, VictimReport};
 pub use error::{ErrorKind, PrOp, ReservationError};
-pub(crate) use open::loop_index;
 pub use open::read_path;
+pub(crate) use open::{loop_index, multipath_slaves};
 pub use types::{
     Capabilities, FullStatus, Holder, Keys, Kind, PreemptOutcome, RegisterOutcome, ReservationType,
 };
@@ -127,6 +128,17 @@ impl Reservations {
             ReservationType::WriteExclusiveRegistrantsOnly
         } else {
             ReservationType::WriteExclusive
+        }
+    }
+
+    /// The type under which all nodes of a cluster share the LUN. Linux's NVMe target ignores a preempt from the holder of a
+    /// registrants-only reservation, so NVMe uses the all-registrants type (decision 070).
+    #[must_use]
+    pub fn shared_type(&self) -> ReservationType {
+        if self.kind() == Kind::Nvme {
+            ReservationType::WriteExclusiveAllRegistrants
+        } else {
+            ReservationType::WriteExclusiveRegistrantsOnly
         }
     }
 

@@ -6,7 +6,7 @@
 //! One node is one nexus, which can hold one registration at a time. So from one node it can show that commands are taken, that
 //! what was done can be read back, and that a wrong key meets a conflict. It cannot show that a write of another node is
 //! refused, that the commands of another node are aborted, or that the storage applies registrations to the LUN as
-//! another node sees it. That takes two nodes: `fence` from one while the other writes.
+//! another node sees it. `csv_host::fence_test` does that.
 
 use super::cluster::UNPROVABLE;
 use super::{Holder, ReservationError, ReservationType, Reservations};
@@ -151,11 +151,6 @@ pub fn validate(path: &Path, progress: &mut dyn FnMut(Step)) -> Vec<CheckResult>
         check_reservation(&mut run, &lun);
     }
     clean_up(&mut run, &lun);
-    run.end(
-        "second node",
-        Outcome::Skipped,
-        "verifying that the storage rejects another node's writes requires a check from two nodes",
-    );
     run.results
 }
 
@@ -290,10 +285,9 @@ mod tests {
         let mut steps = Vec::new();
         let results = validate(path, &mut |step| steps.push(step));
         for one in &results {
-            let want = if one.name == "second node" { Outcome::Skipped } else { Outcome::Passed };
-            assert_eq!(one.outcome, want, "{one:?}");
+            assert_eq!(one.outcome, Outcome::Passed, "{one:?}");
         }
-        assert_eq!(results.len(), 14, "{:?}", outcomes(&results));
+        assert_eq!(results.len(), 13, "{:?}", outcomes(&results));
         assert!(steps.iter().all(|step| step.number <= step.of), "{steps:?}");
         let lun = Reservations::open(path).unwrap();
         assert_eq!((lun.read_keys().unwrap().keys, lun.read_reservation().unwrap()), (vec![], None));

@@ -5,7 +5,7 @@
 //! meets a conflict, finds its own key gone and gets `Fatal`.
 
 use super::error::{ErrorKind, PrOp, ReservationError};
-use super::types::{Holder, RegisterOutcome, ReservationType};
+use super::types::{Holder, RegisterOutcome};
 use super::{Keys, Reservations};
 use std::time::Duration;
 
@@ -90,12 +90,12 @@ impl Reservations {
     /// # Errors
     /// `Conflict` when this node is not registered; `Rejected` when another node holds one of another type.
     pub fn ensure_reserved(&self, key: u64) -> Result<Holder, ReservationError> {
-        let wanted = ReservationType::WriteExclusiveRegistrantsOnly;
+        let wanted = self.shared_type();
         let ours = Holder { key, kind: wanted };
         let mut last = None;
         for _ in 0..ROUNDS_MAX {
             match self.read_reservation() {
-                Ok(Some(holder)) if serves(holder.kind) => return Ok(holder),
+                Ok(Some(holder)) if holder.kind.is_shared() => return Ok(holder),
                 Ok(Some(holder)) if holder.key == key => self.release(key, holder.kind)?,
                 Ok(Some(holder)) => {
                     let why = format!(
@@ -136,7 +136,7 @@ impl Reservations {
             Err(error) => return Err(error),
         }
         // A reservation of another type that a victim holds is taken over with its registration.
-        let taken_over = |held: Holder| !serves(held.kind) && victim_keys.contains(&held.key);
+        let taken_over = |held: Holder| !held.kind.is_shared() && victim_keys.contains(&held.key);
         let held = self.read_reservation()?;
         if !held.is_some_and(taken_over) {
             self.keep_reserved(own_key)?;
@@ -183,7 +183,7 @@ impl Reservations {
                 let unsure = last.as_ref().is_some_and(|e: &ReservationError| e.kind() == ErrorKind::Unknown);
                 return Ok(if unsure { VictimOutcome::Preempted } else { VictimOutcome::NotRegistered });
             }
-            match self.preempt(own_key, victim, ReservationType::WriteExclusiveRegistrantsOnly, true) {
+            match self.preempt(own_key, victim, self.shared_type(), true) {
                 Ok(done) if done.aborted => return Ok(VictimOutcome::Aborted),
                 Ok(_) => return Ok(VictimOutcome::Preempted),
                 // One of the two keys has just gone, or the outcome has to be read.
@@ -234,12 +234,4 @@ impl Reservations {
         }
         Ok(if holder.is_some() { FencedState::Fenced } else { FencedState::NoReservation })
     }
-}
-
-/// Does a reservation of this type do what csvfs needs: registered nodes write, everybody else does not, all may read?
-fn serves(kind: ReservationType) -> bool {
-    matches!(
-        kind,
-        ReservationType::WriteExclusiveRegistrantsOnly | ReservationType::WriteExclusiveAllRegistrants
-    )
 }

@@ -15,7 +15,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use wire::{Acquire, Command, Persist, Report};
 
-const TIMEOUT_MS: u32 = 20_000;
+/// Zero selects the kernel's timeout for I/O. A shorter one would reset the controller during a stall that data I/O survives.
+const TIMEOUT_MS: u32 = 0;
 const TRIES_MAX: u32 = 4;
 const REPORT_BYTES_FIRST: usize = 4096;
 const REPORT_BYTES_MAX: usize = 256 << 10;
@@ -194,7 +195,9 @@ impl Backend for Nvme {
                         "the namespace rejects persistence through power loss; registering without it"
                     );
                 }
-                other => return other.map(|()| RegisterOutcome { aptpl: true }),
+                // Linux's target accepts the request, but does not honour it.
+                Ok(()) => return Ok(RegisterOutcome { aptpl: self.report(op)?.persist }),
+                Err(error) => return Err(error),
             }
         }
         self.register_key(op, old, new, ignore, Persist::Keep)?;

@@ -78,7 +78,7 @@ fn multipath_uuid(dir: &Path) -> Option<String> {
 }
 
 /// Names of the paths of a multipath device, sorted; empty for any other device.
-fn multipath_slaves(dir: &Path) -> Vec<String> {
+pub(crate) fn multipath_slaves(dir: &Path) -> Vec<String> {
     if multipath_uuid(dir).is_none() {
         return Vec::new();
     }

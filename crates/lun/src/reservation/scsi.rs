@@ -13,6 +13,7 @@
 //! been done: `Unknown`.
 
 mod disk;
+mod overdue;
 pub(crate) mod wire;
 
 pub(crate) use disk::Disk;
@@ -29,8 +30,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use wire::{InAction, Malformed, OutAction, Parsed, Sense, parse_sense};
 
-/// Longest time for one command. An abort waits for the victim's commands in the device.
-const TIMEOUT_MS: u32 = 20_000;
 /// First try and three repetitions.
 const TRIES_MAX: u32 = 4;
 const BUSY_PAUSE: Duration = Duration::from_millis(100);

@@ -75,6 +75,15 @@ impl ReservationType {
         !matches!(self, ReservationType::WriteExclusive | ReservationType::ExclusiveAccess)
     }
 
+    /// Whether registered nodes may write, no others may, and all may read, as a volume requires.
+    #[must_use]
+    pub fn is_shared(self) -> bool {
+        matches!(
+            self,
+            ReservationType::WriteExclusiveRegistrantsOnly | ReservationType::WriteExclusiveAllRegistrants
+        )
+    }
+
     /// Is everyone who is registered a holder?
     #[must_use]
     pub fn is_all_registrants(self) -> bool {
@@ -153,6 +162,14 @@ pub struct Holder {
     pub key: u64,
     /// Its type.
     pub kind: ReservationType,
+}
+
+impl Holder {
+    /// Whether the reservation may end when this registered key is removed.
+    #[must_use]
+    pub fn is_held_by(self, key: u64) -> bool {
+        self.key == key || self.kind.is_all_registrants()
+    }
 }
 
 /// One registration with where it came from.
