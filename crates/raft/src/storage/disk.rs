@@ -1,10 +1,11 @@
 //! The file operations that the directory storage needs, behind a trait so that tests can let them fail.
 
+use super::reserve::{RESERVE, Reserve};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// A flat directory of append-only files.
@@ -63,6 +64,7 @@ pub struct LocalDisk {
     dir: File,
     /// Files being appended to; two at most (log, and a file being written).
     open: Mutex<HashMap<String, File>>,
+    reserve: Reserve,
     _lock: File,
 }
 
@@ -83,7 +85,8 @@ impl LocalDisk {
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(LocalDisk { path: path.to_owned(), dir: File::open(path)?, open: Mutex::default(), _lock: lock })
+        let (dir, reserve) = (File::open(path)?, Reserve::open(path));
+        Ok(LocalDisk { path: path.to_owned(), dir, open: Mutex::default(), reserve, _lock: lock })
     }
 
     fn forget(&mut self, name: &str) {
@@ -100,7 +103,7 @@ impl Disk for LocalDisk {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            if name != LOCK {
+            if name != LOCK && name != RESERVE {
                 names.push(name);
             }
         }
@@ -112,17 +115,26 @@ impl Disk for LocalDisk {
         fs::read(self.path.join(name))
     }
 
-    fn append(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    fn append(&mut self, name: &str, mut bytes: &[u8]) -> io::Result<()> {
         let open = self.open.get_mut();
         if !open.contains_key(name) {
             let path = self.path.join(name);
-            let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+            let file = self
+                .reserve
+                .retry(None, || OpenOptions::new().create(true).append(true).mode(0o600).open(&path))?;
             open.insert(name.to_owned(), file);
         }
-        match open.get_mut(name) {
-            Some(file) => file.write_all(bytes),
-            None => Err(io::ErrorKind::NotFound.into()),
+        let mut file: &File = open.get(name).ok_or(io::ErrorKind::NotFound)?;
+        self.reserve.refill(0);
+        while !bytes.is_empty() {
+            match self.reserve.retry(Some(file), || file.write(bytes)) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => bytes = &bytes[written..],
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
         }
+        Ok(())
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
@@ -140,12 +152,16 @@ impl Disk for LocalDisk {
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         self.forget(from);
         self.forget(to);
-        fs::rename(self.path.join(from), self.path.join(to))
+        self.reserve.retry(None, || fs::rename(self.path.join(from), self.path.join(to)))
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
         self.forget(name);
-        fs::remove_file(self.path.join(name))
+        let path = self.path.join(name);
+        let freed_bytes = fs::symlink_metadata(&path)?.blocks() * 512;
+        fs::remove_file(path)?;
+        self.reserve.refill(freed_bytes);
+        Ok(())
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {

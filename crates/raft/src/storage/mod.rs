@@ -15,12 +15,15 @@ pub mod directory;
 pub mod disk;
 pub mod force;
 pub(crate) mod frame;
+mod reserve;
 pub(crate) mod slot;
 
 #[cfg(test)]
 pub(crate) mod faulty;
 #[cfg(test)]
 mod tests;
+
+pub use reserve::RESERVE;
 
 use crate::image::{Image, Record};
 use crate::types::Identity;
