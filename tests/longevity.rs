@@ -35,6 +35,20 @@ fn four_nodes() -> anyhow::Result<()> {
     run(&Plan::scripted(4, "four", "xfs", &script)?)
 }
 
+#[test]
+fn outages() -> anyhow::Result<()> {
+    let script = [
+        "snapshot-vm",
+        "stall-array",
+        "move-disk",
+        "network-outage",
+        "migrate-live",
+        "fail-array",
+        "short-partition",
+    ];
+    run(&Plan::scripted(6, "three", "xfs", &script)?)
+}
+
 /// Only one VM is left after the second step, so each operation meets the state that the one before it has created.
 #[test]
 fn daily_operations() -> anyhow::Result<()> {

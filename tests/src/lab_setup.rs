@@ -7,8 +7,9 @@ use csv_cluster::db::Settings;
 use std::path::{Path, PathBuf};
 
 /// The options of `csvctl lab up` that describe hardware and names, and so need no reason.
-const SHAPE_OPTIONS: [&str; 10] = [
+const SHAPE_OPTIONS: [&str; 11] = [
     "--all-paths",
+    "--array",
     "--coordinator",
     "--disk",
     "--networks",

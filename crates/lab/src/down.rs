@@ -6,9 +6,8 @@
 
 use super::spec::{self, Lab, RegistryLock};
 use super::sys::wait_until;
-use super::{fuse, lun, net};
+use super::{array, fuse, lun, net};
 use anyhow::{Context, bail};
-use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs;
 use std::io;
@@ -33,6 +32,8 @@ pub(crate) fn run(name: &str) -> anyhow::Result<()> {
         Err(_) => spec::default_dir(name),
     };
     let mut failures = Vec::new();
+    // A process cannot be killed while its I/O is stalled. Most labs have no array.
+    _ = array::ask(&dir, array::Request::Heal);
     failures.extend(kill_all(&namespaces).err());
     for device in lun::attached(&dir) {
         failures.extend(lun::detach(&device, &dir).err());
@@ -121,8 +122,7 @@ fn remove_dir(dir: &Path) -> anyhow::Result<()> {
             format!("{} does not look like a lab directory; remove it manually", dir.display())
         });
     }
-    // A test that was killed may have left a mount over the LUN. Usually there is none, and this fails.
-    let _ = unmount(dir.join(spec::LUN_IMAGE), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+    array::remove(dir);
     match fs::remove_dir_all(dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
             Err(e).with_context(|| format!("cannot remove {}", dir.display()))

@@ -3,6 +3,7 @@
 //! Every node is a network, mount, PID, IPC and host-name namespace with its own csvd, csvfs and smbd; the LUN is one
 //! file with a loop device per node. The commands here only choose; the work is done by the modules.
 
+mod array;
 mod cluster;
 mod console;
 mod down;
@@ -142,6 +143,20 @@ pub enum LabCommand {
         /// Delay per I/O, in milliseconds.
         ms: u64,
     },
+    /// Stall or fail the LUN for all nodes, including the coordinator's file system. Needs a lab with --array.
+    Array {
+        /// Name of the lab; optional if there is only one.
+        #[arg(long)]
+        name: Option<String>,
+        /// What the array does from now on.
+        action: array::Request,
+    },
+    /// Serve the LUN of a lab; started by `lab up`.
+    #[command(hide = true)]
+    ArrayServer {
+        /// Directory of the lab.
+        dir: std::path::PathBuf,
+    },
     /// Run the init process of a node; started by `lab up`.
     #[command(hide = true)]
     NodeInit(node::InitArgs),
@@ -185,6 +200,7 @@ impl LabCommand {
             LabCommand::Down { name, .. }
             | LabCommand::Stop { name, .. }
             | LabCommand::Heal { name }
+            | LabCommand::Array { name, .. }
             | LabCommand::Console { name } => Some(name),
             LabCommand::Crash(node)
             | LabCommand::BlockControl(node)
@@ -197,9 +213,11 @@ impl LabCommand {
             | LabCommand::HealPath { node, .. }
             | LabCommand::DelayPath { node, .. } => Some(&mut node.name),
             LabCommand::Exec(args) => Some(&mut args.name),
-            LabCommand::Up(_) | LabCommand::List | LabCommand::NodeInit(_) | LabCommand::Forward { .. } => {
-                None
-            }
+            LabCommand::Up(_)
+            | LabCommand::List
+            | LabCommand::NodeInit(_)
+            | LabCommand::Forward { .. }
+            | LabCommand::ArrayServer { .. } => None,
         }
     }
 }
@@ -269,6 +287,8 @@ pub fn run(mut command: LabCommand, lab: Option<&str>, json: bool) -> anyhow::Re
         LabCommand::DelayPath { node, ms } => {
             faults::path_fault(&node.load()?, &node.node, PathFault::DelayMs(ms), false)?;
         }
+        LabCommand::Array { name, action } => array::run(&load(name.as_deref())?.dir, action)?,
+        LabCommand::ArrayServer { dir } => array::serve(&dir)?,
         LabCommand::NodeInit(args) => node::init(&args)?,
     }
     Ok(ExitCode::SUCCESS)

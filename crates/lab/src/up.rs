@@ -4,7 +4,7 @@
 
 use super::spec::{self, Lab, LabNode, NODE_DIRS, RegistryLock, WITNESS};
 use super::sys::run_command;
-use super::{cluster, down, lun, net, node, ready};
+use super::{array, cluster, down, lun, net, node, ready};
 use anyhow::{Context, bail};
 use csv_types::input::Unit;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -80,6 +80,9 @@ pub struct UpArgs {
     /// benchmarks.
     #[arg(long)]
     prealloc: bool,
+    /// Put a mock array below the LUN, which `lab array` can stall or fail. It makes all I/O slower.
+    #[arg(long)]
+    array: bool,
     /// Keep the lab for inspection if setup fails.
     #[arg(long)]
     keep: bool,
@@ -233,6 +236,9 @@ fn prepare(lock: &RegistryLock, mut lab: Lab, args: &UpArgs, progress: &Progress
         progress.set_message("writing the whole LUN");
         let disks = lab.disks.iter().map(|name| lab.disk_image(name));
         disks.chain([lab.lun_image()]).try_for_each(|image| lun::write_whole(&image))?;
+    }
+    if args.array {
+        array::start(&lab.dir)?;
     }
     Ok(lab)
 }

@@ -217,7 +217,8 @@ pub(super) fn grow(world: &mut World<'_>) -> Result<()> {
         Ok(lab.sh(&node, &format!("df -B1 --output=size {MOUNT} | tail -1"))?.trim().parse()?)
     };
     let before = size()?;
-    world.lun.enlarge(GROWTH_BYTES)?;
+    let image = std::fs::File::options().write(true).open(lab.lun_image())?;
+    image.set_len(image.metadata()?.len() + GROWTH_BYTES)?;
     world.ctl(&["volume", "grow", VOLUME])?;
     wait::until(&format!("{node} to see more than {before} bytes"), DEADLINE, || {
         Ok((size()? > before).then_some(()))

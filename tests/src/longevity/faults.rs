@@ -2,8 +2,7 @@
 
 use super::administration::renew_on;
 use super::model::Node;
-use super::slow_lun::{Hold, MARK};
-use super::worker::{HELD_BYTES, NEWER};
+use super::worker::{HELD_BYTES, MARK, NEWER};
 use super::world::World;
 use crate::lab::{MOUNT, VOLUME};
 use crate::{membership, tools, wait};
@@ -81,19 +80,59 @@ pub(super) fn crash_all(world: &mut World<'_>) -> Result<()> {
     crash(world, &world.model.nodes_that_are(Node::Up))
 }
 
-/// Isolates one node for a time between less than failure detection and more than self-fencing.
-pub(super) fn partition(world: &mut World<'_>) -> Result<()> {
-    // Of two nodes, the one that holds the witness keeps quorum.
+/// A node that loses quorum when it is isolated. Of two nodes, the one that holds the witness keeps it.
+fn minority_node(world: &mut World<'_>) -> Result<String> {
     let keeps_quorum = if world.model.has_witness { witness_holder(world)? } else { String::new() };
-    let node = world.up_node_except(&keeps_quorum)?;
+    world.up_node_except(&keeps_quorum)
+}
+
+/// Isolates one node for about the restart delay, so that its guests may resume or be replaced.
+pub(super) fn partition(world: &mut World<'_>) -> Result<()> {
+    let node = minority_node(world)?;
     std::thread::sleep(WARM_UP);
     world.affect(&node)?;
     world.inject("partition", &[&node])?;
-    // A disk witness lengthens self-fencing to 19 s.
-    pause(world, 500, if world.model.has_witness { 24_000 } else { 14_000 });
+    pause(world, 15_000, 26_000);
     world.inject("heal", &[])?;
     std::thread::sleep(AFTERMATH);
     Ok(())
+}
+
+/// Runs an outage that must restart no guest. Other processes may get errors, as on any node that is fenced.
+fn ride_through(
+    world: &mut World<'_>,
+    faults: &[(&str, &str)],
+    heal: (&str, &[&str]),
+    max_ms: u64,
+) -> Result<()> {
+    std::thread::sleep(WARM_UP);
+    world.model.affected.extend(world.model.nodes_that_are(Node::Up));
+    faults.iter().try_for_each(|(verb, argument)| world.inject(verb, &[argument]))?;
+    pause(world, 500, max_ms);
+    world.inject(heal.0, heal.1)?;
+    std::thread::sleep(AFTERMATH);
+    Ok(())
+}
+
+/// No node reaches another, for up to twice the self-fencing time.
+pub(super) fn network_outage(world: &mut World<'_>) -> Result<()> {
+    let nodes = world.model.nodes_that_are(Node::Up);
+    let faults: Vec<_> = nodes.iter().map(|node| ("partition", node.as_str())).collect();
+    ride_through(world, &faults, ("heal", &[]), 15_000)
+}
+
+/// One node is isolated for less than the restart delay.
+pub(super) fn short_partition(world: &mut World<'_>) -> Result<()> {
+    let node = minority_node(world)?;
+    ride_through(world, &[("partition", &node)], ("heal", &[]), 15_000)
+}
+
+pub(super) fn stall_array(world: &mut World<'_>) -> Result<()> {
+    ride_through(world, &[("array", "stall")], ("array", &["heal"]), 20_000)
+}
+
+pub(super) fn fail_array(world: &mut World<'_>) -> Result<()> {
+    ride_through(world, &[("array", "fail")], ("array", &["heal"]), 10_000)
 }
 
 pub(super) fn lose_path(world: &mut World<'_>) -> Result<()> {
@@ -131,21 +170,22 @@ pub(super) fn hold_write_and_kill(world: &mut World<'_>) -> Result<()> {
 /// The LUN holds a write while `replace` replaces the csvfs that submitted it. The writer then overwrites the same bytes and
 /// syncs them, and the held write must not land on top.
 fn hold_write(world: &mut World<'_>, replace: fn(&mut World<'_>, &str) -> Result<()>) -> Result<()> {
-    let (lab, lun) = (world.lab, world.lun);
+    let lab = world.lab;
     let (node, reader) = (world.up_node()?, world.up_node()?);
     let (file, agent) = (format!("{MOUNT}/held.img"), tools::agent()?.display().to_string());
-    let wait_for = |state, what| wait::until(what, DEADLINE, || Ok((lun.state() == state).then_some(())));
+    let wait_for = |state: &str, what| {
+        wait::until(what, DEADLINE, || Ok((lab.lab("array", &["held-write"])?.trim() == state).then_some(())))
+    };
     world.record(&format!("    the LUN holds a write of {node} to {file}"));
-    lun.arm();
+    lab.lab("array", &["hold-write"])?;
     let (writer, replaced) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| lab.exec(&node, &[&agent, "longevity", "overwrite", &file], DEADLINE));
-        let replaced =
-            wait_for(Hold::Holding, "the write to reach the LUN").and_then(|()| replace(world, &node));
+        let replaced = wait_for("Holding", "the write to reach the LUN").and_then(|()| replace(world, &node));
         (writer.join(), replaced)
     });
     let written = writer.ok().context("the writer's thread panicked")??.ok(&format!("the writer on {node}"));
     replaced.with_context(|| format!("while the write was held; the writer's result: {written:?}"))?;
-    wait_for(Hold::Idle, "the held write to land")?;
+    wait_for("Idle", "the held write to land")?;
     let text = lab.sh(&reader, &format!("head -c {HELD_BYTES} {file}; rm {file}; sync {MOUNT}"))?;
     match written {
         Ok(_) => {

@@ -31,7 +31,6 @@ mod hardware;
 mod load;
 mod model;
 mod operations;
-pub mod slow_lun;
 mod snapshots;
 pub mod worker;
 mod world;
@@ -47,7 +46,6 @@ use load::Load;
 use model::{Model, Node, Power};
 use operations::Operation;
 use rustix::thread::CapabilitySet;
-use slow_lun::SlowLun;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -124,7 +122,7 @@ pub fn run(plan: &Plan) -> Result<()> {
         other => bail!("there is no cluster shape {other:?}; the shapes are two, three and four"),
     };
     println!("longevity: {}", plan.replay_command(plan.steps));
-    let mut args = vec!["--size", "768M", "--all-paths", "--nodes", nodes];
+    let mut args = vec!["--size", "768M", "--all-paths", "--array", "--nodes", nodes];
     args.extend(has_witness.then_some("--witness"));
     let mut setup = Setup::new("longevity", &args).fs(&plan.fs, BOTH_FILE_SYSTEMS);
     if plan.steps > plan.script.len() as u64 {
@@ -132,7 +130,6 @@ pub fn run(plan: &Plan) -> Result<()> {
     }
     let lab = Lab::start(setup)?;
     let aged = AgedImage::create(&lab, "aged.raw")?;
-    let lun = SlowLun::insert(&lab)?;
     let may_resize = rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
     let model = Model {
         nodes: lab.nodes().iter().map(|node| (node.clone(), Node::Up)).collect(),
@@ -146,17 +143,8 @@ pub fn run(plan: &Plan) -> Result<()> {
         affected: Default::default(),
     };
     let (guest, rng) = (BootSector::assemble(lab.dir())?, Rng::new(plan.seed));
-    let mut world = World {
-        lab: &lab,
-        lun: &lun,
-        guest,
-        model,
-        rng,
-        load: None,
-        aged,
-        history: Vec::new(),
-        began: Instant::now(),
-    };
+    let mut world =
+        World { lab: &lab, guest, model, rng, load: None, aged, history: Vec::new(), began: Instant::now() };
     set_up(&mut world).map_err(|error| explain(&world, plan, 0, &error))?;
     let mut seeds = Rng::new(plan.seed);
     for number in 1..=plan.steps {
@@ -164,7 +152,6 @@ pub fn run(plan: &Plan) -> Result<()> {
         step(&mut world, plan, number).map_err(|error| explain(&world, plan, number, &error))?;
     }
     shut_down(&mut world).map_err(|error| explain(&world, plan, plan.steps, &error))?;
-    drop(lun);
     lab.finish()
 }
 

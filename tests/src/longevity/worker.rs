@@ -3,7 +3,6 @@
 //! A load worker prints a `Note` for everything that it may rely on, and `load.rs` compares the notes of all nodes with
 //! the files. Each of its threads stops at its first error, so at most one request per thread has an unknown outcome.
 
-use super::slow_lun::MARK;
 use crate::aio;
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -20,6 +19,8 @@ pub(super) const LOGS: [&str; 2] = ["log-a", "log-b"];
 const APPENDS_PER_SYNC: u64 = 8;
 /// Size of the held write. csvfs always submits a write this large through io_uring.
 pub(super) const HELD_BYTES: usize = 128 << 10;
+/// The array of a lab holds a write that starts with these bytes.
+pub(super) const MARK: &[u8; 16] = b"a write to hold.";
 /// The data that replaces the held write.
 pub(super) const NEWER: &[u8; 16] = b"newer and synced";
 

@@ -3,7 +3,6 @@
 use super::guest::BootSector;
 use super::load::Load;
 use super::model::{Boot, Model, Node, Power};
-use super::slow_lun::SlowLun;
 use crate::aged_image::AgedImage;
 use crate::lab::Lab;
 use crate::rng::Rng;
@@ -14,7 +13,6 @@ use std::time::Instant;
 #[derive(Debug)]
 pub(super) struct World<'a> {
     pub(super) lab: &'a Lab,
-    pub(super) lun: &'a SlowLun<'a>,
     pub(super) guest: BootSector,
     pub(super) model: Model,
     /// Seeded for each step, so that one choice that depends on timing does not change all later ones.

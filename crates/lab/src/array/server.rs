@@ -1,16 +1,12 @@
-//! A LUN that can hold one write for seconds, as a failing path does, or stall or fail all commands, as an array does.
-//!
-//! The lab's own path faults live inside csvfs and end with that process. A held write has to outlive it, so a FUSE file
-//! is mounted over the lab's LUN image, below every node's loop device, and passes all I/O on to the image.
+//! A FUSE file that is mounted over the LUN's image and passes all I/O on to it, unless a fault is in force.
 
-use crate::lab::Lab;
 use anyhow::{Context as _, Result};
 use fuser::{
     BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig,
     LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyWrite, Request, Session, SessionACL,
     TimeOrNow, WriteFlags,
 };
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::mount::MountFlags;
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -21,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 /// The write to hold starts with these bytes.
-pub(super) const MARK: &[u8; 16] = b"a write to hold.";
+const MARK: &[u8; 16] = b"a write to hold.";
 const HOLD: Duration = Duration::from_secs(5);
 /// The size changes only through the mount, so the kernel may keep it.
 const ATTRIBUTE_TTL: Duration = Duration::from_secs(3600);
@@ -39,14 +35,14 @@ pub(super) enum Hold {
 
 /// What the LUN does with the commands of all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Service {
+pub(super) enum Service {
     Normal,
     Stalled,
     Failing,
 }
 
 #[derive(Debug)]
-struct Backing {
+pub(super) struct Backing {
     service: Mutex<Service>,
     changed: std::sync::Condvar,
     image: File,
@@ -54,17 +50,22 @@ struct Backing {
 }
 
 impl Backing {
+    pub(super) fn set_service(&self, service: Service) {
+        *self.service.lock().unwrap_or_else(PoisonError::into_inner) = service;
+        self.changed.notify_all();
+    }
+
     fn admit(&self) -> io::Result<()> {
         let service =
             self.service.lock().and_then(|now| self.changed.wait_while(now, |now| *now == Service::Stalled));
         if service.is_ok_and(|now| *now == Service::Normal) {
             Ok(())
         } else {
-            Err(io::Error::from_raw_os_error(libc::EIO))
+            Err(rustix::io::Errno::IO.into())
         }
     }
 
-    fn hold(&self) -> MutexGuard<'_, Hold> {
+    pub(super) fn hold(&self) -> MutexGuard<'_, Hold> {
         self.hold.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -73,7 +74,7 @@ impl Backing {
             self.admit()?;
             // A fenced loop device points far past the end of the image.
             if offset + data.len() as u64 > self.image.metadata()?.len() {
-                return Err(io::Error::from_raw_os_error(libc::EFBIG));
+                return Err(rustix::io::Errno::FBIG.into());
             }
             self.image.write_all_at(data, offset)?;
             u32::try_from(data.len()).map_err(io::Error::other)
@@ -202,7 +203,7 @@ impl Filesystem for Server {
 }
 
 /// Mounts the server over `path`. It runs until the last user of the mount is gone.
-fn mount(path: &Path) -> Result<Arc<Backing>> {
+pub(super) fn mount(path: &Path) -> Result<Arc<Backing>> {
     let open = |path: &Path| {
         File::options()
             .read(true)
@@ -225,99 +226,49 @@ fn mount(path: &Path) -> Result<Arc<Backing>> {
         .context("starting the FUSE server of the LUN")?;
     std::thread::spawn(move || {
         if let Err(error) = session.run() {
-            println!("the FUSE server of the LUN failed: {error}");
+            eprintln!("the FUSE server of the LUN failed: {error}");
         }
     });
     Ok(backing)
 }
 
-/// The mount over a lab's LUN. Dropping it powers off the nodes that still run, and unmounts.
-#[derive(Debug)]
-pub struct SlowLun<'a> {
-    lab: &'a Lab,
-    backing: Arc<Backing>,
-}
-
-impl<'a> SlowLun<'a> {
-    /// Restarts all nodes, because a node sees only the mounts that existed when it started.
-    ///
-    /// # Errors
-    /// The mount or a restart fails.
-    pub fn insert(lab: &'a Lab) -> Result<SlowLun<'a>> {
-        lab.lab("stop", &[])?;
-        let lun = SlowLun { lab, backing: mount(&lab.lun_image())? };
-        for node in lab.nodes() {
-            lab.lab("restart", &[node, "--wait-s", "0"])?;
-        }
-        Ok(lun)
-    }
-
-    pub fn set_service(&self, service: Service) {
-        *self.backing.service.lock().unwrap_or_else(PoisonError::into_inner) = service;
-        self.backing.changed.notify_all();
-    }
-
-    pub(super) fn arm(&self) {
-        *self.backing.hold() = Hold::Armed;
-    }
-
-    pub(super) fn state(&self) -> Hold {
-        *self.backing.hold()
-    }
-
-    pub(super) fn enlarge(&self, by_bytes: u64) -> Result<()> {
-        let image = File::options().write(true).open(self.lab.lun_image())?;
-        image.set_len(image.metadata()?.len() + by_bytes).context("enlarging the LUN")
-    }
-}
-
-impl Drop for SlowLun<'_> {
-    fn drop(&mut self) {
-        self.set_service(Service::Normal);
-        for node in self.lab.nodes() {
-            // Fails for a node that is already down.
-            self.lab.lab("crash", &[node]).ok();
-        }
-        // `lab down` finds loop devices by the path of their file, which the unmount takes away; `lab stop` detaches them.
-        if let Err(error) = self.lab.lab("stop", &[]) {
-            println!("detaching the LUN: {error:#}");
-        }
-        if let Err(error) = rustix::mount::unmount(self.lab.lun_image(), UnmountFlags::DETACH) {
-            println!("unmounting {}: {error}", self.lab.lun_image().display());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{aio, wait};
+    use rustix::mount::UnmountFlags;
     use std::os::unix::fs::OpenOptionsExt as _;
 
     #[test]
-    fn a_held_write_lands_after_a_later_one() {
+    fn writes_are_held_failed_and_stalled() {
         csv_skip::unless_privileged();
         let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().set_len(4096).unwrap();
+        file.as_file().set_len(1 << 20).unwrap();
         let backing = mount(file.path()).unwrap();
-        let lun =
-            File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(file.path()).unwrap();
+        let lun = File::options()
+            .read(true)
+            .write(true)
+            .custom_flags(nix::libc::O_DIRECT)
+            .open(file.path())
+            .unwrap();
         rustix::mount::unmount(file.path(), UnmountFlags::DETACH).unwrap();
-        lun.set_len(1 << 20).unwrap();
         let first_bytes = || std::fs::read(file.path()).unwrap()[8192..8208].to_vec();
         *backing.hold() = Hold::Armed;
         std::thread::scope(|scope| {
-            scope.spawn(|| aio::write(&lun, &MARK.repeat(256), 8192, 4096).unwrap());
-            wait::until(
-                "the write to be held",
-                HOLD,
-                || Ok((*backing.hold() == Hold::Holding).then_some(())),
-            )
-            .unwrap();
-            aio::write(&lun, &[1; 4096], 8192, 4096).unwrap();
-            assert_eq!(first_bytes(), [1; 16]);
+            scope.spawn(|| lun.write_all_at(&MARK.repeat(256), 8192).unwrap());
+            assert!(crate::sys::wait_until(10 * HOLD, || *backing.hold() != Hold::Armed));
+            assert_eq!(first_bytes(), [0; 16]);
         });
         assert_eq!(first_bytes(), MARK);
         assert!(lun.write_at(&[1; 4096], 1 << 62).is_err());
+        backing.set_service(Service::Failing);
+        assert!(lun.write_at(&[1; 4096], 8192).is_err() && lun.sync_data().is_err());
+        backing.set_service(Service::Stalled);
+        std::thread::scope(|scope| {
+            let write = scope.spawn(|| lun.write_all_at(&[2; 4096], 8192).unwrap());
+            std::thread::sleep(Duration::from_millis(100));
+            assert!(!write.is_finished());
+            backing.set_service(Service::Normal);
+        });
+        assert_eq!(first_bytes(), [2; 16]);
     }
 }
