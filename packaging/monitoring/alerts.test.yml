@@ -140,3 +140,19 @@ tests:
       - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{labels: '{subject="n1", alertname="CsvNoFailoverCapacity"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="system-disk-filling",subject="n1"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvSystemDiskFilling, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="n1", alertname="CsvSystemDiskFilling"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="clock-skew",subject="n1"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvClockSkew, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="n1", alertname="CsvClockSkew"}', value: 1}]

@@ -115,3 +115,15 @@ groups:
         annotations:
           summary: "Some VMs would stay down if {{ $labels.subject }} failed"
           description: csvctl alert list names them. Add memory or a node, or stop other VMs.
+      - alert: CsvSystemDiskFilling
+        expr: max by (cluster, subject) (csv_alert{kind="system-disk-filling"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The system disk of {{ $labels.subject }} is filling up"
+          description: Free space there. The node stops if it cannot write the cluster database.
+      - alert: CsvClockSkew
+        expr: max by (cluster, subject) (csv_alert{kind="clock-skew"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The clocks of the nodes of {{ $labels.subject }} differ by more than 5 s"
+          description: csvctl alert list names the nodes. Check their time service.

@@ -60,6 +60,16 @@ export function GroupPolicyFields({ saved, edits, onChange }: Props): ReactNode 
         help="Groups that must be online first."
         {...bind("start_after", policy.start_after)}
       />
+      <TextField
+        label="Start delay"
+        help="How long to wait after those groups have come online, such as 30s."
+        {...bind("start_after_delay_ms", durationText(policy.start_after_delay_ms))}
+      />
+      <TextField
+        label="Guest agent wait"
+        help="Wait until the guest agents of their VMs respond, but at most this long, such as 10min."
+        {...bind("start_after_agent_ms", durationText(policy.start_after_agent_ms))}
+      />
       <Rows<Schemas["AntiAffinity"]>
         label="Anti-affinity"
         item="class"

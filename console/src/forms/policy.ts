@@ -7,6 +7,8 @@ export const GROUP_DEFAULTS: Schemas["GroupPolicy"] = {
   persistent: true,
   priority: 2000,
   start_after: [],
+  start_after_delay_ms: 0,
+  start_after_agent_ms: 0,
   failover_threshold: null,
   failover_period_ms: 21_600_000,
   vm_restart_delay_ms: null,

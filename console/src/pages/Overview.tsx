@@ -27,6 +27,7 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "replication-lagging": "schedules",
   "node-quarantined": "nodes",
   "no-failover-capacity": "nodes",
+  "system-disk-filling": "nodes",
 };
 
 export function Overview({ cluster }: { cluster: Polled<Cluster> }) {

@@ -1,6 +1,7 @@
 //! What needs an administrator, as a pure function of what a node knows. Console, metrics, mail and webhook all tell this one list.
 
 mod damage;
+mod hosts;
 mod outages;
 
 use crate::certificate::ENDING_MS;
@@ -81,6 +82,7 @@ impl Facts {
             self.restarts(),
             self.image_alerts.clone(),
             damage::alerts(&self.db),
+            hosts::alerts(self),
             outages::alerts(self),
             crate::snapshots::schedule::alerts(&self.db, self.view.now_unix_ms),
         ]
@@ -402,6 +404,39 @@ mod tests {
         );
         facts.status.cut_off = Some("alone".into());
         assert_eq!(kinds(&facts), [AlertKind::NoMajority]);
+    }
+
+    #[test]
+    fn a_filling_system_disk_is_a_warning_and_a_full_one_an_error() {
+        let mut facts = facts(&bed(), row(1, "A"));
+        for (size_mib, free_mib, expected) in [
+            (20_000, 2_000, None),
+            (20_000, 1_999, Some(Severity::Warning)),
+            (20_000, 200, Some(Severity::Error)),
+            (2_000_000, 6_000, None),
+        ] {
+            facts.view.reports.get_mut(&n(2)).unwrap().system_disk =
+                Some(csv_cluster::failover::DiskSpace { size_mib, free_mib });
+            let found = facts.alerts().pop().map(|alert| (alert.kind, alert.subject, alert.severity));
+            assert_eq!(
+                found,
+                expected.map(|severity| (AlertKind::SystemDiskFilling, "n2".to_owned(), severity))
+            );
+        }
+    }
+
+    #[test]
+    fn clocks_are_compared_with_each_other_and_not_with_cluster_time() {
+        let mut facts = facts(&bed(), row(1, "A"));
+        let mut texts = |offsets: [Option<i64>; 3]| {
+            facts.view.reports.values_mut().zip(offsets).for_each(|(report, ms)| report.clock_offset_ms = ms);
+            facts.alerts().into_iter().map(|alert| alert.text).collect::<Vec<_>>()
+        };
+        assert!(texts([Some(60_000), Some(61_000), None]).is_empty());
+        assert_eq!(
+            texts([Some(0), Some(-7_000), Some(2_000)]),
+            ["The clock of n3 is 9 s ahead of that of n2"]
+        );
     }
 
     #[test]

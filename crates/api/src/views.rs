@@ -95,6 +95,8 @@ pub(crate) fn group(
             persistent: policy.persistent,
             priority: policy.priority,
             start_after: policy.start_after.clone(),
+            start_after_delay_ms: policy.start_after_delay_ms,
+            start_after_agent_ms: policy.start_after_agent_ms,
             failover_threshold: policy.failover_threshold,
             failover_period_ms: policy.failover_period_ms,
             vm_restart_delay_ms: policy.vm_restart_delay_ms,

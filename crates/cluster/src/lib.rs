@@ -22,6 +22,7 @@ pub mod contact;
 pub mod db;
 pub mod failover;
 pub mod groups;
+pub mod hang;
 pub mod membership;
 pub mod networks;
 pub mod quorum;

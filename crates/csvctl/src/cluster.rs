@@ -62,6 +62,12 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         discard: bool,
     },
+    /// Tell this node the new addresses of the others, if they have changed while the cluster had no quorum.
+    Reconnect {
+        /// The new addresses, in any order.
+        #[arg(required = true, value_name = "ADDRESS", value_delimiter = ',')]
+        addrs: Vec<std::net::IpAddr>,
+    },
     /// Force-start this node alone after the cluster has permanently lost quorum.
     Start(membership::StartArgs),
     /// Destroy a cluster that has one node left. Volumes keep their data.
@@ -145,6 +151,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
             let request = request::Restore { path: std::path::absolute(path)?, others_are_down };
             membership::change(target, json, ["restoring", done], |_| Ok(request))
         }
+        ClusterCommand::Reconnect { addrs } => membership::reconnect(&target.enter()?, &addrs, json),
         ClusterCommand::Start(args) => membership::start(&target.enter()?, &args, json),
         ClusterCommand::Destroy => {
             membership::ask(&target.enter()?, "destroying the cluster", request::Destroy {})

@@ -9,6 +9,7 @@ use csv_types::config::LocalConfig;
 use csv_types::input::Unit;
 use serde_json::json;
 use std::io::{BufRead, IsTerminal, Write};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// A stop in good order: more than csvd allows itself, and less than `TimeoutStopSec` of its units.
@@ -46,6 +47,28 @@ pub(crate) fn change<R: Ask>(
     let config = target.enter()?;
     ask(&config, doing, request(&config)?)?;
     output::result(json, &json!({ "node": config.node }), done);
+    Ok(())
+}
+
+/// `csvctl cluster reconnect`.
+pub(crate) fn reconnect(config: &LocalConfig, addrs: &[IpAddr], json: bool) -> anyhow::Result<()> {
+    let found = ask(config, "contacting the nodes", request::Reconnect { addrs: addrs.to_vec() })?;
+    let (mut nodes, mut lines, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    for (addr, node) in addrs.iter().zip(found) {
+        match node {
+            Ok(name) => {
+                lines.push(format!("found {name} at {addr}"));
+                nodes.push(json!({ "node": name, "addr": addr }));
+            }
+            Err(why) => failures.push(format!("cannot reconnect to {addr}: {why}")),
+        }
+    }
+    if !nodes.is_empty() {
+        output::result(json, &json!(nodes), &lines.join("\n"));
+    }
+    if !failures.is_empty() {
+        bail!("{}; check the address and that csvd runs there, then repeat the command", failures.join("; "));
+    }
     Ok(())
 }
 

@@ -14,6 +14,10 @@ pub(crate) struct ValidateArgs {
     /// Also check this LUN; may be repeated. In a cluster, the LUNs of its volumes are always checked.
     #[arg(long = "lun", value_name = "DEVICE")]
     luns: Vec<PathBuf>,
+    /// Test on all nodes and paths that the array rejects a fenced node's writes. This writes to the LUNs given with --lun,
+    /// which must be empty.
+    #[arg(long, requires = "luns")]
+    test_fencing: bool,
     /// Also write the report to this HTML file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -28,7 +32,7 @@ pub(crate) fn run(args: &ValidateArgs, target: &Target, json: bool) -> anyhow::R
         Report { node, cluster: name, checks: serde_json::from_value(checks)? }
     } else {
         target.enter_named()?;
-        validate::run(&target.config, &args.luns)?
+        validate::run(&target.config, &args.luns, args.test_fencing)?
     };
     if let Some(path) = &args.html {
         std::fs::write(path, report.html()).with_context(|| format!("cannot write {}", path.display()))?;

@@ -20,6 +20,7 @@ mod san;
 mod server;
 mod silence;
 mod successor;
+mod tickle;
 mod volume;
 mod watchdog;
 

@@ -4,7 +4,7 @@ use crate::canonical;
 use crate::daemon::Daemon;
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
-use crate::engine::{Engine, backup, open_files};
+use crate::engine::{Engine, backup, open_files, relocation};
 use anyhow::{Context, Result, bail};
 use csv_admin::model::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_api::names;
@@ -84,6 +84,10 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
             reply(ask, |ask| Ok(daemon.block_on(open_files::gather(engine()?, ask.volume, ask.limit))))
         }
         Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(engine()?.check_cluster()))),
+        Is::FenceTest(ask) => reply(ask, |ask| daemon.block_on(engine()?.fence_test_on(ask.node, ask.step))),
+        Is::Reconnect(ask) => {
+            reply(ask, |ask| Ok(daemon.block_on(relocation::reconnect(&*engine()?, ask.addrs))))
+        }
     }
 }
 

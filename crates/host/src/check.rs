@@ -34,6 +34,12 @@ pub enum NodeRequest {
         /// The volume's name.
         volume: String,
     },
+    /// At which addresses does the node call the others? Answered with a map from their numbers to lists of addresses.
+    Addresses,
+    /// The clients that are connected to a resource's address on the calling node. Answered with null.
+    Clients { resource: String, connections: Vec<(std::net::SocketAddr, std::net::SocketAddr)> },
+    /// Answered with [`crate::fence_test::Reply`], or why the step has failed.
+    FenceTest { step: crate::fence_test::Step },
     /// Can the node find a disk witness? Answered with why not, or null.
     SeesWitness {
         /// Its name.

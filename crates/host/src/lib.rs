@@ -6,6 +6,7 @@ pub mod check;
 pub mod facts;
 #[cfg(test)]
 mod fake_host;
+pub mod fence_test;
 pub mod files;
 pub mod groups;
 pub mod import;

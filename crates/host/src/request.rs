@@ -165,6 +165,16 @@ requests! {
     } -> crate::files::OpenFiles;
     /// What every node sees of the others and of its LUNs.
     Check {} -> ClusterFacts;
+    /// Perform one step of a fence test on another node.
+    FenceTest {
+        node: csv_types::NodeId,
+        step: crate::fence_test::Step,
+    } -> crate::fence_test::Reply;
+    /// Look for nodes of this cluster at addresses that the database does not have yet. Answered with the name of each, or why
+    /// there is none.
+    Reconnect {
+        addrs: Vec<std::net::IpAddr>,
+    } -> Vec<Result<String, String>>;
     /// Resource types with their properties: all that come with csvfs and those of the cluster's libraries, or one.
     ResourceTypes {
         /// Name, such as `VirtualMachine`, `systemd:nginx` or `ocf:heartbeat:Dummy`.

@@ -269,6 +269,8 @@ pub enum AlertKind {
     ReplicationLagging,
     NodeQuarantined,
     NoFailoverCapacity,
+    SystemDiskFilling,
+    ClockSkew,
     Test,
 }
 

@@ -61,6 +61,10 @@ pub struct GroupPolicy {
     pub persistent: bool,
     pub priority: u32,
     pub start_after: Vec<String>,
+    #[serde(default)]
+    pub start_after_delay_ms: u64,
+    #[serde(default)]
+    pub start_after_agent_ms: u64,
     /// Null stands for the default.
     pub failover_threshold: Option<u32>,
     pub failover_period_ms: u64,
@@ -90,6 +94,14 @@ pub struct GroupSpec {
     pub persistent: Option<bool>,
     /// Groups that must be online first.
     pub start_after: Option<Vec<String>>,
+    /// How long to wait after those groups have come online.
+    #[serde(default, deserialize_with = "typed::milliseconds", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Quantity>)]
+    pub start_after_delay_ms: Option<u64>,
+    /// For how long, at most, to wait for the guest agents of their VMs.
+    #[serde(default, deserialize_with = "typed::milliseconds", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Quantity>)]
+    pub start_after_agent_ms: Option<u64>,
     /// Failovers allowed within the period, or `default` for the number of nodes minus one.
     #[serde(default, deserialize_with = "policy::count_field")]
     #[schema(value_type = Option<Quantity>)]

@@ -187,6 +187,9 @@ pub struct VolumeFormat {
     /// Overwrite the data on the LUN.
     #[serde(default, deserialize_with = "typed::switch")]
     pub force: bool,
+    /// Do not test first that the array rejects the writes of a fenced node.
+    #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "std::ops::Not::not")]
+    pub skip_fence_test: bool,
 }
 
 /// The mode and I/O counters of a volume on one node.

@@ -55,6 +55,8 @@ pub(super) fn difference(
         persistent: spec.persistent.unwrap_or(old.persistent),
         priority: spec.priority.unwrap_or(old.priority),
         start_after: spec.start_after.unwrap_or(old.start_after),
+        start_after_delay_ms: spec.start_after_delay_ms.unwrap_or(old.start_after_delay_ms),
+        start_after_agent_ms: spec.start_after_agent_ms.unwrap_or(old.start_after_agent_ms),
         failover_threshold: spec.failover_threshold.map_or(old.failover_threshold, |given| given.0),
         failover_period_ms: spec.failover_period_ms.unwrap_or(old.failover_period_ms),
         vm_restart_delay_ms: spec.vm_restart_delay_ms.map_or(old.vm_restart_delay_ms, |given| given.0),

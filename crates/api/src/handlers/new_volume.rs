@@ -20,6 +20,7 @@ fn run_format(node: &dyn Backend, name: &str, spec: &VolumeFormat, task: &Runnin
         ("--keep-data", spec.keep_data),
         ("--clear-keys", spec.clear_keys),
         ("--force", spec.force),
+        ("--skip-fence-test", spec.skip_fence_test && !spec.keep_data),
         ("--reflink", !spec.keep_data && crate::snapshots::check_level(&*node.db()?).is_ok()),
     ];
     let mut command = programs::csvctl(node, formatting::LIMIT_S);

@@ -186,6 +186,8 @@ pub struct Executor {
     told_gone: BTreeSet<(NodeId, u64)>,
     /// Since when somebody has to be fenced who can only be waited for.
     waiting: BTreeMap<(NodeId, u32), u64>,
+    /// The configured wait after the preemption in progress; zero if it has no victim.
+    fence_delay_ms: u64,
     rest: VecDeque<Effect>,
     then: Then,
 }
@@ -199,6 +201,7 @@ impl Default for Executor {
             fenced_others: (Epoch(0), Vec::new()),
             told_gone: BTreeSet::new(),
             waiting: BTreeMap::new(),
+            fence_delay_ms: 0,
             rest: VecDeque::new(),
             then: Then::End,
         }
@@ -280,8 +283,11 @@ impl Executor {
 
     /// What came of the last effect.
     pub fn answer(&mut self, outcome: Outcome, seen: &Seen<'_>) -> Next {
-        if outcome == (Outcome::Preempted { landed: false }) {
-            self.rest.push_front(Effect::Wait { ms: NO_ABORT_WAIT_MS });
+        if let Outcome::Preempted { landed } = outcome {
+            let ms = self.fence_delay_ms.max(if landed { 0 } else { NO_ABORT_WAIT_MS });
+            if ms > 0 {
+                self.rest.push_front(Effect::Wait { ms });
+            }
         }
         if let Outcome::Out(why) | Outcome::Refused(why) | Outcome::Failed(why) = &outcome
             && !self.rest.is_empty()
@@ -423,6 +429,7 @@ impl Executor {
             self.registered = None;
             return Next::Failed("this node is itself pending fencing".into());
         };
+        self.fence_delay_ms = if victims.is_empty() { 0 } else { seen.db.settings.fence_delay_ms };
         self.run([Effect::Preempt { own, victims }], Then::GoOn(fence, what, true))
     }
 

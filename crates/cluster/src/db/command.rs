@@ -382,9 +382,13 @@ impl Command {
     pub fn min_level(&self) -> u32 {
         match self {
             Command::GroupResume { .. } => OUTAGES_LEVEL,
-            Command::Setting { key, .. } if key == "vm_restart_delay_ms" => OUTAGES_LEVEL,
+            Command::Setting { key, .. } if key == "vm_restart_delay_ms" || key == "fence_delay_ms" => {
+                OUTAGES_LEVEL
+            }
             Command::GroupAdd { policy, .. } | Command::GroupPolicy { policy, .. }
-                if policy.vm_restart_delay_ms.is_some() =>
+                if policy.vm_restart_delay_ms.is_some()
+                    || policy.start_after_delay_ms > 0
+                    || policy.start_after_agent_ms > 0 =>
             {
                 OUTAGES_LEVEL
             }

@@ -160,6 +160,12 @@ pub struct GroupPolicy {
     pub priority: u32,
     /// Groups that are online (or not wanted online) before this one starts.
     pub start_after: Vec<String>,
+    /// How long after those groups have come online it starts.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub start_after_delay_ms: u64,
+    /// For how long, at most, it waits for the guest agents of their VMs.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub start_after_agent_ms: u64,
     /// Failovers for failure within `failover_period_ms`; the next failure leaves the group failed. `None`: one less than
     /// there are nodes.
     pub failover_threshold: Option<u32>,
@@ -176,6 +182,10 @@ pub struct GroupPolicy {
     pub vm_restart_delay_ms: Option<u64>,
 }
 
+fn is_zero(ms: &u64) -> bool {
+    *ms == 0
+}
+
 impl Default for GroupPolicy {
     fn default() -> Self {
         GroupPolicy {
@@ -183,6 +193,8 @@ impl Default for GroupPolicy {
             persistent: true,
             priority: PRIORITY_DEFAULT,
             start_after: Vec::new(),
+            start_after_delay_ms: 0,
+            start_after_agent_ms: 0,
             failover_threshold: None,
             failover_period_ms: 6 * 3_600_000,
             failback: Failback::Never,

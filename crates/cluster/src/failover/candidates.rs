@@ -96,14 +96,24 @@ impl<'a> Planner<'a> {
             return Err(Unfit::Because("does not run csvfs for the volume"));
         }
         let member = volume.members.get(&node.id).filter(|member| member.incarnation == node.incarnation);
+        // An idle node would not have noticed an outage of the whole array.
+        let is_unproven = report.reads_lun == Some(false) && self.owner_lacks_path(volume);
         match member.map(|member| member.state) {
             Some(MemberState::FencePending) => Err(Unfit::Fencing),
+            Some(MemberState::Admitted) | None if report.path_stalled || is_unproven => {
+                Err(Unfit::Because("has not shown that it reaches the LUN"))
+            }
             // It asks for a new key as soon as nothing of what it had is left.
             Some(MemberState::Fenced) => {
                 Err(Unfit::Because("was fenced and has not requested a new key yet"))
             }
             Some(MemberState::Admitted) | None => Ok(()),
         }
+    }
+
+    fn owner_lacks_path(&self, volume: &Volume) -> bool {
+        let report = volume.owner.and_then(|owner| self.report(owner)?.volumes.get(&volume.name));
+        self.db.owner_stands(volume) && report.is_some_and(|report| report.path != PathState::Good)
     }
 
     /// Place of a node among the preferred owners; all others come behind.

@@ -6,7 +6,7 @@
 //!
 //! Rules, volume by volume
 //! * An owner that does not stand any more (down, started anew, being fenced) or whose csvfs ended: another node at once.
-//! * An owner that has lost its path while others have one: another node; the owner is fenced.
+//! * An owner that has lost its path: another node that has read the LUN since; the owner is fenced.
 //! * Trouble that the owner before had too, as soon as it had the volume: the volume stays and waits (`stays.rs`).
 //! * An owner that can neither serve nor fence (no path, or its csvfs ended), while the others that could take the volume are
 //!   themselves still to be fenced: nobody. They withdraw as soon as nobody owns it, and the next plan chooses among them.
@@ -83,6 +83,22 @@ pub struct NodeReport {
     /// The generation of each group whose guests it keeps paused.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub paused_groups: BTreeMap<String, u64>,
+    /// The generation of each group whose guest agents respond, while another group waits for that.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ready_groups: BTreeMap<String, u64>,
+    /// The file system that holds its database.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub system_disk: Option<DiskSpace>,
+    /// Its wall clock minus cluster time, while it has quorum. Only differences between nodes mean anything.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_offset_ms: Option<i64>,
+}
+
+/// Size and free space of a file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskSpace {
+    pub size_mib: u64,
+    pub free_mib: u64,
 }
 
 impl NodeReport {
@@ -96,7 +112,14 @@ impl NodeReport {
     #[must_use]
     pub fn differs_in_details_only(&self, other: &NodeReport) -> bool {
         let state = |report: &NodeReport| {
-            let mut state = NodeReport { load: 0, cpu_permille: 0, memory_used_mib: 0, ..report.clone() };
+            let mut state = NodeReport {
+                load: 0,
+                cpu_permille: 0,
+                memory_used_mib: 0,
+                system_disk: None,
+                clock_offset_ms: None,
+                ..report.clone()
+            };
             state.volumes.values_mut().for_each(|volume| volume.life_sign = None);
             state
         };
@@ -129,6 +152,9 @@ pub struct VolumeReport {
     /// Its I/O to the LUN neither completes nor fails.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub path_stalled: bool,
+    /// It has just read the LUN, which it tries only while the owner's path is not good. Earlier releases do not try.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reads_lun: Option<bool>,
 }
 
 /// A node's path to a LUN.

@@ -444,3 +444,17 @@ fn what_nobody_wants_online_is_closed() {
     let left = "its file system was not closed, and the keys of n2 stay on its LUN until a node can reach it";
     assert_eq!(case.plan(), [format!("B: it was taken offline, and its owner is missing; {left}")]);
 }
+
+#[test]
+fn an_owner_without_a_path_is_replaced_only_by_a_node_that_has_read_the_lun() {
+    let mut case = Case::new(3, &["A"]);
+    case.volume("A", 1);
+    case.report(1, "A").path = PathState::Failed;
+    for node in [2, 3] {
+        case.report(node, "A").reads_lun = Some(false);
+    }
+    assert!(case.after(MINUTE_MS).plan().is_empty());
+    case.report(3, "A").reads_lun = Some(true);
+    case.plan();
+    assert_eq!(case.bed.db.volumes["A"].owner, Some(n(3)));
+}

@@ -12,3 +12,4 @@ pub mod local;
 pub mod manager;
 pub mod outage;
 pub mod paused;
+pub mod start_order;

@@ -37,6 +37,12 @@ pub(crate) struct PolicyArgs {
     /// Groups that must be online before this one starts. '' for none.
     #[arg(long, value_name = "GROUP,...", value_parser = name_list)]
     start_after: Option<Names>,
+    /// Wait this long after those groups have come online, such as 30s.
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    start_after_delay: Option<u64>,
+    /// Wait until the guest agents of their VMs respond, but at most this long, such as 10min. 0s does not wait.
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    start_after_agent: Option<u64>,
     /// Maximum number of failovers within the failover period; the next failure leaves the group failed.
     /// `default` is the number of nodes minus one.
     #[arg(long, value_name = "COUNT|default", value_parser = count_or_default)]
@@ -71,6 +77,8 @@ impl PolicyArgs {
             persistent: self.persistent.map(Switch::is_on),
             priority: self.priority,
             start_after: self.start_after.map(|names| names.0),
+            start_after_delay_ms: self.start_after_delay,
+            start_after_agent_ms: self.start_after_agent,
             failover_threshold: self.failover_threshold,
             failover_period_ms: self.failover_period,
             vm_restart_delay_ms: self.vm_restart_delay,
@@ -113,6 +121,8 @@ pub(super) fn text(Group { policy, failovers_allowed, .. }: &Group) -> String {
         ("persistent", either(policy.persistent, "on", "off")),
         ("priority", priority_word(policy.priority)),
         ("start-after", dash(policy.start_after.join(","))),
+        ("start-after-delay", duration_text(policy.start_after_delay_ms)),
+        ("start-after-agent", duration_text(policy.start_after_agent_ms)),
         ("failover-threshold", policy.failover_threshold.map_or_else(default, |count| count.to_string())),
         ("failover-period", duration_text(policy.failover_period_ms)),
         ("vm-restart-delay", policy.vm_restart_delay_ms.map_or_else(|| "default".to_owned(), duration_text)),

@@ -11,8 +11,10 @@ use crate::target::{Target, load_config};
 use anyhow::Context;
 use csv_admin::model::{ClusterStatus, FileSystem, Problem, VolumeFormat};
 use csv_admin::rest::OldServer;
-use csv_lun::format::Adoption;
-use csv_lun::{CreateRequest, create_volume, keep_volume};
+use csv_host::fence_test::{self, Form, Outcome};
+use csv_lun::array::Array;
+use csv_lun::format::{Adoption, create_checked_volume};
+use csv_lun::{CreateRequest, keep_volume};
 use csv_ondisk::FsKind;
 use csv_types::input;
 use serde_json::{Value, json};
@@ -57,6 +59,9 @@ pub(crate) struct Args {
     /// Overwrite existing data on the LUN. A LUN that is in use is still refused.
     #[arg(long)]
     force: bool,
+    /// Do not test, before formatting, that the array rejects the writes of a fenced node.
+    #[arg(long, conflicts_with = "keep_data")]
+    skip_fence_test: bool,
 }
 
 pub(super) fn run(args: Args, target: &Target, json: bool) -> anyhow::Result<()> {
@@ -72,8 +77,10 @@ pub(super) fn run(args: Args, target: &Target, json: bool) -> anyhow::Result<()>
     let [name, id, lun, fs] =
         ["name", "volume_id", "lun", "fs"].map(|field| label[field].as_str().unwrap_or_default());
     let mib = label["fs_bytes"].as_u64().unwrap_or(0) >> 20;
+    let fencing =
+        label["fence_test"].as_str().map(|text| format!("Fence test: {text}.\n")).unwrap_or_default();
     let text = format!(
-        "Created volume {name} ({id}) on {lun}: {fs}, {mib} MiB.\nNext: run `csvctl volume add {name}` on a node of its cluster."
+        "Created volume {name} ({id}) on {lun}: {fs}, {mib} MiB.\n{fencing}Next: run `csvctl volume add {name}` on a node of its cluster."
     );
     output::line(json, &label, &text);
     Ok(())
@@ -90,13 +97,22 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
     };
     let advise = |error: anyhow::Error| if error.is::<OldServer>() { error } else { error.context(UNKNOWN) };
     let ClusterStatus { node, .. } = api.get("/v1/status").map_err(advise)?;
-    let Args { xfs_exchange, keep_data, clear_keys, force, .. } = *args;
+    let Args { xfs_exchange, keep_data, clear_keys, force, skip_fence_test, .. } = *args;
 
     let (lun, fs) = (
         api.device_to_write(&args.lun)?,
         args.fs.map(|fs| if fs == FsKind::Xfs { FileSystem::Xfs } else { FileSystem::Ext4 }),
     );
-    let spec = VolumeFormat { lun, lun_node: Some(node), fs, xfs_exchange, keep_data, clear_keys, force };
+    let spec = VolumeFormat {
+        lun,
+        lun_node: Some(node),
+        fs,
+        xfs_exchange,
+        keep_data,
+        clear_keys,
+        force,
+        skip_fence_test,
+    };
     let (begun, is_busy) = (Instant::now(), |problem: &Problem| problem.status == 429);
     // csvctl waits, not the node, so that an interrupted command formats nothing later.
     loop {
@@ -118,9 +134,37 @@ fn fits_xfs(lun: &std::path::Path) -> bool {
     !opened.is_ok_and(|lun| lun.capacity_bytes() < csv_lun::format::XFS_LUN_BYTES_MIN)
 }
 
+/// Returns what the test has shown. Only proof that fencing does not work is an error.
+fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, String> {
+    let run = || {
+        let member =
+            load_config(&target.config).and_then(|config| Ok((csv_host::node::database(&config)?, config)));
+        let (db, config) = member
+            .ok()
+            .filter(|(db, _)| db.id == request.cluster_id)
+            .context("this host is not a running node of the cluster")?;
+        fence_test::run(&config, &db, &request.lun, Form::Short)
+    };
+    let findings = match run() {
+        Ok(findings) => findings,
+        Err(error) => return Ok(format!("not run: {error:#}")),
+    };
+    let with = |outcome| findings.iter().find(|finding| finding.outcome == outcome);
+    if let Some(failure) = with(Outcome::Failed) {
+        return Err(format!(
+            "fencing does not work on {}: {}. Correct the array's support for persistent reservations, or accept the risk with \
+             --skip-fence-test",
+            Array::of(&request.lun),
+            failure.text
+        ));
+    }
+    Ok(with(Outcome::Passed).or(findings.first()).map(|finding| finding.text.clone()).unwrap_or_default())
+}
+
 fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> {
     target.enter_named()?;
-    let Args { lun, name, fs, reflink, xfs_exchange, keep_data, clear_keys, force, .. } = args;
+    let Args { lun, name, fs, reflink, xfs_exchange, keep_data, clear_keys, force, skip_fence_test, .. } =
+        args;
     let fs = fs.unwrap_or_else(|| if reflink && fits_xfs(&lun) { FsKind::Xfs } else { FsKind::Ext4 });
     // This host need not be in a cluster.
     let db = keep_data.then(|| csv_host::node::database(&load_config(&target.config)?)).and_then(Result::ok);
@@ -133,15 +177,19 @@ fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> 
     let (request, bar) =
         (CreateRequest { lun, name, fs, xfs_exchange, reflink, cluster_id, force }, Bar::new());
     let progress = &mut |step: &str| bar.show(step.to_owned(), None);
+    let mut fence_test = None;
     let made = if keep_data {
         keep_volume(&request, &adoption, progress)
     } else {
-        create_volume(&request, progress)
+        create_checked_volume(&request, progress, &mut || {
+            fence_test = (!skip_fence_test).then(|| test_fencing(&request, target)).transpose()?;
+            Ok(())
+        })
     };
     bar.clear();
     let label = made?;
     Ok(json!({
         "name": label.name, "volume_id": label.volume_id, "cluster_id": label.cluster_id, "fs": label.fs.as_str(),
-        "fs_bytes": label.fs_bytes, "lun": request.lun, "created_unix_s": label.created_unix_s,
+        "fs_bytes": label.fs_bytes, "lun": request.lun, "created_unix_s": label.created_unix_s, "fence_test": fence_test,
     }))
 }

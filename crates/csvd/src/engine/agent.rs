@@ -59,6 +59,8 @@ const REGISTER_AGAIN: Duration = Duration::from_secs(10);
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 /// Exit status of a csvd with a fault in it (`EX_SOFTWARE` of sysexits.h).
 const FAULT: i32 = 70;
+/// A read that proves this node's path delays the agent's next step by at most this.
+const PROOF_LIMIT: Duration = Duration::from_secs(1);
 const NOT_REGISTERED: &str = "this node has not registered";
 
 /// See the module.
@@ -88,6 +90,10 @@ struct State {
     has_report: bool,
     /// When a report last said that the path had failed.
     path_failed_at: Option<Instant>,
+    /// The path is stalled, and open files would survive the exit of csvfs that a fence may then cause.
+    may_give_path_up: bool,
+    /// The stall is reported as a failed path for as long as it lasts.
+    is_path_given_up: bool,
     /// What `device` is, if it is not the LUN. It stays so for this agent: csvfs has it open, and another agent is made when the LUN
     /// is there (see `arrivals`).
     wrong_disk: Option<String>,
@@ -198,6 +204,37 @@ impl Agent {
             Some(status) => status.path_failed || matches!(status.mode.reason, Reason::PathFailed(_)),
             None => self.report().path == PathState::Failed,
         }
+    }
+
+    /// See [`super::hung_paths`].
+    pub(super) fn may_give_path_up(&self) -> bool {
+        self.state.lock().may_give_path_up
+    }
+
+    pub(super) fn report_path_failed(&self) {
+        self.state.lock().is_path_given_up = true;
+        self.wake();
+    }
+
+    /// Returns whether the path is stalled and has been given up.
+    fn note_stall(&self, status: Option<&RoleStatus>) -> bool {
+        let mut state = self.state.lock();
+        state.may_give_path_up = status.is_some_and(|status| status.path_stalled && status.outlives);
+        state.is_path_given_up &= state.may_give_path_up;
+        state.is_path_given_up
+    }
+
+    /// Reads the LUN if the owner has lost its path, as proof that this node could replace it.
+    fn proves_path(&self, engine: &Engine) -> bool {
+        let volume = engine.db.read().volumes.get(&self.volume.name).map(|volume| (volume.id, volume.owner));
+        let (Some((id, Some(owner))), Some(device)) = (volume, &self.device) else { return false };
+        let path = engine
+            .reports
+            .lock()
+            .get(&owner)
+            .and_then(|report| Some(report.volumes.get(&self.volume.name)?.path));
+        path.is_some_and(|path| path != PathState::Good)
+            && engine.volumes.looker.carries_within(device, id, PROOF_LIMIT)
     }
 
     /// May a write of this node whose outcome nobody knows still reach the LUN?
@@ -403,11 +440,11 @@ impl Agent {
         if status.is_none() && self.is_closing(engine, memory) {
             return;
         }
-        let wrong_disk = self.wrong_disk();
+        let (wrong_disk, is_given_up) = (self.wrong_disk(), self.note_stall(status));
         let path = match (&self.device, status.map(|status| &status.mode.reason)) {
             (None, _) | (_, Some(Reason::NoDiskConnectivity)) => PathState::None,
             _ if wrong_disk.is_some() => PathState::None,
-            (_, Some(_)) if self.path_failed(status) => PathState::Failed,
+            (_, Some(_)) if is_given_up || self.path_failed(status) => PathState::Failed,
             (Some(_), _) => PathState::Good,
         };
         if status.is_some() {
@@ -426,6 +463,7 @@ impl Agent {
             hangs: self.hangs(memory, status),
             lost_coordinator: status.is_some_and(has_lost_coordinator),
             path_stalled: status.is_some_and(|status| status.path_stalled),
+            reads_lun: Some(path == PathState::Good && self.proves_path(engine)),
             cannot_fence: matches!(memory.fencing, Some(Fencing::Leases)),
         };
         let changed = {

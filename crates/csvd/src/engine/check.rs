@@ -13,6 +13,7 @@ use csv_host::check::{
     VolumeFacts,
 };
 use csv_host::facts as host;
+use csv_host::fence_test::{Reply, STEP_LIMIT, Step};
 use csv_lun::{Lun, LunOptions};
 use csv_net::{Refusal, RefusalKind};
 use csv_types::admin::{Answer, LockRow, Request};
@@ -73,12 +74,31 @@ impl Engine {
                 json(serde_json::to_vec(&super::open_files::local(self, volume, limit).await))
             }
             NodeRequest::ReadsLun { volume } => json(serde_json::to_vec(&self.reads_lun(&volume).await)),
+            NodeRequest::Addresses => json(serde_json::to_vec(&self.relocations.addresses(self))),
+            NodeRequest::Clients { resource, connections } => {
+                self.groups.clients.remember(resource, connections);
+                json(serde_json::to_vec(&()))
+            }
+            NodeRequest::FenceTest { step } => {
+                let config = self.config.clone();
+                let done = tokio::task::spawn_blocking(move || {
+                    step.perform(&config).map_err(|error| format!("{error:#}"))
+                });
+                json(serde_json::to_vec(&done.await.map_err(|error| failed(error.to_string()))?))
+            }
             NodeRequest::SeesWitness { name, id, device } => {
                 let engine = self.clone();
                 let seen = tokio::task::spawn_blocking(move || engine.sees_witness(&name, id, &device));
                 json(serde_json::to_vec(&seen.await.map_err(|error| failed(error.to_string()))?))
             }
         }
+    }
+
+    /// Has another node perform a step of a fence test.
+    pub(crate) async fn fence_test_on(&self, node: NodeId, step: Step) -> anyhow::Result<Reply> {
+        let reply =
+            self.ask_node::<Result<Reply, String>>(node, NodeRequest::FenceTest { step }, STEP_LIMIT).await;
+        reply.and_then(std::convert::identity).map_err(anyhow::Error::msg)
     }
 
     /// This node, and what every other one answers.

@@ -85,14 +85,23 @@ impl Beats {
     }
 }
 
+/// Whether the peer has the key of a node of this cluster, or of its witness node.
+pub(super) fn is_member(engine: &Engine, peer: &Peer) -> bool {
+    let db = engine.db.read();
+    if peer.node_id == WITNESS_NODE {
+        return is_witness_node(&db, peer);
+    }
+    engine.introduced.knows(&db, &engine.identity.members, peer)
+}
+
 #[async_trait]
 impl Handler for NodeHandler {
     fn allowed(&self, peer: &Peer) -> bool {
-        let db = self.0.db.read();
-        if peer.node_id == WITNESS_NODE {
-            return is_witness_node(&db, peer);
-        }
-        self.0.introduced.knows(&db, &self.0.identity.members, peer)
+        is_member(&self.0, peer)
+    }
+
+    fn connected(&self, peer: &Peer, from: std::net::IpAddr) {
+        super::relocation::seen(&self.0, peer.node_id, from);
     }
 
     fn speaks_for(&self, peer: &Peer, voter: VoterId) -> bool {

@@ -112,6 +112,7 @@ pub(crate) fn set_aside(state_dir: &Path, unix_ms: u64) -> Result<Option<PathBuf
     if !dir.exists() {
         return Ok(None);
     }
+    _ = fs::remove_file(raft_dir(state_dir).join(csv_raft::storage::RESERVE));
     let aside = state_dir.join(format!("{ASIDE}{unix_ms}"));
     fs::rename(&dir, &aside)
         .with_context(|| format!("cannot rename {} to {}", dir.display(), aside.display()))?;

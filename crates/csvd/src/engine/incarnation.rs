@@ -7,6 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+const FILE: &str = "incarnation";
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Incarnation {
@@ -18,7 +20,7 @@ pub(crate) struct Incarnation {
 impl Incarnation {
     /// The one of this boot, or a new one.
     pub(crate) fn load(run_dir: &Path) -> Result<Incarnation> {
-        let path = run_dir.join("incarnation");
+        let path = run_dir.join(FILE);
         let kept = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
         let incarnation =
             Incarnation { path, number: AtomicU64::new(kept.unwrap_or(0)), is_last: AtomicBool::new(false) };
@@ -26,6 +28,11 @@ impl Incarnation {
             incarnation.renew(0)?;
         }
         Ok(incarnation)
+    }
+
+    /// Whether this node has taken part in its cluster since the boot.
+    pub(crate) fn exists(run_dir: &Path) -> bool {
+        run_dir.join(FILE).exists()
     }
 
     /// The number.

@@ -104,7 +104,8 @@ impl Engine {
             _ if contact_ms.is_some_and(|at| now_ms.saturating_sub(at) <= limit_ms) => None,
             _ if slept => Some("this node stalled and has not reached a quorum since".to_owned()),
             Role::Leader | Role::Learner | Role::Follower | Role::Candidate => Some(format!(
-                "no quorum: this node has not reached a majority of the voters for {limit_ms} ms"
+                "no quorum: this node has not reached a majority of the voters for {limit_ms} ms{}",
+                self.address_advice.get()
             )),
         };
         // csvfs may have been running all the time; that csvd was away for a moment is no reason to stop it.
@@ -214,6 +215,9 @@ impl Engine {
             cpu_permille: seen.cpu_permille,
             waiting_groups: self.groups.waiting.lock().clone(),
             paused_groups: self.groups.paused.lock().clone(),
+            ready_groups: self.groups.ready.lock().clone(),
+            system_disk: seen.system_disk,
+            clock_offset_ms: seen.clock_offset_ms,
         };
         let mut own = self.own_report.lock();
         let is_news = own.number == 0 || !own.report.differs_in_details_only(&report);

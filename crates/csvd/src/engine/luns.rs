@@ -79,7 +79,12 @@ impl Looker {
 
     /// Does this device carry the label of that volume? False also when it does not answer.
     pub(crate) fn carries(&self, device: &Path, id: VolumeId) -> bool {
-        let answers = self.ask(&[device.to_owned()], LOOK_LIMIT, label_of);
+        self.carries_within(device, id, LOOK_LIMIT)
+    }
+
+    /// As [`Looker::carries`], with another time limit.
+    pub(crate) fn carries_within(&self, device: &Path, id: VolumeId, limit: Duration) -> bool {
+        let answers = self.ask(&[device.to_owned()], limit, label_of);
         answers.get(device).is_some_and(|found| carries(*found, id))
     }
 

@@ -18,6 +18,7 @@ pub(crate) mod agent;
 mod arrivals;
 pub(crate) mod backup;
 pub(crate) mod check;
+mod clones;
 mod contact;
 mod copies;
 pub(crate) mod forced;
@@ -26,6 +27,7 @@ pub(crate) mod groups;
 mod growth;
 pub(crate) mod handler;
 mod health;
+mod hung_paths;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
 mod last_key;
@@ -37,8 +39,10 @@ pub(crate) mod manager;
 pub(crate) mod networks;
 pub(crate) mod open_files;
 pub(crate) mod propose;
+pub(crate) mod relocation;
 mod removal;
 pub(crate) mod reservation;
+mod system_disk;
 pub(crate) mod transport;
 mod trim;
 pub(crate) mod trust;
@@ -167,6 +171,8 @@ pub(crate) struct Engine {
     /// This node stood still, and nothing has gone to the majority and back since.
     slept: Mutex<contact::Slept>,
     pub(crate) routes: networks::Routes,
+    relocations: relocation::Relocations,
+    address_advice: networks::AddressAdvice,
     /// Nodes of which it is being asked whether only their csvd has ended.
     doubted: absent::Doubted,
     /// It is being looked whether this node may begin a new life.
@@ -185,6 +191,7 @@ impl Engine {
         identity: Identity,
         events: Arc<std::sync::Mutex<EventLog>>,
     ) -> Result<Arc<Engine>> {
+        let (host_name, is_first_start) = (config.node.clone(), !Incarnation::exists(&config.run_dir));
         // By default it was the machine's, which may have another one by now.
         let config = LocalConfig { node: identity.name.clone(), ..config };
         let secrets = load_secrets(&config)?;
@@ -211,6 +218,12 @@ impl Engine {
             gate: None,
         })
         .await?;
+        let nodes = trust::addresses(&db.read(), &identity.members, config.cluster_port);
+        let claim = clones::Claim { identity: &identity, secrets: &secrets, nodes };
+        if let Err(error) = claim.verify(&host_name, is_first_start).await {
+            raft.shutdown().await;
+            return Err(error);
+        }
         *own.lock() = Some(raft.clone());
         let engine = Arc::new(Engine {
             incarnation: Incarnation::load(&config.run_dir)?,
@@ -232,6 +245,8 @@ impl Engine {
             confirmed: Mutex::default(),
             slept: Mutex::default(),
             routes: networks::Routes::default(),
+            relocations: relocation::Relocations::default(),
+            address_advice: networks::AddressAdvice::default(),
             doubted: absent::Doubted::default(),
             renewing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
@@ -268,6 +283,8 @@ impl Engine {
         multipath::watch(self);
         iscsi::watch(self);
         networks::watch(self);
+        hung_paths::watch(self);
+        tokio::spawn(system_disk::announce_failure(self.clone()));
         self.repeat("trim", trim::look);
         tokio::spawn(self.clone().manage());
         tokio::spawn(self.clone().watch_self());
@@ -375,6 +392,7 @@ impl Engine {
         let addresses = self.addresses();
         let mut reachable = addresses.clone();
         reachable.extend(witness::node::address(&self.db.read(), self.config.cluster_port));
+        self.relocations.extend(&mut reachable);
         self.peers.set(&reachable);
         let others: BTreeSet<NodeId> = addresses.into_keys().filter(|node| *node != self.me()).collect();
         // The heartbeats are locked after the database everywhere.
@@ -643,7 +661,9 @@ fn unregister(device: &std::path::Path, key: u64, reservation: Reservation) -> R
     }
     multipath::forget_key(device);
     let lun = csv_lun::reservation::Reservations::open(device)?;
-    if reservation == Reservation::Stays && lun.read_reservation()?.is_some_and(|holder| holder.key == key) {
+    if reservation == Reservation::Stays
+        && lun.read_reservation()?.is_some_and(|holder| holder.is_held_by(key))
+    {
         return Ok(false);
     }
     lun.unregister(key)?;

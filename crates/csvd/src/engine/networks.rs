@@ -3,9 +3,10 @@
 //! A thread looks again and again. It writes this node's addresses into the database, listens at them, and chooses for each other
 //! node the way that data goes, by the beats that come from there. Who has lost one of several networks goes on by another one.
 
-use super::Engine;
+use super::propose::Failed;
+use super::{Engine, clones, forced, relocation};
 use csv_admin::model::{NetworkMember, NetworkStatus};
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::{ClusterDb, Command, Resource};
 use csv_cluster::networks::{Networks, Traffic, Way, Ways, addresses_key, to_property};
 use csv_host::address;
 use csv_types::NodeId;
@@ -30,6 +31,17 @@ const WRONG_FOR: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct Routes(Mutex<Ways>);
 
+/// What to do about a lack of quorum, if this node's address has changed and the database does not have the new one.
+#[derive(Debug, Default)]
+pub(crate) struct AddressAdvice(Mutex<String>);
+
+impl AddressAdvice {
+    /// Continues a sentence, or is empty.
+    pub(super) fn get(&self) -> String {
+        self.0.lock().clone()
+    }
+}
+
 /// Begins to look.
 pub(super) fn watch(engine: &Arc<Engine>) {
     let mut own = Own::default();
@@ -40,6 +52,9 @@ fn look(engine: &Weak<Engine>, own: &mut Own) -> Option<Duration> {
     let engine = engine.upgrade()?;
     if engine.is_stopping() {
         return None;
+    }
+    if !engine.is_starting() && engine.cut_off().is_some() {
+        engine.runtime.block_on(relocation::ask_around(&engine));
     }
     let is_told = own.look(&engine);
     let networks = Networks::of(&engine.db.read());
@@ -61,22 +76,43 @@ impl Own {
     /// Does the cluster know this node's addresses by now?
     fn look(&mut self, engine: &Engine) -> bool {
         let Ok(here) = address::networks() else { return true };
-        let (key, told, wanted, is_right) = {
+        let (key, told, wanted, known, is_right) = {
             let db = engine.db.read();
             let Some(known) = db.nodes.get(&engine.me()).map(|node| node.addr) else { return false };
             let is_named = engine.config.addr.is_none_or(|addr| addr == known);
             let wanted = to_property(&tellable(&here, known, &floating(&db)));
             let key = addresses_key(engine.me());
             let told = db.properties.get(&key).cloned();
-            (key, told, wanted, is_named && here.iter().any(|net| net.addr() == known))
+            (key, told, wanted, known, is_named && here.iter().any(|net| net.addr() == known))
         };
         let outcome = if !is_right {
+            let elsewhere = here.iter().all(|net| net.addr() != known).then_some(known).into_iter().collect();
+            if engine
+                .runtime
+                .block_on(clones::original_at(&engine.secrets, elsewhere, engine.config.cluster_port))
+                .is_some()
+            {
+                // Both hosts have started at the same time. The next csvd refuses to take part, and says why.
+                forced::start_anew();
+                return true;
+            }
             let since = *self.wrong_since.get_or_insert_with(Instant::now);
-            let command = if since.elapsed() < WRONG_FOR { None } else { self.moved(engine, &here) };
-            let Some(command) = command else { return true };
-            engine.runtime.block_on(engine.propose_by_any(command, PROPOSE_LIMIT))
+            let addr = if since.elapsed() < WRONG_FOR { None } else { self.moved(engine, &here) };
+            let Some(addr) = addr else { return true };
+            *engine.address_advice.0.lock() = format!(
+                "; its address has changed from {known} to {addr}. If other nodes have new addresses too, run `csvctl cluster \
+                 reconnect` with all of them"
+            );
+            let outcome = engine.runtime.block_on(
+                engine.propose_by_any(Command::NodeAddr { node: engine.me(), addr }, PROPOSE_LIMIT),
+            );
+            if let Err(Failed::Refused(why)) = &outcome {
+                self.report(engine, format!("the cluster cannot record this node's new address: {why}"));
+            }
+            outcome
         } else {
-            self.wrong_since = None;
+            (self.wrong_since, self.problem) = (None, None);
+            engine.address_advice.0.lock().clear();
             if told.as_ref() == Some(&wanted) {
                 return true;
             }
@@ -93,12 +129,9 @@ impl Own {
     }
 
     /// This node has another address than the cluster knows.
-    fn moved(&mut self, engine: &Engine, here: &[IpNet]) -> Option<Command> {
+    fn moved(&mut self, engine: &Engine, here: &[IpNet]) -> Option<IpAddr> {
         let problem = match address::of_node(&engine.config) {
-            Ok(addr) if here.iter().any(|net| net.addr() == addr) => {
-                self.problem = None;
-                return Some(Command::NodeAddr { node: engine.me(), addr });
-            }
+            Ok(addr) if here.iter().any(|net| net.addr() == addr) => return Some(addr),
             Ok(addr) => {
                 format!("{addr}, the node address set in csv.toml, is not assigned to this node")
             }
@@ -106,19 +139,27 @@ impl Own {
                 format!("this node no longer has the address that the cluster knows it by: {error:#}")
             }
         };
+        self.report(engine, problem);
+        None
+    }
+
+    fn report(&mut self, engine: &Engine, problem: String) {
         if self.problem.as_ref() != Some(&problem) {
             engine.event("", "address-gone", problem.clone());
             self.problem = Some(problem);
         }
-        None
     }
 }
 
 /// Addresses that resources take along when they move.
 fn floating(db: &ClusterDb) -> BTreeSet<IpAddr> {
-    let addresses = db.resources.values().filter(|resource| resource.kind == "IPAddress");
-    let texts = addresses.filter_map(|resource| resource.properties.get("address"));
-    texts.filter_map(|text| text.split('/').next()?.parse().ok()).collect()
+    db.resources.values().filter_map(address_of).collect()
+}
+
+/// The address of an `IPAddress` resource.
+pub(super) fn address_of(resource: &Resource) -> Option<IpAddr> {
+    let text = resource.properties.get("address").filter(|_| resource.kind == "IPAddress")?;
+    text.split('/').next()?.parse().ok()
 }
 
 /// Of the addresses of this machine one in each network, the one first by which the cluster knows it.

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result};
 use csv_cluster::agent::Outcome;
+use csv_lun::array::Array;
 use csv_lun::reservation::{ErrorKind, Reservations, VictimOutcome};
 use std::path::Path;
 
@@ -119,8 +120,9 @@ impl Fencing {
         // A key that was gone already was preempted by a csvd that ended in between, or the storage forgot
         // it. Then nothing may have been aborted yet.
         let any = |outcome| report.victims.iter().any(|victim| victim.outcome == outcome);
-        let late =
-            any(VictimOutcome::Preempted) || (any(VictimOutcome::NotRegistered) && forgets(reservations));
+        let late = any(VictimOutcome::Preempted)
+            || (any(VictimOutcome::NotRegistered) && forgets(reservations))
+            || (!victims.is_empty() && Array::of(reservations.path()).aborts_on_one_controller_only());
         Ok(Outcome::Preempted { landed: !late })
     }
 }
@@ -147,7 +149,7 @@ fn unregister_older(reservations: &Reservations, older: impl Fn(u64) -> bool) ->
         return Ok(());
     }
     let held = reservations.read_reservation().context("the LUN's reservation cannot be read")?;
-    for key in mine.into_iter().filter(|key| held.is_none_or(|held| held.key != *key)) {
+    for key in mine.into_iter().filter(|key| held.is_none_or(|held| !held.is_held_by(*key))) {
         match reservations.unregister(key) {
             // That of another session.
             Err(error) if error.is_conflict() => {}

@@ -272,7 +272,7 @@ fn is_dead(backoff: u8, silent_ms: u32, silent: Duration) -> bool {
 
 impl Engine {
     /// Does the LUN of a volume answer any other node now?
-    fn others_reach(self: &Arc<Self>, volume: &str) -> bool {
+    pub(crate) fn others_reach(self: &Arc<Self>, volume: &str) -> bool {
         let mut asked = tokio::task::JoinSet::new();
         for node in self.db.read().nodes.values().filter(|node| node.id != self.me() && node.is_up()) {
             let (engine, node) = (self.clone(), node.id);

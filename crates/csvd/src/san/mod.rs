@@ -2,4 +2,4 @@
 
 pub(crate) mod iscsi;
 pub(crate) mod multipath;
-mod sock_diag;
+pub(crate) mod sock_diag;

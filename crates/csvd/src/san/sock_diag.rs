@@ -42,6 +42,30 @@ pub(super) fn connections_to(there: SocketAddr) -> io::Result<Vec<Connection>> {
     Ok(found)
 }
 
+/// The local and the remote address of every established connection.
+///
+/// # Errors
+/// The kernel does not report them.
+pub(crate) fn established() -> io::Result<Vec<(SocketAddr, SocketAddr)>> {
+    let mut found = Vec::new();
+    for id in [SocketId::new_v4(), SocketId::new_v6()] {
+        let request = InetRequest { extensions: ExtensionFlags::empty(), ..request(id) };
+        let socket = ask(NLM_F_DUMP, SockDiagMessage::InetRequest(request).into())?;
+        answers::<SockDiagMessage>(&socket, |message| {
+            if let SockDiagMessage::InetResponse(response) = message {
+                let id = response.header.socket_id;
+                // An IPv6 socket may serve IPv4 clients.
+                let local = SocketAddr::new(id.source_address.to_canonical(), id.source_port);
+                found.push((
+                    local,
+                    SocketAddr::new(id.destination_address.to_canonical(), id.destination_port),
+                ));
+            }
+        })?;
+    }
+    Ok(found)
+}
+
 /// Ends a connection from outside; who has it gets `ECONNABORTED`.
 ///
 /// # Errors

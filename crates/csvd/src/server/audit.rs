@@ -36,13 +36,14 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
         Is::Leave(_) => "cluster leave".to_owned(),
         Is::Destroy(_) => "cluster destroy".to_owned(),
         Is::Rejoin(_) => "cluster rejoin".to_owned(),
+        Is::Reconnect(_) => "cluster reconnect".to_owned(),
         Is::ForceStart(_) => "cluster start --force".to_owned(),
         Is::Restore(ask) => format!("cluster restore {}", ask.path.display()),
         Is::StopGroups(_) => "node stop --groups-only".to_owned(),
         Is::RecordRepair(ask) => {
             format!("volume check or repair: {} is {}", ask.key, ask.value.as_deref().unwrap_or("cleared"))
         }
-        Is::Status(_) | Is::CatchUp(_) | Is::Db(_) | Is::Check(_) => return Ok(None),
+        Is::Status(_) | Is::CatchUp(_) | Is::Db(_) | Is::Check(_) | Is::FenceTest(_) => return Ok(None),
         Is::Command(_)
         | Is::Networks(_)
         | Is::OpenFiles(_)

@@ -1,11 +1,13 @@
 //! `csvctl cluster validate`: can this machine be a node, can these LUNs carry volumes, and does the cluster, if there is
 //! one, hold together?
 //!
-//! It changes nothing but on a LUN that nobody uses, where reservations are tried with keys that are gone afterwards. Each
+//! It changes nothing but on a LUN that nobody uses, where reservations are tried with keys that are gone afterwards, and
+//! with consent a block is written and restored. Each
 //! result says in plain words what was found and what to do next. Exit status 1 when a check failed.
 
 mod cluster;
 mod compare;
+mod fencing;
 mod host;
 mod html;
 mod nvme;
@@ -86,8 +88,8 @@ impl Report {
     }
 }
 
-/// Checks this host, these LUNs and its cluster. `config` need not exist.
-pub fn run(config: &Path, luns: &[PathBuf]) -> anyhow::Result<Report> {
+/// Checks this host, these LUNs and its cluster. `config` need not exist. `test_fencing` allows writes to empty LUNs.
+pub fn run(config: &Path, luns: &[PathBuf], test_fencing: bool) -> anyhow::Result<Report> {
     if !rustix::process::geteuid().is_root() {
         bail!(
             "validation requires root to open devices and query csvd; run `sudo csvctl cluster validate ...`"
@@ -110,8 +112,10 @@ pub fn run(config: &Path, luns: &[PathBuf]) -> anyhow::Result<Report> {
         check_cluster(&mut run, &configuration, db, &mut luns);
     }
     run.more(storage::COUNT * u64::try_from(luns.len()).unwrap_or(0));
+    let fencing =
+        fencing::Fencing { config: &configuration.local, db: db.as_ref(), has_consent: test_fencing };
     for device in &luns {
-        storage::run(&mut run, device, &database, &|| ask_nodes(&configuration).ok());
+        storage::run(&mut run, device, fencing, &database, &|| ask_nodes(&configuration).ok());
     }
     let cluster = db.map_or_else(|| "none".to_owned(), |db| db.name);
     Ok(Report { node: configuration.local.node, cluster, checks: run.finish() })

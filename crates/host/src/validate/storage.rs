@@ -1,13 +1,15 @@
 //! Checks of LUNs. One that carries a volume of this cluster is only read: its keys and its reservation must be as the
 //! database says. On any other one reservations are tried with keys of the check's own, unless somebody uses it.
 
+use super::fencing::Fencing;
 use super::report::{Outcome, Run, Verdict, failed, graded, passed, skipped, warning};
 use super::setup::DUPLICATE_NEXT;
 use crate::check::ClusterFacts;
 use crate::facts::{Lun as HostLun, RunError, try_run};
 use csv_cluster::db::{ClusterDb, Volume, parse_own_key};
+use csv_lun::array::Array;
 use csv_lun::reservation::check::{self, CheckResult};
-use csv_lun::reservation::{Capabilities, Holder, ReservationType, Reservations};
+use csv_lun::reservation::{Capabilities, Holder, Reservations};
 use csv_lun::{Lun, LunOptions, is_mounted, read_label};
 use csv_ondisk::Label;
 use serde_json::Value;
@@ -17,7 +19,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 /// Checks of one LUN, about.
-pub(super) const COUNT: u64 = 17;
+pub(super) const COUNT: u64 = 18;
 const FIO_S: u32 = 2;
 const FIO_LIMIT: Duration = Duration::from_secs(30);
 /// Begins with "CSVK", like the keys of the other checks.
@@ -33,6 +35,7 @@ const BETWEEN_LOOKS: Duration = Duration::from_millis(700);
 pub(super) fn run(
     run: &mut Run,
     device: &Path,
+    fencing: Fencing<'_>,
     database: &dyn Fn() -> Option<ClusterDb>,
     nodes: &dyn Fn() -> Option<ClusterFacts>,
 ) {
@@ -45,6 +48,7 @@ pub(super) fn run(
             return;
         }
     };
+    run.add(&area, "array", passed(Array::of(device).to_string()));
     let volume = database().and_then(|db| {
         let id = label.as_ref()?.volume_id;
         db.volumes.values().find(|volume| volume.id == id).map(|volume| volume.name.clone())
@@ -65,6 +69,8 @@ pub(super) fn run(
             ),
             None => run.add(&area, "label", passed("the LUN contains no csvfs volume")),
         }
+        // First, because it removes the keys that an interrupted test has left.
+        fencing.check(run, &area, device);
         try_reservations(run, &area, device);
         run.begin(&format!("{area}: querying every node"));
         if let Some(verdict) = one_for_all(device, nodes) {
@@ -107,7 +113,7 @@ fn try_reservations(run: &mut Run, area: &str, device: &Path) {
             check::Outcome::Failed => {
                 failed(text, "do not use this LUN for a volume until the storage supports this operation")
             }
-            check::Outcome::Skipped => skipped(text, "no action is needed; testing this requires two nodes"),
+            check::Outcome::Skipped => skipped(text, "run the validation on an unused LUN of this array"),
         };
         run.add(area, name, verdict);
     }
@@ -249,11 +255,13 @@ fn judge(db: &ClusterDb, volume: &Volume, keys: &[u64], holder: Option<Holder>) 
     if wanted.is_empty() {
         return passed("no node is allowed to write to the LUN, and none has a key");
     }
-    let right = ReservationType::WriteExclusiveRegistrantsOnly;
     match holder {
-        Some(holder) if holder.kind == right && (holder.key == 0 || found.contains(&holder.key)) => passed(
-            format!("the keys of {} node(s) and the reservation match the cluster database", wanted.len()),
-        ),
+        Some(holder) if holder.kind.is_shared() && (holder.key == 0 || found.contains(&holder.key)) => {
+            passed(format!(
+                "the keys of {} node(s) and the reservation match the cluster database",
+                wanted.len()
+            ))
+        }
         Some(holder) => failed(
             format!("the reservation is {} of key {:#x}", holder.kind, holder.key),
             "move the volume to another node to re-create the reservation",
@@ -313,6 +321,7 @@ fn judge_latency(text: &str) -> Verdict {
 mod tests {
     use super::*;
     use csv_cluster::db::{Command as DbCommand, Init, NewNode, Secrets, reservation_key};
+    use csv_lun::reservation::ReservationType;
     use csv_types::{Epoch, NodeId, VolumeId};
     use uuid::Uuid;
 

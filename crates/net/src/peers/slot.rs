@@ -233,14 +233,21 @@ impl Slot {
         let mut addrs: Vec<_> = target.all().collect();
         // Those from which beats come are tried first.
         addrs.sort_by_key(|addr| !self.datagrams.is_heard_at(self.node, addr.ip()));
-        let (conn, peer) = socket::open_any(addrs, self.secrets.client(), reach_max, shake_max).await?;
-        if !peer.has(&target.key_sha256) {
-            return Err(format!(
-                "the host at {} is {peer} of cluster {}, not {} as this cluster knows it",
-                target.addr, peer.cluster_id, target.name
-            ));
+        loop {
+            let (conn, peer) =
+                socket::open_any(addrs.clone(), self.secrets.client(), reach_max, shake_max).await?;
+            if peer.has(&target.key_sha256) {
+                return Ok(conn);
+            }
+            // The node's previous address may belong to another node by now.
+            addrs.retain(|addr| *addr != conn.addr);
+            if addrs.is_empty() {
+                return Err(format!(
+                    "the host at {} is {peer} of cluster {}, not {} as this cluster knows it",
+                    conn.addr, peer.cluster_id, target.name
+                ));
+            }
         }
-        Ok(conn)
     }
 
     /// Have beats come from the connection's address so lately that the peer counts as alive? Then it is busy when it does not

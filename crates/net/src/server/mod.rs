@@ -107,6 +107,11 @@ pub trait Handler: Send + Sync + 'static {
         false
     }
 
+    /// A node that [`Handler::allowed`] accepts has opened a connection. Must not block.
+    fn connected(&self, peer: &Peer, from: IpAddr) {
+        _ = (peer, from);
+    }
+
     /// Somebody was turned away. Comes as often as somebody likes to call.
     fn refused(&self, from: SocketAddr, why: &str) {
         static REFUSALS: LazyLock<Refusals> = LazyLock::new(Refusals::default);
@@ -322,6 +327,9 @@ async fn connection(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr) {
         Err(error) => return shared.handler.refused(from, &error.to_string()),
     };
     let is_node = peer.as_ref().is_some_and(|peer| shared.handler.allowed(peer));
+    if let Some(peer) = peer.as_ref().filter(|_| is_node) {
+        shared.handler.connected(peer, from.ip());
+    }
     let limit = if peer.is_some() { UNKNOWN_MAX } else { STRANGER_MAX };
     let talk = talk(shared, tls, peer, is_node, from);
     if is_node {

@@ -40,7 +40,11 @@ use crate::api::{Context, Failure, ResourceType, Spec};
 use std::path::Path;
 use std::time::Duration;
 
+pub use ip::checksum as internet_checksum;
 pub use launch::{LAUNCH, launch};
+
+/// The verb of both VM types by which a group waits for a guest to boot, and its help.
+pub const PING_AGENT: (&str, &str) = ("ping-agent", "fail unless the guest agent responds: {}");
 
 /// `None` if the file is missing.
 fn if_exists<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {

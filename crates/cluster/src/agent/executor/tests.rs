@@ -128,6 +128,24 @@ fn who_is_fenced_while_it_registers_takes_its_key_back() {
 }
 
 #[test]
+fn the_fence_delay_follows_a_fence_but_not_a_planned_move() {
+    let mut bed = Bed::online_on_first();
+    bed.db.settings.fence_delay_ms = 8_000;
+    let after_preempt = |bed: &Bed, landed| {
+        let step = Step::Take { epoch: bed.volume().epoch, fence: bed.volume().to_fence() };
+        let mut node = Node::new();
+        node.until(bed, &step, |effect| matches!(effect, Effect::Preempt { .. }));
+        node.answer(bed, Outcome::Preempted { landed })
+    };
+    assert!(matches!(after_preempt(&bed, true), Next::Do(Effect::Order(_))));
+    bed.run(Command::NodeDown { node: N2, incarnation: 7, reason: String::new(), planned: false });
+    bed.assign(N1);
+    for landed in [true, false] {
+        assert_eq!(after_preempt(&bed, landed), Next::Do(Effect::Wait { ms: 8_000 }));
+    }
+}
+
+#[test]
 fn a_volume_is_taken_when_nothing_of_others_can_land_any_more() {
     let mut bed = Bed::online_on_first();
     bed.run(Command::NodeDown { node: N2, incarnation: 7, reason: String::new(), planned: false });

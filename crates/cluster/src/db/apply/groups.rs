@@ -75,6 +75,9 @@ impl ClusterDb {
         if policy.vm_restart_delay_ms.is_some_and(|delay_ms| delay_ms > 3_600_000) {
             return invalid("the VM restart delay must be at most 1 hour".into());
         }
+        if policy.start_after_delay_ms.max(policy.start_after_agent_ms) > 3_600_000 {
+            return invalid("the wait after another group must be at most 1 hour".into());
+        }
         if let Failback::Window { from_minute, to_minute } = policy.failback {
             let minute = |minute: u16| minute < MINUTES_PER_DAY;
             if !minute(from_minute) || !minute(to_minute) || from_minute == to_minute {

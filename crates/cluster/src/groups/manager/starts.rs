@@ -8,6 +8,7 @@
 use super::super::candidates::{Blocked, Key, Planner};
 use super::resumes;
 use crate::db::{Group, GroupState, MoveCause, NodeState};
+use crate::groups::start_order;
 use csv_types::NodeId;
 use std::cmp::Reverse;
 
@@ -109,6 +110,9 @@ fn start_one<'a>(
             planner.unplaced(group, format!("{lost}; {reason}"));
         }
         return Outcome::Not(reason);
+    }
+    if let Some(why) = start_order::wait_reason(db, &planner.view.reports, group, planner.view.now_unix_ms) {
+        return Outcome::Not(why);
     }
     if let Some(first) = barrier.filter(|first| first.policy.priority > group.policy.priority) {
         return Outcome::Not(format!("group {} of higher priority starts first", first.name));

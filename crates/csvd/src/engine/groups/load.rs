@@ -1,6 +1,7 @@
 //! How busy this machine is, for its report: placement and balancing go by it.
 
-use crate::engine::Engine;
+use crate::engine::{Engine, system_disk, unix_ms};
+use csv_cluster::failover::DiskSpace;
 use parking_lot::Mutex;
 use std::fs;
 use std::sync::Arc;
@@ -22,6 +23,9 @@ pub(crate) struct Seen {
     pub(crate) used_mib: u64,
     /// Processors' time in use, in thousandths of all.
     pub(crate) cpu_permille: u32,
+    pub(crate) system_disk: Option<DiskSpace>,
+    /// Wall clock minus cluster time, which is current only with quorum.
+    pub(crate) clock_offset_ms: Option<i64>,
 }
 
 /// See the module.
@@ -55,7 +59,13 @@ impl Engine {
                 _ => 0,
             };
             before = now;
-            *self.groups.load.0.lock() = Seen { cpus, total_mib, used_mib, cpu_permille };
+            let state_dir = self.config.state_dir.clone();
+            let system_disk =
+                tokio::task::spawn_blocking(move || system_disk::space(&state_dir)).await.ok().flatten();
+            let clock_offset_ms =
+                self.cut_off().is_none().then(|| unix_ms().wrapping_sub(self.cluster_ms()).cast_signed());
+            *self.groups.load.0.lock() =
+                Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
             self.report_changed();
             tokio::time::sleep(LOOK_EVERY).await;
         }

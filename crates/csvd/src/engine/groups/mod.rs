@@ -20,8 +20,10 @@
 //! * **Volumes.** A resource starts only when the volumes that hold its files are available here (`needs`).
 //! * This node takes a new incarnation only when nothing of any group runs ([`Groups::is_quiet`]).
 
+mod agents;
 mod availability;
 mod checkpoints;
+mod clients;
 mod driver;
 mod hear;
 mod hosts;
@@ -172,6 +174,9 @@ pub(crate) struct Groups {
     halted: AtomicBool,
     /// Their groups, for this node's report.
     pub(crate) paused: Mutex<BTreeMap<String, u64>>,
+    /// Groups whose guest agents respond, with their generations, for this node's report.
+    pub(crate) ready: Mutex<BTreeMap<String, u64>>,
+    pub(crate) clients: clients::Clients,
     /// Some group is driven here.
     driving: watch::Sender<bool>,
     /// Groups that wait for a volume, for this node's report.
@@ -196,6 +201,8 @@ impl Groups {
             quiet: watch::Sender::new(false),
             halted: AtomicBool::new(false),
             paused: Mutex::default(),
+            ready: Mutex::default(),
+            clients: clients::Clients::default(),
             driving: watch::Sender::new(false),
             waiting: Mutex::default(),
             moving: Mutex::default(),
@@ -217,6 +224,8 @@ impl Groups {
         tokio::spawn(engine.clone().follow_groups());
         tokio::spawn(engine.clone().keep_checkpoints());
         tokio::spawn(engine.clone().watch_load());
+        tokio::spawn(agents::watch(engine.clone()));
+        clients::watch(engine);
         Ok(())
     }
 

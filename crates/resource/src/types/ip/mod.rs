@@ -14,6 +14,8 @@ mod packet;
 #[cfg(test)]
 mod tests;
 
+pub use packet::checksum;
+
 use super::keep;
 use super::run::{Program, pause};
 use super::settings::{flag, number, optional, required, text};

@@ -142,7 +142,8 @@ fn icmp(to_mac: [u8; 6], own: Mac, from: Ipv6Addr, to: Ipv6Addr, mut body: Vec<u
 }
 
 /// The checksum of the Internet (RFC 1071) over an even number of bytes.
-fn checksum(data: &[u8]) -> [u8; 2] {
+#[must_use]
+pub fn checksum(data: &[u8]) -> [u8; 2] {
     let mut sum = 0_u32;
     for pair in data.chunks(2) {
         let high = pair.first().copied().unwrap_or(0);

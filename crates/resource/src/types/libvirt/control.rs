@@ -7,7 +7,7 @@ use crate::types::{devices, disk_move};
 use serde_json::{Value, json};
 
 /// Verbs, with what they do.
-pub(super) const VERBS: [(&str, &str); 22] = [
+pub(super) const VERBS: [(&str, &str); 23] = [
     ("paths", "show the addresses of the display and serial console: {}"),
     ("status", "show the state of the domain: {}"),
     crate::types::guest_stats::VERB,
@@ -16,6 +16,7 @@ pub(super) const VERBS: [(&str, &str); 22] = [
     ("reset", "reset the guest: {}"),
     ("powerdown", "press the power button once: {}"),
     ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
+    crate::types::PING_AGENT,
     freeze::FREEZE,
     freeze::THAW,
     devices::CHANGE,
@@ -41,7 +42,7 @@ const BUTTONS: [(&str, &str); 4] =
 
 impl Domain {
     pub(super) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
-        if !["status", "stats", "paths", "kill"].contains(&verb) {
+        if !["status", "stats", "paths", "kill", "ping-agent"].contains(&verb) {
             disk_move::settle_switch(self)?;
         }
         if let Some((_, button)) = BUTTONS.iter().find(|(name, _)| *name == verb) {
@@ -69,6 +70,8 @@ impl Domain {
             "kill" => self.kills_next = true,
             "give-back" => self.give_back()?,
             "incoming" => return self.incoming(arguments),
+            // Unlike `qemu-agent-command`, this query does not mark the domain as tainted.
+            "ping-agent" => drop(self.virsh.ask(&["domtime", &self.here()?.uuid])?),
             "freeze" if !self.has_agent()? => return Ok(json!({ "frozen": false })),
             "freeze" => return self.with_agent(|frozen, agent| frozen.freeze(agent)),
             "thaw" => return self.with_agent(|frozen, agent| frozen.thaw(agent)),

@@ -54,7 +54,7 @@ impl Heartbeat {
         if resets != self.resets {
             (self.resets, self.last) = (resets, None);
         }
-        match ask(socket, &json!({ "execute": "guest-ping" })) {
+        match ping(socket) {
             Ok(_) => self.last = Some(Instant::now()),
             Err(why) => {
                 if let Some(silent) = self.last.map(|last| last.elapsed()).filter(|time| *time >= timeout) {
@@ -67,6 +67,11 @@ impl Heartbeat {
         }
         Ok(())
     }
+}
+
+/// Succeeds if the agent responds.
+pub(crate) fn ping(socket: &Path) -> Result<Value, String> {
+    ask(socket, &json!({ "execute": "guest-ping" }))
 }
 
 /// Asks the guest to shut itself down; there is no answer.

@@ -16,7 +16,7 @@ use std::time::Duration;
 const QMP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Verbs, with what they do.
-pub(crate) const VERBS: [(&str, &str); 26] = [
+pub(crate) const VERBS: [(&str, &str); 27] = [
     ("status", "show the VM's state and hardware: {}"),
     crate::types::guest_stats::VERB,
     ("pause", "pause the guest's CPUs; the resource stays online: {}"),
@@ -27,6 +27,7 @@ pub(crate) const VERBS: [(&str, &str); 26] = [
     ("shutdown", "make the next offline shut the guest down, overriding offline_action: {}"),
     ("save", "make the next offline save the guest: {}"),
     ("kill", "make the next offline power off the guest immediately: {}"),
+    crate::types::PING_AGENT,
     freeze::FREEZE,
     freeze::THAW,
     devices::CHANGE,
@@ -50,7 +51,7 @@ pub(crate) const VERBS: [(&str, &str); 26] = [
 
 impl Machine {
     pub(crate) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
-        if !["status", "stats", "paths", "kill"].contains(&verb) {
+        if !["status", "stats", "paths", "kill", "ping-agent"].contains(&verb) {
             disk_move::settle_switch(self)?;
         }
         match verb {
@@ -90,6 +91,13 @@ impl Machine {
                 Ok(self.offline_by(OfflineAction::Save))
             }
             "kill" => Ok(self.offline_by(OfflineAction::Kill)),
+            "ping-agent" if !self.config.guest_agent => {
+                Err(Failure::Config("the VM has no guest agent; set guest_agent=true".into()))
+            }
+            "ping-agent" => self.online_running().and_then(|_| {
+                super::agent::ping(&self.place.agent())
+                    .map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
+            }),
             "freeze" if !self.config.guest_agent => Ok(json!({ "frozen": false })),
             "freeze" => {
                 self.online_running().map(drop).and_then(|()| self.frozen.freeze(freezer(self.place.agent())))

@@ -6,6 +6,7 @@ use crate::db::{Command, GroupPolicy, GroupState, NewResource, Node, OUTAGES_LEV
 use crate::failover::NodeReport;
 use crate::groups::capacity::stranded_vms;
 use crate::groups::paused::PausedGuests;
+use crate::groups::start_order::awaited_agents;
 
 fn add_vm(bed: &mut Bed, name: &str, node: u32) {
     bed.ok(Command::GroupAdd { name: name.into(), policy: GroupPolicy::default() });
@@ -147,4 +148,46 @@ fn vms_without_room_for_a_failover_are_named() {
     assert!(stranded_vms(&bed.db, &view(&bed), n(2)).is_empty());
     add_vm(&mut bed, "third", 3);
     assert_eq!(stranded_vms(&bed.db, &view(&bed), n(2)), ["vm"]);
+}
+
+/// "app" is to start after "db", which has just come online on n2.
+fn starting_after(start_after_delay_ms: u64, start_after_agent_ms: u64) -> Bed {
+    let mut bed = Bed::nodes(3);
+    bed.now += 60_000;
+    add_vm(&mut bed, "db", 2);
+    let policy = GroupPolicy {
+        start_after: vec!["db".into()],
+        start_after_delay_ms,
+        start_after_agent_ms,
+        ..GroupPolicy::default()
+    };
+    bed.ok(Command::GroupAdd { name: "app".into(), policy });
+    bed.ok(Command::GroupOnline { name: "app".into() });
+    bed
+}
+
+#[test]
+fn a_group_starts_a_delay_after_the_one_before() {
+    let mut bed = starting_after(30_000, 0);
+    bed.now += 29_000;
+    assert!(!restarts(&bed) && awaited_agents(&bed.db, n(2), bed.now).is_empty());
+    bed.now += 1_000;
+    assert!(restarts(&bed));
+}
+
+#[test]
+fn a_group_waits_for_the_guest_agent_up_to_its_limit() {
+    let mut bed = starting_after(0, 600_000);
+    let generation = bed.db.groups["db"].generation;
+    assert_eq!(
+        awaited_agents(&bed.db, n(2), bed.now),
+        [("db".into(), (generation, vec!["db".into()]))].into()
+    );
+    for (reported, starts) in [(generation - 1, false), (generation, true)] {
+        let mut view = view(&bed);
+        view.reports.get_mut(&n(2)).unwrap().ready_groups.insert("db".into(), reported);
+        assert_eq!(matches!(plan(&bed.db, &view)[..], [Command::GroupAssign { .. }]), starts);
+    }
+    bed.now += 600_000;
+    assert!(restarts(&bed) && awaited_agents(&bed.db, n(2), bed.now).is_empty());
 }

@@ -300,6 +300,8 @@ impl GroupSpec {
         let class = |hard: bool| move |class: &String| AntiAffinity { class: class.clone(), hard };
         GroupPolicy {
             vm_restart_delay_ms: None,
+            start_after_delay_ms: 0,
+            start_after_agent_ms: 0,
             preferred: ids(&self.preferred),
             persistent: self.persistent,
             priority: self.priority,

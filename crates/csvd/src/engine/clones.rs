@@ -1,0 +1,98 @@
+//! Keeps a host that was cloned from a node's system disk from acting as that node (decision 071).
+//!
+//! A clone has the node's key, so the other nodes cannot tell the two apart. The clone has to recognize itself.
+
+use super::identity::Identity;
+use super::relocation::Addresses;
+use anyhow::{Result, bail};
+use csv_host::check::NodeRequest;
+use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};
+use csv_types::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// For another host to reply. Waiting for a dead one delays only the first start after a boot.
+const ASK_LIMIT: Duration = Duration::from_secs(1);
+const HOW_TO_JOIN: &str = "To join a clone as a new node, give it its own name and address, restart csvd, and run `csvctl cluster \
+    rejoin TOKEN` with a token from `csvctl cluster token`";
+
+/// This host, and the node whose identity it has.
+#[derive(Debug)]
+pub(super) struct Claim<'a> {
+    pub(super) identity: &'a Identity,
+    pub(super) secrets: &'a Arc<Secrets>,
+    /// Every node's addresses by this host's copy of the database.
+    pub(super) nodes: BTreeMap<NodeId, PeerAddr>,
+}
+
+impl Claim<'_> {
+    /// Runs before the first heartbeat. `name` is the host's configured name. With `ask_others`, the other nodes are asked where
+    /// they know this node, since a clone may have taken its place while this host was off.
+    ///
+    /// # Errors
+    /// This host must not take part.
+    pub(super) async fn verify(&self, name: &str, ask_others: bool) -> Result<()> {
+        let Some(own) = self.nodes.get(&self.identity.node) else { return Ok(()) };
+        let mut addrs: BTreeSet<IpAddr> = own.all().map(|addr| addr.ip()).collect();
+        let here = local_addresses()?;
+        let is_here = |addr: &IpAddr| addr.is_loopback() || here.contains(addr);
+        let node = &self.identity.name;
+        if name != node && !is_here(&own.addr.ip()) {
+            bail!(
+                "this host has the identity of {node}, but another name ({name}) and not its address ({}), as a clone of its system \
+                 disk would. {HOW_TO_JOIN}. If this host is {node}, set `node = \"{node}\"` in csv.toml and restart csvd",
+                own.addr.ip()
+            );
+        }
+        if ask_others {
+            addrs.extend(self.addresses_by_others().await);
+        }
+        addrs.retain(|addr| !is_here(addr));
+        if let Some(addr) = original_at(self.secrets, addrs, own.addr.port()).await {
+            bail!(
+                "{node} is already running at {addr}, so one of the two hosts is a clone of the other's system disk. {HOW_TO_JOIN}. \
+                 If this host replaces the other one, power that off and restart csvd"
+            );
+        }
+        Ok(())
+    }
+
+    /// What the first node that replies says.
+    async fn addresses_by_others(&self) -> Vec<IpAddr> {
+        let peers = Peers::new(self.secrets.clone(), PeersOptions::default());
+        peers.set(&self.nodes);
+        let request = super::check::to_bytes(&NodeRequest::Addresses).unwrap_or_default();
+        let mut asked = JoinSet::new();
+        for node in peers.status().into_keys() {
+            let (peers, request) = (peers.clone(), request.clone());
+            asked.spawn(async move { peers.admin(node, request, ASK_LIMIT).await });
+        }
+        while let Some(reply) = asked.join_next().await {
+            if let Ok(Ok(json)) = reply
+                && let Ok(mut told) = serde_json::from_slice::<Addresses>(&json)
+            {
+                return told.remove(&self.identity.node).unwrap_or_default();
+            }
+        }
+        Vec::new()
+    }
+}
+
+fn local_addresses() -> Result<BTreeSet<IpAddr>> {
+    Ok(csv_host::address::networks()?.iter().map(ipnet::IpNet::addr).collect())
+}
+
+/// The address, of those that are not this host's, at which a csvd proves that it has this node's key.
+pub(super) async fn original_at(secrets: &Secrets, addrs: BTreeSet<IpAddr>, port: u16) -> Option<IpAddr> {
+    let mut asked = JoinSet::new();
+    for addr in addrs {
+        asked.spawn(async move { (addr, who_is_at(SocketAddr::new(addr, port), ASK_LIMIT).await) });
+    }
+    let mut replies = asked.join_all().await.into_iter();
+    replies
+        .find(|(_, peer)| peer.as_ref().is_ok_and(|peer| peer.has(&secrets.me().key_sha256)))
+        .map(|(addr, _)| addr)
+}

@@ -1,0 +1,49 @@
+//! The disk that holds this node's database: its free space, and telling the cluster when it has failed.
+
+use super::Engine;
+use csv_cluster::db::{Command, EventKind, NewEvent};
+use csv_cluster::failover::DiskSpace;
+use csv_raft::Stop;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const PROPOSE_LIMIT: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Enough for the others to elect a leader, if this node was that.
+const ATTEMPTS_MAX: u32 = 100;
+
+pub(super) fn space(state_dir: &Path) -> Option<DiskSpace> {
+    let fs = rustix::fs::statvfs(state_dir).ok()?;
+    let mib = |blocks: u64| blocks.saturating_mul(fs.f_frsize) >> 20;
+    Some(DiskSpace { size_mib: mib(fs.f_blocks), free_mib: mib(fs.f_bavail) })
+}
+
+/// Waits for the database to fail. The node then sends no more heartbeats, so the others would know only that it is silent.
+pub(super) async fn announce_failure(engine: Arc<Engine>) {
+    let Stop::Fatal(why) = engine.raft.fatal().await else { return };
+    let (node, name) = (engine.me(), engine.identity.name.clone());
+    let reason = format!("its database has stopped: {why}");
+    let event = NewEvent {
+        id: EventKind::SelfFenced.id(),
+        at_unix_ms: super::unix_ms(),
+        node: Some(node),
+        level: EventKind::SelfFenced.level(),
+        message: format!(
+            "{name} has stopped its I/O because {reason}; free space or repair its system disk, then restart csvd"
+        ),
+        subject: name,
+    };
+    // The leader may have declared the node down already, and then keeps its own reason.
+    let down = Command::NodeDown { node, incarnation: engine.incarnation.get(), reason, planned: false };
+    for command in [down, Command::EventAdd { events: vec![event] }] {
+        for _ in 0..ATTEMPTS_MAX {
+            match engine.propose_by_any(command.clone(), PROPOSE_LIMIT).await {
+                Err(super::propose::Failed::NoLeader(_)) if !engine.is_stopping() => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
+                Ok(_) | Err(_) => break,
+            }
+        }
+    }
+}
