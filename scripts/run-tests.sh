@@ -29,6 +29,7 @@ REPEATS=(
     fsx::a_block_of_an_extent_tree
     kills::ext4
     longevity::four_nodes
+    longevity::outages
     longevity::three_nodes
     longevity::two_nodes
     membership::every_node_is_replaced_in_turn

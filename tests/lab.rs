@@ -17,6 +17,7 @@ mod freed_blocks;
 mod fsx;
 mod grow;
 mod handover;
+mod host_changes;
 mod hostile;
 mod imports;
 mod kills;

@@ -342,21 +342,49 @@ fn damaged(lab: &Lab, what: &str, damage: &str, words: &[&str]) -> anyhow::Resul
 /// The disk under a node's database is full: the node stops and says so, the others go on, and it comes back.
 fn full_disk(lab: &Lab) -> anyhow::Result<()> {
     lab.lab("stop", &["n3"])?;
+    std::fs::remove_file(lab.dir().join("n3/state/cluster/raft/RESERVE"))?;
     let small = Small::under(&lab.dir().join("n3/state"), "24m")?;
     lab.lab("restart", &["n3"])?;
     wait_state(lab, "n1", "n3", "Up")?;
     lab.sh("n3", "cat /dev/zero > /var/lib/csv/fill 2>/dev/null || true")?;
-    // Until a record meets the end of the disk; each of them goes to n3 as well.
-    wait::until("n3 to stop", DEADLINE, || {
+    let write_record = || {
         let value = lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", "--json"])?;
         let now = if value.contains("50000") { "45000" } else { "50000" };
-        lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", now])?;
+        lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", now])
+    };
+    let reserve_bytes =
+        || anyhow::Ok(lab.sh("n3", "stat -c %s /var/lib/csv/cluster/raft/RESERVE")?.trim().parse::<u64>()?);
+    let full_reserve = reserve_bytes()?;
+    wait::until("the database to use its reserve", DEADLINE, || {
+        write_record()?;
+        Ok((reserve_bytes()? < full_reserve).then_some(()))
+    })?;
+    wait::until("the alert", DEADLINE, || {
+        Ok(lab.ctl("n1", &["alert", "list"])?.contains("system disk of n3").then_some(()))
+    })?;
+    lab.sh("n3", &format!("echo written > {MOUNT}/full; sync {MOUNT}/full"))?;
+    ensure!(state_of(lab, "n1", "n3")? == "Up", "n3 has stopped although it has a reserve");
+    // This takes the reserve and the space behind the end of the log, until a record meets the end of the disk.
+    lab.sh(
+        "n3",
+        "cd /var/lib/csv/cluster/raft; for f in log-*.seg; do truncate -s +0 $f; done; : > RESERVE",
+    )?;
+    wait::until("n3 to stop", DEADLINE, || {
+        lab.sh("n3", "cat /dev/zero >> /var/lib/csv/fill 2>/dev/null || true")?;
+        write_record()?;
         Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS PARTITIONED").then_some(()))
     })?;
     let status = lab.ctl("n3", &["cluster", "status"])?;
     ensure!(status.contains("no space left"), "the reason is missing:\n{status}");
     println!("full disk: {}", status.lines().nth(1).unwrap_or_default());
     wait_state(lab, "n1", "n3", "Down")?;
+    wait::until("the cluster to know the cause", DEADLINE, || {
+        Ok(lab
+            .ctl("n1", &["events"])?
+            .lines()
+            .any(|line| line.contains("n3 has stopped its I/O") && line.contains("no space left"))
+            .then_some(()))
+    })?;
     lab.ctl("n1", &["cluster", "settings", "op_timeout_ms", "60000"])?;
     ensure!(state_of(lab, "n1", "n2")? == "Up", "another node stopped too");
     kill_csvd(lab, "n3")?;
@@ -491,9 +519,30 @@ fn spoiled(dir: &Path) -> anyhow::Result<()> {
     std::fs::write(dir.join("foreign"), "[local]\nnode = \"n1\"\n").map_err(Into::into)
 }
 
+/// All nodes see the empty LUN of Volume2.
+fn fence_tests(lab: &Lab) -> anyhow::Result<()> {
+    let device = |node| {
+        anyhow::Ok(
+            lab.sh(node, r#"sed -n 's/^Volume2 = "\(.*\)"/\1/p' /etc/csv/csv.toml"#)?.trim().to_owned(),
+        )
+    };
+    let argv = ["csvctl", "cluster", "validate", "--lun", &device("n1")?, "--test-fencing"];
+    let report = lab.exec("n1", &argv, DEADLINE)?.stdout;
+    for round in ["n1 fences n2", "n2 fences n1", "n1 fences n3", "n3 fences n1"] {
+        ensure!(
+            report.contains(&format!("Passed   {round}: the array rejected")),
+            "{round} did not pass:\n{report}"
+        );
+    }
+    let created = lab.ctl("n3", &["volume", "create", "--name", "Volume2", "--lun", &device("n3")?])?;
+    ensure!(created.contains("Fence test: the array rejected the writes of n1"), "{created}");
+    Ok(())
+}
+
 #[test]
 fn validation() -> anyhow::Result<()> {
-    let lab = Lab::up_with("validate", &["--size", "512M"])?;
+    let lab = Lab::up_with("validate", &["--size", "512M", "--disk", "320M:Volume2"])?;
+    fence_tests(&lab)?;
     let dir = tempfile::tempdir_in("/var/tmp")?;
     let html = dir.path().join("report.html");
     let spare = dir.path().join("spare.img");

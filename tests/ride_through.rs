@@ -5,7 +5,6 @@ use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
 use csv_tests::lab_setup::Setup;
 use csv_tests::libvirt::start_libvirt;
-use csv_tests::longevity::slow_lun::{Service, SlowLun};
 use csv_tests::recorder::Image::{Qcow2, Thick, Thin};
 use csv_tests::recorder::Manager::{BuiltIn, Libvirt, Unmanaged};
 use csv_tests::recorder::{Image, Manager, Recorder};
@@ -13,68 +12,113 @@ use csv_tests::wait;
 use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(90);
-const THREE_NODES: &[&str] = &["--size", "1G", "--all-paths"];
-const TWO_NODES: &[&str] = &["--size", "1G", "--all-paths", "--nodes", "2", "--witness"];
+const THREE_NODES: &[&str] = &["--size", "1G", "--all-paths", "--array"];
+const TWO_NODES: &[&str] = &["--size", "1G", "--all-paths", "--array", "--nodes", "2", "--witness"];
 
+/// n2 is the coordinator when each outage begins, and n1 a data server.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Outage {
     Network,
-    Coordinator,
-    DataServer,
-    Array(Service),
+    Partition(&'static str),
+    /// With the action of `csvctl lab array`.
+    Array(&'static str),
 }
 
-fn ride_through(shape: &[&str], guests: &[(&str, Manager, Image)], outages: &[(Outage, u64)]) -> Result<()> {
-    csv_skip::unless_privileged();
-    let lab = Lab::start(Setup::new("ride", shape).without_quarantine("a node is cut off several times"))?;
-    let lun = SlowLun::insert(&lab)?;
-    for node in ["n1", "n2"] {
-        lab.wait_mode(node, "direct")?;
-        if guests.iter().any(|guest| (guest.0, guest.1) == (node, Libvirt)) {
-            start_libvirt(&lab, node)?;
+struct Scene<'a> {
+    lab: &'a Lab,
+    guests: Vec<Recorder<'a>>,
+}
+
+impl<'a> Scene<'a> {
+    fn new(lab: &'a Lab, guests: &[(&'a str, Manager, Image)]) -> Result<Scene<'a>> {
+        for (node, ..) in guests.iter().filter(|guest| guest.1 == Libvirt) {
+            start_libvirt(lab, node)?;
         }
+        let guests = guests.iter().map(|&(node, manager, image)| Recorder::start(lab, node, manager, image));
+        let scene = Scene { lab, guests: guests.collect::<Result<_>>()? };
+        scene.all_continue()?;
+        Ok(scene)
     }
-    let guests = guests
-        .iter()
-        .map(|&(node, manager, image)| Recorder::start(&lab, node, manager, image))
-        .collect::<Result<Vec<_>>>()?;
-    let all_continue = || {
+
+    fn all_continue(&self) -> Result<()> {
         std::thread::scope(|scope| {
             let checks: Vec<_> =
-                guests.iter().map(|guest| scope.spawn(|| guest.continues(DEADLINE))).collect();
+                self.guests.iter().map(|guest| scope.spawn(|| guest.continues(DEADLINE))).collect();
             checks
                 .into_iter()
                 .try_for_each(|check| check.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         })
-    };
-    all_continue()?;
-    for &(outage, seconds) in outages {
-        lab.wait_mode("n2", "direct")?;
-        if lab.owner("n1")? != "n2" {
-            lab.move_volume("n2")?;
+    }
+
+    fn return_volume_to_n2(&self) -> Result<()> {
+        self.lab.wait_mode("n2", "direct")?;
+        if self.lab.owner("n1")? != "n2" {
+            self.lab.move_volume("n2")?;
         }
+        Ok(())
+    }
+
+    fn ride_through(&self, outage: Outage, seconds: u64) -> Result<()> {
+        let lab = self.lab;
+        self.return_volume_to_n2()?;
         match outage {
             Outage::Network => {
                 ["n1", "n2"].iter().try_for_each(|node| lab.lab("partition", &[node]).map(drop))?
             }
-            Outage::Coordinator => drop(lab.lab("partition", &["n2"])?),
-            Outage::DataServer => drop(lab.lab("partition", &["n1"])?),
-            Outage::Array(service) => lun.set_service(service),
+            Outage::Partition(node) => drop(lab.lab("partition", &[node])?),
+            Outage::Array(action) => drop(lab.lab("array", &[action])?),
         }
         std::thread::sleep(Duration::from_secs(seconds));
-        lun.set_service(Service::Normal);
+        lab.lab("array", &["heal"])?;
         lab.lab("heal", &[])?;
         let ended = Instant::now();
-        all_continue()?;
+        self.all_continue()?;
         println!(
             "{} nodes, {outage:?} for {seconds} s: all guests verified {:.1?} later",
             lab.nodes().len(),
             ended.elapsed()
         );
+        Ok(())
     }
-    guests.iter().try_for_each(Recorder::power_off)?;
-    lab.lab("stop", &[])?;
-    drop(lun);
+
+    /// The path is never healed. The lab's fault ends with the csvfs that the fence stops, as a real write ends with the abort.
+    fn hang(&self, node: &str) -> Result<()> {
+        let (lab, began) = (self.lab, Instant::now());
+        self.return_volume_to_n2()?;
+        let fences = || {
+            anyhow::Ok(lab.ctl(node, &["events"])?.matches(&format!("{node} can no longer write")).count())
+        };
+        let before = fences()?;
+        lab.lab("hang-path", &[node])?;
+        wait::until("the alert", DEADLINE, || {
+            Ok(lab.ctl(node, &["alert", "list"])?.contains(&format!("hangs on {node}")).then_some(()))
+        })?;
+        let alerted = began.elapsed();
+        wait::until("the fence", DEADLINE, || Ok((fences()? > before).then_some(())))?;
+        lab.wait_mode(node, "direct")?;
+        self.all_continue()?;
+        println!(
+            "I/O of {node} hangs: alert after {alerted:.1?}, all guests verified after {:.1?}",
+            began.elapsed()
+        );
+        Ok(())
+    }
+
+    fn end(self) -> Result<()> {
+        self.guests.iter().try_for_each(Recorder::power_off)
+    }
+}
+
+/// Runs `outages` in a new lab with these guests.
+fn with_guests(
+    setup: Setup,
+    guests: &[(&str, Manager, Image)],
+    outages: impl FnOnce(&Scene<'_>) -> Result<()>,
+) -> Result<()> {
+    let lab = Lab::start(setup)?;
+    let scene = Scene::new(&lab, guests)?;
+    outages(&scene)?;
+    scene.end()?;
     lab.finish()
 }
 
@@ -82,42 +126,69 @@ fn ride_through(shape: &[&str], guests: &[(&str, Manager, Image)], outages: &[(O
 fn guests_outlive_short_outages() -> Result<()> {
     let guests =
         [("n2", BuiltIn, Qcow2), ("n2", Libvirt, Thin), ("n2", Unmanaged, Qcow2), ("n1", BuiltIn, Thick)];
-    ride_through(
-        THREE_NODES,
-        &guests,
-        &[(Outage::Coordinator, 5), (Outage::Network, 15), (Outage::Array(Service::Failing), 5)],
-    )
+    with_guests(Setup::new("ride", THREE_NODES), &guests, |scene| {
+        scene.ride_through(Outage::Partition("n2"), 5)?;
+        scene.ride_through(Outage::Network, 15)?;
+        scene.ride_through(Outage::Array("fail"), 5)
+    })
 }
+
+const EVERY_GUEST: &[(&str, Manager, Image)] = &[
+    ("n1", BuiltIn, Thin),
+    ("n1", Libvirt, Qcow2),
+    ("n1", Unmanaged, Thick),
+    ("n2", BuiltIn, Qcow2),
+    ("n2", Libvirt, Thick),
+    ("n2", Unmanaged, Thin),
+];
 
 /// Runs each outage for each of the times in `CSV_TEST_OUTAGE_S`.
 fn table(shape: &[&str]) -> Result<()> {
-    let guests = [
-        ("n1", BuiltIn, Thin),
-        ("n1", Libvirt, Qcow2),
-        ("n1", Unmanaged, Thick),
-        ("n2", BuiltIn, Qcow2),
-        ("n2", Libvirt, Thick),
-        ("n2", Unmanaged, Thin),
-    ];
     for seconds in
         std::env::var("CSV_TEST_OUTAGE_S").unwrap_or_else(|_| "5 15 60 300".to_owned()).split_whitespace()
     {
         let seconds: u64 = seconds.parse()?;
-        let mut outages = vec![Outage::Array(Service::Stalled), Outage::Array(Service::Failing)];
+        let mut outages = vec![Outage::Array("stall"), Outage::Array("fail")];
         if seconds <= 15 {
-            outages.extend([Outage::DataServer, Outage::Coordinator]);
+            outages.extend([Outage::Partition("n1"), Outage::Partition("n2")]);
         }
         // One of two nodes wins the witness, so for them this is the loss of one node.
         if shape == THREE_NODES {
             outages.push(Outage::Network);
         }
-        ride_through(
-            shape,
-            &guests,
-            &outages.into_iter().map(|outage| (outage, seconds)).collect::<Vec<_>>(),
-        )?;
+        with_guests(Setup::new("ride", shape), EVERY_GUEST, |scene| {
+            outages.iter().try_for_each(|outage| scene.ride_through(*outage, seconds))
+        })?;
     }
     Ok(())
+}
+
+/// The rows that have no duration, apart from the full system disk, which `membership` covers.
+fn faults_of_one_node(shape: &[&str]) -> Result<()> {
+    let lab = Lab::start(Setup::new("ride", shape))?;
+    let scene = Scene::new(&lab, EVERY_GUEST)?;
+    scene.hang("n1")?;
+    scene.hang("n2")?;
+    for _ in 0..3 {
+        scene.ride_through(Outage::Partition("n1"), if shape == THREE_NODES { 4 } else { 12 })?;
+    }
+    println!("{}", lab.ctl("n2", &["alert", "list"])?);
+    scene.end()?;
+    lab.ctl("n2", &["node", "clear-quarantine", "n1"])?;
+    let guest = Recorder::start(&lab, "n1", BuiltIn, Thick)?;
+    guest.continues(DEADLINE)?;
+    let records = guest.records("n1")?;
+    let crashed = Instant::now();
+    lab.lab("crash", &["n1"])?;
+    let groups = Groups::of(&lab, "n2");
+    wait::until("the VM to fail over", DEADLINE, || {
+        Ok(groups.owner(&guest.name).ok().filter(|node| node != "n1"))
+    })?;
+    groups.wait_online(&guest.name, DEADLINE)?;
+    println!("n1 crashes: its VM runs elsewhere after {:.1?}", crashed.elapsed());
+    ensure!(guest.records("n2")? >= records, "the VM has lost records");
+    lab.ctl("n2", &["vm", "stop", &guest.name, "--kill"])?;
+    lab.finish()
 }
 
 #[test]
@@ -133,6 +204,18 @@ fn two_nodes_and_a_witness() -> Result<()> {
 }
 
 #[test]
+#[ignore = "make test-outages"]
+fn one_of_three_nodes_hangs_flaps_and_crashes() -> Result<()> {
+    faults_of_one_node(THREE_NODES)
+}
+
+#[test]
+#[ignore = "make test-outages"]
+fn one_of_two_nodes_hangs_flaps_and_crashes() -> Result<()> {
+    faults_of_one_node(TWO_NODES)
+}
+
+#[test]
 fn a_guest_that_was_replaced_never_writes_again() -> Result<()> {
     csv_skip::unless_privileged();
     let lab = Lab::start(Setup::new("stale", THREE_NODES).with_early_failover())?;
@@ -142,6 +225,14 @@ fn a_guest_that_was_replaced_never_writes_again() -> Result<()> {
         (Recorder::start(&lab, "n1", BuiltIn, Thick)?, Recorder::start(&lab, "n1", Unmanaged, Qcow2)?);
     lab.ctl("n1", &["group", "set", &managed.name, "--vm-restart-delay", "0s"])?;
     lab.ctl("n1", &["group", "set", &stopped.name, "--vm-restart-delay", "1h"])?;
+    let image = format!("{MOUNT}/loop.raw");
+    let device = lab.sh(
+        "n1",
+        &format!("fallocate -l 1M {image}; sync {image}; losetup --find --show --direct-io=on {image}"),
+    )?;
+    let device = device.trim();
+    let write_device = format!("dd if=/dev/urandom of={device} bs=4k count=1 oflag=direct conv=fsync");
+    lab.sh("n1", &write_device)?;
     untouched.continues(DEADLINE)?;
     lab.lab("partition", &["n1"])?;
     let groups = Groups::of(&lab, "n3");
@@ -149,6 +240,7 @@ fn a_guest_that_was_replaced_never_writes_again() -> Result<()> {
         Ok(groups.owner(&managed.name).ok().filter(|node| node != "n1"))
     })?;
     lab.sh("n3", &format!(": <>{}", replaced.path))?;
+    lab.sh("n3", &format!("printf replaced | dd of={image} conv=notrunc,fsync"))?;
     let records = replaced.records("n3")?;
     wait::until("n1 to list its VMs as paused", DEADLINE, || {
         Ok((lab.ctl("n1", &["vm", "list"])?.matches("lost contact").count() == 2).then_some(()))
@@ -162,6 +254,12 @@ fn a_guest_that_was_replaced_never_writes_again() -> Result<()> {
     untouched.continues(DEADLINE)?;
     wait::until("the stale instance to end", DEADLINE, || Ok(managed.qemu()?.is_empty().then_some(())))?;
     groups.wait_online(&stopped.name, DEADLINE)?;
+    let stale_write = lab.sh("n1", &write_device);
+    lab.sh("n1", &format!("losetup --detach {device}"))?;
+    ensure!(
+        stale_write.is_err() && lab.sh("n3", &format!("head -c 8 {image}"))? == "replaced",
+        "the loop device has written again"
+    );
     ensure!(replaced.records("n3")? == records, "the replaced guest has written again");
     ensure!(
         lab.ctl("n1", &["events", "--local"])?

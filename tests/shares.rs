@@ -256,6 +256,19 @@ fn a_share_fails_over_and_goes_back() -> anyhow::Result<()> {
 
 /// The share's node loses power.
 fn fails_over(lab: &Lab, client: &Client, done: &Acknowledged) -> anyhow::Result<()> {
+    // This client sends nothing while it waits, so only the next owner can end its connection.
+    let mut watcher = client.command("smbclient");
+    watcher.args([
+        "-s",
+        "/dev/null",
+        "--option=name resolve order=host",
+        "-U",
+        &password(USERS[0]),
+        "-c",
+        "notify /",
+        &unc(),
+    ]);
+    let mut watcher = watcher.stdout(std::process::Stdio::null()).spawn()?;
     wait::until("the client to have written", DEADLINE, || {
         Ok((acknowledged(done).len() >= 10).then_some(()))
     })?;
@@ -271,6 +284,7 @@ fn fails_over(lab: &Lab, client: &Client, done: &Acknowledged) -> anyhow::Result
         ensure!(before.contains(word), "permissions do not say \"{word}\":\n{before}");
     }
     first_since(done, Instant::now())?;
+    ensure!(watcher.try_wait()?.is_none(), "the waiting client has exited early");
     let (began, number) = (Instant::now(), acknowledged(done).len());
     lab.lab("crash", &["n1"])?;
     let cut = Instant::now();
@@ -285,6 +299,7 @@ fn fails_over(lab: &Lab, client: &Client, done: &Acknowledged) -> anyhow::Result
     );
     ensure!(owner != "n1", "the share is still on n1, which has no power");
     latency::record("share-failover", back)?;
+    ensure!(wait::exit_within(&mut watcher, DEADLINE)?.is_some(), "the waiting client was not reset");
     let after = permissions(lab, client)?;
     ensure!(after == before, "permissions were:\n{before}\nand are:\n{after}");
     println!("permissions as before; {} files acknowledged, none lost", nothing_is_lost(lab, done)?);
