@@ -184,6 +184,20 @@ pub(crate) struct Engine {
     server: tokio::sync::Mutex<Option<ServerHandle>>,
 }
 
+async fn start_raft(config: &LocalConfig, identity: &Identity, db: &Db, net: Arc<Net>) -> Result<Handle> {
+    let me = csv_raft::Identity { cluster: identity.cluster_id, voter: identity.node.0.into() };
+    forced::carry_out(config, identity, me)?;
+    let options = Options {
+        storage: csv_raft::storage::directory::open(&identity::raft_dir(&config.state_dir), me)?,
+        state_machine: Box::new(Machine(db.clone())),
+        transport: net,
+        timing: Timing::default(),
+        snapshots: SnapshotRule::default(),
+        gate: None,
+    };
+    Ok(Handle::start(options).await?)
+}
+
 impl Engine {
     /// Starts everything for a node that is in a cluster.
     pub(crate) async fn start(
@@ -195,9 +209,6 @@ impl Engine {
         // By default it was the machine's, which may have another one by now.
         let config = LocalConfig { node: identity.name.clone(), ..config };
         let secrets = load_secrets(&config)?;
-        let me = csv_raft::Identity { cluster: identity.cluster_id, voter: identity.node.0.into() };
-        forced::carry_out(&config, &identity, me)?;
-        let storage = csv_raft::storage::directory::open(&identity::raft_dir(&config.state_dir), me)?;
         let peers = Peers::new(secrets.clone(), PeersOptions::default());
         let (witness, own): (LocalWitness, LocalVoter) = (Arc::default(), Arc::default());
         let net = Arc::new(Net {
@@ -209,15 +220,7 @@ impl Engine {
             witness_at: Mutex::default(),
         });
         let db = Db::new();
-        let raft = Handle::start(Options {
-            storage,
-            state_machine: Box::new(Machine(db.clone())),
-            transport: net,
-            timing: Timing::default(),
-            snapshots: SnapshotRule::default(),
-            gate: None,
-        })
-        .await?;
+        let raft = start_raft(&config, &identity, &db, net).await?;
         let nodes = trust::addresses(&db.read(), &identity.members, config.cluster_port);
         let claim = clones::Claim { identity: &identity, secrets: &secrets, nodes };
         if let Err(error) = claim.verify(&host_name, is_first_start).await {

@@ -91,25 +91,14 @@ impl Machine {
                 Ok(self.offline_by(OfflineAction::Save))
             }
             "kill" => Ok(self.offline_by(OfflineAction::Kill)),
-            "ping-agent" if !self.config.guest_agent => {
-                Err(Failure::Config("the VM has no guest agent; set guest_agent=true".into()))
-            }
-            "ping-agent" => self.online_running().and_then(|_| {
-                super::agent::ping(&self.place.agent())
-                    .map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
-            }),
+            "ping-agent" => self.ping_agent(),
             "freeze" if !self.config.guest_agent => Ok(json!({ "frozen": false })),
             "freeze" => {
                 self.online_running().map(drop).and_then(|()| self.frozen.freeze(freezer(self.place.agent())))
             }
             "thaw" => self.frozen.thaw(freezer(self.place.agent())),
             "discard-saved" => Ok(json!({ "discarded": self.discard_saved()? })),
-            "screendump" => {
-                let path = arguments["path"].as_str().filter(|path| path.starts_with('/'));
-                let path = path.ok_or_else(|| Failure::Config("screendump needs an absolute path".into()))?;
-                self.picture(Path::new(path))?;
-                Ok(json!({ "path": path }))
-            }
+            "screendump" => self.screendump(arguments),
             "qmp" => self.raw(arguments),
             "incoming" => self.incoming(arguments),
             "migrate" => {
@@ -130,6 +119,22 @@ impl Machine {
                 )))
             }
         }
+    }
+
+    fn ping_agent(&self) -> Result<Value, Failure> {
+        if !self.config.guest_agent {
+            return Err(Failure::Config("the VM has no guest agent; set guest_agent=true".into()));
+        }
+        self.online_running()?;
+        super::agent::ping(&self.place.agent())
+            .map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
+    }
+
+    fn screendump(&mut self, arguments: &Value) -> Result<Value, Failure> {
+        let path = arguments["path"].as_str().filter(|path| path.starts_with('/'));
+        let path = path.ok_or_else(|| Failure::Config("screendump needs an absolute path".into()))?;
+        self.picture(Path::new(path))?;
+        Ok(json!({ "path": path }))
     }
 
     /// Writes a picture of the screen.
