@@ -4,7 +4,9 @@ import { defineConfig } from "@playwright/test";
 export default defineConfig({
   testDir: "tests",
   // These workflows take several minutes; `make test-console` runs them.
-  testIgnore: process.env.CSV_TEST_FULL ? [] : /\/(cluster|groups|snapshots|vms)\.spec\.ts$/,
+  testIgnore: process.env.CSV_TEST_FULL
+    ? []
+    : /\/(cluster|directories|files|groups|snapshots|vm-devices|vms)\.spec\.ts$/,
   outputDir: "../target/tmp/console-tests",
   reporter: "list",
   workers: 1,

@@ -20,26 +20,33 @@ QUICK_TESTS=(
     shared_lab::
     vms::machines_of_a_crashed_node_run_again
 )
-# These repeat other tests on another file system or cluster shape, or with many random faults. All others are in the long suite.
+# These repeat other tests on another file system, kernel, cluster shape or type of guest, or in long mixed runs.
+# All others are in the long suite.
 REPEATS=(
     coherence::ext4
     coherence::in_short_trouble
     endurance::
+    failover::a_burst_of_new_files_outlives_the_power_cut_on_ext4
     failover::random_faults
     fsx::a_block_of_an_extent_tree
+    handover::with_an_older_kernel
     kills::ext4
-    longevity::four_nodes
-    longevity::outages
-    longevity::three_nodes
-    longevity::two_nodes
+    libvirt::
+    longevity::
     membership::every_node_is_replaced_in_turn
-    'posix::metadata_by_smb$'
+    posix::metadata_by_smb
     repair::damage_to_ext4
+    storage_errors::an_ext4_that_shut_down
+    vms::machines_of_one_group
     witness::each_of_the_three
 )
 # The long suite has a few rounds of these, and the repeats have all.
 MORE_ROUNDS=(
+    coherence::xfs
+    freed_blocks::late_writes
     fsx::every_mode
+    kills::xfs
+    membership::damaged_and_full_databases
     posix::every_node_and_mode
     scenarios_are_mastered
     vms::machines_move_while_they_run
@@ -184,7 +191,7 @@ lab_tests() {
     if wants long; then sets+=" | not ($quick | $repeats)"; fi
     if wants repeats; then sets+=" | $repeats"; fi
     read -ra chosen <<<"${TESTS:-}"
-    run_tests "package(csv-tests) & kind(test) & ($sets)" --test-threads $((3 * $(nproc))) -- "${chosen[@]}"
+    run_tests "package(csv-tests) & kind(test) & ($sets)" --test-threads $((6 * $(nproc))) -- "${chosen[@]}"
 }
 
 check_host() {

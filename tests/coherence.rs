@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const FAULT_EVERY: u64 = 150;
 
 fn steps() -> u64 {
-    if csv_tests::full() { 20_000 } else { 4_000 }
+    if csv_tests::full() { 20_000 } else { 2_000 }
 }
 
 fn agents(lab: &Lab, dir: &str) -> anyhow::Result<Vec<NodeAgent>> {

@@ -29,7 +29,7 @@ const DEADLINE: Duration = Duration::from_secs(600);
 const CREATE: How = How { create: true, exclusive: false, truncate: false, append: false, direct: false };
 
 fn rounds() -> u64 {
-    if csv_tests::full() { 60 } else { 8 }
+    if csv_tests::full() { 60 } else { 4 }
 }
 
 /// Writes until told to stop; opens the name anew now and then, because n2 replaces it.

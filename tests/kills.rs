@@ -23,7 +23,7 @@ const DEADLINE: Duration = Duration::from_secs(300);
 const BACK_DEADLINE: Duration = Duration::from_secs(90);
 
 fn kills() -> u32 {
-    if csv_tests::full() { 40 } else { 12 }
+    if csv_tests::full() { 40 } else { 8 }
 }
 
 /// The load of n1 is not to lose the csvfs that it stands on, so n2 gets the volume back that it lost: with its csvfs, or with a

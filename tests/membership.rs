@@ -296,12 +296,13 @@ fn damaged_and_full_databases() -> anyhow::Result<()> {
     let empty = "for f in log-*.seg; do : > $f; done";
     let cut = "truncate -s 20 MANIFEST";
     let lost = "rm MANIFEST";
-    for (what, damage, words) in [
+    let cases = [
         ("a byte of the log", flip, &["log-", "record"][..]),
         ("an empty log", empty, &["log-", "record"]),
         ("a cut manifest", cut, &["MANIFEST", "record"]),
         ("a lost manifest", lost, &["MANIFEST", "missing"]),
-    ] {
+    ];
+    for (what, damage, words) in cases.into_iter().take(if csv_tests::full() { cases.len() } else { 1 }) {
         damaged(&lab, what, damage, words)?;
         let again = lab.sh("n3", &format!("b3sum < {MOUNT}/data"))?;
         ensure!(again == sum, "n3 reads other data after {what}");

@@ -53,9 +53,9 @@ pub fn seed(suite: &str) -> u64 {
 #[must_use]
 pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut rng = Rng::new(seed);
-    let mut bytes = Vec::with_capacity(len + 8);
-    while bytes.len() < len {
-        bytes.extend_from_slice(&rng.next_u64().to_le_bytes());
+    let mut bytes = vec![0; len.next_multiple_of(8)];
+    for word in bytes.as_chunks_mut().0 {
+        *word = rng.next_u64().to_le_bytes();
     }
     bytes.truncate(len);
     bytes
