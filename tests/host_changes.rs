@@ -56,6 +56,20 @@ fn a_clone_is_refused_and_a_restored_node_is_not() -> Result<()> {
 }
 
 #[test]
+fn a_node_whose_interface_is_down_does_not_take_itself_for_a_clone() -> Result<()> {
+    let lab = Lab::up_with("ifdown", &["--size", "512M", "--all-paths"])?;
+    let starts = || anyhow::Ok(lab.ctl("n3", &["events", "--local"])?.matches("csvd started").count());
+    let before = starts()?;
+    lab.sh("n3", "ip link set eth0 down")?;
+    wait_state(&lab, "n1", "n3", "Down")?;
+    std::thread::sleep(Duration::from_secs(5));
+    lab.sh("n3", "ip link set eth0 up")?;
+    wait_state(&lab, "n1", "n3", "Up")?;
+    ensure!(before > 0 && starts()? == before, "csvd has restarted");
+    lab.finish()
+}
+
+#[test]
 fn all_nodes_change_their_addresses_at_once() -> Result<()> {
     let lab = Lab::up_with("subnet", &["--size", "512M", "--all-paths"])?;
     let addrs = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];

@@ -37,6 +37,19 @@ pub fn networks() -> Result<Vec<IpNet>> {
     Ok(networks.collect())
 }
 
+/// Whether a connection to this address would end on this host. That includes the addresses of interfaces that are down.
+///
+/// # Errors
+/// The addresses cannot be listed.
+pub fn is_local(addr: IpAddr) -> Result<bool> {
+    let mut assigned = getifaddrs()?.filter_map(|interface| interface.address);
+    Ok(addr.is_loopback()
+        || assigned.any(|own| match addr {
+            IpAddr::V4(addr) => own.as_sockaddr_in().is_some_and(|own| own.ip() == addr),
+            IpAddr::V6(addr) => own.as_sockaddr_in6().is_some_and(|own| own.ip() == addr),
+        }))
+}
+
 fn own() -> Result<Vec<(String, IpAddr)>> {
     Ok(own_networks()?.into_iter().map(|(interface, network)| (interface, network.addr())).collect())
 }

@@ -5,6 +5,7 @@
 use super::identity::Identity;
 use super::relocation::Addresses;
 use anyhow::{Result, bail};
+use csv_host::address::is_local;
 use csv_host::check::NodeRequest;
 use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};
 use csv_types::NodeId;
@@ -29,28 +30,25 @@ pub(super) struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Runs before the first heartbeat. `name` is the host's configured name. With `ask_others`, the other nodes are asked where
-    /// they know this node, since a clone may have taken its place while this host was off.
+    /// Runs before the first heartbeat. `name` is the host's configured name. At the first start after a boot, the other nodes
+    /// are asked where they know this node, since a clone may have taken its place while this host was off.
     ///
     /// # Errors
     /// This host must not take part.
-    pub(super) async fn verify(&self, name: &str, ask_others: bool) -> Result<()> {
+    pub(super) async fn verify(&self, name: &str, is_first_start: bool) -> Result<()> {
         let Some(own) = self.nodes.get(&self.identity.node) else { return Ok(()) };
         let mut addrs: BTreeSet<IpAddr> = own.all().map(|addr| addr.ip()).collect();
-        let here = local_addresses()?;
-        let is_here = |addr: &IpAddr| addr.is_loopback() || here.contains(addr);
         let node = &self.identity.name;
-        if name != node && !is_here(&own.addr.ip()) {
+        if is_first_start && name != node && !is_local(own.addr.ip())? {
             bail!(
                 "this host has the identity of {node}, but another name ({name}) and not its address ({}), as a clone of its system \
                  disk would. {HOW_TO_JOIN}. If this host is {node}, set `node = \"{node}\"` in csv.toml and restart csvd",
                 own.addr.ip()
             );
         }
-        if ask_others {
+        if is_first_start {
             addrs.extend(self.addresses_by_others().await);
         }
-        addrs.retain(|addr| !is_here(addr));
         if let Some(addr) = original_at(self.secrets, addrs, own.addr.port()).await {
             bail!(
                 "{node} is already running at {addr}, so one of the two hosts is a clone of the other's system disk. {HOW_TO_JOIN}. \
@@ -81,18 +79,18 @@ impl Claim<'_> {
     }
 }
 
-fn local_addresses() -> Result<BTreeSet<IpAddr>> {
-    Ok(csv_host::address::networks()?.iter().map(ipnet::IpNet::addr).collect())
-}
-
 /// The address, of those that are not this host's, at which a csvd proves that it has this node's key.
 pub(super) async fn original_at(secrets: &Secrets, addrs: BTreeSet<IpAddr>, port: u16) -> Option<IpAddr> {
     let mut asked = JoinSet::new();
-    for addr in addrs {
+    let is_remote = |addr: &IpAddr| is_local(*addr).is_ok_and(|is_local| !is_local);
+    for addr in addrs.into_iter().filter(is_remote) {
         asked.spawn(async move { (addr, who_is_at(SocketAddr::new(addr, port), ASK_LIMIT).await) });
     }
     let mut replies = asked.join_all().await.into_iter();
+    // The address may have returned to this host meanwhile.
     replies
-        .find(|(_, peer)| peer.as_ref().is_ok_and(|peer| peer.has(&secrets.me().key_sha256)))
+        .find(|(addr, peer)| {
+            is_remote(addr) && peer.as_ref().is_ok_and(|peer| peer.has(&secrets.me().key_sha256))
+        })
         .map(|(addr, _)| addr)
 }

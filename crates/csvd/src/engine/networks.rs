@@ -86,10 +86,9 @@ impl Own {
             (key, told, wanted, known, is_named && here.iter().any(|net| net.addr() == known))
         };
         let outcome = if !is_right {
-            let elsewhere = here.iter().all(|net| net.addr() != known).then_some(known).into_iter().collect();
             if engine
                 .runtime
-                .block_on(clones::original_at(&engine.secrets, elsewhere, engine.config.cluster_port))
+                .block_on(clones::original_at(&engine.secrets, [known].into(), engine.config.cluster_port))
                 .is_some()
             {
                 // Both hosts have started at the same time. The next csvd refuses to take part, and says why.
