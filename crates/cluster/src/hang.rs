@@ -1,4 +1,4 @@
-//! Decides when a node whose I/O hangs gives its path up and has itself fenced (decision 070).
+//! Decides when a node whose I/O hangs has itself fenced (decision 070).
 
 /// How long other nodes must have read the LUN while this node's I/O hung. When a stalled array returns, it answers all nodes
 /// within this time.

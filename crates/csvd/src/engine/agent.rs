@@ -91,9 +91,9 @@ struct State {
     /// When a report last said that the path had failed.
     path_failed_at: Option<Instant>,
     /// The path is stalled, and open files would survive the exit of csvfs that a fence may then cause.
-    may_give_path_up: bool,
+    needs_fence_if_alone: bool,
     /// The stall is reported as a failed path for as long as it lasts.
-    is_path_given_up: bool,
+    is_stall_a_failure: bool,
     /// What `device` is, if it is not the LUN. It stays so for this agent: csvfs has it open, and another agent is made when the LUN
     /// is there (see `arrivals`).
     wrong_disk: Option<String>,
@@ -207,21 +207,23 @@ impl Agent {
     }
 
     /// See [`super::hung_paths`].
-    pub(super) fn may_give_path_up(&self) -> bool {
-        self.state.lock().may_give_path_up
+    pub(super) fn needs_fence_if_alone(&self) -> bool {
+        self.state.lock().needs_fence_if_alone
     }
 
     pub(super) fn report_path_failed(&self) {
-        self.state.lock().is_path_given_up = true;
+        self.state.lock().is_stall_a_failure = true;
         self.wake();
     }
 
-    /// Returns whether the path is stalled and has been given up.
+    /// Returns whether the path is stalled and is to be reported as failed.
     fn note_stall(&self, status: Option<&RoleStatus>) -> bool {
         let mut state = self.state.lock();
-        state.may_give_path_up = status.is_some_and(|status| status.path_stalled && status.outlives);
-        state.is_path_given_up &= state.may_give_path_up;
-        state.is_path_given_up
+        // Without reservations a fence is only a wait, which aborts no write.
+        state.needs_fence_if_alone =
+            !state.report.cannot_fence && status.is_some_and(|status| status.path_stalled && status.outlives);
+        state.is_stall_a_failure &= state.needs_fence_if_alone;
+        state.is_stall_a_failure
     }
 
     /// Reads the LUN if the owner has lost its path, as proof that this node could replace it.

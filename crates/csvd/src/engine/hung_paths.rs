@@ -19,11 +19,11 @@ pub(super) fn watch(engine: &Arc<Engine>) {
     engine.repeat("hung-paths", move |engine| {
         let engine = engine.upgrade().filter(|engine| !engine.is_stopping())?;
         let mut stalled = BTreeMap::new();
-        for agent in engine.volumes.all().iter().filter(|agent| agent.may_give_path_up()) {
+        for agent in engine.volumes.all().iter().filter(|agent| agent.needs_fence_if_alone()) {
             let name = &agent.volume.name;
             let mut hang = hangs.remove(name).unwrap_or_default();
             if hang.observe(engine.now_ms(), engine.others_reach(name)) {
-                give_path_up(&engine, agent);
+                request_fence(&engine, agent);
             }
             stalled.insert(name.clone(), hang);
         }
@@ -32,7 +32,7 @@ pub(super) fn watch(engine: &Arc<Engine>) {
     });
 }
 
-fn give_path_up(engine: &Engine, agent: &Agent) {
+fn request_fence(engine: &Engine, agent: &Agent) {
     let (name, node) = (agent.volume.name.clone(), engine.me());
     let reason =
         format!("its I/O to the LUN hangs, while other nodes have reached the LUN for {} s", ALONE_MS / 1000);
