@@ -62,7 +62,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         discard: bool,
     },
-    /// Tell this node the new addresses of the others, if they have changed while the cluster had no quorum.
+    /// Contact the other nodes at their new addresses, if these have changed while the cluster had no quorum.
     Reconnect {
         /// The new addresses, in any order.
         #[arg(required = true, value_name = "ADDRESS", value_delimiter = ',')]

@@ -73,7 +73,10 @@ pub fn probe(lun: &Lun) -> Result<Probe, LunError> {
 }
 
 /// As [`probe`], but asks blkid about a LUN that seems blank.
-pub(crate) fn probe_before_format(lun: &Lun) -> Result<Probe, LunError> {
+///
+/// # Errors
+/// As [`probe`].
+pub fn probe_before_format(lun: &Lun) -> Result<Probe, LunError> {
     let mut found = probe(lun)?;
     if found.is_blank() {
         found.signatures.extend(blkid::find(lun.path()));

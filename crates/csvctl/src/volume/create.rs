@@ -134,7 +134,7 @@ fn fits_xfs(lun: &std::path::Path) -> bool {
     !opened.is_ok_and(|lun| lun.capacity_bytes() < csv_lun::format::XFS_LUN_BYTES_MIN)
 }
 
-/// Returns what the test has shown. Only proof that fencing does not work is an error.
+/// Returns what the test has shown. It is an error if fencing is shown not to work, or if the test has not ended cleanly.
 fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, String> {
     let run = || {
         let member =
@@ -156,6 +156,12 @@ fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, Stri
              --skip-fence-test",
             Array::of(&request.lun),
             failure.text
+        ));
+    }
+    if let Some(unsettled) = with(Outcome::Unsettled) {
+        return Err(format!(
+            "the fence test did not end cleanly: {}. Then repeat the command",
+            unsettled.text
         ));
     }
     Ok(with(Outcome::Passed).or(findings.first()).map(|finding| finding.text.clone()).unwrap_or_default())

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use csv_cluster::db::ClusterDb;
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
+use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use step::{Action, BLOCK_BYTES, RunId, Side, Write};
@@ -36,6 +37,8 @@ pub enum Outcome {
     Passed,
     /// Some path or node could not be tested.
     Incomplete,
+    /// A write of the test may still land, or its keys remain. The LUN must not be formatted now.
+    Unsettled,
     /// Fencing does not protect this LUN.
     Failed,
 }
@@ -64,6 +67,8 @@ struct FenceTest<'a> {
     perform: Perform<'a>,
     run: RunId,
     tester: Party<'a>,
+    /// The first node whose write has an unknown outcome.
+    unsettled: OnceCell<String>,
 }
 
 /// Runs the test from this node, which is a member of the cluster `db`. The block that it writes is restored afterwards.
@@ -86,7 +91,7 @@ pub fn run(config: &LocalConfig, db: &ClusterDb, device: &Path, form: Form) -> R
 impl<'a> FenceTest<'a> {
     fn new(perform: Perform<'a>, name: &'a str, device: &Path) -> FenceTest<'a> {
         let tester = Party { name, node: None, side: Side::Tester, device: device.to_owned() };
-        FenceTest { perform, run: RunId::random(), tester }
+        FenceTest { perform, run: RunId::random(), tester, unsettled: OnceCell::new() }
     }
 
     fn run(&self, others: &[(NodeId, &str)], form: Form) -> Result<Vec<Finding>> {
@@ -100,21 +105,31 @@ impl<'a> FenceTest<'a> {
             findings.extend(self.with_peer(*node, name, form));
             let is_done = match findings.last().map(|finding| finding.outcome) {
                 // The keys are in an unknown state.
-                Some(Outcome::Failed) => true,
+                Some(Outcome::Failed | Outcome::Unsettled) => true,
                 Some(Outcome::Passed) => form == Form::Short,
                 Some(Outcome::Incomplete) | None => false,
             };
-            if is_done {
+            if is_done || self.unsettled.get().is_some() {
                 break;
             }
         }
+        let unsettled =
+            |text| Finding { name: "fence test cleanup".into(), outcome: Outcome::Unsettled, text };
+        findings.extend(self.unsettled.get().map(|node| {
+            unsettled(format!(
+                "a write of {node} has not ended and may still land; repair its paths, or reboot it"
+            ))
+        }));
         if let Err(error) = self.step(&self.tester, Action::End(block.as_ref().cloned().unwrap_or_default()))
         {
             let text =
                 format!("the test's keys may still be on the LUN ({error:#}); another run removes them");
-            findings.push(Finding { name: "fence test cleanup".into(), outcome: Outcome::Incomplete, text });
+            findings.push(unsettled(text));
         }
-        block.map(|_| findings)
+        match block {
+            Err(error) if findings.is_empty() => Err(error),
+            Ok(_) | Err(_) => Ok(findings),
+        }
     }
 
     fn with_peer(&self, node: NodeId, name: &str, form: Form) -> Vec<Finding> {
@@ -130,7 +145,8 @@ impl<'a> FenceTest<'a> {
             }
         });
         let first = finding(&self.tester, &peer, found.and_then(|()| self.round(&self.tester, &peer)));
-        if form == Form::Short || first.outcome == Outcome::Failed || peer.device.as_os_str().is_empty() {
+        let is_over = first.outcome == Outcome::Failed || self.unsettled.get().is_some();
+        if form == Form::Short || is_over || peer.device.as_os_str().is_empty() {
             return vec![first];
         }
         let second = finding(&peer, &self.tester, self.round(&peer, &self.tester));
@@ -144,12 +160,12 @@ impl<'a> FenceTest<'a> {
         self.step(fencer, Action::Register)?;
         self.step(victim, Action::Register)?;
         let before = self.write(victim, BEFORE_FENCE)?;
-        let fenced = self.step(fencer, Action::Fence);
+        let fenced = self.step(fencer, Action::Fence)?;
         let after = self.write(victim, AFTER_FENCE)?;
         let has_landed = self.read(fencer)? == [AFTER_FENCE; BLOCK_BYTES];
         let name = victim.name;
-        if let Err(error) = fenced {
-            return Ok((Outcome::Failed, format!("{name} could not be fenced: {error:#}")));
+        if let Reply::NotFenced(why) = fenced {
+            return Ok((Outcome::Failed, format!("{name} could not be fenced: {why}")));
         }
         if let Some((path, _)) = after.iter().find(|(_, write)| *write == Write::Accepted) {
             return Ok((
@@ -186,9 +202,10 @@ impl<'a> FenceTest<'a> {
     }
 
     fn write(&self, party: &Party<'_>, fill: u8) -> Result<Vec<(PathBuf, Write)>> {
-        let Reply::Writes(writes) = self.step(party, Action::Write(fill))? else {
-            bail!("unexpected reply to a write")
-        };
+        let reply = self
+            .step(party, Action::Write(fill))
+            .inspect_err(|_| _ = self.unsettled.set(party.name.to_owned()));
+        let Reply::Writes(writes) = reply? else { bail!("unexpected reply to a write") };
         Ok(writes)
     }
 

@@ -1,7 +1,7 @@
 //! What one node does to the LUN during a fence test.
 //!
 //! No step but the first acts on a LUN unless all of its keys belong to this run. A late or misdirected step therefore cannot
-//! touch a volume.
+//! touch a volume. A write that already hangs could, so the tester reports it and the LUN is not formatted.
 
 use anyhow::{Result, bail, ensure};
 use csv_lun::reservation::Reservations;
@@ -93,6 +93,8 @@ pub enum Reply {
     Device(PathBuf),
     Writes(Vec<(PathBuf, Write)>),
     Block(Vec<u8>),
+    /// The array did not carry out the fence, and why.
+    NotFenced(String),
 }
 
 impl Step {
@@ -102,19 +104,30 @@ impl Step {
     /// The LUN is in use or not visible, or a command fails.
     pub fn perform(&self, config: &LocalConfig) -> Result<Reply> {
         let (device, own) = (self.device.as_path(), self.run.key(self.side));
+        let other = self.run.key(self.side.other());
         match &self.action {
             Action::Find => return self.find(config).map(Reply::Device),
             Action::Begin => begin(device, own)?,
             Action::Register => drop(self.open()?.ensure_registered(own)?),
-            Action::Fence => drop(self.open()?.fence(own, &[self.run.key(self.side.other())])?),
+            Action::Fence => {
+                let fenced = self.open()?.fence(own, &[other]);
+                return Ok(fenced.map_or_else(|error| Reply::NotFenced(error.to_string()), |_| Reply::Done));
+            }
             Action::Write(fill) => {
-                self.open()?;
-                let attempt = |path: PathBuf| match write_block(&path, own, &[*fill; BLOCK_BYTES]) {
-                    Ok(()) => (path, Write::Accepted),
-                    Err(error) if Lun::is_conflict(&error) => (path, Write::Rejected),
-                    Err(error) => (path, Write::Failed(error.to_string())),
+                let attempt = |path: PathBuf| {
+                    // The run may have ended while the previous path hung.
+                    self.open()?;
+                    Ok(match write_block(&path, own, &[*fill; BLOCK_BYTES]) {
+                        Ok(()) => (path, Write::Accepted),
+                        Err(error) if Lun::is_conflict(&error) => (path, Write::Rejected),
+                        Err(error) => (path, Write::Failed(error.to_string())),
+                    })
                 };
-                return Ok(Reply::Writes(array::paths(device).into_iter().map(attempt).collect()));
+                return array::paths(device)
+                    .into_iter()
+                    .map(attempt)
+                    .collect::<Result<_>>()
+                    .map(Reply::Writes);
             }
             Action::Read => {
                 self.open()?;
@@ -125,6 +138,8 @@ impl Step {
             Action::End(block) => {
                 let lun = self.open()?;
                 lun.ensure_registered(own)?;
+                // Unlike the clear, this aborts what the peer still has in flight.
+                _ = lun.fence(own, &[other]);
                 let restored =
                     block.as_slice().try_into().map_or(Ok(()), |block| write_block(device, own, block));
                 lun.clear(own)?;

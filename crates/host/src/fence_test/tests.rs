@@ -10,6 +10,8 @@ enum Defect {
     SecondPathOfN3IgnoresFences,
     RejectedWritesLand,
     FenceFails,
+    FenceRequestIsLost,
+    WriteOfN2Hangs,
     SecondPathIsDown,
     N2DoesNotSeeIt,
 }
@@ -28,7 +30,13 @@ impl Array {
             }
             Action::Find => return Ok(Reply::Device("mpatha".into())),
             Action::Begin | Action::Register => _ = self.registered.insert(node),
-            Action::Fence if self.defect == Defect::FenceFails => bail!("the key is still registered"),
+            Action::Fence if self.defect == Defect::FenceFails => {
+                return Ok(Reply::NotFenced("the key remains".into()));
+            }
+            Action::Fence if self.defect == Defect::FenceRequestIsLost => bail!("no reply"),
+            Action::Write(_) if self.defect == Defect::WriteOfN2Hangs && node == Some(NodeId(2)) => {
+                bail!("no reply")
+            }
             Action::Fence => self.registered = [node].into(),
             Action::Write(fill) => {
                 return Ok(Reply::Writes(
@@ -80,6 +88,8 @@ fn each_defect_is_named() {
         (Defect::SecondPathOfN3IgnoresFences, Outcome::Failed, "the fenced n3 through sdb"),
         (Defect::RejectedWritesLand, Outcome::Failed, "changed the LUN"),
         (Defect::FenceFails, Outcome::Failed, "n2 could not be fenced"),
+        (Defect::FenceRequestIsLost, Outcome::Incomplete, "no reply"),
+        (Defect::WriteOfN2Hangs, Outcome::Unsettled, "a write of n2 has not ended"),
         (Defect::SecondPathIsDown, Outcome::Incomplete, "on 1 of 2 paths"),
         (Defect::N2DoesNotSeeIt, Outcome::Incomplete, "n2: it does not see the LUN"),
     ] {

@@ -3,7 +3,8 @@
 use super::report::{Run, Verdict, failed, passed, skipped, warning};
 use crate::fence_test::{self, Finding, Form, Outcome};
 use csv_cluster::db::ClusterDb;
-use csv_lun::{Lun, LunOptions, probe};
+use csv_lun::probe::probe_before_format;
+use csv_lun::{Lun, LunOptions};
 use csv_types::config::LocalConfig;
 use std::path::Path;
 
@@ -28,6 +29,7 @@ impl Fencing<'_> {
                         Outcome::Incomplete => {
                             warning(text, "restore the missing node or path, then run the test again")
                         }
+                        Outcome::Unsettled => failed(text, "do not format the LUN until the test passes"),
                         Outcome::Failed => failed(
                             text,
                             "do not use this LUN for a volume; give this report to the array's vendor",
@@ -56,7 +58,7 @@ impl Fencing<'_> {
             ));
         }
         let next = "repeat with an empty LUN of this array that no host uses";
-        let found = Lun::open(device, LunOptions::default()).and_then(|lun| probe(&lun));
+        let found = Lun::open(device, LunOptions::default()).and_then(|lun| probe_before_format(&lun));
         let found = found.map_err(|error| not_tested(&error.to_string(), next))?;
         if !found.is_blank() {
             return Err(not_tested(&format!("the LUN holds {}", found.describe()), next));

@@ -89,7 +89,7 @@ impl Report {
 }
 
 /// Checks this host, these LUNs and its cluster. `config` need not exist. `test_fencing` allows writes to empty LUNs.
-pub fn run(config: &Path, luns: &[PathBuf], test_fencing: bool) -> anyhow::Result<Report> {
+pub fn run(config: &Path, named: &[PathBuf], test_fencing: bool) -> anyhow::Result<Report> {
     if !rustix::process::geteuid().is_root() {
         bail!(
             "validation requires root to open devices and query csvd; run `sudo csvctl cluster validate ...`"
@@ -107,14 +107,14 @@ pub fn run(config: &Path, luns: &[PathBuf], test_fencing: bool) -> anyhow::Resul
     if let Some(facts) = &facts.proxmox {
         proxmox::cluster(&mut run, &Asker::default(), facts, &configuration.local, db.as_ref());
     }
-    let mut luns: BTreeSet<PathBuf> = luns.iter().cloned().collect();
+    let mut luns: BTreeSet<PathBuf> = named.iter().cloned().collect();
     if let Some(db) = &db {
         check_cluster(&mut run, &configuration, db, &mut luns);
     }
     run.more(storage::COUNT * u64::try_from(luns.len()).unwrap_or(0));
-    let fencing =
-        fencing::Fencing { config: &configuration.local, db: db.as_ref(), has_consent: test_fencing };
     for device in &luns {
+        let has_consent = test_fencing && named.contains(device);
+        let fencing = fencing::Fencing { config: &configuration.local, db: db.as_ref(), has_consent };
         storage::run(&mut run, device, fencing, &database, &|| ask_nodes(&configuration).ok());
     }
     let cluster = db.map_or_else(|| "none".to_owned(), |db| db.name);
