@@ -132,11 +132,13 @@ impl Reservations {
     }
 
     /// The type under which all nodes of a cluster share the LUN. Linux's NVMe target ignores a preempt from the holder of a
-    /// registrants-only reservation, so NVMe uses the all-registrants type (decision 070).
+    /// registrants-only reservation, so NVMe uses the all-registrants type unless the namespace lacks it (decision 070).
     #[must_use]
     pub fn shared_type(&self) -> ReservationType {
-        if self.kind() == Kind::Nvme {
-            ReservationType::WriteExclusiveAllRegistrants
+        let all = ReservationType::WriteExclusiveAllRegistrants;
+        let types = || self.capabilities().ok().and_then(|found| found.types);
+        if self.kind() == Kind::Nvme && types().is_none_or(|types| types.contains(&all)) {
+            all
         } else {
             ReservationType::WriteExclusiveRegistrantsOnly
         }

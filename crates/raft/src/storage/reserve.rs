@@ -40,6 +40,9 @@ impl Reserve {
         };
         let mut reserve = open().unwrap_or(Reserve { file: None, bytes: 0, bytes_wanted: 0 });
         reserve.refill(0);
+        if reserve.bytes == 0 {
+            tracing::warn!(dir = %dir.display(), "cannot reserve disk space for the database; it stops when the disk is full");
+        }
         reserve
     }
 
