@@ -12,6 +12,7 @@ mod daemon;
 mod directories;
 mod engine;
 mod events;
+mod launcher;
 mod mount_point;
 mod pending_writes;
 mod process;
@@ -74,6 +75,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
 
     // Children inherit the mask, and csvfs must get its SIGTERM however csvd itself was started.
     SigSet::empty().thread_set_mask().context("cannot unblock signals")?;
+    launcher::Launcher::get()
+        .context("cannot create the thread that starts csvfs")?;
 
     let mut events = EventLog::open(&config.state_dir, NodeId(0));
     events.add("", "csvd-started", format!("csvd started on {}", config.node));

@@ -1,5 +1,6 @@
 //! A running csvfs, child or adopted, held by a pidfd so that its number can never mean another process.
 
+use crate::launcher::Launcher;
 use anyhow::Context;
 use procfs::FromRead;
 use procfs::process::Stat;
@@ -53,15 +54,16 @@ impl Process {
             "{} does not exist; install csvfs in the same directory as csvd",
             program.display()
         );
-        let child = Command::new("setsid")
+        let mut command = Command::new("setsid");
+        command
             .arg(program)
             .args(args)
-            .stdin(stdin.map_or_else(Stdio::null, Stdio::from))
-            .stdout(stdout.map_or_else(Stdio::inherit, Stdio::from))
+            .stdin(Stdio::null())
             // glibc raises its threshold for mapping to the size of the largest block ever freed; from then on each
             // thread's 16 MiB FUSE buffer would be heap memory, touched and kept.
-            .env("MALLOC_MMAP_THRESHOLD_", "1048576")
-            .spawn()
+            .env("MALLOC_MMAP_THRESHOLD_", "1048576");
+        let child = Launcher::get()
+            .and_then(move |launcher| launcher.spawn(command, stdin.as_ref(), stdout.as_ref()))
             .with_context(|| format!("cannot run setsid {}", program.display()))?;
         let pid = Pid::from_child(&child);
         let pidfd = pidfd_open(pid, PidfdFlags::empty()).context("pidfd_open")?;
