@@ -7,7 +7,7 @@ use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seeds that found something once.
-const FIXED: [u64; 27] = [
+const FIXED: [u64; 28] = [
     0,
     6,
     20,
@@ -35,6 +35,7 @@ const FIXED: [u64; 27] = [
     7_700_017_458,
     9_100_008_539,
     9_100_010_537,
+    6_223_000_001_453,
 ];
 const FRESH: u64 = 60;
 

@@ -164,6 +164,10 @@ enum Then {
     Preempt(Members, For),
     /// The victims are out.
     GoOn(Members, For, bool),
+    /// The database is current, so it shows which victims have been admitted again.
+    ReportFenced(Members, For, bool),
+    /// The database is current, so it shows which nodes are still down.
+    ReportDown,
     /// csvfs coordinates the volume; these are known to be down.
     TellOnline(Epoch, BTreeSet<(NodeId, u64)>),
     /// csvfs does not; and nothing of it is left here.
@@ -375,6 +379,8 @@ impl Executor {
                 self.preempt(seen, fence, what, &keys)
             }
             (Then::GoOn(fence, what, certain), _) => self.go_on(seen, fence, what, certain),
+            (Then::ReportFenced(fence, what, certain), _) => self.report_fenced(seen, fence, what, certain),
+            (Then::ReportDown, _) => self.report_down(seen),
             (Then::TellOnline(epoch, down), _) => {
                 self.told_gone = down;
                 self.tell_online(seen, epoch)
@@ -453,6 +459,14 @@ impl Executor {
 
     /// These can write the LUN no more. `certain`: the LUN itself says so.
     fn go_on(&mut self, seen: &Seen<'_>, fence: Members, what: For, certain: bool) -> Next {
+        if seen.owns.is_none() {
+            return self.report_fenced(seen, fence, what, certain);
+        }
+        // A running coordinator ends a victim's present session and frees its blocks, even if the victim has a newer key.
+        self.run([Effect::Confirm], Then::ReportFenced(fence, what, certain))
+    }
+
+    fn report_fenced(&mut self, seen: &Seen<'_>, fence: Members, what: For, certain: bool) -> Next {
         self.waiting.clear();
         let pending = seen.volume.to_fence();
         // Whoever has come back under a new generation meanwhile is not gone.
@@ -489,6 +503,13 @@ impl Executor {
 
     /// Nodes that had no path are not fenced; that they are down the coordinator has to know all the same.
     fn tell_gone(&mut self, seen: &Seen<'_>) -> Next {
+        if seen.owns.is_some() && !down_and_out(seen.db, seen.volume).is_subset(&self.told_gone) {
+            return self.run([Effect::Confirm], Then::ReportDown);
+        }
+        self.report_down(seen)
+    }
+
+    fn report_down(&mut self, seen: &Seen<'_>) -> Next {
         let Some(epoch) = seen.owns else { return Next::Done };
         let down = down_and_out(seen.db, seen.volume);
         let nodes: Vec<NodeId> = down.difference(&self.told_gone).map(|(node, _)| *node).collect();

@@ -7,6 +7,7 @@ use crate::agent::tests::{Bed, N1, N2, V};
 struct Node {
     executor: Executor,
     noted: Option<(u64, u32)>,
+    owns: Option<Epoch>,
     in_use: bool,
     path_failed: bool,
     now_ms: u64,
@@ -14,7 +15,14 @@ struct Node {
 
 impl Node {
     fn new() -> Node {
-        Node { executor: Executor::default(), noted: None, in_use: false, path_failed: false, now_ms: 0 }
+        Node {
+            executor: Executor::default(),
+            noted: None,
+            owns: None,
+            in_use: false,
+            path_failed: false,
+            now_ms: 0,
+        }
     }
 
     fn ask(&mut self, bed: &Bed, ask: impl FnOnce(&mut Executor, &Seen<'_>) -> Next) -> Next {
@@ -25,7 +33,7 @@ impl Node {
             incarnation: 7,
             now_ms: self.now_ms,
             noted: self.noted,
-            owns: None,
+            owns: self.owns,
             in_use: self.in_use,
             path_failed: self.path_failed,
             broken: false,
@@ -125,6 +133,31 @@ fn who_is_fenced_while_it_registers_takes_its_key_back() {
     assert!(matches!(node.answer(&bed, Outcome::Done), Next::Do(Effect::Unregister { .. })));
     assert!(matches!(node.answer(&bed, Outcome::Done), Next::Failed(_)));
     assert_eq!(node.executor.registered(), None);
+}
+
+#[test]
+fn a_lagging_database_does_not_end_the_session_of_a_node_that_has_returned() {
+    for is_fenced in [false, true] {
+        let mut bed = Bed::online_on_first();
+        bed.run(Command::NodeDown { node: N2, incarnation: 7, reason: String::new(), planned: false });
+        let (epoch, fence) = (bed.volume().epoch, bed.volume().to_fence());
+        let fenced = Command::VolumeFenced { name: V.into(), epoch, fenced: fence.clone() };
+        let step = if is_fenced {
+            bed.run(fenced);
+            Step::Wait
+        } else {
+            Step::Fence { epoch, fence }
+        };
+        let mut node = Node { owns: Some(epoch), ..Node::new() };
+        let reports = |effect: &Effect| matches!(effect, Effect::Confirm | Effect::Order(_));
+        assert_eq!(node.until(&bed, &step, reports), Next::Do(Effect::Confirm));
+        // The log had these entries all along.
+        bed.run(Command::NodeUp { node: N2, incarnation: 8 });
+        let from_generation = bed.generation(N2);
+        bed.run(Command::VolumeAdmit { name: V.into(), node: N2, incarnation: 8, from_generation });
+        let nobody = Next::Do(Effect::Order(Order::Gone { epoch, nodes: Vec::new() }));
+        assert_eq!(node.answer(&bed, Outcome::Done), if is_fenced { Next::Done } else { nobody });
+    }
 }
 
 #[test]
