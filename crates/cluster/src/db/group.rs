@@ -260,6 +260,9 @@ pub struct Group {
     /// The nodes that it has left because it failed there, each once, the latest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_over_from: Vec<NodeId>,
+    /// The nodes to which a drain has failed to move it from its present owner, each once, the latest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_targets: Vec<NodeId>,
     /// Where it failed since it was last online, oldest first, at most [`GROUP_FAILURES_MAX`].
     #[serde(default)]
     pub failures: Vec<GroupFailure>,
@@ -288,6 +291,7 @@ impl Group {
             displaced: false,
             failovers: Vec::new(),
             failed_over_from: Vec::new(),
+            failed_targets: Vec::new(),
             failures: Vec::new(),
             given_up: None,
         }

@@ -90,7 +90,7 @@ impl Unfit<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     failed_there: bool,
-    /// For a failed group: the position of the node among those that it has already tried.
+    /// For a group that has failed or is being drained: the position of the node among those that it has already tried.
     tried: Option<usize>,
     rank: usize,
     not_last: bool,
@@ -357,6 +357,13 @@ impl<'a> Planner<'a> {
         let last = group.owner.or(group.last_owner);
         let keeps_failing = matches!(group.state, GroupState::Failed { .. })
             && group.failovers.last().is_some_and(|at| self.age_ms(*at) < group.policy.failover_period_ms);
+        let is_drained =
+            group.owner.and_then(|owner| self.db.nodes.get(&owner)).is_some_and(Node::gives_volumes_up);
+        let tried: &[NodeId] = match (keeps_failing, is_drained) {
+            (true, _) => &group.failed_over_from,
+            (false, true) => &group.failed_targets,
+            (false, false) => &[],
+        };
         let (memory_mib, cpus) = self.needs(group);
         let home = self.counted_at(group) == Some(node);
         let promised = self.promised(node);
@@ -365,7 +372,7 @@ impl<'a> Planner<'a> {
         let with = |sum: u64, own: u64| if home { sum } else { sum.saturating_add(own) };
         Key {
             failed_there: self.failed_there(group, node),
-            tried: group.failed_over_from.iter().position(|tried| keeps_failing && *tried == node),
+            tried: tried.iter().position(|tried| *tried == node),
             rank: group.rank(node),
             not_last: !(group.policy.persistent && last == Some(node)),
             company: self.company(group, node, false).count(),

@@ -271,6 +271,7 @@ impl ClusterDb {
         group.placed_unix_ms = at;
         group.ordered_unix_ms = None;
         group.given_up = None;
+        group.failed_targets.clear();
     }
 
     fn set_resources(&mut self, at: At, group: &str, state: ResourceState, why: &str) {
@@ -552,6 +553,12 @@ impl ClusterDb {
         let state =
             if self.resources.values().all(online) { GroupState::Online } else { GroupState::Pending };
         let Some(group) = self.groups.get_mut(name) else { return unchanged() };
+        if let GroupState::Releasing { to: Some(to), cause: MoveCause::Drain, .. } = group.state
+            && self.feature_level >= OUTAGES_LEVEL
+        {
+            group.failed_targets.retain(|target| *target != to);
+            group.failed_targets.push(to);
+        }
         group.state = state;
         group.since_unix_ms = at;
         let shown = self.node_name(node);
@@ -602,6 +609,7 @@ impl ClusterDb {
             replace(&mut group.policy.preferred);
             group.failures.retain(|failure| failure.node != id);
             group.failed_over_from.retain(|node| *node != id);
+            group.failed_targets.retain(|node| *node != id);
             group.last_owner = group.last_owner.filter(|node| *node != id);
             if group.owner == Some(id) {
                 group.owner = None;
