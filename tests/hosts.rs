@@ -20,6 +20,8 @@ mod linux_guest;
 mod look;
 #[path = "hosts/manual.rs"]
 mod manual;
+#[path = "hosts/outage.rs"]
+mod outage;
 #[path = "hosts/power.rs"]
 mod power;
 #[path = "hosts/replace.rs"]
@@ -44,7 +46,7 @@ mod writer;
 use images::Image;
 use runner::Part;
 
-const PARTS: [Part; 19] = [
+const PARTS: [Part; 20] = [
     Part::new("look", look::run),
     Part::new("vlan", vlan::run),
     Part::new("update", upgrade::reinstall),
@@ -65,6 +67,7 @@ const PARTS: [Part; 19] = [
     Part::new("grow", faults::grow),
     Part::new("late", faults::late_fabric),
     Part::new("fabrics", faults::pull_fabrics),
+    Part::new("outage", outage::run),
     Part::new("restart", array_restart::run),
     Part::new("stop", faults::stop),
     Part::new("array", replace::array),

@@ -58,7 +58,7 @@ impl<'a> Scene<'a> {
         Ok(())
     }
 
-    fn ride_through(&self, outage: Outage, seconds: u64) -> Result<()> {
+    fn inflict(&self, outage: Outage, seconds: u64) -> Result<()> {
         let lab = self.lab;
         self.return_volume_to_n2()?;
         match outage {
@@ -70,7 +70,12 @@ impl<'a> Scene<'a> {
         }
         std::thread::sleep(Duration::from_secs(seconds));
         lab.lab("array", &["heal"])?;
-        lab.lab("heal", &[])?;
+        lab.lab("heal", &[]).map(drop)
+    }
+
+    fn ride_through(&self, outage: Outage, seconds: u64) -> Result<()> {
+        let lab = self.lab;
+        self.inflict(outage, seconds)?;
         let ended = Instant::now();
         self.all_continue()?;
         println!(
@@ -102,6 +107,29 @@ impl<'a> Scene<'a> {
             began.elapsed()
         );
         Ok(())
+    }
+
+    /// The third cut quarantines n1, unless it is one of only two nodes. Its managed guests then migrate, although n3 has no
+    /// libvirtd, and the unmanaged one continues there.
+    fn flap(&mut self) -> Result<()> {
+        let (lab, cut) = (self.lab, Outage::Partition("n1"));
+        if lab.nodes().len() == 2 {
+            return (0..3).try_for_each(|_| self.ride_through(cut, 12));
+        }
+        let groups = Groups::of(lab, "n2");
+        groups.set("libvirt-qcow2-n1", "migration_uri", Some("qemu+tcp://ADDRESS/system"))?;
+        self.ride_through(cut, 4)?;
+        self.ride_through(cut, 4)?;
+        self.inflict(cut, 4)?;
+        for guest in self.guests.iter_mut().filter(|guest| guest.node == "n1" && guest.is_managed()) {
+            let event = format!("group {} was live-migrated from n1", guest.name);
+            wait::until(&event, DEADLINE, || Ok(lab.ctl("n2", &["events"])?.contains(&event).then_some(())))?;
+            guest.follow(if groups.owner(&guest.name)? == "n2" { "n2" } else { "n3" })?;
+        }
+        ensure!(lab.ctl("n2", &["node", "list"])?.contains("Quarantined"), "n1 is not quarantined");
+        self.all_continue()?;
+        println!("n1 is quarantined: all guests verified");
+        lab.ctl("n2", &["node", "clear-quarantine", "n1"]).map(drop)
     }
 
     fn end(self) -> Result<()> {
@@ -144,10 +172,7 @@ const EVERY_GUEST: &[(&str, Manager, Image)] = &[
 
 /// Runs each outage for each of the times in `CSV_TEST_OUTAGE_S`.
 fn table(shape: &[&str]) -> Result<()> {
-    for seconds in
-        std::env::var("CSV_TEST_OUTAGE_S").unwrap_or_else(|_| "5 15 60 300".to_owned()).split_whitespace()
-    {
-        let seconds: u64 = seconds.parse()?;
+    for seconds in csv_tests::outage_seconds()? {
         let mut outages = vec![Outage::Array("stall"), Outage::Array("fail")];
         if seconds <= 15 {
             outages.extend([Outage::Partition("n1"), Outage::Partition("n2")]);
@@ -166,15 +191,11 @@ fn table(shape: &[&str]) -> Result<()> {
 /// The rows that have no duration, apart from the full system disk, which `membership` covers.
 fn faults_of_one_node(shape: &[&str]) -> Result<()> {
     let lab = Lab::start(Setup::new("ride", shape))?;
-    let scene = Scene::new(&lab, EVERY_GUEST)?;
+    let mut scene = Scene::new(&lab, EVERY_GUEST)?;
     scene.hang("n1")?;
     scene.hang("n2")?;
-    for _ in 0..3 {
-        scene.ride_through(Outage::Partition("n1"), if shape == THREE_NODES { 4 } else { 12 })?;
-    }
-    println!("{}", lab.ctl("n2", &["alert", "list"])?);
+    scene.flap()?;
     scene.end()?;
-    lab.ctl("n2", &["node", "clear-quarantine", "n1"])?;
     let guest = Recorder::start(&lab, "n1", BuiltIn, Thick)?;
     guest.continues(DEADLINE)?;
     let records = guest.records("n1")?;

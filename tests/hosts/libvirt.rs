@@ -145,6 +145,11 @@ impl<'a> Guest<'a> {
         Ok(())
     }
 
+    /// Waits until it has written more than before.
+    pub(crate) fn writes_on(&self) -> anyhow::Result<()> {
+        writes_on(self.host, &self.image).map(drop)
+    }
+
     /// It is the same process that still writes, and nothing of what it wrote is lost.
     pub(crate) fn finish(self) -> anyhow::Result<()> {
         let sectors = writes_on(&self.rig.nodes[0], &self.image)?;

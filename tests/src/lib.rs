@@ -51,3 +51,15 @@ pub mod wait;
 pub fn full() -> bool {
     std::env::var_os("CSV_TEST_FULL").is_some_and(|value| value == "1")
 }
+
+/// The durations of the outages that the long tests run, from `CSV_TEST_OUTAGE_S`.
+///
+/// # Errors
+/// The variable is not a list of numbers.
+pub fn outage_seconds() -> anyhow::Result<Vec<u64>> {
+    let list = std::env::var("CSV_TEST_OUTAGE_S").unwrap_or_else(|_| "5 15 60 300".to_owned());
+    let parse = |word: &str| {
+        word.parse().map_err(|_| anyhow::anyhow!("CSV_TEST_OUTAGE_S: {word:?} is not a number of seconds"))
+    };
+    list.split_whitespace().map(parse).collect()
+}

@@ -108,6 +108,21 @@ impl<'a> Recorder<'a> {
         }.map(drop)
     }
 
+    #[must_use]
+    pub fn is_managed(&self) -> bool {
+        self.manager != Manager::Unmanaged
+    }
+
+    /// Watches its QEMU on the node to which it has migrated.
+    ///
+    /// # Errors
+    /// The node is down.
+    pub fn follow(&mut self, node: &'a str) -> Result<()> {
+        self.node = node;
+        self.pid = self.qemu()?;
+        Ok(())
+    }
+
     /// The guest has no shutdown.
     ///
     /// # Errors
@@ -122,7 +137,7 @@ impl<'a> Recorder<'a> {
         .map(drop)
     }
 
-    /// The process ID of its QEMU on its first node, or nothing.
+    /// The process ID of its QEMU on `node`, or nothing.
     ///
     /// # Errors
     /// The node is down.
