@@ -18,7 +18,7 @@ DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURD
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
 .PHONY: bench-workloads bench-size test-guest-image test-repeats test-release lab-deps lab-build
-.PHONY: check test test-long suites test-build test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
+.PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -239,14 +239,16 @@ man: build
 RUN_TESTS := SUDO='$(SUDO)' scripts/run-tests.sh
 
 check:
-	@$(RUN_TESTS) format lint rustdoc
+	@$(RUN_TESTS) lint rustdoc
 
 # One build for the unit tests, the lab tests and the programs that they run.
-test-build: deps console
+test-build: test-programs console
+
+test-programs: deps
 	$(CARGO) build $(PACKAGES) --bins --tests
 
 # `make test test-long` runs both suites as one, with one summary.
-PARTS_test := format lint unit quick
+PARTS_test := lint unit quick
 PARTS_test-long := long
 SUITES := $(or $(filter test test-long,$(MAKECMDGOALS)),test)
 

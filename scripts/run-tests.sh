@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs checks and tests for the Makefile, and ends with a summary in which every step is ok, FAILED or SKIPPED.
 #
-#   scripts/run-tests.sh [format] [lint] [rustdoc] [unit] [quick] [long] [repeats]
+#   scripts/run-tests.sh [lint] [rustdoc] [unit] [quick] [long] [repeats]
 #
 # quick, long and repeats are the three parts of the lab tests. With long, the steps that only need CPU time (lints and the
 # simulation) run in the background at the lowest priority, because lab tests spend much of their time waiting.
@@ -36,6 +36,7 @@ REPEATS=(
     membership::every_node_is_replaced_in_turn
     posix::metadata_by_smb
     repair::damage_to_ext4
+    snapshot_faults::each_quick_fault_once
     storage_errors::an_ext4_that_shut_down
     vms::machines_of_one_group
     witness::each_of_the_three
@@ -54,6 +55,8 @@ MORE_ROUNDS=(
 )
 # These test the simulation itself: each repeats it with up to 1,000 seeds, until it finds a bug that was put back.
 readonly SEED_SEARCHES='(binary_id(csv-sim::bugs) & test(/_found$/))'
+# The lab suites migrate the same guest between nodes.
+readonly UNIT_REPEATS='(binary_id(csv-resource::vm) & test(a_guest_moves_while_it_counts))'
 # The exit status of scripts/check-host.sh if no lab can run.
 readonly NO_LAB=3
 # The exit status of a step that cannot run. See skip().
@@ -150,6 +153,7 @@ check_format() {
 }
 
 lint() {
+    step "format" check_format
     step "shellcheck (new files)" with shellcheck lint_shell
     step "ruff (new files)" with "$linters/ruff" lint_python
     step "mypy (new files)" with "$linters/mypy" type_check_python
@@ -217,12 +221,14 @@ install_tools() {
     scripts/deps.sh "${groups[@]}" || { [[ -n ${CSV_TEST_NO_LAB:-} ]] && scripts/deps.sh build runner; }
 }
 
+install_checks() { make --no-print-directory --silent console/node_modules/.package-lock.json && install_tools; }
+
 # An installation mostly waits for the network and the disk, so the compiler runs beside it.
 build_and_install() {
     local status=0
     # The shell would make a background job ignore Ctrl-C.
-    env --default-signal=INT make --no-print-directory test-build &
-    install_tools || status=1
+    env --default-signal=INT make --no-print-directory test-programs &
+    make --no-print-directory console && install_tools || status=1
     wait $! && ((status == 0)) && list_tests
 }
 
@@ -243,9 +249,8 @@ if wants background; then
 fi
 
 if has_tests; then step "host" check_host || finish; fi
-step "install for the build" make --no-print-directory --silent deps console/node_modules/.package-lock.json || finish
-if wants format; then step "format" check_format || finish; fi
-if has_tests; then step "build and install" build_and_install; else step "install" install_tools; fi || finish
+step "install for the build" make --no-print-directory --silent deps || finish
+if has_tests; then step "build and install" build_and_install; else step "install" install_checks; fi || finish
 if wants lint && ! wants long; then lint; fi
 if wants rustdoc; then step "rustdoc" env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps; fi
 
@@ -257,12 +262,14 @@ else
 fi
 
 if wants unit; then
-    step "unit tests" run_tests 'not (package(csv-sim) | package(csv-tests) & kind(test))' --test-threads $(($(nproc) + 1))
+    step "unit tests" run_tests "not (package(csv-sim) | package(csv-tests) & kind(test) | $UNIT_REPEATS)" --test-threads $(($(nproc) + 1))
     step "Proxmox VE plugin" proxmox_plugin
     step "build scripts" python3 -B -m unittest discover --start-directory tests/scripts
 fi
 if has_lab_tests; then step "lab tests" lab_tests; fi
-if wants repeats && [[ -z ${TESTS:-} ]]; then CSV_TEST_FULL=1 step "more rounds" run_tests "$(matching "${MORE_ROUNDS[@]}")"; fi
+if wants repeats && [[ -z ${TESTS:-} ]]; then
+    CSV_TEST_FULL=1 step "more rounds" run_tests "$(matching "${MORE_ROUNDS[@]}") | $UNIT_REPEATS"
+fi
 
 if [[ -n $background ]]; then
     step "wait for background steps" wait "$background"

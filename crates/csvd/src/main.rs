@@ -75,8 +75,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
 
     // Children inherit the mask, and csvfs must get its SIGTERM however csvd itself was started.
     SigSet::empty().thread_set_mask().context("cannot unblock signals")?;
-    launcher::Launcher::get()
-        .context("cannot create the thread that starts csvfs")?;
+    launcher::Launcher::get().context("cannot create the thread that starts csvfs")?;
 
     let mut events = EventLog::open(&config.state_dir, NodeId(0));
     events.add("", "csvd-started", format!("csvd started on {}", config.node));
