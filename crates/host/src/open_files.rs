@@ -8,6 +8,8 @@ use csv_resource::types::holders::{self, Holder};
 use csv_resource::types::libvirt;
 use csv_types::config::LocalConfig;
 
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -28,6 +30,19 @@ fn refuse_with_damaged_volume(config: &LocalConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether a process belongs to the smbd that csvfs runs for other nodes. Their connections outlast a handover of the volume.
+fn is_own_smbd(pid: u32, state_dir: &Path) -> bool {
+    // Samba may rename its workers, but they stay in the group of the main process.
+    let process = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
+    let Some(Ok(leader)) = process.map(|process| rustix::process::getpgid(Some(process))) else {
+        return false;
+    };
+    let line = std::fs::read(format!("/proc/{}/cmdline", leader.as_raw_nonzero())).unwrap_or_default();
+    let mut words = line.split(|byte| *byte == 0).map(|word| Path::new(std::ffi::OsStr::from_bytes(word)));
+    words.any(|word| word == Path::new("--configfile"))
+        && words.next().is_some_and(|file| file.starts_with(state_dir.join("smb")))
+}
+
 /// Waits until nobody would lose files.
 pub fn wait(config: &LocalConfig, wait_s: u64, force: bool) -> anyhow::Result<()> {
     if !force {
@@ -38,7 +53,9 @@ pub fn wait(config: &LocalConfig, wait_s: u64, force: bool) -> anyhow::Result<()
     loop {
         // libvirt runs the cluster's guests, no resource host.
         let guests = libvirt::processes(&config.run_dir);
-        let is_own = |pid: u32| pid == std::process::id() || guests.contains(&pid);
+        let is_own = |pid: u32| {
+            pid == std::process::id() || guests.contains(&pid) || is_own_smbd(pid, &config.state_dir)
+        };
         let is_stranger = |holder: &Holder| !holder.is_resource && !is_own(holder.pid);
         let disks = csv_lun::disk::Disk::all(None)?.into_iter().map(|disk| disk.node());
         let places = disks.chain([config.mount_dir.clone()]);
@@ -61,5 +78,29 @@ pub fn wait(config: &LocalConfig, wait_s: u64, force: bool) -> anyhow::Result<()
         }
         bar.show(format!("waiting for {strangers}"), None);
         std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead as _, BufReader};
+    use std::os::unix::process::CommandExt as _;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn workers_of_the_own_smbd_are_recognised() {
+        let mut main = Command::new("sh")
+            .args(["-c", "sh -c 'echo $$; read line'; true", "smbd", "--configfile", "/state/smb/V/smb.conf"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .unwrap();
+        let worker = BufReader::new(main.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        assert!(is_own_smbd(worker.parse().unwrap(), Path::new("/state")));
+        assert!(!is_own_smbd(worker.parse().unwrap(), Path::new("/other")));
+        assert!(!is_own_smbd(std::process::id(), Path::new("/state")));
+        main.wait().unwrap();
     }
 }
