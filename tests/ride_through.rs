@@ -237,6 +237,36 @@ fn one_of_two_nodes_hangs_flaps_and_crashes() -> Result<()> {
 }
 
 #[test]
+#[ignore = "make test-outages"]
+fn a_guest_is_paused_while_its_disk_move_waits_for_the_volume() -> Result<()> {
+    with_guests(Setup::new("busy", THREE_NODES), &[("n1", BuiltIn, Thick)], |scene| {
+        let (lab, name) = (scene.lab, &scene.guests[0].name);
+        let signal = |signal| lab.sh("n1", &format!("kill -{signal} $(cat /run/csv/Volume1.pid)"));
+        lab.sh("n1", &format!("mkdir {MOUNT}/to; fallocate -l 200M {}", scene.guests[0].path))?;
+        lab.ctl("n1", &["vm", "resize-disk", name, "disk", "256M"])?;
+        lab.sh(
+            "n1",
+            &format!("csvctl vm move-disk {name} disk --to {MOUNT}/to --limit 1 >/dev/null 2>&1 &"),
+        )?;
+        wait::until("the copy", DEADLINE, || {
+            Ok((!lab.sh("n1", &format!("ls -A {MOUNT}/to"))?.is_empty()).then_some(()))
+        })?;
+        signal("STOP")?;
+        std::thread::sleep(Duration::from_secs(1));
+        lab.lab("partition", &["n1"])?;
+        lab.lab("partition", &["n3"])?;
+        let events = wait::until("the pause", DEADLINE, || {
+            let events = lab.ctl("n1", &["events", "--local"])?;
+            Ok((events.contains("paused until") || events.contains("could not be stopped")).then_some(events))
+        })?;
+        ensure!(!events.contains("could not be stopped"), "{events}");
+        signal("CONT")?;
+        lab.lab("heal", &[])?;
+        scene.all_continue()
+    })
+}
+
+#[test]
 fn a_guest_that_was_replaced_never_writes_again() -> Result<()> {
     csv_skip::unless_privileged();
     let lab = Lab::start(Setup::new("stale", THREE_NODES).with_early_failover())?;

@@ -16,6 +16,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -272,7 +273,12 @@ pub trait Resource: Send {
         Err(Failure::Unsupported("this resource type cannot be paused".to_owned()))
     }
 
-    /// Undoes `pause`.
+    /// The pidfd of a guest that `pause` would accept. The host stops it by a signal if another call keeps `pause` waiting.
+    fn guest_process(&self) -> Option<OwnedFd> {
+        None
+    }
+
+    /// Undoes `pause`, or that signal.
     ///
     /// # Errors
     /// The guest is gone.

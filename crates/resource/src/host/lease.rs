@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// For terminating everything, before csvd hears what is left; one that ends later is told anew.
 const ENDING_LIMIT: Duration = Duration::from_secs(10);
+/// For a guest's thread to begin its pause, before the guest is stopped without it.
+const FREEZE_AFTER: Duration = Duration::from_secs(2);
 /// Between two looks at the clock, at most: sleep of the machine does not count for timers.
 const LOOK_MAX: Duration = Duration::from_secs(1);
 
@@ -128,12 +130,13 @@ impl Lease {
     /// Waits for a bounded time; says of those that are not ended then, why.
     fn wait_until_ended(&self, shared: &Shared) -> BTreeMap<String, String> {
         let limit = Instant::now() + ENDING_LIMIT;
-        let mut inner = self.inner.lock();
-        while inner.ending.values().any(Option::is_none) {
-            if self.changed.wait_until(&mut inner, limit).timed_out() {
-                break;
-            }
+        let is_ending = |inner: &mut Inner| inner.ending.values().any(Option::is_none);
+        self.changed.wait_while_for(&mut self.inner.lock(), is_ending, FREEZE_AFTER);
+        for worker in shared.all() {
+            worker.freeze(shared);
         }
+        let mut inner = self.inner.lock();
+        self.changed.wait_while_until(&mut inner, is_ending, limit);
         let late: Vec<String> =
             inner.ending.iter().filter(|(_, why)| why.is_none()).map(|(name, _)| name.clone()).collect();
         drop(inner);

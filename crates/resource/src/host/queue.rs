@@ -7,6 +7,7 @@ use serde_json::Value;
 use std::collections::VecDeque;
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// Calls that may wait for one resource.
@@ -103,6 +104,8 @@ pub(crate) struct Inner {
     pub(crate) alarm: Option<String>,
     /// The generation and the time of the last pause.
     pub(crate) paused: Option<(u64, Instant)>,
+    /// The pidfd of its running guest, as of the end of the last call.
+    pub(crate) qemu: Option<OwnedFd>,
 }
 
 impl Inner {
@@ -120,6 +123,7 @@ impl Inner {
             is_at: None,
             alarm: None,
             paused: None,
+            qemu: None,
         }
     }
 

@@ -12,15 +12,17 @@
 //! while an entry point runs.
 
 mod calls;
+mod freeze;
 
-use super::Shared;
 use super::outbox::Connection;
 use super::queue::{Asked, Inner, Job, Kind, Running, WAITING_MAX, Work};
+use super::{Shared, state_file};
 use crate::api::{Failure, NodeInfo, Spec};
 use crate::protocol::{FromHost, HostState, Outcome, Snapshot, Stuck};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -34,6 +36,8 @@ const PROGRESS_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) name: String,
+    /// This file tells the next host not to adopt the guest: it would not know the ownership.
+    pause_marker: PathBuf,
     inner: Mutex<Inner>,
     wake: Condvar,
 }
@@ -54,7 +58,8 @@ impl Worker {
         }
         inner.running = Some(Running::new("open", Some(asked)));
         let name = inner.spec.name.clone();
-        let worker = Arc::new(Worker { name, inner: Mutex::new(inner), wake: Condvar::new() });
+        let pause_marker = state_file(&node.run_dir, &name).with_extension("paused");
+        let worker = Arc::new(Worker { name, pause_marker, inner: Mutex::new(inner), wake: Condvar::new() });
         let thread = calls::Thread::new(Arc::clone(shared), Arc::clone(&worker), node);
         // The name of a thread takes no NUL; a resource's has none.
         thread::Builder::new().name("resource".to_owned()).spawn(move || thread.run(asked, adopt))?;

@@ -55,6 +55,8 @@ impl Thread {
             self.done(Some(asked), Ok(Value::Null));
         }
         loop {
+            let qemu = resource.guest_process();
+            self.worker.inner.lock().qemu = qemu;
             match self.worker.next(&self.shared, resource.is_resuming()) {
                 Work::Resume => self.resume_again(&mut resource),
                 Work::LooksAlive => self.look(&mut resource, false),
@@ -127,7 +129,7 @@ impl Thread {
             return self.done(asked, Ok(found(Ok(()))));
         }
         self.stage("adopt", HostState::OnlinePending);
-        let adopted = if self.pause_marker().exists() {
+        let adopted = if self.worker.pause_marker.exists() {
             Err(Failure::new("it was paused by a resource host that has exited").into())
         } else if self.shared.lease.holds() {
             self.enter(|| resource.adopt())

@@ -757,6 +757,10 @@ impl Resource for Domain {
         self.guest()?.map_or(Ok(()), |(uuid, qemu)| self.pause.begin(&DomainCpus(&self.virsh, &uuid), &qemu))
     }
 
+    fn guest_process(&self) -> Option<std::os::fd::OwnedFd> {
+        self.guest().ok().flatten().map(|(_, qemu)| qemu)
+    }
+
     fn is_resuming(&self) -> bool {
         !self.pause.is_complete()
     }

@@ -840,6 +840,11 @@ impl Resource for Machine {
         }
     }
 
+    fn guest_process(&self) -> Option<std::os::fd::OwnedFd> {
+        let running = self.running.as_ref().filter(|running| running.phase == Phase::Running)?;
+        running.process.fd().try_clone().ok()
+    }
+
     fn is_resuming(&self) -> bool {
         self.running.is_some() && !self.pause.is_complete()
     }

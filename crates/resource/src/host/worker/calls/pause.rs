@@ -3,10 +3,8 @@
 use super::{Broken, Thread, found};
 use crate::api::{EventLevel, Failure, Resource};
 use crate::host::queue::Asked;
-use crate::host::state_file;
 use crate::protocol::{FromHost, HostState};
 use serde_json::{Value, json};
-use std::path::PathBuf;
 use std::time::Instant;
 
 impl Thread {
@@ -41,12 +39,10 @@ impl Thread {
         }
         (inner.state, inner.paused) = (HostState::Paused, Some((inner.spec.generation, Instant::now())));
         drop(inner);
-        if let Err(error) = std::fs::write(self.pause_marker(), "") {
-            tracing::warn!(resource = self.worker.name, %error, "cannot record the pause");
-        }
+        self.worker.record_pause();
         self.enter(|| resource.pause())
             .inspect_err(|broken| self.set(HostState::Failed, &broken.failure.to_string()))?;
-        self.report(EventLevel::Warning, "paused until this node is back in the cluster".to_owned());
+        self.worker.report_pause(&self.shared);
         Ok(())
     }
 
@@ -101,13 +97,8 @@ impl Thread {
         .into())
     }
 
-    /// Tells the next host not to adopt the guest: it would not know the ownership.
-    pub(super) fn pause_marker(&self) -> PathBuf {
-        state_file(&self.node.run_dir, &self.worker.name).with_extension("paused")
-    }
-
     pub(super) fn forget_pause(&self) {
-        let _absent = std::fs::remove_file(self.pause_marker());
+        let _absent = std::fs::remove_file(&self.worker.pause_marker);
     }
 
     fn report(&self, level: EventLevel, text: String) {
