@@ -100,7 +100,7 @@ pub struct LocalConfig {
     #[serde(default = "default_run_dir")]
     pub run_dir: PathBuf,
     /// Directory for the cluster database, the event logs and Samba's databases. The node stops its I/O when this file
-    /// system is full or fails.
+    /// system fails, or is full and the database has used up its reserve.
     #[serde(default = "default_state_dir")]
     pub state_dir: PathBuf,
     /// Directory below which volumes are mounted.
