@@ -33,11 +33,10 @@ fn refuse_with_damaged_volume(config: &LocalConfig) -> anyhow::Result<()> {
 /// Whether a process belongs to the smbd that csvfs runs for other nodes. Their connections outlast a handover of the volume.
 fn is_own_smbd(pid: u32, state_dir: &Path) -> bool {
     // Samba may rename its workers, but they stay in the group of the main process.
-    let process = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
-    let Some(Ok(leader)) = process.map(|process| rustix::process::getpgid(Some(process))) else {
-        return false;
-    };
-    let line = std::fs::read(format!("/proc/{}/cmdline", leader.as_raw_nonzero())).unwrap_or_default();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    // The group is 0, and has no directory, if its leader is in another PID namespace.
+    let group = status.lines().find_map(|line| line.strip_prefix("NSpgid:")?.split_whitespace().next());
+    let line = group.and_then(|id| std::fs::read(format!("/proc/{id}/cmdline")).ok()).unwrap_or_default();
     let mut words = line.split(|byte| *byte == 0).map(|word| Path::new(std::ffi::OsStr::from_bytes(word)));
     words.any(|word| word == Path::new("--configfile"))
         && words.next().is_some_and(|file| file.starts_with(state_dir.join("smb")))
