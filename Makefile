@@ -244,8 +244,10 @@ check:
 # One build for the unit tests, the lab tests and the programs that they run.
 test-build: test-programs console
 
+TEST_SELECTION := --tests
+
 test-programs: deps
-	$(CARGO) build $(PACKAGES) --bins --tests
+	$(CARGO) build $(PACKAGES) --bins $(TEST_SELECTION)
 
 # `make test test-long` runs both suites as one, with one summary.
 PARTS_test := lint unit quick

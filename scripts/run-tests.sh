@@ -3,8 +3,8 @@
 #
 #   scripts/run-tests.sh [lint] [rustdoc] [unit] [quick] [long] [repeats]
 #
-# quick, long and repeats are the three parts of the lab tests. With long, the steps that only need CPU time (lints and the
-# simulation) run in the background at the lowest priority, because lab tests spend much of their time waiting.
+# quick, long and repeats are the three parts of the lab tests, which spend much of their time waiting. So with long they run first,
+# and the steps that only need CPU time (building the unit tests, lints, simulation) run beside them at the lowest priority.
 # shellcheck disable=SC2317,SC2329  # step() calls most functions by name.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
@@ -170,9 +170,10 @@ lint() {
 nextest=("$cargo" nextest run --no-fail-fast --color never --final-status-level none
     --cargo-metadata target/metadata.json --binaries-metadata target/binaries.json)
 
+# list_tests SELECTION: builds these test targets, and replaces the list.
 list_tests() {
-    "$cargo" metadata --format-version 1 >target/metadata.json &&
-        "$cargo" nextest list --workspace --exclude csv-fuzz --tests --list-type binaries-only --message-format json >target/binaries.json
+    "$cargo" nextest list --workspace --exclude csv-fuzz "$1" --list-type binaries-only --message-format json >target/binaries.new &&
+        mv target/binaries.new target/binaries.json
 }
 
 # run_tests FILTERSET [OPTION...]
@@ -225,15 +226,29 @@ install_checks() { make --no-print-directory --silent console/node_modules/.pack
 
 # An installation mostly waits for the network and the disk, so the compiler runs beside it.
 build_and_install() {
-    local status=0
+    local status=0 selection=--tests
+    if wants long; then selection=--test=lab; fi
     # The shell would make a background job ignore Ctrl-C.
-    env --default-signal=INT make --no-print-directory test-programs &
+    env --default-signal=INT make --no-print-directory test-programs TEST_SELECTION="$selection" &
     make --no-print-directory console && install_tools || status=1
-    wait $! && ((status == 0)) && list_tests
+    wait $! && ((status == 0)) && "$cargo" metadata --format-version 1 >target/metadata.json && list_tests "$selection"
 }
 
 has_lab_tests() { wants quick || wants long || wants repeats; }
 has_tests() { wants unit || has_lab_tests; }
+
+unit_tests() {
+    step "unit tests" run_tests "not (package(csv-sim) | package(csv-tests) & kind(test) | $UNIT_REPEATS)" --test-threads $(($(nproc) + 1))
+    step "Proxmox VE plugin" proxmox_plugin
+    step "build scripts" python3 -B -m unittest discover --start-directory tests/scripts
+}
+
+await_background_build() {
+    until [[ -e $work/built ]]; do
+        kill -0 "$background" || return
+        sleep 1
+    done
+}
 
 cpu_bound_steps() {
     if wants lint && wants long; then lint; fi
@@ -244,7 +259,10 @@ cpu_bound_steps() {
 if wants background; then
     # With autogroup scheduling, a process's priority counts only within its session, and each lab daemon has its own.
     [[ ! -e /proc/self/autogroup ]] || echo 19 >/proc/self/autogroup
-    CARGO_TERM_QUIET=true cpu_bound_steps
+    export CARGO_TERM_QUIET=true
+    if wants unit || wants repeats; then step "build the other tests" list_tests --tests; fi
+    touch "$work/built"
+    cpu_bound_steps
     exit 0
 fi
 
@@ -257,16 +275,14 @@ if wants rustdoc; then step "rustdoc" env RUSTDOCFLAGS="-D warnings" "$cargo" do
 if wants long; then
     BACKGROUND_WORK=$work setsid chrt --idle 0 scripts/run-tests.sh background "$@" </dev/null >"$work/background" 2>&1 &
     background=$!
+    step "lab tests" lab_tests
+    step "wait for background build" await_background_build
+    if wants unit; then unit_tests; fi
 else
     cpu_bound_steps
+    if wants unit; then unit_tests; fi
+    if has_lab_tests; then step "lab tests" lab_tests; fi
 fi
-
-if wants unit; then
-    step "unit tests" run_tests "not (package(csv-sim) | package(csv-tests) & kind(test) | $UNIT_REPEATS)" --test-threads $(($(nproc) + 1))
-    step "Proxmox VE plugin" proxmox_plugin
-    step "build scripts" python3 -B -m unittest discover --start-directory tests/scripts
-fi
-if has_lab_tests; then step "lab tests" lab_tests; fi
 if wants repeats && [[ -z ${TESTS:-} ]]; then
     CSV_TEST_FULL=1 step "more rounds" run_tests "$(matching "${MORE_ROUNDS[@]}") | $UNIT_REPEATS"
 fi
