@@ -53,12 +53,27 @@ impl Rig {
         Groups::of(&self.lab, "n1").owner(VM)
     }
 
+    /// Waits for more lines of the journal. The error shows whether the guest, QEMU or the volume is stuck.
+    fn writes_on(&self, lines: usize) -> anyhow::Result<()> {
+        let script = format!(
+            "set +e; csvctl vm list; csvctl --json vm show {VM} | grep -A 30 '\"guest\":' | grep -E 'status|why|error'
+             for again in 1 2; do csvctl api GET /v1/vms/{VM}/stats | tr -d ' \\n'; echo; sleep 2; done
+             ps -L -o stat,wchan:30,comm -p $(pgrep -d , -f '[q]emu-system-x86_64 '); tail -n 5 {}; csvctl events | tail -n 12",
+            self.machine.console.path().display()
+        );
+        self.machine.console.wait_more(lines, DEADLINE).with_context(|| {
+            self.owner()
+                .and_then(|node| self.lab.sh(&node, &script))
+                .unwrap_or_else(|error| format!("{error:#}"))
+        })
+    }
+
     fn migrate(&self) -> anyhow::Result<()> {
         self.ctl(&format!(
             "vm migrate {VM} --to {} --live",
             if self.owner()? == "n1" { "n2" } else { "n1" }
         ))?;
-        self.machine.console.wait_more(2, DEADLINE)
+        self.writes_on(2)
     }
 
     fn disk(&self) -> Disk<'_> {
@@ -71,12 +86,12 @@ impl Rig {
         let pause_ms = moved["pause_ms"].as_f64().with_context(|| moved.to_string())?;
         println!("the guest was paused for {pause_ms} ms");
         latency::record("disk-move-pause", Duration::from_secs_f64(pause_ms / 1000.0))?;
-        self.machine.console.wait_more(2, DEADLINE)
+        self.writes_on(2)
     }
 
     fn interrupt(&self, step: &str, fault: Fault) -> anyhow::Result<()> {
         self.disk().interrupt_move(step, fault)?;
-        self.machine.console.wait_more(3, DEADLINE)
+        self.writes_on(3)
     }
 
     /// The reads per second that QEMU counts on the second disk.
@@ -270,5 +285,22 @@ fn a_limited_disk_gets_its_rate() -> anyhow::Result<()> {
     ensure!(unlimited > IOPS * 1.5, "the guest reads only {unlimited:.0} blocks per second without a limit");
     ensure!(rates.iter().all(|rate| *rate >= IOPS * 0.9), "the guest gets less than its limit");
     rig.ctl(&format!("vm stop {VM} --kill"))?;
+    rig.lab.finish()
+}
+
+/// QEMU's pause can lose an interrupt if the disk has an I/O thread (decision 069).
+#[test]
+#[ignore = "takes two minutes: make test-disk-moves"]
+fn a_busy_disk_survives_many_pauses() -> anyhow::Result<()> {
+    let programs = [csv_tests::tools::beside("csv-test-counter")?, "/usr/bin/fio".into()];
+    let rig = Rig::up(&Guest::with_programs("init.sh", &programs)?, 512, setup(&["--nodes", "1"]))?;
+    let pauses = format!(
+        "for round in $(seq 50); do csvctl vm control {VM} pause; csvctl vm control {VM} resume; done >/dev/null"
+    );
+    for _ in 0..10 {
+        rig.lab.sh("n1", &pauses)?;
+        rig.writes_on(2)?;
+    }
+    rig.check_journal()?;
     rig.lab.finish()
 }

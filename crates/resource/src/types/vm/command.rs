@@ -298,11 +298,8 @@ impl Args<'_> {
             // A request that fails stops the guest, which goes on with the same request once its storage is back.
             let common = format!("{drive}id={node}-device,bootindex={},werror=stop,rerror=stop", index + 1);
             let device = match bus {
-                // A thread of its own, so that neither another disk nor the monitor holds it up.
-                Bus::Virtio => {
-                    self.add(["-object", &format!("iothread,id={node}-thread")]);
-                    format!("virtio-blk-pci,iothread={node}-thread,{common}{}", self.slot(name))
-                }
+                // With an I/O thread, a pause can lose an interrupt and so hang the disk (decision 069).
+                Bus::Virtio => format!("virtio-blk-pci,{common}{}", self.slot(name)),
                 Bus::Scsi => {
                     let scsi = self.addresses.get(Kind::Scsi, name).unwrap_or_default();
                     format!("{},bus=scsi.0,scsi-id={scsi},{common}", scsi_driver(disk))
@@ -500,7 +497,7 @@ mod tests {
         assert_eq!(blockdev("\"disk2\"")["file"]["aio"], "threads", "it may have grown on another node");
         let devices: Vec<_> = line.iter().filter(|word| word.contains("werror=stop,rerror=stop")).collect();
         assert_eq!(devices.len(), 3, "{devices:?}");
-        assert!(devices[0].contains("iothread=disk0-thread"), "{devices:?}");
+        assert!(devices[0].starts_with("virtio-blk-pci") && !devices[0].contains("iothread"), "{devices:?}");
         assert!(devices[1].contains("bus=ahci0.0") && devices[2].contains("bus=scsi.0"), "{devices:?}");
         assert!(!line.contains(&"-incoming".to_owned()));
     }
