@@ -154,6 +154,7 @@ impl Bed {
             wall_unix_ms: self.now,
             utc_offset_min: 0,
             quorum_age_ms: None,
+            alone_ms: None,
             me: n(1),
             reports,
         }

@@ -63,6 +63,9 @@ pub struct GroupView {
     /// How long the planning node has had quorum without interruption, if known.
     #[serde(default)]
     pub quorum_age_ms: Option<u64>,
+    /// How long the planning node has challenged for or held the disk witness without hearing any other node.
+    #[serde(default)]
+    pub alone_ms: Option<u64>,
 }
 
 /// What to do now. See the module's text.

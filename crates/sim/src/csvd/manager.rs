@@ -50,6 +50,7 @@ impl Csvd {
                 wall_unix_ms: ctx.clock.unix_ms(ctx.now_ms),
                 utc_offset_min: 0,
                 quorum_age_ms: None,
+                alone_ms: None,
                 me: self.me,
                 reports: reports.clone(),
             };

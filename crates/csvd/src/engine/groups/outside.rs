@@ -35,6 +35,7 @@ impl Engine {
             me: self.me(),
             reports: self.all_reports(),
             quorum_age_ms: Some(self.quorum_age_ms()),
+            alone_ms: self.disk_witness.alone_ms(),
         }
     }
 

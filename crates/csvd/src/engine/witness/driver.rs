@@ -74,6 +74,8 @@ pub(crate) struct DiskWitness {
     lun: Mutex<Option<Arc<WitnessLun>>>,
     /// Why it has not found it, or what went wrong last.
     problem: Mutex<Option<String>>,
+    /// See [`DiskWitness::alone_ms`].
+    alone_since: Mutex<Option<Instant>>,
 }
 
 impl DiskWitness {
@@ -85,6 +87,7 @@ impl DiskWitness {
             failed: Arc::default(),
             lun: Mutex::default(),
             problem: Mutex::default(),
+            alone_since: Mutex::default(),
         }
     }
 
@@ -102,6 +105,11 @@ impl DiskWitness {
     /// What is wrong, if anything.
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.lock().clone()
+    }
+
+    /// How long this node has challenged for or held the witness without hearing any other node. A lost challenge starts it again.
+    pub(crate) fn alone_ms(&self) -> Option<u64> {
+        self.alone_since.lock().and_then(|since| since.elapsed().as_millis().try_into().ok())
     }
 
     /// Ends the thread; the LUN is given back.
@@ -304,6 +312,7 @@ fn run(engine: &Arc<Engine>, inbox: &Receiver<Message>) {
             if let Some(seat) = &mut seat {
                 seat.tick(engine);
             }
+            note_if_alone(engine, seat.as_ref());
             let renew = Duration::from_millis(engine.db.read().settings.witness_renew_ms);
             let tick = if seat.is_some() { (renew / 20).clamp(TICK_MIN, TICK_MAX) } else { FIND_EVERY };
             tick_at = Instant::now() + tick;
@@ -324,6 +333,14 @@ fn run(engine: &Arc<Engine>, inbox: &Receiver<Message>) {
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
+}
+
+fn note_if_alone(engine: &Engine, seat: Option<&Seat>) {
+    let others = Vec::from_iter(engine.db.read().nodes.keys().copied().filter(|node| *node != engine.me()));
+    let is_alone = seat.is_some_and(|seat| seat.arbiter.role() != RoleKind::Idle)
+        && !others.into_iter().any(|node| engine.hears(node));
+    let mut since = engine.disk_witness.alone_since.lock();
+    *since = is_alone.then(|| since.unwrap_or_else(Instant::now));
 }
 
 fn leave(engine: &Arc<Engine>, seat: &mut Option<Seat>) {

@@ -45,6 +45,7 @@ fn view(bed: &Bed) -> GroupView {
         me: n(1),
         reports,
         quorum_age_ms: None,
+        alone_ms: None,
     }
 }
 
@@ -64,6 +65,20 @@ fn a_vm_waits_for_its_node_until_the_delay_is_over() {
         [],
         "the network has only just returned"
     );
+}
+
+#[test]
+fn the_takeover_of_the_witness_counts_towards_the_delay_only_for_two_nodes() {
+    for (nodes, alone_ms, is_restarted) in [(2, 19_000, false), (2, 20_000, true), (3, 60_000, false)] {
+        let mut bed = Bed::nodes(nodes);
+        add_vm(&mut bed, "vm", 2);
+        bed.now += 60_000;
+        bed.down(2);
+        bed.now += 10_000;
+        let view = GroupView { quorum_age_ms: Some(11_000), alone_ms: Some(alone_ms), ..view(&bed) };
+        let restarts = matches!(plan(&bed.db, &view)[..], [Command::GroupAssign { .. }]);
+        assert_eq!(restarts, is_restarted, "{nodes} nodes after {alone_ms} ms");
+    }
 }
 
 #[test]

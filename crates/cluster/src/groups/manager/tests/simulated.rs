@@ -165,6 +165,7 @@ impl World {
             wall_unix_ms,
             utc_offset_min: 0,
             quorum_age_ms: None,
+            alone_ms: None,
             me: self.leader(),
             reports,
         }
@@ -420,6 +421,7 @@ fn cost_of_a_plan_with_nothing_to_do() {
         wall_unix_ms: bed.now,
         utc_offset_min: 0,
         quorum_age_ms: None,
+        alone_ms: None,
         me: n(1),
         reports,
     };

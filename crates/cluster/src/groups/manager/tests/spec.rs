@@ -254,6 +254,7 @@ impl CaseFile {
             wall_unix_ms: bed.now,
             utc_offset_min: self.utc_offset_min,
             quorum_age_ms: None,
+            alone_ms: None,
             me: bed.leader(None),
             reports: BTreeMap::new(),
         };
