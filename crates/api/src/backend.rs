@@ -52,7 +52,9 @@ impl dyn Backend {
             let status = self.status()?;
             // A csvd that has just started counts as cut off until it has heard the leader.
             let why = match status.cut_off {
-                Some(why) => format!("{} has no quorum: {why}", status.node),
+                Some(why) => {
+                    format!("{} has no quorum: {}", status.node, why.trim_start_matches("no quorum: "))
+                }
                 None => match self.ask(request::CatchUp {}) {
                     Ok(()) => return self.db(),
                     Err(problem) => problem.detail,

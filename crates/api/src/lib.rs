@@ -9,6 +9,7 @@
 //! It keeps nothing that must outlive it: tasks only watch what the database orders, and the rest is in the database.
 
 mod access;
+mod admission;
 mod alerts;
 pub mod audit;
 mod backend;

@@ -59,6 +59,8 @@ pub(crate) struct Route {
     pub(crate) query: fn() -> Vec<Parameter>,
     /// It can start a task.
     pub(crate) has_task: bool,
+    /// It only tells callers who they are, so their role is not lowered without quorum.
+    pub(crate) shows_role: bool,
 }
 
 impl Route {
@@ -292,7 +294,11 @@ fn unknown_parameters(route: Route, query: Option<&str>) -> Option<HeaderValue> 
 fn staleness(call: &Call) -> Option<HeaderValue> {
     let since = csv_admin::text::rfc3339(call.node().stale_since_unix_ms()? / 1000 * 1000);
     let node = &call.node().config().node;
-    format!("110 - \"{node} has no quorum; showing the cluster state as it was at {since}\"").try_into().ok()
+    let limit =
+        if call.bearer.is_empty() { "" } else { ", without properties and other details for administrators" };
+    format!("110 - \"{node} has no quorum; showing the cluster state as it was at {since}{limit}\"")
+        .try_into()
+        .ok()
 }
 
 fn header_of<'a>(parts: &'a Parts, name: &str) -> &'a str {
@@ -350,7 +356,7 @@ fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPath
         Peer::Web => {
             let bearer = header_of(parts, "authorization").strip_prefix("Bearer ").unwrap_or_default();
             let session = match route.needs {
-                Some(_) => api.access.session(&*api.node, bearer)?,
+                Some(_) => crate::admission::session(&api, route, bearer)?,
                 None => for_ever(String::new(), Role::Read),
             };
             (session, bearer, header_of(parts, csv_admin::web::CLIENT_HEADER))

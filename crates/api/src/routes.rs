@@ -26,6 +26,7 @@ fn read(at: &'static str, summary: &'static str) -> Route {
         summary,
         query: Vec::new,
         has_task: false,
+        shows_role: false,
     }
 }
 
@@ -399,7 +400,8 @@ fn of_devices(router: &mut Router) {
 }
 
 fn of_people(router: &mut Router) {
-    router.one(read("GET /v1/session", "Get the current user and role."), access::session);
+    let session = read("GET /v1/session", "Get the current user and role.");
+    router.one(Route { shows_role: true, ..session }, access::session);
     router.at_once(read("DELETE /v1/session", "Sign out."), access::sign_out);
     router.list(administer("GET /v1/tokens", "List the API tokens."), access::tokens);
     router.exchange(administer("POST /v1/tokens", "Create an API token."), access::make_token);
