@@ -8,6 +8,7 @@ pub mod admin;
 pub mod compaction;
 pub mod config;
 pub mod groups;
+pub mod hidden;
 pub mod ids;
 pub mod input;
 pub mod mode;

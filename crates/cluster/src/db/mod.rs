@@ -40,6 +40,7 @@ pub use command::{
     Answer, Applied, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode, NewResource,
     OUTAGES_LEVEL, Ownership, ResourceChange, decode_answer, encode_answer,
 };
+pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
 pub use group::{
     AntiAffinity, Failback, Group, GroupFailure, GroupPolicy, GroupState, MoveCause, MoveKind,
@@ -50,7 +51,7 @@ pub use key::{KeyParts, parse_key, parse_own_key, reservation_key};
 pub use node::{AdminState, DisplayState, Node, NodeState};
 pub use quorum_config::{QuorumConfig, Witness};
 pub use refused::Refused;
-pub use resource::{Guard, LibraryType, Resource, ResourcePolicy, ResourceState, ResourceStatus, is_secret};
+pub use resource::{Guard, LibraryType, Resource, ResourcePolicy, ResourceState, ResourceStatus};
 pub use settings::{BalanceLevel, BalanceMode, Rebalance, SettingEntry, SettingError, Settings};
 pub use volume::directories::{DIRECTORIES_LEVEL, Directories, DirectoryChange};
 pub use volume::keys::{check_key, grow_key, rescan_key, seen_key, stays_key, trimmed_key};

@@ -1,44 +1,13 @@
-//! Which properties of resources may be shown.
-//!
-//! A secret that is known by its name ([`is_secret_property`]) never leaves csvd. Free text, such as a command line, can hold
-//! a password under any name: an administrator sees it in the resource itself, but not in a dump, which gets passed on.
+//! Hides the properties of resources that [`csv_types::hidden`] names.
 
-use super::{ClusterDb, is_secret};
-
-/// Stands for a value that is hidden.
-pub const NOT_SHOWN: &str = "(not shown)";
-
-/// Built-in types. Scripts aside, each of their properties has a known meaning; those of agents and libraries do not.
-const BUILT_IN: [&str; 10] = [
-    "ClusterSharedVolume",
-    "FileShare",
-    "GenericApplication",
-    "GenericScript",
-    "IPAddress",
-    "LibvirtDomain",
-    "LoadBalancer",
-    "NetworkName",
-    "PhysicalDisk",
-    "VirtualMachine",
-];
-/// Properties of built-in types that are passed to another program as they are; some are numbered.
-const FREE_TEXT: [&str; 4] = ["command", "env", "extra_args", "parameter"];
-
-/// True if the property is a secret by its name, or sets an environment variable that is.
-#[must_use]
-pub fn is_secret_property(name: &str, value: &str) -> bool {
-    is_secret(name) || variable(name, value).is_some_and(is_secret)
-}
-
-/// The name of the environment variable that the property sets.
-fn variable<'a>(name: &str, value: &'a str) -> Option<&'a str> {
-    value.split_once('=').filter(|_| name.starts_with("env")).map(|(variable, _)| variable)
-}
+use super::ClusterDb;
+pub use csv_types::hidden::{NOT_SHOWN, is_secret_property};
+use csv_types::hidden::{is_free_text, variable};
 
 /// Hides the value of a property. The name of an environment variable stays.
 pub fn hide(name: &str, value: &mut String) {
-    *value = match variable(name, value).filter(|_| !is_secret(name)) {
-        Some(variable) => format!("{variable}={NOT_SHOWN}"),
+    *value = match variable(name, value) {
+        Some((variable, _)) => format!("{variable}={NOT_SHOWN}"),
         None => NOT_SHOWN.to_owned(),
     };
 }
@@ -46,9 +15,8 @@ pub fn hide(name: &str, value: &mut String) {
 /// Hides every property of a resource that may hold a secret under any name.
 pub fn hide_free_text(db: &mut ClusterDb) {
     for resource in db.resources.values_mut() {
-        let is_known = BUILT_IN.contains(&resource.kind.as_str());
         for (name, value) in &mut resource.properties {
-            if !is_known || FREE_TEXT.iter().any(|free| name.starts_with(free)) {
+            if is_free_text(&resource.kind, name) {
                 hide(name, value);
             }
         }

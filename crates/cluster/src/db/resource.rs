@@ -150,15 +150,6 @@ pub enum Guard {
     ByDisk,
 }
 
-/// Is a resource's property of this name a secret itself, and not where one lies? By its name, since agents and libraries of
-/// others do not say so otherwise.
-#[must_use]
-pub fn is_secret(property: &str) -> bool {
-    let name = property.to_lowercase();
-    let names_one = ["secret", "password", "passwd"].iter().any(|word| name.contains(word));
-    names_one && !["_file", "_path"].iter().any(|end| name.ends_with(end))
-}
-
 impl Resource {
     /// Is it a virtual machine?
     #[must_use]

@@ -20,6 +20,7 @@
 
 mod connection;
 mod lease;
+mod mask;
 mod outbox;
 mod queue;
 mod services;

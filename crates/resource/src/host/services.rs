@@ -47,8 +47,9 @@ impl Services for Offered {
     }
 
     fn event(&self, level: EventLevel, text: &str) {
-        tracing::info!(resource = self.name, ?level, "{}", csv_types::input::one_line(text));
-        self.shared.outbox.tell(FromHost::Event { name: self.name.clone(), level, text: text.to_owned() });
+        let Some(text) = self.worker.upgrade().map(|worker| worker.public(text)) else { return };
+        tracing::info!(resource = self.name, ?level, "{}", csv_types::input::one_line(&text));
+        self.shared.outbox.tell(FromHost::Event { name: self.name.clone(), level, text });
     }
 
     fn save(&self, state: Option<Value>) -> Result<(), Failure> {

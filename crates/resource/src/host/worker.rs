@@ -14,6 +14,7 @@
 mod calls;
 mod freeze;
 
+use super::mask::Mask;
 use super::outbox::Connection;
 use super::queue::{Asked, Inner, Job, Kind, Running, WAITING_MAX, Work};
 use super::{Shared, state_file};
@@ -38,6 +39,7 @@ pub(crate) struct Worker {
     pub(crate) name: String,
     /// This file tells the next host not to adopt the guest: it would not know the ownership.
     pause_marker: PathBuf,
+    mask: Mutex<Mask>,
     inner: Mutex<Inner>,
     wake: Condvar,
 }
@@ -51,6 +53,8 @@ impl Worker {
         asked: Asked,
         adopt: bool,
     ) -> io::Result<Arc<Worker>> {
+        let mut mask = Mask::default();
+        mask.learn(&spec.kind, &spec.properties);
         let mut inner = Inner::new(spec);
         if adopt {
             // It may be online, so it is terminated if the lease ends before it is known.
@@ -59,7 +63,13 @@ impl Worker {
         inner.running = Some(Running::new("open", Some(asked)));
         let name = inner.spec.name.clone();
         let pause_marker = state_file(&node.run_dir, &name).with_extension("paused");
-        let worker = Arc::new(Worker { name, pause_marker, inner: Mutex::new(inner), wake: Condvar::new() });
+        let worker = Arc::new(Worker {
+            name,
+            pause_marker,
+            mask: Mutex::new(mask),
+            inner: Mutex::new(inner),
+            wake: Condvar::new(),
+        });
         let thread = calls::Thread::new(Arc::clone(shared), Arc::clone(&worker), node);
         // The name of a thread takes no NUL; a resource's has none.
         thread::Builder::new().name("resource".to_owned()).spawn(move || thread.run(asked, adopt))?;
@@ -68,6 +78,7 @@ impl Worker {
 
     /// Another specification for an open resource.
     pub(crate) fn respecify(&self, spec: Spec, asked: Asked, adopt: bool, shared: &Shared) {
+        self.mask.lock().learn(&spec.kind, &spec.properties);
         let mut inner = self.inner.lock();
         let polls = (spec.looks_alive_ms, spec.is_alive_ms);
         let polls_change = (inner.spec.looks_alive_ms, inner.spec.is_alive_ms) != polls;
@@ -199,6 +210,18 @@ impl Worker {
         true
     }
 
+    /// Every text of the resource passes here before it leaves the host. If that removes free text, the node's log gets it.
+    pub(crate) fn public(&self, text: &str) -> String {
+        let mask = self.mask.lock();
+        let (public, local) = (mask.public(text), mask.local(text));
+        drop(mask);
+        if public == local {
+            return public;
+        }
+        tracing::info!(resource = self.name, "in full: {}", csv_types::input::one_line(&local));
+        format!("{public}; `journalctl -u csvd` on its node has the full text")
+    }
+
     /// From the resource: its running call gets on.
     pub(crate) fn progress(&self, text: &str, shared: &Shared) {
         let mut inner = self.inner.lock();
@@ -208,8 +231,11 @@ impl Worker {
         let Some(asked) = running.asked else { return };
         if running.told.is_none_or(|told| now.duration_since(told) >= PROGRESS_PAUSE) {
             running.told = Some(now);
-            let said =
-                FromHost::Progress { call: asked.call, name: self.name.clone(), text: text.to_owned() };
+            let said = FromHost::Progress {
+                call: asked.call,
+                name: self.name.clone(),
+                text: self.mask.lock().public(text),
+            };
             shared.outbox.answer(asked.connection, said);
         }
     }
@@ -220,6 +246,7 @@ impl Worker {
 
     /// From the resource: it has failed, or that is over.
     pub(crate) fn report(&self, alive: Result<(), String>, shared: &Shared) {
+        let alive = alive.map_err(|why| self.public(&why));
         let mut inner = self.inner.lock();
         match alive {
             Ok(()) => inner.alarm = None,

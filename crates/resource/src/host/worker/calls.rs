@@ -302,16 +302,29 @@ impl Thread {
     /// Runs an entry point; it was marked as running, and stays so until its call is over.
     fn enter<T>(&self, entry: impl FnOnce() -> Result<T, Failure>) -> Result<T, Broken> {
         match catch_unwind(AssertUnwindSafe(entry)) {
-            Ok(ended) => ended.map_err(Broken::from),
+            Ok(ended) => ended.map_err(|failure| self.public(failure).into()),
             Err(payload) => {
                 let entry = self.worker.running_entry().unwrap_or_default();
-                let text = format!("{entry} panicked: {}", panic_text(payload.as_ref()));
+                let text = self.worker.public(&format!("{entry} panicked: {}", panic_text(payload.as_ref())));
                 tracing::error!(resource = self.worker.name, "{text}");
                 let (name, level) = (self.worker.name.clone(), EventLevel::Error);
                 self.shared.outbox.tell(FromHost::Event { name, level, text: text.clone() });
                 Err(Broken { failure: Failure::Failed(text), panicked: true })
             }
         }
+    }
+
+    fn public(&self, mut failure: Failure) -> Failure {
+        match &mut failure {
+            Failure::Failed(text)
+            | Failure::NotHere(text)
+            | Failure::Config(text)
+            | Failure::Unsupported(text) => {
+                *text = self.worker.public(text);
+            }
+            Failure::Cancelled => {}
+        }
+        failure
     }
 
     fn state(&self) -> HostState {

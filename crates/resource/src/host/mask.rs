@@ -1,0 +1,172 @@
+//! Removes the values of hidden properties from a resource's messages, which readers, dumps and alert recipients all get.
+//!
+//! Programs quote their arguments in errors, whole or in parts. A value that a program has encoded or changed is not recognised.
+
+use csv_types::hidden::{NOT_SHOWN, is_free_text, is_secret_property, variable};
+use std::collections::{BTreeMap, VecDeque};
+
+/// A running resource quotes the values that it was started with, so earlier ones are kept too, up to this many parts.
+const PARTS_MAX: usize = 4096;
+/// A shorter part of free text is too common in messages, and too short for a password.
+const PART_BYTES_MIN: usize = 4;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Part {
+    text: String,
+    /// From a property that is a secret by its name.
+    is_secret: bool,
+}
+
+impl Part {
+    /// A secret may follow an option directly, as in `-pSECRET`. Anything else counts only as a whole word.
+    fn is_at(&self, before: &str, rest: &str) -> bool {
+        let Some(after) = rest.strip_prefix(&self.text) else { return false };
+        let is_word = !before.ends_with(char::is_alphanumeric) && !after.starts_with(char::is_alphanumeric);
+        is_word || self.is_secret && self.text.len() >= PART_BYTES_MIN
+    }
+}
+
+/// The hidden values of one resource.
+#[derive(Debug, Default)]
+pub(crate) struct Mask {
+    /// The oldest first.
+    parts: VecDeque<Part>,
+}
+
+impl Mask {
+    pub(crate) fn learn(&mut self, kind: &str, properties: &BTreeMap<String, String>) {
+        for (name, whole) in properties {
+            let value = variable(name, whole).map_or(whole.as_str(), |(_, value)| value).trim();
+            if is_secret_property(name, whole) {
+                self.add(Part { text: value.to_owned(), is_secret: true });
+            } else if is_free_text(kind, name) {
+                for text in parts_of(value, name == "command") {
+                    self.add(Part { text, is_secret: false });
+                }
+            }
+        }
+    }
+
+    fn add(&mut self, part: Part) {
+        self.parts.retain(|known| *known != part);
+        self.parts.extend(Some(part).filter(|part| !part.text.is_empty()));
+        self.parts.drain(..self.parts.len().saturating_sub(PARTS_MAX));
+    }
+
+    /// `text` as anybody may see it.
+    pub(crate) fn public(&self, text: &str) -> String {
+        replace(text, self.parts.iter())
+    }
+
+    /// `text` for the node's log, which keeps the free text.
+    pub(crate) fn local(&self, text: &str) -> String {
+        replace(text, self.parts.iter().filter(|part| part.is_secret))
+    }
+}
+
+/// The pieces in which a program may quote `value`. The program of a command is not hidden, since most errors are about it.
+fn parts_of(value: &str, is_command: bool) -> Vec<String> {
+    let words =
+        shell_words::split(value).unwrap_or_else(|_| value.split_whitespace().map(str::to_owned).collect());
+    let has_program = is_command && words.first().is_some_and(|first| !first.contains('='));
+    let mut parts = Vec::from_iter((!has_program || words.len() > 1).then(|| value.to_owned()));
+    for (index, word) in words.iter().enumerate().skip(usize::from(has_program)) {
+        // A plain word such as `start` would be removed from unrelated sentences. After an option, it may be a password.
+        let follows_option = index > 0 && words[index - 1].starts_with('-');
+        if follows_option || !word.bytes().all(|byte| byte.is_ascii_lowercase()) {
+            parts.push(word.clone());
+        }
+        let assigned = word.split([',', ' ']).filter_map(|item| item.split_once('='));
+        parts.extend(assigned.map(|(_, value)| value.to_owned()));
+        let listed = word.split([',', ':', '@']).skip(1).filter(|item| !item.contains('='));
+        parts.extend(listed.map(str::to_owned));
+    }
+    parts.retain(|part| part.len() >= PART_BYTES_MIN && !["true", "false"].contains(&part.as_str()));
+    parts
+}
+
+/// One pass with the longest match at each place, so that a replacement is never searched again.
+fn replace<'a>(text: &str, parts: impl Iterator<Item = &'a Part>) -> String {
+    let present: Vec<&Part> = parts.filter(|part| text.contains(&part.text)).collect();
+    let (mut shown, mut hidden_until) = (String::new(), 0);
+    for (at, character) in text.char_indices() {
+        let (before, rest) = text.split_at(at);
+        let longest =
+            present.iter().filter(|part| part.is_at(before, rest)).map(|part| part.text.len()).max();
+        match longest {
+            Some(_) if at >= hidden_until => shown.push_str(NOT_SHOWN),
+            None if at >= hidden_until => shown.push(character),
+            Some(_) | None => {}
+        }
+        hidden_until = hidden_until.max(at + longest.unwrap_or(0));
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::testbed::properties;
+
+    fn mask(kind: &str, pairs: &[(&str, &str)]) -> Mask {
+        let mut mask = Mask::default();
+        mask.learn(kind, &properties(pairs));
+        mask
+    }
+
+    #[test]
+    fn quoted_values_are_removed_and_the_cause_stays() {
+        let (vm, app, agent) = ("VirtualMachine", "GenericApplication", "ocf:heartbeat:mysql");
+        let object = ("extra_args", "-object secret,data=Hunter2,fromat=raw");
+        for (kind, property, said, shown) in [
+            (
+                vm,
+                object,
+                "-object secret,data=Hunter2,fromat=raw: 'fromat' is unexpected",
+                "#: 'fromat' is unexpected",
+            ),
+            (vm, object, "'Hunter2' is not base64", "'#' is not base64"),
+            (vm, ("extra_args", "-object secret,data=a,hunter"), "bad option 'hunter'", "bad option '#'"),
+            (app, ("command", "PGPASS=hunter /bin/db"), "PGPASS=hunter is missing", "# is missing"),
+            (app, ("env", "DSN=db://bob:hunter@h/"), "bad password 'hunter'", "bad password '#'"),
+            (vm, ("disk", "/srv/a.img"), "cannot open /srv/a.img", "cannot open /srv/a.img"),
+            (vm, ("vnc_password", "abc"), "abc is not abcd", "# is not abcd"),
+            (
+                app,
+                ("command", "/bin/db start -p hunter"),
+                "/bin/db: start: bad hunter",
+                "/bin/db: start: bad #",
+            ),
+            (app, ("command", "/bin/db -pHunter2"), "unknown option -pHunter2", "unknown option #"),
+            (app, ("command", "/bin/db"), "/bin/db is missing", "/bin/db is missing"),
+            (app, ("env2", "DSN=db://u:pw@h/"), "cannot reach db://u:pw@h/", "cannot reach #"),
+            (app, ("env", "DB_PASSWORD=grün"), "mysql -pgrün failed", "mysql -p# failed"),
+            (agent, ("login", "hunter"), "hunter was refused", "# was refused"),
+            (agent, ("check", "true"), "check is true", "check is true"),
+        ] {
+            assert_eq!(mask(kind, &[property]).public(said), shown.replace('#', NOT_SHOWN));
+        }
+    }
+
+    #[test]
+    fn overlapping_secrets_leave_nothing() {
+        let mask = mask("x", &[("secret", "abcdef"), ("password", "defghi")]);
+        assert_eq!(mask.public("[abcdefghi]"), format!("[{NOT_SHOWN}]"));
+    }
+
+    #[test]
+    fn the_local_log_keeps_free_text_but_no_secret() {
+        let mask = mask("ocf:heartbeat:mysql", &[("datadir", "/srv/db"), ("password", "Hunter2")]);
+        assert_eq!(mask.local("/srv/db Hunter2"), format!("/srv/db {NOT_SHOWN}"));
+    }
+
+    #[test]
+    fn earlier_values_stay_hidden_up_to_the_bound() {
+        let mut mask = mask("x", &[("password", "first")]);
+        for number in 1..=PARTS_MAX {
+            assert!(number % 1024 != 0 || mask.public("first") == NOT_SHOWN);
+            mask.learn("x", &properties(&[("password", &format!("value {number}"))]));
+        }
+        assert_eq!((mask.parts.len(), mask.public("first").as_str()), (PARTS_MAX, "first"));
+    }
+}
