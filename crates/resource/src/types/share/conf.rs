@@ -228,6 +228,28 @@ fn is_plain(text: &str) -> bool {
     !text.chars().any(|c| c.is_control() || c == '%') && !text.ends_with('\\')
 }
 
+/// Samba reduces a run of spaces to one, also between quotes.
+fn keeps_spaces(name: &str, properties: &Properties) -> Result<(), String> {
+    let has_run = |value: &str| value.contains("  ");
+    let is_changed = if name.ends_with("_users") {
+        list(properties, name).iter().any(|user| has_run(user))
+    } else {
+        text(properties, name).is_some_and(has_run)
+    };
+    if is_changed {
+        return Err(format!(
+            "{name} has two spaces in a row, which Samba would read as one; use single spaces"
+        ));
+    }
+    Ok(())
+}
+
+/// As [`check`], for a new or edited share. A share that only has such a label keeps running.
+pub(super) fn check_edit(properties: &Properties) -> Result<(), String> {
+    check(properties)?;
+    ["share", "comment", "workgroup"].iter().try_for_each(|name| keeps_spaces(name, properties))
+}
+
 /// What cannot be written into smb.conf, and what contradicts itself.
 ///
 /// # Errors
@@ -249,13 +271,16 @@ pub(super) fn check(properties: &Properties) -> Result<(), String> {
     if !path.is_absolute() || climbs || path.to_str().is_none_or(|path| !is_plain(path)) {
         return Err(format!("path \"{}\" is not absolute or has invalid characters", path.display()));
     }
-    for name in ["comment", "workgroup", "monitor_user"] {
+    for name in ["comment", "workgroup", "monitor_user", "passdb_dir"] {
         if !is_plain(text(properties, name).unwrap_or_default()) {
             return Err(format!(
                 "{name} has characters that are not allowed in smb.conf (%, a line break, a trailing backslash)"
             ));
         }
     }
+    ["path", "passdb_dir", "read_users", "write_users", "full_users"]
+        .iter()
+        .try_for_each(|name| keeps_spaces(name, properties))?;
     let mut users = 0;
     for name in ["read_users", "write_users", "full_users"] {
         for user in list(properties, name) {
@@ -339,6 +364,15 @@ mod tests {
     }
 
     #[test]
+    fn a_label_that_samba_would_change_is_refused_only_in_an_edit() {
+        for name in ["share", "comment", "workgroup"] {
+            let spaced = with(&[(name, "a  b")]);
+            assert!(check(&spaced).is_ok() && check_edit(&spaced).is_err(), "{name}");
+        }
+        assert_eq!(check_edit(&with(&[("path", "/srv/a b"), ("read_users", "ann,  bob")])), Ok(()));
+    }
+
+    #[test]
     fn nothing_can_be_smuggled_into_the_configuration() {
         let bad = [
             ("share", "a]\nb"),
@@ -347,6 +381,11 @@ mod tests {
             ("path", "relative"),
             ("path", "/a/../etc"),
             ("path", "/srv/%u"),
+            ("path", "/srv/a  b"),
+            ("passdb_dir", "/srv/a  b"),
+            ("passdb_dir", "/srv/%m"),
+            ("passdb_dir", "/srv/x\nserver string = y"),
+            ("full_users", "@domain  admins"),
             ("comment", "x\npath = /"),
             ("comment", "x\\"),
             ("read_users", "a\"b"),

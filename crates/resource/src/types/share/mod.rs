@@ -129,11 +129,11 @@ impl ResourceType for FileShare {
     }
 
     fn check(&self, properties: &BTreeMap<String, String>) -> Result<(), String> {
-        conf::check(properties)
+        conf::check_edit(properties)
     }
 
     fn open(&self, spec: Spec, context: Context) -> Result<Box<dyn Resource>, Failure> {
-        self.check(&spec.properties).map_err(Failure::Config)?;
+        conf::check(&spec.properties).map_err(Failure::Config)?;
         let path: PathBuf = path(&spec.properties, "path").unwrap_or_default().components().collect();
         let place = place(&spec, &context, &path)?;
         Ok(Box::new(Share {
