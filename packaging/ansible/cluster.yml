@@ -1,6 +1,7 @@
 # Makes a cluster of the hosts in `nodes`, which have csvfs installed, with a volume and a virtual machine:
 #   ansible-playbook -i inventory --become -e lun=/dev/mapper/mpatha cluster.yml
-# The LUN is named as the first host sees it, and is formatted only if it is empty. A second run changes nothing.
+# The LUN is named as the first host sees it, and is formatted only if it is empty.
+# The playbook only creates. Once the VM exists, a run leaves its state, settings, disk and volume as they are.
 - name: A cluster with a virtual machine
   hosts: nodes
   gather_facts: false
@@ -38,13 +39,18 @@
           throttle: 1
           changed_when: true
 
+    - name: Look for the VM
+      ansible.builtin.uri: {url: "{{ api }}/vms/web", method: GET, status_code: [200, 404]}
+      when: inventory_hostname == first
+      register: vm
+
     - name: Create the volume, disk and VM
       ansible.builtin.uri: {url: "{{ api }}/{{ item.path }}", body: "{{ item.body }}"}
-      when: inventory_hostname == first and answer is not failed
+      when: inventory_hostname == first and vm.status == 404 and answer is not failed
       register: answer
       changed_when: answer.json.changed | default(false)
       loop:
         - {path: volumes/Machines, body: {lun: "{{ lun }}", online: true}}
         - {path: volumes/Machines/disks/web.img, body: "{{ {'size_mib': disk_mib | int} }}"}
-        - path: vms/web
+        - path: vms/web?exists=false
           body: {running: true, properties: "{{ machine | combine({'disk': '/ClusterStorage/Machines/web.img'}) }}"}

@@ -5,7 +5,7 @@ import os
 import re
 import sys
 
-from lab import CLIENTS, CSVCTL, NAME, NODES, ROOT, ctl, local, run, until
+from lab import CLIENTS, CSVCTL, NAME, NODES, ROOT, ctl, local, on, run, until
 
 
 def dissolve_cluster():
@@ -46,5 +46,15 @@ def test_the_playbook_makes_everything_and_then_changes_nothing(tmp_path):
     until(
         lambda: [local("/v1/cluster")[kind]["working"] for kind in ["nodes", "volumes", "vms"]] == [3, 1, 1]
     )
+
+    def state():
+        vm = local("/v1/vms/web")
+        return vm["state"], vm["memory_mib"], local("/v1/vms/web/disks"), on("n1", "ls", "-R", "/ClusterStorage/")
+
+    ctl("vm", "stop", "web", "--kill")
+    ctl("vm", "set", "web", "--memory", "96")
+    ctl("vm", "move-disk", "web", "disk", "--to", "/ClusterStorage/Machines/moved")
+    ctl("vm", "resize-disk", "web", "disk", "72M")
+    before = state()
     assert play() == [0, 0, 0]
-    ctl("api", "POST", "/v1/vms/web/stop", '{"how": "kill"}')
+    assert state() == before
