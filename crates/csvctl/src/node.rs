@@ -1,19 +1,25 @@
 //! `csvctl node`.
 
-use crate::api::path;
+use crate::api::{Api, path};
 use crate::membership::{self, OpenFiles, STOP_LIMIT};
-use crate::output::{columns, dash, during, either, since};
+use crate::output::{columns, dash, during, either, facts, merged, since};
 use crate::target::Target;
 use clap::Subcommand;
-use csv_admin::model::{Change, ClusterStatus, NodeSpec, NodeStatus, NodeUse, PlannedMove};
+use csv_admin::model::{Change, ClusterStatus, Group, Node, NodeSpec, NodeStatus, NodeUse, PlannedMove};
 use csv_host::request;
 use csv_types::admin::Request;
+use serde_json::json;
 
 /// See the module's text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
     /// List the nodes.
     List,
+    /// Show a node's state, version and load, and the volumes and groups that it owns.
+    Show {
+        /// Name of the node.
+        node: String,
+    },
     /// Stop placing volumes and groups on a node. Those that it already owns stay.
     Pause {
         /// Name of the node.
@@ -62,6 +68,7 @@ pub(crate) fn run(command: NodeCommand, target: &Target, json: bool) -> anyhow::
             let ClusterStatus { nodes, .. } = api.get("/v1/status")?;
             api.show(&nodes, || table(&nodes))
         }
+        NodeCommand::Show { node } => show(&api, &node),
         NodeCommand::Stop { groups_only: true, .. } => {
             membership::ask(&target.enter()?, "moving groups to other nodes", request::StopGroups {})
         }
@@ -90,6 +97,26 @@ pub(crate) fn run(command: NodeCommand, target: &Target, json: bool) -> anyhow::
             .map(drop),
         NodeCommand::Drain { node, .. } => set_use(&node, NodeUse::Drained),
     }
+}
+
+fn show(api: &Api, name: &str) -> anyhow::Result<()> {
+    let (node, groups): (Node, Vec<Group>) = (api.get(&path("nodes", name, ""))?, api.get("/v1/groups")?);
+    let owned = groups.into_iter().filter(|group| group.node.as_ref() == Some(&node.name));
+    let groups: Vec<String> = owned.map(|group| group.name).collect();
+    api.show(&merged(json!(node), json!({ "group_names": groups })), || {
+        facts([
+            ("node", node.name),
+            ("address", node.address),
+            ("state", format!("{} since {}", node.state, since(node.since_unix_ms))),
+            ("reason", node.reason),
+            ("version", node.version),
+            ("may vote", either(node.may_vote, "yes", "no")),
+            ("CPU load", node.cpu_percent.map(|percent| format!("{percent} %")).unwrap_or_default()),
+            ("memory used", node.memory_used_mib.map(|mib| format!("{mib} MiB")).unwrap_or_default()),
+            ("volumes", dash(node.volumes.join(", "))),
+            ("groups", dash(groups.join(", "))),
+        ])
+    })
 }
 
 pub(crate) fn table(nodes: &[NodeStatus]) -> String {

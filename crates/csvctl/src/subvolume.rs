@@ -29,6 +29,7 @@ pub(crate) enum SubvolumeCommand {
         size: u32,
     },
     /// Remove an empty subvolume.
+    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the subvolume.
         name: String,

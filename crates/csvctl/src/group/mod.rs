@@ -42,6 +42,7 @@ pub(crate) enum GroupCommand {
         policy: PolicyArgs,
     },
     /// Remove a group that is offline and has no resources.
+    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the group.
         #[arg(value_name = "GROUP")]

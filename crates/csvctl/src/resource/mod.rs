@@ -32,6 +32,7 @@ pub(crate) enum ResourceCommand {
     /// Change a resource. Omitted options keep their values.
     Set(change::SetArgs),
     /// Remove a resource that is offline and has no dependents.
+    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the resource.
         #[arg(value_name = "RESOURCE")]

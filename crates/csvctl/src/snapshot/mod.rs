@@ -68,6 +68,7 @@ pub(crate) enum SnapshotCommand {
         paths: Vec<PathBuf>,
     },
     /// Delete a snapshot.
+    #[command(visible_alias = "remove")]
     Delete(Selection),
     /// Protect a snapshot from being deleted or pruned.
     Hold(Selection),

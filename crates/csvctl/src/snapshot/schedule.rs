@@ -35,6 +35,7 @@ pub(crate) enum ScheduleCommand {
         replicate_to: Option<String>,
     },
     /// Remove a schedule. Its snapshots are kept.
+    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the schedule.
         name: String,

@@ -47,6 +47,7 @@ pub(crate) enum VmCommand {
         name: String,
     },
     /// Remove a stopped virtual machine. Its disks are kept.
+    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]

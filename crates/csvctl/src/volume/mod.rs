@@ -62,6 +62,11 @@ pub(crate) enum VolumeCommand {
     },
     /// List the volumes with their owner, state and reservations.
     List,
+    /// Show a volume's state, space and settings, and each node's I/O mode.
+    Show {
+        /// Name of the volume; optional if there is only one.
+        volume: Option<String>,
+    },
     /// Add a volume from `volume create` to the cluster, and mount it on every node.
     Add {
         /// Name of the volume.
@@ -74,6 +79,7 @@ pub(crate) enum VolumeCommand {
         lun: Option<PathBuf>,
     },
     /// Remove an offline volume from the cluster. Its data stays on the LUN, which any host can then access.
+    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the volume.
         name: String,
@@ -188,6 +194,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
     match command {
         VolumeCommand::Create(args) => create::run(args, target, json),
         VolumeCommand::List => show::list(&api()?),
+        VolumeCommand::Show { volume } => show::one(&api()?, volume),
         VolumeCommand::State { volume } => show::state(&api()?, volume),
         VolumeCommand::Redirect { switch, node, volume } => {
             set_mode(volume, ModeSpec { redirected: Some(switch.is_on()), node, ..same })

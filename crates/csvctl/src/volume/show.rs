@@ -1,8 +1,8 @@
-//! `csvctl volume list` and `state`.
+//! `csvctl volume list`, `show` and `state`.
 
 use crate::api::{Api, path};
-use crate::output::{columns, either, or_dash, rfc3339, since, table};
-use csv_admin::model::{Volume, VolumeMember};
+use crate::output::{columns, dash, either, facts, or_dash, rfc3339, section, since, size, table};
+use csv_admin::model::{NodeMode, Volume, VolumeMember};
 use csv_types::admin::VolumeState;
 use serde_json::{Value, json};
 
@@ -33,6 +33,34 @@ pub(super) fn list(api: &Api) -> anyhow::Result<()> {
     };
     let head = ["VOLUME", "FS", "STATE", "OWNER", "EPOCH", "SINCE", "WRITERS", "REASON"];
     api.show(&volumes.iter().map(row).collect::<Value>(), || columns(head, volumes.into_iter().map(cells)))
+}
+
+pub(super) fn one(api: &Api, volume: Option<String>) -> anyhow::Result<()> {
+    let volume: Volume = api.get(&path("volumes", &super::select::volume(api, volume)?, ""))?;
+    api.show(&volume, || describe(volume.clone()))
+}
+
+fn describe(volume: Volume) -> String {
+    let space = volume.free_bytes.zip(volume.size_bytes);
+    let head = facts([
+        ("volume", volume.renamed_to.unwrap_or(volume.name)),
+        ("path", volume.path),
+        ("old names", volume.old_names.join(", ")),
+        ("state", format!("{} since {}", volume.state, since(volume.since_unix_ms))),
+        ("reason", volume.reason),
+        ("requested", either(volume.online, "online", "offline")),
+        ("owner", or_dash(volume.coordinator.as_ref())),
+        ("preferred", volume.preferred.join(", ")),
+        ("file system", volume.fs),
+        (
+            "space",
+            space.map(|(free, all)| format!("{} free of {}", size(free), size(all))).unwrap_or_default(),
+        ),
+        ("subvolumes", volume.subvolumes.join(", ")),
+        ("id", volume.id),
+    ]);
+    let cells = |of: NodeMode| [of.node, of.mode, dash(of.reason)];
+    head + &section("I/O modes", &columns(["NODE", "MODE", "REASON"], volume.modes.into_iter().map(cells)))
 }
 
 pub(super) fn state(api: &Api, volume: Option<String>) -> anyhow::Result<()> {

@@ -15,6 +15,28 @@ fn balancing_reports_each_move() {
 }
 
 #[test]
+fn a_node_and_a_volume_are_shown() {
+    let cluster = Cluster::new();
+    cluster.expect(0, "node show N1", &["node n1", "volumes V", "groups vm"]);
+    cluster.expect(0, "node show n2", &["volumes -", "groups -"]);
+    assert_eq!(cluster.json("node show n1")["group_names"][0], "vm");
+    cluster.expect(0, "volume show", &["path /ClusterStorage/V", "owner n1", "NODE MODE"]);
+    assert_eq!(cluster.json("volume show v")["coordinator"], "n1");
+    cluster.refuses(1, "node show n9", "no node");
+}
+
+#[test]
+fn remove_and_delete_are_the_same() {
+    let cluster = Cluster::new();
+    for noun in ["group", "resource", "snapshot", "snapshot schedule", "subvolume", "vm", "volume"] {
+        assert_eq!(
+            cluster.ok(&format!("{noun} remove --help")),
+            cluster.ok(&format!("{noun} delete --help"))
+        );
+    }
+}
+
+#[test]
 fn mistakes_are_refused() {
     let cluster = Cluster::new();
     cluster.ok("network use data 10.0.1.0/24");
