@@ -8,6 +8,7 @@ set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 PATH=$PATH:/usr/sbin:/sbin
 
+BUILD_GIB=${1:?give the space that the build needs, in GiB}
 KERNEL_MIN=6.6
 LAB_DIR=/var/tmp
 LAB_GIB=3
@@ -29,7 +30,7 @@ has_file_system() {
 }
 
 check_privileges() {
-    as_root true || { lacks "a lab needs root; run this as root, or as a user who may use sudo"; return; }
+    as_root true 2>/dev/null || { lacks "a lab needs root; run this as root, or as a user who may use sudo"; return; }
     can_open /dev/fuse || lacks "cannot open /dev/fuse; run 'modprobe fuse', or pass that device to the container"
     can_open /dev/loop-control || lacks "cannot open /dev/loop-control; run 'modprobe loop', or use a privileged container"
     if ! as_root unshare --mount --net --pid --ipc --uts --fork --mount-proc true; then
@@ -53,8 +54,8 @@ check_privileges
 
 mkdir -p target || exit 1
 free=$(free_gib target)
-if ((free < $1)) && ((free + $(du -s -BG target/ 2>/dev/null | cut -dG -f1) <= $1)); then
-    echo "check-host: the build needs $1 GiB in $PWD/target, which has $free free; free some space" >&2
+if ((free < BUILD_GIB)) && ((free + $(du -s -BG target/ 2>/dev/null | cut -dG -f1) <= BUILD_GIB)); then
+    echo "check-host: the build needs $BUILD_GIB GiB in $PWD/target, which has $free free; free some space" >&2
     exit 1
 fi
 exit "$status"

@@ -36,7 +36,7 @@ impl ResourceType for GenericScript {
             numbered: true,
             required: false,
             form: Form::Text,
-            help: "any other property, passed to the script".to_owned(),
+            help: "parameter, parameter1, ..: values that are passed to the script".to_owned(),
             ..script.clone()
         };
         TypeInfo {
