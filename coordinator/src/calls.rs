@@ -6,6 +6,7 @@ use crate::hidden::{Applied, CallKey, MapError, is_device_error};
 use crate::lending::metadata_leases::{self, Change, Note};
 use crate::operations::once::applied_before;
 use crate::operations::rules::{Rules, reclaims, rules};
+use crate::operations::uncommitted::overwritten;
 use crate::options::SessionRef;
 use crate::replies::moved;
 use crate::session::session_key;
@@ -15,6 +16,7 @@ use csv_proto::{
     ClientMessage, Cred, LogPosition, Malformed, Pong, Reply, ServerMessage, call, client_message, reply,
     server_message,
 };
+use csv_types::FileId;
 use rustix::io::Errno;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,12 +35,21 @@ pub(crate) struct Call {
     pub(crate) is_committed: AtomicBool,
     /// What it has changed is queued in the intent log, and needs no commit of the journal.
     pub(crate) is_logged: AtomicBool,
+    /// Its entries in [`Coordinator::uncommitted`].
+    overwrites: Vec<FileId>,
     coordinator: Weak<Coordinator>,
     answered: bool,
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
+        // After a failed flush the change never becomes durable.
+        if !self.overwrites.is_empty()
+            && let Some(coordinator) = self.coordinator.upgrade()
+            && !coordinator.fs.has_lost_data()
+        {
+            coordinator.uncommitted.end(self.at.node, &self.overwrites);
+        }
         if !self.answered
             && let Some(coordinator) = self.coordinator.upgrade()
         {
@@ -224,6 +235,7 @@ impl Coordinator {
             applied: None,
             is_committed: AtomicBool::new(false),
             is_logged: AtomicBool::new(false),
+            overwrites: Vec::new(),
             coordinator: self.me.clone(),
             answered: false,
         };
@@ -261,11 +273,16 @@ impl Coordinator {
             let text = "unknown operation; install the same release on all nodes";
             return self.answer(call, Err(Fail::new(Errno::NOSYS, text)), false);
         };
-        let (Rules { when, kept, changes }, reclaims) = (rules(&op), reclaims(&op));
+        let (Rules { when, kept, changes, reads }, reclaims) = (rules(&op), reclaims(&op));
         call.applied = match applied_before(self, &call, &op) {
             Ok(applied) => applied,
             Err(fail) => return self.answer(call, Err(fail), kept),
         };
+        // This node's own calls are answered before they are durable, and are not sent again then.
+        if call.at.node != self.options.own_node {
+            call.overwrites = overwritten(&op, &changes);
+            self.uncommitted.begin(call.at.node, &call.overwrites);
+        }
         let result = self.perform(&call, op, when).await;
         if reclaims {
             self.reclaims(&mut self.core.lock(), call.at.node);
@@ -275,6 +292,17 @@ impl Coordinator {
             let files: Vec<Change> = changes.files().map(Change::attr_untold).collect();
             self.changed(call.at.node, &files).await;
         }
+        let result = match result {
+            Ok(Done::Answer(answer)) => match self.uncommitted.shown_by(call.at.node, reads, &answer) {
+                Some(shown) => {
+                    return self.when_durable(&shown, answer.into(), move |co, result| {
+                        co.answer(call, result, kept)
+                    });
+                }
+                None => Ok(answer.into()),
+            },
+            other => other,
+        };
         match result {
             Ok(Done::Answer(answer)) if call.is_logged.load(Ordering::Relaxed) => {
                 let written = self.fs.write_intents().map_err(Fail::from);

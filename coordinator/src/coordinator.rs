@@ -5,6 +5,7 @@ use crate::hidden::{HiddenFs, OutcomeLog};
 use crate::lending::fill_queue::FillQueue;
 use crate::lending::layouts::Guard;
 use crate::operations::durable::{AfterCommit, GroupCommit};
+use crate::operations::uncommitted::Uncommitted;
 use crate::options::Options;
 use crate::panics::Whole;
 use crate::pool::Pool;
@@ -39,6 +40,7 @@ pub struct Coordinator {
     /// Serialises writing of the list of sessions.
     pub(crate) roster: Mutex<crate::roster::Roster>,
     pub(crate) group_commit: GroupCommit<AfterCommit>,
+    pub(crate) uncommitted: Uncommitted,
     pub(crate) fill_queue: FillQueue<Guard>,
     pub(crate) sharing: Sharing,
     /// What former coordinators have logged up to here is in the file system.

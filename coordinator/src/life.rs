@@ -4,6 +4,7 @@ use crate::coordinator::{Coordinator, LEASE_MARGIN};
 use crate::hidden::{FsKind, HiddenFs, OutcomeLog, Ownership, Replayed};
 use crate::lending::fill_queue::FillQueue;
 use crate::operations::durable::GroupCommit;
+use crate::operations::uncommitted::Uncommitted;
 use crate::options::Options;
 use crate::panics::Whole;
 use crate::pool::Pool;
@@ -110,6 +111,7 @@ impl Coordinator {
             quiet: Condvar::new(),
             roster: Mutex::default(),
             group_commit: GroupCommit::default(),
+            uncommitted: Uncommitted::default(),
             fill_queue: FillQueue::default(),
             sharing,
             log_kept: replayed.kept,

@@ -11,4 +11,5 @@ mod names;
 pub(crate) mod once;
 mod remove;
 pub(crate) mod rules;
+pub(crate) mod uncommitted;
 pub(crate) mod writers;

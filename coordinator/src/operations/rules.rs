@@ -23,21 +23,26 @@ pub(crate) struct Rules {
     pub(crate) kept: bool,
     /// What has to be durable before another node is answered.
     pub(crate) changes: Changes,
+    /// What its reply shows, if it only reads.
+    pub(crate) reads: Changes,
 }
 
 /// Looks an operation up. A new one does not compile before it has a row here.
 pub(crate) fn rules(op: &Op) -> Rules {
-    let again = |when| Rules { when, kept: false, changes: Changes::default() };
-    let once = |when, changes| Rules { when, kept: true, changes };
+    let again = |when| Rules { when, kept: false, changes: Changes::default(), reads: Changes::default() };
+    let once = |when, changes| Rules { when, kept: true, changes, reads: Changes::default() };
+    let reading = |when, reads| Rules { reads, ..again(when) };
     match op {
-        Op::Lookup(_)
-        | Op::Getattr(_)
-        | Op::Readlink(_)
-        | Op::Readdir(_)
+        Op::Lookup(op) => reading(When::Always, dirs(&[op.parent])),
+        Op::Readdir(op) => reading(When::Always, dirs(&[op.dir])),
+        Op::Getattr(op) => reading(When::Always, files(&[op.file])),
+        Op::Getxattr(op) => reading(When::Always, files(&[op.file])),
+        Op::Listxattr(op) => reading(When::Always, files(&[op.file])),
+        Op::Seek(op) => reading(When::NoGrace, files(&[op.file])),
+        Op::Read(op) => reading(When::Normal, files(&[op.file])),
+        Op::Readlink(_)
         | Op::Close(_)
         | Op::Statfs(_)
-        | Op::Getxattr(_)
-        | Op::Listxattr(_)
         | Op::Fsync(_)
         | Op::Syncfs(_)
         | Op::ListStates(_)
@@ -47,15 +52,15 @@ pub(crate) fn rules(op: &Op) -> Rules {
             Rules { changes: files(&[op.file]), ..again(When::Always) }
         }
         Op::LayoutCommit(_) => again(When::Always),
-        Op::Getlk(_) | Op::Seek(_) => again(When::NoGrace),
-        Op::Read(_) | Op::LayoutGet(_) | Op::Trim(_) => again(When::Normal),
+        Op::Getlk(_) => again(When::NoGrace),
+        Op::LayoutGet(_) | Op::Trim(_) => again(When::Normal),
         Op::Snapshot(op) if op.read_only => again(When::NoGrace),
         // It commits its own changes.
         Op::Snapshot(_) => once(When::Normal, Changes::default()),
         Op::LayoutReclaim(_) | Op::AdminOrder(_) => once(When::Always, Changes::default()),
         Op::Setlk(op) => once(if op.reclaim { When::Always } else { When::NoGrace }, Changes::default()),
         Op::Open(op) if op.flags & libc::O_TRUNC.cast_unsigned() == 0 => {
-            once(When::Always, Changes::default())
+            Rules { reads: files(&[op.file]), ..once(When::Always, Changes::default()) }
         }
         Op::Open(op) if op.reclaim => once(When::Normal, Changes::default()),
         Op::Open(op) => once(When::Normal, files(&[op.file])),

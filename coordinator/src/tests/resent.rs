@@ -335,3 +335,41 @@ fn a_full_volume_still_deletes_and_never_repeats() {
         assert_eq!(found(&b, "full"), new);
     });
 }
+
+#[test]
+fn a_change_that_another_node_has_seen_is_not_undone() {
+    on(crate::FsKind::Xfs, |rig| {
+        let (a, b) = (rig.node(N1), rig.node(N2));
+        let (file, root) = (b.create("f", 1), rig.co().fs().root());
+        b.create("g", 2);
+        b.write(file, 0, vec![1; 8]);
+        // N2's calls have made their changes, and have yet to commit them.
+        rig.co().uncommitted.begin(N2, &[file]);
+        rig.co().fs().truncate(file, 0).unwrap();
+        assert_eq!(a.size(file), 0);
+        let [a, b] = fail_over(rig, [a, b]);
+        assert_eq!(a.size(file), 0);
+
+        rig.co().uncommitted.begin(N2, &[root]);
+        rig.co().fs().unlink(root, b"g").unwrap();
+        assert_eq!(a.call(a.lookup("g")).errno, libc::ENOENT);
+        let [a, _] = fail_over(rig, [a, b]);
+        assert_eq!(a.call(a.lookup("g")).errno, libc::ENOENT);
+    });
+}
+
+#[test]
+fn a_change_that_cannot_be_committed_is_not_shown() {
+    on(crate::FsKind::Xfs, |rig| {
+        let (a, b) = (rig.node(N1), rig.node(N2));
+        let [file, other] = [b.create("f", 1), b.create("g", 2)];
+        b.write(file, 0, vec![1; 8]);
+        b.write(other, 0, vec![1; 8]);
+        b.ping();
+        rig.co().fs().fail_flushes();
+        assert_eq!(b.call(b.truncate(file, 0)).errno, libc::EIO);
+        assert_eq!(a.call(Op::Getattr(csv_proto::GetAttr { file: Some(file.into()) })).errno, libc::EIO);
+        assert_eq!(a.size(other), 8, "a call that is over holds nobody up");
+        rig.coordinator.take().unwrap().crash();
+    });
+}
