@@ -2,6 +2,7 @@
 //!
 //! Programs quote their arguments in errors, whole or in parts. A value that a program has encoded or changed is not recognised.
 
+use crate::api::Spec;
 use csv_types::hidden::{NOT_SHOWN, is_free_text, is_secret_property, variable};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,7 +35,14 @@ pub(crate) struct Mask {
 }
 
 impl Mask {
-    pub(crate) fn learn(&mut self, kind: &str, properties: &BTreeMap<String, String>) {
+    pub(crate) fn learn_spec(&mut self, spec: &Spec) {
+        // The properties of the built-in type for tests only name entry points.
+        if spec.kind != "Test" || spec.library.is_some() {
+            self.learn(&spec.kind, &spec.properties);
+        }
+    }
+
+    fn learn(&mut self, kind: &str, properties: &BTreeMap<String, String>) {
         for (name, whole) in properties {
             let value = variable(name, whole).map_or(whole.as_str(), |(_, value)| value).trim();
             if is_secret_property(name, whole) {
@@ -106,7 +114,10 @@ fn replace<'a>(text: &str, parts: impl Iterator<Item = &'a Part>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::testbed::properties;
+
+    fn properties(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+        pairs.iter().map(|&(name, value)| (name.into(), value.into())).collect()
+    }
 
     fn mask(kind: &str, pairs: &[(&str, &str)]) -> Mask {
         let mut mask = Mask::default();

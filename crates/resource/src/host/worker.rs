@@ -54,7 +54,7 @@ impl Worker {
         adopt: bool,
     ) -> io::Result<Arc<Worker>> {
         let mut mask = Mask::default();
-        mask.learn(&spec.kind, &spec.properties);
+        mask.learn_spec(&spec);
         let mut inner = Inner::new(spec);
         if adopt {
             // It may be online, so it is terminated if the lease ends before it is known.
@@ -78,7 +78,7 @@ impl Worker {
 
     /// Another specification for an open resource.
     pub(crate) fn respecify(&self, spec: Spec, asked: Asked, adopt: bool, shared: &Shared) {
-        self.mask.lock().learn(&spec.kind, &spec.properties);
+        self.mask.lock().learn_spec(&spec);
         let mut inner = self.inner.lock();
         let polls = (spec.looks_alive_ms, spec.is_alive_ms);
         let polls_change = (inner.spec.looks_alive_ms, inner.spec.is_alive_ms) != polls;
