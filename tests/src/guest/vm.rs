@@ -144,7 +144,10 @@ impl Vm {
         let dir = common.dir.join(name);
         let own = dir.join("own");
         fs::create_dir_all(own.join("log")).with_context(|| format!("making {}", own.display()))?;
-        fs::copy(&common.agent, own.join("agent")).context("copying the agent")?;
+        // The guest reads it over 9p, which with debug information takes longer than a service may need to start.
+        let mut strip = Command::new("strip");
+        strip.arg("--strip-debug").arg(&common.agent).arg("-o").arg(own.join("agent"));
+        wait::run(&mut strip, Duration::from_secs(120))?.ok("copying the agent")?;
         fs::write(own.join("init"), role.init())?;
         fs::set_permissions(own.join("init"), fs::Permissions::from_mode(0o755))?;
         let fabrics =
