@@ -25,10 +25,13 @@ QUICK_TESTS=(
 REPEATS=(
     coherence::ext4
     coherence::in_short_trouble
+    directories::a_subvolume_of_a_renamed_volume_survives_a_total_outage
     endurance::
     failover::a_burst_of_new_files_outlives_the_power_cut_on_ext4
     failover::random_faults
     fsx::a_block_of_an_extent_tree
+    fsx::every_mode
+    handover::programs_outlive_a_csvfs_that_is_replaced
     handover::with_an_older_kernel
     kills::ext4
     libvirt::
@@ -38,10 +41,11 @@ REPEATS=(
     repair::damage_to_ext4
     snapshot_faults::each_quick_fault_once
     storage_errors::an_ext4_that_shut_down
+    vms::machines_move_while_they_run
     vms::machines_of_one_group
     witness::each_of_the_three
 )
-# The long suite has a few rounds of these, and the repeats have all.
+# These have only a few rounds by default, and the repeats also run all.
 MORE_ROUNDS=(
     coherence::xfs
     freed_blocks::late_writes
