@@ -42,12 +42,13 @@ impl Mask {
         }
     }
 
+    /// A systemd unit's name stays visible, like the program of a command.
     fn learn(&mut self, kind: &str, properties: &BTreeMap<String, String>) {
         for (name, whole) in properties {
             let value = variable(name, whole).map_or(whole.as_str(), |(_, value)| value).trim();
             if is_secret_property(name, whole) {
                 self.add(Part { text: value.to_owned(), is_secret: true });
-            } else if is_free_text(kind, name) {
+            } else if is_free_text(kind, name) && (kind, name.as_str()) != ("GenericService", "unit") {
                 for text in parts_of(value, name == "command") {
                     self.add(Part { text, is_secret: false });
                 }
