@@ -49,7 +49,7 @@ pub(super) fn wait_reason(planner: &Planner<'_>, group: &Group) -> Option<String
             // No node could rejoin while there was no quorum.
             let is_early = age_ms < delay_ms.saturating_add(rejoin_ms)
                 || view.quorum_age_ms.is_some_and(|age_ms| age_ms < REJOIN_MS.min(delay_ms));
-            // One of two nodes could have ended the takeover of the witness by any sign of life, so that time counts.
+            // With two nodes, any heartbeat or renewal by the owner would have ended the witness takeover, so its time counts.
             let whole_ms = delay_ms.saturating_add(db.settings.isolation_ms);
             is_early && !(db.nodes.len() == 2 && view.alone_ms.is_some_and(|alone_ms| alone_ms >= whole_ms))
         }
