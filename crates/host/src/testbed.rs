@@ -155,6 +155,7 @@ impl Bed {
             utc_offset_min: 0,
             quorum_age_ms: None,
             alone_ms: None,
+            led_ms: None,
             me: n(1),
             reports,
         }

@@ -7,7 +7,7 @@ use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seeds that found something once.
-const FIXED: [u64; 28] = [
+const FIXED: [u64; 29] = [
     0,
     6,
     20,
@@ -36,6 +36,7 @@ const FIXED: [u64; 28] = [
     9_100_008_539,
     9_100_010_537,
     6_223_000_001_453,
+    1_886_056_030_928_913,
 ];
 const FRESH: u64 = 60;
 

@@ -40,6 +40,7 @@ use crate::db::{
     ClusterDb, Command, Group, GroupState, Guard, MoveCause, MoveKind, Node, NodeState, Resource,
 };
 use crate::failover::NodeReport;
+use crate::timers::Timers;
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,6 +67,9 @@ pub struct GroupView {
     /// How long the planning node has challenged for or held the disk witness without hearing any other node.
     #[serde(default)]
     pub alone_ms: Option<u64>,
+    /// How long the planning node has led with a majority, without interruption. `None` in a view that starts nothing.
+    #[serde(default)]
+    pub led_ms: Option<u64>,
 }
 
 /// What to do now. See the module's text.
@@ -138,11 +142,16 @@ impl<'a> Planner<'a> {
         let renewed = group.owner.is_some() && last.incarnation != group.incarnation;
         match last.state {
             NodeState::Up | NodeState::Isolated | NodeState::Joining => true,
-            NodeState::Down => {
-                let may_run_ms = self.db.may_run_for_ms(last, self.view.me, self.view.now_unix_ms);
-                released || renewed || may_run_ms == 0 || self.guarded(group)
-            }
+            NodeState::Down => released || renewed || self.has_fenced_itself(last) || self.guarded(group),
         }
+    }
+
+    /// Whether a node that is down has had the time to stop its resources. Cluster time is continuous only while this node
+    /// leads: a restarted csvd takes it from the wall clock, which may have stepped. So the leader also waits for itself.
+    fn has_fenced_itself(&self, node: &Node) -> bool {
+        let wait_ms = Timers::assumed_of(self.db, node).presumed_stopped_ms;
+        let has_waited = node.stopped || self.view.led_ms.is_none_or(|led_ms| led_ms >= wait_ms);
+        has_waited && self.db.may_run_for_ms(node, self.view.me, self.view.now_unix_ms) == 0
     }
 
     /// Does every resource of the group guard itself, or need a disk?

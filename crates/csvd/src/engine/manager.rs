@@ -6,6 +6,7 @@ use super::Engine;
 use super::lifecycle::new_secrets;
 use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witness};
 use csv_cluster::failover::{NodeReport, View, plan};
+use csv_cluster::groups::manager::GroupView;
 use csv_cluster::membership::{Input, Observer, verdicts};
 use csv_cluster::quorum::{VoterId as Voter, awaited_voters, patient_voters};
 use csv_raft::{Metrics, RaftNode, Role};
@@ -87,7 +88,8 @@ impl Engine {
         };
         self.carry_out(commands).await;
         let commands = {
-            let view = self.group_view();
+            let led_ms = Some(self.now_ms().saturating_sub(quorum_since_ms));
+            let view = GroupView { led_ms, ..self.group_view() };
             csv_cluster::groups::manager::plan(&self.db.read(), &view)
         };
         self.carry_out(commands).await;

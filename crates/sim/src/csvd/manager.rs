@@ -51,6 +51,7 @@ impl Csvd {
                 utc_offset_min: 0,
                 quorum_age_ms: None,
                 alone_ms: None,
+                led_ms: Some(quorum_for_ms),
                 me: self.me,
                 reports: reports.clone(),
             };

@@ -36,6 +36,7 @@ impl Engine {
             reports: self.all_reports(),
             quorum_age_ms: Some(self.quorum_age_ms()),
             alone_ms: self.disk_witness.alone_ms(),
+            led_ms: None,
         }
     }
 

@@ -46,6 +46,7 @@ fn view(bed: &Bed) -> GroupView {
         reports,
         quorum_age_ms: None,
         alone_ms: None,
+        led_ms: None,
     }
 }
 
@@ -205,4 +206,20 @@ fn a_group_waits_for_the_guest_agent_up_to_its_limit() {
     }
     bed.now += 600_000;
     assert!(restarts(&bed) && awaited_agents(&bed.db, n(2), bed.now).is_empty());
+}
+
+#[test]
+fn a_new_leader_does_not_trust_the_age_of_a_failure_for_an_unfenced_application() {
+    let mut bed = Bed::nodes(3);
+    bed.ok(Command::GroupAdd { name: "app".into(), policy: GroupPolicy::default() });
+    bed.ok(Command::ResourceAdd { resource: new_resource("app", "app", "") });
+    bed.ok(Command::GroupOnline { name: "app".into() });
+    bed.assign_group("app", 2);
+    bed.ok(bed.group_status_command("app", GroupState::Online, ResourceState::Online));
+    bed.down(2);
+    bed.now += 70 * 60_000;
+    let wait_ms = crate::timers::Timers::of(&bed.db).presumed_stopped_ms;
+    let after = |led_ms| plan(&bed.db, &GroupView { led_ms: Some(led_ms), ..view(&bed) });
+    assert_eq!(after(wait_ms - 1), []);
+    assert!(matches!(after(wait_ms)[..], [Command::GroupAssign { .. }]));
 }

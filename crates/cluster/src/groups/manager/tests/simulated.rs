@@ -166,6 +166,7 @@ impl World {
             utc_offset_min: 0,
             quorum_age_ms: None,
             alone_ms: None,
+            led_ms: None,
             me: self.leader(),
             reports,
         }
@@ -422,6 +423,7 @@ fn cost_of_a_plan_with_nothing_to_do() {
         utc_offset_min: 0,
         quorum_age_ms: None,
         alone_ms: None,
+        led_ms: None,
         me: n(1),
         reports,
     };

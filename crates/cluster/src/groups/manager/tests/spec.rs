@@ -255,6 +255,7 @@ impl CaseFile {
             utc_offset_min: self.utc_offset_min,
             quorum_age_ms: None,
             alone_ms: None,
+            led_ms: None,
             me: bed.leader(None),
             reports: BTreeMap::new(),
         };
