@@ -60,7 +60,7 @@ MORE_ROUNDS=(
 # These test the simulation itself: each repeats it with up to 1,000 seeds, until it finds a bug that was put back.
 readonly SEED_SEARCHES='(binary_id(csv-sim::bugs) & test(/_found$/))'
 # The lab suites migrate the same guest between nodes.
-readonly UNIT_REPEATS='(binary_id(csv-resource::vm) & test(a_guest_moves_while_it_counts))'
+readonly UNIT_REPEATS='(binary_id(csv-vm::vm) & test(a_guest_moves_while_it_counts))'
 # The exit status of scripts/check-host.sh if no lab can run.
 readonly NO_LAB=3
 # The exit status of a step that cannot run. See skip().

@@ -42,7 +42,12 @@ fn decide(route: Route, role: Role, quorum: Quorum) -> Admission {
 /// The session under which a request with this token or session credential is served.
 pub(crate) fn session(api: &Api, route: Route, bearer: &str) -> Result<Session> {
     let node = &*api.node;
-    let known = api.access.session(node, bearer)?;
+    // The credential may have been created on another node a moment ago.
+    let known = api.access.session(node, bearer).or_else(|problem| {
+        node.ask(csv_host::request::CatchUpBriefly {})
+            .map_err(|_| problem)
+            .and_then(|()| api.access.session(node, bearer))
+    })?;
     let quorum = match (node.status()?.cut_off, node.stale_since_unix_ms()) {
         (None, _) => Quorum::Held,
         (Some(_), None) => Quorum::Awaited,

@@ -31,6 +31,8 @@ pub(crate) struct Facts {
     pub(crate) status: ClusterStatus,
     pub(crate) view: GroupView,
     pub(crate) rows: Rows,
+    /// The running operations.
+    pub(crate) tasks: csv_cluster::db::Operations,
     /// See [`crate::images`].
     pub(crate) image_alerts: Vec<Alert>,
     /// Absent while csv-web is off.
@@ -83,8 +85,9 @@ impl Facts {
             self.image_alerts.clone(),
             damage::alerts(&self.db),
             hosts::alerts(self),
+            self.blocked_tasks(),
             outages::alerts(self),
-            crate::snapshots::schedule::alerts(&self.db, self.view.now_unix_ms),
+            csv_ops::snapshots::schedule::alerts(&self.db, self.view.now_unix_ms),
         ]
         .concat();
         alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());
@@ -105,6 +108,19 @@ impl Facts {
         }
         alerts.sort_by_key(|alert| (std::cmp::Reverse(alert.severity), alert.kind));
         alerts
+    }
+
+    fn blocked_tasks(&self) -> Vec<Alert> {
+        let blocked = self
+            .tasks
+            .running
+            .values()
+            .filter_map(|task| Some((task, csv_ops::tasks::obstacle(&self.db, task)?)));
+        blocked
+            .map(|(task, problem)| {
+                alert(AlertKind::TaskBlocked, &task.id, format!("The task {}", problem.detail), &problem.next)
+            })
+            .collect()
     }
 
     fn age_ms(&self, since_unix_ms: u64) -> u64 {
@@ -338,6 +354,7 @@ mod tests {
             view: bed.view(),
             rows,
             image_alerts: Vec::new(),
+            tasks: Default::default(),
             certificate_ends_unix_ms: None,
             redirected_after_s: 300,
         }

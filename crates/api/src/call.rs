@@ -3,12 +3,16 @@
 use crate::access::Access;
 use crate::alerts::Facts;
 use crate::monitor::Monitor;
-use crate::tasks::{Cancel, Running, Tasks};
 use crate::web::{Settings, WebServer};
 use crate::{Backend, Result};
 use csv_admin::model::{
-    Awaited, Change, Notifications, Precondition, Problem, Role, Session, Validation, WatchOption,
+    Change, Notifications, Precondition, Problem, Role, Session, Validation, WatchOption,
 };
+use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL};
+use csv_ops::Running;
+use csv_ops::kinds::Kind;
+use csv_ops::pursuit::Pursuit;
+use csv_ops::runner::{self, Job, Requester};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -16,12 +20,9 @@ use std::sync::Arc;
 pub(crate) struct Api {
     pub(crate) node: Arc<dyn Backend>,
     pub(crate) access: Access,
-    pub(crate) disk_moves: crate::vm_disks::moves::Moves,
-    pub(crate) formatting: crate::formatting::Formatting,
-    pub(crate) guests: Arc<crate::guests::GuestStatus>,
+    pub(crate) guests: Arc<crate::guests::Guests>,
     pub(crate) images: Arc<crate::images::ImageWatch>,
     pub(crate) monitor: Arc<Monitor>,
-    pub(crate) tasks: Tasks,
     pub(crate) web: WebServer,
     pub(crate) validation: Mutex<Validation>,
 }
@@ -43,6 +44,7 @@ impl Api {
             status: self.node.status()?,
             view: self.node.view()?,
             rows: self.monitor.rows(&self.node, &db),
+            tasks: self.node.operations(&db),
             image_alerts: self.images.alerts(&db, &self.node.config().mount_dir, guest_status),
             db,
             certificate_ends_unix_ms: crate::certificate::ends_unix_ms(&web.certificate)
@@ -52,6 +54,7 @@ impl Api {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) api: Arc<Api>,
     pub(crate) session: Session,
@@ -64,6 +67,8 @@ pub(crate) struct Call {
     /// What stands for the parameters of the path, in their order.
     pub(crate) names: Vec<String>,
     pub(crate) uri: axum::http::Uri,
+    /// The revision that the VM or resource in the path must have, from `If-Match`.
+    pub(crate) revision: Option<u64>,
 }
 
 /// What a task does.
@@ -102,40 +107,64 @@ impl Call {
         Ok(self.query::<WatchOption>()?.watch != Some(false))
     }
 
-    /// Goes on with `work` after the answer.
-    pub(crate) fn task(&self, title: String, cancel: Cancel, work: impl Work) -> Result<Change> {
-        self.api.tasks.check_room()?;
-        self.start(title, cancel, None, work)
-    }
-
-    /// As [`Call::task`], for work that only watches what has been ordered. The router has checked that there is room.
-    pub(crate) fn watch(
-        &self,
-        title: String,
-        cancel: Cancel,
-        awaits: Option<Awaited>,
-        work: impl Work,
-    ) -> Result<Change> {
-        if self.watches()? { self.start(title, cancel, awaits, work) } else { Ok(true.into()) }
-    }
-
-    /// As [`Call::task`], but returns the running task of that title if there is one.
-    pub(crate) fn single_task(&self, title: String, cancel: Cancel, work: impl Work) -> Result<Change> {
-        match self.api.tasks.running(&title) {
-            Some(task) => Ok(Change { task: Some(task), ..false.into() }),
-            None => self.task(title, cancel, work),
+    /// The current database. Fails if `If-Match` does not hold for it, so an edit that is computed from it cannot override another.
+    pub(crate) fn fresh_db(&self) -> Result<Arc<ClusterDb>> {
+        let db = self.node().fresh_db()?;
+        let Some(expected) = self.revision else { return Ok(db) };
+        if db.feature_level < OPERATIONS_LEVEL {
+            return Err(crate::refusal(csv_cluster::db::Refused::FeatureLevel {
+                needed: OPERATIONS_LEVEL,
+                level: db.feature_level,
+            }));
+        }
+        match db.resources.get(self.name()) {
+            Some(resource) if resource.revision == expected => Ok(db),
+            _ => Err(crate::refusal(csv_cluster::db::Refused::Changed { name: self.name().to_owned() })),
         }
     }
 
-    fn start(
-        &self,
-        title: String,
-        cancel: Cancel,
-        awaits: Option<Awaited>,
-        work: impl Work,
-    ) -> Result<Change> {
-        let (api, by) = (self.api.clone(), (self.session.user.as_str(), self.needs));
-        let task = self.api.tasks.start(title, by, cancel, awaits, move |task| work(&api, task))?;
-        Ok(Change { task: Some(task), ..true.into() })
+    /// The same request about another object, and without a precondition.
+    pub(crate) fn about(&self, name: &str) -> Call {
+        Call { names: vec![name.to_owned()], revision: None, ..self.clone() }
+    }
+
+    fn requester(&self) -> Requester {
+        let expect = self.revision.iter().map(|revision| (self.name().to_owned(), *revision)).collect();
+        Requester { user: self.session.user.clone(), needs: self.needs, expect }
+    }
+
+    /// Begins an operation, which another node continues or undoes if this one fails.
+    pub(crate) fn begin(&self, kind: &impl Kind) -> Result<Change> {
+        runner::begin(&self.api.node, &self.requester(), kind)
+    }
+
+    /// Continues with `work` after the response.
+    pub(crate) fn job(&self, job: Job, work: impl Work) -> Result<Change> {
+        runner::check_room(self.node())?;
+        let api = self.api.clone();
+        runner::spawn(&self.api.node, &self.requester(), job, move |task| work(&api, task))
+    }
+
+    /// A job without claims that cannot be cancelled.
+    pub(crate) fn task(&self, title: String, work: impl Work) -> Result<Change> {
+        self.job(Job { title, ..Job::default() }, work)
+    }
+
+    /// As [`Call::job`], for work that only watches what has been ordered. The router has checked that there is room.
+    pub(crate) fn watch(&self, job: Job, work: impl Work) -> Result<Change> {
+        let (api, by) = (self.api.clone(), Requester { expect: Default::default(), ..self.requester() });
+        if self.watches()? {
+            runner::spawn(&self.api.node, &by, job, move |task| work(&api, task))
+        } else {
+            Ok(true.into())
+        }
+    }
+
+    pub(crate) fn follow(&self, db: &ClusterDb, pursuit: Pursuit) -> Result<Change> {
+        let changed = pursuit.changed;
+        Ok(Change {
+            changed,
+            ..self.watch(pursuit.job(db), move |api, task| pursuit.follow(&*api.node, task))?
+        })
     }
 }

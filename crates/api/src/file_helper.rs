@@ -31,14 +31,17 @@ fn slots(operation: &Operation) -> &'static Semaphore {
     match operation {
         Operation::List { .. }
         | Operation::ListUploads
-        | Operation::VmFiles { .. }
-        | Operation::CheckOldPaths(_)
-        | Operation::CheckVmRestore { .. } => &LISTINGS,
+        | Operation::Users { .. }
+        | Operation::CheckOldPaths(_) => &LISTINGS,
         Operation::OpenFiles { .. } => &SCANS,
-        Operation::Download { .. } | Operation::WriteUpload { .. } | Operation::Copy { .. } => &TRANSFERS,
+        Operation::Download { .. }
+        | Operation::WriteUpload { .. }
+        | Operation::Copy { .. }
+        | Operation::Image(_) => &TRANSFERS,
         Operation::CreateDirectory { .. }
         | Operation::Delete { .. }
-        | Operation::CloneDefinition { .. }
+        | Operation::Staging(..)
+        | Operation::Vm(_)
         | Operation::VmDisks(_)
         | Operation::StartUpload(_)
         | Operation::DiscardUpload { .. } => &CHANGES,

@@ -3,8 +3,8 @@
 //! A bounded number of threads query the VMs. A list waits briefly for them, and then uses the replies that it has.
 
 use csv_cluster::db::Resource;
+use csv_vm::reply::GuestStatus;
 use parking_lot::{Condvar, Mutex};
-use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ pub(crate) enum Freshness {
 type Run = (String, u64);
 
 #[derive(Debug, Default)]
-pub(crate) struct GuestStatus {
+pub(crate) struct Guests {
     state: Mutex<State>,
     replied: Condvar,
 }
@@ -44,17 +44,17 @@ struct State {
 struct Entry {
     queued_at: Option<Instant>,
     replied_at: Option<Instant>,
-    status: Option<Arc<Value>>,
+    status: Option<Arc<GuestStatus>>,
 }
 
-impl GuestStatus {
+impl Guests {
     /// The status of each of these VMs that has replied. `query` runs the verb.
     pub(crate) fn of(
         self: &Arc<Self>,
         running: &[&Resource],
         freshness: Freshness,
-        query: impl Fn(&str) -> Option<Value> + Clone + Send + 'static,
-    ) -> BTreeMap<String, Arc<Value>> {
+        query: impl Fn(&str) -> Option<GuestStatus> + Clone + Send + 'static,
+    ) -> BTreeMap<String, Arc<GuestStatus>> {
         let mut state = self.state.lock();
         state.enqueue(running, if freshness == Freshness::Cached { 10 * FRESH_PER_VM } else { FRESH_PER_VM });
         for _ in 0..state.queue.len().min(WORKERS_MAX - state.workers) {
@@ -80,7 +80,7 @@ impl GuestStatus {
             .collect()
     }
 
-    fn work(&self, query: impl Fn(&str) -> Option<Value>) {
+    fn work(&self, query: impl Fn(&str) -> Option<GuestStatus>) {
         let mut state = self.state.lock();
         while let Some(run) = state.queue.pop_front() {
             let status = parking_lot::MutexGuard::unlocked(&mut state, || query(&run.0).map(Arc::new));
@@ -128,9 +128,9 @@ mod tests {
                 QUERIES.fetch_add(1, Ordering::SeqCst);
                 drop(HUNG.lock());
             }
-            Some(name.into())
+            Some(GuestStatus::default())
         };
-        let (mut bed, guests, _held) = (Bed::nodes(1), Arc::<GuestStatus>::default(), HUNG.lock());
+        let (mut bed, guests, _held) = (Bed::nodes(1), Arc::<Guests>::default(), HUNG.lock());
         bed.machine("hung", 1);
         bed.machine("web", 1);
         let running: Vec<_> = bed.db.resources.values().collect();

@@ -9,10 +9,10 @@ mod replaced;
 use crate::names;
 use csv_admin::model::{Alert, AlertKind, Severity};
 use csv_cluster::db::{ClusterDb, Resource};
+use csv_vm::reply::GuestStatus;
 use flaws::{Finding, Flaw};
 use parking_lot::{Condvar, Mutex};
 use replaced::OpenImages;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl ImageWatch {
         self: &Arc<Self>,
         db: &Arc<ClusterDb>,
         mount_dir: &Path,
-        status: impl Fn(&str) -> Option<Value> + Send + 'static,
+        status: impl Fn(&str) -> Option<GuestStatus> + Send + 'static,
     ) -> Vec<Alert> {
         if names::machines(db).next().is_none() {
             return Vec::new();
@@ -72,7 +72,7 @@ impl ImageWatch {
         self: &Arc<Self>,
         db: Arc<ClusterDb>,
         mount_dir: PathBuf,
-        status: impl Fn(&str) -> Option<Value> + Send + 'static,
+        status: impl Fn(&str) -> Option<GuestStatus> + Send + 'static,
     ) -> bool {
         let watch = self.clone();
         let check = move || {

@@ -6,31 +6,24 @@
 //!                      └── started by `web` ── notify ── alerts ──────────────────────────┴─ monitor
 //! ```
 //!
-//! It keeps nothing that must outlive it: tasks only watch what the database orders, and the rest is in the database.
+//! Handlers validate and present. Tasks belong to `csv-ops`, and all that must outlive csvd is in the database.
 
 mod access;
 mod admission;
 mod alerts;
 pub mod audit;
-mod backend;
 mod call;
 mod certificate;
-mod drained;
 mod file_helper;
-mod formatting;
-pub mod guest;
 mod guests;
 mod handlers;
 mod images;
 mod metrics;
 mod monitor;
-pub mod names;
 mod new_vm;
 mod notify;
 mod openapi;
 mod ports;
-mod programs;
-mod pursuit;
 mod recipients;
 #[cfg(test)]
 mod reference;
@@ -39,20 +32,14 @@ mod routes;
 mod server;
 #[cfg(feature = "testbed")]
 pub mod simulated;
-mod snapshots;
-mod tasks;
 mod views;
-mod vm_disks;
-mod wait;
 mod web;
 
-pub use backend::{Backend, refusal};
+use csv_ops::programs;
+pub use csv_ops::{Backend, Result, guest, names, refusal};
 pub use file_helper::open_files;
 pub use routes::description;
 pub use server::{Sockets, start};
-
-/// Every failure is something to tell the asker.
-pub type Result<T> = std::result::Result<T, csv_admin::model::Problem>;
 
 /// The time by this node's clock on the wall.
 fn unix_ms() -> u64 {

@@ -2,10 +2,10 @@
 
 use crate::alerts::Facts;
 use crate::monitor::space;
-use crate::snapshots::schedule::Plan;
 use csv_admin::model::{BackendState, Balancer, BalancerBackend};
 use csv_admin::text::word;
 use csv_cluster::db::{EventKind, ResourceState, VolumeState};
+use csv_ops::snapshots::schedule::Plan;
 use csv_types::admin::{self, LATENCY_BOUNDS_US, Latencies};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};

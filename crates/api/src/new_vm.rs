@@ -3,9 +3,9 @@
 //! Each node records its CPU models in the database, so that one that is down counts too.
 
 use crate::call::Api;
-use crate::vm_disks::DEVICES_LEVEL;
 use csv_cluster::db::ClusterDb;
-use csv_resource::types::vm::{HOTPLUG, cpu};
+use csv_ops::vm_disks::DEVICES_LEVEL;
+use csv_vm::qemu::{HOTPLUG, cpu};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -3,9 +3,9 @@
 
 use crate::alerts::Facts;
 use crate::monitor::Rows;
-use crate::snapshots::schedule::{Definition, keys};
 use csv_admin::model::ScheduleSpec;
 use csv_host::testbed::{Bed, row};
+use csv_ops::snapshots::schedule::{Definition, keys};
 use csv_types::admin::Space;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +18,14 @@ fn scrape() -> String {
     let spec =
         ScheduleSpec { every_s: 60, keep: 1, replicate_to: Some("B".into()), ..ScheduleSpec::default() };
     let [key, ..] = keys("hourly");
-    bed.db.properties.insert(key, serde_json::to_string(&Definition { spec, since_unix_ms: 0 }).unwrap());
+    bed.db
+        .properties
+        .insert(key, serde_json::to_string(&Definition { spec, since_unix_ms: 0, vm_id: None }).unwrap());
     let mut row = row(1, "A");
     row.load.space = Some(Space { size_bytes: 1 << 30, free_bytes: 1 << 29, snapshots: Some(0) });
     let facts = Facts {
         image_alerts: Vec::new(),
+        tasks: Default::default(),
         db: Arc::new(bed.db.clone()),
         status: bed.status(),
         view: bed.view(),

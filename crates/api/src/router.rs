@@ -10,9 +10,10 @@ use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams, Request, State
 use axum::http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
-use csv_admin::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, TaskState, WatchOption};
+use csv_admin::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, Task, TaskState, WatchOption};
 use csv_admin::rest::{REVISION, REVISION_HEADER};
 use csv_admin::text::word;
+use csv_host::request::CatchUpBriefly;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -29,6 +30,10 @@ const WAIT_S_MAX: u64 = 3600;
 const WEB_HANDLERS_MAX: usize = 192;
 /// Length limit for the names in a warning.
 const WARNED_BYTES_MAX: usize = 200;
+/// In each round of simultaneous edits of one resource, one succeeds.
+const EDIT_TRIES_MAX: usize = 64;
+/// The routes below these paths take `If-Match`.
+const VERSIONED: [&str; 2] = ["/v1/vms/{name}", "/v1/resources/{name}"];
 
 /// Who is at the other end of a connection.
 #[derive(Debug, Clone)]
@@ -64,6 +69,21 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    fn takes_revision(self) -> bool {
+        self.at
+            .split_once(' ')
+            .is_some_and(|(method, path)| method != "GET" && VERSIONED.iter().any(|of| path.starts_with(of)))
+    }
+
+    /// False for what describes this node, and for the many requests of one transfer.
+    fn needs_current_state(self) -> bool {
+        let is_transfer = self.at.contains("/lines/") || self.at.contains("/uploads/");
+        self.needs.is_some()
+            && !self.shows_role
+            && !is_transfer
+            && !["GET /metrics", "GET /v1/status"].contains(&self.at)
+    }
+
     fn parameters(self) -> Vec<Parameter> {
         [(self.query)(), if self.has_task { query::<WatchOption>() } else { Vec::new() }].concat()
     }
@@ -133,6 +153,10 @@ impl Router {
         operation["responses"]["200"] = json!({ "description": "The request succeeded." });
         operation["responses"]["200"]["content"] = answer;
         add_parameters(operation, route.parameters().iter().map(|parameter| json!(parameter)));
+        let about =
+            "The `revision` that the object must have, in double quotes. Otherwise the status is 412.";
+        let if_match = json!({ "name": "If-Match", "in": "header", "description": about, "schema": { "type": "string" } });
+        add_parameters(operation, route.takes_revision().then_some(if_match));
         operation
     }
 
@@ -152,6 +176,24 @@ impl Router {
     ) {
         let answer = content(JSON, &self.description.schema::<T>());
         self.add(route, answer, Handler::buffered(move |call, _| Ok(Reply::Plain(as_json(&handler(call)?)))));
+    }
+
+    /// As [`Router::one`], with the object's revision as its `ETag`.
+    pub(crate) fn versioned<T: Serialize + ToSchema + 'static>(
+        &mut self,
+        route: Route,
+        handler: fn(&Call) -> Result<T>,
+        revision: fn(&T) -> u64,
+    ) {
+        let answer = content(JSON, &self.description.schema::<T>());
+        let tagged = move |value: T| {
+            ([(header::ETAG, format!("\"{}\"", revision(&value)))], as_json(&value)).into_response()
+        };
+        self.add(
+            route,
+            answer,
+            Handler::buffered(move |call, _| handler(call).map(tagged).map(Reply::Plain)),
+        );
     }
 
     pub(crate) fn list<T: Serialize + ToSchema + 'static>(
@@ -219,9 +261,16 @@ impl Router {
         let answer = content(JSON, &self.description.schema::<Change>());
         let checked = move |call: &Call, body: &[u8]| {
             if call.watches()? {
-                call.api.tasks.check_room()?;
+                csv_ops::runner::check_room(call.node())?;
             }
-            handler(call, body).map(Reply::Change)
+            // An edit that has lost a race has changed nothing, and is computed again from the winner's result.
+            let mut change = handler(call, body);
+            for _ in 1..EDIT_TRIES_MAX {
+                if call.revision.is_none() && change.as_ref().is_err_and(|problem| problem.status == 412) {
+                    change = handler(call, body);
+                }
+            }
+            change.map(Reply::Change)
         };
         let operation =
             self.add(Route { has_task: true, ..route }, answer.clone(), Handler::buffered(checked));
@@ -301,6 +350,41 @@ fn staleness(call: &Call) -> Option<HeaderValue> {
         .ok()
 }
 
+fn lag(call: &Call, is_current: bool) -> Option<HeaderValue> {
+    let text = format!(
+        "110 - \"{} cannot reach the leader; the newest changes may be missing\"",
+        call.node().config().node
+    );
+    (!is_current && call.node().db().is_ok()).then(|| text.try_into().ok())?
+}
+
+/// `*` sets no condition.
+fn expected_revision(route: Route, parts: &Parts) -> Result<Option<u64>> {
+    let tag = Some(header_of(parts, "if-match").trim())
+        .filter(|tag| route.takes_revision() && !["", "*"].contains(tag));
+    let invalid = |tag| {
+        Problem::new(
+            400,
+            format!("If-Match is {tag}, which is not one revision"),
+            "Send the object's `ETag`, such as \"17\".",
+        )
+    };
+    tag.map(|tag| tag.trim_start_matches("W/").trim_matches('"').parse().map_err(|_| invalid(tag)))
+        .transpose()
+}
+
+async fn wait_for_task(api: &Arc<Api>, mut task: Task, limit: Duration) -> Result<Task> {
+    let began = std::time::Instant::now();
+    while task.state == TaskState::Running && began.elapsed() < limit {
+        tokio::time::sleep(csv_ops::LOOK_EVERY.min(Duration::from_millis(2) + began.elapsed() / 8)).await;
+        let (node, id) = (api.node.clone(), task.id.clone());
+        task = tokio::task::spawn_blocking(move || csv_ops::tasks::get(&*node, &id))
+            .await
+            .map_err(Problem::internal)??;
+    }
+    Ok(task)
+}
+
 fn header_of<'a>(parts: &'a Parts, name: &str) -> &'a str {
     parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
@@ -325,14 +409,18 @@ async fn serve(
     let work = move || {
         let _slot = slot;
         let call = admit(own, peer, route, &parts, &names)?;
-        let mut reply = permit(&call.session, call.needs).and_then(|()| handler(&call));
+        let is_current = !route.needs_current_state() || call.node().ask(CatchUpBriefly {}).is_ok();
+        let holds = |()| call.revision.map_or(Ok(()), |_| call.fresh_db().map(drop));
+        let mut reply = permit(&call.session, call.needs).and_then(holds).and_then(|()| handler(&call));
         let is_unchanged = matches!(reply, Ok(Reply::Change(Change { changed: false, .. })));
         if route.is_audited && !is_unchanged || call.session.role < call.needs {
             let body = parse(&body).ok().filter(|_| !body.is_empty());
             crate::audit::record(&call, parts.method.as_str(), body, &reply);
         }
         if let (Ok(Reply::Plain(response)), Some(_)) = (&mut reply, route.needs) {
-            response.headers_mut().extend(staleness(&call).map(|text| (header::WARNING, text)));
+            response.headers_mut().extend(
+                staleness(&call).or_else(|| lag(&call, is_current)).map(|text| (header::WARNING, text)),
+            );
         }
         reply
     };
@@ -340,7 +428,8 @@ async fn serve(
         Reply::Plain(response) => Ok(response),
         Reply::Change(mut change) => {
             if let (Some(task), Some(wait_s)) = (&mut change.task, wait_s) {
-                *task = api.tasks.wait(&task.id, Duration::from_secs(wait_s.min(WAIT_S_MAX))).await?;
+                *task =
+                    wait_for_task(&api, task.clone(), Duration::from_secs(wait_s.min(WAIT_S_MAX))).await?;
                 task.problem.take().map_or(Ok(()), Err)?;
             }
             let runs = change.task.as_ref().is_some_and(|task| task.state == TaskState::Running);
@@ -372,6 +461,7 @@ fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPath
         needs,
         names,
         uri: parts.uri.clone(),
+        revision: expected_revision(route, parts)?,
     })
 }
 

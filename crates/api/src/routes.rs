@@ -1,14 +1,14 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{
-    access, balance, balancers, cluster, control, disk_compactions, disk_imports, disk_moves, disks, files,
-    groups, growth, level, libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources,
-    schedules, snapshots, subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
+    access, balance, balancers, batches, cluster, control, disk_compactions, disk_imports, disk_moves, disks,
+    files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources,
+    rolling_updates, schedules, snapshots, subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
 };
 use crate::router::{BINARY, Route, Router, as_json, query};
 use csv_admin::model::{
     DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery, Precondition, ResourceFilter, Role,
-    SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery,
+    SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery, VmRemoval, VolumeRemoval,
 };
 use serde_json::Value;
 
@@ -106,6 +106,12 @@ fn of_nodes(router: &mut Router) {
     router.order(operate("POST /v1/balance", "Balance the nodes. Result: `Balance`."), balance::run);
     router
         .at_once(operate("DELETE /v1/nodes/{name}/quarantine", "End a quarantine."), nodes::clear_quarantine);
+    router.order(
+        operate("PUT /v1/rolling-updates/{id}", "Take or renew the claim of a rolling update, for 30 s."),
+        rolling_updates::hold,
+    );
+    router
+        .at_once(operate("DELETE /v1/rolling-updates/{id}", "Release that claim."), rolling_updates::release);
     router.list(read("GET /v1/nodes", "List the nodes."), nodes::list);
     router.one(read("GET /v1/nodes/{name}", "Get a node."), nodes::get);
     router.change(operate("PUT /v1/nodes/{name}", "Pause, drain or resume a node."), nodes::put);
@@ -119,7 +125,10 @@ fn of_storage(router: &mut Router) {
     router.one(read("GET /v1/volumes/{name}", "Get a volume."), volumes::get);
     router.change(administer("PUT /v1/volumes/{name}", "Create, add or change a volume."), volumes::put);
     router.order(
-        administer("DELETE /v1/volumes/{name}", "Remove an offline volume; keep its data."),
+        Route {
+            query: query::<VolumeRemoval>,
+            ..administer("DELETE /v1/volumes/{name}", "Remove an offline volume; keep its data.")
+        },
         volumes::remove,
     );
     router.change(
@@ -187,7 +196,7 @@ fn of_upkeep(router: &mut Router) {
             "POST /v1/volumes/{name}/grow",
             "Grow into an expanded LUN. Result: `lun_bytes`, `grown_by_bytes`.",
         ),
-        growth::grow,
+        volumes::grow,
     );
     router.order(
         administer("POST /v1/volumes/{name}/trim", "Discard free space. Result: `bytes`."),
@@ -312,7 +321,7 @@ fn of_groups(router: &mut Router) {
     let filtered =
         Route { query: query::<ResourceFilter>, ..read("GET /v1/resources", "List the resources.") };
     router.list(filtered, resources::list);
-    router.one(read("GET /v1/resources/{name}", "Get a resource."), resources::get);
+    router.versioned(read("GET /v1/resources/{name}", "Get a resource."), resources::get, |of| of.revision);
     router
         .change(create_or_change("PUT /v1/resources/{name}", "Create or change a resource."), resources::put);
     router.order(administer("DELETE /v1/resources/{name}", "Remove an offline resource."), resources::remove);
@@ -331,9 +340,17 @@ fn of_groups(router: &mut Router) {
 
 fn of_vms(router: &mut Router) {
     router.list(read("GET /v1/vms", "List the virtual machines."), vms::list);
-    router.one(read("GET /v1/vms/{name}", "Get a virtual machine."), vms::get);
+    router.versioned(read("GET /v1/vms/{name}", "Get a virtual machine."), vms::get, |vm| vm.revision);
     router.change(create_or_change("PUT /v1/vms/{name}", "Create or change a virtual machine."), vms::put);
-    router.order(administer("DELETE /v1/vms/{name}", "Remove a stopped VM; keep its disks."), vms::remove);
+    let remove =
+        administer("DELETE /v1/vms/{name}", "Remove a stopped VM. With its disks, result: `deleted`.");
+    router.order(Route { query: query::<VmRemoval>, ..remove }, vms::remove);
+    router.order(operate("POST /v1/vms/{name}/reboot", "Shut a VM down and start it again."), vms::reboot);
+    router.change(administer("POST /v1/vms/{name}/rename", "Rename a stopped VM."), vms::rename);
+    router.change(
+        operate("POST /v1/vm-batches", "Act on several VMs. Result: a `BatchOutcome` for each."),
+        batches::run,
+    );
     router.order(operate("POST /v1/vms/{name}/start", "Start a virtual machine."), vms::start);
     router.change(operate("POST /v1/vms/{name}/stop", "Stop a virtual machine."), vms::stop);
     router.change(operate("POST /v1/vms/{name}/move", "Move a VM with its group."), moves::vm);
@@ -414,9 +431,13 @@ fn of_people(router: &mut Router) {
         administer("POST /v1/notifications/test", "Send a test notification."),
         watch::test_notifications,
     );
-    router.list(read("GET /v1/tasks", "List this node's tasks."), watch::tasks);
+    router.list(read("GET /v1/tasks", "List the tasks of all nodes, oldest first."), watch::tasks);
     let resume = operate("POST /v1/tasks", "Watch a request again after its task was lost.");
     router.change(Route { is_audited: false, ..resume }, watch::resume);
+    router.one(
+        administer("POST /v1/tasks/{id}/abandon", "Give up a blocked task, and release its claims."),
+        watch::abandon,
+    );
     router.one(read("GET /v1/tasks/{id}", "Get a task."), watch::task);
     router.one(
         operate("POST /v1/tasks/{id}/cancel", "Cancel a task and undo what can be undone."),

@@ -8,6 +8,7 @@ use anyhow::Context;
 use axum::extract::connect_info::Connected;
 use axum::serve::{IncomingStream, Listener};
 use csv_admin::model::Validation;
+use csv_types::snapshot::FULL_PERCENT;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -38,12 +39,9 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     let api = Arc::new(Api {
         node,
         access: Default::default(),
-        disk_moves: Default::default(),
-        formatting: Default::default(),
         guests: Arc::default(),
         images: Arc::default(),
         monitor: Arc::default(),
-        tasks: Default::default(),
         web: Default::default(),
         validation: Validation { at_unix_ms: None, checks: Vec::new() }.into(),
     });
@@ -63,8 +61,8 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api", &api, move |_| runtime.block_on(std::future::pending()))?;
     spawn("api-web", &api, |api| api.web.supervise(&*api.node))?;
     spawn("api-notify", &api, |api| notify::run(api))?;
-    spawn("api-schedules", &api, |api| crate::snapshots::scheduler::run(api))?;
-    spawn("api-disk-moves", &api, |api| crate::vm_disks::moves::Moves::sweep(api))?;
+    spawn("api-schedules", &api, |api| csv_ops::snapshots::scheduler::run(&api.node, || full_volumes(api)))?;
+    spawn("api-adoption", &api, |api| csv_ops::adoption::run(&api.node))?;
     spawn("api-cpu-models", &api, |api| crate::new_vm::record_cpu_models(api))?;
     spawn("api-history", &api, |api| keep_history(api))
 }
@@ -77,6 +75,20 @@ fn spawn(name: &str, api: &Arc<Api>, work: impl FnOnce(&Api) + Send + 'static) -
         work(&api);
     });
     thread.map(drop).context("cannot start a thread")
+}
+
+fn full_volumes(api: &Api) -> Vec<String> {
+    let Ok(db) = api.node.db() else { return Vec::new() };
+    let is_full = |rows: &[csv_types::admin::VolumeState]| {
+        crate::monitor::space(rows)
+            .is_some_and(|space| space.free_bytes * 100 < space.size_bytes * (100 - FULL_PERCENT))
+    };
+    api.monitor
+        .rows(&api.node, &db)
+        .into_iter()
+        .filter(|(_, rows)| is_full(rows))
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// A node on which nobody looks at anything asks nothing.

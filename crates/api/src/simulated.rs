@@ -23,6 +23,7 @@ pub struct Simulated {
     engine: fn(&ClusterRequest) -> Option<Value>,
     /// The node's log.
     pub events: Mutex<Vec<String>>,
+    ledger: csv_ops::Ledger,
 }
 
 impl Simulated {
@@ -44,6 +45,7 @@ impl Simulated {
             state: (bed, None).into(),
             engine,
             events: Mutex::default(),
+            ledger: Default::default(),
         });
         crate::start(node.clone(), Sockets::bind(dir)?)?;
         Ok(node)
@@ -89,7 +91,7 @@ impl Backend for Simulated {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other requests need an engine")]
     fn cluster(&self, request: ClusterRequest) -> Result<Value> {
         match request {
-            ClusterRequest::CatchUp(_) => Ok(Value::Null),
+            ClusterRequest::CatchUp(_) | ClusterRequest::CatchUpBriefly(_) => Ok(Value::Null),
             ClusterRequest::Status(_) => Ok(json!(self.status()?)),
             ClusterRequest::Command(ask) => {
                 let applied = self.change(|bed| bed.db.apply(&ask.command.by(csv_types::NodeId(1), bed.now)));
@@ -115,6 +117,10 @@ impl Backend for Simulated {
         serde_json::to_string(&Answer::State { rows })
             .and_then(|line| serde_json::from_str(&line))
             .map_err(Problem::internal)
+    }
+
+    fn ledger(&self) -> &csv_ops::Ledger {
+        &self.ledger
     }
 
     fn event(&self, kind: &str, text: String) {

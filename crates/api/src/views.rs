@@ -3,45 +3,16 @@
 use crate::guest::{self, Halt};
 use crate::{Backend, Result, names};
 use csv_admin::model::policy::{AntiAffinity, Failback};
-use csv_admin::model::{self, Checkpoint, Dependency, GroupFailure, Movement, Problem, Role, Vm};
+use csv_admin::model::{self, Checkpoint, Dependency, GroupFailure, Problem, Role, Vm};
 use csv_cluster::db::redact::{hide, is_secret_property};
 use csv_cluster::db::{self, ClusterDb, FileHead, Group, GroupState, Resource, ResourceState};
 use csv_cluster::groups::expr::Expr;
-use csv_host::groups::MoveProgress;
-use csv_host::request;
-use serde_json::{Value, json};
+use csv_vm::reply::GuestStatus;
+
+use csv_ops::convert;
+use csv_ops::placement::{Waiting, movement};
+use serde_json::json;
 use std::collections::BTreeMap;
-
-/// What the start of each group without an owner is waiting for.
-pub(crate) type Waiting = BTreeMap<String, String>;
-
-/// Converts between a type of the API and the engine's type with the same JSON.
-pub(crate) fn convert<T: serde::de::DeserializeOwned>(value: &impl serde::Serialize) -> Result<T> {
-    serde_json::to_value(value).and_then(serde_json::from_value).map_err(Problem::internal)
-}
-
-/// Placement is evaluated only if one of `groups` needs it.
-pub(crate) fn waiting<'a>(
-    node: &dyn Backend,
-    db: &ClusterDb,
-    groups: impl IntoIterator<Item = &'a Group>,
-) -> Result<Waiting> {
-    let any_waits = groups.into_iter().any(|group| group.want_online && !db.group_owner_stands(group));
-    Ok(if any_waits { csv_cluster::groups::manager::waiting(db, &node.view()?) } else { Waiting::new() })
-}
-
-/// Asks the owner of a moving group. Lists do without it, since they would wait for each owner.
-pub(crate) fn progress(node: &dyn Backend, db: &ClusterDb, group: &Group) -> Option<MoveProgress> {
-    let is_moving =
-        matches!(group.state, GroupState::Releasing { to: Some(_), .. }) && db.group_owner_stands(group);
-    is_moving.then(|| node.ask(request::MoveProgress { group: group.name.clone() }))?.ok()?
-}
-
-pub(crate) fn movement(node: Option<&dyn Backend>, db: &ClusterDb, group: &Group) -> Option<Movement> {
-    let GroupState::Releasing { to: Some(to), .. } = group.state else { return None };
-    let told = node.and_then(|node| progress(node, db, group)).unwrap_or_default();
-    Some(Movement { to: db.node_name(to), progress: told.text, percent: told.percent })
-}
 
 fn reason(db: &ClusterDb, group: &Group, waiting: &Waiting) -> String {
     let waits = waiting.get(&group.name).filter(|_| group.want_online);
@@ -140,6 +111,7 @@ pub(crate) fn resource(db: &ClusterDb, of: &Resource, role: Role) -> Result<mode
         }
     };
     Ok(model::Resource {
+        revision: of.revision,
         name: of.name.clone(),
         kind: of.kind.clone(),
         group: of.group.clone(),
@@ -215,11 +187,13 @@ pub(crate) fn vm(
         running_cpus: machine.cpus(),
         guest: None,
         guest_error: None,
+        id: db.vm_id(machine).to_string(),
+        revision: machine.revision,
     })
 }
 
 /// Adds what only the guest's own status shows.
-pub(crate) fn add_status(vm: &mut Vm, machine: &Resource, status: &Value, role: Role) {
+pub(crate) fn add_status(vm: &mut Vm, machine: &Resource, status: &GuestStatus, role: Role) {
     match Halt::of(machine, status) {
         Some(Halt::Paused(reason)) => (vm.state, vm.reason) = ("paused".to_owned(), reason),
         Some(Halt::ShutDown) => {
@@ -228,7 +202,7 @@ pub(crate) fn add_status(vm: &mut Vm, machine: &Resource, status: &Value, role: 
         None => {}
     }
     vm.pending_changes = guest::pending_changes(machine, status);
-    if let Ok(properties) = convert(&status["properties"]) {
+    if let Some(properties) = status.properties.clone() {
         let running = Resource { properties, ..machine.clone() };
         (vm.running_memory_mib, vm.running_cpus) = (running.memory_mib(), running.cpus());
     }

@@ -80,13 +80,19 @@ impl Api {
 
     /// For the API, removing what does not exist is a success. For csvctl it is an error.
     pub(crate) fn remove(&self, collection: &str, name: &str) -> Result<()> {
+        self.remove_with(collection, name, "").map(drop)
+    }
+
+    /// As [`Api::remove`], with a query.
+    pub(crate) fn remove_with(&self, collection: &str, name: &str, query: &str) -> Result<Change> {
         let path = path(collection, name, "");
-        if !self.order("DELETE", &path, &())?.changed {
+        let change = self.order("DELETE", &format!("{path}{query}"), &())?;
+        if !change.changed && change.task.is_none() {
             let found = self.get::<serde_json::Value>(&path)?["name"].take();
             ensure!(found == name, "nothing is named {name:?}; to remove {found}, give exactly that name");
             anyhow::bail!("{name} was not added to the cluster, so it cannot be removed");
         }
-        Ok(())
+        Ok(change)
     }
 
     fn wait(&self, task: Task) -> Result<Task> {
@@ -170,7 +176,7 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TaskCommand {
-    /// List the tasks of this node.
+    /// List the running and recent tasks of all nodes.
     List,
     /// Wait until a task has finished.
     Follow {
@@ -179,6 +185,11 @@ pub(crate) enum TaskCommand {
     },
     /// Cancel a task and roll back its changes.
     Cancel {
+        /// Task ID, from `csvctl task list`.
+        id: String,
+    },
+    /// Give up a blocked task. Its work is neither finished nor undone, and its VM and files are released as they are.
+    Abandon {
         /// Task ID, from `csvctl task list`.
         id: String,
     },
@@ -195,11 +206,18 @@ pub(crate) fn run_task(command: &TaskCommand, api: &Api) -> Result<()> {
                         task.id,
                         task.title,
                         task.user,
-                        word(task.state),
+                        if task.blocked { "blocked".to_owned() } else { word(task.state) },
                         task.problem.map_or(task.progress, |problem| problem.detail),
                     ]
                 },
             );
+        }
+        TaskCommand::Abandon { id } => {
+            let Task { state, title, .. } =
+                api.call("POST", &format!("/v1/tasks/{}/abandon", segment(id)), &())?;
+            return api.show(&json!({ "id": id, "state": state }), || {
+                format!("\"{title}\" was abandoned; check its VM and files")
+            });
         }
         TaskCommand::Follow { id } => api.get(&format!("/v1/tasks/{}", segment(id)))?,
         TaskCommand::Cancel { id } => api.call("POST", &format!("/v1/tasks/{}/cancel", segment(id)), &())?,

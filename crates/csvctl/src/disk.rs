@@ -6,18 +6,16 @@ mod import;
 use crate::output::{self, Bar, columns, either};
 use crate::target::Target;
 use anyhow::{Context as _, bail, ensure};
+use csv_host::import::{Location, create_empty};
 use csv_lun::disk::{Disk, Image, Sharing};
-use csv_resource::types::devices::is_named_qcow2;
 use csv_resource::types::holders;
-use csv_resource::types::images::{self, Opener};
 use csv_types::FS_BLOCK_BYTES;
+use csv_vm::devices::is_named_qcow2;
+use csv_vm::images::{self, Opener};
 use serde::Serialize;
-use std::fs::File;
+
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
-
-/// Zeros are written in pieces of so many bytes.
-const PIECE_BYTES: u64 = 1 << 20;
 
 /// What can be done with disks.
 #[derive(Debug, clap::Subcommand)]
@@ -98,7 +96,9 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
     match command {
         DiskCommand::Compact(args) => compact::run(&args, &crate::api::Api::local(config, json)),
         DiskCommand::Import(args) => import::here(&args, &config.mount_dir, json),
-        DiskCommand::Create { file, size, sparse } => create_here(&file, size, sparse, json),
+        DiskCommand::Create { file, size, sparse } => {
+            create_here(&config.mount_dir, &file, size, sparse, json)
+        }
         DiskCommand::Attach { file, shared } => {
             let sharing = if shared { Sharing::Shared } else { Sharing::Alone };
             let disk = attach(&config.mount_dir, &file, sharing)
@@ -129,19 +129,20 @@ pub(crate) fn create_image(
     bytes: u64,
     sparse: bool,
 ) -> anyhow::Result<()> {
-    if api.local.is_some() {
-        create_here(file, bytes, sparse, false)
-    } else {
-        create_remotely(api, file, bytes, sparse)
+    match &api.local {
+        Some(config) => create_here(&config.mount_dir, file, bytes, sparse, false),
+        None => create_remotely(api, file, bytes, sparse),
     }
 }
 
-fn create_here(file: &Path, bytes: u64, sparse: bool, json: bool) -> anyhow::Result<()> {
+fn create_here(mount_dir: &Path, file: &Path, bytes: u64, sparse: bool, json: bool) -> anyhow::Result<()> {
     let bar = Bar::new();
-    let made = create(file, bytes, sparse, |percent| {
+    let show = |percent| {
         bar.show("writing zeros".to_owned(), Some(percent));
         if json { writeln!(std::io::stdout(), "{percent}") } else { Ok(()) }
-    });
+    };
+    let made =
+        Location::anywhere(mount_dir, file).and_then(|target| create_empty(&target, bytes, sparse, show));
     bar.clear();
     made.with_context(|| format!("cannot create {}", file.display()))
 }
@@ -163,58 +164,6 @@ pub(crate) fn parse_mibs(text: &str) -> Result<u64, String> {
     let bytes: u64 = csv_types::input::Unit::Bytes.parse(text)?;
     let is_valid = (1..=64 << 40).contains(&bytes) && bytes.is_multiple_of(1 << 20);
     is_valid.then_some(bytes).ok_or_else(|| "expected a multiple of 1M up to 64T, such as 60G".to_owned())
-}
-
-/// The image gets its name when it is whole, so that one that was cut short is never taken for it.
-fn create(
-    path: &Path,
-    bytes: u64,
-    sparse: bool,
-    show: impl Fn(u8) -> std::io::Result<()>,
-) -> anyhow::Result<()> {
-    ensure!(bytes > 0 && bytes.is_multiple_of(FS_BLOCK_BYTES), "the size must be a multiple of 4K");
-    ensure!(path.symlink_metadata().is_err(), "the file already exists");
-    let path = std::path::absolute(path)?;
-    let (dir, name) = path.parent().zip(path.file_name()).context("the path is not a valid file name")?;
-    let partial = tempfile::Builder::new()
-        .prefix(&format!("{}.", name.display()))
-        .suffix(".partial")
-        .tempfile_in(dir)?;
-    let file = partial.as_file();
-    if is_named_qcow2(&path) {
-        format_qcow2(partial.path(), bytes, sparse)?;
-    } else if sparse {
-        file.set_len(bytes)?;
-    } else {
-        allocate(file, bytes, show)?;
-    }
-    file.sync_all()?;
-    partial.persist_noclobber(&path)?;
-    Ok(File::open(dir)?.sync_all()?)
-}
-
-fn format_qcow2(path: &Path, bytes: u64, sparse: bool) -> anyhow::Result<()> {
-    let allocation = if sparse { "preallocation=off" } else { "preallocation=falloc" };
-    let output = std::process::Command::new("qemu-img")
-        .args(["create", "-q", "-f", "qcow2", "-o", allocation])
-        .arg(path)
-        .arg(bytes.to_string())
-        .output()
-        .context("cannot run qemu-img, which creates qcow2 images; install the package qemu-utils")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(())
-}
-
-/// Space is taken at once, so that it lies in few pieces. Then it is written: until then each first write costs a commit of the journal.
-fn allocate(mut file: &File, bytes: u64, show: impl Fn(u8) -> std::io::Result<()>) -> std::io::Result<()> {
-    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
-    let mut zeros = Vec::new();
-    for done in (0..bytes.div_ceil(PIECE_BYTES)).map(|piece| piece * PIECE_BYTES) {
-        show(u8::try_from(done * 100 / bytes).unwrap_or(100))?;
-        zeros.resize(usize::try_from(PIECE_BYTES.min(bytes - done)).map_err(std::io::Error::other)?, 0);
-        file.write_all(&zeros)?;
-    }
-    Ok(())
 }
 
 fn attach(mount_dir: &Path, path: &Path, sharing: Sharing) -> anyhow::Result<Disk> {
@@ -274,40 +223,4 @@ fn list(json: bool) -> anyhow::Result<()> {
     };
     print!("{}", columns(["DEVICE", "IMAGE", "MIB", "MODE", "OPEN"], rows.into_iter().map(cells)));
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::os::unix::fs::MetadataExt as _;
-
-    #[test]
-    fn a_name_that_ends_in_qcow2_gets_that_format() {
-        csv_skip::unless_installed("qemu-img");
-        let (dir, bytes) = (tempfile::tempdir().unwrap(), 4 * PIECE_BYTES);
-        for sparse in [false, true] {
-            let path = dir.path().join(format!("{sparse}.qcow2"));
-            create(&path, bytes, sparse, |_| Ok(())).unwrap();
-            let image = std::fs::read(&path).unwrap();
-            assert!(image.starts_with(b"QFI\xfb") && image[24..32] == bytes.to_be_bytes());
-            assert_eq!(path.metadata().unwrap().blocks() * 512 < bytes, sparse);
-        }
-    }
-
-    #[test]
-    fn an_image_has_all_of_its_space_unless_asked_and_replaces_nothing() {
-        let (dir, bytes) = (tempfile::tempdir().unwrap(), PIECE_BYTES + 4096);
-        for sparse in [false, true] {
-            let path = dir.path().join(sparse.to_string());
-            create(&path, bytes, sparse, |_| Ok(())).unwrap();
-            assert!(create(&path, 4096, sparse, |_| Ok(())).is_err());
-            let meta = path.metadata().unwrap();
-            assert_eq!((meta.len(), meta.blocks() * 512 < bytes), (bytes, sparse));
-        }
-        assert!(create(&dir.path().join("odd"), 1000, false, |_| Ok(())).is_err());
-        assert!(
-            create(&dir.path().join("cut"), bytes, false, |_| Err(ErrorKind::BrokenPipe.into())).is_err()
-        );
-        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
-    }
 }

@@ -11,11 +11,15 @@ use csv_api::{Backend, Result};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
 use csv_host::request::ClusterRequest;
+use csv_ops::Ledger;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
+
+/// The operations of this process. The engine shows their progress to other nodes.
+pub(crate) static LEDGER: LazyLock<Ledger> = LazyLock::new(Ledger::default);
 
 /// Volumes and guests do without the API, so csvd goes on when it cannot be served.
 pub(crate) fn start(
@@ -96,6 +100,10 @@ impl Backend for Node {
 
     fn volume(&self, request: &Request) -> Result<Answer> {
         self.server.carry_out(request).map_err(problem)
+    }
+
+    fn ledger(&self) -> &Ledger {
+        &LEDGER
     }
 
     fn event(&self, kind: &str, text: String) {

@@ -24,6 +24,10 @@ pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
             volume_property(db, kind, change.properties.get_mut("volume").and_then(Option::as_mut));
             Ok(())
         }
+        Command::VmRename { from, to } => {
+            let others = db.resources.keys().chain(db.groups.keys()).filter(|name| *name != from);
+            input::check_not_taken("resource or group", others, to)
+        }
         Command::TypePut { resource_type } => {
             input::check_not_taken("type", &type_names(db), &resource_type.name)
         }

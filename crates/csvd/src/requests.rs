@@ -2,6 +2,7 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
+use crate::engine::groups::properties;
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
 use crate::engine::{Engine, backup, open_files, relocation};
@@ -60,6 +61,12 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::CatchUp(ask) => {
             reply(ask, |_| daemon.block_on(engine()?.see_all(LIMIT)).map_err(anyhow::Error::msg))
         }
+        Is::CatchUpBriefly(ask) => {
+            reply(ask, |_| daemon.block_on(engine()?.see_all_briefly()).map_err(anyhow::Error::msg))
+        }
+        Is::TaskProgress(ask) => {
+            reply(ask, |ask| daemon.block_on(engine()?.task_progress(ask.node)).map_err(anyhow::Error::msg))
+        }
         Is::Networks(ask) => reply(ask, |_| Ok(engine()?.network_status())),
         Is::BalanceDryRun(ask) => reply(ask, |_| Ok(engine()?.balance_dry_run())),
         Is::Control(ask) => reply(ask, |ask| {
@@ -105,11 +112,14 @@ fn order(daemon: &Daemon, mut command: Command) -> Result<Applied> {
     {
         bail!("another request has changed the witness; check `csvctl quorum show`, and try again");
     }
-    canonical::names(&engine.db.read(), &mut command)?;
-    let kind_of = |name: &str| engine.db.read().resources.get(name).map(|resource| resource.kind.clone());
-    canonical::values(&mut command, daemon.config.cluster_port, kind_of).map_err(BadProperties)?;
-    let command = crate::engine::groups::properties::complete_edit(&engine.db.read(), command);
-    daemon.block_on(engine.check_resource(&command)).map_err(BadProperties)?;
+    for part in command.parts_mut() {
+        canonical::names(&engine.db.read(), part)?;
+        let kind_of = |name: &str| engine.db.read().resources.get(name).map(|resource| resource.kind.clone());
+        canonical::values(part, daemon.config.cluster_port, kind_of).map_err(BadProperties)?;
+        properties::complete_new(&engine.db.read(), &daemon.config.state_dir, part);
+        *part = properties::complete_edit(&engine.db.read(), part.clone());
+        daemon.block_on(engine.check_resource(part)).map_err(BadProperties)?;
+    }
     Ok(daemon.block_on(engine.order(command, LIMIT))?)
 }
 

@@ -13,6 +13,8 @@ pub enum NodeRequest {
     Members,
     /// How far has the node's database come? Answered with the number of the last entry of the log that is in it, or null.
     Applied,
+    /// How far have the tasks come that the node drives? Answered with their progress, by ID.
+    Progress,
     /// What time is it there? Answered with [`Pong`], at once.
     Ping,
     /// Everything. Answered with [`NodeFacts`].

@@ -1,7 +1,7 @@
 //! The step of `vm import` that queries libvirt and writes to a volume, which csvd leaves to a child process.
 
 use anyhow::Context;
-use csv_resource::types::libvirt::{self, Definition};
+use csv_vm::libvirt::{self, Definition};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 

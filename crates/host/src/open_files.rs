@@ -5,8 +5,8 @@ use crate::terminal::Bar;
 use anyhow::bail;
 use csv_cluster::db::volume::health::move_refusal;
 use csv_resource::types::holders::{self, Holder};
-use csv_resource::types::libvirt;
 use csv_types::config::LocalConfig;
+use csv_vm::libvirt;
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;

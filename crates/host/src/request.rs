@@ -116,6 +116,12 @@ requests! {
         #[serde(default)]
         lun: Option<std::path::PathBuf>,
     } -> Applied;
+    /// The progress of the tasks that another node drives, by ID.
+    TaskProgress {
+        node: csv_types::NodeId,
+    } -> std::collections::BTreeMap<String, (String, Option<u8>)>;
+    /// As `CatchUp`, for a read: it gives up soon, and at once if the leader is not heard.
+    CatchUpBriefly {} -> ();
     /// Remove a volume that is offline, and free its LUN. Answered with what is left undone, in words.
     RemoveVolume {
         /// The volume's name.

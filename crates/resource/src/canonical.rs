@@ -3,8 +3,8 @@
 //! What is not understood stays as it is, for [`crate::api::check_properties`] to refuse.
 
 use crate::api::{Form, TypeInfo};
-use crate::types::vm;
 use csv_types::input::{self, Unit};
+use csv_vm::qemu;
 
 /// The name of the property that `typed` refers to.
 #[must_use]
@@ -39,12 +39,12 @@ pub fn value(info: &TypeInfo, name: &str, typed: &str) -> Result<String, String>
 /// The text properties of a VM that contain keywords.
 fn of_vm(property: &str, typed: &str) -> Option<String> {
     match property {
-        "vnc" if input::keyword(typed) == "socket" => Some(vm::PRIVATE_SOCKET.to_owned()),
+        "vnc" if input::keyword(typed) == "socket" => Some(qemu::PRIVATE_SOCKET.to_owned()),
         "firmware" | "serial" | "vnc" => {
             input::find(["bios", "uefi", "socket", "none"], typed).map(str::to_owned)
         }
         "disk" | "nic" => {
-            let mut parts = vm::split_commas(typed).into_iter();
+            let mut parts = qemu::split_commas(typed).into_iter();
             let first =
                 parts.next().map(|first| if property == "nic" { input::keyword(&first) } else { first });
             let parts = first.into_iter().chain(parts.map(|part| device_option(&part).unwrap_or(part)));
@@ -90,5 +90,11 @@ mod tests {
         }
         assert_eq!([name(&info, "Disk2"), name(&info, "Other")], ["disk2", "Other"]);
         assert!(value(&info, "memory_mib", "much").unwrap_err().contains("memory_mib"));
+    }
+
+    #[test]
+    fn the_keyword_socket_is_the_private_socket() {
+        let info = crate::types::find("VirtualMachine", None).unwrap().info();
+        assert_eq!(value(&info, "vnc", "Socket").unwrap(), qemu::PRIVATE_SOCKET);
     }
 }

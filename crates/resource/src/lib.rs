@@ -14,11 +14,11 @@
 
 #![deny(unsafe_code)]
 
-pub mod api;
 pub mod canonical;
 pub mod client;
 pub mod host;
 pub mod protocol;
 pub mod types;
 
-mod processes;
+pub use csv_resource_base::api;
+use csv_resource_base::processes;

@@ -55,6 +55,15 @@ pub struct VmLabel {
     pub files: std::collections::BTreeMap<String, String>,
     /// True if the guest agent had frozen the guest's file systems.
     pub is_quiesced: bool,
+    /// The VM's permanent ID. Earlier releases recorded none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<Uuid>,
+    /// The backing files that its images need, which are not in the snapshot. Earlier releases recorded none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backing: Option<Vec<String>>,
+    /// The policies of the VM and its group, for a restore that recreates it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policies: Option<serde_json::Value>,
 }
 
 /// A complete snapshot.

@@ -47,6 +47,9 @@ impl Csvd {
         {
             request = request.header("prefer", format!("wait={wait_s}"));
         }
+        if let Some(revision) = asked.header(header::IF_MATCH) {
+            request = request.header(header::IF_MATCH, revision);
+        }
         self.send(request, body).await
     }
 

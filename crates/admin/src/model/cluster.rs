@@ -226,6 +226,8 @@ pub struct EventFilter {
     pub severity: Option<Severity>,
     /// Only events with this text in the node, subject or message (case-insensitive).
     pub text: Option<String>,
+    /// Only events about the node, volume, group or resource with exactly this name.
+    pub subject: Option<String>,
     /// Only the audit trail, or everything else.
     #[serde(default, deserialize_with = "typed::switch")]
     pub audit: Option<bool>,
@@ -271,6 +273,7 @@ pub enum AlertKind {
     NoFailoverCapacity,
     SystemDiskFilling,
     ClockSkew,
+    TaskBlocked,
     Test,
 }
 

@@ -20,7 +20,7 @@ impl Problem {
     pub const JSON: &str = "application/problem+json";
 
     /// Each status that a problem may have, with its title.
-    pub const TITLES: [(u16, &str); 13] = [
+    pub const TITLES: [(u16, &str); 14] = [
         (400, "Bad Request"),
         (401, "Unauthorized"),
         (403, "Forbidden"),
@@ -28,6 +28,7 @@ impl Problem {
         (405, "Method Not Allowed"),
         (408, "Request Timeout"),
         (409, "Conflict"),
+        (412, "Precondition Failed"),
         (413, "Content Too Large"),
         (422, "Unprocessable Content"),
         (429, "Too Many Requests"),
@@ -147,7 +148,7 @@ impl From<bool> for Change {
     }
 }
 
-/// A long-running request. Only the node that accepted it knows the task; the requested change outlives both.
+/// A long-running request. Every node knows it, and it continues or is undone if its node fails.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Task {
     pub id: String,
@@ -169,6 +170,13 @@ pub struct Task {
     pub result: Option<serde_json::Value>,
     /// Set if the task only watches the cluster. If its node is lost, send this to `POST /v1/tasks` on any node.
     pub awaits: Option<Awaited>,
+    /// The node that runs it.
+    #[serde(default)]
+    pub node: String,
+    /// It needs an administrator, and its state is `failed` meanwhile. It keeps its VM and files reserved, and continues when the
+    /// cause is fixed.
+    #[serde(default)]
+    pub blocked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]

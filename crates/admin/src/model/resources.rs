@@ -10,6 +10,9 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Resource {
     pub name: String,
+    /// Changes with each edit; see `Vm`.
+    #[serde(default)]
+    pub revision: u64,
     pub kind: String,
     pub group: String,
     /// offline, online pending, online, offline pending, failed or unknown.

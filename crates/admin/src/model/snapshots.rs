@@ -22,6 +22,9 @@ pub struct SnapshotOrigin {
 /// The VM of a snapshot, as it was then.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotVm {
+    /// Its permanent ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
     pub name: String,
     /// Its resource type.
     pub kind: String,

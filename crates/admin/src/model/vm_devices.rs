@@ -21,6 +21,9 @@ pub struct VmDisk {
     pub mibps: Option<u64>,
     /// The path that it is being moved to.
     pub moving_to: Option<String>,
+    /// The size that the guest sees. Only lists have it, and only if the image can be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
 }
 
 impl VmDisk {
@@ -38,6 +41,7 @@ impl VmDisk {
             iops: None,
             mibps: None,
             moving_to: None,
+            size_bytes: None,
         }
     }
 }
@@ -64,6 +68,9 @@ pub enum DiskBus {
 /// A network card, as configured.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VmNic {
+    /// Only lists have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
     /// `nic`, `nic1` and so on.
     pub name: String,
     /// Its bridge, or libvirt's network.

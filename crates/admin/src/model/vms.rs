@@ -35,6 +35,12 @@ pub struct Vm {
     pub guest: Option<serde_json::Value>,
     /// Why the guest of a single VM could not be queried.
     pub guest_error: Option<String>,
+    /// Stays the same for the life of the VM, also through a rename.
+    #[serde(default)]
+    pub id: String,
+    /// Changes with each edit. Send it as `If-Match: "REVISION"` to change the VM only if nobody else has.
+    #[serde(default)]
+    pub revision: u64,
 }
 
 /// A property whose configured value differs from the one that the guest runs with. Null means not set.
@@ -108,4 +114,50 @@ pub struct LineData {
 pub struct VmImport {
     /// An existing group that is online on this node. Defaults to a new group with the guest's name.
     pub group: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmRename {
+    #[serde(deserialize_with = "typed::trimmed")]
+    pub to: String,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+pub struct VmRemoval {
+    /// With true, also delete its writable disks, its firmware and TPM state, its saved state and its definition.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub disks: Option<bool>,
+}
+
+/// One action for several VMs. One that fails does not hold up the others.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmBatch {
+    #[serde(deserialize_with = "typed::keyword")]
+    pub action: BatchAction,
+    pub vms: Vec<String>,
+    /// For `move`. Defaults to the best other node for each VM.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub to: Option<String>,
+    /// For `snapshot`: the name, which gets the prefix `VM@`. Defaults to the time.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub snapshot: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum BatchAction {
+    Start,
+    Stop,
+    Reboot,
+    Move,
+    Snapshot,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BatchOutcome {
+    pub vm: String,
+    /// Null if the action has succeeded.
+    pub error: Option<String>,
 }

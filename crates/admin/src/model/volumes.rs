@@ -210,3 +210,10 @@ pub struct Locks {
     /// The nodes that did not reply.
     pub silent: Vec<String>,
 }
+
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+pub struct VolumeRemoval {
+    /// With true, remove it although VMs, resources or schedules use it, as before adding it again.
+    #[serde(default, deserialize_with = "super::typed::switch")]
+    pub force: Option<bool>,
+}

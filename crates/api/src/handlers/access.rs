@@ -1,6 +1,6 @@
 //! Sessions, tokens, and the settings of csv-web.
 
-use super::{groups, resources};
+use super::groups;
 use crate::call::Call;
 use crate::web::{SETTINGS_KEY, Settings};
 use crate::{Result, access, certificate, ports, unix_ms};
@@ -8,6 +8,7 @@ use csv_admin::model::{
     Change, Credential, GroupSpec, NewToken, Problem, ResourceSpec, Session, SignIn, Token, Web, WebSpec,
 };
 use csv_cluster::db::{ClusterDb, Command};
+use csv_ops::edits;
 
 /// The group and the resource that keep the console's address on a node that works.
 const GROUP: &str = "console";
@@ -76,8 +77,8 @@ pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
     let mut commands = Vec::new();
     if let Some(address) = address {
         let properties = [("address".to_owned(), Some(address))].into();
-        commands.extend(groups::difference(&db, GROUP, GroupSpec::default(), None)?);
-        commands.extend(resources::difference(
+        commands.extend(edits::group_difference(&db, GROUP, GroupSpec::default(), None)?);
+        commands.extend(edits::resource_difference(
             &db,
             ADDRESS,
             ResourceSpec {

@@ -2,13 +2,12 @@
 
 use super::{groups, moves};
 use crate::call::Call;
-use crate::pursuit::Pursuit;
-use crate::tasks::Cancel;
-use crate::wait::Goal;
-use crate::{Backend, Result, names, views};
+use crate::{Backend, Result, names};
 use csv_admin::model::{Balance, BalanceMove, Change, Problem};
 use csv_cluster::db::{ClusterDb, MoveCause, MoveKind};
 use csv_host::request;
+use csv_ops::pursuit::Pursuit;
+use csv_ops::wait::Goal;
 
 pub(crate) fn plan(call: &Call) -> Result<Balance> {
     let (db, found) = (call.node().db()?, call.node().ask(request::BalanceDryRun {})?);
@@ -19,14 +18,14 @@ pub(crate) fn plan(call: &Call) -> Result<Balance> {
         why: of.why,
         failed: None,
     });
-    Ok(Balance { moves: moves.collect(), kept: views::convert(&found.kept)? })
+    Ok(Balance { moves: moves.collect(), kept: csv_ops::convert(&found.kept)? })
 }
 
 /// Orders all moves, then waits for one after the other while they run side by side.
 pub(crate) fn run(call: &Call) -> Result<Change> {
     let (db, mut balance, watches) = (call.node().fresh_db()?, plan(call)?, call.watches()?);
     let changed = !balance.moves.is_empty();
-    let started = call.task("Balance the nodes".to_owned(), Cancel::Impossible, move |api, task| {
+    let started = call.task("Balance the nodes".to_owned(), move |api, task| {
         let ordered: Vec<_> = balance.moves.iter().map(|of| order(&*api.node, &db, of)).collect();
         for (of, pursuit) in balance.moves.iter_mut().zip(ordered) {
             let moved =

@@ -2,7 +2,7 @@
 
 use crate::call::Call;
 use crate::guest::STATUS;
-use crate::{Backend, Result, views};
+use crate::{Backend, Result};
 use csv_admin::model::{Balancer, Problem};
 use csv_cluster::db::{ClusterDb, Resource, ResourceState};
 use csv_types::groups::BALANCER;
@@ -25,7 +25,7 @@ fn all(db: &ClusterDb) -> impl Iterator<Item = &Resource> {
 
 fn shown(node: &dyn Backend, Resource { name, status, .. }: &Resource) -> Balancer {
     let backends = if status.state == ResourceState::Online {
-        node.control(name, STATUS).and_then(|reply| views::convert(&reply["backends"]))
+        node.control(name, STATUS).and_then(|reply| csv_ops::convert(&reply["backends"]))
     } else {
         Err(Problem::conflict(format!("it is {}", status.state)))
     };

@@ -2,15 +2,16 @@
 
 use crate::call::Call;
 use crate::guests::Freshness;
-use crate::tasks::Cancel;
-use crate::views::Waiting;
 use crate::{Result, ports, programs, unix_ms};
 use csv_admin::model::{
     Backup, Change, Cluster, ClusterSpec, ClusterStatus, JoinToken, NewJoinToken, Output, Problem, Role,
     Setting, SettingSpec, Tally, Validation,
 };
+use csv_cluster::db::Claim;
 use csv_cluster::db::{Command, SettingEntry, Settings, VolumeState, redact};
 use csv_host::request;
+use csv_ops::placement::Waiting;
+use csv_ops::runner::Job;
 
 pub(super) const JOIN_TOKEN_VALID_S: u64 = 3600;
 const JOIN_TOKEN_VALID_S_MAX: u64 = 365 * 86_400;
@@ -121,11 +122,17 @@ pub(crate) fn validation(call: &Call) -> Result<Validation> {
 }
 
 pub(crate) fn validate(call: &Call) -> Result<Change> {
-    call.single_task("Validate the cluster".to_owned(), Cancel::Impossible, |api, task| {
-        task.show("querying all nodes and testing the LUNs".to_owned(), None);
-        let checks =
-            programs::report(programs::csvctl(&*api.node, VALIDATION_LIMIT_S).args(["cluster", "validate"]))?;
-        *api.validation.lock() = Validation { at_unix_ms: Some(unix_ms()), checks };
-        Ok(())
-    })
+    // The report stays on the node that has made it.
+    let claims = vec![Claim::activity(&format!("the validation on {}", call.node().config().node))];
+    call.job(
+        Job { title: "Validate the cluster".to_owned(), claims, joins: true, ..Job::default() },
+        |api, task| {
+            task.show("querying all nodes and testing the LUNs".to_owned(), None);
+            let checks = programs::report(
+                programs::csvctl(&*api.node, VALIDATION_LIMIT_S).args(["cluster", "validate"]),
+            )?;
+            *api.validation.lock() = Validation { at_unix_ms: Some(unix_ms()), checks };
+            Ok(())
+        },
+    )
 }

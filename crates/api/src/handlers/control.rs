@@ -7,6 +7,7 @@ use crate::{Result, audit, router, views};
 use csv_admin::model::{Control, Output, Problem, Role, VmStats};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_host::request;
+use csv_ops::placement;
 use serde_json::json;
 
 const OPERATOR_VM_VERBS: [&str; 4] = ["pause", "resume", "reset", "powerdown"];
@@ -63,8 +64,8 @@ pub(crate) fn status(call: &Call) -> Result<Output> {
 pub(crate) fn vm_stats(call: &Call) -> Result<VmStats> {
     let db = call.node().db()?;
     // A VM that is being moved would reply only afterwards.
-    match views::vm(None, &db, vms::named(&db, call)?, &views::Waiting::new())?.state.as_str() {
-        "running" => views::convert(&call.node().control(call.name(), "stats")?),
+    match views::vm(None, &db, vms::named(&db, call)?, &placement::Waiting::new())?.state.as_str() {
+        "running" => csv_ops::convert(&call.node().control(call.name(), "stats")?),
         state => {
             Err(Problem::new(409, format!("{} is {state}", call.name()), "Ask again when it is running."))
         }

@@ -2,10 +2,12 @@
 
 use crate::Result;
 use crate::call::Call;
-use crate::snapshots::store::{Failure, Store};
-use crate::snapshots::{check_level, locate, readable};
-use crate::tasks::{Cancel, LOOK_EVERY, Running};
 use csv_admin::model::{Change, DiskCompaction, NewDiskCompaction, Problem};
+use csv_ops::paths::{locate, readable};
+use csv_ops::runner::Job;
+use csv_ops::snapshots::check_level;
+use csv_ops::snapshots::store::{Failure, Store};
+use csv_ops::{LOOK_EVERY, Running};
 use csv_types::compaction::{Progress, Step};
 use csv_types::snapshot::{RefusalKind, Reply, Request};
 use std::time::{Duration, Instant};
@@ -20,7 +22,7 @@ pub(crate) fn start(call: &Call, new: NewDiskCompaction) -> Result<Change> {
     check_level(&db)?;
     let (volume, below) = locate(call.node(), &db, &path)?;
     let title = format!("{} {path}", if dry_run { "Examine" } else { "Compact" });
-    call.task(title, Cancel::Possible, move |api, task| {
+    call.job(Job { title, can_cancel: true, ..Job::default() }, move |api, task| {
         let store = Store { node: &*api.node, volume: &volume };
         let first = Step { path: below, offset: 0, unshare, dry_run };
         let done = walk(store, first.clone(), task)?;

@@ -2,16 +2,17 @@
 
 use crate::call::Call;
 use crate::names;
-use crate::tasks::Cancel;
 use crate::{Result, programs};
 use csv_admin::model::{Change, Disk, DiskSpec, Lun, Problem};
+use csv_host::files::{ImageJob, Operation};
+use csv_ops::kinds::new_file::{Contents, NewFile};
+use csv_ops::paths;
+use csv_ops::worker::in_helper;
 use serde::Deserialize;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 const LOOK_LIMIT_S: u32 = 20;
-const CREATE_LIMIT_S: u32 = 24 * 3600;
 const SIZE_MIB_MIN: u32 = 64;
 
 /// A block device of this node.
@@ -127,7 +128,7 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Disk>> {
             .properties
             .iter()
             .filter(|(key, _)| key.trim_end_matches(|c: char| c.is_ascii_digit()) == "disk")
-            .filter(|(_, value)| !value.trim().starts_with(csv_resource::types::vm::EMPTY_DRIVE))
+            .filter(|(_, value)| !value.trim().starts_with(csv_vm::qemu::EMPTY_DRIVE))
         {
             // Options follow a comma; one in the path is written twice.
             let path = value.replace(",,", "\0").split(',').next().unwrap_or_default().replace('\0', ",");
@@ -143,67 +144,34 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Disk>> {
 }
 
 pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
-    let (db, file) = (call.node().fresh_db()?, call.names.last().map_or("", String::as_str));
-    let volume = super::volumes::named(&db, call.name())?;
-    let in_subvolume = file
-        .split_once('/')
-        .and_then(|(first, file)| Some((volume.directories.subvolumes.get(first)?, file)));
-    let (directory, file) = in_subvolume.unwrap_or((volume.directory(), file));
-    if file.starts_with('.')
-        || file.contains(|c: char| c == '/' || c.is_control())
-        || spec.size_mib < SIZE_MIB_MIN
-    {
+    let (node, db, file) = (call.node(), call.fresh_db()?, call.names.last().map_or("", String::as_str));
+    let volume = csv_ops::volumes::named(&db, call.name())?;
+    if file.split('/').any(|name| name.is_empty() || name.starts_with('.')) || spec.size_mib < SIZE_MIB_MIN {
         return Err(Problem::invalid(format!(
-            "an image needs at least {SIZE_MIB_MIN} MiB, and a name that has no slash and does not begin with a dot"
+            "an image needs at least {SIZE_MIB_MIN} MiB, and a relative path in which no name begins with a dot"
         )));
     }
-    let run = |command: &mut std::process::Command| programs::run(command, &());
-    // Without the mount and its link the image would lie on the node's own disk.
-    run(programs::csvctl(call.node(), 2 * LOOK_LIMIT_S).args([
-        "volume",
-        "wait",
-        directory,
-        "--timeout-s",
-        &LOOK_LIMIT_S.to_string(),
-    ]))?;
-    let (path, bytes) =
-        (call.node().config().mount_dir.join(directory).join(file), u64::from(spec.size_mib) << 20);
-    if let Ok(said) = run(programs::within(LOOK_LIMIT_S, "stat").arg("--printf=%s").arg(&path)) {
-        let said = if path.extension().is_some_and(|extension| extension == "qcow2") {
-            // The size that the guest sees is at offset 24 of the header.
-            run(programs::within(LOOK_LIMIT_S, "od")
-                .args(["-An", "-tu8", "--endian=big", "-j24", "-N8"])
-                .arg(&path))
-            .unwrap_or(said)
-        } else {
-            said
-        };
-        let size = String::from_utf8_lossy(said.trim_ascii());
-        let other = || Problem::conflict(format!("{} already exists, with {size} bytes", path.display()));
-        return if size == bytes.to_string() && call.exists()? != Some(false) {
-            Ok(false.into())
-        } else {
-            Err(other())
-        };
+    let is_in_subvolume =
+        file.split_once('/').is_some_and(|(first, _)| volume.directories.subvolumes.contains(first));
+    let path = node
+        .config()
+        .mount_dir
+        .join(if is_in_subvolume { "" } else { volume.directory() })
+        .join(file)
+        .display()
+        .to_string();
+    let bytes = u64::from(spec.size_mib) << 20;
+    let creation =
+        NewFile::new(node, &db, path.clone(), Contents::Empty { bytes, sparse: spec.sparse == Some(true) })?;
+    let wait = ["volume", "wait", volume.directory(), "--timeout-s", &LOOK_LIMIT_S.to_string()];
+    programs::run(programs::csvctl(node, 2 * LOOK_LIMIT_S).args(wait), &())?;
+    let job = ImageJob::Sizes(vec![(paths::absolute(node, &volume.name, file), file.ends_with(".qcow2"))]);
+    match (in_helper::<[Option<u64>; 1]>(node, "", Operation::Image(job), LOOK_LIMIT_S)?, call.exists()?) {
+        ([Some(size)], None | Some(true)) if size == bytes => Ok(false.into()),
+        ([Some(size)], _) => Err(Problem::conflict(format!("{path} already exists, with {size} bytes"))),
+        ([None], Some(true)) => Err(Problem::not_found(format!("{path} does not exist"))),
+        ([None], _) => call.begin(&creation),
     }
-    if call.exists()? == Some(true) {
-        return Err(Problem::not_found(format!("{} does not exist", path.display())));
-    }
-    call.task(format!("Create {}", path.display()), Cancel::Possible, move |api, task| {
-        let mut command = programs::csvctl(&*api.node, CREATE_LIMIT_S);
-        command
-            .args(["disk", "create"])
-            .arg(&path)
-            .arg(format!("{}M", spec.size_mib))
-            .args((spec.sparse == Some(true)).then_some("--sparse"));
-        let mut child = programs::start(&mut command, &())?;
-        // When nobody reads its progress any more, it removes what it has made.
-        let lines = child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).lines());
-        for percent in lines.map_while(std::io::Result::ok).take_while(|_| !task.is_cancelled()) {
-            task.show("writing zeros".to_owned(), percent.parse().ok());
-        }
-        programs::finish(child).map(drop)
-    })
 }
 
 #[cfg(test)]

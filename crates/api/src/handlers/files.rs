@@ -7,11 +7,11 @@ use crate::{Result, audit};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use csv_admin::model::{Change, Directory, FileQuery, NewUpload, Problem, Role, Upload, UploadQuery};
-use csv_cluster::db::{ClusterDb, VolumeState};
-use csv_host::files::{Job, OpenFiles, Operation, Usage};
+use csv_cluster::db::ClusterDb;
+use csv_host::files::{Intent, Job, OpenFiles, Operation};
 use csv_host::request;
-use csv_resource::types::files::named_paths;
 use csv_types::mount_point;
+use csv_vm::files::named_paths;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -20,9 +20,8 @@ use std::time::Duration;
 
 const LIST_LIMIT: Duration = Duration::from_secs(15);
 const CHANGE_LIMIT: Duration = Duration::from_secs(40);
-/// How long to wait for the open files of a node. A listing can do without them; a deletion cannot.
+/// How long to wait for the open files of a node. A listing can do without them.
 const LIST_SCAN_LIMIT: Duration = Duration::from_secs(2);
-const DELETE_SCAN_LIMIT: Duration = Duration::from_secs(15);
 
 fn volume_name(call: &Call) -> Result<String> {
     let db = call.node().db()?;
@@ -98,23 +97,11 @@ pub(crate) fn create_directory(call: &Call) -> Result<Change> {
 }
 
 pub(crate) fn delete(call: &Call) -> Result<Change> {
-    let FileQuery { path } = call.query()?;
-    // The scan can be slow, so the configuration is read after it.
-    let (open, db) = (open_files(call, DELETE_SCAN_LIMIT)?, call.node().fresh_db()?);
-    let usage = Usage {
-        open,
-        resources: db.resources.values().cloned().collect(),
-        volumes: readable_volumes(&db, &volume_name(call)?),
-    };
-    change(call, Operation::Delete { path, usage })
-}
-
-/// The volumes on which a deletion from `target` follows the files of resources. One that changes its coordinator only delays
-/// reads. `target` counts in any state, because the deletion itself waits for it.
-fn readable_volumes(db: &ClusterDb, target: &str) -> BTreeMap<String, bool> {
-    let is_down =
-        |state: &VolumeState| matches!(state, VolumeState::Offline { .. } | VolumeState::Failed { .. });
-    db.volumes.values().map(|it| (it.name.clone(), it.name == target || !is_down(&it.state))).collect()
+    let (FileQuery { path }, volume) = (call.query()?, volume_name(call)?);
+    let mut known = csv_ops::usage::gather(call.node(), Intent::Delete, &[&volume])?;
+    // The deletion itself waits for its volume, in whatever state that is.
+    known.volumes.insert(volume, true);
+    change(call, Operation::Delete { path, known })
 }
 
 pub(crate) fn download(call: &Call) -> Result<Response> {
@@ -157,28 +144,4 @@ pub(crate) fn write_upload(call: &Call, body: Streamed) -> Result<Upload> {
 
 pub(crate) fn discard_upload(call: &Call) -> Result<Change> {
     change(call, Operation::DiscardUpload { id: upload_id(call) })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use csv_host::testbed::Bed;
-
-    #[test]
-    fn a_deletion_checks_volumes_that_change_their_coordinator() {
-        let mut bed = Bed::nodes(2);
-        bed.volume("A", 1);
-        let reason = String::new;
-        for (state, is_read_for_others) in [
-            (VolumeState::Online, true),
-            (VolumeState::Releasing { to: None, reason: reason() }, true),
-            (VolumeState::Starting { reason: reason() }, true),
-            (VolumeState::Offline { reason: reason() }, false),
-            (VolumeState::Failed { reason: reason() }, false),
-        ] {
-            bed.db.volumes.get_mut("A").unwrap().state = state;
-            assert!(readable_volumes(&bed.db, "A")["A"]);
-            assert_eq!(readable_volumes(&bed.db, "B")["A"], is_read_for_others);
-        }
-    }
 }

@@ -2,12 +2,12 @@
 
 use super::{groups, vms};
 use crate::call::Call;
-use crate::pursuit::Pursuit;
-use crate::wait::Goal;
 use crate::{Result, names};
 use csv_admin::model::{Change, Move, MoveHow, Problem};
 use csv_cluster::db::{ClusterDb, Command, Group, MoveCause, MoveKind, Resource};
 use csv_cluster::groups::manager::GroupView;
+use csv_ops::pursuit::Pursuit;
+use csv_ops::wait::Goal;
 use csv_types::NodeId;
 
 pub(crate) fn group(call: &Call, order: Move) -> Result<Change> {
@@ -74,7 +74,7 @@ fn start(call: &Call, db: &ClusterDb, name: &str, order: Move) -> Result<Change>
         )
     });
     let command = release(group, to, how, MoveCause::Order, call.reason());
-    Ok(Pursuit::order(call.node(), db, group, Goal::Moved(to), command)?
-        .into_task(call, db)?
+    Ok(call
+        .follow(db, Pursuit::order(call.node(), db, group, Goal::Moved(to), command)?)?
         .with_notes(warning))
 }

@@ -1,46 +1,17 @@
-//! Formatting LUNs and adding them as volumes. mkfs runs in a child process, under the cluster-wide formatting lock.
+//! Formatting LUNs and adding them as volumes.
 
-use super::{disks, volumes};
+use super::disks;
 use crate::call::Call;
-use crate::tasks::{Cancel, Running};
-use crate::{Backend, Result, formatting, names, programs};
+use crate::{Result, names};
 use csv_admin::model::{Change, FileSystem, Problem, VolumeAdd, VolumeFormat, VolumeSpec};
 use csv_admin::text::word;
-use csv_cluster::db::{Applied, ClusterDb, Command, VolumeState};
+use csv_cluster::db::{Applied, ClusterDb, Command};
 use csv_host::request;
+
+use csv_ops::kinds::format::{Format, label_name};
 use csv_types::config::LocalConfig;
 use csv_types::input;
 use std::path::Path;
-
-const MOUNT_LIMIT_S: u32 = 150;
-
-fn run_format(node: &dyn Backend, name: &str, spec: &VolumeFormat, task: &Running) -> Result<()> {
-    let switches = [
-        ("--xfs-exchange", spec.xfs_exchange),
-        ("--keep-data", spec.keep_data),
-        ("--clear-keys", spec.clear_keys),
-        ("--force", spec.force),
-        ("--skip-fence-test", spec.skip_fence_test && !spec.keep_data),
-        ("--reflink", !spec.keep_data && crate::snapshots::check_level(&*node.db()?).is_ok()),
-    ];
-    let mut command = programs::csvctl(node, formatting::LIMIT_S);
-    command.args([
-        "volume",
-        "create",
-        "--name",
-        name,
-        "--lun",
-        &spec.lun,
-        "--cluster-id",
-        &node.db()?.id.to_string(),
-    ]);
-    command
-        .args(spec.fs.map(|fs| format!("--fs={}", word(fs))))
-        .args(switches.iter().filter_map(|(flag, on)| on.then_some(flag)));
-    task.show(format!("writing to {}", spec.lun), None);
-    task.set_result(programs::report::<serde_json::Value>(&mut command)?);
-    Ok(())
-}
 
 pub(crate) fn format(call: &Call, spec: VolumeFormat) -> Result<Change> {
     let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
@@ -51,8 +22,15 @@ pub(crate) fn format(call: &Call, spec: VolumeFormat) -> Result<Change> {
     input::check_not_taken("volume", db.volumes.keys(), &name).map_err(Problem::conflict)?;
     db.check_not_reserved(&name).map_err(crate::refusal)?;
     disks::check_node(call, &spec.lun, spec.lun_node.as_deref()).and(disks::absolute(&spec.lun))?;
-    call.task(format!("Format {} as {name}", spec.lun), Cancel::Impossible, move |api, task| {
-        api.formatting.at_once(&*api.node, || run_format(&*api.node, &name, &spec, task))
+
+    // The client waits, and not the node, so that an abandoned request overwrites nothing later.
+    call.begin(&Format::only(name, spec)).map_err(|problem| match problem.status {
+        409 => Problem::new(
+            429,
+            format!("a LUN is being formatted, possibly this one: {}", problem.detail),
+            &problem.next,
+        ),
+        _ => problem,
     })
 }
 
@@ -97,16 +75,7 @@ pub(super) fn create(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Ch
     input::check_new_volume_name(&name)
         .or_else(|why| label_name(&lun).map(drop).ok_or(why))
         .map_err(Problem::invalid)?;
-    call.single_task(format!("Create volume {name}"), Cancel::Impossible, move |api, task| {
-        let node = &*api.node;
-        task.show("waiting for other volumes to be created".to_owned(), None);
-        api.formatting.in_turn(node, || {
-            if label_name(&lun).is_some() { Ok(()) } else { run_format(node, &name, &format, task) }
-        })?;
-        node.ask(request::AddVolume { name: name.clone(), preferred, lun: Some(lun) })?;
-        volumes::until(node, &name, task, |volume| volume.state == VolumeState::Online)?;
-        programs::run(programs::csvctl(node, MOUNT_LIMIT_S).args(["volume", "wait", &name]), &()).map(drop)
-    })
+    call.begin(&Format::and_add(name, format, preferred))
 }
 
 /// Refuses a LUN that this node would not use for the volume after formatting it.
@@ -122,12 +91,6 @@ fn check_findable(config: &LocalConfig, name: &str, lun: &Path) -> Result<()> {
         format!("{} would not find volume {name} on {}: {why}", config.node, lun.display()),
         "Use the name that the device has in [local.luns] of csv.toml, or add the volume there and restart csvd. Nothing was changed.",
     ))
-}
-
-/// The name of the volume on a LUN.
-fn label_name(device: &Path) -> Option<String> {
-    let lun = csv_lun::Lun::open(device, csv_lun::LunOptions { read_only: true, ..Default::default() });
-    Some(csv_lun::read_label(&lun.ok()?).ok()??.name)
 }
 
 #[cfg(test)]

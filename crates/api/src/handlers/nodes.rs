@@ -2,22 +2,17 @@
 
 use super::moves::{self, best_other};
 use crate::call::Call;
-use crate::drained::{self, Guests};
-use crate::names;
-use crate::tasks::{Cancel, LOOK_EVERY, Running};
-use crate::views::movement;
-use crate::{Backend, Result};
+use crate::{Result, names};
 use csv_admin::model::{Awaited, Change, Node, NodeSpec, NodeUse, PlannedMove, Problem};
 use csv_admin::text::word;
 use csv_cluster::db::volume::health::move_refusal;
 use csv_cluster::db::{self, AdminState, ClusterDb, Command, MoveCause};
 use csv_cluster::failover::PathState;
 use csv_cluster::groups::manager::GroupView;
+use csv_ops::drained::{self, Guests};
+use csv_ops::runner::Job;
+use csv_ops::watching::{self, held};
 use csv_types::NodeId;
-use std::time::{Duration, Instant};
-
-/// A drain in which nothing has moved for so long is not watched any more.
-const STILL_MAX: Duration = Duration::from_secs(300);
 
 fn shown(db: &ClusterDb, view: &GroupView, node: &db::Node) -> Node {
     let report = view.reports.get(&node.id).filter(|_| node.is_up());
@@ -62,108 +57,21 @@ pub(crate) fn put(call: &Call, spec: NodeSpec) -> Result<Change> {
             let replies = drained::replies(&db, node, move |name| backend.guest_status(name));
             let guests = Guests::before_drain(&db, node, |name| replies.get(name).cloned());
             let changed = call.node().order(Command::NodePause { node, drain: true })?;
-            Ok(Change { changed, ..drain_task(call, &db, node, guests)? })
+            let awaits = Awaited::NodeDrained { node: db.node_name(node), vms: guests.names() };
+            let job = Job {
+                title: watching::title(&awaits),
+                can_cancel: true,
+                awaits: Some(awaits),
+                ..Job::default()
+            };
+            Ok(Change { changed, ..call.watch(job, move |_, task| watching::drain(node, guests, task))? })
         }
     }
-}
-
-pub(super) fn drain_task(call: &Call, db: &ClusterDb, node: NodeId, guests: Guests) -> Result<Change> {
-    let awaits = Awaited::NodeDrained { node: db.node_name(node), vms: guests.names() };
-    call.watch(format!("Drain {}", db.node_name(node)), Cancel::Possible, Some(awaits), move |api, task| {
-        watch_drain(&*api.node, node, task)?;
-        check_guests(&*api.node, node, guests, task)
-    })
 }
 
 pub(crate) fn clear_quarantine(call: &Call) -> Result<Change> {
     let node = named(&*call.node().fresh_db()?, call)?.id;
     Ok(call.node().order(Command::NodeClearQuarantine { node })?.into())
-}
-
-fn held(db: &ClusterDb, node: NodeId) -> Vec<&str> {
-    [db.groups_of(node), db.volumes_of(node)].concat()
-}
-
-/// Why a drain is at its end, when the node holds nothing but volumes that must not move.
-fn only_damaged_left(db: &ClusterDb, node: NodeId) -> Option<String> {
-    let refusal = |name: &str| {
-        Some(format!("{name} is not moved, because {}", move_refusal(db, db.volumes.get(name)?)?))
-    };
-    let reasons: Vec<String> = db.volumes_of(node).into_iter().map(refusal).collect::<Option<_>>()?;
-    (db.groups_of(node).is_empty() && !reasons.is_empty()).then(|| reasons.join("; "))
-}
-
-fn watch_drain(backend: &dyn Backend, node: NodeId, task: &Running) -> Result<()> {
-    let at_first = held(&*backend.fresh_db()?, node).len();
-    let mut last = (String::new(), Instant::now());
-    loop {
-        let db = backend.db()?;
-        let (name, left) = (db.node_name(node), held(&db, node));
-        if left.is_empty() {
-            let is_down = db.nodes.get(&node).is_some_and(|node| !node.is_up());
-            task.note(is_down.then(|| {
-                format!(
-                    "warning: {name} is down; whatever it still owned at that time was failed over, not moved"
-                )
-            }));
-            return Ok(());
-        }
-        if task.is_cancelled() {
-            backend.order(Command::NodePause { node, drain: false })?;
-        }
-        if db.nodes.get(&node).is_none_or(|node| node.admin != AdminState::Draining) {
-            return Err(Problem::new(
-                409,
-                format!("{name} is no longer being drained"),
-                "Moves in progress continue. Resume the node, or drain it again.",
-            ));
-        }
-        if let Some(why) = only_damaged_left(&db, node) {
-            let next = "The node stays in the draining state. Resume it, or drain it again after the repair.";
-            return Err(Problem::new(409, format!("{name} cannot be drained completely: {why}"), next));
-        }
-        let moving = db
-            .groups_of(node)
-            .into_iter()
-            .find_map(|group| Some((group, movement(Some(backend), &db, &db.groups[group])?)));
-        let all = at_first.max(left.len());
-        let of_next = moving.as_ref().and_then(|(_, moving)| moving.percent).unwrap_or(0);
-        let percent = (100 * (all - left.len()) + usize::from(of_next)) / all;
-        let moving =
-            moving.map(|(group, moving)| format!("; {group} is moving to {} {}", moving.to, moving.progress));
-        let text = format!("{name} still has {}{}", left.join(", "), moving.unwrap_or_default());
-        if text != last.0 {
-            task.show(text.clone(), u8::try_from(percent).ok());
-            last = (text, Instant::now());
-        } else if last.1.elapsed() > STILL_MAX {
-            let detail =
-                format!("{text}, and nothing has moved for {} s; the drain continues", STILL_MAX.as_secs());
-            return Err(Problem::new(
-                409,
-                detail,
-                &format!("`csvctl node drain {name} --dry-run` shows what cannot be moved, and why."),
-            ));
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
-}
-
-/// A saved guest resumes only after its group has left the node, so this waits for the groups first.
-fn check_guests(backend: &dyn Backend, node: NodeId, mut guests: Guests, task: &Running) -> Result<()> {
-    let emptied = Instant::now();
-    loop {
-        let db = backend.db()?;
-        let arriving = guests.arriving(&db, emptied.elapsed()).join(", ");
-        if arriving.is_empty() || task.is_cancelled() {
-            return guests.interrupted(&db, |name| backend.guest_status(name)).map_or(Ok(()), |why| {
-                let next =
-                    "The drain need not be repeated. Check these VMs; `csvctl events` shows the cause.";
-                Err(Problem::new(409, format!("{} is drained, but {why}", db.node_name(node)), next))
-            });
-        }
-        task.show(format!("waiting for {arriving} to start"), None);
-        std::thread::sleep(LOOK_EVERY);
-    }
 }
 
 pub(crate) fn evict(call: &Call) -> Result<Change> {

@@ -1,15 +1,16 @@
 //! Renames a volume, and drops its old paths.
 
-use super::{resources, volumes};
 use crate::call::Call;
 use crate::guest::STATUS;
-use crate::snapshots::{in_helper, readable};
-use crate::vm_disks::moves::{Purpose, check_unaffected};
 use crate::{Backend, Result};
 use csv_admin::model::{Change, Problem, VolumeRename};
 use csv_cluster::db::{ClusterDb, Command, DirectoryChange, Resource, Volume};
 use csv_host::files::{OldPaths, Operation};
+use csv_ops::paths::readable;
+use csv_ops::worker::in_helper;
+use csv_ops::{edits, volumes};
 use csv_types::mount_point;
+use csv_vm::reply::GuestStatus;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -65,16 +66,14 @@ pub(crate) fn drop_old_paths(call: &Call) -> Result<Change> {
 }
 
 fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<()> {
-    check_unaffected(node, db, (&volume.name, &[String::new()]), Purpose::Change)?;
     let mut all = Vec::new();
     for resource in db.resources.values() {
-        let is_active = resources::is_active(db, resource);
+        let is_active = edits::is_active(db, resource);
         all.push((resource.clone(), is_active));
         // An edited VM still runs with its earlier disks.
         if is_active && resource.is_machine() {
-            let status = node.control(&resource.name, STATUS)?;
-            let running = [&status["properties"], &status["hardware"]["disks"]];
-            let running = running.into_iter().filter_map(|paths| serde_json::from_value(paths.clone()).ok());
+            let status: GuestStatus = node.verb(&resource.name, STATUS)?;
+            let running = [status.properties.as_ref(), status.live_disks()].into_iter().flatten().cloned();
             all.extend(running.map(|properties| (Resource { properties, ..resource.clone() }, true)));
         }
     }

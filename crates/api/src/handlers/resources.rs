@@ -2,15 +2,18 @@
 
 use super::groups;
 use crate::call::Call;
-use crate::pursuit::Pursuit;
 use crate::{Backend, Result, images, names, views};
-use csv_admin::model::{Change, Problem, Resource, ResourceFilter, ResourcePolicySpec, ResourceSpec};
-use csv_cluster::db::{self, ClusterDb, Command, NewResource, ResourceChange, ResourcePolicy, ResourceState};
+use csv_admin::model::{Change, Problem, Resource, ResourceFilter, ResourceSpec};
+use csv_cluster::db::{self, ClusterDb, Command, ResourceChange};
+use csv_host::files::Intent;
 use csv_host::request;
+use csv_ops::edits::{self, is_active, is_wanted};
+use csv_ops::pursuit::Pursuit;
+use csv_ops::{paths, usage};
+use csv_resource::types::share;
+use csv_vm::qemu;
 
-pub(super) fn named<'a>(db: &'a ClusterDb, name: &str) -> Result<&'a db::Resource> {
-    names::resource(db, name).map_err(Problem::not_found)
-}
+pub(super) use csv_ops::edits::named_resource as named;
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Resource>> {
     let db = call.node().db()?;
@@ -24,83 +27,46 @@ pub(crate) fn get(call: &Call) -> Result<Resource> {
     views::resource(&db, named(&db, call.name())?, call.session.role)
 }
 
-fn applied(spec: &ResourcePolicySpec, old: &ResourcePolicy) -> ResourcePolicy {
-    ResourcePolicy {
-        restart_threshold: spec.restart_threshold.unwrap_or(old.restart_threshold),
-        restart_period_ms: spec.restart_period_ms.unwrap_or(old.restart_period_ms),
-        restart_delay_ms: spec.restart_delay_ms.unwrap_or(old.restart_delay_ms),
-        retry_after_ms: spec.retry_after_ms.unwrap_or(old.retry_after_ms),
-        affects_group: spec.affects_group.unwrap_or(old.affects_group),
-        pending_timeout_ms: spec.pending_timeout_ms.unwrap_or(old.pending_timeout_ms),
-        deadlock_timeout_ms: spec.deadlock_timeout_ms.unwrap_or(old.deadlock_timeout_ms),
-        separate_monitor: spec.separate_monitor.unwrap_or(old.separate_monitor),
-        looks_alive_ms: spec.looks_alive_ms.map_or(old.looks_alive_ms, |given| given.0),
-        is_alive_ms: spec.is_alive_ms.map_or(old.is_alive_ms, |given| given.0),
-    }
-}
-
-/// The commands that create the resource or make it match `spec`.
-pub(super) fn difference(
-    db: &ClusterDb,
-    name: &str,
-    spec: ResourceSpec,
-    exists: Option<bool>,
-) -> Result<Vec<Command>> {
-    let ResourceSpec { kind, group, mut properties, depends, possible, checkpoints, policy, online } = spec;
-    let possible = possible.map(|nodes| names::node_ids(db, &nodes)).transpose().map_err(Problem::invalid)?;
-    if !exists.unwrap_or(db.resources.contains_key(name)) {
-        let (kind, group) = kind.zip(group).ok_or_else(|| {
-            Problem::invalid(format!("the new resource {name} needs a `kind` and a `group`"))
-        })?;
-        let resource = NewResource {
-            name: name.to_owned(),
-            kind,
-            group,
-            properties: properties.into_iter().filter_map(|(key, value)| Some((key, value?))).collect(),
-            depends: depends.unwrap_or_default(),
-            possible: possible.unwrap_or_default(),
-            policy: applied(&policy, &ResourcePolicy::default()),
-            checkpoints: checkpoints.unwrap_or_default(),
-            want_online: online.unwrap_or(true),
-        };
-        return Ok(vec![Command::ResourceAdd { resource }]);
-    }
-    let (before, name) = (named(db, name)?, name.to_owned());
-    if kind.is_some_and(|kind| !before.kind.eq_ignore_ascii_case(&kind)) {
-        return Err(Problem::conflict(format!(
-            "{name} already exists as a resource of type {}",
-            before.kind
-        )));
-    }
-    // csvd resolves the case of names later.
-    properties.retain(|key, value| match value {
-        Some(value) => before.properties.get(key) != Some(value),
-        None => csv_types::input::find(before.properties.keys(), key).is_some(),
-    });
-    let change = ResourceChange {
-        properties,
-        depends: depends.filter(|new| *new != before.depends),
-        group: group.filter(|new| *new != before.group),
-        possible: possible.filter(|new| *new != before.possible),
-        checkpoints: checkpoints.filter(|new| *new != before.checkpoints),
-        policy: Some(applied(&policy, &before.policy)).filter(|new| *new != before.policy),
-    };
-    let edit =
-        (change != ResourceChange::default()).then(|| Command::ResourceSet { name: name.clone(), change });
-    let switch =
-        |online| if online { Command::ResourceOnline { name } } else { Command::ResourceOffline { name } };
-    Ok(edit.into_iter().chain(online.filter(|new| *new != before.want_online).map(switch)).collect())
-}
-
-/// Gives the commands of an edit, and notes what the user should know about them.
-pub(super) fn edit(node: &dyn Backend, db: &ClusterDb, commands: Vec<Command>) -> Result<Change> {
-    let change = Change::from(node.order_all(db, commands.clone())?);
+/// Gives the commands of an edit of the resource in the path, and notes what the user should know about them.
+pub(super) fn edit(call: &Call, db: &ClusterDb, commands: Vec<Command>) -> Result<Change> {
+    let (node, warnings) = (call.node(), check_disks(call, db, &commands)?);
+    let change = Change::from(node.order_all(db, commands.clone())?).with_notes(warnings);
     Ok(change.with_notes(
         commands
             .iter()
             .flat_map(|command| [images::warning(node, command), deferred(node, db, command)])
             .flatten(),
     ))
+}
+
+/// Checks the disks that an edit gives a VM, or makes it start with. Returns warnings.
+fn check_disks(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<String>> {
+    let mut after = ClusterDb { operations: Default::default(), ..db.clone() };
+    // The database reports what it refuses.
+    commands.iter().for_each(|command| drop(after.apply(&command.clone().by(csv_types::NodeId(0), 0))));
+    let Some(new) = after.resources.get(call.name()).filter(|of| of.is_machine()) else {
+        return Ok(Vec::new());
+    };
+    let files = |of: &db::Resource| {
+        let disks =
+            qemu::devices(&of.properties).unwrap_or_default().disks.into_iter().filter_map(|disk| disk.path);
+        Vec::from_iter(disks.chain(of.properties.get("definition").cloned()))
+    };
+    let old = db.resources.get(call.name());
+    let kept = old.map(files).unwrap_or_default();
+    let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
+    added.iter().try_for_each(|file| paths::check_image(call.node(), file))?;
+    let mut warnings = Vec::new();
+    if is_wanted(&after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
+        warnings = usage::check_writes(&call.api.node, new)?;
+    }
+    let shared = (!added.is_empty())
+        .then(|| usage::briefly(&call.api.node, new, Intent::Overwrite).describe())
+        .flatten();
+    Ok(warnings
+        .into_iter()
+        .chain(shared.map(|why| format!("warning: {why}, and {} would write to it", new.name)))
+        .collect())
 }
 
 /// Names the edited properties that a running resource does not pick up.
@@ -118,21 +84,28 @@ fn deferred(node: &dyn Backend, db: &ClusterDb, command: &Command) -> Option<Str
     })
 }
 
-/// Whether the resource runs, starts or stops on some node.
-pub(crate) fn is_active(db: &ClusterDb, of: &db::Resource) -> bool {
-    db.groups.get(&of.group).is_some_and(|group| group.owner.is_some())
-        && !matches!(of.status.state, ResourceState::Offline | ResourceState::Failed)
-}
-
 pub(crate) fn put(call: &Call, spec: ResourceSpec) -> Result<Change> {
-    let db = call.node().fresh_db()?;
+    let db = call.fresh_db()?;
     spec.group.as_ref().map(|group| names::group(&db, group)).transpose().map_err(Problem::invalid)?;
-    edit(call.node(), &db, difference(&db, call.name(), spec, call.exists()?)?)
+    edit(call, &db, edits::resource_difference(&db, call.name(), spec, call.exists()?)?)
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    let is_there = call.node().fresh_db()?.resources.contains_key(call.name());
-    Ok((is_there && call.node().order(Command::ResourceRemove { name: call.name().to_owned() })?).into())
+    let db = call.fresh_db()?;
+    let Some(removed) = db.resources.get(call.name()) else { return Ok(false.into()) };
+    // One share keeps the passwords for all shares of its group.
+    let passwords = share::password_files(&call.node().config().state_dir, &removed.group);
+    let heir = names::resources_of(&db, &removed.group)
+        .find(|of| of.kind == removed.kind && of.name != removed.name);
+    let handover =
+        heir.filter(|heir| removed.checkpoints == passwords && heir.checkpoints.is_empty()).map(|heir| {
+            Command::ResourceSet {
+                name: heir.name.clone(),
+                change: ResourceChange { checkpoints: Some(passwords), ..Default::default() },
+            }
+        });
+    let commands = [Command::ResourceRemove { name: removed.name.clone() }].into_iter().chain(handover);
+    Ok(call.node().order_all(&db, commands.collect())?.into())
 }
 
 pub(crate) fn start(call: &Call) -> Result<Change> {
@@ -145,6 +118,9 @@ pub(crate) fn stop(call: &Call) -> Result<Change> {
 
 pub(super) fn switch(call: &Call, db: &ClusterDb, online: bool) -> Result<Change> {
     let (name, group) = (call.name(), groups::named(db, &named(db, call.name())?.group)?);
+    let starts = online && group.want_online;
+    let warnings =
+        if starts { usage::check_start(&call.api.node, db, &group.name, Some(name))? } else { Vec::new() };
     let pursuit = Pursuit::switch(call.node(), db, group, Some(name), online, call.reason())?;
     if online && !group.want_online {
         let note = format!(
@@ -153,5 +129,5 @@ pub(super) fn switch(call: &Call, db: &ClusterDb, online: bool) -> Result<Change
         );
         return Ok(Change::from(pursuit.changed).with_notes([note]));
     }
-    pursuit.into_task(call, db)
+    Ok(call.follow(db, pursuit)?.with_notes(warnings))
 }

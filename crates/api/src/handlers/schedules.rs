@@ -1,14 +1,15 @@
 //! Schedules for snapshots and their replication.
 
-use super::volumes;
 use crate::call::Call;
-use crate::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys};
-use crate::snapshots::sets::Inventory;
-use crate::snapshots::{by_volume, check_level, vm};
 use crate::{Result, names};
 use csv_admin::model::{Change, Problem, Schedule, ScheduleSpec};
 use csv_cluster::db::{ClusterDb, Command};
 use csv_host::replication::Destination;
+use csv_ops::paths::by_volume;
+use csv_ops::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys};
+use csv_ops::snapshots::sets::Inventory;
+use csv_ops::snapshots::{check_level, vm};
+use csv_ops::volumes;
 use csv_types::snapshot::{SNAPSHOTS_MAX, check_name};
 
 const SCHEDULES_MAX: usize = 256;
@@ -91,7 +92,8 @@ pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
     let since = before
         .filter(|before| before.spec.replicate_to == spec.replicate_to)
         .map(|before| before.since_unix_ms);
-    let definition = Definition { spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
+    let vm_id = spec.vm.as_ref().and_then(|name| db.resources.get(name)).and_then(|vm| vm.id);
+    let definition = Definition { vm_id, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
     node.store(IN_USE_KEY, &true)?;
     Ok(node.store(&keys(name)[0], &definition)?.into())
 }

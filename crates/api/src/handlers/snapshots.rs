@@ -1,32 +1,29 @@
 //! Snapshots and clones of files, directories and VMs.
 
-use super::{groups, resources, volumes};
 use crate::call::Call;
-use crate::snapshots::diff::Diff;
-use crate::snapshots::sets::{self, Inventory, Part};
-use crate::snapshots::store::{Outcome, Store, retrying};
-use crate::snapshots::{by_volume, check_level, locate, schedule, stamp, vm};
-use crate::tasks::{Cancel, Running};
-use crate::{Backend, Result, names};
+use crate::{Backend, Result};
 use csv_admin::model::{
-    Change, DiffPage, DiffPageQuery, DiffQuery, FileDiff, GroupSpec, NewClone, NewSnapshot, NewVmSnapshot,
-    Problem, ReceivedSnapshot, ResourceSpec, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotOrigin,
-    SnapshotQuery, SnapshotRestore, Snapshots, UsagePage, UsagePageQuery, VmClone, VmRestore,
+    Change, DiffPage, DiffPageQuery, DiffQuery, FileDiff, NewClone, NewSnapshot, NewVmSnapshot, Problem,
+    ReceivedSnapshot, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotOrigin, SnapshotQuery,
+    SnapshotRestore, Snapshots, UsagePage, UsagePageQuery, VmClone, VmRestore,
 };
-use csv_cluster::db::{ClusterDb, Command};
-use csv_resource::types::vm_copy;
+use csv_ops::kinds::clone_vm::CloneVm;
+use csv_ops::kinds::new_file::{Contents, NewFile};
+use csv_ops::kinds::restore_files::RestoreFiles;
+use csv_ops::kinds::restore_vm::RestoreVm;
+use csv_ops::paths::by_volume;
+use csv_ops::snapshots::diff::Diff;
+use csv_ops::snapshots::sets::{self, Inventory, Part};
+use csv_ops::snapshots::store::{Outcome, Store, retrying};
+use csv_ops::snapshots::{check_level, schedule, stamp, vm};
+use csv_ops::volumes;
 use csv_types::snapshot::{Label, Request, VmLabel, check_name};
-use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 fn inventory(call: &Call, volume: Option<&str>, prefix: &str, with_usage: bool) -> Result<Inventory> {
     let db = call.node().db()?;
     let volume = volume.map(|volume| volumes::named(&db, volume)).transpose()?;
     Ok(Inventory::read(call.node(), &db, volume.map(|volume| volume.name.as_str()), prefix, with_usage))
-}
-
-fn report(task: &Running) -> impl Fn(u8) {
-    |percent| task.show(format!("{percent} % done"), Some(percent))
 }
 
 fn views(node: &dyn Backend, parts: &[Part], role: Role) -> Vec<Snapshot> {
@@ -39,7 +36,8 @@ pub(crate) fn list(call: &Call) -> Result<Snapshots> {
     let Inventory { mut parts, capable, unavailable, damaged } =
         inventory(call, volume.as_deref(), &prefix, usage == Some(true))?;
     parts.retain(|part| part.label().name.starts_with(&prefix));
-    parts.retain(|part| vm.is_none() || part.label().vm.as_ref().map(|of| &of.name) == vm.as_ref());
+    let db = call.node().db()?;
+    parts.retain(|part| vm.as_ref().is_none_or(|name| vm::is_of(&db, part, name)));
     let snapshots = views(call.node(), &parts, call.session.role);
     Ok(Snapshots {
         snapshots,
@@ -78,9 +76,9 @@ pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> R
         return Err(Problem::invalid("a snapshot needs at least one path"));
     }
     let paths = by_volume(call.node(), &db, &paths)?;
-    call.task(format!("Take snapshot {name}"), Cancel::Impossible, move |api, task| {
+    call.task(format!("Take snapshot {name}"), move |api, task| {
         let parts =
-            sets::take(&*api.node, &Label { name, ..Label::default() }, &paths, &mut (), &report(task))?;
+            sets::take(&*api.node, &Label { name, ..Label::default() }, &paths, &mut (), &task.report())?;
         task.set_result(views(&*api.node, &parts, Role::Read));
         Ok(())
     })
@@ -91,7 +89,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let inventory = inventory(call, volume.as_deref(), call.name(), false)?;
     if let Some(volume) = inventory.find_damaged(call.name())? {
         let (volume, name) = (volume.to_owned(), call.name().to_owned());
-        return call.task(format!("Delete snapshot {name}"), Cancel::Impossible, move |api, _| {
+        return call.task(format!("Delete snapshot {name}"), move |api, _| {
             Ok(Store { node: &*api.node, volume: &volume }.ask(Request::DeleteDamaged { name }).map(drop)?)
         });
     }
@@ -105,9 +103,8 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let notes: Vec<String> = unreached
         .map(|volume| format!("its part on {volume} remains; delete it when that is online"))
         .collect();
-    let task = call.task(format!("Delete snapshot {}", call.name()), Cancel::Impossible, move |api, _| {
-        sets::delete(&*api.node, &parts)
-    });
+    let task =
+        call.task(format!("Delete snapshot {}", call.name()), move |api, _| sets::delete(&*api.node, &parts));
     Ok(task?.with_notes(notes))
 }
 
@@ -127,9 +124,7 @@ pub(crate) fn restore(call: &Call, SnapshotRestore { paths }: SnapshotRestore) -
     if paths.is_empty() && call.query::<SnapshotQuery>()?.volume.is_none() {
         sets::check_complete(&parts)?;
     }
-    call.task(format!("Restore snapshot {}", call.name()), Cancel::Impossible, move |api, task| {
-        sets::restore(&*api.node, &parts, &paths, &report(task))
-    })
+    call.begin(&RestoreFiles::new(&parts, paths)?)
 }
 
 pub(crate) fn diff(call: &Call) -> Result<Vec<FileDiff>> {
@@ -171,16 +166,18 @@ pub(crate) fn adopt(
         name: vm.name,
         kind: vm.kind,
         properties: vm.properties,
-        files: BTreeMap::new(),
         is_quiesced: vm.quiesced,
+        id: vm.id.and_then(|id| id.parse().ok()),
+        ..VmLabel::default()
     });
     let label =
         Label { id, name, created_unix_ms, paths, volumes: Vec::new(), is_received: true, schedule, vm };
-    call.task(format!("Publish snapshot {}", label.name), Cancel::Impossible, move |api, task| {
+    call.task(format!("Publish snapshot {}", label.name), move |api, task| {
         let (node, key, series) = (&*api.node, label.key(), label.schedule.clone());
         let store = Store { node, volume: &volume };
         let begin = Request::Begin { label: Box::new(label), from: Some(directory), hold: false };
-        let snapshot = retrying(|| store.ask(begin.clone()).and_then(|_| store.finish(&key, &report(task))))?;
+        let snapshot =
+            retrying(|| store.ask(begin.clone()).and_then(|_| store.finish(&key, &task.report())))?;
         task.set_result(Part { volume: volume.clone(), snapshot }.view(node, Role::Read));
         let Some(keep) = keep.filter(|_| series.is_some()) else { return Ok(()) };
         let mut parts = Inventory::read(node, &db, Some(&volume), "", false).parts;
@@ -192,20 +189,7 @@ pub(crate) fn adopt(
 }
 
 pub(crate) fn clone(call: &Call, NewClone { source, target }: NewClone) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    let (from, to) = (locate(call.node(), &db, &source)?, locate(call.node(), &db, &target)?);
-    if target.contains(char::is_control) {
-        return Err(Problem::invalid("a new name cannot contain control characters"));
-    }
-    call.task(format!("Clone {source} to {target}"), Cancel::Impossible, move |api, task| {
-        let is_shared =
-            Store { node: &*api.node, volume: &from.0 }.clone_to(&from.1, (&to.0, &to.1), &report(task))?;
-        task.note((!is_shared).then(|| {
-            "the file was copied, because only files of one volume with snapshots can share blocks".to_owned()
-        }));
-        task.set_result(json!({ "source": source, "target": target, "shared": is_shared }));
-        Ok(())
-    })
+    call.begin(&NewFile::new(call.node(), &*call.fresh_db()?, target, Contents::Clone { source })?)
 }
 
 pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) -> Result<Change> {
@@ -217,13 +201,13 @@ pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) 
     let short = short.strip_prefix(&prefix).unwrap_or(&short);
     let name = format!("{prefix}{short}");
     check_name(short).and(check_name(&name)).map_err(Problem::invalid)?;
-    call.task(format!("Take snapshot {name}"), Cancel::Impossible, move |api, task| {
+    call.task(format!("Take snapshot {name}"), move |api, task| {
         let (parts, note) = vm::take(
             &*api.node,
             &machine,
             Label { name, ..Label::default() },
             freeze != Some(false),
-            &report(task),
+            &task.report(),
         )?;
         task.note(note);
         task.set_result(views(&*api.node, &parts, Role::Read));
@@ -231,85 +215,10 @@ pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) 
     })
 }
 
-/// The commands that create a VM in a group of its name, or give it exactly these properties. Secrets are kept.
-fn define(
-    db: &ClusterDb,
-    name: &str,
-    kind: String,
-    wanted: BTreeMap<String, String>,
-) -> Result<Vec<Command>> {
-    let before = db.resources.get(name);
-    let current = before.map(|vm| vm_copy::without_secrets(vm.properties.clone())).unwrap_or_default();
-    let mut properties: BTreeMap<String, Option<String>> =
-        current.into_keys().map(|key| (key, None)).collect();
-    properties.extend(wanted.into_iter().map(|(key, value)| (key, Some(value))));
-    let group = before.map_or(name, |vm| &vm.group);
-    let spec = ResourceSpec {
-        kind: Some(kind),
-        group: Some(group.to_owned()),
-        properties,
-        ..ResourceSpec::default()
-    };
-    let exists = Some(before.is_some());
-    Ok([
-        groups::difference(db, group, GroupSpec::default(), exists)?,
-        resources::difference(db, name, spec, exists)?,
-    ]
-    .concat())
-}
-
-/// Refuses commands that the database would refuse, before any file is changed.
-fn rehearse(db: &ClusterDb, commands: &[Command]) -> Result<()> {
-    let mut copy = db.clone();
-    commands
-        .iter()
-        .try_for_each(|command| copy.apply(&command.clone().by(csv_types::NodeId(0), 0)).map(drop))
-        .map_err(crate::refusal)
-}
-
 pub(crate) fn restore_vm(call: &Call, VmRestore { snapshot }: VmRestore) -> Result<Change> {
-    let (db, name) = (call.node().fresh_db()?, call.name().to_owned());
-    check_level(&db)?;
-    let (parts, label) = vm::find(call.node(), &db, &name, &snapshot)?;
-    if let Some(machine) = db.resources.get(&name).filter(|machine| resources::is_active(&db, machine)) {
-        let next = format!("Stop it first, for example with `csvctl vm stop {name}`.");
-        return Err(Problem::new(409, format!("{name} is {}", machine.status.state), &next));
-    }
-    let properties = vm_copy::restored_properties(&label.kind, &label.properties, &label.files);
-    rehearse(&db, &define(&db, &name, label.kind.clone(), properties.clone())?)?;
-    call.single_task(format!("Restore {name} to {snapshot}"), Cancel::Impossible, move |api, task| {
-        vm::check_restore(&*api.node, &db, &label)?;
-        sets::restore(&*api.node, &parts, &BTreeMap::new(), &report(task))?;
-        let redefine = || {
-            let db = api.node.fresh_db()?;
-            api.node.order_all(&db, define(&db, &name, label.kind, properties)?).map(drop)
-        };
-        let next = "The disks are restored, but not the VM's properties. Repeat the restore.".to_owned();
-        redefine().map_err(|problem| Problem { next, ..problem })
-    })
+    call.begin(&RestoreVm::new(call.node(), &*call.fresh_db()?, call.name(), snapshot)?)
 }
 
 pub(crate) fn clone_vm(call: &Call, VmClone { name, snapshot }: VmClone) -> Result<Change> {
-    let (db, source) = (call.node().fresh_db()?, call.name().to_owned());
-    if snapshot.is_none() {
-        super::vms::named(&db, call)?;
-    }
-    if db.resources.contains_key(&name) {
-        return Err(Problem::conflict(format!("{name} already exists; choose another name")));
-    }
-    rehearse(&db, &define(&db, &name, names::MACHINE.to_owned(), BTreeMap::new())?)?;
-    call.single_task(format!("Clone {source} to {name}"), Cancel::Impossible, move |api, task| {
-        let report = report(task);
-        let mut cloning = vm::Cloning::new(&*api.node, &name, &report);
-        let outcome = cloning.run(&source, snapshot.as_deref()).and_then(|(kind, properties)| {
-            let db = api.node.fresh_db()?;
-            if db.resources.contains_key(&name) {
-                return Err(Problem::conflict(format!("{name} was created meanwhile")));
-            }
-            api.node.order_all(&db, define(&db, &name, kind, properties)?)
-        });
-        task.note(std::mem::take(&mut cloning.notes));
-        task.set_result(json!({ "name": name }));
-        outcome.map(drop).map_err(|problem| cloning.explain(problem))
-    })
+    call.begin(&CloneVm::new(call.node(), &*call.fresh_db()?, call.name(), name, snapshot)?)
 }

@@ -2,13 +2,12 @@
 //! request that was interrupted can be repeated.
 
 use super::renames::await_path;
-use super::volumes;
 use crate::call::Call;
-use crate::snapshots::store::Store;
-use crate::tasks::Cancel;
 use crate::{Backend, Result};
 use csv_admin::model::{Change, Problem, Subvolume, SubvolumeSpec};
 use csv_cluster::db::{ClusterDb, Command, DirectoryChange, Volume};
+use csv_ops::snapshots::store::Store;
+use csv_ops::volumes;
 use csv_types::subvolume::{Listing, Quotas, Request};
 use csv_types::{NodeId, snapshot};
 
@@ -86,7 +85,7 @@ pub(crate) fn put(call: &Call, spec: SubvolumeSpec) -> Result<Change> {
     let listing = ask(node, &volume, Request::Put { name: name.clone(), limit_bytes })?;
     let changed =
         !is_named || before.is_none_or(|before| limit_bytes.is_some_and(|bytes| bytes != before.limit_bytes));
-    let task = call.task(format!("Set up subvolume {name}"), Cancel::Impossible, move |api, task| {
+    let task = call.task(format!("Set up subvolume {name}"), move |api, task| {
         let (node, db) = (&*api.node, api.node.fresh_db()?);
         let volume = volumes::named(&db, &volume.name)?;
         if let Some(owner) = volume.owner.filter(|_| listing.quotas == Quotas::NeedRemount) {

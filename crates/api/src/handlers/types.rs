@@ -1,7 +1,7 @@
 //! Resource types and their manifests. A manifest is a property of the database, which earlier releases replicate and ignore.
 
+use crate::Result;
 use crate::call::Call;
-use crate::{Result, views};
 use csv_admin::model::{Change, Manifest, Problem, Property, ResourceType, Role, TypeSpec, Verb};
 use csv_cluster::db::{ClusterDb, Command, LibraryType, is_secret};
 use csv_host::request;
@@ -24,7 +24,7 @@ fn shown(db: &ClusterDb, info: TypeInfo) -> Result<ResourceType> {
     let property = |api::Property { name, numbered, required, default, form, help, live }| {
         Ok(Property {
             secret: is_secret(&name),
-            form: views::convert(&form)?,
+            form: csv_ops::convert(&form)?,
             name,
             numbered,
             required,

@@ -1,10 +1,11 @@
 //! Inspecting, trimming and checking volumes.
 
-use super::volumes;
 use crate::call::Call;
-use crate::tasks::Cancel;
 use crate::{Result, programs};
 use csv_admin::model::{Change, Extent, FileQuery, IoState, Locks, Problem};
+use csv_cluster::db::Claim;
+use csv_ops::runner::Job;
+use csv_ops::volumes;
 use csv_types::admin::{Answer, Request};
 use serde_json::{Value, json};
 
@@ -44,33 +45,42 @@ pub(crate) fn extents(call: &Call) -> Result<Vec<Extent>> {
 
 pub(crate) fn trim(call: &Call) -> Result<Change> {
     let volume = name(call)?;
-    call.single_task(format!("Trim {volume}"), Cancel::Possible, move |api, task| {
-        let (mut sum, mut position) = (0, Some(0));
-        while let Some(from) = position {
-            if task.is_cancelled() {
-                return Err(Problem::conflict("the trim was cancelled"));
+    let claims = vec![Claim::on_volume("trim", &volume)];
+    call.job(
+        Job { title: format!("Trim {volume}"), claims, can_cancel: true, joins: true, ..Job::default() },
+        move |api, task| {
+            let (mut sum, mut position) = (0, Some(0));
+            while let Some(from) = position {
+                if task.is_cancelled() {
+                    return Err(Problem::conflict("the trim was cancelled"));
+                }
+                let Answer::Trimmed { bytes, next, size } =
+                    api.node.volume(&Request::Trim { volume: volume.clone(), from })?
+                else {
+                    return unexpected();
+                };
+                (sum, position) = (sum + bytes, next);
+                let percent = next.and_then(|next| u8::try_from((next * 100).checked_div(size)?).ok());
+                task.show(format!("discarded {} MiB of free space", sum >> 20), percent);
             }
-            let Answer::Trimmed { bytes, next, size } =
-                api.node.volume(&Request::Trim { volume: volume.clone(), from })?
-            else {
-                return unexpected();
-            };
-            (sum, position) = (sum + bytes, next);
-            let percent = next.and_then(|next| u8::try_from((next * 100).checked_div(size)?).ok());
-            task.show(format!("discarded {} MiB of free space", sum >> 20), percent);
-        }
-        task.set_result(json!({ "volume": volume, "bytes": sum }));
-        Ok(())
-    })
+            task.set_result(json!({ "volume": volume, "bytes": sum }));
+            Ok(())
+        },
+    )
 }
 
 /// The task succeeds when it has a report, whatever the report says.
 pub(crate) fn check(call: &Call) -> Result<Change> {
     let volume = name(call)?;
-    call.single_task(format!("Check {volume}"), Cancel::Impossible, move |api, task| {
-        let report: Value =
-            programs::report(programs::csvctl(&*api.node, CHECK_LIMIT_S).args(["volume", "check", &volume]))?;
-        task.set_result(report);
-        Ok(())
-    })
+    let claims = vec![Claim::on_volume("check", &volume)];
+    call.job(
+        Job { title: format!("Check {volume}"), claims, joins: true, ..Job::default() },
+        move |api, task| {
+            let report: Value = programs::report(
+                programs::csvctl(&*api.node, CHECK_LIMIT_S).args(["volume", "check", &volume]),
+            )?;
+            task.set_result(report);
+            Ok(())
+        },
+    )
 }

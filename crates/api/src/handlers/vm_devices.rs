@@ -2,20 +2,26 @@
 
 use super::resources;
 use crate::call::Call;
-use crate::tasks::Cancel;
-use crate::vm_disks::{Guest, check_level, moves};
 use crate::{Result, names};
 use csv_admin::model::{
     Change, DiskBus, DiskKind, NewVmDisk, Problem, ResourceSpec, VmCdSpec, VmDisk, VmDiskSpec, VmNic,
     VmNicSpec, VmSizeSpec,
 };
-use csv_host::files::DiskStep;
-use csv_resource::types::devices::{self, LIMIT_MAX, NIC_MODELS, VLAN_MAX};
-use csv_resource::types::vm;
+use csv_cluster::db::Claim;
+use csv_host::files::{DiskStep, ImageJob, Intent, Operation};
+use csv_ops::kinds::move_disk::MoveDisk;
+use csv_ops::runner::Job;
+use csv_ops::vm_disks::{Guest, check_level};
+use csv_ops::worker::in_helper;
+use csv_ops::{edits, paths, usage};
+use csv_vm::devices::{self, LIMIT_MAX, NIC_MODELS, VLAN_MAX};
+use csv_vm::qemu;
 use serde_json::json;
 
 /// In the place of a CD drive's name, asks for one more drive.
 const NEW_DRIVE: &str = "new";
+/// A list does without the sizes of images whose volume does not respond.
+const SIZES_LIMIT_S: u32 = 2;
 
 /// The name of the disk or network card in the path.
 pub(super) fn device(call: &Call) -> String {
@@ -25,15 +31,44 @@ pub(super) fn device(call: &Call) -> String {
 pub(crate) fn disks(call: &Call) -> Result<Vec<VmDisk>> {
     let guest = Guest::of(call.node(), call.node().db()?, call.name())?;
     let mut disks = guest.devices()?.disks;
-    for record in moves::records(&guest.db).filter(|record| record.vm == guest.vm.name) {
-        let moving = disks.iter_mut().filter(|disk| disk.name == record.plan.disk);
-        moving.for_each(|disk| disk.moving_to = Some(record.plan.target.display().to_string()));
+    for (name, target) in MoveDisk::targets(call.node(), &guest.db, &guest.vm.name) {
+        disks
+            .iter_mut()
+            .filter(|disk| disk.name == name)
+            .for_each(|disk| disk.moving_to = Some(target.display().to_string()));
     }
+    let is_online = |path: &String| {
+        paths::locate(call.node(), &guest.db, path)
+            .is_ok_and(|(volume, _)| paths::readable(&guest.db)[&volume])
+    };
+    let images = Vec::from_iter(
+        disks
+            .iter_mut()
+            .filter(|disk| disk.kind == DiskKind::Disk && disk.path.as_ref().is_some_and(is_online)),
+    );
+    let job = ImageJob::Sizes(
+        images
+            .iter()
+            .filter_map(|disk| Some((disk.path.clone()?.into(), disk.format.as_deref() == Some("qcow2"))))
+            .collect(),
+    );
+    let sizes = (!images.is_empty())
+        .then(|| in_helper::<Vec<Option<u64>>>(call.node(), "", Operation::Image(job), SIZES_LIMIT_S).ok());
+    images
+        .into_iter()
+        .zip(sizes.flatten().unwrap_or_default())
+        .for_each(|(disk, size)| disk.size_bytes = size);
     Ok(disks)
 }
 
 pub(crate) fn nics(call: &Call) -> Result<Vec<VmNic>> {
-    Ok(Guest::of(call.node(), call.node().db()?, call.name())?.devices()?.nics)
+    let guest = Guest::of(call.node(), call.node().db()?, call.name())?;
+    let (mut nics, macs) = (
+        guest.devices()?.nics,
+        qemu::mac_addresses(&guest.db.id.to_string(), &guest.vm.name, &guest.vm.properties),
+    );
+    nics.iter_mut().zip(macs).for_each(|(nic, mac)| nic.mac = Some(mac));
+    Ok(nics)
 }
 
 /// Runs `work` in a task, since a guest or a volume can take its time. It returns the name of the device, and a note.
@@ -45,19 +80,18 @@ fn task(
     let guest = Guest::fresh(call.node(), call.name())?;
     check_level(&guest.db)?;
     let name = guest.vm.name;
-    call.task(format!("{title} of {name}"), Cancel::Impossible, move |api, task| {
-        let (device, note) = work(&Guest::fresh(&*api.node, &name)?)?;
+    let job = Job {
+        title: format!("{title} of {name}"),
+        claims: vec![Claim::Vm(name.clone())],
+        queues: true,
+        ..Job::default()
+    };
+    call.job(job, move |_, task| {
+        let (device, note) = work(&Guest::fresh(task, &name)?)?;
         task.set_result(json!({ "vm": name, "name": device, "pending": note.is_some() }));
         task.note(note);
         Ok(())
     })
-}
-
-fn check_path(path: &str) -> Result<()> {
-    let is_valid = path.starts_with('/') && !path.contains(char::is_control);
-    is_valid
-        .then_some(())
-        .ok_or_else(|| Problem::invalid(format!("{path:?} is not the absolute path of an image")))
 }
 
 /// A name that neither the configuration nor the running guest uses, unless the guest has `path` from an interrupted request.
@@ -82,17 +116,19 @@ fn new_name(guest: &Guest<'_>, configured: &[VmDisk], path: &str, bus: DiskBus) 
 }
 
 fn pluggable_bus(guest: &Guest<'_>) -> Option<DiskBus> {
-    guest.is_built_in().then(|| vm::pluggable_bus(&guest.vm.properties)).flatten()
+    guest.is_built_in().then(|| qemu::pluggable_bus(&guest.vm.properties)).flatten()
 }
 
 pub(crate) fn add_disk(call: &Call, NewVmDisk { path, bus }: NewVmDisk) -> Result<Change> {
-    check_path(&path)?;
+    paths::check_image(call.node(), &path)?;
     task(call, "Add a disk", move |guest| {
         let disks = guest.devices()?.disks;
         if let Some(disk) = disks.iter().find(|disk| disk.path.as_ref() == Some(&path)) {
             return Ok((disk.name.clone(), None));
         }
-        guest.on_volumes::<()>(DiskStep::Check { path: path.clone().into(), readonly: false })?;
+        guest.on_volumes::<()>(DiskStep::Check { path: path.clone().into() })?;
+        usage::others_of(guest.node, &guest.vm.name, vec![path.clone().into()], Intent::Overwrite, &[])?
+            .check()?;
         let bus = bus.or(pluggable_bus(guest)).unwrap_or(DiskBus::Virtio);
         let disk = new_name(guest, &disks, &path, bus)?;
         Ok((disk.clone(), guest.change(&devices::Change::AddDisk { disk, path: path.into(), bus })?))
@@ -141,7 +177,7 @@ pub(crate) fn put_disk(call: &Call, VmDiskSpec { size_mib, iops, mibps }: VmDisk
 }
 
 pub(crate) fn put_cd(call: &Call, VmCdSpec { path, drive: typed }: VmCdSpec) -> Result<Change> {
-    path.as_deref().map_or(Ok(()), check_path)?;
+    path.as_deref().map_or(Ok(()), |path| paths::check_image(call.node(), path))?;
     task(call, "Change the CD", move |guest| {
         let (disks, bus) = (guest.devices()?.disks, pluggable_bus(guest).unwrap_or(DiskBus::Sata));
         let drives = Vec::from_iter(
@@ -163,8 +199,7 @@ pub(crate) fn put_cd(call: &Call, VmCdSpec { path, drive: typed }: VmCdSpec) -> 
                 )));
             }
         };
-        path.iter()
-            .try_for_each(|path| guest.on_volumes(DiskStep::Check { path: path.into(), readonly: true }))?;
+        path.iter().try_for_each(|path| guest.on_volumes(DiskStep::Check { path: path.into() }))?;
         Ok((disk.clone(), guest.change(&devices::Change::Medium { disk, path: path.map(Into::into), bus })?))
     })
 }
@@ -196,28 +231,27 @@ pub(crate) fn put_nic(call: &Call, VmNicSpec { vlan, model }: VmNicSpec) -> Resu
 }
 
 pub(crate) fn put_size(call: &Call, VmSizeSpec { memory_mib, cpus }: VmSizeSpec) -> Result<Change> {
-    let guest = Guest::fresh(call.node(), call.name())?;
+    let guest = Guest::of(call.node(), call.fresh_db()?, call.name())?;
     let sizes = [("memory_mib", memory_mib), ("cpus", cpus)].into_iter();
     let properties =
         sizes.filter_map(|(key, value)| Some((key.to_owned(), Some(value?.to_string())))).collect();
-    let commands = resources::difference(
+    let commands = edits::resource_difference(
         &guest.db,
         &guest.vm.name,
         ResourceSpec { properties, ..Default::default() },
         Some(true),
     )?;
     if guest.is_built_in() {
-        return resources::edit(call.node(), &guest.db, commands);
+        return resources::edit(call, &guest.db, commands);
     }
     if memory_mib.is_some_and(|mib| !(16..=16 << 20).contains(&mib))
         || cpus.is_some_and(|count| !(1..=512).contains(&count))
     {
         return Err(Problem::invalid("a VM has 16 MiB to 16 TiB of memory, and 1 to 512 CPUs"));
     }
+    let change = devices::Change::Size { memory_mib: memory_mib.map(u64::from), cpus: cpus.map(u64::from) };
     check_level(&guest.db)?;
-    let note = guest.change(&devices::Change::Size {
-        memory_mib: memory_mib.map(u64::from),
-        cpus: cpus.map(u64::from),
-    })?;
+    call.node().check_unclaimed(&guest.db, |claim| claim.vm() == Some(&guest.vm.name))?;
+    let note = guest.change(&change)?;
     Ok(Change::from(call.node().order_all(&guest.db, commands)?).with_notes(note))
 }

@@ -4,10 +4,17 @@ use super::{groups, resources};
 use crate::call::Call;
 use crate::guest::{self, Halt};
 use crate::guests::Freshness;
-use crate::{Backend, Result, names, views};
-use csv_admin::model::{Change, GroupSpec, Problem, ResourceSpec, Role, Vm, VmSpec, VmStop};
+use crate::{Result, names, views};
+use csv_admin::model::{
+    Change, GroupSpec, Problem, ResourceSpec, Role, Vm, VmRemoval, VmRename, VmSpec, VmStop,
+};
 use csv_admin::text::word;
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
+use csv_ops::edits::{self, has_neighbour};
+use csv_ops::kinds::reboot::Reboot;
+use csv_ops::kinds::remove_vm::RemoveVm;
+use csv_ops::kinds::rename_vm::RenameVm;
+use csv_ops::placement;
 
 pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> {
     names::machine(db, call.name()).map_err(Problem::not_found)
@@ -15,13 +22,13 @@ pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> 
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
     let db = call.node().db()?;
-    all(call, &db, &views::waiting(call.node(), &db, db.groups.values())?, Freshness::Current)
+    all(call, &db, &placement::waiting(call.node(), &db, db.groups.values())?, Freshness::Current)
 }
 
 pub(super) fn all(
     call: &Call,
     db: &ClusterDb,
-    waiting: &views::Waiting,
+    waiting: &placement::Waiting,
     freshness: Freshness,
 ) -> Result<Vec<Vm>> {
     let mut vms = names::machines(db)
@@ -42,12 +49,12 @@ pub(super) fn all(
 pub(crate) fn get(call: &Call) -> Result<Vm> {
     let db = call.node().db()?;
     let machine = named(&db, call)?;
-    let waiting = views::waiting(call.node(), &db, db.groups.get(&machine.group))?;
+    let waiting = placement::waiting(call.node(), &db, db.groups.get(&machine.group))?;
     let mut vm = views::vm(Some(call.node()), &db, machine, &waiting)?;
-    match (vm.state == "running").then(|| call.node().control(&vm.name, guest::STATUS)) {
+    match (vm.state == "running").then(|| call.node().verb(&vm.name, guest::STATUS)) {
         Some(Ok(status)) => {
             views::add_status(&mut vm, machine, &status, call.session.role);
-            vm.guest = (call.session.role == Role::Administer).then_some(status);
+            vm.guest = (call.session.role == Role::Administer).then(|| serde_json::json!(status));
         }
         Some(Err(problem)) => vm.guest_error = Some(problem.detail),
         None => {}
@@ -59,7 +66,7 @@ pub(crate) fn put(
     call: &Call,
     VmSpec { mut properties, preferred, running, placement }: VmSpec,
 ) -> Result<Change> {
-    let (db, exists, placement) = (call.node().fresh_db()?, call.exists()?, placement.unwrap_or_default());
+    let (db, exists, placement) = (call.fresh_db()?, call.exists()?, placement.unwrap_or_default());
     if placement.online.is_some() {
         return Err(Problem::invalid("`placement` takes no `online`; use `running`"));
     }
@@ -75,14 +82,14 @@ pub(crate) fn put(
         ..Default::default()
     };
     let mut commands = [
-        groups::difference(&db, group, placement, exists)?,
-        resources::difference(&db, call.name(), spec, exists)?,
+        edits::group_difference(&db, group, placement, exists)?,
+        edits::resource_difference(&db, call.name(), spec, exists)?,
     ];
     // What its type may refuse comes first, where it can.
     if db.groups.contains_key(group) {
         commands.reverse();
     }
-    let edit = resources::edit(call.node(), &db, commands.concat())?.with_notes(note);
+    let edit = resources::edit(call, &db, commands.concat())?.with_notes(note);
     Ok(match running {
         Some(true) => edit.then(run(call, true)?),
         Some(false) => edit.then(stop(call, VmStop::default())?),
@@ -91,33 +98,27 @@ pub(crate) fn put(
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    Ok(named(&db, call).map_or(Ok(false), |machine| take_out(call.node(), &db, machine))?.into())
+    let db = call.fresh_db()?;
+    let Ok(machine) = named(&db, call) else { return Ok(false.into()) };
+    if call.query::<VmRemoval>()?.disks == Some(true) {
+        return call.begin(&RemoveVm::new(&db, &machine.name)?);
+    }
+    Ok(call.node().order_all(&db, edits::removal(&db, machine)?)?.into())
 }
 
-/// Removes a stopped VM, and its group if that holds nothing else.
-pub(super) fn take_out(node: &dyn Backend, db: &ClusterDb, machine: &Resource) -> Result<bool> {
-    crate::vm_disks::moves::check_idle(db, &machine.name)?;
-    let (name, is_alone) = (&machine.name, names::resources_of(db, &machine.group).count() == 1);
-    let mut commands = vec![Command::ResourceRemove { name: name.clone() }];
-    commands.extend(is_alone.then(|| Command::GroupRemove { name: machine.group.clone() }));
-    let owner =
-        groups::named(db, &machine.group)?.owner.filter(|_| is_alone || resources::is_active(db, machine));
-    node.order_all(db, commands).map_err(|problem| match owner {
-        Some(owner) => {
-            let detail = format!("{name} is {} on {}", machine.status.state, db.node_name(owner));
-            Problem::new(
-                problem.status,
-                detail,
-                &format!("Stop it first, for example with `csvctl vm stop {name}`."),
-            )
-        }
-        None => problem,
-    })
+pub(crate) fn reboot(call: &Call) -> Result<Change> {
+    let db = call.fresh_db()?;
+    let warnings = csv_ops::usage::check_writes(&call.api.node, named(&db, call)?)?;
+    Ok(call.begin(&Reboot::new(&db, call.name())?)?.with_notes(warnings))
 }
 
-fn has_neighbour(db: &ClusterDb, machine: &Resource) -> bool {
-    names::resources_of(db, &machine.group).any(|other| other.is_machine() && other.name != machine.name)
+pub(crate) fn rename(call: &Call, VmRename { to }: VmRename) -> Result<Change> {
+    let db = call.fresh_db()?;
+    if named(&db, call)?.name == to {
+        Ok(false.into())
+    } else {
+        call.begin(&RenameVm::new(&db, call.name(), to)?)
+    }
 }
 
 pub(crate) fn start(call: &Call) -> Result<Change> {
@@ -141,9 +142,7 @@ fn run(call: &Call, keeps_history: bool) -> Result<Change> {
         }
         return Ok(is_off.into());
     }
-    if !resources::is_active(&db, machine) {
-        crate::vm_disks::moves::check_idle(&db, &machine.name)?;
-    }
+
     let is_placed = group.owner.is_some() && (keeps_history || state == ResourceState::Failed);
     if group.want_online && (is_placed || !machine.want_online || has_neighbour(&db, machine)) {
         return resources::switch(call, &db, true);
@@ -156,7 +155,7 @@ fn run(call: &Call, keeps_history: bool) -> Result<Change> {
 pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let machine = named(&db, call)?;
-    let is_active = resources::is_active(&db, machine);
+    let is_active = edits::is_active(&db, machine);
     if let Some(verb) = how.filter(|_| is_active).map(word) {
         let kept = |problem: Problem| Problem {
             detail: format!("cannot {verb} {}; it keeps running: {}", machine.name, problem.detail),
@@ -164,9 +163,11 @@ pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
         };
         call.node().control(&machine.name, &verb).map_err(kept)?;
     }
+    // The stop must reach the database to cancel a reboot.
+    let is_claimed = call.node().check_unclaimed(&db, |claim| claim.vm() == Some(&machine.name)).is_err();
     Ok(Change::from(how.is_some() && is_active).then(match has_neighbour(&db, machine) {
         false => groups::switch(call, &machine.group, false)?,
-        true if is_active || machine.want_online => resources::switch(call, &db, false)?,
+        true if is_active || machine.want_online || is_claimed => resources::switch(call, &db, false)?,
         true => false.into(),
     }))
 }

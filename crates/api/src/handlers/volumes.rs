@@ -3,20 +3,22 @@
 use crate::alerts::in_words;
 use crate::call::Call;
 use crate::monitor::{Rows, space};
-use crate::tasks::{Cancel, LOOK_EVERY, Running};
-use crate::{Backend, Result, names};
+use crate::{Result, names};
 use csv_admin::model::{
-    Change, ModeSpec, NodeMode, Problem, Sample, Volume, VolumeMember, VolumeMove, VolumeSpec,
+    Change, ModeSpec, NodeMode, Problem, Sample, Volume, VolumeMember, VolumeMove, VolumeRemoval, VolumeSpec,
 };
 use csv_admin::text::word;
 use csv_cluster::db::{self, ClusterDb, Command, VolumeSetting, VolumeState, stays_key};
+use csv_host::files::{Intent, Subject};
 use csv_host::request;
+use csv_ops::kinds::grow::Grow;
+use csv_ops::runner::Job;
+use csv_ops::volumes::{arrive, release, until};
+use csv_ops::{paths, usage};
 use csv_types::admin::{self, Request};
 use csv_types::{NodeId, input};
-use std::time::{Duration, Instant};
 
-/// A move takes no longer than a release and a start.
-const ARRIVE_LIMIT: Duration = Duration::from_secs(150);
+pub(super) use csv_ops::volumes::named;
 
 fn shown(call: &Call, db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
     let rows = rows.get(&volume.name).map_or(&[][..], |rows| rows);
@@ -64,15 +66,6 @@ fn shown(call: &Call, db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volum
         free_bytes: space(rows).map(|space| space.free_bytes),
         modes: db.nodes.values().map(mode).collect(),
     }
-}
-
-pub(super) fn named<'a>(db: &'a ClusterDb, name: &str) -> Result<&'a db::Volume> {
-    db.volumes.get(&names::volume_name(db, name)).ok_or_else(|| {
-        Problem::not_found(format!(
-            "there is no volume \"{name}\"; volumes: {}",
-            csv_admin::text::dash(names::told(db.volumes.values().map(|volume| volume.directory().as_str())))
-        ))
-    })
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Volume>> {
@@ -138,33 +131,10 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
     });
     let changed = call.node().order_all(db, commands)?;
     let title = if online { format!("Bring {name} online") } else { format!("Take {name} offline") };
-    let task = call.watch(title, Cancel::Impossible, None, move |api, task| {
+    let task = call.watch(Job { title, ..Job::default() }, move |api, task| {
         until(&*api.node, &name, task, |volume| is_settled(volume, online)).map(drop)
     })?;
     Ok(Change { changed, ..task })
-}
-
-/// Waits until a volume is so, and returns it.
-pub(super) fn until(
-    node: &dyn Backend,
-    name: &str,
-    task: &Running,
-    is_so: impl Fn(&db::Volume) -> bool,
-) -> Result<db::Volume> {
-    let (begun, mut db) = (Instant::now(), node.fresh_db()?);
-    loop {
-        let volume = named(&db, name)?;
-        if is_so(volume) {
-            return Ok(volume.clone());
-        }
-        let text = format!("{name} is {}: {}", volume.state, volume.state.reason());
-        if begun.elapsed() > ARRIVE_LIMIT || matches!(volume.state, VolumeState::Failed { .. }) {
-            return Err(Problem::conflict(text));
-        }
-        task.show(text, None);
-        std::thread::sleep(LOOK_EVERY / 4);
-        db = node.db()?;
-    }
 }
 
 /// Needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal must not hit the other.
@@ -175,8 +145,22 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     else {
         return Ok(false.into());
     };
+    // The database reports a volume that is not offline.
+    if call.query::<VolumeRemoval>()?.force != Some(true) && !volume.want_online {
+        let root = Subject::Paths(vec![paths::absolute(call.node(), &volume.name, "")]);
+        if let Err(Problem { detail: why, .. }) =
+            usage::users_of(call.node(), root, Intent::Move, &[])?.check()
+        {
+            let next = "Move or remove what uses the volume. To add the volume again afterwards, remove it with --force.";
+            return Err(Problem::new(409, format!("cannot remove {}: {why}", volume.directory()), next));
+        }
+    }
     let left = call.node().ask(request::RemoveVolume { name: volume.name.clone() })?;
     Ok(Change::from(true).with_notes(left.iter().map(|text| format!("the volume is removed, but {text}"))))
+}
+
+pub(crate) fn grow(call: &Call) -> Result<Change> {
+    call.begin(&Grow::new(&*call.fresh_db()?, call.name())?)
 }
 
 pub(crate) fn move_to(call: &Call, order: VolumeMove) -> Result<Change> {
@@ -188,32 +172,7 @@ pub(crate) fn move_to(call: &Call, order: VolumeMove) -> Result<Change> {
     }
     release(call.node(), &volume, to, call.reason())?;
     let title = format!("Move {} to {}", volume.name, order.to);
-    call.watch(title, Cancel::Impossible, None, move |api, task| arrive(&*api.node, &volume, to, task))
-}
-
-/// Hands a volume to a node, which may be its owner.
-pub(super) fn release(node: &dyn Backend, volume: &db::Volume, to: NodeId, reason: String) -> Result<bool> {
-    node.order(Command::VolumeRelease {
-        name: volume.name.clone(),
-        epoch: volume.epoch,
-        to: Some(to),
-        reason,
-    })
-}
-
-/// Waits until a released volume is online on that node.
-pub(super) fn arrive(node: &dyn Backend, before: &db::Volume, to: NodeId, task: &Running) -> Result<()> {
-    let has_ended = |now: &db::Volume| {
-        now.state == VolumeState::Online && (now.epoch > before.epoch || now.owner != Some(to))
-    };
-    let Some(other) = until(node, &before.name, task, has_ended)?.owner.filter(|owner| *owner != to) else {
-        return Ok(());
-    };
-    Err(Problem::conflict(format!(
-        "the move was aborted and {} is on {}",
-        before.name,
-        node.db()?.node_name(other)
-    )))
+    call.watch(Job { title, ..Job::default() }, move |api, task| arrive(&*api.node, &volume, to, task))
 }
 
 pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {

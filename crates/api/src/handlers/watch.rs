@@ -1,18 +1,15 @@
 //! What goes on: events, tasks, metrics, notifications.
 
-use super::{groups, nodes, resources};
 use crate::call::{Call, NOTIFICATIONS_KEY};
-use crate::drained::Guests;
 use crate::notify::{Way, notice};
-use crate::pursuit::{BOOTS_UNKNOWN, Pursuit};
-use crate::tasks::LOOK_EVERY;
-use crate::wait::Goal;
 use crate::{Result, metrics};
 use axum::response::{IntoResponse, Response, sse};
 use csv_admin::model::{
     Alert, AlertKind, Awaited, Change, Event, EventFilter, Notifications, Problem, Severity, Task,
 };
 use csv_cluster::db::{self, ClusterDb, EventKind, Level};
+use csv_ops::runner::Job;
+use csv_ops::{LOOK_EVERY, tasks, watching};
 use std::convert::Infallible;
 use tokio::sync::Semaphore;
 
@@ -43,6 +40,7 @@ fn filtered(db: &ClusterDb, filter: &EventFilter) -> Vec<Event> {
         Some(severity(event.level)) >= filter.severity
             && filter.audit.is_none_or(|audit| audit == AUDIT_CODES.contains(&event.id))
             && text.as_ref().is_none_or(has)
+            && filter.subject.as_ref().is_none_or(|subject| *subject == event.subject)
     };
     let shown = |event: &db::Event| Event {
         number: event.number,
@@ -116,44 +114,27 @@ pub(crate) fn metrics(call: &Call) -> Result<Response> {
 }
 
 pub(crate) fn tasks(call: &Call) -> Result<Vec<Task>> {
-    Ok(call.api.tasks.all())
+    tasks::all(call.node())
 }
 
 pub(crate) fn task(call: &Call) -> Result<Task> {
-    call.api.tasks.get(call.name())
+    tasks::get(call.node(), call.name())
 }
 
 /// Sends no command, so it cannot undo what another client has requested in the meantime.
 pub(crate) fn resume(call: &Call, awaited: Awaited) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    let node_id = |name: &str| crate::names::node_id(&db, name).map_err(Problem::not_found);
-    let watch =
-        |group: &str, goal| Pursuit::resumed(&db, groups::named(&db, group)?, goal).into_task(call, &db);
-    let (change, moves_guests) = match awaited {
-        Awaited::GroupOnline(group) => (watch(&group, Goal::Online)?, false),
-        Awaited::GroupOffline(group) => (watch(&group, Goal::Offline)?, false),
-        Awaited::GroupMoved { group, to } => (
-            watch(&group, Goal::Moved(node_id(&to)?))?,
-            crate::names::resources_of(&db, &group).any(db::Resource::is_machine),
-        ),
-        Awaited::ResourceOnline(name) => {
-            (watch(&resources::named(&db, &name)?.group, Goal::ResourceOnline(name))?, false)
-        }
-        Awaited::ResourceOffline(name) => {
-            (watch(&resources::named(&db, &name)?.group, Goal::ResourceOffline(name))?, false)
-        }
-        Awaited::NodeDrained { node, vms } => {
-            (nodes::drain_task(call, &db, node_id(&node)?, Guests::resumed(&db, &vms))?, !vms.is_empty())
-        }
-    };
-    if let Some(task) = change.task.as_ref().filter(|_| moves_guests) {
-        call.api.tasks.find(&task.id)?.note([BOOTS_UNKNOWN.to_owned()]);
-    }
-    Ok(Change { changed: false, ..change })
+    let work = watching::resumed(&*call.fresh_db()?, &awaited)?;
+    let can_cancel = matches!(awaited, Awaited::NodeDrained { .. });
+    let job = Job { title: watching::title(&awaited), can_cancel, awaits: Some(awaited), ..Job::default() };
+    Ok(Change { changed: false, ..call.watch(job, move |_, task| work(task))? })
 }
 
 pub(crate) fn cancel(call: &Call) -> Result<Task> {
-    call.api.tasks.cancel(call.name(), call.session.role)
+    tasks::cancel(call.node(), call.name(), call.session.role)
+}
+
+pub(crate) fn abandon(call: &Call) -> Result<Task> {
+    tasks::abandon(call.node(), call.name(), &call.session.user)
 }
 
 pub(crate) fn notifications(call: &Call) -> Result<Notifications> {

@@ -3,9 +3,9 @@
 use super::replaced::OpenImages;
 use crate::names;
 use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceState, VolumeState};
-use csv_resource::types::files::{Location, Locator};
-use csv_resource::types::vm::may_have_edited_disks;
-use serde_json::Value;
+use csv_vm::files::{Location, Locator};
+use csv_vm::qemu::may_have_edited_disks;
+use csv_vm::reply::GuestStatus;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ pub(crate) fn check_running(
     mount_dir: &Path,
     vm: &Resource,
     open: &mut OpenImages,
-    status: impl Fn(&str) -> Option<Value>,
+    status: impl Fn(&str) -> Option<GuestStatus>,
 ) -> Vec<Finding> {
     let mut findings = check(db, mount_dir, vm);
     let is_missing = |finding: &Finding| finding.flaw == Flaw::Missing;
@@ -94,7 +94,7 @@ pub(crate) fn check_running(
     if vm.kind == names::MACHINE
         && (findings.iter().any(is_missing) || may_have_edited_disks(&vm.properties))
         && let Some(status) = status(&vm.name)
-        && let Ok(properties) = serde_json::from_value(status["properties"].clone())
+        && let Some(properties) = status.properties
     {
         findings.retain(|finding| !is_missing(finding));
         let running = Resource { properties, ..vm.clone() };

@@ -2,7 +2,7 @@
 //!
 //! The `status` verb of a VM reports the inode numbers of its images, which are the same on every node.
 
-use serde_json::Value;
+use csv_vm::reply::GuestStatus;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -24,16 +24,18 @@ impl OpenImages {
         &mut self,
         now: Instant,
         inode: impl Fn(&Path) -> Option<u64>,
-        status: impl FnOnce() -> Option<Value>,
+        status: impl FnOnce() -> Option<GuestStatus>,
     ) -> Vec<PathBuf> {
         let is_recent = self.asked.is_some_and(|at| now.duration_since(at) < ASK_AGAIN);
         if is_recent && self.differing(&inode).is_empty() {
             return Vec::new();
         }
         // Earlier releases report no numbers.
-        let reply =
-            status().and_then(|status| serde_json::from_value(status["hardware"]["inodes"].clone()).ok());
-        *self = OpenImages { asked: Some(now), inodes: reply.unwrap_or_default() };
+        let inodes = status().and_then(|status| status.hardware?.inodes).into_iter().flatten();
+        *self = OpenImages {
+            asked: Some(now),
+            inodes: inodes.map(|(path, inode)| (path.into(), inode)).collect(),
+        };
         self.differing(&inode)
     }
 
@@ -52,13 +54,14 @@ mod tests {
     #[test]
     fn only_a_new_reply_proves_that_an_image_was_replaced() {
         let (mut images, now) = (OpenImages::default(), Instant::now());
-        let with = |inode: u64| move || Some(json!({ "hardware": { "inodes": { "/a": inode } } }));
+        let with =
+            |inode: u64| move || csv_ops::convert(&json!({ "hardware": { "inodes": { "/a": inode } } })).ok();
         assert!(images.replaced(now, |_| Some(1), with(1)).is_empty());
         assert!(images.replaced(now, |_| Some(1), || panic!("nothing has changed")).is_empty());
         assert!(images.replaced(now, |_| None, || panic!("the volume does not answer")).is_empty());
         assert_eq!(images.replaced(now, |_| Some(2), with(1)), [Path::new("/a")]);
         assert!(images.replaced(now, |_| Some(2), with(2)).is_empty(), "the VM was restarted");
         assert_eq!(images.replaced(now + ASK_AGAIN, |_| Some(2), with(3)), [Path::new("/a")]);
-        assert!(images.replaced(now + ASK_AGAIN, |_| Some(2), || Some(json!({}))).is_empty());
+        assert!(images.replaced(now + ASK_AGAIN, |_| Some(2), || Some(GuestStatus::default())).is_empty());
     }
 }

@@ -4,6 +4,7 @@
 use super::events::NewEvent;
 use super::group::{GroupPolicy, GroupState, MoveCause, MoveKind};
 use super::node::AdminState;
+use super::operation::{Hold, OPERATIONS_LEVEL, OperationChange};
 use super::quorum_config::QuorumConfig;
 use super::refused::Refused;
 use super::resource::{LibraryType, ResourcePolicy, ResourceStatus};
@@ -16,7 +17,7 @@ use uuid::Uuid;
 
 /// Highest feature level that this software knows. 2: groups and resources. 3: every node knows the others by their
 /// keys, so no authority is needed.
-pub const FEATURE_LEVEL: u32 = 9;
+pub const FEATURE_LEVEL: u32 = 10;
 /// From this level on, guests are paused during outages, and a quarantined node stays a member.
 pub const OUTAGES_LEVEL: u32 = 9;
 /// From this level on nodes join with a key of their own.
@@ -327,6 +328,25 @@ pub enum Command {
     TypePut { resource_type: LibraryType },
     /// Forgets a resource type that no resource has.
     TypeRemove { name: String },
+    /// Gives a VM that is being recreated its earlier ID.
+    VmIdentify { name: String, id: Uuid },
+    /// Renames a stopped VM, and its group if that has the VM's name and nothing else.
+    VmRename { from: String, to: String },
+    /// Changes the record of a long operation.
+    Operation(Box<OperationChange>),
+    /// Applies all of its commands, or none.
+    Batch(Batch),
+}
+
+/// What [`Command::Batch`] needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Batch {
+    /// The operation that gives the commands, and whose claims do not restrict them.
+    pub hold: Option<Hold>,
+    /// The revisions of the resources from which the commands were computed.
+    pub expect: BTreeMap<String, u64>,
+    pub commands: Vec<Command>,
 }
 
 /// What [`Command::ResourceAdd`] needs.
@@ -381,6 +401,10 @@ impl Command {
     #[expect(clippy::too_many_lines, reason = "a line for each command")]
     pub fn min_level(&self) -> u32 {
         match self {
+            Command::Batch(batch) => {
+                batch.commands.iter().map(Command::min_level).fold(OPERATIONS_LEVEL, u32::max)
+            }
+            Command::VmIdentify { .. } | Command::VmRename { .. } | Command::Operation(_) => OPERATIONS_LEVEL,
             Command::GroupResume { .. } => OUTAGES_LEVEL,
             Command::Setting { key, .. } if key == "vm_restart_delay_ms" || key == "fence_delay_ms" => {
                 OUTAGES_LEVEL
@@ -462,6 +486,15 @@ impl Command {
             | Command::EventAdd { .. }
             | Command::SecretsSet { .. }
             | Command::RaiseFeatureLevel { .. } => 1,
+        }
+    }
+
+    /// The commands of a batch, or this one.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only a batch has parts")]
+    pub fn parts_mut(&mut self) -> &mut [Command] {
+        match self {
+            Command::Batch(batch) => &mut batch.commands,
+            single => std::slice::from_mut(single),
         }
     }
 

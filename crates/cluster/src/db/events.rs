@@ -162,6 +162,7 @@ kinds! {
     GroupGivenUp = 5017, Error, "a group failed too often and no longer fails over";
     GroupMaintenance = 5018, Info, "a group's maintenance began or ended";
     GroupResumed = 5019, Info, "a group's owner has rejoined and resumes its paused guests";
+    VmRenamed = 5020, Info, "a virtual machine was renamed";
     ResourceAdded = 5101, Info, "a resource was added";
     ResourceOnline = 5102, Info, "a resource is online";
     ResourceOffline = 5103, Info, "a resource is offline";
@@ -185,6 +186,7 @@ kinds! {
     SignInRefused = 7004, Warning, "a sign-in was denied";
     WebFailed = 7101, Error, "a node cannot serve the API and the console";
     NotifyFailed = 7102, Error, "alerts cannot be sent";
+    TaskFailed = 7103, Warning, "a task has failed";
 }
 
 /// The ring.

@@ -14,6 +14,7 @@
 mod apply;
 mod check;
 pub mod checkpoint;
+pub mod claim;
 pub mod command;
 pub mod events;
 pub mod group;
@@ -21,6 +22,7 @@ mod growth;
 mod hex;
 pub mod key;
 pub mod node;
+pub mod operation;
 pub mod quorum_config;
 pub mod redact;
 pub mod refused;
@@ -36,9 +38,10 @@ pub(crate) use apply::placement::same_for_all;
 pub use apply::restore::{RESTORE_EPOCHS, RESTORE_GENERATIONS, RESTORE_NODES};
 pub use apply::volumes::FREES_LUNS_LEVEL;
 pub use checkpoint::{FileHead, Followed};
+pub use claim::{Access, Claim};
 pub use command::{
-    Answer, Applied, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode, NewResource,
-    OUTAGES_LEVEL, Ownership, ResourceChange, decode_answer, encode_answer,
+    Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode,
+    NewResource, OUTAGES_LEVEL, Ownership, ResourceChange, decode_answer, encode_answer,
 };
 pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
@@ -49,6 +52,7 @@ pub use group::{
 pub use growth::Growth;
 pub use key::{KeyParts, parse_key, parse_own_key, reservation_key};
 pub use node::{AdminState, DisplayState, Node, NodeState};
+pub use operation::{OPERATIONS_LEVEL, Operation, OperationChange, Operations};
 pub use quorum_config::{QuorumConfig, Witness};
 pub use refused::Refused;
 pub use resource::{Guard, LibraryType, Resource, ResourcePolicy, ResourceState, ResourceStatus};
@@ -144,6 +148,15 @@ pub struct ClusterDb {
     /// Checkpoints of resources.
     #[serde(default, with = "hex::map")]
     pub checkpoints: BTreeMap<String, Vec<u8>>,
+    /// The highest revision that any resource has had.
+    #[serde(default, skip_serializing_if = "resource::is_zero")]
+    pub last_revision: u64,
+    /// Long operations, and their history.
+    #[serde(default, skip_serializing_if = "Operations::is_empty")]
+    pub operations: Operations,
+    /// The names and subvolumes of removed volumes, oldest first. A volume that is added again gets them back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_volumes: Vec<(csv_types::VolumeId, Directories)>,
     /// Event log.
     pub events: Events,
 }
@@ -224,6 +237,9 @@ impl Default for ClusterDb {
             types: BTreeMap::new(),
             properties: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
+            last_revision: 0,
+            operations: Operations::default(),
+            removed_volumes: Vec::new(),
             events: Events::default(),
         }
     }
@@ -263,6 +279,7 @@ impl ClusterDb {
         let mut db = self.clone();
         db.secrets = Secrets::default();
         db.tokens.clear();
+        db.operations.running.values_mut().for_each(|operation| operation.stage.state.clear());
         db.properties.retain(|key, _| !key.starts_with("secret."));
         db.checkpoints.values_mut().for_each(FileHead::alone);
         let properties = db.resources.values_mut().flat_map(|resource| &mut resource.properties);

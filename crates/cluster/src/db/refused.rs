@@ -98,6 +98,15 @@ pub enum Refused {
         "{node} (generation {generation}) is still to be fenced from volume {volume}: the owner must preempt its key first"
     )]
     FencePending { volume: String, node: String, generation: u32 },
+    /// An operation has reserved it.
+    #[error("{what} is reserved by the task \"{title}\" ({id})")]
+    Claimed { what: String, title: String, id: String },
+    /// The state of an operation does not allow it.
+    #[error("task {id} {why}")]
+    Task { id: String, why: String },
+    /// The resource has another revision than the command expects.
+    #[error("{name} was changed by another request")]
+    Changed { name: String },
     /// A setting was not taken.
     #[error(transparent)]
     Setting(#[from] SettingError),

@@ -127,6 +127,16 @@ pub struct Resource {
     pub checkpoints: Vec<String>,
     /// How it is.
     pub status: ResourceStatus,
+    /// Of a VM; see [`super::ClusterDb::vm_id`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<uuid::Uuid>,
+    /// Changes with each edit of the resource or of its group's policy.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub revision: u64,
+}
+
+pub(super) fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// A resource type in a shared library (see `include/csv_resource.h`).

@@ -15,6 +15,9 @@ const PLACEHOLDER: &str = "{node}";
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// Before anything has changed, only a brief disturbance is waited out.
 const FIRST_CHECK_LIMIT: Duration = Duration::from_secs(10);
+const RENEW_EVERY: Duration = Duration::from_secs(5);
+/// The claim of an update that was interrupted ends sooner.
+const CLAIM_LIMIT: Duration = Duration::from_secs(40);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RollingUpdateArgs {
@@ -51,7 +54,12 @@ pub(super) fn run(api: &Api, args: &RollingUpdateArgs) -> Result<()> {
         without_witness: args.without_witness,
     };
     let seen = observe(api, None)?;
-    let mut driver = Driver { api, args, update: RollingUpdate::plan(options, &seen)? };
+    let mut driver = Driver {
+        claim: path("rolling-updates", &uuid::Uuid::new_v4().to_string(), ""),
+        api,
+        args,
+        update: RollingUpdate::plan(options, &seen)?,
+    };
     if !args.command.iter().any(|word| word.contains(PLACEHOLDER)) {
         eprintln!(
             "csvctl: warning: the command has no {PLACEHOLDER}; it runs on this host, and must use CSV_NODE"
@@ -59,7 +67,7 @@ pub(super) fn run(api: &Api, args: &RollingUpdateArgs) -> Result<()> {
     }
     let outcome = driver
         .check_all()
-        .and_then(|()| if args.dry_run { Ok(()) } else { driver.update_all(&seen.api_node) });
+        .and_then(|()| if args.dry_run { Ok(()) } else { driver.update_under_claim(&seen.api_node) });
     driver.print(outcome.as_ref().err())?;
     outcome.map_err(|error| anyhow!("{error:#}\n{}", driver.update.advice()))
 }
@@ -83,6 +91,16 @@ fn observe(api: &Api, node: Option<&str>) -> Result<Observation> {
 
 fn drain_plan(api: &Api, node: &str) -> Result<Vec<PlannedMove>> {
     api.get(&path("nodes", node, "/drain-plan"))
+}
+
+/// Takes or renews the claim. A node of an earlier release has no such route.
+fn hold(api: &Api, claim: &str) -> Result<bool> {
+    match api.call::<serde_json::Value>("PUT", claim, &()) {
+        Err(error) if error.downcast_ref().is_none_or(|problem: &Problem| problem.status != 404) => {
+            Err(error)
+        }
+        Ok(_) | Err(_) => Ok(true),
+    }
 }
 
 fn set_use(api: &Api, node: &str, state: NodeUse) -> Result<()> {
@@ -115,6 +133,8 @@ struct Driver<'a> {
     api: &'a Api,
     args: &'a RollingUpdateArgs,
     update: RollingUpdate,
+    /// The path of this update's claim.
+    claim: String,
 }
 
 impl Driver<'_> {
@@ -137,6 +157,24 @@ impl Driver<'_> {
             Ok(true)
         };
         retry(self.limit().min(FIRST_CHECK_LIMIT), check).context("the rolling update cannot start")
+    }
+
+    fn update_under_claim(&mut self, api_node: &str) -> Result<()> {
+        let (api, claim) = (self.api, self.claim.clone());
+        retry(self.limit().min(CLAIM_LIMIT), || hold(api, &claim))
+            .context("the rolling update cannot start")?;
+        let outcome = std::thread::scope(|threads| {
+            let (_running, ended) = std::sync::mpsc::channel::<()>();
+            let claim = &claim;
+            threads.spawn(move || {
+                while ended.recv_timeout(RENEW_EVERY) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+                    let _checked_before_each_drain = hold(api, claim);
+                }
+            });
+            self.update_all(api_node)
+        });
+        let _expires_otherwise = api.call::<serde_json::Value>("DELETE", &claim, &());
+        outcome
     }
 
     fn update_all(&mut self, api_node: &str) -> Result<()> {
@@ -171,7 +209,10 @@ impl Driver<'_> {
                     Ok(self.update.observe(&seen)?)
                 });
             }
-            Step::Drain => set_use(self.api, node, NodeUse::Drained)?,
+            Step::Drain => {
+                retry(self.limit(), || hold(self.api, &self.claim))?;
+                set_use(self.api, node, NodeUse::Drained)?;
+            }
             Step::Run => self.run_command(node)?,
             Step::Resume => retry(self.limit(), || set_use(self.api, node, NodeUse::Active).map(|()| true))?,
         }

@@ -23,7 +23,7 @@ pub(crate) struct ImportArgs {
     /// Format of the source: raw, qcow2, vmdk, vhdx, vhd, vdi or qed [default: detected].
     #[arg(long)]
     format: Option<ImageFormat>,
-    /// For the API: neither path may leave its volume.
+    /// For the API of earlier releases: neither path may leave its volume.
     #[arg(long, hide = true)]
     on_volumes: bool,
 }

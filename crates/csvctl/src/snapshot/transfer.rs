@@ -210,8 +210,7 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
     let volume = capable_volumes
         .first()
         .with_context(|| format!("{} cannot have snapshots; use a new volume", args.volume))?;
-    csv_resource::types::files::probe_volume(&config.mount_dir, volume)
-        .with_context(|| format!("cannot use {volume}"))?;
+    csv_vm::files::probe_volume(&config.mount_dir, volume).with_context(|| format!("cannot use {volume}"))?;
     let inbox = Inbox::open(&mount_point::of(&config.mount_dir, volume))?;
     if let Some(token) = args.discard {
         return inbox.discard(token.snapshot);

@@ -2,6 +2,7 @@
 //! libvirt, by default in a group of its name; what is not here is done with `csvctl group` and `csvctl resource`.
 
 mod add;
+mod batch;
 pub(crate) mod devices;
 mod power;
 mod show;
@@ -11,7 +12,7 @@ use crate::group::moves::{self, MoveOptions};
 use crate::resource::{self, VerbArgs};
 use anyhow::Context;
 use clap::Subcommand;
-use csv_admin::model::{NewVmSnapshot, VmClone, VmImport, VmRestore};
+use csv_admin::model::{NewVmSnapshot, VmClone, VmImport, VmRename, VmRestore};
 use serde_json::json;
 
 /// See the module's text.
@@ -46,13 +47,27 @@ pub(crate) enum VmCommand {
         #[arg(value_name = "VM")]
         name: String,
     },
-    /// Remove a stopped virtual machine. Its disks are kept.
+    /// Remove a stopped virtual machine. Its disks are kept, unless --disks is given.
     #[command(visible_alias = "delete")]
     Remove {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
         name: String,
+        /// Also delete its writable disks, firmware and TPM state, saved state and definition. Its snapshots are kept.
+        #[arg(long)]
+        disks: bool,
     },
+    /// Rename a stopped virtual machine. It keeps its snapshots, schedules, files, UUID and MAC addresses.
+    Rename {
+        /// Name of the virtual machine.
+        #[arg(value_name = "VM")]
+        name: String,
+        /// Its new name.
+        #[arg(value_name = "NEW")]
+        new_name: String,
+    },
+    /// Start, stop, reboot, move or snapshot several virtual machines. One that fails does not hold up the others.
+    Batch(batch::BatchArgs),
     /// Start a virtual machine, from its saved state if it has one.
     Start {
         /// Name of the virtual machine.
@@ -157,7 +172,15 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
             let next = format!("run `virsh autostart {name}` there to start it at boot");
             api.show(&result, || format!("{name} was exported to libvirt and is running on {node}; {next}"))
         }
-        VmCommand::Remove { name } => power::remove(api, &name),
+        VmCommand::Remove { name, disks: false } => power::remove(api, &name),
+        VmCommand::Remove { name, disks: true } => power::remove_with_disks(api, &name),
+        VmCommand::Rename { name, new_name } => {
+            api.order("POST", &path("vms", &name, "/rename"), &VmRename { to: new_name.clone() })?;
+            api.show(&json!({ "name": new_name }), || {
+                format!("virtual machine {name} is now named {new_name}")
+            })
+        }
+        VmCommand::Batch(args) => batch::run(api, args),
         VmCommand::Start { name, no_wait } => power::switch(api, &name, "start", &(), no_wait),
         VmCommand::Stop { name, how, no_wait } => power::stop(api, &name, how, no_wait),
         VmCommand::Move { name, options } => moves::run(api, "vms", &name, options, show::report),

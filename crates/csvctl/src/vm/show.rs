@@ -5,6 +5,7 @@ use crate::group::show::{self as groups, Details};
 use crate::output::{columns, dash, either, facts, merged, or_dash, place, rfc3339, since};
 use crate::resource::show as resources;
 use csv_admin::model::{Group, Movement, PendingChange, Resource, Vm};
+use csv_vm::reply::GuestStatus;
 use serde_json::{Value, json};
 
 pub(super) fn list(api: &Api) -> anyhow::Result<()> {
@@ -84,6 +85,8 @@ pub(super) fn show(api: &Api, name: &str) -> anyhow::Result<()> {
         (api.get(&path("resources", name, ""))?, Details::fetch(api, &vm.group)?);
     let properties = resources::properties(api, &of, Some(&api.get(&path("types", &vm.kind, ""))?))?;
     let more = json!({
+        "id": vm.id,
+        "revision": vm.revision,
         "guest": vm.guest,
         "guest_error": vm.guest_error,
         "properties": resources::set_properties(&of),
@@ -123,21 +126,20 @@ fn pending_table(changes: &[PendingChange]) -> String {
     format!("\npending changes, which take effect at the next cold start:\n{table}")
 }
 
-/// What the machine's verb `status` says, as far as it says it.
+/// What the VM's verb `status` reports.
 fn guest_facts(guest: &Value) -> Vec<(&'static str, String)> {
-    let word = |value: &Value| value.as_str().map(str::to_owned);
-    let mut facts = Vec::new();
-    facts.extend(word(&guest["status"]).map(|status| ("guest", status)));
-    facts.extend(word(&guest["why"]).map(|why| ("", why)));
-    facts.extend(word(&guest["last_failure"]).map(|why| ("restarted after", why)));
-    let hardware = &guest["hardware"];
-    let parts: Vec<String> =
-        ["machine", "accelerator", "cpu"].iter().filter_map(|key| word(&hardware[*key])).collect();
+    let Ok(guest) = serde_json::from_value::<GuestStatus>(guest.clone()) else { return Vec::new() };
+    let mut facts = vec![("guest", guest.status)];
+    facts.extend(guest.why.map(|why| ("", why)));
+    facts.extend(guest.last_failure.map(|why| ("restarted after", why)));
+    let hardware = guest.hardware.unwrap_or_default().rest;
+    let parts: Vec<&str> =
+        ["machine", "accelerator", "cpu"].iter().filter_map(|key| hardware.get(*key)?.as_str()).collect();
     if !parts.is_empty() {
         facts.push(("hardware", parts.join(", ")));
     }
-    facts.extend(guest["pid"].as_u64().map(|pid| ("QEMU process", pid.to_string())));
-    if guest["saved_state"] == true {
+    facts.extend(guest.pid.map(|pid| ("QEMU process", pid.to_string())));
+    if guest.saved_state {
         facts.push(("saved state", "present; the next start resumes from it".to_owned()));
     }
     facts

@@ -83,6 +83,9 @@ pub(crate) enum VolumeCommand {
     Remove {
         /// Name of the volume.
         name: String,
+        /// Remove it although VMs, resources or schedules use it, as before adding it again.
+        #[arg(long)]
+        force: bool,
     },
     /// Rename a volume on all nodes while it is in use. Its old path keeps working.
     Rename {
@@ -214,7 +217,9 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             let lun = lun.map(|lun| api.node_path(&lun)).transpose()?;
             api.order("POST", &path("volumes", &name, "/add"), &VolumeAdd { lun, preferred }).map(drop)
         }
-        VolumeCommand::Remove { name } => api()?.remove("volumes", &name),
+        VolumeCommand::Remove { name, force } => {
+            api()?.remove_with("volumes", &name, if force { "?force=true" } else { "" }).map(drop)
+        }
         VolumeCommand::Rename { old, new } => {
             api()?.order("POST", &path("volumes", &old, "/rename"), &VolumeRename { to: new }).map(drop)
         }

@@ -94,7 +94,7 @@ fn formatting_takes_the_lock_unless_the_cluster_is_named() {
     });
     let forced = csvctl(dir.path(), &format!("{create} --force")).output().unwrap();
     assert!(String::from_utf8_lossy(&forced.stderr).contains("there is no task none"), "{forced:?}");
-    cluster.expect(0, "task list", &["n2 is formatting a LUN"]);
+    cluster.expect(0, "task list", &["Format a LUN, on n2"]);
     cluster.refuses(2, &format!("{create} --fs btrfs"), "choose ext4 or xfs");
     std::fs::remove_file(cluster.dir.path().join("csv.toml")).unwrap();
     cluster.refuses(1, &create, "--cluster-id");

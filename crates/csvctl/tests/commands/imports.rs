@@ -46,10 +46,16 @@ fn closing_the_output_aborts_the_import() {
 #[test]
 fn the_api_accepts_only_files_on_volumes() {
     let (cluster, good) = (Cluster::new(), "/ClusterStorage/V/a");
-    for bad in ["/tmp/a", "V/a", "/ClusterStorage/V", "/ClusterStorage/W/a", "/ClusterStorage/V/../a"] {
+    for (bad, why) in [
+        ("/tmp/a", "not a path below"),
+        ("V/a", "not a path below"),
+        ("/ClusterStorage/V", "is a volume"),
+        ("/ClusterStorage/W/a", "on no volume"),
+        ("/ClusterStorage/V/../a", "contains"),
+    ] {
         for (source, target) in [(bad, good), (good, bad)] {
             let line = format!("api POST /v1/disk-imports {}", json!({ "source": source, "target": target }));
-            cluster.refuses(1, &line, "is not a file on a volume");
+            cluster.refuses(1, &line, why);
         }
     }
     assert_eq!(cluster.json("task list"), json!([]));

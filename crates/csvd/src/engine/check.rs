@@ -61,7 +61,8 @@ impl Engine {
                     nodes.iter().map(|(id, node)| (*id, node.cert_sha256.clone())).collect();
                 json(serde_json::to_vec(&keys))
             }
-            NodeRequest::Applied => json(serde_json::to_vec(&self.raft().metrics().applied)),
+            NodeRequest::Applied => json(serde_json::to_vec(&self.acknowledged().await.map_err(failed)?)),
+            NodeRequest::Progress => json(serde_json::to_vec(&crate::api::LEDGER.progress())),
             NodeRequest::Ping => json(serde_json::to_vec(&Pong { unix_ms: super::unix_ms() })),
             NodeRequest::Group { request } => {
                 let request = serde_json::from_value(request)

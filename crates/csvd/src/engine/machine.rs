@@ -8,6 +8,7 @@ use csv_cluster::db::{ClusterDb, Envelope, encode_answer};
 use csv_raft::StateMachine;
 use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 
 /// The database as everybody on this node reads it.
@@ -15,11 +16,13 @@ use tokio::sync::watch;
 pub(crate) struct Db {
     inner: Arc<RwLock<ClusterDb>>,
     version: watch::Sender<u64>,
+    /// The index of the last command that was applied. Raft's metrics show it only after the command was acknowledged.
+    last_command: Arc<AtomicU64>,
 }
 
 impl Db {
     pub(crate) fn new() -> Db {
-        Db { inner: Arc::default(), version: watch::Sender::new(0) }
+        Db { inner: Arc::default(), version: watch::Sender::new(0), last_command: Arc::default() }
     }
 
     /// For reading; hold it briefly, the log waits.
@@ -33,6 +36,10 @@ impl Db {
     /// For waiting until something changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
+    }
+
+    pub(crate) fn last_command(&self) -> u64 {
+        self.last_command.load(Ordering::Acquire)
     }
 
     fn changed(&self) {
@@ -52,6 +59,7 @@ impl StateMachine for Machine {
         };
         let answer = self.0.inner.write().apply(&envelope);
         self.0.changed();
+        self.0.last_command.store(index, Ordering::Release);
         encode_answer(&answer)
     }
 

@@ -12,6 +12,7 @@ use csv_host::check::NodeRequest;
 use csv_net::{CallError, ProposeRefusal, RefusalKind};
 use csv_raft::ProposeError;
 use csv_types::NodeId;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,6 +23,10 @@ const TRY_MAX: Duration = Duration::from_secs(3);
 
 /// For what was done to be seen on the node where it was ordered.
 const SEE_MAX: Duration = Duration::from_secs(3);
+/// For a new leader to apply its first entry.
+const SPEAK_MAX: Duration = Duration::from_millis(500);
+/// A read goes on with this node's database after so long.
+const READ_MAX: Duration = Duration::from_millis(1500);
 
 /// Why a command was not carried out, or may not have been.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -88,15 +93,50 @@ impl Engine {
         Ok(applied)
     }
 
-    /// Waits until the database here has what the leader's has now. Unlike `catch_up` it mostly needs no
-    /// entry in the log, and takes the leader's word for it that it leads: for people, not for decisions.
+    /// The index up to which commands may have been acknowledged. A leader knows it while its lease lasts, and once it has applied
+    /// what earlier leaders committed.
+    pub(super) async fn acknowledged(&self) -> Result<Option<u64>, String> {
+        let metrics = self.raft().wait_for(SPEAK_MAX, |metrics| metrics.speaks_since_ms().is_some()).await;
+        let applied = metrics
+            .map_err(|_| format!("{} cannot confirm that it is the leader", self.identity.name))?
+            .applied;
+        Ok(applied.max(Some(self.db.last_command())))
+    }
+
+    /// As [`Engine::see_all`], for a read, which must not wait for an election.
+    pub(crate) async fn see_all_briefly(&self) -> Result<(), String> {
+        let metrics = self.raft().metrics();
+        let is_heard =
+            metrics.leader.and_then(|leader| VoterId(leader).node()).is_some_and(|leader| self.hears(leader));
+        if !is_heard || !metrics.has_quorum() {
+            return Err("the leader is not heard".to_owned());
+        }
+        tokio::time::timeout(READ_MAX, self.see_all(READ_MAX))
+            .await
+            .map_err(|_| "the leader did not reply in time")?
+    }
+
+    /// The progress of the tasks that another node drives.
+    pub(crate) async fn task_progress(
+        &self,
+        node: NodeId,
+    ) -> Result<BTreeMap<String, (String, Option<u8>)>, String> {
+        if self.hears(node) {
+            self.ask_node(node, NodeRequest::Progress, READ_MAX).await
+        } else {
+            Ok(BTreeMap::new())
+        }
+    }
+
+    /// Waits until the database here has every acknowledged change. Unlike `catch_up` it needs no entry in the log, and relies on
+    /// the leader's lease: for administration, not for fencing.
     ///
     /// # Errors
     /// The leader does not answer, or this node lags behind.
     pub(crate) async fn see_all(&self, limit: Duration) -> Result<(), String> {
         let leader = self.raft().metrics().leader.ok_or("the cluster has no leader")?;
         if leader == u64::from(self.me().0) {
-            return Ok(());
+            return self.acknowledged().await.map(drop);
         }
         let leader = VoterId(leader).node().ok_or("the witness is temporarily the leader")?;
         let is_here = match self.ask_node::<Option<u64>>(leader, NodeRequest::Applied, limit).await {

@@ -46,6 +46,8 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
         Is::Status(_) | Is::CatchUp(_) | Is::Db(_) | Is::Check(_) | Is::FenceTest(_) => return Ok(None),
         Is::Command(_)
         | Is::Networks(_)
+        | Is::CatchUpBriefly(_)
+        | Is::TaskProgress(_)
         | Is::OpenFiles(_)
         | Is::ResourceTypes(_)
         | Is::BalanceDryRun(_)

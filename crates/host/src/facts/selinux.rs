@@ -1,7 +1,7 @@
 //! Whether SELinux lets libvirt's guests open files on volumes, which it labels as FUSE files.
 
 use super::System;
-use csv_resource::types::libvirt::CONFIG;
+use csv_vm::libvirt::CONFIG;
 use serde::{Deserialize, Serialize};
 use std::fs;
 

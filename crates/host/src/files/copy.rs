@@ -4,8 +4,8 @@ use super::volume::{At, Volume, VolumePath, entry_metadata, open_beneath};
 use super::{IO_BYTES, Result};
 use csv_admin::model::Problem;
 use csv_layout::UNIT_BYTES;
-use csv_resource::types::files::DEFINITION_BYTES_MAX;
-use csv_resource::types::vm_copy::{Renames, clone_definition};
+use csv_vm::files::DEFINITION_BYTES_MAX;
+
 use rustix::fs::{AtFlags, OFlags, RenameFlags, SeekFrom};
 use rustix::io::Errno;
 use std::fs::File;
@@ -72,17 +72,16 @@ pub(super) fn bytes_in_units(file: &File) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// Writes the definition for the clone `name` of a libvirt guest.
+/// Writes a copy of a libvirt guest's definition, as `edit` changes it.
 pub(super) fn definition(
+    (from, source): (&Volume, &VolumePath),
     volume: &Volume,
-    source: &VolumePath,
     path: &VolumePath,
-    name: &str,
-    renames: &Renames,
+    edit: impl FnOnce(&str) -> std::result::Result<String, String>,
 ) -> Result<()> {
-    let (original, mut text) = (volume.content(source)?.into_inner(), String::new());
+    let (original, mut text) = (from.content(source)?.into_inner(), String::new());
     (&original).take(DEFINITION_BYTES_MAX).read_to_string(&mut text).at(source)?;
-    let text = clone_definition(&text, name, renames).map_err(Problem::conflict)?;
+    let text = edit(&text).map_err(Problem::conflict)?;
     create(volume, path, &original, |mut copy| copy.write_all(text.as_bytes()))
 }
 
@@ -97,12 +96,16 @@ fn create(
     original: &File,
     fill: impl FnOnce(&File) -> io::Result<()>,
 ) -> Result<()> {
-    path.check_new()?;
     let (parent, name) = volume.parent(path)?;
     if entry_metadata(&parent, name).at(path)?.is_some() {
         return Err(Errno::EXIST).at(path);
     }
-    let part = format!(".csv-copy-{}", uuid::Uuid::new_v4().simple());
+    // An operation finds the partial file of its own temporary name. Other names may be in use by several writers.
+    let part = if name.starts_with(".csv-") {
+        crate::import::partial_name(name)
+    } else {
+        format!(".csv-copy-{}", uuid::Uuid::new_v4().simple())
+    };
     let copy = open_beneath(&parent, &part, OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY).at(path)?;
     let complete = || {
         let metadata = original.metadata()?;

@@ -2,38 +2,43 @@
 //! for each [`Job`].
 //!
 //! Standard input is the job as one line of JSON, followed by the data of an upload. Standard output is a `Result` as one line of
-//! JSON, followed by the data of a download.
+//! JSON, followed by the data of a download. Lines of progress may come before it: a percentage or `-`, and optionally a step.
 
 mod copy;
 mod delete;
+mod images;
 mod list;
 mod old_paths;
 mod open;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod uploads;
+mod usage;
 mod vm_disks;
+mod vm_files;
 mod vm_restore;
 mod volume;
 
 pub(crate) use copy::next_data;
-pub use delete::Usage;
+pub use images::ImageJob;
 pub use old_paths::OldPaths;
 pub use open::{NodeOpenFiles, OpenFiles};
+pub use staging::{Staged, StagingStep};
+pub use usage::{EarlierSnapshot, Intent, Known, Subject, Usage, User};
 pub use vm_disks::{DiskJob, DiskStep};
+pub use vm_files::{OwnFile, VmFiles, VmFilesJob};
+pub use vm_restore::{Placement, RestoreQuery};
+pub use volume::VolumePath;
 
 use csv_admin::model::{DirectoryQuery, NewUpload, Problem};
-use csv_cluster::db::Resource;
-use csv_resource::types::files::Locator;
-use csv_resource::types::vm_copy::{Renames, state_files};
 use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use volume::{Volume, VolumePath};
+use volume::Volume;
 
 type Result<T> = std::result::Result<T, Problem>;
 
@@ -57,7 +62,15 @@ pub enum Operation {
     /// `bool`: whether it was created.
     CreateDirectory { path: String },
     /// `bool`: whether it existed.
-    Delete { path: String, usage: Usage },
+    Delete { path: String, known: Known },
+    /// [`Usage`].
+    Users { subject: Subject, intent: Intent, known: Known },
+    /// As its [`StagingStep`] says.
+    Staging(Staged, StagingStep),
+    /// As its variant says.
+    Image(ImageJob),
+    /// As its variant says.
+    Vm(Box<VmFilesJob>),
     /// `u64`: the number of bytes that follow.
     Download { path: String },
     /// `Vec<Upload>`.
@@ -76,19 +89,8 @@ pub enum Operation {
         #[serde(default)]
         with_progress: bool,
     },
-    /// `()`. Writes the definition for the clone `name` of a libvirt guest.
-    CloneDefinition { source: String, path: String, name: String, renames: Renames },
-    /// What [`state_files`] returns. `volumes` tells which may be read.
-    VmFiles {
-        kind: String,
-        properties: BTreeMap<String, String>,
-        live_disks: Vec<PathBuf>,
-        volumes: BTreeMap<String, bool>,
-    },
     /// `Vec<String>`: why the old paths of the volume cannot be dropped.
     CheckOldPaths(OldPaths),
-    /// `()`. Checks that the `files` of a VM's snapshot can be restored without harm to the `others`.
-    CheckVmRestore { files: Renames, others: Vec<Resource>, volumes: BTreeMap<String, bool> },
     /// As its [`DiskStep`] says.
     VmDisks(Box<DiskJob>),
 }
@@ -135,8 +137,8 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
         Operation::List { query, public_only } => json(list::directory(&volume()?, &query, public_only)?),
         Operation::OpenFiles { node } => json(open::scan(&mount_dir, &name, &node)?),
         Operation::CreateDirectory { path } => json(volume()?.create_directory(&VolumePath::parse(&path)?)?),
-        Operation::Delete { path, usage } => {
-            json(delete::unless_used(&volume()?, &VolumePath::parse(&path)?, &usage, &mount_dir)?)
+        Operation::Delete { path, known } => {
+            json(delete::unless_used(&volume()?, &VolumePath::parse(&path)?, &known, &mount_dir)?)
         }
         Operation::Download { path } => volume()?.content(&VolumePath::parse(&path)?).map(Reply::Content),
         Operation::ListUploads => json(uploads::list(&volume()?)?),
@@ -155,37 +157,17 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
                 report,
             )?)
         }
-        Operation::CloneDefinition { source, path, name, renames } => json(copy::definition(
-            &volume()?,
-            &VolumePath::parse(&source)?,
-            &VolumePath::parse(&path)?,
-            &name,
-            &renames,
-        )?),
         Operation::VmDisks(job) => {
             let done = vm_disks::run(&mount_dir, &job, &mut |percent| writeln!(io::stdout(), "{percent}"));
             done.map(Reply::Json).map_err(|error| Problem::conflict(format!("{error:#}")))
         }
         Operation::CheckOldPaths(old) => json(old.obstacles(&mount_dir, &name)),
-        Operation::CheckVmRestore { files, others, volumes } => json(vm_restore::check(
-            &Locator::new(&mount_dir, &volumes, &|_| {}),
-            &mount_dir,
-            &files,
-            &others,
-        )?),
-        Operation::VmFiles { kind, properties, live_disks, volumes } => {
-            let files = state_files(
-                &Locator::new(&mount_dir, &volumes, &|_| {}),
-                &mount_dir,
-                &kind,
-                &properties,
-                live_disks,
-            );
-            json(
-                files
-                    .map_err(|why| Problem::conflict(format!("cannot collect the files of the VM: {why}")))?,
-            )
+        Operation::Users { subject, intent, known } => {
+            json(usage::users_of(&mount_dir, &known, &subject, intent))
         }
+        Operation::Staging(file, step) => staging::run(&volume()?, &file, step).map(Reply::Json),
+        Operation::Image(job) => images::run(&mount_dir, job).map(Reply::Json),
+        Operation::Vm(job) => vm_files::run(&mount_dir, *job).map(Reply::Json),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Finds the resources that would break if the old paths of a renamed volume were dropped.
 
 use csv_cluster::db::Resource;
-use csv_resource::types::files::Locator;
 use csv_types::mount_point::ANCHOR_PREFIX;
+use csv_vm::files::Locator;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -70,10 +70,11 @@ fn uploads_that_other_users_can_change_are_refused() {
 
 #[test]
 fn nothing_is_deleted_while_a_node_cannot_report() {
-    let ((dir, volume), mut usage) = (volume(), Usage::default());
+    let ((dir, volume), mut usage) = (volume(), Known::default());
+    let (name, mount_dir) = (dir.path().file_name().unwrap().to_string_lossy(), dir.path().parent().unwrap());
     fs::write(dir.path().join("a"), "").unwrap();
-    usage.open.add("n2".into(), Err("it runs an earlier release".into()));
-    let refused = delete::unless_used(&volume, &VolumePath::parse("a").unwrap(), &usage, dir.path());
+    usage.open.entry(name.into()).or_default().add("n2".into(), Err("it runs an earlier release".into()));
+    let refused = delete::unless_used(&volume, &VolumePath::parse("a").unwrap(), &usage, mount_dir);
     assert!(refused.unwrap_err().detail.contains("n2: it runs an earlier release"));
     assert!(dir.path().join("a").exists());
 }
@@ -87,7 +88,7 @@ fn a_configured_file_is_not_deleted_while_its_volume_cannot_be_inspected() {
     let mut web = bed.db.resources["web"].clone();
     web.properties.insert("disk".into(), image.display().to_string());
     let volumes = [(dir.path().file_name().unwrap().to_string_lossy().into_owned(), false)].into();
-    let usage = Usage { resources: vec![web], volumes, ..Usage::default() };
+    let usage = Known { resources: vec![web], volumes, ..Known::default() };
     let (path, mount_dir) = (VolumePath::parse("a").unwrap(), dir.path().parent().unwrap());
     let refused = delete::unless_used(&volume, &path, &usage, mount_dir);
     assert!(refused.unwrap_err().detail.contains("is used by VM web"));
@@ -112,4 +113,12 @@ fn a_large_directory_is_truncated_and_can_be_searched() {
         (listed.entries.len(), listed.truncated)
     };
     assert_eq!([found(""), found("F1999")], [(list::ENTRIES_MAX, true), (1, false)]);
+}
+
+#[test]
+fn a_new_path_has_no_reserved_name_or_control_character_in_any_part() {
+    for path in ["a\nb/c", "d/.csv-uploads", "d/.csv-task-1/a", ".snapshots/a"] {
+        assert_eq!(VolumePath::parse(path).unwrap().check_new().unwrap_err().status, 422, "{path}");
+    }
+    VolumePath::parse("d/.snapshots/.csv").unwrap().check_new().unwrap();
 }

@@ -5,12 +5,13 @@ use crate::import::qemu_img::parse_percent;
 use anyhow::{Context, Error, Result, bail, ensure};
 use csv_admin::model::{DiskKind, VmDisk};
 use csv_cluster::db::Resource;
-use csv_resource::types::devices::{Change, Devices};
-use csv_resource::types::disk_move::{Outcome, Plan};
-use csv_resource::types::files::{Location, Locator};
-use csv_resource::types::images::{self, Opener, Shape};
-use csv_resource::types::{libvirt, vm};
 use csv_types::groups::MACHINE;
+use csv_vm::devices::{Change, Devices};
+use csv_vm::disk_move::{Outcome, Plan};
+use csv_vm::files::{Location, Locator};
+use csv_vm::images::{self, Opener, Shape};
+use csv_vm::vm_copy::relocated_definition;
+use csv_vm::{libvirt, qemu};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -26,10 +27,10 @@ const REPORT_EVERY: Duration = Duration::from_millis(250);
 
 /// One operation, with what it must know of the cluster.
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DiskJob {
     pub vm: Resource,
-    /// All other resources, where the step needs them.
-    pub others: Vec<Resource>,
+
     /// Every volume, and whether it may be read.
     pub volumes: BTreeMap<String, bool>,
     pub step: DiskStep,
@@ -45,7 +46,9 @@ pub enum DiskStep {
     /// `()`. Edits the definition of a stopped libvirt guest.
     Edit(Change),
     /// `()`. Checks an image before the VM gets it.
-    Check { path: PathBuf, readonly: bool },
+    Check { path: PathBuf },
+    /// `()`. Gives a libvirt guest's definition the name of its VM.
+    Rename,
     /// `()`. Grows an image of a stopped VM.
     Grow { disk: VmDisk, size_bytes: u64 },
     /// `Option<Plan>`; `None` for UEFI variables that the first start has yet to create. Changes nothing.
@@ -58,13 +61,11 @@ pub enum DiskStep {
     Decide(Plan),
     /// `()`. Updates a libvirt definition, and removes what the move has left.
     Finish(Plan, Outcome),
-    /// `Vec<PathBuf>`: the existing files that the resource uses on that volume.
-    Remaining { mount_point: PathBuf },
 }
 
 struct Work<'a> {
     vm: &'a Resource,
-    others: &'a [Resource],
+
     mount_dir: &'a Path,
     locator: Locator<'a>,
 }
@@ -75,12 +76,15 @@ pub(super) fn run(
     report: &mut dyn FnMut(u8) -> io::Result<()>,
 ) -> Result<Value> {
     let locator = Locator::new(mount_dir, &job.volumes, &|_| {});
-    let work = Work { vm: &job.vm, others: &job.others, mount_dir, locator };
+    let work = Work { vm: &job.vm, mount_dir, locator };
     match &job.step {
         DiskStep::List => return Ok(json!(work.list()?)),
         DiskStep::IsSaved => return Ok(json!(work.check_not_saved().is_err())),
         DiskStep::Edit(change) => work.edit(|text| libvirt::changed(text, change))?,
-        DiskStep::Check { path, readonly } => work.check(path, *readonly)?,
+        DiskStep::Check { path } => drop(work.existing(path)?),
+        DiskStep::Rename => {
+            work.edit(|text| relocated_definition(text, Some(&job.vm.name), &BTreeMap::new()))?
+        }
         DiskStep::Grow { disk, size_bytes } => work.grow(disk, *size_bytes)?,
         DiskStep::Plan { id, disk, target, is_live } => {
             return Ok(json!(work.plan(id, disk, target, *is_live)?));
@@ -89,11 +93,6 @@ pub(super) fn run(
         DiskStep::Copy { plan, mibps } => work.copy(plan, *mibps, report)?,
         DiskStep::Decide(plan) => return Ok(json!(work.decide(plan)?)),
         DiskStep::Finish(plan, outcome) => work.finish(plan, *outcome)?,
-        DiskStep::Remaining { mount_point } => {
-            return Ok(json!(Vec::from_iter(
-                work.files_of(work.vm).filter(|path| path.starts_with(mount_point))
-            )));
-        }
     }
     Ok(Value::Null)
 }
@@ -125,15 +124,6 @@ impl Work<'_> {
         used.into_iter().filter_map(|path| self.find(&path).ok()?)
     }
 
-    fn check_unshared(&self, real: &Path) -> Result<()> {
-        match self.others.iter().find(|other| self.files_of(other).any(|used| used == real)) {
-            Some(other) => {
-                bail!("{} is also used by {}; change or remove that first", real.display(), other.name)
-            }
-            None => Ok(()),
-        }
-    }
-
     fn check_not_saved(&self) -> Result<()> {
         let Resource { name, kind, properties, .. } = self.vm;
         ensure!(
@@ -151,20 +141,14 @@ impl Work<'_> {
         let mut devices =
             libvirt::devices(&std::fs::read_to_string(self.definition()?)?).map_err(Error::msg)?;
         let path = self.vm.properties.get("definition").cloned();
-        devices.disks.push(VmDisk {
-            path,
-            ..VmDisk::new(csv_resource::types::disk_move::DEFINITION, DiskKind::Definition)
-        });
+        devices
+            .disks
+            .push(VmDisk { path, ..VmDisk::new(csv_vm::disk_move::DEFINITION, DiskKind::Definition) });
         Ok(devices)
     }
 
     fn edit(&self, edit: impl FnOnce(&str) -> Result<String, String>) -> Result<()> {
         libvirt::edit(&self.definition()?, self.mount_dir, true, edit).map_err(Error::msg)
-    }
-
-    fn check(&self, path: &Path, readonly: bool) -> Result<()> {
-        let real = self.existing(path)?;
-        if readonly { Ok(()) } else { self.check_unshared(&real) }
     }
 
     fn grow(&self, disk: &VmDisk, size_bytes: u64) -> Result<()> {
@@ -193,7 +177,7 @@ impl Work<'_> {
             return Ok(None);
         }
         let source = self.existing(configured)?;
-        self.check_unshared(&source)?;
+
         let file = File::open(&source)?;
         let shape = Shape::read(&file, images::is_qcow2(disk.format.as_deref())?)?;
         ensure!(
@@ -247,6 +231,7 @@ impl Work<'_> {
         self.check_available(plan)?;
         let create = || {
             let (source, target) = (File::open(&plan.source)?, plan.prepare()?);
+            super::vm_restore::copy_mark(&source, &target)?;
             let shape = Shape::read(&source, plan.is_qcow2)?;
             // Otherwise the file is copied as it is.
             let is_converted = is_live || shape.has_backing_file;
@@ -270,7 +255,7 @@ impl Work<'_> {
         };
         if Shape::read(&source, plan.is_qcow2)?.has_backing_file {
             if self.vm.kind == MACHINE {
-                vm::check_backing_files(&plan.source)?;
+                qemu::check_backing_files(&plan.source)?;
             }
             flatten(plan, mibps, &mut progress)?;
         } else {

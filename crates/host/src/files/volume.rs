@@ -4,6 +4,7 @@ use super::Result;
 use crate::replication::INBOX_DIR;
 use csv_admin::model::Problem;
 use csv_types::input::one_line;
+use csv_types::snapshot::DIRECTORY as SNAPSHOTS_DIR;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 use std::fmt::{self, Display};
@@ -20,13 +21,15 @@ const INTERNAL_DIR: &str = ".csvfs";
 /// The record of an upload contains its path and must fit into one extended attribute.
 const PATH_BYTES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 255;
+/// Starts the names of the temporary files of tasks, in any directory.
+const OWN_PREFIX: &str = ".csv-";
 
 /// A relative path without empty, `.` or `..` components. The root is the empty path.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct VolumePath(String);
+pub struct VolumePath(String);
 
 impl VolumePath {
-    pub(super) fn parse(text: &str) -> Result<VolumePath> {
+    pub fn parse(text: &str) -> Result<VolumePath> {
         let names: Vec<&str> = text.split('/').filter(|name| !["", "."].contains(name)).collect();
         let reason = if text.len() > PATH_BYTES_MAX || names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
             format!("a path is limited to {PATH_BYTES_MAX} bytes, and each name in it to {NAME_BYTES_MAX}")
@@ -44,7 +47,7 @@ impl VolumePath {
         Err(Problem::invalid(reason))
     }
 
-    pub(super) fn as_str(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.0
     }
 
@@ -54,12 +57,18 @@ impl VolumePath {
         (!name.is_empty()).then(|| (VolumePath(parent.to_owned()), name))
     }
 
-    /// Existing files with such names can still be downloaded and deleted.
-    pub(super) fn check_new(&self) -> Result<()> {
-        match self.split().is_some_and(|(_, name)| name.contains(char::is_control)) {
-            true => Err(Problem::invalid("a new name cannot contain control characters")),
-            false => Ok(()),
-        }
+    /// Checks a path that a user wants to create. Existing files with such names can still be downloaded and deleted.
+    pub fn check_new(&self) -> Result<()> {
+        let reason = if self.0.contains(char::is_control) {
+            "a new name cannot contain control characters".to_owned()
+        } else if self.0.split('/').any(|name| name.starts_with(OWN_PREFIX)) {
+            format!("names that start with {OWN_PREFIX} are reserved for the cluster")
+        } else if Path::new(&self.0).starts_with(SNAPSHOTS_DIR) {
+            format!("{SNAPSHOTS_DIR} is reserved for snapshots, and is not a writable directory")
+        } else {
+            return Ok(());
+        };
+        Err(Problem::invalid(reason))
     }
 }
 

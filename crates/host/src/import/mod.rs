@@ -5,6 +5,7 @@
 //! changes after that check.
 
 mod descriptor;
+mod empty;
 mod location;
 mod partial;
 pub(crate) mod qemu_img;
@@ -13,7 +14,9 @@ mod source;
 #[cfg(test)]
 mod tests;
 
+pub use empty::create as create_empty;
 pub use location::Location;
+pub(crate) use partial::partial_name;
 
 use anyhow::{Context, ensure};
 use csv_admin::model::{DiskImport, ImageFormat};

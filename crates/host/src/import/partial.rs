@@ -20,7 +20,11 @@ use std::process::{Child, Command, Stdio};
 const CLEANUP_SCRIPT: &str = r#"trap '' HUP INT TERM; read -r line; rm -f -- "$0""#;
 const EXISTS: &str =
     "the target already exists and is never replaced; choose another name, or delete it first";
-const BUSY: &str = "another import is writing the same target; wait for it, or choose another name";
+const BUSY: &str = "another command is writing the same target; wait for it, or choose another name";
+
+pub(crate) fn partial_name(name: &str) -> String {
+    format!(".{name}.partial")
+}
 
 #[derive(Debug)]
 pub(super) struct Partial<'a> {
@@ -36,7 +40,7 @@ impl<'a> Partial<'a> {
             !target.name.contains(char::is_control),
             "the target's name cannot contain control characters"
         );
-        let name = format!(".{}.partial", target.name);
+        let name = partial_name(&target.name);
         let failed = || format!("cannot create {}", target.directory_path.join(&name).display());
         remove_abandoned(target, &name).with_context(failed)?;
         match rustix::fs::statat(&target.directory, &target.name, AtFlags::SYMLINK_NOFOLLOW) {

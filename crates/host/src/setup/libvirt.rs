@@ -7,7 +7,7 @@ use crate::facts::selinux::{self, BOOLEAN};
 use crate::facts::{Asker, Said, System};
 use crate::terminal::say;
 use anyhow::{Context, anyhow, bail, ensure};
-use csv_resource::types::libvirt::{CONFIG, GRAMMAR, SHARED_KEY};
+use csv_vm::libvirt::{CONFIG, GRAMMAR, SHARED_KEY};
 use std::fs;
 use std::io;
 use std::path::Path;

@@ -43,8 +43,8 @@ use std::thread;
 use std::time::Duration;
 use worker::Worker;
 
-pub(crate) use services::file_name;
-pub use services::state_file;
+pub(crate) use csv_resource_base::file_name;
+pub use csv_resource_base::state_file;
 
 /// For telling what is still to be said before the host ends.
 const END_LIMIT: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@ use super::Shared;
 use super::worker::Worker;
 use crate::api::{EventLevel, Failure, NodeInfo, Services};
 use crate::protocol::FromHost;
+use csv_resource_base::state_file;
 use serde_json::Value;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{fmt, fs, io};
@@ -88,12 +88,6 @@ impl Offered {
     }
 }
 
-/// Where a host keeps what a next one needs of a resource; it is there while something of the resource may be on this node.
-#[must_use]
-pub fn state_file(run_dir: &Path, resource: &str) -> PathBuf {
-    run_dir.join("rhs/state").join(format!("{}.json", file_name(resource)))
-}
-
 /// By rename, so that it is there as a whole or not at all. Not synced: it is worth nothing after a boot.
 fn write_state(path: &Path, state: Option<Value>) -> io::Result<()> {
     let Some(state) = state else {
@@ -114,23 +108,9 @@ fn write_state(path: &Path, state: Option<Value>) -> io::Result<()> {
     written
 }
 
-/// A file name for a resource's name, which may contain anything.
-pub(crate) fn file_name(name: &str) -> String {
-    let mut text = String::with_capacity(name.len());
-    for (at, byte) in name.bytes().enumerate() {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b' ') || (byte == b'.' && at > 0) {
-            text.push(char::from(byte));
-        } else {
-            // Writing to a String cannot fail.
-            let _ = write!(text, "%{byte:02X}");
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{file_name, write_state};
+    use super::write_state;
 
     #[test]
     fn a_state_that_cannot_be_kept_is_an_error_and_leaves_the_former_one() {
@@ -144,12 +124,5 @@ mod tests {
         write_state(&path, None).unwrap();
         write_state(&path, None).unwrap();
         assert!(!path.exists());
-    }
-
-    #[test]
-    fn names_become_file_names() {
-        assert_eq!(file_name("web 1.a"), "web 1.a");
-        assert_eq!(file_name("../x"), "%2E.%2Fx");
-        assert_eq!(file_name("ä"), "%C3%A4");
     }
 }

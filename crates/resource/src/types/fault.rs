@@ -15,11 +15,6 @@ const LOOK: Duration = Duration::from_millis(20);
 const ENTRIES: [&str; 9] =
     ["open", "adopt", "online", "offline", "terminate", "looks_alive", "is_alive", "control", "close"];
 
-/// Are types for tests to be there?
-pub(super) fn enabled() -> bool {
-    std::env::var_os("CSV_RHS_TEST_TYPES").is_some_and(|value| value == "1")
-}
-
 /// See the module's text.
 #[derive(Debug)]
 pub(super) struct FaultType;

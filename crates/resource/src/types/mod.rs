@@ -2,57 +2,33 @@
 
 mod application;
 mod balancer;
-mod bridge;
 pub mod csv;
 mod daemon;
-pub mod devices;
 pub mod disk;
-pub mod disk_move;
 mod fault;
-pub mod files;
-pub mod freeze;
-mod guest_stats;
-pub mod holders;
-pub mod images;
 pub mod ip;
 mod launch;
 mod library;
-pub mod libvirt;
 mod log;
-mod lost_writes;
 mod member;
-mod mounts;
 pub mod name;
 mod ocf;
-mod pause;
-mod run;
 mod script;
 mod service;
-mod settings;
 pub mod share;
-#[cfg(test)]
-mod testbed;
-pub mod vm;
-pub mod vm_copy;
 mod warning;
 
-use crate::api::{Context, Failure, ResourceType, Spec};
+use crate::api::{ResourceType, Spec};
+#[cfg(test)]
+use csv_resource_base::testbed;
+use csv_resource_base::{has_test_hooks, keep, mounts, run, settings};
+use csv_vm::{libvirt, qemu};
 use std::path::Path;
 use std::time::Duration;
 
+pub use csv_resource_base::holders;
 pub use ip::checksum as internet_checksum;
 pub use launch::{LAUNCH, launch};
-
-/// The verb of both VM types by which a group waits for a guest to boot, and its help.
-pub const PING_AGENT: (&str, &str) = ("ping-agent", "fail unless the guest agent responds: {}");
-
-/// `None` if the file is missing.
-fn if_exists<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
 
 /// Types that are always there.
 #[must_use]
@@ -63,14 +39,14 @@ pub fn builtin() -> Vec<Box<dyn ResourceType>> {
         Box::new(ip::IpAddress),
         Box::new(name::NetworkName),
         Box::new(share::FileShare),
-        Box::new(vm::VirtualMachine),
+        Box::new(qemu::VirtualMachine),
         Box::new(libvirt::LibvirtDomain::default()),
         Box::new(application::GenericApplication),
         Box::new(script::GenericScript),
         Box::new(service::GenericService::default()),
         Box::new(balancer::LoadBalancer),
     ];
-    if fault::enabled() {
+    if has_test_hooks() {
         types.push(Box::new(fault::FaultType));
     }
     types
@@ -109,20 +85,15 @@ pub fn find(kind: &str, library: Option<&Path>) -> Result<Box<dyn ResourceType>,
 /// The feature level from which every node can run a built-in resource with these properties.
 #[must_use]
 pub fn min_level(kind: &str, properties: &std::collections::BTreeMap<String, String>) -> u32 {
-    if kind == csv_types::groups::MACHINE && vm::needs_level_7(properties) {
+    if kind == csv_types::groups::MACHINE && properties.contains_key(qemu::IDENTITY) {
+        return 10;
+    }
+    if kind == csv_types::groups::MACHINE && qemu::needs_level_7(properties) {
         return 7;
     }
     let is_new_name =
         kind == "NetworkName" && name::LEVEL_6_PROPERTIES.iter().any(|name| properties.contains_key(*name));
     if is_new_name || kind == csv_types::groups::BALANCER { 6 } else { 0 }
-}
-
-/// Keeps what a next host needs.
-///
-/// # Errors
-/// See [`Services::save`](crate::api::Services::save).
-fn keep(context: &Context, state: &impl serde::Serialize) -> Result<(), Failure> {
-    context.save(Some(serde_json::to_value(state).map_err(Failure::new)?))
 }
 
 /// A property's value.
@@ -163,7 +134,7 @@ mod tests {
             (&script::GenericScript, "GenericScript", &[("script", &path)]),
             (&application::GenericApplication, "GenericApplication", &[("command", &path)]),
             (
-                &vm::VirtualMachine,
+                &qemu::VirtualMachine,
                 "VirtualMachine",
                 &[("disk", image), ("qemu", &path), ("memory_mib", "16")],
             ),

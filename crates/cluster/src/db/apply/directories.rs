@@ -24,7 +24,7 @@ impl ClusterDb {
         }
     }
 
-    fn check_directory_free(&self, name: &str, renamed: Option<&Volume>) -> Result<(), Refused> {
+    pub(super) fn check_directory_free(&self, name: &str, renamed: Option<&Volume>) -> Result<(), Refused> {
         let similar = self.directory_names().filter(|other| other.to_lowercase() == name.to_lowercase());
         let mut holders = similar.filter_map(|other| self.find_directory(other));
         let hint = match holders.find(|(volume, subvolume)| subvolume.is_some() || Some(*volume) != renamed) {
@@ -123,7 +123,8 @@ impl ClusterDb {
         }
         let [before, after] = [&self.resources, &resources].map(|all| all.values().map(resource_bytes).sum());
         self.room_for(before, after, "")?;
-        self.resources = resources;
+        let before = std::mem::replace(&mut self.resources, resources);
+        self.revise(|of| before.get(&of.name) != Some(of));
         Ok(())
     }
 }

@@ -156,6 +156,7 @@ impl ClusterDb {
         if let Some(group) = self.groups.get_mut(name) {
             group.policy = policy.clone();
         }
+        self.revise(|of| of.group == name);
         self.emit(at, EventKind::GroupChanged, None, name, format!("the policy of group {name} was changed"));
         done()
     }

@@ -4,8 +4,10 @@
 mod admin;
 mod directories;
 mod groups;
+mod identity;
 mod members;
 mod nodes;
+mod operations;
 pub(super) mod placement;
 mod records;
 mod resources;
@@ -40,7 +42,7 @@ impl ClusterDb {
             }
             self.check_level(command)?;
         }
-        self.carry_out(*at, *by, command)
+        self.apply_for(None, (*at, *by), command)
     }
 
     /// May the command be given yet? To be asked before it is put into the log: a node whose software does
@@ -182,6 +184,10 @@ impl ClusterDb {
             Command::ResourceOffline { name } => self.resource_want(at, name, false),
             Command::TypePut { resource_type } => self.type_put(at, resource_type),
             Command::TypeRemove { name } => self.type_remove(at, name),
+            Command::VmIdentify { name, id } => self.vm_identify(name, *id),
+            Command::VmRename { from, to } => self.vm_rename(at, from, to),
+            Command::Operation(change) => self.operation(at, change),
+            Command::Batch(batch) => self.batch((at, by), batch),
         }
     }
 

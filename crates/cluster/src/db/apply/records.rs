@@ -114,6 +114,7 @@ impl ClusterDb {
         self.groups.values().map(group_bytes).sum::<usize>()
             + self.resources.values().map(resource_bytes).sum::<usize>()
             + map_bytes(&self.properties)
+            + self.operations.bytes()
             + self.checkpoints.iter().map(|(name, value)| name.len() + hex(value)).sum::<usize>()
     }
 
@@ -123,6 +124,9 @@ impl ClusterDb {
     /// # Errors
     /// `TooMany`, for a command that keeps something that only users need.
     pub fn check_snapshot_room(&self, command: &Command) -> Result<(), Refused> {
+        if let Command::Batch(batch) = command {
+            return batch.commands.iter().try_for_each(|part| self.check_snapshot_room(part));
+        }
         let keeps = matches!(
             command,
             Command::CheckpointPut { .. }

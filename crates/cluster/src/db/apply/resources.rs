@@ -91,7 +91,9 @@ impl ClusterDb {
 
     pub(super) fn resource_add(&mut self, at: At, new: &NewResource) -> Answer {
         let new = new.clone();
-        let resource = Resource {
+        let mut resource = Resource {
+            id: None,
+            revision: 0,
             name: new.name,
             kind: new.kind,
             group: new.group,
@@ -113,7 +115,9 @@ impl ClusterDb {
         room(&self.resources, &name, "resources")?;
         self.room_for(0, resource_bytes(&resource), &name)?;
         let message = format!("resource {name} ({}) was added to group {}", resource.kind, resource.group);
+        resource.id = self.new_vm_id(at).filter(|_| resource.is_machine());
         self.resources.insert(name.clone(), resource);
+        self.revise(|of| of.name == name);
         self.emit(at, EventKind::ResourceAdded, None, &name, message);
         done()
     }
@@ -156,12 +160,13 @@ impl ClusterDb {
         self.check_resource(&new)?;
         self.room_for(resource_bytes(old), resource_bytes(&new), name)?;
         self.resources.insert(name.into(), new);
+        self.revise(|of| of.name == name);
         self.emit(at, EventKind::ResourceChanged, None, name, format!("resource {name} was changed"));
         done()
     }
 
     /// May the resource go out of its group?
-    fn check_leaves_group(&self, resource: &Resource) -> Result<(), Refused> {
+    pub(super) fn check_leaves_group(&self, resource: &Resource) -> Result<(), Refused> {
         let name = &resource.name;
         let dependent = self.resources.values().find(|other| {
             Expr::parse(&other.depends).is_ok_and(|depends| depends.names().contains(name.as_str()))

@@ -73,6 +73,7 @@ impl ClusterDb {
         }
         self.reset_volumes(at, me, "the cluster was restored from a backup");
         self.reset_groups(at, RESTORE_EPOCHS, "the cluster was restored from a backup");
+        self.operations.strand("the cluster was restored from a backup");
         self.tokens.clear();
         // The witness's disk holds the log of the former cluster.
         self.quorum.witness = Witness::None;
@@ -110,6 +111,7 @@ impl ClusterDb {
         }
         self.reset_volumes(at, me, &reason);
         self.reset_groups(at, RESTORE_EPOCHS, &reason);
+        self.operations.strand(&reason);
         let message = format!(
             "{name} was started by force without quorum; changes that only other nodes had committed are discarded"
         );

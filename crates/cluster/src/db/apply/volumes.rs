@@ -33,6 +33,19 @@ impl ClusterDb {
         why.map_or(Ok(()), |why| Err(Self::volume_state(volume, &why)))
     }
 
+    /// The names that the volume had when it was removed, unless its label has changed or one of them is taken.
+    fn take_directories(&mut self, id: VolumeId, name: &str) -> crate::db::Directories {
+        let Some(at) = self.removed_volumes.iter().position(|(removed, _)| *removed == id) else {
+            return Default::default();
+        };
+        let (_, kept) = self.removed_volumes.remove(at);
+        let has_label =
+            kept.current.as_ref().is_none_or(|current| current == name || kept.former.contains_key(name));
+        let mut names = kept.current.iter().chain(kept.former.keys()).chain(&kept.subvolumes);
+        let is_usable = has_label && names.all(|name| self.check_directory_free(name, None).is_ok());
+        if is_usable { kept } else { Default::default() }
+    }
+
     pub(super) fn volume_add(
         &mut self,
         at: At,
@@ -80,7 +93,7 @@ impl ClusterDb {
             since_unix_ms: at,
             failures: Vec::new(),
             losses: Vec::new(),
-            directories: crate::db::Directories::default(),
+            directories: self.take_directories(id, name),
         };
         self.volumes.insert(name.into(), volume);
         self.emit(at, EventKind::VolumeAdded, None, name, format!("volume {name} ({fs}, {id}) was added"));
@@ -103,7 +116,10 @@ impl ClusterDb {
         let generation = volume.members.values().map(|member| member.generation).max().unwrap_or(0);
         self.epoch_floor = self.epoch_floor.max(volume.epoch.0);
         self.generation_floor = self.generation_floor.max(generation);
-        self.volumes.remove(name);
+        let removed = self.volumes.remove(name).filter(|_| self.feature_level >= crate::db::OPERATIONS_LEVEL);
+        self.removed_volumes
+            .extend(removed.map(|of| (of.id, of.directories)).filter(|(_, names)| !names.is_empty()));
+        self.removed_volumes.drain(..self.removed_volumes.len().saturating_sub(VOLUMES_MAX));
         self.properties.retain(|key, _| !is_property_of(name, key));
         self.emit(at, EventKind::VolumeRemoved, None, name, format!("volume {name} was removed"));
         done()

@@ -2,6 +2,7 @@
 
 mod groups;
 mod nodes;
+mod operations;
 mod random;
 mod records;
 mod restore;

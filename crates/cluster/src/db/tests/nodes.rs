@@ -58,7 +58,7 @@ fn a_node_that_clashes_is_refused() {
     old.feature_level = 0;
     bed.refused(Command::NodeAdd { node: old, token_sha256: token(), expect_id: None }, "wrong version");
     let mut newer = new_node(3);
-    newer.feature_level = 9;
+    newer.feature_level = FEATURE_LEVEL + 1;
     bed.ok(Command::NodeAdd { node: newer, token_sha256: token(), expect_id: None });
     assert_eq!(bed.db.feature_level, FEATURE_LEVEL);
 }

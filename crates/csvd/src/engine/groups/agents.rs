@@ -2,7 +2,7 @@
 
 use crate::engine::Engine;
 use csv_cluster::groups::start_order::awaited_agents;
-use csv_resource::types::PING_AGENT;
+use csv_vm::PING_AGENT;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,8 +7,8 @@
 use crate::engine::Engine;
 use csv_cluster::groups::local::Wait;
 use csv_cluster::groups::outage::{Outage, Seen};
-use csv_resource::types::files::probe_volume;
 use csv_types::Epoch;
+use csv_vm::files::probe_volume;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};

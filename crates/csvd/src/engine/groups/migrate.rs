@@ -29,8 +29,9 @@ use csv_host::check::NodeRequest;
 use csv_host::groups::{LineStep, MoveProgress};
 use csv_resource::api::Spec;
 use csv_resource::protocol::Entry;
-use csv_resource::types::vm;
 use csv_types::NodeId;
+use csv_vm::qemu;
+use csv_vm::reply::GuestStatus;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -132,14 +133,18 @@ pub(super) async fn run(engine: Arc<Engine>, order: Order) {
 }
 
 /// Does the guest run with other devices or files than are configured?
-fn has_pending_hardware(db: &csv_cluster::db::ClusterDb, machine: &str, status: &Value) -> bool {
-    let running = serde_json::from_value(status["properties"].clone()).ok();
-    running.zip(db.resources.get(machine)).is_some_and(|(running, of)| {
-        vm::differences(&running, &of.properties).iter().any(vm::Difference::affects_guest)
+fn has_pending_hardware(db: &csv_cluster::db::ClusterDb, machine: &str, status: &GuestStatus) -> bool {
+    status.properties.as_ref().zip(db.resources.get(machine)).is_some_and(|(running, of)| {
+        qemu::differences(running, &of.properties).iter().any(qemu::Difference::affects_guest)
     })
 }
 
 impl Engine {
+    async fn guest_status(&self, machine: &str) -> Result<GuestStatus, String> {
+        let reply = self.groups.control(machine, "status", json!({}), QUICK).await?;
+        serde_json::from_value(reply).map_err(|error| format!("cannot read the status of {machine}: {error}"))
+    }
+
     async fn migrate(self: &Arc<Self>, order: &Order) -> Result<(), ()> {
         let sent = Mutex::new(Vec::new());
         let moved = async {
@@ -185,8 +190,8 @@ impl Engine {
     }
 
     async fn send_one(self: &Arc<Self>, order: &Order, machine: &str) -> Result<(), String> {
-        let status = self.groups.control(machine, "status", json!({}), QUICK).await?;
-        if status["phase"] == "migrated" {
+        let status = self.guest_status(machine).await?;
+        if status.has_left() {
             // A csvd before this one has sent it.
             let arrived = GroupRequest::HasArrived { machine: machine.to_owned() };
             if self.ask_about_groups(order.to, arrived, QUICK).await == Ok(Value::Bool(true)) {
@@ -198,8 +203,8 @@ impl Engine {
             name: order.group.clone(),
             generation: order.generation,
             machine: machine.to_owned(),
-            hardware: status["hardware"].clone(),
-            paused: status["status"] == "paused",
+            hardware: json!(status.hardware),
+            paused: status.is_paused(),
         };
         let there = self
             .ask_about_groups(order.to, prepare, PREPARE_LIMIT)
@@ -254,8 +259,8 @@ impl Engine {
     /// Is every guest still as it was sent: standing still here, and whole there?
     async fn all_sent(self: &Arc<Self>, order: &Order) -> Result<(), String> {
         for machine in &order.machines {
-            let status = self.groups.control(machine, "status", json!({}), QUICK).await?;
-            if status["phase"] != "migrated" {
+            let status = self.guest_status(machine).await?;
+            if !status.has_left() {
                 return Err(format!(
                     "{machine} was restarted on this node while other VMs in its group moved"
                 ));
@@ -307,8 +312,8 @@ impl Engine {
     /// The move failed: guests go on here, and everybody hears of it.
     async fn stay(self: &Arc<Self>, order: &Order, why: &str) -> Result<(), ()> {
         for machine in &order.machines {
-            let status = self.groups.control(machine, "status", json!({}), QUICK).await;
-            if status.is_ok_and(|status| status["phase"] == "migrated") {
+            let status = self.guest_status(machine).await;
+            if status.is_ok_and(|status| status.has_left()) {
                 let back = self.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await;
                 if let Err(why) = back {
                     self.event(
@@ -362,8 +367,8 @@ impl Engine {
                 self.prepare(&name, generation, &machine, hardware).await
             }
             GroupRequest::HasArrived { machine } => {
-                let status = self.groups.control(&machine, "status", json!({}), QUICK).await?;
-                Ok(Value::Bool(status["phase"] == "incoming" && status["status"] == "paused"))
+                let status = self.guest_status(&machine).await?;
+                Ok(Value::Bool(status.has_arrived()))
             }
             GroupRequest::Cancel { name, generation } => {
                 self.groups.send(News::Unexpect { group: name, generation })?;

@@ -1,6 +1,6 @@
 //! Which volumes each resource of this node needs, and so what it has to wait for.
 //!
-//! This is derived from the resource's properties and its files ([`csv_resource::types::files`]) and stored nowhere, so it holds for
+//! This is derived from the resource's properties and its files ([`csv_vm::files`]) and stored nowhere, so it holds for
 //! resources of any release. A lookup reads file systems and runs in a thread of its own, at most one for each resource. It stops at
 //! a volume that is unavailable, and is repeated when the availability of any volume changes.
 
@@ -8,7 +8,7 @@ use super::availability::Availability;
 use crate::engine::Engine;
 use csv_cluster::db::{Resource, ResourceState};
 use csv_cluster::groups::local::{Config, Wait, Waits};
-use csv_resource::types::files::{Locator, named_paths};
+use csv_vm::files::{Locator, named_paths};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};

@@ -113,10 +113,37 @@ pub(crate) fn complete_edit(db: &ClusterDb, mut command: Command) -> Command {
         && let Command::ResourceSet { name, change } = &mut command
         && let Some(before) = db.resources.get(name)
     {
-        let added = types::vm::preserved_by_edit(name, &before.properties, &after);
+        let added = csv_vm::qemu::preserved_by_edit(name, &before.properties, &after);
         change.properties.extend(added.into_iter().map(|(key, value)| (key, Some(value))));
     }
     command
+}
+
+/// Adds to a new resource what it would be unsafe without.
+pub(crate) fn complete_new(db: &ClusterDb, state_dir: &std::path::Path, command: &mut Command) {
+    let Command::ResourceAdd { resource: new } = command else { return };
+    // A renamed VM keeps the UUID and MAC addresses of its old name.
+    let identity = new.properties.get(csv_vm::qemu::IDENTITY).unwrap_or(&new.name);
+    let has_it = |of: &csv_cluster::db::Resource| {
+        of.kind == new.kind && of.properties.get(csv_vm::qemu::IDENTITY).unwrap_or(&of.name) == identity
+    };
+    if new.kind == csv_api::names::MACHINE
+        && !db.resources.contains_key(&new.name)
+        && db.resources.values().any(has_it)
+    {
+        new.properties.insert(csv_vm::qemu::IDENTITY.to_owned(), uuid::Uuid::new_v4().to_string());
+    }
+    // The shares of a group have one password database, and a domain member keeps none.
+    let passwords = types::share::password_files(state_dir, &new.group);
+    let keeps_them = |properties: &BTreeMap<String, String>| {
+        ["passdb_dir", "account_dir"].iter().any(|key| properties.contains_key(*key))
+    };
+    let mut group = db.resources.values().filter(|of| of.group == new.group);
+    let are_kept = keeps_them(&new.properties)
+        || group.any(|of| keeps_them(&of.properties) || of.checkpoints.contains(&passwords[0]));
+    if new.kind == "FileShare" && new.checkpoints.is_empty() && !are_kept {
+        new.checkpoints = passwords;
+    }
 }
 
 impl Engine {

@@ -41,6 +41,13 @@ const CLIENT_LIMIT: Duration = Duration::from_secs(40);
 const REFUSALS: [&str; 3] =
     ["NT_STATUS_ACCESS_DENIED", "NT_STATUS_LOGON_FAILURE", "NT_STATUS_ACCOUNT_RESTRICTION"];
 
+/// Where Samba keeps the passwords and the identity of a group's shares, unless `passdb_dir` is set.
+#[must_use]
+pub fn password_files(state_dir: &std::path::Path, group: &str) -> Vec<String> {
+    let private = state_dir.join("fileserver").join(escape(group)).join("private");
+    ["passdb.tdb", "secrets.tdb"].map(|name| private.join(name).display().to_string()).into()
+}
+
 /// The type.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FileShare;

@@ -1,0 +1,48 @@
+//! `csvctl vm batch`.
+
+use crate::api::Api;
+use anyhow::{Result, ensure};
+use csv_admin::model::{BatchOutcome, Node, Vm, VmBatch};
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true))]
+pub(crate) struct BatchArgs {
+    /// What to do with each.
+    #[arg(value_parser = ["start", "stop", "reboot", "move", "snapshot"])]
+    action: String,
+    /// Names of the virtual machines.
+    #[arg(value_name = "VM", group = "selection")]
+    vms: Vec<String>,
+    /// Select all virtual machines.
+    #[arg(long, group = "selection")]
+    all: bool,
+    /// Select the virtual machines on this node.
+    #[arg(long, value_name = "NODE", group = "selection")]
+    from: Option<String>,
+    /// For move: the destination [default: the best other node for each].
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+    /// For snapshot: the name, which gets the prefix VM@ [default: the time].
+    #[arg(long, value_name = "NAME")]
+    snapshot: Option<String>,
+}
+
+pub(super) fn run(
+    api: &Api,
+    BatchArgs { action, mut vms, all, from, to, snapshot }: BatchArgs,
+) -> Result<()> {
+    if all || from.is_some() {
+        let node = from
+            .map(|node| api.get::<Node>(&crate::api::path("nodes", &node, "")))
+            .transpose()?
+            .map(|node| node.name);
+        let listed = api.get::<Vec<Vm>>("/v1/vms")?.into_iter();
+        vms = listed.filter(|vm| all || vm.node == node).map(|vm| vm.name).collect();
+        ensure!(!vms.is_empty(), "no virtual machine is selected; `csvctl vm list` shows where they are");
+    }
+    let batch = VmBatch { action: serde_json::from_value(action.to_lowercase().into())?, vms, to, snapshot };
+    let change = api.attempt("POST", "/v1/vm-batches", &batch)?;
+    let outcomes: Vec<BatchOutcome> = serde_json::from_value(change.result()).unwrap_or_default();
+    api.print(outcomes, ["VM", "RESULT"], |of| [of.vm, of.error.unwrap_or_else(|| "done".to_owned())])?;
+    change.check().map(drop)
+}

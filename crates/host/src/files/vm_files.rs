@@ -1,0 +1,142 @@
+//! The work on all files of a VM that its snapshots, clones, restores and removal need.
+
+use super::vm_restore::{self, RestoreQuery};
+use super::volume::{At, Volume, VolumePath, if_exists};
+use super::{Result, Staged, copy};
+use csv_admin::model::Problem;
+use csv_cluster::db::Resource;
+use csv_types::mount_point;
+use csv_vm::files::{Location, Locator};
+use csv_vm::vm_copy::{self, Renames};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use uuid::Uuid;
+
+/// Each variant names the type of its reply. `volumes` tells which volumes may be read.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum VmFilesJob {
+    /// [`VmFiles`]. With `mark`, the files get that ID as their owner's.
+    Describe { vm: Resource, live_disks: Vec<PathBuf>, mark: Option<Uuid>, volumes: BTreeMap<String, bool> },
+    /// The `Placement` of each file, by its configured path.
+    PlanRestore(RestoreQuery),
+    /// `()`. Writes a libvirt guest's definition with this name and these paths. A clone gets a new UUID and MAC addresses.
+    Definition {
+        source: (String, String),
+        target: Staged,
+        name: Option<String>,
+        renames: Renames,
+        is_clone: bool,
+    },
+    /// `()`.
+    PinBacking { image: PathBuf, backing: PathBuf },
+    /// `Vec<OwnFile>`: the writable disks, the firmware's and the TPM's state, the saved state and the definition.
+    Own { vm: Resource, mark: Uuid, volumes: BTreeMap<String, bool> },
+    /// `()`. Deletes those that are still the same files. The mark tells them from later files with the same inode numbers.
+    Delete { files: Vec<OwnFile>, mark: Uuid, volumes: BTreeMap<String, bool> },
+}
+
+/// What a snapshot of a VM holds, and what it needs besides.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VmFiles {
+    pub files: Renames,
+    pub backing: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OwnFile {
+    pub path: PathBuf,
+    inode: u64,
+}
+
+fn unreadable(path: &Path) -> Problem {
+    Problem::conflict(format!("{} cannot be read; its volume may be unavailable", path.display()))
+}
+
+pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
+    let volume = |name: &str| Volume::mounted(&mount_point::of(mount_dir, name));
+    Ok(match job {
+        VmFilesJob::Describe { vm, live_disks, mark, volumes } => {
+            let described =
+                describe(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, live_disks)?;
+            for (id, file) in mark.iter().flat_map(|id| described.files.values().map(move |file| (id, file)))
+            {
+                // Without the mark, a restore at worst puts the file under another name.
+                let _unmarked = vm_restore::mark(file.as_ref(), *id);
+            }
+            json!(described)
+        }
+        VmFilesJob::PlanRestore(query) => json!(vm_restore::plan(mount_dir, &query)?),
+        VmFilesJob::Definition { source: (from, source), target, name, renames, is_clone } => {
+            let edit = |text: &str| match name.as_deref() {
+                Some(name) if is_clone => vm_copy::clone_definition(text, name, &renames),
+                name => vm_copy::relocated_definition(text, name, &renames),
+            };
+            let (source, path) = (VolumePath::parse(&source)?, VolumePath::parse(&target.temporary)?);
+            json!(copy::definition((&volume(&from)?, &source), &volume(&target.volume)?, &path, edit)?)
+        }
+        VmFilesJob::PinBacking { image, backing } => {
+            let failed = |error| {
+                Problem::conflict(format!("cannot keep the backing file {}: {error:#}", backing.display()))
+            };
+            json!(vm_restore::pin_backing(&image, &backing).map_err(failed)?)
+        }
+        VmFilesJob::Own { vm, mark, volumes } => {
+            json!(own(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, mark)?)
+        }
+        VmFilesJob::Delete { files, mark, volumes } => {
+            let locator = Locator::new(mount_dir, &volumes, &|_| {});
+            json!(files.iter().try_for_each(|file| delete(&locator, file, mark))?)
+        }
+    })
+}
+
+fn describe(
+    locator: &Locator<'_>,
+    mount_dir: &Path,
+    vm: &Resource,
+    live_disks: Vec<PathBuf>,
+) -> Result<VmFiles> {
+    let files = vm_copy::state_files(locator, mount_dir, &vm.kind, &vm.properties, live_disks)
+        .map_err(|why| Problem::conflict(format!("cannot collect the files of the VM: {why}")))?;
+    let chains =
+        locator.backing_files(&vm.kind, &vm.properties, &Renames::new()).map_err(|path| unreadable(&path))?;
+    let captured = chains.into_iter().filter(|(image, _)| files.contains_key(&*image.to_string_lossy()));
+    let real = |file: PathBuf| match locator.locate(&file) {
+        Location::OnVolume(real) => Some(real.display().to_string()),
+        Location::Local(_) | Location::Missing | Location::Unknown => None,
+    };
+    let backing = captured.flat_map(|(_, chain)| chain).filter_map(real).collect();
+    Ok(VmFiles { files, backing })
+}
+
+fn own(locator: &Locator<'_>, mount_dir: &Path, vm: &Resource, mark: Uuid) -> Result<Vec<OwnFile>> {
+    let files = vm_copy::existing_files(locator, mount_dir, &vm.kind, &vm.properties)
+        .map_err(|path| unreadable(&path))?;
+    let saved = vm_copy::saved_files(&vm.name, &vm.kind, &vm.properties).into_iter();
+    let saved = saved.filter_map(|path| {
+        if let Location::OnVolume(real) = locator.locate(&path) { Some(real) } else { None }
+    });
+    let examine = |path: PathBuf| {
+        vm_restore::mark(&path, mark).at(path.display())?;
+        let file = path.metadata().at(path.display())?;
+        Ok(OwnFile { path, inode: file.ino() })
+    };
+    files.into_values().map(PathBuf::from).chain(saved).map(examine).collect()
+}
+
+fn delete(locator: &Locator<'_>, OwnFile { path, inode }: &OwnFile, vm: Uuid) -> Result<()> {
+    let directory = path.with_file_name("");
+    match locator.locate(&directory) {
+        Location::Missing => return Ok(()),
+        Location::Unknown | Location::Local(_) => return Err(unreadable(path)),
+        Location::OnVolume(_) => {}
+    }
+    let found = if_exists(path.symlink_metadata()).at(path.display())?;
+    if found.is_some_and(|file| file.ino() == *inode) && vm_restore::is_marked(path, vm) {
+        if_exists(std::fs::remove_file(path)).at(path.display())?;
+    }
+    std::fs::File::open(directory).and_then(|directory| directory.sync_all()).at(path.display())
+}

@@ -1,0 +1,214 @@
+//! What the API needs of the node, and the ways in which it asks.
+
+use crate::Result;
+use crate::{Ledger, Running};
+use csv_admin::model::ClusterStatus;
+use csv_admin::model::Problem;
+use csv_cluster::db::{Applied, ClusterDb, Command, Refused};
+use csv_cluster::db::{Batch, Claim, OPERATIONS_LEVEL, Operations};
+use csv_cluster::groups::manager::GroupView;
+use csv_host::request::{self, Ask, ClusterRequest};
+use csv_types::NodeId;
+use csv_types::admin::{Answer, Request};
+use csv_types::config::LocalConfig;
+use csv_vm::reply::GuestStatus;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time for an election, including the takeover of a disk witness.
+const ELECTION_MAX: Duration = Duration::from_secs(20);
+const ELECTION_LOOK: Duration = Duration::from_millis(200);
+
+/// A node. Everything may block, and fails when the node is in no cluster.
+pub trait Backend: Send + Sync + 'static {
+    fn config(&self) -> &LocalConfig;
+    /// The file that the configuration was read from.
+    fn config_path(&self) -> &std::path::Path;
+    /// The database with its secrets.
+    fn db(&self) -> Result<Arc<ClusterDb>>;
+    /// One property, which costs no copy of the database.
+    fn property(&self, key: &str) -> Option<String>;
+    /// As [`request::Status`], without waiting for the witness's LUN.
+    fn status(&self) -> Result<ClusterStatus>;
+    /// Set while the node has no quorum.
+    fn stale_since_unix_ms(&self) -> Option<u64>;
+    /// The cluster's time and the nodes' reports.
+    fn view(&self) -> Result<GroupView>;
+    /// Answers with the JSON of [`Ask::Answer`].
+    fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value>;
+    fn volume(&self, request: &Request) -> Result<Answer>;
+    /// Adds to the node's log, from which the cluster's gets it.
+    fn event(&self, kind: &str, text: String);
+    /// What this csvd knows of operations besides the database.
+    fn ledger(&self) -> &Ledger;
+    /// The operation for which the requests are made.
+    fn running(&self) -> Option<&Running> {
+        None
+    }
+}
+
+impl dyn Backend {
+    pub fn ask<R: Ask>(&self, request: R) -> Result<R::Answer> {
+        serde_json::from_value(self.cluster(request.into())?).map_err(Problem::internal)
+    }
+
+    /// The database with all that was decided until now, so that "it is so already" is true.
+    pub fn fresh_db(&self) -> Result<Arc<ClusterDb>> {
+        let begun = Instant::now();
+        loop {
+            let status = self.status()?;
+            // A csvd that has just started counts as cut off until it has heard the leader.
+            let why = match status.cut_off {
+                Some(why) => {
+                    format!("{} has no quorum: {}", status.node, why.trim_start_matches("no quorum: "))
+                }
+                None => match self.ask(request::CatchUp {}) {
+                    Ok(()) => return self.db(),
+                    Err(problem) => problem.detail,
+                },
+            };
+            if begun.elapsed() > ELECTION_MAX {
+                return Err(Problem::no_majority(why));
+            }
+            std::thread::sleep(ELECTION_LOOK);
+        }
+    }
+
+    /// The ID of the operation for which the requests are made.
+    pub fn task_id(&self) -> Option<&str> {
+        self.running().map(Running::id)
+    }
+
+    /// Fails if that operation was cancelled, or has passed to another driver.
+    pub fn check_wanted(&self) -> Result<()> {
+        self.running().map_or(Ok(()), Running::check_wanted)
+    }
+
+    /// The running operations that the database does not record, and therefore cannot protect.
+    pub(crate) fn unrecorded(&self, db: &ClusterDb, wanted: &[Claim]) -> Operations {
+        let mut all = Operations { running: self.ledger().local().running.clone(), ..Operations::default() };
+        let earlier = crate::legacy::operations(self, db, &all, wanted);
+        all.running.extend(earlier.into_iter().map(|operation| (operation.id.clone(), operation)));
+        all
+    }
+
+    /// All running operations that this node knows of.
+    pub fn operations(&self, db: &ClusterDb) -> Operations {
+        let mut all = self.unrecorded(db, &[]);
+        all.running.extend(db.operations.running.clone());
+        all
+    }
+
+    /// Fails if another operation has a claim that `matches`.
+    pub fn check_unclaimed(&self, db: &ClusterDb, matches: impl Fn(&Claim) -> bool) -> Result<()> {
+        let both = [&db.operations, &self.unrecorded(db, &[])];
+        both.iter().try_for_each(|of| of.check_free(self.task_id(), &matches)).map_err(refusal)
+    }
+
+    /// Gives a command, and tells whether it changed anything.
+    pub fn order(&self, command: Command) -> Result<bool> {
+        let db = self.db()?;
+        db.check_claims(&self.unrecorded(&db, &[]), self.task_id(), &command).map_err(refusal)?;
+        db.yield_to_stop(&mut self.ledger().local(), self.task_id(), &command);
+        Ok(self.ask(request::Command { command: Box::new(command) })? != Applied::Unchanged)
+    }
+
+    /// Gives commands that were computed from `db`: all or none. It fails with 412 if a resource that they edit has changed since.
+    pub fn order_all(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
+        if commands.is_empty() || db.feature_level < OPERATIONS_LEVEL {
+            return self.order_in_turn(db, commands);
+        }
+        self.order(Command::Batch(Batch { hold: None, expect: revisions(db, &commands), commands }))
+    }
+
+    /// For a cluster without batches. The commands are tried on a copy of `db` first, so that a refusal leaves nothing half done.
+    /// What only a resource's type refuses takes a new group away again.
+    pub(crate) fn order_in_turn(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
+        let (mut copy, now_unix_ms) = (db.clone(), self.view()?.now_unix_ms);
+        let unrecorded = self.unrecorded(db, &[]);
+        for command in &commands {
+            copy.check_claims(&unrecorded, self.task_id(), command).map_err(refusal)?;
+            copy.apply(&command.clone().by(NodeId(0), now_unix_ms)).map_err(refusal)?;
+        }
+        let (mut changed, mut undo) = (false, None);
+        for command in commands {
+            let made = if let Command::GroupAdd { name, .. } = &command { Some(name.clone()) } else { None };
+            let is_maintenance = matches!(command, Command::GroupMaintenance { .. });
+            changed |= self.order(command).inspect_err(|_| {
+                if let Some(Err(problem)) = undo.take().map(|name| self.order(Command::GroupRemove { name }))
+                {
+                    tracing::warn!(%problem, "an empty group was left behind");
+                }
+            })?;
+            undo = made.or(undo.filter(|_| is_maintenance));
+        }
+        Ok(changed)
+    }
+
+    /// Runs a verb without arguments on the node that owns the resource.
+    pub fn control(&self, resource: &str, verb: &str) -> Result<serde_json::Value> {
+        self.ask(request::Control {
+            resource: resource.to_owned(),
+            verb: verb.to_owned(),
+            arguments: serde_json::json!({}),
+        })
+    }
+
+    /// Runs a verb without arguments, and reads its reply.
+    pub fn verb<T: DeserializeOwned>(&self, resource: &str, verb: &str) -> Result<T> {
+        crate::convert(&self.control(resource, verb)?)
+    }
+
+    /// The reply of a VM to the verb `status`.
+    pub fn guest_status(&self, name: &str) -> Option<GuestStatus> {
+        self.verb(name, crate::guest::STATUS).ok()
+    }
+
+    /// A property that holds JSON.
+    pub fn load<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
+        serde_json::from_str(&self.property(key)?).ok()
+    }
+
+    /// The command that makes a property hold `value`, unless it does.
+    pub fn to_store(&self, key: &str, value: &impl Serialize) -> Option<Command> {
+        let value = serde_json::to_string(value).ok();
+        (self.property(key) != value).then(|| Command::Property { key: key.to_owned(), value })
+    }
+
+    pub fn store(&self, key: &str, value: &impl Serialize) -> Result<bool> {
+        self.to_store(key, value).map_or(Ok(false), |command| self.order(command))
+    }
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other commands do not depend on a resource's configuration"
+)]
+fn revisions(db: &ClusterDb, commands: &[Command]) -> BTreeMap<String, u64> {
+    let edits = |command: &Command, of: &csv_cluster::db::Resource| match command {
+        Command::ResourceSet { name, .. } | Command::ResourceRemove { name } => *name == of.name,
+        Command::GroupPolicy { name, .. } => *name == of.group,
+        _ => false,
+    };
+    let edited = db.resources.values().filter(|of| commands.iter().any(|command| edits(command, of)));
+    edited.map(|of| (of.name.clone(), of.revision)).collect()
+}
+
+/// The problem that a refusal of the database stands for.
+pub fn refusal(refused: Refused) -> Problem {
+    if let Refused::Claimed { id, .. } = &refused {
+        let next = format!("Wait for it with `csvctl task follow {id}`, or cancel it; nothing was changed.");
+        return Problem::new(409, refused, &next);
+    }
+    if let Refused::Changed { .. } = &refused {
+        return Problem::new(412, refused, "Read it again, and repeat the request; nothing was changed.");
+    }
+    let is_invalid = matches!(
+        refused,
+        Refused::BadName { .. } | Refused::Invalid(_) | Refused::Setting(_) | Refused::NotFound { .. }
+    );
+    if is_invalid { Problem::invalid(refused) } else { Problem::conflict(refused) }
+}

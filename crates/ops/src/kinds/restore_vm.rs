@@ -1,0 +1,253 @@
+//! Returns a stopped or removed VM to a snapshot: its files, wherever they are now, and its properties.
+
+use super::restore_files::InPlace;
+use super::{Kind, Step, staged};
+use crate::edits::{self, check_stopped, has_neighbour, is_active, named_group};
+use crate::machine::Flow;
+use crate::pursuit::Pursuit;
+use crate::snapshots::vm::{self, Policies};
+use crate::snapshots::{check_level, sets, stamp};
+use crate::worker::{SHORT_LIMIT_S, in_helper};
+use crate::{Backend, Result, Running, names, paths, usage};
+use csv_admin::model::Problem;
+use csv_cluster::db::{Claim, ClusterDb, Command, OPERATIONS_LEVEL, ResourceState};
+use csv_host::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
+use csv_types::snapshot::{DIRECTORY, VmLabel};
+use csv_vm::qemu::IDENTITY;
+use csv_vm::vm_copy::{self, Renames};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RestoreVm {
+    name: String,
+    /// As the user has typed it.
+    snapshot: String,
+    label: VmLabel,
+    volumes: Vec<String>,
+    in_place: InPlace,
+    /// The other files. They are built beside their destinations.
+    copies: Vec<Relocated>,
+    renames: Renames,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Relocated {
+    /// A volume, and the path in the snapshot.
+    source: (String, String),
+    file: Staged,
+    backing: Option<std::path::PathBuf>,
+    is_definition: bool,
+}
+
+impl RestoreVm {
+    pub fn new(node: &dyn Backend, db: &ClusterDb, name: &str, snapshot: String) -> Result<RestoreVm> {
+        check_level(db)?;
+        let (parts, label) = vm::find(node, db, name, &snapshot)?;
+        let (volumes, key) = (parts.iter().map(|part| part.volume.clone()).collect(), parts[0].key());
+        let (in_place, renames) = (InPlace { key, paths: BTreeMap::new() }, Renames::new());
+        let restore = RestoreVm {
+            name: name.to_owned(),
+            snapshot,
+            label,
+            volumes,
+            in_place,
+            copies: Vec::new(),
+            renames,
+        };
+        db.resources
+            .get(name)
+            .filter(|vm| vm.status.state != ResourceState::Failed)
+            .map_or(Ok(()), |vm| check_stopped(db, vm))?;
+        edits::rehearse(db, &restore.definition(db)?).map(|()| restore)
+    }
+
+    /// The commands that give the VM its properties, and a recreated one its ID and policies too.
+    fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
+        let (name, label, existing) = (&self.name, &self.label, db.resources.get(&self.name));
+        let clone =
+            format!("Use `csvctl vm clone {} NEW --snapshot {}`; nothing was changed.", name, self.snapshot);
+        match label.id.and_then(|id| db.vm_by_id(id)) {
+            Some(owner) if owner.name != *name => {
+                return Err(Problem::new(
+                    409,
+                    format!("the snapshot belongs to the VM that is now named {}", owner.name),
+                    &clone,
+                ));
+            }
+            None if existing.is_some() => {
+                return Err(Problem::new(
+                    409,
+                    format!("the snapshot belongs to an earlier VM named {name}"),
+                    &clone,
+                ));
+            }
+            Some(_) | None => {}
+        }
+        let mut properties = vm_copy::restored_properties(&label.kind, &label.properties, &self.renames);
+        properties.retain(|key, _| existing.is_none() || key != IDENTITY);
+        let mut commands = edits::definition(db, name, &label.kind, properties)?;
+        let policies = label.policies.as_ref().and_then(|policies| Policies::deserialize(policies).ok());
+        let Policies { mut group, resource: policy, mut possible } = policies.unwrap_or_default();
+        group.preferred.retain(|node| db.nodes.contains_key(node));
+        group.start_after.retain(|other| db.groups.contains_key(other));
+        possible.retain(|node| db.nodes.contains_key(node));
+        if let [Command::GroupAdd { policy: of_group, .. }, .., Command::ResourceAdd { resource }] =
+            commands.as_mut_slice()
+        {
+            (*of_group, resource.policy, resource.possible) = (group, policy, possible);
+        }
+        let id = label.id.filter(|_| existing.is_none() && db.feature_level >= OPERATIONS_LEVEL);
+        Ok(commands.into_iter().chain(id.map(|id| Command::VmIdentify { name: name.clone(), id })).collect())
+    }
+
+    /// The cluster could restart a failed VM, and a node may not have finished stopping one.
+    fn stop(&mut self, task: &Running) -> Result<Flow> {
+        let db = task.node().fresh_db()?;
+        let Some(vm) = db.resources.get(&self.name) else { return Ok(Flow::Next) };
+        if vm.status.state != ResourceState::Failed || is_active(&db, vm) {
+            check_stopped(&db, vm)?;
+        }
+        let group = named_group(&db, &vm.group)?;
+        if edits::is_wanted(&db, vm) || !group.want_online && group.owner.is_some() {
+            let only = (group.want_online && has_neighbour(&db, vm)).then_some(vm.name.as_str());
+            Pursuit::switch(task, &db, group, only, false, "it is being restored".to_owned())?
+                .follow(task, task)?;
+        }
+        Ok(Flow::Next)
+    }
+
+    fn plan(&mut self, task: &Running) -> Result<Flow> {
+        let (node, db) = (task.node(), task.node().fresh_db()?);
+        let label = vm::after_renames(node, &db, self.label.clone());
+        let query = RestoreQuery {
+            copies: vm::copies(node, &db, &label, &self.in_place.key.name),
+            label: label.clone(),
+            vm: db.resources.get(&self.name).cloned(),
+            volumes: paths::readable(&db),
+            suffix: format!("restored-{}", stamp(node.view()?.now_unix_ms)),
+        };
+        let placements: BTreeMap<String, Placement> =
+            in_helper(node, "", Operation::Vm(Box::new(VmFilesJob::PlanRestore(query))), SHORT_LIMIT_S)?;
+        self.renames = placements.iter().map(|(old, new)| (old.clone(), new.configured.clone())).collect();
+        let is_edited = label.name != self.name || self.renames.iter().any(|(old, new)| old != new);
+        for (configured, Placement { real, backing, is_displaced, .. }) in &placements {
+            let old = &label.files[configured];
+            let is_definition =
+                label.kind == names::DOMAIN && label.properties.get("definition") == Some(configured);
+            let (volume, path) = paths::locate_file(node, &db, old)?;
+            if real == old && !(is_definition && is_edited) {
+                self.in_place.paths.entry(volume).or_default().push(path);
+                continue;
+            }
+            task.note(is_displaced.then(|| format!("{old} was left alone, because it is not known to be a file of this VM; the VM uses {real}")));
+            let file = Staged::new(paths::locate_file(node, &db, real)?, task.id(), self.copies.len());
+            let source = (volume, format!("{DIRECTORY}/{}/{path}", self.in_place.key.name));
+            self.copies.push(Relocated {
+                source,
+                file: Staged { replaces: !is_displaced, ..file },
+                backing: backing.clone(),
+                is_definition,
+            });
+        }
+        self.label = label;
+        self.copies.iter().try_for_each(|copy| staged::check(task, &copy.file))?;
+        edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
+    }
+
+    /// The coordinator itself refuses to restore an open file in place.
+    fn check_users(&self, task: &Running) -> Result<()> {
+        let in_place = self
+            .in_place
+            .paths
+            .iter()
+            .flat_map(|(volume, paths)| paths.iter().map(move |path| (volume, path)));
+        let files = in_place.chain(self.copies.iter().map(|copy| (&copy.file.volume, &copy.file.path)));
+        let files = files.map(|(volume, path)| paths::absolute(task, volume, path)).collect();
+        let scanned = Vec::from_iter(self.copies.iter().map(|copy| copy.file.volume.as_str()));
+        let usage = usage::others_of(task, &self.name, files, Intent::Overwrite, &scanned)?;
+        let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()));
+        // Nothing can be damaged by putting a lost backing file back.
+        usage.users.retain(|file, users| {
+            !usage.missing.contains(file) || users.iter().any(|user| matches!(user, User::Vm(_)))
+        });
+        let next =
+            "Use `csvctl vm clone --snapshot`, or free the file first; nothing was changed.".to_owned();
+        usage.check().map_err(|problem| Problem {
+            detail: format!("cannot restore {}: {}", self.name, problem.detail),
+            next,
+            ..problem
+        })?;
+        self.in_place.check(task)
+    }
+
+    fn copy(&mut self, task: &Running) -> Result<Flow> {
+        self.check_users(task)?;
+        for Relocated { source, file, backing, is_definition } in &mut self.copies {
+            let job = if *is_definition {
+                let (name, renames) = (Some(self.name.clone()), self.renames.clone());
+                Some(VmFilesJob::Definition {
+                    source: source.clone(),
+                    target: file.clone(),
+                    name,
+                    renames,
+                    is_clone: false,
+                })
+            } else {
+                staged::fill_from(task, (&source.0, &source.1), file)?;
+                backing.clone().map(|backing| VmFilesJob::PinBacking {
+                    image: staged::temporary_path(task, file),
+                    backing,
+                })
+            };
+            job.map_or(Ok(()), |job| in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S))?;
+            staged::seal(task, file)?;
+        }
+        // A copy to another volume takes long.
+        if self.copies.is_empty() { Ok(Flow::Next) } else { self.check_users(task).map(|()| Flow::Next) }
+    }
+
+    fn replace(&mut self, task: &Running) -> Result<Flow> {
+        self.in_place.replace(task)
+    }
+
+    fn publish(&mut self, task: &Running) -> Result<Flow> {
+        self.copies.iter().try_for_each(|copy| staged::publish(task, &copy.file))?;
+        task.commit_with(self.definition(&*task.node().fresh_db()?)?);
+        Ok(Flow::Next)
+    }
+}
+
+impl Kind for RestoreVm {
+    const NAME: &'static str = "restore-vm";
+    const STEPS: &'static [Step<Self>] = &[
+        Step::undoable("stop", Self::stop),
+        Step::undoable("plan", Self::plan),
+        Step::undoable("copy", Self::copy),
+        Step::required("replace", Self::replace),
+        Step::required("publish", Self::publish),
+    ];
+
+    fn joins(&self) -> bool {
+        true
+    }
+
+    fn title(&self) -> String {
+        format!("Restore {} to {}", self.name, self.snapshot)
+    }
+
+    fn claims(&self) -> Vec<Claim> {
+        let read = self.volumes.iter().map(|volume| sets::reading(volume, &self.in_place.key.name));
+        let copied = self.copies.iter().map(|copy| staged::claim(&copy.file));
+        [Claim::Vm(self.name.clone())]
+            .into_iter()
+            .chain(read)
+            .chain(copied)
+            .chain(self.in_place.claims())
+            .collect()
+    }
+
+    fn undo(&mut self, task: &Running) -> Result<Flow> {
+        self.copies.iter().try_for_each(|copy| staged::discard(task, &copy.file)).map(|()| Flow::Next)
+    }
+}

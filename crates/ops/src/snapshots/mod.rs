@@ -1,0 +1,40 @@
+//! Snapshots across volumes, snapshots of VMs, and schedules. Each volume's coordinator does the work and holds the records.
+
+pub mod diff;
+#[cfg(test)]
+mod limit_tests;
+pub mod schedule;
+pub mod scheduler;
+pub mod sets;
+pub mod store;
+pub mod vm;
+
+use crate::Result;
+use csv_admin::model::Problem;
+use csv_cluster::db::ClusterDb;
+
+/// From this level on, every node that can become a coordinator handles shared blocks.
+pub const SNAPSHOTS_LEVEL: u32 = 6;
+
+pub fn check_level(db: &ClusterDb) -> Result<()> {
+    if db.feature_level >= SNAPSHOTS_LEVEL {
+        return Ok(());
+    }
+    let detail =
+        format!("snapshots need feature level {SNAPSHOTS_LEVEL}, but the cluster is at {}", db.feature_level);
+    Err(Problem::new(409, detail, "Upgrade all nodes, then run `csvctl cluster update-level`."))
+}
+
+/// A time as part of a name, such as `20261228T050000Z`.
+pub fn stamp(unix_ms: u64) -> String {
+    let time = csv_admin::text::rfc3339(unix_ms);
+    format!("{}Z", time.chars().filter(|c| !"-:".contains(*c)).take(15).collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_stamp_is_a_valid_name() {
+        assert_eq!(super::stamp(1_798_434_000_999), "20261228T050000Z");
+    }
+}

@@ -1,0 +1,201 @@
+//! The snapshots of one volume, as its coordinator serves them.
+
+use crate::worker::{COPY_LIMIT_S, follow_helper};
+use crate::{Backend, Result};
+use csv_admin::model::{Problem, UsagePage};
+use csv_host::files::Operation;
+use csv_types::admin::{self, Answer};
+use csv_types::snapshot::{Key, Refusal, RefusalKind, Reply, Request, Snapshot, UsageCursor};
+use std::collections::{BTreeMap, BTreeSet};
+use uuid::Uuid;
+
+/// How often work is started if failovers interrupt it.
+const TRIES_MAX: usize = 3;
+
+/// Receives the percentage of long work that is done.
+pub type Report<'a> = &'a dyn Fn(u8);
+
+/// Starts `attempt` again after an interruption, which has changed nothing.
+pub fn retrying<T>(mut attempt: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+    for _ in 1..TRIES_MAX {
+        match attempt() {
+            Err(failure) if failure.is(RefusalKind::Interrupted) => {}
+            outcome => return outcome,
+        }
+    }
+    attempt()
+}
+
+/// Why a request has failed.
+#[derive(Debug)]
+pub enum Failure {
+    Refused(Refusal),
+    /// The outcome may be unknown.
+    Other(Problem),
+}
+
+impl Failure {
+    pub fn is(&self, kind: RefusalKind) -> bool {
+        matches!(self, Failure::Refused(refusal) if refusal.kind == kind)
+    }
+}
+
+impl From<Problem> for Failure {
+    fn from(problem: Problem) -> Failure {
+        Failure::Other(problem)
+    }
+}
+
+impl From<Failure> for Problem {
+    fn from(failure: Failure) -> Problem {
+        match failure {
+            Failure::Other(problem) => problem,
+            Failure::Refused(Refusal { kind: RefusalKind::Invalid, message }) => Problem::invalid(message),
+            Failure::Refused(Refusal { kind: RefusalKind::NotFound, message }) => Problem::not_found(message),
+            Failure::Refused(Refusal { kind: RefusalKind::Incomplete, message }) => {
+                Problem::new(409, message, "Fix the cause and repeat the restore before you use the files.")
+            }
+            Failure::Refused(Refusal { message, .. }) => Problem::new(409, message, "Nothing was changed."),
+        }
+    }
+}
+
+pub type Outcome<T> = std::result::Result<T, Failure>;
+
+pub(super) fn unexpected<T>() -> Outcome<T> {
+    Err(Problem::internal("csvfs has sent a reply of the wrong kind").into())
+}
+
+pub(super) fn parse_cursor<T: serde::de::DeserializeOwned>(cursor: &str) -> Result<T> {
+    serde_json::from_str(cursor)
+        .map_err(|_| Problem::invalid("the cursor is invalid; use the `next` of the previous page"))
+}
+
+type Listing = (Vec<Snapshot>, BTreeSet<String>);
+
+#[derive(Clone, Copy)]
+pub struct Store<'a> {
+    pub node: &'a dyn Backend,
+    pub volume: &'a str,
+}
+
+impl std::fmt::Debug for Store<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Store").field(&self.volume).finish()
+    }
+}
+
+impl Store<'_> {
+    pub fn ask(self, what: Request) -> Outcome<Reply> {
+        self.call(what, None)
+    }
+
+    /// With `job`, the reply may be [`Reply::Working`].
+    pub(super) fn call(self, what: Request, job: Option<Uuid>) -> Outcome<Reply> {
+        let request = admin::Request::Snapshot { volume: self.volume.to_owned(), what, job };
+        let Answer::Snapshot { reply } = self.node.volume(&request)? else { return unexpected() };
+        if let Reply::Refused(Refusal { kind, message }) = reply {
+            return Err(Failure::Refused(kind.because(format!("{}: {message}", self.volume))));
+        }
+        Ok(reply)
+    }
+
+    /// Repeats a request until its work is done. The coordinator refuses it if the work stops advancing.
+    pub(crate) fn follow(self, what: &Request, report: Report<'_>) -> Outcome<Reply> {
+        let job = Uuid::new_v4();
+        loop {
+            let reply = self.call(what.clone(), Some(job))?;
+            let Reply::Working { percent } = reply else { return Ok(reply) };
+            report(percent);
+            self.node.check_wanted()?;
+        }
+    }
+
+    pub fn finish(self, key: &Key, report: Report<'_>) -> Outcome<Snapshot> {
+        let Reply::Taken(snapshot) = self.follow(&Request::Finish(key.clone()), report)? else {
+            return unexpected();
+        };
+        Ok(*snapshot)
+    }
+
+    pub fn usage_page(self, cursor: Option<&str>) -> Outcome<UsagePage> {
+        let from: Option<UsageCursor> = cursor.map(parse_cursor).transpose()?;
+        let Reply::Usage { own_bytes, next } = self.ask(Request::Usage(from.unwrap_or_default()))? else {
+            return unexpected();
+        };
+        Ok(UsagePage { own_bytes, next: next.map(|next| serde_json::json!(next).to_string()) })
+    }
+
+    /// The intact snapshots and the names of the damaged ones, of those that start with `prefix`. `None` if the volume cannot have
+    /// snapshots.
+    pub fn list(self, prefix: &str, with_usage: bool) -> Outcome<Option<Listing>> {
+        // An earlier release measures only as part of the list. Any other cause fails the list too.
+        let Some(Ok(mut page)) = with_usage.then(|| self.usage_page(None)) else {
+            return self.list_pages(prefix, with_usage);
+        };
+        let mut sums = BTreeMap::new();
+        while let Some(cursor) = page.add_to(&mut sums) {
+            page = self.usage_page(Some(&cursor))?;
+        }
+        let mut listing = self.list_pages(prefix, false)?;
+        for snapshot in listing.iter_mut().flat_map(|(snapshots, _)| snapshots) {
+            snapshot.own_bytes = sums.get(&snapshot.label.name).copied();
+        }
+        Ok(listing)
+    }
+
+    /// True if the space of deleted files and snapshots is still being freed.
+    pub fn is_freeing(self) -> Outcome<bool> {
+        // No name has this prefix.
+        let reply = self.ask(Request::List { after: None, with_usage: false, prefix: "/".into() })?;
+        Ok(matches!(reply, Reply::Page { is_freeing: true, .. }))
+    }
+
+    fn list_pages(self, prefix: &str, with_usage: bool) -> Outcome<Option<Listing>> {
+        let mut all: Vec<Snapshot> = Vec::new();
+        let mut all_damaged = BTreeSet::new();
+        loop {
+            let after = all.last().map(|snapshot| snapshot.label.name.clone());
+            let Reply::Page { is_supported, snapshots, damaged, has_more, .. } =
+                self.ask(Request::List { after, with_usage, prefix: prefix.to_owned() })?
+            else {
+                return unexpected();
+            };
+            all.extend(snapshots);
+            all_damaged.extend(damaged);
+            if !has_more {
+                return Ok(is_supported.then_some((all, all_damaged)));
+            }
+        }
+    }
+
+    /// Clones `source`, or copies it if that is impossible. Returns true for a clone.
+    pub fn clone_to(self, source: &str, (volume, target): (&str, &str), report: Report<'_>) -> Result<bool> {
+        if volume == self.volume && super::check_level(&*self.node.db()?).is_ok() {
+            let request = Request::Clone { source: source.to_owned(), target: target.to_owned() };
+            match retrying(|| self.follow(&request, report)) {
+                Err(failure) if failure.is(RefusalKind::Unsupported) => {}
+                other => return Ok(other.map(|_| true)?),
+            }
+        }
+        let (source_volume, source, path) = (self.volume.to_owned(), source.to_owned(), target.to_owned());
+        let copy = Operation::Copy { source_volume, source, path, with_progress: true };
+        follow_helper::<()>(self.node, volume, copy, COPY_LIMIT_S, &|_, percent| {
+            percent.into_iter().for_each(report)
+        })?;
+        Ok(false)
+    }
+
+    /// The size of each regular file of a snapshot, by its path.
+    pub(crate) fn files(self, key: &Key) -> Outcome<BTreeMap<String, u64>> {
+        let (mut all, mut from) = (BTreeMap::new(), Some(0));
+        while let Some(skip) = from {
+            let Reply::Files { files, next } = self.ask(Request::Files { key: key.clone(), skip })? else {
+                return unexpected();
+            };
+            all.extend(files);
+            from = next;
+        }
+        Ok(all)
+    }
+}

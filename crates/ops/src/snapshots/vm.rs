@@ -1,0 +1,205 @@
+//! Snapshots and clones of a VM: its writable disks, its firmware variables and its definition.
+
+use super::sets::{self, Inventory, Part, Quiesce};
+use super::store::{Outcome, Report};
+use crate::edits::named_vm;
+use crate::guest::STATUS;
+use crate::paths::{self, by_volume, locate, readable};
+use crate::worker::{SHORT_LIMIT_S, in_helper};
+use crate::{Backend, Result, names};
+use csv_admin::model::Problem;
+use csv_cluster::db::{ClusterDb, GroupPolicy, Resource, ResourcePolicy, ResourceState, Volume};
+use csv_host::files::{Operation, VmFiles, VmFilesJob};
+use csv_types::NodeId;
+use csv_types::snapshot::{DIRECTORY, Label, VmLabel};
+use csv_vm::reply::{Freezing, GuestStatus, Thawing};
+use csv_vm::vm_copy::Renames;
+use csv_vm::{freeze, vm_copy};
+use serde::{Deserialize, Serialize};
+
+/// What a restore that recreates a VM gives back besides its properties.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Policies {
+    pub(crate) group: GroupPolicy,
+    pub(crate) resource: ResourcePolicy,
+    pub(crate) possible: Vec<NodeId>,
+}
+
+/// What the names of a VM's snapshots start with.
+pub fn prefix(vm: &str) -> String {
+    let is_kept = |at: usize, c: char| c.is_alphanumeric() || at > 0 && "-.+".contains(c);
+    vm.chars().enumerate().map(|(at, c)| if is_kept(at, c) { c } else { '_' }).chain(['@']).collect()
+}
+
+/// Describes a VM as it runs now, or would start.
+pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Result<(VmLabel, bool)> {
+    let is_placed = db.groups.get(&vm.group).is_some_and(|group| group.owner.is_some());
+    let is_active = is_placed && !matches!(vm.status.state, ResourceState::Offline | ResourceState::Failed);
+    let status = if is_active { node.verb(&vm.name, STATUS)? } else { GuestStatus::default() };
+    let running = status.properties.clone();
+    let properties = vm_copy::without_secrets(running.unwrap_or_else(|| vm.properties.clone()));
+    // The definition of a libvirt guest may have edits for its next start.
+    let live_disks = status.live_disks().into_iter().flatten().map(|(_, path)| path.into()).collect();
+    let (id, running) = (db.vm_id(vm), Resource { properties: properties.clone(), ..vm.clone() });
+    let job = VmFilesJob::Describe { vm: running, live_disks, mark: Some(id), volumes: readable(db) };
+    let VmFiles { files, backing } = in_helper(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
+    let group = db.groups.get(&vm.group).map(|group| group.policy.clone()).unwrap_or_default();
+    let policies = Policies { group, resource: vm.policy.clone(), possible: vm.possible.clone() };
+    let label = VmLabel {
+        name: vm.name.clone(),
+        kind: vm.kind.clone(),
+        properties,
+        files,
+        is_quiesced: false,
+        id: Some(id),
+        backing: Some(backing),
+        policies: Some(serde_json::json!(policies)),
+    };
+    Ok((label, status.is_running()))
+}
+
+/// The paths that a snapshot of the VM would have now.
+pub fn paths(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Result<Vec<String>> {
+    Ok(describe(node, db, vm)?.0.files.into_values().collect())
+}
+
+/// Freezes the guest's file systems, if it has an agent.
+struct Freeze<'a> {
+    node: &'a dyn Backend,
+    vm: &'a str,
+    is_wanted: bool,
+    is_frozen: bool,
+    note: Option<String>,
+}
+
+impl Quiesce for Freeze<'_> {
+    fn begin(&mut self, label: &mut Label) {
+        let reply = self.is_wanted.then(|| self.node.verb(self.vm, freeze::FREEZE.0));
+        self.is_frozen = matches!(&reply, Some(Ok(Freezing { frozen: true })));
+        self.note = reply.and_then(Result::err).map(|problem| {
+            format!(
+                "the snapshot is as after a power cut, because the guest could not be frozen: {}",
+                problem.detail
+            )
+        });
+        label.vm.iter_mut().for_each(|vm| vm.is_quiesced = self.is_frozen);
+    }
+
+    fn end(&mut self) -> Result<()> {
+        if !std::mem::take(&mut self.is_frozen)
+            || self.node.verb::<Thawing>(self.vm, freeze::THAW.0)?.was_frozen
+        {
+            return Ok(());
+        }
+        let detail = format!("{} was thawed before the snapshot was taken", self.vm);
+        Err(Problem::new(409, detail, "The snapshot was discarded. Try again, or use --no-freeze."))
+    }
+}
+
+/// Takes a snapshot with the name and schedule in `label`. Also returns a note for the user.
+pub fn take(
+    node: &dyn Backend,
+    vm: &str,
+    label: Label,
+    may_freeze: bool,
+    report: Report<'_>,
+) -> Outcome<(Vec<Part>, Option<String>)> {
+    let db = node.fresh_db()?;
+    let (described, is_running) = describe(node, &db, named_vm(&db, vm)?)?;
+    let paths = by_volume(node, &db, described.files.values())?;
+    let mut freeze = Freeze { node, vm, is_wanted: may_freeze && is_running, is_frozen: false, note: None };
+    let parts = sets::take(node, &Label { vm: Some(described), ..label }, &paths, &mut freeze, report)?;
+    let lacks_id = |part: &&Part| part.label().vm.as_ref().is_some_and(|recorded| recorded.id.is_none());
+    // The snapshot would belong to the VM that had this name at the upgrade.
+    if let Some(part) =
+        parts.iter().find(lacks_id).filter(|_| db.vm_id(&db.resources[vm]) != db.adopted_id(vm))
+    {
+        sets::delete(node, &parts)?;
+        let detail = format!(
+            "the coordinator of {} runs an earlier release, which cannot record the ID of {vm}",
+            part.volume
+        );
+        return Err(
+            Problem::new(409, detail, "Run `csvctl volume renew` on every node, and try again.").into()
+        );
+    }
+    Ok((parts, freeze.note))
+}
+
+/// True if the part is of the VM with this name, or of any VM that had the name if none has it now.
+#[must_use]
+pub fn is_of(db: &ClusterDb, part: &Part, vm: &str) -> bool {
+    part.label().vm.as_ref().is_some_and(|label| match (db.resources.get(vm), label.id) {
+        (Some(existing), Some(id)) if !part.label().is_received => id == db.vm_id(existing),
+        _ => label.name == vm,
+    })
+}
+
+/// A complete snapshot of the VM with this name, or else of an earlier one. A received one is never used: its definition could run
+/// any program.
+pub fn find(node: &dyn Backend, db: &ClusterDb, vm: &str, name: &str) -> Result<(Vec<Part>, VmLabel)> {
+    let mut inventory = Inventory::read(node, db, None, "", false);
+    let taken_as = |part: &Part| part.label().vm.as_ref().map(|label| label.name.clone()).unwrap_or_default();
+    inventory.parts.retain(|part| !part.label().is_received && (is_of(db, part, vm) || taken_as(part) == vm));
+    let is_named =
+        |part: &&Part| [name.to_owned(), prefix(&taken_as(part)) + name].contains(&part.label().name);
+    let rank = |part: &&Part| (is_of(db, part, vm), part.label().name == name, taken_as(part) == vm);
+    let best = inventory
+        .parts
+        .iter()
+        .filter(is_named)
+        .max_by_key(rank)
+        .map(|part| (part.label().name.clone(), is_of(db, part, vm)));
+    let (name, is_own) = best.unwrap_or_else(|| (prefix(vm) + name, true));
+    inventory.parts.retain(|part| is_of(db, part, vm) == is_own);
+    let parts = inventory.find(&name)?;
+    sets::check_complete(&parts)?;
+    let label = parts[0].label().vm.clone().unwrap_or_default();
+    Ok((parts, after_renames(node, db, label)))
+}
+
+/// Where the snapshot `name` has each file of `label`, by the configured path.
+pub(crate) fn copies(node: &dyn Backend, db: &ClusterDb, label: &VmLabel, name: &str) -> Renames {
+    let copy = |(configured, real): (&String, &String)| {
+        let (volume, path) = locate(node, db, real).ok()?;
+        Some((
+            configured.clone(),
+            paths::absolute(node, &volume, &format!("{DIRECTORY}/{name}/{path}")).display().to_string(),
+        ))
+    };
+    label.files.iter().filter_map(copy).collect()
+}
+
+/// Updates the paths in a label. Those of a libvirt guest must still match its definition, which is a file in the snapshot.
+pub(crate) fn after_renames(node: &dyn Backend, db: &ClusterDb, mut label: VmLabel) -> VmLabel {
+    let (mount_dir, is_built_in) = (node.config().mount_dir.to_string_lossy(), label.kind == names::MACHINE);
+    let update = |(named, real): (String, String)| {
+        let named = if is_built_in { db.respell(&mount_dir, &named, Volume::directory) } else { named };
+        (named, db.respell(&mount_dir, &real, Volume::mount_name))
+    };
+    label.files = label.files.into_iter().map(update).collect();
+    label
+        .backing
+        .iter_mut()
+        .flatten()
+        .for_each(|file| *file = db.respell(&mount_dir, file, Volume::mount_name));
+    if is_built_in {
+        db.respell_properties(&mount_dir, &label.kind, &mut label.properties);
+    }
+    label
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_vm_name_gives_a_valid_prefix() {
+        for (vm, expected) in [("web-1.a", "web-1.a@"), ("-x", "_x@"), ("a:b@c", "a_b_c@"), ("Bär", "Bär@")]
+        {
+            assert_eq!(prefix(vm), expected);
+            assert_eq!(csv_types::snapshot::check_name(&format!("{expected}s")), Ok(()));
+        }
+    }
+}

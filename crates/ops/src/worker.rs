@@ -1,0 +1,94 @@
+//! Runs `csvctl file-helper`, since csvd must never wait for a volume that it serves itself. This is the one protocol for such work:
+//! a typed job, lines of progress, a typed reply, a deadline, and a kill when the operation is no longer wanted.
+
+use crate::{Backend, LOOK_EVERY, Result, programs};
+use csv_admin::model::Problem;
+use csv_host::files::{Job, Operation};
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde::de::DeserializeOwned;
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
+
+/// For a few changes of names, including a failover of their volume.
+pub const SHORT_LIMIT_S: u32 = 60;
+/// For copies of any size. One that stalls fails earlier, with the timeout of its read or write.
+pub const COPY_LIMIT_S: u32 = 30 * 24 * 3600;
+/// A killed helper may be in one last system call, which an undo should not overtake.
+const EXIT_LIMIT: Duration = Duration::from_secs(10);
+
+/// Runs a job that reports no progress.
+pub fn in_helper<T: DeserializeOwned>(
+    node: &dyn Backend,
+    volume: &str,
+    operation: Operation,
+    limit_s: u32,
+) -> Result<T> {
+    follow_helper(node, volume, operation, limit_s, &|_, _| {})
+}
+
+/// `show` gets the step, which may be empty, and the percentage.
+pub fn follow_helper<T: DeserializeOwned>(
+    node: &dyn Backend,
+    volume: &str,
+    operation: Operation,
+    limit_s: u32,
+    show: &dyn Fn(&str, Option<u8>),
+) -> Result<T> {
+    node.check_wanted()?;
+    let job = Job { mount_dir: node.config().mount_dir.clone(), volume: volume.to_owned(), operation };
+    let mut command = Command::new(programs::beside("csvctl"));
+    command.arg("--config").arg(node.config_path()).arg("file-helper").process_group(0);
+    let child = programs::start(&mut command, &job)?;
+    let (group, lines) = (Pid::from_child(&child), read_lines(child)?);
+    let reply = await_reply(node, &lines, Duration::from_secs(limit_s.into()), show).inspect_err(|_| {
+        // A closed channel means that the helper has exited.
+        if !matches!(lines.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected)) {
+            let _exited = kill_process_group(group, Signal::KILL);
+        }
+        while lines.recv_timeout(EXIT_LIMIT).is_ok() {}
+    })?;
+    serde_json::from_str::<Result<T>>(&reply).map_err(Problem::internal)?
+}
+
+/// The last message of a helper that has failed is its complaint.
+fn read_lines(mut child: Child) -> Result<Receiver<Result<String>>> {
+    let (sender, receiver) = sync_channel(16);
+    let read = move || {
+        let lines = child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).lines());
+        let _unwanted = lines.map_while(std::io::Result::ok).try_for_each(|line| sender.send(Ok(line)));
+        if let Err(problem) = programs::finish(child) {
+            let _unwanted = sender.send(Err(problem));
+        }
+    };
+    std::thread::Builder::new().name("api-helper".into()).spawn(read).map_err(Problem::internal)?;
+    Ok(receiver)
+}
+
+fn await_reply(
+    node: &dyn Backend,
+    lines: &Receiver<Result<String>>,
+    limit: Duration,
+    show: &dyn Fn(&str, Option<u8>),
+) -> Result<String> {
+    let began = Instant::now();
+    while began.elapsed() < limit {
+        match lines.recv_timeout(LOOK_EVERY) {
+            Ok(Ok(reply)) if reply.starts_with('{') => return Ok(reply),
+            Ok(line) => {
+                let line = line?;
+                let (percent, step) = line.split_once(' ').unwrap_or((&line, ""));
+                show(step, percent.parse().ok());
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err(Problem::internal("csvctl file-helper exited without a reply"));
+            }
+        }
+        node.check_wanted()?;
+    }
+    let detail = format!("the volume did not respond within {} s", limit.as_secs());
+    Err(Problem::new(409, detail, "Check the volume with `csvctl volume list`, and try again."))
+}

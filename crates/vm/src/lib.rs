@@ -1,0 +1,28 @@
+//! Virtual machines: their model, and the two resource types that run them.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`qemu`] | the type `VirtualMachine`, which runs QEMU itself |
+//! | [`libvirt`] | the type `LibvirtDomain` |
+//! | [`reply`] | what both types reply to their verbs |
+//! | [`devices`], [`files`], [`images`] | a VM's devices, the files that it needs, and their formats |
+//! | [`disk_move`], [`freeze`], [`vm_copy`] | their part in disk moves, snapshots and clones |
+
+#![deny(unsafe_code)]
+
+mod bridge;
+pub mod devices;
+pub mod disk_move;
+pub mod files;
+pub mod freeze;
+mod guest_stats;
+pub mod images;
+pub mod libvirt;
+mod lost_writes;
+mod pause;
+pub mod qemu;
+pub mod reply;
+pub mod vm_copy;
+
+/// The verb of both VM types by which a group waits for a guest to boot, and its help.
+pub const PING_AGENT: (&str, &str) = ("ping-agent", "fail unless the guest agent responds: {}");

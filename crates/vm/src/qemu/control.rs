@@ -1,0 +1,221 @@
+//! Verbs of a virtual machine.
+
+use super::agent::freezer;
+use super::config::OfflineAction;
+use super::machine::Machine;
+use super::running::{Phase, QUICK};
+use crate::reply::{self, Freezing, GuestHardware, GuestStatus};
+use crate::{devices, disk_move, freeze};
+use csv_resource_base::api::{EventLevel, Failure};
+use serde_json::{Value, json};
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// Longest that a raw command may take.
+const QMP_LIMIT: Duration = Duration::from_secs(60);
+
+/// Verbs, with what they do.
+pub(crate) const VERBS: [(&str, &str); 27] = [
+    ("status", "show the VM's state and hardware: {}"),
+    crate::guest_stats::VERB,
+    ("pause", "pause the guest's CPUs; the resource stays online: {}"),
+    ("resume", "resume a paused guest: {}"),
+    ("reset", "reset the guest: {}"),
+    ("powerdown", "press the power button once: {}"),
+    ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
+    ("shutdown", "make the next offline shut the guest down, overriding offline_action: {}"),
+    ("save", "make the next offline save the guest: {}"),
+    ("kill", "make the next offline power off the guest immediately: {}"),
+    crate::PING_AGENT,
+    freeze::FREEZE,
+    freeze::THAW,
+    devices::CHANGE,
+    devices::GROW,
+    disk_move::VERB,
+    ("discard-saved", "discard the saved state, so that the next start is a cold boot: {}"),
+    ("screendump", "write a screenshot (PPM; needs vnc): {path}"),
+    ("qmp", "run a QEMU monitor (QMP) command unchanged: {execute, arguments}"),
+    ("incoming", "live migration target: wait for the guest: {listen, hardware, tls, with_key, channels}"),
+    (
+        "migrate",
+        "source: send the guest: {uri, tls, key, tls_hostname, bandwidth_mib, downtime_ms, channels, timeout_s}",
+    ),
+    ("arrived", "target: wait for the guest to arrive, then resume it: {wait_ms, paused}"),
+    ("hold", "source: confirm that the migration of the sent guest is still in progress: {}"),
+    ("take-back", "source: resume a sent guest locally if it was not resumed on any node: {}"),
+    ("migrated", "source: clean up after a guest that now runs on another node: {}"),
+    ("cancel-incoming", "target: stop waiting for the guest: {}"),
+    ("paths", "list the sockets and files of the running VM: {}"),
+];
+
+impl Machine {
+    pub(crate) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
+        if !["status", "stats", "paths", "kill", "ping-agent"].contains(&verb) {
+            disk_move::settle_switch(self)?;
+        }
+        match verb {
+            "change-device" => self.change_device(&devices::arguments(verb, arguments)?),
+            "grow-disk" => self.grow_disk(devices::arguments(verb, arguments)?),
+            "move-disk" => disk_move::run(self, arguments),
+            "status" => self.tell_status().map(|status| json!(status)),
+            "stats" => super::stats::collect(self, self.online_running()?),
+            "paths" => Ok(self.tell_paths()),
+            "pause" => self.button("stop", "paused by an administrator"),
+            "resume" => {
+                self.online_running()?;
+                self.unsave()?;
+                let resumed = self.button("cont", "resumed by an administrator")?;
+                self.kept_stopped = false;
+                Ok(resumed)
+            }
+            "reset" => self.button("system_reset", "reset by an administrator"),
+            "powerdown" => self.button("system_powerdown", "power button pressed by an administrator"),
+            "start" => {
+                // It may have shut itself down since the last look.
+                let _ = csv_resource_base::api::Resource::looks_alive(self);
+                // Any other machine that does not run is offline, and perhaps online elsewhere.
+                if !self.off {
+                    return Err(Failure::new("the guest has not shut itself down; use csvctl vm start"));
+                }
+                csv_resource_base::api::Resource::online(self)?;
+                Ok(json!({}))
+            }
+            "shutdown" => Ok(self.offline_by(OfflineAction::Shutdown)),
+            "save" => {
+                if self.state_path().is_none() {
+                    return Err(Failure::Config(
+                        "the VM has no disk to store the saved state next to; set save_dir".into(),
+                    ));
+                }
+                Ok(self.offline_by(OfflineAction::Save))
+            }
+            "kill" => Ok(self.offline_by(OfflineAction::Kill)),
+            "ping-agent" => self.ping_agent(),
+            "freeze" if !self.config.guest_agent => Ok(json!(Freezing { frozen: false })),
+            "freeze" => {
+                self.online_running().map(drop).and_then(|()| self.frozen.freeze(freezer(self.place.agent())))
+            }
+            "thaw" => self.frozen.thaw(freezer(self.place.agent())),
+            "discard-saved" => Ok(json!({ "discarded": self.discard_saved()? })),
+            "screendump" => self.screendump(arguments),
+            "qmp" => self.raw(arguments),
+            "incoming" => self.incoming(arguments),
+            "migrate" => {
+                disk_move::refuse_during(self, "migrate the guest")?;
+                self.frozen.end(freezer(self.place.agent()));
+                self.migrate(arguments)
+            }
+            "arrived" => self.arrived(arguments),
+            "hold" => self.hold(),
+            "take-back" => self.take_back().map(|()| json!({})),
+            "migrated" => self.migrated(),
+            "cancel-incoming" => self.cancel_incoming(),
+            other => {
+                let known: Vec<&str> = VERBS.iter().map(|(verb, _)| *verb).collect();
+                Err(Failure::Unsupported(format!(
+                    "a virtual machine does not support \"{other}\"; supported verbs: {}",
+                    known.join(", ")
+                )))
+            }
+        }
+    }
+
+    fn ping_agent(&self) -> Result<Value, Failure> {
+        if !self.config.guest_agent {
+            return Err(Failure::Config("the VM has no guest agent; set guest_agent=true".into()));
+        }
+        self.online_running()?;
+        super::agent::ping(&self.place.agent())
+            .map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
+    }
+
+    fn screendump(&mut self, arguments: &Value) -> Result<Value, Failure> {
+        let path = arguments["path"].as_str().filter(|path| path.starts_with('/'));
+        let path = path.ok_or_else(|| Failure::Config("screendump needs an absolute path".into()))?;
+        self.picture(Path::new(path))?;
+        Ok(json!({ "path": path }))
+    }
+
+    /// Writes a picture of the screen.
+    fn picture(&self, path: &Path) -> Result<(), Failure> {
+        let running = self.online_running()?;
+        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+        let file = file.map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
+        let set = running.monitor.add(&file, QUICK).map_err(Failure::new)?;
+        let written = running.ask("screendump", json!({ "filename": format!("/dev/fdset/{set}") }));
+        // Whether it was written or not, QEMU needs the file no more.
+        let _ = running.ask("remove-fd", json!({ "fdset-id": set }));
+        written.map(drop)
+    }
+
+    fn offline_by(&mut self, action: OfflineAction) -> Value {
+        self.next_offline = Some(action);
+        json!({})
+    }
+
+    /// A QEMU whose guest is here, not one that waits for a guest or has sent it away.
+    pub(super) fn online_running(&self) -> Result<&super::running::Running, Failure> {
+        let running = self.running()?;
+        match running.phase {
+            Phase::Running => Ok(running),
+            Phase::Starting | Phase::Incoming | Phase::Migrated | Phase::Off => {
+                Err(Failure::new("the guest is not on this node now: it is being moved"))
+            }
+        }
+    }
+
+    fn button(&self, command: &str, event: &str) -> Result<Value, Failure> {
+        self.online_running()?.ask_within(command, json!({}), super::running::SLOW)?;
+        self.context.event(EventLevel::Info, event);
+        Ok(json!({}))
+    }
+
+    fn raw(&self, arguments: &Value) -> Result<Value, Failure> {
+        let command = arguments["execute"].as_str();
+        let command = command.ok_or_else(|| Failure::Config("qmp needs \"execute\"".into()))?;
+        let given = arguments.get("arguments").cloned().unwrap_or_else(|| json!({}));
+        self.running()?.ask_within(command, given, QMP_LIMIT)
+    }
+
+    fn tell_status(&self) -> Result<GuestStatus, Failure> {
+        // Starting consumes the saved state. The status of a running guest must not wait for a volume, since a `Terminate` would
+        // wait behind it.
+        let saved = self.running.is_none() && self.find_state().is_some();
+        let Some(running) = &self.running else {
+            return Ok(GuestStatus { saved_state: saved, ..GuestStatus::of("off") });
+        };
+        if let Some(why) = running.watch.end() {
+            return Ok(GuestStatus { why: Some(why), saved_state: saved, ..GuestStatus::of("ended") });
+        }
+        let phase = match running.phase {
+            Phase::Starting => reply::Phase::Starting,
+            Phase::Running => reply::Phase::Running,
+            Phase::Incoming => reply::Phase::Incoming,
+            Phase::Migrated => reply::Phase::Migrated,
+            Phase::Off => reply::Phase::Off,
+        };
+        let status = GuestStatus::of(&running.status()?);
+        Ok(GuestStatus {
+            phase: Some(phase),
+            pid: Some(running.process.pid()),
+            hardware: Some(GuestHardware::of(&running.hardware)?),
+            properties: Some(super::pending::public(&self.config.properties)),
+            why: running.watch.is_io_stopped().then(|| running.watch.io_stopped()),
+            last_failure: self.last_failure.clone(),
+            saved_state: saved,
+            ..status
+        })
+    }
+
+    fn tell_paths(&self) -> Value {
+        let place = &self.place;
+        let socket = self.config.screen_socket().map(|_| place.screen_socket().display().to_string());
+        json!({
+            "screen": socket.or_else(|| self.config.vnc.clone()),
+            "serial": place.serial(), "monitor": place.admin(), "agent": place.agent(), "log": place.log(),
+            "saved_state": self.state_path(),
+        })
+    }
+}
