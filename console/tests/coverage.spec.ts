@@ -18,6 +18,8 @@ const UNUSED: Record<string, string> = {
   "POST /v1/volumes/{name}/received-snapshots": "only for `csvctl snapshot receive`",
   "POST /v1/disk-compactions": "only for `csvctl disk compact`; the console shows and cancels its task",
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
+  "PUT /v1/rolling-updates/{id}": "only for `csvctl cluster rolling-update`",
+  "DELETE /v1/rolling-updates/{id}": "only for `csvctl cluster rolling-update`",
   "PUT /v1/cluster": "a host serves no console before it is in a cluster",
 };
 

@@ -22,10 +22,8 @@ const field = (page: Page, label: string): Locator => dialog(page).getByLabel(la
 const fact = (page: Page, name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const resource = (name: string): Promise<Resource> => api("GET", `/v1/resources/${name}`);
 
-/** The list of tasks covers buttons in the lower right corner, but the keyboard reaches them. */
 async function press(page: Page, ...names: string[]): Promise<void> {
-  for (const name of names)
-    await button(page, name).and(page.locator(":enabled:not([aria-disabled=true])")).press("Enter");
+  for (const name of names) await button(page, name).click();
 }
 
 async function fill(page: Page, values: Record<string, string>): Promise<void> {
@@ -151,11 +149,12 @@ test("a file share group is created, and a client writes to the share", async ({
 
   await graph.getByRole("link", { name: "office-share" }).press("Enter");
   await press(page, "Run a verb on office-share");
-  await field(page, "Verb").selectOption("set-user");
   await fill(page, { Arguments: "user=backup" });
   await expectRefusal(page, "Run", "must be a JSON object");
+  await field(page, "Verb").selectOption("set-user");
+  await fill(page, { User: "backup", Password: PASSWORD });
+  await expect(field(page, "Password")).toHaveAttribute("type", "password");
   await checkAxe(page);
-  await fill(page, { Arguments: JSON.stringify({ user: "backup", password: PASSWORD }) });
   await confirm(page, "Run");
   expect(await resolve("office")).toBe(address(SHARE_HOST));
   await writeNote(`//${address(SHARE_HOST)}/docs`, `backup%${PASSWORD}`, "written over SMB");

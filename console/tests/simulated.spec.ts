@@ -115,6 +115,23 @@ test("64 nodes and 1,000 machines", async ({ page }) => {
   );
 });
 
+test("VMs are sorted, and a selection is limited to those that match the filter", async ({ page }) => {
+  const answers = await open(page, "vms");
+  answers["vm-batches"] = { changed: true };
+  await button(page, "Name").click();
+  await button(page, "Name").click();
+  await expect(page.getByRole("row").nth(1)).toContainText("vm1000");
+  await page.getByLabel("Select vm1000").check();
+  await page.getByLabel("Filter").fill("vm98");
+  await page.getByLabel("Select all 11").check();
+  await page.getByLabel("Filter").fill("vm987");
+  await button(page, "Snapshot 1 VM").click();
+  expect(await sentTo(page, () => confirm(page, "Snapshot"))).toEqual([
+    "POST vm-batches",
+    { action: "snapshot", vms: ["vm987"] },
+  ]);
+});
+
 test("a migration is ordered by keyboard, followed, cancelled, and lost with its node", async ({ page }) => {
   const answers = await open(page, "vms/vm1");
   const task: Task = {

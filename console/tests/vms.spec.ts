@@ -11,12 +11,8 @@ const field = (page: Page, name: string): Locator => page.getByRole("textbox", {
 const fact = (page: Page, name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const alert = (page: Page, text: string): Locator => page.getByRole("alert").filter({ hasText: text });
 
-/** By keyboard, because the notes of earlier edits may cover the button. */
 async function press(page: Page, ...names: string[]): Promise<void> {
-  for (const name of names) {
-    await expect(button(page, name)).toBeEnabled();
-    await button(page, name).press("Enter");
-  }
+  for (const name of names) await button(page, name).click();
 }
 
 async function confirm(page: Page, verb: string): Promise<void> {
@@ -48,6 +44,9 @@ test("a VM is created and installed from an uploaded ISO", async ({ page }) => {
   const next = (): Promise<void> => checkAxe(page).then(() => press(page, "Next"));
   await signInAs(page, "administer", "vms");
   await page.getByRole("link", { name: "Create a VM" }).click();
+  await field(page, "Name").fill("Web Server 01");
+  await expect(field(page, "Name")).toHaveAccessibleDescription(/must not contain spaces/);
+  await expect(button(page, "Next")).toBeDisabled();
   await field(page, "Name").fill("app1");
   await field(page, "CPUs").fill("1");
   await field(page, "Memory").fill("32 MB");
@@ -148,7 +147,14 @@ test("an operator pauses, resets and restarts it, and learns why it has no scree
   await press(page, "Resume app1", "Reset app1");
   await confirm(page, "Reset");
   await powerOff(page);
-  await press(page, "Start app1");
+  await expect(row(page, "disks", "app1-data.img")).toContainText("64 MiB");
+  await expect(row(page, "network interfaces", "NAT")).toContainText("52:54:");
+  await go(page, "vms");
+  await page.getByLabel("Select app1").check();
+  await press(page, "Start 1 VM");
+  await confirm(page, "Start");
+  await expect(row(page, "virtual machines", "app1")).toContainText("running");
+  await go(page, "vms/app1");
   await expect(row(page, "disks", "app1-data.img")).toContainText("64 MiB");
   await expect(fact(page, "Memory")).toHaveText("48 MiB");
   await press(page, "Screen");
@@ -169,11 +175,19 @@ test("import and export send their requests", async ({ page }) => {
   await confirm(page, "Import");
 });
 
-test("only a stopped VM is removed", async ({ page }) => {
+test("only a stopped VM is renamed, and removed with its disks", async ({ page }) => {
   await signInAs(page, "administer", "vms/app1");
   await expect(button(page, "Remove app1")).toHaveAccessibleDescription("Stop it first.");
   await powerOff(page);
-  await press(page, "Remove app1", "Remove");
+  await press(page, "Rename app1");
+  await field(page, "New name").fill("app2");
+  await confirm(page, "Rename");
+  await expect(heading(page)).toHaveText("app2");
+  await press(page, "Remove app2");
+  await page.getByLabel("Also delete its disks").check();
+  await press(page, "Remove");
   await expect(heading(page)).toHaveText("Virtual machines");
-  expect(await api("GET", "/v1/groups")).not.toContainEqual(expect.objectContaining({ name: "app1" }));
+  expect(await api("GET", "/v1/groups")).not.toContainEqual(expect.objectContaining({ name: "app2" }));
+  expect(await sh("n1", `cd ${VOLUME} && ls app1*`)).toContain("v2.iso");
+  expect(await sh("n1", `cd ${VOLUME} && ls app1*`)).not.toContain(".img");
 });

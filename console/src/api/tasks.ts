@@ -1,4 +1,4 @@
-// Follows a task to its end, also when the console's address moves to a node that does not know the task.
+// Follows a task to its end, also when the console's address moves to another node.
 import { Failure, path, request } from "./client";
 import { EVERY_MS } from "./poll";
 import type { Change, Task } from "./types";
@@ -28,8 +28,7 @@ export async function followTask(first: Task, show: (task: Task) => void): Promi
   }
 }
 
-// Without a connection, the task is polled until a node replies. Its own node still has it, so a short outage
-// starts no second task; any other node replies with 404 and takes over.
+// Below feature level 10, only its own node knows a task. Any other node replies with 404 and takes over the wait.
 async function poll(task: Task): Promise<Task> {
   try {
     return await request<Task>("GET", path`/v1/tasks/${task.id}`);

@@ -47,7 +47,7 @@ export function Group({ name }: { name: string }): ReactNode {
             <Candidates group={group} />
             <Failures group={group} />
             <Panel title="Latest events">
-              <EventList limit={5} text={name} />
+              <EventList limit={5} subject={name} />
             </Panel>
           </>
         )}
@@ -109,9 +109,7 @@ function Resources({ group, resources }: Props & { resources: Polled<Resource[]>
             empty={
               <Empty title="No resources">
                 Add resources, then start the group. For a file server, add an IPAddress, a NetworkName that
-                depends on it, and a FileShare that depends on both. Unless the NetworkName has a domain, give
-                the FileShare the checkpoints passdb.tdb and secrets.tdb in /var/lib/csv/fileserver/
-                {group.name}/private, or a failover loses its passwords.
+                depends on it, and a FileShare that depends on both.
               </Empty>
             }
             columns={{

@@ -66,7 +66,7 @@ function Details({ resource }: Props): ReactNode {
         </Panel>
       )}
       <Panel title="Latest events">
-        <EventList limit={5} text={resource.name} />
+        <EventList limit={5} subject={resource.name} />
       </Panel>
     </>
   );

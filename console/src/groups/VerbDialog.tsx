@@ -19,12 +19,20 @@ export function VerbDialog({ resource, verbs, onRun, onClose }: Props): ReactNod
   const [typed, setTyped] = useState("");
   const [args, setArgs] = useState("");
   const verb = chosen || typed.trim();
+  const [user, setUser] = useState("");
+  const [password, setPassword] = useState("");
+  const takesPassword = chosen === "set-user";
+  const takesUser = takesPassword || chosen === "remove-user";
+  const argumentsOf = (): object | undefined =>
+    takesUser
+      ? { user: user.trim(), ...(takesPassword && { password }) }
+      : parseObject("the arguments", args);
   return (
     <Dialog
       verb="Run"
       on={`a verb on ${resource}`}
-      isDisabled={!verb}
-      onConfirm={() => onRun(verb, parseObject("the arguments", args))}
+      isDisabled={!verb || (takesUser && !user.trim()) || (takesPassword && !password)}
+      onConfirm={() => onRun(verb, argumentsOf())}
       onClose={onClose}
     >
       <Form>
@@ -46,13 +54,27 @@ export function VerbDialog({ resource, verbs, onRun, onClose }: Props): ReactNod
             onChange={setTyped}
           />
         )}
-        <JsonField
-          label="Arguments"
-          help='Empty, or a JSON object such as {"user": "anna"}.'
-          rows={3}
-          value={args}
-          onChange={setArgs}
-        />
+        {takesUser ? (
+          <TextField label="User" isRequired value={user} onChange={setUser} />
+        ) : (
+          <JsonField
+            label="Arguments"
+            help='Empty, or a JSON object such as {"user": "anna"}.'
+            rows={3}
+            value={args}
+            onChange={setArgs}
+          />
+        )}
+        {takesPassword && (
+          <TextField
+            label="Password"
+            type="password"
+            autoComplete="new-password"
+            isRequired
+            value={password}
+            onChange={setPassword}
+          />
+        )}
       </Form>
     </Dialog>
   );

@@ -50,6 +50,11 @@ export function Groups(): ReactNode {
                   resources such as an address and a file share.
                 </Empty>
               }
+              sortBy={{
+                Name: (group) => group.name,
+                State: (group) => group.state,
+                Node: (group) => group.node,
+              }}
               columns={{
                 Name: ({ name }) => <a href={path`#/groups/${name}`}>{name}</a>,
                 State: (group) => (

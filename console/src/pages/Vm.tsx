@@ -50,7 +50,7 @@ function Details({ vm }: { vm: Vm }): ReactNode {
       </Loaded>
       <VmSnapshots vm={vm.name} />
       <Panel title="Latest events">
-        <EventList limit={5} text={vm.name} />
+        <EventList limit={5} subject={vm.name} />
       </Panel>
     </>
   );

@@ -12,6 +12,7 @@ import { Page, Panel } from "../parts/Page";
 import { RoleButton } from "../parts/Role";
 import { StateOf } from "../parts/State";
 import { WorkloadActions } from "../parts/WorkloadActions";
+import { BatchActions } from "../vms/BatchActions";
 import { ImportVm } from "../vms/ImportVm";
 import { PendingMark } from "../vms/Pending";
 
@@ -46,6 +47,14 @@ export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
               }
               keyOf={({ name }) => name}
               textsOf={(vm) => [vm.name, vm.state, vm.node, vm.group]}
+              sortBy={{
+                Name: (vm) => vm.name,
+                State: (vm) => vm.state,
+                Node: (vm) => vm.node,
+                CPUs: (vm) => vm.running_cpus,
+                Memory: (vm) => vm.running_memory_mib,
+              }}
+              selectionActions={(selected) => <BatchActions vms={selected.map(({ name }) => name)} />}
               columns={{
                 Name: ({ name }) => <a href={path`#/vms/${name}`}>{name}</a>,
                 State: (vm) => <StateOf it={vm} />,

@@ -87,7 +87,7 @@ function Status({ volume }: { volume: Volume }) {
       </Panel>
       <History of={volume} />
       <Panel title="Latest events">
-        <EventList limit={5} text={volume.name} />
+        <EventList limit={5} subject={volume.name} />
       </Panel>
     </>
   );

@@ -19,6 +19,8 @@ import { Action, type ActionProps } from "./Page";
 interface Props {
   verb: string;
   on: string;
+  /** Defaults to the verb and what it acts on. */
+  title?: string;
   isDanger?: boolean;
   isDisabled?: boolean;
   /** The dialog closes when this has finished. If it throws, the dialog stays open and shows the reason. */
@@ -27,9 +29,17 @@ interface Props {
   children: ReactNode;
 }
 
-export function Dialog({ verb, on, isDanger, isDisabled, onConfirm, onClose, children }: Props) {
+export function Dialog({
+  verb,
+  on,
+  title = `${verb} ${on}`,
+  isDanger,
+  isDisabled,
+  onConfirm,
+  onClose,
+  children,
+}: Props) {
   const id = useId();
-  const title = `${verb} ${on}`;
   const { isBusy, failure, run } = useAttempt();
   const reason = useRef<HTMLDivElement>(null);
   const closer = useRef<HTMLButtonElement>(null);

@@ -11,6 +11,7 @@ import { State } from "./State";
 interface Filter {
   limit: number;
   text?: string;
+  subject?: string;
   severity?: string;
   audit?: string;
 }

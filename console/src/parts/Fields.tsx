@@ -25,20 +25,30 @@ export function binder<E>(edits: E, onChange: (edits: E) => void) {
   });
 }
 
-export function Help({ id, children }: { id: string; children: ReactNode }): ReactNode {
+export function Help({
+  id,
+  isError,
+  children,
+}: {
+  id: string;
+  isError?: boolean;
+  children: ReactNode;
+}): ReactNode {
   return (
     <FormHelperText>
       <HelperText id={id}>
-        <HelperTextItem>{children}</HelperTextItem>
+        <HelperTextItem variant={isError ? "error" : "default"}>{children}</HelperTextItem>
       </HelperText>
     </FormHelperText>
   );
 }
 
-type TextProps = FieldProps<string> &
-  Pick<TextInputProps, "type" | "placeholder" | "isRequired" | "isDisabled" | "autoComplete">;
+type TextProps = FieldProps<string> & {
+  /** Why the value is not accepted. It replaces the help. */
+  error?: string;
+} & Pick<TextInputProps, "type" | "placeholder" | "isRequired" | "isDisabled" | "autoComplete">;
 
-export function TextField({ label, help, onChange, ...input }: TextProps): ReactNode {
+export function TextField({ label, error, help, onChange, ...input }: TextProps): ReactNode {
   const id = useId();
   return (
     <FormGroup label={label} fieldId={id}>
@@ -46,11 +56,16 @@ export function TextField({ label, help, onChange, ...input }: TextProps): React
         id={id}
         autoComplete="off"
         spellCheck={false}
-        aria-describedby={help ? `${id}-help` : undefined}
+        validated={error ? "error" : "default"}
+        aria-describedby={error || help ? `${id}-help` : undefined}
         onChange={(_, text) => onChange(text)}
         {...input}
       />
-      {help && <Help id={`${id}-help`}>{help}</Help>}
+      {(error || help) && (
+        <Help id={`${id}-help`} isError={!!error}>
+          {error ?? help}
+        </Help>
+      )}
     </FormGroup>
   );
 }

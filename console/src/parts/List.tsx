@@ -1,7 +1,8 @@
 // A table that draws one page of its rows, so that a thousand of them cost no more than a few.
-import { Pagination, TextInput } from "@patternfly/react-core";
+import { Checkbox, Pagination, TextInput } from "@patternfly/react-core";
 import { Table, Tbody, Td, Th, Thead, Tr } from "@patternfly/react-table";
-import { type ReactNode, useState } from "react";
+import { type ReactNode, useId, useState } from "react";
+import { type SortKeys, useSorting } from "./sorting";
 
 const ROWS_PER_PAGE = 25;
 
@@ -15,17 +16,30 @@ interface Props<T> {
   textsOf?: (row: T) => (string | null | undefined)[];
   /** Replaces the table while there are no rows. */
   empty?: ReactNode;
+  /** The columns by which the user can sort. */
+  sortBy?: SortKeys<T>;
+  /** Makes the rows selectable. It gets the selected rows that match the filter, from all pages. */
+  selectionActions?: (selected: T[]) => ReactNode;
 }
 
-export function List<T>({ of, rows, keyOf, columns, textsOf, empty }: Props<T>) {
+export function List<T>({ of, rows, keyOf, columns, textsOf, empty, sortBy, selectionActions }: Props<T>) {
+  const id = useId();
+  const sorting = useSorting(sortBy);
+  const [selectedKeys, setSelectedKeys] = useState<ReadonlySet<string | number>>(new Set());
   const [filter, setFilter] = useState("");
   const [wantedPage, setPage] = useState(1);
   const words = filter.toLowerCase().split(" ").filter(Boolean);
-  const found = rows.filter((row) =>
-    words.every((word) => textsOf?.(row).join(" ").toLowerCase().includes(word)),
-  );
+  const found = sorting
+    .sorted(rows)
+    .filter((row) => words.every((word) => textsOf?.(row).join(" ").toLowerCase().includes(word)));
   const pages = Math.max(1, Math.ceil(found.length / ROWS_PER_PAGE));
   const page = Math.min(wantedPage, pages);
+  const selected = found.filter((row) => selectedKeys.has(keyOf(row)));
+  function select(changed: T[], isSelected: boolean): void {
+    const keys = new Set(selectedKeys);
+    changed.forEach((row) => (isSelected ? keys.add(keyOf(row)) : keys.delete(keyOf(row))));
+    setSelectedKeys(keys);
+  }
   if (rows.length === 0 && empty) return empty;
 
   return (
@@ -66,6 +80,17 @@ export function List<T>({ of, rows, keyOf, columns, textsOf, empty }: Props<T>) 
           )}
         </div>
       )}
+      {selectionActions && found.length > 0 && (
+        <div className="row">
+          <Checkbox
+            id={id}
+            label={`Select all ${found.length}`}
+            isChecked={selected.length === found.length || (selected.length > 0 ? null : false)}
+            onChange={() => select(found, selected.length < found.length)}
+          />
+          {selected.length > 0 && selectionActions(selected)}
+        </div>
+      )}
       {found.length === 0 ? (
         <p role="status" className="subtle">
           No {of}
@@ -75,8 +100,9 @@ export function List<T>({ of, rows, keyOf, columns, textsOf, empty }: Props<T>) 
         <Table role="table" aria-label={of} variant="compact">
           <Thead>
             <Tr>
-              {Object.keys(columns).map((title) => (
-                <Th key={title} modifier="nowrap">
+              {selectionActions && <Th screenReaderText="Selected" />}
+              {Object.keys(columns).map((title, index) => (
+                <Th key={title} modifier="nowrap" sort={sorting.header(title, index)}>
                   {title}
                 </Th>
               ))}
@@ -85,6 +111,16 @@ export function List<T>({ of, rows, keyOf, columns, textsOf, empty }: Props<T>) 
           <Tbody>
             {found.slice((page - 1) * ROWS_PER_PAGE, page * ROWS_PER_PAGE).map((row) => (
               <Tr key={keyOf(row)}>
+                {selectionActions && (
+                  <Td dataLabel="Selected">
+                    <Checkbox
+                      id={`${id}-${keyOf(row)}`}
+                      aria-label={`Select ${keyOf(row)}`}
+                      isChecked={selectedKeys.has(keyOf(row))}
+                      onChange={(_, isSelected) => select([row], isSelected)}
+                    />
+                  </Td>
+                )}
                 {Object.entries(columns).map(([title, cell]) => (
                   <Td key={title} dataLabel={title}>
                     <div>{cell(row)}</div>

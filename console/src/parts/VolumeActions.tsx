@@ -1,13 +1,14 @@
 // The actions at the top of a volume's page.
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
-import { path } from "../api/client";
+import { path, query } from "../api/client";
 import { order, submit } from "../api/orders";
 import type { ModeSpec, Volume, VolumeMove } from "../api/types";
 import { volumeTitle } from "../volumes/names";
 import { RenameDialog } from "../volumes/RenameDialog";
 import { SettingsDialog } from "../volumes/SettingsDialog";
 import { Choice, ConfirmAction, Dialog, DialogAction, type Opened, useTargets } from "./Dialog";
+import { CheckField } from "./Fields";
 import { Action } from "./Page";
 
 type DialogProps = Opened & { volume: Volume };
@@ -26,8 +27,6 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
     unavailable: state !== "online" && "The volume is not online.",
   } as const;
   const administering = { on: shown, needs: "administer" } as const;
-  const remove = (title: string) =>
-    submit(title, "DELETE", path`/v1/volumes/${name}`).then(() => location.assign("#/volumes"));
   return (
     <div className="row">
       {["offline", "failed"].includes(state) && (
@@ -69,16 +68,35 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
           No node can read or write {shown} while it is offline. Stop the virtual machines on it first.
         </ConfirmAction>
       )}
-      <ConfirmAction
+      <DialogAction
         verb="Remove"
         {...administering}
         isDanger
         unavailable={!["offline", "failed"].includes(state) && "Take the volume offline first."}
-        onConfirm={remove}
-      >
-        The cluster forgets {shown} and its settings. The data stays on the LUN, which you can add again.
-      </ConfirmAction>
+        dialog={(opened) => <RemoveDialog {...opened} volume={volume} />}
+      />
     </div>
+  );
+}
+
+function RemoveDialog({ volume, ...opened }: DialogProps): ReactNode {
+  const [force, setForce] = useState(false);
+  async function remove(title: string): Promise<void> {
+    await submit(title, "DELETE", path`/v1/volumes/${volume.name}` + query({ force: force || undefined }));
+    location.assign("#/volumes");
+  }
+  return (
+    <Dialog {...opened} isDanger onConfirm={remove}>
+      <p>
+        The cluster forgets {opened.on} and its settings. The data stays on the LUN, which you can add again.
+      </p>
+      <CheckField
+        label="Remove it although it is in use"
+        help="The VMs, resources and schedules that use it fail until you add it again."
+        value={force}
+        onChange={setForce}
+      />
+    </Dialog>
   );
 }
 

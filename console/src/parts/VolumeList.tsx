@@ -33,6 +33,11 @@ export function VolumeList({ hasFilter }: { hasFilter?: boolean }) {
           }
           keyOf={({ name }) => name}
           textsOf={hasFilter ? textsOf : undefined}
+          sortBy={{
+            Name: volumeTitle,
+            State: (volume) => volume.state,
+            Coordinator: (volume) => volume.coordinator,
+          }}
           columns={{
             Name: (volume) => <a href={path`#/volumes/${volume.name}`}>{volumeTitle(volume)}</a>,
             State: (volume) => <StateOf it={volume} />,

@@ -6,14 +6,16 @@ import { submit } from "../api/orders";
 import type { Schemas } from "../api/types";
 import { Dialog, type Opened } from "../parts/Dialog";
 import { TextField } from "../parts/Fields";
+import { useNameError } from "../vms/names";
 
 export function CloneVm({ vm, snapshot, ...opened }: Opened & { vm: string; snapshot?: string }): ReactNode {
   const [name, setName] = useState("");
   const body: Schemas["VmClone"] = { name: name.trim(), snapshot };
+  const error = useNameError(body.name);
   return (
     <Dialog
       {...opened}
-      isDisabled={!body.name}
+      isDisabled={!body.name || !!error}
       onConfirm={(title) => submit(`${title} to ${body.name}`, "POST", path`/v1/vms/${vm}/clone`, body)}
     >
       <p>
@@ -21,7 +23,7 @@ export function CloneVm({ vm, snapshot, ...opened }: Opened & { vm: string; snap
         {!snapshot && ` On a volume without snapshots, the disks are copied and ${vm} must be stopped.`}
       </p>
       <Form>
-        <TextField label="Name of the new VM" isRequired value={name} onChange={setName} />
+        <TextField label="Name of the new VM" isRequired error={error} value={name} onChange={setName} />
       </Form>
     </Dialog>
   );

@@ -48,6 +48,9 @@ function rowsOf(disks: VmDisk[], running: Schemas["DiskStats"][] = []): Row[] {
   }));
 }
 
+const sizeOf = ({ configured, running }: Row): number | undefined =>
+  running?.size_bytes ?? configured?.size_bytes ?? undefined;
+
 export function Disks({ vm, properties, usage }: Props): ReactNode {
   const polled = usePoll<VmDisk[]>(path`/v1/vms/${vm.name}/disks`, devicesEveryMs(vm));
   const disks = polled.data ?? [];
@@ -83,16 +86,19 @@ export function Disks({ vm, properties, usage }: Props): ReactNode {
                 </>
               ),
               Image: (row) => <ImagePath {...row} />,
-              Size: ({ running }) => (running?.size_bytes ? bytes(running.size_bytes) : NOTHING),
+              Size: (row) => {
+                const size = sizeOf(row);
+                return size ? bytes(size) : NOTHING;
+              },
               Reads: ({ name }) => <Io usage={usage} name={name} direction="read" />,
               Writes: ({ name }) => <Io usage={usage} name={name} direction="write" />,
               Limits: ({ configured }) => limitsOf(configured),
-              Actions: ({ configured, running }) =>
-                configured ? (
+              Actions: (row) =>
+                row.configured ? (
                   <DiskActions
                     vm={vm}
-                    disk={configured}
-                    sizeBytes={running?.size_bytes}
+                    disk={row.configured}
+                    sizeBytes={sizeOf(row)}
                     unavailable={unavailable}
                   />
                 ) : (

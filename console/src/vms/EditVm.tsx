@@ -21,6 +21,7 @@ export function EditVm({ vm, ...opened }: Opened & { vm: Vm }): ReactNode {
     <Dialog
       {...opened}
       verb="Save"
+      title={`Edit ${vm.name}`}
       isDisabled={Object.keys(edits).length === 0}
       onConfirm={(title) => editVm(title, vm, edits)}
     >

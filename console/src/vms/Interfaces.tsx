@@ -74,8 +74,8 @@ export function Interfaces(props: Props): ReactNode {
               Connection: ({ name, configured }) => connectionOf(vm, configured, properties[name]),
               VLAN: ({ configured }) => configured?.vlan ?? NOTHING,
               Model: ({ configured }) => configured?.model || NOTHING,
-              "MAC address": ({ name, running }) =>
-                running?.mac || parseNic(properties[name] ?? "").mac || NOTHING,
+              "MAC address": ({ name, configured, running }) =>
+                running?.mac || configured?.mac || parseNic(properties[name] ?? "").mac || NOTHING,
               "IP addresses": ({ running }) => <p>{running?.addresses.join(", ") || NOTHING}</p>,
               Actions: ({ name, configured }) => {
                 if (isLibvirt(vm)) return configured ? <CardAction vm={vm} nic={configured} /> : NOTHING;

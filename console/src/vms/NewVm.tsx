@@ -13,6 +13,7 @@ import { Restricted } from "../parts/Role";
 import { cdValue, type Properties } from "./devices";
 import { DiskFields, type DiskForm, useDiskForm } from "./DiskFields";
 import { HardwareFields, hasScreen } from "./HardwareFields";
+import { useNameError } from "./names";
 import { DEFAULT_NIC, describeNic, type NicChoice, NicFields, nicValue } from "./NicFields";
 import { createVm } from "./requests";
 
@@ -62,7 +63,10 @@ function Steps(): ReactNode {
   const name = draft.name.trim();
   const disk = useDiskForm(`${name}.img`);
   const { run, isBusy, failure } = useAttempt();
-  const isIncomplete = !name || !disk.isComplete;
+  const nameError = useNameError(name);
+  // The VM appears in the lists while it is being created.
+  const hasName = isBusy || (!!name && !nameError);
+  const isIncomplete = !hasName || !disk.isComplete;
   return (
     <Wizard
       navAriaLabel="Steps"
@@ -70,9 +74,15 @@ function Steps(): ReactNode {
       onClose={() => location.assign("#/vms")}
       onSave={() => void run(() => create({ ...draft, name }, disk))}
     >
-      <WizardStep id="details" name="Details" isDisabled={isBusy} footer={{ isNextDisabled: !name }}>
+      <WizardStep id="details" name="Details" isDisabled={isBusy} footer={{ isNextDisabled: !hasName }}>
         <StepForm>
-          <TextField label="Name" isRequired value={draft.name} onChange={(name) => edit({ name })} />
+          <TextField
+            label="Name"
+            isRequired
+            error={nameError}
+            value={draft.name}
+            onChange={(name) => edit({ name })}
+          />
           <HardwareFields values={draft.hardware} onChange={editHardware} />
           <Choice<string>
             label="Firmware"
@@ -85,7 +95,7 @@ function Steps(): ReactNode {
       <WizardStep
         id="disk"
         name="Disk"
-        isDisabled={!name || isBusy}
+        isDisabled={!hasName || isBusy}
         footer={{ isNextDisabled: isIncomplete }}
       >
         <StepForm>

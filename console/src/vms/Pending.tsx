@@ -6,10 +6,11 @@ import type { Schemas, Vm } from "../api/types";
 import { ConfirmAction } from "../parts/Dialog";
 import { List } from "../parts/List";
 import { Panel } from "../parts/Page";
+import { RebootVm } from "./RebootVm";
 import { editVm } from "./requests";
 
 export const WHEN_APPLIED =
-  "Changes take effect at the VM's next cold start: shut it down and start it. A reset or a live migration does not apply them.";
+  "Changes take effect at the VM's next cold start, such as a reboot from here. A reset or a live migration does not apply them.";
 
 export function PendingMark({
   vm,
@@ -37,7 +38,7 @@ export function PendingChanges({ vm }: { vm: Vm }): ReactNode {
   const absent = useRefusal("administer") ? "hidden" : "not set";
   if (!vm.pending_changes?.length) return null;
   return (
-    <Panel title="Pending changes">
+    <Panel title="Pending changes" actions={<RebootVm vm={vm} on="to apply the changes" />}>
       <p>{WHEN_APPLIED}</p>
       <List
         of="pending changes"

@@ -1,14 +1,17 @@
 // The buttons at the top of a VM's page.
-import type { ReactNode } from "react";
-import { path } from "../api/client";
+import { type ReactNode, useState } from "react";
+import { path, query } from "../api/client";
 import { complete, order, submit } from "../api/orders";
 import type { Vm } from "../api/types";
-import { ConfirmAction, DialogAction } from "../parts/Dialog";
+import { ConfirmAction, Dialog, DialogAction, type Opened } from "../parts/Dialog";
+import { CheckField } from "../parts/Fields";
 import { Action } from "../parts/Page";
 import { WorkloadActions } from "../parts/WorkloadActions";
 import { CloneVm } from "../snapshots/CloneVm";
 import { isActive, isLibvirt } from "./devices";
 import { EditVm } from "./EditVm";
+import { RebootVm } from "./RebootVm";
+import { RenameVm } from "./RenameVm";
 import { ResizeVm } from "./ResizeVm";
 
 /** The VM's page no longer exists once `removal` has succeeded. */
@@ -20,6 +23,7 @@ async function leaveAfter(removal: Promise<unknown>): Promise<void> {
 
 export function VmActions({ vm }: { vm: Vm }): ReactNode {
   const { name } = vm;
+  const unlessStopped = !["stopped", "failed"].includes(vm.state) && "Stop it first.";
   const toggle = vm.state === "paused" ? "Resume" : "Pause";
   return (
     <div className="row">
@@ -36,6 +40,7 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
               })
             }
           />
+          <RebootVm vm={vm} />
           <ConfirmAction
             verb="Reset"
             on={name}
@@ -79,17 +84,38 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
           {name} leaves the cluster and keeps running under libvirt on its node. It no longer fails over.
         </ConfirmAction>
       )}
-      <ConfirmAction
+      <DialogAction
+        verb="Rename"
+        on={name}
+        needs="administer"
+        unavailable={unlessStopped}
+        dialog={(opened) => <RenameVm {...opened} vm={name} />}
+      />
+      <DialogAction
         verb="Remove"
         on={name}
         needs="administer"
         isDanger
-        unavailable={!["stopped", "failed"].includes(vm.state) && "Stop it first."}
-        onConfirm={(title) => leaveAfter(complete(title, "DELETE", path`/v1/vms/${name}`))}
-      >
-        The configuration of {name} is deleted. Its disk images are kept; you can delete them on their
-        volume's page.
-      </ConfirmAction>
+        unavailable={unlessStopped}
+        dialog={(opened) => <RemoveVm {...opened} vm={name} />}
+      />
     </div>
+  );
+}
+
+function RemoveVm({ vm, ...opened }: Opened & { vm: string }): ReactNode {
+  const [withDisks, setWithDisks] = useState(false);
+  const remove = (title: string): Promise<void> =>
+    leaveAfter(complete(title, "DELETE", path`/v1/vms/${vm}` + query({ disks: withDisks || undefined })));
+  return (
+    <Dialog {...opened} isDanger onConfirm={remove}>
+      <p>The configuration of {vm} is deleted. Its snapshots are kept.</p>
+      <CheckField
+        label="Also delete its disks"
+        help="Deletes its writable disks, its firmware and TPM state and its saved memory. This cannot be undone."
+        value={withDisks}
+        onChange={setWithDisks}
+      />
+    </Dialog>
   );
 }
