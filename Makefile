@@ -18,7 +18,7 @@ DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURD
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
 .PHONY: bench-workloads bench-size test-guest-image test-repeats test-release lab-deps lab-build
-.PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
+.PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -46,6 +46,7 @@ help:
 	@echo "  make test-guest-image Run Debian on a thin 2 TiB image through snapshots, moves and a crash (40 minutes)"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
 	@echo "  make test-outages   Run guests through outages of the network and the array, of up to 300 s each (an hour)"
+	@echo "  make test-operations Crash the driver after every step of every kind of operation, and combine the kinds"
 	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (25 minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
@@ -260,7 +261,7 @@ test test-long: suites
 suites:
 	@$(RUN_TESTS) $(foreach suite,$(SUITES),$(PARTS_$(suite)))
 
-RELEASE_TARGETS := check test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-proxmox \
+RELEASE_TARGETS := check test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-operations test-proxmox \
 	test-outages test-snapshots test-guest-image test-soak test-trouble test-vm test-hosts
 
 test-release:
@@ -324,6 +325,10 @@ test-services: lab-deps test-build
 test-outages: lab-deps test-build
 	@scripts/deps.sh long
 	$(CARGO_TEST) $(PACKAGES) --test lab -- --ignored --nocapture --test-threads=1 ride_through::
+
+test-operations: lab-deps test-build
+	@scripts/deps.sh long
+	$(CARGO_TEST) $(PACKAGES) --test lab -- --ignored --nocapture --test-threads=1 operations::
 
 test-disk-moves: lab-deps test-build
 	@scripts/deps.sh long

@@ -27,6 +27,7 @@ mod longevity;
 mod membership;
 mod metadata;
 mod networks;
+mod operations;
 mod outages;
 mod path_failover;
 mod posix;

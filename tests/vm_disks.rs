@@ -186,9 +186,9 @@ fn a_move_can_be_cancelled(rig: &Rig) -> anyhow::Result<()> {
         &format!("vm move {VM} --to {} --live", if rig.owner()? == "n1" { "n2" } else { "n1" }),
         "being moved",
     )?;
-    refused(lab, "n2", &format!("vm move-disk {VM} disk2 --to Volume1"), "being moved")?;
-    refused(lab, "n2", &format!("snapshot create partial {SECOND}"), "being moved")?;
-    refused(lab, "n2", &format!("vm snapshot {VM}"), "being moved")?;
+    refused(lab, "n2", &format!("vm move-disk {VM} disk2 --to Volume1"), "reserved by the task")?;
+    refused(lab, "n2", &format!("snapshot create partial {SECOND}"), "reserved by the task")?;
+    refused(lab, "n2", &format!("vm snapshot {VM}"), "reserved by the task")?;
     lab.sh(
         "n1",
         &format!("csvctl api POST /v1/tasks/{task}/cancel; rm /run/csv/hold-copying /run/csv/held-copying"),

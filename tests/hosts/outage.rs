@@ -45,7 +45,6 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     let mut sectors = writes_on(host, &disk)?;
     for seconds in csv_tests::outage_seconds()? {
         for outage in [Outage::Stall, Outage::NoPath] {
-            set_coordinator(rig, "Volume1", coordinator)?;
             outage.begin(rig)?;
             std::thread::sleep(Duration::from_secs(seconds));
             outage.end(rig)?;
@@ -55,6 +54,8 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
             println!("hosts: {outage:?} for {seconds} s: both guests verified {:.1?} later", ended.elapsed());
             ensure!(qemu_pid(host)? == pid, "{WEB} was restarted");
             await_all_direct(rig)?;
+            // The volume may have failed over to the VM's host, and a coordinator has no direct tables.
+            set_coordinator(rig, "Volume1", coordinator)?;
             host.sh(AWAIT_DIRECT)?;
         }
     }

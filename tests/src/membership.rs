@@ -76,14 +76,6 @@ pub fn start_csvd(lab: &Lab, node: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Makes the node apply everything that the cluster has committed. Reads may otherwise lag, above all after a restart of csvd.
-///
-/// # Errors
-/// It cannot reach the leader.
-pub fn catch_up(lab: &Lab, node: &str) -> anyhow::Result<()> {
-    ask(lab, node, &serde_json::json!({ "request": "cluster", "what": { "cluster": "catch-up" } })).map(drop)
-}
-
 /// Sends csvd of a node a request as JSON, and gives its answer.
 ///
 /// # Errors

@@ -1,7 +1,7 @@
 //! A lab with two volumes, for the suites that change and move the disks of a guest.
 
 use crate::lab::{Lab, MOUNT};
-use crate::membership::catch_up;
+
 use crate::vmguest::Machine;
 use crate::wait;
 use anyhow::{Context as _, ensure};
@@ -64,7 +64,6 @@ pub fn files(lab: &Lab, node: &str) -> anyhow::Result<Vec<String>> {
 /// A move stays recorded.
 pub fn settled_image(lab: &Lab, node: &str, vm: &str) -> anyhow::Result<String> {
     wait::until("the move to be resolved", DEADLINE, || {
-        catch_up(lab, node)?;
         let disks = disks(lab, node, vm)?;
         Ok(disks[0].path.clone().filter(|_| disks.iter().all(|disk| disk.moving_to.is_none())))
     })

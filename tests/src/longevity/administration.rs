@@ -51,7 +51,8 @@ pub(super) fn add_vm(world: &mut World<'_>) -> Result<()> {
 pub(super) fn add_vm_on(world: &mut World<'_>, node: &str) -> Result<()> {
     world.model.vms_added += 1;
     let number = world.model.vms_added;
-    let name = format!("v{number}");
+    let is_free = |name: &String| world.model.vms.iter().all(|vm| vm.name != *name);
+    let name = (1..).map(|number| format!("v{number}")).find(is_free).unwrap_or_default();
     let images = [1, 2].map(|side| Image::new(10 * number + side, format!("{MOUNT}/{name}-{side}.img")));
     let sector = world.lab.dir().join("boot-sector");
     for Image { id, path, size_bytes, .. } in &images {
@@ -60,7 +61,7 @@ pub(super) fn add_vm_on(world: &mut World<'_>, node: &str) -> Result<()> {
             format!("cp {} {path}; truncate -s {size_bytes} {path}; sync {path} {MOUNT}", sector.display());
         world.lab.sh(node, &script)?;
     }
-    let serial = Serial::new(world.lab.dir().join(format!("{name}.serial")));
+    let serial = Serial::new(world.lab.dir().join(format!("{name}-{number}.serial")));
     let port = format!("serial=file:{}", serial.path.display());
     let memory = MEMORY_MIB.to_string();
     let hardware =
@@ -87,8 +88,12 @@ pub(super) fn remove_vm(world: &mut World<'_>) -> Result<()> {
     if world.model.vms[index].power == Power::Running {
         turn_off(world, index, Power::Stopped)?;
     }
-    world.ctl(&["vm", "remove", &name])?;
     let Vm { images, configured, .. } = world.model.vms.remove(index);
+    if world.rng.index(2) == 0 {
+        world.ctl(&["vm", "remove", &name, "--disks"])?;
+        return remove_files(world, [&images[1 - configured.side].path]);
+    }
+    world.ctl(&["vm", "remove", &name])?;
     remove_files(world, images.iter().map(|image| &image.path).chain(configured.data_disk()))
 }
 

@@ -158,7 +158,7 @@ fn check_running(world: &World<'_>, observer: &str, vm: &Vm) -> Result<()> {
 /// The volume holds exactly the model's images, with their sizes, and no ticket, anchor or link of a move.
 pub(super) fn check_files(world: &World<'_>, observer: &str) -> Result<()> {
     let script = format!(
-        r"find {MOUNT} -mindepth 1 \( -name 'v*.img' -o -name '.csv-move-*' \) -printf '%p %y %s\n' -o ! -name '{DIRECTORY_PREFIX}*' -prune"
+        r"find {MOUNT} -mindepth 1 \( -name 'v*.img' -o -name '.csv-move-*' -o -name '.csv-task-*' \) -printf '%p %y %s\n' -o ! -name '{DIRECTORY_PREFIX}*' -prune"
     );
     let found = BTreeSet::from_iter(world.lab.sh(observer, &script)?.lines().map(str::to_owned));
     let mut predicted = BTreeSet::new();

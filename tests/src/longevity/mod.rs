@@ -10,6 +10,8 @@
 //! * every VM has the predicted size, disks and limits, and no disk move has left a file behind (`hardware.rs`);
 //! * CLI and API show the true state.
 //!
+//! A second administrator works during each operation on a VM (`rival.rs`), and the names of removed VMs are used again.
+//!
 //! All settings have their defaults, except that a long run turns quarantine off, which would keep a node out for two hours after
 //! its third crash. The operations are listed in `operations.rs`.
 //!
@@ -31,6 +33,7 @@ mod hardware;
 mod load;
 mod model;
 mod operations;
+mod rival;
 mod snapshots;
 pub mod worker;
 mod world;
@@ -137,6 +140,7 @@ pub fn run(plan: &Plan) -> Result<()> {
         can_grow: plan.fs == "xfs" || may_resize,
         can_share: plan.fs == "xfs",
         copies: Default::default(),
+        rival: Default::default(),
         vms: Vec::new(),
         vms_added: 0,
         just_edited: None,
@@ -184,7 +188,27 @@ fn step(world: &mut World<'_>, plan: &Plan, number: u64) -> Result<()> {
             operation.load_pause_ms,
         )?);
     }
-    (operation.run)(world).and_then(|()| check(world)).context(operation.name)
+    run_with_rival(world, operation).and_then(|()| check(world)).context(operation.name)
+}
+
+fn run_with_rival(world: &mut World<'_>, operation: &Operation) -> Result<()> {
+    if !operation.has_rival {
+        return (operation.run)(world);
+    }
+    // The step's own choices do not depend on the rival.
+    let node = world.model.nodes_that_are(Node::Up).pop().context("no node is up")?;
+    let vms = Vec::from_iter(world.model.vms.iter().map(|vm| vm.name.clone()));
+    let (lab, rival, can_share) = (world.lab, world.model.rival.next_turn(), world.model.can_share);
+    std::thread::scope(|threads| {
+        let second = threads.spawn(|| rival.act(lab, &node, &vms, can_share));
+        let first = (operation.run)(world);
+        first.and(
+            second
+                .join()
+                .map_err(|_| anyhow::anyhow!("it has panicked"))?
+                .context("the second administrator"),
+        )
+    })
 }
 
 fn check(world: &mut World<'_>) -> Result<()> {

@@ -98,8 +98,9 @@ pub(super) struct Model {
     /// The volume supports snapshots.
     pub(super) can_share: bool,
     pub(super) copies: Copies,
+    pub(super) rival: super::rival::Rival,
     pub(super) vms: Vec<Vm>,
-    /// VMs that were ever added; names and image ids are not reused.
+    /// VMs that were ever added; names and paths are reused, but image ids are not.
     pub(super) vms_added: u32,
     /// Name of the VM that was edited last, until another operation has picked a VM.
     pub(super) just_edited: Option<String>,

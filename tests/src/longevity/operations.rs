@@ -24,6 +24,8 @@ pub(super) struct Operation {
     pub(super) weight: usize,
     /// Between two requests of each thread of the file load.
     pub(super) load_pause_ms: u64,
+    /// A second administrator works at the same time.
+    pub(super) has_rival: bool,
     pub(super) is_possible: fn(&Model) -> bool,
     pub(super) run: fn(&mut World<'_>) -> Result<()>,
 }
@@ -34,7 +36,7 @@ const fn entry(
     is_possible: fn(&Model) -> bool,
     run: fn(&mut World<'_>) -> Result<()>,
 ) -> Operation {
-    Operation { name, weight, load_pause_ms: LOAD_PAUSE_MS, is_possible, run }
+    Operation { name, weight, load_pause_ms: LOAD_PAUSE_MS, has_rival: false, is_possible, run }
 }
 
 /// An operation that concerns only a VM.
@@ -44,7 +46,7 @@ const fn vm_entry(
     is_possible: fn(&Model) -> bool,
     run: fn(&mut World<'_>) -> Result<()>,
 ) -> Operation {
-    Operation { load_pause_ms: LIGHT_LOAD_PAUSE_MS, ..entry(name, weight, is_possible, run) }
+    Operation { load_pause_ms: LIGHT_LOAD_PAUSE_MS, has_rival: true, ..entry(name, weight, is_possible, run) }
 }
 
 pub(super) const OPERATIONS: &[Operation] = &[
@@ -65,6 +67,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     vm_entry("snapshot-vm", 10, snapshots::may_copy, snapshots::take),
     vm_entry("clone-disk", 6, snapshots::may_copy, snapshots::clone),
     vm_entry("restore-vm", 5, snapshots::may_restore, snapshots::restore),
+    vm_entry("restore-namesake", 5, snapshots::has_namesake, snapshots::restore_namesake),
     vm_entry("delete-copy", 8, |model| !model.copies.is_empty(), snapshots::delete),
     vm_entry("set-vm", 4, always, daily::set),
     vm_entry("resize-disk", 4, always, daily::resize_disk),

@@ -58,7 +58,8 @@ pub(super) fn may_copy(model: &Model) -> bool {
 fn restorable(model: &Model) -> Vec<(usize, Snapshot)> {
     let snapshots = model.copies.kept.iter().filter_map(|copy| copy.snapshot.clone());
     let with_vm = |snapshot: Snapshot| {
-        let is_its = |vm: &Vm| vm.name == snapshot.vm && vm.power != Power::Saved;
+        let is_its =
+            |vm: &Vm| vm.images[snapshot.hardware.side].id == snapshot.image.id && vm.power != Power::Saved;
         Some((model.vms.iter().position(is_its)?, snapshot))
     };
     snapshots.filter_map(with_vm).collect()
@@ -122,9 +123,14 @@ pub(super) fn clone(world: &mut World<'_>) -> Result<()> {
 
 /// Stops the VM if necessary. Its next boot continues from the records in the snapshot.
 ///
-/// A restore returns each disk to the path that it had, and keeps the files that were added or moved since. These are deleted here.
+/// A disk that the VM still has is restored where it is now, and any other at its old path. The files that this leaves unused are
+/// deleted here.
 pub(super) fn restore(world: &mut World<'_>) -> Result<()> {
-    let (index, snapshot) = world.pick(&restorable(&world.model))?;
+    let (index, mut snapshot) = world.pick(&restorable(&world.model))?;
+    let (vm, side) = (&world.model.vms[index], snapshot.hardware.side);
+    if vm.configured.side == side {
+        snapshot.image.path.clone_from(&vm.images[side].path);
+    }
     if world.model.vms[index].power == Power::Running {
         turn_off(world, index, Power::Stopped)?;
     }
@@ -142,6 +148,28 @@ pub(super) fn restore(world: &mut World<'_>) -> Result<()> {
     vm.images[hardware.side] = image;
     vm.configured = hardware;
     remove_files(world, &unused)
+}
+
+/// A snapshot of a removed VM whose name another has now.
+fn of_namesake(model: &Model) -> Option<&Snapshot> {
+    let mut snapshots = model.copies.kept.iter().filter_map(|copy| copy.snapshot.as_ref());
+    snapshots.find(|of| {
+        model.vms.iter().any(|vm| vm.name == of.vm && vm.images[of.hardware.side].id != of.image.id)
+    })
+}
+
+pub(super) fn has_namesake(model: &Model) -> bool {
+    of_namesake(model).is_some()
+}
+
+pub(super) fn restore_namesake(world: &mut World<'_>) -> Result<()> {
+    let Snapshot { vm, name, .. } =
+        of_namesake(&world.model).cloned().context("there is no such snapshot")?;
+    ensure!(
+        world.ctl(&["vm", "restore", &vm, &name]).is_err(),
+        "{vm} was restored to a snapshot of an earlier VM"
+    );
+    Ok(())
 }
 
 pub(super) fn delete(world: &mut World<'_>) -> Result<()> {
