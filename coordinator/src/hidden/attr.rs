@@ -79,6 +79,14 @@ impl HiddenFs {
             }
         };
         self.freeing().check_intact(fd, file)?;
+        // Moving the blocks of a snapshot's file sets both times for a moment.
+        if attr.mtime == attr.ctime
+            && FileType::from_raw_mode(attr.mode) == FileType::RegularFile
+            && self.reflinks().is_enabled()
+            && let Some(time) = super::reflink::recorded_mtime(fd)?
+        {
+            attr.mtime = Some(Time { s: time.tv_sec, ns: u32::try_from(time.tv_nsec).unwrap_or(0) });
+        }
         attr.ctime = attr.ctime.map(|on_disk| self.shown_change_time(file, on_disk));
         if self.is_orphan(file) || (file == self.root && attr.nlink > 2) {
             // The name in our own directory, and our own directory in the root, are nobody else's business.

@@ -11,6 +11,7 @@ use csv_lun::sys::{self, RawExtent};
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
 use prost::Message;
+use rustix::fs::Timespec;
 use rustix::fs::{Advice, FallocateFlags, OFlags, XattrFlags};
 use rustix::io::Errno;
 use std::collections::HashSet;
@@ -170,7 +171,8 @@ impl Reflinks<'_> {
         })
     }
 
-    /// The record of a file or directory that is part of a snapshot. It is empty except on the snapshot's own directory.
+    /// The record of a file or directory that is part of a snapshot. It is empty except on the snapshot's own directory, and on
+    /// a file whose blocks have moved, which has its modification time there.
     pub(crate) fn snapshot_record(self, file: FileId) -> Result<Option<Vec<u8>>> {
         read_value(&*self.0.any_fd(file)?, SNAPSHOT_NAME)
     }
@@ -250,6 +252,27 @@ impl Reflinks<'_> {
         }
     }
 
+    /// As [`Self::keeping_times`], for a file of a snapshot. Its time is recorded first, so that it is also shown during the change,
+    /// and after a crash in the middle of it.
+    pub(super) fn keeping_snapshot_times(
+        self,
+        file: FileId,
+        fd: &OwnedFd,
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let mut times = keep_mtime(fd)?;
+        let recorded = recorded_mtime(fd)?;
+        let Timespec { tv_sec, tv_nsec } = *recorded.as_ref().unwrap_or(&times.last_modification);
+        times.last_modification = Timespec { tv_sec, tv_nsec };
+        self.0.unseen(file, fd, || {
+            if recorded.is_none() {
+                let record = [tv_sec.to_le_bytes(), tv_nsec.to_le_bytes()].concat();
+                rustix::fs::fsetxattr(fd, SNAPSHOT_NAME, &record, XattrFlags::REPLACE)?;
+            }
+            change().and(rustix::fs::futimens(fd, &times))
+        })
+    }
+
     pub(super) fn keeping_times(
         self,
         file: FileId,
@@ -298,6 +321,13 @@ impl Reflinks<'_> {
         self.0.reflink.forget(file);
         Ok(())
     }
+}
+
+/// The modification time in the record of a regular file of a snapshot.
+pub(super) fn recorded_mtime(fd: &OwnedFd) -> Result<Option<Timespec>> {
+    let record = read_value(fd, SNAPSHOT_NAME)?.unwrap_or_default();
+    let (&[seconds, nanoseconds], []) = record.as_chunks::<8>() else { return Ok(None) };
+    Ok(Some(Timespec { tv_sec: i64::from_le_bytes(seconds), tv_nsec: i64::from_le_bytes(nanoseconds) }))
 }
 
 /// A range of a file that is contiguous on the LUN.

@@ -97,7 +97,12 @@ impl<'a> Staging<'a> {
         }
         self.fs.leave_log(file)?;
         let clone = |range: &ByteRange| sys::clone_range((from, range.start), (to, range.start), range.len());
-        self.fs.reflinks().keeping_times(file, to, || ranges.iter().try_for_each(clone).map_err(read_only_fd))
+        let change = || ranges.iter().try_for_each(clone).map_err(read_only_fd);
+        if file == self.file {
+            self.fs.reflinks().keeping_times(file, to, change)
+        } else {
+            self.fs.reflinks().keeping_snapshot_times(file, to, change)
+        }
     }
 }
 

@@ -14,7 +14,8 @@ use crate::operations::rules::changed;
 use csv_proto::call::Op;
 use csv_types::FileId;
 use csv_types::snapshot::{
-    DIRECTORY, FULL_PERCENT, Key, Refusal, RefusalKind, Reply, SNAPSHOTS_MAX, Snapshot, damage_message,
+    DIRECTORY, ENTRIES_MAX, FULL_PERCENT, Key, Refusal, RefusalKind, Reply, SNAPSHOTS_MAX, Snapshot,
+    damage_message,
 };
 use rustix::fs::FileType;
 use rustix::io::Errno;
@@ -94,6 +95,7 @@ impl Catalog<'_> {
         };
         for file in changed(op).into_iter().chain(id_in(also).ok()) {
             match self.contains(file) {
+                Ok(true) if matches!(op, Op::Unlink(_) | Op::Rmdir(_)) && self.is_stray(file)? => {}
                 Ok(true) => return Err(Errno::ROFS),
                 // The operation itself reports a missing file.
                 Ok(false) | Err(Errno::STALE) => {}
@@ -101,6 +103,21 @@ impl Catalog<'_> {
             }
         }
         Ok(())
+    }
+
+    /// True for a directory of a snapshot that a repair has reattached elsewhere, such as in `lost+found`.
+    fn is_stray(self, mut dir: FileId) -> Result<bool, Errno> {
+        let fs = &self.0.fs;
+        for _ in 0..ENTRIES_MAX {
+            if Some(dir) == self.directory() || dir == fs.csvfs_dir() {
+                break;
+            }
+            if dir == fs.root() {
+                return Ok(true);
+            }
+            dir = id_in(fs.internal_lookup(dir, b"..")?.file)?;
+        }
+        Ok(false)
     }
 
     /// Refuses to remove, rename or replace `/.snapshots`. The caller holds the lock of the directory in which it found `file`.

@@ -21,7 +21,8 @@ pub(super) async fn compare(
     offset: u64,
 ) -> Result<Reply> {
     let fs = &coordinator.fs;
-    let (old, (new, size)) = (old.map(|path| open(coordinator, path)).transpose()?, open(coordinator, new)?);
+    let (old, (new, size)) =
+        (old.map(|path| open(coordinator, path, false)).transpose()?, open(coordinator, new, true)?);
     // The last block of a file says nothing about what follows its end.
     let old = old.map(|(file, old_size)| (file, if old_size >= size { size } else { old_size }));
     let (mut changes, mut at) = (Vec::new(), offset);
@@ -46,11 +47,13 @@ pub(super) async fn compare(
     Ok(Reply::Changes { changes, next: (at < size).then_some(at) })
 }
 
-/// The ID and size of a regular file in a snapshot.
-fn open(coordinator: &Coordinator, path: &str) -> Result<(FileId, u64)> {
+/// The ID and size of a regular file. Shared blocks are never written, so one of the two files may be writable.
+fn open(coordinator: &Coordinator, path: &str, needs_snapshot: bool) -> Result<(FileId, u64)> {
     let file = resolve(&coordinator.fs, coordinator.fs.root(), &components(path)?, path)?;
     let attr = coordinator.fs.attr(file)?;
-    if FileType::from_raw_mode(attr.mode) != FileType::RegularFile || !Catalog(coordinator).contains(file)? {
+    if FileType::from_raw_mode(attr.mode) != FileType::RegularFile
+        || needs_snapshot && !Catalog(coordinator).contains(file)?
+    {
         return Err(RefusalKind::Invalid
             .because(format!("{path:?} is not a regular file in a snapshot"))
             .into());
