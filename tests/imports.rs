@@ -61,9 +61,9 @@ fn imports_through_the_api(lab: &Lab) -> anyhow::Result<()> {
     let imported: DiskImport = serde_json::from_value(import("in/guest.vhdx", "vhdx.img")?.result())?;
     ensure!((imported.source_format, imported.size_bytes) == (ImageFormat::Vhdx, 16 << 20), "{imported:?}");
     for (source, target, why) in [
-        ("in/guest.vhdx", "vhdx.img", "never replaced"),
+        ("in/guest.vhdx", "vhdx.img", "already exists"),
         ("out/guest.vhdx", "other.img", "symbolic links are not followed"),
-        ("in/guest.vhdx", "out/other.img", "symbolic links are not followed"),
+        ("in/guest.vhdx", "out/other.img", "is not followed"),
     ] {
         let error =
             import(source, target).err().with_context(|| format!("{source} was imported to {target}"))?;

@@ -15,7 +15,7 @@ from lab import ctl, lab, on, refused, until
         pytest.param("/v1/groups/bad", "{}" + " " * (128 << 10), 413, "bytes", id="too large"),
         ("/v1/vms/bad", '{"properties": {"disk": "/d", "memory_mib": "much"}}', 422, "memory_mib"),
         ("/v1/volumes/bad", '{"lun": "/dev/null"}', 422, "not a block device"),
-        ("/v1/volumes/Volume1/disks/..%2Fbad", '{"size_mib": 64}', 422, "slash"),
+        ("/v1/volumes/Volume1/disks/..%2Fbad", '{"size_mib": 64}', 422, "relative path"),
         ("/v1/nodes/n9", '{"state": "drained"}', 404, "n9"),
         ("/v1/nodes", "{}", 405, "method"),
     ],

@@ -72,8 +72,9 @@ impl Lists {
     fn get(world: &World<'_>, observer: &str, noun: &str, count: usize) -> Result<Lists> {
         let list = |args: &[&str]| {
             let source = format!("`csvctl {}`", args.join(" "));
-            let rows: Vec<Value> =
+            let mut rows: Vec<Value> =
                 serde_json::from_value(world.query(observer, args)?).context(source.clone())?;
+            rows.retain(|row| super::rival::NAMES.iter().all(|name| row["name"] != *name));
             ensure!(
                 rows.len() == count,
                 "{source} has {} rows instead of {count}: {}",

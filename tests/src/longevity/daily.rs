@@ -42,7 +42,7 @@ impl Refusal {
             Refusal::Replaced => "still runs with",
             Refusal::Shrinking => "shrinking it would destroy data",
             Refusal::TargetExists => "already exists",
-            Refusal::Shared => "is also used by",
+            Refusal::Shared => "is used by VM",
             Refusal::NoDrive => "has no CD drive",
         }
     }

@@ -5,6 +5,8 @@ use crate::lab::{Lab, MOUNT};
 use anyhow::{Result, ensure};
 
 const DISK: &str = "spare.img";
+/// Those of its VM, which it checks itself.
+pub(super) const NAMES: [&str; 2] = ["spare", "renamed"];
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Rival {
