@@ -17,6 +17,9 @@ const SCRIPTS: &str =
 /// It drives the operations, and is the one that crashes.
 const DRIVER: &str = "n1";
 
+/// Only a schedule and a site failover reach these steps. `backups.rs` crashes in them.
+const ELSEWHERE: [(&str, &str); 2] = [("back-up-vm", "verify"), ("recover-vm", "start")];
+
 struct Rig(Lab);
 
 impl Rig {
@@ -112,7 +115,7 @@ fn crash_at_every_step(kinds: &[&str], stays_down: bool) -> Result<()> {
         libvirt::start_libvirt(&rig.0, DRIVER)?;
     }
     for kind in ALL.iter().filter(|kind| kinds.contains(&kind.name)) {
-        for step in (kind.rules)() {
+        for step in (kind.rules)().into_iter().filter(|step| !ELSEWHERE.contains(&(kind.name, step.name))) {
             rig.crash(kind, step, stays_down)
                 .with_context(|| format!("{} after {}", kind.name, step.name))?;
         }

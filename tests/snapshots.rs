@@ -229,10 +229,11 @@ fn a_running_vm_is_snapshotted_cloned_and_restored() -> anyhow::Result<()> {
         "n2",
         &format!("qemu-img create -f qcow2 -F raw -b a d/c.qcow2; csvctl vm add c --disk {MOUNT}/d/c.qcow2"),
     )?;
-    refused(&lab, "n1", "csvctl vm restore a before", "VM c uses")?;
+    refused(&lab, "n1", "csvctl vm restore a before", "used by VM c")?;
     sh(&lab, "n2", "csvctl vm remove c; mv d/a d/moved; ln -s moved d/a")?;
-    refused(&lab, "n2", "csvctl vm restore a before", "no longer leads")?;
-    sh(&lab, "n2", "mv d/moved d/a")?;
+    sh(&lab, "n2", "csvctl vm restore a before; test -L d/a")?;
+    is_everywhere(&lab, "d/moved", &first)?;
+    sh(&lab, "n2", "mv d/moved d/a; put d/a 0 4")?;
     sh(&lab, "n3", "csvctl vm restore a before; csvctl vm start a")?;
     is_everywhere(&lab, "d/a", &first)?;
     ensure!(properties("a")? == original, "the definition was not restored");
@@ -314,8 +315,15 @@ tee "$0.input" | sh -c "$*"
     Ok(())
 }
 
-/// The schedule `often` keeps two snapshots, but only its newest when the volume is full.
+/// The schedule `often` keeps two snapshots, but only its newest when the volume is full and the other one holds space.
 fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
+    for _ in 0..2 {
+        sh(
+            lab,
+            "n1",
+            "put d/a 0 256; until cmp -s d/a $(ls .snapshots/often-*/d/a | tail -n 1); do sleep 0.2; done",
+        )?;
+    }
     sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
     wait::until("the early pruning", DEADLINE, || {
         let names = sh(lab, "n2", "ls .snapshots")?;

@@ -127,3 +127,33 @@ groups:
         annotations:
           summary: "The clocks of the nodes of {{ $labels.subject }} differ by more than 5 s"
           description: csvctl alert list names the nodes. Check their time service.
+      - alert: CsvTaskBlocked
+        expr: max by (cluster, subject) (csv_alert{kind="task-blocked"})
+        labels: {severity: warning}
+        annotations:
+          summary: "A task needs an administrator"
+          description: csvctl task list shows its cause.
+      - alert: CsvScheduleFailing
+        expr: max by (cluster, subject) (csv_alert{kind="snapshot-failed"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Schedule {{ $labels.subject }} cannot take, prune or replicate its snapshots"
+          description: csvctl snapshot schedule list shows the cause.
+      - alert: CsvReplicationLagging
+        expr: max by (cluster, subject) (csv_alert{kind="replication-lagging"})
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica of schedule {{ $labels.subject }} is out of date"
+          description: Check the target and the link to it.
+      - alert: CsvBackupMissed
+        expr: max by (cluster, subject) (csv_alert{kind="backup-missed"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Schedule {{ $labels.subject }} has missed a backup"
+          description: csvctl backup status shows the VMs, and csvctl task list the cause.
+      - alert: CsvCopyDamaged
+        expr: max by (cluster, subject) (csv_alert{kind="copy-damaged"})
+        labels: {severity: critical}
+        annotations:
+          summary: "A replica or backup of {{ $labels.subject }} is damaged"
+          description: csvctl alert list names it. Check that storage, and make a new copy.

@@ -1,3 +1,5 @@
+# shellcheck shell=sh
+# shellcheck disable=SC2010,SC2012,SC2015,SC2046,SC2059,SC2086  # The tests choose all names, and none has a space.
 # One scenario for each kind of operation, for tests/operations.rs. KIND_prepare makes it possible from any state that another
 # scenario leaves, KIND_run requests it, and KIND_done and KIND_undone check its two outcomes. LAB is the lab's directory.
 
@@ -14,7 +16,7 @@ files() { find $V/ $W/ \( -name .csvfs -o -name .snapshots \) -prune -o \( "$@" 
 keep() { echo "$1" >"$LAB/kept"; }
 kept() { cat "$LAB/kept"; }
 holds() { equal "$(marks "$(vm)") $(files -name 'web*.img' | xargs)" "$1 $(disks "$(vm)" | sort | xargs)"; }
-leftovers() { files -name '.csv-*' -o -name '*.partial'; csvctl --json snapshot list | grep @clone- || true; }
+leftovers() { files -name '.csv-*' -o -name '*.partial'; csvctl --json snapshot list | grep @clone- || true; find $LAB -name '*.unfinished'; }
 
 # The snapshot has one disk that is still in its place, and one that has moved since.
 set_up() {
@@ -33,6 +35,17 @@ stopped() {
     mark new
 }
 
+backups() { csvctl --json backup list $LAB/backups 2>/dev/null | jq length; }
+back_up_vm_prepare() { stopped; mkdir -p $LAB/backups; csvctl vm backup "$(vm)" --to $LAB/backups --keep 1 --full; }
+back_up_vm_run() { csvctl vm backup "$(vm)" --to $LAB/backups; }
+back_up_vm_done() { equal "$(backups) $(ls $V/.snapshots $W/.snapshots | grep @backup- | sort -u | wc -l)" "2 1"; csvctl backup verify $LAB/backups; }
+back_up_vm_undone() { equal "$(backups) $(ls $V/.snapshots $W/.snapshots | grep @backup- | sort -u | wc -l)" "1 1"; }
+
+recover_vm_prepare() { stopped; mark old; mkdir -p $LAB/backups; csvctl vm backup "$(vm)" --to $LAB/backups; mark new; }
+recover_vm_run() { csvctl vm restore "$(vm)" --from $LAB/backups; }
+recover_vm_done() { holds oldold; }
+recover_vm_undone() { holds newnew; }
+
 clone_vm_prepare() { stopped; }
 clone_vm_run() { csvctl vm clone "$(vm)" copy; }
 clone_vm_done() { equal "$(marks copy)" newnew; }
@@ -46,7 +59,7 @@ guest_runs() { equal "$(virsh domstate guest) $(cat /run/libvirt/qemu/guest.pid)
 start_guest() {
     if [ "$(virsh domstate guest 2>&1)" != running ]; then
         truncate -s 16M $V/guest.img
-        echo "<domain type='qemu'><name>guest</name><memory unit='MiB'>32</memory><os><type>hvm</type></os><devices>
+        echo "<domain type='qemu'><name>guest</name><memory unit='MiB'>32</memory><features><acpi/></features><os><type>hvm</type></os><devices>
             <disk type='file'><driver name='qemu' type='raw' cache='none'/><source file='$V/guest.img'/><target dev='vda'/></disk>
             </devices></domain>" | virsh define /dev/stdin
         virsh start guest

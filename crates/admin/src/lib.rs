@@ -3,6 +3,7 @@
 pub mod client;
 pub mod https;
 pub mod model;
+pub mod range;
 pub mod rest;
 pub mod text;
 pub mod web;

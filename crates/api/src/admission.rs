@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::call::Api;
-use crate::router::Route;
+use crate::route::Route;
 use csv_admin::model::{Problem, Role, Session};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -87,7 +87,7 @@ impl Facts {
             hosts::alerts(self),
             self.blocked_tasks(),
             outages::alerts(self),
-            csv_ops::snapshots::schedule::alerts(&self.db, self.view.now_unix_ms),
+            csv_ops::snapshots::alerts(&self.db, self.view.now_unix_ms),
         ]
         .concat();
         alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());

@@ -69,6 +69,8 @@ pub(crate) struct Call {
     pub(crate) uri: axum::http::Uri,
     /// The revision that the VM or resource in the path must have, from `If-Match`.
     pub(crate) revision: Option<u64>,
+    /// From `Range`. Files have no validators, so `If-Range` never holds.
+    pub(crate) range: Option<csv_admin::range::ByteRange>,
 }
 
 /// What a task does.

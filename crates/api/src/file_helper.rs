@@ -37,6 +37,7 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         Operation::Download { .. }
         | Operation::WriteUpload { .. }
         | Operation::Copy { .. }
+        | Operation::Backup(_)
         | Operation::Image(_) => &TRANSFERS,
         Operation::CreateDirectory { .. }
         | Operation::Delete { .. }

@@ -27,6 +27,7 @@ mod ports;
 mod recipients;
 #[cfg(test)]
 mod reference;
+mod route;
 mod router;
 mod routes;
 mod server;

@@ -146,7 +146,7 @@ fn cluster(page: &mut Page, Facts { db, status, certificate_ends_unix_ms, .. }: 
 }
 
 fn schedules(page: &mut Page, facts: &Facts) {
-    let all: Vec<_> = Plan::all(&facts.db).into_iter().map(Plan::view).collect();
+    let all: Vec<_> = Plan::all(&facts.db).into_iter().map(|plan| plan.view(&facts.db)).collect();
     page.family(
         "snapshot_timestamp_seconds",
         "Time of the newest snapshot of the schedule; 0 if it has none.",
@@ -159,6 +159,19 @@ fn schedules(page: &mut Page, facts: &Facts) {
     for it in all.iter().filter(|it| it.spec.replicate_to.is_some()) {
         page.put(&[("schedule", &it.name)], it.replicated_unix_ms.unwrap_or(0) / 1000);
     }
+    let vms = csv_ops::protection::of_all(&facts.db, None);
+    page.family(
+        "vm_snapshot_timestamp_seconds",
+        "Time of the VM's newest scheduled snapshot; 0 if it has none.",
+    );
+    vms.iter().for_each(|it| page.put(&[("vm", &it.vm)], it.snapshot_unix_ms.unwrap_or(0) / 1000));
+    page.family(
+        "vm_replica_timestamp_seconds",
+        "Time of the VM's newest snapshot that a schedule has replicated; 0 if none.",
+    );
+    vms.iter().for_each(|it| page.put(&[("vm", &it.vm)], it.replica_unix_ms.unwrap_or(0) / 1000));
+    page.family("vm_backup_timestamp_seconds", "Time of the VM's newest intact backup; 0 if it has none.");
+    vms.iter().for_each(|it| page.put(&[("vm", &it.vm)], it.backup_unix_ms.unwrap_or(0) / 1000));
 }
 
 fn volumes(page: &mut Page, facts: &Facts) {

@@ -20,7 +20,7 @@ fn scrape() -> String {
     let [key, ..] = keys("hourly");
     bed.db
         .properties
-        .insert(key, serde_json::to_string(&Definition { spec, since_unix_ms: 0, vm_id: None }).unwrap());
+        .insert(key, serde_json::to_string(&Definition { spec, ..Definition::default() }).unwrap());
     let mut row = row(1, "A");
     row.load.space = Some(Space { size_bytes: 1 << 30, free_bytes: 1 << 29, snapshots: Some(0) });
     let facts = Facts {

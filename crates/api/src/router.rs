@@ -5,6 +5,7 @@ use crate::Result;
 use crate::call::{Api, Call};
 use crate::file_helper::Streamed;
 use crate::openapi::{Description, add_parameters, content};
+use crate::route::Route;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header, request::Parts};
@@ -50,22 +51,6 @@ pub(crate) enum Reply {
     Plain(Response),
     /// The asker may want to wait for its task.
     Change(Change),
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Route {
-    /// Method and path, such as `GET /v1/nodes`.
-    pub(crate) at: &'static str,
-    /// `None` lets everybody in.
-    pub(crate) needs: Option<Role>,
-    pub(crate) is_audited: bool,
-    pub(crate) summary: &'static str,
-    /// The query parameters that its handler reads.
-    pub(crate) query: fn() -> Vec<Parameter>,
-    /// It can start a task.
-    pub(crate) has_task: bool,
-    /// It only tells callers who they are, so their role is not lowered without quorum.
-    pub(crate) shows_role: bool,
 }
 
 impl Route {
@@ -320,7 +305,7 @@ pub(crate) fn as_json(value: &impl Serialize) -> Response {
     ([(header::CONTENT_TYPE, JSON)], serde_json::to_vec(value).unwrap_or_default()).into_response()
 }
 
-fn refusal(problem: &Problem) -> Response {
+pub(crate) fn refusal(problem: &Problem) -> Response {
     let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = (status, as_json(problem)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Problem::JSON));
@@ -462,6 +447,8 @@ fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPath
         names,
         uri: parts.uri.clone(),
         revision: expected_revision(route, parts)?,
+        range: csv_admin::range::ByteRange::parse(header_of(parts, "range"))
+            .filter(|_| !parts.headers.contains_key(header::IF_RANGE)),
     })
 }
 

@@ -1,14 +1,17 @@
 //! Every route of the API, with the role that it needs and its handler.
 
 use crate::handlers::{
-    access, balance, balancers, batches, cluster, control, disk_compactions, disk_imports, disk_moves, disks,
-    files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum, renames, resources,
-    rolling_updates, schedules, snapshots, subvolumes, types, upkeep, vm_devices, vms, volumes, watch,
+    access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
+    disk_moves, disks, files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum,
+    renames, replicas, resources, rolling_updates, schedules, snapshots, subvolumes, types, upkeep,
+    vm_devices, vms, volumes, watch,
 };
-use crate::router::{BINARY, Route, Router, as_json, query};
+use crate::route::Route;
+use crate::router::{BINARY, Router, as_json, query};
 use csv_admin::model::{
-    DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery, Precondition, ResourceFilter, Role,
-    SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery, VmRemoval, VolumeRemoval,
+    BackupFilter, DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery, Precondition,
+    ResourceFilter, Role, SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery, VmRemoval,
+    VolumeRemoval,
 };
 use serde_json::Value;
 
@@ -57,6 +60,7 @@ pub(crate) fn all() -> Router {
         of_upkeep,
         of_files,
         of_snapshots,
+        of_copies,
         of_groups,
         of_vms,
         of_devices,
@@ -242,6 +246,51 @@ fn of_files(router: &mut Router) {
     );
 }
 
+fn of_copies(router: &mut Router) {
+    router.change(
+        administer("POST /v1/vms/{name}/backups", "Back up a VM to a directory. Result: `VmBackup`."),
+        backups::create,
+    );
+    router.change(
+        administer("POST /v1/vms/{name}/recover", "Restore a VM from a backup. Result: `name` and `from`."),
+        backups::recover,
+    );
+    let list = administer("GET /v1/backups", "List the backups in a directory, each VM's oldest first.");
+    router.list(Route { query: query::<BackupFilter>, ..list }, backups::list);
+    router.list(
+        administer("GET /v1/backup-directories", "List the directories that backups were made in."),
+        backups::targets,
+    );
+    router.change(
+        administer(
+            "POST /v1/backup-verifications",
+            "Check backups against their checksums. Result: `verified` and `damaged`.",
+        ),
+        backups::verify,
+    );
+    router.change(
+        administer("POST /v1/backup-prunings", "Delete old backups. Result: `deleted`."),
+        backups::prune,
+    );
+    router.list(
+        read("GET /v1/protection", "List each VM's newest good snapshot, replica and backup."),
+        backups::protection,
+    );
+    router.change(
+        administer("POST /v1/volumes/{name}/snapshot-offers", "Admit a stream, and prune its series."),
+        replicas::offer,
+    );
+    let verify = administer("POST /v1/snapshots/{name}/verify", "Compare a snapshot with its replica.");
+    router.change(Route { query: query::<SnapshotQuery>, ..verify }, replicas::verify);
+    router.change(
+        administer(
+            "POST /v1/site-failovers",
+            "Start VMs from their replicas. Result: a `BatchOutcome` for each.",
+        ),
+        replicas::fail_over,
+    );
+}
+
 fn of_snapshots(router: &mut Router) {
     let selecting = |route| Route { query: query::<SnapshotQuery>, ..route };
     let list = read("GET /v1/snapshots", "List the snapshots.");
@@ -272,7 +321,7 @@ fn of_snapshots(router: &mut Router) {
             "POST /v1/volumes/{name}/received-snapshots",
             "Publish a received snapshot. Result: `Snapshot`.",
         ),
-        snapshots::adopt,
+        replicas::adopt,
     );
     router.change(
         administer("POST /v1/clones", "Clone a file or directory. Result: `source`, `target`, `shared`."),

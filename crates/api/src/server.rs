@@ -77,7 +77,7 @@ fn spawn(name: &str, api: &Arc<Api>, work: impl FnOnce(&Api) + Send + 'static) -
     thread.map(drop).context("cannot start a thread")
 }
 
-fn full_volumes(api: &Api) -> Vec<String> {
+fn full_volumes(api: &Api) -> Vec<(String, u64)> {
     let Ok(db) = api.node.db() else { return Vec::new() };
     let is_full = |rows: &[csv_types::admin::VolumeState]| {
         crate::monitor::space(rows)
@@ -87,7 +87,7 @@ fn full_volumes(api: &Api) -> Vec<String> {
         .rows(&api.node, &db)
         .into_iter()
         .filter(|(_, rows)| is_full(rows))
-        .map(|(name, _)| name)
+        .filter_map(|(name, rows)| Some((name, crate::monitor::space(&rows)?.size_bytes)))
         .collect()
 }
 

@@ -9,6 +9,7 @@ mod terminal;
 mod alert;
 mod api;
 mod args;
+mod backup;
 mod balance;
 mod balancer;
 mod bench;
@@ -100,6 +101,12 @@ enum Command {
     /// Take, restore, send and schedule snapshots of files and directories.
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// List, verify and prune the backups that `csvctl vm backup` makes.
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Take virtual machines over from another site.
+    #[command(subcommand)]
+    Site(backup::SiteCommand),
     /// Clone a file or directory instantly. The clone takes space only where either of them changes.
     Clone(snapshot::CloneArgs),
     /// Configure other software on this host, such as iSCSI and libvirt.
@@ -190,6 +197,8 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Vm(command) => vm::run(command, &api()?)?,
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
         Command::Snapshot(command) => snapshot::run(command, &target, cli.json)?,
+        Command::Backup(command) => backup::run(command, &api()?)?,
+        Command::Site(command) => backup::run_site(command, &api()?)?,
         Command::Clone(args) => snapshot::clone(&args, &api()?)?,
         Command::Host(command) => host::run(&command, &target, cli.json)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,

@@ -2,6 +2,7 @@
 //! requests that the host's own csvd answers.
 
 pub mod address;
+pub mod backup;
 pub mod check;
 pub mod facts;
 #[cfg(test)]
@@ -13,6 +14,7 @@ pub mod import;
 pub mod libvirt;
 pub mod node;
 pub mod open_files;
+pub mod pace;
 pub mod repair;
 pub mod replication;
 pub mod request;

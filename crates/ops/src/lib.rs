@@ -7,6 +7,7 @@
 
 pub mod adoption;
 mod backend;
+pub mod backups;
 pub mod drained;
 pub mod edits;
 pub mod guest;
@@ -18,7 +19,9 @@ pub mod names;
 pub mod paths;
 pub mod placement;
 pub mod programs;
+pub mod protection;
 pub mod pursuit;
+pub mod retention;
 pub mod runner;
 mod running;
 pub mod snapshots;

@@ -65,9 +65,10 @@ fn add_snapshots(node: &dyn Backend, db: &ClusterDb, known: &mut Known) {
             continue;
         };
         let (Some(vm), name) = (&label.vm, &label.name) else { continue };
-        if let Some(files) = &vm.backing {
-            let files =
-                files.iter().map(|file| PathBuf::from(db.respell(&mount_dir, file, Volume::mount_name)));
+        if vm.backing.is_some() {
+            let files = vm
+                .backing_files()
+                .map(|file| PathBuf::from(db.respell(&mount_dir, file, Volume::mount_name)));
             known.references.extend(files.map(|file| (file, User::Snapshot(name.clone()))));
         } else if may_have_backing_files(&vm.kind, &vm.properties) {
             let vm = crate::snapshots::vm::after_renames(node, db, vm.clone());

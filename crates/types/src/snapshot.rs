@@ -40,6 +40,9 @@ pub struct Label {
     /// The VM that it is a snapshot of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<VmLabel>,
+    /// Orders the received snapshots of one series without a clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrival: Option<u64>,
 }
 
 /// The part of a label that describes a VM.
@@ -58,12 +61,32 @@ pub struct VmLabel {
     /// The VM's permanent ID. Earlier releases recorded none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<Uuid>,
-    /// The backing files that its images need, which are not in the snapshot. Earlier releases recorded none.
+    /// The backing files of each image, nearest first, by the image's key in `files`. They are in the snapshot too. Earlier
+    /// releases captured none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backing: Option<Vec<String>>,
+    pub backing: Option<std::collections::BTreeMap<String, Vec<String>>>,
+    /// The cluster in which it ran, from which a built-in VM's UUID and MAC addresses are derived.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Uuid>,
+    /// How often it had failed over to another site.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_failovers: Option<u32>,
     /// The policies of the VM and its group, for a restore that recreates it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policies: Option<serde_json::Value>,
+}
+
+impl VmLabel {
+    /// The absolute paths of all its files and backing files.
+    #[must_use]
+    pub fn captured(&self) -> std::collections::BTreeSet<&String> {
+        self.files.values().chain(self.backing_files()).collect()
+    }
+
+    /// The backing files of all its images.
+    pub fn backing_files(&self) -> impl Iterator<Item = &String> {
+        self.backing.iter().flat_map(|chains| chains.values().flatten())
+    }
 }
 
 /// A complete snapshot.
@@ -196,7 +219,7 @@ pub enum Request {
     },
     /// Returns a page of the ranges in which two files of snapshots may differ.
     Compare {
-        /// If absent, `new` is compared with an empty file.
+        /// If absent, `new` is compared with an empty file. It may be outside a snapshot, which earlier releases refuse.
         old: Option<String>,
         /// Only ranges inside this file are returned.
         new: String,

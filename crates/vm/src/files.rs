@@ -48,7 +48,7 @@ pub struct Image {
     /// As configured.
     pub path: PathBuf,
     /// Its header may name a backing file. The header of any other image is the guest's data.
-    is_qcow2: bool,
+    pub(crate) is_qcow2: bool,
 }
 
 /// Follows paths without touching a volume that is unavailable.
@@ -345,7 +345,7 @@ pub fn named_paths(kind: &str, properties: &Properties, mount_dir: &Path) -> BTr
 }
 
 /// From the properties `disk`, `disk1`, ...: a path, and options after commas. A comma in the path is written twice.
-fn machine_images(kind: &str, properties: &Properties) -> Vec<Image> {
+pub(crate) fn machine_images(kind: &str, properties: &Properties) -> Vec<Image> {
     let is_disk =
         |name: &str| kind == MACHINE && name.trim_end_matches(|c: char| c.is_ascii_digit()) == "disk";
     let image = |value: &String| {

@@ -6,11 +6,12 @@
 //! | [`libvirt`] | the type `LibvirtDomain` |
 //! | [`reply`] | what both types reply to their verbs |
 //! | [`devices`], [`files`], [`images`] | a VM's devices, the files that it needs, and their formats |
-//! | [`disk_move`], [`freeze`], [`vm_copy`] | their part in disk moves, snapshots and clones |
+//! | [`chain`], [`disk_move`], [`freeze`], [`vm_copy`] | their part in disk moves, snapshots and clones |
 
 #![deny(unsafe_code)]
 
 mod bridge;
+pub mod chain;
 pub mod devices;
 pub mod disk_move;
 pub mod files;

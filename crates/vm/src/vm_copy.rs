@@ -159,6 +159,48 @@ pub fn relocated_definition(text: &str, name: Option<&str>, renames: &Renames) -
     Ok(edited(text, edits))
 }
 
+/// Gives a definition a new generation ID, which tells the guest that it has gone back in time.
+#[must_use]
+pub fn with_new_generation(text: &str) -> String {
+    let Ok(document) = Document::parse(text) else { return text.to_owned() };
+    let ids = document.root_element().children().filter(|node| node.has_tag_name("genid"));
+    edited(
+        text,
+        ids.filter_map(|node| Some((node.first_child()?.range(), Uuid::new_v4().to_string()))).collect(),
+    )
+}
+
+/// Removes the network interfaces from a definition.
+#[must_use]
+pub fn definition_without_network(text: &str) -> String {
+    let Ok(document) = Document::parse(text) else { return text.to_owned() };
+    let is_card = |node: &Node<'_, '_>| {
+        node.has_tag_name("interface") && node.parent().is_some_and(|parent| parent.has_tag_name("devices"))
+    };
+    edited(text, document.descendants().filter(is_card).map(|node| (node.range(), String::new())).collect())
+}
+
+/// Removes the network interfaces of a built-in VM.
+pub fn without_network(properties: &mut Properties) {
+    qemu::without_network(properties);
+}
+
+/// Removes the records of where a built-in VM's files were before.
+pub fn without_history(properties: &mut Properties) {
+    properties.retain(|key, _| !qemu::EARLIER_PATHS.contains(&key.as_str()));
+}
+
+/// The properties that need consent if they come from outside the cluster, because they can run a program on a node or reach files
+/// other than `files`. A libvirt definition can do both.
+#[must_use]
+pub fn privileged(kind: &str, properties: &Properties, files: &Renames, mount_dir: &Path) -> Vec<String> {
+    if kind == DOMAIN {
+        vec!["definition".to_owned()]
+    } else {
+        qemu::privileged(properties, files, mount_dir)
+    }
+}
+
 /// The properties of a clone. A built-in VM's UUID and default MAC addresses follow from its name.
 #[must_use]
 pub fn clone_properties(kind: &str, properties: &Properties, renames: &Renames) -> Properties {
@@ -288,5 +330,50 @@ mod tests {
         assert!(clone.contains("/c/V/base.img") && clone.contains("a&amp;b.fd"), "{clone}");
         assert!(clone.contains("/c/V/a&amp;b.log"), "{clone}");
         assert!(!clone.contains(uuid) && !clone.contains("aa:bb:cc"), "{clone}");
+    }
+
+    #[test]
+    fn a_restore_renews_the_generation_and_a_test_has_no_network() {
+        let text = "<domain><genid>old</genid><devices><interface type='user'><mac/></interface><disk/></devices></domain>";
+        assert!(
+            !with_new_generation(text).contains("old") && with_new_generation(text).len() == text.len() + 33
+        );
+        assert_eq!(
+            definition_without_network(text),
+            "<domain><genid>old</genid><devices><disk/></devices></domain>"
+        );
+    }
+
+    #[test]
+    fn what_reaches_beyond_the_guest_needs_consent() {
+        let files = Renames::from([("/V/a.img".into(), "/V/a.img".into())]);
+        let needs = |key: &str, value: &str| {
+            let all = [("disk", "/V/a.img"), ("nic", "user"), (key, value)]
+                .map(|(key, value)| (key.to_owned(), value.to_owned()));
+            privileged("VirtualMachine", &all.into(), &files, Path::new("/V")).contains(&key.to_owned())
+        };
+        for (key, value) in [
+            ("cpus", "2"),
+            ("firmware", "uefi"),
+            ("disk1", "/V/x.iso,bus=sata,readonly=on"),
+            ("disk1", "none,bus=sata"),
+        ] {
+            assert!(!needs(key, value), "{key}={value}");
+        }
+        for (key, value) in [
+            ("qemu", "/bin/sh"),
+            ("QEMU", "/bin/sh"),
+            ("extra_args", "-x"),
+            ("user", "root"),
+            ("serial", "file:/etc/x"),
+            ("nvram", "/V/b"),
+            ("kernel", "/k"),
+            ("disk1", "/V/other.img"),
+            ("disk1", "/V/x.iso"),
+            ("disk1", "/V/../x.iso,readonly=on"),
+            ("disk1", "/V/x.iso,readonly=on,format=qcow2"),
+        ] {
+            assert!(needs(key, value), "{key}={value}");
+        }
     }
 }

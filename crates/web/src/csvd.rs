@@ -47,8 +47,10 @@ impl Csvd {
         {
             request = request.header("prefer", format!("wait={wait_s}"));
         }
-        if let Some(revision) = asked.header(header::IF_MATCH) {
-            request = request.header(header::IF_MATCH, revision);
+        for name in [header::IF_MATCH, header::RANGE, header::IF_RANGE] {
+            if let Some(value) = asked.header(name.clone()) {
+                request = request.header(name, value);
+            }
         }
         self.send(request, body).await
     }

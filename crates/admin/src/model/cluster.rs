@@ -269,6 +269,8 @@ pub enum AlertKind {
     CertificateEnding,
     SnapshotFailed,
     ReplicationLagging,
+    BackupMissed,
+    CopyDamaged,
     NodeQuarantined,
     NoFailoverCapacity,
     SystemDiskFilling,

@@ -3,6 +3,7 @@
 //! What ends in `Spec` is the body of a PUT. A field that is left out there stays as it is.
 
 mod access;
+mod backups;
 mod balancers;
 mod cluster;
 mod directories;
@@ -21,6 +22,7 @@ mod vms;
 mod volumes;
 
 pub use access::*;
+pub use backups::*;
 pub use balancers::*;
 pub use cluster::*;
 pub use directories::*;

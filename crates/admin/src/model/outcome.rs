@@ -20,7 +20,7 @@ impl Problem {
     pub const JSON: &str = "application/problem+json";
 
     /// Each status that a problem may have, with its title.
-    pub const TITLES: [(u16, &str); 14] = [
+    pub const TITLES: [(u16, &str); 15] = [
         (400, "Bad Request"),
         (401, "Unauthorized"),
         (403, "Forbidden"),
@@ -30,6 +30,7 @@ impl Problem {
         (409, "Conflict"),
         (412, "Precondition Failed"),
         (413, "Content Too Large"),
+        (416, "Range Not Satisfiable"),
         (422, "Unprocessable Content"),
         (429, "Too Many Requests"),
         (500, "Internal Server Error"),

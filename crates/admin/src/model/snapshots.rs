@@ -1,5 +1,6 @@
 //! Snapshots, clones and schedules. Paths are absolute, below the directory of the volumes, unless stated otherwise.
 
+use super::Retention;
 use super::typed::{self, Quantity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,6 +33,18 @@ pub struct SnapshotVm {
     pub properties: BTreeMap<String, String>,
     /// The guest agent had frozen the guest's file systems.
     pub quiesced: bool,
+    /// The paths of its files without symbolic links, by those in its configuration.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub files: BTreeMap<String, String>,
+    /// The backing files of each image, nearest first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backing: Option<BTreeMap<String, Vec<String>>>,
+    /// The ID of the cluster in which it ran.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// How often it had failed over to another site.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_failovers: Option<u32>,
 }
 
 /// A snapshot, or its part on one volume.
@@ -172,6 +185,9 @@ pub struct ReceivedSnapshot {
     pub directory: String,
     /// Keep only this many received snapshots of the same schedule.
     pub keep: Option<u32>,
+    /// Takes the place of `keep`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Retention>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -255,7 +271,7 @@ pub struct VmClone {
     pub snapshot: Option<String>,
 }
 
-/// A PUT replaces the whole schedule. It needs either `paths` or `vm`.
+/// A PUT replaces the whole schedule. It needs one of `paths`, `vm`, `vms` and `all_vms`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleSpec {
@@ -264,25 +280,76 @@ pub struct ScheduleSpec {
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub vm: Option<String>,
     /// The interval. Snapshots are taken at its multiples since 1970, in UTC.
-    #[serde(deserialize_with = "typed::seconds")]
+    #[serde(default, deserialize_with = "typed::seconds")]
     #[schema(value_type = Quantity)]
     pub every_s: u32,
-    /// How many snapshots to keep, not counting held ones.
+    /// How many of the newest snapshots, replicas and backups to keep, not counting held ones.
     pub keep: u32,
     /// `VOLUME`, or `HOST:VOLUME` for a volume of another cluster that every node reaches with SSH.
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub replicate_to: Option<String>,
+    /// Each VM gets snapshots of its own. This and the following fields need feature level 10.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<String>,
+    /// As `vms`, for all VMs, also those that are created later.
+    #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "Option::is_none")]
+    pub all_vms: Option<bool>,
+    /// Run daily at this time, such as `02:30`, instead of at an interval.
+    #[serde(default, deserialize_with = "typed::trimmed", skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+    /// For `at`, and for the days and weeks of the retention. Defaults to UTC.
+    #[serde(default, deserialize_with = "typed::trimmed", skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// See `Retention`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_hourly: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_daily: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_weekly: Option<u32>,
+    /// Also back up each VM to this directory, which every node must have mounted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_to: Option<String>,
+    /// See `NewBackup`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_every: Option<u32>,
+    /// Verify the newest replica and backup this often.
+    #[serde(default, deserialize_with = "typed::seconds", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Quantity>)]
+    pub verify_every_s: Option<u32>,
+    /// The rate of that, in MiB/s. Defaults to 100; 0 is no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_mibps: Option<u32>,
+}
+
+impl ScheduleSpec {
+    #[must_use]
+    pub fn retention(&self) -> Retention {
+        let [keep_hourly, keep_daily, keep_weekly] =
+            [self.keep_hourly, self.keep_daily, self.keep_weekly].map(Option::unwrap_or_default);
+        Retention { keep: self.keep, keep_hourly, keep_daily, keep_weekly, time_zone: self.time_zone.clone() }
+    }
+
+    /// True if it covers a list of VMs, or all.
+    #[must_use]
+    pub fn has_members(&self) -> bool {
+        self.all_vms == Some(true) || !self.vms.is_empty()
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Schedule {
     pub name: String,
     pub spec: ScheduleSpec,
-    /// When its newest snapshot was taken.
+    /// When its newest snapshot was taken. With several VMs, this and the following fields describe the one that is worst off.
     pub last_unix_ms: Option<u64>,
     /// Why the last attempt has failed.
     pub error: Option<String>,
     /// When the newest snapshot that has reached the replica was taken.
     pub replicated_unix_ms: Option<u64>,
     pub replication_error: Option<String>,
+    #[serde(default)]
+    pub backed_up_unix_ms: Option<u64>,
+    #[serde(default)]
+    pub backup_error: Option<String>,
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// Keeps the result within the record of a task.
 const VMS_MAX: usize = 500;
-const ERROR_CHARS_MAX: usize = 200;
+const ERROR_CHARS_MAX: usize = 280;
 
 /// The VMs that are worked on at a time. The cluster limits its starts and moves by itself, but a snapshot freezes its guest.
 fn width(action: BatchAction) -> usize {
@@ -23,9 +23,7 @@ fn width(action: BatchAction) -> usize {
 pub(crate) fn run(call: &Call, mut batch: VmBatch) -> Result<Change> {
     let (db, mut seen) = (call.fresh_db()?, BTreeSet::new());
     batch.vms.retain(|name| seen.insert(name.clone()));
-    if !(1..=VMS_MAX).contains(&batch.vms.len()) {
-        return Err(Problem::invalid(format!("select 1 to {VMS_MAX} VMs, not {}", batch.vms.len())));
-    }
+
     if batch.to.is_some() && batch.action != BatchAction::Move
         || batch.snapshot.is_some() && batch.action != BatchAction::Snapshot
     {
@@ -35,9 +33,22 @@ pub(crate) fn run(call: &Call, mut batch: VmBatch) -> Result<Change> {
     batch.to.iter().try_for_each(|to| names::node_id(&db, to).map(drop)).map_err(Problem::invalid)?;
     let verb = word(batch.action);
     let title = format!("{}{} {} VMs", verb[..1].to_uppercase(), &verb[1..], batch.vms.len());
+    for_each(call, title, (batch.vms.clone(), width(batch.action)), move |call| request(call, &batch))
+}
+
+/// Makes `request` about each of `vms`, with `width` of their tasks running at a time.
+pub(super) fn for_each(
+    call: &Call,
+    title: String,
+    (vms, width): (Vec<String>, usize),
+    request: impl Fn(&Call) -> Result<Change> + Send + 'static,
+) -> Result<Change> {
+    if !(1..=VMS_MAX).contains(&vms.len()) {
+        return Err(Problem::invalid(format!("select 1 to {VMS_MAX} VMs, not {}", vms.len())));
+    }
     let each = Call { uri: Default::default(), ..call.clone() };
     call.job(Job { title, can_cancel: true, ..Job::default() }, move |_, task| {
-        report(task, &carry_out(&each, &batch, task))
+        report(task, &carry_out(&each, &vms, width, task, &request))
     })
 }
 
@@ -54,11 +65,17 @@ fn request(call: &Call, batch: &VmBatch) -> Result<Change> {
 }
 
 /// After a cancellation, the VMs that have had their request are still awaited.
-fn carry_out(call: &Call, batch: &VmBatch, task: &Running) -> Vec<(String, Result<()>)> {
-    let (mut waiting, mut begun, mut outcomes) = (VecDeque::from(batch.vms.clone()), Vec::new(), Vec::new());
+fn carry_out(
+    call: &Call,
+    vms: &[String],
+    width: usize,
+    task: &Running,
+    request: &dyn Fn(&Call) -> Result<Change>,
+) -> Vec<(String, Result<()>)> {
+    let (mut waiting, mut begun, mut outcomes) = (VecDeque::from(vms.to_vec()), Vec::new(), Vec::new());
     while !waiting.is_empty() || !begun.is_empty() {
-        while let Some(vm) = (begun.len() < width(batch.action)).then(|| waiting.pop_front()).flatten() {
-            let change = task.node().check_wanted().and_then(|()| request(&call.about(&vm), batch));
+        while let Some(vm) = (begun.len() < width).then(|| waiting.pop_front()).flatten() {
+            let change = task.node().check_wanted().and_then(|()| request(&call.about(&vm)));
             match change.inspect(|change| task.note(change.notes.clone())).map(|change| change.task) {
                 Ok(Some(own)) => begun.push((vm, own.id)),
                 ended => outcomes.push((vm, ended.map(drop))),
@@ -74,16 +91,18 @@ fn carry_out(call: &Call, batch: &VmBatch, task: &Running) -> Vec<(String, Resul
                 false
             }
         });
-        let (done, all) = (outcomes.len(), batch.vms.len());
+        let (done, all) = (outcomes.len(), vms.len());
         task.show(format!("{done} of {all} VMs"), u8::try_from(done * 100 / all).ok());
     }
-    outcomes.sort_by_key(|(vm, _)| batch.vms.iter().position(|name| name == vm));
+    outcomes.sort_by_key(|(vm, _)| vms.iter().position(|name| name == vm));
     outcomes
 }
 
 fn report(task: &Running, outcomes: &[(String, Result<()>)]) -> Result<()> {
     let shown = |(vm, outcome): &(String, Result<()>)| {
-        let error = outcome.as_ref().err().map(|problem| problem.detail.lines().next().unwrap_or_default());
+        let error = outcome.as_ref().err().map(|problem| {
+            format!("{}. {}", problem.detail.lines().next().unwrap_or_default(), problem.next)
+        });
         BatchOutcome { vm: vm.clone(), error: error.map(|line| line.chars().take(ERROR_CHARS_MAX).collect()) }
     };
     let outcomes = Vec::from_iter(outcomes.iter().map(shown));

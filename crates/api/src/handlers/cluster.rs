@@ -1,5 +1,6 @@
 //! The cluster as a whole: making and joining it, settings, backup, validation.
 
+use super::JOIN_TOKEN_VALID_S;
 use crate::call::Call;
 use crate::guests::Freshness;
 use crate::{Result, ports, programs, unix_ms};
@@ -13,7 +14,6 @@ use csv_host::request;
 use csv_ops::placement::Waiting;
 use csv_ops::runner::Job;
 
-pub(super) const JOIN_TOKEN_VALID_S: u64 = 3600;
 const JOIN_TOKEN_VALID_S_MAX: u64 = 365 * 86_400;
 const JOIN_TOKEN_USES_MAX: u32 = 64;
 const VALIDATION_LIMIT_S: u32 = 900;

@@ -151,19 +151,22 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
             "an image needs at least {SIZE_MIB_MIN} MiB, and a relative path in which no name begins with a dot"
         )));
     }
-    let is_in_subvolume =
-        file.split_once('/').is_some_and(|(first, _)| volume.directories.subvolumes.contains(first));
+    let subvolume = file
+        .split_once('/')
+        .map(|(first, _)| first)
+        .filter(|first| volume.directories.subvolumes.contains(*first));
     let path = node
         .config()
         .mount_dir
-        .join(if is_in_subvolume { "" } else { volume.directory() })
+        .join(if subvolume.is_some() { "" } else { volume.directory() })
         .join(file)
         .display()
         .to_string();
     let bytes = u64::from(spec.size_mib) << 20;
     let creation =
         NewFile::new(node, &db, path.clone(), Contents::Empty { bytes, sparse: spec.sparse == Some(true) })?;
-    let wait = ["volume", "wait", volume.directory(), "--timeout-s", &LOOK_LIMIT_S.to_string()];
+    let wait =
+        ["volume", "wait", subvolume.unwrap_or(volume.directory()), "--timeout-s", &LOOK_LIMIT_S.to_string()];
     programs::run(programs::csvctl(node, 2 * LOOK_LIMIT_S).args(wait), &())?;
     let job = ImageJob::Sizes(vec![(paths::absolute(node, &volume.name, file), file.ends_with(".qcow2"))]);
     match (in_helper::<[Option<u64>; 1]>(node, "", Operation::Image(job), LOOK_LIMIT_S)?, call.exists()?) {

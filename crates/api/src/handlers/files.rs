@@ -4,7 +4,7 @@ use crate::call::Call;
 use crate::file_helper::{self, Streamed};
 use crate::router::BINARY;
 use crate::{Result, audit};
-use axum::http::header;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use csv_admin::model::{Change, Directory, FileQuery, NewUpload, Problem, Role, Upload, UploadQuery};
 use csv_cluster::db::ClusterDb;
@@ -107,14 +107,34 @@ pub(crate) fn delete(call: &Call) -> Result<Change> {
 pub(crate) fn download(call: &Call) -> Result<Response> {
     let FileQuery { path } = call.query()?;
     let name = csv_admin::rest::segment(path.rsplit('/').next().unwrap_or_default());
-    let (size_bytes, body) = wait_for(file_helper::download(job(call, Operation::Download { path })?))?;
+    let (size_bytes, body) =
+        wait_for(file_helper::download(job(call, Operation::Download { path, range: call.range })?))?;
+    let range = call.range.map(|range| range.within(size_bytes));
+    if range.as_ref().is_some_and(std::ops::Range::is_empty) {
+        let problem = Problem::new(
+            416,
+            format!("the range is outside the file, which has {size_bytes} bytes"),
+            "Request a range inside it.",
+        );
+        return Ok((
+            [(header::CONTENT_RANGE, format!("bytes */{size_bytes}"))],
+            crate::router::refusal(&problem),
+        )
+            .into_response());
+    }
     // A browser must never run a user's file as a page of the console.
     let headers = [
         (header::CONTENT_TYPE, BINARY.to_owned()),
         (header::CONTENT_DISPOSITION, format!("attachment; filename*=UTF-8''{name}")),
-        (header::CONTENT_LENGTH, size_bytes.to_string()),
+        (
+            header::CONTENT_LENGTH,
+            range.as_ref().map_or(size_bytes, |range| range.end - range.start).to_string(),
+        ),
+        (header::ACCEPT_RANGES, "bytes".to_owned()),
     ];
-    Ok((headers, body).into_response())
+    let Some(range) = range else { return Ok((headers, body).into_response()) };
+    let part = [(header::CONTENT_RANGE, format!("bytes {}-{}/{size_bytes}", range.start, range.end - 1))];
+    Ok((StatusCode::PARTIAL_CONTENT, headers, part, body).into_response())
 }
 
 pub(crate) fn uploads(call: &Call) -> Result<Vec<Upload>> {

@@ -1,6 +1,7 @@
 //! One function for each route. A PUT compares what is wanted with the database, and orders the difference.
 
 pub(crate) mod access;
+pub(crate) mod backups;
 pub(crate) mod balance;
 pub(crate) mod balancers;
 pub(crate) mod batches;
@@ -21,6 +22,7 @@ pub(crate) mod new_volume;
 pub(crate) mod nodes;
 pub(crate) mod quorum;
 pub(crate) mod renames;
+pub(crate) mod replicas;
 pub(crate) mod resources;
 pub(crate) mod rolling_updates;
 pub(crate) mod schedules;
@@ -32,3 +34,5 @@ pub(crate) mod vm_devices;
 pub(crate) mod vms;
 pub(crate) mod volumes;
 pub(crate) mod watch;
+
+const JOIN_TOKEN_VALID_S: u64 = 3600;

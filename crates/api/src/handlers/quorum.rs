@@ -62,8 +62,7 @@ pub(crate) fn disk_witness(call: &Call, new: NewDiskWitness) -> Result<Change> {
 }
 
 pub(crate) fn witness_node(call: &Call, new: NewWitnessNode) -> Result<JoinToken> {
-    let (name, valid_s) =
-        (new.name.unwrap_or_else(|| WITNESS_NAME.to_owned()), super::cluster::JOIN_TOKEN_VALID_S);
+    let (name, valid_s) = (new.name.unwrap_or_else(|| WITNESS_NAME.to_owned()), super::JOIN_TOKEN_VALID_S);
     Ok(JoinToken {
         join_token: call.node().ask(request::SetWitnessNode { name, addr: new.address, valid_s })?,
     })

@@ -3,30 +3,59 @@
 use crate::call::Call;
 use crate::{Result, names};
 use csv_admin::model::{Change, Problem, Schedule, ScheduleSpec};
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::{ClusterDb, Command, OPERATIONS_LEVEL, Refused};
 use csv_host::replication::Destination;
+use csv_ops::kinds::back_up_vm::check_full_every;
 use csv_ops::paths::by_volume;
 use csv_ops::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys};
 use csv_ops::snapshots::sets::Inventory;
-use csv_ops::snapshots::{check_level, vm};
-use csv_ops::volumes;
+use csv_ops::snapshots::{check_level, replicas, vm};
+use csv_ops::{backups, retention, volumes};
 use csv_types::snapshot::{SNAPSHOTS_MAX, check_name};
+use std::collections::BTreeSet;
 
 const SCHEDULES_MAX: usize = 256;
 const EVERY_S_MIN: u32 = 10;
+const DAY_S: u32 = 86_400;
+const LISTED_VMS_MAX: usize = 500;
 /// Leaves room for the time in the names of its snapshots.
 const NAME_BYTES_MAX: usize = 100;
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Schedule>> {
-    Ok(Plan::all(&*call.node().db()?).into_iter().map(Plan::view).collect())
+    let db = call.node().db()?;
+    Ok(Plan::all(&db).into_iter().map(|plan| plan.view(&db)).collect())
 }
 
 fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
     check_name(name).map_err(Problem::invalid)?;
-    let is_kept = (1..SNAPSHOTS_MAX).contains(&usize::try_from(spec.keep).unwrap_or(0));
+    let counts = [Some(spec.keep), spec.keep_hourly, spec.keep_daily, spec.keep_weekly];
+    let is_kept =
+        spec.keep > 0 && counts.into_iter().flatten().map(u64::from).sum::<u64>() < SNAPSHOTS_MAX as u64;
+    let sources =
+        [!spec.paths.is_empty(), spec.vm.is_some(), !spec.vms.is_empty(), spec.all_vms == Some(true)];
+    let has_copies = spec.replicate_to.is_some() || spec.backup_to.is_some();
+    spec.at.as_deref().map(retention::time_of_day).transpose()?;
+    retention::time_zone(spec.time_zone.as_deref())?;
+    check_full_every(spec.full_every)?;
     for (is_wrong, why) in [
         (name.len() > NAME_BYTES_MAX, format!("the name of a schedule is limited to {NAME_BYTES_MAX} bytes")),
-        (spec.paths.is_empty() == spec.vm.is_none(), "a schedule needs either paths or a VM".to_owned()),
+        (
+            sources.iter().filter(|is_given| **is_given).count() != 1,
+            "a schedule needs either paths, or a VM, or a list of VMs, or all".to_owned(),
+        ),
+        (
+            spec.vms.len() > LISTED_VMS_MAX,
+            format!("a schedule lists at most {LISTED_VMS_MAX} VMs; select all, or use several schedules"),
+        ),
+        (
+            spec.at.is_some() && spec.every_s != DAY_S,
+            "a schedule runs either at an interval or at a time of day".to_owned(),
+        ),
+        (spec.backup_to.is_some() && sources[0], "only VMs can be backed up, not paths".to_owned()),
+        (
+            spec.verify_every_s.is_some() && !has_copies,
+            "only replicas and backups can be verified".to_owned(),
+        ),
         (spec.every_s < EVERY_S_MIN, format!("the interval must be at least {EVERY_S_MIN} s")),
         (!is_kept, format!("a schedule keeps 1 to {} snapshots", SNAPSHOTS_MAX - 1)),
     ] {
@@ -38,7 +67,32 @@ fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
 }
 
 fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
+    if spec.at.is_some() && spec.every_s == 0 {
+        spec.every_s = DAY_S;
+    }
     check_settings(call.name(), spec)?;
+    let earlier = ScheduleSpec {
+        paths: spec.paths.clone(),
+        vm: spec.vm.clone(),
+        every_s: spec.every_s,
+        keep: spec.keep,
+        replicate_to: spec.replicate_to.clone(),
+        ..ScheduleSpec::default()
+    };
+    spec.all_vms.take_if(|all| !*all);
+    if *spec != earlier && db.feature_level < OPERATIONS_LEVEL {
+        return Err(crate::refusal(Refused::FeatureLevel {
+            needed: OPERATIONS_LEVEL,
+            level: db.feature_level,
+        }));
+    }
+    spec.backup_to = spec.backup_to.as_ref().map(|typed| backups::directory(db, typed)).transpose()?;
+    spec.vms = Vec::from_iter(
+        spec.vms
+            .iter()
+            .map(|name| Ok(names::machine(db, name).map_err(Problem::invalid)?.name.clone()))
+            .collect::<Result<BTreeSet<_>>>()?,
+    );
     let paths = match &spec.vm {
         Some(name) => vm::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?,
         None => spec.paths.clone(),
@@ -90,10 +144,14 @@ pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
         _ => {}
     }
     let since = before
-        .filter(|before| before.spec.replicate_to == spec.replicate_to)
+        .filter(|before| {
+            (&before.spec.replicate_to, &before.spec.backup_to) == (&spec.replicate_to, &spec.backup_to)
+        })
         .map(|before| before.since_unix_ms);
     let vm_id = spec.vm.as_ref().and_then(|name| db.resources.get(name)).and_then(|vm| vm.id);
-    let definition = Definition { vm_id, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
+    let vm_ids = spec.vms.iter().map(|name| db.vm_id(&db.resources[name])).collect();
+    let definition =
+        Definition { vm_id, vm_ids, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
     node.store(IN_USE_KEY, &true)?;
     Ok(node.store(&keys(name)[0], &definition)?.into())
 }
@@ -102,7 +160,10 @@ pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let stored = keys(call.name()).into_iter().filter(|key| db.properties.contains_key(key));
-    Ok(call.node().order_all(&db, stored.map(|key| Command::Property { key, value: None }).collect())?.into())
+    let commands = stored
+        .map(|key| Command::Property { key, value: None })
+        .chain(replicas::forget_differences(&db, call.name()));
+    Ok(call.node().order_all(&db, commands.collect())?.into())
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use crate::call::Call;
 use crate::{Backend, Result};
 use csv_admin::model::{
     Change, DiffPage, DiffPageQuery, DiffQuery, FileDiff, NewClone, NewSnapshot, NewVmSnapshot, Problem,
-    ReceivedSnapshot, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotOrigin, SnapshotQuery,
-    SnapshotRestore, Snapshots, UsagePage, UsagePageQuery, VmClone, VmRestore,
+    Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotQuery, SnapshotRestore, Snapshots, UsagePage,
+    UsagePageQuery, VmClone, VmRestore,
 };
 use csv_ops::kinds::clone_vm::CloneVm;
 use csv_ops::kinds::new_file::{Contents, NewFile};
@@ -14,11 +14,10 @@ use csv_ops::kinds::restore_vm::RestoreVm;
 use csv_ops::paths::by_volume;
 use csv_ops::snapshots::diff::Diff;
 use csv_ops::snapshots::sets::{self, Inventory, Part};
-use csv_ops::snapshots::store::{Outcome, Store, retrying};
-use csv_ops::snapshots::{check_level, schedule, stamp, vm};
+use csv_ops::snapshots::store::{Outcome, Store};
+use csv_ops::snapshots::{check_level, replicas, stamp, vm};
 use csv_ops::volumes;
-use csv_types::snapshot::{Label, Request, VmLabel, check_name};
-use std::collections::BTreeSet;
+use csv_types::snapshot::{Label, Request, check_name};
 
 fn inventory(call: &Call, volume: Option<&str>, prefix: &str, with_usage: bool) -> Result<Inventory> {
     let db = call.node().db()?;
@@ -103,8 +102,18 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let notes: Vec<String> = unreached
         .map(|volume| format!("its part on {volume} remains; delete it when that is online"))
         .collect();
-    let task =
-        call.task(format!("Delete snapshot {}", call.name()), move |api, _| sets::delete(&*api.node, &parts));
+    let task = call.task(format!("Delete snapshot {}", call.name()), move |api, _| {
+        sets::delete(&*api.node, &parts)?;
+        let db = api.node.db()?;
+        let unscheduled =
+            Some(parts[0].label()).filter(|label| label.schedule.is_none() && !label.is_received);
+        api.node
+            .order_all(
+                &db,
+                unscheduled.map(|label| replicas::forget_differences(&db, &label.name)).unwrap_or_default(),
+            )
+            .map(drop)
+    });
     Ok(task?.with_notes(notes))
 }
 
@@ -124,7 +133,13 @@ pub(crate) fn restore(call: &Call, SnapshotRestore { paths }: SnapshotRestore) -
     if paths.is_empty() && call.query::<SnapshotQuery>()?.volume.is_none() {
         sets::check_complete(&parts)?;
     }
-    call.begin(&RestoreFiles::new(&parts, paths)?)
+    if paths.is_empty() {
+        parts.iter().try_for_each(|part| part.check_whole(call.node()))?;
+    }
+    let is_replica = paths.is_empty() && parts[0].label().is_received && parts[0].label().schedule.is_some();
+    is_replica.then(|| replicas::keep_restored(call.node(), parts[0].label().id)).transpose()?;
+    let note = is_replica.then(|| "this replica is no longer pruned, because the way back begins with it; delete it when you are done".to_owned());
+    Ok(call.begin(&RestoreFiles::new(&parts, paths)?)?.with_notes(note))
 }
 
 pub(crate) fn diff(call: &Call) -> Result<Vec<FileDiff>> {
@@ -136,56 +151,25 @@ pub(crate) fn changes(call: &Call) -> Result<DiffPage> {
     compare(call, |diff| diff.page(cursor.as_deref()))
 }
 
-fn compare<T>(call: &Call, read: impl FnOnce(Diff<'_>) -> Outcome<T>) -> Result<T> {
-    let [new] = &selected(call)?[..] else {
+/// The selected snapshot, for a request that concerns one volume.
+pub(super) fn one_part(call: &Call) -> Result<Part> {
+    let [only] = &selected(call)?[..] else {
         return Err(Problem::invalid(format!(
             "snapshot {} spans several volumes; select one with --volume",
             call.name()
         )));
     };
+    Ok(only.clone())
+}
+
+fn compare<T>(call: &Call, read: impl FnOnce(Diff<'_>) -> Outcome<T>) -> Result<T> {
+    let new = one_part(call)?;
     let old = call
         .query::<DiffQuery>()?
         .from
         .map(|name| inventory(call, Some(&new.volume), &name, false)?.find(&name));
     let old = old.transpose()?.map(|parts| parts[0].key());
     Ok(read(Diff { store: Store { node: call.node(), volume: &new.volume }, old, new: new.key() })?)
-}
-
-pub(crate) fn adopt(
-    call: &Call,
-    ReceivedSnapshot { origin, directory, keep }: ReceivedSnapshot,
-) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    check_level(&db)?;
-    let volume = volumes::named(&db, call.name())?.name.clone();
-    let SnapshotOrigin { id, name, created_unix_ms, paths, schedule, vm } = origin;
-    check_name(&name).map_err(Problem::invalid)?;
-    let id =
-        id.parse().map_err(|error| Problem::invalid(format!("the snapshot's ID is not a UUID: {error}")))?;
-    let vm = vm.map(|vm| VmLabel {
-        name: vm.name,
-        kind: vm.kind,
-        properties: vm.properties,
-        is_quiesced: vm.quiesced,
-        id: vm.id.and_then(|id| id.parse().ok()),
-        ..VmLabel::default()
-    });
-    let label =
-        Label { id, name, created_unix_ms, paths, volumes: Vec::new(), is_received: true, schedule, vm };
-    call.task(format!("Publish snapshot {}", label.name), move |api, task| {
-        let (node, key, series) = (&*api.node, label.key(), label.schedule.clone());
-        let store = Store { node, volume: &volume };
-        let begin = Request::Begin { label: Box::new(label), from: Some(directory), hold: false };
-        let snapshot =
-            retrying(|| store.ask(begin.clone()).and_then(|_| store.finish(&key, &task.report())))?;
-        task.set_result(Part { volume: volume.clone(), snapshot }.view(node, Role::Read));
-        let Some(keep) = keep.filter(|_| series.is_some()) else { return Ok(()) };
-        let mut parts = Inventory::read(node, &db, Some(&volume), "", false).parts;
-        parts.retain(|part| part.label().is_received && part.label().schedule == series);
-        let expired = BTreeSet::from_iter(schedule::beyond(parts.iter(), keep));
-        parts.retain(|part| part.label().id != id && expired.contains(&part.label().id));
-        sets::delete(node, &parts)
-    })
 }
 
 pub(crate) fn clone(call: &Call, NewClone { source, target }: NewClone) -> Result<Change> {

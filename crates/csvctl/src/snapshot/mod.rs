@@ -3,6 +3,7 @@
 mod progress;
 mod schedule;
 mod transfer;
+mod verify;
 
 use crate::api::{Api, path};
 use crate::output::{self, columns, either, since, size};
@@ -87,6 +88,11 @@ pub(crate) enum SnapshotCommand {
     Receive(transfer::ReceiveArgs),
     /// Copy a snapshot to another volume or cluster, sending only what is missing there.
     Replicate(transfer::ReplicateArgs),
+    /// Compare a snapshot with its replica, or backups with their checksums. A difference raises an alert.
+    Verify(verify::VerifyArgs),
+    /// The part of `verify` that runs on a node.
+    #[command(hide = true)]
+    Compare(verify::CompareArgs),
     /// Take, prune and replicate snapshots automatically.
     #[command(subcommand)]
     Schedule(schedule::ScheduleCommand),
@@ -100,7 +106,7 @@ pub(crate) struct CloneArgs {
     target: PathBuf,
 }
 
-fn query(pairs: &[(&str, Option<&str>)]) -> String {
+pub(crate) fn query(pairs: &[(&str, Option<&str>)]) -> String {
     let given: Vec<String> =
         pairs.iter().filter_map(|(key, value)| Some(format!("{key}={}", segment((*value)?)))).collect();
     if given.is_empty() { String::new() } else { format!("?{}", given.join("&")) }
@@ -171,6 +177,8 @@ pub(crate) fn run(command: SnapshotCommand, target: &Target, json: bool) -> Resu
         SnapshotCommand::Send(args) => transfer::send(&args, target),
         SnapshotCommand::Receive(args) => transfer::receive(&args, target, json),
         SnapshotCommand::Replicate(args) => transfer::replicate(&args, target, json),
+        SnapshotCommand::Verify(args) => verify::run(args, &api()?),
+        SnapshotCommand::Compare(args) => verify::compare(&args, target),
         SnapshotCommand::Schedule(command) => schedule::run(command, &api()?),
     }
 }
@@ -192,7 +200,9 @@ pub(crate) fn report(api: &Api, change: &Change) -> Result<()> {
 fn notes(part: &Snapshot) -> String {
     let vm =
         part.origin.vm.as_ref().map(|vm| format!("VM {}{}", vm.name, either(vm.quiesced, " (frozen)", "")));
-    let schedule = part.origin.schedule.as_ref().map(|name| format!("schedule {name}"));
+    let schedule = part.origin.schedule.as_ref().map(|name| {
+        either(name.starts_with("backup:"), "base of the next backup", &format!("schedule {name}"))
+    });
     let flags =
         [(part.held, "held"), (part.received, "received")].map(|(is, text)| is.then(|| text.to_owned()));
     [vm, schedule].into_iter().chain(flags).flatten().collect::<Vec<_>>().join(", ")

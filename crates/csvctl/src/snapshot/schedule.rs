@@ -2,6 +2,7 @@
 
 use crate::api::{Api, path};
 use crate::args::duration_text;
+use crate::backup::KeepArgs;
 use crate::output::{dash, since};
 use anyhow::{Result, ensure};
 use csv_admin::model::{Schedule, ScheduleSpec};
@@ -15,25 +16,7 @@ pub(crate) enum ScheduleCommand {
     /// List the schedules, with their last snapshot and the state of their replica.
     List,
     /// Create a schedule, or replace all its settings. It takes its first snapshot immediately.
-    Set {
-        /// Name of the schedule. Its snapshots are named after it and the time.
-        name: String,
-        /// Files and directories to take snapshots of.
-        #[arg(value_name = "PATH", required_unless_present = "vm", conflicts_with = "vm")]
-        paths: Vec<PathBuf>,
-        /// Take snapshots of this VM instead.
-        #[arg(long)]
-        vm: Option<String>,
-        /// Interval, such as 15min, 1h or 1d.
-        #[arg(long, value_name = "TIME", value_parser = Unit::Seconds.parser::<u32>())]
-        every: u32,
-        /// Number of snapshots to keep, also on the replica.
-        #[arg(long, value_name = "COUNT")]
-        keep: u32,
-        /// Replicate each snapshot to a volume of this cluster, or through SSH to one of another.
-        #[arg(long, value_name = "[HOST:]VOLUME")]
-        replicate_to: Option<String>,
-    },
+    Set(Box<SetArgs>),
     /// Remove a schedule. Its snapshots are kept.
     #[command(visible_alias = "delete")]
     Remove {
@@ -42,22 +25,80 @@ pub(crate) enum ScheduleCommand {
     },
 }
 
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("of").required(true), mut_group("retention", |group| group.required(true)))]
+pub(crate) struct SetArgs {
+    /// Name of the schedule. Its snapshots are named after it and the time.
+    name: String,
+    /// Files and directories to take snapshots of.
+    #[arg(value_name = "PATH", group = "of")]
+    paths: Vec<PathBuf>,
+    /// Take snapshots of this VM instead.
+    #[arg(long, group = "of")]
+    vm: Option<String>,
+    /// Take snapshots of each of these VMs.
+    #[arg(long, value_name = "VM,...", value_delimiter = ',', group = "of")]
+    vms: Vec<String>,
+    /// Take snapshots of every VM, also of those that are created later.
+    #[arg(long, group = "of")]
+    all_vms: bool,
+    /// Interval, such as 15min, 1h or 1d.
+    #[arg(long, value_name = "TIME", value_parser = Unit::Seconds.parser::<u32>(), required_unless_present = "at")]
+    every: Option<u32>,
+    /// Run daily at this time instead, such as 02:30.
+    #[arg(long, value_name = "HH:MM", conflicts_with = "every")]
+    at: Option<String>,
+    /// Applies to its snapshots, replicas and backups.
+    #[command(flatten)]
+    keep: KeepArgs,
+    /// Replicate each snapshot to a volume of this cluster, or through SSH to one of another.
+    #[arg(long, value_name = "[HOST:]VOLUME")]
+    replicate_to: Option<String>,
+    /// Also back up each VM to this directory, which every node must have mounted.
+    #[arg(long, value_name = "DIR")]
+    backup_to: Option<PathBuf>,
+    /// Begin a new chain after this many backups [default: 30].
+    #[arg(long, value_name = "COUNT", requires = "backup_to")]
+    full_every: Option<u32>,
+    /// Verify the newest replica and backup this often, such as 7d.
+    #[arg(long, value_name = "TIME", value_parser = Unit::Seconds.parser::<u32>())]
+    verify_every: Option<u32>,
+    /// Limit the rate of that, in MiB/s; 0 is no limit [default: 100].
+    #[arg(long, value_name = "RATE", requires = "verify_every")]
+    verify_mibps: Option<u32>,
+}
+
+fn set(api: &Api, args: SetArgs) -> Result<()> {
+    let keep = args.keep.required()?.keep;
+    let KeepArgs { keep_hourly, keep_daily, keep_weekly, time_zone, .. } = args.keep;
+    let spec = ScheduleSpec {
+        paths: super::real_paths(api, &args.paths)?,
+        vm: args.vm,
+        vms: args.vms,
+        all_vms: args.all_vms.then_some(true),
+        every_s: args.every.unwrap_or(0),
+        at: args.at,
+        time_zone,
+        keep,
+        keep_hourly,
+        keep_daily,
+        keep_weekly,
+        replicate_to: args.replicate_to,
+        backup_to: args.backup_to.map(|directory| api.node_path(&directory)).transpose()?,
+        full_every: args.full_every,
+        verify_every_s: args.verify_every,
+        verify_mibps: args.verify_mibps,
+    };
+    api.order("PUT", &path(COLLECTION, &args.name, ""), &spec).map(drop)
+}
+
 pub(super) fn run(command: ScheduleCommand, api: &Api) -> Result<()> {
     match command {
         ScheduleCommand::List => {
-            let head = ["NAME", "OF", "EVERY", "KEEP", "LAST", "REPLICA", "REPLICATED", "ERROR"];
+            let head = ["NAME", "OF", "EVERY", "KEEP", "LAST", "REPLICA", "REPLICATED", "BACKED UP", "ERROR"];
             api.print(api.get(&format!("/v1/{COLLECTION}"))?, head, row)
         }
-        ScheduleCommand::Set { name, paths, vm, every, keep, replicate_to } => {
-            let spec = ScheduleSpec {
-                paths: super::real_paths(api, &paths)?,
-                vm,
-                every_s: every,
-                keep,
-                replicate_to,
-            };
-            api.order("PUT", &path(COLLECTION, &name, ""), &spec).map(drop)
-        }
+        ScheduleCommand::Set(args) => set(api, *args),
         ScheduleCommand::Remove { name } => {
             let is_removed = api.order("DELETE", &path(COLLECTION, &name, ""), &())?.changed;
             ensure!(is_removed, "there is no schedule {name:?}; see `csvctl snapshot schedule list`");
@@ -66,19 +107,31 @@ pub(super) fn run(command: ScheduleCommand, api: &Api) -> Result<()> {
     }
 }
 
-fn row(
-    Schedule { name, spec, last_unix_ms, error, replicated_unix_ms, replication_error }: Schedule,
-) -> [String; 8] {
-    let time = |unix_ms: Option<u64>| unix_ms.map(since).unwrap_or_default();
+fn row(schedule: Schedule) -> [String; 9] {
+    let (time, spec) = (|unix_ms: Option<u64>| unix_ms.map(since).unwrap_or_default(), schedule.spec);
+    let of = match (spec.vm, spec.all_vms == Some(true)) {
+        (Some(vm), _) => format!("VM {vm}"),
+        (None, true) => "all VMs".to_owned(),
+        (None, false) => [spec.paths, spec.vms].concat().join(", "),
+    };
+    let periods = [(spec.keep_hourly, "hourly"), (spec.keep_daily, "daily"), (spec.keep_weekly, "weekly")];
+    let periods = String::from_iter(
+        periods.into_iter().filter_map(|(count, period)| Some(format!(", {} {period}", count?))),
+    );
+    let zone = spec.time_zone.as_deref().unwrap_or("UTC");
     [
-        name,
-        spec.vm.map_or_else(|| spec.paths.join(", "), |vm| format!("VM {vm}")),
-        duration_text(u64::from(spec.every_s) * 1000),
-        spec.keep.to_string(),
-        time(last_unix_ms),
+        schedule.name,
+        of,
+        spec.at.map_or_else(
+            || duration_text(u64::from(spec.every_s) * 1000),
+            |at| format!("day at {at} {zone}"),
+        ),
+        format!("{}{periods}", spec.keep),
+        time(schedule.last_unix_ms),
         spec.replicate_to.unwrap_or_default(),
-        time(replicated_unix_ms),
-        error.or(replication_error).unwrap_or_default(),
+        time(schedule.replicated_unix_ms),
+        time(schedule.backed_up_unix_ms),
+        schedule.error.or(schedule.replication_error).or(schedule.backup_error).unwrap_or_default(),
     ]
     .map(dash)
 }

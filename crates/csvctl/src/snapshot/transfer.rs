@@ -3,22 +3,27 @@
 use super::progress::Metered;
 use super::{Selection, changes, fetch};
 use crate::api::{Api, path};
+use crate::backup::KeepArgs;
 use crate::output;
 use crate::target::Target;
 use anyhow::{Context as _, Result, bail, ensure};
-use csv_admin::model::{ReceivedSnapshot, Snapshot, SnapshotOrigin, Snapshots};
-use csv_host::replication::{self, Destination, Inbox, Receiver, Token};
+use csv_admin::model::{ReceivedSnapshot, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots};
+use csv_host::replication::{Destination, Inbox, Outgoing, Receiver, Token};
 use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 use uuid::Uuid;
+
+/// How long a full volume may take to free the space of pruned replicas.
+const FREEING_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SendArgs {
@@ -47,9 +52,9 @@ pub(crate) struct ReceiveArgs {
     /// Read this file instead of standard input.
     #[arg(long, value_name = "FILE")]
     input: Option<PathBuf>,
-    /// Keep only this many received snapshots of the same schedule.
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    keep: Option<u32>,
+    /// Applies to the received snapshots of the same schedule.
+    #[command(flatten)]
+    keep: KeepArgs,
     /// List the resume tokens of unfinished transfers instead.
     #[arg(long, conflicts_with_all = ["input", "keep"])]
     status: bool,
@@ -65,9 +70,12 @@ pub(crate) struct ReplicateArgs {
     /// A volume of this cluster, or of the cluster that `ssh HOST csvctl` administers.
     #[arg(long, value_name = "[HOST:]VOLUME")]
     to: Destination,
-    /// Keep only this many snapshots of the same schedule there.
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    keep: Option<u32>,
+    /// Applies to the snapshots of the same schedule there.
+    #[command(flatten)]
+    keep: KeepArgs,
+    /// Fail unless the snapshot has this ID, as when its name was reused.
+    #[arg(long)]
+    id: Option<Uuid>,
     /// Complete an interrupted transfer, but do not start a new one.
     #[arg(long)]
     resume_only: bool,
@@ -79,11 +87,14 @@ struct Status {
     /// The IDs of the snapshots that the volume has.
     snapshots: BTreeSet<Uuid>,
     tokens: Vec<String>,
+    /// Of the unfinished transfers, by the ID of their snapshot. Earlier releases have none.
+    #[serde(default)]
+    fingerprints: BTreeMap<Uuid, String>,
 }
 
 /// The identity of a snapshot's part in streams and tokens. The parts on several volumes have one ID but different files, so
 /// each gets its own.
-fn id_of(part: &Snapshot) -> Uuid {
+pub(super) fn id_of(part: &Snapshot) -> Uuid {
     let id: Uuid = part.origin.id.parse().unwrap_or_default();
     let index =
         part.volumes.iter().position(|volume| *volume == part.volume).filter(|_| part.volumes.len() > 1);
@@ -91,15 +102,15 @@ fn id_of(part: &Snapshot) -> Uuid {
 }
 
 /// One part of a snapshot, and the others on its volume.
-struct Source {
-    api: Api,
-    snapshot: Snapshot,
+pub(super) struct Source {
+    pub(super) api: Api,
+    pub(super) snapshot: Snapshot,
     /// Oldest first.
     neighbours: Vec<Snapshot>,
 }
 
 impl Source {
-    fn find(
+    pub(super) fn find(
         target: &Target,
         volume: Option<&str>,
         what: &str,
@@ -127,21 +138,58 @@ impl Source {
         self.neighbours.iter().find(|other| id_of(other) == id)
     }
 
+    /// The newest related snapshot that the destination has too.
+    fn newest_base(&self, status: &Status) -> Option<&Snapshot> {
+        // A schedule keeps only its newest replicated snapshot from being pruned, even if that has other paths.
+        let own = &self.snapshot.origin;
+        let vm_of = |origin: &SnapshotOrigin| origin.vm.as_ref().map(|vm| vm.id.clone());
+        // Linked clones have only their backing files in common.
+        let is_backing = |path: &String| {
+            own.vm
+                .iter()
+                .flat_map(|vm| vm.backing.iter().flatten())
+                .flat_map(|(_, chain)| chain)
+                .any(|file| Path::new(file).ends_with(path))
+        };
+        let is_related = |other: &&Snapshot| {
+            own.schedule.is_some()
+                && other.origin.schedule == own.schedule
+                && vm_of(&other.origin) == vm_of(own)
+                || other.origin.paths.iter().any(|path| own.paths.contains(path) && !is_backing(path))
+        };
+        self.neighbours.iter().filter(is_related).rfind(|other| status.snapshots.contains(&id_of(other)))
+    }
+
     /// The token of a transfer from the start.
     fn since(&self, base: Option<&Snapshot>) -> Token {
         Token { snapshot: id_of(&self.snapshot), base: base.map(id_of), position: Default::default() }
     }
 
-    fn send(&self, token: Token, output: impl Write) -> Result<()> {
+    /// The stream since the snapshot `base`, and the bytes of its data.
+    fn prepare(&self, base: Option<Uuid>) -> Result<(Outgoing, u64)> {
         let Source { api, snapshot, .. } = self;
         let gone = "the base snapshot of that transfer has been deleted; send the snapshot without --resume";
-        let base = token.base.map(|id| self.with_id(id).context(gone)).transpose()?;
+        let base = base.map(|id| self.with_id(id).context(gone)).transpose()?;
         let diff = changes(
             api,
             base.map(|base| base.origin.name.as_str()),
             &snapshot.origin.name,
             Some(&snapshot.volume),
         )?;
+        let stream = Outgoing::new(Path::new(&snapshot.directory), &diff)?;
+        ensure!(
+            stream.files() == snapshot.files,
+            "snapshot {} is damaged: it has {} of its {} files; send another one",
+            snapshot.origin.name,
+            stream.files(),
+            snapshot.files
+        );
+        let data = diff.iter().flat_map(|file| &file.ranges).filter(|range| !range.hole);
+        Ok((stream, data.map(|range| range.length_bytes).sum()))
+    }
+
+    fn send(&self, token: Token, (stream, bytes): (Outgoing, u64), output: impl Write) -> Result<()> {
+        let (Source { api, snapshot, .. }, base) = (self, token.base.and_then(|id| self.with_id(id)));
         let check = || {
             let now = fetch(api, Some(&snapshot.volume), None, false)?.snapshots;
             let exists = |part: &&Snapshot| now.iter().any(|other| other.origin == part.origin);
@@ -151,18 +199,10 @@ impl Source {
             );
             Ok(())
         };
-        let data = diff.iter().flat_map(|file| &file.ranges).filter(|range| !range.hole);
-        let is_whole = token.position == Default::default();
-        let output =
-            Metered::new(output, "Sent", is_whole.then(|| data.map(|range| range.length_bytes).sum()));
-        for path in replication::send(
-            Path::new(&snapshot.directory),
-            &SnapshotOrigin { id: id_of(snapshot).to_string(), ..snapshot.origin.clone() },
-            (token.base, &diff),
-            token.position,
-            output,
-            check,
-        )? {
+        let output = Metered::new(output, "Sent", (token.position == Default::default()).then_some(bytes));
+        let origin = SnapshotOrigin { id: id_of(snapshot).to_string(), ..snapshot.origin.clone() };
+        stream.send(&origin, (token.base, token.position), output, check)?;
+        for path in stream.skipped {
             eprintln!(
                 "csvctl: warning: {} is a device node, FIFO or socket, and was left out",
                 path.display()
@@ -191,11 +231,18 @@ pub(super) fn send(args: &SendArgs, target: &Target) -> Result<()> {
     let Some(path) = &args.output else {
         ensure!(!std::io::stdout().is_terminal(), "the stream is binary; use a pipe or --output");
         // `Stdout` would search the data for line ends.
-        return source.send(token, File::from(std::io::stdout().as_fd().try_clone_to_owned()?));
+        return source.send(
+            token,
+            source.prepare(token.base)?,
+            File::from(std::io::stdout().as_fd().try_clone_to_owned()?),
+        );
     };
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let file = file.with_context(|| format!("cannot create {}", path.display()))?;
-    let sent = source.send(token, &file).and_then(|()| Ok(file.sync_all()?));
+    let sent = source
+        .prepare(token.base)
+        .and_then(|stream| source.send(token, stream, &file))
+        .and_then(|()| Ok(file.sync_all()?));
     sent.inspect_err(|_| drop(std::fs::remove_file(path)))
 }
 
@@ -216,8 +263,16 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
         return inbox.discard(token.snapshot);
     }
     if args.status {
-        let tokens = inbox.tokens()?.iter().map(Token::to_string).collect();
-        let status = Status { snapshots: snapshots.iter().map(id_of).collect(), tokens };
+        let tokens = inbox.tokens()?;
+        let fingerprints = tokens
+            .iter()
+            .filter_map(|token| Some((token.snapshot, inbox.fingerprint(token.snapshot)?)))
+            .collect();
+        let status = Status {
+            snapshots: snapshots.iter().map(id_of).collect(),
+            tokens: tokens.iter().map(Token::to_string).collect(),
+            fingerprints,
+        };
         return api.show(&status, || status.tokens.join("\n"));
     }
     let input: Box<dyn Read> = match &args.input {
@@ -242,9 +297,20 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
         let base = snapshots.iter().find(|other| id_of(other) == id).map(|base| Path::new(&base.directory));
         base.with_context(|| format!("the stream is incremental, but {volume} lacks its base ({id}); send that first, or send without --from"))
     };
+    let retention = args.keep.retention();
+    let offer = SnapshotOffer {
+        origin: origin.clone(),
+        base: token.base.map(|id| id.to_string()),
+        retention: retention.clone(),
+    };
+    let pruned =
+        api.order("POST", &path("volumes", volume, "/snapshot-offers"), &offer)?.changed.then(Instant::now);
+    while pruned.is_some_and(|at| at.elapsed() < FREEING_LIMIT) && inbox.check_space().is_err() {
+        std::thread::sleep(Duration::from_millis(500));
+    }
     inbox.check_space().with_context(|| format!("cannot receive on {volume}"))?;
     let staged = receiver.receive(&inbox, token.base.map(find).transpose()?)?;
-    let order = ReceivedSnapshot { origin, directory: staged.directory(), keep: args.keep };
+    let order = ReceivedSnapshot { origin, directory: staged.directory(), keep: None, retention };
     let result = api.order("POST", &path("volumes", volume, "/received-snapshots"), &order)?.result();
     staged
         .remove()
@@ -252,9 +318,14 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
     api.show(&result, || format!("Received snapshot {} on {volume}.", order.origin.name))
 }
 
-/// `csvctl snapshot receive` at the destination.
-fn receiver(to: &Destination, target: &Target, more: &[String]) -> Result<Command> {
-    let words = ["--json", "snapshot", "receive"].map(str::to_owned).into_iter();
+/// `csvctl snapshot VERB` for the volume of the destination.
+pub(super) fn at_destination(
+    to: &Destination,
+    target: &Target,
+    verb: &str,
+    more: &[String],
+) -> Result<Command> {
+    let words = ["--json", "snapshot", verb].map(str::to_owned).into_iter();
     let words = words.chain([format!("--volume={}", to.volume)]).chain(more.iter().cloned());
     let mut command;
     if let Some(host) = &to.host {
@@ -281,7 +352,7 @@ fn receiver(to: &Destination, target: &Target, more: &[String]) -> Result<Comman
 }
 
 pub(super) fn replicate(
-    ReplicateArgs { snapshot, to, keep, resume_only }: &ReplicateArgs,
+    ReplicateArgs { snapshot, to, keep, id, resume_only }: &ReplicateArgs,
     target: &Target,
     json: bool,
 ) -> Result<()> {
@@ -291,8 +362,13 @@ pub(super) fn replicate(
         "{} holds the snapshot itself; replicate it to another volume",
         to.volume
     );
+    ensure!(
+        id.is_none_or(|id| id.to_string() == source.snapshot.origin.id),
+        "snapshot {} was replaced by another of that name",
+        snapshot.name
+    );
     let id = id_of(&source.snapshot);
-    let reply = receiver(to, target, &["--status".to_owned()])?
+    let reply = at_destination(to, target, "receive", &["--status".to_owned()])?
         .stderr(Stdio::inherit())
         .output()
         .context("cannot run ssh")?;
@@ -310,22 +386,36 @@ pub(super) fn replicate(
                     .is_none_or(|base| source.with_id(base).is_some() && status.snapshots.contains(&base))
         };
         let resumed = tokens().find(can_resume);
-        // A schedule keeps only its newest replicated snapshot from being pruned, even if that has other paths.
-        let own = &source.snapshot.origin;
-        let is_related = |other: &&Snapshot| {
-            own.schedule.is_some() && other.origin.schedule == own.schedule
-                || other.origin.paths.iter().any(|path| own.paths.contains(path))
-        };
-        let base = source
-            .neighbours
-            .iter()
-            .filter(is_related)
-            .rfind(|other| status.snapshots.contains(&id_of(other)));
-        let keep: Vec<String> = keep.iter().map(|count| format!("--keep={count}")).collect();
-        let mut child = receiver(to, target, &keep)?.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
-        let sent = source.send(resumed.unwrap_or(source.since(base)), child.stdin.take().context("no pipe")?);
+        let base = source.newest_base(&status);
+        let keep = keep.retention().map(|rules| rules.options()).unwrap_or_default();
+        let mut token = resumed.unwrap_or(source.since(base));
+        let stream = source.prepare(token.base)?;
+        // An earlier release records no fingerprint, which only an incremental stream needs.
+        if !status
+            .fingerprints
+            .get(&id)
+            .map_or(token.base.is_none(), |theirs| *theirs == stream.0.fingerprint())
+        {
+            token.position = Default::default();
+        }
+        let mut child = at_destination(to, target, "receive", &keep)?
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()?;
+        let sent = source.send(token, stream, child.stdin.take().context("no pipe")?);
         let is_received = child.wait()?.success();
-        sent.and_then(|()| if is_received { Ok(()) } else { bail!("the destination refused the snapshot") })?;
+        // A refusal closes the pipe, and the receiver has printed its reason.
+        let is_closed = |error: &anyhow::Error| {
+            error
+                .root_cause()
+                .downcast_ref::<std::io::Error>()
+                .is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
+        };
+        ensure!(
+            is_received || sent.as_ref().is_err_and(|error| !is_closed(error)),
+            "the destination refused the snapshot, or the link has failed"
+        );
+        sent?;
     }
     let text = match (is_sent, is_missing) {
         (true, _) => "was replicated",

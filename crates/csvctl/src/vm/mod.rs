@@ -8,6 +8,7 @@ mod power;
 mod show;
 
 use crate::api::{Api, path};
+use crate::backup;
 use crate::group::moves::{self, MoveOptions};
 use crate::resource::{self, VerbArgs};
 use anyhow::Context;
@@ -115,13 +116,18 @@ pub(crate) enum VmCommand {
         #[arg(long)]
         no_freeze: bool,
     },
-    /// Return a stopped or removed virtual machine to a snapshot. Everything it has written since is lost.
+    /// Copy a virtual machine's disks and definition to a directory. After the first time, only changes are read.
+    Backup(backup::BackUpArgs),
+    /// Return a stopped or removed virtual machine to a snapshot or backup. Everything it has written since is lost.
     Restore {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
         name: String,
-        /// Name of the snapshot, from `csvctl snapshot list --vm VM`.
-        snapshot: String,
+        /// Name of the snapshot, from `csvctl snapshot list --vm VM`. With --from, that of the backup [default: the newest].
+        #[arg(required_unless_present = "from")]
+        snapshot: Option<String>,
+        #[command(flatten)]
+        recovery: backup::RecoverArgs,
     },
     /// Create a stopped copy of a virtual machine, with its own UUID and MAC addresses.
     Clone {
@@ -188,8 +194,16 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
             let order = NewVmSnapshot { name: snapshot, freeze: Some(!no_freeze) };
             crate::snapshot::report(api, &api.order("POST", &path("vms", &name, "/snapshots"), &order)?)
         }
-        VmCommand::Restore { name, snapshot } => {
-            api.order("POST", &path("vms", &name, "/restore"), &VmRestore { snapshot })?;
+        VmCommand::Backup(args) => backup::back_up(api, &args),
+        VmCommand::Restore { name, snapshot, recovery } => {
+            if let Some(from) = &recovery.from {
+                return backup::recover(api, &name, (from, snapshot), &recovery);
+            }
+            api.order(
+                "POST",
+                &path("vms", &name, "/restore"),
+                &VmRestore { snapshot: snapshot.unwrap_or_default() },
+            )?;
             api.show(&json!({ "name": name }), || {
                 format!("Restored {name}. Start it with `csvctl vm start {name}`.")
             })

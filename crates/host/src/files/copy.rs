@@ -5,6 +5,7 @@ use super::{IO_BYTES, Result};
 use csv_admin::model::Problem;
 use csv_layout::UNIT_BYTES;
 use csv_vm::files::DEFINITION_BYTES_MAX;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, OFlags, RenameFlags, SeekFrom};
 use rustix::io::Errno;
@@ -83,6 +84,49 @@ pub(super) fn definition(
     (&original).take(DEFINITION_BYTES_MAX).read_to_string(&mut text).at(source)?;
     let text = edit(&text).map_err(Problem::conflict)?;
     create(volume, path, &original, |mut copy| copy.write_all(text.as_bytes()))
+}
+
+/// Edits a definition that nothing uses yet.
+pub(super) fn rewrite(
+    path: &Path,
+    edit: impl FnOnce(&str) -> std::result::Result<String, String>,
+) -> Result<()> {
+    let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let (file, mut text) = (
+        File::from(rustix::fs::open(path, flags, rustix::fs::Mode::empty()).at(path.display())?),
+        String::new(),
+    );
+    (&file).take(DEFINITION_BYTES_MAX).read_to_string(&mut text).at(path.display())?;
+    let text = edit(&text).map_err(Problem::conflict)?;
+    file.set_len(0)
+        .and_then(|()| file.write_all_at(text.as_bytes(), 0))
+        .and_then(|()| file.sync_all())
+        .at(path.display())
+}
+
+/// Compares two files in these offsets and lengths, or everywhere. What is a hole in both is not read.
+pub(super) fn differ([a, b]: &[PathBuf; 2], ranges: Option<Vec<(u64, u64)>>) -> io::Result<bool> {
+    let (a, b) = (File::open(a)?, File::open(b)?);
+    let size = a.metadata()?.len();
+    if size != b.metadata()?.len() {
+        return Ok(true);
+    }
+    let (mut ours, mut theirs) = (vec![0; IO_BYTES], vec![0; IO_BYTES]);
+    for (mut at, len) in ranges.unwrap_or_else(|| vec![(0, size)]) {
+        let end = size.min(at + len);
+        while let Some(start) =
+            [next_data(&a, at)?, next_data(&b, at)?].into_iter().flatten().min().filter(|start| *start < end)
+        {
+            let len = usize::try_from(end - start).unwrap_or(IO_BYTES).min(IO_BYTES);
+            a.read_exact_at(&mut ours[..len], start)?;
+            b.read_exact_at(&mut theirs[..len], start)?;
+            if ours[..len] != theirs[..len] {
+                return Ok(true);
+            }
+            at = start + len as u64;
+        }
+    }
+    Ok(false)
 }
 
 /// Shares the blocks of a file of the same volume, where that is possible.

@@ -32,10 +32,11 @@ pub use vm_restore::{Placement, RestoreQuery};
 pub use volume::VolumePath;
 
 use csv_admin::model::{DirectoryQuery, NewUpload, Problem};
+use csv_admin::range::ByteRange;
 use csv_types::mount_point;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Seek, Write};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use volume::Volume;
@@ -71,8 +72,10 @@ pub enum Operation {
     Image(ImageJob),
     /// As its variant says.
     Vm(Box<VmFilesJob>),
-    /// `u64`: the number of bytes that follow.
-    Download { path: String },
+    /// `u64`: the size of the file. Its bytes in `range`, or all, follow.
+    Download { path: String, range: Option<ByteRange> },
+    /// As its variant says.
+    Backup(Box<crate::backup::BackupJob>),
     /// `Vec<Upload>`.
     ListUploads,
     /// `Upload`.
@@ -114,9 +117,12 @@ pub fn serve() -> anyhow::Result<()> {
     });
     match job.and_then(|job| run(job, input)) {
         Ok(Reply::Json(value)) => write_line(&mut output, Ok(value)),
-        Ok(Reply::Content(file)) => {
-            write_line(&mut output, Ok(file.limit().into()))?;
-            Ok(copy(file, output)?)
+        Ok(Reply::Content(file, range)) => {
+            let (size, mut file) = (file.limit(), file.into_inner());
+            let range = range.map_or(0..size, |range| range.within(size));
+            file.seek(io::SeekFrom::Start(range.start))?;
+            write_line(&mut output, Ok(size.into()))?;
+            Ok(copy(file.take(range.end - range.start), output)?)
         }
         Err(problem) => write_line(&mut output, Err(problem)),
     }
@@ -124,7 +130,7 @@ pub fn serve() -> anyhow::Result<()> {
 
 enum Reply {
     Json(serde_json::Value),
-    Content(io::Take<File>),
+    Content(io::Take<File>, Option<ByteRange>),
 }
 
 fn json(value: impl Serialize) -> Result<Reply> {
@@ -140,7 +146,10 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
         Operation::Delete { path, known } => {
             json(delete::unless_used(&volume()?, &VolumePath::parse(&path)?, &known, &mount_dir)?)
         }
-        Operation::Download { path } => volume()?.content(&VolumePath::parse(&path)?).map(Reply::Content),
+        Operation::Download { path, range } => {
+            Ok(Reply::Content(volume()?.content(&VolumePath::parse(&path)?)?, range))
+        }
+        Operation::Backup(job) => crate::backup::run(&mount_dir, *job).map(Reply::Json),
         Operation::ListUploads => json(uploads::list(&volume()?)?),
         Operation::StartUpload(new) => json(uploads::start(&volume()?, new)?),
         Operation::WriteUpload { id, offset_bytes } => {

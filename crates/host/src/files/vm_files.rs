@@ -6,6 +6,7 @@ use super::{Result, Staged, copy};
 use csv_admin::model::Problem;
 use csv_cluster::db::Resource;
 use csv_types::mount_point;
+use csv_vm::chain::{self, Chains};
 use csv_vm::files::{Location, Locator};
 use csv_vm::vm_copy::{self, Renames};
 use serde::{Deserialize, Serialize};
@@ -21,8 +22,9 @@ pub enum VmFilesJob {
     /// [`VmFiles`]. With `mark`, the files get that ID as their owner's.
     Describe { vm: Resource, live_disks: Vec<PathBuf>, mark: Option<Uuid>, volumes: BTreeMap<String, bool> },
     /// The `Placement` of each file, by its configured path.
-    PlanRestore(RestoreQuery),
-    /// `()`. Writes a libvirt guest's definition with this name and these paths. A clone gets a new UUID and MAC addresses.
+    PlanRestore(Box<RestoreQuery>),
+    /// `()`. Writes a libvirt guest's definition with this name and these paths. It gets a new generation ID, and a
+    /// clone a new UUID and MAC addresses.
     Definition {
         source: (String, String),
         target: Staged,
@@ -32,17 +34,23 @@ pub enum VmFilesJob {
     },
     /// `()`.
     PinBacking { image: PathBuf, backing: PathBuf },
+    /// `bool`: whether the files differ in their size, or in these offsets and lengths. Without those, all is compared.
+    Differ { files: [PathBuf; 2], ranges: Option<Vec<(u64, u64)>> },
+    /// `bool`: whether its backing file is qcow2. Makes a qcow2 image from outside the cluster name exactly this backing file, or none.
+    Relink { image: PathBuf, backing: Option<PathBuf> },
+    /// `()`. As `Definition`, for a file that is not published yet.
+    Redefine { file: PathBuf, name: String, renames: Renames, is_clone: bool, is_isolated: bool },
     /// `Vec<OwnFile>`: the writable disks, the firmware's and the TPM's state, the saved state and the definition.
     Own { vm: Resource, mark: Uuid, volumes: BTreeMap<String, bool> },
     /// `()`. Deletes those that are still the same files. The mark tells them from later files with the same inode numbers.
     Delete { files: Vec<OwnFile>, mark: Uuid, volumes: BTreeMap<String, bool> },
 }
 
-/// What a snapshot of a VM holds, and what it needs besides.
+/// What a snapshot of a VM holds.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct VmFiles {
     pub files: Renames,
-    pub backing: Vec<String>,
+    pub backing: Chains,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -72,7 +80,7 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
         VmFilesJob::Definition { source: (from, source), target, name, renames, is_clone } => {
             let edit = |text: &str| match name.as_deref() {
                 Some(name) if is_clone => vm_copy::clone_definition(text, name, &renames),
-                name => vm_copy::relocated_definition(text, name, &renames),
+                name => vm_copy::relocated_definition(&vm_copy::with_new_generation(text), name, &renames),
             };
             let (source, path) = (VolumePath::parse(&source)?, VolumePath::parse(&target.temporary)?);
             json!(copy::definition((&volume(&from)?, &source), &volume(&target.volume)?, &path, edit)?)
@@ -82,6 +90,25 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
                 Problem::conflict(format!("cannot keep the backing file {}: {error:#}", backing.display()))
             };
             json!(vm_restore::pin_backing(&image, &backing).map_err(failed)?)
+        }
+        VmFilesJob::Differ { files, ranges } => json!(copy::differ(&files, ranges).at(files[1].display())?),
+        VmFilesJob::Relink { image, backing } => {
+            let failed = |error| Problem::conflict(format!("cannot use {}: {error:#}", image.display()));
+            json!(vm_restore::relink(&image, backing.as_deref()).map_err(failed)?)
+        }
+        VmFilesJob::Redefine { file, name, renames, is_clone, is_isolated } => {
+            json!(copy::rewrite(&file, |text| {
+                let text = if is_isolated {
+                    vm_copy::definition_without_network(text)
+                } else {
+                    vm_copy::with_new_generation(text)
+                };
+                if is_clone {
+                    vm_copy::clone_definition(&text, &name, &renames)
+                } else {
+                    vm_copy::relocated_definition(&text, Some(&name), &renames)
+                }
+            })?)
         }
         VmFilesJob::Own { vm, mark, volumes } => {
             json!(own(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, mark)?)
@@ -99,16 +126,10 @@ fn describe(
     vm: &Resource,
     live_disks: Vec<PathBuf>,
 ) -> Result<VmFiles> {
-    let files = vm_copy::state_files(locator, mount_dir, &vm.kind, &vm.properties, live_disks)
-        .map_err(|why| Problem::conflict(format!("cannot collect the files of the VM: {why}")))?;
-    let chains =
-        locator.backing_files(&vm.kind, &vm.properties, &Renames::new()).map_err(|path| unreadable(&path))?;
-    let captured = chains.into_iter().filter(|(image, _)| files.contains_key(&*image.to_string_lossy()));
-    let real = |file: PathBuf| match locator.locate(&file) {
-        Location::OnVolume(real) => Some(real.display().to_string()),
-        Location::Local(_) | Location::Missing | Location::Unknown => None,
-    };
-    let backing = captured.flat_map(|(_, chain)| chain).filter_map(real).collect();
+    let refused = |why| Problem::conflict(format!("cannot collect the files of the VM: {why}"));
+    let files = vm_copy::state_files(locator, mount_dir, &vm.kind, &vm.properties, live_disks.clone())
+        .map_err(refused)?;
+    let backing = chain::chains(locator, &vm.kind, &vm.properties, &files, &live_disks).map_err(refused)?;
     Ok(VmFiles { files, backing })
 }
 

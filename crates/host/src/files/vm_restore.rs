@@ -2,11 +2,12 @@
 
 use super::Result;
 use super::volume::At;
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use csv_admin::model::Problem;
 use csv_cluster::db::Resource;
 use csv_types::mount_point;
 use csv_types::snapshot::VmLabel;
+use csv_vm::chain::backing_of;
 use csv_vm::files::{Location, Locator};
 use csv_vm::vm_copy::{Renames, existing_files};
 use serde::{Deserialize, Serialize};
@@ -149,34 +150,46 @@ fn check_backing(
     label: &VmLabel,
     chains: &BTreeMap<PathBuf, Vec<PathBuf>>,
 ) -> Result<()> {
-    let recorded = label.backing.iter().flatten().map(Path::new);
+    let recorded = label.backing_files().map(Path::new);
     let mut needed = chains.values().filter_map(|chain| chain.first()).map(PathBuf::as_path).chain(recorded);
     let Some(missing) = needed.find(|file| locator.locate(file) == Location::Missing) else { return Ok(()) };
     let detail = format!("the snapshot needs the backing file {}, which does not exist", missing.display());
-    Err(Problem::new(409, detail, "Put that file back, and repeat the restore; nothing was changed."))
+    Err(Problem::new(
+        409,
+        detail,
+        "Put that file back, as with `csvctl snapshot restore`, and try again; nothing was changed.",
+    ))
 }
 
-/// Makes the header of a qcow2 image name its backing file by this absolute path.
+/// Makes the header of a qcow2 image name its backing file by this absolute path, if it has a relative one.
 pub(super) fn pin_backing(image: &Path, backing: &Path) -> anyhow::Result<()> {
-    let qemu_img = |command: &mut Command| {
-        let output = command.arg(image).output().context("cannot run qemu-img; install qemu-utils")?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-        Ok(output.stdout)
-    };
-    let info = qemu_img(Command::new("qemu-img").args(["info", "--output=json", "-f", "qcow2"]))?;
-    let info: serde_json::Value = serde_json::from_slice(&info)?;
-    if info["backing-filename"].as_str().is_some_and(|name| name.starts_with('/')) {
-        return Ok(());
+    let named = backing_of(image).map_err(|why| anyhow!("the image {why}"))?;
+    if named.is_some_and(|named| named.name.is_relative()) {
+        relink(image, Some(backing)).map(drop)
+    } else {
+        Ok(())
     }
-    let format = info["backing-filename-format"]
-        .as_str()
-        .context("the image does not record its backing file's format")?;
+}
 
-    qemu_img(
-        Command::new("qemu-img").args(["rebase", "-u", "-f", "qcow2", "-F", format, "-b"]).arg(backing),
-    )?;
-
-    Ok(std::fs::File::open(image)?.sync_all()?)
+/// Makes a qcow2 image lead to this backing file and no other. Returns true if that is qcow2.
+pub(super) fn relink(image: &Path, backing: Option<&Path>) -> anyhow::Result<bool> {
+    let (named, backing) = match (backing_of(image).map_err(|why| anyhow!("the image {why}"))?, backing) {
+        (None, None) => return Ok(false),
+        (Some(named), Some(backing)) => (named, backing),
+        (Some(named), None) => bail!("it needs {}, which the copy lacks", named.name.display()),
+        (None, Some(backing)) => bail!("it is not based on {}, which was saved with it", backing.display()),
+    };
+    if named.name != backing {
+        let format = if named.is_qcow2 { "qcow2" } else { "raw" };
+        let output = Command::new("qemu-img")
+            .args(["rebase", "-u", "-f", "qcow2", "-F", format, "-b"])
+            .args([backing, image])
+            .output();
+        let output = output.context("cannot run qemu-img; install qemu-utils")?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+        std::fs::File::open(image)?.sync_all()?;
+    }
+    Ok(named.is_qcow2)
 }
 
 #[cfg(test)]

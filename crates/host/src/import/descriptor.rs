@@ -2,8 +2,12 @@
 //! and it reads zeros past the end of a flat extent. A comparison with the source detects neither.
 
 use anyhow::Context;
+use std::io::Read;
+use std::path::Path;
 
 const SECTOR_BYTES: u64 = 512;
+/// Holds a descriptor, also one that is embedded in a sparse extent.
+const TEXT_BYTES_MAX: u64 = 256 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Extent {
@@ -29,6 +33,53 @@ pub(super) fn extents(head: &[u8]) -> anyhow::Result<Vec<Extent>> {
         })
     };
     text.lines().filter(is_extent).map(parsed).collect()
+}
+
+fn head_of(path: &Path) -> Option<Vec<u8>> {
+    // Opening a FIFO would block.
+    path.metadata().ok().filter(std::fs::Metadata::is_file)?;
+    let mut head = Vec::new();
+    std::fs::File::open(path).ok()?.take(TEXT_BYTES_MAX).read_to_end(&mut head).ok()?;
+    Some(head)
+}
+
+/// The value of a line such as `key = "value"`.
+fn value<'a>(line: &'a str, key: &str) -> Option<&'a str> {
+    let (name, value) = line.split_once('=')?;
+    name.trim().eq_ignore_ascii_case(key).then(|| value.trim().trim_matches('"'))
+}
+
+/// A descriptor as QEMU needs it: in UTF-8 without a byte order mark, and without the directories of a Windows host. `None` if the
+/// bytes are no descriptor.
+fn normalized(bytes: &[u8]) -> Option<String> {
+    let bytes = bytes.split(|byte| *byte == 0).next()?;
+    let lossy = String::from_utf8_lossy(bytes);
+    let label = lossy.lines().find_map(|line| value(line, "encoding"));
+    // Some editors convert the text and leave the label.
+    let named = label
+        .and_then(|label| encoding_rs::Encoding::for_label(label.as_bytes()))
+        .filter(|_| str::from_utf8(bytes).is_err());
+    let text = named.unwrap_or(encoding_rs::UTF_8).decode(bytes).0;
+    let line = |line: &str| match line.split('"').collect::<Vec<_>>()[..] {
+        [before, path, after] if before.starts_with("RW") || value(line, "parentFileNameHint").is_some() => {
+            format!("{before}\"{}\"{after}\n", path.rsplit('\\').next().unwrap_or(path))
+        }
+        _ => format!("{line}\n"),
+    };
+    text.contains("createType").then(|| text.lines().map(line).collect())
+}
+
+/// The text that QEMU must read in the place of the descriptor file at `path`, if that differs.
+pub(super) fn replacement(path: &Path) -> Option<String> {
+    let head = head_of(path).filter(|head| (head.len() as u64) < TEXT_BYTES_MAX)?;
+    normalized(&head).filter(|text| !head.starts_with(text.as_bytes()))
+}
+
+/// The file name of the parent of the VMDK at `path`.
+pub(super) fn parent_of(path: &Path) -> Option<String> {
+    let head = head_of(path)?;
+    let text = normalized(if head.starts_with(b"KDMV") { head.get(512..)? } else { &head })?;
+    Some(text.lines().find_map(|line| value(line, "parentFileNameHint"))?.rsplit('/').next()?.to_owned())
 }
 
 /// Parses `RW 2048 FLAT "name" 0`.

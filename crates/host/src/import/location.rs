@@ -54,7 +54,7 @@ impl Location {
         Ok(Location { directory: directory.into(), directory_path, name })
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.directory_path.join(&self.name)
     }
 }

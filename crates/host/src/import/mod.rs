@@ -13,6 +13,7 @@ mod sandbox;
 mod source;
 #[cfg(test)]
 mod tests;
+mod vmdk;
 
 pub use empty::create as create_empty;
 pub use location::Location;
@@ -67,21 +68,39 @@ fn announce(report: Report<'_>, step: Step, percent: Option<u8>) -> anyhow::Resu
 impl Import {
     /// The target gets its name only when it is verified and durable. Requires root.
     pub fn run(&self, report: Report<'_>) -> anyhow::Result<DiskImport> {
+        let is_qcow2 = self.target.name.ends_with(".qcow2");
+        self.write(if is_qcow2 { ImageFormat::Qcow2 } else { ImageFormat::Raw }, None, report)
+    }
+
+    /// As [`Import::run`], but the target is exactly the first `bytes` of the source's disk, whatever its name.
+    pub(crate) fn extract(&self, bytes: u64, report: Report<'_>) -> anyhow::Result<()> {
+        self.write(ImageFormat::Raw, Some(bytes), report).map(drop)
+    }
+
+    fn write(
+        &self,
+        format: ImageFormat,
+        bytes: Option<u64>,
+        report: Report<'_>,
+    ) -> anyhow::Result<DiskImport> {
         let partial = Partial::create(&self.target)?;
-        let imported = sandbox::run(&self.source, &partial, || self.fill(partial.file(), report))?;
+        let imported = sandbox::run(&self.source, &partial, || self.fill(partial.file(), format, report))?;
+        if let Some(bytes) = bytes {
+            ensure!(bytes <= imported.size_bytes, "the source has fewer than {bytes} bytes");
+            partial.file().set_len(bytes).and_then(|()| partial.file().sync_all())?;
+        }
         announce(report, Step::Finishing, None)?;
         partial.publish()?;
         Ok(imported)
     }
 
     /// Runs in the sandbox.
-    fn fill(&self, file: &File, report: Report<'_>) -> anyhow::Result<DiskImport> {
+    fn fill(&self, file: &File, format: ImageFormat, report: Report<'_>) -> anyhow::Result<DiskImport> {
         let qemu_img = QemuImg { report };
         let source = Source::inspect(&qemu_img, Step::Inspecting, &self.source, self.format)?;
         source.check_integrity(&qemu_img)?;
         let size_bytes = source.size_bytes.next_multiple_of(FS_BLOCK_BYTES);
-        let is_qcow2 = self.target.name.ends_with(".qcow2");
-        let format = if is_qcow2 { ImageFormat::Qcow2 } else { ImageFormat::Raw };
+        let is_qcow2 = format == ImageFormat::Qcow2;
 
         announce(report, Step::Allocating, None)?;
         let allocated = if is_qcow2 {

@@ -60,8 +60,11 @@ pub(super) struct Details {
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub(super) struct Extent {
     pub(super) filename: String,
+    /// Absent for a flat extent.
+    pub(super) cluster_size: Option<u64>,
 }
 
 pub(super) struct QemuImg<'a> {

@@ -2,6 +2,7 @@
 //! sees only:
 //!
 //! * the source's directory under its usual path, read-only and without devices or nested mounts;
+//! * the VMDK descriptors in that directory as QEMU can read them;
 //! * the new image as [`TARGET`];
 //! * qemu-img as [`PROGRAM`], and the system's libraries, read-only;
 //! * `/dev/null`, on which QEMU tests for file locks.
@@ -76,6 +77,7 @@ fn enter(program: &Path, source: &Location, target: &Partial<'_>) -> anyhow::Res
     for (from, to, flags) in binds {
         bind(&from, to, flags).with_context(|| format!("cannot mount {}", to.display()))?;
     }
+    cover_descriptors(&Path::new(STAGING).join(directory.strip_prefix("/")?))?;
     rustix::mount::mount_remount(STAGING, MountFlags::BIND | READ_ONLY, "")?;
 
     // Unlike chroot(2), this releases the other mounts, which would keep their volumes busy. See pivot_root(2) for the idiom.
@@ -84,6 +86,24 @@ fn enter(program: &Path, source: &Location, target: &Partial<'_>) -> anyhow::Res
     rustix::mount::unmount(".", UnmountFlags::DETACH)?;
     rustix::process::chdir(directory)?;
     Ok(drop_privileges()?)
+}
+
+/// Mounts a converted copy over each descriptor that has another encoding or Windows paths.
+fn cover_descriptors(directory: &Path) -> anyhow::Result<()> {
+    for (number, entry) in directory.read_dir()?.enumerate() {
+        let entry = entry?;
+        let (path, copy) = (entry.path(), Path::new(STAGING).join(format!(".descriptor-{number}")));
+        let is_vmdk = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vmdk"));
+        if is_vmdk
+            && entry.file_type()?.is_file()
+            && let Some(text) = super::descriptor::replacement(&path)
+        {
+            fs::write(&copy, text)?;
+            rustix::mount::mount_bind(&copy, &path)?;
+            rustix::mount::mount_remount(&path, MountFlags::BIND | READ_ONLY, "")?;
+        }
+    }
+    Ok(())
 }
 
 fn open(path: &Path) -> anyhow::Result<File> {

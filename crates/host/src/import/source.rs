@@ -1,7 +1,7 @@
 //! Finds and checks all files of a source, one layer of its backing chain at a time. Runs in the sandbox.
 
 use super::qemu_img::{Image, Info, QemuImg};
-use super::{Location, Step, descriptor, location};
+use super::{Location, Step, descriptor, location, vmdk};
 use anyhow::{Context, bail, ensure};
 use csv_admin::model::ImageFormat;
 use std::collections::BTreeMap;
@@ -15,6 +15,19 @@ use std::time::SystemTime;
 const HEAD_BYTES: u64 = 1 << 20;
 const ARCHIVE_EXTENSIONS: [&str; 10] = ["ova", "ovf", "tar", "tgz", "gz", "bz2", "xz", "zst", "zip", "7z"];
 const VMDK_NO_PARENT: u32 = u32::MAX;
+/// What lies beside the disks in the directory of a VM.
+const OTHER_EXTENSIONS: [&str; 11] =
+    ["vmx", "vmxf", "vmsd", "vmsn", "vmss", "vmem", "vswp", "nvram", "vmcx", "vmrs", "vmgs"];
+/// The offset and the magic of each.
+const ARCHIVES: [(&str, usize, &[u8]); 7] = [
+    ("gzip", 0, b"\x1f\x8b\x08"),
+    ("xz", 0, b"\xfd7zXZ\0"),
+    ("zstd", 0, b"\x28\xb5\x2f\xfd"),
+    ("bzip2", 4, b"1AY&SY"),
+    ("zip", 0, b"PK\x03\x04"),
+    ("7z", 0, b"7z\xbc\xaf\x27\x1c"),
+    ("tar", 257, b"ustar"),
+];
 const VHD_COOKIE: [u8; 8] = *b"conectix";
 const VHD_FOOTER_BYTES: u64 = 512;
 const VHD_TYPE_OFFSET: usize = 60;
@@ -52,6 +65,7 @@ impl Source {
         if format.is_none() {
             check_detected(&top, walk.files.len() > 1 || info.backing_filename.is_some())?;
         }
+        vmdk::check_newest(&top.path)?;
         let (mut backing, mut child) = (Vec::new(), (top.clone(), info));
         while let Some(parent) = walk.parent(&child.0, &child.1)? {
             backing.push(parent.0.clone());
@@ -97,6 +111,24 @@ fn check_detected(image: &Image, has_other_files: bool) -> anyhow::Result<()> {
         detected != ImageFormat::Raw || !ARCHIVE_EXTENSIONS.contains(&extension.as_str()),
         "a .{extension} file is not a disk image; unpack it if necessary, and import the disk that it contains"
     );
+    if detected == ImageFormat::Raw { check_raw(&image.path, &extension) } else { Ok(()) }
+}
+
+/// QEMU takes every unknown file for a raw disk.
+fn check_raw(path: &Path, extension: &str) -> anyhow::Result<()> {
+    let (file, mut head) = (File::open(path)?, Vec::new());
+    (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
+    let has = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
+    if let Some((kind, ..)) = ARCHIVES.iter().find(|(_, at, magic)| has(*at, magic)) {
+        bail!(
+            "the source is a {kind} archive or a piece of one; join and unpack it, or use --format raw if it is a raw disk"
+        );
+    }
+    let is_text = !head.contains(&0) && !file.metadata()?.len().is_multiple_of(512);
+    ensure!(
+        !is_text && !OTHER_EXTENSIONS.contains(&extension),
+        "the source is not a disk image; import the VM's disk, or use --format raw if it is a raw disk"
+    );
     Ok(())
 }
 
@@ -125,7 +157,14 @@ impl Walk<'_> {
         let details = &info.format_specific.data;
         // QEMU resolves the name of a data file in its working directory, and reports extents with absolute paths.
         for name in details.extents.iter().map(|extent| &extent.filename).chain(&details.data_file) {
-            self.open(&resolve(self.directory, name)?)?;
+            let file = self.open(&resolve(self.directory, name)?)?;
+            let is_sparse = details
+                .extents
+                .iter()
+                .any(|extent| extent.filename == *name && extent.cluster_size.is_some());
+            if is_sparse {
+                vmdk::check_complete(&file).with_context(|| format!("in {name}"))?;
+            }
         }
         Ok((Image { path, format }, info))
     }

@@ -123,7 +123,9 @@ fn chains_extents_and_links_within_the_directory_are_followed() {
     fixture.sh(r#"
         mkdir sub; head -c 1M disk > sub/one; tail -c +1048577 disk > two
         printf 'version=1\nCID=12\nparentCID=ffffffff\ncreateType="vmfs"\n' > split.vmdk
-        printf 'RW 2048 VMFS "sub/one"\nRW 4097 VMFS "two"\n' >> split.vmdk
+        printf 'RW 2048 VMFS "sub/one"\nRW 4097 VMFS "two"\n' >> split.vmdk"#);
+    fixture.imports("split.vmdk", &fixture.disk);
+    fixture.sh(r#"
         qemu-img create -f vmdk -F vmdk -b split.vmdk snapshot.vmdk
         qemu-io -f vmdk -c 'write -P 5 0 512' snapshot.vmdk
         qemu-img create -f qcow2 -F vmdk -b ../snapshot.vmdk sub/middle.qcow2
@@ -132,12 +134,9 @@ fn chains_extents_and_links_within_the_directory_are_followed() {
         qemu-img convert -f raw -O qcow2 -o data_file=data disk data.qcow2"#);
     let mut changed = fixture.disk.clone();
     changed[..512].fill(5);
-    for (name, expected) in [
-        ("split.vmdk", &fixture.disk),
-        ("data.qcow2", &fixture.disk),
-        ("snapshot.vmdk", &changed),
-        ("link.qcow2", &changed),
-    ] {
+    for (name, expected) in
+        [("data.qcow2", &fixture.disk), ("snapshot.vmdk", &changed), ("link.qcow2", &changed)]
+    {
         fixture.imports(name, expected);
     }
 }
@@ -274,4 +273,71 @@ fn an_abort_at_any_step_leaves_nothing() {
         let abort = |progress| if progress == at { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) };
         fixture.fails(&fixture.plan("disk", "new"), &abort, "aborted");
     }
+}
+
+fn refusal(fixture: &Fixture, source: &str) -> String {
+    format!("{:#}", fixture.plan(source, "new").run(&|_| Ok(())).unwrap_err())
+}
+
+#[test]
+fn a_sparse_extent_without_its_end_is_refused() {
+    let fixture = Fixture::new();
+    fixture.sh("qemu-img convert -O vmdk -o subformat=streamOptimized disk end.vmdk; qemu-img convert -O vmdk disk cut.vmdk; truncate -s -512 cut.vmdk");
+    let path = fixture.root.join("in/end.vmdk");
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes.resize(bytes.len().next_multiple_of(512), 0);
+    let old = usize::try_from(u64::from_le_bytes(*bytes[56..].first_chunk().unwrap())).unwrap() * 512;
+    let moved = [0, bytes.len() as u64 / 512].map(u64::to_le_bytes).concat();
+    bytes[8] &= !2;
+    bytes[48..64].copy_from_slice(&moved);
+    std::fs::write(&path, [&bytes[..], &bytes[old..old + 512], &[0; 512]].concat()).unwrap();
+    fixture.imports("end.vmdk", &fixture.disk);
+    std::fs::write(&path, bytes).unwrap();
+    for source in ["end.vmdk", "cut.vmdk"] {
+        assert!(refusal(&fixture, source).contains("truncated"), "{source}");
+    }
+}
+
+#[test]
+fn a_disk_with_a_newer_snapshot_is_refused() {
+    let fixture = Fixture::new();
+    fixture.sh("qemu-img convert -O vmdk -o subformat=monolithicFlat disk web.vmdk; qemu-img convert -O vhdx disk web.vhdx");
+    for subformat in ["monolithicSparse", "twoGbMaxExtentSparse"] {
+        fixture.sh(&format!(
+            "qemu-img create -f vmdk -o subformat={subformat} -F vmdk -b web.vmdk web-000001.vmdk"
+        ));
+        assert!(refusal(&fixture, "web.vmdk").contains("web-000001.vmdk is a snapshot"), "{subformat}");
+        fixture.imports("web-000001.vmdk", &fixture.disk);
+    }
+    fixture.sh("touch web_0A1B2C3D-1111-2222-3333-444455556666.avhdx");
+    assert!(refusal(&fixture, "web.vhdx").contains(".avhdx is a snapshot"));
+}
+
+#[test]
+fn a_file_that_is_no_disk_is_refused() {
+    let fixture = Fixture::new();
+    fixture.sh(
+        "gzip <disk >web.vmdk.000000000; echo 'memsize = \"4096\"' | tee web.vmx >notes; cp disk web.vmem",
+    );
+    assert!(refusal(&fixture, "web.vmdk.000000000").contains("gzip archive"));
+    for source in ["web.vmx", "notes", "web.vmem"] {
+        assert!(refusal(&fixture, source).contains("not a disk image"), "{source}");
+    }
+}
+
+#[test]
+fn descriptors_from_windows_are_read() {
+    let fixture = Fixture::new();
+    fixture.sh("qemu-img convert -O vmdk -o subformat=monolithicFlat disk Büro.vmdk
+        qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse -F vmdk -b Büro.vmdk top.vmdk");
+    for name in ["Büro.vmdk", "top.vmdk"] {
+        let path = fixture.root.join("in").join(name);
+        let text = std::fs::read_to_string(&path)
+            .unwrap()
+            .replace("version=1\n", "version=1\nencoding=\"windows-1252\"\n");
+        let text = text.replace("Hint=\"", "Hint=\"D:\\VMs\\Büro\\").replace('\n', "\r\n");
+        std::fs::write(path, encoding_rs::WINDOWS_1252.encode(&text).0).unwrap();
+    }
+    fixture.imports("top.vmdk", &fixture.disk);
+    assert!(refusal(&fixture, "Büro.vmdk").contains("top.vmdk is a snapshot"));
 }

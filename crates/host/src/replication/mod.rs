@@ -1,5 +1,6 @@
 //! Sends a snapshot as a stream, and builds its files from one. [`csv_ondisk::stream`] has the format.
 
+mod digest;
 #[cfg(test)]
 mod random_streams;
 mod receive;
@@ -7,14 +8,25 @@ mod send;
 #[cfg(test)]
 mod tests;
 
+pub use digest::{Digests, digests};
 pub(crate) use receive::DIRECTORY as INBOX_DIR;
 pub use receive::{Inbox, Receiver, Staged};
-pub use send::send;
+pub use send::Outgoing;
 
 use csv_ondisk::stream::Position;
 use std::fmt;
 use std::str::FromStr;
 use uuid::Uuid;
+
+/// The JSON in the first frame of a stream.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+struct Description {
+    #[serde(flatten)]
+    origin: csv_admin::model::SnapshotOrigin,
+    /// See [`Outgoing::fingerprint`]. Earlier releases send none.
+    #[serde(default)]
+    fingerprint: String,
+}
 
 /// Where an interrupted transfer can continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

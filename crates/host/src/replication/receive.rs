@@ -3,12 +3,13 @@
 //! ```text
 //! <volume>/.csv-receive/<snapshot ID>/tree/     the files
 //!                                     entries   the entries that `tree` was built from
-//!                                     progress  the resume token; everything before its position is durable
+//!                                     source    the fingerprint of the stream
+//!                                     progress   the resume token; everything before its position is durable
 //! ```
 //!
 //! The stream is not trusted. The decoder confines its names to `tree`, and no set-user-ID or set-group-ID program is created.
 
-use super::Token;
+use super::{Description, Token};
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_admin::model::SnapshotOrigin;
 use csv_ondisk::stream::{Content, Decoder, Entry, Frame, HEAD_BYTES, PREAMBLE, Position, check_preamble};
@@ -80,6 +81,14 @@ impl Inbox {
         Ok(self.path().read_dir()?.filter_map(|entry| read_token(&entry.ok()?.path())).collect())
     }
 
+    /// The fingerprint of the stream that an unfinished transfer has come from, if that had one.
+    #[must_use]
+    pub fn fingerprint(&self, snapshot: Uuid) -> Option<String> {
+        fs::read_to_string(self.path().join(snapshot.to_string()).join("source"))
+            .ok()
+            .filter(|text| !text.is_empty())
+    }
+
     /// Removes an unfinished transfer, unless it is running.
     pub fn discard(&self, snapshot: Uuid) -> Result<()> {
         let dir = self.path().join(snapshot.to_string());
@@ -105,6 +114,7 @@ fn lock(dir: &Path) -> Result<File> {
 pub struct Receiver<R> {
     frames: Frames<R>,
     pub origin: SnapshotOrigin,
+    fingerprint: String,
     /// Where this stream starts.
     pub token: Token,
 }
@@ -147,11 +157,11 @@ impl<R: Read> Receiver<R> {
         let (Frame::Begin { base, resume, origin }, _) = frames.next()? else {
             bail!("the stream has no first frame")
         };
-        let origin: SnapshotOrigin =
+        let Description { origin, fingerprint } =
             serde_json::from_slice(origin).context("the stream's description is invalid")?;
         csv_types::snapshot::check_name(&origin.name).map_err(anyhow::Error::msg)?;
         let snapshot = origin.id.parse().context("the stream's snapshot ID is invalid")?;
-        Ok(Receiver { frames, origin, token: Token { snapshot, base, position: resume } })
+        Ok(Receiver { frames, origin, fingerprint, token: Token { snapshot, base, position: resume } })
     }
 
     /// Reads the rest. `base` is the directory of the snapshot that [`Token::base`] names.
@@ -173,7 +183,7 @@ impl<R: Read> Receiver<R> {
                     return Ok(false);
                 }
                 if !is_built {
-                    stage.build(base)?;
+                    stage.build(base, &self.fingerprint)?;
                     is_built = true;
                 }
                 if let Frame::Data(_, data) = frame {
@@ -251,7 +261,7 @@ impl Stage {
     }
 
     /// Creates all entries, unless this stream continues an earlier one with exactly the same entries.
-    fn build(&mut self, base: Option<&Path>) -> Result<()> {
+    fn build(&mut self, base: Option<&Path>, fingerprint: &str) -> Result<()> {
         let mut listed = Vec::new();
         for (entry, _) in &self.entries {
             let start = listed.len();
@@ -266,6 +276,11 @@ impl Stage {
                 is_same,
                 "the stream resumes a transfer that this volume does not have; send it without --resume"
             );
+            let source = fs::read_to_string(self.dir.join("source")).unwrap_or_default();
+            ensure!(
+                self.token.base.is_none() || !source.is_empty() && source == fingerprint,
+                "the transfer was begun from another copy of the snapshot, or by an earlier release; select that copy with --volume, or send it without --resume"
+            );
             // An older token rewrites data that the stored position counts as complete.
             return self.checkpoint();
         }
@@ -279,6 +294,7 @@ impl Stage {
             self.create(entry, path, base.as_ref()).with_context(|| format!("cannot create {path:?}"))?;
         }
         write_durably(&self.dir.join("entries"), &listed)?;
+        write_durably(&self.dir.join("source"), fingerprint.as_bytes())?;
         self.checkpoint()
     }
 

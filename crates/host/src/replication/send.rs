@@ -1,5 +1,6 @@
 //! Writes the stream of a snapshot.
 
+use super::Description;
 use anyhow::{Context as _, Result};
 use csv_admin::model::{ChangedRange, FileChange, FileDiff, SnapshotOrigin};
 use csv_ondisk::stream::{Content, DATA_BYTES_MAX, Encoder, Entry, Frame, PREAMBLE, Position, is_sent_xattr};
@@ -13,43 +14,88 @@ use uuid::Uuid;
 
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// Sends the snapshot in `root`. `diff` compares it with `base`, or with nothing. Returns the device nodes, FIFOs and sockets,
-/// which are left out. The stream is completed only if `confirm` succeeds.
-pub fn send(
-    root: &Path,
-    origin: &SnapshotOrigin,
-    (base, diff): (Option<Uuid>, &[FileDiff]),
-    resume: Position,
-    mut output: impl Write,
-    confirm: impl FnOnce() -> Result<()>,
-) -> Result<Vec<PathBuf>> {
-    let diff = diff
-        .iter()
-        .filter(|file| file.change != FileChange::Removed)
-        .map(|file| (file.path.as_str(), file))
-        .collect();
-    let mut listing =
-        Listing { root, diff, entries: Vec::new(), inodes: HashMap::new(), skipped: Vec::new() };
-    listing.add_all()?;
-    output.write_all(&PREAMBLE).context("cannot write the stream")?;
-    let mut encoder = Encoder::default();
-    let mut emit =
-        |frame: Frame<'_>| output.write_all(encoder.encode(&frame)).context("cannot write the stream");
-    emit(Frame::Begin { base, resume, origin: &serde_json::to_vec(origin)? })?;
-    listing.entries.iter().try_for_each(|listed| emit(Frame::Entry(listed.entry.clone())))?;
-    for (entry, listed) in (0..)
-        .zip(&listing.entries)
-        .filter(|(entry, listed)| *entry >= resume.entry && !listed.ranges.is_empty())
-    {
-        let from = Position { entry, offset: 0 }.max(resume);
-        let path = root.join(&listed.path);
-        send_file(&File::open(&path)?, listed, from, &mut emit)
-            .with_context(|| format!("cannot send {}", path.display()))?;
+/// A snapshot that is ready to be sent.
+#[derive(Debug)]
+pub struct Outgoing {
+    root: PathBuf,
+    entries: Vec<Listed>,
+    /// The device nodes, FIFOs and sockets, which are left out.
+    pub skipped: Vec<PathBuf>,
+}
+
+impl Outgoing {
+    /// `diff` compares the snapshot in `root` with the base of the stream, or with nothing.
+    pub fn new(root: &Path, diff: &[FileDiff]) -> Result<Outgoing> {
+        let diff = diff
+            .iter()
+            .filter(|file| file.change != FileChange::Removed)
+            .map(|file| (file.path.as_str(), file))
+            .collect();
+        let mut listing =
+            Listing { root, diff, entries: Vec::new(), inodes: HashMap::new(), skipped: Vec::new() };
+        listing.add_all()?;
+        Ok(Outgoing { root: root.to_owned(), entries: listing.entries, skipped: listing.skipped })
     }
-    confirm()?;
-    emit(Frame::End)?;
-    output.flush().context("cannot write the stream")?;
-    Ok(listing.skipped)
+
+    /// The number of names of regular files.
+    #[must_use]
+    pub fn files(&self) -> u64 {
+        self.entries
+            .iter()
+            .filter(|listed| matches!(listed.entry.content, Content::File { .. } | Content::Link(_)))
+            .count() as u64
+    }
+
+    /// Only a stream with the same fingerprint can continue an interrupted one. The receiver punches ranges before their data
+    /// arrives, and two copies of a snapshot may differ from the base in different ranges.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        let mut hasher = blake3::Hasher::new();
+        for Listed { entry, ranges, .. } in &self.entries {
+            let mut bytes = Vec::new();
+            entry.encode(&mut bytes);
+            // Where a range is split depends on the extents at the time.
+            let runs = ranges.chunk_by(|a, b| a.offset_bytes + a.length_bytes == b.offset_bytes);
+            for run in runs.filter(|_| matches!(entry.content, Content::File { is_from_base: true, .. })) {
+                bytes.extend(
+                    [run[0].offset_bytes, run.iter().map(|range| range.length_bytes).sum()]
+                        .map(u64::to_le_bytes)
+                        .concat(),
+                );
+            }
+            hasher.update(&(bytes.len() as u64).to_le_bytes()).update(&bytes);
+        }
+        hasher.finalize().to_string()
+    }
+
+    /// The stream is completed only if `confirm` succeeds.
+    pub fn send(
+        &self,
+        origin: &SnapshotOrigin,
+        (base, resume): (Option<Uuid>, Position),
+        mut output: impl Write,
+        confirm: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        output.write_all(&PREAMBLE).context("cannot write the stream")?;
+        let mut encoder = Encoder::default();
+        let mut emit =
+            |frame: Frame<'_>| output.write_all(encoder.encode(&frame)).context("cannot write the stream");
+        let description = Description { origin: origin.clone(), fingerprint: self.fingerprint() };
+        emit(Frame::Begin { base, resume, origin: &serde_json::to_vec(&description)? })?;
+        self.entries.iter().try_for_each(|listed| emit(Frame::Entry(listed.entry.clone())))?;
+        for (entry, listed) in (0..)
+            .zip(&self.entries)
+            .filter(|(entry, listed)| *entry >= resume.entry && !listed.ranges.is_empty())
+        {
+            let from = Position { entry, offset: 0 }.max(resume);
+            let path = self.root.join(&listed.path);
+            send_file(&File::open(&path)?, listed, from, &mut emit)
+                .with_context(|| format!("cannot send {}", path.display()))?;
+        }
+        confirm()?;
+        emit(Frame::End)?;
+        output.flush().context("cannot write the stream")
+    }
 }
 
 fn send_file(
@@ -78,6 +124,7 @@ fn send_file(
     Ok(())
 }
 
+#[derive(Debug)]
 struct Listed {
     entry: Entry,
     path: PathBuf,

@@ -21,7 +21,7 @@ fn stream(root: &Path, base: Option<Uuid>, diff: &[FileDiff], resume: Position) 
     let origin =
         SnapshotOrigin { id: Uuid::from_u128(7).to_string(), name: "s".into(), ..SnapshotOrigin::default() };
     let mut bytes = Vec::new();
-    send(root, &origin, (base, diff), resume, &mut bytes, || Ok(())).unwrap();
+    Outgoing::new(root, diff).unwrap().send(&origin, (base, resume), &mut bytes, || Ok(())).unwrap();
     bytes
 }
 
@@ -181,4 +181,36 @@ fn a_stream_beyond_a_limit_is_refused_and_leaves_nothing() {
     ] {
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn an_incremental_transfer_resumes_only_with_the_same_ranges() {
+    let ((base, ..), (new, image, _), to) = (source(), source(), tempfile::tempdir().unwrap());
+    let send = |ranges: &[(usize, usize, bool)], resume| {
+        stream(new.path(), Some(Uuid::from_u128(6)), &[diff("vm/disk", FileChange::Modified, ranges)], resume)
+    };
+    receive(to.path(), &send(&[(0, 3 * MIB, false)], Position::default())[..3 * MIB / 2], Some(base.path()))
+        .unwrap_err();
+    let position = Inbox::open(to.path()).unwrap().tokens().unwrap()[0].position;
+    let error = receive(to.path(), &send(&[(0, 4096, false)], position), Some(base.path())).unwrap_err();
+    assert!(format!("{error:#}").contains("another copy"), "{error:#}");
+    let split = send(&[(0, 2 * MIB, false), (2 * MIB, MIB, false)], position);
+    assert!(
+        fs::read(receive(to.path(), &split, Some(base.path())).unwrap().join("vm/disk")).unwrap() == image
+    );
+}
+
+#[test]
+fn digests_depend_on_every_bit_but_not_on_holes() {
+    use std::os::unix::fs::FileExt;
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let files = dirs.each_ref().map(|dir| fs::File::create(dir.path().join("disk")).unwrap());
+    files[0].write_all_at(&vec![0; 3 * MIB], 0).unwrap();
+    for file in &files {
+        file.write_all_at(b"data", 2_000_001).and_then(|()| file.set_len(5 << 20)).unwrap();
+    }
+    let of = |at: usize| digests(dirs[at].path(), &mut crate::pace::Pace::new(None)).unwrap();
+    assert_eq!(of(0), of(1));
+    files[1].write_all_at(&[1], 4 << 20).unwrap();
+    assert_ne!(of(0)["disk"], of(1)["disk"]);
 }

@@ -90,6 +90,9 @@ impl CloneVm {
             self.label = vm::describe(node, &db, source)?.0;
             task.note(["the disks were copied, because their volume cannot share blocks".to_owned()]);
         }
+        if let Some(name) = self.snapshot.as_ref().filter(|_| !self.is_temporary) {
+            vm::check_backing(task, &db, &self.label, name)?;
+        }
         for (configured, real) in &self.label.files {
             let current = db.respell(&node.config().mount_dir.to_string_lossy(), real, Volume::directory);
             let target = vm_copy::clone_path(&current, &self.label.name, &self.name);

@@ -87,6 +87,7 @@ const fn entry<K: Kind>() -> Entry {
     }
 }
 
+pub mod back_up_vm;
 pub mod clone_vm;
 pub mod evacuate;
 pub mod export_vm;
@@ -96,6 +97,7 @@ pub mod import_vm;
 pub mod move_disk;
 pub mod new_file;
 pub mod reboot;
+pub mod recover_vm;
 pub mod remove_vm;
 pub mod rename_vm;
 pub mod restore_files;
@@ -104,6 +106,7 @@ pub mod rolling_update;
 
 /// Every kind. The tests require a row for each.
 pub const ALL: &[Entry] = &[
+    entry::<back_up_vm::BackUpVm>(),
     entry::<clone_vm::CloneVm>(),
     entry::<evacuate::Evacuate>(),
     entry::<export_vm::ExportVm>(),
@@ -113,6 +116,7 @@ pub const ALL: &[Entry] = &[
     entry::<move_disk::MoveDisk>(),
     entry::<new_file::NewFile>(),
     entry::<reboot::Reboot>(),
+    entry::<recover_vm::RecoverVm>(),
     entry::<remove_vm::RemoveVm>(),
     entry::<rename_vm::RenameVm>(),
     entry::<restore_files::RestoreFiles>(),

@@ -6,6 +6,7 @@
 use super::{Kind, Step};
 use crate::edits::is_active;
 use crate::machine::Flow;
+use crate::snapshots::schedule;
 use crate::vm_disks::{Guest, check_level};
 use crate::worker::{COPY_LIMIT_S, follow_helper};
 use crate::{Backend, LOOK_EVERY, Result, Running, legacy, names, paths, usage};
@@ -107,6 +108,7 @@ impl MoveDisk {
         };
         usage::others_of(task, &self.vm, vec![plan.source.clone(), plan.target.clone()], Intent::Move, &[])?
             .check()?;
+        task.note(schedule::left_behind(task, &guest.db, &plan.source, &plan.target));
         (self.files, self.plan, self.is_announced) =
             (claims_of(task, &guest.db, &plan), Some(plan), task.is_local());
         Ok(Flow::Next)

@@ -9,7 +9,7 @@ use crate::{Result, Running, paths, usage};
 use csv_admin::model::Problem;
 use csv_cluster::db::{Access, Claim};
 use csv_host::files::{Intent, Subject, User};
-use csv_types::snapshot::{Key, RefusalKind, Request};
+use csv_types::snapshot::{Key, Label, RefusalKind, Request};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,9 +71,13 @@ impl RestoreFiles {
         if paths.is_empty() {
             // The label of a received snapshot is not trusted, so it could be anywhere on the volume.
             let all = |part: &Part| {
-                if part.label().is_received { vec![String::new()] } else { part.label().paths.clone() }
+                if part.label().is_received { vec![String::new()] } else { without_backing(part.label()) }
             };
-            paths = parts.iter().map(|part| (part.volume.clone(), all(part))).collect();
+            paths = parts
+                .iter()
+                .map(|part| (part.volume.clone(), all(part)))
+                .filter(|(_, all)| !all.is_empty())
+                .collect();
         }
         Ok(RestoreFiles { files: InPlace { key: parts[0].key(), paths }, vms: BTreeSet::new() })
     }
@@ -113,6 +117,17 @@ impl RestoreFiles {
     fn replace(&mut self, task: &Running) -> Result<Flow> {
         self.files.replace(task)
     }
+}
+
+/// Other VMs may share a backing file, so it is restored only by its path.
+fn without_backing(label: &Label) -> Vec<String> {
+    let is_own = |path: &&String| {
+        label.vm.as_ref().is_none_or(|vm| {
+            vm.backing_files().next().is_none()
+                || vm.files.values().any(|file| std::path::Path::new(file).ends_with(path))
+        })
+    };
+    label.paths.iter().filter(is_own).cloned().collect()
 }
 
 impl Kind for RestoreFiles {

@@ -62,43 +62,14 @@ impl RestoreVm {
         edits::rehearse(db, &restore.definition(db)?).map(|()| restore)
     }
 
-    /// The commands that give the VM its properties, and a recreated one its ID and policies too.
     fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
-        let (name, label, existing) = (&self.name, &self.label, db.resources.get(&self.name));
-        let clone =
-            format!("Use `csvctl vm clone {} NEW --snapshot {}`; nothing was changed.", name, self.snapshot);
-        match label.id.and_then(|id| db.vm_by_id(id)) {
-            Some(owner) if owner.name != *name => {
-                return Err(Problem::new(
-                    409,
-                    format!("the snapshot belongs to the VM that is now named {}", owner.name),
-                    &clone,
-                ));
-            }
-            None if existing.is_some() => {
-                return Err(Problem::new(
-                    409,
-                    format!("the snapshot belongs to an earlier VM named {name}"),
-                    &clone,
-                ));
-            }
-            Some(_) | None => {}
-        }
-        let mut properties = vm_copy::restored_properties(&label.kind, &label.properties, &self.renames);
-        properties.retain(|key, _| existing.is_none() || key != IDENTITY);
-        let mut commands = edits::definition(db, name, &label.kind, properties)?;
-        let policies = label.policies.as_ref().and_then(|policies| Policies::deserialize(policies).ok());
-        let Policies { mut group, resource: policy, mut possible } = policies.unwrap_or_default();
-        group.preferred.retain(|node| db.nodes.contains_key(node));
-        group.start_after.retain(|other| db.groups.contains_key(other));
-        possible.retain(|node| db.nodes.contains_key(node));
-        if let [Command::GroupAdd { policy: of_group, .. }, .., Command::ResourceAdd { resource }] =
-            commands.as_mut_slice()
-        {
-            (*of_group, resource.policy, resource.possible) = (group, policy, possible);
-        }
-        let id = label.id.filter(|_| existing.is_none() && db.feature_level >= OPERATIONS_LEVEL);
-        Ok(commands.into_iter().chain(id.map(|id| Command::VmIdentify { name: name.clone(), id })).collect())
+        let clone = format!(
+            "Use `csvctl vm clone {} NEW --snapshot {}`; nothing was changed.",
+            self.name, self.snapshot
+        );
+        let properties =
+            vm_copy::restored_properties(&self.label.kind, &self.label.properties, &self.renames);
+        definition(db, &self.name, &self.label, properties, &clone)
     }
 
     /// The cluster could restart a failed VM, and a node may not have finished stopping one.
@@ -127,16 +98,24 @@ impl RestoreVm {
             volumes: paths::readable(&db),
             suffix: format!("restored-{}", stamp(node.view()?.now_unix_ms)),
         };
-        let placements: BTreeMap<String, Placement> =
-            in_helper(node, "", Operation::Vm(Box::new(VmFilesJob::PlanRestore(query))), SHORT_LIMIT_S)?;
+        let placements: BTreeMap<String, Placement> = in_helper(
+            node,
+            "",
+            Operation::Vm(Box::new(VmFilesJob::PlanRestore(Box::new(query)))),
+            SHORT_LIMIT_S,
+        )?;
         self.renames = placements.iter().map(|(old, new)| (old.clone(), new.configured.clone())).collect();
-        let is_edited = label.name != self.name || self.renames.iter().any(|(old, new)| old != new);
+        vm::check_backing(task, &db, &label, &self.in_place.key.name)?;
+        let is_unchecked =
+            label.backing.is_none() && placements.values().any(|placement| placement.backing.is_some());
+        task.note(is_unchecked.then(|| "warning: an earlier release took this snapshot without its backing files; the disks are right only if those are unchanged".to_owned()));
         for (configured, Placement { real, backing, is_displaced, .. }) in &placements {
             let old = &label.files[configured];
             let is_definition =
                 label.kind == names::DOMAIN && label.properties.get("definition") == Some(configured);
             let (volume, path) = paths::locate_file(node, &db, old)?;
-            if real == old && !(is_definition && is_edited) {
+            // A definition gets a new generation ID.
+            if real == old && !is_definition {
                 self.in_place.paths.entry(volume).or_default().push(path);
                 continue;
             }
@@ -216,6 +195,49 @@ impl RestoreVm {
         task.commit_with(self.definition(&*task.node().fresh_db()?)?);
         Ok(Flow::Next)
     }
+}
+
+/// The commands that give the VM its properties, and a recreated one its ID and policies too.
+pub(super) fn definition(
+    db: &ClusterDb,
+    name: &str,
+    label: &VmLabel,
+    mut properties: BTreeMap<String, String>,
+    advice: &str,
+) -> Result<Vec<Command>> {
+    let existing = db.resources.get(name);
+    match label.id.and_then(|id| db.vm_by_id(id)) {
+        Some(owner) if owner.name != name => {
+            return Err(Problem::new(
+                409,
+                format!("the snapshot belongs to the VM that is now named {}", owner.name),
+                advice,
+            ));
+        }
+        None if existing.is_some() => {
+            return Err(Problem::new(
+                409,
+                format!("the snapshot belongs to an earlier VM named {name}"),
+                advice,
+            ));
+        }
+        Some(_) | None => {}
+    }
+    properties.retain(|key, _| existing.is_none() || key != IDENTITY);
+    let mut commands = edits::definition(db, name, &label.kind, properties)?;
+    let policies = label.policies.as_ref().and_then(|policies| Policies::deserialize(policies).ok());
+    let Policies { mut group, resource: policy, mut possible } = policies.unwrap_or_default();
+    let is_known = |node: &_| db.nodes.contains_key(node) && label.cluster.is_none_or(|id| id == db.id);
+    group.preferred.retain(|node| is_known(node));
+    group.start_after.retain(|other| db.groups.contains_key(other));
+    possible.retain(|node| is_known(node));
+    if let [Command::GroupAdd { policy: of_group, .. }, .., Command::ResourceAdd { resource }] =
+        commands.as_mut_slice()
+    {
+        (*of_group, resource.policy, resource.possible) = (group, policy, possible);
+    }
+    let id = label.id.filter(|_| existing.is_none() && db.feature_level >= OPERATIONS_LEVEL);
+    Ok(commands.into_iter().chain(id.map(|id| Command::VmIdentify { name: name.to_owned(), id })).collect())
 }
 
 impl Kind for RestoreVm {

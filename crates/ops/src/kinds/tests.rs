@@ -9,21 +9,23 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// For each kind in the order of [`ALL`], which kinds cannot run beside it (`x`) when all concern the VM `web` and its disk.
-const EXCLUSIONS: [(&str, &str); 14] = [
-    ("clone-vm", "x............."),
-    ("evacuate", ".x............"),
-    ("export-vm", "..x..xx.xxxxx."),
-    ("format", "...x.........."),
-    ("grow", "....x........."),
-    ("import-vm", "..x..xx.xxxxx."),
-    ("move-disk", "..x..xxxxxxxx."),
-    ("new-file", "......xx.x.xx."),
-    ("reboot", "..x..xx.xxxxx."),
-    ("remove-vm", "..x..xxxxxxxx."),
-    ("rename-vm", "..x..xx.xxxxx."),
-    ("restore-files", "..x..xxxxxxxx."),
-    ("restore-vm", "..x..xxxxxxxx."),
-    ("rolling-update", ".............x"),
+const EXCLUSIONS: [(&str, &str); 16] = [
+    ("back-up-vm", "x..............."),
+    ("clone-vm", ".x.............."),
+    ("evacuate", "..x............."),
+    ("export-vm", "...x..xx.xxxxxx."),
+    ("format", "....x..........."),
+    ("grow", ".....x.........."),
+    ("import-vm", "...x..xx.xxxxxx."),
+    ("move-disk", "...x..xxxxxxxxx."),
+    ("new-file", ".......xx.xx.xx."),
+    ("reboot", "...x..xx.xxxxxx."),
+    ("recover-vm", "...x..xxxxxxxxx."),
+    ("remove-vm", "...x..xxxxxxxxx."),
+    ("rename-vm", "...x..xx.xxxxxx."),
+    ("restore-files", "...x..xxxxxxxxx."),
+    ("restore-vm", "...x..xxxxxxxxx."),
+    ("rolling-update", "...............x"),
 ];
 
 /// Each kind with all of its claims. The states are stored formats: later releases must read them.
@@ -38,6 +40,11 @@ fn samples(node: &Node) -> Vec<Operation> {
     let in_place = json!({ "key": { "name": "s", "id": uuid::Uuid::nil() }, "paths": { "A": ["web.img"] } });
     let files = json!({ "/A/web.img": ["web.img", staged] });
     vec![
+        of::<back_up_vm::BackUpVm>(
+            node,
+            json!({ "vm": "web", "id": uuid::Uuid::nil(), "order": { "directory": "/b" }, "verify_mibps": 1, "volumes": ["A"],
+    "place": { "target": uuid::Uuid::nil(), "shelf": { "directory": "/b/web", "vm": uuid::Uuid::nil() }, "name": "b", "snapshot": "s" } }),
+        ),
         of::<clone_vm::CloneVm>(
             node,
             json!({ "source": "web", "name": "copy", "snapshot": "s", "is_temporary": true, "label": label,
@@ -66,6 +73,11 @@ fn samples(node: &Node) -> Vec<Operation> {
             "from": ["A", "web.img"], "to": ["A", "new.img"], "file": null, "result": null }),
         ),
         of::<reboot::Reboot>(node, json!({ "vm": "web", "group": "web" })),
+        of::<recover_vm::RecoverVm>(
+            node,
+            json!({ "name": "web", "mode": "original", "source": { "replica": { "volume": "A", "key": in_place["key"] } }, "label": label, "saved": [],
+    "files": { "/A/web.img": { "volume": "A", "path": "web.img", "temporary": ".t", "inode": null, "replaces": true } }, "renames": {} }),
+        ),
         of::<remove_vm::RemoveVm>(
             node,
             json!({ "name": "web", "id": uuid::Uuid::nil(), "files": [{ "path": "/A/web.img", "inode": 1 }],

@@ -1,13 +1,18 @@
 //! Snapshots across volumes, snapshots of VMs, and schedules. Each volume's coordinator does the work and holds the records.
 
+mod alerts;
 pub mod diff;
 #[cfg(test)]
 mod limit_tests;
+mod relief;
+pub mod replicas;
 pub mod schedule;
 pub mod scheduler;
 pub mod sets;
 pub mod store;
 pub mod vm;
+
+pub use alerts::alerts;
 
 use crate::Result;
 use csv_admin::model::Problem;

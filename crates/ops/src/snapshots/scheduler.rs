@@ -1,19 +1,24 @@
 //! Runs the schedules, on the leader. All progress is in the database, so the next leader continues from there.
 
-use super::schedule::{Plan, Progress, Replica, keys};
+use super::relief::make_room;
+use super::schedule::{self, Plan, Progress, keys};
 use super::sets::{self, Inventory, Part};
-use super::vm;
+use super::{replicas, vm};
+use crate::kinds::back_up_vm::BackUpVm;
 use crate::paths::by_volume;
-use crate::{Backend, Result, programs};
-use csv_admin::model::Problem;
-use csv_types::snapshot::{FULL_PERCENT, Label};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::runner::{self, Requester};
+use crate::{Backend, Result, programs, tasks};
+use csv_admin::model::{NewBackup, Problem, Role};
+use csv_cluster::db::{ClusterDb, Command};
+use csv_types::snapshot::Label;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 const POLL: Duration = Duration::from_secs(2);
+const QUEUE_POLL: Duration = Duration::from_millis(50);
 /// The pause after a failure.
 const RETRY: Duration = Duration::from_secs(30);
 /// Of each kind, so that slow transfers never delay a snapshot.
@@ -28,17 +33,24 @@ struct Jobs {
     running: BTreeMap<String, JoinHandle<bool>>,
     failed_at: BTreeMap<String, Instant>,
     last_started: String,
+    /// Some work has found no free thread.
+    has_queue: bool,
 }
 
 impl Jobs {
-    /// The plans, which are ordered by name, beginning after the one that was started last. No plan can keep another waiting.
+    /// The plans, which are ordered by ID, beginning after the one that was started last. No plan can keep another waiting.
     fn in_turn<'a>(&self, plans: &'a [Plan]) -> impl Iterator<Item = &'a Plan> + use<'a> {
-        let (served, waiting) = plans.split_at(plans.partition_point(|plan| plan.name <= self.last_started));
+        let (served, waiting) =
+            plans.split_at(plans.partition_point(|plan| plan.id() <= self.last_started.as_str()));
         waiting.iter().chain(served)
     }
 
-    /// Starts `work`, unless it is running, has just failed, or too much else is running. It returns true on success.
-    fn start(&mut self, name: &str, work: impl FnOnce() -> bool + Send + 'static) {
+    /// True if a thread has ended and not been replaced.
+    fn has_free_thread(&self) -> bool {
+        self.running.values().any(JoinHandle::is_finished)
+    }
+
+    fn reap(&mut self) {
         for (name, job) in std::mem::take(&mut self.running) {
             if !job.is_finished() {
                 self.running.insert(name, job);
@@ -47,10 +59,15 @@ impl Jobs {
             }
         }
         self.failed_at.retain(|_, at| at.elapsed() < RETRY);
-        if self.running.len() < JOBS_MAX
-            && !self.running.contains_key(name)
-            && !self.failed_at.contains_key(name)
-        {
+    }
+
+    /// Starts `work`, unless it is running, has just failed, or too much else is running. It returns true on success.
+    fn start(&mut self, name: &str, work: impl FnOnce() -> bool + Send + 'static) {
+        if self.running.contains_key(name) || self.failed_at.contains_key(name) {
+            return;
+        }
+        self.has_queue |= self.running.len() >= JOBS_MAX;
+        if self.running.len() < JOBS_MAX {
             let job = std::thread::Builder::new().name("api-schedule".into()).spawn(work);
             self.running.extend(job.ok().map(|job| (name.to_owned(), job)));
             name.clone_into(&mut self.last_started);
@@ -58,54 +75,66 @@ impl Jobs {
     }
 }
 
-/// `full_volumes` returns the volumes on which no snapshot can be taken.
-pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<String>) -> ! {
-    let (mut snapshots, mut transfers, mut reliefs) = (Jobs::default(), Jobs::default(), Jobs::default());
+/// `full_volumes` returns the names and sizes of the volumes on which no snapshot can be taken.
+pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<(String, u64)>) -> ! {
+    let [mut snapshots, mut transfers, mut backups, mut reliefs] = std::array::from_fn(|_| Jobs::default());
     loop {
-        std::thread::sleep(POLL);
-        let Ok(Some((plans, now_unix_ms))) = own_plans(&**node) else { continue };
+        let is_waiting = [&mut snapshots, &mut transfers, &mut backups]
+            .map(|jobs| std::mem::take(&mut jobs.has_queue))
+            .contains(&true);
+        let began = Instant::now();
+        // A queue moves on as soon as a thread is free.
+        while began.elapsed() < POLL
+            && !(is_waiting && [&snapshots, &transfers, &backups].iter().any(|jobs| jobs.has_free_thread()))
+        {
+            std::thread::sleep(if is_waiting { QUEUE_POLL } else { POLL });
+        }
+        let Ok(Some((db, now_unix_ms))) = leading(&**node) else { continue };
+        let plans = Plan::all_members(&db);
+        [&mut snapshots, &mut transfers, &mut backups, &mut reliefs].into_iter().for_each(Jobs::reap);
         for plan in snapshots.in_turn(&plans).filter(|plan| plan.due_slot(now_unix_ms).is_some()) {
-            snapshots.start(&plan.name, job(node, &plan.name, take_and_prune));
+            snapshots.start(plan.id(), job(node, plan, |node, plan| take_and_prune(&**node, plan)));
         }
         for plan in transfers.in_turn(&plans).filter(|plan| plan.needs_replication()) {
-            transfers.start(&plan.name, job(node, &plan.name, replicate));
+            transfers.start(plan.id(), job(node, plan, |node, plan| replicate(&**node, plan)));
         }
-        for volume in full_volumes() {
+        for plan in backups.in_turn(&plans).filter(|plan| plan.needs_backup(&db, now_unix_ms)) {
+            backups.start(plan.id(), job(node, plan, back_up));
+        }
+        for key in schedule::stale_keys(&db, &plans) {
+            let _retried = node.order(Command::Property { key, value: None });
+        }
+        for (volume, bytes) in full_volumes().into_iter().filter(|_| !plans.is_empty()) {
             let (node, name) = (node.clone(), volume.clone());
             // It counts as failed, so that the freed space shows before the next snapshot is deleted.
             reliefs.start(&name, move || {
-                let _retried = make_room(&*node, &volume);
+                let _retried = make_room(&*node, &volume, bytes);
                 false
             });
         }
     }
 }
 
-/// The schedules and the cluster's time, if there are any and this node leads.
-fn own_plans(node: &dyn Backend) -> Result<Option<(Vec<Plan>, u64)>> {
-    if node.property(super::schedule::IN_USE_KEY).is_none() {
+/// The database and the cluster's time, if there may be schedules and this node leads.
+fn leading(node: &dyn Backend) -> Result<Option<(Arc<ClusterDb>, u64)>> {
+    if node.property(schedule::IN_USE_KEY).is_none() {
         return Ok(None);
     }
     let status = node.status()?;
     if status.cut_off.is_some() || status.leader.as_ref() != Some(&status.node) {
         return Ok(None);
     }
-    let plans = Plan::all(&*node.db()?);
-    Ok(if plans.is_empty() { None } else { Some((plans, node.view()?.now_unix_ms)) })
+    Ok(Some((node.db()?, node.view()?.now_unix_ms)))
 }
 
 /// The plan is read again in the thread, because the previous job may have ended meanwhile.
 fn job(
     node: &Arc<dyn Backend>,
-    name: &str,
-    work: fn(&dyn Backend, Plan) -> Result<()>,
+    plan: &Plan,
+    work: fn(&Arc<dyn Backend>, Plan) -> Result<()>,
 ) -> impl FnOnce() -> bool + use<> {
-    let (node, name) = (node.clone(), name.to_owned());
-    move || {
-        node.fresh_db()
-            .and_then(|db| Plan::named(&db, &name).map_or(Ok(()), |plan| work(&*node, plan)))
-            .is_ok()
-    }
+    let (node, plan) = (node.clone(), plan.clone());
+    move || node.fresh_db().and_then(|db| plan.again(&db).map_or(Ok(()), |plan| work(&node, plan))).is_ok()
 }
 
 /// Stores a part of a plan's state, unless the schedule has been removed.
@@ -117,35 +146,54 @@ fn record(node: &dyn Backend, plan: &Plan, key: &str, value: &impl serde::Serial
 fn report(node: &dyn Backend, plan: &Plan, before: Option<&String>, outcome: &Result<()>) -> Option<String> {
     let why: String = outcome.as_ref().err()?.detail.chars().take(ERROR_CHARS_MAX).collect();
     if before.is_none() {
-        node.event("snapshot-failed", format!("schedule {} has failed and will retry: {why}", plan.name));
+        node.event(
+            "snapshot-failed",
+            format!("schedule {} has failed and will retry: {}", plan.name, plan.about(&why)),
+        );
     }
     Some(why)
 }
 
-fn take_and_prune(node: &dyn Backend, plan: Plan) -> Result<()> {
-    let Some(slot) = plan.due_slot(node.view()?.now_unix_ms) else { return Ok(()) };
-    let mut progress = plan.progress.clone();
-    let outcome = take(node, &plan, slot).and_then(|taken| {
-        progress = Progress {
-            slot_unix_ms: Some(slot),
-            taken_unix_ms: Some(taken[0].label().created_unix_ms),
-            volumes: taken.into_iter().map(|part| part.volume).collect(),
-            error: None,
-        };
-        let db = node.fresh_db()?;
-        let inventory = Inventory::read(node, &db, None, &plan.name, false);
-        inventory.check_listed(&progress.volumes)?;
-        // A transfer may have begun meanwhile.
-        let (plan, parts) = (Plan::named(&db, &plan.name), inventory.parts);
-        let plan = plan.map(|plan| Plan { progress: progress.clone(), ..plan });
-        let expired = plan.map(|plan| plan.expired(&parts, plan.keep_among(&parts))).unwrap_or_default();
-        expired.into_iter().try_for_each(|id| delete(node, &parts, id))
+/// The plan's snapshots, and perhaps others. All are listed once after a rename of its VM, and until those of the old name are gone.
+fn inventory(node: &dyn Backend, db: &ClusterDb, plan: &Plan) -> Inventory {
+    let prefix = Some(plan.prefix()).filter(|prefix| {
+        !plan.definition.spec.has_members() || plan.progress.prefix.as_ref() == Some(prefix)
     });
-    progress.error = report(node, &plan, plan.progress.error.as_ref(), &outcome);
-    record(node, &plan, &keys(&plan.name)[1], &progress).and(outcome)
+    Inventory::read(node, db, None, &prefix.unwrap_or_default(), false)
 }
 
-fn delete(node: &dyn Backend, parts: &[Part], id: Uuid) -> Result<()> {
+fn take_and_prune(node: &dyn Backend, plan: Plan) -> Result<()> {
+    let now_unix_ms = node.view()?.now_unix_ms;
+    let Some(slot) = plan.due_slot(now_unix_ms) else { return Ok(()) };
+    let mut progress = Progress {
+        first_unix_ms: plan.progress.first_unix_ms.or(Some(now_unix_ms)),
+        ..plan.progress.clone()
+    };
+    let outcome = take(node, &plan, slot).and_then(|taken| {
+        (progress.slot_unix_ms, progress.taken_unix_ms) =
+            (Some(slot), Some(taken[0].label().created_unix_ms));
+        progress.volumes = taken.iter().map(|part| part.volume.clone()).collect();
+        let db = node.fresh_db()?;
+        // A transfer may have begun meanwhile.
+        let Some(plan) = plan.again(&db).map(|plan| Plan { progress: progress.clone(), ..plan }) else {
+            return Ok(());
+        };
+        let inventory = inventory(node, &db, &plan);
+        inventory.check_listed(&progress.volumes)?;
+        let (parts, prefix) = (inventory.parts, plan.prefix());
+        let own = || parts.iter().filter(|part| plan.owns(part));
+        progress.has_emptied =
+            own().any(|part| !part.snapshot.is_held && sets::has_emptied(&taken, part.snapshot.bytes));
+        progress.prefix = own().all(|part| part.label().name.starts_with(&prefix)).then_some(prefix);
+        plan.expired(&parts, &plan.definition.spec.retention())?
+            .into_iter()
+            .try_for_each(|id| delete(node, &parts, id))
+    });
+    progress.error = report(node, &plan, plan.progress.error.as_ref(), &outcome);
+    record(node, &plan, &plan.keys[0], &progress).and(outcome)
+}
+
+pub(super) fn delete(node: &dyn Backend, parts: &[Part], id: Uuid) -> Result<()> {
     let own = parts.iter().filter(|part| part.label().id == id && !part.label().is_received);
     let own: Vec<Part> = own.cloned().collect();
     // One that a restore or a clone is reading is deleted the next time.
@@ -188,9 +236,9 @@ fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
     if !plan.needs_replication() {
         return Ok(());
     }
-    let (key, mut replica) = (&keys(&plan.name)[2], plan.replica.clone());
+    let (key, mut replica) = (&plan.keys[1], plan.replica.clone());
     let outcome = node.fresh_db().and_then(|db| {
-        let parts = Inventory::read(node, &db, None, &plan.name, false).parts;
+        let parts = inventory(node, &db, &plan).parts;
         let part = match parts.iter().find(|part| plan.owns(part) && Some(part.label().id) == replica.sending)
         {
             Some(interrupted) if transfer(node, &plan, interrupted, &["--resume-only"])? => interrupted,
@@ -202,8 +250,15 @@ fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
                 newest
             }
         };
-        let base = Some((part.label().id, part.label().created_unix_ms));
-        replica = Replica { base, sending: None, ..replica.clone() };
+        (replica.base, replica.sending, replica.error) =
+            (Some((part.label().id, part.label().created_unix_ms)), None, None);
+        let now_unix_ms = node.view()?.now_unix_ms;
+        // No other transfer of the plan runs meanwhile, so neither side prunes the snapshot.
+        if let Some(mibps) = plan.due_verification(replica.verified_unix_ms, now_unix_ms) {
+            record(node, &plan, key, &replica)?;
+            let _alerted = replicas::verify(node, part, &replica.target, Some(mibps))?;
+            replica.verified_unix_ms = Some(now_unix_ms);
+        }
         Ok(())
     });
     replica.error = report(node, &plan, plan.replica.error.as_ref(), &outcome);
@@ -213,14 +268,44 @@ fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
 /// Returns true if the destination has the snapshot afterwards.
 fn transfer(node: &dyn Backend, plan: &Plan, part: &Part, options: &[&str]) -> Result<bool> {
     let mut command = programs::csvctl(node, TRANSFER_LIMIT_S);
-    command.args(["snapshot", "replicate", &part.label().name]).args(options).args([
+    command
+        .args(["snapshot", "replicate", &part.label().name])
+        .args(options)
+        .args(plan.definition.spec.retention().options());
+    command.args([
+        format!("--id={}", part.label().id),
         format!("--volume={}", part.volume),
         format!("--to={}", plan.replica.target),
-        format!("--keep={}", plan.definition.spec.keep),
     ]);
     let reply: serde_json::Value =
         serde_json::from_slice(&programs::run(&mut command, &())?).map_err(Problem::internal)?;
     Ok(reply["present"] == true)
+}
+
+/// The operation records its own outcome.
+fn back_up(node: &Arc<dyn Backend>, plan: Plan) -> Result<()> {
+    let (db, spec, now_unix_ms) = (node.db()?, &plan.definition.spec, node.view()?.now_unix_ms);
+    let (Some(vm), Some(directory)) = (plan.definition.vm_id.and_then(|id| db.vm_by_id(id)), &spec.backup_to)
+    else {
+        return Ok(());
+    };
+    if !plan.needs_backup(&db, now_unix_ms) {
+        return Ok(());
+    }
+    let order = NewBackup {
+        directory: directory.clone(),
+        full_every: spec.full_every,
+        retention: Some(spec.retention()),
+        ..NewBackup::default()
+    };
+    let mibps =
+        plan.due_verification(plan.backups(&db).and_then(|state| state.verified_unix_ms), now_unix_ms);
+    let by = Requester {
+        user: format!("schedule {}", plan.name),
+        needs: Role::Administer,
+        expect: BTreeMap::new(),
+    };
+    tasks::outcome(&**node, runner::begin(node, &by, &BackUpVm::new(&db, &vm.name, order, mibps)?)?)
 }
 
 fn newest_to_send<'a>(plan: &Plan, parts: &'a [Part]) -> Result<&'a Part> {
@@ -234,33 +319,12 @@ fn newest_to_send<'a>(plan: &Plan, parts: &'a [Part]) -> Result<&'a Part> {
     }
 }
 
-/// Deletes the oldest scheduled snapshot on a full volume. Each schedule keeps its newest one.
-fn make_room(node: &dyn Backend, volume: &str) -> Result<()> {
-    if (super::store::Store { node, volume }).is_freeing()? {
-        return Ok(());
-    }
-    let db = node.fresh_db()?;
-    let parts = Inventory::read(node, &db, None, "", false).parts;
-    let spare: BTreeSet<Uuid> = Plan::all(&db).iter().flat_map(|plan| plan.expired(&parts, 1)).collect();
-    let is_spare =
-        |part: &&Part| part.volume == volume && !part.label().is_received && spare.contains(&part.label().id);
-    let Some(oldest) = parts.iter().find(is_spare) else { return Ok(()) };
-    delete(node, &parts, oldest.label().id)?;
-    let text = format!(
-        "snapshot {} was deleted early, because {volume} is {FULL_PERCENT} % full",
-        oldest.label().name
-    );
-    node.event("snapshot-pruned", text);
-    Ok(())
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::super::schedule::tests::hourly;
     use super::super::sets::tests::part;
     use super::*;
     use csv_admin::model::ClusterStatus;
-    use csv_cluster::db::ClusterDb;
     use csv_cluster::groups::manager::GroupView;
     use csv_host::request::ClusterRequest;
     use csv_host::testbed::Bed;
@@ -298,6 +362,7 @@ pub(super) mod tests {
             let snapshots = (1..=4u64).map(|number| {
                 let mut snapshot = part("A", &format!("s{number}"), number.into()).snapshot;
                 (snapshot.label.schedule, snapshot.label.created_unix_ms) = (Some("h".into()), number);
+                snapshot.label.paths = vec!["d".into()];
                 snapshot
             });
             let (snapshots, unlisted) = (Mutex::new(snapshots.collect()), Mutex::new(""));
@@ -378,7 +443,7 @@ pub(super) mod tests {
                     is_freeing: false,
                 },
                 Request::Begin { label, .. } => {
-                    all.push(Snapshot { label: (**label).clone(), ..Snapshot::default() });
+                    all.push(Snapshot { label: (**label).clone(), bytes: 1, ..Snapshot::default() });
                     Reply::Done
                 }
                 Request::Finish(_) => Reply::Taken(Box::new(all.last().unwrap().clone())),
@@ -386,6 +451,11 @@ pub(super) mod tests {
                     all.retain(|snapshot| snapshot.label.key() != *key);
                     Reply::Done
                 }
+                Request::Files { .. } => Reply::Files { files: vec![("d".into(), 1)], next: None },
+                Request::Compare { .. } => Reply::Changes {
+                    changes: vec![csv_types::snapshot::Change { offset: 0, len: 4096, is_hole: false }],
+                    next: None,
+                },
                 other => panic!("{other:?}"),
             };
             Ok(Answer::Snapshot { reply })
@@ -427,7 +497,7 @@ pub(super) mod tests {
                 ..model.clone()
             }
         }));
-        make_room(&leader, "A").unwrap();
+        make_room(&leader, "A", 1000).unwrap();
         assert_eq!((leader.names().len(), leader.names()[0].as_str()), (16_382, "s2"));
     }
 
@@ -440,8 +510,15 @@ pub(super) mod tests {
             let (snapshots, damaged) = (snapshots.clone(), Vec::new());
             Reply::Page { is_supported: true, snapshots, damaged, has_more: false, is_freeing: true }
         }));
-        make_room(&leader, "A").unwrap();
+        make_room(&leader, "A", 1000).unwrap();
         assert!(leader.events.lock().is_empty());
+    }
+
+    #[test]
+    fn a_snapshot_that_holds_little_is_not_deleted_early() {
+        let leader = Leader::new();
+        make_room(&leader, "A", 1 << 30).unwrap();
+        assert_eq!(leader.names().len(), 4);
     }
 
     #[test]
@@ -471,8 +548,14 @@ pub(super) mod tests {
 
     #[test]
     fn schedules_take_turns() {
-        let (plans, mut jobs) =
-            (["a", "b", "c"].map(|name| Plan { name: name.into(), ..hourly() }), Jobs::default());
+        let (plans, mut jobs) = (
+            ["a", "b", "c"].map(|name| Plan {
+                name: name.into(),
+                keys: [name; 2].map(String::from),
+                ..hourly()
+            }),
+            Jobs::default(),
+        );
         jobs.start("b", || true);
         assert_eq!(jobs.in_turn(&plans).map(|plan| &plan.name).collect::<Vec<_>>(), ["c", "a", "b"]);
     }
@@ -485,12 +568,12 @@ pub(super) mod tests {
         received.label.is_received = true;
         leader.snapshots.lock()[0].is_held = true;
         leader.snapshots.lock().extend([received, part("A", "manual", 9).snapshot]);
-        make_room(&leader, "B").unwrap();
+        make_room(&leader, "B", 1000).unwrap();
         assert_eq!(leader.names().len(), 6, "another volume was full");
-        make_room(&leader, "A").unwrap();
+        make_room(&leader, "A", 1000).unwrap();
         assert_eq!(leader.names(), ["s1", "s3", "s4", "received", "manual"]);
         for _ in 0..2 {
-            make_room(&leader, "A").unwrap();
+            make_room(&leader, "A", 1000).unwrap();
             assert_eq!(leader.names(), ["s1", "s4", "received", "manual"]);
         }
         let event =

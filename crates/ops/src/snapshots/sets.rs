@@ -1,6 +1,8 @@
 //! A snapshot as users see it: one part on each volume, all taken at one instant, with one name and one ID.
 
 use super::store::{Failure, Outcome, Report, Store, retrying, unexpected};
+use crate::retention::{self, Dated};
+use csv_admin::model::Retention;
 
 use crate::{Backend, Result};
 use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
@@ -9,6 +11,8 @@ use csv_types::mount_point;
 use csv_types::snapshot::{DIRECTORY, Key, Label, Reply, Request, Snapshot, damage_message};
 use std::collections::BTreeMap;
 use uuid::Uuid;
+
+const EMPTIED_BELOW_ONE_IN: u64 = 1000;
 
 #[derive(Debug, Clone)]
 pub struct Part {
@@ -38,15 +42,45 @@ impl Part {
         Ok(Store { node, volume: &self.volume }.ask(request).map(drop)?)
     }
 
+    /// Fails if files were lost since it was taken, as in a repair of the volume.
+    pub fn check_whole(&self, node: &dyn Backend) -> Result<()> {
+        let files = Store { node, volume: &self.volume }.files(&self.key())?;
+        let (count, bytes) =
+            (files.len() as u64, files.values().fold(0_u64, |sum, size| sum.saturating_add(*size)));
+        // Names that are not UTF-8 may be listed as one.
+        if (count, bytes) == (self.snapshot.files, self.snapshot.bytes)
+            || files.keys().any(|path| path.contains(char::REPLACEMENT_CHARACTER))
+        {
+            return Ok(());
+        }
+        let detail = format!(
+            "snapshot {} on {} is damaged: it had {} files with {} bytes, and now has {count} with {bytes}",
+            self.label().name,
+            self.volume,
+            self.snapshot.files,
+            self.snapshot.bytes
+        );
+        Err(Problem::new(
+            409,
+            detail,
+            "Use another snapshot, or restore single files by their paths; nothing was changed.",
+        ))
+    }
+
     pub fn view(&self, node: &dyn Backend, role: Role) -> model::Snapshot {
         let Snapshot { label, files, bytes, pause_us, is_held, own_bytes } = self.snapshot.clone();
-        let Label { id, name, created_unix_ms, paths, volumes, is_received, schedule, vm } = label;
+        let Label { id, name, created_unix_ms, paths, volumes, is_received, schedule, vm, arrival: _ } =
+            label;
         let vm = vm.map(|vm| SnapshotVm {
             id: vm.id.map(|id| id.to_string()),
             name: vm.name,
             kind: vm.kind,
             properties: if role == Role::Administer { vm.properties } else { BTreeMap::new() },
             quiesced: vm.is_quiesced,
+            files: vm.files,
+            backing: vm.backing,
+            cluster: vm.cluster.map(|id| id.to_string()),
+            site_failovers: vm.site_failovers,
         });
         model::Snapshot {
             directory: mount_point::of(&node.config().mount_dir, &self.volume)
@@ -201,6 +235,34 @@ pub fn check_complete(parts: &[Part]) -> Result<()> {
     Err(Problem::new(409, detail, "Bring that volume online, or select one part with --volume."))
 }
 
+/// The IDs of the snapshots that `rules` do not keep, oldest first. `parts` is ordered by age. Held ones are kept and do not count.
+pub fn expired(parts: &[Part], rules: &Retention) -> Result<Vec<Uuid>> {
+    let sets = parts.chunk_by(|a, b| a.label().id == b.label().id);
+    let sets = Vec::from_iter(sets.filter(|set| !set.iter().any(|part| part.snapshot.is_held)));
+    let mut largest = 0;
+    let dated = |set: &&[Part]| {
+        largest = bytes(set).max(largest);
+        Dated {
+            unix_ms: set[0].label().created_unix_ms,
+            is_good: check_complete(set).is_ok() && !has_emptied(set, largest),
+        }
+    };
+    let kept = retention::kept(rules, &Vec::from_iter(sets.iter().map(dated)))?;
+    Ok(sets.iter().zip(kept).filter(|(_, is_kept)| !is_kept).map(|(set, _)| set[0].label().id).collect())
+}
+
+/// True if a snapshot of paths has next to none of the data of an earlier one, as after its images have moved away.
+#[must_use]
+pub fn has_emptied(set: &[Part], earlier_bytes: u64) -> bool {
+    set.iter().all(|part| part.label().vm.is_none())
+        && bytes(set) < earlier_bytes.div_ceil(EMPTIED_BELOW_ONE_IN)
+}
+
+#[must_use]
+pub fn bytes(set: &[Part]) -> u64 {
+    set.iter().fold(0, |sum, part| sum.saturating_add(part.snapshot.bytes))
+}
+
 /// Something that must last until the instant is fixed, such as the freeze of a guest.
 pub trait Quiesce {
     /// Called before each attempt.
@@ -346,7 +408,10 @@ pub(super) mod tests {
 
     pub(crate) fn part(volume: &str, name: &str, id: u128) -> Part {
         let label = Label { id: Uuid::from_u128(id), name: name.into(), ..Label::default() };
-        Part { volume: volume.into(), snapshot: Snapshot { label, ..Snapshot::default() } }
+        Part {
+            volume: volume.into(),
+            snapshot: Snapshot { label, files: 1, bytes: 1, ..Snapshot::default() },
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::{Backend, Result};
 use csv_admin::model::{Problem, UsagePage};
 use csv_host::files::Operation;
 use csv_types::admin::{self, Answer};
-use csv_types::snapshot::{Key, Refusal, RefusalKind, Reply, Request, Snapshot, UsageCursor};
+use csv_types::snapshot::{Change, Key, Refusal, RefusalKind, Reply, Request, Snapshot, UsageCursor};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -184,6 +184,38 @@ impl Store<'_> {
             percent.into_iter().for_each(report)
         })?;
         Ok(false)
+    }
+
+    /// Passes on each range in which `new` may differ from `old`, in order, until `found` returns false.
+    pub(crate) fn compare(
+        self,
+        old: Option<&str>,
+        new: &str,
+        mut found: impl FnMut(Change) -> bool,
+    ) -> Outcome<()> {
+        let mut at = Some(0);
+        while let Some(offset) = at {
+            self.node.check_wanted()?;
+            let request = Request::Compare { old: old.map(str::to_owned), new: new.to_owned(), offset };
+            let Reply::Changes { changes, next } = self.ask(request)? else { return unexpected() };
+            at = next;
+            if !changes.into_iter().all(&mut found) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The offsets and lengths at which a file and its copy in a snapshot share no blocks. `None` if they are many, or not known.
+    pub(crate) fn unshared(self, file: &str, copy: &str) -> Option<Vec<(u64, u64)>> {
+        const RANGES_MAX: usize = 1 << 16;
+        let mut ranges = Vec::new();
+        let add = |change: Change| {
+            ranges.push((change.offset, change.len));
+            ranges.len() < RANGES_MAX
+        };
+        self.compare(Some(file), copy, add).ok()?;
+        (ranges.len() < RANGES_MAX).then_some(ranges)
     }
 
     /// The size of each regular file of a snapshot, by its path.

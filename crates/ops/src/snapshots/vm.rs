@@ -1,12 +1,12 @@
-//! Snapshots and clones of a VM: its writable disks, its firmware variables and its definition.
+//! Snapshots and clones of a VM: its writable disks with their backing files, its firmware variables and its definition.
 
 use super::sets::{self, Inventory, Part, Quiesce};
-use super::store::{Outcome, Report};
+use super::store::{Outcome, Report, Store};
 use crate::edits::named_vm;
 use crate::guest::STATUS;
 use crate::paths::{self, by_volume, locate, readable};
-use crate::worker::{SHORT_LIMIT_S, in_helper};
-use crate::{Backend, Result, names};
+use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, in_helper};
+use crate::{Backend, Result, Running, names};
 use csv_admin::model::Problem;
 use csv_cluster::db::{ClusterDb, GroupPolicy, Resource, ResourcePolicy, ResourceState, Volume};
 use csv_host::files::{Operation, VmFiles, VmFilesJob};
@@ -54,6 +54,8 @@ pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Res
         is_quiesced: false,
         id: Some(id),
         backing: Some(backing),
+        cluster: Some(db.id),
+        site_failovers: super::replicas::site_failovers(db, id),
         policies: Some(serde_json::json!(policies)),
     };
     Ok((label, status.is_running()))
@@ -61,7 +63,7 @@ pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Res
 
 /// The paths that a snapshot of the VM would have now.
 pub fn paths(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Result<Vec<String>> {
-    Ok(describe(node, db, vm)?.0.files.into_values().collect())
+    Ok(describe(node, db, vm)?.0.captured().into_iter().cloned().collect())
 }
 
 /// Freezes the guest's file systems, if it has an agent.
@@ -107,7 +109,7 @@ pub fn take(
 ) -> Outcome<(Vec<Part>, Option<String>)> {
     let db = node.fresh_db()?;
     let (described, is_running) = describe(node, &db, named_vm(&db, vm)?)?;
-    let paths = by_volume(node, &db, described.files.values())?;
+    let paths = by_volume(node, &db, described.captured())?;
     let mut freeze = Freeze { node, vm, is_wanted: may_freeze && is_running, is_frozen: false, note: None };
     let parts = sets::take(node, &Label { vm: Some(described), ..label }, &paths, &mut freeze, report)?;
     let lacks_id = |part: &&Part| part.label().vm.as_ref().is_some_and(|recorded| recorded.id.is_none());
@@ -155,8 +157,40 @@ pub fn find(node: &dyn Backend, db: &ClusterDb, vm: &str, name: &str) -> Result<
     inventory.parts.retain(|part| is_of(db, part, vm) == is_own);
     let parts = inventory.find(&name)?;
     sets::check_complete(&parts)?;
+    parts.iter().try_for_each(|part| part.check_whole(node))?;
     let label = parts[0].label().vm.clone().unwrap_or_default();
     Ok((parts, after_renames(node, db, label)))
+}
+
+/// Fails unless the backing files are as in the snapshot `name`, since its images would otherwise show disks that never existed.
+pub(crate) fn check_backing(task: &Running, db: &ClusterDb, label: &VmLabel, name: &str) -> Result<()> {
+    for file in label.backing_files() {
+        let (volume, path) = paths::locate_file(task, db, file)?;
+        let copy = format!("{DIRECTORY}/{name}/{path}");
+        let ranges = Store { node: task, volume: &volume }.unshared(&path, &copy);
+        let files = [copy, path].map(|path| paths::absolute(task, &volume, &path));
+        let why = match in_helper(
+            task,
+            "",
+            Operation::Vm(Box::new(VmFilesJob::Differ { files, ranges })),
+            COPY_LIMIT_S,
+        ) {
+            Ok(false) => continue,
+            Ok(true) => "has changed since",
+            Err(problem) if problem.status == 404 => "does not exist",
+            Err(problem) => return Err(problem),
+        };
+        let all = Vec::from_iter(label.captured().into_iter().map(String::as_str)).join(" ");
+        let next = format!(
+            "If nothing else needs its present contents, put the whole chain back with `csvctl snapshot restore {name} {all}`; nothing was changed."
+        );
+        return Err(Problem::new(
+            409,
+            format!("snapshot {name} needs the backing file {file}, which {why}"),
+            &next,
+        ));
+    }
+    Ok(())
 }
 
 /// Where the snapshot `name` has each file of `label`, by the configured path.
@@ -182,7 +216,7 @@ pub(crate) fn after_renames(node: &dyn Backend, db: &ClusterDb, mut label: VmLab
     label
         .backing
         .iter_mut()
-        .flatten()
+        .flat_map(|chains| chains.values_mut().flatten())
         .for_each(|file| *file = db.respell(&mount_dir, file, Volume::mount_name));
     if is_built_in {
         db.respell_properties(&mount_dir, &label.kind, &mut label.properties);

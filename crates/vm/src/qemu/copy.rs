@@ -1,11 +1,11 @@
 //! The part of [`crate::vm_copy`] that knows the properties of a built-in VM.
 
 use super::config::{Config, Firmware, Serial};
-use super::disk::split_commas;
+use super::disk::{Disk, Format, split_commas};
 use super::edit::EARLIER_PATHS;
 use super::screen::PRIVATE_SOCKET;
 use csv_resource_base::settings::Properties;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The writable disks, and the places of the UEFI variables in the order in which a start tries them.
 pub(crate) fn state_files(properties: &Properties) -> Result<(Vec<PathBuf>, Vec<PathBuf>), String> {
@@ -61,4 +61,58 @@ pub(crate) fn restored_properties(original: &Properties, renames: &Properties) -
     let explicit = nvram.filter(|path| default != Some(PathBuf::from(path)));
     restored.extend(explicit.map(|path| ("nvram".to_owned(), path.clone())));
     restored
+}
+
+/// The properties that can run a program on a node, or reach files other than `files` and ISO images below `mount_dir`.
+pub(crate) fn privileged(properties: &Properties, files: &Properties, mount_dir: &Path) -> Vec<String> {
+    const HARMLESS: [&str; 17] = [
+        super::HOTPLUG,
+        super::IDENTITY,
+        super::addresses::ADDRESSES,
+        "accelerator",
+        "agent_timeout_s",
+        "cmdline",
+        "cpu",
+        "cpus",
+        "guest_agent",
+        "machine",
+        "memory_mib",
+        "migration_bandwidth_mib",
+        "migration_downtime_ms",
+        "migration_ports",
+        "offline_action",
+        "on_guest_shutdown",
+        "shutdown_timeout_s",
+    ];
+    let Ok(config) = Config::read(properties) else { return properties.keys().cloned().collect() };
+    let is_iso = |disk: &Disk| {
+        let is_inside = disk.path.starts_with(mount_dir) && !disk.path.iter().any(|part| part == "..");
+        disk.readonly
+            && disk.format == Format::Raw
+            && is_inside
+            && disk.path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("iso"))
+    };
+    let is_harmless = |key: &String, value: &String| match key.as_str() {
+        _ if config.disk_names.contains(key) => {
+            let path = split_commas(value.trim()).swap_remove(0);
+            files.contains_key(&path)
+                || config.disks.iter().filter(|disk| disk.path == Path::new(&path)).all(is_iso)
+                    && path.starts_with('/')
+        }
+        _ if config.empty_drives.iter().any(|(name, _)| name == key) => true,
+        "firmware" => ["bios", "uefi"].contains(&value.as_str()),
+        "serial" => ["socket", "none"].contains(&value.as_str()),
+        "vnc" => ["none", PRIVATE_SOCKET].contains(&value.as_str()),
+        "nvram" => files.contains_key(value),
+        key => HARMLESS.contains(&key) || EARLIER_PATHS.contains(&key) || is_nic(key),
+    };
+    properties.iter().filter(|(key, value)| !is_harmless(key, value)).map(|(key, _)| key.clone()).collect()
+}
+
+fn is_nic(key: &str) -> bool {
+    key.trim_end_matches(|c: char| c.is_ascii_digit()) == "nic"
+}
+
+pub(crate) fn without_network(properties: &mut Properties) {
+    properties.retain(|key, _| !is_nic(key));
 }

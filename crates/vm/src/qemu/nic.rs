@@ -102,6 +102,7 @@ impl Nic {
     /// Its address: the one given, else one that is the same on every node and at every start.
     pub(crate) fn mac(&self, cluster: &str, vm: &str, index: usize) -> String {
         self.mac.clone().unwrap_or_else(|| {
+            let (cluster, vm) = stable::origin(cluster, vm);
             let [a, b, c, d, ..] = stable::hash(&[cluster, vm, "nic", &index.to_string()]).to_be_bytes();
             format!("52:54:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
         })

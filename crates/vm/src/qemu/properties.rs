@@ -167,7 +167,7 @@ fn records() -> Vec<Property> {
         ),
         record(
             super::IDENTITY,
-            "set automatically when a VM is renamed or takes a renamed VM's name: the text from which its UUID and \
+            "set automatically when a VM is renamed, takes a renamed VM's name or comes from another cluster: the text from which its UUID and \
              default MAC addresses are derived in the place of its name",
         ),
         record(

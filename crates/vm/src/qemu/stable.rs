@@ -5,6 +5,11 @@ pub(crate) fn hash(parts: &[&str]) -> u64 {
     hash_bytes(parts.iter().flat_map(|part| part.bytes().chain([0])))
 }
 
+/// The cluster and name from which a VM's UUID and MAC addresses are derived. The identity of one from another cluster has both.
+pub(crate) fn origin<'a>(cluster: &'a str, identity: &'a str) -> (&'a str, &'a str) {
+    identity.split_once('/').unwrap_or((cluster, identity))
+}
+
 /// The same hash over plain bytes.
 pub(crate) fn hash_bytes(bytes: impl IntoIterator<Item = u8>) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
@@ -19,6 +24,7 @@ pub(crate) fn hash_bytes(bytes: impl IntoIterator<Item = u8>) -> u64 {
 
 /// The machine's UUID (of version 8: made by a rule of one's own).
 pub(crate) fn uuid(cluster: &str, vm: &str) -> String {
+    let (cluster, vm) = origin(cluster, vm);
     let (high, low) = (hash(&[cluster, vm, "uuid", "high"]), hash(&[cluster, vm, "uuid", "low"]));
     format!(
         "{:08x}-{:04x}-8{:03x}-{:04x}-{:012x}",

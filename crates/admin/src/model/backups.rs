@@ -1,0 +1,194 @@
+//! Backups of VMs, the verification of copies, and the failover to another site.
+
+use super::{SnapshotOrigin, typed};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+/// Which copies of a series to keep. One copy can count for several rules.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Retention {
+    /// The newest ones. At least one is always kept.
+    pub keep: u32,
+    /// The newest of each of the last hours that have one.
+    pub keep_hourly: u32,
+    pub keep_daily: u32,
+    /// Weeks begin on Monday.
+    pub keep_weekly: u32,
+    /// Such as `Europe/Berlin`. Defaults to UTC.
+    pub time_zone: Option<String>,
+}
+
+impl Retention {
+    #[must_use]
+    pub fn newest(keep: u32) -> Retention {
+        Retention { keep, ..Retention::default() }
+    }
+
+    /// The options that tell csvctl the same.
+    #[must_use]
+    pub fn options(&self) -> Vec<String> {
+        let counts = [
+            ("keep", self.keep.max(1)),
+            ("keep-hourly", self.keep_hourly),
+            ("keep-daily", self.keep_daily),
+            ("keep-weekly", self.keep_weekly),
+        ];
+        let mut options = Vec::from_iter(
+            counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("--{name}={count}")),
+        );
+        let zone = self.time_zone.as_ref().filter(|_| options.len() > 1);
+        options.extend(zone.map(|zone| format!("--time-zone={zone}")));
+        options
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewBackup {
+    /// An existing directory, by its absolute path on the node.
+    pub directory: String,
+    /// Copy everything, not only the changes.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub full: Option<bool>,
+    /// Begin a new chain after this many backups, from 1 to 100. Defaults to 30.
+    pub full_every: Option<u32>,
+    /// Make a full backup, and keep no snapshot for the next one.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub standalone: Option<bool>,
+    /// Use the directory although it lacks the marker that it once had, as with a new disk.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub initialize: Option<bool>,
+    /// Freeze the guest's file systems if it has an agent. Defaults to true.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub freeze: Option<bool>,
+    /// Prune the VM's backups afterwards.
+    pub retention: Option<Retention>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct VmBackup {
+    pub name: String,
+    /// The VM's name at that time.
+    pub vm: String,
+    pub vm_id: String,
+    /// Where its files are.
+    pub directory: String,
+    /// 0 if its manifest cannot be read.
+    pub created_unix_ms: u64,
+    /// The backup that it needs. Null for a full one.
+    pub base: Option<String>,
+    /// Of the VM's files.
+    pub size_bytes: u64,
+    /// Of its own files.
+    pub stored_bytes: u64,
+    /// How much was read from the volumes.
+    pub read_bytes: u64,
+    /// The guest agent had frozen the guest's file systems.
+    pub quiesced: bool,
+    /// Why it cannot be restored. Only a verification reads the data.
+    pub damage: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+pub struct BackupFilter {
+    /// By its absolute path on the node.
+    pub directory: String,
+    /// List only the backups of this VM.
+    pub vm: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupVerification {
+    pub directory: String,
+    /// Defaults to all.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub vm: Option<String>,
+    /// Only this backup and those that it needs.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub backup: Option<String>,
+    /// A limit for the rate, in MiB/s.
+    pub mibps: Option<u32>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupPruning {
+    pub directory: String,
+    /// Defaults to all.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub vm: Option<String>,
+    pub retention: Retention,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmRecovery {
+    pub directory: String,
+    /// Defaults to the newest.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub backup: Option<String>,
+    /// Create a copy with this name, and with its own UUID and MAC addresses.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub name: Option<String>,
+    /// The volume for files that the VM does not have now. Defaults to the one with the original's name.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub volume: Option<String>,
+    /// Accept properties that can run programs on a node or reach other files, and libvirt definitions.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub trust: Option<bool>,
+}
+
+/// Starts VMs from their replicas.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SiteFailover {
+    /// Where the replicas are. The VMs get their disks there.
+    #[serde(deserialize_with = "typed::trimmed")]
+    pub volume: String,
+    /// Defaults to all that have a replica.
+    #[serde(default)]
+    pub vms: Vec<String>,
+    /// For one VM: the replica to use. Defaults to the newest.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub snapshot: Option<String>,
+    /// Start copies named `VM-test` without a network. The replication continues.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub test: Option<bool>,
+    /// As for the restore of a backup.
+    #[serde(default, deserialize_with = "typed::switch")]
+    pub trust: Option<bool>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicaVerification {
+    /// `VOLUME` or `HOST:VOLUME`. Defaults to where the snapshot's schedule replicates.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub to: Option<String>,
+    /// A limit for the rate of each side, in MiB/s.
+    pub mibps: Option<u32>,
+}
+
+/// Announces a stream, before its data is read.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotOffer {
+    pub origin: SnapshotOrigin,
+    /// The ID of the snapshot that the stream needs.
+    pub base: Option<String>,
+    pub retention: Option<Retention>,
+}
+
+/// When the newest good copies of a VM were taken. Null means that it has none.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Protection {
+    pub vm: String,
+    pub schedules: Vec<String>,
+    pub snapshot_unix_ms: Option<u64>,
+    /// Only the replicas of schedules count.
+    pub replica_unix_ms: Option<u64>,
+    pub backup_unix_ms: Option<u64>,
+    pub backup_directory: Option<String>,
+}
