@@ -16,6 +16,7 @@ const UNUSED: Record<string, string> = {
   "POST /v1/lines/{id}/write": "called by guest/channel.ts, with a computed path",
   "DELETE /v1/lines/{id}": "called by guest/channel.ts, with a computed path",
   "POST /v1/volumes/{name}/received-snapshots": "only for `csvctl snapshot receive`",
+  "POST /v1/volumes/{name}/snapshot-offers": "only for `csvctl snapshot receive`",
   "POST /v1/disk-compactions": "only for `csvctl disk compact`; the console shows and cancels its task",
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
   "PUT /v1/rolling-updates/{id}": "only for `csvctl cluster rolling-update`",

@@ -524,3 +524,34 @@ test("an alert leads to its schedule, and files and VMs are cloned", async ({ pa
     { source: "/ClusterStorage/Volume1/a.img", target: "/ClusterStorage/Volume1/a-clone.img" },
   ]);
 });
+
+test("a VM without a copy is listed first, backed up, and restored under another name", async ({ page }) => {
+  const answers = await open(page, "none");
+  const backup = { name: "b1", vm: "vm1", vm_id: "1", created_unix_ms: 1, stored_bytes: 1 };
+  Object.assign(answers, {
+    protection: [
+      { vm: "vm1", schedules: ["night"], backup_unix_ms: 1 },
+      { vm: "vm2", schedules: [] },
+    ],
+    "backup-directories": ["/mnt/b"],
+    backups: [backup, { ...backup, name: "b2", damage: "its checksum is wrong" }],
+    "vms/vm2/backups": { changed: true },
+    "vms/vm1/recover": { changed: true },
+  });
+  await go(page, "snapshots/protection");
+  await expect(page.getByRole("row").nth(1)).toContainText(/vm2.*none.*none.*none/);
+  await button(page, "Back up vm2").click();
+  await expect(page.getByLabel("Directory", { exact: true })).toHaveValue("/mnt/b");
+  expect(await sentTo(page, () => confirm(page, "Back up"))).toEqual([
+    "POST vms/vm2/backups",
+    { directory: "/mnt/b" },
+  ]);
+  await go(page, "snapshots/backups");
+  await expect(button(page, "Restore vm1 from b2")).toBeDisabled();
+  await button(page, "Restore vm1 from b1").click();
+  await page.getByLabel("New name").fill("copy");
+  expect(await sentTo(page, () => confirm(page, "Restore"))).toEqual([
+    "POST vms/vm1/recover",
+    { directory: "/mnt/b", backup: "b1", name: "copy" },
+  ]);
+});

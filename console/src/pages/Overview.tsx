@@ -25,6 +25,8 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "disk-not-shared": "vms",
   "snapshot-failed": "schedules",
   "replication-lagging": "schedules",
+  "backup-missed": "schedules",
+  "copy-damaged": "schedules",
   "node-quarantined": "nodes",
   "no-failover-capacity": "nodes",
   "system-disk-filling": "nodes",

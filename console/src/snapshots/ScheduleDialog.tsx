@@ -6,47 +6,97 @@ import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schedule, Schemas, Vm } from "../api/types";
 import { PathsField } from "../files/PathsField";
+import { Collapsed } from "../forms/Collapsed";
+import { wholeNumber } from "../forms/numbers";
 import { type Option, SelectField } from "../forms/SelectField";
 import { Dialog, type Opened } from "../parts/Dialog";
-import { TextField } from "../parts/Fields";
+import { binder, TextField } from "../parts/Fields";
 import { interval } from "./interval";
 import { NAME_HELP } from "./names";
+
+type Spec = Schemas["ScheduleSpec"];
+type Texts = ReturnType<typeof textsOf>;
+
+/** No VM can have these names. */
+const ALL = "/all";
+const SEVERAL = "/several";
+
+const textsOf = (spec?: Spec) => ({
+  vms: spec?.vms?.join(", ") ?? "",
+  every: spec?.at ?? interval(spec?.every_s ?? "1h"),
+  keep: String(spec?.keep ?? 24),
+  keep_hourly: String(spec?.keep_hourly ?? ""),
+  keep_daily: String(spec?.keep_daily ?? ""),
+  keep_weekly: String(spec?.keep_weekly ?? ""),
+  time_zone: spec?.time_zone ?? "",
+  replicate_to: spec?.replicate_to ?? "",
+  backup_to: spec?.backup_to ?? "",
+  full_every: String(spec?.full_every ?? ""),
+  verify_every: interval(spec?.verify_every_s ?? ""),
+  verify_mibps: String(spec?.verify_mibps ?? ""),
+});
 
 export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Schedule }): ReactNode {
   const before = schedule?.spec;
   const vms = usePoll<Vm[]>("/v1/vms", EVERY_MS.rarely).data ?? [];
   const [name, setName] = useState(schedule?.name ?? "");
-  const [vm, setVm] = useState(before?.vm ?? "");
+  const [contents, setContents] = useState(
+    before?.all_vms ? ALL : before?.vms?.length ? SEVERAL : (before?.vm ?? ""),
+  );
   const [paths, setPaths] = useState(before?.paths?.length ? before.paths : [""]);
-  const [every, setEvery] = useState(before ? interval(before.every_s) : "1h");
-  const [keep, setKeep] = useState(String(before?.keep ?? 24));
-  const [replica, setReplica] = useState(before?.replicate_to ?? "");
-  const spec: Schemas["ScheduleSpec"] = {
-    ...(vm ? { vm } : { paths: paths.filter(Boolean) }),
-    every_s: every,
-    keep: Number(keep),
-    replicate_to: replica.trim() || undefined,
-  };
+  const [texts, setTexts] = useState<Texts>(textsOf(before));
+  const bind = (key: keyof Texts) => binder(texts, setTexts)(key, "");
+  const text = (key: keyof Texts): string | undefined => texts[key].trim() || undefined;
+  const count = (key: keyof Texts): number | undefined =>
+    text(key) ? wholeNumber("A count", texts[key]) : undefined;
+  const selection = {
+    "": { paths: paths.filter(Boolean) },
+    [ALL]: { all_vms: true },
+    [SEVERAL]: { vms: texts.vms.split(/[\s,]+/).filter(Boolean) },
+  }[contents] ?? { vm: contents };
+  const spec = (): Spec => ({
+    ...selection,
+    ...(texts.every.includes(":") ? { at: text("every") } : { every_s: texts.every }),
+    keep: Number(texts.keep),
+    keep_hourly: count("keep_hourly"),
+    keep_daily: count("keep_daily"),
+    keep_weekly: count("keep_weekly"),
+    time_zone: text("time_zone"),
+    replicate_to: text("replicate_to"),
+    backup_to: text("backup_to"),
+    full_every: count("full_every"),
+    verify_every_s: text("verify_every"),
+    verify_mibps: count("verify_mibps"),
+  });
   const verb = schedule ? "Save" : "Create";
   const save = (): Promise<unknown> =>
     submit(
       `${verb} schedule ${name.trim()}`,
       "PUT",
       path`/v1/snapshot-schedules/${name.trim()}` + query({ exists: !!schedule }),
-      spec,
+      spec(),
     );
-  const isComplete = name.trim() && (vm || spec.paths?.length) && every.trim() && /^\d+$/.test(keep);
+  const isComplete =
+    name.trim() && (contents || paths.some(Boolean)) && text("every") && /^\d+$/.test(texts.keep);
   return (
     <Dialog {...opened} verb={verb} isDisabled={!isComplete} onConfirm={save}>
       <Form>
         {!schedule && <TextField label="Name" isRequired help={NAME_HELP} value={name} onChange={setName} />}
         <SelectField
           label="Contents"
-          value={vm}
-          options={[["", "Files and directories"], ...vms.map((it): Option => [it.name, `VM ${it.name}`])]}
-          onChange={setVm}
+          value={contents}
+          options={[
+            ["", "Files and directories"],
+            [ALL, "All VMs, also new ones"],
+            [SEVERAL, "Several VMs"],
+            ...vms.map((it): Option => [it.name, `VM ${it.name}`]),
+          ]}
+          onChange={setContents}
         />
-        {!vm && (
+        {contents === SEVERAL && (
+          <TextField label="VMs" isRequired help="Names, separated by commas." {...bind("vms")} />
+        )}
+        {!contents && (
           <PathsField
             label="Files and directories"
             help="To be replicated, they must be on one volume."
@@ -57,24 +107,46 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
         <TextField
           label="Every"
           isRequired
-          help="Such as 15min, 1h or 1d. Intervals count from 1970 in UTC, so 1d runs at midnight UTC."
-          value={every}
-          onChange={setEvery}
+          help="Such as 15min, 1h or 1d. Intervals count from 1970 in UTC. For a daily run, enter its time, such as 02:30."
+          {...bind("every")}
         />
         <TextField
           label="Snapshots to keep"
           type="number"
           isRequired
           help="Older snapshots are deleted. Held snapshots are kept and do not count."
-          value={keep}
-          onChange={setKeep}
+          {...bind("keep")}
         />
         <TextField
           label="Replicate to"
           help="Optional: another volume, or HOST:VOLUME in a cluster that every node reaches with SSH."
-          value={replica}
-          onChange={setReplica}
+          {...bind("replicate_to")}
         />
+        {contents && (
+          <TextField
+            label="Back up to"
+            help="Optional: a directory that every node has mounted."
+            {...bind("backup_to")}
+          />
+        )}
+        <Collapsed title="Retention and verification">
+          <TextField label="Hourly copies to keep" {...bind("keep_hourly")} />
+          <TextField label="Daily copies to keep" {...bind("keep_daily")} />
+          <TextField label="Weekly copies to keep" {...bind("keep_weekly")} />
+          <TextField
+            label="Time zone"
+            placeholder="UTC"
+            help="Such as Europe/Berlin."
+            {...bind("time_zone")}
+          />
+          <TextField label="Backups in a chain" placeholder="30" {...bind("full_every")} />
+          <TextField
+            label="Verification interval"
+            help="Such as 7d. It reads the newest replica and backup."
+            {...bind("verify_every")}
+          />
+          <TextField label="Verification rate" placeholder="100" help="In MiB/s." {...bind("verify_mibps")} />
+        </Collapsed>
       </Form>
     </Dialog>
   );

@@ -41,14 +41,38 @@ export function Schedules(): ReactNode {
             }
             columns={{
               Name: ({ name }) => name,
-              Contents: ({ spec: { vm, paths } }) =>
-                vm ? <a href={path`#/vms/${vm}`}>VM {vm}</a> : paths?.join(", "),
-              Every: ({ spec }) => interval(spec.every_s),
-              Keeps: ({ spec }) => spec.keep,
+              Contents: ({ spec: { vm, vms, all_vms, paths } }) =>
+                vm ? (
+                  <a href={path`#/vms/${vm}`}>VM {vm}</a>
+                ) : all_vms ? (
+                  "All VMs"
+                ) : (
+                  (vms ?? paths)?.join(", ")
+                ),
+              Every: ({ spec }) =>
+                spec.at ? `Day at ${spec.at} ${spec.time_zone ?? "UTC"}` : interval(spec.every_s ?? 0),
+              Keeps: ({ spec: { keep, keep_hourly, keep_daily, keep_weekly } }) =>
+                [
+                  keep,
+                  keep_hourly && `${keep_hourly} hourly`,
+                  keep_daily && `${keep_daily} daily`,
+                  keep_weekly && `${keep_weekly} weekly`,
+                ]
+                  .filter(Boolean)
+                  .join(", "),
               "Last snapshot": ({ last_unix_ms, error }) => (
                 <Outcome text={last_unix_ms ? dateTime(last_unix_ms) : "None yet"} error={error} />
               ),
               Replication: replicationOf,
+              "Last backup": ({ spec, backed_up_unix_ms, backup_error }) =>
+                spec.backup_to ? (
+                  <Outcome
+                    text={backed_up_unix_ms ? dateTime(backed_up_unix_ms) : "None yet"}
+                    error={backup_error}
+                  />
+                ) : (
+                  NOTHING
+                ),
               Actions: (schedule) => <ScheduleActions schedule={schedule} />,
             }}
           />

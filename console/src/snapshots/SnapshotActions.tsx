@@ -11,6 +11,7 @@ import { DeleteSnapshot } from "./DeleteSnapshot";
 import { RestoreFiles } from "./RestoreFiles";
 import { RestoreVm } from "./RestoreVm";
 import { selecting, type SnapshotSet, titleOf } from "./sets";
+import { VerifyReplica } from "./VerifyReplica";
 
 export function SnapshotActions({ set, all }: { set: SnapshotSet; all: Snapshot[] }): ReactNode {
   const action = { on: titleOf(set), needs: "administer" } as const;
@@ -43,6 +44,7 @@ export function SnapshotActions({ set, all }: { set: SnapshotSet; all: Snapshot[
         verb="Compare"
         dialog={(opened) => <Compare {...opened} set={set} all={all} />}
       />
+      <DialogAction {...action} verb="Verify" dialog={(opened) => <VerifyReplica {...opened} set={set} />} />
       <Action {...action} verb={toggle} onClick={hold} />
       <DialogAction
         {...action}

@@ -1,11 +1,14 @@
-// The snapshots of all volumes, and their schedules. Each tab has its own address.
+// The snapshots of all volumes, their schedules, and backups. Each tab has its own address.
 import type { ReactNode } from "react";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Snapshots } from "../api/types";
+import { Backups } from "../backups/Backups";
+import { Protection } from "../backups/Protection";
 import { DialogAction } from "../parts/Dialog";
 import { Empty } from "../parts/Empty";
 import { Loaded } from "../parts/Loaded";
 import { Page, Panel } from "../parts/Page";
+import { Restricted } from "../parts/Role";
 import { Tabbed } from "../parts/Tabbed";
 import { NewSnapshot } from "./NewSnapshot";
 import { Schedules } from "./Schedules";
@@ -19,7 +22,16 @@ export function SnapshotsPage({ name }: { name?: string }): ReactNode {
         label="Snapshots and schedules"
         selected={name}
         onSelect={(key) => location.assign(`#/snapshots/${key}`)}
-        tabs={{ Snapshots: <AllSnapshots />, Schedules: <Schedules /> }}
+        tabs={{
+          Snapshots: <AllSnapshots />,
+          Schedules: <Schedules />,
+          Protection: <Protection />,
+          Backups: (
+            <Restricted needs="administer">
+              <Backups />
+            </Restricted>
+          ),
+        }}
       />
     </Page>
   );

@@ -3,6 +3,7 @@ import { type ReactNode, useState } from "react";
 import { path, query } from "../api/client";
 import { complete, order, submit } from "../api/orders";
 import type { Vm } from "../api/types";
+import { BackUpVm } from "../backups/BackUpVm";
 import { ConfirmAction, Dialog, DialogAction, type Opened } from "../parts/Dialog";
 import { CheckField } from "../parts/Fields";
 import { Action } from "../parts/Page";
@@ -65,6 +66,12 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
         on={name}
         needs="administer"
         dialog={(opened) => <ResizeVm {...opened} vm={vm} />}
+      />
+      <DialogAction
+        verb="Back up"
+        on={name}
+        needs="administer"
+        dialog={(opened) => <BackUpVm {...opened} vm={name} />}
       />
       <DialogAction
         verb="Clone"
