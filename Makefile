@@ -16,9 +16,9 @@ SUDO := $(if $(filter 0,$(shell id -u)),,$(CURDIR)/scripts/as-root.sh)
 CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(SUDO)"')
 DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
-.PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-scale bench-balancer bench-peers bench-guests
+.PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
 .PHONY: bench-workloads bench-size test-guest-image test-repeats test-release lab-deps lab-build
-.PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
+.PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-backups test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
 	@echo "Try it"
@@ -46,6 +46,7 @@ help:
 	@echo "  make test-guest-image Run Debian on a thin 2 TiB image through snapshots, moves and a crash (40 minutes)"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
 	@echo "  make test-outages   Run guests through outages of the network and the array, of up to 300 s each (an hour)"
+	@echo "  make test-backups   Restore 30 backups of a database guest, and fail over between two labs with SSH (15 minutes)"
 	@echo "  make test-operations Crash the driver after every step of every kind of operation, and combine the kinds"
 	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (25 minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
@@ -61,6 +62,7 @@ help:
 	@echo "  make bench-size     Measure images with up to a million extents, and 300 open images; also takes ARGS"
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
+	@echo "  make bench-backups  Measure backups and a schedule for 300 VMs, and compare them with their targets"
 	@echo "  make bench-snapshots Measure snapshots, clones and incremental sends, and compare them with their targets"
 	@echo "  make bench-scale    Measure idle cost and failover with 3 and 32 nodes and 64 volumes; CASES= selects"
 	@echo "  make bench-balancer Compare a LoadBalancer with a plainly configured HAProxy"
@@ -216,6 +218,9 @@ bench-upload: lab-deps build
 bench-snapshots: lab-deps build
 	@$(SUDO) scripts/with-xfs.sh scripts/bench-snapshots.py target/release
 
+bench-backups: lab-deps build
+	@$(SUDO) scripts/bench-backups.py target/release
+
 bench-scale: lab-deps build
 	@$(SUDO) scripts/bench-scale.py target/release $(if $(CASES),--cases $(CASES))
 
@@ -261,7 +266,7 @@ test test-long: suites
 suites:
 	@$(RUN_TESTS) $(foreach suite,$(SUITES),$(PARTS_$(suite)))
 
-RELEASE_TARGETS := check test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-operations test-proxmox \
+RELEASE_TARGETS := check test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-operations test-backups test-proxmox \
 	test-outages test-snapshots test-guest-image test-soak test-trouble test-vm test-hosts
 
 test-release:
@@ -325,6 +330,10 @@ test-services: lab-deps test-build
 test-outages: lab-deps test-build
 	@scripts/deps.sh long
 	$(CARGO_TEST) $(PACKAGES) --test lab -- --ignored --nocapture --test-threads=1 ride_through::
+
+test-backups: lab-deps build
+	@scripts/deps.sh unit snapshots backups
+	$(LAB_TEST) backups::
 
 test-operations: lab-deps test-build
 	@scripts/deps.sh long

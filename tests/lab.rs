@@ -2,6 +2,7 @@
 
 mod api;
 mod around;
+mod backups;
 mod balancer;
 mod coherence;
 mod compaction;

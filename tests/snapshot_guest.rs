@@ -5,48 +5,45 @@ use csv_tests::groups::{Groups, resource};
 use csv_tests::lab::{Lab, MOUNT};
 use csv_tests::vmguest::Guest;
 use csv_tests::wait;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const DEADLINE: Duration = Duration::from_secs(180);
+pub(super) const DEADLINE: Duration = Duration::from_secs(180);
 const SNAPSHOTS: usize = 50;
 
 /// The rest of the last complete line that starts with `word`.
-fn last_report(console: &Path, word: &str) -> anyhow::Result<String> {
+pub(super) fn last_report(console: &Path, word: &str) -> anyhow::Result<String> {
     let text = String::from_utf8_lossy(&std::fs::read(console)?).into_owned();
     let report = text.lines().rev().find_map(|line| line.trim_end().strip_prefix(word)?.strip_suffix('.'));
     let tail = || text.lines().rev().take(10).collect::<Vec<_>>();
     Ok(report.with_context(|| format!("the last lines of the console are {:?}", tail()))?.to_owned())
 }
 
-/// Boots a clone of the snapshot, and returns the number of its transactions.
-fn boot(lab: &Lab, snapshot: &str) -> anyhow::Result<u64> {
-    let console = lab.dir().join(format!("{snapshot}.console"));
+/// Boots a stopped copy of the guest, removes it, and returns the number of its transactions.
+pub(super) fn transactions(lab: &Lab, vm: &str, copy: &str) -> anyhow::Result<u64> {
+    let console = lab.dir().join(format!("{copy}.console"));
     let script = format!(
-        "csvctl vm clone db check --snapshot {snapshot}
-         csvctl resource set check --set guest_agent=false --set serial=file:{} \
+        "csvctl resource set {vm} --set guest_agent=false --set serial=file:{} \
             --set 'cmdline=console=ttyS0 quiet panic=-1 csv.check'
-         csvctl vm start check",
+         csvctl vm start {vm}",
         console.display()
     );
     lab.sh("n1", &script)?;
     let report = wait::until("the check", DEADLINE, || last_report(&console, "checked ").map(Some))?;
-    lab.sh("n1", &format!("csvctl vm stop check --kill; csvctl vm remove check; rm {MOUNT}/check.img"))?;
+    lab.sh("n1", &format!("csvctl vm stop {vm} --kill; csvctl vm remove {vm} --disks"))?;
     match report.split(' ').collect::<Vec<_>>()[..] {
         ["ok", "0", count, newest] if count == newest => Ok(count.parse()?),
         _ => anyhow::bail!("integrity, sum of balances, count and newest transaction are: {report}"),
     }
 }
 
-#[test]
-#[ignore = "takes ten minutes: make test-snapshots"]
-fn every_snapshot_boots_with_all_committed_transactions() -> anyhow::Result<()> {
+/// Starts the guest as the VM `db`. Also returns the file of its console.
+pub(super) fn add_database(lab: &Lab) -> anyhow::Result<(Guest, PathBuf)> {
     let guest = Guest::with_programs(
         "database-init.sh",
         &["/usr/bin/sqlite3".into(), csv_tests::tools::installed("qemu-ga")?],
     )?;
-    let lab = Lab::up_with("snapdb", &["--size", "2G", "--all-paths"])?;
-    let (groups, console) = (Groups::of(&lab, "n1"), lab.dir().join("db.console"));
+    let (groups, console) = (Groups::of(lab, "n1"), lab.dir().join("db.console"));
     lab.sh("n1", &format!("mkfs.ext4 -q -F {MOUNT}/db.img 64M; sync {MOUNT}/db.img"))?;
     let properties: [(&str, &str); 8] = [
         ("disk", &format!("{MOUNT}/db.img")),
@@ -61,7 +58,14 @@ fn every_snapshot_boots_with_all_committed_transactions() -> anyhow::Result<()> 
     groups.add("db", &[])?;
     groups.add_resource(&resource("db", "db", "VirtualMachine", &properties))?;
     groups.online("db")?;
+    Ok((guest, console))
+}
 
+#[test]
+#[ignore = "takes ten minutes: make test-snapshots"]
+fn every_snapshot_boots_with_all_committed_transactions() -> anyhow::Result<()> {
+    let lab = Lab::up_with("snapdb", &["--size", "2G", "--all-paths"])?;
+    let (groups, (_guest, console)) = (Groups::of(&lab, "n1"), add_database(&lab)?);
     let committed = || anyhow::Ok(last_report(&console, "committed ")?.parse::<u64>()?);
     let mut taken = Vec::new();
     for number in 0..SNAPSHOTS {
@@ -86,7 +90,8 @@ fn every_snapshot_boots_with_all_committed_transactions() -> anyhow::Result<()> 
     ensure!(frozen == SNAPSHOTS / 2, "{frozen} snapshots were taken with a freeze");
 
     for (name, before) in taken {
-        let found = boot(&lab, &name).with_context(|| format!("snapshot {name}"))?;
+        lab.ctl("n1", &["vm", "clone", "db", "check", "--snapshot", &name])?;
+        let found = transactions(&lab, "check", &name).with_context(|| format!("snapshot {name}"))?;
         println!("{name}: {before} transactions were committed before it, and it holds {found}");
         ensure!(found >= before, "snapshot {name} has lost committed transactions");
     }

@@ -1,0 +1,99 @@
+#!/usr/bin/env python3
+"""Measure backups and a schedule for many VMs from a data server, and compare them with their targets.
+
+Runs as root in a lab of its own, and needs 12 GiB in /var/tmp. Exits with 1 if a target is missed.
+"""
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from benchlib import VOLUME, Lab, Result, start_lab
+
+IMAGE_MIB = 1024
+ROUNDS = 5
+VMS = 300
+SNAPSHOTS = 24
+# Prints the peak of the summed resident memory of the programs of a backup, in MiB, until the command in the background ends.
+PEAK_MEMORY = """peak=0; while kill -0 $! 2>/dev/null; do
+    now=$(ps -eo rss=,args= | awk '/[f]ile-helper|[q]emu-i[mo]|[v]m (backup|restore)/ { sum += $1 } END { print sum + 0 }')
+    peak=$((now > peak ? now : peak)); done; wait $!; echo $((peak / 1024))"""
+
+
+def write(name: str, at_mib: int | str, mib: int) -> str:
+    options = "bs=1M iflag=fullblock conv=notrunc,fsync status=none"
+    return f"dd if=/dev/urandom of={name} seek={at_mib} count={mib} {options}"
+
+
+def add_vm(name: str) -> str:
+    return f"csvctl vm add {name} --disk {VOLUME}/{name}.img --memory 32 --set accelerator=tcg >/dev/null 2>&1"
+
+
+def rate(lab: Lab) -> Iterator[Result]:
+    target = lab.dir / "rate"
+    lab.sh(f"mkdir {target}; {write('web.img', 0, IMAGE_MIB)}; {add_vm('web')}")
+    backup = f"csvctl --json vm backup web --to {target}"
+    convert = f"qemu-img convert -t writeback -f raw -O qcow2 web.img {target}/plain"
+    plain, full = [], []
+    for _ in range(ROUNDS):
+        lab.sh(f"rm -rf {target}/plain {target}/web.*; sync")
+        plain.append(lab.seconds(convert))
+        full.append(lab.seconds(backup))
+    yield Result("qemu-img convert, with a flush (MiB/s)", [IMAGE_MIB / each for each in plain])
+    yield Result("full backup (MiB/s)", [IMAGE_MIB / each for each in full])
+    yield Result("  as a fraction", [a / b for a, b in zip(plain, full, strict=True)], at_least=0.8)
+    for run in range(5):
+        lab.sh(write("web.img", 200 * run + 3, IMAGE_MIB // 500))
+    read_bytes = json.loads(lab.sh(backup))["read_bytes"]
+    yield Result("read after a change of 1 % (% of the disk)", [100 * read_bytes / (IMAGE_MIB << 20)], at_most=3)
+    lab.sh(f"csvctl vm remove web --disks; rm -r {target}")
+
+
+def memory(lab: Lab) -> Iterator[Result]:
+    target = lab.dir / "memory"
+    lab.sh(f"mkdir {target}; truncate -s 2T thin.img; {add_vm('thin')}")
+    for kind, offset in [("full", 0), ("incremental", 7)]:
+        one = write("thin.img", f"$((gib * 1024 + {offset}))", 1)
+        lab.sh(f"for gib in $(seq 0 8 2047); do {one}; done")
+        peak = lab.sh(f"csvctl vm backup thin --to {target} >/dev/null & {PEAK_MEMORY}")
+        yield Result(f"memory of the {kind} backup of a sparse 2 TiB disk (MiB)", [float(peak)], at_most=200)
+    peak = lab.sh(f"csvctl vm restore thin --from {target} >/dev/null & {PEAK_MEMORY}")
+    yield Result("memory of its restore (MiB)", [float(peak)], at_most=200)
+    lab.sh(f"csvctl vm remove thin --disks; rm -r {target}")
+
+
+def schedule(lab: Lab) -> Iterator[Result]:
+    lab.sh(f"for n in $(seq {VMS}); do echo $n >vm$n.img; truncate -s 1G vm$n.img; {add_vm('vm$n')}; done")
+    begun = time.monotonic()
+    lab.ctl("snapshot", "schedule", "set", "all", "--all-vms", "--every", "10s", "--keep", str(SNAPSHOTS))
+    count = "ls .snapshots 2>/dev/null | sed -n 's/@all-.*//p' | sort | uniq -c"
+    while sum(int(line.split()[0]) >= SNAPSHOTS for line in lab.sh(count).splitlines()) < VMS:
+        if (error := lab.query("snapshot", "schedule", "list")[0]["error"]) or time.monotonic() - begun > 3600:
+            sys.exit(f"the schedule has failed or is too slow: {error}")
+        time.sleep(10)
+    yield Result(f"one round of snapshots of {VMS} VMs (s)", [(time.monotonic() - begun) / SNAPSHOTS])
+    lab.ctl("snapshot", "schedule", "remove", "all")
+    most = max(int(line.split()[0]) for line in lab.sh(f"sleep 5; {count}").splitlines())
+    yield Result("most snapshots of one VM", [most], at_most=SNAPSHOTS + 1)
+    yield Result("backup status (s)", [lab.seconds("csvctl backup status")])
+    yield Result("restore of one VM (s)", [lab.seconds("csvctl vm restore vm7 $(ls .snapshots | grep -m1 ^vm7@)")])
+
+
+JOBS = {job.__name__: job for job in [rate, memory, schedule]}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("programs", type=Path, help="directory of the programs, such as target/release")
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
+    args = parser.parse_args()
+    with start_lab(args.programs, "bak", "--size", "4G", "--prealloc") as lab:
+        met = [result.report() for name in args.jobs for result in JOBS[name](lab)]
+    return 0 if all(met) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
