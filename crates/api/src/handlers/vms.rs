@@ -98,9 +98,9 @@ pub(crate) fn put(
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    let db = call.fresh_db()?;
+    let (db, removal) = (call.fresh_db()?, call.query::<VmRemoval>()?);
     let Ok(machine) = named(&db, call) else { return Ok(false.into()) };
-    if call.query::<VmRemoval>()?.disks == Some(true) {
+    if removal.disks == Some(true) {
         return call.begin(&RemoveVm::new(&db, &machine.name)?);
     }
     Ok(call.node().order_all(&db, edits::removal(&db, machine)?)?.into())

@@ -139,6 +139,7 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
 
 /// Needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal must not hit the other.
 pub(crate) fn remove(call: &Call) -> Result<Change> {
+    let is_forced = call.query::<VolumeRemoval>()?.force == Some(true);
     let db = call.node().fresh_db()?;
     let Some(volume) =
         db.volumes.values().find(|volume| volume.name == call.name() || volume.directory() == call.name())
@@ -146,7 +147,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
         return Ok(false.into());
     };
     // The database reports a volume that is not offline.
-    if call.query::<VolumeRemoval>()?.force != Some(true) && !volume.want_online {
+    if !is_forced && !volume.want_online {
         let root = Subject::Paths(vec![paths::absolute(call.node(), &volume.name, "")]);
         if let Err(Problem { detail: why, .. }) =
             usage::users_of(call.node(), root, Intent::Move, &[])?.check()
