@@ -15,7 +15,10 @@ const BACKUPS: usize = 30;
 
 fn up(setup: Setup) -> Result<Lab> {
     let lab = Lab::start(setup.env("CSV_RHS_TEST_TYPES", "1", "the test holds an operation at a step"))?;
-    std::fs::write(lab.dir().join("scenarios.sh"), include_str!("backups/scenarios.sh"))?;
+    std::fs::copy(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/backups/scenarios.sh"),
+        lab.dir().join("scenarios.sh"),
+    )?;
     Ok(lab)
 }
 
@@ -94,7 +97,7 @@ fn disturb(lab: &Lab, number: usize) -> Result<()> {
 #[ignore = "takes 15 minutes: make test-backups"]
 fn every_backup_of_a_database_restores_on_a_new_cluster() -> Result<()> {
     let shape = [&["--size", "2G", "--all-paths"], &SECOND_LUN[..]].concat();
-    let lab = up(Setup::new("backupdb", &shape)
+    let lab = up(Setup::new("database", &shape)
         .without_quarantine("nodes crash again and again")
         .set("balance=off", "the test moves the guest"))?;
     add_second_volume(&lab)?;
@@ -131,8 +134,7 @@ fn every_backup_of_a_database_restores_on_a_new_cluster() -> Result<()> {
         )?
     );
     ensure!(taken.len() >= BACKUPS);
-    let (new, from) =
-        (up(Setup::new("backupnew", &["--nodes", "1", "--size", "1G"]))?, lab.dir().join("backups"));
+    let (new, from) = (up(Setup::new("new", &["--nodes", "1", "--size", "1G"]))?, lab.dir().join("backups"));
     for (name, before) in taken {
         sh(&new, "n1", &format!("csvctl vm restore db {name} --from {} --trust", from.display()))?;
         let found = transactions(&new, "db", &name).with_context(|| format!("backup {name}"))?;
@@ -142,36 +144,36 @@ fn every_backup_of_a_database_restores_on_a_new_cluster() -> Result<()> {
     new.finish().and(lab.finish())
 }
 
-/// Writes an `ssh` into `dir` that reaches each lab under the host name `site1` or `site2`. sshd runs there as the proxy command, so
+/// Writes an `ssh` into `dir` that reaches each lab under the host name `site1` or `site2`. sshd runs there behind a Unix socket, so
 /// no port is opened.
 fn connect(dir: &Path, labs: [&Lab; 2]) -> Result<()> {
-    let (sshd, at) = (csv_tests::tools::installed("sshd")?, dir.display());
+    let at = dir.display();
     let programs = labs[0].csvctl().parent().context("csvctl has no directory")?.display();
     let server = format!(
         "HostKey {at}/key\nAuthorizedKeysFile {at}/key.pub\nStrictModes no\nUsePAM yes\nSetEnv PATH={programs}:/usr/bin:/bin\n"
     );
-    let host = |(number, lab): (usize, &Lab)| {
-        let server = format!("mkdir -p /run/sshd; exec {} -i -f {at}/sshd_config", sshd.display());
-        format!(
-            "Host site{number}\nProxyCommand nsenter -t {} -a {} lab exec --name {} n1 -- sh -c '{server}'\n",
-            std::process::id(),
-            lab.csvctl().display(),
-            lab.name()
-        )
-    };
+    let host = |number| format!("Host site{number}\nProxyCommand socat - UNIX-CONNECT:{at}/site{number}\n");
     let client = format!(
         "IdentityFile {at}/key\nUserKnownHostsFile {at}/known\nStrictHostKeyChecking accept-new\nLogLevel error\n"
     );
     std::fs::write(dir.join("sshd_config"), server)?;
-    std::fs::write(dir.join("config"), client + &String::from_iter((1..).zip(labs).map(host)))?;
+    std::fs::write(dir.join("config"), client + &String::from_iter([1, 2].map(host)))?;
     std::fs::write(dir.join("ssh"), format!("#!/bin/sh\nexec /usr/bin/ssh -F {at}/config \"$@\"\n"))?;
     std::fs::set_permissions(dir.join("ssh"), PermissionsExt::from_mode(0o755))?;
-    labs[0].sh("n1", &format!("ssh-keygen -q -t ed25519 -N '' -f {at}/key")).map(drop)
+    labs[0].sh("n1", &format!("ssh-keygen -q -t ed25519 -N '' -f {at}/key"))?;
+    for (number, lab) in (1..).zip(labs) {
+        let (socket, sshd) = (format!("{at}/site{number}"), format!("/usr/sbin/sshd -i -f {at}/sshd_config"));
+        let listen =
+            format!("setsid -f socat UNIX-LISTEN:{socket},fork EXEC:'{sshd}' </dev/null >/dev/null 2>&1");
+        lab.sh("n1", &format!("mkdir -p /run/sshd; {listen}; until test -S {socket}; do sleep 0.1; done"))?;
+    }
+    Ok(())
 }
 
 #[test]
 #[ignore = "needs sshd: make test-backups"]
 fn a_site_fails_over_and_back() -> Result<()> {
+    ["sshd", "socat"].into_iter().for_each(csv_skip::unless_installed);
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let path = format!("{}:{}", dir.path().display(), std::env::var("PATH")?);
     let site = |name| {
@@ -181,7 +183,7 @@ fn a_site_fails_over_and_back() -> Result<()> {
             "ssh needs its configuration",
         ))
     };
-    let (one, two) = (site("siteone")?, site("sitetwo")?);
+    let (one, two) = (site("first")?, site("second")?);
     connect(dir.path(), [&one, &two])?;
     let run = |lab: &Lab, commands: &str| {
         sh(lab, "n1", &format!("PATH={}:$PATH; {commands}", dir.path().display()))
@@ -195,7 +197,7 @@ fn a_site_fails_over_and_back() -> Result<()> {
     )?;
     run(
         &two,
-        "csvctl site failover --volume Volume1 --test; equal $(csvctl --json vm nics web-test | jq length) 0; csvctl vm stop web-test; csvctl vm remove web-test --disks",
+        "csvctl site failover --volume Volume1 --test; equal $(csvctl api GET /v1/vms/web-test/nics | jq length) 0; csvctl vm stop web-test; csvctl vm remove web-test --disks",
     )?;
 
     // The first site is not lost, but comes back with its schedule.

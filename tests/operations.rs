@@ -12,8 +12,7 @@ use csv_tests::{libvirt, wait};
 use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(150);
-const SCRIPTS: &str =
-    concat!(include_str!("operations/scenarios.sh"), include_str!("operations/features.sh"));
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/operations");
 /// It drives the operations, and is the one that crashes.
 const DRIVER: &str = "n1";
 
@@ -30,7 +29,8 @@ impl Rig {
             .set("balance=off", "the scenarios check where their guests run")
             .env("CSV_RHS_TEST_TYPES", "1", "the test holds an operation at each step");
         let rig = Rig(Lab::start(setup)?);
-        std::fs::write(rig.0.dir().join("scenarios.sh"), SCRIPTS)?;
+        let read = |name| std::fs::read_to_string(format!("{SCRIPTS}/{name}.sh"));
+        std::fs::write(rig.0.dir().join("scenarios.sh"), read("scenarios")? + &read("features")?)?;
         add_second_volume(&rig.0).map(|()| rig)
     }
 

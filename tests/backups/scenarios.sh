@@ -129,6 +129,6 @@ a_range_is_served() {
 }
 
 # What a guest knows itself by.
-hardware() { csvctl vm control web qmp '{"execute": "query-uuid"}' | grep -o '[0-9a-f-]\{36\}'; csvctl --json vm nics web | jq -r '.[].mac'; }
+hardware() { csvctl vm control web qmp '{"execute": "query-uuid"}' | grep -o '[0-9a-f-]\{36\}'; csvctl api GET /v1/vms/web/nics | jq -r '.[].mac'; }
 has_replica() { csvctl --json backup status | jq -e '.[0].replica_unix_ms' >/dev/null; }
 is_stale() { csvctl snapshot schedule list | grep -q 'is stale'; }

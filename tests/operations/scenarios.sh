@@ -86,7 +86,7 @@ format_done() { csvctl volume wait Spare && touch /ClusterStorage/Spare/file && 
 size() { csvctl volume wait Volume1 >&2; df -B1 --output=size $V/ | tail -n 1 | xargs; }
 grow_prepare() { keep "$(size)"; truncate -s +64M "$LAB/lun.img"; }
 grow_run() { csvctl volume grow Volume1; }
-grow_done() { until [ "$(size)" -gt "$(kept)" ]; do sleep 0.2; done; ! csvctl db dump | grep Volume1.grow; }
+grow_done() { until [ "$(size)" -gt "$(kept)" ]; do sleep 0.2; done; ! csvctl db dump | grep -F Volume1.grow; }
 
 first() { disks "$(vm)" | head -n 1; }
 move_disk_prepare() { stopped; keep "$(first)"; }
