@@ -56,7 +56,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   }[contents] ?? { vm: contents };
   const spec = (): Spec => ({
     ...selection,
-    ...(texts.every.includes(":") ? { at: text("every") } : { every_s: texts.every }),
+    ...(texts.every.includes(":") ? { at: text("every"), every_s: 0 } : { every_s: texts.every }),
     keep: Number(texts.keep),
     keep_hourly: count("keep_hourly"),
     keep_daily: count("keep_daily"),

@@ -50,7 +50,7 @@ export function Schedules(): ReactNode {
                   (vms ?? paths)?.join(", ")
                 ),
               Every: ({ spec }) =>
-                spec.at ? `Day at ${spec.at} ${spec.time_zone ?? "UTC"}` : interval(spec.every_s ?? 0),
+                spec.at ? `Day at ${spec.at} ${spec.time_zone ?? "UTC"}` : interval(spec.every_s),
               Keeps: ({ spec: { keep, keep_hourly, keep_daily, keep_weekly } }) =>
                 [
                   keep,

@@ -11,7 +11,7 @@ use csv_admin::model::{
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, clap::Args)]
-#[group(id = "retention", multiple = true)]
+
 pub(crate) struct KeepArgs {
     /// Keep this many of the newest.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]

@@ -279,9 +279,9 @@ pub struct ScheduleSpec {
     pub paths: Vec<String>,
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub vm: Option<String>,
-    /// The interval. Snapshots are taken at its multiples since 1970, in UTC.
+    /// The interval. Snapshots are taken at its multiples since 1970, in UTC. With `at`, it is 0 or one day.
     #[serde(default, deserialize_with = "typed::seconds")]
-    #[schema(value_type = Quantity)]
+    #[schema(value_type = Quantity, required = true)]
     pub every_s: u32,
     /// How many of the newest snapshots, replicas and backups to keep, not counting held ones.
     pub keep: u32,

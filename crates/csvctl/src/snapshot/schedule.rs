@@ -26,12 +26,12 @@ pub(crate) enum ScheduleCommand {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("of").required(true), mut_group("retention", |group| group.required(true)))]
+#[command(mut_arg("keep", |keep| keep.required_unless_present_any(["keep_hourly", "keep_daily", "keep_weekly"])))]
 pub(crate) struct SetArgs {
     /// Name of the schedule. Its snapshots are named after it and the time.
     name: String,
     /// Files and directories to take snapshots of.
-    #[arg(value_name = "PATH", group = "of")]
+    #[arg(value_name = "PATH", group = "of", required_unless_present_any = ["vm", "vms", "all_vms"])]
     paths: Vec<PathBuf>,
     /// Take snapshots of this VM instead.
     #[arg(long, group = "of")]
