@@ -180,10 +180,16 @@ fn vms_keep_their_identity_and_their_files() -> Result<()> {
     let clone = ALL.iter().find(|kind| kind.name == "clone-vm").context("no such kind")?;
     let task = rig.hold(clone, "copy")?;
     refused(&rig.0, "n3", "vm add copy --disk /ClusterStorage/Volume1/other.img", &task.id)?;
+    refused(&rig.0, "n3", "vm clone web copy", &task.id)?;
     api(&rig.0, "n3")?.call::<Task>("POST", &format!("/v1/tasks/{}/cancel", task.id), &())?;
     rig.sh("rm /run/csv/hold-* /run/csv/held-*")?;
     ensure!(rig.ended("n2", &task.id)?.state == TaskState::Cancelled);
     rig.check(clone, "undone")?;
+    let backup = ALL.iter().find(|kind| kind.name == "back-up-vm").context("no such kind")?;
+    let task = rig.hold(backup, "copy")?;
+    refused(&rig.0, "n3", &format!("vm backup web --to {}/backups", rig.0.dir().display()), &task.id)?;
+    rig.sh("rm /run/csv/hold-* /run/csv/held-*")?;
+    ensure!(rig.ended("n2", &task.id)?.state == TaskState::Done);
     let (writer, reader) = (api(&rig.0, "n2")?, api(&rig.0, "n3")?);
     for cpus in 1..=40 {
         writer.apply("PUT", "/v1/vms/web", &serde_json::json!({ "properties": { "cpus": cpus } }))?;

@@ -322,10 +322,6 @@ impl Kind for BackUpVm {
         Step::required("verify", Self::verify),
     ];
 
-    fn joins(&self) -> bool {
-        true
-    }
-
     fn title(&self) -> String {
         format!("Back up {} to {}", self.vm, self.order.directory)
     }

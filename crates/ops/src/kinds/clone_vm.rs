@@ -171,8 +171,9 @@ impl Kind for CloneVm {
         Step::required("publish", Self::publish),
     ];
 
+    /// A running clone of the present state may be older than the request.
     fn joins(&self) -> bool {
-        true
+        !self.is_temporary
     }
 
     fn title(&self) -> String {

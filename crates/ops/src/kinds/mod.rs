@@ -18,7 +18,8 @@ pub trait Kind: Serialize + DeserializeOwned + 'static {
     const NAME: &'static str;
     const STEPS: &'static [Step<Self>];
 
-    /// True if a repeated request gets the running operation instead of a refusal.
+    /// True if a repeated request gets the running operation instead of a refusal. Never for one that copies a present
+    /// state, which it may have captured before that request.
     fn joins(&self) -> bool {
         false
     }
