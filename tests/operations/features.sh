@@ -57,6 +57,7 @@ a_backing_file_is_protected() {
     refused "VM linked as a backing file" vm start template
     refused "VM linked as a backing file" group online template
     refused "VM linked as a backing file" vm remove template --disks
+    refused "VM linked as a backing file" vm resize-disk template disk 2M
     csvctl vm snapshot linked s
     csvctl vm move-disk linked disk --to Volume2
     csvctl vm remove template

@@ -146,10 +146,14 @@ pub fn check_start(
 pub fn check_writes(node: &Arc<dyn Backend>, vm: &Resource) -> Result<Vec<String>> {
     let usage = briefly(node, vm, Intent::Start);
     if let Some(why) = usage.describe() {
-        let next = format!(
-            "A write to it would damage them. Start a copy from `csvctl vm clone {}`, or remove what depends on the file.",
-            vm.name
-        );
+        let next = if usage.users.values().flatten().all(|user| matches!(user, User::Task(_))) {
+            "Wait for that task, or cancel it; `csvctl task list` shows it.".to_owned()
+        } else {
+            format!(
+                "A write to it would damage them. Start a copy from `csvctl vm clone {}`, or remove what depends on the file.",
+                vm.name
+            )
+        };
         return Err(Problem::new(409, format!("cannot start {}: {why}", vm.name), &next));
     }
     let unchecked = |why| {

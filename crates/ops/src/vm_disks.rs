@@ -3,10 +3,10 @@
 use crate::edits::is_active;
 use crate::paths::readable;
 use crate::worker::in_helper;
-use crate::{Backend, Result, names};
+use crate::{Backend, Result, names, usage};
 use csv_admin::model::{Problem, VmDisk};
 use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceChange, ResourceState, Volume};
-use csv_host::files::{DiskJob, DiskStep, Operation};
+use csv_host::files::{DiskJob, DiskStep, Intent, Operation};
 use csv_host::request;
 use csv_vm::devices::{self, Change, Devices, Growth};
 use csv_vm::qemu;
@@ -209,7 +209,11 @@ impl<'a> Guest<'a> {
             Some(running) => {
                 self.control(devices::GROW.0, Growth { disk: running.name.clone(), size_bytes }).map(drop)
             }
-            None => self.on_volumes(DiskStep::Grow { disk, size_bytes }),
+            None => {
+                let files = Vec::from_iter(disk.path.as_ref().map(Into::into));
+                usage::others_of(self.node, &self.vm.name, files, Intent::Start, &[])?.check()?;
+                self.on_volumes(DiskStep::Grow { disk, size_bytes })
+            }
         }
     }
 }
