@@ -54,7 +54,13 @@ impl CallError {
             | Code::AlreadyExists => CallError::Refused(Refusal::new(RefusalKind::Failed, text)),
             Code::DeadlineExceeded => CallError::TimedOut,
             Code::Ok | Code::Cancelled | Code::Unknown | Code::Internal | Code::Unavailable => {
-                broken(&with_sources(status))
+                // A status displays itself with the debug form of its causes.
+                broken(
+                    &status
+                        .source()
+                        .map(with_sources)
+                        .map_or(text.clone(), |cause| format!("{text}: {cause}")),
+                )
             }
         }
     }

@@ -87,7 +87,7 @@ pub fn rule(steps: &[Rule], name: &str) -> Option<Rule> {
 pub fn interruption() -> Problem {
     Problem::new(
         409,
-        "the task was interrupted, because its node failed or its csvd restarted",
+        "the task was interrupted, because its node failed or lost contact, or its csvd restarted",
         "Repeat the command.",
     )
 }

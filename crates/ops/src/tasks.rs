@@ -93,8 +93,11 @@ pub fn all(node: &dyn Backend) -> Result<Vec<Task>> {
 /// Also returns whether the record is only in this csvd's memory.
 pub(crate) fn find(node: &dyn Backend, db: &ClusterDb, id: &str) -> Result<(Operation, bool)> {
     let local = node.ledger().local().get(id).map(|record| (record.clone(), true));
-    let next = "It may be too old. Below feature level 10, only the csvd that accepted a request knows its task. Check the state of \
-                the affected object.";
+    let next = if db.feature_level < csv_cluster::db::OPERATIONS_LEVEL {
+        "Only the csvd that accepted a request knows its task. Check the state of the affected object."
+    } else {
+        "`csvctl task list` shows the recent ones. If it is older, check the state of the affected object."
+    };
     let found = local.or_else(|| db.operations.get(id).map(|record| (record.clone(), false)));
     found.ok_or_else(|| Problem::new(404, format!("there is no task {id}"), next))
 }

@@ -39,7 +39,7 @@ fn identify(directory: &Path, may_create: bool) -> Result<Uuid> {
     let real = directory
         .canonicalize()
         .with_context(|| format!("cannot open {shown}; create or mount it on every node"))?;
-    if !path.try_exists()? {
+    if !path.try_exists().with_context(|| format!("cannot read {shown}; it must be a directory"))? {
         let [fstab, mounts] = ["/etc/fstab", "/proc/self/mounts"]
             .map(|table| std::fs::read_to_string(table).unwrap_or_default());
         if let Some(point) = unmounted(&real, &fstab, &mounts) {
@@ -97,7 +97,7 @@ pub(super) fn list(directory: &Path, vm: Option<Uuid>) -> Result<Vec<Listed>> {
     let all = shelves(directory)?;
     ensure!(
         !all.is_empty() || directory.join(MARKER).exists(),
-        "{} holds no backups; check that it is mounted on this node",
+        "{} holds no backups; check that it is mounted on this node, and that it is the directory above those of the VMs",
         directory.display()
     );
     let wanted = all.iter().filter(|shelf| vm.is_none_or(|vm| vm == shelf.vm));

@@ -200,7 +200,7 @@ impl RecoverVm {
             &self.name,
             label,
             properties,
-            "Restore it under another name; nothing was changed.",
+            "Name the VM that it belongs to, or restore a backup under a new name with --as; nothing was changed.",
         )
     }
 

@@ -210,16 +210,12 @@ pub(super) fn definition(
         Some(owner) if owner.name != name => {
             return Err(Problem::new(
                 409,
-                format!("the snapshot belongs to the VM that is now named {}", owner.name),
+                format!("the copy belongs to the VM that is now named {}", owner.name),
                 advice,
             ));
         }
         None if existing.is_some() => {
-            return Err(Problem::new(
-                409,
-                format!("the snapshot belongs to an earlier VM named {name}"),
-                advice,
-            ));
+            return Err(Problem::new(409, format!("the copy belongs to an earlier VM named {name}"), advice));
         }
         Some(_) | None => {}
     }
