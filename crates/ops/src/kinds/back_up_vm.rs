@@ -163,11 +163,8 @@ impl BackUpVm {
                 "Run `csvctl volume renew` on every node.",
             ));
         }
-        if listed
-            .iter()
-            .filter_map(|listed| listed.manifest.as_ref())
-            .any(|other| other.vm.site_failovers > described.site_failovers)
-        {
+        let earlier = || listed.iter().filter_map(|listed| listed.manifest.as_ref());
+        if earlier().any(|other| other.vm.site_failovers > described.site_failovers) {
             let detail = format!(
                 "{} has failed over to another site, which has backed it up there; its disks here are stale",
                 self.vm
@@ -203,12 +200,7 @@ impl BackUpVm {
         for part in parts.iter().chain(base.iter().flat_map(|(_, old)| old)) {
             Store { node: task, volume: &part.volume }.files(&part.key())?;
         }
-        let sequence = listed
-            .iter()
-            .filter_map(|listed| Some(listed.manifest.as_ref()?.sequence))
-            .max()
-            .unwrap_or(0)
-            .saturating_add(1);
+        let sequence = earlier().map(|other| other.sequence).max().unwrap_or(0).saturating_add(1);
         let (base, created_unix_ms) = (
             base.filter(|_| is_incremental).map(|(manifest, _)| manifest.name.clone()),
             label.created_unix_ms,
