@@ -115,7 +115,7 @@ install-node: install-docs
 	install -d $(addprefix $(DESTDIR),$(PREFIX)/bin $(LIBEXECDIR) $(UNITDIR)/ClusterStorage-.mount.d /etc/csv \
 		/etc/multipath/conf.d /etc/pam.d $(PREFIX)/lib/sysusers.d $(CONSOLEDIR) $(PREFIX)/share/csvfs \
 		$(PREFIX)/lib/udev/rules.d $(PREFIX)/share/man/man1 $(PREFIX)/share/bash-completion/completions)
-	install -m 755 $(addprefix target/release/,$(PROGRAMS)) $(DESTDIR)$(LIBEXECDIR)
+	install -m 755 $(addprefix target/release/,$(PROGRAMS)) packaging/proxmox/proxmox-ha-guard $(DESTDIR)$(LIBEXECDIR)
 	ln -sf $(LIBEXECDIR)/csvctl $(DESTDIR)$(PREFIX)/bin/csvctl
 	install -m 644 packaging/*.service $(DESTDIR)$(UNITDIR)
 	install -m 644 packaging/ClusterStorage-.mount.d/csvfs.conf $(DESTDIR)$(UNITDIR)/ClusterStorage-.mount.d

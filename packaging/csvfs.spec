@@ -32,6 +32,7 @@ rm -r %{buildroot}/etc/needrestart
 /usr/lib/systemd/system/csvd.service
 /usr/lib/systemd/system/csv-volumes.service
 /usr/lib/systemd/system/csv-groups.service
+/usr/lib/systemd/system/csv-proxmox-ha.service
 /usr/lib/systemd/system/ClusterStorage-.mount.d
 /usr/lib/udev/rules.d/*-csvfs.rules
 /usr/share/bash-completion/completions/csvctl

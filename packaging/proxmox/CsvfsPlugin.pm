@@ -12,8 +12,6 @@ use strict;
 use warnings;
 
 use File::Basename qw(dirname);
-use IO::Select;
-use Time::HiRes qw(time);
 
 use PVE::ProcFSTools;
 use PVE::Storage::DirPlugin;
@@ -27,19 +25,18 @@ use constant {
     API_NEWEST => 15,
 };
 
-# An answer that takes longer is not waited for.
-use constant ANSWER_S => 0.5;
-# How long a volume that is not mounted is waited for. At boot csv-volumes.service has waited before guests start.
-use constant MOUNT_S => 5;
-
 use constant RAW_IMAGE => __PACKAGE__ . '::RawImage';
 use constant ATTACHMENTS => __PACKAGE__ . '::Attachments';
+use constant PROBE => __PACKAGE__ . '::Probe';
 
 # Tests put others in their place.
 our $VOLUMES = '/ClusterStorage';
 our $KEPT = '/run/csv-proxmox';
 our $CSVCTL = '/usr/bin/csvctl';
-our @SPACE_OF = ('/usr/bin/stat', '--file-system', '--format=%S %b %a %f');
+# No caller waits longer for a volume to respond.
+our $ANSWER_S = 0.5;
+# Without a coordinator, csvfs answers statfs(2) from memory. Only the uncached stat(2) proves that it has one.
+our @SPACE_OF = ('/bin/sh', '-c', 'stat --cached=never --printf= "$1/" && stat --file-system --format="%S %b %a %f" "$1"', 'sh');
 
 # A newer Proxmox decides by itself whether it still takes the answer.
 sub api {
@@ -58,7 +55,42 @@ sub plugindata {
     my $data = $class->SUPER::plugindata();
     # As on Proxmox's own network storages, a container gets an image and no directory.
     delete $data->{format}->[0]->{subvol};
+    # Proxmox VE 8 has no get_formats(). After the registration, it calls this only for the web interface, which leaves the
+    # choice to the storage's `format` if there is just one.
+    $data->{format}->[0] = { raw => 1 } if $class->private()->{plugindata}->{csvfs};
     return $data;
+}
+
+# The web interface preselects qcow2 wherever it is offered, and qcow2 images have no csvfs snapshots or clones.
+sub get_formats {
+    my ($class, $scfg, @more) = @_;
+
+    my $formats = $class->SUPER::get_formats($scfg, @more);
+    return $formats if $formats->{default} ne 'raw' || PROBE->new($scfg)->lacks_snapshots();
+    return { %$formats, valid => { raw => 1 } };
+}
+
+# Proxmox lists only the formats that are offered, but the others may exist: cloud-init disks are always qcow2.
+sub list_images {
+    my ($class, $storeid, $scfg, @more) = @_;
+    return $class->SUPER::list_images($storeid, { %$scfg, format => 'qcow2' }, @more);
+}
+
+# Proxmox's default, `metadata`, syncs a qcow2 image eight times per GiB, and so exceeds Proxmox's own time limits.
+sub thin_by_default {
+    my ($scfg) = @_;
+    return { %$scfg, preallocation => $scfg->{preallocation} // 'off' };
+}
+
+sub alloc_image {
+    my ($class, $storeid, $scfg, @more) = @_;
+    return $class->SUPER::alloc_image($storeid, thin_by_default($scfg), @more);
+}
+
+# Proxmox resolves symbolic links before it looks for the storage of a path.
+sub get_subdir {
+    my ($class, $scfg, @more) = @_;
+    return $class->SUPER::get_subdir({ %$scfg, path => join('/', dirname($scfg->{path}), mounted_as($scfg)) }, @more);
 }
 
 # Proxmox stops working altogether when two plugins declare one property, and that of GlusterFS has a `volume` too.
@@ -69,6 +101,12 @@ sub properties {
     my %own = (
         volume => { description => 'Name of the volume.', type => 'string' },
         'csvfs-attach' => { description => 'Attach raw images to guests as kernel block devices.', type => 'boolean' },
+        'csvfs-reset-after' => {
+            description => 'Reset a node with HA guests that alone has been without the volume for this many seconds. 0 never does.',
+            type => 'integer',
+            minimum => 0,
+            default => 120,
+        },
     );
     delete $own{volume} if grep { $_->properties()->{volume} } @others;
     return \%own;
@@ -80,7 +118,7 @@ sub options {
     my $options = $class->SUPER::options();
     # All of this follows from the volume.
     delete @{$options}{qw(path shared is_mountpoint mkdir create-base-path)};
-    return { %$options, volume => { fixed => 1 }, 'csvfs-attach' => { optional => 1 } };
+    return { %$options, volume => { fixed => 1 }, map { $_ => { optional => 1 } } qw(csvfs-attach csvfs-reset-after) };
 }
 
 # Also called for each entry that is read from storage.cfg, with $create set. What is added here is never written
@@ -111,22 +149,17 @@ sub volume_name {
 sub activate_storage {
     my ($class, $storeid, $scfg, $cache) = @_;
 
-    my $space = eval { ask($scfg) };
-    if ($@) {
-        wait_for_mount($storeid, $scfg, $cache);
-        $space = ask($scfg);
-    }
-    # The coordinator is changing. The volume stays active, since guests wait for it too instead of failing.
-    return if !$space;
-
-    $class->SUPER::activate_storage($storeid, $scfg, $cache);
+    explain_missing_mount($storeid, $scfg) if !is_mounted($scfg);
+    # A volume that is briefly silent stays active, since guests wait for it too instead of failing.
+    PROBE->new($scfg)->space(sub { $class->SUPER::activate_storage($storeid, $scfg, $cache) });
+    return;
 }
 
 sub status {
     my ($class, $storeid, $scfg, $cache) = @_;
 
     ATTACHMENTS->new($scfg)->release_idle_in_background();
-    my $space = ask($scfg) // last_answer($scfg) // return undef;
+    my $space = PROBE->new($scfg)->space() // return undef;
     my ($block, $total, $available, $free) = @$space;
     return ($total * $block, $available * $block, ($total - $free) * $block, 1);
 }
@@ -137,6 +170,8 @@ sub qemu_blockdev_options {
 
     my $file = $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, $machine, $options, @more);
     return $file if !$scfg->{'csvfs-attach'} || !can_be_attached($volname) || $options->{'snapshot-name'};
+    # EFI variables cannot have `werror=stop`, which an attached disk needs. Only their size tells them from a disk.
+    return $file if grep { $_ << 10 == (-s $file->{filename} || 0) } 128, 528;
 
     my $device = eval { ATTACHMENTS->new($scfg)->attach($file->{filename}) };
     return { driver => 'host_device', filename => $device } if $device;
@@ -168,7 +203,7 @@ sub volume_resize {
     my ($class, $scfg, $storeid, $volname, @more) = @_;
 
     $class->detach($scfg, $volname);
-    return $class->SUPER::volume_resize($scfg, $storeid, $volname, @more);
+    return $class->SUPER::volume_resize(thin_by_default($scfg), $storeid, $volname, @more);
 }
 
 # The image is removed last: after a failure Proxmox still lists it, and removing it again finishes the work.
@@ -234,7 +269,7 @@ sub volume_snapshot {
     my ($class, $scfg, $storeid, $volname, $snap, @more) = @_;
 
     my $image = $class->raw_image($scfg, $volname)
-        or return $class->SUPER::volume_snapshot($scfg, $storeid, $volname, $snap, @more);
+        or return $class->SUPER::volume_snapshot(thin_by_default($scfg), $storeid, $volname, $snap, @more);
     return attempt("take snapshot '$snap' of $storeid:$volname", sub { $image->take_snapshot($snap) });
 }
 
@@ -257,7 +292,7 @@ sub volume_snapshot_rollback {
     my ($class, $scfg, $storeid, $volname, $snap, @more) = @_;
 
     my $image = $class->raw_image($scfg, $volname)
-        or return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap, @more);
+        or return $class->SUPER::volume_snapshot_rollback(thin_by_default($scfg), $storeid, $volname, $snap, @more);
     # A guest that has crashed leaves its device behind, which keeps the image open.
     return undef if eval { $class->detach($scfg, $volname); $image->restore($snap); 1 };
     die "cannot roll back $storeid:$volname to '$snap': $@"
@@ -309,7 +344,7 @@ sub clone_image {
 
     my $image = $class->raw_image($scfg, $volname);
     # DirPlugin creates a qcow2 image, which a container cannot use. Once a raw one was offered, a failure is an error.
-    return $class->SUPER::clone_image($scfg, $storeid, $volname, $vmid, $snap, @more)
+    return $class->SUPER::clone_image(thin_by_default($scfg), $storeid, $volname, $vmid, $snap, @more)
         if !$image || !($snap || $offers_raw_clone{ $image->path() } || $image->can_share_blocks());
 
     my $clone = "$vmid/" . $class->find_free_diskname($storeid, $scfg, $vmid, 'raw', 1);
@@ -340,34 +375,6 @@ sub csvctl_disk {
     return $said;
 }
 
-# Asks the volume for its space, which is a sign of life too. Returns undef when the answer takes too long, and dies
-# when the volume cannot be used on this node.
-#
-# A process that waits for such an answer cannot always be killed, and Proxmox's own df() then waits with it. Here
-# nobody waits for the process that asks. There is one at a time, and last_answer() finds what it was told late.
-sub ask {
-    my ($scfg) = @_;
-
-    check_mounted($scfg);
-
-    my $script = <<'END';
-file=$1 limit=$2; shift 2
-exec 9>>"$file~lock" && flock --wait "$limit" 9 || exit
-{
-    if answer=$("$@" 2>&1); then echo "$answer" >"$file~new" && mv "$file~new" "$file"; fi
-    echo "$answer"
-} 2>/dev/null &
-END
-    mkdir $KEPT;
-    my @asked = (kept_in($scfg), ANSWER_S, @SPACE_OF, $scfg->{path});
-    open(my $answers, '-|', '/bin/sh', '-c', $script, 'sh', @asked) or die "cannot run /bin/sh - $!\n";
-    my $answer = line_within($answers, ANSWER_S);
-    close($answers);
-
-    return undef if !defined($answer);
-    return numbers($answer) // die "volume $scfg->{volume} cannot be used on this node: $answer";
-}
-
 # The name of the volume's mount point, followed by that of the subvolume if the storage is one. A subvolume or a new name
 # is a link to a link. Unlike realpath, this does not access the volume.
 sub mounted_as {
@@ -378,61 +385,177 @@ sub mounted_as {
     return @names;
 }
 
-sub check_mounted {
+sub is_mounted {
     my ($scfg) = @_;
 
     my $point = dirname($scfg->{path}) . '/' . (mounted_as($scfg))[0];
-    my $mounts = PVE::ProcFSTools::parse_proc_mounts();
-    die "volume $scfg->{volume} is not mounted at $scfg->{path}; run `csvctl volume list` to see why\n"
-        if !grep { $_->[1] eq $point && $_->[2] =~ /^fuse(blk)?\.csvfs$/ } @$mounts;
+    return scalar(grep { $_->[1] eq $point && $_->[2] =~ /^fuse(blk)?\.csvfs$/ } @{ PVE::ProcFSTools::parse_proc_mounts() });
 }
 
-sub line_within {
-    my ($handle, $limit_s) = @_;
-
-    my $end = time() + $limit_s;
-    while ((my $left_s = $end - time()) > 0) {
-        # Returns early at a signal, and there is one: the shell that has started the question ends before the answer.
-        return readline($handle) if IO::Select->new($handle)->can_read($left_s);
-    }
-    return undef;
-}
-
-sub last_answer {
+sub check_mounted {
     my ($scfg) = @_;
-
-    open(my $file, '<', kept_in($scfg)) or return undef;
-    return numbers(readline($file) // '');
+    is_mounted($scfg) or die "volume $scfg->{volume} is not mounted at $scfg->{path}; run `csvctl volume list` to see why\n";
 }
 
-sub kept_in {
-    my ($scfg) = @_;
-    return "$KEPT/$scfg->{volume}";
-}
-
-sub numbers {
-    my ($line) = @_;
-    return $line =~ m/\A(\d+) (\d+) (\d+) (\d+)\n\z/ ? [$1, $2, $3, $4] : undef;
-}
-
-sub wait_for_mount {
-    my ($storeid, $scfg, $cache) = @_;
+# Dies if csvctl knows the reason. Nothing waits for the mount: at boot, csv-volumes.service has done that.
+sub explain_missing_mount {
+    my ($storeid, $scfg) = @_;
 
     die "storage '$storeid': csvfs is not installed on this node; install it, or limit the storage to the csvfs nodes with"
         . " `pvesm set $storeid --nodes NODES`\n"
         if !-x $CSVCTL;
 
-    # pvestatd asks for all storages with one $cache: where no volume is mounted, it waits for the first one only.
-    my $limit_s = $cache->{'csvfs-waited'}++ ? 0 : MOUNT_S;
-    my $said = '';
-    my $keep = sub { $said .= "$_[0]\n" };
-    eval {
-        my $command = [$CSVCTL, 'volume', 'wait', $scfg->{volume}, '--timeout-s', $limit_s];
-        run_command($command, timeout => $limit_s + 5, outfunc => sub { }, errfunc => $keep);
-    };
-    return if !$@;
-    $said =~ s/^csvctl: //;
-    die "storage '$storeid': volume $scfg->{volume} cannot be used on this node: " . ($said || $@);
+    my $command = ['volume', 'wait', $scfg->{volume}, '--timeout-s', 0];
+    my $why = PROBE->briefly(sub { PVE::Storage::Custom::CsvfsPlugin::RawImage::csvctl($command, timeout => 5) });
+    die "storage '$storeid': volume $scfg->{volume} cannot be used on this node: $why" if $why;
+}
+
+# Finds out whether a volume responds on this node, and how much space it has, without ever waiting for it.
+#
+# A process that waits for a volume cannot always be killed, so the questions are asked by one that nobody reaps. Each volume
+# has at most one. It leaves what it has learned in files, where later callers find it.
+package PVE::Storage::Custom::CsvfsPlugin::Probe;
+
+use Fcntl qw(:flock);
+use IO::Select;
+use POSIX ();
+use Time::HiRes ();
+
+# A volume that has been silent for this long is reported as inactive. A failover takes a few seconds.
+use constant GRACE_S => 30;
+# How long it is trusted whether a volume can have snapshots. Another volume can take over its name.
+use constant CAPABILITY_S => 600;
+
+sub new {
+    my ($class, $scfg) = @_;
+
+    my ($file) = "$KEPT/$scfg->{volume}" =~ m/\A(.+)\z/s;
+    return bless({ scfg => $scfg, file => $file }, $class);
+}
+
+sub uptime_s {
+    return Time::HiRes::clock_gettime(Time::HiRes::CLOCK_MONOTONIC());
+}
+
+# Runs $code in a process that belongs to init, without the caller's handlers, END blocks and files except $kept.
+sub detach {
+    my ($code, $kept) = @_;
+
+    my $child = fork() // die "cannot start a process: $!\n";
+    if ($child == 0) {
+        $SIG{$_} = 'DEFAULT' for qw(ALRM CHLD HUP INT QUIT TERM);
+        $SIG{PIPE} = sub { };
+        eval { drop_inherited_files($kept); $code->() } if (fork() // 1) == 0;
+        POSIX::_exit(0);
+    }
+    waitpid($child, 0);
+}
+
+# The caller's locks, sockets and pipes must not stay open. They are replaced, since Perl still counts them as in use.
+sub drop_inherited_files {
+    my ($kept) = @_;
+
+    my $null = POSIX::open('/dev/null', POSIX::O_RDWR()) // die "cannot open /dev/null: $!\n";
+    opendir(my $list, '/proc/self/fd') or die "cannot read /proc/self/fd: $!\n";
+    my %stays = map { $_ => 1 } fileno($list), $kept ? fileno($kept) : ();
+    my @inherited = grep { !$stays{$_} } map { m/\A(\d+)\z/ ? $1 : () } readdir($list);
+    closedir($list);
+    POSIX::dup2($null, $_) for @inherited;
+}
+
+# Runs $code detached, and returns its error if it fails within $ANSWER_S.
+sub briefly {
+    my (undef, $code) = @_;
+
+    my ($end, $error) = (uptime_s() + $ANSWER_S, '');
+    pipe(my $reader, my $writer) or die "cannot create a pipe: $!\n";
+    detach(sub { eval { $code->(); 1 } or syswrite($writer, $@) }, $writer);
+    close($writer);
+    while ((my $left_s = $end - uptime_s()) > 0) {
+        # A signal ends the wait early.
+        next if !IO::Select->new($reader)->can_read($left_s);
+        last if !sysread($reader, $error, 4096, length($error));
+    }
+    return $error;
+}
+
+sub load {
+    my ($self, $suffix) = @_;
+
+    open(my $file, '<', $self->{file} . $suffix) or return ();
+    return (readline($file) // '') =~ m/([\d.]+)/g;
+}
+
+sub store {
+    my ($self, $suffix, @numbers) = @_;
+
+    my $new = "$self->{file}~new";
+    open(my $file, '>', $new) or die "cannot create $new: $!\n";
+    print({$file} "@numbers\n") && close($file) && rename($new, $self->{file} . $suffix) or die "cannot write $new: $!\n";
+}
+
+# The time since the oldest question that has had no good answer.
+sub silent_s {
+    my ($self) = @_;
+
+    my ($since_s) = $self->load('~asked') or return 0;
+    return uptime_s() - $since_s;
+}
+
+sub lacks_snapshots {
+    my ($self) = @_;
+
+    my (undef, $is_capable) = $self->load('~snapshots');
+    return defined($is_capable) && !$is_capable;
+}
+
+# Returns the latest known block size and the total, available and free blocks, if any. Dies if the volume cannot be used on
+# this node. $check runs once the volume has responded; it may access the volume, and its error counts if it comes in time.
+sub space {
+    my ($self, $check) = @_;
+
+    PVE::Storage::Custom::CsvfsPlugin::check_mounted($self->{scfg});
+    mkdir($KEPT);
+    my $error = $self->briefly(sub { $self->ask($check) });
+    die $error if $error;
+    my $silent_s = int($self->silent_s());
+    die "volume $self->{scfg}->{volume} has not responded on this node for $silent_s s; see `csvctl status` and `csvctl events`\n"
+        if $silent_s >= GRACE_S;
+    my @space = $self->load('');
+    return @space ? \@space : undef;
+}
+
+sub ask {
+    my ($self, $check) = @_;
+
+    open(my $lock, '>>', "$self->{file}~lock") or die "cannot create $self->{file}~lock: $!\n";
+    # The alarm ends this process. An overdue question is not waited for, so that many silent storages do not add up.
+    Time::HiRes::alarm($ANSWER_S);
+    flock($lock, $self->silent_s() > $ANSWER_S ? LOCK_EX | LOCK_NB : LOCK_EX) or return;
+    Time::HiRes::alarm(0);
+
+    $self->store('~asked', uptime_s()) if !$self->silent_s();
+    open(my $output, '-|', '/bin/sh', '-c', 'exec "$@" 2>&1', 'sh', @SPACE_OF, $self->{scfg}->{path}) or die "cannot run sh: $!\n";
+    my $answer = join('', readline($output));
+    close($output);
+    my @space = $answer =~ m/\A(\d+) (\d+) (\d+) (\d+)\n\z/
+        or die "volume $self->{scfg}->{volume} cannot be used on this node: $answer";
+    $self->store('', @space);
+    unlink("$self->{file}~asked");
+    return if !$check;
+
+    $check->();
+    my ($since_s) = $self->load('~snapshots');
+    $self->ask_for_snapshots() if !defined($since_s) || uptime_s() - $since_s > CAPABILITY_S;
+}
+
+# After a failure the answer stays unknown, and the next activation asks again.
+sub ask_for_snapshots {
+    my ($self) = @_;
+
+    my $scfg = $self->{scfg};
+    my $inventory = eval { PVE::Storage::Custom::CsvfsPlugin::RawImage->new($scfg, $scfg->{path})->inventory() } or return;
+    $self->store('~snapshots', uptime_s(), scalar(@{ $inventory->{capable_volumes} }));
 }
 
 # A raw image with its snapshots and clones. Each snapshot that Proxmox takes of it is one csvfs snapshot of this file.
@@ -454,14 +577,15 @@ sub new {
 
     $path = File::Spec->canonpath($path);
     utf8::encode($path) if utf8::is_utf8($path);
-    my ($volume, @subvolume) = PVE::Storage::Custom::CsvfsPlugin::mounted_as($scfg);
-    my $relative = join('/', @subvolume, File::Spec->abs2rel($path, $scfg->{path}));
+    my ($volume) = PVE::Storage::Custom::CsvfsPlugin::mounted_as($scfg);
+    my $root = dirname($scfg->{path}) . "/$volume";
+    my $relative = File::Spec->abs2rel($path, $root);
     # The hash of the path identifies the image, also among storages with different `content-dirs`. The ID of the storage
     # would not: it can change, and two storages can hold the same file. The rest is for people. With Proxmox's 40
     # characters, a name has at most 118 of the 128 bytes that csvfs allows.
     my $readable = substr(basename($path, '.raw') =~ s/[^A-Za-z0-9_.-]/_/gr, 0, 60);
     my $prefix = "pve-$readable-" . substr(sha256_hex($relative), 0, 12) . '@';
-    my %place = (volume => $volume, root => dirname($scfg->{path}) . "/$volume", relative => $relative);
+    my %place = (volume => $volume, root => $root, relative => $relative);
     return bless({ scfg => $scfg, path => $path, prefix => $prefix, %place }, $class);
 }
 
@@ -670,7 +794,6 @@ package PVE::Storage::Custom::CsvfsPlugin::Attachments;
 
 use Fcntl qw(:flock);
 use JSON::PP qw(decode_json);
-use POSIX ();
 
 # Limits the claims of Proxmox's long-lived API workers. Far longer than the start of a guest with huge pages.
 use constant CLAIM_S => 3600;
@@ -732,23 +855,7 @@ sub release_idle_in_background {
     my ($self) = @_;
 
     return if !$self->names();
-    my $child = fork() // return;
-    if ($child == 0) {
-        # The grandchild belongs to init, so the caller has nothing to reap. Neither runs the caller's handlers or END blocks.
-        $SIG{$_} = 'DEFAULT' for qw(CHLD HUP INT QUIT TERM);
-        eval { drop_inherited_files(); $self->release_idle() } if (fork() // 1) == 0;
-        POSIX::_exit(0);
-    }
-    waitpid($child, 0);
-}
-
-# The caller's locks, sockets and pipes must not stay open. They are replaced, since Perl still counts them as in use.
-sub drop_inherited_files {
-    my $null = POSIX::open('/dev/null', POSIX::O_RDWR()) // die "cannot open /dev/null: $!\n";
-    opendir(my $list, '/proc/self/fd') or die "cannot read /proc/self/fd: $!\n";
-    my @inherited = grep { $_ != fileno($list) } map { m/\A(\d+)\z/ ? $1 : () } readdir($list);
-    closedir($list);
-    POSIX::dup2($null, $_) for @inherited;
+    PVE::Storage::Custom::CsvfsPlugin::Probe::detach(sub { $self->release_idle() });
 }
 
 sub names {
@@ -790,7 +897,7 @@ sub process_id {
 }
 
 sub uptime_s {
-    return int(Time::HiRes::clock_gettime(Time::HiRes::CLOCK_MONOTONIC()));
+    return int(PVE::Storage::Custom::CsvfsPlugin::Probe::uptime_s());
 }
 
 1;

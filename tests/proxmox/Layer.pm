@@ -112,9 +112,11 @@ sub stand_ins {
             return ('iso', $name, (undef) x 4, 'raw') if $directory eq 'iso';
             return ('images', $name, $directory, undef, undef, scalar($name =~ m/^base-/), $format);
         }
+        sub get_subdir { return "$_[1]->{path}/" . ($_[1]->{'content-dirs'}->{images} // 'images') }
+        sub get_formats { return { default => $_[1]->{format} // 'raw', valid => { raw => 1, qcow2 => 1 } } }
         sub filesystem_path {
             my ($class, $scfg, $volname) = @_;
-            my $path = join('/', $scfg->{path}, $scfg->{'content-dirs'}->{images} // 'images', $volname);
+            my $path = $class->get_subdir($scfg, 'images') . "/$volname";
             return wantarray ? ($path, ($class->parse_volname($volname))[2, 0]) : $path;
         }
         sub find_free_diskname {

@@ -11,7 +11,6 @@ use File::Path qw(make_path);
 use File::Temp qw(tempdir);
 use POSIX qw(mkfifo);
 use Test::More;
-use Time::HiRes qw(time);
 
 use lib dirname(__FILE__);
 use Layer;
@@ -35,6 +34,11 @@ make_path($volume, "$dir/volumes/Volume2");
 my $mounted = "$dir/mounted";
 $PVE::Storage::Custom::CsvfsPlugin::VOLUMES = "$dir/volumes";
 $PVE::Storage::Custom::CsvfsPlugin::KEPT = "$dir/kept";
+# Only what never responds is tested with the real limit, so that a busy machine changes nothing.
+our $ANSWER_S;
+*ANSWER_S = *PVE::Storage::Custom::CsvfsPlugin::ANSWER_S;
+my $REAL_LIMIT_S = $ANSWER_S;
+$ANSWER_S = 60;
 *PVE::ProcFSTools::parse_proc_mounts = sub { [map { ['csvfs:Volume1', $_, 'fuseblk.csvfs', 'rw'] } lines($mounted)] };
 
 sub lines {
@@ -66,12 +70,17 @@ sub space_by {
     @PVE::Storage::Custom::CsvfsPlugin::SPACE_OF = ('/bin/sh', '-c', $script, 'sh');
 }
 
+# Waits for the process that asks the volume.
+sub settle {
+    open(my $lock, '<', "$dir/kept/Volume1~lock") or die $!;
+    flock($lock, LOCK_EX) or $!{EINTR} or die $!;
+}
+
 # Answers the question that a silent volume was asked last, and waits until whoever asked has kept the answer.
 sub answer {
     my ($space) = @_;
     write_file("$dir/coordinator", "$space\n");
-    open(my $lock, '<', "$dir/kept/Volume1~lock") or die $!;
-    flock($lock, LOCK_EX) or die $!;
+    settle();
 }
 
 sub entry {
@@ -109,19 +118,53 @@ subtest 'a node without csvfs' => sub {
 
 subtest 'a volume that is not mounted' => sub {
     my $calls = csvctl("echo 'csvctl: Volume1 is offline; bring it online' >&2; exit 1");
-    my $cache = {};
-    ok(!eval { $PLUGIN->activate_storage('vol1', $scfg, $cache); 1 }, 'is not activated');
+    ok(!eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'is not activated');
     like($@, qr/^storage 'vol1': volume Volume1 .*: Volume1 is offline; bring it online$/, 'csvctl says why');
     ok(!eval { $PLUGIN->status('vol1', $scfg, {}); 1 }, 'has no space');
     is_deeply([glob("$volume/*")], [], 'nothing was written into the empty directory');
 
-    eval { $PLUGIN->activate_storage('vol2', entry('Volume2'), $cache) };
-    is_deeply([lines($calls)], ['volume wait Volume1 --timeout-s 5', 'volume wait Volume2 --timeout-s 0'],
-        'pvestatd waits for the first one only');
+    is_deeply([lines($calls)], ['volume wait Volume1 --timeout-s 0'], 'pvestatd does not wait for it');
 
-    csvctl("echo $volume >$mounted");
+    mkfifo("$dir/csvd", 0600) or die $!;
+    csvctl("cat $dir/csvd");
+    eval { local $ANSWER_S = $REAL_LIMIT_S; $PLUGIN->activate_storage('vol1', $scfg, {}) };
+    like($@, qr/is not mounted/, 'nor for a csvd that hangs');
+    write_file("$dir/csvd", '');
+
+    write_file($mounted, "$volume\n");
+    csvctl('exit 1');
     $PLUGIN->activate_storage('vol1', { %$scfg, content => { images => 1 } }, {});
-    ok(-d "$volume/images", 'one that appears in time is activated');
+    settle();
+    ok(-d "$volume/images", 'once mounted, it is activated');
+};
+
+subtest 'a volume that falls silent after the probe' => sub {
+    local $ANSWER_S = $REAL_LIMIT_S;
+    local *PVE::Storage::DirPlugin::activate_storage = sub { lines("$dir/csvd") };
+    ok(eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'does not block the activation');
+    ok(($PLUGIN->status('vol1', $scfg, {}))[3], 'or the status');
+    write_file("$dir/csvd", '');
+    settle();
+};
+
+subtest 'formats' => sub {
+    plan(skip_all => 'Proxmox VE 8 has them for all storages together') if !PVE::Storage::DirPlugin->can('get_formats');
+    my $has_qcow2 = sub { $PLUGIN->get_formats({ %$scfg, type => 'csvfs', @_ }, 'vol1')->{valid}->{qcow2} };
+    ok(!$has_qcow2->(), 'raw alone is offered, so that the web interface selects it');
+    ok($has_qcow2->(format => 'qcow2'), 'unless the storage names another format');
+    for my $capable ('', '"Volume1"') {
+        unlink("$dir/kept/Volume1~snapshots");
+        csvctl(qq(echo '{"capable_volumes": [$capable], "unavailable_volumes": {}}'));
+        $PLUGIN->activate_storage('vol1', $scfg, {});
+        settle();
+        is(!!$has_qcow2->(), !$capable, "or the volume has no snapshots: [$capable]");
+    }
+    csvctl('exit 1');
+};
+
+subtest 'the paths of a subvolume have no links' => sub {
+    symlink('Volume1/Sales', "$dir/volumes/Sales") or die $!;
+    is(scalar($PLUGIN->filesystem_path(entry('Sales'), '1/vm-1-disk-0.raw')), "$volume/Sales/images/1/vm-1-disk-0.raw");
 };
 
 subtest 'space' => sub {
@@ -136,15 +179,18 @@ subtest 'space' => sub {
     # From here on the coordinator answers when the test does.
     mkfifo("$dir/coordinator", 0600) or die $!;
     space_by("cat $dir/coordinator");
+    $ANSWER_S = $REAL_LIMIT_S;
     for my $time (qw(first second)) {
-        my $begin = time();
         my @status = $PLUGIN->status('vol1', $scfg, {});
         is_deeply(\@status, \@last, "a silent volume has its last values, $time time");
-        cmp_ok(time() - $begin, '<', 1, 'within a second');
     }
     my $calls = csvctl('exit 1');
     ok(eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'it stays active');
     ok(!-e $calls, 'and nobody waits for it to be mounted');
+
+    write_file("$dir/kept/Volume1~asked", PVE::Storage::Custom::CsvfsPlugin::Probe::uptime_s() - 31);
+    ok(!eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'but not for ever');
+    like($@, qr/^volume Volume1 has not responded on this node for 3\d s/, 'with the reason');
 
     answer('4096 100 20 30');
     is(($PLUGIN->status('vol1', $scfg, {}))[1], 81920, 'an answer that came late is known');
@@ -152,6 +198,7 @@ subtest 'space' => sub {
     ok(!defined($PLUGIN->status('vol1', $scfg, {})), 'before the first answer there are no values');
     answer('4096 100 20 30');
 
+    $ANSWER_S = 60;
     space_by('echo "Transport endpoint is not connected"; exit 1');
     ok(!eval { $PLUGIN->status('vol1', $scfg, {}); 1 }, 'a dead mount has no space');
     like($@, qr/^volume Volume1 cannot be used on this node: Transport endpoint/, 'and it is said why');
@@ -201,6 +248,8 @@ END
     my $images = PVE::Storage::vdisk_list($cfg, 'vol1', 100)->{vol1};
     is_deeply({ map { @$_{qw(volid size)} } @$images }, { $raw => 1 << 20, $qcow2 => 1 << 20 }, 'images are listed');
 
+    is_deeply([keys %{ $info->{format}->[0] }], ['raw'], 'although the web interface offers only raw');
+
     PVE::Storage::volume_resize($cfg, $_, 2 << 20, 0) for $raw, $qcow2;
     is_deeply([map { scalar(PVE::Storage::volume_size_info($cfg, $_)) } $raw, $qcow2], [(2 << 20) x 2], 'and grow');
 
@@ -220,6 +269,9 @@ END
         ok(!-e "$volume/images/100/snap-before-vm-100-disk-0.qcow2", 'which is removed as well');
     }
 
+    PVE::Storage::volume_resize($cfg, $qcow2, 2 << 40, 0);
+    cmp_ok(-s PVE::Storage::path($cfg, $qcow2), '<', 1 << 20, 'nothing is preallocated for 2 TiB');
+
     PVE::Storage::vdisk_free($cfg, $_) for $raw, $qcow2;
     is_deeply(PVE::Storage::vdisk_list($cfg, 'vol1', 100)->{vol1}, [], 'images are removed');
     is_deeply(\@warnings, [], 'nothing of it gave a warning');
@@ -238,6 +290,10 @@ subtest 'a raw image is a block device where that is wanted' => sub {
     is($given->(), 'host_device /dev/mapper/csvfs-Volume1-12', 'with the option');
     $PLUGIN->deactivate_volume('vol1', $scfg, $name);
     is_deeply([lines($calls)], ["disk attach --shared $image", "disk detach $image"], 'until its guest has ended');
+
+    truncate($image, 528 << 10) or die $!;
+    is($given->(), "file $image", 'EFI variables stay a file');
+    truncate($image, 0) or die $!;
 
     csvctl('echo "it is in use by kvm" >&2; exit 1');
     ok(!eval { $PLUGIN->volume_resize($scfg, 'vol1', $name, 1 << 20, 1); 1 } && $@ =~ /in use/, 'it does not grow under a guest');
