@@ -12,7 +12,6 @@ use csv_proto::{CallHistory, Hello, Revoked, ServerMessage, Welcome, server_mess
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -328,10 +327,5 @@ fn refuse(errno: Errno, reason: &str) -> Refusal {
 
 /// Sixteen random bytes in lower-case hex.
 fn token() -> String {
-    let bytes: [u8; 16] = rand::random();
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _written = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(rand::random::<[u8; 16]>())
 }

@@ -502,9 +502,7 @@ impl Volume {
     }
 
     fn write_pid_file(&self, pid: i32) -> std::io::Result<()> {
-        let new = self.pid_file().with_extension("pid.new");
-        fs::write(&new, format!("{pid}\n"))?;
-        fs::rename(new, self.pid_file())
+        csv_replace::atomically(&self.pid_file(), format!("{pid}\n"), csv_replace::PUBLIC)
     }
 
     /// Starts the csvfs that is installed now beside the one that runs, whose place it takes as soon as that one ends. Returns when it is

@@ -47,9 +47,11 @@ pub(crate) fn init(args: &InitArgs) -> anyhow::Result<()> {
     let mut signals = SigSet::empty();
     signals.add(Signal::SIGCHLD);
     signals.thread_block()?;
-    let (path, new) = (args.dir.join("holder.pid"), args.dir.join("holder.pid.new"));
-    fs::write(&new, host_pid.to_string_lossy().as_bytes())?;
-    fs::rename(new, path)?;
+    csv_replace::atomically(
+        &args.dir.join("holder.pid"),
+        host_pid.to_string_lossy().as_bytes(),
+        csv_replace::PUBLIC,
+    )?;
     loop {
         signals.wait()?;
         while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|status| status.pid().is_some()) {}

@@ -239,9 +239,8 @@ impl Lab {
     }
 
     pub(crate) fn save(&self) -> anyhow::Result<()> {
-        let (path, new) = (self.dir.join("lab.json"), self.dir.join("lab.json.new"));
-        fs::write(&new, serde_json::to_vec_pretty(self)?)
-            .and_then(|()| fs::rename(&new, &path))
+        let path = self.dir.join("lab.json");
+        csv_replace::atomically(&path, serde_json::to_vec_pretty(self)?, csv_replace::PUBLIC)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 

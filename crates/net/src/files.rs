@@ -2,9 +2,9 @@
 
 use crate::pki::Peer;
 use csv_types::NodeId;
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 /// Names in the secrets directory.
@@ -83,23 +83,10 @@ pub fn node_of(dir: &Path, peer: &Peer) -> Result<NodeId, String> {
 
 fn write(dir: &Path, files: &[(&str, &str)]) -> io::Result<()> {
     for (name, text) in files {
-        replace(dir, name, text).map_err(|error| named(&dir.join(name), &error))?;
+        csv_replace::durably(&dir.join(name), text, csv_replace::PRIVATE)
+            .map_err(|error| named(&dir.join(name), &error))?;
     }
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| named(dir, &error))
-}
-
-fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    let new = dir.join(format!(".{name}.new"));
-    match fs::remove_file(&new) {
-        // Left by a crash.
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, dir.join(name))
+    Ok(())
 }
 
 fn named(path: &Path, error: &io::Error) -> io::Error {
@@ -116,7 +103,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("etc/secrets");
         write_secrets(&dir, "cert", "key", "password").unwrap();
-        fs::write(dir.join(".node.key.new"), "half").unwrap();
+        fs::write(dir.join("node.key.part"), "half").unwrap();
         fs::set_permissions(dir.join("node.pem"), fs::Permissions::from_mode(0o644)).unwrap();
         write_secrets(&dir, "cert2", "key2", "password2").unwrap();
         for (name, text) in [("node.pem", "cert2"), ("node.key", "key2"), ("smb.password", "password2")] {

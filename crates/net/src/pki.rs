@@ -114,7 +114,7 @@ impl NodeKey {
     /// What the certificate library refuses.
     pub fn create() -> Result<NodeKey, PkiError> {
         let key = KeyPair::generate().map_err(|error| unusable("the node's key", error))?;
-        Ok(NodeKey { pem: key.serialize_pem(), sha256: hex(&sha256(key.der_bytes())) })
+        Ok(NodeKey { pem: key.serialize_pem(), sha256: hex::encode(sha256(key.der_bytes())) })
     }
 
     /// The certificate (PEM) around it, once it is known which node of which cluster this is.
@@ -185,8 +185,8 @@ pub fn peer_of(cert: &[u8]) -> Result<Peer, PkiError> {
         })
     });
     let name = name.ok_or(PkiError::NotANode)?;
-    let key_sha256 = hex(&sha256(&parsed.public_key().subject_public_key.data));
-    Ok(Peer { cluster_id, node_id: NodeId(node), name, key_sha256, cert_sha256: hex(&sha256(cert)) })
+    let key_sha256 = hex::encode(sha256(&parsed.public_key().subject_public_key.data));
+    Ok(Peer { cluster_id, node_id: NodeId(node), name, key_sha256, cert_sha256: hex::encode(sha256(cert)) })
 }
 
 /// The first certificate in a PEM text.
@@ -200,18 +200,9 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     sum
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// The bytes of a lower-case SHA-256.
 pub(crate) fn unhex(text: &str) -> Option<[u8; 32]> {
-    let mut bytes = [0; 32];
-    let pairs = text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    for (at, byte) in bytes.iter_mut().enumerate().filter(|_| pairs) {
-        *byte = u8::from_str_radix(text.get(2 * at..2 * at + 2)?, 16).ok()?;
-    }
-    pairs.then_some(bytes)
+    hex::FromHex::from_hex(text).ok().filter(|_| !text.contains(char::is_uppercase))
 }
 
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], PkiError> {

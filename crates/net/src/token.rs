@@ -10,7 +10,7 @@
 //! The hashes tell the joiner that it really talks to the cluster, the secret tells the cluster that the joiner was
 //! invited. The database keeps the secret's hash only. The CRC is against typing errors, not against people.
 
-use crate::pki::{Peer, PkiError, hex, random, sha256, unhex};
+use crate::pki::{Peer, PkiError, random, sha256, unhex};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use csv_proto::cluster::SECRET_BYTES;
@@ -48,7 +48,7 @@ impl Door {
     /// Is it this one that is there?
     #[must_use]
     pub fn is(&self, peer: &Peer) -> bool {
-        peer.has(&hex(&self.key_sha256))
+        peer.has(&hex::encode(self.key_sha256))
     }
 }
 
@@ -205,7 +205,7 @@ impl Token {
 /// SHA-256 of a token's secret, lower-case hex.
 #[must_use]
 pub fn secret_sha256(secret: &[u8; SECRET_BYTES]) -> String {
-    hex(&sha256(secret))
+    hex::encode(sha256(secret))
 }
 
 fn other_kind(text: &str) -> TokenError {

@@ -201,8 +201,9 @@ fn of_resource(session: Option<Identity>, mark: &str) -> Vec<Identity> {
 }
 
 fn has_mark(pid: i32, mark: &str) -> bool {
-    let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    environ.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
+    let (name, value) = mark.split_once('=').unwrap_or((mark, ""));
+    let environment = procfs::process::Process::new(pid).and_then(|process| process.environ());
+    environment.is_ok_and(|found| found.get(std::ffi::OsStr::new(name)).is_some_and(|found| found == value))
 }
 
 /// A session's number is not given out again while one of its processes is there; a process that leads it

@@ -342,7 +342,7 @@ pub(super) fn at_destination(
             "csvctl",
         ]);
         // The remote shell splits the command again.
-        command.args(words.map(|word| format!("'{}'", word.replace('\'', r"'\''"))));
+        command.args(words.map(|word| shell_words::quote(&word).into_owned()));
     } else {
         command = Command::new(std::env::current_exe()?);
         command.arg("--config").arg(&target.config).args(words);

@@ -4,8 +4,7 @@
 use anyhow::{Context, Result};
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, DirBuilder, File};
-use std::io::Write;
+use std::fs::{self, DirBuilder};
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -93,15 +92,9 @@ impl Identity {
             .mode(0o700)
             .create(&dir)
             .with_context(|| format!("cannot create {}", dir.display()))?;
-        let (path, new) = (path(state_dir), dir.join("identity.json.new"));
-        let write = || -> std::io::Result<()> {
-            let mut file = File::create(&new)?;
-            file.write_all(&serde_json::to_vec_pretty(self)?)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(&dir)?.sync_all()
-        };
-        write().with_context(|| format!("cannot write {}", path.display()))
+        let path = path(state_dir);
+        csv_replace::durably(&path, serde_json::to_vec_pretty(self)?, csv_replace::PUBLIC)
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 }
 

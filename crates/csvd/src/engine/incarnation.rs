@@ -53,9 +53,7 @@ impl Incarnation {
         }
         // The clock may have been set back; the database refuses a number that does not grow.
         let next = super::unix_ms().max(known + 1).max(self.get() + 1);
-        let new = self.path.with_extension("new");
-        fs::write(&new, next.to_string())
-            .and_then(|()| fs::rename(&new, &self.path))
+        csv_replace::atomically(&self.path, next.to_string(), csv_replace::PUBLIC)
             .with_context(|| format!("cannot write {}", self.path.display()))?;
         self.number.store(next, Ordering::Release);
         Ok(Some(next))

@@ -25,10 +25,8 @@ pub(super) fn write(
     me: NodeId,
     (incarnation, generation): (u64, u32),
 ) -> Result<()> {
-    let new = path.with_extension("registered.new");
     let key = reservation_key(cluster, me, generation);
-    std::fs::write(&new, format!("{incarnation} {generation} {key:x}"))
-        .and_then(|()| std::fs::rename(&new, path))
+    csv_replace::atomically(path, format!("{incarnation} {generation} {key:x}"), csv_replace::PUBLIC)
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

@@ -305,9 +305,7 @@ fn write_config(path: &Path, config: &Config) -> Result<()> {
     if fs::read_to_string(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    let new = path.with_extension("toml.new");
-    fs::write(&new, text)
-        .and_then(|()| fs::rename(&new, path))
+    csv_replace::atomically(path, text, csv_replace::PUBLIC)
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

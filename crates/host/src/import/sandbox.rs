@@ -51,9 +51,8 @@ pub(super) fn run<T: Send>(
 
 fn find_program() -> anyhow::Result<PathBuf> {
     let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
-    std::env::split_paths(&search_path)
-        .map(|directory| directory.join("qemu-img"))
-        .find(|path| path.is_file())
+    which::which_in("qemu-img", Some(search_path), "/")
+        .ok()
         .context("qemu-img is not installed; install the package qemu-utils or qemu-img")
 }
 

@@ -20,7 +20,7 @@ use rustix::fs::{
 };
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -379,12 +379,7 @@ fn punch(file: &File, mut at: u64, end: u64) -> Result<()> {
 }
 
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
-    let part = path.with_extension("part");
-    let mut file = File::create(&part)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(part, path)?;
-    Ok(File::open(path.parent().unwrap_or(path))?.sync_all()?)
+    Ok(csv_replace::durably(path, bytes, csv_replace::PUBLIC)?)
 }
 
 /// The base came from a stream too, so none of its symbolic links is followed.

@@ -7,7 +7,7 @@ use csv_ondisk::FsKind;
 use csv_types::FS_BLOCK_BYTES;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, PidfdFlags};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io::{Read as _, Seek as _, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -231,13 +231,9 @@ fn strings(words: &[&str]) -> Vec<OsString> {
 }
 
 pub(crate) fn find_program(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    find_in(program, std::env::split_paths(&path).chain(SBIN_DIRS.iter().map(PathBuf::from)))
-}
-
-fn find_in(program: impl AsRef<OsStr>, dirs: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
-    let program = program.as_ref();
-    dirs.map(|dir| dir.join(program)).find(|path| path.is_file())
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
+    path.push(format!(":{}", SBIN_DIRS.join(":")));
+    which::which_in(program, Some(path), "/").ok()
 }
 
 #[cfg(test)]
@@ -257,14 +253,5 @@ mod tests {
         let newer = "[-m metadir=0|1] [-i exchange=0|1] [-n parent=0|1]";
         assert_eq!(named(newer, false), "-m metadir=0 -n parent=0 -i exchange=0 lun");
         assert_eq!(named(newer, true), "-m metadir=0 -n parent=0 -i exchange=1 lun");
-    }
-
-    #[test]
-    fn programs_are_found_in_order_or_not_at_all() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("mkfs.ext4"), "").unwrap();
-        let dirs = || [PathBuf::from("/nonexistent"), dir.path().to_path_buf()].into_iter();
-        assert_eq!(find_in("mkfs.ext4", dirs()), Some(dir.path().join("mkfs.ext4")));
-        assert_eq!(find_in("mkfs.xfs", dirs()), None);
     }
 }

@@ -36,7 +36,7 @@ pub fn xfs_has_quotas() -> bool {
 /// # Errors
 /// The kernel's errno.
 pub fn project_of(file: impl AsFd) -> Result<u32> {
-    options_of(file).map(|options| options.project)
+    options_of(file).map(|options| options.fsx_projid)
 }
 
 /// Moves a regular file or a directory, but not its entries, to a project, even beyond its limit. A directory passes it on to new entries.
@@ -46,8 +46,8 @@ pub fn project_of(file: impl AsFd) -> Result<u32> {
 pub fn set_project(file: impl AsFd, project: u32) -> Result<()> {
     let is_directory = FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode) == FileType::Directory;
     let mut options = options_of(&file)?;
-    options.flags |= if is_directory { INHERITS_PROJECT } else { 0 };
-    options.project = project;
+    options.fsx_xflags |= if is_directory { INHERITS_PROJECT } else { 0 };
+    options.fsx_projid = project;
     set_options(file, options)
 }
 

@@ -1,30 +1,9 @@
 //! XFS calls for files that share blocks: cloning, the copy-on-write extent size, and leftover reservations.
 
+use linux_raw_sys::general::{FS_XFLAG_COWEXTSIZE, file_clone_range, fsxattr};
 use rustix::io::Result;
 use rustix::ioctl::{Opcode, Setter, Updater, ioctl, opcode};
 use std::os::fd::{AsFd, AsRawFd};
-
-/// `struct file_clone_range`.
-#[repr(C)]
-struct CloneRange {
-    source_fd: i64,
-    source_offset: u64,
-    len: u64,
-    target_offset: u64,
-}
-
-/// `struct fsxattr`.
-#[repr(C)]
-#[derive(Default)]
-pub(super) struct InodeOptions {
-    pub(super) flags: u32,
-    extent_bytes: u32,
-    extents: u32,
-    pub(super) project: u32,
-    cow_extent_bytes: u32,
-    pad: [u8; 8],
-}
-const _: () = assert!(size_of::<InodeOptions>() == 28);
 
 /// `struct xfs_fs_eofblocks`.
 #[repr(C, align(8))]
@@ -35,13 +14,11 @@ struct Collection {
 }
 const _: () = assert!(size_of::<Collection>() == 128);
 
-const CLONE_RANGE_OPCODE: Opcode = opcode::write::<CloneRange>(0x94, 13);
-const GET_OPTIONS_OPCODE: Opcode = opcode::read::<InodeOptions>(b'X', 31);
-const SET_OPTIONS_OPCODE: Opcode = opcode::write::<InodeOptions>(b'X', 32);
+const CLONE_RANGE_OPCODE: Opcode = opcode::write::<file_clone_range>(0x94, 13);
+const GET_OPTIONS_OPCODE: Opcode = opcode::read::<fsxattr>(b'X', 31);
+const SET_OPTIONS_OPCODE: Opcode = opcode::write::<fsxattr>(b'X', 32);
 const COLLECT_OPCODE: Opcode = opcode::read::<Collection>(b'X', 58);
 
-/// `FS_XFLAG_COWEXTSIZE`.
-const HAS_COW_EXTENT_SIZE: u32 = 0x0001_0000;
 /// `XFS_EOF_FLAGS_SYNC`: wait for each inode's lock instead of skipping the inode.
 const COLLECT_SYNC: u32 = 1;
 
@@ -54,16 +31,23 @@ pub fn clone_range(source: (impl AsFd, u64), target: (impl AsFd, u64), len: u64)
     if len == 0 {
         return Ok(());
     }
-    let source_fd = source.0.as_fd().as_raw_fd().into();
-    let range = CloneRange { source_fd, source_offset: source.1, len, target_offset: target.1 };
+    let src_fd = source.0.as_fd().as_raw_fd().into();
+    let range = file_clone_range { src_fd, src_offset: source.1, src_length: len, dest_offset: target.1 };
     // SAFETY: the number is FICLONERANGE, which reads a `struct file_clone_range` from its argument and writes nothing.
-    unsafe { ioctl(target.0, Setter::<CLONE_RANGE_OPCODE, CloneRange>::new(range)) }
+    unsafe { ioctl(target.0, Setter::<CLONE_RANGE_OPCODE, file_clone_range>::new(range)) }
 }
 
-pub(super) fn options_of(file: impl AsFd) -> Result<InodeOptions> {
-    let mut options = InodeOptions::default();
+pub(super) fn options_of(file: impl AsFd) -> Result<fsxattr> {
+    let mut options = fsxattr {
+        fsx_xflags: 0,
+        fsx_extsize: 0,
+        fsx_nextents: 0,
+        fsx_projid: 0,
+        fsx_cowextsize: 0,
+        fsx_pad: [0; 8],
+    };
     // SAFETY: the number is FS_IOC_FSGETXATTR, which writes a `struct fsxattr` to its argument.
-    unsafe { ioctl(file, Updater::<GET_OPTIONS_OPCODE, InodeOptions>::new(&mut options)) }?;
+    unsafe { ioctl(file, Updater::<GET_OPTIONS_OPCODE, fsxattr>::new(&mut options)) }?;
     Ok(options)
 }
 
@@ -73,7 +57,7 @@ pub(super) fn options_of(file: impl AsFd) -> Result<InodeOptions> {
 /// The kernel's errno.
 pub fn cow_extent_bytes(file: impl AsFd) -> Result<Option<u32>> {
     let options = options_of(file)?;
-    Ok((options.flags & HAS_COW_EXTENT_SIZE != 0).then_some(options.cow_extent_bytes))
+    Ok((options.fsx_xflags & FS_XFLAG_COWEXTSIZE != 0).then_some(options.fsx_cowextsize))
 }
 
 /// Sets the value that [`cow_extent_bytes`] returns.
@@ -83,13 +67,13 @@ pub fn cow_extent_bytes(file: impl AsFd) -> Result<Option<u32>> {
 pub fn set_cow_extent_bytes(file: impl AsFd, bytes: u32) -> Result<()> {
     let before = options_of(&file)?;
     let options =
-        InodeOptions { flags: before.flags | HAS_COW_EXTENT_SIZE, cow_extent_bytes: bytes, ..before };
+        fsxattr { fsx_xflags: before.fsx_xflags | FS_XFLAG_COWEXTSIZE, fsx_cowextsize: bytes, ..before };
     set_options(file, options)
 }
 
-pub(super) fn set_options(file: impl AsFd, options: InodeOptions) -> Result<()> {
+pub(super) fn set_options(file: impl AsFd, options: fsxattr) -> Result<()> {
     // SAFETY: the number is FS_IOC_FSSETXATTR, which reads a `struct fsxattr` from its argument and writes nothing.
-    unsafe { ioctl(file, Setter::<SET_OPTIONS_OPCODE, InodeOptions>::new(options)) }
+    unsafe { ioctl(file, Setter::<SET_OPTIONS_OPCODE, fsxattr>::new(options)) }
 }
 
 /// Frees the unused copy-on-write reservations in the file system of `file`. The kernel skips files that have dirty pages or

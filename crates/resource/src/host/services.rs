@@ -99,13 +99,7 @@ fn write_state(path: &Path, state: Option<Value>) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
-    let fresh = path.with_extension("json.new");
-    let written = fs::write(&fresh, serde_json::to_vec(&state)?).and_then(|()| fs::rename(&fresh, path));
-    if written.is_err() {
-        // It takes room that is missing.
-        let _ = fs::remove_file(&fresh);
-    }
-    written
+    csv_replace::atomically(path, serde_json::to_vec(&state)?, csv_replace::PUBLIC)
 }
 
 #[cfg(test)]
@@ -118,7 +112,7 @@ mod tests {
         let path = dir.path().join("a/b.json");
         write_state(&path, Some("first".into())).unwrap();
         // In the way of what is renamed.
-        std::fs::create_dir(path.with_extension("json.new")).unwrap();
+        std::fs::create_dir(path.with_extension("json.part")).unwrap();
         assert!(write_state(&path, Some("second".into())).is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"\"first\"");
         write_state(&path, None).unwrap();

@@ -9,8 +9,6 @@ use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -280,19 +278,12 @@ impl Resource for Application {
 
 /// The program's file: by its path, or as a shell would find it.
 fn find_program(program: &str, directory: &Path) -> Result<PathBuf, Failure> {
-    let is_program = |path: &Path| {
-        fs::metadata(path).is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
-    };
-    if program.contains('/') {
-        let path = directory.join(program);
-        if is_program(&path) {
-            return Ok(path);
-        }
-        return Err(Failure::NotHere(format!("{} is not an executable on this node", path.display())));
-    }
     let paths = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
-    std::env::split_paths(&paths)
-        .map(|place| place.join(program))
-        .find(|path| is_program(path))
-        .ok_or_else(|| Failure::NotHere(format!("executable {program} was not found on this node")))
+    which::which_in(program, Some(paths), directory).map_err(|_| {
+        Failure::NotHere(if program.contains('/') {
+            format!("{} is not an executable on this node", directory.join(program).display())
+        } else {
+            format!("executable {program} was not found on this node")
+        })
+    })
 }

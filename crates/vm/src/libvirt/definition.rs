@@ -4,9 +4,8 @@
 use super::tpm::xml::Tpm;
 use super::vlan::{self, Link};
 use roxmltree::{Document, Node};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Component, Path, PathBuf};
 
 /// Parts of a domain that tie it to a node, by the name of their element.
@@ -191,16 +190,7 @@ pub(super) fn bytes(number: &str, unit: &str) -> Option<u64> {
 /// # Errors
 /// It cannot be written; the former one is there.
 pub fn write(path: &Path, text: &str) -> io::Result<()> {
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    // Of a writer that was killed.
-    let _ = fs::remove_file(&part);
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&part)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&part, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    csv_replace::durably(path, text, csv_replace::PRIVATE)
 }
 
 /// Edits the definition at `path`, and stores the result if `is_stored`. An edit is refused if it ties the domain to a node.

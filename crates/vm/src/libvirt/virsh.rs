@@ -279,15 +279,11 @@ fn last_reason(log: &str) -> Option<String> {
 
 /// The domain's QEMU, by its command line.
 pub(super) fn qemu_of(uuid: &str) -> Option<Identity> {
-    let has_uuid = |line: &[u8]| {
-        let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-        words.windows(2).any(|pair| pair == [b"-uuid".as_slice(), uuid.as_bytes()])
-    };
-    let numbers =
-        fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let mut found = numbers
-        .filter(|pid: &i32| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| has_uuid(&line)));
-    found.find_map(Identity::of)
+    let has_uuid = |words: Vec<String>| words.windows(2).any(|pair| pair == ["-uuid", uuid]);
+    let processes = procfs::process::all_processes().ok()?.flatten();
+    processes
+        .filter(|process| process.cmdline().is_ok_and(has_uuid))
+        .find_map(|process| Identity::of(process.pid))
 }
 
 /// Ends QEMU without libvirt.

@@ -122,12 +122,8 @@ fn exists(path: &Path) -> Result<bool, Failure> {
 
 /// Whole or not at all.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
-    let mut part = to.as_os_str().to_owned();
-    part.push(".part");
-    std::fs::copy(from, &part)?;
-    std::fs::File::open(&part)?.sync_all()?;
-    std::fs::rename(&part, to)?;
-    to.parent().map_or(Ok(()), |dir| std::fs::File::open(dir)?.sync_all())
+    let mode = std::os::unix::fs::MetadataExt::mode(&from.metadata()?);
+    csv_replace::durably(to, std::fs::read(from)?, mode & 0o777)
 }
 
 #[cfg(test)]

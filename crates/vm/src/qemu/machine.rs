@@ -199,7 +199,7 @@ impl Machine {
         self.config = self.config_of(hardware)?;
         hardware.properties = Some(pending::fixed(&self.config.properties));
         if hardware.boot_id.is_none() {
-            hardware.boot_id = Some(super::migrate::new_key()?);
+            hardware.boot_id = Some(super::migrate::new_key());
         }
         Ok(())
     }

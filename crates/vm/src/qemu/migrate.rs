@@ -170,7 +170,7 @@ impl Machine {
             wanted.hardware.check_disks(&self.configured, &images)?;
         }
         self.launch(Some(wanted.hardware.hardware.clone()), Start::Incoming)?;
-        let key = if wanted.tls && wanted.with_key { Some(new_key()?) } else { None };
+        let key = if wanted.tls && wanted.with_key { Some(new_key()) } else { None };
         let listening = self.listen(&wanted, key.as_deref());
         match listening {
             Ok(port) => {
@@ -384,12 +384,8 @@ impl Machine {
 }
 
 /// Each migration has a key of its own, so that one which got out opens nothing later.
-pub(crate) fn new_key() -> Result<String, Failure> {
-    let mut bytes = [0; KEY_BYTES];
-    std::fs::File::open("/dev/urandom")
-        .and_then(|mut file| std::io::Read::read_exact(&mut file, &mut bytes))
-        .map_err(|error| Failure::new(format!("cannot read /dev/urandom: {error}")))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+pub(crate) fn new_key() -> String {
+hex::encode(rand::random::<[u8; KEY_BYTES]>())
 }
 
 /// Makes the directory of credentials anew, with what those of every kind need.

@@ -102,7 +102,8 @@ impl Process {
     fn of(pid: i32) -> std::io::Result<Process> {
         let pid = Pid::from_raw(pid).ok_or(ErrorKind::InvalidInput)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
-        let (_, start_ticks) = stat(pid.as_raw_nonzero().get()).ok_or(ErrorKind::NotFound)?;
+        let stat = procfs::process::Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.stat());
+let start_ticks = stat.map_err(|_| ErrorKind::NotFound)?.starttime;
         Ok(Process { pid, pidfd, start_ticks })
     }
 
@@ -178,15 +179,6 @@ impl Process {
     }
 }
 
-/// State and start time of a process.
-fn stat(pid: i32) -> Option<(char, u64)> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in parentheses, may hold anything.
-    let mut fields = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace();
-    let state = fields.next()?.chars().next()?;
-    // Field 22 of proc(5), the state being field 3.
-    Some((state, fields.nth(18)?.parse().ok()?))
-}
 
 /// Red Hat's distributions install QEMU only under another name.
 pub(crate) fn installed_name(program: &str) -> &str {
@@ -199,40 +191,33 @@ pub(crate) fn installed_name(program: &str) -> &str {
 }
 
 fn is_installed(program: &str) -> bool {
-    if program.contains('/') {
-        return Path::new(program).is_file();
-    }
-    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
-    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
+        let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
+    which::which_in(program, Some(path), "/").is_ok()
 }
 
 /// QEMU processes of the machine in that place, without that of number `except`.
 pub(crate) fn leftovers(place: &Place, except: Option<i32>) -> Vec<Process> {
-    let marker = format!("{MARKER}={}", place.dir.display());
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    pids.filter(|pid| Some(*pid) != except)
-        .filter(|pid| {
-            environment(*pid).split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes())
-        })
-        .filter_map(|pid| Process::of(pid).ok())
-        .collect()
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+processes
+    .filter(|process| Some(process.pid) != except && marker(process).is_some_and(|dir| dir == place.dir.as_os_str()))
+    .filter_map(|process| Process::of(process.pid).ok())
+    .collect()
 }
 
-/// The environment of a process, as /proc has it. One that is just becoming another program has none for a moment.
-fn environment(pid: i32) -> Vec<u8> {
-    let read = || fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    let mut found = read();
+/// The value of [`MARKER`]. A process that is just becoming another program has no environment for a moment.
+fn marker(process: &procfs::process::Process) -> Option<std::ffi::OsString> {
+    let mut found = process.environ().unwrap_or_default();
     for _ in 1..ENVIRONMENT_LOOKS {
         // A thread of the kernel has no program either.
-        if !found.is_empty() || fs::read_link(format!("/proc/{pid}/exe")).is_err() {
+        if !found.is_empty() || process.exe().is_err() {
             break;
         }
         std::thread::sleep(ENVIRONMENT_PAUSE);
-        found = read();
+        found = process.environ().unwrap_or_default();
     }
-    found
+    found.remove(std::ffi::OsStr::new(MARKER))
 }
+
 
 /// The last lines that QEMU wrote.
 pub(crate) fn log_tail(log: &Path) -> Vec<String> {

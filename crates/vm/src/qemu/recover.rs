@@ -16,8 +16,8 @@ pub(crate) struct CommandLine(pub(crate) Vec<String>);
 
 impl CommandLine {
     pub(crate) fn of(pid: i32) -> std::io::Result<CommandLine> {
-        let bytes = std::fs::read(format!("/proc/{pid}/cmdline"))?;
-        Ok(CommandLine(String::from_utf8_lossy(&bytes).split('\0').map(str::to_owned).collect()))
+        let words = procfs::process::Process::new(pid).and_then(|process| process.cmdline());
+        words.map(CommandLine).map_err(std::io::Error::other)
     }
 
     fn values<'a>(&'a self, option: &'a str) -> impl Iterator<Item = &'a str> {

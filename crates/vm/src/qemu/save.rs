@@ -63,11 +63,7 @@ impl Beside {
     }
 
     fn write(&self, state: &Path) -> io::Result<()> {
-        let part = with(state, ".json.part");
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&part)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
-        rename(&part, &with(state, ".json"))
+        csv_replace::durably(&with(state, ".json"), serde_json::to_vec(self)?, csv_replace::PRIVATE)
     }
 
     /// An image that was modified after the state was written at `saved_s` (Unix seconds).
@@ -110,11 +106,7 @@ fn note_skipped(mount_dir: &Path, state: &Path, earlier: &[PathBuf]) -> io::Resu
     if paths.iter().all(is_known) {
         return Ok(());
     }
-    let part = with(state, ".skipped.part");
-    let mut file = File::create(&part)?;
-    file.write_all(&serde_json::to_vec(&paths)?)?;
-    file.sync_all()?;
-    rename(&part, &with(state, ".skipped"))
+    csv_replace::durably(&with(state, ".skipped"), serde_json::to_vec(&paths)?, csv_replace::PUBLIC)
 }
 
 /// The thread that copies between the pipe and the file.

@@ -2,7 +2,6 @@
 
 use crate::reservation::scsi::wire::Malformed;
 use crate::reservation::types::{Capabilities, FullStatus, Holder, ReservationType};
-use std::fmt::Write;
 
 pub(crate) const IDENTIFY_OPCODE: u8 = 0x06;
 pub(crate) const IDENTIFY_BYTES: usize = 4096;
@@ -136,10 +135,7 @@ pub(crate) fn parse_report(data: &[u8], extended: bool) -> Result<Report, Malfor
             let holder = entry[2] & 1 != 0;
             let (key, host) =
                 if extended { (number(8), &entry[16..32]) } else { (number(16), &entry[8..16]) };
-            let mut initiator = String::from("nvme host ");
-            for byte in host.iter().rev() {
-                let _ = write!(initiator, "{byte:02x}");
-            }
+            let initiator = format!("nvme host {}", hex::encode(Vec::from_iter(host.iter().rev().copied())));
             FullStatus { key, holder, kind: kind.filter(|_| holder), initiator }
         })
         .collect();

@@ -4,7 +4,6 @@
 //! Parsers take whatever a device sends, cut short or nonsense, and never panic: what does not fit is `Malformed`.
 
 use crate::reservation::types::{Capabilities, FullStatus, Holder, Keys, ReservationType};
-use std::fmt::Write;
 
 /// PERSISTENT RESERVE OUT service actions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -192,14 +191,8 @@ pub(crate) fn parse_full_status(data: &[u8]) -> Result<Parsed<Vec<FullStatus>>, 
 
 /// A TransportID in words.
 fn transport_id(id: &[u8]) -> String {
-    let hex = |bytes: &[u8]| {
-        bytes.iter().fold(String::new(), |mut text, byte| {
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
-    };
     let Some(first) = id.first() else { return "unknown".into() };
-    let part = |range: std::ops::Range<usize>| hex(id.get(range).unwrap_or_default());
+    let part = |range: std::ops::Range<usize>| hex::encode(id.get(range).unwrap_or_default());
     match first & 15 {
         0 => format!("fc:{}", part(8..16)),
         4 => format!("srp:{}", part(8..24)),
@@ -211,7 +204,7 @@ fn transport_id(id: &[u8]) -> String {
             format!("iscsi:{name}")
         }
         6 => format!("sas:{}", part(4..12)),
-        protocol => format!("protocol {protocol}: {}", hex(id.get(..24).unwrap_or(id))),
+        protocol => format!("protocol {protocol}: {}", hex::encode(id.get(..24).unwrap_or(id))),
     }
 }
 

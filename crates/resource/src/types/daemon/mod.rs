@@ -7,9 +7,8 @@ use super::run::{Program, pause};
 use crate::api::{Context, Failure};
 use crate::processes::{self, Identity};
 use rustix::process::{Signal, pidfd_send_signal};
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -168,12 +167,7 @@ pub(crate) fn create_private(dir: &Path) -> Result<(), Failure> {
 
 /// Replaces a file as a whole.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    let new = path.with_extension("new");
-    let written = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new);
-    written
-        .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&new, path))
-        .map_err(|error| unwritable(path, error))
+    csv_replace::durably(path, text, csv_replace::PRIVATE).map_err(|error| unwritable(path, error))
 }
 
 /// Removes a file if it exists.
