@@ -1,11 +1,11 @@
 //! The properties that a new VM gets. They are stored with it, so existing VMs and copies of them keep their hardware.
 //!
-//! Each node records its CPU models in the database, so that one that is down counts too.
+//! Each node records its CPU models and machine types in the database, so that one that is down counts too.
 
 use crate::call::Api;
-use csv_cluster::db::ClusterDb;
+use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL};
 use csv_ops::vm_disks::DEVICES_LEVEL;
-use csv_vm::qemu::{HOTPLUG, cpu};
+use csv_vm::qemu::{GENERATION_ID, HOTPLUG, VHOST_NET, cpu, machine_type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -17,25 +17,49 @@ fn key(node: &str) -> String {
     format!("cpu-models.{node}")
 }
 
-pub(crate) fn record_cpu_models(api: &Api) -> ! {
+fn types_key(node: &str) -> String {
+    format!("machine-types.{node}")
+}
+
+pub(crate) fn record_hardware(api: &Api) -> ! {
+    let node = &api.node.config().node;
     loop {
-        let models = cpu::usable_models();
-        let key = key(&api.node.config().node);
-        let is_known = || api.node.load(&key).unwrap_or(BTreeSet::new()) == models;
-        while !is_known() && api.node.store(&key, &models).is_err() {
+        let (models, types) = (cpu::usable_models(), machine_type::available());
+        // A node without KVM has no record of models.
+        while !record(api, &key(node), Some(&models).filter(|models| !models.is_empty()))
+            || types.is_some() && !record(api, &types_key(node), types.as_ref())
+        {
             std::thread::sleep(RETRY);
         }
         std::thread::sleep(PROBE_EVERY);
     }
 }
 
-/// Adds what the request leaves open. Returns a note if some nodes keep the VM from getting a current CPU model.
-pub(crate) fn add_defaults(
-    db: &ClusterDb,
-    properties: &mut BTreeMap<String, Option<String>>,
-) -> Option<String> {
+/// Returns false if it must be repeated.
+fn record(api: &Api, key: &str, names: Option<&BTreeSet<String>>) -> bool {
+    let known: Option<BTreeSet<String>> = api.node.load(key);
+    known.as_ref() == names || api.node.store(key, &names).is_ok()
+}
+
+/// The type that all nodes have, or why that is not known.
+fn common_type(db: &ClusterDb) -> Result<Option<String>, String> {
+    let types = |node: &csv_cluster::db::Node| {
+        let types =
+            db.properties.get(&types_key(&node.name)).and_then(|text| serde_json::from_str(text).ok());
+        types.ok_or_else(|| {
+            format!(
+                "the VM has no versioned machine type, because {} has not reported its QEMU; choose one with `csvctl vm set --set machine=TYPE`",
+                node.name
+            )
+        })
+    };
+    Ok(machine_type::newest_common(&db.nodes.values().map(types).collect::<Result<Vec<_>, _>>()?))
+}
+
+/// Adds what the request leaves open. Returns notes if some nodes keep the VM from getting current hardware.
+pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Option<String>>) -> Vec<String> {
     if db.feature_level < DEVICES_LEVEL {
-        return None;
+        return Vec::new();
     }
     let given = |name: &str| {
         properties.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
@@ -50,17 +74,26 @@ pub(crate) fn add_defaults(
     let unknown =
         Vec::from_iter(db.nodes.values().filter(|node| models(node).is_none()).map(|node| &*node.name));
     let is_held_back = !is_emulated && given("cpu").is_none() && (1..db.nodes.len()).contains(&unknown.len());
-    let note = is_held_back.then(|| {
+    let mut notes = Vec::from_iter(is_held_back.then(|| {
         format!(
             "the VM has an old CPU model, because QEMU with KVM was not found on {}; choose one with `csvctl vm set --set cpu=MODEL`",
             crate::names::told(unknown.into_iter())
-        )
-    });
-    let defaults = [(HOTPLUG, Some(true.to_string())), ("cpu", cpu)];
+)
+}));
+    let mut defaults = vec![(HOTPLUG, Some(true.to_string())), ("cpu", cpu)];
+    if db.feature_level >= OPERATIONS_LEVEL {
+        // Another executable has other types.
+        let machine = if given("machine").or(given("qemu")).is_none() { common_type(db) } else { Ok(None) };
+        defaults.extend([
+            ("machine", machine.map_err(|why| notes.push(why)).unwrap_or_default()),
+            (GENERATION_ID, Some(uuid::Uuid::new_v4().to_string())),
+            (VHOST_NET, Some(true.to_string())),
+        ]);
+    }
     let missing =
         Vec::from_iter(defaults.into_iter().filter(|(name, value)| value.is_some() && given(name).is_none()));
     properties.extend(missing.into_iter().map(|(name, value)| (name.to_owned(), value)));
-    note
+    notes
 }
 
 #[cfg(test)]
@@ -81,11 +114,27 @@ mod tests {
         db.feature_level = DEVICES_LEVEL;
         db.properties.insert(key("n1"), r#"["Haswell-v4","Broadwell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]), None, "n2 has no KVM");
-        assert!(add_defaults(&db, &mut BTreeMap::new()).unwrap().contains("not found on n2"));
+        assert!(add_defaults(&db, &mut BTreeMap::new())[0].contains("not found on n2"));
         db.properties.insert(key("n2"), r#"["Haswell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]).unwrap(), "Haswell-v4,enforce");
         assert_eq!((cpu(&db, &[("Accelerator", "TCG")]), cpu(&db, &[("CPU", "host")])), (None, None));
         db.feature_level = DEVICES_LEVEL - 1;
         assert_eq!(cpu(&db, &[]), None);
+    }
+
+    #[test]
+    fn a_new_vm_gets_the_machine_type_that_all_nodes_have_recorded() {
+        let mut db = Bed::nodes(2).db;
+        db.feature_level = OPERATIONS_LEVEL;
+        db.properties.insert(types_key("n1"), r#"["pc-q35-7.2","pc-q35-10.0"]"#.into());
+        let mut properties = BTreeMap::new();
+        assert!(add_defaults(&db, &mut properties)[0].contains("n2 has not reported"));
+        assert!(properties.contains_key(GENERATION_ID) && !properties.contains_key("machine"));
+        db.properties.insert(types_key("n2"), r#"["pc-q35-7.2"]"#.into());
+        assert_eq!(add_defaults(&db, &mut properties), Vec::<String>::new());
+        assert_eq!(properties["machine"].as_deref(), Some("pc-q35-7.2"));
+        (db.feature_level, properties) = (OPERATIONS_LEVEL - 1, BTreeMap::new());
+        add_defaults(&db, &mut properties);
+        assert_eq!(Vec::from_iter(properties.keys()), [HOTPLUG], "an earlier release could not start it");
     }
 }

@@ -63,7 +63,7 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-notify", &api, |api| notify::run(api))?;
     spawn("api-schedules", &api, |api| csv_ops::snapshots::scheduler::run(&api.node, || full_volumes(api)))?;
     spawn("api-adoption", &api, |api| csv_ops::adoption::run(&api.node))?;
-    spawn("api-cpu-models", &api, |api| crate::new_vm::record_cpu_models(api))?;
+    spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
     spawn("api-history", &api, |api| keep_history(api))
 }
 

@@ -276,6 +276,18 @@ mod tests {
     use csv_types::groups::MACHINE;
 
     #[test]
+    fn a_restored_or_cloned_vm_gets_a_new_generation_id_if_it_has_one() {
+        let plain = Properties::from([("disk".into(), "/a".into())]);
+        let mut with_id = plain.clone();
+        with_id.insert(qemu::GENERATION_ID.into(), Uuid::new_v4().to_string());
+        for convert in [restored_properties, clone_properties] {
+            let convert = |properties| convert(csv_types::groups::MACHINE, properties, &Renames::new());
+            assert_eq!(convert(&plain), plain);
+            assert_ne!(convert(&with_id)[qemu::GENERATION_ID], with_id[qemu::GENERATION_ID]);
+        }
+    }
+
+    #[test]
     fn files_are_named_after_the_clone() {
         let cloned = ["/v/web.img", "/v/web-data.img.nvram", "/v/webshop.img"]
             .map(|path| clone_path(path, "web", "new"));

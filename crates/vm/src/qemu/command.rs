@@ -35,6 +35,11 @@ const SOCKET_PATH_MAX: usize = 107;
 /// of later writes; the guest arrives with old pages among its memory, and dies of that sooner or later. With KVM all is well.
 const ODD_KIB: u64 = 64;
 
+/// The Hyper-V enlightenments that work on both Intel and AMD hosts and put no condition on a migration.
+const ENLIGHTENMENTS: &str = "hv-relaxed=on,hv-vapic=on,hv-spinlocks=0xfff,hv-vpindex=on,hv-runtime=on,hv-time=on,\
+    hv-synic=on,hv-stimer=on,hv-stimer-direct=on,hv-tlbflush=on,hv-ipi=on,hv-frequencies=on";
+pub(crate) const VHOST_DEVICE: &str = "/dev/vhost-net";
+
 /// Name of the socket of the guest's screen in its directory.
 const SCREEN_SOCKET: &str = "vnc";
 
@@ -59,6 +64,9 @@ pub(crate) struct Hardware {
     /// The files that QEMU has open, see [`super::inodes`].
     #[serde(default)]
     pub(crate) inodes: super::inodes::Inodes,
+    /// The guest was started with vhost-net. One that was not may use features that the kernel lacks, so it never gets it later.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_vhost: bool,
 }
 
 /// Files of a running machine, in the run directory.
@@ -187,10 +195,10 @@ pub(crate) fn arguments(
     args.machine(hardware, &mut opened);
     for (id, path) in [("qmp", place.qmp()), ("admin", place.admin())] {
         args.socket(id, &path)?;
-        args.add(["-mon", &format!("chardev={id},mode=control")]);
+        args.add(["-qmp", &format!("chardev:{id}")]);
     }
     args.disks(opened.disks);
-    args.cards(opened.taps);
+    args.cards(opened.taps, opened.vhosts);
     args.ports(place, opened.console)?;
     if start != Start::Cold {
         args.add(["-incoming", "defer"]);
@@ -222,7 +230,7 @@ impl Args<'_> {
     fn machine(&mut self, hardware: &Hardware, opened: &mut Opened) {
         let (config, cluster) = (self.config, self.node.cluster_id.as_str());
         let short: String = self.name.chars().filter(char::is_ascii_alphanumeric).take(12).collect();
-        self.add(["-name", &format!("guest={},process=vm-{short},debug-threads=on", comma(self.name))]);
+        self.add(["-name", &format!("guest={},process=vm-{short}", comma(self.name))]);
         // -S: nothing runs before everything has been found well.
         self.add(["-no-user-config", "-nodefaults", "-S", "-msg", "timestamp=off"]);
         if config.sandbox {
@@ -250,7 +258,16 @@ impl Args<'_> {
                 self.add(["-blockdev", &blockdev.to_string()]);
             }
         }
-        self.add(["-machine", &machine, "-cpu", &hardware.cpu]);
+        let mut cpu = Vec::from_iter(hardware.cpu.split(','));
+        if config.is_windows {
+            // They come first, so that the property `cpu` can turn one off.
+            cpu.splice(1..1, (hardware.accelerator == "kvm").then_some(ENLIGHTENMENTS));
+            self.add(["-rtc", "base=localtime,driftfix=slew"]);
+        }
+        self.add(["-machine", &machine, "-cpu", &cpu.join(",")]);
+        if let Some(id) = config.generation_id {
+            self.add(["-device", &format!("vmgenid,guid={id}")]);
+        }
         let accelerator = if hardware.accelerator == "tcg" { "tcg,thread=multi" } else { "kvm" };
         self.add(["-accel", accelerator]);
         let memory_kib = config.memory_mib * 1024 - if hardware.accelerator == "tcg" { ODD_KIB } else { 0 };
@@ -319,12 +336,16 @@ impl Args<'_> {
         }
     }
 
-    fn cards(&mut self, taps: Vec<OwnedFd>) {
+    fn cards(&mut self, taps: Vec<OwnedFd>, mut vhosts: Vec<OwnedFd>) {
         let mut taps = taps.into_iter();
         for (index, nic) in self.config.nics.iter().enumerate() {
             let tap = if matches!(nic.link, Link::Bridge(_)) { taps.next() } else { None };
             let netdev = match tap {
-                Some(tap) => format!("tap,id=nic{index},fd={}", self.line.give(tap)),
+                Some(tap) => {
+                    let vhost = if nic.can_use_vhost() { vhosts.pop() } else { None };
+                    let vhost = vhost.map(|fd| format!(",vhost=on,vhostfd={}", self.line.give(fd)));
+                    format!("tap,id=nic{index},fd={}{}", self.line.give(tap), vhost.unwrap_or_default())
+                }
                 None => format!("user,id=nic{index}"),
             };
             let name = &self.config.nic_names[index];
@@ -440,6 +461,7 @@ pub(crate) fn hardware(config: &Config) -> Hardware {
         machine: config.machine.clone(),
         accelerator: accelerator.to_owned(),
         cpu: config.cpu.clone().unwrap_or_else(|| cpu.to_owned()),
+        has_vhost: kvm && config.vhost_net && may_use(Path::new(VHOST_DEVICE), true),
         ..Hardware::default()
     }
 }
@@ -469,7 +491,13 @@ mod tests {
         };
         let disks = config.disks.iter().map(layers).collect();
         let bridged = config.nics.iter().filter(|nic| matches!(nic.link, Link::Bridge(_)));
-        let opened = Opened { disks, taps: bridged.map(|_| null()).collect(), ..Opened::default() };
+        let vhosts = config
+            .nics
+            .iter()
+            .filter(|nic| config.vhost_net && nic.can_use_vhost())
+            .map(|_| null())
+            .collect();
+        let opened = Opened { disks, taps: bridged.map(|_| null()).collect(), vhosts, ..Opened::default() };
         let hardware = Hardware {
             machine: "pc-q35-7.2".into(),
             accelerator: accelerator.into(),
@@ -510,6 +538,32 @@ mod tests {
         let mut there = line(&bed, &pairs, "tcg", Start::Incoming).words;
         there.retain(|word| word != "-incoming" && word != "defer");
         assert_eq!(line(&bed, &pairs, "tcg", Start::Cold).words, there);
+    }
+
+    #[test]
+    fn new_hardware_is_only_added_on_request() {
+        let (bed, id) = (Bed::new(), "324e6eaf-d1d1-4bf6-bf41-b9bb6c91fb87");
+        let plain = [("disk", "/a"), ("nic", "tap,bridge=br0,model=e1000"), ("nic1", "tap,bridge=br0")];
+        let all = [&plain[..], &[("os", "windows"), ("generation_id", id), ("vhost_net", "true")]].concat();
+        let text = |pairs, accelerator| line(&bed, pairs, accelerator, Start::Cold).words.join(" ");
+        for part in ["-cpu max,hv-relaxed=on,", "base=localtime", &format!("vmgenid,guid={id}"), "vhost=on"] {
+            assert_eq!(text(&all, "kvm").matches(part).count(), 1, "{part}");
+            assert!(!text(&plain, "kvm").contains(part), "{part}");
+        }
+        assert!(
+            text(&all, "kvm").split(' ').any(|word| word.contains("id=nic1,") && word.contains("vhostfd="))
+        );
+        assert!(!text(&all, "tcg").contains("hv-"));
+    }
+
+    #[test]
+    fn qemu_knows_every_enlightenment() {
+        csv_skip::unless_installed("qemu-system-x86_64");
+        let script = "echo quit | qemu-system-x86_64 -nodefaults -display none -S -accel tcg -monitor stdio -cpu \"$0\" && echo started";
+        assert!(
+            csv_resource_base::testbed::sh("sh", &["-c", script, &format!("max,{ENLIGHTENMENTS}")])
+                .contains("started")
+        );
     }
 
     #[test]

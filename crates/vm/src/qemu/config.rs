@@ -8,11 +8,16 @@ use super::{screen, stable};
 use csv_resource_base::settings::{Properties, flag, number, path, text};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use uuid::Uuid;
 
 /// The property that gives a VM a SCSI controller although it has no SCSI disk.
 pub const HOTPLUG: &str = "hotplug";
 /// The property that replaces the name as the source of the UUID and the default MAC addresses.
 pub const IDENTITY: &str = "identity";
+/// The property that holds the VM generation ID. A new value tells the guest that it has gone back in time, or is a copy.
+pub const GENERATION_ID: &str = "generation_id";
+/// The property that lets the host's kernel serve virtio network cards.
+pub const VHOST_NET: &str = "vhost_net";
 /// The default of the property `qemu`.
 pub(crate) const QEMU: &str = "qemu-system-x86_64";
 /// Disks and cards of one machine.
@@ -76,6 +81,9 @@ pub(crate) struct Config {
     pub(crate) memory_mib: u64,
     pub(crate) cpus: u64,
     pub(crate) machine: String,
+    pub(crate) is_windows: bool,
+    pub(crate) generation_id: Option<Uuid>,
+    pub(crate) vhost_net: bool,
     pub(crate) accelerator: Accelerator,
     pub(crate) cpu: Option<String>,
     pub(crate) firmware: Firmware,
@@ -141,7 +149,10 @@ impl Config {
             nics,
             memory_mib: number(properties, "memory_mib", 1024),
             cpus: number(properties, "cpus", 1),
-            machine: text(properties, "machine").unwrap_or("q35").to_owned(),
+            machine: super::machine_type::parse(text(properties, "machine").unwrap_or("q35"))?,
+            is_windows: text(properties, "os") == Some("windows"),
+            generation_id: generation_id(properties)?,
+            vhost_net: flag(properties, VHOST_NET, false),
             accelerator: match text(properties, "accelerator") {
                 Some("kvm") => Accelerator::Kvm,
                 Some("tcg") => Accelerator::Tcg,
@@ -274,6 +285,11 @@ fn numbered<'a>(properties: &'a Properties, prefix: &str) -> Result<Vec<(&'a str
         return Err(format!("{prefix} is specified {} times; the maximum is {NUMBERED_MAX}", found.len()));
     }
     Ok(found.into_iter().map(|(_, name, value)| (name, value)).collect())
+}
+
+fn generation_id(properties: &Properties) -> Result<Option<Uuid>, String> {
+    let wrong = |typed| format!("{GENERATION_ID} takes a UUID, as `uuidgen` prints one, not \"{typed}\"");
+    text(properties, GENERATION_ID).map(|typed| typed.parse().map_err(|_| wrong(typed))).transpose()
 }
 
 fn firmware(properties: &Properties) -> Result<Firmware, String> {

@@ -19,8 +19,14 @@ pub(super) fn join_commas(parts: impl Iterator<Item = String>) -> String {
     parts.map(|part| part.replace(',', ",,")).collect::<Vec<_>>().join(",")
 }
 
+fn with_new_generation(original: &Properties) -> Properties {
+    let mut copy = original.clone();
+    copy.entry(super::GENERATION_ID.to_owned()).and_modify(|id| *id = uuid::Uuid::new_v4().to_string());
+    copy
+}
+
 pub(crate) fn clone_properties(original: &Properties, renames: &Properties) -> Properties {
-    let mut clone = original.clone();
+    let mut clone = with_new_generation(original);
     let (Ok(config), Ok((_, variables))) = (Config::read(original), state_files(original)) else {
         return clone;
     };
@@ -45,7 +51,7 @@ pub(crate) fn clone_properties(original: &Properties, renames: &Properties) -> P
 
 /// The UEFI variables are named explicitly unless they are at their default path, because a start would prefer a file there.
 pub(crate) fn restored_properties(original: &Properties, renames: &Properties) -> Properties {
-    let mut restored = original.clone();
+    let mut restored = with_new_generation(original);
     let (Ok(config), Ok((_, variables))) = (Config::read(original), state_files(original)) else {
         return restored;
     };
@@ -65,7 +71,9 @@ pub(crate) fn restored_properties(original: &Properties, renames: &Properties) -
 
 /// The properties that can run a program on a node, or reach files other than `files` and ISO images below `mount_dir`.
 pub(crate) fn privileged(properties: &Properties, files: &Properties, mount_dir: &Path) -> Vec<String> {
-    const HARMLESS: [&str; 17] = [
+    const HARMLESS: [&str; 20] = [
+        super::GENERATION_ID,
+        super::VHOST_NET,
         super::HOTPLUG,
         super::IDENTITY,
         super::addresses::ADDRESSES,
@@ -82,6 +90,7 @@ pub(crate) fn privileged(properties: &Properties, files: &Properties, mount_dir:
         "migration_ports",
         "offline_action",
         "on_guest_shutdown",
+        "os",
         "shutdown_timeout_s",
     ];
     let Ok(config) = Config::read(properties) else { return properties.keys().cloned().collect() };

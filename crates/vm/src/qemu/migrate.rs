@@ -26,7 +26,9 @@ const KEY_FILE: (&str, &str) = ("keys.psk", "qemu");
 const KEY_BYTES: usize = 32;
 /// QEMU's name for Diffie-Hellman parameters, and the group ffdhe2048 of RFC 7919. Without them the QEMU that waits for a guest
 /// searches for a prime of its own, which takes a random time: seconds, and on a busy host more than it has for an answer.
+/// Since [`NEGOTIATES_GROUP`] it negotiates a group instead, and the file is deprecated.
 const GROUP_FILE: (&str, &[u8]) = ("dh-params.pem", include_bytes!("ffdhe2048.pem"));
+const NEGOTIATES_GROUP: (u64, u64) = (10, 2);
 /// QEMU's names for the files of a certificate, and ours. Only nodes of early releases have an authority.
 const CERTIFICATE_FILES: [(&str, &str); 5] = [
     ("ca-cert.pem", "ca.pem"),
@@ -366,6 +368,10 @@ impl Machine {
             // Some versions, such as 10.0.2, refuse to load a certificate whose key only signs. The peer is still verified.
             object["sanity-check"] = false.into();
         }
+        if needs_group_file(&running.ask("query-version", json!({}))?) {
+            write_private(&dir.join(GROUP_FILE.0), GROUP_FILE.1)
+                .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
+        }
         if let Some(user) = user {
             hand_over(&dir, user).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
         }
@@ -385,14 +391,18 @@ impl Machine {
 
 /// Each migration has a key of its own, so that one which got out opens nothing later.
 pub(crate) fn new_key() -> String {
-hex::encode(rand::random::<[u8; KEY_BYTES]>())
+    hex::encode(rand::random::<[u8; KEY_BYTES]>())
 }
 
-/// Makes the directory of credentials anew, with what those of every kind need.
+fn needs_group_file(version: &Value) -> bool {
+    version["qemu"]["major"].as_u64().zip(version["qemu"]["minor"].as_u64()) < Some(NEGOTIATES_GROUP)
+}
+
+/// Makes the directory of credentials anew.
 fn new_dir(dir: &Path) -> Result<(), Failure> {
     let _ = std::fs::remove_dir_all(dir);
     let made = std::fs::DirBuilder::new().mode(0o700).create(dir);
-    let made = made.and_then(|()| write_private(&dir.join(GROUP_FILE.0), GROUP_FILE.1));
+
     made.map_err(|error| Failure::new(format!("cannot create {}: {error}", dir.display())))
 }
 
@@ -442,6 +452,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_qemu_that_would_search_for_a_prime_gets_one() {
+        for (major, minor, is_needed) in [(7, 2, true), (10, 1, true), (10, 2, false), (11, 0, false)] {
+            assert_eq!(needs_group_file(&json!({ "qemu": { "major": major, "minor": minor } })), is_needed);
+        }
+    }
+
+    #[test]
     fn addresses_go_into_uris_and_out_again() {
         for addr in ["10.0.0.2", "fd00::2"] {
             let uri = format!("tcp:{}:49152", in_uri(addr.parse().unwrap()));
@@ -485,7 +502,7 @@ mod tests {
         std::fs::write(dir.path().join("node.key"), "key").unwrap();
         copy_certificates(dir.path(), &to).unwrap();
         assert_eq!(std::fs::read(to.join("client-key.pem")).unwrap(), b"key");
-        assert!(to.join("dh-params.pem").exists(), "QEMU would search for a prime");
+
         let mode = std::fs::metadata(to.join("server-key.pem")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }

@@ -89,6 +89,7 @@ mod foreign;
 mod hotplug;
 mod inodes;
 mod machine;
+pub mod machine_type;
 mod migrate;
 mod mirror;
 mod monitor;
@@ -110,7 +111,7 @@ mod watch;
 
 pub use change::{changed, devices, mac_addresses, moved, pluggable_bus};
 use config::Config;
-pub use config::{HOTPLUG, IDENTITY};
+pub use config::{GENERATION_ID, HOTPLUG, IDENTITY, VHOST_NET};
 pub(crate) use copy::{clone_properties, privileged, restored_properties, state_files, without_network};
 use csv_resource_base::api::{Context, Failure, Resource, ResourceType, Spec, TypeInfo};
 pub use disk::EMPTY as EMPTY_DRIVE;

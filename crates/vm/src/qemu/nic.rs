@@ -94,6 +94,10 @@ impl Nic {
         Ok(Some(Nic { link, mac, model, vlan }))
     }
 
+    pub(crate) fn can_use_vhost(&self) -> bool {
+        matches!(self.link, Link::Bridge(_)) && self.model == NIC_MODELS[0]
+    }
+
     /// QEMU's name for its model.
     pub(crate) fn driver(&self) -> &'static str {
         if self.model == NIC_MODELS[0] { "virtio-net-pci" } else { self.model }

@@ -26,6 +26,8 @@ pub(crate) struct Opened {
     pub(crate) console: Option<File>,
     /// Of the cards that are on a bridge, in their order.
     pub(crate) taps: Vec<OwnedFd>,
+    /// For the cards that can use vhost-net.
+    pub(crate) vhosts: Vec<OwnedFd>,
 }
 
 /// Can this machine be started on this node? Opens its files. They may be on storage that hangs; `hanging` sees to that.
@@ -46,13 +48,17 @@ pub(crate) fn check(
         })?;
     }
     memory(config.memory_mib, available_mib(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default()))?;
+    // A guest that arrives on a node without vhost-net continues without it.
+    let cards = config.nics.iter().filter(|nic| hardware.has_vhost && nic.can_use_vhost());
+    let open_vhost = |_| File::options().read(true).write(true).open(super::command::VHOST_DEVICE).ok();
+    let vhosts = cards.filter_map(open_vhost).map(OwnedFd::from).collect();
     let (config, state_dir) = (config.clone(), context.node().state_dir.clone());
     let work = move || Ok(open(&config, start, &state_dir, user));
     let opened = hanging.long(context, "opening the VM's files", work)??;
     if let Some((level, text)) = opened.firmware.as_ref().and_then(|firmware| firmware.created.as_ref()) {
         context.event(*level, text);
     }
-    Ok(opened)
+    Ok(Opened { vhosts, ..opened })
 }
 
 fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> Result<Opened, Failure> {
@@ -91,6 +97,7 @@ fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> 
         firmware: firmware::find(config)?.map(|files| files.open(&config.previous_nvram)).transpose()?,
         console,
         taps: Vec::new(),
+        vhosts: Vec::new(),
     })
 }
 
@@ -160,7 +167,7 @@ pub(crate) fn explain(said: &[String], how: &str) -> Failure {
     }
     if has(&["unsupported machine type"]) {
         return Failure::NotHere(format!(
-            "this node's QEMU is older than the one that the VM was started with: {text}"
+            "this node's QEMU lacks the VM's machine type; upgrade QEMU, or stop the VM and set machine to a type that all nodes have: {text}"
         ));
     }
     if has(&["Could not open", "/dev/net/tun", "could not load", "Address already in use"]) {

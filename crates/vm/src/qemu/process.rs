@@ -102,8 +102,9 @@ impl Process {
     fn of(pid: i32) -> std::io::Result<Process> {
         let pid = Pid::from_raw(pid).ok_or(ErrorKind::InvalidInput)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
-        let stat = procfs::process::Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.stat());
-let start_ticks = stat.map_err(|_| ErrorKind::NotFound)?.starttime;
+        let stat =
+            procfs::process::Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.stat());
+        let start_ticks = stat.map_err(|_| ErrorKind::NotFound)?.starttime;
         Ok(Process { pid, pidfd, start_ticks })
     }
 
@@ -179,7 +180,6 @@ let start_ticks = stat.map_err(|_| ErrorKind::NotFound)?.starttime;
     }
 }
 
-
 /// Red Hat's distributions install QEMU only under another name.
 pub(crate) fn installed_name(program: &str) -> &str {
     const RED_HAT: &str = "/usr/libexec/qemu-kvm";
@@ -190,18 +190,20 @@ pub(crate) fn installed_name(program: &str) -> &str {
     }
 }
 
-fn is_installed(program: &str) -> bool {
-        let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
+pub(super) fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
     which::which_in(program, Some(path), "/").is_ok()
 }
 
 /// QEMU processes of the machine in that place, without that of number `except`.
 pub(crate) fn leftovers(place: &Place, except: Option<i32>) -> Vec<Process> {
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-processes
-    .filter(|process| Some(process.pid) != except && marker(process).is_some_and(|dir| dir == place.dir.as_os_str()))
-    .filter_map(|process| Process::of(process.pid).ok())
-    .collect()
+    processes
+        .filter(|process| {
+            Some(process.pid) != except && marker(process).is_some_and(|dir| dir == place.dir.as_os_str())
+        })
+        .filter_map(|process| Process::of(process.pid).ok())
+        .collect()
 }
 
 /// The value of [`MARKER`]. A process that is just becoming another program has no environment for a moment.
@@ -217,7 +219,6 @@ fn marker(process: &procfs::process::Process) -> Option<std::ffi::OsString> {
     }
     found.remove(std::ffi::OsStr::new(MARKER))
 }
-
 
 /// The last lines that QEMU wrote.
 pub(crate) fn log_tail(log: &Path) -> Vec<String> {

@@ -56,9 +56,22 @@ fn hardware() -> Vec<Property> {
         optional("cpus", number(1, 512), Some("1"), "number of virtual CPUs"),
         optional(
             "machine",
-            words(&["q35", "pc"]),
+            Form::Text,
             Some("q35"),
-            "chipset; its version is that of the QEMU that starts the VM",
+            "machine type, such as pc-q35-10.0; a new VM gets the newest one that all nodes have. With q35 or pc, \
+             the version is that of the QEMU that starts the VM",
+        ),
+        optional(
+            "os",
+            words(&["linux", "windows", "other"]),
+            Some("other"),
+            "operating system of the guest; windows adds Hyper-V enlightenments, with KVM, and a clock in the node's local time",
+        ),
+        optional(
+            super::GENERATION_ID,
+            Form::Text,
+            None,
+            "VM generation ID, a UUID; set for new VMs, and renewed by a restore, a clone and a site failover",
         ),
         optional(
             "accelerator",
@@ -100,6 +113,12 @@ fn devices() -> Vec<Property> {
             "nic, nic1, ..: tap,bridge=NAME[,vlan=ID], user (outbound only) or none, and then \
              [,mac=..][,model=virtio|e1000|e1000e|rtl8139|vmxnet3]; the default \
              MAC address is derived from the cluster and VM names, so it is stable",
+        ),
+        optional(
+            super::VHOST_NET,
+            Form::Bool,
+            Some("false"),
+            "serve virtio cards on a bridge in the kernel, if the node has KVM and vhost-net; set for new VMs",
         ),
         optional(
             "serial",
