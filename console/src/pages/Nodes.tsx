@@ -137,10 +137,10 @@ function DrainDialog({ name, onClose }: { name: string; onClose: () => void }) {
             keyOf={(move) => `${move.kind} ${move.name}`}
             columns={{
               Name: (move) => `${move.kind} ${move.name}`,
-              To: ({ to }) =>
+              To: ({ to, kind }) =>
                 to.length > NAMED_TARGETS_MAX
                   ? `one of ${to.length} nodes`
-                  : to.join(" or ") || <State is="error" text="no eligible node" />,
+                  : to.join(" or ") || <State is="error" text={kind === "proxmox-guest" ? "not moved" : "no eligible node"} />,
               Method: ({ note }) => note,
             }}
           />

@@ -41,12 +41,11 @@ export function Schedules(): ReactNode {
             }
             columns={{
               Name: ({ name }) => name,
-              Contents: ({ spec: { vm, vms, all_vms, paths } }) =>
+              Contents: ({ spec: { vm, vms, all_vms, proxmox_guests, paths } }) =>
                 vm ? (
                   <a href={path`#/vms/${vm}`}>VM {vm}</a>
                 ) : all_vms ? (
-                  "All VMs"
-                ) : (
+                  "All VMs") : proxmox_guests ? (`Proxmox guests ${proxmox_guests.join(", ")}`) : (
                   (vms ?? paths)?.join(", ")
                 ),
               Every: ({ spec }) =>

@@ -32,6 +32,7 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         Operation::List { .. }
         | Operation::ListUploads
         | Operation::Users { .. }
+        | Operation::ProxmoxGuests
         | Operation::CheckOldPaths(_) => &LISTINGS,
         Operation::OpenFiles { .. } => &SCANS,
         Operation::Download { .. }
@@ -42,6 +43,7 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         Operation::CreateDirectory { .. }
         | Operation::Delete { .. }
         | Operation::Staging(..)
+        | Operation::ProxmoxReplica { .. }
         | Operation::Vm(_)
         | Operation::VmDisks(_)
         | Operation::StartUpload(_)

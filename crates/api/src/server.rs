@@ -64,6 +64,7 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-schedules", &api, |api| csv_ops::snapshots::scheduler::run(&api.node, || full_volumes(api)))?;
     spawn("api-adoption", &api, |api| csv_ops::adoption::run(&api.node))?;
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
+    spawn("api-proxmox", &api, |api| csv_ops::proxmox::record(&*api.node))?;
     spawn("api-history", &api, |api| keep_history(api))
 }
 

@@ -15,6 +15,7 @@ pub mod libvirt;
 pub mod node;
 pub mod open_files;
 pub mod pace;
+pub mod proxmox;
 pub mod repair;
 pub mod replication;
 pub mod request;

@@ -20,6 +20,7 @@ pub mod paths;
 pub mod placement;
 pub mod programs;
 pub mod protection;
+pub mod proxmox;
 pub mod pursuit;
 pub mod retention;
 pub mod runner;

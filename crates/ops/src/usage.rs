@@ -33,6 +33,8 @@ pub fn gather(node: &dyn Backend, intent: Intent, scanned: &[&str]) -> Result<Kn
     let mut db = ClusterDb::clone(&*node.fresh_db()?);
     if intent == Intent::Start {
         db.resources.retain(|_, of| may_have_backing_files(&of.kind, &of.properties));
+    } else {
+        crate::proxmox::add_users(node, &db, &mut known);
     }
     (known.resources, known.volumes) = (db.resources.values().cloned().collect(), readable(&db));
     add_snapshots(node, &db, &mut known);
@@ -89,6 +91,7 @@ pub fn users_of(node: &dyn Backend, subject: Subject, intent: Intent, scanned: &
     if known.resources.is_empty()
         && known.references.is_empty()
         && known.earlier_snapshots.is_empty()
+        && known.unlisted.is_empty()
         && known.open.is_empty()
     {
         return Ok(Usage::default());

@@ -94,7 +94,7 @@ pub enum NodeUse {
 /// A volume or group that a drain would move in the current state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedMove {
-    /// volume or group.
+    /// volume, group, or proxmox-guest for one that the drain leaves running.
     pub kind: String,
     pub name: String,
     /// Eligible target nodes; empty if there are none.

@@ -271,7 +271,7 @@ pub struct VmClone {
     pub snapshot: Option<String>,
 }
 
-/// A PUT replaces the whole schedule. It needs one of `paths`, `vm`, `vms` and `all_vms`.
+/// A PUT replaces the whole schedule. It needs one of `paths`, `vm`, `vms`, `all_vms` and `proxmox_guests`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleSpec {
@@ -294,6 +294,9 @@ pub struct ScheduleSpec {
     /// As `vms`, for all VMs, also those that are created later.
     #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "Option::is_none")]
     pub all_vms: Option<bool>,
+    /// The IDs of guests of Proxmox VE. Each snapshot holds the disks and configurations of all of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proxmox_guests: Vec<u32>,
     /// Run daily at this time, such as `02:30`, instead of at an interval.
     #[serde(default, deserialize_with = "typed::trimmed", skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,

@@ -68,6 +68,12 @@ pub(crate) fn list(call: &Call) -> Result<Directory> {
     let OpenFiles { holders, unknown_nodes } = open_files(call, LIST_SCAN_LIMIT)?;
     let (db, mount_dir) = (call.node().db()?, &call.node().config().mount_dir);
     let mut users = resources_by_path(&db, mount_dir);
+    // As with the open files, a listing can do without them.
+    for guest in csv_ops::proxmox::guests(call.node(), &db).unwrap_or_default().guests {
+        for path in &guest.files {
+            users.entry(mount_point::follow(mount_dir, path)).or_default().push(guest.title.clone());
+        }
+    }
     for entry in &mut directory.entries {
         entry.open_by = holders.get(&entry.inode).cloned().unwrap_or_default();
         entry.used_by =

@@ -10,6 +10,7 @@ use csv_cluster::db::{self, AdminState, ClusterDb, Command, MoveCause};
 use csv_cluster::failover::PathState;
 use csv_cluster::groups::manager::GroupView;
 use csv_ops::drained::{self, Guests};
+use csv_ops::proxmox;
 use csv_ops::runner::Job;
 use csv_ops::watching::{self, held};
 use csv_types::NodeId;
@@ -48,10 +49,20 @@ pub(crate) fn get(call: &Call) -> Result<Node> {
 pub(crate) fn put(call: &Call, spec: NodeSpec) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let &db::Node { id: node, admin, .. } = named(&db, call)?;
+    let left_running = || {
+        let name = db.node_name(node);
+        let guests =
+            Vec::from_iter(proxmox::running_on(call.node(), &db, &name).into_iter().map(|guest| guest.name));
+        (!guests.is_empty()).then(|| {
+            format!("warning: guests of Proxmox VE keep running on {name}: {}; migrate them before you stop the node", guests.join(", "))
+        })
+    };
     match spec.state {
         NodeUse::Active => Ok(call.node().order(Command::NodeResume { node })?.into()),
         NodeUse::Paused => Ok(call.node().order(Command::NodePause { node, drain: false })?.into()),
-        NodeUse::Drained if admin == AdminState::Paused && held(&db, node).is_empty() => Ok(false.into()),
+        NodeUse::Drained if admin == AdminState::Paused && held(&db, node).is_empty() => {
+            Ok(Change::from(false).with_notes(left_running()))
+        }
         NodeUse::Drained => {
             let backend = call.api.node.clone();
             let replies = drained::replies(&db, node, move |name| backend.guest_status(name));
@@ -64,7 +75,8 @@ pub(crate) fn put(call: &Call, spec: NodeSpec) -> Result<Change> {
                 awaits: Some(awaits),
                 ..Job::default()
             };
-            Ok(Change { changed, ..call.watch(job, move |_, task| watching::drain(node, guests, task))? })
+            let change = call.watch(job, move |_, task| watching::drain(node, guests, task))?;
+            Ok(Change { changed, ..change }.with_notes(left_running()))
         }
     }
 }
@@ -128,5 +140,6 @@ pub(crate) fn drain_plan(call: &Call) -> Result<Vec<PlannedMove>> {
             note: refusal.unwrap_or_else(|| note.to_owned()),
         });
     }
+    plan.extend(proxmox::running_on(call.node(), &db, &db.node_name(node)));
     Ok(plan)
 }

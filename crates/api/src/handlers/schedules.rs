@@ -31,8 +31,13 @@ fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
     let counts = [Some(spec.keep), spec.keep_hourly, spec.keep_daily, spec.keep_weekly];
     let is_kept =
         spec.keep > 0 && counts.into_iter().flatten().map(u64::from).sum::<u64>() < SNAPSHOTS_MAX as u64;
-    let sources =
-        [!spec.paths.is_empty(), spec.vm.is_some(), !spec.vms.is_empty(), spec.all_vms == Some(true)];
+    let sources = [
+        !spec.paths.is_empty(),
+        spec.vm.is_some(),
+        !spec.vms.is_empty(),
+        spec.all_vms == Some(true),
+        !spec.proxmox_guests.is_empty(),
+    ];
     let has_copies = spec.replicate_to.is_some() || spec.backup_to.is_some();
     spec.at.as_deref().map(retention::time_of_day).transpose()?;
     retention::time_zone(spec.time_zone.as_deref())?;
@@ -41,10 +46,11 @@ fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
         (name.len() > NAME_BYTES_MAX, format!("the name of a schedule is limited to {NAME_BYTES_MAX} bytes")),
         (
             sources.iter().filter(|is_given| **is_given).count() != 1,
-            "a schedule needs either paths, or a VM, or a list of VMs, or all".to_owned(),
+            "a schedule needs either paths, or a VM, or a list of VMs, or all, or guests of Proxmox VE"
+                .to_owned(),
         ),
         (
-            spec.vms.len() > LISTED_VMS_MAX,
+            spec.vms.len().max(spec.proxmox_guests.len()) > LISTED_VMS_MAX,
             format!("a schedule lists at most {LISTED_VMS_MAX} VMs; select all, or use several schedules"),
         ),
         (
@@ -52,6 +58,10 @@ fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
             "a schedule runs either at an interval or at a time of day".to_owned(),
         ),
         (spec.backup_to.is_some() && sources[0], "only VMs can be backed up, not paths".to_owned()),
+        (
+            spec.backup_to.is_some() && sources[4],
+            "guests of Proxmox VE can only be replicated; back them up with vzdump".to_owned(),
+        ),
         (
             spec.verify_every_s.is_some() && !has_copies,
             "only replicas and backups can be verified".to_owned(),
@@ -95,6 +105,9 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
     );
     let paths = match &spec.vm {
         Some(name) => vm::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?,
+        None if !spec.proxmox_guests.is_empty() => {
+            csv_ops::proxmox::replica_paths(call.node(), &spec.proxmox_guests, false)?
+        }
         None => spec.paths.clone(),
     };
     let mut needed: Vec<String> = by_volume(call.node(), db, &paths)?.into_keys().collect();

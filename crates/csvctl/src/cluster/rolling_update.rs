@@ -36,6 +36,9 @@ pub(crate) struct RollingUpdateArgs {
     /// not stop gracefully.
     #[arg(long)]
     without_witness: bool,
+    /// Update nodes on which guests of Proxmox VE run. Use this if the command migrates them or does not disturb them.
+    #[arg(long)]
+    with_proxmox_guests: bool,
     /// Only check the cluster, and show the order and the commands.
     #[arg(long)]
     dry_run: bool,
@@ -52,6 +55,7 @@ pub(super) fn run(api: &Api, args: &RollingUpdateArgs) -> Result<()> {
         nodes: nodes.unwrap_or_default(),
         wait_for_restart: args.wait_for_restart,
         without_witness: args.without_witness,
+        with_proxmox_guests: args.with_proxmox_guests,
     };
     let seen = observe(api, None)?;
     let mut driver = Driver {

@@ -31,7 +31,7 @@ pub(crate) struct SetArgs {
     /// Name of the schedule. Its snapshots are named after it and the time.
     name: String,
     /// Files and directories to take snapshots of.
-    #[arg(value_name = "PATH", group = "of", required_unless_present_any = ["vm", "vms", "all_vms"])]
+    #[arg(value_name = "PATH", group = "of", required_unless_present_any = ["vm", "vms", "all_vms", "proxmox_guests"])]
     paths: Vec<PathBuf>,
     /// Take snapshots of this VM instead.
     #[arg(long, group = "of")]
@@ -42,6 +42,9 @@ pub(crate) struct SetArgs {
     /// Take snapshots of every VM, also of those that are created later.
     #[arg(long, group = "of")]
     all_vms: bool,
+    /// Take one snapshot of the disks and configurations of these guests of Proxmox VE.
+    #[arg(long, value_name = "ID,...", value_delimiter = ',', group = "of")]
+    proxmox_guests: Vec<u32>,
     /// Interval, such as 15min, 1h or 1d.
     #[arg(long, value_name = "TIME", value_parser = Unit::Seconds.parser::<u32>(), required_unless_present = "at")]
     every: Option<u32>,
@@ -76,6 +79,7 @@ fn set(api: &Api, args: SetArgs) -> Result<()> {
         vm: args.vm,
         vms: args.vms,
         all_vms: args.all_vms.then_some(true),
+        proxmox_guests: args.proxmox_guests,
         every_s: args.every.unwrap_or(0),
         at: args.at,
         time_zone,
@@ -112,6 +116,12 @@ fn row(schedule: Schedule) -> [String; 9] {
     let of = match (spec.vm, spec.all_vms == Some(true)) {
         (Some(vm), _) => format!("VM {vm}"),
         (None, true) => "all VMs".to_owned(),
+        (None, false) if !spec.proxmox_guests.is_empty() => {
+            format!(
+                "Proxmox guests {}",
+                Vec::from_iter(spec.proxmox_guests.iter().map(u32::to_string)).join(", ")
+            )
+        }
         (None, false) => [spec.paths, spec.vms].concat().join(", "),
     };
     let periods = [(spec.keep_hourly, "hourly"), (spec.keep_daily, "daily"), (spec.keep_weekly, "weekly")];

@@ -66,6 +66,10 @@ pub enum Operation {
     Delete { path: String, known: Known },
     /// [`Usage`].
     Users { subject: Subject, intent: Intent, known: Known },
+    /// [`crate::proxmox::Guests`].
+    ProxmoxGuests,
+    /// `Vec<String>`: the paths for a snapshot of these guests. `writes` first copies their configurations there.
+    ProxmoxReplica { guests: Vec<u32>, writes: bool },
     /// As its [`StagingStep`] says.
     Staging(Staged, StagingStep),
     /// As its variant says.
@@ -173,6 +177,10 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
         Operation::CheckOldPaths(old) => json(old.obstacles(&mount_dir, &name)),
         Operation::Users { subject, intent, known } => {
             json(usage::users_of(&mount_dir, &known, &subject, intent))
+        }
+        Operation::ProxmoxGuests => json(crate::proxmox::guests(&mount_dir).map_err(Problem::conflict)?),
+        Operation::ProxmoxReplica { guests, writes } => {
+            json(crate::proxmox::replica::paths(&mount_dir, &guests, writes).map_err(Problem::conflict)?)
         }
         Operation::Staging(file, step) => staging::run(&volume()?, &file, step).map(Reply::Json),
         Operation::Image(job) => images::run(&mount_dir, job).map(Reply::Json),

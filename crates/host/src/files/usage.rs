@@ -18,6 +18,8 @@ pub enum User {
     /// Its configuration names the file.
     Vm(String),
     Resource(String),
+    /// A guest of Proxmox VE, by its title.
+    Proxmox(String),
     /// The file backs an image of this VM.
     Backing(String),
     /// The file backs an image in this snapshot.
@@ -38,7 +40,7 @@ impl fmt::Display for User {
             User::Snapshot(name) => write!(f, "snapshot {name} as a backing file"),
             User::Schedule(name) => write!(f, "schedule {name}"),
             User::Task(title) => write!(f, "the task \"{title}\""),
-            User::Open(holder) => f.write_str(holder),
+            User::Proxmox(title) | User::Open(title) => f.write_str(title),
         }
     }
 }
@@ -60,7 +62,7 @@ impl Intent {
     pub fn is_barred_by(self, user: &User) -> bool {
         match user {
             User::Backing(_) | User::Snapshot(_) | User::Task(_) => true,
-            User::Vm(_) | User::Resource(_) => self != Intent::Start,
+            User::Vm(_) | User::Resource(_) | User::Proxmox(_) => self != Intent::Start,
             User::Schedule(_) => matches!(self, Intent::Delete | Intent::Move),
             User::Open(_) => matches!(self, Intent::Delete | Intent::Overwrite),
         }
@@ -83,9 +85,11 @@ pub struct Known {
     pub resources: Vec<Resource>,
     /// Every volume, and whether it may be read.
     pub volumes: BTreeMap<String, bool>,
-    /// What snapshots, schedules and tasks refer to.
+    /// What snapshots, schedules, tasks and the guests of Proxmox VE refer to.
     pub references: Vec<(PathBuf, User)>,
     pub earlier_snapshots: Vec<EarlierSnapshot>,
+    /// Directories with users that cannot be listed, and why.
+    pub unlisted: Vec<(PathBuf, String)>,
     /// By volume, for the volumes that were scanned.
     pub open: BTreeMap<String, OpenFiles>,
 }
@@ -173,6 +177,12 @@ pub(super) fn users_of(mount_dir: &Path, known: &Known, subject: &Subject, inten
             search.locator.backing_files(kind, properties, copies),
             &User::Snapshot(name.clone()),
         );
+    }
+    for (directory, why) in &known.unlisted {
+        let directory = search.resolve(directory).0.path;
+        let is_affected =
+            |asked: &Asked| asked.path.starts_with(&directory) || directory.starts_with(&asked.path);
+        search.usage.unknown.extend(search.asked.iter().any(is_affected).then(|| why.clone()));
     }
     known.open.iter().for_each(|(volume, open)| search.add_holders(volume, open));
     search.usage
@@ -313,6 +323,16 @@ mod tests {
         assert_eq!(users(Intent::Start), ["VM linked as a backing file", "snapshot s as a backing file"]);
         assert_eq!(users(Intent::Overwrite)[0], "VM template");
         assert_eq!((users(Intent::Overwrite).len(), users(Intent::Delete).len()), (3, 4));
+    }
+
+    #[test]
+    fn a_directory_with_unlisted_users_makes_the_answer_unknown_for_what_overlaps_it() {
+        let known = Known { unlisted: vec![("/cs/A/images".into(), "why".into())], ..Known::default() };
+        for (path, is_known) in [("/cs/A", false), ("/cs/A/images/1/a.raw", false), ("/cs/A/images2", true)] {
+            let usage =
+                users_of(Path::new("/cs"), &known, &Subject::Paths(vec![path.into()]), Intent::Delete);
+            assert_eq!(usage.check().is_ok(), is_known, "{path}");
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::inventory::{Change, Inventory};
 use super::{ChangedFile, FINDINGS_MAX, Report};
+use crate::proxmox;
 use anyhow::{Context, Result, ensure};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_lun::bare_mount::inspect;
@@ -47,7 +48,13 @@ pub(super) fn report(
         Ok((before, after?))
     });
     match states {
-        Ok((before, (after, vms))) => describe(&top, &before, &after, &vms, report),
+        Ok((before, (after, mut vms))) => {
+            match proxmox_files(mount_dir) {
+                Ok(guests) => vms.extend(guests),
+                Err(why) => report.findings.push(format!("guests of Proxmox VE may be affected: {why}")),
+            }
+            describe(&top, &before, &after, &vms, report);
+        }
         Err(error) => {
             (report.changed_files, report.affected_vms) = (None, None);
             report.findings.push(format!(
@@ -79,6 +86,17 @@ fn vm_files(db: &ClusterDb, mount_dir: &Path, top: &Path, root: &OwnedFd) -> Vec
         }
     };
     db.resources.values().filter(|vm| vm.is_machine()).map(files).collect()
+}
+
+/// Some of their files need not exist, so none counts as an image.
+fn proxmox_files(mount_dir: &Path) -> Result<Vec<VmFiles>, String> {
+    let guests = if proxmox::is_installed() { proxmox::guests(mount_dir)?.guests } else { Vec::new() };
+    let files = |guest: proxmox::Guest| VmFiles {
+        name: format!("{} of Proxmox VE", guest.id),
+        images: Some(Vec::new()),
+        others: guest.files.iter().map(|path| mount_point::follow(mount_dir, path)).collect(),
+    };
+    Ok(guests.into_iter().map(files).collect())
 }
 
 fn read_definition(root: &OwnedFd, path: &Path) -> Option<String> {

@@ -30,6 +30,8 @@ pub struct Options {
     pub wait_for_restart: bool,
     /// Accept that a cluster of two nodes has no vote to spare.
     pub without_witness: bool,
+    /// Run the command although guests of Proxmox VE run on the node.
+    pub with_proxmox_guests: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -109,6 +111,9 @@ impl RollingUpdate {
     pub fn can_spare(&self, node: &str, seen: &Observation) -> Result<(), Obstacle> {
         seen.check_quorum()?;
         self.nodes.iter().try_for_each(|update| seen.check_up(&update.node))?;
+        if !self.options.with_proxmox_guests {
+            seen.check_no_proxmox_guests(node)?;
+        }
         seen.check_spare(node, self.options.without_witness)
     }
 

@@ -1,5 +1,6 @@
 //! One observation of the cluster, and the conditions that a rolling update checks in it.
 
+use crate::proxmox::MOVE_KIND;
 use csv_admin::model::{PlannedMove, QuorumStatus, Volume};
 use csv_cluster::db::{AdminState, Node};
 use csv_types::ModeKind;
@@ -42,6 +43,11 @@ pub enum Obstacle {
     VolumeDown(String),
     #[error("{kind} {name} cannot be moved to another node: {why}")]
     Immovable { kind: String, name: String, why: String },
+    #[error(
+        "guests of Proxmox VE run on {node}: {guests}; migrate or stop them, or add --with-proxmox-guests if the \
+         command does that or does not disturb them"
+    )]
+    ProxmoxGuests { node: String, guests: String },
     #[error("{0} is no longer drained; see `csvctl events` for who resumed it")]
     NotDrained(String),
     #[error("{0} has not restarted yet, which --wait-for-restart requires")]
@@ -74,6 +80,20 @@ fn is_direct(volume: &Volume, node: &Node) -> bool {
 impl Observation {
     pub(super) fn node(&self, name: &str) -> Result<&Node, Obstacle> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| Obstacle::UnknownNode(name.to_owned()))
+    }
+
+    /// What csvfs itself has to move.
+    fn own_moves(&self) -> impl Iterator<Item = &PlannedMove> {
+        self.moves.iter().filter(|one| one.kind != MOVE_KIND)
+    }
+
+    pub(super) fn check_no_proxmox_guests(&self, node: &str) -> Result<(), Obstacle> {
+        let guests =
+            Vec::from_iter(self.moves.iter().filter(|one| one.kind == MOVE_KIND).map(|one| &*one.name));
+        if guests.is_empty() {
+            return Ok(());
+        }
+        Err(Obstacle::ProxmoxGuests { node: node.to_owned(), guests: guests.join(", ") })
     }
 
     fn wanted_volumes(&self) -> impl Iterator<Item = &Volume> {
@@ -112,7 +132,7 @@ impl Observation {
             return Err(Obstacle::VolumeDown(volume.name.clone()));
         }
         if let Some(PlannedMove { kind, name, note, .. }) =
-            self.moves.iter().find(|one| one.to.is_empty()).cloned()
+            self.own_moves().find(|one| one.to.is_empty()).cloned()
         {
             return Err(Obstacle::Immovable { kind, name, why: note });
         }
@@ -130,7 +150,7 @@ impl Observation {
     }
 
     pub(super) fn check_drained(&self, name: &str) -> Result<(), Obstacle> {
-        let is_drained = self.node(name)?.admin != AdminState::Active && self.moves.is_empty();
+        let is_drained = self.node(name)?.admin != AdminState::Active && self.own_moves().next().is_none();
         if is_drained { Ok(()) } else { Err(Obstacle::NotDrained(name.to_owned())) }
     }
 

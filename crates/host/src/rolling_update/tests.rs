@@ -189,3 +189,14 @@ fn the_advice_names_the_state_and_the_remaining_nodes() {
         assert_eq!(advice.contains("`csvctl node resume n2`"), must_resume, "{advice}");
     }
 }
+
+#[test]
+fn guests_of_proxmox_stop_an_update_unless_they_are_accepted() {
+    for with_proxmox_guests in [false, true] {
+        let (mut update, mut seen) = at(Step::Confirm, Options { with_proxmox_guests, ..of(&[]) });
+        seen.moves = vec![PlannedMove { kind: crate::proxmox::MOVE_KIND.into(), ..planned(&[]) }];
+        let outcome = update.observe(&seen);
+        assert_eq!(outcome.is_ok(), with_proxmox_guests, "{outcome:?}");
+        assert_eq!(matches!(outcome, Err(Obstacle::ProxmoxGuests { .. })), !with_proxmox_guests);
+    }
+}

@@ -136,7 +136,8 @@ impl Evacuate {
         for (file, user) in
             usage.users.iter().flat_map(|(file, users)| users.iter().map(move |user| (file, user)))
         {
-            let (User::Vm(name) | User::Resource(name) | User::Backing(name)) = user else {
+            let (User::Vm(name) | User::Resource(name) | User::Proxmox(name) | User::Backing(name)) = user
+            else {
                 task.note([format!("{} is still used by {user}", file.display())]);
                 continue;
             };

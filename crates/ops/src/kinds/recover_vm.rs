@@ -308,7 +308,7 @@ impl RecoverVm {
         // Nothing can be damaged by putting a lost backing file back.
         usage.users.retain(|file, users| {
             !usage.missing.contains(file)
-                || users.iter().any(|user| matches!(user, User::Vm(_) | User::Resource(_)))
+                || users.iter().any(|user| matches!(user, User::Vm(_) | User::Resource(_) | User::Proxmox(_)))
         });
         usage.without(|user| *user == User::Backing(self.name.clone())).check()
     }

@@ -104,7 +104,12 @@ impl RestoreFiles {
         let mut usage = usage.without(|user| match user {
             User::Backing(vm) => restored.contains(vm),
             User::Snapshot(_) => !restored.is_empty(),
-            User::Vm(_) | User::Resource(_) | User::Schedule(_) | User::Task(_) | User::Open(_) => true,
+            User::Vm(_)
+            | User::Resource(_)
+            | User::Proxmox(_)
+            | User::Schedule(_)
+            | User::Task(_)
+            | User::Open(_) => true,
         });
         usage.users.retain(|file, _| !usage.missing.contains(file));
         usage.check().map(|()| Flow::Next)

@@ -148,7 +148,8 @@ impl RestoreVm {
         let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()));
         // Nothing can be damaged by putting a lost backing file back.
         usage.users.retain(|file, users| {
-            !usage.missing.contains(file) || users.iter().any(|user| matches!(user, User::Vm(_)))
+            !usage.missing.contains(file)
+                || users.iter().any(|user| matches!(user, User::Vm(_) | User::Proxmox(_)))
         });
         let next =
             "Use `csvctl vm clone --snapshot`, or free the file first; nothing was changed.".to_owned();

@@ -7,7 +7,7 @@ use super::{replicas, vm};
 use crate::kinds::back_up_vm::BackUpVm;
 use crate::paths::by_volume;
 use crate::runner::{self, Requester};
-use crate::{Backend, Result, programs, tasks};
+use crate::{Backend, Result, programs, proxmox, tasks};
 use csv_admin::model::{NewBackup, Problem, Role};
 use csv_cluster::db::{ClusterDb, Command};
 use csv_types::snapshot::Label;
@@ -226,10 +226,31 @@ fn take(node: &dyn Backend, plan: &Plan, slot: u64) -> Result<Vec<Part>> {
                 )));
             }
             Some(name) => vm::take(node, name, label, true, &drop)?.0,
+            None if !spec.proxmox_guests.is_empty() => {
+                take_proxmox_guests(node, &db, &label, &spec.proxmox_guests)?
+            }
             None => sets::take(node, &label, &by_volume(node, &db, &spec.paths)?, &mut (), &drop)?,
         };
     }
     Ok(parts)
+}
+
+/// Proxmox VE cannot be kept from moving a disk meanwhile, so the snapshot counts only if the guests still have the same files.
+fn take_proxmox_guests(
+    node: &dyn Backend,
+    db: &ClusterDb,
+    label: &Label,
+    guests: &[u32],
+) -> Result<Vec<Part>> {
+    let paths = proxmox::replica_paths(node, guests, true)?;
+    let parts = sets::take(node, label, &by_volume(node, db, &paths)?, &mut (), &drop)?;
+    match proxmox::replica_paths(node, guests, false) {
+        Ok(after) if after == paths => Ok(parts),
+        after => {
+            sets::delete(node, &parts)?;
+            after.and(Err(Problem::conflict("the disks of a guest changed during the snapshot")))
+        }
+    }
 }
 
 fn replicate(node: &dyn Backend, plan: Plan) -> Result<()> {
