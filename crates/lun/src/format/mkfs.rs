@@ -246,7 +246,7 @@ mod tests {
             let (lun, fs, uuid) = (Path::new("lun"), FsKind::Xfs, Uuid::nil());
             let mkfs =
                 Mkfs { lun, fs, xfs_exchange, reflink: true, fs_bytes: 1, logical_block_bytes: 512, uuid };
-            let args = mkfs.xfs_args(usage).join(OsStr::new(" ")).into_string().unwrap();
+            let args = mkfs.xfs_args(usage).join(std::ffi::OsStr::new(" ")).into_string().unwrap();
             args.split_once(FS_LABEL).unwrap().1.trim().to_owned()
         };
         assert_eq!(named("[-m rmapbt=0|1]", false), "-m rmapbt=0 lun");
