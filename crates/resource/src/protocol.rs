@@ -21,6 +21,12 @@ use std::collections::BTreeSet;
 pub const VERSION: u32 = 1;
 /// Pauses a guest until it is adopted again; the argument is its generation. As a verb, it is refused by hosts that do not know it.
 pub const PAUSE_VERB: &str = "pause-for-outage";
+
+/// A host's answer to a call for a resource that it does not have. csvd recognises the text, also from hosts of earlier releases.
+#[must_use]
+pub fn not_open(name: &str) -> String {
+    format!("resource {name} is not open in this resource host")
+}
 /// Bytes of a line.
 pub const LINE_BYTES_MAX: usize = 4 << 20;
 /// Resources in one host.

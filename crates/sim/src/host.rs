@@ -18,6 +18,8 @@ const ONLINE_MS_MAX: u64 = 400;
 const END_MS_MAX: u64 = 300;
 /// The call by which a host ends what it has, without being asked.
 const OWN_CALL: u64 = 0;
+/// The answer to a call for a resource that the host does not have.
+pub const NOT_OPEN: &str = "it is not open";
 
 /// What a resource is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,7 +240,7 @@ impl Host {
             resource.generation = generation;
         }
         let Some(resource) = self.resources.get_mut(&name) else {
-            return say(ctx, FromHost::Answer { call, result: Err("it is not open".into()) });
+            return say(ctx, FromHost::Answer { call, result: Err(NOT_OPEN.into()) });
         };
         resource.waiting.push_back((call, entry));
         // A program that is only starting is ended at once. What waits for a disk cannot be interrupted.

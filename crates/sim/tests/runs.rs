@@ -7,7 +7,7 @@ use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seeds that found something once.
-const FIXED: [u64; 29] = [
+const FIXED: [u64; 30] = [
     0,
     6,
     20,
@@ -37,6 +37,7 @@ const FIXED: [u64; 29] = [
     9_100_010_537,
     6_223_000_001_453,
     1_886_056_030_928_913,
+    7_700_000_000_003_657,
 ];
 const FRESH: u64 = 60;
 

@@ -178,9 +178,7 @@ impl Reader {
         let workers = self.shared.workers.lock();
         match workers.get(name) {
             Some(worker) => worker.submit(job, &self.shared),
-            None => {
-                self.refuse(call, name, format!("resource {name} is not open in this resource host"), true)
-            }
+            None => self.refuse(call, name, crate::protocol::not_open(name), true),
         }
     }
 

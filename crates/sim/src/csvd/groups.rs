@@ -178,8 +178,12 @@ impl Groups {
             Asker::Pause => self.paused.answered(&resource, result.is_ok()),
             Asker::Leftover(step) => {
                 let next = self.leftovers.answered(&resource, step, result.is_ok(), ctx.mono_ms());
-                if let Next::Ask(step) = next {
-                    self.ask_leftover(ctx, seen, resource, step);
+                match next {
+                    Next::Ask(step) => self.ask_leftover(ctx, seen, resource, step),
+                    Next::Failed if result.is_err_and(|why| why == crate::host::NOT_OPEN) => {
+                        self.open.remove(&resource);
+                    }
+                    Next::Ended | Next::Failed | Next::Nothing => {}
                 }
             }
         }

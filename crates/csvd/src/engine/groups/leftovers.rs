@@ -5,7 +5,7 @@ use super::driver::Driver;
 use super::spec::{resources_of, spec_of};
 use csv_cluster::db::EventKind;
 use csv_cluster::groups::leftovers::{Next, Step};
-use csv_resource::protocol::{Entry, Outcome};
+use csv_resource::protocol::{Entry, Outcome, not_open};
 use std::collections::BTreeSet;
 
 impl Driver {
@@ -82,6 +82,10 @@ impl Driver {
         match self.leftovers.answered(resource, step, is_done, Self::now().now_ms) {
             Next::Ask(step) => self.ask_leftover(resource, step),
             Next::Ended => self.hosts.left(resource),
+            // The host has finished a close that the previous csvd asked for.
+            Next::Failed if matches!(outcome, Outcome::Failed { why, .. } if *why == not_open(resource)) => {
+                self.hosts.left(resource);
+            }
             Next::Failed => {
                 let why = if let Outcome::Failed { why, .. } = outcome { why } else { "" };
                 let text = format!("cannot clean up resource {resource} on this node: {why}; retrying");
