@@ -43,6 +43,7 @@ fn of_vm(property: &str, typed: &str) -> Option<String> {
         "firmware" | "serial" | "vnc" => {
             input::find(["bios", "uefi", "socket", "none"], typed).map(str::to_owned)
         }
+        "machine" => Some(input::trim(typed).to_ascii_lowercase()),
         "disk" | "nic" => {
             let mut parts = qemu::split_commas(typed).into_iter();
             let first =
