@@ -236,7 +236,13 @@ fn a_running_vm_is_snapshotted_cloned_and_restored() -> anyhow::Result<()> {
     sh(&lab, "n2", "mv d/moved d/a; put d/a 0 4")?;
     sh(&lab, "n3", "csvctl vm restore a before; csvctl vm start a")?;
     is_everywhere(&lab, "d/a", &first)?;
-    ensure!(properties("a")? == original, "the definition was not restored");
+    let (mut restored, mut original) = (properties("a")?, original);
+    let generations = [&mut restored, &mut original].map(|vm| vm.remove("generation_id"));
+    ensure!(
+        generations[0].is_some() && generations[0] != generations[1],
+        "the generation ID was not renewed"
+    );
+    ensure!(restored == original, "the definition was not restored: {restored:?}");
 
     let schedule = "csvctl snapshot schedule set daily --vm a --every 1d --keep 2";
     refused(&lab, "n1", &format!("{schedule} --replicate-to Volume1"), "another volume")?;

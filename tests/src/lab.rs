@@ -75,7 +75,7 @@ pub struct Lab {
 /// database leaves it out.
 #[must_use]
 pub fn is_note(key: &str) -> bool {
-    key.starts_with("addresses.")
+    ["addresses.", "cpu-models.", "machine-types."].iter().any(|start| key.starts_with(start))
         || key.starts_with("volume.") && [".sign", ".trimmed"].iter().any(|end| key.ends_with(end))
 }
 
