@@ -86,7 +86,7 @@ fn nothing_hangs_and_nothing_is_left_behind() {
         }
         rig.co().stop().unwrap();
         let core = rig.co().core.lock();
-        assert_eq!(core.table.files().count(), 0, "seed {seed}");
+        assert_eq!(core.table.files().count(), 0, "seed {seed}: {:?}", core.table);
         let busy: Vec<_> =
             core.files.values().filter(|s| s.opens > 0 || s.eof.is_some() || s.mapping > 0).collect();
         assert!(busy.is_empty(), "seed {seed}: {busy:?}");
