@@ -35,8 +35,11 @@ our $KEPT = '/run/csv-proxmox';
 our $CSVCTL = '/usr/bin/csvctl';
 # No caller waits longer for a volume to respond.
 our $ANSWER_S = 0.5;
-# Without a coordinator, csvfs answers statfs(2) from memory. Only the uncached stat(2) proves that it has one.
-our @SPACE_OF = ('/bin/sh', '-c', 'stat --cached=never --printf= "$1/" && stat --file-system --format="%S %b %a %f" "$1"', 'sh');
+# Without a coordinator, csvfs answers statfs(2), and stat(2) of the root, from memory. Only a lookup proves that it has one.
+our @SPACE_OF = ('/bin/sh', '-c', <<'END', 'sh');
+error=$(LC_ALL=C stat --printf= "$1/.probe-$$" 2>&1)
+case $error in '' | *'No such file or directory') stat --file-system --format='%S %b %a %f' "$1" ;; *) echo "$error" ;; esac
+END
 
 # A newer Proxmox decides by itself whether it still takes the answer.
 sub api {
@@ -489,7 +492,7 @@ sub load {
 sub store {
     my ($self, $suffix, @numbers) = @_;
 
-    my $new = "$self->{file}~new";
+    my $new = "$self->{file}~new$$";
     open(my $file, '>', $new) or die "cannot create $new: $!\n";
     print({$file} "@numbers\n") && close($file) && rename($new, $self->{file} . $suffix) or die "cannot write $new: $!\n";
 }
@@ -544,6 +547,8 @@ sub ask {
     unlink("$self->{file}~asked");
     return if !$check;
 
+    # If the volume falls silent during the check, the next question must notice that.
+    close($lock);
     $check->();
     my ($since_s) = $self->load('~snapshots');
     $self->ask_for_snapshots() if !defined($since_s) || uptime_s() - $since_s > CAPABILITY_S;

@@ -143,6 +143,9 @@ subtest 'a volume that falls silent after the probe' => sub {
     local *PVE::Storage::DirPlugin::activate_storage = sub { lines("$dir/csvd") };
     ok(eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'does not block the activation');
     ok(($PLUGIN->status('vol1', $scfg, {}))[3], 'or the status');
+    unlink("$dir/kept/Volume1") or die $!;
+    $ANSWER_S = 60;
+    ok(($PLUGIN->status('vol1', $scfg, {}))[3], 'or the next probe');
     write_file("$dir/csvd", '');
     settle();
 };
