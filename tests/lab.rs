@@ -33,6 +33,7 @@ mod outages;
 mod path_failover;
 mod posix;
 mod programs;
+mod proxmox_guests;
 mod quorum;
 mod races;
 mod repair;
