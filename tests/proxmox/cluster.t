@@ -1,0 +1,197 @@
+#!/usr/bin/perl
+# csvfs under Proxmox VE's own programs on three lab nodes: `make test-proxmox`. It needs root, corosync, sshd and QEMU, and in
+# PVE_TREE a directory whose `usr` and `etc` hold Proxmox VE 9; each node lays them over its own. CSVCTL selects another build.
+# docs/internals/testing.md says what the tree must provide.
+
+use strict;
+use warnings;
+
+use Cwd qw(abs_path);
+use File::Basename qw(dirname);
+use Test::More;
+
+use lib dirname(abs_path(__FILE__));
+use Cluster;
+
+my $CSVCTL = abs_path($ENV{CSVCTL} // dirname(__FILE__) . '/../../target/release/csvctl') // '';
+my $VOLUME = '/ClusterStorage/Volume1';
+# A boot sector that writes a counter to the next sector of its disk, 18 times a second. It halts at the first error.
+my $GUEST = '31c08ed88ec0fb66ff06007eb80103bb007eb9020030f6cd137203f4ebe9faf4';
+
+plan(skip_all => 'SKIPPED: PVE_TREE is not set; see docs/internals/testing.md') if !$ENV{PVE_TREE};
+plan(skip_all => 'SKIPPED: a lab needs root') if $> != 0;
+-x $CSVCTL or BAIL_OUT('csvctl is missing; run `make build` or set CSVCTL');
+
+my $pve = Cluster->new($CSVCTL, abs_path($ENV{PVE_TREE}));
+$SIG{$_} = sub { exit(1) } for qw(INT TERM PIPE);
+END { my $status = $?; $pve->down() if $pve; $? = $status }
+
+sub disk { return "$VOLUME/images/$_[0]/vm-$_[0]-disk-0.raw" }
+sub counter { my ($node, $file) = @_; return 0 + $pve->sh($node, "dd if=$file iflag=direct skip=1 count=1 status=none | od -An -tu4 -N4") }
+sub snapshots { return scalar(@{ $pve->json('n1', 'csvctl snapshot list --json --no-usage') }) }
+sub node_of { my ($vmid, $asked) = @_; return $pve->json($asked // 'n1', 'cat /etc/pve/.vmlist')->{ids}->{$vmid}->{node} }
+sub qemu_of { my ($node, $vmid) = @_; return $pve->sh($node, "pid=\$(cat /run/qemu-server/$vmid.pid); kill -0 \$pid; echo \$pid") }
+sub other_than { my ($node) = @_; return (grep { $_ ne $node } Cluster::NODES)[0] }
+
+sub await_writes {
+    my ($node, $vmid) = @_;
+
+    my $first;
+    return $pve->await("writes of VM $vmid", 90, sub { my $now = counter($node, disk($vmid)); $now != ($first //= $now) });
+}
+
+sub status_s {
+    my ($node) = @_;
+
+    my $code = 'my $c = PVE::Storage::config(); my $t = Time::HiRes::time(); my $i = PVE::Storage::storage_info($c);'
+        . ' printf("\n%d %.2f", $i->{vol1}->{active}, Time::HiRes::time() - $t)';
+    my $reply = $pve->sh($node, "perl -MPVE::Storage -MTime::HiRes -e 'PVE::Cluster::cfs_update(); $code'");
+    return $reply =~ m/(\d) (\S+)\z/;
+}
+
+# Waits until HA has started VM 100 on another node, and returns that node.
+sub await_recovery {
+    my ($lost, $after) = @_;
+
+    my ($witness, $node) = (other_than($lost));
+    my $took_s = $pve->await('the recovery of VM 100', 600, sub { ($node = node_of(100, $witness)) ne $lost && qemu_of($node, 100) });
+    note(sprintf('VM 100 started on %s %.0f s after %s', $node, $took_s, $after));
+    ok(await_writes($node, 100), 'the guest writes on another node');
+    return $node;
+}
+
+sub case {
+    my ($name, $code) = @_;
+    subtest($name => sub { eval { $code->(); 1 } or fail($@) }) or BAIL_OUT('the remaining cases build on this one');
+}
+
+$pve->up();
+
+case 'the storage' => sub {
+    $pve->sh('n1', 'pvesm add csvfs vol1 --volume Volume1 --content images,rootdir,iso,vztmpl,backup');
+    like($pve->sh($_, 'pvesm status'), qr/^vol1 +csvfs +active/m, "is active on $_") for Cluster::NODES;
+    my ($offer) = @{ $pve->json('n1', 'pvesh get /nodes/n1/storage --storage vol1 --format 1 --output-format json') };
+    is_deeply($offer->{format}, [{ raw => 1 }, 'raw'], 'offers only raw images to the wizard');
+};
+
+case 'the life of a VM' => sub {
+    $pve->sh('n1', "qm create 100 --kvm 0 --memory 32 --ostype l26 --scsihw virtio-scsi-single --scsi0 vol1:1,iothread=1 --boot order=scsi0 \\
+            --ide2 vol1:cloudinit --vga none
+        perl -e 'print pack(q(a510 n), pack(q(H*), q($GUEST)), 0x55aa)' | dd of=${\ disk(100)} conv=notrunc,fsync status=none
+        qm start 100");
+    ok(await_writes('n2', 100), 'it runs');
+    $pve->sh('n1', 'qm snapshot 100 first');
+    is(snapshots(), 1, 'its snapshot is one of csvfs');
+    $pve->sh('n1', 'qm clone 100 101 --snapname first --full 0; qm clone 100 102 --snapname first --full 1');
+    my $saved = counter('n3', disk(101));
+    ok($saved > 0 && $saved == counter('n3', disk(102)), 'a linked and a full clone hold the snapshot');
+
+    $pve->sh('n1', 'qm migrate 100 n3 --online');
+    ok(qemu_of('n3', 100) && await_writes('n1', 100), 'it migrates');
+    like($pve->sh('n1', 'csvctl node drain n3 --dry-run'), qr/100.*Proxmox VE/, 'a drain names it');
+    # The guest takes the disk's notice of its new size for an error, so this comes last.
+    $pve->sh('n3', 'qm disk resize 100 scsi0 2T');
+    is($pve->sh('n3', 'stat -c %s ' . disk(100)), 2 << 40, 'it grows to 2 TiB');
+    $pve->sh('n3', 'qm stop 100; qm rollback 100 first');
+    is(counter('n2', disk(100)), $saved, 'it rolls back');
+    like($pve->error_of('n1', 'csvctl api DELETE "/v1/volumes/Volume1/files?path=images/100/vm-100-disk-0.raw"'),
+        qr/used by Proxmox VM 100/, 'its disk is protected while it is stopped');
+
+    $pve->sh('n1', 'qm template 102; qm clone 102 103; qm start 103');
+    ok(await_writes('n1', 103), 'a clone of a template runs');
+    $pve->sh('n1', 'qm stop 103; for id in 102 103 101; do qm destroy $id; done');
+    $pve->sh('n3', 'qm delsnapshot 100 first');
+    is(snapshots() . $pve->sh('n1', "find $VOLUME/images -type f ! -path '*/100/*'"), '0', 'removal leaves nothing behind');
+};
+
+case 'large disks in both formats' => sub {
+    $pve->sh('n1', 'qm create 104 --scsi0 vol1:2048 --scsi1 vol1:2048,format=qcow2
+        for disk in scsi0 scsi1; do qm disk resize 104 $disk +1T; done
+        qm snapshot 104 first; qm rollback 104 first');
+    is(scalar(() = $pve->sh('n2', 'pvesm list vol1 --vmid 104') =~ m/ ${\(3 << 40)} /g), 2, 'are created, grown and listed');
+    $pve->sh('n1', 'qm destroy 104');
+};
+
+case 'the life of a stopped container' => sub {
+    my $write = sub { $pve->sh('n1', "pct mount $_[0]; echo $_[1] >/var/lib/lxc/$_[0]/rootfs/file; pct unmount $_[0]") };
+    my $read = sub { $pve->sh('n1', "pct mount $_[0] >/dev/null; cat /var/lib/lxc/$_[0]/rootfs/file; pct unmount $_[0]") };
+    $pve->sh('n1', "mkdir -p /run/tiny/{bin,etc,sbin,usr/bin}; cp /bin/sh /run/tiny/bin; tar -C /run/tiny -czf $VOLUME/template/cache/tiny.tar.gz .
+        pct create 200 vol1:vztmpl/tiny.tar.gz --rootfs vol1:0.125 --ostype unmanaged --unprivileged 0");
+    $write->(200, 'before');
+    $pve->sh('n1', 'pct snapshot 200 first');
+    $write->(200, 'after');
+    $pve->sh('n1', 'pct clone 200 201 --snapname first --full 0; vzdump 200 --storage vol1; pct rollback 200 first; pct resize 200 rootfs +64M');
+    $pve->sh('n1', "pct restore 202 $VOLUME/dump/vzdump-lxc-200-*.tar --storage vol1");
+    is(join(' ', map { $read->($_) } 200 .. 202), 'before before after', 'rollback, clone and restore');
+    $pve->sh('n1', 'for id in 200 201 202; do pct destroy $id; done');
+    is(snapshots(), 0, 'removal leaves no snapshot');
+};
+
+case 'a replica' => sub {
+    $pve->sh('n1', 'csvctl snapshot schedule set dr --proxmox-guests 100 --every 1h --keep 2');
+    $pve->await('a snapshot', 90, sub { $pve->sh('n1', "ls -d $VOLUME/.snapshots/dr-*") });
+    $pve->sh('n1', "cd $VOLUME; replica=\$(echo .snapshots/dr-*); mkdir images/105
+        csvctl clone \$replica/images/100/vm-100-disk-0.raw ${\ disk(105)}
+        sed '/cloudinit/d; s/\\b100\\b/105/g' \$replica/guests/qemu-server/100.conf >/etc/pve/qemu-server/105.conf
+        qm set 105 --vmgenid 1; qm start 105");
+    ok(await_writes('n1', 105), 'starts from its disk and configuration');
+    $pve->sh('n1', 'qm stop 105; qm destroy 105; csvctl snapshot schedule remove dr');
+};
+
+my $node = 'n3';
+$pve->sh($node, 'ha-manager add vm:100');
+$pve->await('HA to start VM 100', 180, sub { qemu_of($node, 100) });
+await_writes($node, 100);
+my $qemu = qemu_of($node, 100);
+
+sub is_undisturbed {
+    note(sprintf('the guest wrote again after %.0f s', await_writes(other_than($node), 100)));
+    # Longer than the watchdog needs.
+    $pve->watch(80);
+    is_deeply($pve->resets(), [], 'no node is reset');
+    is(qemu_of($node, 100), $qemu, 'the guest is not restarted');
+    ok(await_writes(other_than($node), 100), 'and has seen no I/O error');
+}
+
+case 'a network outage of 10 s' => sub {
+    $pve->unplug($node, 10);
+    is_undisturbed();
+};
+
+case 'a quarantine' => sub {
+    for (1 .. 3) {
+        $pve->lab('partition', $node);
+        $pve->watch(5);
+        $pve->lab('heal');
+        await_writes('n1', 100);
+    }
+    like($pve->sh('n1', 'csvctl node list'), qr/^$node\b.*quarantine/mi, 'the node is quarantined');
+    is_undisturbed();
+    $pve->sh('n1', "csvctl node clear-quarantine $node");
+};
+
+case 'a lasting partition of csvfs alone' => sub {
+    $pve->lab('partition', $node);
+    for my $expected (1, 0) {
+        my ($is_active, $took_s) = status_s($node);
+        is($is_active, $expected, "the status call returns, in $took_s s");
+        $pve->watch(45) if $expected;
+    }
+    my ($lost, $first) = ($node);
+    my $is_renewed = sub { my $now = $pve->sh('n1', "grep /$lost/local: /etc/pve/.rrd"); $now ne ($first //= $now) };
+    ok($pve->await('a report', 40, $is_renewed), 'pvestatd keeps reporting');
+    $node = await_recovery($lost, 'the storage had become inactive');
+    is_deeply($pve->resets(), [$lost], 'after a reset of that node only');
+    $pve->lab('heal');
+    $pve->restart($lost);
+};
+
+case 'a crash of the coordinator' => sub {
+    my $lost = $node;
+    $pve->sh($lost, "csvctl volume move Volume1 $lost");
+    $pve->lab('crash', $lost);
+    await_recovery($lost, 'the crash');
+    is_deeply($pve->resets(), [], 'no other node is reset');
+};
+
+done_testing();
