@@ -38,7 +38,7 @@ impl Kind {
     /// Slot 0 is the host bridge. The chipset's other functions are in slot 1 on `pc`, and in slot 31 on `q35`.
     fn range(self, machine: &str) -> Range<usize> {
         match self {
-            Kind::Pci if machine == "pc" => 2..32,
+            Kind::Pci if super::machine_type::is_i440fx(machine) => 2..32,
             Kind::Pci => 1..31,
             Kind::Scsi => 1..256,
             Kind::Sata => 0..3 * SATA_PORTS,
@@ -159,6 +159,7 @@ mod tests {
              sata.disk=0,sata.disk3=1,mac.nic1=0"
         );
         assert_eq!(assign(&[("disk", "/a"), ("machine", "pc")], ""), "pci.disk=3,pci.rng=2");
+        assert_eq!(assign(&[("disk", "/a"), ("machine", "pc-i440fx-7.2")], ""), "pci.disk=3,pci.rng=2");
     }
 
     #[test]

@@ -27,6 +27,10 @@ pub(super) fn parse(text: &str) -> Result<String, String> {
     ))
 }
 
+pub(super) fn is_i440fx(name: &str) -> bool {
+    name == "pc" || name.starts_with(I440FX)
+}
+
 /// The versioned Q35 types of this node. Empty without QEMU, and `None` if QEMU has failed.
 #[must_use]
 pub fn available() -> Option<BTreeSet<String>> {
