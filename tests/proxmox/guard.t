@@ -54,4 +54,9 @@ net0: virtio=BC:24:11:00:00:01
 scsi0: x:100/vm-100-disk-5.raw
 END
 
+my %states = ('vm:1' => 'n1 started', 'vm:2' => 'n2 started', 'vm:3' => 'n1 stopped');
+my %status = (service_status => { map { $states{$_} =~ m/(\w+) (\w+)/; ($_ => { node => $1, state => $2 }) } keys %states });
+is_deeply([Guard::recoverable(\%status, 'n1')], ['vm:1'], 'HA recovers the started guests of a node');
+is_deeply([Guard::recoverable({ %status, disarm => { mode => 'ignore' } }, 'n1')], [], 'unless it is disarmed');
+
 done_testing();
