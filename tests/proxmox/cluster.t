@@ -158,6 +158,16 @@ case 'a network outage of 10 s' => sub {
     is_undisturbed();
 };
 
+case 'an outage of the array' => sub {
+    for my $fault (qw(stall fail)) {
+        $pve->lab('array', $fault);
+        # Longer than the guard and the watchdog need.
+        $pve->watch(160);
+        $pve->lab('array', 'heal');
+        is_undisturbed();
+    }
+};
+
 case 'a quarantine' => sub {
     for (1 .. 3) {
         $pve->lab('partition', $node);
