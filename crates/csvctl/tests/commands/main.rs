@@ -60,7 +60,14 @@ impl Cluster {
         let (dir, mut bed) = (tempfile::tempdir().unwrap(), Bed::nodes(3));
         bed.volume("V", 1);
         bed.machine("vm", 1);
-        Cluster { node: Simulated::start(dir.path(), bed, engine).unwrap(), dir }
+        let node = Simulated::start(dir.path(), bed, engine).unwrap();
+        // A starting node records its hardware, which `refuses` would take for the command's work.
+        let is_recorded = (0..6000).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            node.change(|bed| bed.db.properties.contains_key("machine-types.n1"))
+        });
+        assert!(is_recorded, "n1 has not recorded its machine types");
+        Cluster { dir, node }
     }
 
     /// Checks the exit status, and that the output has each of `words`. Runs of spaces count as one.

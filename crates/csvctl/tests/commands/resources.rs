@@ -88,7 +88,7 @@ fn types_are_described_and_manifests_checked() {
     cluster.expect(
         0,
         "resource types VirtualMachine",
-        &["disk[N]", "16 to 16777216", "q35|pc", "\npowerdown "],
+        &["disk[N]", "16 to 16777216", "true|false", "\npowerdown "],
     );
     let write = |manifest: serde_json::Value| {
         std::fs::write(cluster.dir.path().join("m"), format!("\u{feff}{manifest}\r\n")).unwrap()

@@ -18,10 +18,11 @@ fn a_vm_is_created_whole_or_not_at_all() {
         cluster.refuses(status, &format!("vm {line}"), why);
     }
     cluster.ok("vm add web --disk /a,bus=scsi --disk b --memory 2G --node n2");
-    let (shown, b) = (cluster.json("vm show web"), cluster.dir.path().join("b"));
+    let (mut shown, b) = (cluster.json("vm show web"), cluster.dir.path().join("b"));
+    assert!(shown["properties"].as_object_mut().unwrap().remove("generation_id").is_some());
     assert_eq!(
         shown["properties"],
-        json!({ "disk": "/a,bus=scsi", "disk1": b, "hotplug": "true", "memory_mib": "2048" })
+        json!({ "disk": "/a,bus=scsi", "disk1": b, "hotplug": "true", "memory_mib": "2048", "vhost_net": "true" })
     );
     assert_eq!(shown["placement"]["preferred"], json!(["n2"]));
     cluster.refuses(1, "vm stop web --save", "nothing to save");
