@@ -73,8 +73,7 @@ pub(crate) fn put(
     let before = if exists == Some(true) { Some(named(&db, call)?) } else { named(&db, call).ok() };
     let (kind, group) =
         before.map_or((names::MACHINE, call.name()), |machine| (&machine.kind, &machine.group));
-    let note =
-        before.is_none().then(|| crate::new_vm::add_defaults(&db, &mut properties)).unwrap_or_default();
+    let note = if before.is_none() { crate::new_vm::add_defaults(&db, &mut properties) } else { Vec::new() };
     let placement = GroupSpec { preferred: preferred.or(placement.preferred), ..placement };
     let spec = ResourceSpec {
         kind: Some(kind.to_owned()),
