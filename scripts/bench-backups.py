@@ -14,7 +14,7 @@ from pathlib import Path
 from benchlib import VOLUME, Lab, Result, start_lab
 
 IMAGE_MIB = 1024
-ROUNDS = 5
+ROUNDS = 9
 VMS = 300
 SNAPSHOTS = 24
 # Prints the peak of the summed resident memory of the programs of a backup, in MiB, until the command in the background ends.
@@ -37,11 +37,13 @@ def rate(lab: Lab) -> Iterator[Result]:
     lab.sh(f"mkdir {target}; {write('web.img', 0, IMAGE_MIB)}; {add_vm('web')}")
     backup = f"csvctl --json vm backup web --to {target}"
     convert = f"qemu-img convert -t writeback -f raw -O qcow2 web.img {target}/plain"
-    plain, full = [], []
+    plain: list[float] = []
+    full: list[float] = []
     for _ in range(ROUNDS):
-        lab.sh(f"rm -rf {target}/plain {target}/web.*; sync")
-        plain.append(lab.seconds(convert))
-        full.append(lab.seconds(backup))
+        # Each copy starts with an empty target, so neither competes with the other's cached pages.
+        for times, command in [(plain, convert), (full, backup)]:
+            lab.sh(f"rm -rf {target}/plain {target}/web.*; sync")
+            times.append(lab.seconds(command))
     yield Result("qemu-img convert, with a flush (MiB/s)", [IMAGE_MIB / each for each in plain])
     yield Result("full backup (MiB/s)", [IMAGE_MIB / each for each in full])
     yield Result("  as a fraction", [a / b for a, b in zip(plain, full, strict=True)], at_least=0.8)
