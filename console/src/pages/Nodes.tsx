@@ -140,7 +140,9 @@ function DrainDialog({ name, onClose }: { name: string; onClose: () => void }) {
               To: ({ to, kind }) =>
                 to.length > NAMED_TARGETS_MAX
                   ? `one of ${to.length} nodes`
-                  : to.join(" or ") || <State is="error" text={kind === "proxmox-guest" ? "not moved" : "no eligible node"} />,
+                  : to.join(" or ") || (
+                      <State is="error" text={kind === "proxmox-guest" ? "not moved" : "no eligible node"} />
+                    ),
               Method: ({ note }) => note,
             }}
           />

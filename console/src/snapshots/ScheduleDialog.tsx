@@ -43,7 +43,13 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   const vms = usePoll<Vm[]>("/v1/vms", EVERY_MS.rarely).data ?? [];
   const [name, setName] = useState(schedule?.name ?? "");
   const [contents, setContents] = useState(
-    before?.all_vms ? ALL : before?.vms?.length ? SEVERAL : before?.proxmox_guests?.length ? PROXMOX : (before?.vm ?? ""),
+    before?.all_vms
+      ? ALL
+      : before?.vms?.length
+        ? SEVERAL
+        : before?.proxmox_guests?.length
+          ? PROXMOX
+          : (before?.vm ?? ""),
   );
   const [paths, setPaths] = useState(before?.paths?.length ? before.paths : [""]);
   const [texts, setTexts] = useState<Texts>(textsOf(before));
@@ -51,11 +57,19 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   const text = (key: keyof Texts): string | undefined => texts[key].trim() || undefined;
   const count = (key: keyof Texts): number | undefined =>
     text(key) ? wholeNumber("A count", texts[key]) : undefined;
-  const selection = (): Partial<Spec> => contents === PROXMOX ? { proxmox_guests: texts.proxmox_guests.split(/[\s,]+/).filter(Boolean).map((id) => wholeNumber("An ID", id)) } : {
-    "": { paths: paths.filter(Boolean) },
-    [ALL]: { all_vms: true },
-    [SEVERAL]: { vms: texts.vms.split(/[\s,]+/).filter(Boolean) },
-  }[contents] ?? { vm: contents };
+  const selection = (): Partial<Spec> =>
+    contents === PROXMOX
+      ? {
+          proxmox_guests: texts.proxmox_guests
+            .split(/[\s,]+/)
+            .filter(Boolean)
+            .map((id) => wholeNumber("An ID", id)),
+        }
+      : ({
+          "": { paths: paths.filter(Boolean) },
+          [ALL]: { all_vms: true },
+          [SEVERAL]: { vms: texts.vms.split(/[\s,]+/).filter(Boolean) },
+        }[contents] ?? { vm: contents });
   const spec = (): Spec => ({
     ...selection(),
     ...(texts.every.includes(":") ? { at: text("every"), every_s: 0 } : { every_s: texts.every }),
@@ -91,7 +105,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
             ["", "Files and directories"],
             [ALL, "All VMs, also new ones"],
             [SEVERAL, "Several VMs"],
-[PROXMOX, "Guests of Proxmox VE"],
+            [PROXMOX, "Guests of Proxmox VE"],
             ...vms.map((it): Option => [it.name, `VM ${it.name}`]),
           ]}
           onChange={setContents}
@@ -99,8 +113,10 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
         {contents === SEVERAL && (
           <TextField label="VMs" isRequired help="Names, separated by commas." {...bind("vms")} />
         )}
-        {contents === PROXMOX && (<TextField label="Guests" isRequired help="IDs, separated by commas." {...bind("proxmox_guests")} />)}
-{!contents && (
+        {contents === PROXMOX && (
+          <TextField label="Guests" isRequired help="IDs, separated by commas." {...bind("proxmox_guests")} />
+        )}
+        {!contents && (
           <PathsField
             label="Files and directories"
             help="To be replicated, they must be on one volume."

@@ -45,7 +45,10 @@ export function Schedules(): ReactNode {
                 vm ? (
                   <a href={path`#/vms/${vm}`}>VM {vm}</a>
                 ) : all_vms ? (
-                  "All VMs") : proxmox_guests ? (`Proxmox guests ${proxmox_guests.join(", ")}`) : (
+                  "All VMs"
+                ) : proxmox_guests ? (
+                  `Proxmox guests ${proxmox_guests.join(", ")}`
+                ) : (
                   (vms ?? paths)?.join(", ")
                 ),
               Every: ({ spec }) =>
