@@ -78,8 +78,8 @@ pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Opt
         format!(
             "the VM has an old CPU model, because QEMU with KVM was not found on {}; choose one with `csvctl vm set --set cpu=MODEL`",
             crate::names::told(unknown.into_iter())
-)
-}));
+        )
+    }));
     let mut defaults = vec![(HOTPLUG, Some(true.to_string())), ("cpu", cpu)];
     if db.feature_level >= OPERATIONS_LEVEL {
         // Another executable has other types.

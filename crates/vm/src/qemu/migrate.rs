@@ -398,11 +398,10 @@ fn needs_group_file(version: &Value) -> bool {
     version["qemu"]["major"].as_u64().zip(version["qemu"]["minor"].as_u64()) < Some(NEGOTIATES_GROUP)
 }
 
-/// Makes the directory of credentials anew.
+/// Replaces the directory of credentials with an empty one.
 fn new_dir(dir: &Path) -> Result<(), Failure> {
     let _ = std::fs::remove_dir_all(dir);
     let made = std::fs::DirBuilder::new().mode(0o700).create(dir);
-
     made.map_err(|error| Failure::new(format!("cannot create {}: {error}", dir.display())))
 }
 
@@ -502,7 +501,6 @@ mod tests {
         std::fs::write(dir.path().join("node.key"), "key").unwrap();
         copy_certificates(dir.path(), &to).unwrap();
         assert_eq!(std::fs::read(to.join("client-key.pem")).unwrap(), b"key");
-
         let mode = std::fs::metadata(to.join("server-key.pem")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
