@@ -33,6 +33,20 @@ sub node_of { my ($vmid, $asked) = @_; return $pve->json($asked // 'n1', 'cat /e
 sub qemu_of { my ($node, $vmid) = @_; return $pve->sh($node, "pid=\$(cat /run/qemu-server/$vmid.pid); kill -0 \$pid; echo \$pid") }
 sub other_than { my ($node) = @_; return (grep { $_ ne $node } Cluster::NODES)[0] }
 
+sub create_vm {
+    my ($vmid, $size_gib) = @_;
+
+    $pve->sh('n1', "qm create $vmid --kvm 0 --memory 32 --ostype l26 --scsihw virtio-scsi-single --scsi0 vol1:$size_gib,iothread=1 \\
+            --boot order=scsi0 --ide2 vol1:cloudinit --vga none
+        perl -e 'print pack(q(a510 n), pack(q(H*), q($GUEST)), 0x55aa)' | dd of=${\ disk($vmid)} conv=notrunc,fsync status=none");
+    return;
+}
+
+sub needs_pve_qemu {
+    plan(skip_all => 'SKIPPED: PVE_TREE has no pve-qemu') if !-x "$ENV{PVE_TREE}/usr/bin/vma";
+    return;
+}
+
 sub await_writes {
     my ($node, $vmid) = @_;
 
@@ -75,10 +89,8 @@ case 'the storage' => sub {
 };
 
 case 'the life of a VM' => sub {
-    $pve->sh('n1', "qm create 100 --kvm 0 --memory 32 --ostype l26 --scsihw virtio-scsi-single --scsi0 vol1:1,iothread=1 --boot order=scsi0 \\
-            --ide2 vol1:cloudinit --vga none
-        perl -e 'print pack(q(a510 n), pack(q(H*), q($GUEST)), 0x55aa)' | dd of=${\ disk(100)} conv=notrunc,fsync status=none
-        qm start 100");
+    create_vm(100, 1);
+    $pve->sh('n1', 'qm start 100');
     ok(await_writes('n2', 100), 'it runs');
     $pve->sh('n1', 'qm snapshot 100 first');
     is(snapshots(), 1, 'its snapshot is one of csvfs');
@@ -110,6 +122,90 @@ case 'large disks in both formats' => sub {
         qm snapshot 104 first; qm rollback 104 first');
     is(scalar(() = $pve->sh('n2', 'pvesm list vol1 --vmid 104') =~ m/ ${\(3 << 40)} /g), 2, 'are created, grown and listed');
     $pve->sh('n1', 'qm destroy 104');
+};
+
+case 'backups of a running VM' => sub {
+    needs_pve_qemu();
+    my $data = sub { $pve->sh('n2', "dd if=${\ disk($_[0])} iflag=direct bs=1M skip=1 status=none | cksum") };
+    my $dump = 'vzdump 106 --storage vol1 --mode snapshot --fleecing enabled=1,storage=vol1';
+    create_vm(106, 1);
+    $pve->sh('n1', "for mib in 1 500 1008; do dd if=/dev/urandom of=${\ disk(106)} bs=1M seek=\$mib count=16 conv=notrunc,fsync status=none; done
+        qm start 106");
+    await_writes('n2', 106);
+    my $before = counter('n2', disk(106));
+
+    # The limit also counts holes, so the backup takes 50 s.
+    my $slow_dump = "setsid --fork sh -c '$dump --bwlimit 20000; echo exit \$?' >/run/dump.log 2>&1";
+    my $log = sub { $pve->sh('n1', 'cat /run/dump.log') };
+    my $await_log = sub { my ($pattern) = @_; $pve->await($pattern, 180, sub { $log->() =~ $pattern or die $log->() }) };
+    my $fleecing = sub { $pve->sh('n2', "find $VOLUME/images -name '*-fleece-*'") };
+    $pve->sh('n1', $slow_dump);
+    $await_log->(qr/started backup task|^exit/m);
+    like($fleecing->(), qr/vm-106-fleece-0/, 'the fleecing image is on the volume') or diag($log->());
+    $pve->sh('n1', 'pkill -INT -f "^task UPID.*:vzdump:"');
+    $await_log->(qr/^exit [1-9]/m);
+    is($fleecing->() . $pve->sh('n2', "find $VOLUME/dump -name '*.vma*'"), '', 'an interrupted backup leaves nothing behind');
+
+    $pve->sh('n1', $slow_dump);
+    $await_log->(qr/started backup task|^exit/m);
+    my $started = counter('n2', disk(106));
+    $pve->sh('n1', 'csvctl volume move Volume1 n3');
+    $pve->lab('crash', 'n3');
+    ok(await_writes('n2', 106), 'the guest writes after a crash of the coordinator');
+    unlike($log->(), qr/^exit/m, 'while the backup runs');
+    $await_log->(qr/^exit/m);
+    like($log->(), qr/^exit 0/m, 'the backup succeeds');
+    is($fleecing->(), '', 'and removes its fleecing image');
+    $pve->restart('n3');
+
+    $pve->sh('n1', "qmrestore $VOLUME/dump/vzdump-qemu-106-*.vma 107 --storage vol1");
+    my $restored = counter('n2', disk(107));
+    ok($before <= $restored && $restored <= $started, 'the restored disk is as at the start of the backup');
+    is($data->(107), $data->(106), 'it has all data');
+    cmp_ok($pve->sh('n1', 'du -m ' . disk(107) . ' | cut -f1'), '<', 100, 'and is thin');
+    $pve->sh('n1', 'qm start 107');
+    ok(await_writes('n2', 107), 'the restored VM runs');
+    $pve->sh('n1', "for id in 106 107; do qm stop \$id; qm destroy \$id; done; rm $VOLUME/dump/vzdump-qemu-*");
+};
+
+case 'the memory of a VM' => sub {
+    needs_pve_qemu();
+    my $runs_on = sub {
+        my ($from, $what) = @_;
+        await_writes('n2', 108);
+        # After a boot, the counter would start again.
+        cmp_ok(counter('n2', disk(108)), '>', $from, $what);
+        # When a VM starts again at once, Proxmox's cleanup after the old QEMU locks its configuration for 30 s.
+        $pve->await('qm cleanup', 90, sub { $pve->sh('n1', '! pgrep -f "qm [c]leanup"'); 1 });
+    };
+    create_vm(108, 1);
+    $pve->sh('n1', 'qm start 108');
+    $pve->await('the guest to count to 500', 180, sub { counter('n2', disk(108)) > 500 });
+    $pve->sh('n1', 'qm snapshot 108 first --vmstate 1; qm rollback 108 first');
+    $runs_on->(500, 'is restored by a rollback');
+    my $before = counter('n2', disk(108));
+    $pve->sh('n1', 'qm suspend 108 --todisk 1; qm start 108');
+    $runs_on->($before, 'and survives hibernation');
+    $pve->sh('n1', 'qm stop 108; qm destroy 108');
+    is(snapshots() . $pve->sh('n1', "find $VOLUME/images -type f -path '*/108/*'"), '0', 'removal leaves nothing behind');
+};
+
+case '1,000 guests' => sub {
+    my $files = 'csvctl api GET "/v1/volumes/Volume1/files?path=images/1999"';
+    my $delete = sub { qq(csvctl api DELETE "/v1/volumes/Volume1/files?path=images/1999/$_[0]") };
+    $pve->sh('n1', "mkdir $VOLUME/images/1999; touch ${\ disk(1999)} $VOLUME/images/1999/unused
+        for id in {1000..1999}; do echo scsi0: vol1:\$id/vm-\$id-disk-0.raw >/etc/pve/qemu-server/\$id.conf; done");
+    my $began_s = Cluster::now_s();
+    like($pve->sh('n2', $files), qr/Proxmox VM 1999/, 'a listing names the last one');
+    note(sprintf('the listing took %.1f s', Cluster::now_s() - $began_s));
+    like($pve->error_of('n2', $delete->('vm-1999-disk-0.raw')), qr/used by Proxmox VM 1999/, 'its disk is protected');
+
+    $pve->sh('n2', 'pkill -STOP -x pmxcfs');
+    like($pve->sh('n2', $files), qr/unused/, 'files are listed while /etc/pve hangs');
+    like($pve->error_of('n2', $delete->('unused')), qr/does not respond/, 'but not deleted');
+    $pve->sh('n2', 'pkill -CONT -x pmxcfs');
+    $pve->sh('n2', $delete->('unused'));
+    $pve->sh('n1', "rm -r /etc/pve/qemu-server/1???.conf $VOLUME/images/1999");
 };
 
 case 'the life of a stopped container' => sub {
