@@ -236,7 +236,8 @@ settings! {
         heartbeat_misses: u64 = 5, 2..=100, "heartbeats", "Consecutive missed heartbeats after which a node is considered unreachable.";
         isolation_ms: u64 = 0, 0..=600_000, "ms", "How long an unreachable node stays Isolated and keeps its volumes before it is \
          declared Down; 0: Down immediately, since reservations fence it.";
-        quarantine_failures: u64 = 3, 0..=100, "failures", "Number of failures within quarantine_window_ms after which a node is quarantined; 0: never.";
+        quarantine_failures: u64 = 3, 0..=100, "failures", "Number of failures within quarantine_window_ms after which a node is quarantined, \
+         unless half of the nodes would then be; 0: never.";
         quarantine_window_ms: u64 = 3_600_000, 60_000..=604_800_000, "ms", "Window in which failures of a node are counted.";
         quarantine_ms: u64 = 7_200_000, 1_000..=604_800_000, "ms", "How long a node stays quarantined.";
         lease_ms: u64 = 20_000, 1_000..=600_000, "ms", "How long a layout stays valid after the last contact with the coordinator.";
