@@ -368,10 +368,7 @@ impl Machine {
             // Some versions, such as 10.0.2, refuse to load a certificate whose key only signs. The peer is still verified.
             object["sanity-check"] = false.into();
         }
-        if needs_group_file(&running.ask("query-version", json!({}))?) {
-            write_private(&dir.join(GROUP_FILE.0), GROUP_FILE.1)
-                .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
-        }
+        write_group_file(&dir, &running.ask("query-version", json!({}))?)?;
         if let Some(user) = user {
             hand_over(&dir, user).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
         }
@@ -394,8 +391,13 @@ pub(crate) fn new_key() -> String {
     hex::encode(rand::random::<[u8; KEY_BYTES]>())
 }
 
-fn needs_group_file(version: &Value) -> bool {
-    version["qemu"]["major"].as_u64().zip(version["qemu"]["minor"].as_u64()) < Some(NEGOTIATES_GROUP)
+/// Writes [`GROUP_FILE`] if a QEMU of this `version` needs it.
+fn write_group_file(dir: &Path, version: &Value) -> Result<(), Failure> {
+    if version["qemu"]["major"].as_u64().zip(version["qemu"]["minor"].as_u64()) >= Some(NEGOTIATES_GROUP) {
+        return Ok(());
+    }
+    write_private(&dir.join(GROUP_FILE.0), GROUP_FILE.1)
+        .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))
 }
 
 /// Replaces the directory of credentials with an empty one.
@@ -453,7 +455,9 @@ mod tests {
     #[test]
     fn only_a_qemu_that_would_search_for_a_prime_gets_one() {
         for (major, minor, is_needed) in [(7, 2, true), (10, 1, true), (10, 2, false), (11, 0, false)] {
-            assert_eq!(needs_group_file(&json!({ "qemu": { "major": major, "minor": minor } })), is_needed);
+            let dir = tempfile::tempdir().unwrap();
+            write_group_file(dir.path(), &json!({ "qemu": { "major": major, "minor": minor } })).unwrap();
+            assert_eq!(dir.path().join("dh-params.pem").exists(), is_needed, "{major}.{minor}");
         }
     }
 
