@@ -62,11 +62,16 @@ pub(crate) fn guests(mount_dir: &Path) -> Result<Guests, String> {
 }
 
 fn read(mount_dir: &Path) -> Result<Cluster, String> {
-    let ((sender, receiver), mount_dir) = (std::sync::mpsc::channel(), mount_dir.to_owned());
-    let work = move || sender.send(Cluster::read(Path::new(ROOT), &mount_dir)).is_ok();
+    read_within(Path::new(ROOT), mount_dir, READ_LIMIT)
+}
+
+fn read_within(root: &Path, mount_dir: &Path, limit: Duration) -> Result<Cluster, String> {
+    let silent = format!("{} does not respond", root.display());
+    let (root, mount_dir) = (root.to_owned(), mount_dir.to_owned());
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let work = move || sender.send(Cluster::read(&root, &mount_dir)).is_ok();
     std::thread::Builder::new().spawn(work).map_err(|error| error.to_string())?;
-    let cluster =
-        receiver.recv_timeout(READ_LIMIT).unwrap_or_else(|_| Err(format!("{ROOT} does not respond")));
+    let cluster = receiver.recv_timeout(limit).unwrap_or(Err(silent));
     cluster.map_err(|why| format!("{why}; check `systemctl status pve-cluster`"))
 }
 

@@ -66,6 +66,16 @@ fn an_incomplete_reading_is_an_error() {
 }
 
 #[test]
+fn a_reading_that_hangs_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    // Opening a FIFO waits for a writer.
+    let made = std::process::Command::new("mkfifo").arg(dir.path().join(".vmlist")).status().unwrap();
+    assert!(made.success());
+    let error = read_within(dir.path(), Path::new("/cs"), Duration::from_millis(50)).err().unwrap();
+    assert!(error.contains("does not respond; check"), "{error}");
+}
+
+#[test]
 fn a_replica_has_the_current_disks_and_a_configuration_that_names_only_those() {
     let contents = cluster(&[]).unwrap().contents(100).unwrap();
     assert_eq!(contents.config_path, Path::new("/cs/A/guests/qemu-server/100.conf"));
