@@ -86,7 +86,15 @@ fn nothing_hangs_and_nothing_is_left_behind() {
         }
         rig.co().stop().unwrap();
         let core = rig.co().core.lock();
-        assert_eq!(core.table.files().count(), 0, "seed {seed}: {:?}", core.table);
+        assert!(!core.table.files().any(|file| core.table.has_grants(file)), "seed {seed}: {:?}", core.table);
+        drop(core);
+        // Recalling an end-of-file right starts a task that settles the file. It may still hold its guard.
+        let deadline = std::time::Instant::now() + WAIT;
+        while rig.co().core.lock().table.files().next().is_some() {
+            assert!(std::time::Instant::now() < deadline, "seed {seed}: {:?}", rig.co().core.lock().table);
+            std::thread::yield_now();
+        }
+        let core = rig.co().core.lock();
         let busy: Vec<_> =
             core.files.values().filter(|s| s.opens > 0 || s.eof.is_some() || s.mapping > 0).collect();
         assert!(busy.is_empty(), "seed {seed}: {busy:?}");
