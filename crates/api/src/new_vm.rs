@@ -3,7 +3,7 @@
 //! Each node records its CPU models and machine types in the database, so that one that is down counts too.
 
 use crate::call::Api;
-use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL};
+use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL, Resource};
 use csv_ops::vm_disks::DEVICES_LEVEL;
 use csv_vm::qemu::{GENERATION_ID, HOTPLUG, VHOST_NET, cpu, machine_type};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,12 +41,33 @@ fn record(api: &Api, key: &str, names: Option<&BTreeSet<String>>) -> bool {
     known.as_ref() == names || api.node.store(key, &names).is_ok()
 }
 
+fn recorded_types(db: &ClusterDb, node: &str) -> Option<BTreeSet<String>> {
+    serde_json::from_str(db.properties.get(&types_key(node))?).ok()
+}
+
+/// Names the nodes whose QEMU lacks the machine type of a VM. That is no error, because they may be about to be upgraded.
+pub(crate) fn type_warning(db: &ClusterDb, vm: &Resource) -> Option<String> {
+    let machine = vm.properties.get("machine")?.to_ascii_lowercase();
+    if !machine_type::is_versioned(&machine) || vm.properties.contains_key("qemu") {
+        return None;
+    }
+    let lacks = |node: &&str| {
+        recorded_types(db, node).is_some_and(|types| !types.is_empty() && !types.contains(&machine))
+    };
+    let nodes = Vec::from_iter(db.nodes.values().map(|node| &*node.name).filter(lacks));
+    (!nodes.is_empty()).then(|| {
+        format!(
+            "warning: {} cannot start on {}, where QEMU lacks the machine type {machine}; choose one from `qemu-system-x86_64 -machine help`",
+            vm.name,
+            crate::names::told(nodes.into_iter())
+        )
+    })
+}
+
 /// The type that all nodes have, or why that is not known.
 fn common_type(db: &ClusterDb) -> Result<Option<String>, String> {
     let types = |node: &csv_cluster::db::Node| {
-        let types =
-            db.properties.get(&types_key(&node.name)).and_then(|text| serde_json::from_str(text).ok());
-        types.ok_or_else(|| {
+        recorded_types(db, &node.name).ok_or_else(|| {
             format!(
                 "the VM has no versioned machine type, because {} has not reported its QEMU; choose one with `csvctl vm set --set machine=TYPE`",
                 node.name
@@ -120,6 +141,22 @@ mod tests {
         assert_eq!((cpu(&db, &[("Accelerator", "TCG")]), cpu(&db, &[("CPU", "host")])), (None, None));
         db.feature_level = DEVICES_LEVEL - 1;
         assert_eq!(cpu(&db, &[]), None);
+    }
+
+    #[test]
+    fn a_machine_type_that_a_node_lacks_is_named() {
+        let mut db = Bed::nodes(3).db;
+        db.properties.insert(types_key("n1"), r#"["pc-q35-7.2","pc-q35-10.0"]"#.into());
+        db.properties.insert(types_key("n2"), r#"["pc-q35-7.2"]"#.into());
+        db.properties.insert(types_key("n3"), "[]".into());
+        let warning = |machine: &str| {
+            type_warning(
+                &db,
+                &Resource { properties: [("machine".into(), machine.into())].into(), ..Resource::default() },
+            )
+        };
+        assert!(warning("PC-Q35-10.0").unwrap().contains("cannot start on n2, where"));
+        assert_eq!((warning("pc-q35-7.2"), warning("q35")), (None, None));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub(crate) fn get(call: &Call) -> Result<Resource> {
 
 /// Gives the commands of an edit of the resource in the path, and notes what the user should know about them.
 pub(super) fn edit(call: &Call, db: &ClusterDb, commands: Vec<Command>) -> Result<Change> {
-    let (node, warnings) = (call.node(), check_disks(call, db, &commands)?);
+    let (node, warnings) = (call.node(), check_vm(call, db, &commands)?);
     let change = Change::from(node.order_all(db, commands.clone())?).with_notes(warnings);
     Ok(change.with_notes(
         commands
@@ -39,8 +39,8 @@ pub(super) fn edit(call: &Call, db: &ClusterDb, commands: Vec<Command>) -> Resul
     ))
 }
 
-/// Checks the disks that an edit gives a VM, or makes it start with. Returns warnings.
-fn check_disks(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<String>> {
+/// Checks the machine type and the disks that an edit gives a VM, or makes it start with. Returns warnings.
+fn check_vm(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<String>> {
     let mut after = ClusterDb { operations: Default::default(), ..db.clone() };
     // The database reports what it refuses.
     commands.iter().for_each(|command| drop(after.apply(&command.clone().by(csv_types::NodeId(0), 0))));
@@ -59,6 +59,9 @@ fn check_disks(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<
     let mut warnings = Vec::new();
     if is_wanted(&after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
         warnings = usage::check_writes(&call.api.node, new)?;
+    }
+    if old.is_none_or(|old| old.properties.get("machine") != new.properties.get("machine")) {
+        warnings.extend(crate::new_vm::type_warning(db, new));
     }
     let shared = (!added.is_empty())
         .then(|| usage::briefly(&call.api.node, new, Intent::Overwrite).describe())

@@ -31,7 +31,13 @@ pub(super) fn is_i440fx(name: &str) -> bool {
     name == "pc" || name.starts_with(I440FX)
 }
 
-/// The versioned Q35 types of this node. Empty without QEMU, and `None` if QEMU has failed.
+/// False for the aliases, which every QEMU has.
+#[must_use]
+pub fn is_versioned(name: &str) -> bool {
+    name.starts_with(Q35) || name.starts_with(I440FX)
+}
+
+/// The versioned types of this node. Empty without QEMU, and `None` if QEMU has failed.
 #[must_use]
 pub fn available() -> Option<BTreeSet<String>> {
     let program = super::process::installed_name(super::config::QEMU);
@@ -43,7 +49,7 @@ pub fn available() -> Option<BTreeSet<String>> {
     let output = qemu.output().ok().filter(|output| output.status.success())?;
     let list = String::from_utf8_lossy(&output.stdout);
     let names = list.lines().filter_map(|line| line.split_whitespace().next());
-    Some(names.filter(|name| version(name).is_some()).map(str::to_owned).collect())
+    Some(names.filter(|name| is_versioned(name)).map(str::to_owned).collect())
 }
 
 /// Red Hat's builds have only types of their own.
@@ -55,7 +61,13 @@ fn version(name: &str) -> Option<Vec<u32>> {
 #[must_use]
 pub fn newest_common(nodes: &[BTreeSet<String>]) -> Option<String> {
     let is_common = |name: &&String| nodes.iter().all(|node| node.is_empty() || node.contains(*name));
-    nodes.iter().flatten().filter(is_common).max_by_key(|name| version(name)).cloned()
+    nodes
+        .iter()
+        .flatten()
+        .filter(is_common)
+        .filter_map(|name| Some((version(name)?, name)))
+        .max()
+        .map(|(_, name)| name.clone())
 }
 
 #[cfg(test)]
@@ -72,6 +84,7 @@ mod tests {
         let (new, old) = ("pc-q35-7.2 pc-q35-9.2 pc-q35-10.0", "pc-q35-2.12 pc-q35-7.2");
         assert_eq!(newest(&[new, ""]).unwrap(), "pc-q35-10.0");
         assert_eq!(newest(&[new, old]).unwrap(), "pc-q35-7.2");
+        assert_eq!(newest(&["pc-i440fx-10.0"]), None);
         assert_eq!(newest(&["pc-q35-rhel9.6.0 pc-q35-rhel10.0.0"]).unwrap(), "pc-q35-rhel10.0.0");
         assert_eq!((newest(&[new, "pc-q35-rhel9.6.0"]), newest(&[""])), (None, None));
     }
