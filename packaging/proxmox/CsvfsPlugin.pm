@@ -105,7 +105,8 @@ sub properties {
         volume => { description => 'Name of the volume.', type => 'string' },
         'csvfs-attach' => { description => 'Attach raw images to guests as kernel block devices.', type => 'boolean' },
         'csvfs-reset-after' => {
-            description => 'Reset a node with HA guests that alone has been without the volume for this many seconds. 0 never does.',
+            description => 'Reset a node with HA guests that alone has been without the volume for this many seconds, at'
+                . ' least 30. 0 never does.',
             type => 'integer',
             minimum => 0,
             default => 120,
@@ -298,7 +299,9 @@ sub volume_snapshot_rollback {
         or return $class->SUPER::volume_snapshot_rollback(thin_by_default($scfg), $storeid, $volname, $snap, @more);
     # A guest that has crashed leaves its device behind, which keeps the image open.
     return undef if eval { $class->detach($scfg, $volname); $image->restore($snap); 1 };
-    die "cannot roll back $storeid:$volname to '$snap': $@"
+    # That is true only of this disk. Proxmox joins the lines.
+    my $why = $@ =~ s/\s*Nothing was changed\.//r =~ s/\.?\s*\z/.\n/r;
+    die "cannot roll back $storeid:$volname to '$snap': $why"
         . "Other disks of the guest may already be rolled back. Fix the cause, run `qm unlock` or `pct unlock`, and repeat"
         . " the rollback before you start the guest. `csvctl disk list` shows on each node whether the image is attached.\n";
 }
@@ -397,7 +400,8 @@ sub is_mounted {
 
 sub check_mounted {
     my ($scfg) = @_;
-    is_mounted($scfg) or die "volume $scfg->{volume} is not mounted at $scfg->{path}; run `csvctl volume list` to see why\n";
+    return if is_mounted($scfg);
+    die "volume $scfg->{volume} is not mounted at $scfg->{path}; check its state and its exact path with `csvctl volume list`\n";
 }
 
 # Dies if csvctl knows the reason. Nothing waits for the mount: at boot, csv-volumes.service has done that.
@@ -573,6 +577,7 @@ use Digest::SHA qw(sha256_hex);
 use File::Basename qw(basename dirname);
 use File::Spec;
 use JSON::PP qw(decode_json);
+use POSIX ();
 
 # Long enough for a failover, and shorter than the 30 s after which Proxmox's web interface times out.
 use constant QUERY_S => 20;
@@ -698,7 +703,7 @@ sub take_snapshot {
     # It is not replaced, because it may belong to another guest that shares the disk.
     die "it already exists; choose another name, or run " . $self->advice('delete', $snap) . " if no guest lists it\n"
         if $self->has_snapshot($snap);
-    return if eval { csvctl(['snapshot', 'create', $name, $self->{path}]); 1 };
+    return if eval { csvctl_to_the_end(['snapshot', 'create', $name, $self->{path}]); 1 };
 
     # It may exist although the reply was lost, and Proxmox cleans up only the disks that have succeeded.
     my $error = $@;
@@ -765,7 +770,7 @@ sub clone_to {
     mkdir($directory) or $!{EEXIST} or die "cannot create $directory: $!\n";
     die "$target already exists, but is not a valid image; move it away and try again\n" if lstat($target);
     return if eval {
-        csvctl(['clone', $source, $target]);
+        csvctl_to_the_end(['clone', $source, $target]);
         # A clone has the mode of its source, and a template is read-only.
         chmod(0644 & ~umask(), $target) or die "cannot make $target writable: $!\n";
     };
@@ -785,6 +790,19 @@ sub csvctl {
     my @capture = (outfunc => sub { $output .= "$_[0]\n" }, errfunc => sub { $errors .= ($_[0] =~ s/^csvctl: //r) . "\n" });
     eval { PVE::Tools::run_command([$CSVCTL, @$arguments], @capture, @options); 1 } or die $errors || $@;
     return $output;
+}
+
+# The cluster finishes its work even if csvctl is killed, so the cleanup after a stopped task would come too early. The signal
+# therefore waits, and csvctl inherits that. Proxmox kills a task that takes too long, and then still lists what it has begun.
+sub csvctl_to_the_end {
+    my ($arguments) = @_;
+
+    my ($stops, $earlier) = (POSIX::SigSet->new(POSIX::SIGINT, POSIX::SIGQUIT, POSIX::SIGTERM), POSIX::SigSet->new());
+    POSIX::sigprocmask(POSIX::SIG_BLOCK, $stops, $earlier);
+    my $error = eval { csvctl($arguments); 1 } ? undef : $@;
+    POSIX::sigprocmask(POSIX::SIG_SETMASK, $earlier);
+    die $error if $error;
+    return;
 }
 
 # The block devices that this plugin has attached for one volume on this node.

@@ -55,7 +55,7 @@ sub write_file {
 # Arguments are branches of a shell `case` over the command line, which take precedence.
 sub csvctl {
     write_file("$dir/csvctl", <<"END");
-#!/bin/sh
+#!/bin/bash
 echo "\$*" >>$dir/calls
 create() { mkdir -p "$volume/.snapshots/\$3"; }
 case "\$*" in
@@ -179,6 +179,17 @@ case 'an image behind a symbolic link' => sub {
     like(error_of('volume_snapshot', '101/vm-100-disk-0.raw', 's1'), qr/symbolic link/, 'and gets none');
 };
 
+case 'a task that is stopped' => sub {
+    local $SIG{TERM} = sub { die "received interrupt\n" };
+    # Proxmox signals the task and its children.
+    my $stopped = sub { "'$_[0]'*) kill $$ \$\$; sleep 0.2; $_[1] ;;" };
+    csvctl($stopped->('snapshot create', 'create "$@"'), $stopped->('clone', 'cp "$2" "$3"'));
+    like(error_of('volume_snapshot', $DISK, 's2'), qr/received interrupt$/, 'a snapshot fails');
+    is_deeply(changes(), ["snapshot create ${PREFIX}s2 $image", "snapshot delete ${PREFIX}s2 --volume Volume1"], 'and is deleted');
+    like(error_of('clone_image', $BASE, 102), qr/received interrupt$/, 'a clone fails');
+    ok(!-e "$volume/images/102", 'and is removed');
+};
+
 case 'a snapshot that fails' => sub {
     existing(s1 => {});
     like(error_of('volume_snapshot', $DISK, 's1'), qr/already exists.*`csvctl snapshot delete \Q$PREFIX\Es1 --volume Volume1`/, 'a name in use');
@@ -214,7 +225,7 @@ case 'rollback' => sub {
     is_deeply(changes(), ["disk detach $image", "snapshot restore ${PREFIX}s1 --volume Volume1 $image"], 'detaches first');
     for my $command ('disk detach', 'snapshot restore') {
         csvctl(failing($command, 'it is in use'));
-        like(error_of('volume_snapshot_rollback', $DISK, 's1'), qr/^cannot roll back vol1:.*it is in use\n.*qm unlock/, "$command fails");
+        like(error_of('volume_snapshot_rollback', $DISK, 's1'), qr/^cannot roll back vol1:.*it is in use\.\n.*qm unlock/, "$command fails");
     }
     return if !PVE::Storage::DirPlugin->can('qemu_blockdev_options');
     changes();
