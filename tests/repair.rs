@@ -43,10 +43,7 @@ fn report(lab: &Lab, verb: &str, condition: &str) -> anyhow::Result<Value> {
 }
 
 fn offline(lab: &Lab) -> anyhow::Result<()> {
-    lab.ctl("n1", &["volume", "offline", VOLUME])?;
-    wait::until("the volume to be offline", DEADLINE, || {
-        Ok(lab.ctl("n1", &["volume", "list"])?.contains("Offline").then_some(()))
-    })
+    lab.ctl("n1", &["volume", "offline", VOLUME]).map(drop)
 }
 
 fn wait_readable(lab: &Lab, node: &str) -> anyhow::Result<()> {

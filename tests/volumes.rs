@@ -77,14 +77,16 @@ fn a_lun_looks_taken_on_every_node(lab: &Lab) -> anyhow::Result<()> {
 }
 
 fn offline_is_offline_for_everybody(lab: &Lab) -> anyhow::Result<()> {
-    lab.ctl("n1", &["volume", "offline", VOLUME])?;
-    wait_volume(lab, "Offline")?;
+    let offline = lab.sh("n1", &format!("csvctl volume offline {VOLUME}; csvctl volume list"))?;
+    ensure!(offline.contains("Offline"), "{offline}");
     for node in ["n1", "n2", "n3"] {
         is_told_at_once(lab, node)?;
         let rows = lab.state_from(node)?;
         ensure!(rows.iter().all(|row| row.role != "coordinator"), "{node} shows a coordinator: {rows:?}");
     }
-    lab.ctl("n1", &["volume", "online", VOLUME])?;
+    let online =
+        lab.sh("n1", &format!("csvctl volume online {VOLUME}; csvctl volume wait; csvctl volume list"))?;
+    ensure!(online.contains("Online"), "{online}");
     ["n1", "n2", "n3"].iter().try_for_each(|node| is_kept(lab, node))
 }
 

@@ -5,7 +5,7 @@ use crate::request;
 use crate::terminal::Bar;
 use anyhow::{Context, bail};
 use csv_admin::client::ClientError;
-use csv_cluster::db::{ClusterDb, Volume};
+use csv_cluster::db::{ClusterDb, Volume, VolumeState};
 use csv_types::config::LocalConfig;
 use csv_types::{input, mount_point};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
@@ -29,8 +29,11 @@ pub fn run(config: &LocalConfig, names: &[String], limit: Duration) -> anyhow::R
             Ok(_) if !knows_all => vec!["a response from the cluster leader".to_owned()],
             Ok(db) => {
                 let wanted = wanted(&db, names)?;
-                let volumes: Vec<String> = wanted.keys().cloned().collect();
-                [missing(config, &volumes, deadline), missing_paths(&config.mount_dir, &wanted)].concat()
+                // A mount that has no coordinator still answers for its root, from memory.
+                let (online, others): (Vec<String>, Vec<String>) =
+                    wanted.keys().cloned().partition(|name| db.volumes[name].state == VolumeState::Online);
+                [others, missing(config, &online, deadline), missing_paths(&config.mount_dir, &wanted)]
+                    .concat()
             }
             // csvd has an answer: this machine is in no cluster, say.
             Err(error) if matches!(error.downcast_ref(), Some(ClientError::Refused(_))) => return Err(error),
@@ -99,6 +102,8 @@ fn missing(config: &LocalConfig, names: &[String], deadline: Instant) -> Vec<Str
         });
     }
     drop(answer);
+    // Without any time, even a volume that is there could not respond.
+    let deadline = deadline.max(Instant::now() + LOOK_EVERY);
     let mut missing = names.to_vec();
     while let Ok(name) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
         missing.retain(|other| *other != name);

@@ -137,6 +137,9 @@ pub(crate) enum VolumeCommand {
     Offline {
         /// Name of the volume.
         name: String,
+        /// Do not wait until it is offline.
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Set the preferred owners of a volume, best first. Without nodes, clear the preference.
     Preferred {
@@ -192,7 +195,9 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         let api = api()?;
         api.order("PUT", &path("volumes", &select::volume(&api, volume)?, "/mode"), &spec).map(drop)
     };
-    let switch = |name: &str, verb| api()?.order("POST", &action("volumes", name, verb, true), &()).map(drop);
+    let switch = |name: &str, verb, no_wait| {
+        api()?.order("POST", &action("volumes", name, verb, no_wait), &()).map(drop)
+    };
     let same = ModeSpec::default();
     match command {
         VolumeCommand::Create(args) => create::run(args, target, json),
@@ -240,8 +245,8 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
                 )
             })
         }
-        VolumeCommand::Online { name } => switch(&name, "start"),
-        VolumeCommand::Offline { name } => switch(&name, "stop"),
+        VolumeCommand::Online { name } => switch(&name, "start", true),
+        VolumeCommand::Offline { name, no_wait } => switch(&name, "stop", no_wait),
         VolumeCommand::Preferred { name, nodes } => {
             let spec = VolumeSpec { preferred: Some(nodes), ..VolumeSpec::default() };
             api()?.order("PUT", &path("volumes", &name, ""), &spec).map(drop)
