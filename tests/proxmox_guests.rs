@@ -49,6 +49,25 @@ fn guests_are_protected_named_and_replicated() -> anyhow::Result<()> {
     let read = format!("cd {MOUNT}/.snapshots/dr-* && cat {DISK} guests/qemu-server/100.conf");
     let copy = wait::until("a snapshot of the guest", DEADLINE, || Ok(lab.sh("n1", &read).ok()))?;
     ensure!(copy.starts_with("data\nscsi0: vol1:100/"), "{copy}");
+
+    let refusal =
+        |args: &[&str]| lab.ctl("n2", args).err().map(|error| format!("{error:#}")).unwrap_or_default();
+    lab.ctl("n2", &["vm", "add", "twin", "--disk", &format!("{MOUNT}/{DISK}"), "--memory", "32"])?;
+    let start = refusal(&["vm", "start", "twin"]);
+    ensure!(start.contains("used by Proxmox VM 100"), "{start}");
+    lab.ctl("n2", &["vm", "remove", "twin"])?;
+
+    lab.ctl("n2", &["volume", "rename", "Volume1", "Data"])?;
+    let drop = refusal(&["volume", "drop-old-paths", "Data"]);
+    ensure!(drop.contains("a storage of Proxmox VE needs one"), "{drop}");
+    // The overlay may keep an earlier file of that name, so this one is rewritten in place.
+    lab.sh("n2", r"printf 'csvfs: vol1\n\tvolume Data\n' >/run/csv/pve/etc/pve/storage.cfg")?;
+    lab.ctl("n2", &["volume", "drop-old-paths", "Data"])?;
+    lab.ctl("n2", &["volume", "wait", "Data", "--timeout-s", "0"])?;
+
+    let offline = lab.sh("n2", "csvctl volume offline Data 2>&1")?;
+    ensure!(offline.contains("lose their disks: Proxmox VM 100"), "{offline}");
+    lab.ctl("n2", &["volume", "online", "Data"])?;
     lab.finish()
 }
 

@@ -8,6 +8,8 @@ use csv_admin::model::{PlannedMove, Problem};
 use csv_cluster::db::ClusterDb;
 use csv_host::files::{Known, Operation, User};
 use csv_host::proxmox::{Guest, Guests, Host, MOVE_KIND, is_installed};
+use csv_types::mount_point;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const RECORD_EVERY: Duration = Duration::from_secs(30);
@@ -87,6 +89,37 @@ pub fn running_on(node: &dyn Backend, db: &ClusterDb, name: &str) -> Vec<Planned
             vec![stays(format!("unknown ({why})"), "csvfs does not move guests of Proxmox VE".to_owned())]
         }
     }
+}
+
+/// The storages and guests that reach a volume by one of these `names` in the mount directory, or why that is not known.
+pub fn users_of_names(node: &dyn Backend, db: &ClusterDb, names: &[String]) -> Vec<String> {
+    let is_below =
+        |path: &&PathBuf| names.iter().any(|name| path.starts_with(node.config().mount_dir.join(name)));
+    let Guests { host, guests } = match guests(node, db) {
+        Ok(found) => found,
+        Err(why) => return vec![format!("Proxmox VE cannot be checked ({why})")],
+    };
+    let storages = host
+        .directories
+        .iter()
+        .filter(is_below)
+        .map(|path| format!("a storage of Proxmox VE needs one for {}", path.display()));
+    let guests = guests.iter().filter_map(|guest| {
+        Some(format!("{} needs one for {}", guest.title, guest.files.iter().find(is_below)?.display()))
+    });
+    storages.chain(guests).collect()
+}
+
+/// The titles of the guests that may be running with files on `volume`. Empty if they cannot be listed.
+pub fn running_from(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Vec<String> {
+    let mount_dir = &node.config().mount_dir;
+    let root = mount_point::of(mount_dir, volume);
+    let is_there = |file: &PathBuf| mount_point::follow(mount_dir, file).starts_with(&root);
+    let guests = guests(node, db).unwrap_or_default().guests.into_iter();
+    guests
+        .filter(|guest| !guest.is_stopped && guest.files.iter().any(is_there))
+        .map(|guest| guest.title)
+        .collect()
 }
 
 /// The paths for a snapshot of these guests. `writes` first copies their configurations to the volume.

@@ -33,9 +33,8 @@ pub fn gather(node: &dyn Backend, intent: Intent, scanned: &[&str]) -> Result<Kn
     let mut db = ClusterDb::clone(&*node.fresh_db()?);
     if intent == Intent::Start {
         db.resources.retain(|_, of| may_have_backing_files(&of.kind, &of.properties));
-    } else {
-        crate::proxmox::add_users(node, &db, &mut known);
     }
+    crate::proxmox::add_users(node, &db, &mut known);
     (known.resources, known.volumes) = (db.resources.values().cloned().collect(), readable(&db));
     add_snapshots(node, &db, &mut known);
     let mount_dir = node.config().mount_dir.to_string_lossy();
@@ -117,9 +116,9 @@ pub fn briefly(node: &Arc<dyn Backend>, vm: &Resource, intent: Intent) -> Usage 
     let (own, subject) = (node.clone(), Subject::FilesOf(Box::new(vm.clone())));
     let ask = move || sender.send(users_of(&*own, subject, intent, &[])).is_ok();
     let _unanswered = std::thread::Builder::new().name("api-usage".into()).spawn(ask);
-    let reply = receiver
-        .recv_timeout(START_LIMIT)
-        .unwrap_or_else(|_| Err(Problem::conflict("a volume did not respond in time")));
+    let reply = receiver.recv_timeout(START_LIMIT).unwrap_or_else(|_| {
+        Err(Problem::conflict("a volume, or the configuration of Proxmox VE, did not respond in time"))
+    });
     let usage =
         reply.unwrap_or_else(|problem| Usage { unknown: [problem.detail].into(), ..Usage::default() });
     usage.without(|user| *user == User::Vm(vm.name.clone()))
@@ -145,12 +144,15 @@ pub fn check_start(
     Ok(warnings)
 }
 
-/// Refuses a VM whose disk is a backing file. An unknown answer is only a warning, so that one lost volume does not keep every VM down.
+/// Refuses a VM whose disk is a backing file, or belongs to a guest of Proxmox VE. An unknown answer is only a warning, so that one lost
+/// volume does not keep every VM down.
 pub fn check_writes(node: &Arc<dyn Backend>, vm: &Resource) -> Result<Vec<String>> {
     let usage = briefly(node, vm, Intent::Start);
     if let Some(why) = usage.describe() {
         let next = if usage.users.values().flatten().all(|user| matches!(user, User::Task(_))) {
             "Wait for that task, or cancel it; `csvctl task list` shows it.".to_owned()
+        } else if usage.users.values().flatten().any(|user| matches!(user, User::Proxmox(_))) {
+            "Proxmox VE ignores image locks, so both guests could write to it. Give the VM a copy of the disk, for example from `csvctl clone`.".to_owned()
         } else {
             format!(
                 "A write to it would damage them. Start a copy from `csvctl vm clone {}`, or remove what depends on the file.",
@@ -160,7 +162,10 @@ pub fn check_writes(node: &Arc<dyn Backend>, vm: &Resource) -> Result<Vec<String
         return Err(Problem::new(409, format!("cannot start {}: {why}", vm.name), &next));
     }
     let unchecked = |why| {
-        format!("warning: {} starts although it is not known that its disks back no others: {why}", vm.name)
+        format!(
+            "warning: {} starts although it is not known that nothing else depends on its disks: {why}",
+            vm.name
+        )
     };
     Ok(Vec::from_iter(usage.unknown.first().map(unchecked)))
 }

@@ -82,8 +82,10 @@ fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<(
         resources: all,
         volumes: readable(db),
     };
-    let obstacles: Vec<String> =
+    let of_proxmox = csv_ops::proxmox::users_of_names(node, db, &old.names);
+    let mut obstacles: Vec<String> =
         in_helper(node, &volume.name, Operation::CheckOldPaths(old), HELPER_LIMIT_S)?;
+    obstacles.extend(of_proxmox);
     if obstacles.is_empty() {
         return Ok(());
     }
@@ -92,6 +94,6 @@ fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<(
     Err(Problem::new(
         409,
         detail,
-        "Stop the volume's VMs and resources, and correct their paths; nothing was changed.",
+        "Stop the volume's VMs and resources, and correct their paths and storages; nothing was changed.",
     ))
 }

@@ -103,6 +103,8 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
             .map(|name| Ok(names::machine(db, name).map_err(Problem::invalid)?.name.clone()))
             .collect::<Result<BTreeSet<_>>>()?,
     );
+    spec.proxmox_guests.sort_unstable();
+    spec.proxmox_guests.dedup();
     let paths = match &spec.vm {
         Some(name) => vm::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?,
         None if !spec.proxmox_guests.is_empty() => {

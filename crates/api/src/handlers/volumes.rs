@@ -130,11 +130,16 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
         false => Command::VolumeOffline { name: name.clone(), reason: call.reason() },
     });
     let changed = call.node().order_all(db, commands)?;
+    let guests =
+        if changed && !online { csv_ops::proxmox::running_from(call.node(), db, &name) } else { Vec::new() };
+    let warning = (!guests.is_empty()).then(|| {
+format!("warning: these guests lose their disks: {}; stop them, and start them again when the volume is online", names::told(guests.iter().map(String::as_str)))
+});
     let title = if online { format!("Bring {name} online") } else { format!("Take {name} offline") };
     let task = call.watch(Job { title, ..Job::default() }, move |api, task| {
         until(&*api.node, &name, task, |volume| is_settled(volume, online)).map(drop)
     })?;
-    Ok(Change { changed, ..task })
+    Ok(Change { changed, ..task }.with_notes(warning))
 }
 
 /// Needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal must not hit the other.

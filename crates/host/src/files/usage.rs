@@ -53,7 +53,7 @@ pub enum Intent {
     Move,
     /// They get other contents, or become writable disks of a VM.
     Overwrite,
-    /// The VM that has them starts. QEMU's locks keep it from sharing one with a running VM.
+    /// The VM that has them starts. QEMU's locks keep it from sharing one with a running VM, but Proxmox's QEMU ignores them.
     Start,
 }
 
@@ -61,8 +61,8 @@ impl Intent {
     #[must_use]
     pub fn is_barred_by(self, user: &User) -> bool {
         match user {
-            User::Backing(_) | User::Snapshot(_) | User::Task(_) => true,
-            User::Vm(_) | User::Resource(_) | User::Proxmox(_) => self != Intent::Start,
+            User::Backing(_) | User::Snapshot(_) | User::Task(_) | User::Proxmox(_) => true,
+            User::Vm(_) | User::Resource(_) => self != Intent::Start,
             User::Schedule(_) => matches!(self, Intent::Delete | Intent::Move),
             User::Open(_) => matches!(self, Intent::Delete | Intent::Overwrite),
         }
