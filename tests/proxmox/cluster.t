@@ -124,6 +124,20 @@ case 'large disks in both formats' => sub {
     $pve->sh('n1', 'qm destroy 104');
 };
 
+case 'a snapshot task that is stopped' => sub {
+    create_vm(109, 1);
+    # With that many extents, the snapshot is still being taken when the task and its children get the signal.
+    $pve->sh('n1', "fio --name=age --filename=${\ disk(109)} --rw=write:4k --bs=4k --size=160m --io_size=80m --fallocate=none --end_fsync=1
+        fio --name=punch --filename=${\ disk(109)} --ioengine=falloc --rw=trim:4k --bs=4k --offset=4k --size=160m --io_size=40m");
+    $pve->sh('n1', 'qm snapshot 109 first >/run/snapshot.log 2>&1 &
+        until csvctl=$(pgrep -f "^/usr/bin/csvctl snapshot create"); do sleep 0.01; done
+        sleep 0.1; kill $(ps -o ppid= $csvctl) $csvctl; wait');
+    like($pve->sh('n1', 'cat /run/snapshot.log'), qr/received interrupt/, 'fails');
+    $pve->watch(10);
+    is(snapshots(), 0, 'and leaves no snapshot');
+    $pve->sh('n1', 'qm destroy 109');
+};
+
 case 'backups of a running VM' => sub {
     needs_pve_qemu();
     my $data = sub { $pve->sh('n2', "dd if=${\ disk($_[0])} iflag=direct bs=1M skip=1 status=none | cksum") };
@@ -226,7 +240,8 @@ case 'the life of a stopped container' => sub {
 case 'a replica' => sub {
     $pve->sh('n1', 'csvctl snapshot schedule set dr --proxmox-guests 100 --every 1h --keep 2');
     $pve->await('a snapshot', 90, sub { $pve->sh('n1', "ls -d $VOLUME/.snapshots/dr-*") });
-    $pve->sh('n1', "cd $VOLUME; replica=\$(echo .snapshots/dr-*); mkdir images/105
+    like($pve->error_of('n1', 'pvesh get /cluster/nextid --vmid 100'), qr/already exists/, 'an ID that is taken is noticed');
+    $pve->sh('n1', "cd $VOLUME; replica=\$(echo .snapshots/dr-*); pvesh get /cluster/nextid --vmid 105; mkdir images/105
         csvctl clone \$replica/images/100/vm-100-disk-0.raw ${\ disk(105)}
         sed '/cloudinit/d; s/\\b100\\b/105/g' \$replica/guests/qemu-server/100.conf >/etc/pve/qemu-server/105.conf
         qm set 105 --vmgenid 1; qm start 105");
