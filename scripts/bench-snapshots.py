@@ -113,9 +113,11 @@ def steady(bench: Bench) -> Iterator[Result]:
             bench.sh(f"csvctl snapshot create steady{count}-{number} read{count} write{count}")
         bench.fill(f"write{count}", 256)
     for way, label in [("read", "reads"), ("write", "repeated writes")]:
+        # The host's rate drifts within seconds, so the samples are short and many, and their order alternates.
+        orders = [counts, counts[::-1]] * 2 * bench.rounds
         rates = [
-            {count: bench.iops(f"{way}{count}", way, "--time_based --runtime=2") for count in counts}
-            for _ in range(bench.rounds)
+            {count: bench.iops(f"{way}{count}", way, "--time_based --runtime=1") for count in order}
+            for order in orders
         ]
         for count in counts[1:]:
             ratios = [rate[count] / rate[0] for rate in rates]
