@@ -41,8 +41,8 @@ fn record(api: &Api, key: &str, names: Option<&BTreeSet<String>>) -> bool {
     known.as_ref() == names || api.node.store(key, &names).is_ok()
 }
 
-fn recorded_types(db: &ClusterDb, node: &str) -> Option<BTreeSet<String>> {
-    serde_json::from_str(db.properties.get(&types_key(node))?).ok()
+fn recorded(db: &ClusterDb, key: &str) -> Option<BTreeSet<String>> {
+    serde_json::from_str(db.properties.get(key)?).ok()
 }
 
 /// Names the nodes whose QEMU lacks the machine type of a VM. That is no error, because they may be about to be upgraded.
@@ -52,7 +52,7 @@ pub(crate) fn type_warning(db: &ClusterDb, vm: &Resource) -> Option<String> {
         return None;
     }
     let lacks = |node: &&str| {
-        recorded_types(db, node).is_some_and(|types| !types.is_empty() && !types.contains(&machine))
+        recorded(db, &types_key(node)).is_some_and(|types| !types.is_empty() && !types.contains(&machine))
     };
     let nodes = Vec::from_iter(db.nodes.values().map(|node| &*node.name).filter(lacks));
     (!nodes.is_empty()).then(|| {
@@ -67,7 +67,7 @@ pub(crate) fn type_warning(db: &ClusterDb, vm: &Resource) -> Option<String> {
 /// The type that all nodes have, or why that is not known.
 fn common_type(db: &ClusterDb) -> Result<Option<String>, String> {
     let types = |node: &csv_cluster::db::Node| {
-        recorded_types(db, &node.name).ok_or_else(|| {
+        recorded(db, &types_key(&node.name)).ok_or_else(|| {
             format!(
                 "the VM has no versioned machine type, because {} has not reported its QEMU; choose one with `csvctl vm set --set machine=TYPE`",
                 node.name
@@ -88,8 +88,7 @@ pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Opt
     let is_emulated =
         given("accelerator").and_then(Option::as_deref).is_some_and(|name| name.eq_ignore_ascii_case("tcg"));
     // A node without KVM emulates, and QEMU's emulation lacks features of every server model.
-    let models =
-        |node: &csv_cluster::db::Node| serde_json::from_str(db.properties.get(&key(&node.name))?).ok();
+    let models = |node: &csv_cluster::db::Node| recorded(db, &key(&node.name));
     let nodes: Option<Vec<BTreeSet<String>>> = db.nodes.values().map(models).collect();
     let cpu = nodes.filter(|_| !is_emulated).and_then(|nodes| cpu::best_common(&nodes));
     let unknown =

@@ -133,8 +133,11 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
     let guests =
         if changed && !online { csv_ops::proxmox::running_from(call.node(), db, &name) } else { Vec::new() };
     let warning = (!guests.is_empty()).then(|| {
-format!("warning: these guests lose their disks: {}; stop them, and start them again when the volume is online", names::told(guests.iter().map(String::as_str)))
-});
+        format!(
+            "warning: these guests lose their disks: {}; stop them, and start them again when the volume is online",
+            names::told(guests.iter().map(String::as_str))
+        )
+    });
     let title = if online { format!("Bring {name} online") } else { format!("Take {name} offline") };
     let task = call.watch(Job { title, ..Job::default() }, move |api, task| {
         until(&*api.node, &name, task, |volume| is_settled(volume, online)).map(drop)
