@@ -62,6 +62,11 @@ fn guests_are_protected_named_and_replicated() -> anyhow::Result<()> {
     ensure!(drop.contains("a storage of Proxmox VE needs one"), "{drop}");
     // The overlay may keep an earlier file of that name, so this one is rewritten in place.
     lab.sh("n2", r"printf 'csvfs: vol1\n\tvolume Data\n' >/run/csv/pve/etc/pve/storage.cfg")?;
+    let images = "/ClusterStorage/Data/images";
+    lab.sh("n2", &format!("cd {images}; mv 100 moved; ln -s {MOUNT}/images/moved 100"))?;
+    let drop = refusal(&["volume", "drop-old-paths", "Data"]);
+    ensure!(drop.contains("Proxmox VM 100 needs one"), "{drop}");
+    lab.sh("n2", &format!("cd {images}; rm 100; mv moved 100"))?;
     lab.ctl("n2", &["volume", "drop-old-paths", "Data"])?;
     lab.ctl("n2", &["volume", "wait", "Data", "--timeout-s", "0"])?;
 

@@ -91,23 +91,15 @@ pub fn running_on(node: &dyn Backend, db: &ClusterDb, name: &str) -> Vec<Planned
     }
 }
 
-/// The storages and guests that reach a volume by one of these `names` in the mount directory, or why that is not known.
-pub fn users_of_names(node: &dyn Backend, db: &ClusterDb, names: &[String]) -> Vec<String> {
-    let is_below =
-        |path: &&PathBuf| names.iter().any(|name| path.starts_with(node.config().mount_dir.join(name)));
-    let Guests { host, guests } = match guests(node, db) {
-        Ok(found) => found,
-        Err(why) => return vec![format!("Proxmox VE cannot be checked ({why})")],
-    };
-    let storages = host
-        .directories
-        .iter()
-        .filter(is_below)
-        .map(|path| format!("a storage of Proxmox VE needs one for {}", path.display()));
-    let guests = guests.iter().filter_map(|guest| {
-        Some(format!("{} needs one for {}", guest.title, guest.files.iter().find(is_below)?.display()))
-    });
-    storages.chain(guests).collect()
+/// The paths of storages and guests on cluster volumes, each with its user, or why they are not known.
+pub fn used_paths(node: &dyn Backend, db: &ClusterDb) -> std::result::Result<Vec<(String, PathBuf)>, String> {
+    let Guests { host, guests } = guests(node, db)?;
+    let mut paths =
+        Vec::from_iter(host.directories.into_iter().map(|path| ("a storage of Proxmox VE".to_owned(), path)));
+    for Guest { title, files, .. } in guests {
+        paths.extend(files.into_iter().map(|file| (title.clone(), file)));
+    }
+    Ok(paths)
 }
 
 /// The titles of the guests that may be running with files on `volume`. Empty if they cannot be listed.

@@ -77,15 +77,17 @@ fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<(
             all.extend(running.map(|properties| (Resource { properties, ..resource.clone() }, true)));
         }
     }
+    let of_proxmox = csv_ops::proxmox::used_paths(node, db);
+    let unknown = of_proxmox.as_ref().err().map(|why| format!("Proxmox VE cannot be checked ({why})"));
     let old = OldPaths {
         names: volume.directories.kept().cloned().collect(),
         resources: all,
+        unmanaged: of_proxmox.unwrap_or_default(),
         volumes: readable(db),
     };
-    let of_proxmox = csv_ops::proxmox::users_of_names(node, db, &old.names);
     let mut obstacles: Vec<String> =
         in_helper(node, &volume.name, Operation::CheckOldPaths(old), HELPER_LIMIT_S)?;
-    obstacles.extend(of_proxmox);
+    obstacles.extend(unknown);
     if obstacles.is_empty() {
         return Ok(());
     }

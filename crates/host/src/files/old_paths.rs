@@ -6,7 +6,7 @@ use csv_vm::files::Locator;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OldPaths {
@@ -14,6 +14,9 @@ pub struct OldPaths {
     pub names: Vec<String>,
     /// Each with whether it is running.
     pub resources: Vec<(Resource, bool)>,
+    /// The paths of users that are not resources, each with the user's title.
+    #[serde(default)]
+    pub unmanaged: Vec<(String, PathBuf)>,
     /// Every volume, and whether it may be read.
     pub volumes: BTreeMap<String, bool>,
 }
@@ -22,25 +25,31 @@ impl OldPaths {
     /// A running resource is an obstacle whatever its properties say: it may have started before the rename, and Samba keeps the
     /// real path of a share.
     pub(super) fn obstacles(&self, mount_dir: &Path, volume: &str) -> BTreeSet<String> {
-        let obstacle =
-            |(Resource { name, kind, properties, checkpoints, .. }, is_running): &(Resource, bool)| {
-                let reached = RefCell::new(BTreeSet::new());
-                let record = |volume: &str| _ = reached.borrow_mut().insert(volume.to_owned());
-                let locator = Locator::new(mount_dir, &self.volumes, &record);
-                let paths = locator.used_paths(name, kind, properties, checkpoints);
-                let old =
-                    paths.iter().find(|path| kind != "ClusterSharedVolume" && self.is_passed(&locator, path));
-                let reached = reached.borrow();
-                if *is_running && reached.contains(volume) {
-                    Some(format!("{name} is running"))
-                } else if let Some(path) = old {
-                    Some(format!("{name} needs one for {}", path.display()))
-                } else {
-                    let offline = reached.iter().find(|volume| self.volumes.get(*volume) == Some(&false))?;
-                    Some(format!("{name} cannot be checked while {offline} is offline"))
-                }
-            };
-        self.resources.iter().filter_map(obstacle).collect()
+        let obstacle = |name: &str, is_running: bool, find_old: &dyn Fn(&Locator<'_>) -> Option<PathBuf>| {
+            let reached = RefCell::new(BTreeSet::new());
+            let record = |volume: &str| _ = reached.borrow_mut().insert(volume.to_owned());
+            let old = find_old(&Locator::new(mount_dir, &self.volumes, &record));
+            let reached = reached.borrow();
+            if is_running && reached.contains(volume) {
+                Some(format!("{name} is running"))
+            } else if let Some(path) = old {
+                Some(format!("{name} needs one for {}", path.display()))
+            } else {
+                let offline = reached.iter().find(|volume| self.volumes.get(*volume) == Some(&false))?;
+                Some(format!("{name} cannot be checked while {offline} is offline"))
+            }
+        };
+        let resources = self.resources.iter().filter_map(|(resource, is_running)| {
+            let Resource { name, kind, properties, checkpoints, .. } = resource;
+            obstacle(name, *is_running, &|locator| {
+                let mut paths = locator.used_paths(name, kind, properties, checkpoints).into_iter();
+                paths.find(|path| kind != "ClusterSharedVolume" && self.is_passed(locator, path))
+            })
+        });
+        let unmanaged = self.unmanaged.iter().filter_map(|(user, path)| {
+            obstacle(user, false, &|locator| self.is_passed(locator, path).then(|| path.clone()))
+        });
+        resources.chain(unmanaged).collect()
     }
 
     fn is_passed(&self, locator: &Locator<'_>, path: &Path) -> bool {
