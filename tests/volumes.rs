@@ -132,7 +132,7 @@ fn registrations(lab: &Lab) -> anyhow::Result<Vec<String>> {
 fn a_removed_volume_leaves_its_lun_free(lab: &Lab) -> anyhow::Result<()> {
     lab.move_volume("n2")?;
     ensure!(registrations(lab)?.len() == 3, "two keys and the reservation: {:?}", registrations(lab)?);
-    lab.ctl("n1", &["volume", "offline", VOLUME])?;
+    lab.ctl("n1", &["volume", "offline", VOLUME, "--no-wait"])?;
     wait_volume(lab, "Offline")?;
     lab.lab("crash", &["n2"])?;
     wait_state(lab, "n1", "n2", "Down")?;
