@@ -3,6 +3,7 @@
 //! names contain it.
 
 use super::cluster::{self, MOUNT, VOLUME, ctl, wait_mode, wait_moved, wait_one_owner};
+use super::disks::move_to;
 use super::load::{self, Fio, Stamps};
 use anyhow::{Context as _, ensure};
 use csv_tests::guest::{Rig, Vm};
@@ -42,12 +43,13 @@ fn all(rig: &Rig) -> anyhow::Result<()> {
 
 type Fault = fn(&Rig) -> anyhow::Result<()>;
 
-const FAULTS: [(&str, Fault); 6] = [
+const FAULTS: [(&str, Fault); 7] = [
     ("power cut of the coordinator", power_cut),
     ("freeze of the coordinator", freeze),
     ("path of a data server fails", data_server_path),
     ("path of the coordinator fails", coordinator_path),
     ("network of the coordinator cut", partition),
+    ("new iSCSI session of the reservation's holder", new_session),
     ("power cut of the storage", storage_restart),
 ];
 
@@ -178,6 +180,37 @@ fn partition(rig: &Rig) -> anyhow::Result<()> {
     rig.network.plug(&victim)?;
     wait_mode(node, "direct")?;
     finish_fio(jobs, &survivors)
+}
+
+/// QEMU logs in again with another session ID, so the reservation stays with a session that no longer exists.
+fn new_session(rig: &Rig) -> anyhow::Result<()> {
+    const TARGET: &str = "/sys/kernel/config/target";
+    let read_holder = || rig.storage.vm.sh(&format!("cat {TARGET}/core/iblock_0/lun1/pr/res_holder"));
+    let before = read_holder()?;
+    let victim = rig.nodes.iter().find(|node| before.contains(&format!(":{},", node.name)));
+    let victim = victim.with_context(|| format!("no node holds the reservation: {before}"))?;
+    // A coordinator would lose the volume, and its successor would preempt the old session.
+    let owner = others(rig, &victim.name)[0];
+    move_to(rig, &owner.name)?;
+    let stamps = Stamps::start_again(victim, "session")?;
+    ensure!(read_holder()? == before, "the volume move changed the holder of the reservation");
+    // The target closes the sessions of an initiator whose queue depth changes.
+    let depth = format!("{TARGET}/iscsi/*/tpgt_1/acls/*:{}/cmdsn_depth", victim.name);
+    rig.storage.vm.sh(&format!("echo $(($(cat {depth}) - 1)) | tee {depth}"))?;
+    csv_tests::wait::until("the reservation has another holder", cluster::CONVERGE, || {
+        Ok((read_holder()? != before).then_some(()))
+    })?;
+    stamps.wait_more(10)?;
+    wait_mode(victim, "direct")?;
+    let last_admission = || {
+        let events = ctl(owner, "events")?;
+        events.lines().rfind(|line| line.contains("may write")).map(str::to_owned).context("no admission")
+    };
+    let settled = last_admission()?;
+    stamps.wait_more(20)?;
+    ensure!(last_admission()? == settled, "the LUN keeps refusing the writes of {}", victim.name);
+    ensure!(one_owner(rig)? == owner.name, "the coordinator changed");
+    stamps.finish(victim, owner)
 }
 
 fn storage_restart(rig: &Rig) -> anyhow::Result<()> {

@@ -554,12 +554,22 @@ impl Agent {
             memory.executor.lose_key();
         } else if memory.seen_keys.elapsed() >= KEYS_EVERY {
             memory.seen_keys = Instant::now();
-            if let Err(error) =
-                fencing.keep_reserved(key).and_then(|()| self.fence_returned(engine, fencing, key))
-            {
+            let checked = fencing
+                .keep_reserved(key)
+                .and_then(|()| self.fence_returned(engine, fencing, key))
+                .and_then(|()| fencing.replace_holder(key, |held| self.newer_key(engine, held)));
+            if let Err(error) = checked {
                 tracing::warn!(volume = self.volume.name, "cannot check the keys on the LUN: {error:#}");
             }
         }
+    }
+
+    /// The present key of the admitted node that `key` belonged to in an earlier generation.
+    fn newer_key(&self, engine: &Engine, key: u64) -> Option<u64> {
+        let db = engine.db.read();
+        let volume = db.volumes.get(&self.volume.name)?;
+        let (node, _) = parse_own_key(db.id, *db.stale_keys(volume, &[key]).first()?)?;
+        db.key_of(volume, node)
     }
 
     /// A node that registers a path of its multipath device in the moment in which it is fenced brings its key back.

@@ -55,6 +55,22 @@ impl Fencing {
         Ok(())
     }
 
+    /// Takes over the reservation if its holder's node has a newer key on the LUN, which `newer` gives for a stale one. That node
+    /// has registered from a new session. Linux's target refuses its writes and its preempts while the old session is the holder.
+    pub(crate) fn replace_holder(&self, own: u64, newer: impl Fn(u64) -> Option<u64>) -> Result<()> {
+        let Fencing::Reservations(reservations) = self else { return Ok(()) };
+        let Some(holder) = reservations.read_reservation()? else { return Ok(()) };
+        if let Some(newer) = newer(holder.key)
+            && newer != own
+            && reservations.read_keys()?.keys.contains(&newer)
+        {
+            reservations.fence(own, &[holder.key]).context("cannot take over the reservation")?;
+            let device = reservations.path().display();
+            tracing::warn!(%device, "took over the reservation from the earlier key {:#x} of a node", holder.key);
+        }
+        Ok(())
+    }
+
     /// Registers this node's key, and sees to it that nodes without one cannot write. `older`: is it an earlier one of this
     /// node?
     pub(crate) fn register(&mut self, key: u64, older: impl Fn(u64) -> bool) -> Result<Option<String>> {
