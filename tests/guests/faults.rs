@@ -43,13 +43,14 @@ fn all(rig: &Rig) -> anyhow::Result<()> {
 
 type Fault = fn(&Rig) -> anyhow::Result<()>;
 
-const FAULTS: [(&str, Fault); 7] = [
+const FAULTS: [(&str, Fault); 8] = [
     ("power cut of the coordinator", power_cut),
     ("freeze of the coordinator", freeze),
     ("path of a data server fails", data_server_path),
     ("path of the coordinator fails", coordinator_path),
     ("network of the coordinator cut", partition),
     ("new iSCSI session of the reservation's holder", new_session),
+    ("new iSCSI session of a coordinator that holds the reservation", new_coordinator_session),
     ("power cut of the storage", storage_restart),
 ];
 
@@ -182,24 +183,51 @@ fn partition(rig: &Rig) -> anyhow::Result<()> {
     finish_fio(jobs, &survivors)
 }
 
-/// QEMU logs in again with another session ID, so the reservation stays with a session that no longer exists.
-fn new_session(rig: &Rig) -> anyhow::Result<()> {
-    const TARGET: &str = "/sys/kernel/config/target";
-    let read_holder = || rig.storage.vm.sh(&format!("cat {TARGET}/core/iblock_0/lun1/pr/res_holder"));
-    let before = read_holder()?;
-    let victim = rig.nodes.iter().find(|node| before.contains(&format!(":{},", node.name)));
-    let victim = victim.with_context(|| format!("no node holds the reservation: {before}"))?;
-    // A coordinator would lose the volume, and its successor would preempt the old session.
-    let owner = others(rig, &victim.name)[0];
-    move_to(rig, &owner.name)?;
-    let stamps = Stamps::start_again(victim, "session")?;
-    ensure!(read_holder()? == before, "the volume move changed the holder of the reservation");
+const TARGET: &str = "/sys/kernel/config/target";
+
+/// The node that holds the reservation, and the target's description of that session.
+fn holder(rig: &Rig) -> anyhow::Result<(&Vm, String)> {
+    let session = holder_session(rig)?;
+    let node = rig.nodes.iter().find(|node| session.contains(&format!(":{},", node.name)));
+    Ok((node.with_context(|| format!("no node holds the reservation: {session}"))?, session))
+}
+
+fn holder_session(rig: &Rig) -> anyhow::Result<String> {
+    rig.storage.vm.sh(&format!("cat {TARGET}/core/iblock_0/lun1/pr/res_holder"))
+}
+
+/// QEMU logs in again with another session ID, so the reservation stays with `session`, which no longer exists.
+fn end_session(rig: &Rig, victim: &Vm, session: &str) -> anyhow::Result<()> {
+    ensure!(holder_session(rig)? == session, "the holder of the reservation changed before the fault");
     // The target closes the sessions of an initiator whose queue depth changes.
     let depth = format!("{TARGET}/iscsi/*/tpgt_1/acls/*:{}/cmdsn_depth", victim.name);
     rig.storage.vm.sh(&format!("echo $(($(cat {depth}) - 1)) | tee {depth}"))?;
     csv_tests::wait::until("the reservation has another holder", cluster::CONVERGE, || {
-        Ok((read_holder()? != before).then_some(()))
-    })?;
+        Ok((holder_session(rig)? != session).then_some(()))
+    })
+}
+
+fn new_coordinator_session(rig: &Rig) -> anyhow::Result<()> {
+    let (victim, session) = holder(rig)?;
+    move_to(rig, &victim.name)?;
+    let survivors = others(rig, &victim.name);
+    let jobs = start_fio(&survivors)?;
+    let stamps = Stamps::start_again(victim, "coordinator-session")?;
+    end_session(rig, victim, &session)?;
+    stamps.wait_more(10)?;
+    wait_mode(victim, "direct")?;
+    stamps.wait_more(10)?;
+    stamps.finish(victim, survivors[0])?;
+    finish_fio(jobs, &survivors)
+}
+
+fn new_session(rig: &Rig) -> anyhow::Result<()> {
+    let (victim, session) = holder(rig)?;
+    // A coordinator would lose the volume, and its successor would preempt the old session.
+    let owner = others(rig, &victim.name)[0];
+    move_to(rig, &owner.name)?;
+    let stamps = Stamps::start_again(victim, "session")?;
+    end_session(rig, victim, &session)?;
     stamps.wait_more(10)?;
     wait_mode(victim, "direct")?;
     let last_admission = || {

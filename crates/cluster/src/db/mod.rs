@@ -376,8 +376,8 @@ impl ClusterDb {
         registered.iter().copied().filter(|&key| stale(key)).collect()
     }
 
-    /// Which of the keys found on the volume's LUN were fenced, and are back: their nodes have nothing to write there. Not
-    /// those of nodes that were admitted anew; they see to what they left themselves.
+    /// Which of the keys found on the volume's LUN were fenced and have reappeared, as when a node registers a multipath path
+    /// while it is being fenced. Excludes nodes that were admitted again, which may be replacing their keys.
     #[must_use]
     pub fn returned_keys(&self, volume: &Volume, registered: &[u64]) -> Vec<u64> {
         let is_out = |key: &u64| {
@@ -385,5 +385,16 @@ impl ClusterDb {
             member.is_some_and(|member| member.state == MemberState::Fenced)
         };
         self.stale_keys(volume, registered).into_iter().filter(is_out).collect()
+    }
+
+    /// Whether `key` is stale and its node has registered a later one beside it, as it does from a new session. The owner's keys
+    /// are excluded, since a node cannot reliably preempt itself.
+    #[must_use]
+    pub fn is_superseded(&self, volume: &Volume, key: u64, registered: &[u64]) -> bool {
+        let Some((node, generation)) = parse_own_key(self.id, key) else { return false };
+        let mut others = registered.iter().filter_map(|&other| parse_own_key(self.id, other));
+        volume.owner != Some(node)
+            && !self.stale_keys(volume, &[key]).is_empty()
+            && others.any(|(other, later)| other == node && later > generation)
     }
 }

@@ -556,35 +556,42 @@ impl Agent {
             memory.seen_keys = Instant::now();
             let checked = fencing
                 .keep_reserved(key)
-                .and_then(|()| self.fence_returned(engine, fencing, key))
-                .and_then(|()| fencing.replace_holder(key, |held| self.newer_key(engine, held)));
+                .and_then(|holder| self.fence_leftovers(engine, fencing, key, holder));
             if let Err(error) = checked {
                 tracing::warn!(volume = self.volume.name, "cannot check the keys on the LUN: {error:#}");
             }
         }
     }
 
-    /// The present key of the admitted node that `key` belonged to in an earlier generation.
-    fn newer_key(&self, engine: &Engine, key: u64) -> Option<u64> {
-        let db = engine.db.read();
-        let volume = db.volumes.get(&self.volume.name)?;
-        let (node, _) = parse_own_key(db.id, *db.stale_keys(volume, &[key]).first()?)?;
-        db.key_of(volume, node)
-    }
-
-    /// A node that registers a path of its multipath device in the moment in which it is fenced brings its key back.
-    fn fence_returned(&self, engine: &Engine, fencing: &Fencing, own: u64) -> Result<()> {
+    /// Removes the keys that have outlived a fence or their session. `holder` is the key that holds the reservation.
+    fn fence_leftovers(
+        &self,
+        engine: &Engine,
+        fencing: &Fencing,
+        own: u64,
+        holder: Option<u64>,
+    ) -> Result<()> {
         let Outcome::Keys(keys) = fencing.read_keys()? else { return Ok(()) };
-        let returned = {
+        let name = &self.volume.name;
+        let (mut victims, superseded) = {
             let db = engine.db.read();
-            db.volumes.get(&self.volume.name).map_or_else(Vec::new, |volume| db.returned_keys(volume, &keys))
+            let Some(volume) = db.volumes.get(name) else { return Ok(()) };
+            (db.returned_keys(volume, &keys), holder.filter(|&key| db.is_superseded(volume, key, &keys)))
         };
-        if returned.is_empty() {
+        if !victims.is_empty() {
+            let text = format!("{} fenced keys have reappeared on the LUN; removing them", victims.len());
+            engine.event(name, "fence", text);
+        }
+        // Linux's target refuses a node's writes and preempts while an earlier session of that node holds the reservation.
+        if let Some(key) = superseded.filter(|key| !victims.contains(key)) {
+            let text = format!("a node's earlier key {key:#x} still holds the reservation; taking it over");
+            engine.event(name, "fence", text);
+            victims.push(key);
+        }
+        if victims.is_empty() {
             return Ok(());
         }
-        let text = format!("{} fenced keys have reappeared on the LUN; removing them", returned.len());
-        engine.event(&self.volume.name, "fence", text);
-        fencing.preempt(own, &returned).map(drop)
+        fencing.preempt(own, &victims).map(drop)
     }
 
     /// Carries a step out. `status` is what csvfs was when the step was chosen.

@@ -40,10 +40,10 @@ impl Fencing {
     }
 
     /// Reserves the LUN again if the reservation has ended with its holder's key, and keeps it persistent: a node of
-    /// an earlier release turns that off when it unregisters.
-    pub(crate) fn keep_reserved(&self, key: u64) -> Result<()> {
-        let Fencing::Reservations(reservations) = self else { return Ok(()) };
-        reservations.ensure_reserved(key).context("the LUN cannot be reserved")?;
+    /// an earlier release turns that off when it unregisters. Returns the holder's key.
+    pub(crate) fn keep_reserved(&self, key: u64) -> Result<Option<u64>> {
+        let Fencing::Reservations(reservations) = self else { return Ok(None) };
+        let holder = reservations.ensure_reserved(key).context("the LUN cannot be reserved")?;
         let device = reservations.path().display();
         match reservations.restore_persistence(key) {
             Ok(true) => {
@@ -52,23 +52,7 @@ impl Fencing {
             Ok(false) => {}
             Err(error) => tracing::warn!(%device, %error, "cannot check whether reservations are persistent"),
         }
-        Ok(())
-    }
-
-    /// Takes over the reservation if its holder's node has a newer key on the LUN, which `newer` gives for a stale one. That node
-    /// has registered from a new session. Linux's target refuses its writes and its preempts while the old session is the holder.
-    pub(crate) fn replace_holder(&self, own: u64, newer: impl Fn(u64) -> Option<u64>) -> Result<()> {
-        let Fencing::Reservations(reservations) = self else { return Ok(()) };
-        let Some(holder) = reservations.read_reservation()? else { return Ok(()) };
-        if let Some(newer) = newer(holder.key)
-            && newer != own
-            && reservations.read_keys()?.keys.contains(&newer)
-        {
-            reservations.fence(own, &[holder.key]).context("cannot take over the reservation")?;
-            let device = reservations.path().display();
-            tracing::warn!(%device, "took over the reservation from the earlier key {:#x} of a node", holder.key);
-        }
-        Ok(())
+        Ok(Some(holder.key))
     }
 
     /// Registers this node's key, and sees to it that nodes without one cannot write. `older`: is it an earlier one of this

@@ -183,6 +183,15 @@ fn the_owner_has_a_node_fenced_that_does_not_return_layouts() {
     assert_eq!(bed.db.returned_keys(&bed.db.volumes["V"], &keys), [keys[1]]);
     bed.admit("V", 2);
     assert!(bed.db.returned_keys(&bed.db.volumes["V"], &keys).is_empty(), "it sees to that itself");
+    let is_superseded =
+        |bed: &Bed, key, registered: &[u64]| bed.db.is_superseded(&bed.db.volumes["V"], key, registered);
+    assert_eq!(keys.map(|key| is_superseded(&bed, key, &keys)), [false, true, false]);
+    assert!(!is_superseded(&bed, keys[1], &keys[..2]), "the node has not registered again");
+    assert!(!is_superseded(&bed, foreign, &keys));
+    bed.admit("V", 2);
+    assert!(is_superseded(&bed, keys[1], &keys), "the later key need not be the current one");
+    bed.db.volumes.get_mut("V").unwrap().owner = Some(n(2));
+    assert!(!is_superseded(&bed, keys[1], &keys), "the owner's own key");
 }
 
 #[test]
