@@ -3,12 +3,14 @@
 //! nobody suffers who need not.
 
 use anyhow::{Context as _, ensure};
+use csv_lun::reservation::Reservations;
 use csv_tests::driver::Node as _;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
 use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
 use csv_tests::node_agent::NodeAgent;
 use csv_tests::ops::{How, Op, Reply};
 use csv_tests::wait;
+use csv_types::NodeId;
 use serde::Deserialize;
 use std::time::{Duration, Instant};
 
@@ -371,5 +373,34 @@ fn a_flush_that_failed_is_told_to_everybody() -> anyhow::Result<()> {
     let events = lab.ctl("n1", &["events", "--local"])?;
     ensure!(events.contains("data-lost"), "no event:\n{events}");
     programs.into_iter().try_for_each(NodeAgent::stop)?;
+    lab.finish()
+}
+
+#[test]
+fn a_node_that_the_lun_keeps_rejecting_redirects_its_writes() -> anyhow::Result<()> {
+    let lab = Lab::up_with("rejected", &["--size", "512M"])?;
+    let coordinator = Reservations::open(&lab.lun_device("n2")?)?;
+    let keys = || anyhow::Ok(coordinator.read_keys()?.keys);
+    // The lab's nodes have the IDs that their names say.
+    let is_of =
+        |key: u64, node| csv_cluster::db::parse_key(key).is_some_and(|parts| parts.node == NodeId(node));
+    let own = keys()?.into_iter().find(|key| is_of(*key, 2)).context("n2 has no key")?;
+    let write =
+        format!("dd if=/dev/zero of={MOUNT}/file bs=4k count=1 oflag=direct conv=notrunc status=none");
+    lab.sh("n1", &write)?;
+    let mut failed_write = None;
+    wait::until("n1 stops registering", DEADLINE, || {
+        let victims: Vec<u64> = keys()?.into_iter().filter(|key| is_of(*key, 1)).collect();
+        coordinator.fence(own, &victims)?;
+        failed_write = failed_write.take().or(lab.sh("n1", &write).err());
+        Ok(lab.ctl("n1", &["events", "--local"])?.contains("keeps rejecting").then_some(()))
+    })?;
+    failed_write.map_or(Ok(()), Err)?;
+    lab.sh("n1", &write)?;
+    let row = lab.state("n1")?;
+    ensure!(row.mode.ends_with("redirected"), "n1 is {} ({})", row.mode, row.reason);
+    lab.wait_mode("n1", "direct")?;
+    lab.sh("n1", &write)?;
+    ensure!(lab.owner("n1")? == "n2", "the coordinator changed");
     lab.finish()
 }

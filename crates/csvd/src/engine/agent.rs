@@ -6,6 +6,7 @@
 
 use super::Engine;
 use super::copies::{Notes, WrongDisk};
+use super::registrations::Registrations;
 use super::reservation::Fencing;
 use super::{growth, health, last_key, luns};
 use crate::san::multipath;
@@ -51,10 +52,6 @@ const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
 const VERIFY_EVERY: Duration = Duration::from_secs(1);
 /// And how often whether keys are there that were taken away.
 const KEYS_EVERY: Duration = Duration::from_secs(5);
-/// A LUN that cannot be registered on is done without, after so many tries: csvfs then works redirected.
-const REGISTER_TRIES: u32 = 5;
-/// And after so long it is tried again.
-const REGISTER_AGAIN: Duration = Duration::from_secs(10);
 /// No step takes so long.
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 /// Exit status of a csvd with a fault in it (`EX_SOFTWARE` of sysexits.h).
@@ -115,10 +112,7 @@ struct Memory {
     told_nodes: Option<(RoleKind, RoleOrder)>,
     /// Since when csvfs of the owner is gone.
     closing: Option<Instant>,
-    /// Failed registrations in a row.
-    not_registered: u32,
-    /// The LUN is done without since then, or since it was tried last.
-    without: Option<Instant>,
+    registrations: Registrations,
     /// The other nodes whose csvfs hangs, as the coordinator here knows them, and in which epoch.
     told_hung: (Epoch, Vec<NodeId>),
     /// The csvfs (its process) that has answered.
@@ -301,8 +295,7 @@ impl Agent {
             stood_at: None,
             told_nodes: None,
             closing: None,
-            not_registered: 0,
-            without: None,
+            registrations: Registrations::default(),
             told_hung: (Epoch(0), Vec::new()),
             answered: None,
             notes: Notes::default(),
@@ -341,7 +334,7 @@ impl Agent {
             self.verify(engine, &mut memory, status.as_ref());
             growth::look(engine, self, status.as_ref());
             self.tell_offline(engine, status.as_ref());
-            memory.without.take_if(|tried| tried.elapsed() > REGISTER_AGAIN);
+            memory.registrations.tick(Instant::now());
             let step = self.decide(engine, &memory, status.as_ref());
             if self.tell_health(engine, &step, status.as_ref()) {
                 wait = RETRY_MIN;
@@ -505,7 +498,7 @@ impl Agent {
             incarnation: engine.incarnation.get(),
             cut_off: engine.cut_off(),
             path: self.device.is_some()
-                && memory.without.is_none()
+                && !memory.registrations.is_paused()
                 && self.state.lock().wrong_disk.is_none()
                 && status.is_none_or(|status| {
                     status.unregistered || status.mode.reason != Reason::NoDiskConnectivity
@@ -518,7 +511,7 @@ impl Agent {
                 Some(RoleKind::Follower { epoch, owner }) => Role::Follower(epoch, owner),
             },
             suspended: status.is_some_and(|status| status.suspended),
-            fenced: memory.executor.is_key_lost() || status.is_some_and(|status| status.refused_by_lun),
+            fenced: is_rejected(memory, status),
             registered: memory.executor.registered(),
             fenced_others: memory.executor.fenced_for(volume.epoch),
             has_successor: self.volume.has_successor(),
@@ -603,6 +596,17 @@ impl Agent {
         status: Option<&RoleStatus>,
     ) -> Result<()> {
         let registers = matches!(step, Step::Register { .. });
+        if registers && !memory.registrations.may_try(Instant::now()) {
+            return Ok(());
+        }
+        if matches!(step, Step::Suspend { .. })
+            && is_rejected(memory, status)
+            && memory.registrations.rejected(Instant::now())
+        {
+            let text = "the LUN keeps rejecting this node right after it registers; redirecting I/O between further attempts. \
+                        Check the node's sessions and the reservation on the array";
+            engine.event(&self.volume.name, "not-registered", text.to_owned());
+        }
         if registers && self.has_superseded_repair(engine)? {
             bail!("a repair that no longer has the volume to itself is still running on this node");
         }
@@ -636,19 +640,15 @@ impl Agent {
 
     /// A LUN that cannot be registered on is done without for a while.
     fn count_registrations(&self, engine: &Engine, memory: &mut Memory, registered: &Result<()>) {
-        let Err(error) = registered else {
-            memory.not_registered = 0;
-            return;
-        };
-        memory.not_registered += 1;
-        if memory.not_registered < REGISTER_TRIES {
-            return;
+        match registered {
+            Ok(()) => memory.registrations.succeeded(Instant::now()),
+            Err(error) => {
+                if memory.registrations.failed(Instant::now()) {
+                    let text = format!("continuing without the LUN until registration succeeds: {error:#}");
+                    engine.event(&self.volume.name, "not-registered", text);
+                }
+            }
         }
-        if memory.not_registered == REGISTER_TRIES {
-            let text = format!("continuing without the LUN until registration succeeds: {error:#}");
-            engine.event(&self.volume.name, "not-registered", text);
-        }
-        memory.without = Some(Instant::now());
     }
 
     /// Does what the executor says, one thing after the other.
@@ -788,7 +788,9 @@ impl Agent {
             Order::Suspend { reason } => self.order(RoleOrder::Suspend { reason }),
             Order::HandOver { epoch } => self.order(RoleOrder::HandOver { epoch }),
             Order::Gone { epoch, nodes } => self.order(RoleOrder::Gone { epoch, nodes }),
-            Order::Follow { epoch, owner } => self.follow(engine, epoch, owner, memory.without.is_some()),
+            Order::Follow { epoch, owner } => {
+                self.follow(engine, epoch, owner, memory.registrations.is_paused())
+            }
             Order::Take { epoch, gone, certain } => {
                 self.order(RoleOrder::Take(self.take_order(engine, epoch, gone, certain)))
             }
@@ -1072,6 +1074,11 @@ fn name_of(step: &Step) -> &'static str {
         Step::Close { .. } => "closing the file system",
         Step::Follow { .. } => "following the owner",
     }
+}
+
+/// Whether the LUN has lost this node's key or refused its I/O.
+fn is_rejected(memory: &Memory, status: Option<&RoleStatus>) -> bool {
+    memory.executor.is_key_lost() || status.is_some_and(|status| status.refused_by_lun)
 }
 
 fn has_lost_coordinator(status: &RoleStatus) -> bool {

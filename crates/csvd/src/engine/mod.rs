@@ -39,6 +39,7 @@ pub(crate) mod manager;
 pub(crate) mod networks;
 pub(crate) mod open_files;
 pub(crate) mod propose;
+mod registrations;
 pub(crate) mod relocation;
 mod removal;
 pub(crate) mod reservation;
