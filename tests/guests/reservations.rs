@@ -2,6 +2,7 @@
 //! cut of the storage, the kernel's own calls, and persistence after a node or multipathd has sent a REGISTER.
 
 use super::cluster;
+use super::load::Fio;
 use anyhow::{Context as _, ensure};
 use csv_tests::guest::{Rig, Vm};
 use csv_tests::wait;
@@ -44,6 +45,7 @@ fn keys(vm: &Vm) -> anyhow::Result<Vec<String>> {
 
 pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     operations(rig)?;
+    busy_successor(rig)?;
     frozen_writer(rig)?;
     storage_power_cut(rig)?;
     kernel_calls(rig)
@@ -90,6 +92,26 @@ fn operations(rig: &Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A node fences the holder while its own writes are queued in the target. An abort would hang its session (decision 070).
+fn busy_successor(rig: &Rig) -> anyhow::Result<()> {
+    let [g1, g2] = [rig.node("g1")?, rig.node("g2")?];
+    let load = Fio::start_on(g1, DISK, "--ioengine=libaio --iodepth=4 --offset=64m")?;
+    rig.storage.limit_writes(4)?;
+    wait::until("g1's writes queue in the target", LOOP_LIMIT, || {
+        rig.storage.vm.sh("read -r _ writes </sys/block/vda/inflight; test $writes -ge 2").map(Some)
+    })?;
+    let report = good(g1, &format!("fence-during-io {DISK} 0xa1 0xa2"))?;
+    ensure!(report["victims"][0]["outcome"] == "preempted", "{report}");
+    rig.storage.limit_writes(0)?;
+    conflict(g2, &format!("write {DISK} 0x100000 0xa2"))?;
+    load.finish(g1)?;
+    // An idle node can abort the holder's commands.
+    good(g2, &format!("ensure-registered {DISK} 0xa2"))?;
+    let report = good(g2, &format!("fence {DISK} 0xa2 0xa1"))?;
+    ensure!(report["victims"][0]["outcome"] == "aborted", "{report}");
+    good(g1, &format!("ensure-registered {DISK} 0xa1")).map(drop)
+}
+
 /// A node freezes in the middle of its writes, is fenced, and wakes up: none of its writes may come through.
 fn frozen_writer(rig: &Rig) -> anyhow::Result<()> {
     let [g1, g2, g3] = [rig.node("g1")?, rig.node("g2")?, rig.node("g3")?];
@@ -106,7 +128,8 @@ fn frozen_writer(rig: &Rig) -> anyhow::Result<()> {
     let started = Instant::now();
     let report = good(g1, &format!("fence {DISK} 0xa1 0xa3"))?;
     println!("reservations: fenced a frozen node in {} ms: {report}", started.elapsed().as_millis());
-    ensure!(report["victims"][0]["outcome"] == "aborted", "{report}");
+    // This target cannot abort the commands of a node that is not the holder.
+    ensure!(report["victims"][0]["outcome"] == "preempted", "{report}");
     ensure!(report["keys"].as_array().is_some_and(|keys| keys.len() == 2), "{report}");
     good(g1, &format!("write {DISK} {BLOCK:#x} 0xa1"))?;
     g3.thaw()?;

@@ -5,7 +5,8 @@
 
 use csv_lun::reservation::check::validate;
 use csv_lun::reservation::{
-    ErrorKind, FencedState, Holder, Kind, ReservationError, ReservationType, Reservations, VictimOutcome,
+    ErrorKind, FenceReport, FencedState, Holder, Kind, ReservationError, ReservationType, Reservations,
+    VictimOutcome,
 };
 use csv_lun::{AlignedBuf, IoOp, Lun, LunOptions};
 use csv_types::LunOffset;
@@ -19,7 +20,8 @@ const USAGE: &str = "usage: pr OPERATION DEVICE [ARGUMENT...]
   register OLD|- NEW | register-ignore NEW | unregister KEY
   reserve KEY [TYPE] | release KEY [TYPE] | clear KEY
   preempt OWN VICTIM [TYPE] | preempt-abort OWN VICTIM [TYPE]
-  ensure-registered KEY | ensure-reserved KEY | fence OWN VICTIM... | verify KEY | check-fenced KEY
+  ensure-registered KEY | ensure-reserved KEY | verify KEY | check-fenced KEY
+  fence OWN VICTIM... | fence-during-io OWN VICTIM...
   write OFFSET [KEY] | read OFFSET [KEY]       4096 bytes, as a node with that key; OFFSET in hexadecimal";
 
 enum Failure {
@@ -122,7 +124,10 @@ fn run(words: &[&str]) -> Result<Value, Failure> {
             Ok(json!({"aborted": done.aborted}))
         }
         ("ensure-reserved", [key]) => Ok(holder(Some(lun.ensure_reserved(hex(key)?)?))),
-        ("fence", [own, victims @ ..]) => fence(&lun, hex(own)?, victims),
+        ("fence", [own, victims @ ..]) => fence(victims, |keys| Ok(lun.fence(hex(own)?, keys)?)),
+        ("fence-during-io", [own, victims @ ..]) => {
+            fence(victims, |keys| Ok(lun.fence_during_io(hex(own)?, keys)?))
+        }
         ("verify", [key]) => Ok(json!(lun.verify(hex(key)?)?)),
         ("check-fenced", [key]) => Ok(json!(match lun.check_fenced(hex(key)?)? {
             FencedState::Fenced => "fenced",
@@ -170,9 +175,9 @@ fn look(lun: &Reservations, operation: &str) -> Result<Value, Failure> {
     }
 }
 
-fn fence(lun: &Reservations, own: u64, victims: &[&str]) -> Result<Value, Failure> {
+fn fence(victims: &[&str], run: impl Fn(&[u64]) -> Result<FenceReport, Failure>) -> Result<Value, Failure> {
     let victims = victims.iter().map(|key| hex(key)).collect::<Result<Vec<_>, _>>()?;
-    let report = lun.fence(own, &victims)?;
+    let report = run(&victims)?;
     let list: Vec<_> = report
         .victims
         .iter()

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// The SCSI vendor names of SCST and of the products that are built on it.
 const SCST_VENDORS: [&str; 3] = ["SCST_BIO", "SCST_FIO", "TrueNAS"];
+/// The default SCSI vendor name of Linux's own target, LIO.
+const LIO_VENDOR: &str = "LIO-ORG";
 
 fn sysfs(device: &Path) -> Option<PathBuf> {
     let number = fs::metadata(device).ok()?.rdev();
@@ -50,6 +52,13 @@ impl Array {
     pub fn aborts_on_one_controller_only(&self) -> bool {
         SCST_VENDORS.contains(&self.vendor.as_str())
     }
+
+    /// Whether the target attributes every command to the reservation's holder, as LIO does. PREEMPT AND ABORT of the holder then
+    /// aborts the commands of all nodes, and that of another key aborts none.
+    #[must_use]
+    pub fn aborts_all_or_nothing(&self) -> bool {
+        self.vendor == LIO_VENDOR
+    }
 }
 
 impl fmt::Display for Array {
@@ -80,6 +89,8 @@ mod tests {
         let nvme = array(&[("model", "Linux   \n"), ("firmware_rev", "6.18.15 \n")]);
         assert_eq!(nvme.to_string(), "Linux, firmware 6.18.15");
         assert!(scst.aborts_on_one_controller_only() && !nvme.aborts_on_one_controller_only());
+        let lio = array(&[("vendor", "LIO-ORG \n"), ("model", "IBLOCK          \n")]);
+        assert!(lio.aborts_all_or_nothing() && !scst.aborts_all_or_nothing());
         assert!(array(&[]).to_string().contains("no model"));
     }
 }

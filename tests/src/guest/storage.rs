@@ -93,6 +93,17 @@ impl Storage {
         self.vm.qmp("block_resize", &json!({ "device": DISK, "size": lun_bytes })).map(drop)
     }
 
+    /// Limits the LUN's writes per second, so that they queue inside the target. 0 removes the limit.
+    ///
+    /// # Errors
+    /// QEMU refuses, or does not respond.
+    pub fn limit_writes(&self, iops: u32) -> anyhow::Result<()> {
+        let limits = json!({
+            "device": DISK, "bps": 0, "bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": iops,
+        });
+        self.vm.qmp("block_set_io_throttle", &limits).map(drop)
+    }
+
     /// Power cut of the storage, and its start. Returns when it is up.
     ///
     /// # Errors

@@ -113,16 +113,18 @@ impl Fencing {
     /// Takes these keys off the LUN, and says whether all is over that their nodes had under way.
     pub(crate) fn preempt(&self, own: u64, victims: &[u64]) -> Result<Outcome> {
         let Fencing::Reservations(reservations) = self else { return Ok(Outcome::NoReservations) };
-        let report = match reservations.fence(own, victims) {
+        let report = match reservations.fence_during_io(own, victims) {
             Err(error) if error.kind() == ErrorKind::Fatal => return Ok(Outcome::Out(error.to_string())),
             other => other.context("fencing")?,
         };
         // A key that was gone already was preempted by a csvd that ended in between, or the storage forgot
         // it. Then nothing may have been aborted yet.
         let any = |outcome| report.victims.iter().any(|victim| victim.outcome == outcome);
+        let array = Array::of(reservations.path());
         let late = any(VictimOutcome::Preempted)
-            || (any(VictimOutcome::NotRegistered) && forgets(reservations))
-            || (!victims.is_empty() && Array::of(reservations.path()).aborts_on_one_controller_only());
+            || (any(VictimOutcome::NotRegistered)
+                && (array.aborts_all_or_nothing() || forgets(reservations)))
+            || (!victims.is_empty() && array.aborts_on_one_controller_only());
         Ok(Outcome::Preempted { landed: !late })
     }
 }

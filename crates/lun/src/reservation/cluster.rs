@@ -7,6 +7,7 @@
 use super::error::{ErrorKind, PrOp, ReservationError};
 use super::types::{Holder, RegisterOutcome};
 use super::{Keys, Reservations};
+use crate::array::Array;
 use std::time::Duration;
 
 /// Tries of a step whose outcome another node may have changed meanwhile.
@@ -126,6 +127,31 @@ impl Reservations {
     /// `Fatal` when this node itself is not registered: it has been fenced, or has become another initiator. `Rejected`: no victim was touched, or the
     /// device cannot. `Unknown`: some may be out and some not; fence again.
     pub fn fence(&self, own_key: u64, victim_keys: &[u64]) -> Result<FenceReport, ReservationError> {
+        let is_selective = !Array::of(self.path()).aborts_all_or_nothing();
+        self.fence_with(own_key, victim_keys, |is_holder| is_selective || is_holder)
+    }
+
+    /// As [`Reservations::fence`], for a node that may have I/O of its own in flight. It does not abort on a target that would
+    /// abort this node's commands too, because that deadlocks the session.
+    ///
+    /// # Errors
+    /// As [`Reservations::fence`].
+    pub fn fence_during_io(
+        &self,
+        own_key: u64,
+        victim_keys: &[u64],
+    ) -> Result<FenceReport, ReservationError> {
+        let is_selective = !Array::of(self.path()).aborts_all_or_nothing();
+        self.fence_with(own_key, victim_keys, |_| is_selective)
+    }
+
+    /// `aborts` is told whether a victim holds the reservation, and decides whether to abort its commands.
+    fn fence_with(
+        &self,
+        own_key: u64,
+        victim_keys: &[u64],
+        aborts: impl Fn(bool) -> bool,
+    ) -> Result<FenceReport, ReservationError> {
         let op = PrOp::Fence;
         if victim_keys.iter().any(|victim| *victim == own_key || *victim == 0) {
             return Err(self.errors.rejected(op, "a node cannot fence itself or a node without a key"));
@@ -147,7 +173,8 @@ impl Reservations {
         let mut victims: Vec<VictimReport> = Vec::new();
         for key in order {
             if victims.iter().all(|known| known.key != key) {
-                victims.push(VictimReport { key, outcome: self.fence_one(own_key, key)? });
+                let abort = aborts(held.is_some_and(|held| held.key == key));
+                victims.push(VictimReport { key, outcome: self.fence_one(own_key, key, abort)? });
             }
         }
         self.backend.settle()?;
@@ -171,7 +198,7 @@ impl Reservations {
         self.errors.fatal(PrOp::Fence, "this node's own key is not registered: another node has fenced it")
     }
 
-    fn fence_one(&self, own_key: u64, victim: u64) -> Result<VictimOutcome, ReservationError> {
+    fn fence_one(&self, own_key: u64, victim: u64, abort: bool) -> Result<VictimOutcome, ReservationError> {
         let mut last = None;
         for _ in 0..ROUNDS_MAX {
             let keys = self.read_keys()?;
@@ -183,7 +210,7 @@ impl Reservations {
                 let unsure = last.as_ref().is_some_and(|e: &ReservationError| e.kind() == ErrorKind::Unknown);
                 return Ok(if unsure { VictimOutcome::Preempted } else { VictimOutcome::NotRegistered });
             }
-            match self.preempt(own_key, victim, self.shared_type(), true) {
+            match self.preempt(own_key, victim, self.shared_type(), abort) {
                 Ok(done) if done.aborted => return Ok(VictimOutcome::Aborted),
                 Ok(_) => return Ok(VictimOutcome::Preempted),
                 // One of the two keys has just gone, or the outcome has to be read.
