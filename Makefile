@@ -51,7 +51,7 @@ help:
 	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (25 minutes)"
 	@echo "  make test-trouble   Inject faults under load on ext4 and XFS, for CSV_TEST_SECONDS (1800) each"
 	@echo "  make test-upgrade   Test a rolling upgrade from the commit UPGRADE_FROM ($(UPGRADE_FROM))"
-	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (45 minutes without KVM)"
+	@echo "  make test-vm        Test three nodes in VMs that share a SCSI disk (an hour without KVM)"
 	@echo "  make test-hosts     Test the packages on three emulated Debian hosts; CSV_TEST_PARTS=NAME,... selects parts"
 	@echo "  make test-hosts-again The same with the packages that are already built"
 	@echo "  make test-proxmox   Test the Proxmox VE plugin on lab volumes; needs PVE_STORAGE_SOURCE (see tests/proxmox/run)"
