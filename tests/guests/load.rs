@@ -26,8 +26,10 @@ impl Fio {
     /// Starts it and waits until it does I/O.
     pub(crate) fn start(vm: &Vm) -> anyhow::Result<Fio> {
         let name = &vm.name;
-        vm.sh(&format!("dd if=/dev/zero of={MOUNT}/fio-{name} bs=1M count=4 conv=fsync"))?;
-        Fio::start_on(vm, &format!("{MOUNT}/fio-{name}"), "--ioengine=psync")
+        let file = format!("{MOUNT}/fio-{name}");
+        // fio leaves unsynced writes. If a fault has hit this node since, the next fsync of that file reports their loss.
+        vm.sh(&format!("rm -f {file} && dd if=/dev/zero of={file} bs=1M count=4 conv=fsync"))?;
+        Fio::start_on(vm, &file, "--ioengine=psync")
     }
 
     /// The same on a file or a device that is there, with more options of fio.
