@@ -82,7 +82,8 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     let fio = Fio::start_on(disk.node, &disk.device, "--ioengine=libaio --iodepth=4 --fsync=32")?;
     refused(disk.node, &format!("/csv/bin/csvctl disk detach {}", disk.image), "fio")?;
     refused(disk.node, "/csv/bin/csvctl node stop --wait-s 0", "fio")?;
-    for (name, fault) in FAULTS {
+    let wanted = std::env::var("CSV_TEST_FAULT").unwrap_or_default();
+    for (name, fault) in FAULTS.into_iter().filter(|(name, _)| name.contains(&wanted)) {
         let began = Instant::now();
         fault(rig, &disk)
             .and_then(|()| disk.wait_way("direct"))
@@ -257,8 +258,20 @@ fn hung(disk: &Attached<'_>, other: &Vm) -> anyhow::Result<()> {
     refused(disk.node, &write, "Invalid exchange")?;
     disk.node.sh(&format!("kill -KILL $(cat /run/csv/{VOLUME}.pid)"))?;
     wait_mode(disk.node, "direct")?;
-    disk.wait_way("direct")?;
+    // The other node opened the image for writing while this one was fenced (decision 068).
+    wait_disk_lost(disk.node, 1)?;
+    refused(disk.node, &write, "Input/output error")?;
+    ctl(disk.node, &format!("disk detach {}", disk.device))?;
+    disk.node.sh(&format!("fallocate -l 64M {}", disk.image))?;
+    Attached::of(disk.node, "disk", "")?.wait_way("direct")?;
     disk.is_its_file(other)
+}
+
+/// Waits until an attached disk of the node has lost its image to another node this many times.
+fn wait_disk_lost(node: &Vm, times: usize) -> anyhow::Result<()> {
+    wait::until("the disk has lost its image", CONVERGE, || {
+        Ok((ctl(node, "events --local")?.matches("all I/O fails").count() >= times).then_some(()))
+    })
 }
 
 /// Its guest gets errors, so that it can end. When another node has had the image meanwhile, the disk writes no more.
@@ -270,9 +283,7 @@ fn cut_off(rig: &Rig, disk: &Attached<'_>, other: &Vm) -> anyhow::Result<()> {
     wait::until("another node has the image", CONVERGE, || Attached::of(other, "disk", "").map(Some))?
         .detach()?;
     rig.network.plug(&disk.node.name)?;
-    wait::until("the lock is found lost", CONVERGE, || {
-        ctl(disk.node, "events --local | grep 'all I/O fails'").map(Some)
-    })?;
+    wait_disk_lost(disk.node, 2)?;
     refused(disk.node, &write, "Input/output error")?;
     refused(disk.node, &format!("/csv/bin/csvctl disk attach {}", disk.image), "another node has had it")
 }
