@@ -166,6 +166,8 @@ lint() {
     step "console types" npm --prefix console run --silent check
     # The variable spares the compilation of libFuzzer, which a check does not link.
     step "clippy" env CUSTOM_LIBFUZZER_PATH=/dev/null "$cargo" clippy --workspace --all-targets -- -D warnings
+    # These have `test = false`, so --all-targets omits them, even if they are named beside it.
+    step "clippy (guests, hosts)" env CUSTOM_LIBFUZZER_PATH=/dev/null "$cargo" clippy --workspace --test guests --test hosts -- -D warnings
     step "licences, bans, sources" with cargo-deny "$cargo" deny check licenses bans sources
     step "security advisories" with cargo-deny check_advisories
 }
