@@ -1,7 +1,7 @@
 //! Attached disks (decision 052). g1 coordinates the volume, g2 has the disk, and g3 looks on.
 
 use super::cluster::{self, CONVERGE, MOUNT, VOLUME, ctl, wait_mode};
-use super::faults::{one_owner, set_path, take_offline};
+use super::faults::{one_owner, selected, set_path, take_offline};
 use super::load::Fio;
 use anyhow::{Context as _, ensure};
 use csv_tests::guest::{Rig, Vm};
@@ -82,8 +82,7 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     let fio = Fio::start_on(disk.node, &disk.device, "--ioengine=libaio --iodepth=4 --fsync=32")?;
     refused(disk.node, &format!("/csv/bin/csvctl disk detach {}", disk.image), "fio")?;
     refused(disk.node, "/csv/bin/csvctl node stop --wait-s 0", "fio")?;
-    let wanted = std::env::var("CSV_TEST_FAULT").unwrap_or_default();
-    for (name, fault) in FAULTS.into_iter().filter(|(name, _)| name.contains(&wanted)) {
+    for (name, fault) in selected(&FAULTS)? {
         let began = Instant::now();
         fault(rig, &disk)
             .and_then(|()| disk.wait_way("direct"))

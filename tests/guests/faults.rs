@@ -29,9 +29,7 @@ fn all(rig: &Rig) -> anyhow::Result<()> {
     load::write_common(rig.node(&owner)?)?;
     rig.nodes.iter().try_for_each(load::check_common)?;
     println!("cluster: three nodes, {VOLUME} on {owner}, in {:.1} s", started.elapsed().as_secs_f64());
-    let wanted = std::env::var("CSV_TEST_FAULT").unwrap_or_default();
-    ensure!(FAULTS.iter().any(|(name, _)| name.contains(&wanted)), "CSV_TEST_FAULT matches no fault");
-    for (name, fault) in FAULTS.into_iter().filter(|(name, _)| name.contains(&wanted)) {
+    for (name, fault) in selected(&FAULTS)? {
         let started = Instant::now();
         fault(rig).with_context(|| format!("fault: {name}"))?;
         rig.nodes.iter().try_for_each(load::check_common)?;
@@ -39,6 +37,14 @@ fn all(rig: &Rig) -> anyhow::Result<()> {
         println!("{name}: done in {:.1} s, {owner} owns {VOLUME}", started.elapsed().as_secs_f64());
     }
     take_offline(rig)
+}
+
+/// The faults whose names contain `CSV_TEST_FAULT`.
+pub(crate) fn selected<F: Copy>(faults: &[(&'static str, F)]) -> anyhow::Result<Vec<(&'static str, F)>> {
+    let wanted = std::env::var("CSV_TEST_FAULT").unwrap_or_default();
+    let found: Vec<_> = faults.iter().copied().filter(|(name, _)| name.contains(&wanted)).collect();
+    ensure!(!found.is_empty(), "CSV_TEST_FAULT={wanted} matches no fault of this test");
+    Ok(found)
 }
 
 type Fault = fn(&Rig) -> anyhow::Result<()>;
