@@ -41,6 +41,11 @@ impl Array {
         dir.map_or_else(Array::default, |dir| Array::read(&dir.join("device")))
     }
 
+    #[cfg(test)]
+    pub(crate) fn of_vendor(vendor: &str) -> Array {
+        Array { vendor: vendor.to_owned(), ..Array::default() }
+    }
+
     fn read(dir: &Path) -> Array {
         let read = |file: &str| fs::read_to_string(dir.join(file)).unwrap_or_default().trim().to_owned();
         // SCSI has the first file, NVMe the second.

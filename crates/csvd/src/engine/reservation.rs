@@ -3,8 +3,7 @@
 
 use anyhow::{Context, Result};
 use csv_cluster::agent::Outcome;
-use csv_lun::array::Array;
-use csv_lun::reservation::{ErrorKind, Reservations, VictimOutcome};
+use csv_lun::reservation::{ErrorKind, Reservations};
 use std::path::Path;
 
 /// See the module.
@@ -117,23 +116,8 @@ impl Fencing {
             Err(error) if error.kind() == ErrorKind::Fatal => return Ok(Outcome::Out(error.to_string())),
             other => other.context("fencing")?,
         };
-        // A key that was gone already was preempted by a csvd that ended in between, or the storage forgot
-        // it. Then nothing may have been aborted yet.
-        let any = |outcome| report.victims.iter().any(|victim| victim.outcome == outcome);
-        let array = Array::of(reservations.path());
-        let late = any(VictimOutcome::Preempted)
-            || (any(VictimOutcome::NotRegistered)
-                && (array.aborts_all_or_nothing() || forgets(reservations)))
-            || (!victims.is_empty() && array.aborts_on_one_controller_only());
-        Ok(Outcome::Preempted { landed: !late })
+        Ok(Outcome::Preempted { landed: !report.writes_may_land })
     }
-}
-
-/// Can it be that the storage takes a key away and not the writes that came with it?
-fn forgets(reservations: &Reservations) -> bool {
-    reservations
-        .capabilities()
-        .map_or(true, |can| can.preempt_and_abort == Some(false) || can.aptpl_active == Some(false))
 }
 
 /// Linux's own target notes once per node and LUN that somebody is registered, and forgets it when any registration of that

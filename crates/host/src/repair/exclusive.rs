@@ -18,7 +18,7 @@ use csv_cluster::db::volume::health::{REPAIR_LEVEL, repair_key, repairers};
 use csv_cluster::db::{ClusterDb, NodeState, Volume, parse_own_key, reservation_key};
 use csv_cluster::timers::Timers;
 use csv_lun::fsck::Supervisor;
-use csv_lun::reservation::{Reservations, VictimOutcome};
+use csv_lun::reservation::Reservations;
 use csv_types::NodeId;
 use std::cell::Cell;
 use std::fs::File;
@@ -203,10 +203,9 @@ impl Exclusive<'_> {
             return Ok(());
         }
         (self.target.progress)("fencing nodes that are down");
-        let fenced = lun.fence(own, &victims).context("cannot fence the nodes that are down")?;
-        if fenced.victims.iter().any(|victim| victim.outcome != VictimOutcome::Aborted) {
-            std::thread::sleep(Duration::from_millis(NO_ABORT_WAIT_MS));
-        }
+        lun.fence(own, &victims).context("cannot fence the nodes that are down")?;
+        // A repair can afford to wait on every array, also for the abort of a fence that another node has just begun.
+        std::thread::sleep(Duration::from_millis(NO_ABORT_WAIT_MS));
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use super::report::{Outcome, Run, Verdict, failed, graded, passed, skipped, warn
 use super::setup::DUPLICATE_NEXT;
 use crate::check::ClusterFacts;
 use crate::facts::{Lun as HostLun, RunError, try_run};
+use csv_cluster::agent::NO_ABORT_WAIT_MS;
 use csv_cluster::db::{ClusterDb, Volume, parse_own_key};
 use csv_lun::array::Array;
 use csv_lun::reservation::check::{self, CheckResult};
@@ -48,7 +49,7 @@ pub(super) fn run(
             return;
         }
     };
-    run.add(&area, "array", passed(Array::of(device).to_string()));
+    run.add(&area, "array", passed(describe(&Array::of(device))));
     let volume = database().and_then(|db| {
         let id = label.as_ref()?.volume_id;
         db.volumes.values().find(|volume| volume.id == id).map(|volume| volume.name.clone())
@@ -79,6 +80,14 @@ pub(super) fn run(
     }
     run.begin(&format!("{area}: read latency"));
     run.add(&area, "read latency", latency(device));
+}
+
+fn describe(array: &Array) -> String {
+    if array.aborts_all_or_nothing() || array.aborts_on_one_controller_only() {
+        let wait_s = NO_ABORT_WAIT_MS / 1000;
+        return format!("{array}; it may complete a fenced node's writes, so a failover waits {wait_s} s");
+    }
+    array.to_string()
 }
 
 fn label(device: &Path) -> Result<Option<Label>, String> {

@@ -49,6 +49,15 @@ pub struct FenceReport {
     pub holder: Holder,
     /// These keys were read back after the fence; none of the victims' is among them.
     pub keys: Keys,
+    /// The storage may still complete writes that it accepted from a victim before the fence. Wait for its longest command time.
+    pub writes_may_land: bool,
+}
+
+/// Whether the node that fences has commands of its own on the LUN.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnIo {
+    Idle,
+    InFlight,
 }
 
 /// Is a node kept out?
@@ -127,8 +136,7 @@ impl Reservations {
     /// `Fatal` when this node itself is not registered: it has been fenced, or has become another initiator. `Rejected`: no victim was touched, or the
     /// device cannot. `Unknown`: some may be out and some not; fence again.
     pub fn fence(&self, own_key: u64, victim_keys: &[u64]) -> Result<FenceReport, ReservationError> {
-        let is_selective = !Array::of(self.path()).aborts_all_or_nothing();
-        self.fence_with(own_key, victim_keys, |is_holder| is_selective || is_holder)
+        self.fence_on(&Array::of(self.path()), OwnIo::Idle, own_key, victim_keys)
     }
 
     /// As [`Reservations::fence`], for a node that may have I/O of its own in flight. It does not abort on a target that would
@@ -141,16 +149,15 @@ impl Reservations {
         own_key: u64,
         victim_keys: &[u64],
     ) -> Result<FenceReport, ReservationError> {
-        let is_selective = !Array::of(self.path()).aborts_all_or_nothing();
-        self.fence_with(own_key, victim_keys, |_| is_selective)
+        self.fence_on(&Array::of(self.path()), OwnIo::InFlight, own_key, victim_keys)
     }
 
-    /// `aborts` is told whether a victim holds the reservation, and decides whether to abort its commands.
-    fn fence_with(
+    pub(super) fn fence_on(
         &self,
+        array: &Array,
+        own_io: OwnIo,
         own_key: u64,
         victim_keys: &[u64],
-        aborts: impl Fn(bool) -> bool,
     ) -> Result<FenceReport, ReservationError> {
         let op = PrOp::Fence;
         if victim_keys.iter().any(|victim| *victim == own_key || *victim == 0) {
@@ -173,7 +180,8 @@ impl Reservations {
         let mut victims: Vec<VictimReport> = Vec::new();
         for key in order {
             if victims.iter().all(|known| known.key != key) {
-                let abort = aborts(held.is_some_and(|held| held.key == key));
+                let is_holder = held.is_some_and(|held| held.key == key);
+                let abort = !array.aborts_all_or_nothing() || (is_holder && own_io == OwnIo::Idle);
                 victims.push(VictimReport { key, outcome: self.fence_one(own_key, key, abort)? });
             }
         }
@@ -183,7 +191,25 @@ impl Reservations {
             return Err(self.self_fenced());
         }
         let holder = self.keep_reserved(own_key)?;
-        Ok(FenceReport { victims, holder, keys })
+        let writes_may_land = victims.iter().any(|victim| self.may_land(array, victim.outcome));
+        Ok(FenceReport { victims, holder, keys, writes_may_land })
+    }
+
+    fn may_land(&self, array: &Array, outcome: VictimOutcome) -> bool {
+        array.aborts_on_one_controller_only()
+            || match outcome {
+                VictimOutcome::Aborted => false,
+                VictimOutcome::Preempted => true,
+                // An interrupted fence removed the key, or the storage lost it. Neither need have aborted anything.
+                VictimOutcome::NotRegistered => {
+                    array.aborts_all_or_nothing() || self.drops_keys_without_abort()
+                }
+            }
+    }
+
+    fn drops_keys_without_abort(&self) -> bool {
+        self.capabilities()
+            .map_or(true, |can| can.preempt_and_abort == Some(false) || can.aptpl_active == Some(false))
     }
 
     /// As `ensure_reserved`, when a conflict can only mean that this node is out.

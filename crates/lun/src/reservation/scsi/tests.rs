@@ -1,7 +1,8 @@
 //! The back end against a target made of the emulation's rules, which speaks SCSI bytes and can be made to misbehave.
 
 use super::*;
-use crate::reservation::cluster::{FencedState, VictimOutcome};
+use crate::array::Array;
+use crate::reservation::cluster::{FencedState, OwnIo, VictimOutcome};
 use crate::reservation::emu::registry::{Nexus, Refusal, Registry};
 use crate::reservation::{ErrorKind, Reservations};
 use parking_lot::Mutex;
@@ -193,6 +194,33 @@ fn a_target_without_aptpl_and_abort_is_used_and_said_so() {
     let report = a.fence(1, &[2, 3]).unwrap();
     let outcomes: Vec<_> = report.victims.iter().map(|one| one.outcome).collect();
     assert_eq!(outcomes, [VictimOutcome::Preempted, VictimOutcome::NotRegistered]);
+}
+
+#[test]
+fn a_fence_reports_whether_the_array_may_still_complete_writes() {
+    use OwnIo::{Idle, InFlight};
+    use VictimOutcome::{Aborted, NotRegistered, Preempted};
+    let (holder, other, absent) = (2, 3, 4);
+    for (vendor, own_io, victim, expected) in [
+        ("NETAPP", InFlight, holder, (Aborted, false)),
+        ("NETAPP", InFlight, other, (Aborted, false)),
+        ("NETAPP", InFlight, absent, (NotRegistered, false)),
+        ("SCST_BIO", Idle, holder, (Aborted, true)),
+        ("LIO-ORG", Idle, holder, (Aborted, false)),
+        ("LIO-ORG", InFlight, holder, (Preempted, true)),
+        ("LIO-ORG", Idle, other, (Preempted, true)),
+        ("LIO-ORG", Idle, absent, (NotRegistered, true)),
+    ] {
+        let target = Arc::new(Target::default());
+        let nodes = [1, 2, 3].map(|id| node(&target, id, 1).0);
+        for (node, key) in nodes.iter().zip(1..) {
+            node.ensure_registered(key).unwrap();
+        }
+        nodes[1].ensure_reserved(holder).unwrap();
+        let report = nodes[0].fence_on(&Array::of_vendor(vendor), own_io, 1, &[victim]).unwrap();
+        let found = (report.victims[0].outcome, report.writes_may_land);
+        assert_eq!(found, expected, "{vendor}, {own_io:?}, key {victim}");
+    }
 }
 
 /// As QEMU's initiator after a restart of the storage: with another session id it is another one by the standard.

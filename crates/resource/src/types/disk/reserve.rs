@@ -12,7 +12,7 @@
 use super::key;
 use crate::api::{Context, EventLevel, Failure};
 use crate::types::run::pause;
-use csv_lun::reservation::{Reservations, VictimOutcome};
+use csv_lun::reservation::Reservations;
 use parking_lot::{Condvar, Mutex};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -74,8 +74,7 @@ impl Claim {
             }
         })?;
         let report = reservations.fence(self.key, &victims).map_err(Failure::new)?;
-        let preempted = report.victims.iter().find(|victim| victim.outcome == VictimOutcome::Preempted);
-        if let Some(victim) = preempted {
+        if let Some(victim) = report.victims.first().filter(|_| report.writes_may_land) {
             // Nobody knows when the last of its commands ends, but it is no later than that.
             let who = Self::whose(context, victim.key);
             context.progress(&format!(
