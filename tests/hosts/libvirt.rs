@@ -22,6 +22,9 @@ const MOVE_LIMIT: Duration = Duration::from_secs(600);
 /// Moves; `CSV_TEST_FULL=1` makes them 20.
 const MOVES: usize = 3;
 
+/// A tenth of the host's only CPU. The guest's BIOS spins while it waits for the disk, where an operating system would sleep.
+const CPU_LIMIT: &str = "--set vcpu_period=100000 --set vcpu_quota=10000";
+
 /// Has only the devices that the guest needs to write.
 const DOMAIN: &str = "<domain type='TYPE'><name>NAME</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
     <os><type arch='x86_64' machine='pc'>hvm</type></os><features><acpi/></features>
@@ -56,7 +59,7 @@ pub(crate) fn boot_sector(dir: &Path) -> anyhow::Result<Vec<u8>> {
     Ok(sector)
 }
 
-/// Has libvirt start a guest on a host.
+/// Has libvirt start a guest on a host, and limits its CPU once it has booted.
 fn start(rig: &Rig, host: &Vm, guest: &str) -> anyhow::Result<()> {
     start_with_devices(rig, host, guest, &image(guest), "")
 }
@@ -80,7 +83,8 @@ pub(crate) fn start_with_devices(
         "cp /csv/own/sector {image} && truncate -s {IMAGE_BYTES} {image}
          virsh define /csv/own/guest.xml && virsh start {guest}"
     ))?;
-    Ok(())
+    written(host, image, 0)?;
+    host.sh(&format!("virsh schedinfo {guest} --live {CPU_LIMIT}")).map(drop)
 }
 
 /// Ends the guest at once, as a power cut would, so that what is checked is what its disk has.
@@ -113,15 +117,8 @@ impl<'a> Guest<'a> {
         let name = format!("guest-{}", host.name);
         start(rig, host, &name)?;
         let image = image(&name);
-        written(&rig.nodes[0], &image, 0)?;
         let process = host.sh(&format!("pgrep -f '[g]uest={name},'"))?;
         Ok(Guest { rig, host, name, image, process })
-    }
-
-    /// Leaves it a tenth of the host's one processor. Its BIOS spins while it waits for the disk, where a system would sleep.
-    pub(crate) fn hold_back(&self) -> anyhow::Result<()> {
-        let limit = "--set vcpu_period=100000 --set vcpu_quota=10000";
-        self.host.sh(&format!("virsh schedinfo {} --live {limit}", self.name)).map(drop)
     }
 
     /// Its disk goes to another volume while it runs, as docs/existing-images.md says.
@@ -174,7 +171,7 @@ pub(crate) fn migrate(rig: &Rig) -> anyhow::Result<()> {
     for (from, to) in (0..count).map(|at| (at % rig.nodes.len(), (at + 1) % rig.nodes.len())) {
         let (from, to) = (&rig.nodes[from], &rig.nodes[to]);
         let began = Instant::now();
-        from.sh(&command.replace("h2", &to.name))?;
+        from.start(&command.replace("h2", &to.name), MOVE_LIMIT)?.ok()?;
         let took = began.elapsed().as_secs_f64();
         to.sh("virsh domstate web1 | grep -q running")?;
         let owner = to.sh(&format!("stat -c %U {}", image(WEB)))?;
@@ -200,7 +197,7 @@ pub(crate) fn join_cluster(rig: &Rig) -> anyhow::Result<()> {
     first.sh("csvctl vm import web1")?;
     for to in &rig.nodes[1..] {
         let began = Instant::now();
-        first.sh(&format!("csvctl vm move web1 --to {} --live", to.name))?;
+        first.start(&format!("csvctl vm move web1 --to {} --live", to.name), MOVE_LIMIT)?.ok()?;
         let took = began.elapsed().as_secs_f64();
         ensure!(home(rig)?.name == to.name, "libvirt runs the guest elsewhere than the cluster says");
         sectors = written(&rig.nodes[0], &image(WEB), sectors)?;

@@ -41,7 +41,6 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     set_coordinator(rig, "Volume1", coordinator)?;
     start_vm(rig, host)?;
     let (guest, pid) = (Guest::start(rig, coordinator)?, qemu_pid(host)?);
-    guest.hold_back()?;
     let mut sectors = writes_on(host, &disk)?;
     for seconds in csv_tests::outage_seconds()? {
         for outage in [Outage::Stall, Outage::NoPath] {

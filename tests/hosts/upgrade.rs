@@ -52,7 +52,6 @@ fn upgrade_host(rig: &Rig, host: &Vm) -> anyhow::Result<()> {
     let each = page::steps(PAGE).into_iter().filter(|step| step.on == On::Each).map(|step| step.command);
     let (renew, install): (Vec<_>, Vec<_>) = each.partition(|command| command.contains("renew"));
     let guest = Guest::start(rig, host)?;
-    guest.hold_back()?;
     let before = pids(host)?;
     type_while_all_write(rig, host, &install)?;
     has_proxmox_plugin(host)?;
