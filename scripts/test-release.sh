@@ -10,6 +10,8 @@ sources=$({ git rev-parse 'HEAD^{tree}' && git diff --binary HEAD &&
     git ls-files -z --others --exclude-standard | xargs -0 --no-run-if-empty sha256sum; } | sha256sum) || sources="unknown $(date +%s%N)"
 grep -qsxF "$sources" "$dir/sources" || rm -rf "$dir"
 mkdir -p "$dir" && echo "$sources" >"$dir/sources" || exit
+# test-hosts takes hours, so it records each part that has passed.
+export CSV_TEST_RESULTS=$PWD/$dir
 
 # outcome STATUS LOG: the result of a target, and what it has left out.
 outcome() {

@@ -88,15 +88,25 @@ pub(crate) fn run(parts: &[Part]) -> anyhow::Result<()> {
     let unavailable = prepare_hosts().unwrap_or_else(|error| Some(format!("{error:#}")));
     let mut rows = Vec::new();
     for part in parts {
+        let record = record_path(part.name);
+        if record.as_ref().is_some_and(|record| record.exists()) {
+            let note = "in an earlier run on the same sources".to_owned();
+            rows.push(Row { name: part.name, outcome: Outcome::Passed, time: Duration::ZERO, note });
+            continue;
+        }
         let obstacle = if selected.contains(&part.name) {
             unavailable.clone().or_else(|| prepare(part, &mut rows).err().map(|error| format!("{error:#}")))
         } else {
             Some("not selected".to_owned())
         };
-        rows.push(match obstacle {
+        let row = match obstacle {
             Some(note) => Row { name: part.name, outcome: Outcome::Skipped, time: Duration::ZERO, note },
             None => attempt(part.name, |rig| part.run(rig))?,
-        });
+        };
+        if let Some(record) = record.filter(|_| row.outcome == Outcome::Passed) {
+            fs::write(record, format!("{row}\n"))?;
+        }
+        rows.push(row);
     }
     let table: Vec<_> = rows.iter().map(Row::to_string).collect();
     let summary = format!("{}\n{:24} {:5} s\n", table.join("\n"), "total", began.elapsed().as_secs());
@@ -106,6 +116,11 @@ pub(crate) fn run(parts: &[Part]) -> anyhow::Result<()> {
     let names: Vec<_> = rows.iter().map(|row| row.name).collect();
     ensure!(names.is_empty(), "some parts failed or could not run: CSV_TEST_PARTS={}", names.join(","));
     Ok(())
+}
+
+/// The file that records a part's success for `make test-release`, which empties the directory when the sources change.
+fn record_path(part: &str) -> Option<PathBuf> {
+    std::env::var_os("CSV_TEST_RESULTS").map(|dir| Path::new(&dir).join(format!("hosts-{part}.passed")))
 }
 
 fn select(parts: &[Part]) -> anyhow::Result<Vec<&'static str>> {
