@@ -41,8 +41,9 @@ impl Array {
         dir.map_or_else(Array::default, |dir| Array::read(&dir.join("device")))
     }
 
-    #[cfg(test)]
-    pub(crate) fn of_vendor(vendor: &str) -> Array {
+    /// An array of which only the SCSI vendor name is known.
+    #[must_use]
+    pub fn of_vendor(vendor: &str) -> Array {
         Array { vendor: vendor.to_owned(), ..Array::default() }
     }
 
@@ -54,15 +55,21 @@ impl Array {
 
     /// Whether PREEMPT AND ABORT may miss writes that another controller holds, as on a clustered SCST target.
     #[must_use]
-    pub fn aborts_on_one_controller_only(&self) -> bool {
+    pub(crate) fn aborts_on_one_controller_only(&self) -> bool {
         SCST_VENDORS.contains(&self.vendor.as_str())
     }
 
     /// Whether the target attributes every command to the reservation's holder, as LIO does. PREEMPT AND ABORT of the holder then
     /// aborts the commands of all nodes, and that of another key aborts none.
     #[must_use]
-    pub fn aborts_all_or_nothing(&self) -> bool {
+    pub(crate) fn aborts_all_or_nothing(&self) -> bool {
         self.vendor == LIO_VENDOR
+    }
+
+    /// Whether the array is known to complete some writes of a fenced node, although it accepts PREEMPT AND ABORT.
+    #[must_use]
+    pub fn aborts_unreliably(&self) -> bool {
+        self.aborts_all_or_nothing() || self.aborts_on_one_controller_only()
     }
 }
 

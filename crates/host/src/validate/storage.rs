@@ -83,7 +83,7 @@ pub(super) fn run(
 }
 
 fn describe(array: &Array) -> String {
-    if array.aborts_all_or_nothing() || array.aborts_on_one_controller_only() {
+    if array.aborts_unreliably() {
         let wait_s = NO_ABORT_WAIT_MS / 1000;
         return format!("{array}; it may complete a fenced node's writes, so a failover waits {wait_s} s");
     }
@@ -333,6 +333,14 @@ mod tests {
     use csv_lun::reservation::ReservationType;
     use csv_types::{Epoch, NodeId, VolumeId};
     use uuid::Uuid;
+
+    #[test]
+    fn the_failover_wait_is_mentioned_for_the_arrays_that_have_one() {
+        for (vendor, waits) in [("LIO-ORG", true), ("SCST_BIO", true), ("TrueNAS", true), ("NETAPP", false)] {
+            let text = describe(&Array::of_vendor(vendor));
+            assert_eq!(text.ends_with("so a failover waits 5 s"), waits, "{vendor}: {text}");
+        }
+    }
 
     #[test]
     fn persistence_is_judged_by_what_is_active() {

@@ -196,15 +196,12 @@ impl Reservations {
     }
 
     fn may_land(&self, array: &Array, outcome: VictimOutcome) -> bool {
-        array.aborts_on_one_controller_only()
-            || match outcome {
-                VictimOutcome::Aborted => false,
-                VictimOutcome::Preempted => true,
-                // An interrupted fence removed the key, or the storage lost it. Neither need have aborted anything.
-                VictimOutcome::NotRegistered => {
-                    array.aborts_all_or_nothing() || self.drops_keys_without_abort()
-                }
-            }
+        match outcome {
+            VictimOutcome::Aborted => array.aborts_on_one_controller_only(),
+            VictimOutcome::Preempted => true,
+            // An interrupted fence removed the key, or the storage lost it. Neither need have aborted anything.
+            VictimOutcome::NotRegistered => array.aborts_unreliably() || self.drops_keys_without_abort(),
+        }
     }
 
     fn drops_keys_without_abort(&self) -> bool {
