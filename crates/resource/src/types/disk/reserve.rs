@@ -74,18 +74,19 @@ impl Claim {
             }
         })?;
         let report = reservations.fence(self.key, &victims).map_err(Failure::new)?;
-        if let Some(victim) = report.victims.first().filter(|_| report.writes_may_land) {
+        let names: Vec<String> =
+            report.victims.iter().map(|victim| Self::whose(context, victim.key)).collect();
+        let who = names.join(" and ");
+        if report.writes_may_land {
             // Nobody knows when the last of its commands ends, but it is no later than that.
-            let who = Self::whose(context, victim.key);
             context.progress(&format!(
                 "the storage cannot abort in-flight writes from {who}; waiting for them to complete"
             ));
             pause(context, COMMAND_LIMIT)?;
         }
-        if let Some(victim) = report.victims.first() {
-            let device = self.device.display();
-            let text = format!("the disk {device} was taken from {}", Self::whose(context, victim.key));
-            context.event(EventLevel::Info, &text);
+        if !names.is_empty() {
+            context
+                .event(EventLevel::Info, &format!("the disk {} was taken from {who}", self.device.display()));
         }
         self.check(context, &reservations)
     }
