@@ -302,8 +302,8 @@ impl App {
             Standing::Broken(errno) => {
                 let text = format!(
                     "the file system of {} no longer accepts writes ({errno}), although the LUN is reachable; \
-                     this node releases the volume, and the next owner will recover it. See the kernel log for \
-                     the cause",
+                     this node releases the volume, and the next owner will recover it. This is expected if \
+                     another node has fenced this one; otherwise, see the kernel log for the cause",
                     self.volume.name
                 );
                 self.end_ownership(held.epoch, "file-system-failed", text, true);
