@@ -171,7 +171,7 @@ pub(crate) fn migrate(rig: &Rig) -> anyhow::Result<()> {
     for (from, to) in (0..count).map(|at| (at % rig.nodes.len(), (at + 1) % rig.nodes.len())) {
         let (from, to) = (&rig.nodes[from], &rig.nodes[to]);
         let began = Instant::now();
-        from.start(&command.replace("h2", &to.name), MOVE_LIMIT)?.ok()?;
+        from.sh(&command.replace("h2", &to.name))?;
         let took = began.elapsed().as_secs_f64();
         to.sh("virsh domstate web1 | grep -q running")?;
         let owner = to.sh(&format!("stat -c %U {}", image(WEB)))?;
@@ -197,7 +197,7 @@ pub(crate) fn join_cluster(rig: &Rig) -> anyhow::Result<()> {
     first.sh("csvctl vm import web1")?;
     for to in &rig.nodes[1..] {
         let began = Instant::now();
-        first.start(&format!("csvctl vm move web1 --to {} --live", to.name), MOVE_LIMIT)?.ok()?;
+        first.sh(&format!("csvctl vm move web1 --to {} --live", to.name))?;
         let took = began.elapsed().as_secs_f64();
         ensure!(home(rig)?.name == to.name, "libvirt runs the guest elsewhere than the cluster says");
         sectors = written(&rig.nodes[0], &image(WEB), sectors)?;
