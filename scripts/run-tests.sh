@@ -20,9 +20,10 @@ QUICK_TESTS=(
     shared_lab::
     vms::machines_of_a_crashed_node_run_again
 )
-# These repeat other tests on another file system, kernel, cluster shape or type of guest, or in long mixed runs.
-# All others are in the long suite.
+# These repeat other tests on another file system, kernel, cluster shape or type of guest, or in long mixed runs,
+# or need more CPU time than CI can spare. All others are in the long suite.
 REPEATS=(
+    api::ansible_makes_a_cluster
     coherence::ext4
     coherence::in_short_trouble
     directories::a_subvolume_of_a_renamed_volume_survives_a_total_outage
@@ -37,10 +38,13 @@ REPEATS=(
     libvirt::
     longevity::
     membership::every_node_is_replaced_in_turn
+    operations::another_node_finishes_or_undoes_a_restore
     posix::metadata_by_smb
     repair::damage_to_ext4
     snapshot_faults::each_quick_fault_once
     storage_errors::an_ext4_that_shut_down
+    tpm::
+    vm_disks::disks_change_and_move
     vms::machines_move_while_they_run
     vms::machines_of_one_group
     witness::each_of_the_three
