@@ -53,7 +53,8 @@ use_debian_kernel() {
         packages=$(find_package "linux-image-amd64/$backports") || true
     fi
     if [[ ${CSV_GUEST_KERNEL:-} == oldest ]]; then
-        packages=$(apt_cache pkgnames linux-image- | grep -E '^linux-image-[0-9.]+([-+][a-z]*[0-9.]*)?-amd64$' |
+        # A name with only two numbers, such as linux-image-6.12-amd64, is a metapackage without a kernel.
+        packages=$(apt_cache pkgnames linux-image- | grep -E '^linux-image-[0-9]+(\.[0-9]+){2}([-+][a-z]*[0-9.]*)?-amd64$' |
             grep -v -e -cloud- -e -rt- | sort -V)
     fi
     tree=$work/tree
