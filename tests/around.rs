@@ -152,6 +152,8 @@ fn a_copy_is_not_the_lun(lab: &Lab, copy: &Disk) -> anyhow::Result<()> {
     wait_votes(lab, "n2")?;
     // Nobody else has a path, and the copy is not gone on with.
     lab.lab("crash", &["n2"])?;
+    let refused = lab.exec("n2", &["true"], DEADLINE)?.failed("a command on a crashed node")?;
+    ensure!(refused.contains("is down; `csvctl lab restart"), "{refused}");
     let why = wait::until("the volume to be without an owner", DEADLINE, || {
         let list = lab.ctl("n1", &["volume", "list"])?;
         Ok(list.contains("n1 has another disk instead of the LUN").then_some(list))

@@ -2,7 +2,7 @@
 
 use super::node;
 use super::spec::Lab;
-use anyhow::{Context, bail};
+use anyhow::Context;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -35,7 +35,7 @@ fn enter(lab: &Lab, name: &str) -> anyhow::Result<()> {
     let node = lab.node(name)?;
     let cwd = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
     // The process is held first and checked then, so the check cannot be about another one.
-    let Some(pid) = node.holder_pid.and_then(Pid::from_raw) else { bail!("node {name} was never started") };
+    let pid = node.holder_pid.and_then(Pid::from_raw).with_context(|| node::down_message(lab, node))?;
     let held = pidfd_open(pid, PidfdFlags::empty());
     node::path_of(lab, node, "/")?;
     let held = held.with_context(|| format!("cannot reach node {name}"))?;

@@ -123,14 +123,13 @@ pub(crate) fn running(lab: &Lab, node: &LabNode) -> Option<i32> {
     (its.ino() == ours).then_some(pid)
 }
 
+pub(crate) fn down_message(lab: &Lab, node: &LabNode) -> String {
+    format!("node {0} of lab {1} is down; `csvctl lab restart --name {1} {0}` starts it", node.name, lab.name)
+}
+
 /// A file of the node, seen from the host. The node must run.
 pub(crate) fn path_of(lab: &Lab, node: &LabNode, path: &str) -> anyhow::Result<PathBuf> {
-    let pid = running(lab, node).with_context(|| {
-        format!(
-            "node {0} of lab {1} is down; `csvctl lab restart --name {1} {0}` starts it",
-            node.name, lab.name
-        )
-    })?;
+    let pid = running(lab, node).with_context(|| down_message(lab, node))?;
     Ok(PathBuf::from(format!("/proc/{pid}/root{path}")))
 }
 
