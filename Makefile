@@ -42,7 +42,7 @@ help:
 	@echo "  make test-e2e       Run only the end-to-end tests; TESTS=NAME selects some"
 	@echo "  make test-console   Test the console in Chromium, including the long workflows"
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
-	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (an hour)"
+	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (100 minutes)"
 	@echo "  make test-guest-image Run Debian on a thin 2 TiB image through snapshots, moves and a crash (40 minutes)"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
 	@echo "  make test-outages   Run guests through outages of the network and the array, of up to 300 s each (an hour)"
