@@ -155,10 +155,8 @@ fn programs_outlive_a_csvfs_that_is_replaced() -> anyhow::Result<()> {
     run(&format!("csvctl volume renew {VOLUME}"), 10)
 }
 
-/// The coordinator crashes immediately after the restart, before any background sync can hide a false loss.
-#[test]
-fn a_synced_file_reports_no_loss_after_a_restart_and_a_failover() -> anyhow::Result<()> {
-    let lab = Lab::up_with("synced", &["--size", "512M", "--all-paths"])?;
+/// A program on n1 keeps a synced file open during `fault`, and must not be told of a loss. n2 is the coordinator.
+fn check_no_false_loss(lab: &Lab, fault: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct")?;
     lab.move_volume("n2")?;
     let program = format!(
@@ -167,15 +165,39 @@ fn a_synced_file_reports_no_loss_after_a_restart_and_a_failover() -> anyhow::Res
     );
     let mut holder = lab.command("n1").args(["python3", "-c", &program]).stdin(Stdio::piped()).spawn()?;
     lab.sh("n1", "until [ -e /run/csv/synced ]; do sleep 0.05; done")?;
-    lab.ctl("n1", &["volume", "renew", VOLUME])?;
-    lab.lab("crash", &["n2"])?;
-    lab.sh("n1", &format!("touch {MOUNT}/after-failover"))?;
+    fault()?;
+    lab.sh("n1", &format!("touch {MOUNT}/after-fault"))?;
     drop(holder.stdin.take());
     let status = wait::exit_within(&mut holder, DEADLINE)?;
     ensure!(status.is_some_and(|status| status.success()), "fsync of a synced file failed: {status:?}");
     ensure!(!lab.ctl("n1", &["events", "--local"])?.contains("data-lost"), "a loss was reported");
+    Ok(())
+}
+
+/// The coordinator crashes immediately after the restart, before any background sync can hide a false loss.
+#[test]
+fn a_synced_file_reports_no_loss_after_a_restart_and_a_failover() -> anyhow::Result<()> {
+    let lab = Lab::up_with("synced", &["--size", "512M", "--all-paths"])?;
+    check_no_false_loss(&lab, || {
+        lab.ctl("n1", &["volume", "renew", VOLUME])?;
+        lab.lab("crash", &["n2"]).map(drop)
+    })?;
     lab.lab("restart", &["n2"])?;
     lab.wait_mode("n2", "direct")?;
+    lab.finish()
+}
+
+/// The append needs the end-of-file right that the hung csvfs holds, so the next csvfs starts without a session.
+#[test]
+fn a_synced_file_reports_no_loss_after_a_fence_and_a_restart() -> anyhow::Result<()> {
+    let lab = Lab::up_with("fenced", &["--size", "512M", "--all-paths"])?;
+    check_no_false_loss(&lab, || {
+        lab.sh("n1", &format!("kill -STOP $(cat /run/csv/{VOLUME}.pid)"))?;
+        lab.sh("n2", &format!("echo >> {MOUNT}/image"))?;
+        ensure!(lab.ctl("n2", &["events"])?.contains("n1 must be fenced"), "n1 was not fenced");
+        replace_csvfs(&lab, "n1", &format!("kill -KILL $(cat /run/csv/{VOLUME}.pid)"))
+    })?;
+    lab.sh("n1", &format!("{{ head -c 1M /dev/zero; echo; }} | cmp - {MOUNT}/image"))?;
     lab.finish()
 }
 

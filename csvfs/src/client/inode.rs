@@ -113,6 +113,8 @@ pub(crate) struct FileIo {
 /// In a record of [`Kind::End`]: the end-of-file right is held; the file was written, which the coordinator was not told.
 const HOLDS_END: u64 = 1;
 const WROTE: u64 = 2;
+/// The coordinator knows the size, so losing the session loses nothing. Earlier releases never set this flag.
+const SIZE_COMMITTED: u64 = 4;
 
 impl FileIo {
     /// The LUN has lost its cache. Returns whether that may have held data of this file. A write in flight counts, because the
@@ -126,8 +128,8 @@ impl FileIo {
     /// Notes for the next csvfs what only this node knows of the file, if that has changed. Under the lock under which it did.
     pub(crate) fn note(&mut self, book: &Book, file: FileId) {
         let eof = self.cache.eof_until_returned();
-        let flags =
-            if eof.is_some() { HOLDS_END } else { 0 } | if self.last_write().is_some() { WROTE } else { 0 };
+        let held = eof.map_or(0, |(_, eof)| if eof.dirty { HOLDS_END } else { HOLDS_END | SIZE_COMMITTED });
+        let flags = held | if self.last_write().is_some() { WROTE } else { 0 };
         let (seq, size, alloc_end) = eof.map_or((0, 0, 0), |(seq, eof)| (seq, eof.size, eof.alloc_end));
         let now = value([flags, seq, size, alloc_end, self.appended]);
         if now == self.noted {
@@ -168,7 +170,7 @@ impl FileIo {
     pub(crate) fn go_on(&mut self, noted: Value) {
         let [flags, seq, size, alloc_end, appended, ..] = noted;
         if flags & HOLDS_END != 0 {
-            self.cache.go_on(seq, EofRight { size, alloc_end, dirty: true });
+            self.cache.go_on(seq, EofRight { size, alloc_end, dirty: flags & SIZE_COMMITTED == 0 });
             self.known_size = size;
         }
         if flags & WROTE != 0 {
@@ -513,6 +515,30 @@ mod tests {
             assert_eq!(lost, [false, true, false, true, true]);
             next.book.remove(Key(Kind::Open, [14, 0, 0, 0]));
         }
+    }
+
+    #[test]
+    fn after_a_restart_only_an_uncommitted_or_unknown_size_is_new() {
+        let dir = tempfile::tempdir().unwrap();
+        let book = Book::begin(&Book::path(dir.path(), "v")).unwrap();
+        let file = FileId { ino: 11, generation: 1 };
+        let restarted = |noted| {
+            let mut io = FileIo::default();
+            io.go_on(noted);
+            io
+        };
+        let recorded = |io: &mut FileIo| {
+            io.note(&book, file);
+            book.get(Key(Kind::End, [11, 1, 0, 0])).unwrap()
+        };
+        let mut io = FileIo::default();
+        io.cache.go_on(1, EofRight { size: 4096, alloc_end: 1 << 20, dirty: true });
+        assert!(restarted(recorded(&mut io)).has_new_size());
+        io.cache.size_committed(4096);
+        let next = restarted(recorded(&mut io));
+        assert_eq!(next.cache.eof(), Some(EofRight { size: 4096, alloc_end: 1 << 20, dirty: false }));
+        let of_earlier_release = value([HOLDS_END, 1, 4096, 1 << 20]);
+        assert!(restarted(of_earlier_release).has_new_size());
     }
 
     #[test]
