@@ -167,6 +167,12 @@ pub(super) fn hold_write_and_kill(world: &mut World<'_>) -> Result<()> {
     hold_write(world, kill_csvfs_on)
 }
 
+/// Whether a program failed because its open files ended with csvfs, as they do before Linux 6.9.
+fn has_lost_its_mount(error: &anyhow::Error) -> bool {
+    let text = format!("{error:#}");
+    [libc::ENOTCONN, libc::ECONNABORTED].iter().any(|errno| text.contains(&format!("(os error {errno})")))
+}
+
 /// The LUN holds a write while `replace` replaces the csvfs that submitted it. The writer then overwrites the same bytes and
 /// syncs them, and the held write must not land on top.
 fn hold_write(world: &mut World<'_>, replace: fn(&mut World<'_>, &str) -> Result<()>) -> Result<()> {
@@ -198,7 +204,9 @@ fn hold_write(world: &mut World<'_>, replace: fn(&mut World<'_>, &str) -> Result
                 count(MARK)
             );
         }
-        Err(error) if world.model.affected.contains(&node) => world.record(&format!("    {error:#}")),
+        Err(error) if world.model.affected.contains(&node) && has_lost_its_mount(&error) => {
+            world.record(&format!("    {error:#}"));
+        }
         Err(error) => return Err(error),
     }
     Ok(())
