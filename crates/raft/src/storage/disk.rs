@@ -65,7 +65,26 @@ pub struct LocalDisk {
     /// Files being appended to; two at most (log, and a file being written).
     open: Mutex<HashMap<String, File>>,
     reserve: Reserve,
-    _lock: File,
+    _lock: DirectoryLock,
+}
+
+/// Releases its lock explicitly. Closing the file is not enough: a child that another thread has forked shares the lock until it
+/// executes its program, and the directory could not be opened again in that time.
+#[derive(Debug)]
+struct DirectoryLock(File);
+
+impl DirectoryLock {
+    fn take(directory: &Path) -> io::Result<Self> {
+        let file = OpenOptions::new().create(true).append(true).mode(0o600).open(directory.join(LOCK))?;
+        rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
+        Ok(DirectoryLock(file))
+    }
+}
+
+impl Drop for DirectoryLock {
+    fn drop(&mut self) {
+        let _closing_releases_it_too = rustix::fs::flock(&self.0, rustix::fs::FlockOperation::Unlock);
+    }
 }
 
 /// Name of the lock file; not part of the format.
@@ -79,8 +98,7 @@ impl LocalDisk {
     pub fn open(path: &Path) -> io::Result<Self> {
         use std::os::unix::fs::DirBuilderExt;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-        let lock = OpenOptions::new().create(true).append(true).mode(0o600).open(path.join(LOCK))?;
-        rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
+        let lock = DirectoryLock::take(path)?;
         // The directory's own entry must survive a crash too.
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
@@ -166,5 +184,20 @@ impl Disk for LocalDisk {
 
     fn sync_dir(&mut self) -> io::Result<()> {
         self.dir.sync_all()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lock_ends_although_a_child_still_has_its_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = DirectoryLock::take(dir.path()).unwrap();
+        let _inherited = lock.0.try_clone().unwrap();
+        assert_eq!(DirectoryLock::take(dir.path()).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        drop(lock);
+        DirectoryLock::take(dir.path()).unwrap();
     }
 }
