@@ -110,7 +110,7 @@ pub fn others_of(
         .without(|user| *user == User::Vm(vm.to_owned())))
 }
 
-/// Gives up after [`START_LIMIT`]. An unknown answer is returned as such.
+/// Gives up after `START_LIMIT`. An unknown answer is returned as such.
 pub fn briefly(node: &Arc<dyn Backend>, vm: &Resource, intent: Intent) -> Usage {
     let (sender, receiver) = std::sync::mpsc::channel();
     let (own, subject) = (node.clone(), Subject::FilesOf(Box::new(vm.clone())));

@@ -71,7 +71,7 @@ pub enum Action {
 pub struct Step {
     pub run: RunId,
     pub side: Side,
-    /// The LUN on the node that performs the step; unused by [`Action::Find`].
+    /// The LUN on the node that performs the step; unused by `Action::Find`.
     pub device: PathBuf,
     pub action: Action,
 }

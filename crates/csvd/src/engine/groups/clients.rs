@@ -1,7 +1,7 @@
 //! Resets the TCP connections of a moved `IPAddress`, so that waiting clients reconnect (decision 071).
 //!
 //! A client that waits for a reply sends nothing, so it would never learn that its server is gone. The owner therefore tells the
-//! other nodes who is connected, and the next owner sends each of those clients a [tickle](crate::tickle). The lists are kept in
+//! other nodes who is connected, and the next owner sends each of those clients a [tickle]. The lists are kept in
 //! memory only. A lost or stale one does no harm beyond a client that waits for its own timeout.
 
 use crate::engine::Engine;
