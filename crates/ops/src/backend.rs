@@ -121,7 +121,7 @@ impl dyn Backend {
         if commands.is_empty() || db.feature_level < OPERATIONS_LEVEL {
             return self.order_in_turn(db, commands);
         }
-        self.order(Command::Batch(Batch { hold: None, expect: revisions(db, &commands), commands }))
+        self.order(Command::Batch(Batch { expect: revisions(db, &commands), commands, ..Batch::default() }))
     }
 
     /// For a cluster without batches. The commands are tried on a copy of `db` first, so that a refusal leaves nothing half done.

@@ -197,7 +197,7 @@ fn insert(task: &Running, by: &Requester, record: &Operation) -> Result<()> {
     let excludes = |held: &Claim| record.stage.claims.iter().any(|claim| claim.excludes(held));
     node.unrecorded(&*node.db()?, &record.stage.claims).check_free(None, excludes).map_err(refusal)?;
     let commands = vec![Command::Operation(Box::new(begin))];
-    let batch = Command::Batch(Batch { hold: None, expect: by.expect.clone(), commands });
+    let batch = Command::Batch(Batch { expect: by.expect.clone(), commands, ..Batch::default() });
     match node.order(batch.clone()) {
         // The database recognises a repetition.
         Err(problem) if problem.status == 504 => node.order(batch).map_err(|_| problem)?,

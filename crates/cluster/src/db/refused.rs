@@ -104,7 +104,7 @@ pub enum Refused {
     /// The state of an operation does not allow it.
     #[error("task {id} {why}")]
     Task { id: String, why: String },
-    /// The resource has another revision than the command expects.
+    /// The resource has another revision, or the property another value, than the command expects.
     #[error("{name} was changed by another request")]
     Changed { name: String },
     /// A setting was not taken.

@@ -103,7 +103,7 @@ fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
         if db.growth(volume) != Some(Growth::Asked) {
             return true;
         }
-        Command::Property { key: seen_key(volume, engine.me()), value: Some(format!("{question} {size}")) }
+        db.growth_report(volume, seen_key(volume, engine.me()), format!("{question} {size}"))
     };
     let told = engine.runtime.block_on(engine.propose(command, PROPOSE_LIMIT));
     if let Err(error) = &told {
@@ -114,14 +114,15 @@ fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
 
 /// The owner's csvfs says what came of the order to grow: so does the cluster then.
 pub(super) fn told(engine: &Engine, volume: &str, status: &RoleStatus) -> Option<Command> {
-    let growth = engine.db.read().growth(volume)?;
+    let db = engine.db.read();
+    let growth = db.growth(volume)?;
     let (Growth::Wanted { after, .. }, RoleKind::Owner { epoch }) = (growth, status.role) else {
         return None;
     };
     // What an ownership before that one had to say was about another order.
     let grown = status.grown.as_ref().filter(|_| epoch > after)?;
     let growth = grown.as_ref().map_or_else(|why| Growth::Failed(why.clone()), |()| Growth::Done);
-    Some(Command::Property { key: grow_key(volume), value: Some(growth.to_string()) })
+    Some(db.growth_report(volume, grow_key(volume), growth.to_string()))
 }
 
 /// Has the kernel ask the storage how large the device is. Its size, and by how much the volume could grow, in bytes.

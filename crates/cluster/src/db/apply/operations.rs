@@ -94,7 +94,8 @@ impl ClusterDb {
         if has_cancelled { done() } else { Ok(applied) }
     }
 
-    pub(super) fn batch(&mut self, stamp: (At, NodeId), Batch { hold, expect, commands }: &Batch) -> Answer {
+    pub(super) fn batch(&mut self, stamp: (At, NodeId), batch: &Batch) -> Answer {
+        let Batch { hold, expect, expect_properties, commands } = batch;
         if commands.iter().any(|command| matches!(command, Command::Batch(_) | Command::Init(_))) {
             return Err(Refused::Invalid("a batch cannot contain a batch, or create the cluster".into()));
         }
@@ -102,6 +103,11 @@ impl ClusterDb {
         for (name, revision) in expect {
             if self.resources.get(name).is_none_or(|resource| resource.revision != *revision) {
                 return Err(Refused::Changed { name: name.clone() });
+            }
+        }
+        for (key, value) in expect_properties {
+            if self.properties.get(key) != Some(value) {
+                return Err(Refused::Changed { name: key.clone() });
             }
         }
         let holder = hold.as_ref().map(|hold| hold.id.as_str());

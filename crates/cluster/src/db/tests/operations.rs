@@ -164,7 +164,7 @@ fn a_batch_is_applied_whole_and_only_to_the_expected_revision() {
     let mut bed = Bed::nodes(1);
     add_vm(&mut bed, "vm");
     let expect = [("vm".to_owned(), bed.db.resources["vm"].revision)].into();
-    let batch = Batch { hold: None, expect, commands: vec![edit("2")] };
+    let batch = Batch { expect, commands: vec![edit("2")], ..Batch::default() };
     let commands = vec![edit("3"), Command::GroupRemove { name: "none".into() }];
     apply(&mut bed, Command::Batch(Batch { commands, ..batch.clone() })).unwrap_err();
     apply(&mut bed, Command::Batch(batch.clone())).unwrap();
