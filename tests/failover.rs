@@ -390,9 +390,7 @@ fn random_faults() -> anyhow::Result<()> {
 
 /// Kernels that pass syncfs(2) on to csvfs for certain (decision 041).
 fn kernel_passes_syncfs() -> anyhow::Result<bool> {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
-    let mut numbers = release.split('.').map_while(|number| number.parse::<u32>().ok());
-    Ok((numbers.next(), numbers.next()) >= (Some(6), Some(18)))
+    csv_tests::tools::kernel_is_at_least(6, 18)
 }
 
 /// What programs of the coordinator wrote goes with its power, unless syncfs(2) has returned before.

@@ -59,3 +59,13 @@ pub fn installed(name: &str) -> anyhow::Result<PathBuf> {
     }
     Ok(program)
 }
+
+/// Whether the running kernel has this version or a later one.
+///
+/// # Errors
+/// The kernel's release cannot be read.
+pub fn kernel_is_at_least(major: u32, minor: u32) -> anyhow::Result<bool> {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
+    let mut numbers = release.split('.').map_while(|number| number.parse::<u32>().ok());
+    Ok((numbers.next(), numbers.next()) >= (Some(major), Some(minor)))
+}

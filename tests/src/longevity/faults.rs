@@ -204,7 +204,11 @@ fn hold_write(world: &mut World<'_>, replace: fn(&mut World<'_>, &str) -> Result
                 count(MARK)
             );
         }
-        Err(error) if world.model.affected.contains(&node) && has_lost_its_mount(&error) => {
+        Err(error)
+            if world.model.affected.contains(&node)
+                && has_lost_its_mount(&error)
+                && !tools::kernel_is_at_least(6, 9)? =>
+        {
             world.record(&format!("    {error:#}"));
         }
         Err(error) => return Err(error),
