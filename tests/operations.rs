@@ -136,14 +136,14 @@ fn another_node_finishes_or_undoes_a_restore() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes five minutes: make test-operations"]
+#[ignore = "takes ten minutes or more: make test-operations"]
 fn every_kind_survives_a_restart_after_every_step() -> Result<()> {
     crash_at_every_step(&selected(), false)
 }
 
 /// A guest of libvirt is left out, because it would fail over to nodes that have no libvirt.
 #[test]
-#[ignore = "takes five minutes: make test-operations"]
+#[ignore = "takes ten minutes or more: make test-operations"]
 fn every_kind_survives_the_loss_of_its_node_after_every_step() -> Result<()> {
     crash_at_every_step(
         &Vec::from_iter(selected().into_iter().filter(|name| !name.ends_with("port-vm"))),
@@ -152,7 +152,7 @@ fn every_kind_survives_the_loss_of_its_node_after_every_step() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes ten minutes: make test-operations"]
+#[ignore = "takes ten minutes or more: make test-operations"]
 fn every_kind_works_after_every_other() -> Result<()> {
     let rig = Rig::up()?;
     rig.sh("set_up")?;

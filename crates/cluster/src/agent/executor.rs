@@ -532,8 +532,13 @@ fn admit(seen: &Seen<'_>, from_generation: u32) -> Effect {
 
 /// Notes that the file system has to be checked before it is mounted again, or that it was.
 fn to_check(seen: &Seen<'_>, is_due: bool) -> Effect {
-    let value = is_due.then(|| seen.volume.epoch.to_string());
-    propose(Command::Property { key: check_key(&seen.volume.name), value })
+    let key = check_key(&seen.volume.name);
+    // A late request costs one more check. A late removal would let a file system that has failed again mount unchecked.
+    propose(if is_due {
+        Command::Property { key, value: Some(seen.volume.epoch.to_string()) }
+    } else {
+        seen.db.replace_property(&key, None)
+    })
 }
 
 /// Nodes that are down and have no way to the LUN: nothing that they hold is waited for. One that went down a

@@ -346,9 +346,9 @@ pub struct Batch {
     pub hold: Option<Hold>,
     /// The revisions of the resources from which the commands were computed.
     pub expect: BTreeMap<String, u64>,
-    /// The values of the cluster properties from which the commands were computed.
+    /// The values of the cluster properties from which the commands were computed. `None`: the property was absent.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub expect_properties: BTreeMap<String, String>,
+    pub expect_properties: BTreeMap<String, Option<String>>,
     pub commands: Vec<Command>,
 }
 

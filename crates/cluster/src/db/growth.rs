@@ -1,7 +1,7 @@
 //! Properties in which the nodes agree on the growth of a volume. The administrator's program asks all nodes how large the LUN is,
 //! they answer, and when they agree the owner is to take the volume anew and let it grow.
 
-use super::{Batch, ClusterDb, Command, OPERATIONS_LEVEL, grow_key};
+use super::{ClusterDb, grow_key};
 use csv_types::Epoch;
 use std::convert::Infallible;
 use std::fmt;
@@ -61,54 +61,11 @@ impl ClusterDb {
     pub fn growth(&self, volume: &str) -> Option<Growth> {
         self.properties.get(&grow_key(volume))?.parse().ok()
     }
-
-    /// Sets a property only if the volume's growth is still as this database has it. A node's database lags behind its own
-    /// commands, so a report can be repeated, and arrive after the growth has ended or the next one has begun.
-    /// Below [`OPERATIONS_LEVEL`], the command has no condition.
-    #[must_use]
-    pub fn growth_report(&self, volume: &str, key: String, value: String) -> Command {
-        let report = Command::Property { key, value: Some(value) };
-        if self.feature_level < OPERATIONS_LEVEL {
-            return report;
-        }
-        let growth = self.properties.get(&grow_key(volume)).cloned().unwrap_or_default();
-        let expect_properties = [(grow_key(volume), growth)].into();
-        Command::Batch(Batch { expect_properties, commands: vec![report], ..Batch::default() })
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::tests::Bed;
-
-    #[test]
-    fn a_late_report_changes_neither_an_ended_growth_nor_the_next() {
-        let set = |growth: Option<Growth>| Command::Property {
-            key: grow_key("V"),
-            value: growth.as_ref().map(Growth::to_string),
-        };
-        let wanted = |after| Some(Growth::Wanted { after: Epoch(after), lun_bytes: 1 << 40 });
-        let mut bed = Bed::nodes(3);
-        bed.ok(set(wanted(1)));
-        let report = bed.db.growth_report("V", grow_key("V"), Growth::Done.to_string());
-        bed.ok(report.clone());
-        assert_eq!(bed.db.growth("V"), Some(Growth::Done));
-
-        for later in [None, Some(Growth::Asked), wanted(2)] {
-            bed.ok(set(later.clone()));
-            bed.apply(report.clone()).unwrap_err();
-            assert_eq!(bed.db.growth("V"), later);
-        }
-    }
-
-    #[test]
-    fn a_report_is_accepted_below_the_level_of_batches() {
-        let mut bed = Bed::nodes(3);
-        bed.db.feature_level = OPERATIONS_LEVEL - 1;
-        bed.ok(bed.db.growth_report("V", grow_key("V"), Growth::Done.to_string()));
-        assert_eq!(bed.db.growth("V"), Some(Growth::Done));
-    }
 
     #[test]
     fn what_is_written_is_read() {

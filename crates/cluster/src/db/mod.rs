@@ -16,6 +16,7 @@ mod check;
 pub mod checkpoint;
 pub mod claim;
 pub mod command;
+mod condition;
 pub mod events;
 pub mod group;
 mod growth;

@@ -12,7 +12,7 @@
 
 use super::Engine;
 use csv_cluster::db::volume::health::sign_key;
-use csv_cluster::db::{Command, NodeState, Volume};
+use csv_cluster::db::{ClusterDb, Command, NodeState, Volume};
 use csv_lun::{Lun, LunOptions};
 use csv_types::LifeSign;
 use std::path::Path;
@@ -58,6 +58,17 @@ impl Notes {
     }
 }
 
+/// What the database has noted.
+fn noted_sign(db: &ClusterDb, volume: &str) -> Option<LifeSign> {
+    db.properties.get(&sign_key(volume)).and_then(|text| text.parse().ok())
+}
+
+/// The note never decreases: a lower one would let an older copy pass for the LUN.
+fn sign_note(db: &ClusterDb, volume: &str, sign: LifeSign) -> Option<Command> {
+    let is_higher = noted_sign(db, volume).is_none_or(|noted| noted < sign);
+    is_higher.then(|| db.replace_property(&sign_key(volume), Some(sign.to_string())))
+}
+
 impl Engine {
     /// The owner's name, while it has told this csvd nothing yet. It is in contact with the majority, and so it will.
     pub(super) fn untold(&self, volume: &str) -> Option<String> {
@@ -70,20 +81,14 @@ impl Engine {
         (!self.reports.lock().contains_key(&owner)).then_some(name)
     }
 
-    /// What the database has noted.
-    fn noted_sign(&self, volume: &str) -> Option<LifeSign> {
-        self.db.read().properties.get(&sign_key(volume)).and_then(|text| text.parse().ok())
-    }
-
     /// The command that notes how far the volume has come; `None` when more is noted already.
     pub(super) fn note_sign(&self, volume: &str, sign: LifeSign) -> Option<Command> {
-        let news = self.noted_sign(volume).is_none_or(|noted| noted < sign);
-        news.then(|| Command::Property { key: sign_key(volume), value: Some(sign.to_string()) })
+        sign_note(&self.db.read(), volume, sign)
     }
 
     /// How far the owners of the volume have certainly come. `None`: nothing is known, as in a cluster of early releases.
     fn known_sign(&self, volume: &Volume) -> Option<LifeSign> {
-        let noted = self.noted_sign(&volume.name);
+        let noted = noted_sign(&self.db.read(), &volume.name);
         let owner = volume.owner.filter(|owner| *owner != self.me());
         let reports = self.reports.lock();
         let told = owner.and_then(|owner| reports.get(&owner)?.volumes.get(&volume.name)?.life_sign);
@@ -133,7 +138,19 @@ impl Engine {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use csv_host::testbed::{Bed, n};
     use csv_types::Epoch;
+
+    #[test]
+    fn a_late_note_does_not_lower_the_sign() {
+        let mut bed = Bed::nodes(1);
+        let sign = |epoch, beat| LifeSign { epoch: Epoch(epoch), beat };
+        let late = sign_note(&bed.db, "V", sign(3, 7)).unwrap();
+        bed.ok(sign_note(&bed.db, "V", sign(4, 0)).unwrap());
+        bed.db.apply(&late.by(n(1), bed.now)).unwrap_err();
+        assert_eq!(noted_sign(&bed.db, "V"), Some(sign(4, 0)));
+        assert_eq!(sign_note(&bed.db, "V", sign(3, 7)), None);
+    }
 
     #[test]
     fn the_sign_of_a_minute_ago_is_noted_and_a_new_epoch_at_once() {

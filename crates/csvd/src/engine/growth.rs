@@ -100,10 +100,16 @@ fn size(agent: &Agent, is_old: bool) -> Result<String> {
 fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
     let command = {
         let db = engine.db.read();
-        if db.growth(volume) != Some(Growth::Asked) {
+        let question_key = rescan_key(volume);
+        let is_current = db.properties.get(&question_key).is_some_and(|current| current == question);
+        if db.growth(volume) != Some(Growth::Asked) || !is_current {
             return true;
         }
-        db.growth_report(volume, seen_key(volume, engine.me()), format!("{question} {size}"))
+        let answer = Command::Property {
+            key: seen_key(volume, engine.me()),
+            value: Some(format!("{question} {size}")),
+        };
+        db.unless_changed(&[&grow_key(volume), &question_key], answer)
     };
     let told = engine.runtime.block_on(engine.propose(command, PROPOSE_LIMIT));
     if let Err(error) = &told {
@@ -122,7 +128,7 @@ pub(super) fn told(engine: &Engine, volume: &str, status: &RoleStatus) -> Option
     // What an ownership before that one had to say was about another order.
     let grown = status.grown.as_ref().filter(|_| epoch > after)?;
     let growth = grown.as_ref().map_or_else(|why| Growth::Failed(why.clone()), |()| Growth::Done);
-    Some(db.growth_report(volume, grow_key(volume), growth.to_string()))
+    Some(db.replace_property(&grow_key(volume), Some(growth.to_string())))
 }
 
 /// Has the kernel ask the storage how large the device is. Its size, and by how much the volume could grow, in bytes.

@@ -15,7 +15,7 @@ pub(super) fn record(
 ) -> Vec<Command> {
     let owns =
         |epoch| db.volumes.get(name).is_some_and(|volume| (volume.owner, volume.epoch) == (Some(me), epoch));
-    let property = |value| Command::Property { key: damage_key(name), value };
+    let property = |value| db.replace_property(&damage_key(name), value);
     match (health, damage(db, name)) {
         (FsHealth::Checked { epoch }, Some(_)) if owns(*epoch) => vec![property(None)],
         (FsHealth::Damaged { epoch, what }, None) if owns(*epoch) => {
@@ -43,4 +43,31 @@ pub(super) fn cancel_move(db: &ClusterDb, name: &str, status: &RoleStatus, me: N
     // An owner that was declared down has to stop instead, and the database would refuse the command.
     let reason = move_refusal(db, volume).filter(|_| is_moving && is_mounted && db.owner_stands(volume))?;
     Some(Command::VolumeReleaseCancelled { name: name.to_owned(), epoch: volume.epoch, node: me, reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_host::testbed::{Bed, n};
+
+    #[test]
+    fn a_late_report_neither_replaces_nor_clears_other_damage() {
+        let mut bed = Bed::nodes(1);
+        bed.volume("V", 1);
+        let epoch = bed.db.volumes["V"].epoch;
+        let report = |bed: &Bed, health| record(&bed.db, "V", &health, n(1), 0).remove(0);
+        let damaged = |what: &str| FsHealth::Damaged { epoch, what: what.into() };
+
+        let first = report(&bed, damaged("bad inode"));
+        bed.ok(first.clone());
+        let checked = report(&bed, FsHealth::Checked { epoch });
+        bed.ok(checked.clone());
+        assert_eq!(damage(&bed.db, "V"), None);
+        bed.ok(report(&bed, damaged("bad directory")));
+
+        for late in [first, checked] {
+            bed.db.apply(&late.by(n(1), bed.now)).unwrap_err();
+            assert_eq!(damage(&bed.db, "V"), Some("bad directory on n1"));
+        }
+    }
 }

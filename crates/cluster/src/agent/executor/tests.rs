@@ -262,3 +262,23 @@ fn without_reservations_a_lease_is_waited_for() {
         );
     }
 }
+
+#[test]
+fn a_completed_check_does_not_remove_a_later_request() {
+    let mut bed = Bed::online_on_first();
+    bed.db.feature_level = crate::db::OPERATIONS_LEVEL;
+    let (key, epoch) = (check_key(V), bed.volume().epoch);
+    let request = |epoch: u64| Command::Property { key: key.clone(), value: Some(epoch.to_string()) };
+    bed.run(request(epoch.0 - 1));
+    let mut node = Node::new();
+    node.begin(&bed, &Step::TellOnline { epoch });
+    let Next::Do(Effect::Propose(removal)) = node.answer(&bed, Outcome::Done) else {
+        panic!("the request is not removed");
+    };
+    bed.run((*removal).clone());
+    assert!(!bed.db.properties.contains_key(&key));
+
+    bed.run(request(epoch.0));
+    bed.db.apply(&removal.by(N1, 100)).unwrap_err();
+    assert!(bed.db.properties.contains_key(&key));
+}

@@ -106,7 +106,7 @@ impl ClusterDb {
             }
         }
         for (key, value) in expect_properties {
-            if self.properties.get(key) != Some(value) {
+            if self.properties.get(key) != value.as_ref() {
                 return Err(Refused::Changed { name: key.clone() });
             }
         }
