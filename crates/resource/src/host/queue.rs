@@ -106,6 +106,10 @@ pub(crate) struct Inner {
     pub(crate) paused: Option<(u64, Instant)>,
     /// The pidfd of its running guest, as of the end of the last call.
     pub(crate) qemu: Option<OwnedFd>,
+    /// The guest was stopped by a signal during the running entry point, which may now be waiting for the guest.
+    pub(crate) is_frozen: bool,
+    /// The guest was continued by a signal, and the resource has yet to be told.
+    pub(crate) is_thawed: bool,
 }
 
 impl Inner {
@@ -124,6 +128,8 @@ impl Inner {
             alarm: None,
             paused: None,
             qemu: None,
+            is_frozen: false,
+            is_thawed: false,
         }
     }
 

@@ -100,7 +100,9 @@ impl Worker {
     /// A call waits for its turn; a terminate goes in front, and nobody waits for anything else then.
     pub(crate) fn submit(&self, job: Job, shared: &Shared) {
         let mut inner = self.inner.lock();
-        if matches!(job.kind, Kind::Terminate | Kind::Pause(_)) {
+        if let Some(answer) = self.serve_frozen(&mut inner, &job.kind, shared) {
+            self.answer(job.asked, Ok(answer), shared);
+        } else if matches!(job.kind, Kind::Terminate | Kind::Pause(_)) {
             self.put_in_front(&mut inner, job, shared);
         } else if inner.waiting.len() >= WAITING_MAX {
             let why = "too many calls are queued for this resource".to_owned();
@@ -201,7 +203,7 @@ impl Worker {
         let kind =
             if shared.pausable.lock().contains(&self.name) { Kind::Pause(None) } else { Kind::Terminate };
         let mut inner = self.inner.lock();
-        if inner.state == HostState::Offline {
+        if inner.state == HostState::Offline || self.serve_frozen(&mut inner, &kind, shared).is_some() {
             return false;
         }
         self.put_in_front(&mut inner, Job { asked: None, kind }, shared);
@@ -268,10 +270,16 @@ impl Worker {
     /// Waits for what is to do next, and marks it as running.
     fn next(&self, shared: &Shared, is_resuming: bool) -> Work {
         let mut inner = self.inner.lock();
+        inner.is_frozen = false;
         loop {
             if let Some(job) = inner.waiting.pop_front() {
                 inner.running = Some(Running::new(entry_name(&job.kind), job.asked));
                 return Work::Job(job);
+            }
+            // Before any poll, which would blame the guest for its silence.
+            if std::mem::take(&mut inner.is_thawed) && inner.state == HostState::Online {
+                inner.running = Some(Running::new("resume", None));
+                return Work::Resume;
             }
             if inner.state == HostState::Online
                 && inner.polls

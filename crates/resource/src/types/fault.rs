@@ -5,7 +5,9 @@
 
 use super::{property, property_ms};
 use crate::api::{Context, Failure, Form, Property, Resource, ResourceType, Spec, TypeInfo};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::fs;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -41,6 +43,11 @@ impl ResourceType for FaultType {
                 property("panic", entry(), "entry point that panics"),
                 property("fail", entry(), "entry point that fails"),
                 property("when", Form::Path, "inject faults only while this file exists"),
+                property(
+                    "guest",
+                    Form::Number { min: 1, max: 1 << 22 },
+                    "process that stands for a guest's QEMU",
+                ),
                 property(
                     "slow_ms",
                     Form::Number { min: 0, max: 3_600_000 },
@@ -169,6 +176,15 @@ impl Resource for Fault {
     fn terminate(&mut self) -> Result<(), Failure> {
         self.misbehave("terminate")?;
         self.remove()
+    }
+
+    fn guest_process(&self) -> Option<OwnedFd> {
+        let pid = Pid::from_raw(property(&self.spec, "guest")?.parse().ok()?)?;
+        pidfd_open(pid, PidfdFlags::empty()).ok()
+    }
+
+    fn resume(&mut self) -> Result<(), Failure> {
+        fs::write(self.file.with_extension("resumed"), "").map_err(Failure::new)
     }
 
     fn looks_alive(&mut self) -> Result<(), Failure> {

@@ -155,7 +155,7 @@ impl Thread {
                 ));
                 return self.went_online(asked, Err(failure.into()));
             }
-            self.forget_pause();
+            self.worker.forget_pause();
         }
         self.stage("online", HostState::OnlinePending);
         // After the state: whoever ends the lease now sees it.
@@ -231,7 +231,7 @@ impl Thread {
     fn went_offline(&self, asked: Option<Asked>, ended: Result<(), Broken>) {
         match &ended {
             Ok(()) => {
-                self.forget_pause();
+                self.worker.forget_pause();
                 self.set(HostState::Offline, "");
             }
             Err(broken) => self.set(HostState::Failed, &broken.failure.to_string()),
@@ -381,7 +381,7 @@ impl Thread {
 }
 
 /// Answer to `Open` with `adopt`.
-fn found(adopted: Result<(), Failure>) -> Value {
+pub(super) fn found(adopted: Result<(), Failure>) -> Value {
     let found = match adopted {
         Ok(()) => Found { online: true, why: String::new() },
         Err(failure) => Found { online: false, why: failure.to_string() },

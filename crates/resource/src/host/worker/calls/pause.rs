@@ -1,9 +1,9 @@
 //! Pausing a guest while its node is out of the cluster, and resuming it (decision 069).
 
 use super::{Broken, Thread, found};
-use crate::api::{EventLevel, Failure, Resource};
+use crate::api::{Failure, Resource};
 use crate::host::queue::Asked;
-use crate::protocol::{FromHost, HostState};
+use crate::protocol::HostState;
 use serde_json::{Value, json};
 use std::time::Instant;
 
@@ -58,12 +58,9 @@ impl Thread {
         let paused = inner.paused.filter(|(generation, _)| *generation == inner.spec.generation);
         drop(inner);
         let resumed = match paused {
-            Some((_, since)) => self.try_resume(resource).inspect(|()| {
-                self.report(
-                    EventLevel::Info,
-                    format!("resumed after a pause of {} s", since.elapsed().as_secs()),
-                );
-            }),
+            Some((_, since)) => {
+                self.try_resume(resource).inspect(|()| self.worker.report_resumed(since, &self.shared))
+            }
             None => Err(Failure::new("it may have run on another node since it was paused").into()),
         };
         self.done(asked, Ok(found(self.is_online(resumed).map_err(|broken| broken.failure))));
@@ -72,7 +69,7 @@ impl Thread {
     fn try_resume(&self, resource: &mut Box<dyn Resource>) -> Result<(), Broken> {
         self.enter(|| resource.resume())?;
         if !resource.is_resuming() {
-            self.forget_pause();
+            self.worker.forget_pause();
         }
         Ok(())
     }
@@ -95,13 +92,5 @@ impl Thread {
             "the guest has been {why}; restore the contact, or end the guest with the verb \"kill\""
         ))
         .into())
-    }
-
-    pub(super) fn forget_pause(&self) {
-        let _absent = std::fs::remove_file(&self.worker.pause_marker);
-    }
-
-    fn report(&self, level: EventLevel, text: String) {
-        self.shared.outbox.tell(FromHost::Event { name: self.worker.name.clone(), level, text });
     }
 }
