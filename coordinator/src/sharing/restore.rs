@@ -143,6 +143,9 @@ impl Merge<'_> {
         let deadline = Instant::now() + CLOSE_LIMIT;
         loop {
             let moves = self.plan()?;
+            if mode == Mode::Check {
+                self.wait_for_pauses(&moves).await;
+            }
             let obstacle = match self.first_open(&moves) {
                 Some(open) => open,
                 None if mode == Mode::Check || self.apply(&moves).await? => return Ok(()),
@@ -185,6 +188,13 @@ impl Merge<'_> {
             }
         }
         Ok(moves)
+    }
+
+    /// A snapshot or clone holds its source open only from the end of its pause, during which it has the file's lock.
+    async fn wait_for_pauses(&self, moves: &[Move]) {
+        for file in moves.iter().filter_map(|step| step.replaced_file()) {
+            drop(self.coordinator.shared(file).await);
+        }
     }
 
     /// A program that has a replaced file open would go on writing to a file without a name.

@@ -82,6 +82,24 @@ fn a_restore_names_the_snapshot_that_is_in_its_way() {
 }
 
 #[test]
+fn a_restore_notices_a_snapshot_that_is_still_paused() {
+    on_xfs(|rig| {
+        let b = rig.node(N2);
+        let file = image(&b, "f", MIB).0;
+        let restore = Request::Restore { key: snapshot(&b, "old", &["f"]), paths: Vec::new() };
+        let (_suspended, (key, request)) = (rig.co().sharing.suspend(), begin("new", &["f"], true));
+        ask(&b, &request).unwrap();
+        let lock = rig.lock_of(file);
+        let references = Arc::strong_count(&lock);
+        let call = b.start(op(&restore));
+        wait_until(|| Arc::strong_count(&lock) > references);
+        ask(&b, &Request::Release(key)).unwrap();
+        let refusal = decode(b.finish(call)).unwrap_err();
+        assert!(refusal.to_string().contains("is in progress"), "{refusal}");
+    });
+}
+
+#[test]
 fn unfinished_snapshots_delay_no_writer_and_appear_only_on_request() {
     on_xfs(|rig| {
         let b = rig.node(N2);
