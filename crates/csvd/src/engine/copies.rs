@@ -11,7 +11,7 @@
 //! A copy may be younger than the report. So the disk is watched after that until it goes on, as only the LUN does.
 
 use super::Engine;
-use csv_cluster::db::volume::health::sign_key;
+use csv_cluster::db::volume::health::{noted_sign, sign_key};
 use csv_cluster::db::{ClusterDb, Command, NodeState, Volume};
 use csv_lun::{Lun, LunOptions};
 use csv_types::LifeSign;
@@ -56,11 +56,6 @@ impl Notes {
             before
         })
     }
-}
-
-/// What the database has noted.
-fn noted_sign(db: &ClusterDb, volume: &str) -> Option<LifeSign> {
-    db.properties.get(&sign_key(volume)).and_then(|text| text.parse().ok())
 }
 
 /// The note never decreases: a lower one would let an older copy pass for the LUN.

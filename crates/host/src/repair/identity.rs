@@ -2,7 +2,7 @@
 
 use super::fs_of;
 use anyhow::{Context, Result, bail, ensure};
-use csv_cluster::db::volume::health::sign_key;
+use csv_cluster::db::volume::health::noted_sign;
 use csv_cluster::db::{ClusterDb, Volume};
 use csv_lun::label::read_sign;
 use csv_lun::probe::{FsInfo, probe_fs};
@@ -45,8 +45,7 @@ pub(super) fn identify(db: &ClusterDb, volume: &Volume, lun: &Lun) -> Result<Fou
         label.volume_id,
         volume.id
     );
-    let known = db.properties.get(&sign_key(name)).and_then(|text| text.parse().ok());
-    if let Some(known) = known.filter(|known| is_copy(sign, *known)) {
+    if let Some(known) = noted_sign(db, name).filter(|known| is_copy(sign, *known)) {
         bail!(
             "{device} is an outdated copy of {name}: it is at {sign}, and the volume was at {known}. Name the LUN itself \
              with --lun, or turn the copy into a volume with `csvctl volume create --keep-data`"

@@ -7,7 +7,7 @@
 use super::Volume;
 pub use super::keys::{damage_key, repair_key, sign_key};
 use crate::db::ClusterDb;
-use csv_types::NodeId;
+use csv_types::{LifeSign, NodeId};
 
 /// From this feature level on the database refuses to move a damaged volume and to start one that is being repaired.
 pub const REPAIR_LEVEL: u32 = 5;
@@ -22,6 +22,12 @@ pub fn repair_advice(volume: &str) -> String {
 #[must_use]
 pub fn damage<'a>(db: &'a ClusterDb, volume: &str) -> Option<&'a str> {
     db.properties.get(&damage_key(volume)).map(String::as_str)
+}
+
+/// The recorded disk heartbeat, if any. A LUN with an earlier one is an outdated copy.
+#[must_use]
+pub fn noted_sign(db: &ClusterDb, volume: &str) -> Option<LifeSign> {
+    db.properties.get(&sign_key(volume)).and_then(|text| text.parse().ok())
 }
 
 /// Why the volume must not be moved or remounted on purpose. An owner that is stopping unmounts it anyway, so it may.

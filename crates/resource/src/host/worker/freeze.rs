@@ -13,21 +13,17 @@ use serde_json::Value;
 use std::collections::VecDeque;
 use std::time::Instant;
 
+/// True for a pause that names this generation, or none.
+fn is_pause_of(kind: &Kind, generation: u64) -> bool {
+    matches!(kind, Kind::Pause(expected) if expected.is_none_or(|expected| expected == generation))
+}
+
 impl Worker {
     /// Carries out the queued pauses by a signal alone, so the guest's clock keeps running. Does nothing without one.
     pub(crate) fn freeze(&self, shared: &Shared) {
         let mut inner = self.inner.lock();
         let generation = inner.spec.generation;
-        let is_pause = |job: &Job| match job.kind {
-            Kind::Pause(expected) => expected.is_none_or(|expected| expected == generation),
-            Kind::Adopt
-            | Kind::Online
-            | Kind::Offline
-            | Kind::Terminate
-            | Kind::IsAlive
-            | Kind::Control { .. }
-            | Kind::Close => false,
-        };
+        let is_pause = |job: &Job| is_pause_of(&job.kind, generation);
         if inner.state != HostState::Online || !inner.waiting.iter().any(is_pause) {
             return;
         }
@@ -57,9 +53,7 @@ impl Worker {
         let only_asks = |job: &Job| matches!(job.kind, Kind::Control { .. } | Kind::IsAlive | Kind::Adopt);
         let may_resume = is_same_ownership && shared.lease.holds() && inner.waiting.iter().all(only_asks);
         match kind {
-            Kind::Pause(expected) => {
-                expected.is_none_or(|expected| expected == inner.spec.generation).then_some(Value::Null)
-            }
+            Kind::Pause(_) => is_pause_of(kind, inner.spec.generation).then_some(Value::Null),
             Kind::Adopt if may_resume => {
                 pidfd_send_signal(qemu, Signal::CONT).ok()?;
                 (inner.state, inner.is_frozen, inner.is_thawed) = (HostState::Online, false, true);
