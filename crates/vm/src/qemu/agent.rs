@@ -112,25 +112,36 @@ fn ask_within(socket: &Path, command: &Value, extra: Duration) -> Result<Value, 
     let mut stream = UnixStream::connect(socket).map_err(said)?;
     let deadline = Instant::now() + ANSWER_LIMIT;
     stream.set_write_timeout(Some(ANSWER_LIMIT)).map_err(said)?;
-    let id = u64::from(std::process::id());
-    let mut sync = vec![SENTINEL];
-    let line = json!({ "execute": "guest-sync-delimited", "arguments": { "id": id } });
-    sync.extend_from_slice(format!("{line}\n").as_bytes());
-    stream.write_all(&sync).map_err(said)?;
-    let answer = read_line(&mut stream, deadline, true).map_err(said)?;
-    if answer["return"].as_u64() != Some(id) {
-        return Err("its replies are out of order".into());
-    }
+    synchronize(&mut stream, deadline).map_err(said)?;
     stream.write_all(format!("{command}\n").as_bytes()).map_err(said)?;
-    let answer = read_line(&mut stream, deadline + extra, false).map_err(said)?;
+    let line = read_line(&mut stream, deadline + extra, false).map_err(said)?;
+    let answer: Value = serde_json::from_slice(&line).map_err(|error| error.to_string())?;
     if let Some(error) = answer.get("error") {
         return Err(error["desc"].as_str().unwrap_or("it rejected the request").to_owned());
     }
     Ok(answer["return"].clone())
 }
 
-/// The next object; with `sentinel`, everything up to 0xFF is passed over.
-fn read_line(stream: &mut UnixStream, deadline: Instant, sentinel: bool) -> std::io::Result<Value> {
+/// Skips the replies to earlier requests. A guest that is booting or busy sends them after their callers have timed out,
+/// so each synchronization needs an ID of its own.
+fn synchronize(stream: &mut UnixStream, deadline: Instant) -> std::io::Result<()> {
+    // 53 bits are exact in every JSON parser.
+    let id = rand::random::<u64>() >> 11;
+    let request = json!({ "execute": "guest-sync-delimited", "arguments": { "id": id } });
+    stream.write_all(&[&[SENTINEL], format!("{request}\n").as_bytes()].concat())?;
+    loop {
+        let line = read_line(stream, deadline, true)?;
+        if serde_json::from_slice::<Value>(&line).is_ok_and(|reply| reply["return"] == id) {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(std::io::ErrorKind::TimedOut.into());
+        }
+    }
+}
+
+/// The next line; with `sentinel`, everything up to 0xFF is passed over.
+fn read_line(stream: &mut UnixStream, deadline: Instant, sentinel: bool) -> std::io::Result<Vec<u8>> {
     let (mut line, mut begun) = (Vec::new(), !sentinel);
     let mut byte = [0];
     for _ in 0..ANSWER_BYTES_MAX {
@@ -144,9 +155,7 @@ fn read_line(stream: &mut UnixStream, deadline: Instant, sentinel: bool) -> std:
                 begun = true;
                 line.clear();
             }
-            b'\n' if begun && !line.trim_ascii().is_empty() => {
-                return serde_json::from_slice(&line).map_err(Into::into);
-            }
+            b'\n' if begun && !line.trim_ascii().is_empty() => return Ok(line),
             other if begun => line.push(other),
             _ => {}
         }
@@ -182,6 +191,52 @@ mod tests {
                 stream.write_all(&bytes).unwrap();
             }
         })
+    }
+
+    fn request(lines: &mut impl BufRead) -> Value {
+        let mut line = Vec::new();
+        lines.read_until(b'\n', &mut line).unwrap();
+        serde_json::from_slice(line.strip_prefix(&[SENTINEL]).unwrap_or(&line)).unwrap()
+    }
+
+    /// As qemu-ga does, it first reports the sentinel as an error.
+    fn sync_reply(request: &Value) -> Vec<u8> {
+        let error = json!({ "error": { "desc": "JSON parse error, stray '\u{fffd}'" } });
+        let reply = json!({ "return": request["arguments"]["id"] });
+        [format!("{error}\n").as_bytes(), &[SENTINEL], format!("{reply}\n").as_bytes()].concat()
+    }
+
+    #[test]
+    fn late_replies_to_earlier_requests_are_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent");
+        let listener = UnixListener::bind(&path).unwrap();
+        let server = std::thread::spawn(move || {
+            let unanswered = request(&mut BufReader::new(listener.accept().unwrap().0));
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut lines = BufReader::new(stream.try_clone().unwrap());
+            let current = request(&mut lines);
+            let torn = b"\xff{\"retu".to_vec();
+            stream.write_all(&[sync_reply(&unanswered), torn, sync_reply(&current)].concat()).unwrap();
+            assert_eq!(request(&mut lines)["execute"], "guest-network-get-interfaces");
+            stream.write_all(b"{\"return\": [\"eth0\"]}\n").unwrap();
+        });
+        assert!(ping(&path).is_err());
+        assert_eq!(interfaces(&path), Ok(json!(["eth0"])));
+        server.join().unwrap();
+    }
+
+    #[test]
+    fn an_agent_that_sends_only_other_replies_times_out() {
+        let (mut ours, mut theirs) = UnixStream::pair().unwrap();
+        let server = std::thread::spawn(move || while theirs.write_all(&sync_reply(&Value::Null)).is_ok() {});
+        let error = synchronize(&mut ours, Instant::now() + Duration::from_millis(50)).unwrap_err();
+        assert!(
+            matches!(error.kind(), std::io::ErrorKind::TimedOut | std::io::ErrorKind::WouldBlock),
+            "{error}"
+        );
+        drop(ours);
+        server.join().unwrap();
     }
 
     #[test]
