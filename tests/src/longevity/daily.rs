@@ -262,7 +262,7 @@ fn destination(world: &mut World<'_>, index: usize) -> Result<(String, String)> 
 /// A move has cleaned up when its command returns, so this does not wait.
 fn check_nothing_left(world: &mut World<'_>) -> Result<()> {
     let observer = world.up_node()?;
-    hardware::check_files(world, &observer).context("after the move")
+    hardware::check_files(world, &observer, hardware::MOVE_TEMPORARY).context("after the move")
 }
 
 pub(super) fn move_disk(world: &mut World<'_>) -> Result<()> {

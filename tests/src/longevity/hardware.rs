@@ -15,6 +15,10 @@ pub(super) const BOOT_DISK: &str = "disk";
 pub(super) const DEVICE_BYTES: u64 = 1 << 20;
 /// What the directories that images are moved to start with. They are in the volume's root.
 pub(super) const DIRECTORY_PREFIX: &str = "moved-";
+/// The `find` test for the ticket, anchor and link of a move.
+pub(super) const MOVE_TEMPORARY: &str = "-name '.csv-move-*'";
+/// Includes the staged files of other tasks, which the second administrator has until the end of the step.
+const ANY_TEMPORARY: &str = "-name '.csv-move-*' -o -name '.csv-task-*'";
 /// A guest cannot be queried while the balancer migrates it.
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -96,7 +100,7 @@ pub(super) fn check(world: &mut World<'_>) -> Result<()> {
                 check_running(world, &observer, vm)?;
             }
         }
-        check_files(world, &observer).map(|()| Some(Ok(())))
+        check_files(world, &observer, ANY_TEMPORARY).map(|()| Some(Ok(())))
     })?
 }
 
@@ -155,10 +159,11 @@ fn check_running(world: &World<'_>, observer: &str, vm: &Vm) -> Result<()> {
     expect("in QEMU the sizes, IOPS and bytes per second", vm, &found, &predicted)
 }
 
-/// The volume holds exactly the model's images, with their sizes, and no ticket, anchor or link of a move.
-pub(super) fn check_files(world: &World<'_>, observer: &str) -> Result<()> {
+/// The volume holds exactly the model's images, with their sizes, and no file that matches `temporary`.
+pub(super) fn check_files(world: &World<'_>, observer: &str, temporary: &str) -> Result<()> {
+    // `-prune` calls `stat`, which fails on a disk that the second administrator has just deleted. `-type d` avoids the call.
     let script = format!(
-        r"find {MOUNT} -mindepth 1 \( -name 'v*.img' -o -name '.csv-move-*' -o -name '.csv-task-*' \) -printf '%p %y %s\n' -o ! -name '{DIRECTORY_PREFIX}*' -prune"
+        r"find {MOUNT} -mindepth 1 \( -name 'v*.img' -o {temporary} \) -printf '%p %y %s\n' -o -type d ! -name '{DIRECTORY_PREFIX}*' -prune"
     );
     let found = BTreeSet::from_iter(world.lab.sh(observer, &script)?.lines().map(str::to_owned));
     let mut predicted = BTreeSet::new();
