@@ -40,12 +40,7 @@ fn crash_at(lab: &Lab, point: &str, command: &str) -> Result<()> {
     sh(lab, "n1", "rm /run/csv/hold-* /run/csv/held-*")?;
     start_csvd(lab, "n1")?;
     wait_state(lab, "n1", "n1", "Up")?;
-    sh(
-        lab,
-        "n1",
-        "idle() { csvctl db dump | jq -e '.operations.running == {}'; }; within 100 idle; csvctl volume wait",
-    )
-    .map(drop)
+    sh(lab, "n1", "within 100 is_idle; csvctl volume wait").map(drop)
 }
 
 #[test]
@@ -228,7 +223,7 @@ fn a_site_fails_over_and_back() -> Result<()> {
     );
     run(
         &one,
-        "is_current() { ! is_stale && csvctl --json snapshot schedule list | jq -e '.[0].replication_error == null'; }; within 90 is_current",
+        "is_current() { ! is_stale && csvctl --json snapshot schedule list | jq -en 'input[0].replication_error == null'; }; within 90 is_current",
     )?;
 
     run(&one, "mkdir $B")?;

@@ -11,6 +11,8 @@ add() { csvctl vm add "$1" --disk "$2" --memory 32 --set accelerator=tcg --set s
 disk() { csvctl --json vm disks "$1" | jq -r '.[0].path'; }
 back_up() { csvctl --json vm backup "$1" --to $B "${@:2}"; }
 listed() { csvctl --json backup list $B --vm "$1" | jq -r "$2"; }
+# A csvd that has just started may show an old copy of the database. Its warning is not JSON, so that copy is not accepted.
+is_idle() { csvctl db dump 2>&1 | jq -en 'input.operations.running == {}'; }
 alerted() { csvctl --json alert list | jq -r '.[].kind' | grep -qx "$1"; }
 flip() { python3 -c 'import sys; f = open(sys.argv[1], "r+b"); f.seek(-9, 2); b = f.read(1)[0]; f.seek(-9, 2); f.write(bytes([b ^ 1]))' "$1"; }
 
@@ -90,7 +92,7 @@ a_copy_needs_consent_and_has_its_whole_chain() {
     csvctl vm remove other --disks
 }
 
-is_protected() { csvctl --json backup status | jq -e 'all(.snapshot_unix_ms and .replica_unix_ms and .backup_unix_ms)' >/dev/null; }
+is_protected() { csvctl --json backup status | jq -en 'input | all(.snapshot_unix_ms and .replica_unix_ms and .backup_unix_ms)' >/dev/null; }
 one_schedule_protects_all_vms() {
     csvctl snapshot schedule set night --all-vms --at 02:30 --time-zone Europe/Berlin --keep-daily 7 --replicate-to Volume2 --backup-to $B --verify-every 7d
     put $V/late.img 0 32
@@ -130,5 +132,5 @@ a_range_is_served() {
 
 # What a guest knows itself by.
 hardware() { csvctl vm control web qmp '{"execute": "query-uuid"}' | grep -o '[0-9a-f-]\{36\}'; csvctl api GET /v1/vms/web/nics | jq -r '.[].mac'; }
-has_replica() { csvctl --json backup status | jq -e '.[0].replica_unix_ms' >/dev/null; }
+has_replica() { csvctl --json backup status | jq -en 'input[0].replica_unix_ms' >/dev/null; }
 is_stale() { csvctl snapshot schedule list | grep -q 'is stale'; }
