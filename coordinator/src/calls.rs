@@ -17,6 +17,7 @@ use csv_proto::{
     server_message,
 };
 use csv_types::FileId;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,19 +37,27 @@ pub(crate) struct Call {
     /// What it has changed is queued in the intent log, and needs no commit of the journal.
     pub(crate) is_logged: AtomicBool,
     /// Its entries in [`Coordinator::uncommitted`].
-    overwrites: Vec<FileId>,
+    overwrites: Mutex<Vec<FileId>>,
     coordinator: Weak<Coordinator>,
     answered: bool,
+}
+
+impl Call {
+    /// Until this call ends, a reply that shows one of `objects` to another node waits for a commit.
+    pub(crate) fn will_overwrite(&self, coordinator: &Coordinator, objects: &[FileId]) {
+        coordinator.uncommitted.begin(self.at.node, objects);
+        self.overwrites.lock().extend(objects);
+    }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
         // After a failed flush the change never becomes durable.
-        if !self.overwrites.is_empty()
+        if !self.overwrites.get_mut().is_empty()
             && let Some(coordinator) = self.coordinator.upgrade()
             && !coordinator.fs.has_lost_data()
         {
-            coordinator.uncommitted.end(self.at.node, &self.overwrites);
+            coordinator.uncommitted.end(self.at.node, self.overwrites.get_mut());
         }
         if !self.answered
             && let Some(coordinator) = self.coordinator.upgrade()
@@ -235,7 +244,7 @@ impl Coordinator {
             applied: None,
             is_committed: AtomicBool::new(false),
             is_logged: AtomicBool::new(false),
-            overwrites: Vec::new(),
+            overwrites: Mutex::default(),
             coordinator: self.me.clone(),
             answered: false,
         };
@@ -278,11 +287,7 @@ impl Coordinator {
             Ok(applied) => applied,
             Err(fail) => return self.answer(call, Err(fail), kept),
         };
-        // This node's own calls are answered before they are durable, and are not sent again then.
-        if call.at.node != self.options.own_node {
-            call.overwrites = overwritten(&op, &changes);
-            self.uncommitted.begin(call.at.node, &call.overwrites);
-        }
+        call.will_overwrite(self, &overwritten(&op, &changes, call.at.node == self.options.own_node));
         let result = self.perform(&call, op, when).await;
         if reclaims {
             self.reclaims(&mut self.core.lock(), call.at.node);

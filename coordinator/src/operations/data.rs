@@ -113,6 +113,8 @@ impl Coordinator {
 
     /// Cuts or extends a file. The caller tells those who may cache its attributes.
     pub(crate) async fn truncate(&self, call: &Call, file: FileId, size: u64) -> Result<(), Fail> {
+        // A create with O_TRUNC names only the directory, so its file is not registered yet.
+        call.will_overwrite(self, &[file]);
         let _own = self.own(file, Span::From(size)).await?;
         let once = Once::new(self, call, Some(State::Truncating(logged_span(file, size, 0)))).of_data(file);
         once.run(|| self.fs.truncate(file, size).map(|()| Applied { file: Some(file.into()), count: 0 }))?;

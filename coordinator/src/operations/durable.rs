@@ -1,8 +1,10 @@
 //! What another node was told is done stays done, whatever becomes of this node: names and attributes that a call of another
 //! node changed are on the disk before it is answered. Else that node would go on with files that a power cut here has
-//! undone, and its next call would fail. The calls of this node's own applications are not made durable: those are gone
-//! with the node too, and fsync(2) is there for the rest. So it is with sizes that are committed: what lies in front of them is on
+//! undone, and its next call would fail. So it is with sizes that are committed: what lies in front of them is on
 //! the LUN already, and the node that wrote it may have given up its right to tell them again.
+//!
+//! Calls from this node's own applications are made durable only if they truncate a file or change a guest disk. For the other
+//! calls, fsync(2) commits the change or reports its loss.
 //!
 //! Changes of names are committed in groups. The first call commits the journal; those that end meanwhile leave their answers
 //! here, give their threads back, and are answered after the next commit.

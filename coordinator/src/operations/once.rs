@@ -47,7 +47,9 @@ impl<'a> Once<'a> {
             session.running.keys().filter(|id| !session.lock_waits.contains(id)).min().copied()
         });
         outcomes.set_oldest_running(call.at.node, oldest.ok_or(Errno::INTR)?.unwrap_or(call.at.id));
-        let is_buffered = self.data.is_some() && call.at.node == options.own_node;
+        // The client tracks unsynced writes but not truncations, so fsync could not report the loss of one.
+        let is_truncation = matches!(self.started, Some(State::Truncating(_)));
+        let is_buffered = self.data.is_some() && call.at.node == options.own_node && !is_truncation;
         let to_sync = self.data.filter(|_| !is_buffered);
         // A replay of the intent log must not come after the recovery of this change.
         self.data.map_or(Ok(()), |file| fs.leave_log(file))?;

@@ -4,6 +4,7 @@
 //! seen a file truncated and then written to it would lose that write. So a reply that shows the change waits until it is durable.
 
 use super::durable::Changes;
+use super::rules::is_idempotent;
 use crate::calls::Answer;
 use csv_proto::call::Op;
 use csv_proto::reply::Body;
@@ -58,7 +59,15 @@ impl Uncommitted {
 }
 
 /// What an operation may remove or replace. A new name destroys nothing when it is made again, so bursts of new files never wait.
-pub(crate) fn overwritten(op: &Op, changes: &Changes) -> Vec<FileId> {
+///
+/// The coordinator's own node resends calls too, after a fence. Its writes and allocations are exempt, because each reader would
+/// sync the whole file for nothing: an append destroys no data, and the others are repeated even if they were committed.
+pub(crate) fn overwritten(op: &Op, changes: &Changes, is_own_node: bool) -> Vec<FileId> {
+    let writes_or_allocates =
+        matches!(op, Op::Write(_)) || matches!(op, Op::Fallocate(_)) && is_idempotent(op);
+    if is_own_node && writes_or_allocates {
+        return Vec::new();
+    }
     if matches!(
         op,
         Op::Mknod(_) | Op::Mkdir(_) | Op::Symlink(_) | Op::Link(_) | Op::Create(_) | Op::LayoutCommit(_)

@@ -3,13 +3,23 @@
 use super::rig::*;
 use crate::hidden::{CallKey, HiddenFs, Slot, Span, State};
 use csv_proto::{
-    Call, CopyRange, Create, Fallocate, Link, MkDir, RemoveXattr, Rename, RmDir, SetAttr, SetXattr, Symlink,
-    Write, call::Op, client_message,
+    Call, CopyRange, Create, Fallocate, Link, MkDir, Open, RemoveXattr, Rename, RmDir, SetAttr, SetXattr,
+    Symlink, Write, call::Op, client_message,
 };
 use csv_types::{FileId, NodeId};
 use std::sync::Arc;
 
 const PUNCH: u32 = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE).cast_unsigned();
+
+/// Every call that empties the existing file "f".
+const TRUNCATIONS: [fn(&Node, FileId) -> Op; 3] = [
+    |node, file| node.truncate(file, 0),
+    |node, _| create(node, "f", libc::O_TRUNC),
+    |node, file| {
+        let flags = (libc::O_WRONLY | libc::O_TRUNC).cast_unsigned();
+        Op::Open(Open { file: Some(file.into()), flags, handle: node.new_id(), ..Open::default() })
+    },
+];
 
 /// A call that no coordinator has received.
 fn unsent(node: &Node, op: Op) -> Call {
@@ -360,16 +370,37 @@ fn a_change_that_another_node_has_seen_is_not_undone() {
 
 #[test]
 fn a_change_that_cannot_be_committed_is_not_shown() {
-    on(crate::FsKind::Xfs, |rig| {
-        let (a, b) = (rig.node(N1), rig.node(N2));
-        let [file, other] = [b.create("f", 1), b.create("g", 2)];
-        b.write(file, 0, vec![1; 8]);
-        b.write(other, 0, vec![1; 8]);
-        b.ping();
-        rig.co().fs().fail_flushes();
-        assert_eq!(b.call(b.truncate(file, 0)).errno, libc::EIO);
-        assert_eq!(a.call(Op::Getattr(csv_proto::GetAttr { file: Some(file.into()) })).errno, libc::EIO);
-        assert_eq!(a.size(other), 8, "a call that is over holds nobody up");
-        rig.coordinator.take().unwrap().crash();
+    let ways =
+        [(N1, N2), (N2, N1)].into_iter().flat_map(|nodes| TRUNCATIONS.map(|truncate| (nodes, truncate)));
+    for ((reader, writer), truncate) in ways {
+        on(crate::FsKind::Xfs, |rig| {
+            let (a, b) = (rig.node(reader), rig.node(writer));
+            let [file, other] = [b.create("f", 1), b.create("g", 2)];
+            b.write(file, 0, vec![1; 8]);
+            b.write(other, 0, vec![1; 8]);
+            b.ping();
+            rig.co().fs().fail_flushes();
+            assert_eq!(b.call(truncate(&b, file)).errno, libc::EIO);
+            assert_eq!(a.call(Op::Getattr(csv_proto::GetAttr { file: Some(file.into()) })).errno, libc::EIO);
+            assert_eq!(a.size(other), 8, "a call that is over holds nobody up");
+            rig.coordinator.take().unwrap().crash();
+        });
+    }
+}
+
+#[test]
+fn a_truncation_on_the_coordinators_own_node_survives_a_crash() {
+    on_each_fs(|rig| {
+        let (mut own, mut other) = (rig.node(N1), rig.node(N2));
+        let file = other.create("f", 1);
+        for truncate in TRUNCATIONS {
+            other.ok(append(file, "old"));
+            let call = sent(&own, truncate(&own, file));
+            [own, other] = fail_over(rig, [own, other]);
+            assert_eq!(other.size(file), 0, "{call:?}");
+            other.ok(append(file, "new"));
+            assert_eq!(again(&own, &call), 0, "{call:?}");
+            assert_eq!(other.read(file, 0, 100), b"new", "{call:?}");
+        }
     });
 }

@@ -30,7 +30,7 @@ pub(super) struct Entry {
     /// Epoch of the coordinator that wrote the entry.
     #[prost(uint64, tag = "2")]
     pub(super) epoch: u64,
-    /// The call came from the coordinator's own node, so its data was left in the page cache.
+    /// The call's data was left in the page cache. That happens only for the coordinator's own node.
     #[prost(bool, tag = "3")]
     pub(super) is_buffered: bool,
     /// Absent in the entry that marks a session as covered. There `key.id` is the floor: every later call of

@@ -116,7 +116,7 @@ impl UnsyncedChanges {
     }
 }
 
-/// Changes of data, truncation included, are tracked with their inode.
+/// Changes of data are tracked with their inode. A truncation is committed before its reply.
 fn changes_metadata(op: &Op) -> bool {
     !matches!(
         op,
