@@ -45,7 +45,7 @@ help:
 	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (100 minutes)"
 	@echo "  make test-guest-image Run Debian on a thin 2 TiB image through snapshots, moves and a crash (40 minutes)"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
-	@echo "  make test-outages   Run guests through outages of the network and the array, of up to 300 s each (an hour)"
+	@echo "  make test-outages   Run guests through outages of the network and the array, of up to 300 s each (45 minutes)"
 	@echo "  make test-backups   Restore 30 backups of a database guest, and fail over between two labs with SSH (15 minutes)"
 	@echo "  make test-operations Crash the driver after every step of every kind of operation, and combine the kinds"
 	@echo "  make test-disk-moves Move a disk under fio with a crash at every step, and measure an IOPS limit (25 minutes)"

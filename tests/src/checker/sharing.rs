@@ -306,7 +306,7 @@ impl<'a> Sharing<'a> {
 
     /// Checks everything while there is no fault, and removes what interrupted commands have left.
     pub(super) fn settle(&mut self, judge: &mut Worker<'_>) -> Result<()> {
-        // The cluster finishes or undoes an interrupted restore or clone by itself. A warning that the dump may be old is not JSON,
+        // The cluster finishes or undoes an interrupted restore or clone automatically. A warning that the dump may be old is not JSON,
         // so it is retried.
         self.lab.sh(judge.node_name(), "until csvctl db dump 2>&1 | jq -en '[input.operations.running[]? | select(.stage.claims != [])] == []'; do sleep 0.2; done")?;
         self.snapshots.keys().try_for_each(|name| self.verify_snapshot(judge, name))?;
