@@ -15,6 +15,7 @@ const CASES: &[(&str, Case)] = &[
     ("discards", thin_images::a_discard_frees_reserved_space_and_any_number_of_extents),
     ("allocation units", thin_images::qemu_is_recognised_without_locks_and_direct_io),
     ("local operations", thin_images::seeks_discards_and_flushes_stay_on_the_node),
+    ("aligned seeks", thin_images::a_seek_returns_a_block_boundary_while_another_node_changes_the_block),
     ("sector writes", thin_images::sector_writes_to_one_block_wait_for_each_other),
     ("direct I/O", direct::data_does_not_cross_the_network),
     ("extent map", direct::data_stands_where_the_map_says),

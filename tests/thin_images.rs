@@ -41,6 +41,32 @@ pub(crate) fn seeks_discards_and_flushes_stay_on_the_node(lab: &Lab) -> Result<(
     sh(lab, "n2", "cmp -n 4096 -i 1G:0 thin.raw /dev/zero; rm thin.raw").map(drop)
 }
 
+/// QEMU aborts if a hole starts or ends inside a sector.
+pub(crate) fn a_seek_returns_a_block_boundary_while_another_node_changes_the_block(lab: &Lab) -> Result<()> {
+    sh(lab, "n1", "xfs_io -f -c 'pwrite 0 4m' -c fsync full.raw; truncate -s 4M empty.raw")?;
+    // The result when the last block does not match: the end of the file, or ENXIO.
+    for (name, whence, no_match) in
+        [("full.raw", libc::SEEK_HOLE, "4194304"), ("empty.raw", libc::SEEK_DATA, "6")]
+    {
+        let change = format!(
+            "for i in $(seq 200); do echo 'pwrite 4092k 4k'; echo 'fpunch 4092k 4k'; done | xfs_io {name}"
+        );
+        let seek = format!(
+            "perl -le 'open F, q({name}) or die; print sysseek(F, 0, {whence}) // $! + 0 for 1 .. 2000'"
+        );
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| sh(lab, "n2", &change));
+            while !writer.is_finished() {
+                for found in sh(lab, "n1", &seek)?.lines() {
+                    ensure!(["4190208", no_match].contains(&found), "lseek in {name} returned {found}");
+                }
+            }
+            writer.join().expect("the writer does not panic").map(drop)
+        })?;
+    }
+    sh(lab, "n1", "rm full.raw empty.raw").map(drop)
+}
+
 pub(crate) fn a_discard_frees_reserved_space_and_any_number_of_extents(lab: &Lab) -> Result<()> {
     let used_kib =
         |name: &str| Ok::<u64, anyhow::Error>(sh(lab, "n1", &format!("du -k {name} | cut -f 1"))?.parse()?);

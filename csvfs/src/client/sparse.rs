@@ -53,13 +53,24 @@ impl Sparse<'_> {
     /// # Errors
     /// ENXIO if `offset` is not inside the file or no data follows; else as a read.
     pub(crate) fn seek(self, offset: u64, whence: i32) -> Result<u64, Errno> {
-        let reached =
+        // A search that resumes inside a block returns that position if the block has changed. QEMU aborts on an unaligned result.
+        let block_start = |at: u64| offset.max(at - at % FS_BLOCK_BYTES);
+        let resume_at =
             match self.search(ByteRange::new(offset, u64::MAX), sought(whence).ok_or(Errno::INVAL)?)? {
-                Search::Found(at) => return Ok(at),
-                Search::Reached(at) => at,
+                Search::Found(at) => return Ok(block_start(at)),
+                // Only the coordinator knows whether the file ends here. The last block that was seen was inside the file.
+                Search::Reached(at) => block_start(at.saturating_sub(1)),
             };
-        // Only the coordinator knows whether the file ends here. It starts at the last byte that was seen, which is inside the file.
-        let offset = offset.max(reached.saturating_sub(1));
+        match self.seek_at_coordinator(resume_at, whence) {
+            // The file has been truncated, but `offset` may still be inside it.
+            Err(Errno::NXIO) if whence == libc::SEEK_HOLE && resume_at > offset => {
+                self.seek_at_coordinator(offset, whence)
+            }
+            result => result,
+        }
+    }
+
+    fn seek_at_coordinator(self, offset: u64, whence: i32) -> Result<u64, Errno> {
         let op = proto::Seek { file: Some(self.inode.file.into()), offset, whence: whence.cast_unsigned() };
         match self.client.chan.call(self.caller, Op::Seek(op))?.body {
             Some(Body::Count(found)) => Ok(found.value),

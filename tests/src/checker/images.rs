@@ -143,8 +143,10 @@ fn seek(worker: &mut Worker<'_>, file: u32, at: u64, whence: Whence) -> Result<(
     let oracle = &mut worker.shared.book().oracle;
     oracle.end_read(since);
     let Ok(Reply::Offset { offset }) = reply? else { return Ok(()) };
-    check_seek(oracle, (file, since), whence, at..offset.div_ceil(CELL_BYTES))
-        .with_context(|| format!("{}: {op:?} returned {offset}", worker.name()))
+    let result = || format!("{}: {op:?} returned {offset}", worker.name());
+    let is_aligned = offset == at * CELL_BYTES || offset.is_multiple_of(BLOCK_CELLS * CELL_BYTES);
+    ensure!(is_aligned, "{}, which is not a block boundary", result());
+    check_seek(oracle, (file, since), whence, at..offset / CELL_BYTES).with_context(result)
 }
 
 /// Allocated zeros may count as data, but whatever is reported as a hole must be able to read as zeros.
