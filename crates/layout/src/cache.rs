@@ -217,11 +217,14 @@ impl LayoutCache {
     }
 
     /// An I/O is over. `wrote`: it was a write and it succeeded (a failed one does not move the end of file).
+    ///
+    /// Returns true if a write has taken effect. One that [`LayoutCache::revoke`] has voided must be repeated.
     #[inline]
     #[expect(clippy::needless_pass_by_value, reason = "an I/O ends once: its token is used up")]
-    pub fn end(&mut self, token: IoToken, wrote: bool, out: &mut Vec<Return>) {
-        let Some(io) = self.flight.end(&token) else { return };
-        if wrote && io.kind != IoKind::Read {
+    pub fn end(&mut self, token: IoToken, wrote: bool, out: &mut Vec<Return>) -> bool {
+        let Some(io) = self.flight.end(&token) else { return false };
+        let wrote = wrote && io.kind != IoKind::Read && !io.is_void;
+        if wrote {
             self.wrote = true;
             if let Some(eof) = self.eof.as_mut().or(self.eof_leaving.as_mut())
                 && io.end > eof.right.size
@@ -233,6 +236,7 @@ impl LayoutCache {
         if !self.recalls.is_empty() {
             self.answer(out);
         }
+        wrote
     }
 
     /// A grant arrived. With `eof` its range goes to `u64::MAX`. While the right is held already, the size known
@@ -367,7 +371,25 @@ impl LayoutCache {
         self.give_back(ByteRange::ALL, out);
     }
 
-    /// The end-of-file right, if held and not recalled.
+    /// As [`LayoutCache::invalidate_all`], after the lease was lost. The end-of-file right is dropped immediately,
+    /// and the writes in flight that would extend the file are void.
+    pub fn revoke(&mut self) {
+        self.invalidate_all(&mut Vec::new());
+        if let Some(eof) = self.eof_leaving.take() {
+            self.flight.void_past(eof.right.size);
+        }
+        self.eof_left = None;
+    }
+
+    /// Call this when the connection is lost. A return would now be dropped with its size, so the node keeps a recalled
+    /// end-of-file right. The same coordinator repeats its recall; the next one gets the size in the reclaim.
+    pub fn disconnected(&mut self) {
+        if self.eof_leaving.is_some() {
+            self.forget_recalls();
+        }
+    }
+
+    /// The end-of-file right, if held and not recalled. For the file's size, use [`LayoutCache::own_size`].
     #[must_use]
     pub fn eof(&self) -> Option<EofRight> {
         self.eof.map(|eof| eof.right)
@@ -378,6 +400,18 @@ impl LayoutCache {
     #[must_use]
     pub fn eof_until_returned(&self) -> Option<(u64, EofRight)> {
         self.eof.or(self.eof_leaving).map(|eof| (eof.seq, eof.right))
+    }
+
+    /// The file's size, if this node decides it. That lasts until the end-of-file right is returned, not only until it is recalled.
+    #[must_use]
+    pub fn own_size(&self) -> Option<u64> {
+        self.eof_until_returned().map(|(_, eof)| eof.size)
+    }
+
+    /// [`LayoutCache::own_size`], if the coordinator has not committed it.
+    #[must_use]
+    pub fn uncommitted_size(&self) -> Option<u64> {
+        self.eof_until_returned().and_then(|(_, eof)| eof.dirty.then_some(eof.size))
     }
 
     /// Goes on with the end-of-file right of a process of this node that has died. Where the file lies is not known.

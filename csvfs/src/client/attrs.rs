@@ -46,7 +46,7 @@ impl VolumeClient {
             // Attributes may be older than a grant that says so; a write that is told wrongly only asks once too often.
             inode.setid.fetch_or(attr.mode & 0o6000 != 0, Ordering::Relaxed);
             let mut io = inode.io.lock();
-            if io.cache.eof().is_none() {
+            if io.cache.own_size().is_none() {
                 io.known_size = attr.size;
             }
             add_untold(&io, &mut shown);
@@ -132,9 +132,7 @@ pub(crate) fn with_own_writes(inode: &Inode, asked: Asked, mut attr: proto::Attr
 
 /// Adds the size and time that only this node knows.
 fn add_untold(io: &FileIo, attr: &mut proto::Attr) {
-    if let Some((_, eof)) = io.cache.eof_until_returned() {
-        attr.size = eof.size;
-    }
+    attr.size = io.cache.own_size().unwrap_or(attr.size);
     attr.mtime = later(attr.mtime, io.last_write());
     attr.ctime = later(attr.ctime, io.last_write());
 }

@@ -164,6 +164,7 @@ impl VolumeClient {
 
     /// The coordinator has answered a message that was sent at `sent_ms`, so it has all that went before.
     pub(super) fn has_arrived(&self, sent_ms: u64) {
+        self.arrived_ms.fetch_max(sent_ms, Ordering::AcqRel);
         let mut left = self.left.lock();
         while let Some(first) = left.front().copied().filter(|first| first.at_ms < sent_ms) {
             left.pop_front();

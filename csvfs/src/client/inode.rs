@@ -96,6 +96,8 @@ pub(crate) struct FileIo {
     pub(crate) logged: super::logged::Logged,
     /// A size was given back that the coordinator had not been told: it is made durable with the next commits.
     pub(crate) size_left: bool,
+    /// The latest return with an uncommitted size.
+    pub(crate) size_return: Option<SizeReturn>,
     /// Acknowledged data that may be lost.
     pub(crate) losses: Losses,
     /// The uncommitted size of a guest disk whose layout was dropped, until a reclaim restores it.
@@ -145,10 +147,9 @@ impl FileIo {
         self.last_write().is_some() || self.has_new_size()
     }
 
-    /// Is there anything for the next commits, or will there be when the I/O under a recalled grant has ended?
+    /// Is there anything for the next commits?
     fn owes_commit(&self) -> bool {
-        let has_size = self.cache.eof_until_returned().is_some_and(|(_, eof)| eof.dirty);
-        has_size || self.size_left || self.last_write().is_some()
+        self.size_left || self.has_uncommitted()
     }
 
     /// When this node last wrote under a grant, if the coordinator may not know it yet.
@@ -158,7 +159,13 @@ impl FileIo {
 
     /// Is there a size that the coordinator was not told?
     pub(crate) fn has_new_size(&self) -> bool {
-        self.cache.eof().is_some_and(|eof| eof.dirty)
+        self.cache.uncommitted_size().is_some()
+    }
+
+    /// True if a size was sent with a return and may not have arrived. The messages sent before `arrived_ms` have.
+    pub(crate) fn has_unconfirmed_size(&self, arrived_ms: u64) -> bool {
+        self.size_return
+            .is_some_and(|sent| self.at_coordinator.synced < sent.change && sent.at_ms >= arrived_ms)
     }
 
     /// Was this append done before csvfs could answer it?
@@ -178,6 +185,14 @@ impl FileIo {
         }
         (self.appended, self.noted) = (appended, noted);
     }
+}
+
+/// A layout return that carried an uncommitted size.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SizeReturn {
+    /// Its number in [`FileIo::at_coordinator`].
+    pub(crate) change: u64,
+    pub(crate) at_ms: u64,
 }
 
 /// Changes that are not durable yet. Counted, because a sync covers only what was there when it began, and a second
@@ -542,6 +557,20 @@ mod tests {
     }
 
     #[test]
+    fn only_a_later_sync_or_ping_confirms_a_returned_size() {
+        let mut io = FileIo::default();
+        io.at_coordinator.made(Epoch(1));
+        let before = io.at_coordinator.begin();
+        assert!(!io.has_unconfirmed_size(0));
+        io.at_coordinator.made(Epoch(1));
+        io.size_return = Some(SizeReturn { change: io.at_coordinator.begin(), at_ms: 10 });
+        io.at_coordinator.done(before);
+        assert!(io.has_unconfirmed_size(10) && !io.has_unconfirmed_size(11));
+        io.at_coordinator.done(io.at_coordinator.begin());
+        assert!(!io.has_unconfirmed_size(0));
+    }
+
+    #[test]
     fn counts_decide_and_a_reused_number_is_another_file() {
         let table = InodeTable::new();
         let file = FileId { ino: 12, generation: 3 };
@@ -598,9 +627,9 @@ mod tests {
         io.cache.end(first, true, &mut Vec::new());
         io.cache.invalidate_all(&mut Vec::new());
         io.wrote_at = None;
-        assert!(!io.has_uncommitted());
+        assert!(io.has_new_size(), "fsync must commit it while the return waits for the other write");
         drop(io);
-        assert_eq!(listed(), [12], "its size goes back when the other write has ended");
+        assert_eq!(listed(), [12]);
         *written.io.lock() = FileIo { size_left: true, ..FileIo::default() };
         assert_eq!(listed(), [12]);
         written.io.lock().size_left = false;

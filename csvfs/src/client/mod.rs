@@ -170,6 +170,8 @@ pub(crate) struct VolumeClient {
     next_handle: AtomicU64,
     /// Ends of files on their way to the coordinator, oldest first.
     left: Mutex<VecDeque<former::Left>>,
+    /// When the latest ping that got a reply was sent.
+    arrived_ms: AtomicU64,
     /// Until then redirected I/O does not try SMB, in milliseconds of [`now_ms`].
     smb_hold_until_ms: AtomicU64,
     /// Monotonic milliseconds until which layouts may be used.
@@ -252,6 +254,7 @@ impl VolumeClient {
             links: AtomicU64::new(0),
             next_handle: AtomicU64::new(session.first_number()),
             left: Mutex::default(),
+            arrived_ms: AtomicU64::new(0),
             smb_hold_until_ms: AtomicU64::new(0),
             lease_until_ms: AtomicU64::new(lease.until_ms),
             lease_ms: AtomicU64::new(lease.lease_ms),
@@ -488,6 +491,8 @@ impl VolumeClient {
             if back.size_dirty {
                 self.dirty_at_coordinator(file, io);
                 io.size_left = true;
+                io.size_return =
+                    Some(inode::SizeReturn { change: io.at_coordinator.begin(), at_ms: now_ms() });
             }
             let mtime = io.wrote_at.take();
             self.note_left(file, back);

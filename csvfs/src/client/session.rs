@@ -71,6 +71,9 @@ impl VolumeClient {
             // this node has known.
             self.written_back(Epoch(welcome.epoch.saturating_sub(1)));
         }
+        if !welcome.resumed {
+            self.end_size_returns(self.chan.epoch() == epoch);
+        }
         self.chan.linked(link, epoch);
         self.tell_left(resumed);
         self.smb_session(String::from_utf8_lossy(&welcome.smb_token).into_owned());
@@ -253,16 +256,21 @@ impl VolumeClient {
     }
 
     fn drop_layout(&self, inode: &super::inode::Inode) {
-        let mut returns = Vec::new();
         let mut io = inode.io.lock();
-        if let Some(eof) = io.cache.eof().filter(|eof| eof.dirty)
-            && !GuestClaims(self).strand_size(inode.file, &mut io, eof.size)
+        if let Some(size) = io.cache.uncommitted_size()
+            && !GuestClaims(self).strand_size(inode.file, &mut io, size)
         {
             self.has_lost(inode.file, &mut io);
         }
-        io.cache.invalidate_all(&mut returns);
+        io.cache.revoke();
         io.note(&self.book, inode.file);
         self.attached.ring(Some(inode.file));
+    }
+
+    /// Call this when the connection to the coordinator is lost.
+    pub(crate) fn disconnected(&self) {
+        self.chan.unlinked();
+        self.inodes.all().iter().for_each(|inode| inode.io.lock().cache.disconnected());
     }
 
     /// Forgets every layout; in-flight I/O ends by itself.
@@ -354,7 +362,7 @@ impl VolumeClient {
             return self.chan.post(Out::CommitAnswer(answer));
         };
         let mut io = inode.io.lock();
-        answer.size = io.cache.eof().map(|eof| eof.size);
+        answer.size = io.cache.own_size();
         answer.seen_seq = io.cache.seen_seq();
         answer.mtime = io.last_write();
         io.wrote_at = None;

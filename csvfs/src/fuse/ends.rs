@@ -27,7 +27,16 @@ impl Ends {
             return false;
         }
         let (client, device) = (&self.slow.client, &self.slow.device);
-        hot.holds.end(client, hot.write);
+        match hot.holds {
+            // Writes for other nodes never extend the file, so they cannot be void.
+            Holds::Layout { inode, token } if hot.write && hot.for_other.is_none() => {
+                if !client.end_io(&inode, token, true) {
+                    self.slow.write(hot.caller, inode, hot.buf, WriteWhat::plain(hot.offset, hot.len));
+                    return false;
+                }
+            }
+            holds @ (Holds::Layout { .. } | Holds::Blocks(_)) => holds.end(client, hot.write),
+        }
         if hot.write {
             device.wrote(hot.unique, hot.len);
         } else {

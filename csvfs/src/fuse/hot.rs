@@ -24,7 +24,9 @@ impl Holds {
     /// The I/O is over.
     pub(super) fn end(self, client: &VolumeClient, wrote: bool) {
         match self {
-            Holds::Layout { inode, token } => client.end_io(&inode, token, wrote),
+            Holds::Layout { inode, token } => {
+                client.end_io(&inode, token, wrote);
+            }
             Holds::Blocks(io) => drop(io),
         }
     }

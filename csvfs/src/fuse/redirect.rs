@@ -280,9 +280,10 @@ impl Request {
         let moved: usize = parts.iter().map(|(_, moved)| moved).sum();
         // By LUN blocks nothing is short; a file is short at its end only, and so not before the last part.
         let short = parts.iter().rev().skip(1).any(|(buf, moved)| *moved < buf.len());
-        let good = !failed && (self.data.is_some() || !short && (!blocks || moved == self.len));
+        let mut good = !failed && (self.data.is_some() || !short && (!blocks || moved == self.len));
         if let Some(token) = token {
-            client.end_io(&self.inode, token, good && self.data.is_some());
+            let is_write = self.data.is_some();
+            good &= client.end_io(&self.inode, token, good && is_write) || !is_write;
         }
         match (&self.data, good) {
             (None, false) => {

@@ -120,7 +120,7 @@ pub(crate) fn connect(
         .spawn(move || {
             loop {
                 talk(&client, &session);
-                client.chan.unlinked();
+                client.disconnected();
                 // A coordinator that has stopped refuses until it is left.
                 session = loop {
                     if over.load(Ordering::Acquire) {

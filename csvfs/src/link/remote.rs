@@ -132,7 +132,7 @@ async fn run(
         outcome = receive(client, &mut stream) => outcome.map(|()| Ended::Broken),
         () = ways.better_than(way) => Ok(Ended::Left),
     };
-    client.chan.unlinked();
+    client.disconnected();
     if !matches!(ended, Ok(Ended::Left)) {
         client
             .events

@@ -23,6 +23,8 @@ pub(super) struct Io {
     pub(super) kind: IoKind,
     /// Grows with every begin.
     pub(super) order: u64,
+    /// It extends the file under an end-of-file right that has been revoked.
+    pub(super) is_void: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +72,7 @@ impl Flight {
     /// `None` when too much is in flight.
     #[inline]
     pub(super) fn begin(&mut self, range: ByteRange, end: u64, kind: IoKind) -> Option<IoToken> {
-        let io = Some(Io { range, end, kind, order: self.order });
+        let io = Some(Io { range, end, kind, order: self.order, is_void: false });
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.slots[slot] = io;
@@ -85,6 +87,11 @@ impl Flight {
         self.order += 1;
         self.rmws += usize::from(kind == IoKind::Rmw);
         Some(IoToken { slot })
+    }
+
+    /// Voids the I/O that ends past `size`.
+    pub(super) fn void_past(&mut self, size: u64) {
+        self.slots.iter_mut().flatten().for_each(|io| io.is_void |= io.end > size);
     }
 
     /// `None` for a token of another cache.

@@ -212,6 +212,48 @@ fn the_end_of_file_goes_back_with_its_final_size() {
 }
 
 #[test]
+fn the_size_can_be_reported_and_committed_while_a_recall_waits() {
+    let mut bed = Bed::at_end();
+    let [first, second, last] = [8192, 12288, 16384].map(|end| bed.write_hit(r(end - 512, end)));
+    let sizes = |bed: &Bed| (bed.cache.own_size(), bed.cache.uncommitted_size());
+    bed.end(first, true);
+    assert_eq!(bed.recall(2, ByteRange::ALL, 2), []);
+    assert_eq!(sizes(&bed), (Some(8192), Some(8192)));
+    bed.cache.size_committed(8192);
+    assert_eq!(sizes(&bed), (Some(8192), None));
+    assert_eq!(bed.end(second, true), []);
+    assert_eq!(sizes(&bed), (Some(12288), Some(12288)));
+    assert_eq!(bed.end(last, true)[0].size, Some(16384));
+    assert_eq!(sizes(&bed), (None, None));
+}
+
+#[test]
+fn a_revocation_voids_the_writes_that_would_extend_the_file() {
+    let mut bed = Bed::at_end();
+    let [inside, past] = [r(4096, 4608), r(8192, 12288)].map(|range| bed.write_hit(range));
+    bed.cache.revoke();
+    assert_eq!(bed.cache.own_size(), None);
+    // Another node has appended since.
+    let right = EofRight { size: 6000, alloc_end: 65536, dirty: false };
+    bed.cache.granted(9, r(4096, u64::MAX), Access::Exclusive, &extents(r(4096, 65536)), Some(right));
+    assert!(bed.cache.end(inside, true, &mut bed.returns));
+    assert!(!bed.cache.end(past, true, &mut bed.returns));
+    assert_eq!(bed.cache.eof(), Some(right));
+    assert!(bed.returns.iter().all(|back| back.size.is_none()));
+}
+
+#[test]
+fn a_recalled_end_of_file_right_is_kept_while_there_is_no_connection() {
+    let mut bed = Bed::at_end();
+    let token = bed.write_hit(r(8192, 12288));
+    assert_eq!(bed.recall(2, ByteRange::ALL, 2), []);
+    bed.cache.disconnected();
+    assert_eq!(bed.end(token, true), []);
+    assert_eq!(bed.cache.held().iter().find_map(|held| held.eof).map(|eof| eof.size), Some(12288));
+    assert_eq!(bed.recall(2, ByteRange::ALL, 2)[0].size, Some(12288));
+}
+
+#[test]
 fn recalls_in_front_of_the_end_leave_it_alone() {
     let mut bed = Bed::at_end();
     assert_eq!(bed.recall(2, r(0, 4096), 2)[0].size, None);

@@ -217,7 +217,7 @@ impl FileIo {
 
     /// The latest size that this node knows.
     pub(super) fn size(&self) -> u64 {
-        self.cache.eof().map_or(self.known_size, |eof| eof.size)
+        self.cache.own_size().unwrap_or(self.known_size)
     }
 
     /// Has the coordinator refused to lend this file a moment ago?

@@ -306,22 +306,24 @@ impl VolumeClient {
         }
     }
 
-    /// Ends an I/O under a layout and sends what became free to return.
-    pub(crate) fn end_io(&self, inode: &Inode, token: IoToken, wrote: bool) {
-        self.end_io_of(inode, token, wrote, None);
+    /// Ends an I/O under a layout and sends what became free to return. Returns true if a write has taken effect; any other write
+    /// must not be acknowledged.
+    pub(crate) fn end_io(&self, inode: &Inode, token: IoToken, wrote: bool) -> bool {
+        self.end_io_of(inode, token, wrote, None)
     }
 
     /// As [`VolumeClient::end_io`]; `append` is the request, if it is an append, which must not be done once more.
-    pub(super) fn end_io_of(&self, inode: &Inode, token: IoToken, wrote: bool, append: Option<u64>) {
+    pub(super) fn end_io_of(&self, inode: &Inode, token: IoToken, wrote: bool, append: Option<u64>) -> bool {
         let mut returns: Vec<Return> = Vec::new();
         let mut io = inode.io.lock();
-        io.cache.end(token, wrote, &mut returns);
+        let wrote = io.cache.end(token, wrote, &mut returns);
         if wrote {
             io.appended = append.map_or(io.appended, |request| request & !SENT_AGAIN);
             self.note_written(inode, &mut io);
         }
         self.send_returns(inode.file, &mut io, &returns);
         inode.io_ended.notify_all();
+        wrote
     }
 
     /// Locks a file's layout for an I/O in the current mode.

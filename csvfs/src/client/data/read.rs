@@ -1,7 +1,7 @@
 //! Reading.
 
 use super::{Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way};
-use crate::client::attrs::attr_of;
+use crate::client::attrs::{attr_of, with_own_writes};
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
 use crate::client::layouts::Need;
@@ -124,14 +124,14 @@ impl VolumeClient {
         let size = if want.end <= known || certain {
             known
         } else {
+            let asked = self.meta.ask();
             let attr = match self.known_attr(inode).filter(|_| !self.chan.has_doubts()) {
                 Some(leased) => leased,
                 None => attr_of(&self.chan.call(caller, VolumeClient::getattr_op(inode))?)?,
             };
-            let mut io = inode.io.lock();
-            // The right may have come in the meantime; then it knows better.
-            let size = io.cache.eof().map_or(attr.size, |eof| eof.size);
-            io.known_size = size;
+            // The end-of-file right may have been granted or returned meanwhile.
+            let size = with_own_writes(inode, asked, attr).size;
+            inode.io.lock().known_size = size;
             size
         };
         let range = ByteRange::new(want.start, want.end.min(size));

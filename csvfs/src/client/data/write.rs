@@ -232,11 +232,12 @@ impl VolumeClient {
         done: Result<Moved, Errno>,
         append: Option<u64>,
     ) -> Result<Step<()>, Errno> {
-        let wrote = done == Ok(Moved::Done);
-        self.end_io_of(inode, token, wrote, append);
-        if wrote {
+        let is_on_lun = done == Ok(Moved::Done);
+        if self.end_io_of(inode, token, is_on_lun, append) {
             self.count_write();
             inode.io.lock().prealloc.wrote(range.end);
+        } else if is_on_lun {
+            return Ok(Step::Again);
         }
         Ok(done?.step(()))
     }
