@@ -7,11 +7,15 @@
 //! 1. What is dirty is written while calls are still served, so that little is left for the end.
 //! 2. No call is begun any more. One that arrives, and one that waits (for a lock, a layout, the end of maintenance), is
 //!    answered with [`csv_proto::MOVED`]: it was not carried out, and its node sends it to the next coordinator as a new
-//!    one. Calls that are being carried out are finished and answered; so is block I/O of other nodes.
+//!    one. Calls that are being carried out are finished and answered; so is block I/O of other nodes. Recalls of an
+//!    end-of-file right are awaited, because the return carries the only copy of the file's size.
 //! 3. Everything is written and every session's connection is closed.
 //!
 //! When something cannot be written, the file system is shut down as in a power cut: a clean unmount would hide from the
 //! next coordinator that data was lost which nobody has been told of.
+//!
+//! If a return is still missing, only its sender knows whether a size was lost. The caller then leaves the volume marked as in
+//! use, so that the next coordinator reports a possible loss, and [`WrittenBack`] exempts all other data from that report.
 //!
 //! A call that is not finished in time is not answered: its node asks the next coordinator what became of it, as after a
 //! crash.
@@ -19,6 +23,8 @@
 use crate::coordinator::Coordinator;
 use crate::state::{CallRef, Core, Waits};
 use csv_layout::table::Input;
+use csv_proto::{WrittenBack, server_message};
+use csv_types::FileId;
 use rustix::io::Errno;
 use std::time::{Duration, Instant};
 
@@ -27,6 +33,8 @@ use std::time::{Duration, Instant};
 pub struct HandedOver {
     /// Calls and block I/O that were not finished in time.
     pub unfinished: usize,
+    /// The files whose recalled end-of-file right was not returned. If there are any, the volume must stay marked as in use.
+    pub missing_sizes: Vec<FileId>,
     /// Everything is on the LUN; else what the last sync said, and the file system was shut down as in a power cut.
     pub synced: Result<(), Errno>,
 }
@@ -47,17 +55,28 @@ impl Coordinator {
             self.end_waits(&mut core);
             loop {
                 let left = under_way(&core);
-                if left == 0 || core.wait_until(&self.quiet, deadline).timed_out() {
+                let is_quiet = left == 0 && missing_sizes(&core).is_empty();
+                if is_quiet || core.wait_until(&self.quiet, deadline).timed_out() {
                     break left;
                 }
             }
         };
         let synced = early.and_then(|()| if self.options.read_only { Ok(()) } else { self.fs.syncfs() });
+        {
+            let core = self.core.lock();
+            if synced.is_ok() && !missing_sizes(&core).is_empty() {
+                for node in core.sessions.keys() {
+                    core.send(*node, server_message::Body::WrittenBack(WrittenBack {}));
+                }
+            }
+        }
         self.end("the volume moves to another node");
+        let synced = synced.and_then(|()| self.write_returned_sizes());
+        let missing_sizes = missing_sizes(&self.core.lock());
         if synced.is_err() {
             self.shut_down();
         }
-        HandedOver { unfinished, synced }
+        HandedOver { unfinished, missing_sizes, synced }
     }
 
     fn end_waits(&self, core: &mut Core) {
@@ -86,6 +105,10 @@ impl Coordinator {
             }
         }
     }
+}
+
+fn missing_sizes(core: &Core) -> Vec<FileId> {
+    core.files.iter().filter(|(_, state)| state.awaits_size()).map(|(file, _)| *file).collect()
 }
 
 /// What a hand-over waits for.

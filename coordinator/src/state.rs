@@ -132,6 +132,8 @@ pub(crate) struct FileState {
     pub(crate) attr_leases: Vec<Lease>,
     pub(crate) names_leases: Vec<Lease>,
     pub(crate) eof: Option<Eof>,
+    /// The IDs of outstanding recalls that may include the end-of-file right.
+    pub(crate) eof_recalls: BTreeSet<u64>,
     pub(crate) pending: Pending,
     /// The end-of-file right came back: the file has to be cut to its logical size.
     pub(crate) settle: bool,
@@ -151,6 +153,11 @@ pub(crate) struct FileState {
 }
 
 impl FileState {
+    /// True if a return with the file's size may be in transit.
+    pub(crate) fn awaits_size(&self) -> bool {
+        self.eof.is_some() && !self.eof_recalls.is_empty()
+    }
+
     fn is_idle(&self) -> bool {
         self.opens == 0
             && self.attr_leases.is_empty()

@@ -322,7 +322,7 @@ impl App {
             Role::Nobody => Ok(()),
             Role::Follower { task, .. } => {
                 task.abort();
-                self.client.chan.unlinked();
+                self.client.disconnected();
                 Ok(())
             }
             Role::Owner(owner) => self.let_go(owner, how),
@@ -344,6 +344,7 @@ impl App {
         if !self.hidden.close(&open, DRAIN_LIMIT) {
             self.client.events.report("hand-over", "I/O from other nodes did not complete in time".into());
         }
+        let mut has_all_sizes = true;
         let synced = match how {
             End::HandOver => {
                 let went = coordinator.hand_over(DRAIN_LIMIT);
@@ -351,6 +352,15 @@ impl App {
                     let text = format!(
                         "{} calls did not complete in time; their outcome will be queried later",
                         went.unfinished
+                    );
+                    self.client.events.report("hand-over", text);
+                }
+                if let Some(file) = went.missing_sizes.first() {
+                    has_all_sizes = false;
+                    self.forget_mount();
+                    let text = format!(
+                        "the node that extends file {file} did not return its size in time; if the size was lost, \
+                         that node reports a data-lost event"
                     );
                     self.client.events.report("hand-over", text);
                 }
@@ -366,7 +376,7 @@ impl App {
         self.client.close_way();
         self.client.set_coordinator(false);
         local.end();
-        self.client.chan.unlinked();
+        self.client.disconnected();
         if synced == Some(Ok(())) {
             self.client.written_back(epoch);
         } else {
@@ -374,7 +384,7 @@ impl App {
             self.client.unsynced_lost(Epoch(epoch.0 + 1));
         }
         self.unmount(coordinator);
-        let marked = match self.client.modes.lun().filter(|_| synced == Some(Ok(()))) {
+        let marked = match self.client.modes.lun().filter(|_| synced == Some(Ok(())) && has_all_sizes) {
             Some(lun) => csv_lun::label::mark_unused(&lun, epoch),
             None => Ok(()),
         };

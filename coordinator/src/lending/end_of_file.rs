@@ -150,6 +150,20 @@ impl Coordinator {
         flushed
     }
 
+    /// Writes the returned sizes that background tasks have not written. Call this after the coordinator has ended.
+    pub(crate) fn write_returned_sizes(&self) -> Result<(), Errno> {
+        let returned: Vec<(FileId, Pending)> = {
+            let core = self.core.lock();
+            let files =
+                core.files.iter().filter(|(_, state)| state.eof.is_none() && state.pending.size.is_some());
+            files.map(|(file, state)| (*file, state.pending)).collect()
+        };
+        returned.into_iter().try_for_each(|(file, pending)| match self.write_pending(file, pending) {
+            Err(Errno::STALE) => Ok(()),
+            written => written,
+        })
+    }
+
     fn write_pending(&self, file: FileId, pending: Pending) -> Result<(), Errno> {
         if let Some(size) = pending.size
             && let Some(known) = self.fs.logical_size(file)?

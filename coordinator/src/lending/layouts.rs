@@ -123,6 +123,11 @@ impl Coordinator {
                 }
             }
             Effect::Recall { node, file, range, up_to_seq, recall_id, keep_read } => {
+                if let Some(state) = core.files.get_mut(&file)
+                    && state.eof.is_some_and(|eof| eof.node == node && range.end > eof.start)
+                {
+                    state.eof_recalls.insert(recall_id);
+                }
                 let recall = Recall {
                     recall_id,
                     file: Some(file.into()),
@@ -164,6 +169,9 @@ impl Coordinator {
             // A right that is given anew stands where it stood: what was exclusive stays so.
             let start = state.eof.map_or(eof.start, |old| old.start.min(eof.start));
             let since_seq = state.eof.map_or(seq, |old| old.since_seq);
+            if state.eof.is_none() {
+                state.eof_recalls.clear();
+            }
             state.eof = Some(crate::state::Eof { start, since_seq, ..eof });
             state.settle = false;
             state.zeros_behind_end = false;
@@ -315,8 +323,14 @@ impl Coordinator {
             session.pieces.removed(file, range, message.up_to_seq);
         }
         let (up_to_seq, recall_id) = (message.up_to_seq, message.recall_id);
+        if let Some(state) = core.files.get_mut(&file) {
+            state.eof_recalls.remove(&recall_id);
+        }
         self.step(core, Input::Returned { node, file, range, up_to_seq, recall_id });
         self.look_after(core, file);
+        if core.moving {
+            self.quiet.notify_all();
+        }
     }
 
     /// Waits for the file's lock alone.

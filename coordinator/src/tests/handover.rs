@@ -94,6 +94,43 @@ fn what_is_not_finished_in_time_is_not_answered() {
     });
 }
 
+/// The recall belongs to no call, so only the size can delay the hand-over.
+#[test]
+fn a_recalled_size_is_awaited_or_reported_as_missing() {
+    for is_returned in [true, false] {
+        on(crate::FsKind::Ext4, |rig| {
+            let (a, b) = (rig.node(N1), rig.node(N2));
+            let file = a.create("f", 1);
+            a.write(file, 0, vec![1; 100]);
+            b.extend(file, 100, 1 << 20);
+            b.returns.store(false, std::sync::atomic::Ordering::SeqCst);
+            rig.co().spawn(move |co| async move { co.reclaim_file(file).await });
+            let recall = b.wait_recall();
+            let coordinator = rig.coordinator.take().unwrap();
+            let limit = if is_returned { WAIT } else { Duration::from_millis(50) };
+            let went = std::thread::scope(|scope| {
+                let moving = scope.spawn(|| coordinator.hand_over(limit));
+                if is_returned {
+                    wait_until(|| coordinator.core.lock().moving);
+                    b.grew(file, 5000);
+                    b.give_back(&recall);
+                }
+                moving.join().unwrap()
+            });
+            assert_eq!(
+                (went.missing_sizes, went.synced),
+                (Vec::from_iter((!is_returned).then_some(file)), Ok(()))
+            );
+            a.wait_closed();
+            assert_eq!(a.saw_written_back(), !is_returned);
+            drop((coordinator, a, b));
+            assert!(!rig.needs_recovery());
+            rig.start();
+            assert_eq!(rig.co().fs().attr(file).unwrap().size, if is_returned { 5000 } else { 100 });
+        });
+    }
+}
+
 #[test]
 fn grace_does_not_wait_for_the_fenced() {
     on_each_fs(|rig| {

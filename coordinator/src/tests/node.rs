@@ -25,6 +25,7 @@ struct Seen {
     queries: usize,
     revoked: Option<String>,
     closed: bool,
+    is_written_back: bool,
     sizes: BTreeMap<FileId, u64>,
 }
 
@@ -152,6 +153,7 @@ impl Node {
             server_message::Body::Revoked(revoked) => self.see(|seen| {
                 seen.revoked.get_or_insert(revoked.reason);
             }),
+            server_message::Body::WrittenBack(_) => self.see(|seen| seen.is_written_back = true),
             server_message::Body::Pong(_) | server_message::Body::ModeOrder(_) => {}
         }
     }
@@ -257,6 +259,10 @@ impl Node {
 
     pub(crate) fn was_revoked(&self) -> bool {
         self.seen.lock().revoked.is_some()
+    }
+
+    pub(crate) fn saw_written_back(&self) -> bool {
+        self.seen.lock().is_written_back
     }
 
     pub(crate) fn wait_closed(&self) {

@@ -325,6 +325,7 @@ impl VolumeClient {
                     format!("the coordinator revoked all state of this node: {}", revoked.reason),
                 );
             }
+            In::WrittenBack(_) => self.written_back(Epoch(current)),
             In::Welcome(_) => tracing::warn!("ignoring a duplicate Welcome"),
         }
     }
