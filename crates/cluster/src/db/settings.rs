@@ -261,7 +261,7 @@ settings! {
         group_start_wait_ms: u64 = 120_000, 0..=3_600_000, "ms", "Maximum time that a group waits for a higher-priority group to start.";
         group_settle_ms: u64 = 20_000, 0..=600_000, "ms", "How long groups wait for their last or a preferred owner after the whole cluster starts.";
         vm_restart_delay_ms: u64 = 20_000, 0..=3_600_000, "ms", "How long the VMs of a node that was declared Down wait for it to return before they are restarted elsewhere.";
-        fence_delay_ms: u64 = 0, 0..=30_000, "ms", "Wait after each fence, for an array that may still complete the fenced node's writes. At least 5 s on SCST and TrueNAS, and where the array cannot abort.";
+        fence_delay_ms: u64 = 0, 0..=30_000, "ms", "Wait after each fence on a volume, for an array that may still complete the fenced node's writes. At least 5 s on SCST and TrueNAS, and where the array cannot abort.";
         balance_period_ms: u64 = 1_800_000, 60_000..=604_800_000, "ms", "Interval between load-balancing checks for virtual machines.";
         trim_period_ms: u64 = 604_800_000, 0..=31_536_000_000, "ms", "How often free space is discarded on thin LUNs; 0: only by csvctl volume trim.";
     }
