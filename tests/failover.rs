@@ -503,51 +503,6 @@ fn burst_of_new_files(fs: &str) -> anyhow::Result<()> {
     lab.finish()
 }
 
-/// n2's append recalls the end-of-file right, and n1's write completes while the volume has no coordinator.
-#[test]
-fn a_slow_write_that_extends_a_file_survives_a_move() -> anyhow::Result<()> {
-    const MIB: u64 = 1 << 20;
-    let lab = Lab::up_with("slow", &["--size", "512M", "--all-paths"])?;
-    lab.move_volume("n2")?;
-    lab.wait_mode("n1", "direct")?;
-    let mut writer = NodeAgent::start(&lab, "n1", MOUNT)?;
-    let how = How { create: true, direct: true, ..How::default() };
-    writer.expect(&Op::Open { slot: 0, name: "file".into(), how }, &Reply::Done)?;
-    let write = |mib: u64| Op::Write { slot: 0, offset: mib * MIB, len: MIB, seed: 1 };
-    let written = Reply::Count { count: MIB };
-    (0..3).try_for_each(|mib| writer.expect(&write(mib), &written))?;
-    // A small write goes through the coordinator. It is not synced before the move, and must not be reported as lost.
-    writer.expect(
-        &Op::Open { slot: 1, name: "small".into(), how: How { direct: false, ..how } },
-        &Reply::Done,
-    )?;
-    writer.expect(&Op::Write { slot: 1, offset: 0, len: 100, seed: 2 }, &Reply::Count { count: 100 })?;
-    lab.lab("hang-path", &["n1"])?;
-    writer.send(&write(3))?;
-    ensure!(writer.answer(Duration::from_millis(200))?.is_none(), "the write does not hang");
-    let signal = |name: &str| lab.sh("n3", &format!("kill -{name} $(cat /run/csv/{VOLUME}.pid)"));
-    std::thread::scope(|scope| {
-        let append = scope.spawn(|| lab.sh("n2", &format!("echo >> {MOUNT}/file")));
-        ensure!(writer.answer(Duration::from_millis(200))?.is_none(), "the write does not hang");
-        let moved = scope.spawn(|| lab.ctl("n2", &["volume", "move", VOLUME, "--to", "n3"]));
-        // The hand-over waits 3 s for the append.
-        std::thread::sleep(Duration::from_secs(2));
-        signal("STOP")?;
-        let is_lost = || Ok(lab.ctl("n1", &["events", "--local"])?.contains("to n2 was lost").then_some(()));
-        wait::until("n2 to close the session", DEADLINE, is_lost)?;
-        lab.lab("heal-path", &["n1"])?;
-        let reply = writer.answer(DEADLINE)?;
-        signal("CONT")?;
-        ensure!(reply == Some(written), "the write returned {reply:?}");
-        [append, moved].into_iter().try_for_each(|thread| thread.join().expect("no panic").map(drop))
-    })?;
-    (0..2).try_for_each(|slot| writer.expect(&Op::Sync { slot }, &Reply::Done))?;
-    let size = lab.sh("n3", &format!("stat -c %s {MOUNT}/file"))?;
-    ensure!(size.trim() == (4 * MIB + 1).to_string(), "the file has {size} bytes");
-    drop(writer);
-    lab.finish()
-}
-
 /// A planned move writes back what went through the coordinator, so a later power cut loses nothing of it,
 /// and nobody is told so.
 #[test]

@@ -38,6 +38,7 @@ mod quorum;
 mod races;
 mod repair;
 mod resources;
+mod returned_sizes;
 mod ride_through;
 mod shared_lab;
 mod shares;

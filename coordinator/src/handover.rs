@@ -14,8 +14,7 @@
 //! When something cannot be written, the file system is shut down as in a power cut: a clean unmount would hide from the
 //! next coordinator that data was lost which nobody has been told of.
 //!
-//! If a return is still missing, only its sender knows whether a size was lost. The caller then leaves the volume marked as in
-//! use, so that the next coordinator reports a possible loss, and [`WrittenBack`] exempts all other data from that report.
+//! A node whose returned size is not confirmed in time reports it as lost.
 //!
 //! A call that is not finished in time is not answered: its node asks the next coordinator what became of it, as after a
 //! crash.
@@ -23,7 +22,6 @@
 use crate::coordinator::Coordinator;
 use crate::state::{CallRef, Core, Waits};
 use csv_layout::table::Input;
-use csv_proto::{WrittenBack, server_message};
 use csv_types::FileId;
 use rustix::io::Errno;
 use std::time::{Duration, Instant};
@@ -33,7 +31,7 @@ use std::time::{Duration, Instant};
 pub struct HandedOver {
     /// Calls and block I/O that were not finished in time.
     pub unfinished: usize,
-    /// The files whose recalled end-of-file right was not returned. If there are any, the volume must stay marked as in use.
+    /// The files whose recalled end-of-file right was not returned.
     pub missing_sizes: Vec<FileId>,
     /// Everything is on the LUN; else what the last sync said, and the file system was shut down as in a power cut.
     pub synced: Result<(), Errno>,
@@ -55,21 +53,14 @@ impl Coordinator {
             self.end_waits(&mut core);
             loop {
                 let left = under_way(&core);
-                let is_quiet = left == 0 && missing_sizes(&core).is_empty();
+                let is_quiet = left == 0
+                    && core.files.values().all(|file| !file.awaits_size() && file.size_waiters.is_empty());
                 if is_quiet || core.wait_until(&self.quiet, deadline).timed_out() {
                     break left;
                 }
             }
         };
         let synced = early.and_then(|()| if self.options.read_only { Ok(()) } else { self.fs.syncfs() });
-        {
-            let core = self.core.lock();
-            if synced.is_ok() && !missing_sizes(&core).is_empty() {
-                for node in core.sessions.keys() {
-                    core.send(*node, server_message::Body::WrittenBack(WrittenBack {}));
-                }
-            }
-        }
         self.end("the volume moves to another node");
         let synced = synced.and_then(|()| self.write_returned_sizes());
         let missing_sizes = missing_sizes(&self.core.lock());

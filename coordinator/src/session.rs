@@ -175,6 +175,7 @@ impl Coordinator {
         let grace = core.grace.as_ref().is_some_and(|grace| grace.members.contains(&node));
         Welcome {
             reclaims_rights: true,
+            confirms_sizes: true,
             epoch: self.options.epoch.0,
             resumed,
             volume_id: self.options.volume_id.as_bytes().to_vec().into(),

@@ -135,6 +135,8 @@ pub(crate) struct FileState {
     /// The IDs of outstanding recalls that may include the end-of-file right.
     pub(crate) eof_recalls: BTreeSet<u64>,
     pub(crate) pending: Pending,
+    /// The nodes to notify when the pending size is written, each with the `up_to_seq` of its return.
+    pub(crate) size_waiters: BTreeMap<NodeId, u64>,
     /// The end-of-file right came back: the file has to be cut to its logical size.
     pub(crate) settle: bool,
     /// The size on disk runs ahead, and this coordinator wrote the zeros behind the logical size for a right that

@@ -344,7 +344,6 @@ impl App {
         if !self.hidden.close(&open, DRAIN_LIMIT) {
             self.client.events.report("hand-over", "I/O from other nodes did not complete in time".into());
         }
-        let mut has_all_sizes = true;
         let synced = match how {
             End::HandOver => {
                 let went = coordinator.hand_over(DRAIN_LIMIT);
@@ -356,8 +355,6 @@ impl App {
                     self.client.events.report("hand-over", text);
                 }
                 if let Some(file) = went.missing_sizes.first() {
-                    has_all_sizes = false;
-                    self.forget_mount();
                     let text = format!(
                         "the node that extends file {file} did not return its size in time; if the size was lost, \
                          that node reports a data-lost event"
@@ -384,7 +381,7 @@ impl App {
             self.client.unsynced_lost(Epoch(epoch.0 + 1));
         }
         self.unmount(coordinator);
-        let marked = match self.client.modes.lun().filter(|_| synced == Some(Ok(())) && has_all_sizes) {
+        let marked = match self.client.modes.lun().filter(|_| synced == Some(Ok(()))) {
             Some(lun) => csv_lun::label::mark_unused(&lun, epoch),
             None => Ok(()),
         };

@@ -10,7 +10,7 @@ use crate::coordinator::Coordinator;
 use crate::lending::layouts::Exclusive;
 use crate::state::{Core, Pending};
 use csv_layout::Access;
-use csv_proto::{Attr, Time};
+use csv_proto::{Attr, SizeWritten, Time, server_message};
 use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
 
@@ -95,6 +95,8 @@ impl Coordinator {
     }
 
     async fn try_settle(&self, file: FileId) -> Result<(), Errno> {
+        // A returned size is only in memory, and the guard can wait for other I/O.
+        self.flush(file).await?;
         if !self.core.lock().files.get(&file).is_some_and(|state| state.settle) {
             return Ok(());
         }
@@ -146,8 +148,23 @@ impl Coordinator {
                 state.pending.size = state.pending.size.filter(|_| state.pending.size != pending.size);
                 state.pending.mtime = state.pending.mtime.filter(|_| state.pending.mtime != pending.mtime);
             }
+            self.confirm_size(core, file);
         }
         flushed
+    }
+
+    /// Notifies the nodes that have returned the file's size, unless it has yet to be written.
+    pub(crate) fn confirm_size(&self, core: &mut Core, file: FileId) {
+        let Some(state) = core.files.get_mut(&file).filter(|state| state.pending.size.is_none()) else {
+            return;
+        };
+        for (node, up_to_seq) in std::mem::take(&mut state.size_waiters) {
+            let written = SizeWritten { file: Some(file.into()), up_to_seq };
+            core.send(node, server_message::Body::SizeWritten(written));
+        }
+        if core.moving {
+            self.quiet.notify_all();
+        }
     }
 
     /// Writes the returned sizes that background tasks have not written. Call this after the coordinator has ended.

@@ -326,6 +326,10 @@ impl Coordinator {
         if let Some(state) = core.files.get_mut(&file) {
             state.eof_recalls.remove(&recall_id);
         }
+        if message.confirm_size {
+            core.file(file).size_waiters.insert(node, up_to_seq);
+            self.confirm_size(core, file);
+        }
         self.step(core, Input::Returned { node, file, range, up_to_seq, recall_id });
         self.look_after(core, file);
         if core.moving {

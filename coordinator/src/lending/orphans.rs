@@ -124,5 +124,6 @@ impl Coordinator {
         state.settle = false;
         state.eof = None;
         state.pending = crate::state::Pending::default();
+        self.confirm_size(core, file);
     }
 }

@@ -121,14 +121,40 @@ fn a_recalled_size_is_awaited_or_reported_as_missing() {
                 (went.missing_sizes, went.synced),
                 (Vec::from_iter((!is_returned).then_some(file)), Ok(()))
             );
-            a.wait_closed();
-            assert_eq!(a.saw_written_back(), !is_returned);
+            b.wait_closed();
+            assert_eq!(b.sizes_written(), Vec::from_iter(is_returned.then_some(recall.up_to_seq)));
             drop((coordinator, a, b));
             assert!(!rig.needs_recovery());
             rig.start();
             assert_eq!(rig.co().fs().attr(file).unwrap().size, if is_returned { 5000 } else { 100 });
         });
     }
+}
+
+#[test]
+fn a_returned_size_is_confirmed_only_after_it_is_written() {
+    on(crate::FsKind::Ext4, |rig| {
+        let node = rig.node(N2);
+        let (file, other) = (node.create("f", 1), node.create("other", 2));
+        node.extend(file, 0, 1 << 20);
+        node.returns.store(false, std::sync::atomic::Ordering::SeqCst);
+        rig.co().spawn(move |co| async move { co.reclaim_file(file).await });
+        let recall = node.wait_recall();
+        let lock = rig.co().core.lock().file(file).lock.clone();
+        let locked = lock.blocking_write();
+        node.grew(file, 5000);
+        node.give_back(&recall);
+        // A confirmation would arrive before this reply.
+        node.write(other, 0, vec![1]);
+        assert!(node.sizes_written().is_empty());
+        drop(locked);
+        wait_until(|| node.sizes_written() == [recall.up_to_seq]);
+        assert_eq!(rig.co().fs().attr(file).unwrap().size, 5000);
+
+        // The node repeats the return if the confirmation was lost with the connection.
+        node.give_back(&recall);
+        wait_until(|| node.sizes_written() == [recall.up_to_seq; 2]);
+    });
 }
 
 #[test]

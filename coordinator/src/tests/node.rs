@@ -25,7 +25,7 @@ struct Seen {
     queries: usize,
     revoked: Option<String>,
     closed: bool,
-    is_written_back: bool,
+    sizes_written: Vec<u64>,
     sizes: BTreeMap<FileId, u64>,
 }
 
@@ -153,7 +153,9 @@ impl Node {
             server_message::Body::Revoked(revoked) => self.see(|seen| {
                 seen.revoked.get_or_insert(revoked.reason);
             }),
-            server_message::Body::WrittenBack(_) => self.see(|seen| seen.is_written_back = true),
+            server_message::Body::SizeWritten(written) => {
+                self.see(|seen| seen.sizes_written.push(written.up_to_seq))
+            }
             server_message::Body::Pong(_) | server_message::Body::ModeOrder(_) => {}
         }
     }
@@ -168,6 +170,7 @@ impl Node {
             up_to_seq: recall.up_to_seq,
             recall_id: recall.recall_id,
             size,
+            confirm_size: size.is_some(),
             mtime: None,
         }));
     }
@@ -261,8 +264,9 @@ impl Node {
         self.seen.lock().revoked.is_some()
     }
 
-    pub(crate) fn saw_written_back(&self) -> bool {
-        self.seen.lock().is_written_back
+    /// The `up_to_seq` of each confirmed return.
+    pub(crate) fn sizes_written(&self) -> Vec<u64> {
+        self.seen.lock().sizes_written.clone()
     }
 
     pub(crate) fn wait_closed(&self) {

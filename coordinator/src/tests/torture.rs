@@ -58,7 +58,7 @@ impl Writer<'_> {
             up_to_seq: grant.seq,
             recall_id: 0,
             size,
-            mtime: None,
+            ..LayoutReturn::default()
         }));
     }
 

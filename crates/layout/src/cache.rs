@@ -23,7 +23,7 @@
 //! an old size; without one the grant never arrived and the size is as it was. A grant with the right is not sent
 //! while a recall of that node's right is unanswered, because its size would be out of date. Sizes need the returns
 //! and gets of one node in the order in which they were sent; rights do not. When a coordinator dies, the owner
-//! commits a returned size again at the next one, calls `forget_recalls` and reclaims what `held` tells.
+//! reports an unconfirmed size as lost, calls `forget_recalls` and reclaims what `held` tells.
 
 mod extents;
 mod flight;
@@ -96,7 +96,7 @@ pub struct Return {
     pub up_to_seq: u64,
     /// Final size, when the end-of-file right goes back.
     pub size: Option<u64>,
-    /// The coordinator was not told that size by a commit.
+    /// The coordinator was not told that size by a commit or an earlier return.
     pub size_dirty: bool,
     /// Data was written since the last `take_wrote` or return: the modification time must go along.
     pub wrote: bool,
@@ -550,10 +550,10 @@ impl LayoutCache {
                 let named = |eof: &Eof| eof.seq <= recall.up_to_seq;
                 if let Some(eof) = self.eof_leaving.take_if(|eof| named(eof)) {
                     self.eof_left = Some((eof, recall.up_to_seq));
+                    size_dirty = eof.right.dirty;
                 }
                 let left = self.eof_left.filter(|(eof, by)| named(eof) && recall.up_to_seq <= *by);
                 size = left.map(|(eof, _)| eof.right.size);
-                size_dirty = left.is_some_and(|(eof, _)| eof.right.dirty);
             }
             let Recalled { recall_id, range, up_to_seq, .. } = recall;
             out.push(Return { recall_id, range, up_to_seq, size, size_dirty, wrote: self.take_wrote() });

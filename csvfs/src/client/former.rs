@@ -8,11 +8,9 @@ use super::inode::{FileIo, Inode};
 use super::unanswered::Taken;
 use super::{OpenHandle, VolumeClient};
 use crate::book::{Book, Key, Kind, value};
-use csv_layout::cache::Return;
 use csv_proto as proto;
 use csv_types::{ByteRange, Epoch, FileId};
 use proto::call::Op;
-use proto::client_message::Body as Out;
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -67,19 +65,11 @@ impl Lease {
     }
 }
 
-/// A return that may still be on its way to the coordinator.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Left {
-    at_ms: u64,
-    key: Key,
-    up_to_seq: u64,
-}
-
-fn of_file(kind: Kind, file: FileId) -> Key {
+pub(super) fn of_file(kind: Kind, file: FileId) -> Key {
     Key(kind, [file.ino, file.generation.into(), 0, 0])
 }
 
-fn file_of(ino: u64, generation: u64) -> FileId {
+pub(super) fn file_of(ino: u64, generation: u64) -> FileId {
     FileId { ino, generation: u32::try_from(generation).unwrap_or_default() }
 }
 
@@ -154,49 +144,6 @@ impl VolumeClient {
         self.book.remove(Key(Kind::Loss, [handle, 0, 0, 0]));
     }
 
-    /// Before the end of a file is given back: the message may be lost with this process.
-    pub(super) fn note_left(&self, file: FileId, back: &Return) {
-        let Some(size) = back.size.filter(|_| self.book.is_kept()) else { return };
-        let key = of_file(Kind::EndLeft, file);
-        self.book.put(key, value([size, back.up_to_seq, back.range.start]));
-        self.left.lock().push_back(Left { at_ms: super::now_ms(), key, up_to_seq: back.up_to_seq });
-    }
-
-    /// The coordinator has answered a message that was sent at `sent_ms`, so it has all that went before.
-    pub(super) fn has_arrived(&self, sent_ms: u64) {
-        self.arrived_ms.fetch_max(sent_ms, Ordering::AcqRel);
-        let mut left = self.left.lock();
-        while let Some(first) = left.front().copied().filter(|first| first.at_ms < sent_ms) {
-            left.pop_front();
-            // Perhaps it was given back once more since.
-            if self.book.get(first.key).is_some_and(|noted| noted[1] == first.up_to_seq) {
-                self.book.remove(first.key);
-            }
-        }
-    }
-
-    /// The session goes on: ends of files that were given back are given back again, which does no harm. Else
-    /// they are the past.
-    pub(super) fn tell_left(&self, resumed: bool) {
-        for ([ino, generation, ..], [size, up_to_seq, start, ..]) in self.book.all(Kind::EndLeft) {
-            let file = file_of(ino, generation);
-            if resumed {
-                let back = proto::LayoutReturn {
-                    file: Some(file.into()),
-                    offset: start,
-                    end: u64::MAX,
-                    up_to_seq,
-                    recall_id: 0,
-                    size: Some(size),
-                    mtime: None,
-                };
-                self.chan.post(Out::LayoutReturn(back));
-            } else {
-                self.book.remove(of_file(Kind::EndLeft, file));
-            }
-        }
-    }
-
     /// Takes up what a former csvfs has left undone. Before the first link, so that all of it goes out first.
     pub(super) fn go_on(&self, closing: Vec<(u64, FileId)>) {
         for (handle, open) in self.handles.lock().iter() {
@@ -220,6 +167,7 @@ impl VolumeClient {
             if let Some(inode) = self.inodes.by_file(file_of(ino, generation)) {
                 let mut io = inode.io.lock();
                 io.go_on(noted);
+                self.returned_sizes.drop_returned_right(inode.file, &mut io);
                 self.sync_soon(&inode, &mut io);
             }
         }

@@ -96,8 +96,6 @@ pub(crate) struct FileIo {
     pub(crate) logged: super::logged::Logged,
     /// A size was given back that the coordinator had not been told: it is made durable with the next commits.
     pub(crate) size_left: bool,
-    /// The latest return with an uncommitted size.
-    pub(crate) size_return: Option<SizeReturn>,
     /// Acknowledged data that may be lost.
     pub(crate) losses: Losses,
     /// The uncommitted size of a guest disk whose layout was dropped, until a reclaim restores it.
@@ -162,12 +160,6 @@ impl FileIo {
         self.cache.uncommitted_size().is_some()
     }
 
-    /// True if a size was sent with a return and may not have arrived. The messages sent before `arrived_ms` have.
-    pub(crate) fn has_unconfirmed_size(&self, arrived_ms: u64) -> bool {
-        self.size_return
-            .is_some_and(|sent| self.at_coordinator.synced < sent.change && sent.at_ms >= arrived_ms)
-    }
-
     /// Was this append done before csvfs could answer it?
     pub(crate) fn has_appended(&self, request: u64) -> bool {
         self.appended == request & !SENT_AGAIN
@@ -185,14 +177,6 @@ impl FileIo {
         }
         (self.appended, self.noted) = (appended, noted);
     }
-}
-
-/// A layout return that carried an uncommitted size.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SizeReturn {
-    /// Its number in [`FileIo::at_coordinator`].
-    pub(crate) change: u64,
-    pub(crate) at_ms: u64,
 }
 
 /// Changes that are not durable yet. Counted, because a sync covers only what was there when it began, and a second
@@ -554,20 +538,6 @@ mod tests {
         assert_eq!(next.cache.eof(), Some(EofRight { size: 4096, alloc_end: 1 << 20, dirty: false }));
         let of_earlier_release = value([HOLDS_END, 1, 4096, 1 << 20]);
         assert!(restarted(of_earlier_release).has_new_size());
-    }
-
-    #[test]
-    fn only_a_later_sync_or_ping_confirms_a_returned_size() {
-        let mut io = FileIo::default();
-        io.at_coordinator.made(Epoch(1));
-        let before = io.at_coordinator.begin();
-        assert!(!io.has_unconfirmed_size(0));
-        io.at_coordinator.made(Epoch(1));
-        io.size_return = Some(SizeReturn { change: io.at_coordinator.begin(), at_ms: 10 });
-        io.at_coordinator.done(before);
-        assert!(io.has_unconfirmed_size(10) && !io.has_unconfirmed_size(11));
-        io.at_coordinator.done(io.at_coordinator.begin());
-        assert!(!io.has_unconfirmed_size(0));
     }
 
     #[test]

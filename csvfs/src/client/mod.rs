@@ -16,7 +16,7 @@
 //! * [`guest_disks`], [`guest_claims`]: the images that guests write, and the rule that each has one writer.
 //! * [`mapped`]: what the kernel was shown of files that programs change through a mapping.
 //! * [`losses`]: who has to be told that acknowledged data may be lost; [`logged`]: writes in an intent log;
-//!   [`flushes`]: those of the LUN.
+//!   [`flushes`]: those of the LUN; [`returned_sizes`]: sizes that the coordinator has yet to confirm.
 //! * [`trim`]: giving free space back to a thin LUN.
 //! * [`turns`]: waiting until the kernel's requests are taken.
 //! * [`former`], [`unanswered`]: going on after a csvfs that has ended.
@@ -48,6 +48,7 @@ pub(crate) mod meter;
 pub(crate) mod modes;
 pub(crate) mod preallocation;
 pub(crate) mod reach;
+mod returned_sizes;
 pub(crate) mod session;
 pub(crate) mod smb_right;
 pub(crate) mod sparse;
@@ -77,7 +78,7 @@ use lost_locks::LostLocks;
 use modes::Modes;
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, Ordering};
 use std::time::Duration;
@@ -168,10 +169,7 @@ pub(crate) struct VolumeClient {
     /// How often a coordinator has welcomed this process.
     links: AtomicU64,
     next_handle: AtomicU64,
-    /// Ends of files on their way to the coordinator, oldest first.
-    left: Mutex<VecDeque<former::Left>>,
-    /// When the latest ping that got a reply was sent.
-    arrived_ms: AtomicU64,
+    returned_sizes: returned_sizes::ReturnedSizes,
     /// Until then redirected I/O does not try SMB, in milliseconds of [`now_ms`].
     smb_hold_until_ms: AtomicU64,
     /// Monotonic milliseconds until which layouts may be used.
@@ -236,6 +234,7 @@ impl VolumeClient {
             session,
             locks: HeldLocks::of(book.clone()),
             lost: LostLocks::of(book.clone()),
+            returned_sizes: returned_sizes::ReturnedSizes::of(book.clone()),
             book,
             turns: turns::Turns::default(),
             flushes: flushes::Flushes::default(),
@@ -253,8 +252,6 @@ impl VolumeClient {
             reclaiming: AtomicBool::new(lease.reclaiming),
             links: AtomicU64::new(0),
             next_handle: AtomicU64::new(session.first_number()),
-            left: Mutex::default(),
-            arrived_ms: AtomicU64::new(0),
             smb_hold_until_ms: AtomicU64::new(0),
             lease_until_ms: AtomicU64::new(lease.until_ms),
             lease_ms: AtomicU64::new(lease.lease_ms),
@@ -491,11 +488,9 @@ impl VolumeClient {
             if back.size_dirty {
                 self.dirty_at_coordinator(file, io);
                 io.size_left = true;
-                io.size_return =
-                    Some(inode::SizeReturn { change: io.at_coordinator.begin(), at_ms: now_ms() });
             }
             let mtime = io.wrote_at.take();
-            self.note_left(file, back);
+            self.returned_sizes.record(file, back, now_ms());
             io.note(&self.book, file);
             self.send_return(file, back, mtime);
             io.told.note(self.meta.ask(), back.size, mtime);
@@ -548,6 +543,7 @@ impl VolumeClient {
                 up_to_seq: back.up_to_seq,
                 recall_id: back.recall_id,
                 size: back.size,
+                confirm_size: back.size_dirty,
                 mtime,
             }),
         );

@@ -71,11 +71,11 @@ impl VolumeClient {
             // this node has known.
             self.written_back(Epoch(welcome.epoch.saturating_sub(1)));
         }
-        if !welcome.resumed {
-            self.end_size_returns(self.chan.epoch() == epoch);
+        // Before other threads can use the link: a later return would end the right without its size.
+        for message in self.returned_sizes.welcomed(welcome, |file| self.lose_returned_size(file)) {
+            link.send(proto::ClientMessage { epoch: epoch.0, body: Some(Out::LayoutReturn(message)) });
         }
         self.chan.linked(link, epoch);
-        self.tell_left(resumed);
         self.smb_session(String::from_utf8_lossy(&welcome.smb_token).into_owned());
         if welcome.unsynced_lost || has_missed {
             self.unsynced_lost(epoch);
@@ -115,6 +115,17 @@ impl VolumeClient {
             tracing::error!(%error, "cannot start the reclaim thread");
         }
         Ok(())
+    }
+
+    fn lose_returned_size(&self, file: FileId) {
+        if let Some(inode) = self.inodes.by_file(file) {
+            return self.has_lost(file, &mut inode.io.lock());
+        }
+        let text = format!(
+            "data appended to file {file} may be lost, because the coordinator did not confirm its size; the file was \
+             closed without fsync, so check its contents"
+        );
+        self.events.report("data-lost", text);
     }
 
     /// The blocks of layouts that are not reclaimed are free, so I/O on them has to be over first. The coordinator has it
@@ -301,7 +312,7 @@ impl VolumeClient {
             In::CommitQuery(query) => self.answer_query(&query),
             In::Pong(pong) => {
                 self.renew_lease(pong.ping);
-                self.has_arrived(pong.ping);
+                self.returned_sizes.arrived_before(pong.ping);
             }
             In::Invalidate(invalidate) => {
                 if let Ok(file) = proto::file_id(invalidate.file) {
@@ -325,7 +336,11 @@ impl VolumeClient {
                     format!("the coordinator revoked all state of this node: {}", revoked.reason),
                 );
             }
-            In::WrittenBack(_) => self.written_back(Epoch(current)),
+            In::SizeWritten(written) => {
+                if let Ok(file) = proto::file_id(written.file) {
+                    self.returned_sizes.confirm(file, written.up_to_seq);
+                }
+            }
             In::Welcome(_) => tracing::warn!("ignoring a duplicate Welcome"),
         }
     }
@@ -340,13 +355,16 @@ impl VolumeClient {
                 end: range.end,
                 up_to_seq: recall.up_to_seq,
                 recall_id: recall.recall_id,
-                size: None,
-                mtime: None,
+                ..proto::LayoutReturn::default()
             }));
             return;
         };
         let mut returns = Vec::new();
         let mut io = inode.io.lock();
+        // The task of an abandoned link can still deliver a message. The return would go to the next coordinator, or nowhere.
+        if self.chan.broken_for_ms().is_some() {
+            return;
+        }
         let range = io.yielding.recalled(range);
         io.cache.recalled(recall.recall_id, range, recall.up_to_seq, recall.keep_read, &mut returns);
         self.send_returns(file, &mut io, &returns);

@@ -207,6 +207,7 @@ fn the_end_of_file_goes_back_with_its_final_size() {
     assert_eq!(bed.end(far, true), [answer]);
     let again = bed.recall(2, r(0, 36870), 2);
     assert_eq!(again[0].size, Some(36864), "the first answer may be lost");
+    assert!(!again[0].size_dirty, "only the first answer needs a confirmation");
     assert_eq!(bed.recall(4, ByteRange::ALL, 9)[0].size, None, "may mean a newer right");
     assert!(bed.cache.is_empty());
 }

@@ -12,7 +12,6 @@ use parking_lot::MutexGuard;
 use proto::call::Op;
 use rustix::io::Errno;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How often somebody who waits for another one's commit looks whether he was killed.
@@ -205,20 +204,6 @@ impl VolumeClient {
         });
     }
 
-    /// Call this when a session is not resumed. If the coordinator is the same, a returned size may have been lost with the previous
-    /// session. A new coordinator reports that case in its Welcome.
-    pub(crate) fn end_size_returns(&self, is_same_coordinator: bool) {
-        self.note_lost(|io| {
-            let is_lost = is_same_coordinator && self.has_unconfirmed_size(io);
-            io.size_return = None;
-            is_lost
-        });
-    }
-
-    fn has_unconfirmed_size(&self, io: &FileIo) -> bool {
-        io.has_unconfirmed_size(self.arrived_ms.load(Ordering::Acquire))
-    }
-
     /// The coordinator of `epoch` has written back all that went through it, so no later power
     /// cut can lose that.
     pub(crate) fn written_back(&self, epoch: Epoch) {
@@ -228,8 +213,8 @@ impl VolumeClient {
         self.chan.written_back(epoch);
         for inode in self.inodes.all() {
             let mut io = inode.io.lock();
-            // A returned size may not have arrived. The next coordinator's Welcome reports whether that is possible.
-            if !self.has_unconfirmed_size(&io) {
+            // A sync must wait for the next Welcome, which reports an unconfirmed size as lost.
+            if !self.returned_sizes.is_unconfirmed(inode.file) {
                 io.at_coordinator.forget();
                 self.inodes.note_unsynced(inode.file, &io);
             }
