@@ -379,7 +379,7 @@ test-trouble: lab-deps test-build
 
 # Reports SKIPPED without Proxmox's storage layer, which Debian does not package.
 test-proxmox: lab-deps build
-	@$(SUDO) prove tests/proxmox/lab.t tests/proxmox/cluster.t
+	@$(SUDO) prove --directives tests/proxmox/lab.t tests/proxmox/cluster.t
 
 FUZZ_SECONDS ?= 60
 

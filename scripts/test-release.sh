@@ -25,7 +25,7 @@ outcome() {
         echo "FAILED see $2"
     elif (($1 != 0)) || grep -qa '^Result: NOTESTS' "$2"; then
         echo "skipped $(sed -n '/SKIPPED: /{s/.*SKIPPED: //p;q}' "$2")"
-    elif grep -qaE '^(SKIPPED|[0-9]+ skipped:)' "$2"; then
+    elif grep -qaE '^(SKIPPED|[0-9]+ skipped:)| (skipped:|# skip) SKIPPED: ' "$2"; then
         echo "passed with parts skipped; see $2"
     else
         echo passed

@@ -78,6 +78,19 @@ class TestRelease(Case):
         self.assertEqual(run("a"), (0, ["bad", "unable"], ["passed", "passed", "skipped"]))
         self.assertEqual(run("b")[1], ["good", "bad", "unable"])
 
+    def test_a_skipped_file_or_subtest_of_prove_is_reported(self):
+        self.fake("git", "true")
+        self.fake(
+            "make",
+            """case $2 in
+                file) echo "cluster.t .. skipped: SKIPPED: no tree" ;;
+                subtest) echo "ok 7 # skip SKIPPED: no pve-qemu" ;;
+            esac
+            echo Result: PASS""",
+        )
+        _, text = self.run_script("scripts/test-release.sh", "file", "subtest", "whole")
+        self.assertEqual(["parts skipped" in row for row in text.splitlines()[-3:]], [True, True, False])
+
 
 class CheckHost(Case):
     def setUp(self):
