@@ -377,10 +377,14 @@ impl Handle {
         self.fatal().await;
     }
 
-    /// Why the instance has stopped, if it has.
+    /// Why the instance has failed, if it has. The reason is known by the time the role is [`Role::Stopped`], whereas
+    /// [`Handle::fatal`] also waits for the storage to close.
     #[must_use]
-    pub fn stopped(&self) -> Option<Stop> {
-        self.inner.stopped.borrow().clone()
+    pub fn failure(&self) -> Option<String> {
+        match &self.inner.raft.metrics().borrow().running_state {
+            Ok(()) | Err(Fatal::Stopped) => self.inner.store.failed().borrow().clone(),
+            Err(error) => Some(self.fatal_text(error)),
+        }
     }
 
     /// Resolves when the instance has stopped, with the reason.

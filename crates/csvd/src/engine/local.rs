@@ -10,7 +10,7 @@ use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::{Input, Output};
 use csv_cluster::quorum::DISK_LIMIT_MS;
 use csv_cluster::timers::Timers;
-use csv_raft::{Role, Stop};
+use csv_raft::Role;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -93,9 +93,9 @@ impl Engine {
             *last
         };
         let why = match metrics.role {
-            Role::Stopped => Some(match self.raft.stopped() {
-                Some(Stop::Fatal(why)) => format!("the database of this node has stopped: {why}"),
-                Some(Stop::Shutdown) | None => "the database of this node has stopped".to_owned(),
+            Role::Stopped => Some(match self.raft.failure() {
+                Some(why) => format!("the database of this node has stopped: {why}"),
+                None => "the database of this node has stopped".to_owned(),
             }),
             _ if disk_is_lost(&metrics) => Some(format!(
                 "the system disk of this node has not completed a write to the cluster database for {DISK_LIMIT_MS} ms"

@@ -104,7 +104,7 @@ async fn a_former_voter_with_a_later_term_does_not_stop_the_forced_one() {
     let former = cluster.handle(1);
     former.wait_for(PATIENCE, |m| m.role == Role::Leader).await.unwrap();
     former.propose(b"the former voter goes on", PATIENCE).await.unwrap();
-    assert!(tokio::time::timeout(ATTEMPT, forced.fatal()).await.is_err(), "{:?}", forced.stopped());
+    assert!(tokio::time::timeout(ATTEMPT, forced.fatal()).await.is_err(), "{:?}", forced.failure());
 
     forced.add_learner(1, node(1), PATIENCE).await.unwrap();
     let stop = tokio::time::timeout(PATIENCE, former.fatal()).await.expect("it notices");

@@ -242,6 +242,25 @@ async fn a_storage_error_stops_its_node_only() {
     cluster.propose(b"after").await;
 }
 
+// With one thread, the test sees the role change before the supervisor has closed the storage.
+#[tokio::test]
+async fn the_reason_for_a_stop_is_known_together_with_the_role() {
+    let cluster = Cluster::of(1).await;
+    cluster.propose(b"before").await;
+    let leader = cluster.leader().await;
+    assert_eq!(leader.failure(), None);
+    let Place::Memory(disk) = &cluster.places[&1] else { panic!() };
+    disk.set_fault(1, Fault::Error(std::io::ErrorKind::StorageFull));
+    let reason = async {
+        leader.inner.raft.metrics().wait_for(|metrics| metrics.running_state.is_err()).await.unwrap();
+        assert_eq!(leader.metrics().role, Role::Stopped);
+        leader.failure()
+    };
+    let (reason, proposed) = tokio::join!(reason, leader.propose(b"lost", ATTEMPT));
+    assert!(proposed.is_err());
+    assert!(reason.as_ref().is_some_and(|why| why.contains("no space left")), "{reason:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_knows_it() {
     let cluster = Cluster::of(3).await;
@@ -326,6 +345,7 @@ async fn the_lead_is_handed_over() {
     old.shutdown().await;
     while changes.changed().await {}
     assert_eq!(old.fatal().await, Stop::Shutdown);
+    assert_eq!(old.failure(), None);
 }
 
 /// Who asks for the lead gets it as soon as the lease of the last leader is over.
