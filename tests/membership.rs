@@ -377,6 +377,7 @@ fn full_disk(lab: &Lab) -> anyhow::Result<()> {
     })?;
     let status = lab.ctl("n3", &["cluster", "status"])?;
     ensure!(status.contains("no space left"), "the reason is missing:\n{status}");
+    ensure!(status.contains("Fix what stopped the database"), "the advice is wrong:\n{status}");
     println!("full disk: {}", status.lines().nth(1).unwrap_or_default());
     wait_state(lab, "n1", "n3", "Down")?;
     wait::until("the cluster to know the cause", DEADLINE, || {

@@ -65,18 +65,18 @@ impl Facts {
     /// The worst comes first. A node without a majority knows nothing else for certain.
     pub(crate) fn alerts(&self) -> Vec<Alert> {
         if let Some(why) = &self.status.cut_off {
+            let (voters, advice) = match self.status.database_advice() {
+                Some(advice) => (String::new(), advice),
+                None => {
+                    (self.status.quorum_advice(), "Check its network, and start the nodes that are down.")
+                }
+            };
             let text = format!(
-                "{} has no quorum and has stopped its I/O: {why}. {}{}",
+                "{} has no quorum and has stopped its I/O: {why}. {}{voters}",
                 self.status.node,
                 outages::paused_here(self),
-                self.status.quorum_advice()
             );
-            return vec![alert(
-                AlertKind::NoMajority,
-                &self.status.node,
-                text,
-                "Check its network, and start the nodes that are down.",
-            )];
+            return vec![alert(AlertKind::NoMajority, &self.status.node, text.trim_end().to_owned(), advice)];
         }
         let mut alerts = [
             self.of_nodes(),
@@ -454,6 +454,25 @@ mod tests {
             texts([Some(0), Some(-7_000), Some(2_000)]),
             ["The clock of n3 is 9 s ahead of that of n2"]
         );
+    }
+
+    #[test]
+    fn a_failed_database_is_not_blamed_on_the_network() {
+        let mut facts = facts(&bed(), row(1, "A"));
+        for (why, expected) in [
+            (ClusterStatus::DATABASE_STOPPED, "restart its csvd"),
+            (ClusterStatus::DISK_STALLED, "system disk"),
+            ("no quorum", "network"),
+        ] {
+            facts.status.cut_off = Some(format!("{why}: details"));
+            let alert = facts.alerts().remove(0);
+            assert!(alert.next.contains(expected), "{alert:?}");
+            assert_eq!(
+                alert.text.contains(&facts.status.quorum_advice()),
+                expected == "network",
+                "{alert:?}"
+            );
+        }
     }
 
     #[test]

@@ -95,7 +95,10 @@ pub(crate) fn text(status: &ClusterStatus) -> String {
         quorum.witness_problem.iter().map(|problem| format!("disk witness problem on {node}: {problem}\n")),
     );
     text + &match quorum.tolerates {
-        None => format!("NO QUORUM as seen by {node}. {}", status.quorum_advice()),
+        None => {
+            let advice = status.database_advice().map_or_else(|| status.quorum_advice(), str::to_owned);
+            format!("NO QUORUM as seen by {node}. {advice}")
+        }
         Some(0) => "the cluster has quorum but cannot currently tolerate the failure of a voter".to_owned(),
         Some(count) => {
             format!("the cluster has quorum and can tolerate {count} more simultaneous voter failure(s)")

@@ -108,6 +108,23 @@ pub struct QuorumStatus {
 }
 
 impl ClusterStatus {
+    /// How `cut_off` begins when the node's database has stopped.
+    pub const DATABASE_STOPPED: &str = "the database of this node has stopped";
+    /// How `cut_off` begins when a write to the node's database hangs.
+    pub const DISK_STALLED: &str =
+        "the system disk of this node has not completed a write to the cluster database";
+
+    /// What to do if the node has no quorum because of its own database, which no other node can remedy.
+    #[must_use]
+    pub fn database_advice(&self) -> Option<&'static str> {
+        let why = self.cut_off.as_deref()?;
+        if why.starts_with(Self::DATABASE_STOPPED) {
+            Some("Fix what stopped the database of this node, then restart its csvd.")
+        } else {
+            why.starts_with(Self::DISK_STALLED).then_some("Check the system disk of this node.")
+        }
+    }
+
     /// Which nodes must come back, as advice for a cluster without quorum.
     #[must_use]
     pub fn quorum_advice(&self) -> String {

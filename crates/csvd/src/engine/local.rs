@@ -5,6 +5,7 @@
 use super::agent::Agent;
 use super::{Engine, boot_ms};
 use bytes::Bytes;
+use csv_admin::model::ClusterStatus;
 use csv_cluster::db::{ClusterDb, Node, NodeState};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::{Input, Output};
@@ -94,12 +95,12 @@ impl Engine {
         };
         let why = match metrics.role {
             Role::Stopped => Some(match self.raft.failure() {
-                Some(why) => format!("the database of this node has stopped: {why}"),
-                None => "the database of this node has stopped".to_owned(),
+                Some(why) => format!("{}: {why}", ClusterStatus::DATABASE_STOPPED),
+                None => ClusterStatus::DATABASE_STOPPED.to_owned(),
             }),
-            _ if disk_is_lost(&metrics) => Some(format!(
-                "the system disk of this node has not completed a write to the cluster database for {DISK_LIMIT_MS} ms"
-            )),
+            _ if disk_is_lost(&metrics) => {
+                Some(format!("{} for {DISK_LIMIT_MS} ms", ClusterStatus::DISK_STALLED))
+            }
             _ if !self.db.read().initialised() => Some("this node has no database yet".to_owned()),
             _ if contact_ms.is_some_and(|at| now_ms.saturating_sub(at) <= limit_ms) => None,
             _ if slept => Some("this node stalled and has not reached a quorum since".to_owned()),
