@@ -194,6 +194,8 @@ fn remove_from_dead_lun(fail_paths: impl FnOnce(&Lab) -> anyhow::Result<()>) -> 
     lab.ctl("n1", &["volume", "offline", VOLUME])?;
     wait_volume(&lab, "Offline")?;
     is_told_at_once(&lab, "n3")?;
+    let snapshot = format!("snapshot create refused {MOUNT}/file");
+    csv_tests::vm_disks::refused(&lab, "n3", &snapshot, &format!("Run `csvctl volume online {VOLUME}`"))?;
     let events = lab.ctl("n1", &["events"])?;
     ensure!(events.contains("stay on its LUN until a node can reach it"), "{events}");
     let removed = csvctl(&lab, "n2", &["volume", "remove", VOLUME])?;

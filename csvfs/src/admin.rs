@@ -265,6 +265,12 @@ fn snapshot(app: &App, envelope: &snapshot::Envelope) -> Result<Answer> {
                 reply: snapshot::Reply::Refused(snapshot::RefusalKind::Unsupported.because(text)),
             })
         }
+        Err(Errno::NOMEDIUM) => {
+            let name = &app.volume.name;
+            anyhow::bail!(
+                "volume {name} is offline. Run `csvctl volume online {name}`, then repeat the request"
+            )
+        }
         Err(error) => anyhow::bail!(
             "the request to the coordinator of {} failed and may have been partly applied: {error}. Check `csvctl \
              volume state`, then repeat it",
