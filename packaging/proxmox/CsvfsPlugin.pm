@@ -526,7 +526,7 @@ sub space {
     my $error = $self->briefly(sub { $self->ask($check) });
     die $error if $error;
     my $silent_s = int($self->silent_s());
-    die "volume $self->{scfg}->{volume} has not responded on this node for $silent_s s; see `csvctl status` and `csvctl events`\n"
+    die "volume $self->{scfg}->{volume} has not responded on this node for $silent_s s; see `csvctl cluster status` and `csvctl events`\n"
         if $silent_s >= GRACE_S;
     my @space = $self->load('');
     return @space ? \@space : undef;

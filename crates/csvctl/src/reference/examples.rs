@@ -1,8 +1,9 @@
-//! Checks that every `csvctl` command and option that the manual names exists.
+//! Checks that every `csvctl` command and option that the manual or a message names exists.
 
 use super::repository;
 use crate::Cli;
 use clap::{Command, CommandFactory};
+use std::path::Path;
 
 /// The code of a page: each line of a fenced block, with its continuation lines, and each inline span.
 fn code_of(page: &str) -> Vec<String> {
@@ -65,6 +66,44 @@ fn the_manual_names_only_commands_and_options_that_exist() {
                 unknown.extend(found.iter().map(|word| format!("{}: {word}", path.display())));
             }
         }
+    }
+    assert!(unknown.is_empty(), "{unknown:#?}");
+}
+
+/// The commands that the messages of a source file quote, each up to its first interpolated value.
+fn quoted_commands(source: &str) -> Vec<String> {
+    let code: Vec<&str> = source.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
+    let code = code.join("\n").replace("\\\n", "");
+    let quoted = code.split("`csvctl ").skip(1);
+    quoted.filter_map(|rest| rest.split(['`', '{', '$', '\\', '\n']).next()).map(str::to_owned).collect()
+}
+
+fn check_messages(csvctl: &Command, path: &Path, unknown: &mut Vec<String>) {
+    if path.is_dir() {
+        for entry in std::fs::read_dir(path).unwrap() {
+            check_messages(csvctl, &entry.unwrap().path(), unknown);
+        }
+    } else if !path.ends_with(file!())
+        && let Ok(source) = std::fs::read_to_string(path)
+    {
+        let wrong = quoted_commands(&source).into_iter().filter(|line| unknown_word(csvctl, line).is_some());
+        unknown.extend(wrong.map(|line| format!("{}: `csvctl {line}`", path.display())));
+    }
+}
+
+#[test]
+fn commands_are_found_in_messages() {
+    let source = "// `csvctl old`\nbail!(\"see `csvctl node \\\n    list`, then `csvctl vm start {vm}`\")";
+    assert_eq!(quoted_commands(source), ["node list", "vm start "]);
+}
+
+#[test]
+fn messages_name_only_commands_and_options_that_exist() {
+    let mut csvctl = Cli::command();
+    csvctl.build();
+    let mut unknown = Vec::new();
+    for directory in ["crates", "csvfs", "coordinator", "console/src", "packaging"] {
+        check_messages(&csvctl, &repository().join(directory), &mut unknown);
     }
     assert!(unknown.is_empty(), "{unknown:#?}");
 }
