@@ -373,7 +373,7 @@ fn full_disk(lab: &Lab) -> anyhow::Result<()> {
     wait::until("n3 to stop", DEADLINE, || {
         lab.sh("n3", "cat /dev/zero >> /var/lib/csv/fill 2>/dev/null || true")?;
         write_record()?;
-        Ok(lab.ctl("n3", &["cluster", "status"])?.contains("IS PARTITIONED").then_some(()))
+        Ok(lab.ctl("n3", &["cluster", "status"])?.contains("HAS STOPPED ITS I/O").then_some(()))
     })?;
     let status = lab.ctl("n3", &["cluster", "status"])?;
     ensure!(status.contains("no space left"), "the reason is missing:\n{status}");

@@ -65,7 +65,7 @@ impl Facts {
     /// The worst comes first. A node without a majority knows nothing else for certain.
     pub(crate) fn alerts(&self) -> Vec<Alert> {
         if let Some(why) = &self.status.cut_off {
-            let (voters, advice) = match self.status.database_advice() {
+            let (voters, advice) = match ClusterStatus::database_advice(why) {
                 Some(advice) => (String::new(), advice),
                 None => {
                     (self.status.quorum_advice(), "Check its network, and start the nodes that are down.")

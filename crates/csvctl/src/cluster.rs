@@ -183,7 +183,10 @@ fn status(api: &Api) -> anyhow::Result<()> {
     let status: ClusterStatus = api.get("/v1/status")?;
     let ClusterStatus { name, id, node, term, applied, .. } = &status;
     let mut text = format!("cluster {name} ({id}), as seen by {node}\n");
-    text.extend(status.cut_off.iter().map(|why| format!("{node} IS PARTITIONED: {why}\n")));
+    text.extend(status.cut_off.iter().map(|why| match ClusterStatus::database_advice(why) {
+        Some(_) => format!("{node} HAS STOPPED ITS I/O: {why}\n"),
+        None => format!("{node} IS PARTITIONED: {why}\n"),
+    }));
     text += &format!(
         "leader {}, term {term}, database index {applied}\n",
         status.leader.as_deref().unwrap_or("none")

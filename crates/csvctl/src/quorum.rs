@@ -96,7 +96,8 @@ pub(crate) fn text(status: &ClusterStatus) -> String {
     );
     text + &match quorum.tolerates {
         None => {
-            let advice = status.database_advice().map_or_else(|| status.quorum_advice(), str::to_owned);
+            let advice = status.cut_off.as_deref().and_then(ClusterStatus::database_advice);
+            let advice = advice.map_or_else(|| status.quorum_advice(), str::to_owned);
             format!("NO QUORUM as seen by {node}. {advice}")
         }
         Some(0) => "the cluster has quorum but cannot currently tolerate the failure of a voter".to_owned(),

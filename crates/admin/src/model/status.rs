@@ -114,10 +114,9 @@ impl ClusterStatus {
     pub const DISK_STALLED: &str =
         "the system disk of this node has not completed a write to the cluster database";
 
-    /// What to do if the node has no quorum because of its own database, which no other node can remedy.
+    /// What to do if `why`, a node's `cut_off`, names that node's own database, which no other node can remedy.
     #[must_use]
-    pub fn database_advice(&self) -> Option<&'static str> {
-        let why = self.cut_off.as_deref()?;
+    pub fn database_advice(why: &str) -> Option<&'static str> {
         if why.starts_with(Self::DATABASE_STOPPED) {
             Some("Fix what stopped the database of this node, then restart its csvd.")
         } else {

@@ -3,6 +3,7 @@
 use super::report::{Run, Verdict, failed, graded, passed, warning};
 use super::{compare, setup};
 use crate::check::{ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts};
+use csv_admin::model::ClusterStatus;
 use csv_cluster::db::{ClusterDb, VolumeState};
 use csv_types::config::PORTS_PER_VOLUME;
 use std::collections::BTreeSet;
@@ -88,9 +89,12 @@ fn closed(port: &ClosedPort) -> Verdict {
 }
 
 fn part(node: &NodeFacts) -> Verdict {
-    match &node.cut_off {
-        None => passed(format!("its database is at index {}", node.applied)),
-        Some(why) => failed(
+    let Some(why) = &node.cut_off else {
+        return passed(format!("its database is at index {}", node.applied));
+    };
+    match ClusterStatus::database_advice(why) {
+        Some(advice) => failed(why.clone(), advice),
+        None => failed(
             format!("the node is partitioned: {why}"),
             "check `csvctl quorum show`, the node's network and its csvd log",
         ),
@@ -279,6 +283,21 @@ mod tests {
         assert_eq!(all(None, None).outcome, Outcome::Failed);
         let other = all(Some(LunFacts::Right), Some(LunFacts::Other("volume W".into())));
         assert!(other.outcome == Outcome::Failed && other.text.contains("n2 finds volume W"));
+    }
+
+    #[test]
+    fn a_failed_database_is_not_called_a_partition() {
+        for (why, expected) in [
+            (ClusterStatus::DATABASE_STOPPED, "restart its csvd"),
+            (ClusterStatus::DISK_STALLED, "Check the system disk"),
+            ("no quorum", "network"),
+        ] {
+            let verdict = part(&NodeFacts { cut_off: Some(format!("{why}: details")), ..node(1, None) });
+            let said = format!("{verdict:?}");
+            assert_eq!(verdict.outcome, Outcome::Failed);
+            assert!(said.contains(why) && said.contains(expected), "{said}");
+            assert_eq!(said.contains("partitioned"), expected == "network", "{said}");
+        }
     }
 
     #[test]
