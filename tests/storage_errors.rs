@@ -82,12 +82,15 @@ fn a_damaged_block_moves_no_volume() -> anyhow::Result<()> {
 
 /// As the file system does by itself when it cannot write its journal.
 fn shut_down(lab: &Lab, node: &str) -> anyhow::Result<()> {
-    let script = format!(
+    lab.sh(node, &shutdown_script()).map(drop)
+}
+
+fn shutdown_script() -> String {
+    format!(
         "for f in /proc/$(cat /run/csv/{VOLUME}.pid)/fd/*; do \
              if [ -d $f/.csvfs/orphans ]; then xfs_io -x -c shutdown $f; exit; fi; \
          done; echo no file system is mounted; exit 1"
-    );
-    lab.sh(node, &script).map(drop)
+    )
 }
 
 fn make_files(lab: &Lab, node: &str, tag: &str) -> anyhow::Result<()> {
@@ -153,6 +156,23 @@ fn a_file_system_that_shut_down_is_recovered() -> anyhow::Result<()> {
         ensure!(count.trim() == "50", "{count} files {tag}");
     }
     make_files(&lab, "n3", "end")?;
+    lab.finish()
+}
+
+/// Applications on the coordinator outlive its mount, so the files and directories that they hold open must too.
+#[test]
+fn new_files_on_the_coordinator_survive_a_shutdown() -> anyhow::Result<()> {
+    let lab = Lab::up_with("newfiles", &["--size", "512M", "--all-paths"])?;
+    let script = format!(
+        "set -e; mkdir {MOUNT}/new; cd {MOUNT}/new; exec 3> open; ({}); \
+         echo first >&3; echo second > other; sync open other . ..",
+        shutdown_script()
+    );
+    let before = volume(&lab)?;
+    lab.sh(before.owner.as_deref().context("no owner")?, &script)?;
+    let contents = lab.sh("n1", &format!("cd {MOUNT}/new && cat open other"))?;
+    ensure!(contents.trim() == "first\nsecond", "the files hold {contents:?}");
+    ensure!(volume(&lab)?.epoch > before.epoch, "the volume was not mounted again");
     lab.finish()
 }
 

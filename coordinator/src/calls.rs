@@ -5,7 +5,7 @@ use crate::coordinator::Coordinator;
 use crate::hidden::{Applied, CallKey, MapError, is_device_error};
 use crate::lending::metadata_leases::{self, Change, Note};
 use crate::operations::once::applied_before;
-use crate::operations::rules::{Rules, reclaims, rules};
+use crate::operations::rules::{Rules, creates_file, reclaims, rules};
 use crate::operations::uncommitted::overwritten;
 use crate::options::SessionRef;
 use crate::replies::moved;
@@ -288,6 +288,7 @@ impl Coordinator {
             Err(fail) => return self.answer(call, Err(fail), kept),
         };
         call.will_overwrite(self, &overwritten(&op, &changes, call.at.node == self.options.own_node));
+        let creates_file = creates_file(&op);
         let result = self.perform(&call, op, when).await;
         if reclaims {
             self.reclaims(&mut self.core.lock(), call.at.node);
@@ -319,7 +320,8 @@ impl Coordinator {
                 self.when_durable(&changes, done, move |co, result| co.answer(call, result, kept));
             }
             Ok(Done::Answer(answer))
-                if call.at.node == self.options.own_node && self.changes_guest_disk(&changes) =>
+                if call.at.node == self.options.own_node
+                    && (creates_file || self.changes_guest_disk(&changes)) =>
             {
                 let done = Answer { is_durable: true, ..answer }.into();
                 self.when_durable(&changes, done, move |co, result| co.answer(call, result, kept));

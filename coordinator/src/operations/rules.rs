@@ -81,6 +81,11 @@ pub(crate) fn rules(op: &Op) -> Rules {
     }
 }
 
+/// Whether an operation creates a file or directory that an application can hold open.
+pub(crate) fn creates_file(op: &Op) -> bool {
+    matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Mknod(_))
+}
+
 /// May an operation run again when the outcome of an earlier attempt is unknown? These store the same value in
 /// the same place, as a write that the block layer repeats does, or change nothing.
 pub(crate) fn is_idempotent(op: &Op) -> bool {

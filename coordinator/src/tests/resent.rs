@@ -3,8 +3,8 @@
 use super::rig::*;
 use crate::hidden::{CallKey, HiddenFs, Slot, Span, State};
 use csv_proto::{
-    Call, CopyRange, Create, Fallocate, Link, MkDir, Open, RemoveXattr, Rename, RmDir, SetAttr, SetXattr,
-    Symlink, Write, call::Op, client_message,
+    Call, CopyRange, Create, Fallocate, Link, MkDir, MkNod, Open, RemoveXattr, Rename, RmDir, SetAttr,
+    SetXattr, Symlink, Write, call::Op, client_message,
 };
 use csv_types::{FileId, NodeId};
 use std::sync::Arc;
@@ -401,6 +401,24 @@ fn a_truncation_on_the_coordinators_own_node_survives_a_crash() {
             other.ok(append(file, "new"));
             assert_eq!(again(&own, &call), 0, "{call:?}");
             assert_eq!(other.read(file, 0, 100), b"new", "{call:?}");
+        }
+    });
+}
+
+#[test]
+fn a_file_created_on_the_coordinators_own_node_survives_a_crash() {
+    on_each_fs(|rig| {
+        let (mut own, mut other) = (rig.node(N1), rig.node(N2));
+        let file = create(&own, "file", libc::O_TRUNC);
+        let Op::Create(Create { parent, .. }) = file else { unreachable!() };
+        let dir = Op::Mkdir(MkDir { parent, name: "dir".into(), mode: 0o755 });
+        let node = Op::Mknod(MkNod { parent, name: "node".into(), mode: libc::S_IFREG | 0o644, rdev: 0 });
+        for op in [file, dir, node] {
+            let reply = own.call(op.clone());
+            let Some(csv_proto::reply::Body::Attr(attr)) = reply.body else { panic!("{reply:?}") };
+            [own, other] = fail_over(rig, [own, other]);
+            assert_eq!(own.call(Op::Getattr(csv_proto::GetAttr { file: attr.file })).errno, 0, "{op:?}");
+            assert!(reply.is_durable, "{op:?}");
         }
     });
 }

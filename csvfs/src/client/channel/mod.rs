@@ -747,10 +747,11 @@ impl Channel {
     }
 
     fn take_reply(&self, mut state: MutexGuard<'_, State>, mut reply: proto::Reply) {
-        let (is_local, next_call) = (!state.answerer().is_remote, self.next_call.load(Ordering::Relaxed));
+        let is_uncommitted = !state.answerer().is_remote && !reply.is_durable;
+        let next_call = self.next_call.load(Ordering::Relaxed);
         let State { calls, changes, .. } = &mut *state;
         let Some(pending) = calls.get_mut(&reply.id) else { return };
-        if reply.errno == 0 && !changes.answered(&pending.call, is_local, next_call) {
+        if reply.errno == 0 && !changes.answered(&pending.call, is_uncommitted, next_call) {
             reply.errno = Errno::IO.raw_os_error();
         }
         if reply.errno == proto::MOVED {

@@ -57,9 +57,9 @@ pub(super) struct UnsyncedChanges {
 impl UnsyncedChanges {
     /// Notes a call that has succeeded. Returns false for a sync that must fail instead.
     ///
-    /// `is_local`: this node's coordinator has answered. `next_call`: the number that the next call gets.
+    /// `is_uncommitted`: the reply came before the commit. `next_call`: the number that the next call gets.
     #[must_use]
-    pub(super) fn answered(&mut self, call: &proto::Call, is_local: bool, next_call: u64) -> bool {
+    pub(super) fn answered(&mut self, call: &proto::Call, is_uncommitted: bool, next_call: u64) -> bool {
         let thread = call.cred.map_or(0, |cred| cred.pid);
         match &call.op {
             Some(Op::Fsync(sync)) if sync.dir || !sync.datasync => {
@@ -75,7 +75,7 @@ impl UnsyncedChanges {
                 self.committed(call.id);
                 !self.lost.values_mut().fold(false, |is_lost, lost| lost.tell(thread) | is_lost)
             }
-            Some(op) if is_local && changes_metadata(op) => {
+            Some(op) if is_uncommitted && changes_metadata(op) => {
                 for file in csv_coordinator::changed(op) {
                     let changed = entry(&mut self.unsynced, Some(file));
                     changed.add([thread]);
@@ -141,9 +141,9 @@ mod tests {
         proto::Call { id, cred, op: Some(op), ..proto::Call::default() }
     }
 
-    fn change(changes: &mut UnsyncedChanges, id: u64, thread: u32, ino: u64, is_local: bool) {
+    fn change(changes: &mut UnsyncedChanges, id: u64, thread: u32, ino: u64, is_uncommitted: bool) {
         let op = Op::Symlink(proto::Symlink { parent: dir(ino), ..proto::Symlink::default() });
-        assert!(changes.answered(&call(id, thread, op), is_local, id + 1));
+        assert!(changes.answered(&call(id, thread, op), is_uncommitted, id + 1));
     }
 
     fn sync(changes: &mut UnsyncedChanges, id: u64, thread: u32, ino: u64) -> bool {
