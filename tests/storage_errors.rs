@@ -176,7 +176,7 @@ fn new_files_on_the_coordinator_survive_a_shutdown() -> anyhow::Result<()> {
     lab.finish()
 }
 
-/// The coordinator's own programs are answered before the commit. They outlive a fence, and their changes do not.
+/// On the coordinator, symlink and append return before the commit. Applications outlive a fence, and those changes do not.
 #[test]
 fn fsync_reports_what_a_fenced_coordinator_lost() -> anyhow::Result<()> {
     const PROGRAM: &str = r#"

@@ -119,7 +119,7 @@ impl Coordinator {
         changes.files().any(|file| self.core.lock().files.get(&file).is_some_and(|state| state.is_guest_disk))
     }
 
-    /// Makes what a call of another node has changed durable, and then gives `done` to `answer`; or EIO, when the LUN failed and
+    /// Makes what a call has changed durable, and then gives `done` to `answer`; or EIO, when the LUN failed and
     /// what became of the changes is not known. May block.
     pub(crate) fn when_durable(
         &self,

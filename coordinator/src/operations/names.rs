@@ -132,7 +132,15 @@ impl Coordinator {
     ) -> Result<Attr, Fail> {
         let mut made = Attr::default();
         Once::new(self, call, Some(State::ChangingName(Slot::new(parent, name, 0)))).run(|| {
-            made = make()?;
+            // A resent call would create another inode, so no other node may open this one before it is durable.
+            // The directory stands in for it until its ID is known.
+            self.uncommitted.begin(call.at.node, &[parent]);
+            let result = make().and_then(|attr| {
+                call.will_overwrite(self, &[id_in(attr.file)?]);
+                Ok(attr)
+            });
+            self.uncommitted.end(call.at.node, &[parent]);
+            made = result?;
             Ok(Applied { file: made.file, count: 0 })
         })?;
         Ok(made)

@@ -12,7 +12,7 @@ use csv_types::{FileId, NodeId};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// The files and directories that running calls overwrite, with the node of each call. The calls of all sessions bound its size.
+/// The files and directories that running calls create or overwrite, with the node of each call. The calls of all sessions bound its size.
 #[derive(Debug, Default)]
 pub(crate) struct Uncommitted(Mutex<HashMap<FileId, Vec<NodeId>>>);
 
@@ -58,7 +58,7 @@ impl Uncommitted {
     }
 }
 
-/// What an operation may remove or replace. A new name destroys nothing when it is made again, so bursts of new files never wait.
+/// What an operation may remove or replace. A new name replaces nothing, so `add_name` registers its file instead.
 ///
 /// The coordinator's own node resends calls too, after a fence. Its writes and allocations are exempt, because each reader would
 /// sync the whole file for nothing: an append destroys no data, and the others are repeated even if they were committed.

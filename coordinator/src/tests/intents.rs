@@ -180,14 +180,15 @@ fn a_synced_file_does_not_need_the_log() {
 fn no_name_is_logged_that_rests_on_what_the_coordinator_has_not_committed() {
     without_periods(|rig| {
         /// Gets a directory with a file "old", and returns where a file is to be made, and under which name.
-        type Change = fn(&Node, FileId) -> (FileId, &'static str);
+        type Change = fn(&Rig, &Node, FileId) -> (FileId, &'static str);
         let changes: [Change; 3] = [
-            |own, dir| {
+            |_, own, dir| {
                 own.ok(unlink(dir, "old"));
                 (dir, "old")
             },
-            |own, dir| (id(&make(own, mkdir(dir, "inner"))), "new"),
-            |own, dir| {
+            // A mkdir that is still waiting for its commit.
+            |rig, _, dir| (id(&rig.co().fs().mkdir(dir, b"inner", 0o755).unwrap()), "new"),
+            |_, own, dir| {
                 own.ok(Op::Setattr(SetAttr {
                     file: Some(dir.into()),
                     mode: Some(0o700),
@@ -201,7 +202,7 @@ fn no_name_is_logged_that_rests_on_what_the_coordinator_has_not_committed() {
             let dir = id(&make(&own, mkdir(rig.co().fs().root(), &number.to_string())));
             make(&own, create(&own, dir, "old"));
             rig.co().fs().commit().unwrap();
-            let (dir, name) = change(&own, dir);
+            let (dir, name) = change(rig, &own, dir);
             let (told, mode) = (make(&node, create(&node, dir, name)), rig.co().fs().attr(dir).unwrap().mode);
             drop((node, own));
             power_cut(rig);

@@ -422,3 +422,22 @@ fn a_file_created_on_the_coordinators_own_node_survives_a_crash() {
         }
     });
 }
+
+#[test]
+fn a_new_file_that_cannot_be_committed_is_not_shown() {
+    let creations: [fn(&Node) -> Op; 2] = [|node| create(node, "new", 0), |node| mkdir(node, "new")];
+    for (reader, creator) in [(N1, N2), (N2, N1)] {
+        for creation in creations {
+            on(crate::FsKind::Xfs, |rig| {
+                let (reader, creator) = (rig.node(reader), rig.node(creator));
+                creator.create("old", 100);
+                creator.ping();
+                rig.co().fs().fail_flushes();
+                assert_eq!(creator.call(creation(&creator)).errno, libc::EIO);
+                assert_eq!(reader.call(reader.lookup("new")).errno, libc::EIO);
+                assert_eq!(reader.call(reader.lookup("old")).errno, 0, "other names need no commit");
+                rig.coordinator.take().unwrap().crash();
+            });
+        }
+    }
+}
