@@ -22,7 +22,8 @@ fn surface_is_kept(record: &str, setup: Setup) -> anyhow::Result<()> {
     run(Command::new("python3")
         .args(["compat/surface.py", "check", record])
         .arg(lab.csvctl())
-        .args(["..", lab.name()]))
+        .args(["..", lab.name()]))?;
+    lab.finish()
 }
 
 #[test]
