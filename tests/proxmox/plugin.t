@@ -70,17 +70,30 @@ sub space_by {
     @PVE::Storage::Custom::CsvfsPlugin::SPACE_OF = ('/bin/sh', '-c', $script, 'sh');
 }
 
-# Waits for the process that asks the volume.
-sub settle {
-    open(my $lock, '<', "$dir/kept/Volume1~lock") or die $!;
-    flock($lock, LOCK_EX) or $!{EINTR} or die $!;
-}
+# Each detached probe holds a FIFO open while it runs.
+my @probes;
+my $detach = \&PVE::Storage::Custom::CsvfsPlugin::Probe::detach;
+*PVE::Storage::Custom::CsvfsPlugin::Probe::detach = sub {
+    my ($code, $kept) = @_;
+    my $fifo = tempdir(DIR => $dir) . '/running';
+    mkfifo($fifo, 0600) or die $!;
+    $detach->(sub { open(my $running, '>', $fifo) or die $!; $code->() }, $kept);
+    open(my $probe, '<', $fifo) or die $!;
+    push @probes, $probe;
+};
 
-# Answers the question that a silent volume was asked last, and waits until whoever asked has kept the answer.
-sub answer {
-    my ($space) = @_;
-    write_file("$dir/coordinator", "$space\n");
-    settle();
+# The command $BLOCKED waits from block() until unblock(), and then prints the answer.
+my $BLOCKED = "flock --shared $dir/answer cat $dir/answer";
+open(my $gate, '>', "$dir/answer") or die $!;
+
+sub block { flock($gate, LOCK_EX) or die $! }
+
+# Returns when all probes have ended, so that none of them affects the next check.
+sub unblock {
+    my ($answer) = @_;
+    write_file("$dir/answer", $answer // '');
+    flock($gate, LOCK_UN) or die $!;
+    readline($_) for splice(@probes);
 }
 
 sub entry {
@@ -125,29 +138,28 @@ subtest 'a volume that is not mounted' => sub {
 
     is_deeply([lines($calls)], ['volume wait Volume1 --timeout-s 0'], 'pvestatd does not wait for it');
 
-    mkfifo("$dir/csvd", 0600) or die $!;
-    csvctl("cat $dir/csvd");
+    block();
+    csvctl($BLOCKED);
     eval { local $ANSWER_S = $REAL_LIMIT_S; $PLUGIN->activate_storage('vol1', $scfg, {}) };
     like($@, qr/is not mounted/, 'nor for a csvd that hangs');
-    write_file("$dir/csvd", '');
+    unblock();
 
     write_file($mounted, "$volume\n");
     csvctl('exit 1');
     $PLUGIN->activate_storage('vol1', { %$scfg, content => { images => 1 } }, {});
-    settle();
     ok(-d "$volume/images", 'once mounted, it is activated');
 };
 
 subtest 'a volume that falls silent after the probe' => sub {
     local $ANSWER_S = $REAL_LIMIT_S;
-    local *PVE::Storage::DirPlugin::activate_storage = sub { lines("$dir/csvd") };
+    local *PVE::Storage::DirPlugin::activate_storage = sub { system($BLOCKED) };
+    block();
     ok(eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'does not block the activation');
     ok(($PLUGIN->status('vol1', $scfg, {}))[3], 'or the status');
     unlink("$dir/kept/Volume1") or die $!;
     $ANSWER_S = 60;
     ok(($PLUGIN->status('vol1', $scfg, {}))[3], 'or the next probe');
-    write_file("$dir/csvd", '');
-    settle();
+    unblock();
 };
 
 subtest 'formats' => sub {
@@ -159,7 +171,6 @@ subtest 'formats' => sub {
         unlink("$dir/kept/Volume1~snapshots");
         csvctl(qq(echo '{"capable_volumes": [$capable], "unavailable_volumes": {}}'));
         $PLUGIN->activate_storage('vol1', $scfg, {});
-        settle();
         is(!!$has_qcow2->(), !$capable, "or the volume has no snapshots: [$capable]");
     }
     csvctl('exit 1');
@@ -180,8 +191,8 @@ subtest 'space' => sub {
     is_deeply([$PLUGIN->status('vol1', $scfg, {})], \@last, 'blocks become bytes');
 
     # From here on the coordinator answers when the test does.
-    mkfifo("$dir/coordinator", 0600) or die $!;
-    space_by("cat $dir/coordinator");
+    block();
+    space_by($BLOCKED);
     $ANSWER_S = $REAL_LIMIT_S;
     for my $time (qw(first second)) {
         my @status = $PLUGIN->status('vol1', $scfg, {});
@@ -195,11 +206,12 @@ subtest 'space' => sub {
     ok(!eval { $PLUGIN->activate_storage('vol1', $scfg, {}); 1 }, 'but not for ever');
     like($@, qr/^volume Volume1 has not responded on this node for 3\d s/, 'with the reason');
 
-    answer('4096 100 20 30');
+    unblock("4096 100 20 30\n");
+    block();
     is(($PLUGIN->status('vol1', $scfg, {}))[1], 81920, 'an answer that came late is known');
     unlink("$dir/kept/Volume1") or die $!;
     ok(!defined($PLUGIN->status('vol1', $scfg, {})), 'before the first answer there are no values');
-    answer('4096 100 20 30');
+    unblock("4096 100 20 30\n");
 
     $ANSWER_S = 60;
     space_by('echo "Transport endpoint is not connected"; exit 1');
