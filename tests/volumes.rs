@@ -52,6 +52,21 @@ fn offline_and_removed() -> anyhow::Result<()> {
     lab.finish()
 }
 
+#[test]
+fn a_removal_waits_until_its_node_has_released_the_lun() -> anyhow::Result<()> {
+    let lab = Lab::up_with("released", &["--size", "512M", "--all-paths", "--coordinator", "n2"])?;
+    let device = lab.lun_device("n1")?;
+    // The other nodes clear the keys while the csvfs of n1 is stopped.
+    let script = format!(
+        "set -e; pid=$(cat /run/csv/{VOLUME}.pid); kill -STOP $pid; (sleep 4; kill -CONT $pid) >/dev/null 2>&1 &
+         csvctl volume offline {VOLUME}; csvctl volume remove {VOLUME}
+         python3 -c 'import os, sys; os.open(sys.argv[1], os.O_RDONLY | os.O_EXCL)' {}",
+        device.display()
+    );
+    lab.sh("n1", &script)?;
+    lab.finish()
+}
+
 /// No program of the machine takes a disk that is mounted on another node only, and the volume moves all the same.
 fn a_lun_looks_taken_on_every_node(lab: &Lab) -> anyhow::Result<()> {
     for owner in ["n1", "n2"] {

@@ -23,6 +23,9 @@ use std::time::Duration;
 const PROPOSE_LIMIT: Duration = Duration::from_secs(20);
 /// Whoever removes a volume waits so long for its LUN. csvfs of a dead LUN may take longer to end.
 const FREE_LIMIT: Duration = Duration::from_secs(60);
+/// How much longer a removal waits for this node's csvfs to end.
+const END_LIMIT: Duration = Duration::from_secs(10);
+const END_POLL: Duration = Duration::from_millis(20);
 /// All nodes clean up at the same time, and may take each other's keys away in between.
 const ROUNDS_MAX: u32 = 10;
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
@@ -30,6 +33,24 @@ const ROUND_PAUSE: Duration = Duration::from_millis(300);
 impl Engine {
     /// Removes a volume and waits until its LUN is free. Returns what is left undone, in words for the administrator.
     pub(crate) async fn remove_volume(&self, name: &str) -> Result<Vec<String>> {
+        let agent = self.volumes.find(name);
+        let mut left = self.remove_and_await_keys(name).await?;
+        // Another node may clear the keys first, while this node's csvfs still has the device open exclusively.
+        let deadline = tokio::time::Instant::now() + END_LIMIT;
+        while agent.as_ref().is_some_and(|agent| !agent.volume.has_ended()) {
+            if tokio::time::Instant::now() >= deadline {
+                let node = &self.identity.name;
+                left.push(format!(
+                    "csvfs of {name} has not ended on {node} and still holds the LUN; check the paths of {node} before you reuse it"
+                ));
+                break;
+            }
+            tokio::time::sleep(END_POLL).await;
+        }
+        Ok(left)
+    }
+
+    async fn remove_and_await_keys(&self, name: &str) -> Result<Vec<String>> {
         let (before, after) = {
             let db = self.db.read();
             (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
