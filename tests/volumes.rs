@@ -67,6 +67,21 @@ fn a_removal_waits_until_its_node_has_released_the_lun() -> anyhow::Result<()> {
     lab.finish()
 }
 
+#[test]
+fn a_forced_witness_leaves_the_lun_of_a_volume_alone() -> anyhow::Result<()> {
+    let lab = Lab::up_with("nowitness", &["--size", "512M", "--all-paths", "--coordinator", "n2"])?;
+    ["n1", "n2", "n3"].iter().try_for_each(|node| lab.wait_mode(node, "direct").map(drop))?;
+    let before = registrations(&lab)?;
+    for node in ["n1", "n2"] {
+        let command = format!("csvctl quorum set --force --disk {}", lab.lun_device(node)?.display());
+        let said = lab.exec(node, &["sh", "-c", &command], DEADLINE)?.failed(&command)?;
+        ensure!(said.contains("is in use") && said.contains("nothing was changed"), "{node}: {said}");
+        let after = registrations(&lab)?;
+        ensure!(after == before, "{node} has changed the reservations from {before:?} to {after:?}");
+    }
+    lab.finish()
+}
+
 /// No program of the machine takes a disk that is mounted on another node only, and the volume moves all the same.
 fn a_lun_looks_taken_on_every_node(lab: &Lab) -> anyhow::Result<()> {
     for owner in ["n1", "n2"] {

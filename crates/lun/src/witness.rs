@@ -114,18 +114,23 @@ pub fn write_beat(lun: &Lun, beat: &Beat) -> Result<(), WitnessIoError> {
     Ok(write_slot(lun, &beat.encode(), beat.offset())?)
 }
 
+/// Checks that nothing on this node uses the LUN.
+///
+/// # Errors
+/// `InUse`, also if the check fails.
+pub fn refuse_in_use(device: &Path) -> Result<(), WitnessIoError> {
+    let user = is_mounted(device).unwrap_or_else(|error| Some(error.to_string()));
+    user.map_or(Ok(()), |by| Err(WitnessIoError::InUse { lun: device.to_owned(), by }))
+}
+
 /// Takes a LUN for a new witness: refuses one that is in use, and with anything known on it unless `force`; then wipes it.
 /// The caller makes the voter's database from [`REGION_OFFSET`] on, and calls [`finish`].
 ///
 /// # Errors
 /// Up to `Blocks` the LUN is untouched; after any other it holds no witness.
 pub fn prepare(device: &Path, force: bool) -> Result<Lun, WitnessIoError> {
+    refuse_in_use(device)?;
     let path = device.to_owned();
-    match is_mounted(device) {
-        Ok(None) => {}
-        Ok(Some(by)) => return Err(WitnessIoError::InUse { lun: path, by }),
-        Err(error) => return Err(WitnessIoError::InUse { lun: path, by: error.to_string() }),
-    }
     let lun = Lun::open(device, LunOptions::default())?;
     if lun.is_read_only() {
         return Err(LunError::ReadOnly { path: path.into() }.into());

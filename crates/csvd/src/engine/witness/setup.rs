@@ -119,6 +119,8 @@ impl Engine {
 
 /// Everything on the LUN; the header last.
 fn format(device: &Path, header: &WitnessHeader, key: u64, force: bool) -> Result<()> {
+    // The reservation check changes keys, and with `force` it preempts the holder.
+    records::refuse_in_use(device)?;
     check_reservations(device, key, force)?;
     let lun = Arc::new(records::prepare(device, force)?);
     let mut region = Region { lun: lun.clone(), revoked: None, failed: Arc::default() };
