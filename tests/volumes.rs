@@ -53,17 +53,32 @@ fn offline_and_removed() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_removal_waits_until_its_node_has_released_the_lun() -> anyhow::Result<()> {
+fn a_removal_waits_until_every_node_has_released_the_lun() -> anyhow::Result<()> {
     let lab = Lab::up_with("released", &["--size", "512M", "--all-paths", "--coordinator", "n2"])?;
     let device = lab.lun_device("n1")?;
-    // The other nodes clear the keys while the csvfs of n1 is stopped.
-    let script = format!(
-        "set -e; pid=$(cat /run/csv/{VOLUME}.pid); kill -STOP $pid; (sleep 4; kill -CONT $pid) >/dev/null 2>&1 &
-         csvctl volume offline {VOLUME}; csvctl volume remove {VOLUME}
-         python3 -c 'import os, sys; os.open(sys.argv[1], os.O_RDONLY | os.O_EXCL)' {}",
-        device.display()
-    );
-    lab.sh("n1", &script)?;
+    let open = "python3 -c 'import os, sys; os.open(sys.argv[1], os.O_RDONLY | os.O_EXCL)'";
+    let open_exclusively = || lab.sh("n1", &format!("{open} {}", device.display()));
+    // Returns the warnings. The other nodes clear the keys while the csvfs of n1 is stopped.
+    let remove = |through: &str, stopped_s: u32| {
+        wait::until("n1 to claim the LUN", DEADLINE, || Ok(open_exclusively().err()))?;
+        let stop = format!(
+            "pid=$(cat /run/csv/{VOLUME}.pid); kill -STOP $pid; (sleep {stopped_s}; kill -CONT $pid) >/dev/null 2>&1 &"
+        );
+        lab.sh("n1", &stop)?;
+        lab.ctl("n2", &["volume", "offline", VOLUME])?;
+        anyhow::Ok(csvctl(&lab, through, &["volume", "remove", VOLUME])?.stderr)
+    };
+    for through in ["n3", "n1"] {
+        let warnings = remove(through, 4)?;
+        open_exclusively()?;
+        ensure!(warnings.is_empty(), "the removal through {through} warns: {warnings}");
+        lab.ctl("n2", &["volume", "add", VOLUME])?;
+        lab.wait_mode("n1", "direct")?;
+    }
+    let warnings = remove("n3", 18)?;
+    ensure!(warnings.contains("n1 has not confirmed"), "at the limit it says {warnings:?}");
+    ensure!(!warnings.contains("n2") && !warnings.contains("n3"), "it blames another node: {warnings}");
+    wait_removed(&lab)?;
     lab.finish()
 }
 

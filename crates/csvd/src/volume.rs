@@ -186,11 +186,6 @@ impl Volume {
         }
     }
 
-    /// Whether [`Self::wait_ended`] would return at once.
-    pub(crate) fn has_ended(&self) -> bool {
-        lock(&self.status).ended
-    }
-
     /// Has csvfs ended with no I/O under way? It removes its socket last of all; one that was killed, or whose path has failed, leaves it.
     pub(crate) fn has_ended_in_order(&self) -> bool {
         !self.socket().exists()

@@ -36,6 +36,8 @@ pub enum NodeRequest {
         /// The volume's name.
         volume: String,
     },
+    /// Has the node released the LUN of a removed volume? Answered with true or false, at once.
+    HasReleased { volume: String },
     /// At which addresses does the node call the others? Answered with a map from their numbers to lists of addresses.
     Addresses,
     /// The clients that are connected to a resource's address on the calling node. Answered with null.

@@ -75,6 +75,7 @@ impl Engine {
                 json(serde_json::to_vec(&super::open_files::local(self, volume, limit).await))
             }
             NodeRequest::ReadsLun { volume } => json(serde_json::to_vec(&self.reads_lun(&volume).await)),
+            NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!self.volumes.uses(&volume))),
             NodeRequest::Addresses => json(serde_json::to_vec(&self.relocations.addresses(self))),
             NodeRequest::Clients { resource, connections } => {
                 self.groups.clients.remember(resource, connections);

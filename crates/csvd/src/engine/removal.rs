@@ -7,50 +7,35 @@
 
 use super::Engine;
 use super::agent::Agent;
+use super::check::UNKNOWN_REQUEST;
 use super::reservation::Fencing;
 use crate::san::multipath;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
 use csv_cluster::db::{Command, Event, EventKind, NewEvent, Volume, parse_own_key, reservation_key};
 use csv_cluster::failover::PathState;
+use csv_host::check::NodeRequest;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 /// The database may need an election before it takes the removal.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(20);
 /// Whoever removes a volume waits so long for its LUN. csvfs of a dead LUN may take longer to end.
 const FREE_LIMIT: Duration = Duration::from_secs(60);
-/// How much longer a removal waits for this node's csvfs to end.
-const END_LIMIT: Duration = Duration::from_secs(10);
-const END_POLL: Duration = Duration::from_millis(20);
+/// How much longer a removal waits for all nodes to release the device.
+const RELEASE_LIMIT: Duration = Duration::from_secs(10);
+const RELEASE_POLL: Duration = Duration::from_millis(50);
 /// All nodes clean up at the same time, and may take each other's keys away in between.
 const ROUNDS_MAX: u32 = 10;
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
 
 impl Engine {
     /// Removes a volume and waits until its LUN is free. Returns what is left undone, in words for the administrator.
-    pub(crate) async fn remove_volume(&self, name: &str) -> Result<Vec<String>> {
-        let agent = self.volumes.find(name);
-        let mut left = self.remove_and_await_keys(name).await?;
-        // Another node may clear the keys first, while this node's csvfs still has the device open exclusively.
-        let deadline = tokio::time::Instant::now() + END_LIMIT;
-        while agent.as_ref().is_some_and(|agent| !agent.volume.has_ended()) {
-            if tokio::time::Instant::now() >= deadline {
-                let node = &self.identity.name;
-                left.push(format!(
-                    "csvfs of {name} has not ended on {node} and still holds the LUN; check the paths of {node} before you reuse it"
-                ));
-                break;
-            }
-            tokio::time::sleep(END_POLL).await;
-        }
-        Ok(left)
-    }
-
-    async fn remove_and_await_keys(&self, name: &str) -> Result<Vec<String>> {
+    pub(crate) async fn remove_volume(self: &Arc<Self>, name: &str) -> Result<Vec<String>> {
         let (before, after) = {
             let db = self.db.read();
             (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
@@ -63,22 +48,56 @@ impl Engine {
             self.tell_left(name, EventKind::LunNotFree, text.clone()).await;
             return Ok(vec![text]);
         }
+        let mut left = self.await_keys(name, after, &reaching).await;
+        // One node clears all keys, while another's csvfs may still have the device open exclusively.
+        let releases: JoinSet<Option<String>> =
+            reaching.into_iter().map(|node| self.clone().await_release(node, name.to_owned())).collect();
+        left.extend(releases.join_all().await.into_iter().flatten().collect::<BTreeSet<String>>());
+        Ok(left)
+    }
+
+    /// Waits until one node has cleared the keys or all have failed, by the events after number `after`. Returns the failures.
+    async fn await_keys(&self, name: &str, after: u64, reaching: &BTreeSet<NodeId>) -> Vec<String> {
         let deadline = tokio::time::Instant::now() + FREE_LIMIT;
         let mut changes = self.db.changes();
         loop {
             let said = self.said_of_lun(name, after);
-            let Some(left) = left_undone(&said) else { return Ok(Vec::new()) };
+            let Some(left) = left_undone(&said) else { return Vec::new() };
             if reaching.iter().all(|node| left.contains_key(node)) {
-                return Ok(left.into_values().collect());
+                return left.into_values().collect();
             }
             if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
                 let mut left: Vec<String> = left.into_values().collect();
                 left.push(format!(
                     "it is not known yet whether the LUN of {name} is free; check `csvctl events` for the result"
                 ));
-                return Ok(left);
+                return left;
             }
         }
+    }
+
+    /// Waits until a node has released the LUN of a removed volume. Returns a warning if it does not confirm that in time.
+    async fn await_release(self: Arc<Self>, node: NodeId, volume: String) -> Option<String> {
+        let released = async {
+            while !self.confirms_release(node, &volume).await {
+                tokio::time::sleep(RELEASE_POLL).await;
+            }
+        };
+        tokio::time::timeout(RELEASE_LIMIT, released).await.err()?;
+        let (node, limit_s) = (self.db.read().node_name(node), RELEASE_LIMIT.as_secs());
+        Some(format!(
+            "{node} has not confirmed within {limit_s} s that it released the LUN of {volume}; check that node and its paths \
+             before you reuse the LUN"
+        ))
+    }
+
+    async fn confirms_release(&self, node: NodeId, volume: &str) -> bool {
+        if node == self.me() {
+            return !self.volumes.uses(volume);
+        }
+        let request = NodeRequest::HasReleased { volume: volume.to_owned() };
+        // An earlier release cannot tell, so it is not waited for.
+        self.ask_node(node, request, RELEASE_LIMIT).await.unwrap_or_else(|why| why.contains(UNKNOWN_REQUEST))
     }
 
     /// Nodes that are up and have a device for the volume, by their last word.
@@ -146,8 +165,8 @@ fn left_undone(said: &[(u32, NodeId, String)]) -> Option<BTreeMap<NodeId, String
 }
 
 /// The volume of this agent is gone. When its csvfs has ended, keys up to that generation are taken off its LUN, in a thread of its
-/// own: a LUN that does not answer must not hold other volumes up.
-pub(super) fn leave(engine: &Arc<Engine>, agent: Arc<Agent>, generation_max: u32) {
+/// own: a LUN that does not answer must not hold other volumes up. `leaving` is held until this node is done with the LUN.
+pub(super) fn leave(engine: &Arc<Engine>, agent: Arc<Agent>, leaving: Arc<str>, generation_max: u32) {
     if agent.wrong_disk().is_some() {
         return;
     }
@@ -168,6 +187,7 @@ pub(super) fn leave(engine: &Arc<Engine>, agent: Arc<Agent>, generation_max: u32
                 (EventKind::LunNotFree, text)
             }
         };
+        drop(leaving);
         // Once is enough, whoever did it.
         let removal = engine.removal_of(&name);
         if left_undone(&engine.said_of_lun(&name, removal)).is_some() {

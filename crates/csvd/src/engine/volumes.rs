@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 /// Devices that cannot be a LUN of a cluster.
 pub(crate) const NOT_SHARED: [&str; 5] = ["loop", "ram", "sr", "zram", "fd"];
@@ -38,6 +38,8 @@ pub(crate) struct Volumes {
     /// Held while the configuration is written.
     writing: Mutex<()>,
     running: Mutex<BTreeMap<String, Arc<Agent>>>,
+    /// Removed volumes whose LUN this node still uses. A name enters with the lock of `running` held.
+    leaving: Mutex<Vec<Weak<str>>>,
     /// Everything was stopped: nothing is started any more. Changed with the lock of `running` held.
     closed: AtomicBool,
     pub(crate) looker: Looker,
@@ -51,6 +53,7 @@ impl Volumes {
             config_path: config.run_dir.join("csv.toml"),
             writing: Mutex::default(),
             running: Mutex::default(),
+            leaving: Mutex::default(),
             closed: AtomicBool::new(false),
             looker: Looker::default(),
             arrivals: Arrivals::default(),
@@ -66,6 +69,21 @@ impl Volumes {
     /// The agent of a volume.
     pub(crate) fn find(&self, name: &str) -> Option<Arc<Agent>> {
         self.running.lock().get(name).cloned()
+    }
+
+    /// Whether this node runs the volume, or has not finished with its LUN since the removal.
+    pub(super) fn uses(&self, name: &str) -> bool {
+        let running = self.running.lock();
+        running.contains_key(name)
+            || self.leaving.lock().iter().filter_map(Weak::upgrade).any(|leaving| *leaving == *name)
+    }
+
+    /// Lists a volume as leaving until the returned name is dropped.
+    fn mark_leaving(&self, name: &str) -> Arc<str> {
+        let (name, mut leaving) = (Arc::from(name), self.leaving.lock());
+        leaving.retain(|name| name.strong_count() > 0);
+        leaving.push(Arc::downgrade(&name));
+        name
     }
 
     /// Something has changed that agents look at.
@@ -102,18 +120,18 @@ impl Volumes {
                 (wanted, Some(render(&db, engine)), Some(db.generation_floor))
             }
         };
-        let gone: Vec<Arc<Agent>> = {
+        let gone: Vec<(Arc<Agent>, Arc<str>)> = {
             let mut running = self.running.lock();
             let names: Vec<String> =
                 running.keys().filter(|name| !wanted.contains_key(*name)).cloned().collect();
-            names.iter().filter_map(|name| running.remove(name)).collect()
+            names.iter().filter_map(|name| Some((running.remove(name)?, self.mark_leaving(name)))).collect()
         };
-        for agent in gone {
+        for (agent, leaving) in gone {
             agent.end();
             agent.volume.order(Order::Remove);
             // A node that is not in the cluster any more knows nothing of the others' keys.
             if let Some(generation_max) = generation_floor {
-                removal::leave(engine, agent, generation_max);
+                removal::leave(engine, agent, leaving, generation_max);
             }
         }
         if let Some(mut config) = config {
