@@ -48,6 +48,11 @@ pub(crate) fn open_labelled(config: &Config, volume: &VolumeConfig, path: &Path)
             name = volume.name
         )
     })?;
+    check_identity(config, volume, path, &label)?;
+    Ok(Arc::new(lun))
+}
+
+fn check_identity(config: &Config, volume: &VolumeConfig, path: &Path, label: &Label) -> Result<()> {
     if label.cluster_id != config.cluster.id {
         bail!(
             "{} belongs to another cluster (id {}); this cluster is {}. If that cluster no longer exists, run \
@@ -61,13 +66,14 @@ pub(crate) fn open_labelled(config: &Config, volume: &VolumeConfig, path: &Path)
     }
     if label.name != volume.name {
         bail!(
-            "{} is volume {}, not {}; correct [local.luns] in /etc/csv/csv.toml on this node and restart csvd",
+            "{} is volume {}, not {2}; if {2} has moved to another LUN, remove it with --force and add it again, otherwise \
+             correct [local.luns] in /etc/csv/csv.toml on this node and restart csvd",
             path.display(),
             label.name,
             volume.name
         );
     }
-    Ok(Arc::new(lun))
+    Ok(())
 }
 
 /// What a take-over is made of.
@@ -99,6 +105,8 @@ impl Takeover<'_> {
             bail!("{} is in use: {user}; stop that first, because csvfs mounts it itself", device.display());
         }
         let label = self.label()?;
+        // The LUN may have been relabelled or formatted since this process opened it.
+        check_identity(self.config, self.volume, &device, &label)?;
         if label.in_use && label.owner != me && !order.certain {
             self.refuse_in_use_elsewhere(order)?;
         }
