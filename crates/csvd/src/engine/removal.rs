@@ -15,6 +15,7 @@ use csv_cluster::agent::Outcome;
 use csv_cluster::db::{Command, Event, EventKind, NewEvent, Volume, parse_own_key, reservation_key};
 use csv_cluster::failover::PathState;
 use csv_host::check::NodeRequest;
+use csv_lun::witness;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -217,7 +218,8 @@ fn free(engine: &Engine, device: &Path, generation_max: u32) -> Result<()> {
         let Outcome::Keys(keys) = fencing.read_keys()? else { return Ok(()) };
         "keys of this cluster keep reappearing".clone_into(&mut why);
         let old = old_keys(id, &keys, generation_max);
-        if old.is_empty() {
+        // The LUN may have been reused while this node was away. The keys of a witness look like old ones of a volume.
+        if old.is_empty() || is_witness(device) {
             return Ok(());
         }
         let is_own = |key: &&u64| {
@@ -241,6 +243,10 @@ fn free(engine: &Engine, device: &Path, generation_max: u32) -> Result<()> {
         fencing.unregister(own).context("unregistering this node's key")?;
     }
     bail!(why)
+}
+
+fn is_witness(device: &Path) -> bool {
+    witness::open_for_reading(device).is_ok_and(|lun| witness::read_header(&lun).is_ok())
 }
 
 /// Keys of this cluster up to that generation, each once.
