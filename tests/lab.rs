@@ -25,6 +25,7 @@ mod kills;
 mod libvirt;
 mod locks;
 mod longevity;
+mod lun_reuse;
 mod membership;
 mod metadata;
 mod networks;

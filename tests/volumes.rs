@@ -82,21 +82,6 @@ fn a_removal_waits_until_every_node_has_released_the_lun() -> anyhow::Result<()>
     lab.finish()
 }
 
-#[test]
-fn a_forced_witness_leaves_the_lun_of_a_volume_alone() -> anyhow::Result<()> {
-    let lab = Lab::up_with("nowitness", &["--size", "512M", "--all-paths", "--coordinator", "n2"])?;
-    ["n1", "n2", "n3"].iter().try_for_each(|node| lab.wait_mode(node, "direct").map(drop))?;
-    let before = registrations(&lab)?;
-    for node in ["n1", "n2"] {
-        let command = format!("csvctl quorum set --force --disk {}", lab.lun_device(node)?.display());
-        let said = lab.exec(node, &["sh", "-c", &command], DEADLINE)?.failed(&command)?;
-        ensure!(said.contains("is in use") && said.contains("nothing was changed"), "{node}: {said}");
-        let after = registrations(&lab)?;
-        ensure!(after == before, "{node} has changed the reservations from {before:?} to {after:?}");
-    }
-    lab.finish()
-}
-
 /// No program of the machine takes a disk that is mounted on another node only, and the volume moves all the same.
 fn a_lun_looks_taken_on_every_node(lab: &Lab) -> anyhow::Result<()> {
     for owner in ["n1", "n2"] {
@@ -166,17 +151,10 @@ fn wait_removed(lab: &Lab) -> anyhow::Result<()> {
     wait::until("n1 to list no volume", DEADLINE, || Ok(volume_row(lab)?.is_none().then_some(())))
 }
 
-/// Registrations on the LUN, as the lab's storage has them.
-fn registrations(lab: &Lab) -> anyhow::Result<Vec<String>> {
-    let registry = std::fs::read_to_string(lab.lun_image().with_extension("img.pr"))?;
-    let reserves = |line: &&str| line.starts_with("registration ") || line.starts_with("reservation ");
-    Ok(registry.lines().filter(reserves).map(str::to_owned).collect())
-}
-
 /// Also the key of a node that has lost power while it had the volume.
 fn a_removed_volume_leaves_its_lun_free(lab: &Lab) -> anyhow::Result<()> {
     lab.move_volume("n2")?;
-    ensure!(registrations(lab)?.len() == 3, "two keys and the reservation: {:?}", registrations(lab)?);
+    ensure!(lab.registrations()?.len() == 3, "two keys and the reservation: {:?}", lab.registrations()?);
     lab.ctl("n1", &["volume", "offline", VOLUME, "--no-wait"])?;
     wait_volume(lab, "Offline")?;
     lab.lab("crash", &["n2"])?;
@@ -184,7 +162,7 @@ fn a_removed_volume_leaves_its_lun_free(lab: &Lab) -> anyhow::Result<()> {
     // n3 has no path itself.
     let removed = csvctl(lab, "n3", &["volume", "remove", VOLUME])?;
     ensure!(removed.stderr.is_empty(), "something is left: {}", removed.stderr);
-    ensure!(registrations(lab)?.is_empty(), "the LUN is not free: {:?}", registrations(lab)?);
+    ensure!(lab.registrations()?.is_empty(), "the LUN is not free: {:?}", lab.registrations()?);
     wait_removed(lab)?;
     lab.lab("restart", &["n2", "--wait-s", "0"])?;
     wait_state(lab, "n1", "n2", "Up")?;

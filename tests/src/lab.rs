@@ -158,6 +158,16 @@ impl Lab {
         self.dir.join("lun.img")
     }
 
+    /// The registrations and the reservation on the LUN, as the lab's storage records them.
+    ///
+    /// # Errors
+    /// The record cannot be read.
+    pub fn registrations(&self) -> anyhow::Result<Vec<String>> {
+        let registry = std::fs::read_to_string(self.lun_image().with_extension("img.pr"))?;
+        let reserves = |line: &&str| line.starts_with("registration ") || line.starts_with("reservation ");
+        Ok(registry.lines().filter(reserves).map(str::to_owned).collect())
+    }
+
     /// The loop device that is a node's path to the LUN.
     ///
     /// # Errors

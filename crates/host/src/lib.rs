@@ -12,6 +12,7 @@ pub mod files;
 pub mod groups;
 pub mod import;
 pub mod libvirt;
+pub mod lun_use;
 pub mod node;
 pub mod open_files;
 pub mod pace;

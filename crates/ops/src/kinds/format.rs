@@ -9,6 +9,7 @@ use crate::{Backend, LOOK_EVERY, Result, Running, legacy, programs, tasks, volum
 use csv_admin::model::{Problem, VolumeFormat};
 use csv_admin::text::word;
 use csv_cluster::db::{Claim, VolumeState};
+use csv_host::lun_use::LunUse;
 use csv_host::request;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -105,11 +106,22 @@ impl Format {
             .map_err(|error| Problem::internal(format!("cannot run csvctl volume create: {error}")))
     }
 
+    fn refuse_used(&self, task: &Running) -> Result<()> {
+        let device = Path::new(&self.spec.lun);
+        match LunUse::of(task.config(), &*task.node().fresh_db()?, device) {
+            None => Ok(()),
+            // A copy, or the LUN that a copy replaces, gets a new label and keeps its data.
+            Some(LunUse::Volume(_)) if self.spec.keep_data => Ok(()),
+            Some(used) => Err(Problem::conflict(used.refusal(device))),
+        }
+    }
+
     fn format(&mut self, task: &Running) -> Result<Flow> {
         let (outputs, key) = (Format::outputs(task), legacy::format_key(&task.config().node));
         task.show(format!("writing to {}", self.spec.lun), None);
         let is_labelled = || self.adds.is_some() && label_name(self.spec.lun.as_ref()).is_some();
         if !task.is_repetition() && !is_labelled() {
+            self.refuse_used(task)?;
             let busy = |problem| {
                 Problem::new(
                     if self.adds.is_some() { 409 } else { 429 },

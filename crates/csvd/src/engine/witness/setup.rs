@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, NodeState, Witness};
 use csv_cluster::quorum::VoterId as Voter;
 use csv_host::check::NodeRequest;
+use csv_host::lun_use::LunUse;
 use csv_lun::reservation::Reservations;
 use csv_lun::witness as records;
 use csv_ondisk::WitnessHeader;
@@ -42,10 +43,22 @@ impl Engine {
             created_unix_s: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs()),
         };
         let (made, key) = (header.clone(), key_of(self.identity.cluster_id, self.me()));
-        let at = device.clone();
-        tokio::task::spawn_blocking(move || format(&at, &made, key, force))
-            .await
-            .context("creating the witness was interrupted")??;
+        if !self.catch_up().await {
+            bail!(
+                "cannot tell whether the cluster uses {}, because no quorum has answered; nothing was changed. Check \
+                 `csvctl cluster status`, and repeat the command",
+                device.display()
+            );
+        }
+        let (engine, at) = (self.clone(), device.clone());
+        let create = move || {
+            let db = engine.db.read().clone();
+            if let Some(used) = LunUse::of(&engine.config, &db, &at) {
+                bail!(used.refusal(&at));
+            }
+            format(&at, &made, key, force)
+        };
+        tokio::task::spawn_blocking(create).await.context("creating the witness was interrupted")??;
         let warnings = self.who_cannot_see(&name, header.witness_id, &device).await;
         let witness = Witness::Disk { name, lun_id: header.witness_id, device: device.display().to_string() };
         self.set_witness(witness).await?;
