@@ -58,26 +58,31 @@ fn a_removal_waits_until_every_node_has_released_the_lun() -> anyhow::Result<()>
     let device = lab.lun_device("n1")?;
     let open = "python3 -c 'import os, sys; os.open(sys.argv[1], os.O_RDONLY | os.O_EXCL)'";
     let open_exclusively = || lab.sh("n1", &format!("{open} {}", device.display()));
-    // Returns the warnings. The other nodes clear the keys while the csvfs of n1 is stopped.
-    let remove = |through: &str, stopped_s: u32| {
+    // The other nodes clear the keys while the csvfs of n1 is stopped. Returns the command that resumes it.
+    let stop_n1 = || {
+        // `volume offline` would wait for a stopped coordinator.
+        lab.move_volume("n2")?;
+        lab.wait_mode("n1", "direct")?;
         wait::until("n1 to claim the LUN", DEADLINE, || Ok(open_exclusively().err()))?;
-        let stop = format!(
-            "pid=$(cat /run/csv/{VOLUME}.pid); kill -STOP $pid; (sleep {stopped_s}; kill -CONT $pid) >/dev/null 2>&1 &"
-        );
-        lab.sh("n1", &stop)?;
+        let pid = lab.sh("n1", &format!("pid=$(cat /run/csv/{VOLUME}.pid); kill -STOP $pid; echo $pid"))?;
         lab.ctl("n2", &["volume", "offline", VOLUME])?;
-        anyhow::Ok(csvctl(&lab, through, &["volume", "remove", VOLUME])?.stderr)
+        anyhow::Ok(format!("kill -CONT {}", pid.trim()))
     };
+    let remove = |through| csvctl(&lab, through, &["volume", "remove", VOLUME]).map(|ended| ended.stderr);
     for through in ["n3", "n1"] {
-        let warnings = remove(through, 4)?;
+        let resume = stop_n1()?;
+        lab.sh("n1", &format!("(sleep 4; {resume}) >/dev/null 2>&1 &"))?;
+        let warnings = remove(through)?;
         open_exclusively()?;
         ensure!(warnings.is_empty(), "the removal through {through} warns: {warnings}");
         lab.ctl("n2", &["volume", "add", VOLUME])?;
-        lab.wait_mode("n1", "direct")?;
+        wait_volume(&lab, "Online")?;
     }
-    let warnings = remove("n3", 18)?;
+    let resume = stop_n1()?;
+    let warnings = remove("n3")?;
     ensure!(warnings.contains("n1 has not confirmed"), "at the limit it says {warnings:?}");
     ensure!(!warnings.contains("n2") && !warnings.contains("n3"), "it blames another node: {warnings}");
+    lab.sh("n1", &resume)?;
     wait_removed(&lab)?;
     lab.finish()
 }
