@@ -104,8 +104,10 @@ impl Lab {
         let (Setup { suite, fs, .. }, args) = (&setup, setup.args()?);
         csv_skip::unless_privileged();
         let turn = take_turn()?;
+        // `cargo test` runs its tests as threads of one process.
+        let thread = rustix::thread::gettid().as_raw_nonzero().get();
         // Names of interfaces and namespaces are made from it, and those are short.
-        let name = format!("t{}{}", suite.chars().take(3).collect::<String>(), std::process::id() % 100_000);
+        let name = format!("t{}{}", suite.chars().take(3).collect::<String>(), thread % 100_000);
         let csvctl = setup.csvctl.clone().map_or_else(tools::csvctl, Ok)?;
         let dir = labs_dir()?.join(&name);
         let count = args.iter().position(|arg| *arg == "--nodes").and_then(|at| args.get(at + 1));
