@@ -18,6 +18,15 @@ fn is_not_overwritten(lab: &Lab, node: &str, device: &str, why: &str) -> Result<
     refused(lab, node, &format!("quorum set --force --disk {device}"), why)
 }
 
+fn does_not_come_online(lab: &Lab, why: &str) -> Result<()> {
+    lab.ctl("n1", &["volume", "online", VOLUME])?;
+    wait::until("the volume to be refused", DEADLINE, || {
+        let list = lab.ctl("n1", &["volume", "list"])?;
+        ensure!(list.contains(why), "{list}");
+        Ok(Some(()))
+    })
+}
+
 #[test]
 fn force_overwrites_no_lun_that_the_cluster_uses() -> Result<()> {
     let lab = Lab::up_with("inuse", &[&SHAPE[..], &["--disk", "320M:Spare"]].concat())?;
@@ -75,12 +84,25 @@ fn a_relabelled_lun_is_not_mounted_as_its_former_volume() -> Result<()> {
     lab.ctl("n1", &["volume", "offline", VOLUME])?;
     let device = lab.lun_device("n1")?.display().to_string();
     lab.ctl("n1", &["volume", "create", "--lun", &device, "--name", "Old", "--keep-data"])?;
-    lab.ctl("n1", &["volume", "online", VOLUME])?;
-    wait::until("the volume to be refused", DEADLINE, || {
-        let list = lab.ctl("n1", &["volume", "list"])?;
-        ensure!(list.contains(&format!("is volume Old, not {VOLUME}")), "{list}");
-        Ok(Some(()))
-    })?;
+    does_not_come_online(&lab, &format!("is volume Old, not {VOLUME}"))?;
+    lab.finish()
+}
+
+#[test]
+fn a_lun_formatted_under_the_same_name_is_not_mounted_as_its_former_volume() -> Result<()> {
+    let lab = Lab::up_with("namesake", &SHAPE)?;
+    ["n1", "n2", "n3"].iter().try_for_each(|node| lab.wait_mode(node, "direct").map(drop))?;
+    lab.ctl("n1", &["volume", "offline", VOLUME])?;
+    let device = lab.lun_device("n2")?.display().to_string();
+    let options =
+        format!("--force --fs {} --cluster-id $(csvctl cluster status --json | jq -r .id)", lab.fs());
+    lab.sh("n2", &format!("csvctl volume create --lun {device} --name {VOLUME} {options}"))?;
+    does_not_come_online(&lab, &format!("another volume named {VOLUME}"))?;
+
+    let advice = ["offline", "remove --force", "add"].map(|verb| format!("csvctl volume {verb} {VOLUME}"));
+    lab.sh("n1", &advice.join(" && "))?;
+    wait_volume(&lab, "Online")?;
+    lab.wait_mode("n3", "direct")?;
     lab.finish()
 }
 

@@ -107,6 +107,14 @@ impl Takeover<'_> {
         let label = self.label()?;
         // The LUN may have been relabelled or formatted since this process opened it.
         check_identity(self.config, self.volume, &device, &label)?;
+        if let Some(listed) = order.volume_id.filter(|listed| *listed != label.volume_id) {
+            bail!(
+                "{} holds another volume named {name} (ID {}, not {listed}); to use that one, take {name} offline, remove it \
+                 with --force and add it again",
+                device.display(),
+                label.volume_id
+            );
+        }
         if label.in_use && label.owner != me && !order.certain {
             self.refuse_in_use_elsewhere(order)?;
         }

@@ -3,7 +3,7 @@
 //! to the volume's csvfs, which listens on `<run_dir>/<volume>.sock`. Requests about the cluster are in `csv-admin`.
 
 use crate::config::NodeConfig;
-use crate::ids::{Epoch, LifeSign, NodeId};
+use crate::ids::{Epoch, LifeSign, NodeId, VolumeId};
 use crate::mode::Mode;
 use serde::{Deserialize, Serialize};
 
@@ -204,6 +204,9 @@ pub enum RoleOrder {
 pub struct TakeOrder {
     /// Number of the ownership: greater than any before.
     pub epoch: Epoch,
+    /// The ID that the LUN's label must have. The csvd of an earlier release sends none.
+    #[serde(default)]
+    pub volume_id: Option<VolumeId>,
     /// This node's key on the LUN, if there are reservations.
     #[serde(default)]
     pub key: Option<u64>,

@@ -978,6 +978,7 @@ impl Agent {
         let settings = VolumeSettings::of(&db, &self.volume.name);
         TakeOrder {
             epoch,
+            volume_id: db.volumes.get(&self.volume.name).map(|volume| volume.id),
             key: self.volume_key(engine, &db),
             nodes: engine.node_configs(&db),
             feature_level: db.feature_level,
