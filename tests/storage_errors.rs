@@ -396,6 +396,48 @@ fn a_flush_that_failed_is_told_to_everybody() -> anyhow::Result<()> {
     lab.finish()
 }
 
+/// Opens a file of 1 MiB that is in no node's cache.
+fn open_uncached(lab: &Lab, node: &str) -> anyhow::Result<NodeAgent> {
+    let create = format!("dd if=/dev/zero of={MOUNT}/file bs=1M count=1 oflag=direct conv=fsync");
+    lab.sh(&lab.owner(node)?, &create)?;
+    let mut program = NodeAgent::start(lab, node, MOUNT)?;
+    let how = How { direct: true, ..How::default() };
+    program.expect(&Op::Open { slot: 0, name: "file".into(), how }, &Reply::Done)?;
+    Ok(program)
+}
+
+/// Starts `op` while the array fails. The array returns before the coordinator gives up its path.
+fn call_in_brief_outage(lab: &Lab, program: &mut NodeAgent, op: &Op, expected: &Reply) -> anyhow::Result<()> {
+    const OUTAGE: Duration = Duration::from_millis(200);
+    let before = volume(lab)?;
+    lab.lab("array", &["fail"])?;
+    program.send(op)?;
+    std::thread::sleep(OUTAGE);
+    lab.lab("array", &["heal"])?;
+    let reply = program.answer(DEADLINE)?.with_context(|| format!("{op:?} hangs"))?;
+    ensure!(reply == *expected, "{op:?}: {}", reply.brief());
+    if volume(lab)?.epoch == before.epoch {
+        println!("SKIPPED: {op:?} did not reach the coordinator's file system during the outage");
+    }
+    Ok(())
+}
+
+/// A flush that failed for lack of a path has left the data in the array's cache.
+#[test]
+fn a_brief_outage_fails_no_flush_on_the_coordinator() -> anyhow::Result<()> {
+    const LEN: u64 = 1 << 20;
+    let lab = Lab::up_with("brief", &["--size", "512M", "--all-paths", "--array"])?;
+    let owner = lab.owner("n1")?;
+    let mut program = open_uncached(&lab, &owner)?;
+    program.expect(&Op::Write { slot: 0, offset: 0, len: LEN, seed: 1 }, &Reply::Count { count: LEN })?;
+    let sum = || lab.sh(&owner, &format!("dd if={MOUNT}/file bs=1M iflag=direct status=none | b3sum"));
+    let written = sum()?;
+    call_in_brief_outage(&lab, &mut program, &Op::Sync { slot: 0 }, &Reply::Done)?;
+    ensure!(sum()? == written, "the file changed");
+    program.stop()?;
+    lab.finish()
+}
+
 #[test]
 fn a_node_that_the_lun_keeps_rejecting_redirects_its_writes() -> anyhow::Result<()> {
     let lab = Lab::up_with("rejected", &["--size", "512M"])?;

@@ -52,6 +52,8 @@ struct State {
     written: Option<LifeSign>,
     /// Calls of this ownership were left without an answer: it has to end, also when the trouble has passed.
     mute: Option<Epoch>,
+    /// The ownership whose file system had failed while the LUN was unreachable. The path may be back by now.
+    cut_off: Option<Epoch>,
     /// Data was lost with the ownership before, and not everybody has been told: until then this one has no
     /// note of its mount, by which the next would take nothing for lost.
     note_due: bool,
@@ -109,6 +111,27 @@ impl Heartbeat {
 
     fn is_mute(&self, epoch: Epoch) -> bool {
         self.state.lock().mute == Some(epoch)
+    }
+
+    /// Records a failed read of the label. An outage that is over before the file system fails explains nothing, and neither
+    /// does an error from the device itself.
+    fn note_outage(&self, epoch: Epoch, error: &LunError, has_fs_failed: impl FnOnce() -> bool) {
+        if error.is_path_failure() && !error.is_of_device() && has_fs_failed() {
+            let state = &mut *self.state.lock();
+            state.cut_off = state.cut_off.max(Some(epoch));
+        }
+    }
+
+    fn was_cut_off(&self, epoch: Epoch) -> bool {
+        self.state.lock().cut_off == Some(epoch)
+    }
+
+    fn check_label(&self, lun: &Lun, held: &Held) -> Result<(), LabelIoError> {
+        csv_lun::label::check_epoch(lun, held.epoch).inspect_err(|error| {
+            if let LabelIoError::Lun(error) = error {
+                self.note_outage(held.epoch, error, || held.has_failed());
+            }
+        })
     }
 
     /// The file system is mounted. False when the volume was lost meanwhile.
@@ -190,7 +213,7 @@ impl Heartbeat {
 
     /// Looks at the label and gives a sign of life, by `give`. May take half a second when something is wrong.
     fn standing(&self, lun: &Lun, held: &Held, beat: u64, give: Give) -> Standing {
-        match csv_lun::label::check_epoch(lun, held.epoch) {
+        match self.check_label(lun, held) {
             Ok(()) => {}
             Err(error @ LabelIoError::Stale { .. }) => return Standing::Taken(error),
             Err(LabelIoError::Lun(error)) => return Standing::NoLun(error),
@@ -215,9 +238,11 @@ impl Heartbeat {
             if let error @ LunError::Fenced { .. } = lun.io_error(IoOp::Write, LunOffset(0), errno) {
                 return Standing::NoLun(error);
             }
+            // After every try, because the path may be back before the last one.
+            let label = self.check_label(lun, held);
             if errno == Errno::ROFS || round == BEAT_TRIES {
                 // A path that failed meanwhile is another matter: what was written last may still be on its way.
-                return match csv_lun::label::check_epoch(lun, held.epoch) {
+                return match label {
                     Err(LabelIoError::Lun(error)) => Standing::NoLun(error),
                     Err(error @ LabelIoError::Stale { .. }) => Standing::Taken(error),
                     Ok(()) | Err(_) => Standing::Broken(errno),
@@ -319,7 +344,8 @@ impl App {
         self.client.events.report(kind, text);
         if let Some(coordinator) = coordinator.upgrade() {
             // A flush that failed for lack of a path has left the data in the array's cache.
-            if coordinator.fs().has_lost_data() && !self.client.modes.has_path_failed() {
+            let had_no_path = self.heartbeat.was_cut_off(epoch) || self.client.modes.has_path_failed();
+            if coordinator.fs().has_lost_data() && !had_no_path {
                 self.client.device_lost();
             }
             self.client.close_way();
@@ -341,6 +367,24 @@ mod tests {
 
     fn epoch(heartbeat: &Heartbeat) -> Option<Epoch> {
         heartbeat.next().map(|(held, _)| held.epoch)
+    }
+
+    #[test]
+    fn only_an_outage_of_the_failed_file_system_explains_its_flush_error() {
+        let read_error = |errno| LunError::PathFailed {
+            op: IoOp::Read,
+            path: std::path::Path::new("/dev/lun").into(),
+            offset: 0,
+            errno,
+        };
+        let heartbeat = Heartbeat::default();
+        heartbeat.note_outage(Epoch(3), &read_error(Errno::IO), || false);
+        heartbeat.note_outage(Epoch(3), &read_error(Errno::NODATA), || true);
+        assert!(!heartbeat.was_cut_off(Epoch(3)));
+        heartbeat.note_outage(Epoch(3), &read_error(Errno::IO), || true);
+        heartbeat.note_outage(Epoch(2), &read_error(Errno::IO), || true);
+        assert!(heartbeat.was_cut_off(Epoch(3)));
+        assert!(!heartbeat.was_cut_off(Epoch(4)));
     }
 
     #[test]
