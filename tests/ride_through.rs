@@ -58,7 +58,7 @@ impl<'a> Scene<'a> {
         Ok(())
     }
 
-    fn inflict(&self, outage: Outage, seconds: u64) -> Result<()> {
+    fn inflict(&self, outage: Outage, duration: Duration) -> Result<()> {
         let lab = self.lab;
         self.return_volume_to_n2()?;
         match outage {
@@ -68,14 +68,14 @@ impl<'a> Scene<'a> {
             Outage::Partition(node) => drop(lab.lab("partition", &[node])?),
             Outage::Array(action) => drop(lab.lab("array", &[action])?),
         }
-        std::thread::sleep(Duration::from_secs(seconds));
+        std::thread::sleep(duration);
         lab.lab("array", &["heal"])?;
         lab.lab("heal", &[]).map(drop)
     }
 
     fn ride_through(&self, outage: Outage, seconds: u64) -> Result<()> {
         let lab = self.lab;
-        self.inflict(outage, seconds)?;
+        self.inflict(outage, Duration::from_secs(seconds))?;
         let ended = Instant::now();
         self.all_continue()?;
         println!(
@@ -120,7 +120,7 @@ impl<'a> Scene<'a> {
         groups.set("libvirt-qcow2-n1", "migration_uri", Some("qemu+tcp://ADDRESS/system"))?;
         self.ride_through(cut, 4)?;
         self.ride_through(cut, 4)?;
-        self.inflict(cut, 4)?;
+        self.inflict(cut, Duration::from_secs(4))?;
         for guest in self.guests.iter_mut().filter(|guest| guest.node == "n1" && guest.is_managed()) {
             let event = format!("group {} was live-migrated from n1", guest.name);
             wait::until(&event, DEADLINE, || Ok(lab.ctl("n2", &["events"])?.contains(&event).then_some(())))?;
@@ -222,6 +222,20 @@ fn three_nodes() -> Result<()> {
 #[ignore = "make test-outages"]
 fn two_nodes_and_a_witness() -> Result<()> {
     table(TWO_NODES)
+}
+
+/// A path fails only briefly when a stall ends just after the initiator's timeout.
+#[test]
+#[ignore = "make test-outages"]
+fn the_array_fails_for_a_moment() -> Result<()> {
+    with_guests(Setup::new("ride", THREE_NODES), EVERY_GUEST, |scene| {
+        [100, 200, 400, 800, 1600].into_iter().try_for_each(|millis| {
+            scene.inflict(Outage::Array("fail"), Duration::from_millis(millis))?;
+            scene.all_continue()?;
+            println!("the array fails for {millis} ms: all guests verified");
+            Ok(())
+        })
+    })
 }
 
 #[test]

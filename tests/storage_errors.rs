@@ -438,6 +438,21 @@ fn a_brief_outage_fails_no_flush_on_the_coordinator() -> anyhow::Result<()> {
     lab.finish()
 }
 
+/// The first small write goes to the coordinator, which must read the rest of the block. Its file system survives that error.
+#[test]
+fn a_brief_outage_fails_no_call_of_a_data_server() -> anyhow::Result<()> {
+    const LEN: u64 = 512;
+    let lab = Lab::up_with("brief", &["--size", "512M", "--all-paths", "--array"])?;
+    let mut program = open_uncached(&lab, "n1")?;
+    let write = Op::Write { slot: 0, offset: 0, len: LEN, seed: 1 };
+    call_in_brief_outage(&lab, &mut program, &write, &Reply::Count { count: LEN })?;
+    program.expect(&Op::Sync { slot: 0 }, &Reply::Done)?;
+    program.stop()?;
+    let written = lab.sh("n3", &format!("head -c {LEN} {MOUNT}/file | tr -d '\\0' | wc -c"))?;
+    ensure!(written.trim() != "0", "the write was lost");
+    lab.finish()
+}
+
 #[test]
 fn a_node_that_the_lun_keeps_rejecting_redirects_its_writes() -> anyhow::Result<()> {
     let lab = Lab::up_with("rejected", &["--size", "512M"])?;

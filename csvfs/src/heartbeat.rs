@@ -271,10 +271,11 @@ impl Heartbeat {
         let Some((held, number)) = self.next() else { return false };
         let why = match self.standing(lun, &held, number, HiddenFs::prove) {
             Standing::Good => return true,
-            // One failed I/O is no failed path. But what the file system refuses since then is for the next
-            // owner to answer.
-            Standing::NoLun(error) if !client.lun_lost(&error) && !held.has_failed() => return true,
-            Standing::NoLun(error) => error.to_string(),
+            // Even if the path returns at once, the call has failed because of the outage and must be repeated.
+            Standing::NoLun(error) => {
+                client.lun_lost(&error);
+                error.to_string()
+            }
             Standing::Taken(error) => error.to_string(),
             Standing::Broken(errno) => format!("the file system rejects writes: {errno}"),
         };
