@@ -32,6 +32,7 @@ use std::time::Duration;
 /// its end.
 const BEAT_TRIES: u32 = 4;
 const BEAT_PAUSE: Duration = Duration::from_millis(100);
+const UNANSWERED: &str = "some calls got no reply; the next owner will handle them";
 
 /// What is beaten for.
 #[derive(Debug, Default)]
@@ -52,13 +53,21 @@ struct State {
     written: Option<LifeSign>,
     /// Calls of this ownership were left without an answer: it has to end, also when the trouble has passed.
     mute: Option<Epoch>,
-    /// The ownership whose file system had failed while the LUN was unreachable. The path may be back by now.
-    cut_off: Option<Epoch>,
+    /// The last ownership in which a flush has failed, and why. The path may be back by the time that it ends.
+    flush_error: Option<(Epoch, FlushError)>,
     /// Data was lost with the ownership before, and not everybody has been told: until then this one has no
     /// note of its mount, by which the next would take nothing for lost.
     note_due: bool,
     /// What came of the order to grow that this ownership began with.
     grown: Option<Result<(), String>>,
+}
+
+/// Why a flush of the mounted file system has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FlushError {
+    /// The LUN was unreachable, so the array's cache still holds the data.
+    Outage,
+    Device,
 }
 
 #[derive(Debug, Clone)]
@@ -71,8 +80,8 @@ struct Held {
 }
 
 impl Held {
-    fn has_failed(&self) -> bool {
-        self.coordinator.upgrade().is_some_and(|coordinator| coordinator.fs().has_failed())
+    fn has_flush_failed(&self) -> bool {
+        self.coordinator.upgrade().is_some_and(|coordinator| coordinator.fs().has_lost_data())
     }
 }
 
@@ -113,25 +122,29 @@ impl Heartbeat {
         self.state.lock().mute == Some(epoch)
     }
 
-    /// Records a failed read of the label. An outage that is over before the file system fails explains nothing, and neither
-    /// does an error from the device itself.
-    fn note_outage(&self, epoch: Epoch, error: &LunError, has_fs_failed: impl FnOnce() -> bool) {
-        if error.is_path_failure() && !error.is_of_device() && has_fs_failed() {
-            let state = &mut *self.state.lock();
-            state.cut_off = state.cut_off.max(Some(epoch));
+    /// The first verdict of an ownership stands, so that a later outage cannot hide an error of the device.
+    fn note_flush_error(&self, epoch: Epoch, cause: FlushError) {
+        let state = &mut *self.state.lock();
+        if state.flush_error.is_none_or(|(noted, _)| noted < epoch) {
+            state.flush_error = Some((epoch, cause));
         }
     }
 
     fn was_cut_off(&self, epoch: Epoch) -> bool {
-        self.state.lock().cut_off == Some(epoch)
+        self.state.lock().flush_error == Some((epoch, FlushError::Outage))
     }
 
+    /// Reads the label. After a failed flush, the result also shows what has caused that failure.
     fn check_label(&self, lun: &Lun, held: &Held) -> Result<(), LabelIoError> {
-        csv_lun::label::check_epoch(lun, held.epoch).inspect_err(|error| {
-            if let LabelIoError::Lun(error) = error {
-                self.note_outage(held.epoch, error, || held.has_failed());
-            }
-        })
+        let had_flush_failed = held.has_flush_failed();
+        let result = csv_lun::label::check_epoch(lun, held.epoch);
+        let is_outage = matches!(&result, Err(LabelIoError::Lun(error)) if error.is_path_failure() && !error.is_of_device());
+        if is_outage && held.has_flush_failed() {
+            self.note_flush_error(held.epoch, FlushError::Outage);
+        } else if had_flush_failed {
+            self.note_flush_error(held.epoch, FlushError::Device);
+        }
+        result
     }
 
     /// The file system is mounted. False when the volume was lost meanwhile.
@@ -307,8 +320,7 @@ impl App {
         let Some(lun) = self.client.modes.lun() else { return };
         match self.heartbeat.standing(&lun, &held, number, HiddenFs::beat) {
             Standing::Good if self.heartbeat.is_mute(held.epoch) => {
-                let text = "some calls got no reply; the next owner will handle them".to_owned();
-                self.end_ownership(held.epoch, "disk-lost", text, false);
+                self.end_ownership(held.epoch, "disk-lost", UNANSWERED.to_owned(), false);
             }
             Standing::Good => {
                 if self.heartbeat.told(&held)
@@ -319,7 +331,10 @@ impl App {
             }
             // The file system here uses the same path: another node must take the volume, and learns of it by the mode.
             Standing::NoLun(error) => {
-                self.client.lun_lost(&error);
+                // If the path stays in use, nothing else moves the volume away from a coordinator that has stopped.
+                if !self.client.lun_lost(&error) && self.heartbeat.is_mute(held.epoch) {
+                    self.end_ownership(held.epoch, "disk-lost", UNANSWERED.to_owned(), false);
+                }
             }
             Standing::Taken(error) => {
                 let text = format!("{error}; shutting down the file system on this node without writing");
@@ -371,21 +386,16 @@ mod tests {
     }
 
     #[test]
-    fn only_an_outage_of_the_failed_file_system_explains_its_flush_error() {
-        let read_error = |errno| LunError::PathFailed {
-            op: IoOp::Read,
-            path: std::path::Path::new("/dev/lun").into(),
-            offset: 0,
-            errno,
-        };
+    fn the_first_cause_of_a_flush_error_stands_for_its_ownership() {
         let heartbeat = Heartbeat::default();
-        heartbeat.note_outage(Epoch(3), &read_error(Errno::IO), || false);
-        heartbeat.note_outage(Epoch(3), &read_error(Errno::NODATA), || true);
+        heartbeat.note_flush_error(Epoch(3), FlushError::Device);
+        heartbeat.note_flush_error(Epoch(3), FlushError::Outage);
         assert!(!heartbeat.was_cut_off(Epoch(3)));
-        heartbeat.note_outage(Epoch(3), &read_error(Errno::IO), || true);
-        heartbeat.note_outage(Epoch(2), &read_error(Errno::IO), || true);
-        assert!(heartbeat.was_cut_off(Epoch(3)));
-        assert!(!heartbeat.was_cut_off(Epoch(4)));
+        heartbeat.note_flush_error(Epoch(4), FlushError::Outage);
+        heartbeat.note_flush_error(Epoch(4), FlushError::Device);
+        heartbeat.note_flush_error(Epoch(3), FlushError::Device);
+        assert!(heartbeat.was_cut_off(Epoch(4)));
+        assert!(!heartbeat.was_cut_off(Epoch(5)));
     }
 
     #[test]

@@ -114,13 +114,6 @@ impl HiddenFs {
         parse_sign(&self.read_direct(self.alive.as_ref()?.file, 0, len).ok()?)
     }
 
-    /// Has the file system given up, whether its disk can be reached or not? Then every change is refused,
-    /// until it is mounted anew.
-    #[must_use]
-    pub fn has_failed(&self) -> bool {
-        self.has_lost_data() || self.alive.as_ref().is_some_and(|alive| touch(alive).is_err())
-    }
-
     /// Has a flush failed? Then data that was written here may be lost, whatever a later flush says.
     #[must_use]
     pub fn has_lost_data(&self) -> bool {
