@@ -4,6 +4,7 @@
 
 use anyhow::{Context as _, ensure};
 use csv_lun::reservation::Reservations;
+use csv_lun::sys::limit_loop_device;
 use csv_tests::driver::Node as _;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
 use csv_tests::lab_setup::{BOTH_FILE_SYSTEMS, Setup};
@@ -12,6 +13,8 @@ use csv_tests::ops::{How, Op, Reply};
 use csv_tests::wait;
 use csv_types::NodeId;
 use serde::Deserialize;
+use std::fs::File;
+use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -479,5 +482,37 @@ fn a_node_that_the_lun_keeps_rejecting_redirects_its_writes() -> anyhow::Result<
     lab.wait_mode("n1", "direct")?;
     lab.sh("n1", &write)?;
     ensure!(lab.owner("n1")? == "n2", "the coordinator changed");
+    lab.finish()
+}
+
+/// Only one node's device is too small, so the other nodes still reach all blocks.
+#[test]
+fn a_device_that_shrinks_counts_as_a_failed_path() -> anyhow::Result<()> {
+    let setup = Setup::new("shrunk", &["--size", "512M", "--all-paths"]);
+    let lab = Lab::start(setup.fs("xfs", "ext4 loses its cached metadata when a loop device shrinks"))?;
+    let file = format!("{MOUNT}/file");
+    let write =
+        format!("dd if=/dev/urandom of={file} bs=1M count=4 oflag=direct conv=notrunc,fsync status=none");
+    let sum = |node| lab.sh(node, &format!("dd if={file} bs=1M iflag=direct status=none | b3sum"));
+    ensure!(lab.owner("n1")? == "n2", "n2 is not the coordinator");
+    lab.sh("n3", &write)?;
+    for node in ["n1", "n2"] {
+        let before = sum("n3")?;
+        let device = File::open(lab.lun_device(node)?)?;
+        limit_loop_device(device.as_fd(), 4096)?;
+        ensure!(sum(node)? == before, "the read on {node} failed or returned other data");
+        lab.sh(node, &write)?;
+        let written = sum("n3")?;
+        ensure!(written != before, "the write of {node} was lost");
+        if node == "n2" {
+            ensure!(lab.owner("n3")? != "n2", "the volume stayed on n2");
+        } else {
+            let row = lab.wait_mode(node, "block-redirected")?;
+            ensure!(row.reason.contains("shrank"), "{node} is redirected for another reason: {}", row.reason);
+        }
+        limit_loop_device(device.as_fd(), 0)?;
+        lab.wait_mode(node, "direct")?;
+        ensure!(sum(node)? == written, "{node} read other data after the size was restored");
+    }
     lab.finish()
 }

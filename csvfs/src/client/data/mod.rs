@@ -120,7 +120,7 @@ impl VolumeClient {
     pub(super) fn direct_failed(&self, error: &LunError, by_file: bool) -> Result<Moved, Errno> {
         match error {
             // Whoever was fenced waits, and goes on when the cluster has let this node in again.
-            LunError::PathFailed { .. } | LunError::Fenced { .. } => {
+            LunError::PathFailed { .. } | LunError::Shrunk { .. } | LunError::Fenced { .. } => {
                 Ok(if self.lun_lost(error) { Moved::Again } else { Moved::Failed })
             }
             // The file system here became read-only, and is given up soon.
@@ -136,7 +136,6 @@ impl VolumeClient {
             | LunError::OutOfBounds { .. }
             | LunError::Misaligned { .. }
             | LunError::BufferTooSmall { .. }
-            | LunError::Shrunk { .. }
             | LunError::Unsuitable { .. } => {
                 self.events.report("lun-error", error.to_string());
                 Err(Errno::IO)
@@ -181,7 +180,8 @@ impl VolumeClient {
     /// Does this error of an I/O say that this node has lost the LUN? What follows from that is seen to.
     pub(crate) fn lun_lost(&self, error: &LunError) -> bool {
         match error {
-            LunError::PathFailed { .. } => self.path_given_up(error),
+            // Other nodes may still see the full size. The test block is near the old end, so the path returns with that size.
+            LunError::PathFailed { .. } | LunError::Shrunk { .. } => self.path_given_up(error),
             LunError::Fenced { .. } => {
                 self.refused_by_lun(error.to_string());
                 true
@@ -191,7 +191,6 @@ impl VolumeClient {
             | LunError::OutOfBounds { .. }
             | LunError::Misaligned { .. }
             | LunError::BufferTooSmall { .. }
-            | LunError::Shrunk { .. }
             | LunError::Unsuitable { .. } => false,
         }
     }
