@@ -29,6 +29,7 @@ use super::attr::{file_type, set_attr_of};
 use super::data::pwrite_full;
 use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Named, Nonce};
 use super::spares::{Kind, Spare, Spares};
+use super::times::change_time;
 use super::{CallKey, HiddenFs, Result, id_in};
 use bytes::Bytes;
 use csv_lun::sys;
@@ -141,12 +142,13 @@ impl HiddenFs {
         let dir_fd = spares.fit(self, dir)?;
         let Spare { number, file } = spares.next(kind)?;
         let fd = self.any_fd(file).ok()?;
-        let named =
-            Named { spare: number, dir: dir.into(), name: Bytes::copy_from_slice(name), call: Some(call) };
+        let name = Bytes::copy_from_slice(name);
+        let mut named = Named { spare: number, dir: dir.into(), name, call: Some(call), dir_time: None };
         // The file has to be young before anybody can find it.
         self.intents.young.lock().extend((kind == Kind::File).then_some(file));
         spares.name(&fd, attr, &dir_fd, &named).ok()?;
         spares.used(kind);
+        named.dir_time = change_time(&dir_fd).ok();
         let made = self.attr_of(&fd, file).ok()?;
         log.queue(Intent { named: Some(named), ..intent(&made) });
         Some(Made { attr: made, wants_restock: spares.is_half_used(kind) })
@@ -362,10 +364,11 @@ impl HiddenFs {
 
 /// The intent that leaves a file with these attributes.
 fn intent(attr: &Attr) -> Intent {
-    let Attr { file, mode, uid, gid, atime, mtime, .. } = *attr;
+    let Attr { file, mode, uid, gid, atime, mtime, ctime, .. } = *attr;
     let (mode, uid, gid) = (Some(mode), Some(uid), Some(gid));
     Intent {
         after: SetAttr { file, mode, uid, gid, atime, mtime, ..SetAttr::default() },
+        ctime,
         ..Intent::default()
     }
 }

@@ -17,7 +17,7 @@ use super::data::{DIRECT_ALIGN, pwrite_full};
 use super::{CallKey, Result};
 use bytes::Bytes;
 use csv_lun::AlignedBuf;
-use csv_proto::{FileId, LogPosition, SetAttr};
+use csv_proto::{FileId, LogPosition, SetAttr, Time};
 use prost::Message;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
@@ -87,6 +87,9 @@ pub(super) struct Intent {
     pub(super) offset: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub(super) data: Bytes,
+    /// The file's ctime after the change. Absent from earlier releases.
+    #[prost(message, optional, tag = "5")]
+    pub(super) ctime: Option<Time>,
 }
 
 /// The spare with this number got a name in a directory.
@@ -101,6 +104,9 @@ pub(super) struct Named {
     /// The call that created it, for the outcome log. Absent from earlier releases.
     #[prost(message, optional, tag = "4")]
     pub(super) call: Option<CallKey>,
+    /// The directory's mtime and ctime after the change. Absent from earlier releases.
+    #[prost(message, optional, tag = "5")]
+    pub(super) dir_time: Option<Time>,
 }
 
 #[derive(Message)]

@@ -6,7 +6,7 @@ use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Nonce};
 use super::spares::{Spare, Spares};
 use super::{Applied, HiddenFs, OutcomeLog, Result, State, id_in};
 use csv_lun::sys;
-use csv_proto::LogPosition;
+use csv_proto::{LogPosition, SetAttr};
 use csv_types::{Epoch, FileId};
 use rustix::io::Errno;
 
@@ -150,13 +150,20 @@ impl HiddenFs {
         match &intent.named {
             Some(named) if spares.has(self, Spare { number: named.spare, file })? => {
                 let dir = id_in(Some(named.dir))?;
-                spares.name(&fd, &intent.after, &self.open_path(dir)?, named)
+                let dir_fd = self.open_path(dir)?;
+                // The journal lacks this name, so it holds no later change of the directory either.
+                self.backdated(dir, &dir_fd, named.dir_time, || {
+                    self.backdated(file, &fd, intent.ctime, || {
+                        spares.name(&fd, &intent.after, &dir_fd, named)
+                    })?;
+                    set_attr_of(&dir_fd, &SetAttr { mtime: named.dir_time, ..SetAttr::default() })
+                })
             }
             Some(_) => Ok(()),
-            None => {
+            None => self.backdated(file, &fd, intent.ctime, || {
                 self.write(file, intent.offset, &intent.data)?;
                 set_attr_of(&fd, &intent.after)
-            }
+            }),
         }
     }
 }

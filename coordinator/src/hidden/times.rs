@@ -44,10 +44,23 @@ impl HiddenFs {
     /// As utimensat.
     pub fn written_at(&self, file: FileId, at: Time) -> Result<()> {
         let fd = self.open_path(file)?;
-        self.unseen(file, &fd, || {
+        self.backdated(file, &fd, Some(at), || {
             self.setattr(file, &SetAttr { mtime: Some(at), ..SetAttr::default() }).map(drop)
-        })?;
-        let on_disk = change_time(&fd)?;
+        })
+    }
+
+    /// Applies a change that users made at an earlier time. The change time that they see advances to `at`, and
+    /// never goes back. With `None`, the change counts as made now.
+    pub(super) fn backdated(
+        &self,
+        file: FileId,
+        fd: &OwnedFd,
+        at: Option<Time>,
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let Some(at) = at else { return change() };
+        self.unseen(file, fd, change)?;
+        let on_disk = change_time(fd)?;
         let times = &mut *self.change_times.lock();
         let shown = times.shown(file, on_disk);
         if (shown.s, shown.ns) < (at.s, at.ns) {
@@ -76,7 +89,7 @@ impl HiddenFs {
     }
 }
 
-fn change_time(fd: &OwnedFd) -> Result<Time> {
+pub(super) fn change_time(fd: &OwnedFd) -> Result<Time> {
     let stat = rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::CTIME)?;
     Ok(Time { s: stat.stx_ctime.tv_sec, ns: stat.stx_ctime.tv_nsec })
 }

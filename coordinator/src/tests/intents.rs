@@ -38,9 +38,9 @@ fn make(node: &Node, op: Op) -> Attr {
     attr(&node.finish(node.start_as(by_user(node, op))))
 }
 
-/// What users see of a file, apart from the times that a replay moves.
+/// What users see of a file, apart from its allocation.
 fn seen(attr: &Attr) -> Attr {
-    Attr { ctime: None, blocks: 0, xattr_bits: None, ..*attr }
+    Attr { blocks: 0, xattr_bits: None, ..*attr }
 }
 
 fn content(fs: &HiddenFs, file: FileId) -> Vec<u8> {
@@ -101,6 +101,54 @@ fn what_was_answered_without_a_commit_is_there_after_a_power_cut() {
         assert_eq!(seen(&fs.lookup(id(&dir), b"f").unwrap()), seen(&told));
         assert_eq!(content(fs, file), [vec![1; 4000], vec![2; 2000]].concat());
         rig.check_file_system();
+    });
+}
+
+#[test]
+fn a_replay_moves_no_times() {
+    /// What happens to the file "f" in a directory between its write and the power cut.
+    type Later = fn(&Rig, &Node, FileId);
+    let cases: [(&str, Later); 4] = [
+        ("nothing", |_, _, _| {}),
+        ("commit", |rig, _, _| rig.co().fs().commit().unwrap()),
+        ("rename", |_, node, dir| {
+            let (parent, name, new_name) = (Some(dir.into()), "f".into(), "g".into());
+            node.ok(Op::Rename(Rename { parent, name, new_parent: parent, new_name, ..Rename::default() }));
+        }),
+        ("utimes", |_, node, dir| {
+            let mtime = Some(Time { s: 1_000_000, ns: 7 });
+            node.ok(Op::Setattr(SetAttr { file: Some(dir.into()), mtime, ..SetAttr::default() }));
+        }),
+    ];
+    // The file system's clock is coarse. Each step must get a time of its own.
+    let tick = || std::thread::sleep(Duration::from_millis(15));
+    without_periods(|rig| {
+        for (what, later) in cases {
+            let (node, root) = (burst(rig), rig.co().fs().root());
+            let dir = id(&make(&node, mkdir(root, what)));
+            tick();
+            let empty = id(&make(&node, mkdir(dir, "empty")));
+            tick();
+            let file = id(&make(&node, create(&node, dir, "f")));
+            tick();
+            assert!(node.write(file, 0, vec![1; 10]).logged.is_some());
+            tick();
+            later(rig, &node, dir);
+            let times = |fs: &HiddenFs| {
+                [root, dir, empty, file]
+                    .map(|file| fs.attr(file).map(|attr| (attr.mtime, attr.ctime)).unwrap())
+            };
+            let before = times(rig.co().fs());
+            drop(node);
+            tick();
+            power_cut(rig);
+            rig.event("intents-replayed");
+            let fs = rig.co().fs();
+            assert_eq!(times(fs), before, "{what}");
+            tick();
+            let changed = fs.setattr(file, &SetAttr { mode: Some(0o600), ..SetAttr::default() }).unwrap();
+            assert_ne!(changed.ctime, before[3].1, "a change by a user shows");
+        }
     });
 }
 
