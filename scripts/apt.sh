@@ -74,6 +74,14 @@ apt_install() {
         packages+=({qemu-system-common,qemu-system-data,seabios}"/$backports")
         echo "deps: QEMU comes from $backports, to match the installed qemu-utils" >&2
     fi
+    # That QEMU's block drivers upgrade GlusterFS's libraries, with which the stable server installs but does not start.
+    if [[ $* == *glusterfs-* && $(dpkg-query --show qemu-utils 2>/dev/null) == *~bpo* ]]; then
+        apt_add_backports
+        for index in "${!packages[@]}"; do
+            [[ ${packages[index]} != glusterfs-* ]] || packages[index]+=/$backports
+        done
+        echo "deps: GlusterFS comes from $backports, because QEMU uses its libraries" >&2
+    fi
     apt_get --simulate "${install[@]}" "${packages[@]}" >"$log" 2>&1 || { tail -n 30 "$log" >&2; return 1; }
     awk '$1 == "Inst" { if ($3 ~ /^\[/) upgraded = upgraded " " $2; else added++ }
         END { print "deps: with dependencies, that adds " added + 0 " packages and upgrades" (upgraded ? upgraded : " none") }' "$log" >&2

@@ -113,6 +113,23 @@ class CheckHost(Case):
         self.assertNotIn("too old", text)
 
 
+class AptInstall(Case):
+    def requested(self, qemu_utils, *packages):
+        """The packages that apt is asked to install on a host with that version of qemu-utils."""
+        self.fake("dpkg-query", f"echo qemu-utils {qemu_utils}")
+        self.fake("apt-get", """case "$*" in *--simulate*) echo "$*" | sed 's/.*--no-install-recommends//' >requested ;; esac""")
+        script = '. scripts/apt.sh; os_release() { echo stable; }; as_root() { :; }; apt_prepare; apt_install "$@"'
+        status, text = self.run_script("bash", "-c", script, "bash", *packages)
+        self.assertEqual(status, 0, text)
+        return (self.dir / "requested").read_text().split()
+
+    def test_glusterfs_comes_from_where_qemu_does(self):
+        packages = ["glusterfs-client", "glusterfs-server", "ocfs2-tools"]
+        self.assertEqual(self.requested("1:7.2+dfsg-7", *packages), packages)
+        backported = ["glusterfs-client/stable-backports", "glusterfs-server/stable-backports", "ocfs2-tools"]
+        self.assertEqual(self.requested("1:10.0.2+ds-2~bpo12+1", *packages), backported)
+
+
 class DepsWithoutApt(Case):
     def setUp(self):
         super().setUp()
