@@ -18,6 +18,13 @@ fn is_not_overwritten(lab: &Lab, node: &str, device: &str, why: &str) -> Result<
     refused(lab, node, &format!("quorum set --force --disk {device}"), why)
 }
 
+fn witness_holder(lab: &Lab) -> Result<&'static str> {
+    wait::until("the witness to be held", DEADLINE, || {
+        let shown = lab.ctl("n1", &["quorum", "show"])?;
+        Ok(["n1", "n2", "n3"].into_iter().find(|node| shown.contains(&format!("held by {node}"))))
+    })
+}
+
 fn does_not_come_online(lab: &Lab, why: &str) -> Result<()> {
     lab.ctl("n1", &["volume", "online", VOLUME])?;
     wait::until("the volume to be refused", DEADLINE, || {
@@ -65,10 +72,7 @@ fn a_witness_whose_holder_has_crashed_can_be_created_again() -> Result<()> {
     let lab = Lab::up_with("rewitness", &["--size", "512M", "--all-paths", "--disk", "320M:Spare"])?;
     let create = format!("quorum set --name Spare --disk {SPARE}");
     lab.sh("n1", &format!("csvctl {create}"))?;
-    let holder = wait::until("the witness to be held", DEADLINE, || {
-        let shown = lab.ctl("n1", &["quorum", "show"])?;
-        Ok(["n1", "n2", "n3"].into_iter().find(|node| shown.contains(&format!("held by {node}"))))
-    })?;
+    let holder = witness_holder(&lab)?;
     let other = if holder == "n1" { "n3" } else { "n1" };
     lab.lab("crash", &[holder])?;
     lab.ctl(other, &["quorum", "set", "--no-witness"])?;
@@ -132,8 +136,11 @@ fn a_node_that_learns_of_a_removal_late_leaves_the_new_witness_alone() -> Result
     })?;
     let now = lab.registrations()?;
     ensure!(now == held, "the keys of the witness have changed from {held:?} to {now:?}");
+    // Unlike a real LUN, the emulation hides a reserved LUN from other nodes that were once registered (decision 008).
+    let holder = witness_holder(&lab)?;
+    let device = lab.lun_device(holder)?.display().to_string();
     let format = format!("csvctl volume create --name New --fs {} --force --lun {device}", lab.fs());
-    let said = lab.sh("n2", &format!("csvctl quorum set --no-witness && {format}"))?;
+    let said = lab.sh(holder, &format!("csvctl quorum set --no-witness && {format}"))?;
     ensure!(!said.contains("not run"), "keys were left on the LUN: {said}");
     lab.finish()
 }
