@@ -147,6 +147,10 @@ mod tests {
         let mut log = EventLog::open(dir.path(), NodeId(1));
         for i in 0..EVENTS_MAX + 10 {
             log.add("", "tick", format!("{i}"));
+            // The file's queue is no longer than the ring, and drops what exceeds it.
+            if i == EVENTS_MAX / 2 {
+                log.flush();
+            }
         }
         assert_eq!(log.after(0).len(), EVENTS_MAX);
         log.add("", "tick", "last".into());
