@@ -430,7 +430,8 @@ fn a_new_file_that_cannot_be_committed_is_not_shown() {
         for creation in creations {
             on(crate::FsKind::Xfs, |rig| {
                 let (reader, creator) = (rig.node(reader), rig.node(creator));
-                creator.create("old", 100);
+                // A call ends after its reply. A flush that fails in between hides its file from other nodes too.
+                reader.create("old", 100);
                 creator.ping();
                 rig.co().fs().fail_flushes();
                 assert_eq!(creator.call(creation(&creator)).errno, libc::EIO);
