@@ -81,7 +81,7 @@ function RecipientsDialog({ saved, ...opened }: Opened & { saved: Notifications 
           <>
             <TextField
               label="Mail server"
-              help="smtp://HOST, smtps://USER:PASSWORD@HOST, or smtp://USER:PASSWORD@HOST?tls=required for STARTTLS."
+              help="smtp://HOST, smtps://USER:PASSWORD@HOST, or smtp://USER:PASSWORD@HOST:587 for STARTTLS."
               value={server}
               onChange={setServer}
             />

@@ -28,6 +28,37 @@ pub(crate) fn checked(mut to: Notifications) -> Result<Notifications> {
     Ok(to)
 }
 
+/// Stands for the stored password, in what is shown and in what is sent back.
+const HIDDEN: &str = "********";
+
+fn with_password(server_url: &str, password: Option<&str>) -> Option<String> {
+    let mut url = url::Url::parse(server_url).ok().filter(|url| url.password().is_some())?;
+    url.set_password(password).ok().map(|()| url.into())
+}
+
+pub(crate) fn without_password(mut to: Notifications) -> Notifications {
+    if let Some(mail) = &mut to.mail {
+        mail.server_url = with_password(&mail.server_url, Some(HIDDEN)).unwrap_or(mail.server_url.clone());
+    }
+    to
+}
+
+/// Puts the stored password back. It stays with its server, or a changed URL could send it to another.
+pub(crate) fn with_stored_password(mut to: Notifications, stored: &Notifications) -> Result<Notifications> {
+    let is_hidden = |url: &str| url::Url::parse(url).is_ok_and(|url| url.password() == Some(HIDDEN));
+    if let Some(mail) = to.mail.as_mut().filter(|mail| is_hidden(&mail.server_url)) {
+        let same = stored
+            .mail
+            .as_ref()
+            .filter(|old| with_password(&old.server_url, Some(HIDDEN)) == Some(mail.server_url.clone()));
+        let old = same.ok_or_else(|| {
+            Problem::invalid("the mail server URL has changed, so enter its password again")
+        })?;
+        mail.server_url.clone_from(&old.server_url);
+    }
+    Ok(to)
+}
+
 /// The error omits the URL, which may contain a password.
 pub(crate) fn check_url(what: &str, text: &str, schemes: &[&str]) -> Result<url::Url> {
     let why = match url::Url::parse(text) {
@@ -53,6 +84,19 @@ mod tests {
     fn recipients(server_url: &str, to: &str) -> Result<Vec<String>> {
         let mail = Mail { server_url: server_url.into(), from: "root@localhost".into(), to: vec![to.into()] };
         Ok(checked(Notifications { mail: Some(mail), ..Default::default() })?.mail.unwrap().to)
+    }
+
+    #[test]
+    fn the_password_is_hidden_and_survives_an_edit_of_the_recipients() {
+        let of = |url: &str| Notifications {
+            mail: Some(Mail { server_url: url.into(), from: "a@x".into(), to: Vec::new() }),
+            ..Default::default()
+        };
+        let stored = of("smtps://u:secret@mail");
+        let shown = without_password(stored.clone());
+        assert_eq!(shown, of("smtps://u:********@mail"));
+        assert_eq!(with_stored_password(shown, &stored).unwrap(), stored);
+        assert!(with_stored_password(of("smtps://u:********@other"), &stored).is_err());
     }
 
     #[test]

@@ -40,9 +40,40 @@ pub(crate) fn mail(mail: &Mail, notice: &Notice) -> Result<()> {
     for to in &mail.to {
         message = message.to(address(to)?);
     }
-    let server = SmtpTransport::from_url(&mail.server_url)
+    let server = SmtpTransport::from_url(&with_tls(&mail.server_url)?)
         .context("the mail server's URL is not understood")?
         .timeout(Some(LIMIT))
         .build();
     server.send(&message.body(notice.text.clone())?).map(drop).context("cannot deliver to the mail server")
+}
+
+/// A password never crosses the network in clear, so STARTTLS is required with one unless the server is on this host.
+fn with_tls(server_url: &str) -> anyhow::Result<String> {
+    let mut url = url::Url::parse(server_url).context("the mail server's URL is not understood")?;
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let is_local =
+        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback());
+    if url.scheme() == "smtp" && url.password().is_some() && !is_local {
+        // Without a port, `tls=required` would also mean another one.
+        let port = url.port().or(url.query().is_none().then_some(25));
+        url.set_port(port).ok().context("the mail server's URL has no host")?;
+        url.set_query(Some("tls=required"));
+    }
+    Ok(url.into())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_password_needs_tls() {
+        for (given, used) in [
+            ("smtp://u:p@mail", "smtp://u:p@mail:25?tls=required"),
+            ("smtp://u:p@mail?tls=opportunistic", "smtp://u:p@mail?tls=required"),
+            ("smtp://u:p@127.0.0.1:2525", "smtp://u:p@127.0.0.1:2525"),
+            ("smtps://u:p@mail", "smtps://u:p@mail"),
+            ("smtp://mail", "smtp://mail"),
+        ] {
+            assert_eq!(super::with_tls(given).unwrap(), used);
+        }
+    }
 }

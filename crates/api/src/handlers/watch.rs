@@ -138,12 +138,13 @@ pub(crate) fn abandon(call: &Call) -> Result<Task> {
 }
 
 pub(crate) fn notifications(call: &Call) -> Result<Notifications> {
-    Ok(call.api.notifications())
+    Ok(crate::recipients::without_password(call.api.notifications()))
 }
 
 pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change> {
     let to = crate::recipients::checked(to)?;
     call.node().fresh_db()?;
+    let to = crate::recipients::with_stored_password(to, &call.api.notifications())?;
     Ok((to != call.api.notifications() && call.node().store(NOTIFICATIONS_KEY, &to)?).into())
 }
 
