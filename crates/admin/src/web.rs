@@ -35,7 +35,8 @@ pub struct Serve {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PasswordCheck {
     pub user: String,
-    pub password: String,
+    /// Without it, only the account is checked, for a session that has begun.
+    pub password: Option<String>,
     /// The client's address, for PAM's rules and its log.
     pub from: String,
     /// The groups that have a role. The password of a user who is in none of them is not looked at.

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use ring::{digest, hmac};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 /// Properties of the cluster that begin so are tokens.
 const TOKEN_KEY: &str = "secret.token.";
@@ -29,6 +30,9 @@ const ENDED_MAX: usize = 1000;
 /// `LOGIN_NAME_MAX` of Linux. A longer name is no account's, and would only fill the log.
 const USER_BYTES_MAX: usize = 256;
 const PAM_LIMIT_S: u32 = 30;
+/// How long a node relies on what it has found out about the account of a session.
+const ACCOUNT_CHECK_EVERY: Duration = Duration::from_secs(15);
+const ACCOUNT_LIMIT_S: u32 = 5;
 const DAY_MS: u64 = 86_400_000;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,6 +42,9 @@ struct Signed {
     /// Only those that gave a role.
     groups: Vec<String>,
     expires_unix_ms: u64,
+    /// The node that has checked the password, and the client's address. Absent for a provider's user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checked: Option<(String, String)>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,6 +60,8 @@ type Ended = BTreeMap<String, u64>;
 pub(crate) struct Access {
     /// This node knows these even while the cluster cannot be told.
     ended: Mutex<Ended>,
+    /// The groups that the user of each session still has, and when they were read.
+    accounts: Mutex<BTreeMap<String, (Instant, Vec<String>)>>,
 }
 
 impl Access {
@@ -74,7 +83,8 @@ impl Access {
                 .ok_or_else(|| Problem::not_signed_in("no user is signed in"))?;
             let has_ended = self.ended.lock().contains_key(&signed.id)
                 || values(&db, ENDED_KEY).any(|ids| ids.contains(&signed.id));
-            let role = role_of(&settings, &signed.groups).filter(|_| !has_ended);
+            let role =
+                (!has_ended).then(|| role_of(&settings, &self.present_groups(node, &signed))).flatten();
             let role = role.ok_or_else(|| Problem::not_signed_in("the session has ended"))?;
             Session { user: signed.user, role, expires_unix_ms: Some(signed.expires_unix_ms) }
         };
@@ -82,6 +92,31 @@ impl Access {
             return Err(Problem::not_signed_in("the session or token has ended"));
         }
         Ok(session)
+    }
+
+    /// Those of the session's groups that its user is still in. An account that is locked, has expired or was deleted is in none.
+    fn present_groups(&self, node: &dyn Backend, signed: &Signed) -> Vec<String> {
+        let Some((checker, from)) = &signed.checked else { return signed.groups.clone() };
+        self.accounts.lock().retain(|_, (at, _)| at.elapsed() < ACCOUNT_CHECK_EVERY);
+        if let Some((_, groups)) = self.accounts.lock().get(&signed.id) {
+            return groups.clone();
+        }
+        let check = PasswordCheck {
+            user: signed.user.clone(),
+            password: None,
+            from: from.clone(),
+            groups: signed.groups.clone(),
+        };
+        let said = programs::run(&mut programs::within(ACCOUNT_LIMIT_S, programs::beside("csv-pam")), &check);
+        let groups =
+            match said.ok().and_then(|said| serde_json::from_slice::<Option<Vec<String>>>(&said).ok()) {
+                Some(Some(groups)) => groups,
+                Some(None) if *checker == node.config().node => Vec::new(),
+                // A local account may exist on one node only, and an outage of the directory must not lock administrators out.
+                Some(None) | None => signed.groups.clone(),
+            };
+        self.accounts.lock().insert(signed.id.clone(), (Instant::now(), groups.clone()));
+        groups
     }
 
     /// Ends a session on all nodes. A token stays as it is.
@@ -130,7 +165,7 @@ pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn, from: &str) -> Result<
         SignIn::Password { user, password } => {
             let groups = check_password(&PasswordCheck {
                 user: user.clone(),
-                password: password.clone(),
+                password: Some(password.clone()),
                 from: from.to_owned(),
                 groups: settings.roles.keys().cloned().collect(),
             })?;
@@ -153,7 +188,10 @@ pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn, from: &str) -> Result<
         ));
     }
     let expires_unix_ms = unix_ms() + u64::from(settings.session_s) * 1000;
-    let signed = Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms };
+    let checked =
+        matches!(proof, SignIn::Password { .. }).then(|| (node.config().node.clone(), from.to_owned()));
+    let signed =
+        Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms, checked };
     let record = serde_json::to_vec(&signed).map_err(Problem::internal)?;
     let tag = hmac::sign(&key(&*node.db()?, &settings), &record);
     Ok(Credential { token: format!("{}.{}", BASE64.encode(record), BASE64.encode(tag)) })

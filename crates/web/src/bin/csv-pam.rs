@@ -1,4 +1,5 @@
 //! Checks one password with PAM, for csvd: it reads a [`PasswordCheck`], and prints those of its groups that the user is in as JSON, or fails.
+//! Without a password, it prints no groups for an account that is locked or has expired, and null for one that this host lacks.
 
 use anyhow::{Context, bail};
 use csv_admin::web::PasswordCheck;
@@ -39,12 +40,38 @@ fn groups_of(user: &str, groups: &[String]) -> anyhow::Result<Vec<String>> {
     Ok(names.filter(|name| groups.contains(name)).collect())
 }
 
+/// Fails if that cannot be found out now, as while a directory service is unavailable.
+fn standing(user: &str, from: &str, groups: &[String]) -> anyhow::Result<Option<Vec<String>>> {
+    if User::from_name(user)?.is_none() {
+        return Ok(None);
+    }
+    let mut pam = TransactionBuilder::new_with_service(SERVICE)
+        .username(user)
+        .build(Password(String::new()).into_conversation())?;
+    pam.items_mut().set_remote_host(Some(from.as_ref()))?;
+    let is_valid = match pam.account_management(AuthnFlags::DISALLOW_NULL_AUTHTOK) {
+        Err(error @ (ErrorCode::AuthInfoUnavailable | ErrorCode::SystemError)) => bail!(error),
+        outcome => outcome.is_ok(),
+    };
+    // `passwd -l` only marks the password, which PAM's account rules ignore.
+    let shadow = std::process::Command::new("getent").args(["--", "shadow", user]).output()?.stdout;
+    let is_locked = shadow
+        .split(|byte| *byte == b':')
+        .nth(1)
+        .is_some_and(|hash| hash.starts_with(b"!") && hash.contains(&b'$'));
+    Ok(Some(if is_valid && !is_locked { groups_of(user, groups)? } else { Vec::new() }))
+}
+
 fn main() -> anyhow::Result<()> {
     let line = std::io::stdin()
         .lines()
         .next()
         .context("this program is started by csvd; do not run it directly")??;
     let PasswordCheck { user, password, from, groups } = serde_json::from_str(&line)?;
+    let Some(password) = password else {
+        println!("{}", serde_json::to_string(&standing(&user, &from, &groups)?)?);
+        return Ok(());
+    };
     // Else the network could try passwords of every account, root's too, and have each of them locked.
     if groups_of(&user, &groups)?.is_empty() {
         std::thread::sleep(FAIL_DELAY);
