@@ -89,7 +89,8 @@ struct Settings {
     /// A guest that shuts itself down stays off.
     stays_shut_down: bool,
     uri: String,
-    tls: bool,
+    /// Unless it is set, memory passes through the connection to the other libvirt, which SSH encrypts.
+    tls: Option<bool>,
     bandwidth_mib: u64,
 }
 
@@ -108,7 +109,7 @@ impl Settings {
             shutdown_timeout: Duration::from_secs(number(properties, "shutdown_timeout_s", 120)),
             stays_shut_down: text(properties, "on_guest_shutdown") == Some("stay"),
             uri,
-            tls: flag(properties, "migration_tls", false),
+            tls: text(properties, "migration_tls").map(|_| flag(properties, "migration_tls", false)),
             bandwidth_mib: number(properties, "migration_bandwidth_mib", 0),
         })
     }
@@ -148,8 +149,8 @@ impl ResourceType for LibvirtDomain {
             optional(
                 "migration_tls",
                 Form::Bool,
-                Some("false"),
-                "encrypt guest memory during migration; requires QEMU's certificates on every node (/etc/pki/qemu)",
+                None,
+                "send guest memory directly instead of through migration_uri: true with TLS (needs /etc/pki/qemu on every node), false in clear",
             ),
             optional(
                 "migration_bandwidth_mib",

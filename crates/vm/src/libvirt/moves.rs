@@ -158,10 +158,12 @@ impl Domain {
     fn send_once(&self, from: &Virsh, to: &Way, more: &[&str]) -> Result<(), Failure> {
         let uuid = &self.here()?.uuid;
         let bandwidth = self.settings.bandwidth_mib.to_string();
-        let mut args = vec!["migrate", "--live", "--auto-converge", "--suspend", "--migrateuri", &to.memory];
+        let mut args = vec!["migrate", "--live", "--auto-converge", "--suspend"];
         args.extend(more);
-        if self.settings.tls {
-            args.extend(["--tls", "--tls-destination", &to.node]);
+        match self.settings.tls {
+            None => args.extend(["--p2p", "--tunnelled"]),
+            Some(false) => args.extend(["--migrateuri", &to.memory]),
+            Some(true) => args.extend(["--migrateuri", &to.memory, "--tls", "--tls-destination", &to.node]),
         }
         if self.settings.bandwidth_mib > 0 {
             args.extend(["--bandwidth", &bandwidth]);
