@@ -72,5 +72,7 @@ pub use lending::block_io::{BlockGuard, Lent};
 pub use lending::smb_right::{SmbGuard, SmbRight};
 pub use life::StartError;
 pub use operations::rules::changed;
-pub use options::{Confirm, EventSink, Fence, FsKind, Limits, Options, Order, Outbox, Refusal, SessionRef};
+pub use options::{
+    Confirm, EventSink, Fence, FsKind, Limits, Options, Order, Outbox, Refusal, SessionRef, Tasks,
+};
 pub use sharing::snapshot_count;

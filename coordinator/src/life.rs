@@ -132,6 +132,7 @@ impl Coordinator {
         if !coordinator.options.read_only && coordinator.fs.reflinks().is_enabled() {
             coordinator.spawn(|co| async move { Workspace(&co).clear_leftovers().await });
         }
+        coordinator.spawn(|co| async move { crate::sharing::Reservations(&co).watch().await });
         if coordinator.fs.kind() == FsKind::Xfs {
             coordinator.repeat(TICK, |coordinator| Some(coordinator.tend_zeroed()));
         }

@@ -29,6 +29,9 @@ pub type Fence = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 /// that knows the answers. May block.
 pub type Confirm = Arc<dyn Fn() -> bool + Send + Sync>;
 
+/// Answers a question about the task with this ID. `None` if the cluster does not reply within the time. Blocks.
+pub type Tasks = Arc<dyn Fn(uuid::Uuid, csv_types::task::Query, Duration) -> Option<bool> + Send + Sync>;
+
 /// Everything that a coordinator needs to know.
 #[derive(Clone)]
 pub struct Options {
@@ -71,6 +74,8 @@ pub struct Options {
     pub fence: Fence,
     /// Whether this node is.
     pub confirm: Confirm,
+    /// How the cluster is queried about tasks.
+    pub tasks: Tasks,
 }
 
 impl fmt::Debug for Options {

@@ -71,7 +71,7 @@ pub(crate) fn serve(app: &Arc<App>, path: &Path) -> Result<()> {
 ///
 /// # Errors
 /// It does not run, does not answer within `limit`, or refuses.
-pub(crate) fn ask_csvd(socket: &Path, request: &Request, limit: Duration) -> Result<()> {
+pub(crate) fn ask_csvd(socket: &Path, request: &Request, limit: Duration) -> Result<Answer> {
     let mut stream = UnixStream::connect(socket).context("csvd is not running")?;
     stream.set_read_timeout(Some(limit))?;
     stream.set_write_timeout(Some(limit))?;
@@ -80,19 +80,8 @@ pub(crate) fn ask_csvd(socket: &Path, request: &Request, limit: Duration) -> Res
     stream.write_all(&line)?;
     let mut answer = String::new();
     BufReader::new(stream).read_line(&mut answer).context("csvd is not responding")?;
-    match serde_json::from_str(&answer).context("cannot parse the reply from csvd")? {
-        Answer::Ok => Ok(()),
-        Answer::Error { message } => anyhow::bail!(message),
-        other @ (Answer::Role { .. }
-        | Answer::State { .. }
-        | Answer::Map { .. }
-        | Answer::Trimmed { .. }
-        | Answer::Snapshot { .. }
-        | Answer::Locks { .. }
-        | Answer::Events { .. }) => {
-            anyhow::bail!("unexpected reply from csvd: {other:?}")
-        }
-    }
+    let answer = serde_json::from_str(&answer).context("cannot parse the reply from csvd")?;
+    if let Answer::Error { message } = answer { anyhow::bail!(message) } else { Ok(answer) }
 }
 
 fn talk(app: &Arc<App>, stream: UnixStream) -> Result<()> {
@@ -143,7 +132,12 @@ fn handle(app: &Arc<App>, request: Request) -> Result<Answer> {
         Request::Crash { .. } => app.crash(),
         Request::Map { path, .. } => map(app, &path),
         Request::Trim { from, .. } => trim(app, from),
-        Request::Snapshot { what, job, .. } => snapshot(app, &snapshot::Envelope { request: what, job }),
+        Request::Snapshot { what, job, task, limit, .. } => snapshot(
+            app,
+            &snapshot::Envelope { request: what, job, task },
+            limit.unwrap_or(snapshot::CALL_LIMIT),
+        ),
+        Request::Task { .. } => anyhow::bail!("questions about tasks must be sent to csvd"),
         Request::Renew { .. } => app.renew().map(|()| Answer::Ok),
         Request::Locks { .. } => Ok(Answer::Locks { rows: app.client.lock_rows(), silent: Vec::new() }),
         Request::Events { after } => Ok(Answer::Events { events: app.client.events.after(after) }),
@@ -243,7 +237,7 @@ fn trim(app: &Arc<App>, from: u64) -> Result<Answer> {
     }
 }
 
-fn snapshot(app: &App, envelope: &snapshot::Envelope) -> Result<Answer> {
+fn snapshot(app: &App, envelope: &snapshot::Envelope, limit: Duration) -> Result<Answer> {
     let call = proto::SnapshotCall {
         request_json: serde_json::to_vec(envelope)?.into(),
         read_only: envelope.request.is_read_only(),
@@ -251,7 +245,7 @@ fn snapshot(app: &App, envelope: &snapshot::Envelope) -> Result<Answer> {
     match app
         .client
         .chan
-        .call_with(Caller::default(), Op::Snapshot(call), None, snapshot::CALL_LIMIT)
+        .call_with(Caller::default(), Op::Snapshot(call), None, limit)
         .map(|reply| reply.body)
     {
         Ok(Some(Body::Data(data))) => Ok(Answer::Snapshot { reply: serde_json::from_slice(&data.data)? }),

@@ -12,7 +12,7 @@ use csv_coordinator::{Coordinator, FsKind};
 use csv_lun::format::Corrected;
 use csv_lun::{Lun, LunOptions, bare_mount};
 use csv_ondisk::Label;
-use csv_types::admin::{Request, TakeOrder};
+use csv_types::admin::{Answer, Request, TakeOrder};
 use csv_types::config::{Config, VolumeConfig};
 use csv_types::{Epoch, LunOffset, NodeId};
 use rustix::io::Errno;
@@ -150,6 +150,7 @@ impl Takeover<'_> {
             has_reservations: order.certain,
             fence: self.fence(order.epoch),
             confirm: self.confirm(),
+            tasks: self.tasks(),
         };
         let coordinator = self
             .mount(&device, &label, order.epoch)
@@ -350,7 +351,7 @@ impl Takeover<'_> {
             let reason = "it did not return its layouts in time".to_owned();
             let request = Request::Fence { volume: volume.clone(), epoch, node, reason };
             match ask_csvd(&socket, &request, FENCE_LIMIT) {
-                Ok(()) => true,
+                Ok(_) => true,
                 Err(error) => {
                     let text = format!(
                         "node {node} cannot be fenced now: {error:#}; it keeps its locks and layouts for now"
@@ -358,6 +359,22 @@ impl Takeover<'_> {
                     events.report("fence", text);
                     false
                 }
+            }
+        })
+    }
+
+    /// Keeps asking while csvd restarts, or the cluster elects a leader.
+    fn tasks(&self) -> csv_coordinator::Tasks {
+        let (socket, volume) = (self.config.local.run_dir.join("csvd.sock"), self.volume.name.clone());
+        Arc::new(move |id, query, limit| {
+            let (request, deadline) =
+                (Request::Task { volume: volume.clone(), id, query }, Instant::now() + limit);
+            loop {
+                let left = deadline.checked_duration_since(Instant::now())?;
+                if let Ok(Answer::Task { is_so }) = ask_csvd(&socket, &request, left) {
+                    return Some(is_so);
+                }
+                std::thread::sleep(Duration::from_millis(200));
             }
         })
     }

@@ -133,6 +133,12 @@ groups:
         annotations:
           summary: "A task needs an administrator"
           description: csvctl task list shows its cause.
+      - alert: CsvTaskStalled
+        expr: max by (cluster, subject) (csv_alert{kind="task-stalled"})
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup, restore or replication has stopped advancing"
+          description: csvctl alert list names the task. Check its target.
       - alert: CsvScheduleFailing
         expr: max by (cluster, subject) (csv_alert{kind="snapshot-failed"})
         labels: {severity: warning}

@@ -174,6 +174,11 @@ impl HiddenFs {
         drop(files);
     }
 
+    /// The path of an entry of `/.csvfs`, for this process.
+    pub(crate) fn internal_path(&self, name: &str) -> std::path::PathBuf {
+        [&proc_path(&self.root_dir), ".csvfs", name].iter().collect()
+    }
+
     /// Path of the mount's root for a program that acts on the whole file system.
     #[cfg(test)]
     pub(crate) fn root_path(&self) -> String {

@@ -6,8 +6,11 @@
 
 use super::{FsKind, HiddenFs, Result, errno};
 use csv_lun::sys::{self, ReservedBlocks};
+use csv_types::FileId;
+use csv_types::task::MOVE_PREFIX;
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -29,7 +32,7 @@ impl Reserve {
         Reserve { kind, borrower: Mutex::default() }
     }
 
-    fn borrow_for(&self, root: &OwnedFd, change: impl Fn() -> Result<()>) -> Result<()> {
+    fn borrow_for<T>(&self, root: &OwnedFd, change: impl Fn() -> Result<T>) -> Result<T> {
         let _turn = self.borrower.lock();
         let warn =
             |error: &Errno| tracing::warn!(%error, "cannot adjust the file system's reserve for a deletion");
@@ -40,7 +43,7 @@ impl Reserve {
             .take_while(|blocks| *blocks >= KEPT_PARTS * part)
             .map_while(|blocks| self.resize(root, blocks).inspect_err(warn).ok())
             .map(|()| change())
-            .find(|outcome| *outcome != Err(Errno::NOSPC));
+            .find(|outcome| !matches!(outcome, Err(Errno::NOSPC)));
         match self.resize(root, pool.total) {
             // The blocks that the deletion frees refill the pool.
             Ok(()) | Err(Errno::NOSPC) => {}
@@ -78,11 +81,23 @@ fn ext4_setting(root: &OwnedFd) -> Result<PathBuf> {
 
 impl HiddenFs {
     /// Runs a small, repeatable change that a deletion depends on, with blocks from the reserve if the volume is full.
-    pub(crate) fn with_reserve(&self, change: impl Fn() -> Result<()>) -> Result<()> {
+    pub(crate) fn with_reserve<T>(&self, change: impl Fn() -> Result<T>) -> Result<T> {
         match change() {
             Err(Errno::NOSPC) => self.reserve.borrow_for(&self.root_dir, change),
             other => other,
         }
+    }
+
+    /// True for the few entries with which a disk move commits and removes its source, and so frees space.
+    pub(crate) fn is_of_disk_move(&self, dir: FileId, name: &[u8]) -> bool {
+        let own_name = || {
+            std::fs::read_link(super::proc_path(&self.open_path(dir).ok()?))
+                .ok()?
+                .file_name()
+                .map(OsStr::to_owned)
+        };
+        name.starts_with(MOVE_PREFIX.as_bytes())
+            || own_name().is_some_and(|own| own.as_encoded_bytes().starts_with(MOVE_PREFIX.as_bytes()))
     }
 
     #[cfg(test)]

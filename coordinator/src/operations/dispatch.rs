@@ -26,6 +26,7 @@ impl Coordinator {
             return Err(Errno::INTR.into());
         }
         Catalog(self).check_mutable(&op)?;
+        let _admitted = sharing::Reservations(self).admit(call, &op).await?;
         match op {
             Op::Lookup(op) => self.lookup(call, op).await,
             Op::Getattr(op) => self.getattr(call, op).await,

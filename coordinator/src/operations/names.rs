@@ -74,7 +74,13 @@ impl Coordinator {
             if self.existing(parent, name)?.is_some() {
                 return Err(Errno::EXIST.into());
             }
-            self.add_name(call, parent, name, || self.make_one(call, parent, name, &op))?
+            let make = || self.make_one(call, parent, name, &op);
+            self.add_name(call, parent, name, || match make() {
+                Err(Errno::NOSPC) if call.cred.uid == 0 && self.fs.is_of_disk_move(parent, name) => {
+                    self.fs.with_reserve(make)
+                }
+                made => made,
+            })?
         };
         let mut changes = vec![Change::directory_told(parent)];
         changes.extend(link.map(Change::attr));

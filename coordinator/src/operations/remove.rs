@@ -9,6 +9,7 @@ use crate::operations::once::Once;
 use crate::sharing::{Catalog, Subvolumes};
 use csv_proto::{Attr, Rename, RmDir, Unlink, component, file_id};
 use csv_types::{FileId, NodeId};
+use rustix::io::Errno;
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
@@ -101,7 +102,15 @@ impl Coordinator {
                     if let Some(target) = other {
                         changes.push(moved(&target)?);
                     }
-                    once.run_plain(|| self.fs.rename(parent, name, new_parent, new_name, rename.flags))?;
+                    let change = || self.fs.rename(parent, name, new_parent, new_name, rename.flags);
+                    once.run_plain(|| match change() {
+                        Err(Errno::NOSPC)
+                            if call.cred.uid == 0 && self.fs.is_of_disk_move(new_parent, new_name) =>
+                        {
+                            self.fs.with_reserve(change)
+                        }
+                        changed => changed,
+                    })?;
                 }
             }
         }

@@ -9,7 +9,7 @@ use super::pending::PendingCopy;
 use super::tree::{Entry, Tree};
 use super::workspace::Place;
 use crate::coordinator::Coordinator;
-use crate::hidden::{CAPABILITY, id_in};
+use crate::hidden::{CAPABILITY, HiddenFs, id_in};
 use csv_proto::SetAttr;
 use csv_types::snapshot::{Refusal, RefusalKind};
 use csv_types::{ByteRange, FileId};
@@ -180,14 +180,9 @@ impl<'a> Capture<'a> {
         Ok(())
     }
 
-    /// File capabilities are left out: XFS removes them whenever the copy's blocks move.
     fn copy_xattrs(&mut self, source: FileId, copy: FileId) -> Result<(), Errno> {
         let fs = &self.coordinator.fs;
-        for name in fs.listxattr(source, true)? {
-            // XFS lists ACLs a second time under these names.
-            if name == CAPABILITY.as_bytes() || name.starts_with(b"trusted.SGI_ACL_") {
-                continue;
-            }
+        for name in copied_xattrs(fs, source)? {
             match fs.getxattr(source, &name) {
                 Err(Errno::NODATA) => {}
                 value if name == DEFAULT_ACL => self.default_acls.push((copy, value?)),
@@ -241,6 +236,14 @@ impl<'a> Capture<'a> {
             self.coordinator.look_after(core, source);
         }
     }
+}
+
+/// The names of a file's extended attributes. File capabilities are left out: XFS removes them whenever a copy's blocks move.
+pub(super) fn copied_xattrs(fs: &HiddenFs, file: FileId) -> Result<Vec<Vec<u8>>, Errno> {
+    let mut names = fs.listxattr(file, true)?;
+    // XFS lists ACLs a second time under these names.
+    names.retain(|name| name != CAPABILITY.as_bytes() && !name.starts_with(b"trusted.SGI_ACL_"));
+    Ok(names)
 }
 
 pub(super) fn check_serving(coordinator: &Coordinator) -> Result<(), Refusal> {

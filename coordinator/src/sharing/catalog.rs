@@ -3,6 +3,7 @@
 //! The directory and everything in it carry an extended attribute that makes them immutable. A directory of that name without the
 //! attribute belongs to a user, and is left alone.
 
+use super::runner::Caller;
 use super::tree::{Tree, names_in};
 use super::workspace::{Place, Workspace};
 use super::{Error, Result};
@@ -55,6 +56,10 @@ fn decode(name: &str, record: &[u8]) -> Option<Snapshot> {
 pub(super) struct Directory(OnceLock<FileId>);
 
 impl Directory {
+    pub(super) fn get(&self) -> Option<FileId> {
+        self.0.get().copied()
+    }
+
     pub(super) fn load(fs: &HiddenFs) -> Result<Directory, Errno> {
         if !fs.reflinks().is_enabled() {
             return Ok(Directory::default());
@@ -72,7 +77,7 @@ pub(crate) struct Catalog<'a>(pub(crate) &'a Coordinator);
 
 impl Catalog<'_> {
     pub(super) fn directory(self) -> Option<FileId> {
-        self.0.sharing.directory.0.get().copied()
+        self.0.sharing.directory.get()
     }
 
     /// True for `/.snapshots` and everything in it.
@@ -165,7 +170,7 @@ impl Catalog<'_> {
     }
 
     /// Checks what can be checked before any writer is paused.
-    pub(super) async fn check_new(self, snapshot: &Snapshot) -> Result<()> {
+    pub(super) async fn check_new(self, snapshot: &Snapshot, is_successor: bool) -> Result<()> {
         let name = &snapshot.label.name;
         csv_types::snapshot::check_name(name).map_err(|why| RefusalKind::Invalid.because(why))?;
         encode(&Snapshot { files: u64::MAX, bytes: u64::MAX, pause_us: u64::MAX, ..snapshot.clone() })?;
@@ -176,14 +181,21 @@ impl Catalog<'_> {
             let text = format!("the volume already has {SNAPSHOTS_MAX} snapshots; delete some");
             return Err(RefusalKind::Full.because(text).into());
         }
-        let space = self.0.fs.statfs()?;
-        if space.blocks.saturating_sub(space.bavail) * 100 >= space.blocks * FULL_PERCENT {
+        if !is_successor && self.room_bytes()? == 0 {
             let text = format!(
                 "the volume is at least {FULL_PERCENT} % full; grow it, or delete files or snapshots"
             );
             return Err(RefusalKind::Full.because(text).into());
         }
         self.create_directory().await.map(drop)
+    }
+
+    fn room_bytes(self) -> Result<u64, Errno> {
+        let space = self.0.fs.statfs()?;
+        let blocks = (space.blocks * FULL_PERCENT)
+            .div_ceil(100)
+            .saturating_sub(space.blocks.saturating_sub(space.bavail));
+        Ok(blocks * u64::from(self.0.fs.block_bytes()))
     }
 
     async fn create_directory(self) -> Result<FileId> {
@@ -214,12 +226,19 @@ impl Catalog<'_> {
     }
 
     /// Makes the complete tree `root`, which is at `place`, a durable snapshot.
-    pub(super) async fn publish(self, place: &Place, root: FileId, snapshot: &Snapshot) -> Result<()> {
+    pub(super) async fn publish(
+        self,
+        caller: Caller<'_>,
+        place: &Place,
+        root: FileId,
+        snapshot: &Snapshot,
+    ) -> Result<()> {
         let (dir, name, fs) = (self.create_directory().await?, &snapshot.label.name, &self.0.fs);
         fs.reflinks().set_snapshot_record(root, &encode(snapshot)?)?;
         {
             // The journal keeps the order of changes, so the name never becomes durable before the contents.
             let _names = self.0.exclusive(dir).await;
+            caller.check_wanted()?;
             match fs.rename(place.dir, &place.name, dir, name.as_bytes(), libc::RENAME_NOREPLACE) {
                 Err(Errno::EXIST) => return Err(name_taken(name).into()),
                 other => other?,
@@ -274,13 +293,26 @@ impl Catalog<'_> {
         Ok(())
     }
 
-    pub(super) fn list(self, after: Option<&str>, prefix: &str, with_usage: bool) -> Result<Reply> {
+    pub(super) fn list(
+        self,
+        after: Option<&str>,
+        prefix: &str,
+        with_usage: bool,
+        with_check: bool,
+    ) -> Result<Reply> {
         let (began, is_supported) = (Instant::now(), self.0.fs.reflinks().is_enabled());
-        let is_freeing = self.0.is_freeing();
+        let (is_freeing, room_bytes) = (self.0.is_freeing(), self.room_bytes()?);
         let (mut snapshots, mut damaged, mut bytes) = (Vec::new(), Vec::new(), 0);
         for name in &self.names(|name| Some(name) > after && name.starts_with(prefix))? {
             if !snapshots.is_empty() && (bytes > PAGE_BYTES || began.elapsed() > PAGE_TIME) {
-                return Ok(Reply::Page { is_supported, snapshots, damaged, is_freeing, has_more: true });
+                return Ok(Reply::Page {
+                    is_supported,
+                    snapshots,
+                    damaged,
+                    is_freeing,
+                    room_bytes,
+                    has_more: true,
+                });
             }
             let Some((root, record)) = self.named(name)? else { continue };
             let Some(mut snapshot) = record else {
@@ -289,15 +321,21 @@ impl Catalog<'_> {
                 damaged.extend((bytes <= PAGE_BYTES + name.len()).then(|| name.clone()));
                 continue;
             };
-            match with_usage.then(|| self.own_bytes(root)).transpose() {
+            let measure = || -> Result<_> {
+                Ok((
+                    with_usage.then(|| self.own_bytes(root)).transpose()?,
+                    with_check && !self.is_whole(root, &snapshot)?,
+                ))
+            };
+            match measure() {
                 // It is being deleted.
                 Err(Error::Failed(fail)) if fail.errno == Errno::STALE => continue,
-                other => snapshot.own_bytes = other?,
+                other => (snapshot.own_bytes, snapshot.has_lost_files) = other?,
             }
             bytes += encode(&snapshot).map_or(RECORD_BYTES_MAX, |record| record.len());
             snapshots.push(snapshot);
         }
-        Ok(Reply::Page { is_supported, snapshots, damaged, is_freeing, has_more: false })
+        Ok(Reply::Page { is_supported, snapshots, damaged, is_freeing, room_bytes, has_more: false })
     }
 
     pub(super) fn files(self, key: &Key, skip: usize) -> Result<Reply> {
@@ -318,6 +356,26 @@ impl Catalog<'_> {
             files.push(file);
         }
         Ok(Reply::Files { files, next: None })
+    }
+
+    pub(super) fn is_whole(self, root: FileId, snapshot: &Snapshot) -> Result<bool> {
+        if self.0.sharing.whole.lock().contains(&root) {
+            return Ok(true);
+        }
+        let (mut files, mut bytes) = (0, 0_u64);
+        for entry in
+            Tree::whole(&self.0.fs, root)?.entries.iter().filter(|entry| entry.kind == FileType::RegularFile)
+        {
+            (files, bytes) = (files + 1, bytes.saturating_add(entry.size));
+        }
+        let (is_whole, mut known) =
+            ((files, bytes) == (snapshot.files, snapshot.bytes), self.0.sharing.whole.lock());
+        // It also has the snapshots that were deleted since.
+        if known.len() > 2 * SNAPSHOTS_MAX {
+            known.clear();
+        }
+        known.extend(is_whole.then_some(root));
+        Ok(is_whole)
     }
 
     fn own_bytes(self, root: FileId) -> Result<u64> {

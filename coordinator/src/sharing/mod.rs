@@ -14,14 +14,19 @@
 
 mod capture;
 mod catalog;
+mod clone;
 mod compaction;
 mod compare;
+mod drivers;
 mod jobs;
 mod pause;
 mod pending;
 mod range_clone;
 mod requests;
+mod reservations;
+mod reserved;
 mod restore;
+mod restore_plan;
 mod runner;
 mod subvolumes;
 mod taking;
@@ -34,6 +39,7 @@ pub(crate) use catalog::Catalog;
 pub use catalog::snapshot_count;
 pub(crate) use range_clone::RangeClone;
 pub(crate) use requests::serve;
+pub(crate) use reservations::Reservations;
 pub(crate) use subvolumes::Subvolumes;
 pub(crate) use unshare::Unsharer;
 pub(crate) use workspace::Workspace;
@@ -54,6 +60,9 @@ pub(crate) struct Sharing {
     turns: std::sync::Arc<tokio::sync::Semaphore>,
     stuck_readers: unshare::StuckReaders,
     directory: catalog::Directory,
+    reservations: reservations::State,
+    /// The roots of the snapshots that were found to have all their files. Only a repair, which needs a new coordinator, changes that.
+    whole: parking_lot::Mutex<std::collections::HashSet<FileId>>,
 }
 
 impl Sharing {
@@ -64,6 +73,8 @@ impl Sharing {
             jobs: jobs::Jobs::default(),
             turns: tokio::sync::Semaphore::new(STEPS_MAX).into(),
             stuck_readers: unshare::StuckReaders::default(),
+            reservations: reservations::State::load(fs, directory.get())?,
+            whole: parking_lot::Mutex::default(),
             directory,
         })
     }

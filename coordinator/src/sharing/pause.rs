@@ -32,7 +32,7 @@ impl Pause {
     pub(super) async fn begin(
         coordinator: &Coordinator,
         root: FileId,
-        paths: &[String],
+        paths: &[Vec<u8>],
     ) -> Result<(Tree, Pause)> {
         let (tree, directories) = list_locked(coordinator, root, paths).await?;
         let urgent = urgent(coordinator, &tree);
@@ -66,7 +66,7 @@ fn urgent(coordinator: &Coordinator, tree: &Tree) -> Vec<usize> {
 async fn list_locked(
     coordinator: &Coordinator,
     root: FileId,
-    paths: &[String],
+    paths: &[Vec<u8>],
 ) -> Result<(Tree, Vec<Shared>)> {
     let list = || Tree::list(&coordinator.fs, root, paths, Catalog(coordinator).directory());
     let mut dirs = list()?.all(FileType::Directory);

@@ -1,16 +1,17 @@
 //! Decodes a request about snapshots or clones, runs it, and encodes the reply.
 
 use super::runner::Caller;
-use super::{Catalog, Error, Result, Subvolumes, compaction, compare, restore, taking, usage};
+use super::{Catalog, Error, Result, Subvolumes, clone, compaction, compare, restore, taking, usage};
 use crate::calls::{Call, Done, Fail};
 use crate::coordinator::Coordinator;
 use csv_proto::{Data, SnapshotCall, reply};
-use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request};
+use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request, Selection};
 use rustix::io::Errno;
 
 pub(crate) async fn serve(coordinator: &Coordinator, call: &Call, op: SnapshotCall) -> Result<Done, Fail> {
-    let Envelope { request, job } = serde_json::from_slice(&op.request_json).map_err(|_| Errno::NOSYS)?;
-    let reply = match run(Caller { coordinator, call, job }, request).await {
+    let Envelope { request, job, task } =
+        serde_json::from_slice(&op.request_json).map_err(|_| Errno::NOSYS)?;
+    let reply = match run(Caller { coordinator, call, job, task }, request).await {
         Ok(reply) => reply,
         Err(Error::Refused(refusal)) => Reply::Refused(refusal),
         Err(Error::Failed(fail)) if fail.errno == Errno::NOSPC => Reply::Refused(
@@ -29,7 +30,9 @@ pub(crate) async fn serve(coordinator: &Coordinator, call: &Call, op: SnapshotCa
 async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     let Caller { coordinator, call, .. } = caller;
     let catalog = Catalog(coordinator);
-    if !coordinator.fs.reflinks().is_enabled() && !matches!(request, Request::List { .. }) {
+    if !coordinator.fs.reflinks().is_enabled()
+        && !matches!(request, Request::List { .. } | Request::Reserve { .. })
+    {
         let lacking = if matches!(request, Request::Subvolumes { .. }) {
             "have subvolumes"
         } else if matches!(request, Request::Compact(_)) {
@@ -44,21 +47,33 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
         );
         return Err(RefusalKind::Unsupported.because(text).into());
     }
+    // A release only ends a pause, which the check would lengthen.
+    if !request.is_read_only() && !matches!(request, Request::Release(_)) && call.applied.is_none() {
+        caller.check_driver()?;
+    }
     match request {
         Request::Subvolumes { request } => return Subvolumes(coordinator).serve(request).await,
         Request::Compact(step) => return compaction::run(coordinator, &step).await.map(Reply::Compacted),
         _ if call.applied.is_some() => {}
-        Request::Begin { label, from, hold } => taking::begin(coordinator, *label, from, hold).await?,
+        Request::Begin { label, from, hold, is_successor } => {
+            taking::begin(caller, *label, from, hold, is_successor).await?
+        }
         Request::Release(key) => taking::release(coordinator, &key).await?,
         Request::Hold { key, is_held } => catalog.hold(&key, is_held).await?,
         Request::Delete(key) => taking::delete(coordinator, &key).await?,
         Request::DeleteDamaged { name } => catalog.delete_damaged(&name).await?,
-        Request::Restore { key, paths } => return restore::restore(caller, key, paths).await,
-        Request::CheckRestore { key, paths } => drop(restore::plan_restore(caller, key, paths).await?),
-        Request::Clone { source, target } => return restore::clone(caller, &source, &target).await,
+        Request::Reserve { selection, files } => restore::reserve(caller, selection.as_ref(), files).await?,
+        Request::Replace(selection) => return restore::restore(caller, selection).await,
+        Request::Restore { key, paths } => {
+            return restore::restore(caller, Selection { key, paths, merges: true }).await;
+        }
+        Request::CheckRestore { key, paths } => {
+            restore::check(caller, &Selection { key, paths, merges: true }).await?
+        }
+        Request::Clone { source, target } => return clone::clone(caller, &source, &target).await,
         Request::Finish(key) => return taking::finish(caller, &key).await,
-        Request::List { after, with_usage, prefix } => {
-            return catalog.list(after.as_deref(), &prefix, with_usage);
+        Request::List { after, with_usage, prefix, with_check } => {
+            return catalog.list(after.as_deref(), &prefix, with_usage, with_check);
         }
         Request::Usage(from) => return usage::measure(coordinator, &from),
         Request::Files { key, skip } => return catalog.files(&key, skip),

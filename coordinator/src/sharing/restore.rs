@@ -1,224 +1,137 @@
-//! Puts writable copies in place: a clone under a new name, or the files of a snapshot over their successors.
+//! Puts the files of a snapshot in the place of their successors. [`super::restore_plan`] finds what changes.
 //!
-//! The copies are complete before the first rename, so each path has either its old or its new contents after a crash.
+//! The copies are complete before the first rename. After a crash the task repeats the restore, and its reservation has kept everyone
+//! else from the files meanwhile.
 
 use super::capture::Purpose;
+use super::clone::check_same;
 use super::jobs::{Captured, Copied};
+use super::reservations::{CLOSE_LIMIT, POLL};
+use super::reserved::Reserved;
+use super::restore_plan::{Changes, Existing, Move, Planner, Scope};
 use super::runner::{Caller, Plan};
-use super::tree::{Tree, components, resolve};
-use super::{Catalog, Result};
+use super::tree::Tree;
+use super::workspace::{Place, Workspace};
+use super::{Catalog, Reservations, Result};
 use crate::coordinator::Coordinator;
-use crate::hidden::{Slot, State, id_in};
+use crate::hidden::{State, id_in};
 use crate::lending::block_io::NOBODY;
 use crate::lending::metadata_leases::Change;
 use crate::operations::once::Once;
-use csv_types::snapshot::{Key, Refusal, RefusalKind, Reply};
+use csv_proto::SetAttr;
+use csv_types::snapshot::{Refusal, RefusalKind, Reply, Selection};
 use csv_types::{ByteRange, FileId};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// The close of a process that has just exited may still be on its way.
-const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-const CLOSE_POLL: Duration = Duration::from_millis(20);
-
-pub(super) async fn clone(caller: Caller<'_>, source: &str, target: &str) -> Result<Reply> {
-    let job = caller.join(async { plan_clone(caller.coordinator, source.to_owned(), target) }).await?;
-    caller.poll(&job, |captured| publish_clone(caller, target, captured)).await
+fn scope_of(coordinator: &Coordinator, selection: &Selection) -> Result<(FileId, Scope)> {
+    let (root, snapshot) = Catalog(coordinator).need(&selection.key)?;
+    Ok((root, Scope::new(selection, &snapshot.label, &coordinator.options.volume_name)))
 }
 
-fn plan_clone(coordinator: &Coordinator, source: String, target: &str) -> Result<Plan> {
-    let fs = &coordinator.fs;
-    let root = resolve(fs, fs.root(), &components(&source)?, &source)?;
-    let purpose = Purpose::Clone(fs.projects().of(free_name(coordinator, target)?.0)?.unwrap_or(0));
-    let confirm = Box::new(move |Coordinator { fs, .. }: &Coordinator| {
-        check_same(resolve(fs, fs.root(), &components(&source)?, &source)?, root, &source)
-    });
-    Ok(Plan { purpose, root, paths: vec![String::new()], hold: false, confirm })
-}
-
-fn check_same(found: FileId, expected: FileId, name: &str) -> Result<()> {
-    if found == expected {
-        return Ok(());
+fn targets_of(coordinator: &Coordinator, selection: &Selection) -> Result<Vec<Vec<u8>>> {
+    let (root, scope) = scope_of(coordinator, selection)?;
+    let tree = Tree::list(&coordinator.fs, root, &scope.present, None)?;
+    let (changes, catalog) =
+        (Planner { coordinator, scope: &scope, tree: &tree }.plan()?, Catalog(coordinator));
+    // A file that the snapshot has lost would look like one that was created since.
+    if !changes.directories.is_empty() && !catalog.is_whole(root, &catalog.need(&selection.key)?.1)? {
+        let text =
+            format!("snapshot {} has lost files; restore single files, or use --merge", selection.key.name);
+        return Err(RefusalKind::Invalid.because(text).into());
     }
-    Err(RefusalKind::Interrupted.because(format!("{name:?} was replaced meanwhile; try again")).into())
+    Ok(changes.targets)
 }
 
-/// The directory and name of a path that can be created.
-fn free_name<'a>(coordinator: &Coordinator, target: &'a str) -> Result<(FileId, &'a [u8])> {
-    let fs = &coordinator.fs;
-    let names = components(target)?;
-    let exists = || RefusalKind::Conflict.because(format!("{target:?} already exists; choose another name"));
-    let (name, parents) = names.split_last().ok_or_else(exists)?;
-    let dir = resolve(
-        fs,
-        fs.root(),
-        parents,
-        target.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir),
-    )?;
-    if Catalog(coordinator).contains(dir)?
-        || FileType::from_raw_mode(fs.attr(dir)?.mode) != FileType::Directory
-    {
-        return Err(RefusalKind::Invalid
-            .because(format!("{target:?} is not in a writable directory"))
-            .into());
-    }
-    if coordinator.existing(dir, name)?.is_some() {
-        return Err(exists().into());
-    }
-    Ok((dir, name))
-}
-
-async fn publish_clone(caller: Caller<'_>, target: &str, captured: Arc<Captured>) -> Result<()> {
-    let (coordinator, fs, place) = (caller.coordinator, &caller.coordinator.fs, &captured.place);
-    let (dir, name) = free_name(coordinator, target)?;
-    let names = coordinator.exclusive(dir).await;
-    caller.check_wanted()?;
-    check_same(free_name(coordinator, target)?.0, dir, target)?;
-    let once = Once::new(coordinator, caller.call, Some(State::ChangingName(Slot::new(dir, name, 0))));
-    once.run_plain(|| fs.rename(place.dir, &place.name, dir, name, libc::RENAME_NOREPLACE))?;
-    let committed = fs.commit();
-    drop(names);
-    coordinator.changed(NOBODY, &[Change::directory(dir)]).await;
-    Ok(committed?)
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    /// Stops before the first change.
-    Check,
-    Apply,
+pub(super) async fn reserve(
+    caller: Caller<'_>,
+    selection: Option<&Selection>,
+    files: Vec<String>,
+) -> Result<()> {
+    let task = caller.task.ok_or_else(|| RefusalKind::Invalid.because("only a task can reserve files"))?;
+    let mut targets =
+        selection.map(|selection| targets_of(caller.coordinator, selection)).transpose()?.unwrap_or_default();
+    targets.extend(files.into_iter().map(String::into_bytes));
+    Reservations(caller.coordinator).reserve(task.id, &targets).await
 }
 
 /// Fails if the restore would be refused now, so that the user does not learn that only after the cloning.
-pub(super) async fn plan_restore(caller: Caller<'_>, key: Key, paths: Vec<String>) -> Result<Plan> {
-    let coordinator = caller.coordinator;
-    let (root, _) = Catalog(coordinator).need(&key)?;
-    let paths = if paths.is_empty() { vec![String::new()] } else { paths };
-    let tree = Tree::list(&coordinator.fs, root, &paths, None)?;
-    Merge { coordinator, caller, tree: &tree, copies: &[] }.run(Mode::Check).await?;
+pub(super) async fn check(caller: Caller<'_>, selection: &Selection) -> Result<()> {
+    let reservations = Reservations(caller.coordinator);
+    let targets = targets_of(caller.coordinator, selection)?;
+    match caller.task {
+        Some(task) if reservations.has(task.id) => Ok(()),
+        Some(_) => {
+            Err(RefusalKind::Conflict.because("the files are no longer reserved; repeat the restore").into())
+        }
+        None => reservations.await_closes(&reservations.list(&targets)?).await,
+    }
+}
+
+async fn plan_copies(caller: Caller<'_>, selection: Selection) -> Result<Plan> {
+    check(caller, &selection).await?;
+    let (root, scope) = scope_of(caller.coordinator, &selection)?;
+    let key = selection.key;
     let confirm = Box::new(move |coordinator: &Coordinator| {
         check_same(Catalog(coordinator).need(&key)?.0, root, &key.name)
     });
-    Ok(Plan { purpose: Purpose::Restore, root, paths, hold: false, confirm })
+    Ok(Plan { purpose: Purpose::Restore, root, paths: scope.present, hold: false, confirm })
 }
 
-pub(super) async fn restore(caller: Caller<'_>, key: Key, paths: Vec<String>) -> Result<Reply> {
-    let job = caller.join(plan_restore(caller, key, paths)).await?;
+pub(super) async fn restore(caller: Caller<'_>, selection: Selection) -> Result<Reply> {
+    let job = caller.join(plan_copies(caller, selection.clone())).await?;
     let publish = |captured: Arc<Captured>| async move {
-        let Captured { tree, copies, .. } = &*captured;
-        Merge { coordinator: caller.coordinator, caller, tree, copies }.run(Mode::Apply).await
+        let (coordinator, Captured { tree, copies, .. }) = (caller.coordinator, &*captured);
+        let (scope, trash) = (scope_of(coordinator, &selection)?.1, Workspace(coordinator).new_place()?);
+        let planner = Planner { coordinator, scope: &scope, tree };
+        let outcome = Replacement { coordinator, caller, planner, copies, trash: &trash }.run().await;
+        coordinator.spawn(|coordinator| async move { Workspace(&coordinator).discard(&trash).await });
+        outcome
     };
     caller.poll(&job, publish).await
 }
 
-/// One rename of a restore.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Move {
-    /// The index in the captured tree.
-    entry: usize,
-    dir: FileId,
-    replaced: Option<(FileId, FileType)>,
-}
-
-impl Move {
-    fn replaced_file(self) -> Option<FileId> {
-        self.replaced.filter(|(_, kind)| *kind == FileType::RegularFile).map(|(file, _)| file)
-    }
-}
-
-/// Merges a captured tree into the volume. Existing directories keep their attributes and their other entries.
-struct Merge<'a> {
+struct Replacement<'a> {
     coordinator: &'a Coordinator,
     caller: Caller<'a>,
-    tree: &'a Tree,
-    /// Empty in [`Mode::Check`].
+    planner: Planner<'a>,
     copies: &'a [Copied],
+    /// Receives the removed entries.
+    trash: &'a Place,
 }
 
-impl Merge<'_> {
-    async fn run(&self, mode: Mode) -> Result<()> {
+impl Replacement<'_> {
+    async fn run(&self) -> Result<()> {
         let deadline = Instant::now() + CLOSE_LIMIT;
-        loop {
-            let moves = self.plan()?;
-            if mode == Mode::Check {
-                self.wait_for_pauses(&moves).await;
-            }
-            let obstacle = match self.first_open(&moves) {
-                Some(open) => open,
-                None if mode == Mode::Check || self.apply(&moves).await? => return Ok(()),
-                None => RefusalKind::Interrupted
-                    .because("the files kept changing; stop the programs that use them"),
-            };
+        while let Some(obstacle) = self.apply(&self.planner.plan()?).await? {
             if Instant::now() >= deadline {
                 return Err(obstacle.into());
             }
-            self.coordinator.pool.sleep_until(Instant::now() + CLOSE_POLL).await;
+            self.coordinator.pool.sleep_until(Instant::now() + POLL).await;
         }
+        Ok(())
     }
 
-    fn plan(&self) -> Result<Vec<Move>> {
-        let tree = self.tree;
-        // For each entry, the existing directory that it stands for.
-        let mut dirs = vec![Some(self.coordinator.fs.root())];
-        let mut moves = Vec::new();
-        for (at, entry) in tree.entries.iter().enumerate().skip(1) {
-            dirs.push(None);
-            // The entries of a missing directory move with it.
-            let Some(dir) = entry.parent.and_then(|parent| dirs[parent]) else { continue };
-            let existing = self.coordinator.existing(dir, &entry.name)?;
-            let replaced =
-                existing.map(|attr| id_in(attr.file).map(|file| (file, FileType::from_raw_mode(attr.mode))));
-            match (replaced.transpose()?, entry.kind) {
-                (Some((file, FileType::Directory)), FileType::Directory)
-                    if !Catalog(self.coordinator).contains(file)? =>
-                {
-                    dirs[at] = Some(file);
-                }
-                (Some((_, FileType::Directory)), _) | (Some(_), FileType::Directory) => {
-                    let text = format!(
-                        "{:?} is now of another type than in the snapshot; rename it first",
-                        tree.path(at)
-                    );
-                    return Err(RefusalKind::Conflict.because(text).into());
-                }
-                (replaced, _) => moves.push(Move { entry: at, dir, replaced }),
-            }
+    /// Without a reservation, the files may be in use. With one, only readers can have opened them.
+    fn obstacle(&self, changes: &Changes) -> Result<Option<Refusal>> {
+        if self.planner.plan()? != *changes {
+            return Ok(Some(
+                RefusalKind::Interrupted.because("the files kept changing; stop the programs that use them"),
+            ));
         }
-        Ok(moves)
+        let reservations = Reservations(self.coordinator);
+        let unreserved: Option<Reserved> =
+            self.caller.task.is_none().then(|| reservations.list(&changes.targets)).transpose()?;
+        Ok(unreserved.and_then(|files| reservations.first_open(&files)))
     }
 
-    /// A snapshot or clone holds its source open only from the end of its pause, during which it has the file's lock.
-    async fn wait_for_pauses(&self, moves: &[Move]) {
-        for file in moves.iter().filter_map(|step| step.replaced_file()) {
-            drop(self.coordinator.shared(file).await);
-        }
-    }
-
-    /// A program that has a replaced file open would go on writing to a file without a name.
-    fn first_open(&self, moves: &[Move]) -> Option<Refusal> {
-        let core = self.coordinator.core.lock();
-        let (step, file, opens) = moves.iter().find_map(|step| {
-            let file = step.replaced_file()?;
-            Some((step, file, core.files.get(&file).map(|state| state.opens).filter(|opens| *opens > 0)?))
-        })?;
-        let path = self.tree.path(step.entry);
-        // Each unfinished copy holds its source open.
-        let text = if opens > self.coordinator.sharing.pending.of(file).len() {
-            format!("{path:?} is open; stop the VM or program that uses it, and try again")
-        } else {
-            format!("a snapshot or clone of {path:?} is in progress; try again when it has finished")
-        };
-        Some(RefusalKind::Conflict.because(text))
-    }
-
-    /// Returns false, and changes nothing, if the plan is out of date.
-    async fn apply(&self, moves: &[Move]) -> Result<bool> {
-        let coordinator = self.coordinator;
-        let dirs: BTreeSet<FileId> = moves.iter().map(|step| step.dir).collect();
-        let files: BTreeSet<FileId> = moves.iter().filter_map(|step| step.replaced_file()).collect();
+    /// Changes nothing if it returns an obstacle.
+    async fn apply(&self, changes: &Changes) -> Result<Option<Refusal>> {
+        let (coordinator, dirs) = (self.coordinator, changes.changed_directories());
+        let files: BTreeSet<FileId> = changes.displaced().filter_map(regular).collect();
         let (mut locks, mut guards) = (Vec::new(), Vec::new());
         for dir in &dirs {
             locks.push(coordinator.exclusive(*dir).await);
@@ -229,35 +142,55 @@ impl Merge<'_> {
         for file in &files {
             locks.push(coordinator.exclusive(*file).await);
         }
-        if self.plan()? != moves || self.first_open(moves).is_some() {
-            return Ok(false);
+        if let Some(obstacle) = self.obstacle(changes)? {
+            return Ok(Some(obstacle));
         }
         self.caller.check_wanted()?;
-        moves.iter().try_for_each(|step| self.inherit_snapshots(*step))?;
+        if let Some(task) = self.caller.task {
+            Reservations(coordinator).begin_replacing(task.id, self.copies.iter().map(|copy| copy.file))?;
+        }
+        files.iter().try_for_each(|file| coordinator.fs.leave_log(*file))?;
+        changes.moves.iter().try_for_each(|step| self.inherit_snapshots(step))?;
         // A second run could replace data that was written after the first.
-        let once = Once::new(coordinator, self.caller.call, Some(State::UNKNOWN));
-        let mut done = 0;
-        let renamed =
-            once.run_plain(|| moves.iter().try_for_each(|step| self.rename(*step).map(|()| done += 1)));
+        let (once, mut done) = (Once::new(coordinator, self.caller.call, Some(State::UNKNOWN)), 0);
+        let changed = once.run_plain(|| self.change(changes, &mut done));
         let committed = coordinator.fs.commit();
         drop((locks, guards));
-        let replaced =
-            moves.iter().filter_map(|step| step.replaced).map(|(file, _)| Change::attr_untold(file));
-        let changes: Vec<Change> = dirs.into_iter().map(Change::directory).chain(replaced).collect();
-        coordinator.changed(NOBODY, &changes).await;
-        if let (Err(error), 1..) = (&renamed, done) {
-            let text = format!("only {done} of {} paths were restored: {}", moves.len(), error.errno);
-            return Err(RefusalKind::Incomplete.because(text).into());
+        let displaced = changes.displaced().map(|old| match old.kind == FileType::Directory {
+            true => Change::directory(old.file),
+            false => Change::attr_untold(old.file),
+        });
+        coordinator
+            .changed(NOBODY, &Vec::from_iter(dirs.into_iter().map(Change::directory).chain(displaced)))
+            .await;
+        if let (Err(error), 1..) = (&changed, done) {
+            let all = changes.removals.len() + changes.moves.len() + changes.directories.len();
+            return Err(RefusalKind::Incomplete
+                .because(format!("only {done} of {all} paths were restored: {}", error.errno))
+                .into());
         }
-        renamed?;
-        Ok(committed.map(|()| true)?)
+        changed?;
+        Ok(committed.map(|()| None)?)
+    }
+
+    fn change(&self, changes: &Changes, done: &mut usize) -> Result<(), Errno> {
+        let fs = &self.coordinator.fs;
+        let trash = id_in(fs.mkdir(self.trash.dir, &self.trash.name, 0o700)?.file)?;
+        for old in &changes.removals {
+            fs.rename(old.dir, &old.name, trash, done.to_string().as_bytes(), 0)?;
+            *done += 1;
+        }
+        changes.moves.iter().try_for_each(|step| self.rename(step).map(|()| *done += 1))?;
+        changes
+            .directories
+            .iter()
+            .try_for_each(|(at, dir)| self.set_attributes(*dir, self.copies[*at]).map(|()| *done += 1))
     }
 
     /// The restored file may share blocks with any snapshot of the file that it replaces.
-    fn inherit_snapshots(&self, step: Move) -> Result<(), Errno> {
+    fn inherit_snapshots(&self, step: &Move) -> Result<(), Errno> {
         let (reflinks, copy) = (self.coordinator.fs.reflinks(), self.copies[step.entry].file);
-        let Some(replaced) = step.replaced_file() else { return Ok(()) };
-        self.coordinator.fs.leave_log(replaced)?;
+        let Some(replaced) = step.replaced.as_ref().and_then(regular) else { return Ok(()) };
         match (reflinks.history(replaced)?, reflinks.history(copy)?) {
             (Some(old), Some(_)) => {
                 reflinks.prepare(copy, |new| old.snapshots().for_each(|file| new.add_snapshot(file)))
@@ -266,19 +199,41 @@ impl Merge<'_> {
         }
     }
 
-    fn rename(&self, step: Move) -> Result<(), Errno> {
-        let (fs, entry) = (&self.coordinator.fs, &self.tree.entries[step.entry]);
-        let from = self.copies[entry.parent.unwrap_or(0)].file;
-        let is_slow_to_free =
-            |file| fs.attr(file).is_ok_and(|attr| attr.nlink == 1) && fs.freeing().is_slow(file);
+    fn rename(&self, step: &Move) -> Result<(), Errno> {
+        let (fs, entry) = (&self.coordinator.fs, &self.planner.tree.entries[step.entry]);
+        let (from, replaced) =
+            (self.copies[entry.parent.unwrap_or(0)].file, step.replaced.as_ref().and_then(regular));
+        let is_needed = |file: &FileId| {
+            fs.attr(*file).is_ok_and(|attr| attr.nlink == 1) && self.coordinator.needs_orphan(*file)
+        };
         // If the rename fails, only the orphan name is removed later.
-        let orphan =
-            step.replaced_file().filter(|file| is_slow_to_free(*file) && fs.orphan_keep(*file).is_ok());
+        let orphan = replaced.filter(is_needed);
+        orphan.map_or(Ok(()), |file| fs.orphan_keep(file))?;
         let renamed = fs.rename(from, &entry.name, step.dir, &entry.name, 0);
         orphan.into_iter().for_each(|file| self.coordinator.orphaned(file));
         renamed?;
         let has_no_name = |file: &FileId| !fs.attr(*file).is_ok_and(|attr| attr.nlink > 0);
-        step.replaced_file().filter(has_no_name).into_iter().for_each(|file| fs.forget(file));
+        replaced.filter(has_no_name).into_iter().for_each(|file| fs.forget(file));
         Ok(())
     }
+
+    /// A directory keeps its inode, so that shares and working directories stay valid.
+    fn set_attributes(&self, dir: FileId, Copied { file: copy, attr }: Copied) -> Result<(), Errno> {
+        let fs = &self.coordinator.fs;
+        let wanted = super::capture::copied_xattrs(fs, copy)?;
+        for name in super::capture::copied_xattrs(fs, dir)?.iter().filter(|name| !wanted.contains(name)) {
+            fs.removexattr(dir, name)?;
+        }
+        wanted.iter().try_for_each(|name| fs.setxattr(dir, name, &fs.getxattr(copy, name)?, 0, false))?;
+        let (mode, uid, gid) = (Some(attr.mode), Some(attr.uid), Some(attr.gid));
+        fs.setattr(
+            dir,
+            &SetAttr { mode, uid, gid, atime: attr.atime, mtime: attr.mtime, ..SetAttr::default() },
+        )
+        .map(drop)
+    }
+}
+
+fn regular(entry: &Existing) -> Option<FileId> {
+    (entry.kind == FileType::RegularFile).then_some(entry.file)
 }

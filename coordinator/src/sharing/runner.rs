@@ -9,6 +9,7 @@ use crate::calls::Call;
 use crate::coordinator::Coordinator;
 use csv_types::FileId;
 use csv_types::snapshot::{RefusalKind, Reply};
+use csv_types::task::TaskRef;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ pub(super) type Confirm = Box<dyn Fn(&Coordinator) -> Result<()> + Send + Sync>;
 pub(super) struct Plan {
     pub(super) purpose: Purpose,
     pub(super) root: FileId,
-    pub(super) paths: Vec<String>,
+    pub(super) paths: Vec<Vec<u8>>,
     /// Writes stay paused until a call ends [`Stage::Paused`].
     pub(super) hold: bool,
     pub(super) confirm: Confirm,
@@ -90,6 +91,7 @@ pub(super) struct Caller<'a> {
     pub(super) call: &'a Call,
     /// Absent from an earlier release, which cannot poll.
     pub(super) job: Option<Uuid>,
+    pub(super) task: Option<TaskRef>,
 }
 
 impl Caller<'_> {
@@ -130,8 +132,16 @@ impl Caller<'_> {
         job.wait(|_| false).await.map(|_| Reply::Done)
     }
 
-    /// A caller that has timed out must not see the change happen later.
+    /// Fails if the call is for a task that its node no longer drives.
+    pub(super) fn check_driver(self) -> Result<()> {
+        self.task.map_or(Ok(()), |task| {
+            super::drivers::check(self.coordinator, self.call, task.id, Some(task.turn))
+        })
+    }
+
+    /// A caller that has timed out, or was replaced, must not see the change happen later.
     pub(super) fn check_wanted(self) -> Result<()> {
+        self.check_driver()?;
         check_serving(self.coordinator)?;
         if self.coordinator.core.lock().is_withdrawn(self.call.at) { Err(Errno::INTR.into()) } else { Ok(()) }
     }

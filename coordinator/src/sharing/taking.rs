@@ -6,7 +6,7 @@ use super::capture::{Purpose, coordinator_changed};
 use super::jobs::{Captured, Job, Stage};
 use super::runner::{Caller, Plan};
 use super::tree::{components, resolve};
-use super::{Catalog, Result};
+use super::{Catalog, Reservations, Result};
 use crate::coordinator::Coordinator;
 use crate::hidden::HiddenFs;
 use csv_types::FileId;
@@ -24,25 +24,46 @@ fn job_of(coordinator: &Coordinator, key: &Key) -> Option<Arc<Job>> {
 
 /// Returns when the instant is fixed.
 pub(super) async fn begin(
-    coordinator: &Coordinator,
-    label: Label,
+    caller: Caller<'_>,
+    mut label: Label,
     from: Option<String>,
     hold: bool,
+    is_successor: bool,
 ) -> Result<()> {
+    let (coordinator, fs) = (caller.coordinator, &caller.coordinator.fs);
     let catalog = Catalog(coordinator);
     if catalog.find(&label.key())?.is_some() {
         return Ok(());
     }
-    let snapshot = Snapshot { label, ..Snapshot::default() };
-    let fs = &coordinator.fs;
-    let (root, paths) = match &from {
+    let (root, mut paths) = match &from {
         Some(dir) => (staged(fs, dir)?, vec![String::new()]),
-        None => (fs.root(), snapshot.label.paths.clone()),
+        None => (fs.root(), label.paths.clone()),
     };
+    let mut sources = Vec::new();
+    match caller.task.filter(|_| label.is_undo()) {
+        Some(task) => {
+            let [existing, absent] = Reservations(coordinator).targets(task.id);
+            // The files of a merge may be too many for the record, so its label has the selected paths instead.
+            if label.is_partial {
+                paths.clear();
+            } else {
+                let text = |path: &Vec<u8>| String::from_utf8_lossy(path).into_owned();
+                label.absent = absent.iter().map(text).collect();
+                label.paths.extend(existing.iter().map(text).filter(|path| !paths.contains(path)));
+            }
+            sources = existing;
+        }
+        None if paths.is_empty() => {
+            return Err(RefusalKind::Invalid.because("a snapshot needs at least one path").into());
+        }
+        None => {}
+    }
     check_sources(coordinator, root, &paths)?;
-    catalog.check_new(&snapshot).await?;
+    sources.extend(paths.into_iter().map(String::into_bytes));
+    let snapshot = Snapshot { label, ..Snapshot::default() };
+    catalog.check_new(&snapshot, is_successor).await?;
     let job = coordinator.sharing.jobs.add(snapshot.label.id, Some(snapshot.label))?;
-    let plan = Plan { purpose: Purpose::Snapshot, root, paths, hold, confirm: Box::new(|_| Ok(())) };
+    let plan = Plan { purpose: Purpose::Snapshot, root, paths: sources, hold, confirm: Box::new(|_| Ok(())) };
     plan.start(coordinator, Arc::clone(&job));
     job.wait(|stage| !matches!(stage, Stage::Pausing)).await.map(drop)
 }
@@ -62,8 +83,8 @@ fn staged(fs: &HiddenFs, dir: &str) -> Result<FileId> {
 }
 
 fn check_sources(coordinator: &Coordinator, root: FileId, paths: &[String]) -> Result<()> {
-    if paths.is_empty() || FileType::from_raw_mode(coordinator.fs.attr(root)?.mode) != FileType::Directory {
-        return Err(RefusalKind::Invalid.because("a snapshot needs at least one path").into());
+    if FileType::from_raw_mode(coordinator.fs.attr(root)?.mode) != FileType::Directory {
+        return Err(RefusalKind::Invalid.because("a snapshot can be received only from a directory").into());
     }
     for path in paths {
         if Catalog(coordinator).contains(resolve(&coordinator.fs, root, &components(path)?, path)?)? {
@@ -102,8 +123,7 @@ async fn publish(caller: Caller<'_>, label: Label, captured: Arc<Captured>) -> R
         snapshot.files += 1;
         snapshot.bytes = snapshot.bytes.saturating_add(copy.attr.size);
     }
-    caller.check_wanted()?;
-    Catalog(caller.coordinator).publish(&captured.place, captured.copies[0].file, &snapshot).await
+    Catalog(caller.coordinator).publish(caller, &captured.place, captured.copies[0].file, &snapshot).await
 }
 
 /// Deletes a snapshot, also one that is still being taken.

@@ -12,13 +12,18 @@ use std::collections::{BTreeSet, HashMap};
 const PAGE_BYTES: u32 = 256 << 10;
 
 /// The components of a path. `.` and `..` are refused.
-pub(super) fn components(path: &str) -> Result<Vec<&[u8]>, Refusal> {
-    let names = path.split('/').filter(|name| !name.is_empty());
-    let checked = names.map(|name| csv_proto::component(name.as_bytes())).collect::<Result<_, _>>();
-    checked.map_err(|_| {
+pub(super) fn components<P: AsRef<[u8]> + ?Sized>(path: &P) -> Result<Vec<&[u8]>, Refusal> {
+    let names = path.as_ref().split(|byte| *byte == b'/').filter(|name| !name.is_empty());
+    names.map(csv_proto::component).collect::<Result<_, _>>().map_err(|_| {
+        let path = String::from_utf8_lossy(path.as_ref());
         RefusalKind::Invalid
             .because(format!("{path:?} is not a valid path; write it without \".\" and \"..\""))
     })
+}
+
+pub(super) fn too_many() -> Refusal {
+    RefusalKind::Invalid
+        .because(format!("the paths contain more than {ENTRIES_MAX} files and directories; select fewer"))
 }
 
 /// The file at the end of `names`, which are components of `path`.
@@ -76,7 +81,7 @@ impl Tree {
     pub(super) fn list(
         fs: &HiddenFs,
         root: FileId,
-        paths: &[String],
+        paths: &[impl AsRef<[u8]>],
         skipped: Option<FileId>,
     ) -> Result<Tree> {
         let Attr { mode, size, .. } = fs.attr(root)?;
@@ -87,7 +92,11 @@ impl Tree {
         for path in paths {
             let mut at = 0;
             for name in components(path)? {
-                at = tree.add(at, name, &step(fs, tree.entries[at].file, name, path)?)?;
+                at = tree.add(
+                    at,
+                    name,
+                    &step(fs, tree.entries[at].file, name, &String::from_utf8_lossy(path.as_ref()))?,
+                )?;
             }
             unlisted.push(at);
         }
@@ -120,9 +129,7 @@ impl Tree {
             return Ok(*known);
         }
         if self.entries.len() > ENTRIES_MAX {
-            let text =
-                format!("the paths contain more than {ENTRIES_MAX} files and directories; select fewer");
-            return Err(RefusalKind::Invalid.because(text).into());
+            return Err(too_many().into());
         }
         let (file, kind) = (id_in(attr.file)?, FileType::from_raw_mode(attr.mode));
         self.by_name.insert((parent, name.to_vec()), self.entries.len());
@@ -135,13 +142,22 @@ impl Tree {
         self.entries.iter().filter(|entry| entry.kind == kind).map(|entry| entry.file).collect()
     }
 
-    /// The path of an entry, for messages.
-    pub(super) fn path(&self, at: usize) -> String {
+    /// The path of an entry, relative to the root.
+    pub(super) fn path_bytes(&self, at: usize) -> Vec<u8> {
         let upwards = std::iter::successors(Some(at), |at| self.entries[*at].parent);
-        let mut names: Vec<_> = upwards.map(|at| String::from_utf8_lossy(&self.entries[at].name)).collect();
+        let mut names: Vec<&[u8]> = upwards.map(|at| &self.entries[at].name[..]).collect();
         names.pop();
         names.reverse();
-        names.join("/")
+        names.join(&b'/')
+    }
+
+    /// The same, for messages.
+    pub(super) fn path(&self, at: usize) -> String {
+        String::from_utf8_lossy(&self.path_bytes(at)).into_owned()
+    }
+
+    pub(super) fn has_entry(&self, dir: usize, name: &[u8]) -> bool {
+        self.by_name.contains_key(&(dir, name.to_vec()))
     }
 }
 

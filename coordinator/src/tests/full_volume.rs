@@ -96,7 +96,7 @@ fn the_file_system_keeps_a_quarter_of_its_reserve() {
         let (reserved, least) = (fs.reserved_blocks(), std::cell::Cell::new(u64::MAX));
         let insatiable = || {
             least.set(fs.reserved_blocks());
-            Err(Errno::NOSPC)
+            Err::<(), _>(Errno::NOSPC)
         };
         assert_eq!(fs.with_reserve(insatiable), Err(Errno::NOSPC));
         assert!((reserved / 4..reserved / 3).contains(&least.get()), "{least:?} of {reserved}");

@@ -13,6 +13,7 @@ mod intents;
 mod names;
 mod node;
 mod resent;
+mod restores;
 pub(crate) mod rig;
 mod sessions;
 mod sharing;

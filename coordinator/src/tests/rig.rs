@@ -4,6 +4,7 @@ pub(crate) use super::node::*;
 
 use crate::hidden::{HiddenFs, MountError};
 use crate::{Coordinator, FsKind, Limits, Options};
+use csv_types::task::Query;
 use csv_types::{Epoch, FileId, NodeId};
 use parking_lot::{Condvar, Mutex};
 use std::fs::File;
@@ -33,6 +34,8 @@ pub(crate) struct Rig {
     pub(crate) has_reservations: bool,
     /// What the confirm callback says.
     pub(crate) confirms: Arc<AtomicBool>,
+    /// The driver and turn of each running task. `None` while the cluster cannot be reached.
+    pub(crate) tasks: Arc<parking_lot::Mutex<Option<Tasks>>>,
     pub(crate) lease_ms: u64,
     pub(crate) recall_ms: u64,
     pub(crate) limits: Limits,
@@ -97,6 +100,7 @@ impl Rig {
             fences_asked: Arc::default(),
             has_reservations: false,
             confirms: Arc::new(AtomicBool::new(true)),
+            tasks: Arc::new(Some(Tasks::new()).into()),
             lease_ms: 5000,
             recall_ms: 1000,
             limits: Limits::default(),
@@ -167,6 +171,18 @@ impl Rig {
                 move |_| {
                     asked.fetch_add(1, Ordering::SeqCst);
                     fences.load(Ordering::SeqCst)
+                }
+            }),
+            tasks: Arc::new({
+                let tasks = Arc::clone(&self.tasks);
+                move |id, query, _| {
+                    let found = tasks.lock().as_ref()?.get(&id).copied();
+                    Some(found.is_some_and(|(driver, now)| match query {
+                        Query::IsDrivenBy { node, turn } => {
+                            node == driver && turn.is_none_or(|turn| turn == now)
+                        }
+                        Query::IsReplacing => true,
+                    }))
                 }
             }),
             confirm: Arc::new({
@@ -274,3 +290,5 @@ impl Drop for Rig {
         let _detached = Command::new("losetup").arg("--detach").arg(&self.device).status();
     }
 }
+
+pub(crate) type Tasks = std::collections::HashMap<uuid::Uuid, (NodeId, u64)>;

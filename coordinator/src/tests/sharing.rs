@@ -33,7 +33,7 @@ pub(super) fn ask(node: &Node, request: &Request) -> Result<Reply, Refusal> {
 pub(super) fn begin(name: &str, paths: &[&str], hold: bool) -> (Key, Request) {
     let paths = paths.iter().map(|path| (*path).to_owned()).collect();
     let label = Label { id: uuid::Uuid::new_v4(), name: name.into(), paths, ..Label::default() };
-    (label.key(), Request::Begin { label: Box::new(label), from: None, hold })
+    (label.key(), Request::Begin { label: Box::new(label), from: None, hold, is_successor: false })
 }
 
 pub(super) fn finish(node: &Node, key: &Key) -> Result<Snapshot, Refusal> {

@@ -26,7 +26,7 @@ fn aged(rig: &Rig, node: &Node, name: &str) -> FileId {
 }
 
 fn poll(node: &Node, request: &Request, job: u128) -> Result<Reply, Refusal> {
-    let envelope = Envelope { request: request.clone(), job: Some(Uuid::from_u128(job)) };
+    let envelope = Envelope { request: request.clone(), job: Some(Uuid::from_u128(job)), task: None };
     let request_json = serde_json::to_vec(&envelope).unwrap().into();
     decode(node.call(Op::Snapshot(SnapshotCall { request_json, read_only: request.is_read_only() })))
 }
@@ -275,7 +275,12 @@ fn a_fragmented_file_is_compared_measured_and_copied_in_pages() {
 fn list_pages(node: &Node, prefix: &str) -> Vec<(usize, usize)> {
     let (mut pages, mut after) = (Vec::new(), None);
     loop {
-        let reply = node.call(op(&Request::List { after, with_usage: false, prefix: prefix.into() }));
+        let reply = node.call(op(&Request::List {
+            after,
+            with_usage: false,
+            with_check: false,
+            prefix: prefix.into(),
+        }));
         assert!(prost::Message::encoded_len(&reply) < 1 << 20);
         let Ok(Reply::Page { snapshots, damaged, has_more, .. }) = decode(reply) else { panic!() };
         pages.push((snapshots.len(), damaged.len()));

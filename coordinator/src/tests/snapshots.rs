@@ -8,7 +8,7 @@ use csv_types::snapshot::{Change, RefusalKind, Reply, Request, Snapshot};
 
 fn list(node: &Node) -> Vec<Snapshot> {
     let Ok(Reply::Page { snapshots, .. }) =
-        ask(node, &Request::List { after: None, with_usage: true, prefix: String::new() })
+        ask(node, &Request::List { after: None, with_usage: true, with_check: false, prefix: String::new() })
     else {
         panic!()
     };
@@ -139,7 +139,8 @@ fn a_received_snapshot_comes_only_from_a_directory_of_root_alone() {
             let owner = csv_proto::SetAttr { uid: Some(uid), mode: Some(mode), ..Default::default() };
             fs.setattr(inbox, &owner).unwrap();
             let (key, Request::Begin { label, hold, .. }) = begin("s", &[], false) else { panic!() };
-            let begun = ask(&b, &Request::Begin { label, from: Some("inbox".into()), hold });
+            let begun =
+                ask(&b, &Request::Begin { label, from: Some("inbox".into()), hold, is_successor: false });
             assert_eq!(begun.and_then(|_| finish(&b, &key)).is_ok(), is_accepted, "{uid} {mode:o}");
         }
     });
@@ -235,7 +236,10 @@ fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
         for (name, record) in [("b", b"{\"vers".to_vec()), ("c", Vec::new()), ("d", foreign)] {
             reflinks.set_snapshot_record(at(rig, &format!(".snapshots/{name}")), &record).unwrap();
         }
-        let page = ask(&b, &Request::List { after: None, with_usage: true, prefix: String::new() });
+        let page = ask(
+            &b,
+            &Request::List { after: None, with_usage: true, with_check: false, prefix: String::new() },
+        );
         let Ok(Reply::Page { snapshots, damaged, .. }) = page else { panic!("{page:?}") };
         assert_eq!(snapshots.iter().map(|snapshot| &snapshot.label.name).collect::<Vec<_>>(), ["a", "e"]);
         assert_eq!(damaged, ["b", "c", "d"]);

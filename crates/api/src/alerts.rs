@@ -120,6 +120,12 @@ impl Facts {
             .map(|(task, problem)| {
                 alert(AlertKind::TaskBlocked, &task.id, format!("The task {}", problem.detail), &problem.next)
             })
+            .chain(self.tasks.running.values().filter(|task| task.stage.is_stalled).map(|task| {
+                let node = self.db.node_name(task.driver);
+                let text = format!("The task \"{}\" on {node} has not advanced for a minute", task.title);
+                let next = format!("Check its target and its volume. It continues when they respond; `csvctl task cancel {}` stops it.", task.id);
+                alert(AlertKind::TaskStalled, &task.id, text, &next)
+            }))
             .collect()
     }
 

@@ -39,6 +39,7 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         | Operation::WriteUpload { .. }
         | Operation::Copy { .. }
         | Operation::Backup(_)
+        | Operation::Replication(_)
         | Operation::Image(_) => &TRANSFERS,
         Operation::CreateDirectory { .. }
         | Operation::Delete { .. }

@@ -269,8 +269,15 @@ fn of_copies(router: &mut Router) {
         backups::verify,
     );
     router.change(
-        administer("POST /v1/backup-prunings", "Delete old backups. Result: `deleted`."),
+        administer(
+            "POST /v1/backup-prunings",
+            "Delete old manual backups, or those of one schedule. Result: `deleted`.",
+        ),
         backups::prune,
+    );
+    router.change(
+        administer("POST /v1/backup-holds", "Protect a backup from pruning, or release it."),
+        backups::hold,
     );
     router.list(
         read("GET /v1/protection", "List each VM's newest good snapshot, replica and backup."),

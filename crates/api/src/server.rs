@@ -63,6 +63,7 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-notify", &api, |api| notify::run(api))?;
     spawn("api-schedules", &api, |api| csv_ops::snapshots::scheduler::run(&api.node, || full_volumes(api)))?;
     spawn("api-adoption", &api, |api| csv_ops::adoption::run(&api.node))?;
+    spawn("api-backing", &api, |api| csv_ops::backing::watch(&*api.node))?;
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
     spawn("api-proxmox", &api, |api| csv_ops::proxmox::record(&*api.node))?;
     spawn("api-history", &api, |api| keep_history(api))
@@ -81,8 +82,9 @@ fn spawn(name: &str, api: &Arc<Api>, work: impl FnOnce(&Api) + Send + 'static) -
 fn full_volumes(api: &Api) -> Vec<(String, u64)> {
     let Ok(db) = api.node.db() else { return Vec::new() };
     let is_full = |rows: &[csv_types::admin::VolumeState]| {
-        crate::monitor::space(rows)
-            .is_some_and(|space| space.free_bytes * 100 < space.size_bytes * (100 - FULL_PERCENT))
+        crate::monitor::space(rows).is_some_and(|space| {
+            space.snapshots > Some(0) && space.free_bytes * 100 < space.size_bytes * (100 - FULL_PERCENT)
+        })
     };
     api.monitor
         .rows(&api.node, &db)

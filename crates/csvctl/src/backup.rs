@@ -5,9 +5,10 @@ use crate::output::{dash, either, since, size};
 use crate::snapshot::query;
 use anyhow::Result;
 use csv_admin::model::{
-    BackupPruning, BackupVerification, BatchOutcome, NewBackup, Protection, Retention, SiteFailover,
-    VmBackup, VmRecovery,
+    BackupHold, BackupPruning, BackupVerification, BatchOutcome, NewBackup, Protection, Retention,
+    SiteFailover, VmBackup, VmRecovery,
 };
+use csv_types::snapshot::Owner;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, clap::Args)]
@@ -25,6 +26,12 @@ pub(crate) struct KeepArgs {
     /// The same for weeks, which begin on Monday.
     #[arg(long, value_name = "COUNT")]
     pub(crate) keep_weekly: Option<u32>,
+    /// The same for months.
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) keep_monthly: Option<u32>,
+    /// The same for years.
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) keep_yearly: Option<u32>,
     /// Time zone of days and times, such as Europe/Berlin [default: UTC].
     #[arg(long, value_name = "ZONE")]
     pub(crate) time_zone: Option<String>,
@@ -33,21 +40,32 @@ pub(crate) struct KeepArgs {
 impl KeepArgs {
     /// `None` if no count is given.
     pub(crate) fn retention(&self) -> Option<Retention> {
-        let counts =
-            [self.keep, self.keep_hourly, self.keep_daily, self.keep_weekly].map(Option::unwrap_or_default);
-        let [keep, keep_hourly, keep_daily, keep_weekly] = Some(counts).filter(|counts| *counts != [0; 4])?;
-        Some(Retention {
-            keep: keep.max(1),
+        let [keep, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly] = [
+            self.keep,
+            self.keep_hourly,
+            self.keep_daily,
+            self.keep_weekly,
+            self.keep_monthly,
+            self.keep_yearly,
+        ]
+        .map(Option::unwrap_or_default);
+        let rules = Retention {
+            keep,
             keep_hourly,
             keep_daily,
             keep_weekly,
+            keep_monthly,
+            keep_yearly,
             time_zone: self.time_zone.clone(),
-        })
+        };
+        (rules.total() > 0).then(|| Retention { keep: keep.max(1), ..rules })
     }
 
     pub(crate) fn required(&self) -> Result<Retention> {
         self.retention().ok_or_else(|| {
-            anyhow::anyhow!("say how many to keep, with --keep, --keep-hourly, --keep-daily or --keep-weekly")
+            anyhow::anyhow!(
+                "say how many to keep, with --keep, or with a count for periods such as --keep-daily"
+            )
         })
     }
 }
@@ -105,6 +123,14 @@ pub(crate) struct Shelves {
     vm: Option<String>,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct OneBackup {
+    #[command(flatten)]
+    shelves: Shelves,
+    /// Name of the backup.
+    backup: String,
+}
+
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
     /// List the backups in a directory.
@@ -119,13 +145,20 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "RATE")]
         mibps: Option<u32>,
     },
-    /// Delete the old backups of each virtual machine. Those that a kept one needs are kept too.
+    /// Delete the old manual backups of each virtual machine. Those that a kept one needs are kept too.
     Prune {
         #[command(flatten)]
         shelves: Shelves,
+        /// Delete old backups of this schedule instead, which may have been removed.
+        #[arg(long, value_name = "NAME")]
+        schedule: Option<String>,
         #[command(flatten)]
         keep: KeepArgs,
     },
+    /// Protect a backup, and those that it needs, from being pruned.
+    Hold(OneBackup),
+    /// End the hold on a backup.
+    Release(OneBackup),
     /// Show the newest good snapshot, replica and backup of each virtual machine.
     Status,
 }
@@ -201,6 +234,30 @@ pub(crate) fn verify(api: &Api, order: &BackupVerification) -> Result<()> {
     api.show(&result, || format!("Verified {} backups; none is damaged.", result["verified"]))
 }
 
+pub(crate) fn owner_text(owner: Option<&Owner>) -> String {
+    match owner {
+        Some(Owner::Person { user }) => user.clone(),
+        Some(Owner::Schedule { name, .. }) => format!("schedule {name}"),
+        Some(Owner::Undo { expires_unix_ms }) => {
+            format!("a restore, until {}", csv_admin::text::rfc3339(expires_unix_ms / 1000 * 1000))
+        }
+        None => String::new(),
+    }
+}
+
+fn hold(
+    api: &Api,
+    OneBackup { shelves: Shelves { directory, vm }, backup }: OneBackup,
+    held: bool,
+) -> Result<()> {
+    api.order(
+        "POST",
+        "/v1/backup-holds",
+        &BackupHold { directory: api.node_path(&directory)?, vm, backup, held },
+    )
+    .map(drop)
+}
+
 pub(crate) fn run(command: BackupCommand, api: &Api) -> Result<()> {
     let time = |unix_ms: Option<u64>| unix_ms.map_or("none".to_owned(), since);
     match command {
@@ -208,7 +265,7 @@ pub(crate) fn run(command: BackupCommand, api: &Api) -> Result<()> {
             let filter = query(&[("directory", Some(&api.node_path(&directory)?)), ("vm", vm.as_deref())]);
             api.print(
                 api.get(&format!("/v1/backups{filter}"))?,
-                ["VM", "BACKUP", "CREATED", "KIND", "SIZE", "STORED", "DAMAGE"],
+                ["VM", "BACKUP", "CREATED", "KIND", "SIZE", "STORED", "OWNER", "DAMAGE"],
                 |of: VmBackup| {
                     let (created, kind) = (
                         time(Some(of.created_unix_ms).filter(|at| *at > 0)),
@@ -221,6 +278,7 @@ pub(crate) fn run(command: BackupCommand, api: &Api) -> Result<()> {
                         kind,
                         size(of.size_bytes),
                         size(of.stored_bytes),
+                        dash(owner_text(of.owner.as_ref()) + &either(of.held, " (held)", "")),
                         dash(of.damage.unwrap_or_default()),
                     ]
                 },
@@ -229,12 +287,18 @@ pub(crate) fn run(command: BackupCommand, api: &Api) -> Result<()> {
         BackupCommand::Verify { shelves: Shelves { directory, vm }, backup, mibps } => {
             verify(api, &BackupVerification { directory: api.node_path(&directory)?, vm, backup, mibps })
         }
-        BackupCommand::Prune { shelves: Shelves { directory, vm }, keep } => {
-            let order =
-                BackupPruning { directory: api.node_path(&directory)?, vm, retention: keep.required()? };
+        BackupCommand::Prune { shelves: Shelves { directory, vm }, schedule, keep } => {
+            let order = BackupPruning {
+                directory: api.node_path(&directory)?,
+                vm,
+                schedule,
+                retention: keep.required()?,
+            };
             let result = api.order("POST", "/v1/backup-prunings", &order)?.result();
             api.show(&result, || format!("Deleted {} backups.", result["deleted"]))
         }
+        BackupCommand::Hold(backup) => hold(api, backup, true),
+        BackupCommand::Release(backup) => hold(api, backup, false),
         BackupCommand::Status => api.print(
             api.get("/v1/protection")?,
             ["VM", "SCHEDULES", "SNAPSHOT", "REPLICA", "BACKUP"],

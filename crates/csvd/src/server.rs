@@ -169,6 +169,13 @@ impl Server {
                 self.find(volume)?.hear_news();
                 Ok(Answer::Ok)
             }
+            Request::Task { volume, id, query } => {
+                let engine = self.daemon.engine()?;
+                self.daemon.block_on(engine.see_all_briefly()).map_err(anyhow::Error::msg)?;
+                Ok(Answer::Task {
+                    is_so: engine.db.read().answer_about_task(volume, &id.to_string(), *query),
+                })
+            }
             Request::Crash { volume } => self.crash(volume, request),
             Request::Locks { volume } => {
                 self.find(volume)?;
@@ -220,7 +227,12 @@ impl Server {
 
     fn pass_on(&self, name: &str, request: &Request) -> anyhow::Result<Answer> {
         let agent = self.find(name)?;
-        agent.volume.ask(request, PASS_LIMIT).map_err(|e| anyhow!(self.explain(&agent.volume, &e)))
+        let limit = if let Request::Snapshot { limit: Some(limit), .. } = request {
+            *limit * 5 / 4
+        } else {
+            PASS_LIMIT
+        };
+        agent.volume.ask(request, limit).map_err(|e| anyhow!(self.explain(&agent.volume, &e)))
     }
 
     fn explain(&self, volume: &Volume, error: &ClientError) -> String {

@@ -88,13 +88,24 @@ pub struct Entry {
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// True for ACLs and the user namespace. The others could grant privileges.
+/// True for the extended attributes that belong to a file's copies. The others describe its use on one host.
 #[must_use]
 pub fn is_sent_xattr(name: &[u8]) -> bool {
-    !name.contains(&0)
-        && (name.starts_with(b"user.")
-            || name == b"system.posix_acl_access"
-            || name == b"system.posix_acl_default")
+    const LOCAL: [&str; 5] =
+        ["trusted.csv", "trusted.SGI_ACL_", "trusted.libvirt.", "security.selinux", "security.capability"];
+    const SENT: [&str; 5] =
+        ["user.", "system.posix_acl_access", "system.posix_acl_default", "security.", "trusted."];
+    let is_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
+    !name.contains(&0) && is_in(&SENT) && !is_in(&LOCAL)
+}
+
+/// True if a regular file with this mode, or any file with these attributes, could grant privileges. A copy from outside the cluster
+/// gets them only if the administrator trusts it.
+pub fn is_privileged<'a>(file_mode: u32, mut xattrs: impl Iterator<Item = &'a [u8]>) -> bool {
+    file_mode & 0o6000 != 0
+        || xattrs.any(|name| {
+            name.starts_with(b"trusted.") || name.starts_with(b"security.") && name != b"security.NTACL"
+        })
 }
 
 /// One frame.
@@ -130,6 +141,13 @@ fn put_position(out: &mut Vec<u8>, at: Position) {
 }
 
 impl Entry {
+    /// See [`is_privileged`].
+    #[must_use]
+    pub fn is_privileged(&self) -> bool {
+        let mode = if matches!(self.content, Content::File { .. }) { self.mode } else { 0 };
+        is_privileged(mode, self.xattrs.iter().map(|(name, _)| &name[..]))
+    }
+
     /// Appends the payload of its frame.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (kind, number, target): (u32, u64, &[u8]) = match &self.content {

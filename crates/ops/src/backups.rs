@@ -1,13 +1,13 @@
 //! Backups of VMs as the cluster sees them: its record of each VM's last one, and their selection, verification and pruning
 //! (decision 074).
 
-use crate::retention::{self, Dated};
+use crate::backup_retention::{Pruner, expired};
 use crate::snapshots::schedule::load;
 use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, follow_helper, in_helper};
 use crate::{Backend, Result, Running, refusal};
-use csv_admin::model::{Problem, Retention, VmBackup};
-use csv_cluster::db::{ClusterDb, Command, OPERATIONS_LEVEL, Refused};
-use csv_host::backup::{BackupJob, Listed, SavedFile};
+use csv_admin::model::{Problem, VmBackup};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command, OPERATIONS_LEVEL, Refused};
+use csv_host::backup::{BackupJob, Listed, SavedFile, Shelf};
 use csv_host::files::Operation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,8 @@ const TARGETS_KEY: &str = "backup-targets";
 const TARGETS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 512;
 const TEXT_CHARS_MAX: usize = 500;
+/// Backups of one VM that are deleted at a time, so that their claims fit into the record of a task.
+const DELETED_MAX: usize = 1000;
 /// What the `schedule` of a snapshot begins with if it is the base of the next backup. No schedule has such a name.
 pub const SNAPSHOT_MARK: &str = "backup:";
 
@@ -36,6 +38,21 @@ pub struct BackupState {
     pub failed_unix_ms: Option<u64>,
     pub verified_unix_ms: Option<u64>,
     pub damage: Option<String>,
+}
+
+impl BackupState {
+    pub(crate) fn edit(&mut self, change: impl FnOnce(&mut BackupState)) {
+        change(self);
+        [&mut self.error, &mut self.damage]
+            .into_iter()
+            .flatten()
+            .for_each(|text| *text = text.chars().take(TEXT_CHARS_MAX).collect());
+    }
+}
+
+/// The claims on backups of one VM. They do not name the directory, which may have several paths.
+pub(crate) fn claims(shelf: &Shelf, names: &[String], access: Access) -> Vec<Claim> {
+    names.iter().map(|name| Claim::path(&format!("the backups of VM {}", shelf.vm), name, access)).collect()
 }
 
 /// By directory.
@@ -53,12 +70,7 @@ pub(crate) fn recording(
 ) -> Result<Option<Command>> {
     let db = node.fresh_db()?;
     let mut all = states(&db, vm);
-    let state = all.entry(directory.to_owned()).or_default();
-    change(state);
-    [&mut state.error, &mut state.damage]
-        .into_iter()
-        .flatten()
-        .for_each(|text| *text = text.chars().take(TEXT_CHARS_MAX).collect());
+    all.entry(directory.to_owned()).or_default().edit(change);
     let oldest =
         all.iter().filter(|(other, _)| *other != directory).min_by_key(|(_, state)| state.last_unix_ms);
     let dropped = oldest.filter(|_| all.len() > DIRECTORIES_PER_VM_MAX).map(|(other, _)| other.clone());
@@ -107,7 +119,11 @@ pub fn directory(db: &ClusterDb, typed: &str) -> Result<String> {
 }
 
 pub(crate) fn briefly<T: DeserializeOwned>(node: &dyn Backend, job: BackupJob) -> Result<T> {
-    in_helper(node, "", Operation::Backup(Box::new(job)), SHORT_LIMIT_S).map_err(|problem| Problem {
+    within(node, job, SHORT_LIMIT_S)
+}
+
+pub(crate) fn within<T: DeserializeOwned>(node: &dyn Backend, job: BackupJob, limit_s: u32) -> Result<T> {
+    in_helper(node, "", Operation::Backup(Box::new(job)), limit_s).map_err(|problem| Problem {
         detail: problem.detail.replace("the volume did not", "the directory of the backups did not"),
         ..problem
     })
@@ -167,6 +183,8 @@ pub fn view(listed: &Listed) -> VmBackup {
         read_bytes: sum(|file| file.read_bytes),
         quiesced: manifest.is_some_and(|manifest| manifest.vm.is_quiesced),
         damage: listed.damage.clone(),
+        owner: manifest.and_then(|manifest| manifest.owner.clone()),
+        held: listed.is_held,
     }
 }
 
@@ -181,25 +199,6 @@ pub fn chain(shelf: &[Listed], name: &str) -> Vec<String> {
         }
     }
     chain
-}
-
-/// The backups of one VM that `rules` do not keep and no kept one needs, newest first. One whose manifest cannot be read may be from a
-/// newer release, so it stays.
-fn expired(shelf: &[Listed], rules: &Retention) -> Result<Vec<String>> {
-    let kept_if = |is_good: fn(&Listed) -> bool| {
-        let dated =
-            |listed: &Listed| Dated { unix_ms: view(listed).created_unix_ms, is_good: is_good(listed) };
-        retention::kept(rules, &Vec::from_iter(shelf.iter().map(dated)))
-    };
-    // The damage may be a passing read error, so a damaged backup keeps its place too.
-    let kept = kept_if(|listed| listed.damage.is_none())?
-        .into_iter()
-        .zip(kept_if(|_| true)?)
-        .map(|(as_found, if_intact)| as_found || if_intact);
-    let kept = shelf.iter().zip(kept).filter(|(listed, is_kept)| *is_kept || listed.manifest.is_none());
-    let needed =
-        std::collections::BTreeSet::from_iter(kept.flat_map(|(listed, _)| chain(shelf, &listed.name)));
-    Ok(shelf.iter().rev().map(|listed| listed.name.clone()).filter(|name| !needed.contains(name)).collect())
 }
 
 /// Makes the cluster's record match these backups of one VM.
@@ -220,23 +219,35 @@ fn record_listing(
     recording(task, vm, directory, change)?.map_or(Ok(()), |command| task.node().order(command).map(drop))
 }
 
-/// Returns the names of the deleted backups.
+/// Returns the names of the deleted backups. Those that another operation reads are left for the next time.
 pub fn prune(
     task: &Running,
     directory: &str,
     mut shelf: Vec<Listed>,
-    rules: &Retention,
+    pruner: &Pruner,
 ) -> Result<Vec<String>> {
-    let names = expired(&shelf, rules)?;
+    let Some(own) = shelf.first().map(|listed| listed.shelf.clone()) else { return Ok(Vec::new()) };
+    let db = task.node().fresh_db()?;
+    let is_read = |name: &String| {
+        let removal = claims(&own, std::slice::from_ref(name), Access::Remove);
+        task.node().check_unclaimed(&db, |held| removal[0].excludes(held)).is_err()
+    };
+    let mut names = expired(&shelf, pruner, &Pruner::covering(&db, own.vm, directory), is_read)?;
+    names.truncate(DELETED_MAX);
     if !names.is_empty() {
-        at_length::<()>(
-            task,
-            "deleting backups",
-            BackupJob::Delete { shelf: shelf[0].shelf.clone(), names: names.clone() },
-        )?;
+        let job = BackupJob::Delete { shelf: own.clone(), names: names.clone() };
+        task.claim(claims(&own, &names, Access::Remove))?;
+        let deleted = at_length::<()>(task, "deleting backups", job);
+        let removals = claims(&own, &names, Access::Remove);
+        deleted.and(task.amend(|stage| stage.claims.retain(|claim| !removals.contains(claim))))?;
     }
     shelf.retain(|listed| !names.contains(&listed.name));
     record_listing(task, directory, &shelf, None).map(|()| names)
+}
+
+/// Returns false if it was so already.
+pub fn hold(node: &dyn Backend, of: &Listed, is_held: bool) -> Result<bool> {
+    briefly(node, BackupJob::Hold { shelf: of.shelf.clone(), name: of.name.clone(), is_held })
 }
 
 /// Reads these backups of one VM, and returns them with what was found.
@@ -248,50 +259,13 @@ pub fn verify(
     mibps: Option<u32>,
 ) -> Result<Vec<Listed>> {
     let job = BackupJob::Verify { shelf: of.shelf.clone(), names: names.clone(), mibps };
-    let mut shelf: Vec<Listed> = at_length(task, &format!("verifying the backups of {}", vm_name(of)), job)?;
+    // The claim on all of them is short enough for any number.
+    let claimed = if names.len() > DELETED_MAX { &[String::new()][..] } else { &names };
+    let doing = format!("verifying the backups of {}", vm_name(of));
+    let mut shelf: Vec<Listed> =
+        task.with_claims(&claims(&of.shelf, claimed, Access::Read), || at_length(task, &doing, job))?;
     let covers_newest = shelf.last().is_some_and(|last| names.contains(&last.name));
     record_listing(task, directory, &shelf, covers_newest.then_some(task.view()?.now_unix_ms))?;
     shelf.retain(|listed| names.contains(&listed.name));
     Ok(shelf)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use csv_host::backup::{Manifest, Shelf};
-    use csv_types::snapshot::Key;
-
-    /// A capital is a full backup, and `x` a damaged increment.
-    fn expired_of(marks: &str, keep: u32) -> String {
-        let listed = |(at, mark): (usize, char)| {
-            let (name, base) = (at.to_string(), mark.is_lowercase().then(|| (at - 1).to_string()));
-            let snapshot = Key { name: String::new(), id: Uuid::nil() };
-            let manifest = Manifest {
-                name: name.clone(),
-                sequence: at as u64,
-                created_unix_ms: 0,
-                base,
-                snapshot,
-                vm: Default::default(),
-                files: Vec::new(),
-            };
-            Listed {
-                shelf: Shelf { directory: "/b".into(), vm: Uuid::nil() },
-                name,
-                manifest: Some(manifest),
-                damage: (mark == 'x').then(String::new),
-            }
-        };
-        expired(&Vec::from_iter(marks.chars().enumerate().map(listed)), &Retention::newest(keep))
-            .unwrap()
-            .concat()
-    }
-
-    #[test]
-    fn pruning_keeps_whole_chains_and_counts_no_damaged_backup() {
-        assert_eq!(
-            [expired_of("FiiFi", 2), expired_of("FiiFi", 3), expired_of("FiFxx", 2), expired_of("FxFi", 1)],
-            ["210", "", "", "10"]
-        );
-    }
 }

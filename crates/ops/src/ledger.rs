@@ -24,6 +24,8 @@ pub struct Ledger {
     local: Mutex<Operations>,
     /// The operations that a thread of this csvd drives.
     live: Mutex<BTreeMap<String, Arc<Mutex<Live>>>>,
+    /// The volumes whose last query has timed out.
+    pub(crate) stalled: Mutex<std::collections::BTreeSet<String>>,
 }
 
 impl Ledger {

@@ -79,6 +79,7 @@ pub(crate) fn operations(
         stage,
         is_cancelled: false,
         ending: None,
+        is_routine: false,
     };
     let moves = moves(db).map(|found| {
         let title = format!("Move {} of {}, on {}", found.plan.disk, found.vm, found.node);

@@ -7,6 +7,8 @@
 
 pub mod adoption;
 mod backend;
+pub mod backing;
+pub mod backup_retention;
 pub mod backups;
 pub mod drained;
 pub mod edits;
@@ -26,11 +28,13 @@ pub mod retention;
 pub mod runner;
 mod running;
 pub mod snapshots;
+mod stall;
 pub mod tasks;
 #[cfg(test)]
 mod testbed;
 pub mod usage;
 pub mod vm_disks;
+pub mod volume_contents;
 pub mod volumes;
 pub mod wait;
 pub mod watching;

@@ -60,24 +60,3 @@ pub fn report<T: serde::de::DeserializeOwned>(command: &mut Command) -> Result<T
     let output = start(command, &())?.wait_with_output().map_err(Problem::internal)?;
     serde_json::from_slice(&output.stdout).map_err(|_| complaint(&output))
 }
-
-/// As [`report`], for a program of [`within`] that ends when the operation is cancelled.
-pub fn report_while_wanted<T: serde::de::DeserializeOwned>(
-    node: &dyn Backend,
-    command: &mut Command,
-) -> Result<T> {
-    let child = start(std::os::unix::process::CommandExt::process_group(command, 0), &())?;
-    let group = rustix::process::Pid::from_child(&child);
-    let waiting = std::thread::Builder::new()
-        .name("api-helper".into())
-        .spawn(move || child.wait_with_output())
-        .map_err(Problem::internal)?;
-    while !waiting.is_finished() {
-        node.check_wanted()
-            .inspect_err(|_| _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL))?;
-        std::thread::sleep(crate::LOOK_EVERY);
-    }
-    let output =
-        waiting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(Problem::internal)?;
-    serde_json::from_slice(&output.stdout).map_err(|_| complaint(&output))
-}

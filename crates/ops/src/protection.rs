@@ -29,7 +29,13 @@ pub fn of_all(db: &ClusterDb, parts: Option<&[Part]>) -> Vec<Protection> {
         of.replica_unix_ms = of.replica_unix_ms.max(plan.replica.base.map(|(_, at)| at));
         of.schedules.push(plan.name);
     }
-    let own = Vec::from_iter(parts.into_iter().flatten().filter(|part| !part.label().is_received).cloned());
+    let own = Vec::from_iter(
+        parts
+            .into_iter()
+            .flatten()
+            .filter(|part| !part.label().is_received && !part.label().is_undo())
+            .cloned(),
+    );
     for set in
         own.chunk_by(|a, b| a.label().id == b.label().id).filter(|set| sets::check_complete(set).is_ok())
     {

@@ -1,4 +1,4 @@
-//! Calendars, and which copies of a series are kept. Hours, days and weeks count only if they have a copy, so a clock that jumps or a
+//! Calendars, and which copies of a series are kept. Periods count only if they have a copy, so a clock that jumps or a
 //! schedule that pauses deletes nothing.
 
 use crate::Result;
@@ -53,8 +53,7 @@ pub fn last_at(at: Time, zone: &TimeZone, now_unix_ms: u64) -> u64 {
 pub fn kept(rules: &Retention, copies: &[Dated]) -> Result<Vec<bool>> {
     let zone = time_zone(rules.time_zone.as_deref())?;
     let (mut kept, mut good, mut bad) = (vec![false; copies.len()], 0, 0);
-    let mut periods =
-        [rules.keep_hourly, rules.keep_daily, rules.keep_weekly].map(|count| (count as usize, Vec::new()));
+    let mut periods = rules.periods().map(|(_, count)| (count as usize, std::collections::BTreeSet::new()));
     for (copy, is_kept) in copies.iter().zip(&mut kept).rev() {
         *is_kept = good < rules.keep.max(1) && (copy.is_good || bad < rules.keep.max(1));
         if !copy.is_good {
@@ -65,14 +64,17 @@ pub fn kept(rules: &Retention, copies: &[Dated]) -> Result<Vec<bool>> {
         let time = zoned(copy.unix_ms, &zone);
         let local_s = time.timestamp().as_second() + i64::from(time.offset().seconds());
         let day = local_s.div_euclid(86_400);
+        let year = i64::from(time.year());
         // 1970 began on a Thursday.
-        for ((count, seen), period) in
-            periods.iter_mut().zip([local_s.div_euclid(3600), day, (day + 3).div_euclid(7)])
-        {
-            if seen.len() < *count && !seen.contains(&period) {
-                seen.push(period);
-                *is_kept = true;
-            }
+        let own = [
+            local_s.div_euclid(3600),
+            day,
+            (day + 3).div_euclid(7),
+            year * 12 + i64::from(time.month()),
+            year,
+        ];
+        for ((count, seen), period) in periods.iter_mut().zip(own) {
+            *is_kept |= seen.len() < *count && seen.insert(period);
         }
     }
     Ok(kept)
@@ -95,11 +97,25 @@ mod tests {
         let copies = Vec::from_iter(
             (0..16 * 24 + 12).map(|hour| Dated { unix_ms: first + hour * HOUR_MS, is_good: true }),
         );
-        let rules = Retention { keep: 1, keep_hourly: 3, keep_daily: 2, keep_weekly: 3, time_zone: None };
+        let rules =
+            Retention { keep: 1, keep_hourly: 3, keep_daily: 2, keep_weekly: 3, ..Retention::default() };
         let hours = Vec::from_iter(
             (0..).zip(kept(&rules, &copies).unwrap()).filter(|(_, is_kept)| *is_kept).map(|(hour, _)| hour),
         );
         assert_eq!(hours, [7 * 24 - 1, 14 * 24 - 1, 16 * 24 - 1, 16 * 24 + 9, 16 * 24 + 10, 16 * 24 + 11]);
+    }
+
+    #[test]
+    fn months_and_years_keep_their_last_days() {
+        let first = at("2024-01-01T12:00Z");
+        let copies =
+            Vec::from_iter((0..800).map(|day| Dated { unix_ms: first + day * 24 * HOUR_MS, is_good: true }));
+        let rules = Retention { keep_monthly: 3, keep_yearly: 5, ..Retention::newest(1) };
+        let days = copies.iter().zip(kept(&rules, &copies).unwrap()).filter(|(_, is_kept)| *is_kept);
+        assert_eq!(
+            Vec::from_iter(days.map(|(copy, _)| zoned(copy.unix_ms, &TimeZone::UTC).date().to_string())),
+            ["2024-12-31", "2025-12-31", "2026-01-31", "2026-02-28", "2026-03-10"]
+        );
     }
 
     #[test]

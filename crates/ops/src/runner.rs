@@ -7,7 +7,9 @@ use crate::running::{to_failure, to_problem};
 use crate::{Backend, Result, Running, refusal, tasks};
 use csv_admin::model::{Change, Problem, Role, Task};
 use csv_cluster::db::operation::{Ending, Stage};
-use csv_cluster::db::{Batch, Claim, ClusterDb, Command, OPERATIONS_LEVEL, Operation, OperationChange};
+use csv_cluster::db::{
+    Batch, Claim, ClusterDb, Command, OPERATIONS_LEVEL, OWNERS_LEVEL, Operation, OperationChange,
+};
 use csv_vm::disk_move::reached;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -44,6 +46,8 @@ pub struct Job {
     pub queues: bool,
     /// If the job only watches the cluster, another node can continue that.
     pub awaits: Option<csv_admin::model::Awaited>,
+    /// See [`Kind::is_routine`].
+    pub is_routine: bool,
 }
 
 /// The kinds in the records of jobs.
@@ -64,7 +68,7 @@ fn record(
     by: &Requester,
     (kind, title): (&str, String),
     stage: Stage,
-    joins: bool,
+    (joins, is_routine): (bool, bool),
 ) -> Result<Operation> {
     let (view, mut hasher) = (node.view()?, DefaultHasher::new());
     (kind, &stage.state, format!("{:?}", stage.claims)).hash(&mut hasher);
@@ -82,6 +86,7 @@ fn record(
         stage,
         is_cancelled: false,
         ending: None,
+        is_routine: is_routine && node.db()?.feature_level >= OWNERS_LEVEL,
     })
 }
 
@@ -98,7 +103,13 @@ fn stage<K: Kind>(kind: &K, rule: Rule) -> Result<Stage> {
 
 /// The record of a new operation.
 pub fn new_record<K: Kind>(node: &dyn Backend, by: &Requester, kind: &K) -> Result<Operation> {
-    record(node, by, (K::NAME, kind.title()), stage(kind, K::STEPS[0].rule)?, kind.joins())
+    record(
+        node,
+        by,
+        (K::NAME, kind.title()),
+        stage(kind, K::STEPS[0].rule)?,
+        (kind.joins(), kind.is_routine()),
+    )
 }
 
 /// Begins an operation, unless the same request is running.
@@ -129,7 +140,8 @@ pub fn spawn(
     let awaits = job.awaits.as_ref().map(|awaits| serde_json::json!(awaits).to_string());
     let stage = Stage { claims: job.claims, can_cancel: job.can_cancel, ..Stage::default() };
     let kind = if job.awaits.is_some() { WATCH } else { JOB };
-    let mut record = Operation { awaits, ..record(&**node, by, (kind, job.title), stage, job.joins)? };
+    let mut record =
+        Operation { awaits, ..record(&**node, by, (kind, job.title), stage, (job.joins, job.is_routine))? };
     let began = Instant::now();
     loop {
         let problem = match open(node, by, &record, is_local) {
@@ -281,6 +293,8 @@ impl Driver<'_> {
         };
         self.attempted.get_or_insert_with(Instant::now);
         let event = self.event.take().unwrap_or_else(|| run(task, &mut kind, rule));
+        // The step may have amended the record.
+        let record = &Operation { turn: task.turn(), ..record.clone() };
         let commands = if matches!(event, Event::Finished(_)) { task.take_commands() } else { Vec::new() };
         let advance = |stage, unless_cancelled| {
             let stage = task.completed(stage);
@@ -338,8 +352,10 @@ fn run<K: Kind>(task: &Running, kind: &mut K, rule: Rule) -> Event {
         .map_or(K::undo as fn(&mut K, &Running) -> _, |step| step.run);
     task.show(rule.name.replace('-', " "), None);
     let wanted = if rule.recovery == Recovery::Finish { Ok(()) } else { task.check_wanted() };
+    let run_dir = &task.plain().config().run_dir;
+    reached(run_dir, &format!("{}.before-{}", K::NAME, rule.name));
     let event = wanted.and_then(|()| step(kind, task)).map_or_else(Event::Failed, Event::Finished);
-    reached(&task.plain().config().run_dir, &format!("{}.{}", K::NAME, rule.name));
+    reached(run_dir, &format!("{}.{}", K::NAME, rule.name));
     event
 }
 

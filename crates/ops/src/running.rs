@@ -5,19 +5,24 @@ use crate::ledger::Live;
 use crate::{Backend, LOOK_EVERY, Ledger, Result, refusal};
 use csv_admin::model::{ClusterStatus, Problem};
 use csv_cluster::db::operation::{Failure, Hold, Stage};
-use csv_cluster::db::{Batch, ClusterDb, Command, Operation, OperationChange};
+use csv_cluster::db::{Batch, Claim, ClusterDb, Command, Operation, OperationChange};
 use csv_cluster::groups::manager::GroupView;
 use csv_host::request::{self, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
+use csv_types::snapshot::Owner;
+use csv_types::task::TaskRef;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 const NOTES_MAX: usize = 64;
 /// Of a note, and of each part of an error.
 const TEXT_BYTES_MAX: usize = 2 << 10;
 const DETAIL_BYTES_MAX: usize = 16 << 10;
 const RESULT_BYTES_MAX: usize = 192 << 10;
+/// How long a reader waits for the deletion of other copies.
+const CLAIM_LIMIT: Duration = Duration::from_secs(30);
 
 pub struct Running {
     node: Arc<dyn Backend>,
@@ -49,6 +54,10 @@ impl Drop for Running {
 
 fn shortened(text: &str, bytes_max: usize) -> String {
     text.char_indices().take_while(|(at, _)| *at < bytes_max).map(|(_, character)| character).collect()
+}
+
+fn replaced() -> Problem {
+    Problem::conflict("another node has taken the task over, or it was abandoned")
 }
 
 pub(crate) fn to_failure(problem: &Problem) -> Failure {
@@ -152,12 +161,70 @@ impl Running {
         self.with_record(|record| record.is_cancelled && record.stage.can_cancel) == Some(true)
     }
 
-    fn check_driver(&self) -> Result<()> {
+    pub(crate) fn check_driver(&self) -> Result<()> {
         let turn = self.position.lock().turn;
         let is_held = self.with_record(|record| record.turn == turn) == Some(true);
-        is_held
-            .then_some(())
-            .ok_or_else(|| Problem::conflict("another node has taken the task over, or it was abandoned"))
+        is_held.then_some(()).ok_or_else(replaced)
+    }
+
+    /// What lets a coordinator check the driver. A task that only this node knows has none.
+    pub(crate) fn reference(&self) -> Option<TaskRef> {
+        Some(TaskRef { id: self.id.parse().ok().filter(|_| !self.is_local)?, turn: self.turn() })
+    }
+
+    pub(crate) fn turn(&self) -> u64 {
+        self.position.lock().turn
+    }
+
+    /// The user who has asked for the operation, as the owner of a copy.
+    #[must_use]
+    pub fn person(&self) -> Owner {
+        Owner::Person { user: self.with_record(|record| record.user.clone()).unwrap_or_default() }
+    }
+
+    /// Changes the record within a step. The change lasts until the step has finished.
+    pub(crate) fn amend(&self, change: impl FnOnce(&mut Stage)) -> Result<()> {
+        let record = self
+            .with_record(Operation::clone)
+            .filter(|record| record.turn == self.turn())
+            .ok_or_else(replaced)?;
+        let mut stage = record.stage.clone();
+        change(&mut stage);
+        if stage == record.stage {
+            return Ok(());
+        }
+        let change =
+            OperationChange::Advance { hold: record.hold(), stage: stage.clone(), unless_cancelled: false };
+        let sent = self.submit(change, Vec::new());
+        // The outcome may be unknown.
+        match self.reload().filter(|now| now.turn == record.turn + 1 && now.stage == stage) {
+            Some(now) => self.position.lock().turn = now.turn,
+            None => return sent.and(Err(replaced())),
+        }
+        Ok(())
+    }
+
+    /// Takes further claims, until the step has finished. Fails if another operation has one.
+    pub(crate) fn claim(&self, claims: impl IntoIterator<Item = Claim>) -> Result<()> {
+        self.amend(|stage| {
+            let new = Vec::from_iter(claims.into_iter().filter(|claim| !stage.claims.contains(claim)));
+            stage.claims.extend(new);
+        })
+    }
+
+    /// Runs `work` with further claims, for which it waits briefly.
+    pub(crate) fn with_claims<T>(&self, claims: &[Claim], work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let (before, began) =
+            (self.with_record(|record| record.stage.claims.clone()).unwrap_or_default(), Instant::now());
+        while let Err(problem) = self.claim(claims.to_vec()) {
+            if began.elapsed() > CLAIM_LIMIT || self.check_wanted().is_err() {
+                return Err(problem);
+            }
+            std::thread::sleep(LOOK_EVERY);
+        }
+        let outcome = work();
+        let released = self.amend(|stage| stage.claims = before);
+        outcome.and_then(|value| released.map(|()| value))
     }
 
     /// As the check before each request, but with everything that the cluster has decided.
@@ -215,7 +282,7 @@ impl Running {
         self.with_record(|record| claims.retain(|claim| !record.stage.claims.contains(claim)));
         let db = self.node.db()?;
         let both = [&db.operations, &self.node.unrecorded(&db, &claims)];
-        let excludes = |held: &csv_cluster::db::Claim| claims.iter().any(|claim| claim.excludes(held));
+        let excludes = |held: &Claim| claims.iter().any(|claim| claim.excludes(held));
         both.iter().try_for_each(|of| of.check_free(Some(&self.id), excludes)).map_err(refusal)?;
         if !self.is_local {
             commands.push(Command::Operation(Box::new(change)));

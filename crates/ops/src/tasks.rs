@@ -136,13 +136,3 @@ pub fn abandon(node: &dyn Backend, id: &str, user: &str) -> Result<Task> {
     legacy::withdraw_all(node, &record.stage.claims)?;
     get(node, id)
 }
-
-/// Waits for the task of a change, if it has one.
-pub fn outcome(node: &dyn Backend, change: csv_admin::model::Change) -> Result<()> {
-    let Some(mut task) = change.task else { return Ok(()) };
-    while task.state == TaskState::Running {
-        std::thread::sleep(crate::LOOK_EVERY);
-        task = get(node, &task.id)?;
-    }
-    task.problem.map_or(Ok(()), Err)
-}

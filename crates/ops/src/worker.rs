@@ -1,9 +1,11 @@
 //! Runs `csvctl file-helper`, since csvd must never wait for a volume that it serves itself. This is the one protocol for such work:
 //! a typed job, lines of progress, a typed reply, a deadline, and a kill when the operation is no longer wanted.
 
+use crate::stall::{StallWatch, transferred_by};
 use crate::{Backend, LOOK_EVERY, Result, programs};
 use csv_admin::model::Problem;
 use csv_host::files::{Job, Operation};
+use csv_host::replication::LinkJob;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader};
@@ -14,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// For a few changes of names, including a failover of their volume.
 pub const SHORT_LIMIT_S: u32 = 60;
-/// For copies of any size. One that stalls fails earlier, with the timeout of its read or write.
+/// For copies of any size. One that stalls is reported, and continues when its target responds again.
 pub const COPY_LIMIT_S: u32 = 30 * 24 * 3600;
 /// A killed helper may be in one last system call, which an undo should not overtake.
 const EXIT_LIMIT: Duration = Duration::from_secs(10);
@@ -38,18 +40,32 @@ pub fn follow_helper<T: DeserializeOwned>(
     show: &dyn Fn(&str, Option<u8>),
 ) -> Result<T> {
     node.check_wanted()?;
+    // A comparison may wait for hours until the other side has read its copy.
+    let is_watched = limit_s == COPY_LIMIT_S
+        && !matches!(&operation, Operation::Replication(job) if matches!(**job, LinkJob::Compare { .. }));
     let job = Job { mount_dir: node.config().mount_dir.clone(), volume: volume.to_owned(), operation };
     let mut command = Command::new(programs::beside("csvctl"));
     command.arg("--config").arg(node.config_path()).arg("file-helper").process_group(0);
     let child = programs::start(&mut command, &job)?;
     let (group, lines) = (Pid::from_child(&child), read_lines(child)?);
-    let reply = await_reply(node, &lines, Duration::from_secs(limit_s.into()), show).inspect_err(|_| {
-        // A closed channel means that the helper has exited.
-        if !matches!(lines.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected)) {
-            let _exited = kill_process_group(group, Signal::KILL);
-        }
-        while lines.recv_timeout(EXIT_LIMIT).is_ok() {}
-    })?;
+    let mut watch = StallWatch::new(Instant::now());
+    let record =
+        |is_stalled| node.running().map_or(Ok(()), |task| task.amend(|stage| stage.is_stalled = is_stalled));
+    let supervise = &mut || {
+        let change = is_watched.then(|| watch.observe(Instant::now(), || transferred_by(group))).flatten();
+        change.map_or(Ok(()), record).and_then(|()| node.check_wanted())
+    };
+    let reply =
+        await_reply(&lines, Duration::from_secs(limit_s.into()), show, supervise).inspect_err(|_| {
+            // A closed channel means that the helper has exited.
+            if !matches!(lines.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected)) {
+                let _exited = kill_process_group(group, Signal::KILL);
+            }
+            while lines.recv_timeout(EXIT_LIMIT).is_ok() {}
+        })?;
+    if watch.is_stalled {
+        record(false)?;
+    }
     serde_json::from_str::<Result<T>>(&reply).map_err(Problem::internal)?
 }
 
@@ -68,10 +84,10 @@ fn read_lines(mut child: Child) -> Result<Receiver<Result<String>>> {
 }
 
 fn await_reply(
-    node: &dyn Backend,
     lines: &Receiver<Result<String>>,
     limit: Duration,
     show: &dyn Fn(&str, Option<u8>),
+    supervise: &mut dyn FnMut() -> Result<()>,
 ) -> Result<String> {
     let began = Instant::now();
     while began.elapsed() < limit {
@@ -87,7 +103,7 @@ fn await_reply(
                 return Err(Problem::internal("csvctl file-helper exited without a reply"));
             }
         }
-        node.check_wanted()?;
+        supervise()?;
     }
     let detail = format!("the volume did not respond within {} s", limit.as_secs());
     Err(Problem::new(409, detail, "Check the volume with `csvctl volume list`, and try again."))

@@ -65,7 +65,8 @@ pub(crate) fn smb_conf(config: &SmbdConfig, layout: &Layout) -> String {
 
 fn global(config: &SmbdConfig, layout: &Layout) -> String {
     let Layout { private, state, cache, lock, pid, ncalrpc, winbindd, log, user_map, .. } = layout;
-    let encrypt = if config.encrypt { "required" } else { "off" };
+    // The clients decide. Nodes pick up a changed setting at different times, and must reach each other meanwhile.
+    let encrypt = if config.encrypt { "desired" } else { "if_required" };
     let addrs: Vec<String> =
         std::iter::once(&config.addr).chain(&config.more_addrs).map(IpAddr::to_string).collect();
     format!(
@@ -208,6 +209,6 @@ mod tests {
             }
         }
         assert!(!text.contains("geheim"));
-        assert!(text.contains("server smb encrypt = required"));
+        assert!(text.contains("server smb encrypt = desired"));
     }
 }

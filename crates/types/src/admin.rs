@@ -75,6 +75,21 @@ pub enum Request {
         /// See [`crate::snapshot::Envelope::job`].
         #[serde(default)]
         job: Option<uuid::Uuid>,
+        /// See [`crate::snapshot::Envelope::task`].
+        #[serde(default)]
+        task: Option<crate::task::TaskRef>,
+        /// How long to wait for the reply, if less than [`crate::snapshot::CALL_LIMIT`].
+        #[serde(default)]
+        limit: Option<std::time::Duration>,
+    },
+    /// A coordinator's question to its csvd.
+    Task {
+        /// Volume name.
+        volume: String,
+        /// The task's ID.
+        id: uuid::Uuid,
+        /// The question.
+        query: crate::task::Query,
     },
     /// End csvfs in good order, so that the one that is installed now goes on with its work.
     Renew {
@@ -297,6 +312,11 @@ pub enum Answer {
     Snapshot {
         /// From the coordinator.
         reply: crate::snapshot::Reply,
+    },
+    /// The reply to [`Request::Task`].
+    Task {
+        /// The answer.
+        is_so: bool,
     },
     /// Rows of `csvctl volume locks`.
     Locks {

@@ -16,6 +16,7 @@ pub mod mount_point;
 pub mod range;
 pub mod snapshot;
 pub mod subvolume;
+pub mod task;
 
 pub use ids::{Epoch, FileId, LifeSign, LunOffset, NodeId, VolumeId};
 pub use mode::{Mode, ModeKind, Reason};

@@ -34,7 +34,7 @@ pub struct Label {
     /// It came from a stream. The rest of its label is then not trusted.
     #[serde(default)]
     pub is_received: bool,
-    /// The schedule that created it, and that may prune it.
+    /// The name of the schedule that created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
     /// The VM that it is a snapshot of.
@@ -43,6 +43,53 @@ pub struct Label {
     /// Orders the received snapshots of one series without a clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrival: Option<u64>,
+    /// Who created it. Earlier releases recorded only `schedule`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
+    /// Paths that did not exist, and that a restore therefore removes. Only the undo snapshot of a restore has some.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent: Vec<String>,
+    /// It has only some of the files below `paths`, so a restore keeps the others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
+}
+
+/// Who has created a snapshot or a backup. Only the owner's retention deletes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum Owner {
+    /// A user. All users count as one owner.
+    Person {
+        /// As in the audit trail.
+        user: String,
+    },
+    /// A schedule.
+    Schedule {
+        /// The ID of its cluster.
+        cluster: Uuid,
+        /// Survives edits. A new schedule with the same name has another one.
+        id: Uuid,
+        /// For messages.
+        name: String,
+    },
+    /// A restore, which keeps what it replaces.
+    Undo {
+        /// In cluster time.
+        expires_unix_ms: u64,
+    },
+}
+
+impl Owner {
+    /// True if the same retention applies to the copies of both.
+    #[must_use]
+    pub fn is(&self, other: &Owner) -> bool {
+        match (self, other) {
+            (Owner::Schedule { cluster, id, .. }, Owner::Schedule { cluster: theirs, id: same, .. }) => {
+                (cluster, id) == (theirs, same)
+            }
+            _ => std::mem::discriminant(self) == std::mem::discriminant(other),
+        }
+    }
 }
 
 /// The part of a label that describes a VM.
@@ -105,6 +152,9 @@ pub struct Snapshot {
     /// The space that no other file or snapshot shares, if that was requested. Not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_bytes: Option<u64>,
+    /// Files were lost since it was taken, as in a repair. Only set on request, and not stored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_files: bool,
 }
 
 /// One particular snapshot, and not a later one with the same name.
@@ -122,6 +172,12 @@ impl Label {
     pub fn key(&self) -> Key {
         Key { name: self.name.clone(), id: self.id }
     }
+
+    /// True if it holds what a restore has replaced.
+    #[must_use]
+    pub fn is_undo(&self) -> bool {
+        matches!(self.owner, Some(Owner::Undo { .. })) && !self.is_received
+    }
 }
 
 /// What csvfs sends to the coordinator. Earlier releases read it as a plain [`Request`].
@@ -133,6 +189,9 @@ pub struct Envelope {
     /// If present, the coordinator may reply with [`Reply::Working`]. The caller then repeats the request with the same ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<Uuid>,
+    /// If present, the request changes nothing unless its sender still drives this task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<crate::task::TaskRef>,
 }
 
 /// Where a measurement of space continues. The default is the start.
@@ -144,6 +203,17 @@ pub struct UsageCursor {
     pub file: usize,
     /// In bytes.
     pub offset: u64,
+}
+
+/// What a restore takes from a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    /// The snapshot.
+    pub key: Key,
+    /// Files and directories; everything if empty.
+    pub paths: Vec<String>,
+    /// Existing directories keep their attributes, and the entries that the snapshot lacks.
+    pub merges: bool,
 }
 
 /// A request to a coordinator.
@@ -158,6 +228,9 @@ pub enum Request {
         from: Option<String>,
         /// Writes stay paused until `Release`. The snapshot fails if that takes more than 10 s.
         hold: bool,
+        /// An earlier copy is deleted in exchange, so a volume above [`FULL_PERCENT`] accepts it.
+        #[serde(default)]
+        is_successor: bool,
     },
     /// Lets writes continue.
     Release(Key),
@@ -172,6 +245,9 @@ pub enum Request {
         /// Selects the names that start with this. Earlier releases ignore it.
         #[serde(default)]
         prefix: String,
+        /// Also finds [`Snapshot::has_lost_files`].
+        #[serde(default)]
+        with_check: bool,
     },
     /// Measures a part of the space that snapshots do not share.
     Usage(UsageCursor),
@@ -189,14 +265,24 @@ pub enum Request {
         /// The name of its directory.
         name: String,
     },
+    /// Keeps all nodes from changing the files that a restore will replace, for as long as the request's task claims them. Fails if one
+    /// is open. An [undo snapshot](Label::is_undo) that the task takes contains them.
+    Reserve {
+        /// What `Replace` will restore.
+        selection: Option<Selection>,
+        /// The paths to which the task will rename its temporary files.
+        files: Vec<String>,
+    },
     /// Replaces files with their versions in a snapshot.
+    Replace(Selection),
+    /// `Replace` with a merge, as the previous release sends it.
     Restore {
         /// The snapshot.
         key: Key,
         /// What to restore; everything if empty.
         paths: Vec<String>,
     },
-    /// Fails if `Restore` would be refused now, and restores nothing.
+    /// Fails if `Restore` would be refused now. Only the previous release sends it.
     CheckRestore {
         /// The snapshot.
         key: Key,
@@ -297,6 +383,9 @@ pub enum Reply {
         /// The space of deleted files is still being freed.
         #[serde(default)]
         is_freeing: bool,
+        /// How much can be written until the volume is [`FULL_PERCENT`] full.
+        #[serde(default)]
+        room_bytes: u64,
     },
     /// The reply to `Files`.
     Files {
@@ -401,17 +490,20 @@ mod tests {
     #[test]
     fn an_envelope_and_a_plain_request_can_be_read_as_each_other() {
         let request = Request::Finish(Label::default().key());
-        let envelope = Envelope { request: request.clone(), job: Some(Uuid::from_u128(1)) };
+        let envelope = Envelope { request: request.clone(), job: Some(Uuid::from_u128(1)), task: None };
         let (new, old) = (serde_json::to_vec(&envelope).unwrap(), serde_json::to_vec(&request).unwrap());
         assert_eq!(serde_json::from_slice::<Envelope>(&new).unwrap(), envelope);
         assert_eq!(serde_json::from_slice::<Request>(&new).unwrap(), request);
-        assert_eq!(serde_json::from_slice::<Envelope>(&old).unwrap(), Envelope { request, job: None });
+        assert_eq!(
+            serde_json::from_slice::<Envelope>(&old).unwrap(),
+            Envelope { request, job: None, task: None }
+        );
     }
 
     #[test]
     fn every_shape_of_request_survives_json() {
         let key = Label { name: "s".into(), ..Label::default() }.key();
-        let begin = Request::Begin { label: Box::default(), from: None, hold: true };
+        let begin = Request::Begin { label: Box::default(), from: None, hold: true, is_successor: false };
         for request in [begin, Request::Release(key.clone()), Request::Hold { key, is_held: true }] {
             assert_eq!(
                 serde_json::from_str::<Request>(&serde_json::to_string(&request).unwrap()).unwrap(),

@@ -111,6 +111,12 @@ fn chain_of(
     let mut next = match declared.format.as_str() {
         "qcow2" => backing_of(real)?,
         "vmdk" if is_whole_vmdk(&head(real)?) => None,
+        // Without a declared format, a start refuses it, but a later `format=raw` would not bring its backing file back.
+        "" if head(real)?.starts_with(b"QED\0")
+            && configured.extension().is_some_and(|suffix| suffix == "qed") =>
+        {
+            return Err(format!("is a qed image that may keep its data in other files; {CONVERT}"));
+        }
         format if format.is_empty() || SELF_CONTAINED.contains(&format) => None,
         format => {
             return Err(format!("is a {format} image that may keep its data in other files; {CONVERT}"));

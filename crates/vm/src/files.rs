@@ -57,6 +57,8 @@ pub struct Locator<'a> {
     volumes: &'a BTreeMap<String, bool>,
     reached: &'a dyn Fn(&str),
     is_mounted: fn(&Path) -> bool,
+    /// The mount points that were found mounted. Reading the mount table takes longer than following a path.
+    mounted: std::sync::Mutex<BTreeSet<PathBuf>>,
 }
 
 impl std::fmt::Debug for Locator<'_> {
@@ -71,7 +73,7 @@ impl<'a> Locator<'a> {
     #[must_use]
     pub fn new(mount_dir: &Path, volumes: &'a BTreeMap<String, bool>, reached: &'a dyn Fn(&str)) -> Self {
         let mount_dir = fs::canonicalize(mount_dir).unwrap_or_else(|_| mount_dir.to_owned());
-        Locator { mount_dir, volumes, reached, is_mounted }
+        Locator { mount_dir, volumes, reached, is_mounted, mounted: std::sync::Mutex::default() }
     }
 
     /// Follows an absolute path as the kernel would. After a name that does not exist, the rest is taken as it is written.
@@ -135,7 +137,8 @@ impl<'a> Locator<'a> {
         let mount_point = (path.parent() == Some(&self.mount_dir)).then(|| self.volume_of(path)).flatten();
         mount_point.is_none_or(|(volume, may_read)| {
             (self.reached)(volume);
-            *may_read && (self.is_mounted)(path)
+            let mut known = self.mounted.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            *may_read && (known.contains(path) || (self.is_mounted)(path) && known.insert(path.to_owned()))
         })
     }
 

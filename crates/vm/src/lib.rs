@@ -10,6 +10,7 @@
 
 #![deny(unsafe_code)]
 
+pub mod attributes;
 mod bridge;
 pub mod chain;
 pub mod devices;

@@ -51,6 +51,14 @@ pub fn state_files(
     if files.is_empty() { Err("it has no writable disk".to_owned()) } else { Ok(files) }
 }
 
+/// True if a VM has no disk yet, or one that does not exist.
+#[must_use]
+pub fn lacks_files(locator: &Locator<'_>, mount_dir: &Path, kind: &str, properties: &Properties) -> bool {
+    let required = state_paths(locator, mount_dir, kind, properties).map(|(required, _)| required);
+    required
+        .is_ok_and(|all| all.is_empty() || all.iter().any(|path| locator.locate(path) == Location::Missing))
+}
+
 /// The files that a VM needs and writes, and the places of its UEFI variables.
 fn state_paths(
     locator: &Locator<'_>,
@@ -80,6 +88,19 @@ pub fn existing_files(
     kind: &str,
     properties: &Properties,
 ) -> Result<Renames, PathBuf> {
+    let (files, unavailable) = reachable_files(locator, mount_dir, kind, properties);
+    unavailable.into_iter().next().map_or(Ok(files), Err)
+}
+
+/// As [`existing_files`], and apart from those the paths that lead to a volume that is unavailable.
+#[must_use]
+pub fn reachable_files(
+    locator: &Locator<'_>,
+    mount_dir: &Path,
+    kind: &str,
+    properties: &Properties,
+) -> (Renames, Vec<PathBuf>) {
+    let mut unavailable = Vec::new();
     let (required, variables) = state_paths(locator, mount_dir, kind, properties).unwrap_or_default();
     let variables = variables.into_iter().find(|path| locator.locate(path) != Location::Missing);
     let definition = properties.get("definition").filter(|_| kind == DOMAIN).map(PathBuf::from);
@@ -90,10 +111,10 @@ pub fn existing_files(
                 drop(files.insert(path.display().to_string(), real.display().to_string()))
             }
             Location::Local(_) | Location::Missing => {}
-            Location::Unknown => return Err(path),
+            Location::Unknown => unavailable.push(path),
         }
     }
-    Ok(files)
+    (files, unavailable)
 }
 
 /// The paths at which the VM `name` may have a saved state.
@@ -157,6 +178,13 @@ pub fn relocated_definition(text: &str, name: Option<&str>, renames: &Renames) -
         edits.extend(file.and_then(|file| Some((file.range_value(), renames.get(file.value())?.clone()))));
     }
     Ok(edited(text, edits))
+}
+
+/// Gives a built-in VM a new generation ID, if it has one.
+#[must_use]
+pub fn with_new_generation_id(mut properties: Properties) -> Properties {
+    properties.entry(qemu::GENERATION_ID.to_owned()).and_modify(|id| *id = Uuid::new_v4().to_string());
+    properties
 }
 
 /// Gives a definition a new generation ID, which tells the guest that it has gone back in time.

@@ -1,6 +1,7 @@
 //! Backups of VMs, the verification of copies, and the failover to another site.
 
 use super::{SnapshotOrigin, typed};
+use csv_types::snapshot::Owner;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -15,11 +16,37 @@ pub struct Retention {
     pub keep_daily: u32,
     /// Weeks begin on Monday.
     pub keep_weekly: u32,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub keep_monthly: u32,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub keep_yearly: u32,
     /// Such as `Europe/Berlin`. Defaults to UTC.
     pub time_zone: Option<String>,
 }
 
+fn is_zero(count: &u32) -> bool {
+    *count == 0
+}
+
 impl Retention {
+    /// The counts for periods, shortest first, with their names.
+    #[must_use]
+    pub fn periods(&self) -> [(&'static str, u32); 5] {
+        [
+            ("hourly", self.keep_hourly),
+            ("daily", self.keep_daily),
+            ("weekly", self.keep_weekly),
+            ("monthly", self.keep_monthly),
+            ("yearly", self.keep_yearly),
+        ]
+    }
+
+    /// The most copies that it keeps.
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        self.periods().iter().map(|(_, count)| u64::from(*count)).sum::<u64>() + u64::from(self.keep)
+    }
+
     #[must_use]
     pub fn newest(keep: u32) -> Retention {
         Retention { keep, ..Retention::default() }
@@ -28,15 +55,9 @@ impl Retention {
     /// The options that tell csvctl the same.
     #[must_use]
     pub fn options(&self) -> Vec<String> {
-        let counts = [
-            ("keep", self.keep.max(1)),
-            ("keep-hourly", self.keep_hourly),
-            ("keep-daily", self.keep_daily),
-            ("keep-weekly", self.keep_weekly),
-        ];
-        let mut options = Vec::from_iter(
-            counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("--{name}={count}")),
-        );
+        let mut options = vec![format!("--keep={}", self.keep.max(1))];
+        let periods = self.periods().into_iter().filter(|(_, count)| *count > 0);
+        options.extend(periods.map(|(name, count)| format!("--keep-{name}={count}")));
         let zone = self.time_zone.as_ref().filter(|_| options.len() > 1);
         options.extend(zone.map(|zone| format!("--time-zone={zone}")));
         options
@@ -62,7 +83,7 @@ pub struct NewBackup {
     /// Freeze the guest's file systems if it has an agent. Defaults to true.
     #[serde(default, deserialize_with = "typed::switch")]
     pub freeze: Option<bool>,
-    /// Prune the VM's backups afterwards.
+    /// Prune the VM's manual backups afterwards.
     pub retention: Option<Retention>,
 }
 
@@ -88,6 +109,13 @@ pub struct VmBackup {
     pub quiesced: bool,
     /// Why it cannot be restored. Only a verification reads the data.
     pub damage: Option<String>,
+    /// As for a snapshot. Null for a backup of an earlier release.
+    #[serde(default)]
+    #[schema(value_type = Option<Object>)]
+    pub owner: Option<Owner>,
+    /// It is not pruned until it is released.
+    #[serde(default)]
+    pub held: bool,
 }
 
 #[derive(Debug, Clone, Default, Deserialize, IntoParams)]
@@ -119,7 +147,23 @@ pub struct BackupPruning {
     /// Defaults to all.
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub vm: Option<String>,
+    /// Prune the backups of the schedules with this name, instead of the manual ones.
+    #[serde(default, deserialize_with = "typed::trimmed", skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
     pub retention: Retention,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupHold {
+    pub directory: String,
+    /// Needed if several VMs have a backup of this name.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub vm: Option<String>,
+    #[serde(deserialize_with = "typed::trimmed")]
+    pub backup: String,
+    #[serde(deserialize_with = "typed::switch")]
+    pub held: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]

@@ -276,6 +276,7 @@ pub enum AlertKind {
     SystemDiskFilling,
     ClockSkew,
     TaskBlocked,
+    TaskStalled,
     Test,
 }
 

@@ -96,7 +96,7 @@ pub const BODY_BYTES_MAX: usize = 128 << 10;
 
 impl std::fmt::Display for Problem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}\n{}", self.detail, self.next)
+        f.write_str(format!("{}\n{}", self.detail, self.next).trim_end())
     }
 }
 

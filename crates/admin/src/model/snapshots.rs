@@ -2,6 +2,7 @@
 
 use super::Retention;
 use super::typed::{self, Quantity};
+use csv_types::snapshot::Owner;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
@@ -18,6 +19,14 @@ pub struct SnapshotOrigin {
     /// The schedule that created it.
     pub schedule: Option<String>,
     pub vm: Option<SnapshotVm>,
+    /// Who created it. Its `kind` is `person` (with `user`), `schedule` (with `name`, `id` and `cluster`) or `undo` (with
+    /// `expires_unix_ms`). Absent for a snapshot of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub owner: Option<Owner>,
+    /// It has only some of the files below `paths`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
 }
 
 /// The VM of a snapshot, as it was then.
@@ -196,6 +205,9 @@ pub struct SnapshotRestore {
     /// The files and directories to restore. The default is everything in the snapshot.
     #[serde(default)]
     pub paths: Vec<String>,
+    /// Keep the files that were created since, and the attributes of existing directories.
+    #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "Option::is_none")]
+    pub merge: Option<bool>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -283,7 +295,7 @@ pub struct ScheduleSpec {
     #[serde(default, deserialize_with = "typed::seconds")]
     #[schema(value_type = Quantity, required = true)]
     pub every_s: u32,
-    /// How many of the newest snapshots, replicas and backups to keep, not counting held ones.
+    /// How many of the newest snapshots to keep, not counting held ones.
     pub keep: u32,
     /// `VOLUME`, or `HOST:VOLUME` for a volume of another cluster that every node reaches with SSH.
     #[serde(default, deserialize_with = "typed::trimmed")]
@@ -310,6 +322,17 @@ pub struct ScheduleSpec {
     pub keep_daily: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_weekly: Option<u32>,
+    /// This and the next three fields need feature level 11.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_monthly: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_yearly: Option<u32>,
+    /// Which replicas to keep. Defaults to the counts for snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_replicas: Option<Retention>,
+    /// Which backups to keep. Defaults to the counts for snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_backups: Option<Retention>,
     /// Also back up each VM to this directory, which every node must have mounted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_to: Option<String>,
@@ -326,11 +349,37 @@ pub struct ScheduleSpec {
 }
 
 impl ScheduleSpec {
+    /// For its snapshots.
     #[must_use]
     pub fn retention(&self) -> Retention {
-        let [keep_hourly, keep_daily, keep_weekly] =
-            [self.keep_hourly, self.keep_daily, self.keep_weekly].map(Option::unwrap_or_default);
-        Retention { keep: self.keep, keep_hourly, keep_daily, keep_weekly, time_zone: self.time_zone.clone() }
+        let [keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly] =
+            [self.keep_hourly, self.keep_daily, self.keep_weekly, self.keep_monthly, self.keep_yearly]
+                .map(Option::unwrap_or_default);
+        Retention {
+            keep: self.keep,
+            keep_hourly,
+            keep_daily,
+            keep_weekly,
+            keep_monthly,
+            keep_yearly,
+            time_zone: self.time_zone.clone(),
+        }
+    }
+
+    #[must_use]
+    pub fn replica_retention(&self) -> Retention {
+        self.retention_or_default(self.keep_replicas.as_ref())
+    }
+
+    #[must_use]
+    pub fn backup_retention(&self) -> Retention {
+        self.retention_or_default(self.keep_backups.as_ref())
+    }
+
+    fn retention_or_default(&self, own: Option<&Retention>) -> Retention {
+        let mut rules = own.cloned().unwrap_or_else(|| self.retention());
+        rules.time_zone = rules.time_zone.or_else(|| self.time_zone.clone());
+        rules
     }
 
     /// True if it covers a list of VMs, or all.

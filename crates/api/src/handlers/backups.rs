@@ -3,21 +3,28 @@
 use crate::Result;
 use crate::call::Call;
 use csv_admin::model::{
-    BackupFilter, BackupPruning, BackupVerification, Change, NewBackup, Problem, Protection, VmBackup,
-    VmRecovery,
+    BackupFilter, BackupHold, BackupPruning, BackupVerification, Change, NewBackup, Problem, Protection,
+    VmBackup, VmRecovery,
 };
 use csv_host::backup::Listed;
+use csv_ops::backup_retention::Pruner;
 use csv_ops::kinds::back_up_vm::BackUpVm;
 use csv_ops::kinds::recover_vm::{Mode, RecoverVm};
 use csv_ops::runner::Job;
 use csv_ops::snapshots::sets::Inventory;
 use csv_ops::{backups, protection, retention};
+use csv_types::snapshot::Owner;
 
 /// Keeps the result within the record of a task.
 const REPORTED_MAX: usize = 200;
 
 pub(crate) fn create(call: &Call, order: NewBackup) -> Result<Change> {
-    call.begin(&BackUpVm::new(&*call.fresh_db()?, call.name(), order, None)?)
+    call.begin(&BackUpVm::new(
+        &*call.fresh_db()?,
+        call.name(),
+        order,
+        Owner::Person { user: call.session.user.clone() },
+    )?)
 }
 
 pub(crate) fn targets(call: &Call) -> Result<Vec<String>> {
@@ -90,24 +97,49 @@ pub(crate) fn verify(
 
 pub(crate) fn prune(
     call: &Call,
-    BackupPruning { directory, vm, retention }: BackupPruning,
+    BackupPruning { directory, vm, schedule, retention }: BackupPruning,
 ) -> Result<Change> {
     retention::time_zone(retention.time_zone.as_deref())?;
-    if [retention.keep, retention.keep_hourly, retention.keep_daily, retention.keep_weekly] == [0; 4] {
+    if retention.total() == 0 {
         return Err(Problem::invalid("say how many backups to keep"));
     }
     let (directory, shelves) = select(call, &directory, vm.as_deref(), None)?;
     call.job(
         Job { title: format!("Prune backups in {directory}"), can_cancel: true, ..Job::default() },
         move |_, task| {
-            let deleted = shelves
-                .into_iter()
-                .map(|shelf| Ok(backups::prune(task, &directory, shelf, &retention)?.len()))
-                .sum::<Result<usize>>()?;
+            let mut deleted = 0;
+            for mut shelf in shelves {
+                let mut owners = Vec::from_iter(schedule.is_none().then(|| task.person()));
+                for owner in shelf.iter().filter_map(|listed| backups::view(listed).owner) {
+                    let Owner::Schedule { name, .. } = &owner else { continue };
+                    if schedule.as_ref() != Some(name) {
+                        task.note([format!("the backups of schedule {name} were left alone; select them with --schedule {name}")]);
+                    } else if !owners.iter().any(|other| other.is(&owner)) {
+                        owners.push(owner);
+                    }
+                }
+                for owner in owners {
+                    let names = backups::prune(task, &directory, shelf.clone(), &Pruner { owner, rules: retention.clone() })?;
+                    shelf.retain(|listed| !names.contains(&listed.name));
+                    deleted += names.len();
+                }
+            }
             task.set_result(serde_json::json!({ "deleted": deleted }));
             Ok(())
         },
     )
+}
+
+pub(crate) fn hold(call: &Call, BackupHold { directory, vm, backup, held }: BackupHold) -> Result<Change> {
+    let (directory, shelves) = select(call, &directory, vm.as_deref(), Some(&backup))?;
+    let [listed] = Vec::from_iter(shelves.iter().flatten().filter(|listed| listed.name == backup))[..] else {
+        return Err(Problem::new(
+            409,
+            format!("several VMs have a backup {backup} in {directory}"),
+            "Select one with --vm.",
+        ));
+    };
+    backups::hold(call.node(), listed, held).map(Change::from)
 }
 
 pub(crate) fn recover(
@@ -131,6 +163,7 @@ pub(crate) fn recover(
         .filter(|name| name != call.name())
         .map_or((call.name().to_owned(), Mode::Original), |name| (name, Mode::Copy));
     let recovery = RecoverVm::from_backup(
+        call.node(),
         &db,
         target,
         directory,

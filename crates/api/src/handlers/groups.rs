@@ -67,7 +67,7 @@ fn is_settled(group: &db::Group, online: bool) -> bool {
 pub(super) fn switch(call: &Call, name: &str, online: bool) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let group = named(&db, name)?;
-    let warnings = if online { usage::check_start(&call.api.node, &db, name, None)? } else { Vec::new() };
+    let warnings = if online { usage::check_start(call.node(), &db, name, None)? } else { Vec::new() };
     let pursuit = Pursuit::switch(call.node(), &db, group, None, online, call.reason())?;
     if is_settled(group, online) && online == db.group_owner_stands(group) {
         return Ok(pursuit.changed.into());

@@ -34,14 +34,16 @@ pub(crate) fn offer(call: &Call, SnapshotOffer { origin, base, retention }: Snap
         &rules,
         node.view()?.now_unix_ms,
     )?;
-    expired.retain(|part| {
-        Some(part.label().id.to_string()) != base
-            && sets::check_unread(node, std::slice::from_ref(part)).is_ok()
-    });
+    expired.retain(|part| Some(part.label().id.to_string()) != base);
     if expired.is_empty() {
         return Ok(false.into());
     }
-    call.task(format!("Prune replicas on {volume}"), move |api, _| sets::delete(&*api.node, &expired))
+    let job = Job { title: format!("Prune replicas on {volume}"), is_routine: true, ..Job::default() };
+    call.job(job, move |_, task| prune(task, &expired))
+}
+
+fn prune(task: &csv_ops::Running, expired: &[Part]) -> Result<()> {
+    sets::prune(task, expired, &Vec::from_iter(expired.iter().map(|part| part.label().id))).map(drop)
 }
 
 pub(crate) fn adopt(
@@ -51,13 +53,23 @@ pub(crate) fn adopt(
     let db = call.node().fresh_db()?;
     check_level(&db)?;
     let (volume, mut label) = (volumes::named(&db, call.name())?.name.clone(), replicas::admit(&db, origin)?);
-    call.task(format!("Publish snapshot {}", label.name), move |api, task| {
-        let (node, key) = (&*api.node, label.key());
+    let job = Job {
+        title: format!("Publish snapshot {}", label.name),
+        is_routine: label.schedule.is_some(),
+        ..Job::default()
+    };
+    call.job(job, move |_, task| {
+        let (node, key) = (task.node(), label.key());
         let mut parts = replicas::received(node, &db, &volume)?;
         label.arrival =
             Some(parts.last().and_then(|last| last.label().arrival).map_or(1, |last| last.saturating_add(1)));
         let store = Store { node, volume: &volume };
-        let begin = Request::Begin { label: Box::new(label.clone()), from: Some(directory), hold: false };
+        let begin = Request::Begin {
+            label: Box::new(label.clone()),
+            from: Some(directory),
+            hold: false,
+            is_successor: false,
+        };
         let snapshot =
             retrying(|| store.ask(begin.clone()).and_then(|_| store.finish(&key, &task.report())))?;
         let part = Part { volume: volume.clone(), snapshot };
@@ -65,10 +77,7 @@ pub(crate) fn adopt(
         let Some(rules) = retention.or(keep.map(Retention::newest)) else { return Ok(()) };
         parts.retain(|other| other.key() != key);
         parts.push(part);
-        let mut expired =
-            replicas::expired(&*node.fresh_db()?, parts, &label, &rules, node.view()?.now_unix_ms)?;
-        expired.retain(|part| sets::check_unread(node, std::slice::from_ref(part)).is_ok());
-        sets::delete(node, &expired)
+        prune(task, &replicas::expired(&*node.fresh_db()?, parts, &label, &rules, node.view()?.now_unix_ms)?)
     })
 }
 

@@ -5,7 +5,7 @@ use crate::call::Call;
 use crate::{Backend, Result, images, names, views};
 use csv_admin::model::{Change, Problem, Resource, ResourceFilter, ResourceSpec};
 use csv_cluster::db::{self, ClusterDb, Command, ResourceChange};
-use csv_host::files::Intent;
+
 use csv_host::request;
 use csv_ops::edits::{self, is_active, is_wanted};
 use csv_ops::pursuit::Pursuit;
@@ -58,18 +58,13 @@ fn check_vm(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<Str
     added.iter().try_for_each(|file| paths::check_image(call.node(), file))?;
     let mut warnings = Vec::new();
     if is_wanted(&after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
-        warnings = usage::check_writes(&call.api.node, new)?;
+        warnings = usage::check_writes(call.node(), new)?;
     }
     if old.is_none_or(|old| old.properties.get("machine") != new.properties.get("machine")) {
         warnings.extend(crate::new_vm::type_warning(db, new));
     }
-    let shared = (!added.is_empty())
-        .then(|| usage::briefly(&call.api.node, new, Intent::Overwrite).describe())
-        .flatten();
-    Ok(warnings
-        .into_iter()
-        .chain(shared.map(|why| format!("warning: {why}, and {} would write to it", new.name)))
-        .collect())
+    warnings.extend((!added.is_empty()).then(|| usage::warn_of_sharing(call.node(), new, &added)).flatten());
+    Ok(warnings)
 }
 
 /// Names the edited properties that a running resource does not pick up.
@@ -123,7 +118,7 @@ pub(super) fn switch(call: &Call, db: &ClusterDb, online: bool) -> Result<Change
     let (name, group) = (call.name(), groups::named(db, &named(db, call.name())?.group)?);
     let starts = online && group.want_online;
     let warnings =
-        if starts { usage::check_start(&call.api.node, db, &group.name, Some(name))? } else { Vec::new() };
+        if starts { usage::check_start(call.node(), db, &group.name, Some(name))? } else { Vec::new() };
     let pursuit = Pursuit::switch(call.node(), db, group, Some(name), online, call.reason())?;
     if online && !group.want_online {
         let note = format!(

@@ -2,8 +2,8 @@
 
 use crate::call::Call;
 use crate::{Result, names};
-use csv_admin::model::{Change, Problem, Schedule, ScheduleSpec};
-use csv_cluster::db::{ClusterDb, Command, OPERATIONS_LEVEL, Refused};
+use csv_admin::model::{Change, Problem, Retention, Schedule, ScheduleSpec};
+use csv_cluster::db::{ClusterDb, Command, OPERATIONS_LEVEL, OWNERS_LEVEL, Refused};
 use csv_host::replication::Destination;
 use csv_ops::kinds::back_up_vm::check_full_every;
 use csv_ops::paths::by_volume;
@@ -28,9 +28,10 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Schedule>> {
 
 fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
     check_name(name).map_err(Problem::invalid)?;
-    let counts = [Some(spec.keep), spec.keep_hourly, spec.keep_daily, spec.keep_weekly];
-    let is_kept =
-        spec.keep > 0 && counts.into_iter().flatten().map(u64::from).sum::<u64>() < SNAPSHOTS_MAX as u64;
+    let is_bounded = |rules: &Retention| rules.total() < SNAPSHOTS_MAX as u64;
+    let is_kept = spec.keep > 0 && is_bounded(&spec.retention());
+    let own = || [&spec.keep_replicas, &spec.keep_backups].into_iter().flatten();
+    own().try_for_each(|rules| retention::time_zone(rules.time_zone.as_deref()).map(drop))?;
     let sources = [
         !spec.paths.is_empty(),
         spec.vm.is_some(),
@@ -66,6 +67,18 @@ fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
             spec.verify_every_s.is_some() && !has_copies,
             "only replicas and backups can be verified".to_owned(),
         ),
+        (
+            spec.keep_replicas.is_some() && spec.replicate_to.is_none(),
+            "counts for replicas need a destination".to_owned(),
+        ),
+        (
+            spec.keep_backups.is_some() && spec.backup_to.is_none(),
+            "counts for backups need a directory".to_owned(),
+        ),
+        (
+            !own().all(|rules| rules.total() > 0 && is_bounded(rules)),
+            format!("a schedule keeps 1 to {} replicas or backups", SNAPSHOTS_MAX - 1),
+        ),
         (spec.every_s < EVERY_S_MIN, format!("the interval must be at least {EVERY_S_MIN} s")),
         (!is_kept, format!("a schedule keeps 1 to {} snapshots", SNAPSHOTS_MAX - 1)),
     ] {
@@ -95,6 +108,12 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
             needed: OPERATIONS_LEVEL,
             level: db.feature_level,
         }));
+    }
+    let has_new_counts = spec.keep_monthly.or(spec.keep_yearly).is_some()
+        || spec.keep_replicas.is_some()
+        || spec.keep_backups.is_some();
+    if has_new_counts && db.feature_level < OWNERS_LEVEL {
+        return Err(crate::refusal(Refused::FeatureLevel { needed: OWNERS_LEVEL, level: db.feature_level }));
     }
     spec.backup_to = spec.backup_to.as_ref().map(|typed| backups::directory(db, typed)).transpose()?;
     spec.vms = Vec::from_iter(
@@ -158,6 +177,10 @@ pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
         (_, None) => check_room(Plan::all(&db).len())?,
         _ => {}
     }
+    // An earlier release would drop the ID when it edits the schedule.
+    let id = before
+        .as_ref()
+        .map_or_else(|| (db.feature_level >= OWNERS_LEVEL).then(uuid::Uuid::new_v4), |before| before.id);
     let since = before
         .filter(|before| {
             (&before.spec.replicate_to, &before.spec.backup_to) == (&spec.replicate_to, &spec.backup_to)
@@ -166,7 +189,7 @@ pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
     let vm_id = spec.vm.as_ref().and_then(|name| db.resources.get(name)).and_then(|vm| vm.id);
     let vm_ids = spec.vms.iter().map(|name| db.vm_id(&db.resources[name])).collect();
     let definition =
-        Definition { vm_id, vm_ids, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
+        Definition { id, vm_id, vm_ids, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
     node.store(IN_USE_KEY, &true)?;
     Ok(node.store(&keys(name)[0], &definition)?.into())
 }

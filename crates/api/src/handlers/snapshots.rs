@@ -13,11 +13,11 @@ use csv_ops::kinds::restore_files::RestoreFiles;
 use csv_ops::kinds::restore_vm::RestoreVm;
 use csv_ops::paths::by_volume;
 use csv_ops::snapshots::diff::Diff;
-use csv_ops::snapshots::sets::{self, Inventory, Part};
+use csv_ops::snapshots::sets::{self, Inventory, Part, Wanted};
 use csv_ops::snapshots::store::{Outcome, Store};
 use csv_ops::snapshots::{check_level, replicas, stamp, vm};
 use csv_ops::volumes;
-use csv_types::snapshot::{Label, Request, check_name};
+use csv_types::snapshot::{Request, check_name};
 
 fn inventory(call: &Call, volume: Option<&str>, prefix: &str, with_usage: bool) -> Result<Inventory> {
     let db = call.node().db()?;
@@ -76,8 +76,7 @@ pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> R
     }
     let paths = by_volume(call.node(), &db, &paths)?;
     call.task(format!("Take snapshot {name}"), move |api, task| {
-        let parts =
-            sets::take(&*api.node, &Label { name, ..Label::default() }, &paths, &mut (), &task.report())?;
+        let parts = sets::take(task, &Wanted::manual(task, name), &paths, &mut (), &task.report())?;
         task.set_result(views(&*api.node, &parts, Role::Read));
         Ok(())
     })
@@ -88,8 +87,8 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let inventory = inventory(call, volume.as_deref(), call.name(), false)?;
     if let Some(volume) = inventory.find_damaged(call.name())? {
         let (volume, name) = (volume.to_owned(), call.name().to_owned());
-        return call.task(format!("Delete snapshot {name}"), move |api, _| {
-            Ok(Store { node: &*api.node, volume: &volume }.ask(Request::DeleteDamaged { name }).map(drop)?)
+        return call.task(format!("Delete snapshot {name}"), move |_, task| {
+            Ok(Store { node: task, volume: &volume }.ask(Request::DeleteDamaged { name }).map(drop)?)
         });
     }
     let parts = match inventory.find(call.name()) {
@@ -102,8 +101,8 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let notes: Vec<String> = unreached
         .map(|volume| format!("its part on {volume} remains; delete it when that is online"))
         .collect();
-    let task = call.task(format!("Delete snapshot {}", call.name()), move |api, _| {
-        sets::delete(&*api.node, &parts)?;
+    let task = call.task(format!("Delete snapshot {}", call.name()), move |api, task| {
+        sets::delete(task, &parts)?;
         let db = api.node.db()?;
         let unscheduled =
             Some(parts[0].label()).filter(|label| label.schedule.is_none() && !label.is_received);
@@ -127,7 +126,7 @@ pub(crate) fn hold(call: &Call, SnapshotHold { held }: SnapshotHold) -> Result<C
     Ok((!parts.is_empty()).into())
 }
 
-pub(crate) fn restore(call: &Call, SnapshotRestore { paths }: SnapshotRestore) -> Result<Change> {
+pub(crate) fn restore(call: &Call, SnapshotRestore { paths, merge }: SnapshotRestore) -> Result<Change> {
     let (parts, paths) = (selected(call)?, by_volume(call.node(), &*call.node().fresh_db()?, &paths)?);
     check_meant(call, &parts)?;
     if paths.is_empty() && call.query::<SnapshotQuery>()?.volume.is_none() {
@@ -139,7 +138,9 @@ pub(crate) fn restore(call: &Call, SnapshotRestore { paths }: SnapshotRestore) -
     let is_replica = paths.is_empty() && parts[0].label().is_received && parts[0].label().schedule.is_some();
     is_replica.then(|| replicas::keep_restored(call.node(), parts[0].label().id)).transpose()?;
     let note = is_replica.then(|| "this replica is no longer pruned, because the way back begins with it; delete it when you are done".to_owned());
-    Ok(call.begin(&RestoreFiles::new(&parts, paths)?)?.with_notes(note))
+    Ok(call
+        .begin(&RestoreFiles::new(&*call.node().db()?, &parts, paths, merge == Some(true))?)?
+        .with_notes(note))
 }
 
 pub(crate) fn diff(call: &Call) -> Result<Vec<FileDiff>> {
@@ -186,13 +187,8 @@ pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) 
     let name = format!("{prefix}{short}");
     check_name(short).and(check_name(&name)).map_err(Problem::invalid)?;
     call.task(format!("Take snapshot {name}"), move |api, task| {
-        let (parts, note) = vm::take(
-            &*api.node,
-            &machine,
-            Label { name, ..Label::default() },
-            freeze != Some(false),
-            &task.report(),
-        )?;
+        let (parts, note) =
+            vm::take(task, &machine, Wanted::manual(task, name), freeze != Some(false), &task.report())?;
         task.note(note);
         task.set_result(views(&*api.node, &parts, Role::Read));
         Ok(())

@@ -108,7 +108,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
 
 pub(crate) fn reboot(call: &Call) -> Result<Change> {
     let db = call.fresh_db()?;
-    let warnings = csv_ops::usage::check_writes(&call.api.node, named(&db, call)?)?;
+    let warnings = csv_ops::usage::check_writes(call.node(), named(&db, call)?)?;
     Ok(call.begin(&Reboot::new(&db, call.name())?)?.with_notes(warnings))
 }
 

@@ -13,6 +13,7 @@ use csv_host::files::{Intent, Subject};
 use csv_host::request;
 use csv_ops::kinds::grow::Grow;
 use csv_ops::runner::Job;
+use csv_ops::volume_contents;
 use csv_ops::volumes::{arrive, release, until};
 use csv_ops::{paths, usage};
 use csv_types::admin::{self, Request};
@@ -124,7 +125,17 @@ pub(crate) fn stop(call: &Call) -> Result<Change> {
 }
 
 fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool) -> Result<Change> {
-    let name = named(db, call.name())?.name.clone();
+    let volume = named(db, call.name())?;
+    let name = volume.name.clone();
+    if online {
+        commands.extend(volume_contents::forgetting(db, volume));
+    } else if volume.want_online {
+        commands.extend(volume_contents::recording(call.node(), db, volume));
+        // Its images cannot be read afterwards. One may have been rebased since it was last read.
+
+        let _recorded_earlier =
+            usage::review(call.node(), csv_ops::backing::with_images(db).cloned().collect());
+    }
     commands.push(match online {
         true => Command::VolumeBringOnline { name: name.clone() },
         false => Command::VolumeOffline { name: name.clone(), reason: call.reason() },
@@ -157,15 +168,22 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     // The database reports a volume that is not offline.
     if !is_forced && !volume.want_online {
         let root = Subject::Paths(vec![paths::absolute(call.node(), &volume.name, "")]);
-        if let Err(Problem { detail: why, .. }) =
-            usage::users_of(call.node(), root, Intent::Move, &[])?.check()
-        {
+        let mut usage = usage::users_of(call.node(), root, Intent::Move, &[])?;
+        // Its own images and snapshots cannot be read, and leave with it.
+        usage.unknown.retain(|_| usage.former_backing.is_empty());
+        if let Err(Problem { detail: why, .. }) = usage.check() {
             let next = "Move or remove what uses the volume. To add the volume again afterwards, remove it with --force.";
             return Err(Problem::new(409, format!("cannot remove {}: {why}", volume.directory()), next));
         }
     }
+    let stays = (!volume.want_online)
+        .then(|| volume_contents::check_removal(call.node(), volume, is_forced))
+        .transpose()?;
     let left = call.node().ask(request::RemoveVolume { name: volume.name.clone() })?;
-    Ok(Change::from(true).with_notes(left.iter().map(|text| format!("the volume is removed, but {text}"))))
+    let _only_takes_room = volume_contents::forgetting(&db, volume).map(|command| call.node().order(command));
+    let stays = stays.into_iter().flatten().map(|what| format!("its LUN still has {what}"));
+    Ok(Change::from(true)
+        .with_notes(left.iter().map(|text| format!("the volume is removed, but {text}")).chain(stays)))
 }
 
 pub(crate) fn grow(call: &Call) -> Result<Change> {

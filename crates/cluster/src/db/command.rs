@@ -17,7 +17,9 @@ use uuid::Uuid;
 
 /// Highest feature level that this software knows. 2: groups and resources. 3: every node knows the others by their
 /// keys, so no authority is needed.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
+/// From this level on, schedules have random IDs and separate counts, and the database has room for the state of many VMs.
+pub const OWNERS_LEVEL: u32 = 11;
 /// From this level on, guests are paused during outages, and a quarantined node stays a member.
 pub const OUTAGES_LEVEL: u32 = 9;
 /// From this level on nodes join with a key of their own.

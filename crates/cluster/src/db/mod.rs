@@ -42,7 +42,7 @@ pub use checkpoint::{FileHead, Followed};
 pub use claim::{Access, Claim};
 pub use command::{
     Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode,
-    NewResource, OUTAGES_LEVEL, Ownership, ResourceChange, decode_answer, encode_answer,
+    NewResource, OUTAGES_LEVEL, OWNERS_LEVEL, Ownership, ResourceChange, decode_answer, encode_answer,
 };
 pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
@@ -81,6 +81,8 @@ pub const TOKENS_MAX: usize = 64;
 pub const STOP_MS: u64 = 3_000;
 /// Groups, resources, properties and checkpoints: of each at most so many.
 pub const RECORDS_MAX: usize = 4096;
+/// Properties, from [`OWNERS_LEVEL`] on. A schedule has up to three for each VM.
+pub const PROPERTIES_MAX: usize = 65_536;
 /// Bytes of a property, and of all properties of a resource.
 pub const PROPERTY_BYTES_MAX: usize = 64 << 10;
 /// Bytes of a checkpoint. In hexadecimal, with its name, it fits into a command of 1 MiB.

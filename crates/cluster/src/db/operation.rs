@@ -1,9 +1,11 @@
 //! The records of long operations, with their claims and a bounded history (decision 072). The database does not interpret an
 //! operation's state; it decides who drives the operation and what others may do meanwhile.
 
-use super::claim::Claim;
+use super::ClusterDb;
+use super::claim::{Access, Claim};
 use super::refused::Refused;
 use csv_types::NodeId;
+use csv_types::task::Query;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,6 +16,8 @@ pub const RUNNING_MAX: usize = 2048;
 /// The history drops its oldest record above this count, or this many bytes.
 pub const HISTORY_MAX: usize = 512;
 const HISTORY_BYTES_MAX: usize = 2 << 20;
+/// Of the routine operations in the history, for each ending.
+const ROUTINE_MAX: usize = 128;
 /// Of one stage. It fits into a command together with its escapes.
 pub const STAGE_BYTES_MAX: usize = 384 << 10;
 
@@ -40,6 +44,9 @@ pub struct Stage {
     pub failure: Option<Failure>,
     /// Why a step that must succeed keeps failing.
     pub obstacle: Option<Failure>,
+    /// The step's transfer has stopped advancing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stalled: bool,
     pub notes: Vec<String>,
     /// JSON.
     pub result: Option<String>,
@@ -80,6 +87,9 @@ pub struct Operation {
     pub stage: Stage,
     pub is_cancelled: bool,
     pub ending: Option<Ending>,
+    /// It must not displace other records from the history. Set only from [`super::OWNERS_LEVEL`] on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_routine: bool,
 }
 
 impl Operation {
@@ -247,12 +257,34 @@ impl Operations {
             return self.running.insert(operation.id.clone(), operation.clone()) != Some(operation);
         }
         self.running.remove(&operation.id);
+        let ending = operation.ending;
         self.ended.push_back(operation);
+        let is_routine = |ended: &Operation| ended.is_routine && ended.ending == ending;
+        if self.ended.iter().filter(|ended| is_routine(ended)).count() > ROUTINE_MAX {
+            self.ended.iter().position(is_routine).and_then(|oldest| self.ended.remove(oldest));
+        }
         let mut bytes: usize = self.ended.iter().map(|ended| ended.stage.bytes()).sum();
         while self.ended.len() > HISTORY_MAX || bytes > HISTORY_BYTES_MAX {
             bytes -= self.ended.pop_front().map_or(bytes, |oldest| oldest.stage.bytes());
         }
         true
+    }
+}
+
+impl ClusterDb {
+    /// Answers the coordinator of `volume`.
+    #[must_use]
+    pub fn answer_about_task(&self, volume: &str, id: &str, query: Query) -> bool {
+        let task = self.operations.running.get(id);
+        let replaces = |claim: &Claim| matches!(claim, Claim::Path { volume: on, access: Access::Replace, .. } if on == volume);
+        match query {
+            // Only its own node knows such a task, so it cannot pass to another.
+            Query::IsDrivenBy { .. } if self.feature_level < OPERATIONS_LEVEL => true,
+            Query::IsDrivenBy { node, turn } => {
+                task.is_some_and(|task| task.driver == node && turn.is_none_or(|turn| turn == task.turn))
+            }
+            Query::IsReplacing => task.is_some_and(|task| task.stage.claims.iter().any(replaces)),
+        }
     }
 }
 

@@ -6,6 +6,7 @@ mod transfer;
 mod verify;
 
 use crate::api::{Api, path};
+use crate::backup::owner_text;
 use crate::output::{self, columns, either, since, size};
 use crate::target::Target;
 use anyhow::{Result, ensure};
@@ -15,7 +16,7 @@ use csv_admin::model::{
 };
 use csv_admin::rest::segment;
 use csv_admin::text::word;
-use csv_types::snapshot::damage_message;
+use csv_types::snapshot::{Owner, damage_message};
 use progress::with_bar;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,13 +61,16 @@ pub(crate) enum SnapshotCommand {
     },
     /// Show a snapshot's paths and, for a VM, its properties.
     Show(Selection),
-    /// Replace files with their versions in a snapshot. They must not be open. Files created since are kept.
+    /// Return files and directories to their state in a snapshot. They must not be open. What is replaced is kept for a week.
     Restore {
         #[command(flatten)]
         snapshot: Selection,
         /// Restore only these files and directories, given by their original paths.
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
+        /// Keep the files that were created since, and the attributes of existing directories.
+        #[arg(long)]
+        merge: bool,
     },
     /// Delete a snapshot.
     #[command(visible_alias = "remove")]
@@ -90,7 +94,7 @@ pub(crate) enum SnapshotCommand {
     Replicate(transfer::ReplicateArgs),
     /// Compare a snapshot with its replica, or backups with their checksums. A difference raises an alert.
     Verify(verify::VerifyArgs),
-    /// The part of `verify` that runs on a node.
+    /// The part of `verify` that runs at the destination.
     #[command(hide = true)]
     Compare(verify::CompareArgs),
     /// Take, prune and replicate snapshots automatically.
@@ -159,11 +163,19 @@ pub(crate) fn run(command: SnapshotCommand, target: &Target, json: bool) -> Resu
             list(&api()?, volume.as_deref(), vm.as_deref(), !no_usage)
         }
         SnapshotCommand::Show(snapshot) => show(&api()?, &snapshot),
-        SnapshotCommand::Restore { snapshot, paths } => {
+        SnapshotCommand::Restore { snapshot, paths, merge } => {
             let api = api()?;
             let paths = paths.iter().map(|path| entry_path(&api, path)).collect::<Result<_>>()?;
-            api.order("POST", &snapshot.path("/restore"), &SnapshotRestore { paths })?;
-            api.show(&json!({ "name": snapshot.name }), || format!("Restored snapshot {}.", snapshot.name))
+            let result = api
+                .order(
+                    "POST",
+                    &snapshot.path("/restore"),
+                    &SnapshotRestore { paths, merge: merge.then_some(true) },
+                )?
+                .result();
+            api.show(&json!({ "name": snapshot.name, "undo": result["undo"] }), || {
+                format!("Restored snapshot {}.", snapshot.name)
+            })
         }
         SnapshotCommand::Delete(snapshot) => {
             let api = api()?;
@@ -203,9 +215,15 @@ fn notes(part: &Snapshot) -> String {
     let schedule = part.origin.schedule.as_ref().map(|name| {
         either(name.starts_with("backup:"), "base of the next backup", &format!("schedule {name}"))
     });
+    let undo = part
+        .origin
+        .owner
+        .as_ref()
+        .filter(|owner| matches!(owner, Owner::Undo { .. }))
+        .map(|owner| format!("kept by {}", owner_text(Some(owner))));
     let flags =
         [(part.held, "held"), (part.received, "received")].map(|(is, text)| is.then(|| text.to_owned()));
-    [vm, schedule].into_iter().chain(flags).flatten().collect::<Vec<_>>().join(", ")
+    [vm, schedule.or(undo)].into_iter().chain(flags).flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// The `own_bytes` of a volume's snapshots, by name.
@@ -280,6 +298,7 @@ fn show(api: &Api, Selection { name, volume }: &Selection) -> Result<()> {
             ("paths", part.origin.paths.iter().map(|path| format!("/{path}")).collect::<Vec<_>>().join(", ")),
             ("size", format!("{} in {} files", size(part.size_bytes), part.files)),
             ("pause", format!("{} ms", part.pause_us.div_ceil(1000))),
+            ("owner", owner_text(part.origin.owner.as_ref())),
             ("note", notes(part)),
         ]);
         let properties = part.origin.vm.iter().flat_map(|vm| &vm.properties);

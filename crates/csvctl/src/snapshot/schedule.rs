@@ -5,7 +5,7 @@ use crate::args::duration_text;
 use crate::backup::KeepArgs;
 use crate::output::{dash, since};
 use anyhow::{Result, ensure};
-use csv_admin::model::{Schedule, ScheduleSpec};
+use csv_admin::model::{Retention, Schedule, ScheduleSpec};
 use csv_types::input::Unit;
 use std::path::PathBuf;
 
@@ -26,7 +26,7 @@ pub(crate) enum ScheduleCommand {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("keep", |keep| keep.required_unless_present_any(["keep_hourly", "keep_daily", "keep_weekly"])))]
+#[command(mut_arg("keep", |keep| keep.required_unless_present_any(["keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "keep_yearly", "keep_replicas", "keep_backups"])))]
 pub(crate) struct SetArgs {
     /// Name of the schedule. Its snapshots are named after it and the time.
     name: String,
@@ -51,9 +51,15 @@ pub(crate) struct SetArgs {
     /// Run daily at this time instead, such as 02:30.
     #[arg(long, value_name = "HH:MM", conflicts_with = "every")]
     at: Option<String>,
-    /// Applies to its snapshots, replicas and backups.
+    /// Applies to its snapshots, and by default to its replicas and backups.
     #[command(flatten)]
     keep: KeepArgs,
+    /// Counts for the replicas, such as 8 or 8,daily=7.
+    #[arg(long, value_name = "COUNTS", requires = "replicate_to", value_parser = counts)]
+    keep_replicas: Option<Retention>,
+    /// Counts for the backups, such as 30 or daily=7,weekly=4,monthly=12,yearly=3.
+    #[arg(long, value_name = "COUNTS", requires = "backup_to", value_parser = counts)]
+    keep_backups: Option<Retention>,
     /// Replicate each snapshot to a volume of this cluster, or through SSH to one of another.
     #[arg(long, value_name = "[HOST:]VOLUME")]
     replicate_to: Option<String>,
@@ -71,9 +77,48 @@ pub(crate) struct SetArgs {
     verify_mibps: Option<u32>,
 }
 
+fn counts(text: &str) -> Result<Retention, String> {
+    let (mut rules, mut seen) = (Retention::default(), Vec::new());
+    let wrong = || {
+        "write a number for the newest, and hourly=N, daily=N, weekly=N, monthly=N or yearly=N, each once and with commas between".to_owned()
+    };
+    for part in text.split(',') {
+        let (period, count) =
+            part.split_once('=').map_or(("", part), |(period, count)| (period.trim(), count));
+        let field = match period {
+            _ if seen.contains(&period) => return Err(wrong()),
+            "" => &mut rules.keep,
+            "hourly" => &mut rules.keep_hourly,
+            "daily" => &mut rules.keep_daily,
+            "weekly" => &mut rules.keep_weekly,
+            "monthly" => &mut rules.keep_monthly,
+            "yearly" => &mut rules.keep_yearly,
+            _ => return Err(wrong()),
+        };
+        *field = count.trim().parse().map_err(|_| wrong())?;
+        seen.push(period);
+    }
+    Ok(rules)
+}
+
+fn counts_text(rules: &Retention) -> String {
+    let periods = rules
+        .periods()
+        .into_iter()
+        .filter(|(_, count)| *count > 0)
+        .map(|(period, count)| format!(", {count} {period}"));
+    rules.keep.max(1).to_string() + &String::from_iter(periods)
+}
+
 fn set(api: &Api, args: SetArgs) -> Result<()> {
-    let keep = args.keep.required()?.keep;
-    let KeepArgs { keep_hourly, keep_daily, keep_weekly, time_zone, .. } = args.keep;
+    let own =
+        [(args.replicate_to.is_some(), &args.keep_replicas), (args.backup_to.is_some(), &args.keep_backups)];
+    // With counts for all its other copies, a schedule needs only its newest snapshot.
+    let needs_counts = own.iter().all(|(is_made, _)| !is_made)
+        || own.iter().any(|(is_made, rules)| *is_made && rules.is_none());
+    let keep = if needs_counts { args.keep.required()?.keep } else { args.keep.keep.unwrap_or(1) };
+    let KeepArgs { keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly, time_zone, .. } =
+        args.keep;
     let spec = ScheduleSpec {
         paths: super::real_paths(api, &args.paths)?,
         vm: args.vm,
@@ -87,6 +132,10 @@ fn set(api: &Api, args: SetArgs) -> Result<()> {
         keep_hourly,
         keep_daily,
         keep_weekly,
+        keep_monthly,
+        keep_yearly,
+        keep_replicas: args.keep_replicas,
+        keep_backups: args.keep_backups,
         replicate_to: args.replicate_to,
         backup_to: args.backup_to.map(|directory| api.node_path(&directory)).transpose()?,
         full_every: args.full_every,
@@ -113,6 +162,11 @@ pub(super) fn run(command: ScheduleCommand, api: &Api) -> Result<()> {
 
 fn row(schedule: Schedule) -> [String; 9] {
     let (time, spec) = (|unix_ms: Option<u64>| unix_ms.map(since).unwrap_or_default(), schedule.spec);
+    let own = [("replicas", &spec.keep_replicas), ("backups", &spec.keep_backups)];
+    let own = own
+        .into_iter()
+        .filter_map(|(what, rules)| Some(format!("; {what} {}", counts_text(rules.as_ref()?))));
+    let keep = counts_text(&spec.retention()) + &String::from_iter(own);
     let of = match (spec.vm, spec.all_vms == Some(true)) {
         (Some(vm), _) => format!("VM {vm}"),
         (None, true) => "all VMs".to_owned(),
@@ -124,10 +178,6 @@ fn row(schedule: Schedule) -> [String; 9] {
         }
         (None, false) => [spec.paths, spec.vms].concat().join(", "),
     };
-    let periods = [(spec.keep_hourly, "hourly"), (spec.keep_daily, "daily"), (spec.keep_weekly, "weekly")];
-    let periods = String::from_iter(
-        periods.into_iter().filter_map(|(count, period)| Some(format!(", {} {period}", count?))),
-    );
     let zone = spec.time_zone.as_deref().unwrap_or("UTC");
     [
         schedule.name,
@@ -136,7 +186,7 @@ fn row(schedule: Schedule) -> [String; 9] {
             || duration_text(u64::from(spec.every_s) * 1000),
             |at| format!("day at {at} {zone}"),
         ),
-        format!("{}{periods}", spec.keep),
+        keep,
         time(schedule.last_unix_ms),
         spec.replicate_to.unwrap_or_default(),
         time(schedule.replicated_unix_ms),

@@ -8,17 +8,18 @@ use crate::output;
 use crate::target::Target;
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_admin::model::{ReceivedSnapshot, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots};
-use csv_host::replication::{Destination, Inbox, Outgoing, Receiver, Token};
+use csv_host::replication::{Destination, Inbox, Link, Receiver, Status, Token, Transfer, id_of};
 use csv_types::mount_point;
-use serde::{Deserialize, Serialize};
+use csv_types::snapshot::Owner;
+
 use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
+
 use std::fs::File;
 use std::io::{IsTerminal, Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
+
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
@@ -55,6 +56,9 @@ pub(crate) struct ReceiveArgs {
     /// Applies to the received snapshots of the same schedule.
     #[command(flatten)]
     keep: KeepArgs,
+    /// Accept set-user-ID and set-group-ID programs, and attributes that can grant privileges.
+    #[arg(long)]
+    trust: bool,
     /// List the resume tokens of unfinished transfers instead.
     #[arg(long, conflicts_with_all = ["input", "keep"])]
     status: bool,
@@ -81,36 +85,16 @@ pub(crate) struct ReplicateArgs {
     resume_only: bool,
 }
 
-/// The JSON of `receive --status`.
-#[derive(Debug, Serialize, Deserialize)]
-struct Status {
-    /// The IDs of the snapshots that the volume has.
-    snapshots: BTreeSet<Uuid>,
-    tokens: Vec<String>,
-    /// Of the unfinished transfers, by the ID of their snapshot. Earlier releases have none.
-    #[serde(default)]
-    fingerprints: BTreeMap<Uuid, String>,
-}
-
-/// The identity of a snapshot's part in streams and tokens. The parts on several volumes have one ID but different files, so
-/// each gets its own.
-pub(super) fn id_of(part: &Snapshot) -> Uuid {
-    let id: Uuid = part.origin.id.parse().unwrap_or_default();
-    let index =
-        part.volumes.iter().position(|volume| *volume == part.volume).filter(|_| part.volumes.len() > 1);
-    index.map_or(id, |index| Uuid::from_u128(id.as_u128() ^ (index as u128 + 1)))
-}
-
 /// One part of a snapshot, and the others on its volume.
-pub(super) struct Source {
-    pub(super) api: Api,
-    pub(super) snapshot: Snapshot,
+struct Source {
+    api: Api,
+    snapshot: Snapshot,
     /// Oldest first.
     neighbours: Vec<Snapshot>,
 }
 
 impl Source {
-    pub(super) fn find(
+    fn find(
         target: &Target,
         volume: Option<&str>,
         what: &str,
@@ -138,77 +122,40 @@ impl Source {
         self.neighbours.iter().find(|other| id_of(other) == id)
     }
 
-    /// The newest related snapshot that the destination has too.
-    fn newest_base(&self, status: &Status) -> Option<&Snapshot> {
-        // A schedule keeps only its newest replicated snapshot from being pruned, even if that has other paths.
-        let own = &self.snapshot.origin;
-        let vm_of = |origin: &SnapshotOrigin| origin.vm.as_ref().map(|vm| vm.id.clone());
-        // Linked clones have only their backing files in common.
-        let is_backing = |path: &String| {
-            own.vm
-                .iter()
-                .flat_map(|vm| vm.backing.iter().flatten())
-                .flat_map(|(_, chain)| chain)
-                .any(|file| Path::new(file).ends_with(path))
-        };
-        let is_related = |other: &&Snapshot| {
-            own.schedule.is_some()
-                && other.origin.schedule == own.schedule
-                && vm_of(&other.origin) == vm_of(own)
-                || other.origin.paths.iter().any(|path| own.paths.contains(path) && !is_backing(path))
-        };
-        self.neighbours.iter().filter(is_related).rfind(|other| status.snapshots.contains(&id_of(other)))
-    }
-
     /// The token of a transfer from the start.
     fn since(&self, base: Option<&Snapshot>) -> Token {
         Token { snapshot: id_of(&self.snapshot), base: base.map(id_of), position: Default::default() }
     }
 
-    /// The stream since the snapshot `base`, and the bytes of its data.
-    fn prepare(&self, base: Option<Uuid>) -> Result<(Outgoing, u64)> {
+    fn transfer(&self, token: Token) -> Result<Transfer> {
         let Source { api, snapshot, .. } = self;
         let gone = "the base snapshot of that transfer has been deleted; send the snapshot without --resume";
-        let base = base.map(|id| self.with_id(id).context(gone)).transpose()?;
+        let base = token.base.map(|id| self.with_id(id).context(gone)).transpose()?;
         let diff = changes(
             api,
             base.map(|base| base.origin.name.as_str()),
             &snapshot.origin.name,
             Some(&snapshot.volume),
         )?;
-        let stream = Outgoing::new(Path::new(&snapshot.directory), &diff)?;
-        ensure!(
-            stream.files() == snapshot.files,
-            "snapshot {} is damaged: it has {} of its {} files; send another one",
-            snapshot.origin.name,
-            stream.files(),
-            snapshot.files
-        );
-        let data = diff.iter().flat_map(|file| &file.ranges).filter(|range| !range.hole);
-        Ok((stream, data.map(|range| range.length_bytes).sum()))
+        Ok(Transfer { snapshot: snapshot.clone(), token, diff })
     }
 
-    fn send(&self, token: Token, (stream, bytes): (Outgoing, u64), output: impl Write) -> Result<()> {
-        let (Source { api, snapshot, .. }, base) = (self, token.base.and_then(|id| self.with_id(id)));
-        let check = || {
-            let now = fetch(api, Some(&snapshot.volume), None, false)?.snapshots;
-            let exists = |part: &&Snapshot| now.iter().any(|other| other.origin == part.origin);
-            ensure!(
-                base.iter().chain([&snapshot]).all(exists),
-                "a snapshot was deleted while it was being sent"
-            );
-            Ok(())
-        };
-        let output = Metered::new(output, "Sent", (token.position == Default::default()).then_some(bytes));
-        let origin = SnapshotOrigin { id: id_of(snapshot).to_string(), ..snapshot.origin.clone() };
-        stream.send(&origin, (token.base, token.position), output, check)?;
-        for path in stream.skipped {
-            eprintln!(
-                "csvctl: warning: {} is a device node, FIFO or socket, and was left out",
-                path.display()
-            );
-        }
+    /// The snapshots were read by their names, so they must still be the same ones.
+    fn confirm(&self, token: Token) -> Result<()> {
+        let now = fetch(&self.api, Some(&self.snapshot.volume), None, false)?.snapshots;
+        let mut read = token.base.and_then(|id| self.with_id(id)).into_iter().chain([&self.snapshot]);
+        ensure!(
+            read.all(|part| now.iter().any(|other| other.origin == part.origin)),
+            "a snapshot was deleted while it was being sent"
+        );
         Ok(())
+    }
+
+    fn send(&self, token: Token, output: impl Write) -> Result<()> {
+        let transfer = self.transfer(token)?;
+        transfer.send(&transfer.prepare()?, Metered::new(output, "Sent", transfer.bytes()), || {
+            self.confirm(token)
+        })
     }
 }
 
@@ -231,19 +178,50 @@ pub(super) fn send(args: &SendArgs, target: &Target) -> Result<()> {
     let Some(path) = &args.output else {
         ensure!(!std::io::stdout().is_terminal(), "the stream is binary; use a pipe or --output");
         // `Stdout` would search the data for line ends.
-        return source.send(
-            token,
-            source.prepare(token.base)?,
-            File::from(std::io::stdout().as_fd().try_clone_to_owned()?),
-        );
+        return source.send(token, File::from(std::io::stdout().as_fd().try_clone_to_owned()?));
     };
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let file = file.with_context(|| format!("cannot create {}", path.display()))?;
-    let sent = source
-        .prepare(token.base)
-        .and_then(|stream| source.send(token, stream, &file))
-        .and_then(|()| Ok(file.sync_all()?));
+    let sent = source.send(token, &file).and_then(|()| Ok(file.sync_all()?));
     sent.inspect_err(|_| drop(std::fs::remove_file(path)))
+}
+
+/// The origin under which a stream's snapshot is stored, and the directory of its base. That stays the same snapshot while it is open,
+/// even if another takes its name.
+fn admit(
+    api: &Api,
+    volume: &str,
+    mut origin: SnapshotOrigin,
+    token: Token,
+) -> Result<(SnapshotOrigin, Option<File>)> {
+    let snapshots = fetch(api, Some(volume), None, false)?.snapshots;
+    // Schedules of two clusters may have one name.
+    if let Some(Owner::Schedule { id, .. }) = &origin.owner
+        && snapshots
+            .iter()
+            .any(|other| other.origin.name == origin.name && other.origin.owner != origin.owner)
+    {
+        origin.name = format!("{}-{}", origin.name, &id.to_string()[..4]);
+    }
+    if let Some(known) =
+        snapshots.iter().find(|other| other.origin.name == origin.name || id_of(other) == token.snapshot)
+    {
+        let which = output::either(id_of(known) == token.snapshot, "this", "another");
+        bail!("{volume} already has {which} snapshot {}; nothing was changed", known.origin.name);
+    }
+    let Some(id) = token.base else { return Ok((origin, None)) };
+    let lacking = || {
+        format!(
+            "the stream is incremental, but {volume} lacks its base ({id}); send that first, or send without --from"
+        )
+    };
+    let base = snapshots.iter().find(|other| id_of(other) == id).with_context(lacking)?;
+    let directory = File::open(&base.directory).with_context(lacking)?;
+    ensure!(
+        fetch(api, Some(volume), None, false)?.snapshots.iter().any(|other| other.origin == base.origin),
+        lacking()
+    );
+    Ok((origin, Some(directory)))
 }
 
 pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result<()> {
@@ -268,12 +246,8 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
             .iter()
             .filter_map(|token| Some((token.snapshot, inbox.fingerprint(token.snapshot)?)))
             .collect();
-        let status = Status {
-            snapshots: snapshots.iter().map(id_of).collect(),
-            tokens: tokens.iter().map(Token::to_string).collect(),
-            fingerprints,
-        };
-        return api.show(&status, || status.tokens.join("\n"));
+        let status = Status { snapshots: snapshots.iter().map(id_of).collect(), tokens, fingerprints };
+        return api.show(&status, || Vec::from_iter(status.tokens.iter().map(Token::to_string)).join("\n"));
     }
     let input: Box<dyn Read> = match &args.input {
         Some(path) => {
@@ -285,18 +259,10 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
         // The sender shows the progress, often on the same terminal.
         None => Box::new(std::io::stdin().lock()),
     };
-    let receiver = Receiver::open(input)?;
-    let (origin, token) = (receiver.origin.clone(), receiver.token);
-    if let Some(known) =
-        snapshots.iter().find(|other| other.origin.name == origin.name || id_of(other) == token.snapshot)
-    {
-        let which = output::either(id_of(known) == token.snapshot, "this", "another");
-        bail!("{volume} already has {which} snapshot {}; nothing was changed", known.origin.name);
-    }
-    let find = |id| {
-        let base = snapshots.iter().find(|other| id_of(other) == id).map(|base| Path::new(&base.directory));
-        base.with_context(|| format!("the stream is incremental, but {volume} lacks its base ({id}); send that first, or send without --from"))
-    };
+    let mut receiver = Receiver::open(input)?;
+    receiver.is_trusted = args.trust;
+    let token = receiver.token;
+    let (origin, base) = admit(&api, volume, receiver.origin.clone(), token)?;
     let retention = args.keep.retention();
     let offer = SnapshotOffer {
         origin: origin.clone(),
@@ -309,46 +275,16 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
         std::thread::sleep(Duration::from_millis(500));
     }
     inbox.check_space().with_context(|| format!("cannot receive on {volume}"))?;
-    let staged = receiver.receive(&inbox, token.base.map(find).transpose()?)?;
+    let staged = receiver.receive(
+        &inbox,
+        base.as_ref().map(|dir| PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()))).as_deref(),
+    )?;
     let order = ReceivedSnapshot { origin, directory: staged.directory(), keep: None, retention };
     let result = api.order("POST", &path("volumes", volume, "/received-snapshots"), &order)?.result();
     staged
         .remove()
         .context("the snapshot is complete, but its work directory in .csv-receive could not be removed")?;
     api.show(&result, || format!("Received snapshot {} on {volume}.", order.origin.name))
-}
-
-/// `csvctl snapshot VERB` for the volume of the destination.
-pub(super) fn at_destination(
-    to: &Destination,
-    target: &Target,
-    verb: &str,
-    more: &[String],
-) -> Result<Command> {
-    let words = ["--json", "snapshot", verb].map(str::to_owned).into_iter();
-    let words = words.chain([format!("--volume={}", to.volume)]).chain(more.iter().cloned());
-    let mut command;
-    if let Some(host) = &to.host {
-        command = Command::new("ssh");
-        command.args([
-            "-o",
-            "BatchMode=yes",
-            "-o",
-            "ConnectTimeout=30",
-            "-o",
-            "ServerAliveInterval=30",
-            "--",
-            host,
-            "csvctl",
-        ]);
-        // The remote shell splits the command again.
-        command.args(words.map(|word| shell_words::quote(&word).into_owned()));
-    } else {
-        command = Command::new(std::env::current_exe()?);
-        command.arg("--config").arg(&target.config).args(words);
-    }
-    command.stdin(Stdio::null()).stdout(Stdio::piped());
-    Ok(command)
 }
 
 pub(super) fn replicate(
@@ -367,55 +303,16 @@ pub(super) fn replicate(
         "snapshot {} was replaced by another of that name",
         snapshot.name
     );
-    let id = id_of(&source.snapshot);
-    let reply = at_destination(to, target, "receive", &["--status".to_owned()])?
-        .stderr(Stdio::inherit())
-        .output()
-        .context("cannot run ssh")?;
-    ensure!(reply.status.success(), "the destination could not be queried");
-    let status: Status =
-        serde_json::from_slice(&reply.stdout).context("the destination's reply is not understood")?;
-    let is_missing = !status.snapshots.contains(&id);
-    let tokens = || status.tokens.iter().filter_map(|token| token.parse::<Token>().ok());
-    let is_sent = is_missing && (!resume_only || tokens().any(|token| token.snapshot == id));
+    let link = Link { to: to.clone(), config: target.config.clone() };
+    let status = link.status()?;
+    let is_missing = !status.has(&source.snapshot);
+    let is_sent = is_missing && (!resume_only || status.has_begun(&source.snapshot));
     if is_sent {
-        let can_resume = |token: &Token| {
-            token.snapshot == id
-                && token
-                    .base
-                    .is_none_or(|base| source.with_id(base).is_some() && status.snapshots.contains(&base))
-        };
-        let resumed = tokens().find(can_resume);
-        let base = source.newest_base(&status);
-        let keep = keep.retention().map(|rules| rules.options()).unwrap_or_default();
-        let mut token = resumed.unwrap_or(source.since(base));
-        let stream = source.prepare(token.base)?;
-        // An earlier release records no fingerprint, which only an incremental stream needs.
-        if !status
-            .fingerprints
-            .get(&id)
-            .map_or(token.base.is_none(), |theirs| *theirs == stream.0.fingerprint())
-        {
-            token.position = Default::default();
-        }
-        let mut child = at_destination(to, target, "receive", &keep)?
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .spawn()?;
-        let sent = source.send(token, stream, child.stdin.take().context("no pipe")?);
-        let is_received = child.wait()?.success();
-        // A refusal closes the pipe, and the receiver has printed its reason.
-        let is_closed = |error: &anyhow::Error| {
-            error
-                .root_cause()
-                .downcast_ref::<std::io::Error>()
-                .is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
-        };
-        ensure!(
-            is_received || sent.as_ref().is_err_and(|error| !is_closed(error)),
-            "the destination refused the snapshot, or the link has failed"
-        );
-        sent?;
+        let (token, _) = status.start(&source.snapshot, &source.neighbours);
+        let meter = |pipe, bytes| Metered::new(pipe, "Sent", bytes);
+        link.push((source.transfer(token)?, &status), keep.retention().as_ref(), meter, || {
+            source.confirm(token)
+        })?;
     }
     let text = match (is_sent, is_missing) {
         (true, _) => "was replicated",

@@ -1,20 +1,17 @@
 //! `csvctl snapshot verify`. Each cluster reads its own copy, so only checksums cross the link.
 
-use super::transfer::{Source, at_destination, id_of};
 use super::{Selection, fetch};
 use crate::api::Api;
 use crate::target::Target;
 use crate::{backup, output};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use csv_admin::model::{BackupVerification, ReplicaVerification};
 use csv_host::pace::Pace;
-use csv_host::replication::{Destination, Digests, digests};
+use csv_host::replication::{Digests, digests, id_of};
 use serde_json::json;
-use std::collections::BTreeSet;
+
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
-
-const REPORTED_MAX: usize = 100;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct VerifyArgs {
@@ -43,9 +40,9 @@ pub(crate) struct CompareArgs {
     /// Its volume.
     #[arg(long)]
     volume: String,
-    /// Without it, print the checksums, or null if the volume lacks the snapshot.
+    /// Include owners, modes and extended attributes. The previous release compares only contents.
     #[arg(long)]
-    to: Option<Destination>,
+    attributes: bool,
     /// Limit the rate, in MiB/s.
     #[arg(long)]
     mibps: Option<u32>,
@@ -65,38 +62,22 @@ pub(super) fn run(VerifyArgs { name, volume, to, backups, mibps }: VerifyArgs, a
     })
 }
 
-fn read(api: &Api, volume: &str, id: Uuid, mibps: Option<u32>) -> Result<Option<Digests>> {
+fn read(
+    api: &Api,
+    &CompareArgs { id, ref volume, attributes, mibps }: &CompareArgs,
+) -> Result<Option<Digests>> {
     let find = || {
         let listed = fetch(api, Some(volume), None, false)?;
         ensure!(listed.unavailable_volumes.is_empty(), "{volume} is unavailable");
         Ok(listed.snapshots.into_iter().find(|part| id_of(part) == id))
     };
     let Some(part) = find()? else { return Ok(None) };
-    let found = digests(Path::new(&part.directory), &mut Pace::new(mibps));
+    let found = digests(Path::new(&part.directory), attributes, &mut Pace::new(mibps));
     ensure!(find()?.is_some(), "the snapshot was deleted while it was being read");
     found.map(Some)
 }
 
-pub(super) fn compare(CompareArgs { id, volume, to, mibps }: &CompareArgs, target: &Target) -> Result<()> {
-    let Some(to) = to else {
-        return output::json(&read(&Api::local(target.enter()?, true), volume, *id, *mibps)?);
-    };
-    let source =
-        Source::find(target, Some(volume), "that snapshot", |part| part.origin.id == id.to_string())?;
-    let id = id_of(&source.snapshot);
-    let options = Vec::from_iter(
-        [format!("--id={id}")].into_iter().chain(mibps.map(|mibps| format!("--mibps={mibps}"))),
-    );
-    let mut other = at_destination(to, target, "compare", &options)?.spawn().context("cannot run ssh")?;
-    let own = read(&source.api, volume, id, *mibps).inspect_err(|_| drop(other.kill()));
-    let reply = other.wait_with_output()?;
-    let own = own?.context("the snapshot was deleted")?;
-    ensure!(reply.status.success(), "the destination could not read its copy; it needs this release too");
-    let theirs: Option<Digests> =
-        serde_json::from_slice(&reply.stdout).context("the destination's reply is not understood")?;
-    let paths = theirs.iter().flat_map(|theirs| {
-        own.keys().chain(theirs.keys()).filter(|path| own.get(*path) != theirs.get(*path))
-    });
-    let differing = Vec::from_iter(BTreeSet::from_iter(paths).into_iter().take(REPORTED_MAX));
-    output::json(&json!({ "present": theirs.is_some(), "differing": differing }))
+/// Prints the checksums, or null if the volume lacks the snapshot.
+pub(super) fn compare(args: &CompareArgs, target: &Target) -> Result<()> {
+    output::json(&read(&Api::local(target.enter()?, true), args)?)
 }

@@ -17,6 +17,7 @@ pub(super) fn admit_volume(request: &Request) -> anyhow::Result<Option<String>> 
         | Request::Role { .. }
         | Request::RoleStatus { .. }
         | Request::Fence { .. }
+        | Request::Task { .. }
         | Request::News { .. } => Ok(None),
         Request::Redirect { .. }
         | Request::Maintenance { .. }

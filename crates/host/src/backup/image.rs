@@ -6,9 +6,10 @@ use crate::import::qemu_img::parse_percent;
 use crate::import::{Import, Location, Progress};
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_admin::model::ImageFormat;
+use csv_vm::attributes::Attributes;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -29,17 +30,19 @@ pub(super) fn save(
 ) -> Result<SavedFile> {
     let mut original = open_regular(source)?;
     let metadata = original.metadata()?;
-    (file.size_bytes, file.mode, file.owner) =
-        (metadata.len(), metadata.mode() & 0o777, (metadata.uid(), metadata.gid()));
+    (file.size_bytes, file.attributes) = (metadata.len(), Attributes::of(&original)?);
+    file.directories = Attributes::above(source)?;
+    file.directories.truncate(file.path.matches('/').count() + 1);
     let is_plain = file.size_bytes < IMAGE_BYTES_MIN;
     file.file.push_str(if is_plain { ".bin" } else { ".qcow2" });
     let path = shelf.directory.join(&file.file);
     let mut write = || {
         let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        shelf.check_unfinished(&file.file).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
         file.read_bytes = match &parent {
             _ if is_plain => io::copy(&mut original, &mut copy)?,
             Some((parent, changes)) => increment(source, &path, file.size_bytes, (parent, changes), report)?,
-            None => convert(source, &path, report)
+            None => convert(source, &path, file.size_bytes, report)
                 .map(|()| file.size_bytes.min(metadata.blocks() * SECTOR_BYTES))?,
         };
         let written = open_regular(&path)?;
@@ -81,9 +84,30 @@ fn qemu_img(arguments: &[&str]) -> Command {
     command
 }
 
-fn convert(source: &Path, target: &Path, report: Report<'_>) -> Result<()> {
-    let mut command = qemu_img(&["convert", "-p", "-W", "-f", "raw", "-O", "qcow2"]);
-    run(command.args([source, target]), b'\r', |line| Ok(parse_percent(line).map_or(Ok(()), report)?))
+/// An image that QEMU opens without locks, which some network file systems refuse. No other process knows a backup's new files.
+fn unlocked(path: &Path) -> String {
+    let file = serde_json::json!({ "driver": "file", "filename": path, "locking": "off" });
+    format!("json:{}", serde_json::json!({ "driver": "qcow2", "file": file }))
+}
+
+/// Makes the empty file `target` a qcow2 image. `qemu-img create` always locks, so the image is built on this node and copied.
+fn create(target: &Path, size: u64, backing: Option<&Path>) -> Result<()> {
+    let (local, mut command) =
+        (tempfile::NamedTempFile::new()?, qemu_img(&["create", "-q", "-u", "-f", "qcow2"]));
+    if let Some(backing) = backing {
+        command.args(["-F", "raw", "-b"]).arg(backing);
+    }
+    run(command.arg(local.path()).arg(size.next_multiple_of(SECTOR_BYTES).to_string()), b'\n', |_| Ok(()))?;
+    Ok(File::options().write(true).open(target)?.write_all(&std::fs::read(local.path())?)?)
+}
+
+fn convert(source: &Path, target: &Path, size: u64, report: Report<'_>) -> Result<()> {
+    create(target, size, None)?;
+    let mut command =
+        qemu_img(&["convert", "-p", "-W", "-n", "--target-is-zero", "-f", "raw", "-O", "qcow2"]);
+    run(command.arg(source).arg(unlocked(target)), b'\r', |line| {
+        Ok(parse_percent(line).map_or(Ok(()), report)?)
+    })
 }
 
 /// Fills an overlay on the source by reading through it, and then puts it on its parent. Returns the bytes that were read.
@@ -111,9 +135,8 @@ fn increment(
     writeln!(script, "flush")?;
     let mut script = script.into_inner()?;
     script.rewind()?;
-    run(qemu_img(&["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]).args([source, target]), b'\n', |_| {
-        Ok(())
-    })?;
+    create(target, size, Some(source))?;
+    let target = &unlocked(target);
     let (mut prompts, mut shown) = (0_u64, 0);
     run(
         Command::new("qemu-io").args(["-C", "-f", "qcow2", "-t", "writeback"]).arg(target).stdin(script),
@@ -153,7 +176,6 @@ pub(super) fn extract(shelf: &Shelf, file: &SavedFile, target: Location, report:
         );
     }
     let restored = open_regular(&path)?;
-    std::os::unix::fs::fchown(&restored, Some(file.owner.0), Some(file.owner.1))?;
-    restored.set_permissions(PermissionsExt::from_mode(file.mode & 0o666))?;
+    file.attributes.apply(&restored)?;
     Ok(restored.sync_all()?)
 }

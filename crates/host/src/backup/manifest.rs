@@ -1,7 +1,8 @@
 //! The description of one backup. It comes from outside the cluster, so reading it checks what later code relies on.
 
 use anyhow::{Context as _, Result, ensure};
-use csv_types::snapshot::{Key, VmLabel, check_name};
+use csv_types::snapshot::{Key, Owner, VmLabel, check_name};
+use csv_vm::attributes::Attributes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::io::Read;
@@ -22,6 +23,9 @@ pub struct Manifest {
     pub snapshot: Key,
     pub vm: VmLabel,
     pub files: Vec<SavedFile>,
+    /// Who made it. Earlier releases recorded nobody.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
 }
 
 /// One file of a VM.
@@ -33,8 +37,11 @@ pub struct SavedFile {
     /// Relative to the root of the volume.
     pub path: String,
     pub size_bytes: u64,
-    pub mode: u32,
-    pub owner: (u32, u32),
+    #[serde(flatten)]
+    pub attributes: Attributes,
+    /// Those of the directories above it, nearest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub directories: Vec<Attributes>,
     /// Its name beside the manifest. A `.qcow2` has the original's bytes as its disk; any other is a plain copy.
     pub file: String,
     pub file_bytes: u64,

@@ -32,7 +32,10 @@ use uuid::Uuid;
 #[derive(Debug, Serialize, Deserialize)]
 pub enum BackupJob {
     /// `(Uuid, Shelf)`: the ID of the target, and the VM's directory in it. A target without its marker gets one if `may_create`.
-    Open { directory: PathBuf, may_create: bool, vm: (Uuid, String) },
+    /// It must not be below one of `sources`, the mount points of the VM's volumes.
+    Open { directory: PathBuf, may_create: bool, vm: (Uuid, String), sources: Vec<PathBuf> },
+    /// `bool`: whether that was a change.
+    Hold { shelf: Shelf, name: String, is_held: bool },
     /// `Vec<Listed>`, each VM's oldest first.
     List { directory: PathBuf, vm: Option<Uuid> },
     /// `()`. Removes what interrupted backups have left, and announces a new one.
@@ -56,7 +59,11 @@ pub(crate) fn run(mount_dir: &Path, job: BackupJob) -> Result<Value, Problem> {
     let report = |percent| writeln!(std::io::stdout(), "{percent}");
     let done = || -> anyhow::Result<Value> {
         Ok(match job {
-            BackupJob::Open { directory, may_create, vm } => json!(target::open(&directory, may_create, vm)?),
+            BackupJob::Open { directory, may_create, vm, sources } => {
+                target::check_apart(&directory, &sources)?;
+                json!(target::open(&directory, may_create, vm)?)
+            }
+            BackupJob::Hold { shelf, name, is_held } => json!(shelf.hold(&name, is_held)?),
             BackupJob::List { directory, vm } => json!(target::list(&directory, vm)?),
             BackupJob::Begin { shelf, name } => json!(shelf.begin(&name)?),
             BackupJob::Save { shelf, source, file, parent } => {

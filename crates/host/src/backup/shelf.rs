@@ -15,6 +15,8 @@ const MANIFEST: &str = "json";
 const UNFINISHED: &str = "unfinished";
 /// Holds what the last verification has found.
 const DAMAGED: &str = "damaged";
+/// An empty file that protects the backup from pruning.
+const HELD: &str = "held";
 const DAMAGE_BYTES_MAX: u64 = 500;
 const READ_BYTES: usize = 1 << 20;
 
@@ -32,6 +34,8 @@ pub struct Listed {
     pub manifest: Option<Manifest>,
     /// Why it cannot be restored, which may lie in its base.
     pub damage: Option<String>,
+    #[serde(default)]
+    pub is_held: bool,
 }
 
 /// Follows no link, and does not wait for a FIFO.
@@ -88,7 +92,11 @@ impl Shelf {
     }
 
     pub(super) fn begin(&self, name: &str) -> Result<()> {
-        self.names(UNFINISHED)?.iter().try_for_each(|name| self.delete(name))?;
+        let held = self.names(HELD)?;
+        self.names(UNFINISHED)?
+            .iter()
+            .filter(|name| !held.contains(name))
+            .try_for_each(|name| self.delete(name))?;
         let path = self.path(name, UNFINISHED);
         File::create_new(&path)
             .and_then(|_| self.sync())
@@ -112,6 +120,33 @@ impl Shelf {
         commit().with_context(|| format!("cannot write {}", path.display()))
     }
 
+    /// Fails unless the backup that `file` belongs to is being written. It may have been undone from another node.
+    pub(super) fn check_unfinished(&self, file: &str) -> Result<()> {
+        let name = file.split('.').next().unwrap_or_default();
+        ensure!(self.path(name, UNFINISHED).try_exists()?, "the backup {name} was abandoned");
+        Ok(())
+    }
+
+    /// Returns false if it was so already. A deletion looks for the mark after it has withdrawn the manifest, so one sees the other.
+    pub(super) fn hold(&self, name: &str, is_held: bool) -> Result<bool> {
+        let mark = self.path(name, HELD);
+        let change = || {
+            let was_held = mark.try_exists()?;
+            if is_held && !was_held {
+                File::create_new(&mark).map(drop)?
+            } else if !is_held {
+                absent_too(fs::remove_file(&mark))?
+            }
+            self.sync().map(|()| was_held != is_held)
+        };
+        let is_changed = change().with_context(|| format!("cannot write {}", mark.display()))?;
+        if !self.path(name, MANIFEST).try_exists()? {
+            absent_too(fs::remove_file(&mark))?;
+            anyhow::bail!("the backup {name} was deleted meanwhile");
+        }
+        Ok(is_changed)
+    }
+
     pub(super) fn delete(&self, name: &str) -> Result<()> {
         let (marker, entries) = (self.path(name, UNFINISHED), self.entries()?);
         let own = entries.iter().filter(|entry| {
@@ -121,6 +156,10 @@ impl Shelf {
         });
         let delete = || {
             absent_too(fs::rename(self.path(name, MANIFEST), &marker))?;
+            if self.path(name, HELD).try_exists()? {
+                absent_too(fs::rename(&marker, self.path(name, MANIFEST)))?;
+                return Err(io::Error::other("it is held"));
+            }
             self.sync()?;
             own.into_iter().try_for_each(|entry| absent_too(fs::remove_file(self.directory.join(entry))))?;
             self.sync()?;
@@ -149,7 +188,7 @@ impl Shelf {
     }
 
     fn list_with(&self, found: impl Fn(&str) -> Option<String>) -> Result<Vec<Listed>> {
-        let mut all = Vec::new();
+        let (mut all, held) = (Vec::new(), self.names(HELD)?);
         for name in self.names(MANIFEST)? {
             let path = self.path(&name, MANIFEST);
             let manifest = Manifest::read(&path, &name).context("its manifest cannot be used");
@@ -162,6 +201,7 @@ impl Shelf {
                 shelf: self.clone(),
                 damage: damage.or_else(|| found(&name)),
                 manifest: manifest.ok(),
+                is_held: held.contains(&name),
                 name,
             };
             // It may be being deleted.

@@ -54,14 +54,31 @@ fn identify(directory: &Path, may_create: bool) -> Result<Uuid> {
             tempfile::NamedTempFile::new_in(directory).with_context(|| format!("cannot write to {shown}"))?;
         write_durably(own.as_file(), &serde_json::to_vec(&Marker { version: VERSION, id: Uuid::new_v4() })?)
             .with_context(|| format!("cannot write to {shown}"))?;
-        if let Err(failed) = own.persist_noclobber(&path) {
-            ensure!(path.exists(), "cannot create {}: {}", path.display(), failed.error);
+        // Some file systems, such as exFAT, have neither links nor an exclusive rename. If two markers race there, the backup that
+        // has read the loser is followed by a full one.
+        if let Err(failed) = own.persist_noclobber(&path)
+            && !path.exists()
+        {
+            failed.file.persist(&path).with_context(|| format!("cannot create {}", path.display()))?;
         }
     }
     let marker: Marker = serde_json::from_reader(open_regular(&path)?)
         .with_context(|| format!("{} is damaged; delete it, and use --initialize", path.display()))?;
     ensure!(marker.version == VERSION, "{shown} was written by a newer release");
     Ok(marker.id)
+}
+
+/// A backup on the volume of its VM would be lost together with it.
+pub(super) fn check_apart(directory: &Path, sources: &[std::path::PathBuf]) -> Result<()> {
+    let real = directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
+    match sources.iter().find(|volume| real.starts_with(volume)) {
+        Some(volume) => bail!(
+            "{} is on {}, which holds the VM's own disks; choose a directory on other storage",
+            directory.display(),
+            volume.display()
+        ),
+        None => Ok(()),
+    }
 }
 
 fn shelves(directory: &Path) -> Result<Vec<Shelf>> {

@@ -38,6 +38,7 @@ impl Fixture {
             snapshot: Key { name: "s".into(), id: Uuid::nil() },
             vm: VmLabel { files: [("/V/disk".into(), "/V/disk".into())].into(), ..VmLabel::default() },
             files: vec![image::save(&self.shelf, &source, file, parent, &|_| Ok(())).unwrap()],
+            owner: None,
         };
         self.shelf.commit(&manifest).unwrap();
         self.last.insert(manifest).clone()
@@ -130,4 +131,45 @@ fn a_known_target_without_its_marker_is_not_written() {
     let dir = tempfile::tempdir().unwrap();
     let error = target::open(dir.path(), false, (Uuid::nil(), "web".into())).unwrap_err();
     assert!(error.to_string().contains("--initialize") && dir.path().read_dir().unwrap().count() == 0);
+}
+
+#[test]
+fn a_held_backup_cannot_be_deleted() {
+    let mut fixture = Fixture::new();
+    fixture.back_up("a", b"small", &[]);
+    let (shelf, held) = (&fixture.shelf, || {
+        Vec::from_iter(fixture.shelf.list().unwrap().iter().map(|listed| listed.is_held))
+    });
+    assert_eq!([true, true].map(|is_held| shelf.hold("a", is_held).unwrap()), [true, false]);
+    assert!(format!("{:#}", shelf.delete("a").unwrap_err()).contains("held") && held() == [true]);
+    shelf.hold("a", false).and_then(|_| shelf.delete("a")).unwrap();
+    assert!(shelf.hold("a", true).is_err() && shelf.directory.read_dir().unwrap().next().is_none());
+}
+
+#[test]
+fn a_backup_keeps_modes_and_attributes() {
+    use csv_vm::attributes::Attributes;
+    let mut fixture = Fixture::new();
+    let disk = fs::File::create(fixture.dir.path().join("disk")).unwrap();
+    let own =
+        Attributes { mode: 0o1640, owner: (7, 8), xattrs: [("user.note".into(), "ff00".into())].into() };
+    own.apply(&disk).unwrap();
+    let manifest = fixture.back_up("a", &vec![1; 2 * MIB], &[]);
+    fixture.restored(fixture.shelf.list().unwrap()[0].manifest.as_ref().unwrap());
+    assert_eq!(Attributes::of(&fs::File::open(fixture.dir.path().join("a.qcow2")).unwrap()).unwrap(), own);
+    assert_eq!(
+        manifest.files[0].directories[0].mode,
+        std::os::unix::fs::MetadataExt::mode(&fixture.dir.path().metadata().unwrap()) & 0o7777
+    );
+}
+
+#[test]
+fn a_file_of_a_manifest_without_attributes_is_read() {
+    let earlier = r#"{"original":"/V/a","volume":"V","path":"a","size_bytes":1,"mode":416,"owner":[7,8],"file":"b.0.bin",
+        "file_bytes":1,"blake3":"","read_bytes":1}"#;
+    let SavedFile { attributes, directories, .. } = serde_json::from_str(earlier).unwrap();
+    assert_eq!(
+        (attributes.mode, attributes.owner, attributes.xattrs.len(), directories.len()),
+        (0o640, (7, 8), 0, 0)
+    );
 }

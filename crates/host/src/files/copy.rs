@@ -4,6 +4,7 @@ use super::volume::{At, Volume, VolumePath, entry_metadata, open_beneath};
 use super::{IO_BYTES, Result};
 use csv_admin::model::Problem;
 use csv_layout::UNIT_BYTES;
+use csv_vm::attributes::Attributes;
 use csv_vm::files::DEFINITION_BYTES_MAX;
 use std::path::{Path, PathBuf};
 
@@ -11,9 +12,25 @@ use rustix::fs::{AtFlags, OFlags, RenameFlags, SeekFrom};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 
-/// Copies a regular file with its holes, its owner and its mode. `report` gets each new percentage.
+/// Detects a write to a file while it is being read. A volume reports the writes of all nodes in its size and modification time.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Version(u64, std::time::SystemTime);
+
+impl Version {
+    pub(crate) fn of(file: &File) -> io::Result<Version> {
+        let metadata = file.metadata()?;
+        Ok(Version(metadata.len(), metadata.modified()?))
+    }
+
+    pub(crate) fn check(&self, file: &File) -> io::Result<()> {
+        let why = "the source was written while it was being copied; stop what writes it, or copy it from a snapshot";
+        if Version::of(file)? == *self { Ok(()) } else { Err(io::Error::other(why)) }
+    }
+}
+
+/// Copies a regular file with its holes and its attributes. `report` gets each new percentage.
 pub(super) fn file(
     (from, source): (&Volume, &VolumePath),
     to: &Volume,
@@ -24,13 +41,16 @@ pub(super) fn file(
         next: "Only a regular file can be copied to another volume, or on one without snapshots.".to_owned(),
         ..problem
     })?;
-    let (size, original) = (content.limit(), content.into_inner());
+    let original = content.into_inner();
+    let version @ Version(size, _) = Version::of(&original).at(source)?;
     let mut reported = 0;
     let copied = |end: u64, _| {
         let percent = end / size.div_ceil(100);
         if std::mem::replace(&mut reported, percent) == percent { Ok(()) } else { report(percent) }
     };
-    create(to, path, &original, |copy| data(&original, copy, size, copied))
+    create(to, path, &original, |copy| {
+        data(&original, copy, size, copied).and_then(|()| version.check(&original))
+    })
 }
 
 /// Copies all but the holes. `copied` gets the end and the length of each piece.
@@ -152,10 +172,8 @@ fn create(
     };
     let copy = open_beneath(&parent, &part, OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY).at(path)?;
     let complete = || {
-        let metadata = original.metadata()?;
-        std::os::unix::fs::fchown(&copy, Some(metadata.uid()), Some(metadata.gid()))?;
-        copy.set_permissions(PermissionsExt::from_mode(metadata.mode() & 0o777))?;
         fill(&copy)?;
+        Attributes::of(original)?.apply(&copy)?;
         copy.sync_all()?;
         rustix::fs::renameat_with(&parent, &part, &parent, name, RenameFlags::NOREPLACE)?;
         parent.sync_all()
@@ -166,6 +184,21 @@ fn create(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+    #[test]
+    fn a_source_that_is_written_meanwhile_is_not_copied() {
+        let (dir, volume) = super::super::tests::volume();
+        let source = File::create(dir.path().join("a")).unwrap();
+        source
+            .write_all_at(&vec![1; 3 * IO_BYTES], 0)
+            .and_then(|()| source.set_modified(std::time::UNIX_EPOCH))
+            .unwrap();
+        let [from, to] = ["a", "b"].map(|name| VolumePath::parse(name).unwrap());
+        let refusal = file((&volume, &from), &volume, &to, |_| source.write_all_at(&[2], 0)).unwrap_err();
+        assert!(refusal.detail.contains("was written while"), "{refusal}");
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+    }
 
     #[test]
     fn each_unit_with_data_counts_once() {

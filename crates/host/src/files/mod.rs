@@ -15,17 +15,18 @@ mod staging;
 mod tests;
 mod uploads;
 mod usage;
+mod uses;
 mod vm_disks;
 mod vm_files;
 mod vm_restore;
 mod volume;
 
-pub(crate) use copy::next_data;
+pub(crate) use copy::{Version, next_data};
 pub use images::ImageJob;
 pub use old_paths::OldPaths;
 pub use open::{NodeOpenFiles, OpenFiles};
 pub use staging::{Staged, StagingStep};
-pub use usage::{EarlierSnapshot, Intent, Known, Subject, Usage, User};
+pub use usage::{EarlierSnapshot, Intent, Known, Recorded, Subject, Usage, User};
 pub use vm_disks::{DiskJob, DiskStep};
 pub use vm_files::{OwnFile, VmFiles, VmFilesJob};
 pub use vm_restore::{Placement, RestoreQuery};
@@ -80,6 +81,8 @@ pub enum Operation {
     Download { path: String, range: Option<ByteRange> },
     /// As its variant says.
     Backup(Box<crate::backup::BackupJob>),
+    /// As its variant says.
+    Replication(Box<crate::replication::LinkJob>),
     /// `Vec<Upload>`.
     ListUploads,
     /// `Upload`.
@@ -126,7 +129,13 @@ pub fn serve() -> anyhow::Result<()> {
             let range = range.map_or(0..size, |range| range.within(size));
             file.seek(io::SeekFrom::Start(range.start))?;
             write_line(&mut output, Ok(size.into()))?;
-            Ok(copy(file.take(range.end - range.start), output)?)
+            // The last byte is held back, so that no client takes a mixture of two versions for complete.
+            let (version, len) = (Version::of(&file)?, range.end - range.start);
+            let mut last = Vec::new();
+            copy((&file).take(len.saturating_sub(1)), &output)?;
+            (&file).take(len.min(1)).read_to_end(&mut last)?;
+            version.check(&file)?;
+            Ok(output.write_all(&last)?)
         }
         Err(problem) => write_line(&mut output, Err(problem)),
     }
@@ -154,6 +163,7 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
             Ok(Reply::Content(volume()?.content(&VolumePath::parse(&path)?)?, range))
         }
         Operation::Backup(job) => crate::backup::run(&mount_dir, *job).map(Reply::Json),
+        Operation::Replication(job) => job.run().map(Reply::Json),
         Operation::ListUploads => json(uploads::list(&volume()?)?),
         Operation::StartUpload(new) => json(uploads::start(&volume()?, new)?),
         Operation::WriteUpload { id, offset_bytes } => {
@@ -193,7 +203,7 @@ fn write_line(output: &mut File, reply: Result<serde_json::Value>) -> anyhow::Re
 }
 
 /// `io::copy` would use splice(2), which reads through the page cache in small requests.
-fn copy(from: impl Read, mut to: File) -> io::Result<()> {
+fn copy(from: impl Read, mut to: &File) -> io::Result<()> {
     let mut from = BufReader::with_capacity(IO_BYTES, from);
     while !from.fill_buf()?.is_empty() {
         to.write_all(from.buffer())?;

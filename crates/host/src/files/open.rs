@@ -19,7 +19,7 @@ const HOLDERS_MAX: usize = 20_000;
 pub type NodeOpenFiles = BTreeSet<(u64, FileHolder)>;
 
 /// The open files of one volume on all nodes.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct OpenFiles {
     /// By inode number.
     pub holders: BTreeMap<u64, Vec<FileHolder>>,

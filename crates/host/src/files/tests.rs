@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use tempfile::TempDir;
 
-fn volume() -> (TempDir, Volume) {
+pub(super) fn volume() -> (TempDir, Volume) {
     let dir = TempDir::new().unwrap();
     let volume = Volume { root: File::open(&dir).unwrap(), mount_point: dir.path().to_owned() };
     (dir, volume)

@@ -1,12 +1,12 @@
 //! The one answer to "who uses this file", and which users stand in the way of what (decision 073).
 
+use super::uses::{Reader, Resolved};
 use super::{OpenFiles, Result};
 use csv_admin::model::Problem;
 use csv_cluster::db::Resource;
 use csv_resource::types::holders;
 use csv_types::mount_point;
-use csv_vm::files::{Location, Locator};
-use csv_vm::vm_copy::{Renames, existing_files};
+use csv_vm::vm_copy::Renames;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -70,7 +70,7 @@ impl Intent {
 }
 
 /// A snapshot from a release that did not record backing files, so they are read from its images.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EarlierSnapshot {
     pub name: String,
     pub kind: String,
@@ -79,8 +79,17 @@ pub struct EarlierSnapshot {
     pub copies: Renames,
 }
 
+/// A use that only the contents of another file show. The cluster remembers it for when that file cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Recorded {
+    /// Without symbolic links.
+    pub path: PathBuf,
+    /// The resource that reaches it from another volume, through a link or a definition. Absent for a backing file.
+    pub resource: Option<String>,
+}
+
 /// What csvd knows about possible users.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Known {
     pub resources: Vec<Resource>,
     /// Every volume, and whether it may be read.
@@ -92,6 +101,9 @@ pub struct Known {
     pub unlisted: Vec<(PathBuf, String)>,
     /// By volume, for the volumes that were scanned.
     pub open: BTreeMap<String, OpenFiles>,
+    pub recorded: Vec<Recorded>,
+    /// Why some snapshots are not in `references`.
+    pub unlisted_snapshots: Vec<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -111,6 +123,12 @@ pub struct Usage {
     pub unknown: BTreeSet<String>,
     /// The paths that were asked about and do not exist.
     pub missing: BTreeSet<PathBuf>,
+    /// The files that were asked about and have been backing files, as they are recorded.
+    pub former_backing: BTreeSet<PathBuf>,
+    /// What is worth recording, of all files.
+    pub seen: BTreeSet<Recorded>,
+    /// True if the files of every resource could be read.
+    pub is_complete: bool,
 }
 
 impl Usage {
@@ -151,37 +169,51 @@ impl Usage {
     }
 }
 
-/// A file or directory that is asked about.
-struct Asked {
-    path: PathBuf,
-    /// Device and inode, which find hard links.
-    identity: Option<(u64, u64)>,
-}
-
 struct Search<'a> {
-    locator: Locator<'a>,
     mount_dir: &'a Path,
     intent: Intent,
-    asked: Vec<Asked>,
+    asked: Vec<Resolved>,
     usage: Usage,
 }
 
 pub(super) fn users_of(mount_dir: &Path, known: &Known, subject: &Subject, intent: Intent) -> Usage {
-    let locator = Locator::new(mount_dir, &known.volumes, &|_| {});
-    let mut search = Search { locator, mount_dir, intent, asked: Vec::new(), usage: Usage::default() };
-    search.ask(subject);
-    known.resources.iter().for_each(|resource| search.visit(resource));
-    known.references.iter().for_each(|(path, user)| search.add(path, user));
-    for EarlierSnapshot { name, kind, properties, copies } in &known.earlier_snapshots {
-        search.add_backing(
-            search.locator.backing_files(kind, properties, copies),
-            &User::Snapshot(name.clone()),
-        );
+    let reader = Reader::new(mount_dir, known, intent);
+    let (asked, undetermined) = reader.subject(subject);
+    let findings = reader.read_all(&asked);
+    let missing = asked.iter().filter(|file| file.is_missing).map(|file| file.path.clone()).collect();
+    let usage = Usage { missing, is_complete: findings.unread.is_empty(), ..Usage::default() };
+    let mut search = Search { mount_dir, intent, asked, usage };
+    search.usage.seen = findings.seen;
+    search.usage.unknown = findings.late;
+    findings.uses.iter().for_each(|(file, user)| search.add(file, user));
+    for (file, Recorded { path, resource }) in &findings.recorded {
+        match resource {
+            Some(name) if findings.unread.iter().any(|(user, _)| *user == User::Backing(name.clone())) => {
+                search.add(file, &User::Vm(name.clone()));
+            }
+            None if !file.is_missing && (undetermined.is_some() || search.matching(file).is_some()) => {
+                search.usage.former_backing.insert(path.clone());
+            }
+            Some(_) | None => {}
+        }
+    }
+    // An image that cannot be read matters only to a file that has been seen behind some image.
+    if let Some(file) = search.usage.former_backing.first() {
+        let unread = findings.unread.iter().map(|(user, own)| {
+            format!("it may be used by {user}, whose file {} cannot be read", own.display())
+        });
+        let why = unread
+            .chain(known.unlisted_snapshots.iter().cloned())
+            .map(|why| format!("{} has been a backing file, and {why}", file.display()));
+        search
+            .usage
+            .unknown
+            .extend(why.chain(undetermined.map(|own| format!("{} cannot be read", own.display()))));
     }
     for (directory, why) in &known.unlisted {
-        let directory = search.resolve(directory).0.path;
+        let directory = mount_point::follow(mount_dir, directory);
         let is_affected =
-            |asked: &Asked| asked.path.starts_with(&directory) || directory.starts_with(&asked.path);
+            |asked: &Resolved| asked.path.starts_with(&directory) || directory.starts_with(&asked.path);
         search.usage.unknown.extend(search.asked.iter().any(is_affected).then(|| why.clone()));
     }
     known.open.iter().for_each(|(volume, open)| search.add_holders(volume, open));
@@ -189,80 +221,25 @@ pub(super) fn users_of(mount_dir: &Path, known: &Known, subject: &Subject, inten
 }
 
 impl Search<'_> {
-    /// A path that cannot be followed counts as it is written, so a failed read cannot make a configured file look unused.
-    fn resolve(&self, path: &Path) -> (Asked, Location) {
-        let location = self.locator.locate(path);
-        let asked = if let Location::OnVolume(real) = &location {
-            Asked { path: real.clone(), identity: real.metadata().ok().map(|file| (file.dev(), file.ino())) }
-        } else {
-            Asked { path: mount_point::follow(self.mount_dir, path), identity: None }
-        };
-        (asked, location)
+    /// The path by which `used` is, or is inside, something that was asked about.
+    fn matching<'a>(&'a self, used: &'a Resolved) -> Option<&'a PathBuf> {
+        let same = self.asked.iter().find(|asked| {
+            used.path == asked.path || used.identity.is_some() && used.identity == asked.identity
+        });
+        let is_inside =
+            || !used.is_missing && self.asked.iter().any(|asked| used.path.starts_with(&asked.path));
+        same.map(|asked| &asked.path).or_else(|| is_inside().then_some(&used.path))
     }
 
-    fn ask(&mut self, subject: &Subject) {
-        let paths = match subject {
-            Subject::Paths(paths) => paths.clone(),
-            // A VM cannot start without its volumes, which is reported when it tries.
-            Subject::FilesOf(vm) => existing_files(&self.locator, self.mount_dir, &vm.kind, &vm.properties)
-                .map_or_else(|_| Vec::new(), |files| files.into_values().map(PathBuf::from).collect()),
-        };
-        for (asked, location) in Vec::from_iter(paths.iter().map(|path| self.resolve(path))) {
-            self.usage.missing.extend((location == Location::Missing).then(|| asked.path.clone()));
-            self.asked.push(asked);
-        }
-    }
-
-    fn add(&mut self, path: &Path, user: &User) {
-        if !self.intent.is_barred_by(user) {
-            return;
-        }
-        let (used, location) = self.resolve(path);
-        for asked in &self.asked {
-            let is_same =
-                used.path == asked.path || used.identity.is_some() && used.identity == asked.identity;
-            if is_same || location != Location::Missing && used.path.starts_with(&asked.path) {
-                let file = if is_same { &asked.path } else { &used.path };
-                self.usage.users.entry(file.clone()).or_default().insert(user.clone());
-            }
-        }
-    }
-
-    /// Returns the backing files.
-    fn add_backing(
-        &mut self,
-        chains: std::result::Result<BTreeMap<PathBuf, Vec<PathBuf>>, PathBuf>,
-        user: &User,
-    ) -> Vec<PathBuf> {
-        let unread =
-            |file: PathBuf| format!("it may be used by {user}, whose file {} cannot be read", file.display());
-        let chains = chains.map_err(|file| self.usage.unknown.insert(unread(file))).unwrap_or_default();
-        let files: Vec<PathBuf> = chains.into_values().flatten().collect();
-        files.iter().for_each(|file| self.add(file, user));
-        files
-    }
-
-    fn visit(&mut self, resource: &Resource) {
-        let Resource { name, kind, properties, checkpoints, .. } = resource;
-        let chains = self.locator.backing_files(kind, properties, &Renames::new());
-        let backing = self.add_backing(chains, &User::Backing(name.clone()));
-        let user = if resource.is_machine() { User::Vm(name.clone()) } else { User::Resource(name.clone()) };
-        if !self.intent.is_barred_by(&user) {
-            return;
-        }
-        let needed = self.locator.configured_paths(kind, properties, checkpoints);
-        for path in self.locator.used_paths(name, kind, properties, checkpoints) {
-            let counts =
-                needed.contains(&path) || matches!(self.locator.locate(&path), Location::OnVolume(_));
-            if counts && !backing.contains(&path) {
-                self.add(&path, &user);
-            }
+    fn add(&mut self, used: &Resolved, user: &User) {
+        if let Some(file) = self.matching(used).filter(|_| self.intent.is_barred_by(user)).cloned() {
+            self.usage.users.entry(file).or_default().insert(user.clone());
         }
     }
 
     fn add_holders(&mut self, volume: &str, open: &OpenFiles) {
         let mount_point = mount_point::of(self.mount_dir, volume);
-        for Asked { path, .. } in self.asked.iter().filter(|asked| asked.path.starts_with(&mount_point)) {
+        for Resolved { path, .. } in self.asked.iter().filter(|asked| asked.path.starts_with(&mount_point)) {
             let Ok(file) = path.symlink_metadata() else { continue };
             for holder in open.holders.get(&file.ino()).into_iter().flatten() {
                 self.usage.users.entry(path.clone()).or_default().insert(User::Open(holder.to_string()));
@@ -323,6 +300,24 @@ mod tests {
         assert_eq!(users(Intent::Start), ["VM linked as a backing file", "snapshot s as a backing file"]);
         assert_eq!(users(Intent::Overwrite)[0], "VM template");
         assert_eq!((users(Intent::Overwrite).len(), users(Intent::Delete).len()), (3, 4));
+    }
+
+    #[test]
+    fn an_image_that_cannot_be_read_matters_only_to_a_file_that_has_been_a_backing_file() {
+        let [template, other] = ["/cs/A/template.img", "/cs/A/other.img"].map(PathBuf::from);
+        let known = Known {
+            resources: vec![vm("linked", "/cs/Lost/linked.qcow2".as_ref())],
+            volumes: [("Lost".into(), false)].into(),
+            recorded: vec![Recorded { path: template.clone(), resource: None }],
+            ..Known::default()
+        };
+        for intent in [Intent::Start, Intent::Overwrite, Intent::Delete] {
+            let check = |file: &PathBuf| {
+                users_of(Path::new("/cs"), &known, &Subject::Paths(vec![file.clone()]), intent).check()
+            };
+            assert!(check(&template).unwrap_err().detail.contains("has been a backing file"));
+            assert_eq!(check(&other), Ok(()));
+        }
     }
 
     #[test]

@@ -231,7 +231,7 @@ impl Work<'_> {
         self.check_available(plan)?;
         let create = || {
             let (source, target) = (File::open(&plan.source)?, plan.prepare()?);
-            super::vm_restore::copy_mark(&source, &target)?;
+
             let shape = Shape::read(&source, plan.is_qcow2)?;
             // Otherwise the file is copied as it is.
             let is_converted = is_live || shape.has_backing_file;

@@ -1,18 +1,20 @@
 //! The work on all files of a VM that its snapshots, clones, restores and removal need.
 
 use super::vm_restore::{self, RestoreQuery};
-use super::volume::{At, Volume, VolumePath, if_exists};
+use super::volume::{At, Volume, VolumePath, if_exists, open_beneath};
 use super::{Result, Staged, copy};
 use csv_admin::model::Problem;
 use csv_cluster::db::Resource;
 use csv_types::mount_point;
+use csv_vm::attributes::Attributes;
 use csv_vm::chain::{self, Chains};
 use csv_vm::files::{Location, Locator};
 use csv_vm::vm_copy::{self, Renames};
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
@@ -21,6 +23,16 @@ use uuid::Uuid;
 pub enum VmFilesJob {
     /// [`VmFiles`]. With `mark`, the files get that ID as their owner's.
     Describe { vm: Resource, live_disks: Vec<PathBuf>, mark: Option<Uuid>, volumes: BTreeMap<String, bool> },
+    /// [`VmFiles`], with only those that can be read.
+    Reachable { vm: Resource, volumes: BTreeMap<String, bool> },
+    /// `Vec<Attributes>`: those of the directories above a file, nearest first.
+    Directories(PathBuf),
+    /// `()`. Creates the missing directories above `path` with these attributes.
+    CreateDirectories { volume: String, path: String, like: Vec<Attributes> },
+    /// `()`. Completes a restored file whose original was in `directories`.
+    Adopt { file: PathBuf, directories: Vec<Attributes>, mark: Option<Uuid>, is_backing: bool },
+    /// `()`. Gives a stopped libvirt guest's definition a new generation ID.
+    NewGeneration(PathBuf),
     /// The `Placement` of each file, by its configured path.
     PlanRestore(Box<RestoreQuery>),
     /// `()`. Writes a libvirt guest's definition with this name and these paths. It gets a new generation ID, and a
@@ -47,10 +59,12 @@ pub enum VmFilesJob {
 }
 
 /// What a snapshot of a VM holds.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct VmFiles {
     pub files: Renames,
     pub backing: Chains,
+    /// The configured paths that lead to a volume that is unavailable.
+    pub unavailable: Vec<PathBuf>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -76,6 +90,17 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
             }
             json!(described)
         }
+        VmFilesJob::Reachable { vm, volumes } => {
+            json!(reachable(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm))
+        }
+        VmFilesJob::Directories(file) => json!(Attributes::above(&file).at(file.display())?),
+        VmFilesJob::CreateDirectories { volume: name, path, like } => {
+            json!(create_directories(&volume(&name)?, &path, &like)?)
+        }
+        VmFilesJob::Adopt { file, directories, mark, is_backing } => {
+            json!(vm_restore::adopt(&file, &directories, mark, is_backing).at(file.display())?)
+        }
+        VmFilesJob::NewGeneration(file) => json!(new_generation(&file).at(file.display())?),
         VmFilesJob::PlanRestore(query) => json!(vm_restore::plan(mount_dir, &query)?),
         VmFilesJob::Definition { source: (from, source), target, name, renames, is_clone } => {
             let edit = |text: &str| match name.as_deref() {
@@ -128,9 +153,50 @@ fn describe(
 ) -> Result<VmFiles> {
     let refused = |why| Problem::conflict(format!("cannot collect the files of the VM: {why}"));
     let files = vm_copy::state_files(locator, mount_dir, &vm.kind, &vm.properties, live_disks.clone())
-        .map_err(refused)?;
+        .map_err(|why| {
+            let status =
+                if vm_copy::lacks_files(locator, mount_dir, &vm.kind, &vm.properties) { 404 } else { 409 };
+            Problem { status, ..refused(why) }
+        })?;
     let backing = chain::chains(locator, &vm.kind, &vm.properties, &files, &live_disks).map_err(refused)?;
-    Ok(VmFiles { files, backing })
+    Ok(VmFiles { files, backing, unavailable: Vec::new() })
+}
+
+fn reachable(locator: &Locator<'_>, mount_dir: &Path, vm: &Resource) -> VmFiles {
+    let ((files, unavailable), mut backing) =
+        (vm_copy::reachable_files(locator, mount_dir, &vm.kind, &vm.properties), Chains::new());
+    for file in files.clone() {
+        backing.extend(
+            chain::chains(locator, &vm.kind, &vm.properties, &[file].into(), &[]).unwrap_or_default(),
+        );
+    }
+    VmFiles { files, backing, unavailable }
+}
+
+fn create_directories(volume: &Volume, path: &str, like: &[Attributes]) -> Result<()> {
+    for (end, _) in path.match_indices('/') {
+        let directory = VolumePath::parse(&path[..end])?;
+        let own = like.get(path[end..].matches('/').count() - 1);
+        if let (true, Some(own)) = (volume.create_directory(&directory)?, own) {
+            let (parent, name) = volume.parent(&directory)?;
+            open_beneath(&parent, name, OFlags::DIRECTORY)
+                .and_then(|created| own.apply(&created))
+                .at(&directory)?;
+        }
+    }
+    Ok(())
+}
+
+/// The new ID has the length of the old one, so the file is valid at every moment.
+fn new_generation(definition: &Path) -> std::io::Result<()> {
+    let text = std::fs::read_to_string(definition)?;
+    let (edited, file) =
+        (vm_copy::with_new_generation(&text), std::fs::File::options().write(true).open(definition)?);
+    if edited != text {
+        file.write_all_at(edited.as_bytes(), 0)?;
+        file.set_len(edited.len() as u64)?;
+    }
+    file.sync_all()
 }
 
 fn own(locator: &Locator<'_>, mount_dir: &Path, vm: &Resource, mark: Uuid) -> Result<Vec<OwnFile>> {

@@ -7,11 +7,13 @@ use csv_admin::model::Problem;
 use csv_cluster::db::Resource;
 use csv_types::mount_point;
 use csv_types::snapshot::VmLabel;
+use csv_vm::attributes::{self, Attributes};
 use csv_vm::chain::backing_of;
 use csv_vm::files::{Location, Locator};
-use csv_vm::vm_copy::{Renames, existing_files};
+use csv_vm::vm_copy::{Renames, reachable_files};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -32,11 +34,21 @@ pub(super) fn mark(file: &Path, vm: Uuid) -> rustix::io::Result<()> {
     rustix::fs::setxattr(file, OWNER_ATTRIBUTE, vm.as_bytes(), rustix::fs::XattrFlags::empty())
 }
 
-/// Gives the copy of a move the mark of its source, if that has one.
-pub(super) fn copy_mark(source: &std::fs::File, target: &std::fs::File) -> rustix::io::Result<()> {
-    let mut value = [0; 16];
-    let Ok(16) = rustix::fs::fgetxattr(source, OWNER_ATTRIBUTE, &mut value[..]) else { return Ok(()) };
-    rustix::fs::fsetxattr(target, OWNER_ATTRIBUTE, &value, rustix::fs::XattrFlags::empty())
+/// Completes a restored file: it gets the VM's mark, and stays as private as it was in `directories`.
+pub(super) fn adopt(
+    path: &Path,
+    directories: &[Attributes],
+    vm: Option<Uuid>,
+    is_backing: bool,
+) -> std::io::Result<()> {
+    let file = std::fs::File::open(path)?;
+    attributes::keep_private(&file, path, directories)?;
+    if is_backing {
+        file.set_permissions(PermissionsExt::from_mode(file.metadata()?.mode() | attributes::BACKING_BIT))?;
+    } else {
+        vm.map_or(Ok(()), |vm| mark(path, vm))?;
+    }
+    file.sync_all()
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,6 +61,8 @@ pub struct RestoreQuery {
     pub volumes: BTreeMap<String, bool>,
     /// Makes the name for a file whose path is taken.
     pub suffix: String,
+    /// The volumes on which no file may be replaced, because they cannot keep the old one in a snapshot.
+    pub without_snapshots: Vec<PathBuf>,
 }
 
 /// Where one file of the snapshot goes.
@@ -60,8 +74,10 @@ pub struct Placement {
     pub real: String,
     /// The image's backing file, whose name in the header may be relative to its old directory.
     pub backing: Option<PathBuf>,
-    /// The old path has a file that is not the VM's.
+    /// The old path has a file that must stay.
     pub is_displaced: bool,
+    /// A file exists at `real`.
+    pub replaces: bool,
 }
 
 /// What is at the path that a file had in the snapshot.
@@ -101,8 +117,10 @@ fn unavailable(path: &Path) -> Problem {
 /// The placements by the configured paths of the snapshot.
 pub(super) fn plan(mount_dir: &Path, query: &RestoreQuery) -> Result<BTreeMap<String, Placement>> {
     let (label, locator) = (&query.label, Locator::new(mount_dir, &query.volumes, &|_| {}));
-    let current = query.vm.as_ref().map(|vm| existing_files(&locator, mount_dir, &vm.kind, &vm.properties));
-    let current = current.transpose().map_err(|path| unavailable(&path))?.unwrap_or_default();
+    // A file on a volume that is unavailable is left alone, so that a VM can be restored after the loss of its LUN.
+    let current =
+        query.vm.as_ref().map(|vm| reachable_files(&locator, mount_dir, &vm.kind, &vm.properties).0);
+    let current = current.unwrap_or_default();
     let chains = locator
         .backing_files(&label.kind, &label.properties, &query.copies)
         .map_err(|path| unavailable(&path))?;
@@ -123,6 +141,11 @@ pub(super) fn plan(mount_dir: &Path, query: &RestoreQuery) -> Result<BTreeMap<St
             Some(real) => real.clone(),
             None => choose(old, examine(old.as_ref(), label.id)?, &spare, has_namesake, &query.suffix),
         };
+        let is_irreplaceable =
+            query.without_snapshots.iter().any(|volume| Path::new(&real).starts_with(volume))
+                && examine(real.as_ref(), None)? != OldPath::Free;
+        let real =
+            if is_irreplaceable { choose(&real, OldPath::Foreign, &[], true, &query.suffix) } else { real };
         let leads_there = locator.locate(configured.as_ref()) == Location::OnVolume(real.clone().into())
             || mount_point::follow(mount_dir, configured.as_ref()) == Path::new(&real);
         let now = current.iter().find(|(_, now)| **now == real).map(|(configured, _)| configured);
@@ -130,6 +153,7 @@ pub(super) fn plan(mount_dir: &Path, query: &RestoreQuery) -> Result<BTreeMap<St
             configured: now.or(leads_there.then_some(configured)).unwrap_or(&real).clone(),
             backing: chains.get(Path::new(configured)).and_then(|chain| chain.first().cloned()),
             is_displaced: real != *old && now.is_none(),
+            replaces: examine(real.as_ref(), None)? != OldPath::Free,
             real,
         };
         placements.insert(configured.clone(), placement);

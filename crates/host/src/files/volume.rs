@@ -136,7 +136,7 @@ impl Volume {
 /// Follows no symbolic link and enters no other mount.
 pub(super) fn open_beneath(directory: &File, path: &str, flags: OFlags) -> io::Result<File> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let mode = Mode::from(if flags.contains(OFlags::CREATE) { 0o644 } else { 0 });
+    let mode = Mode::from(if flags.contains(OFlags::CREATE) { 0o600 } else { 0 });
     let path = if path.is_empty() { "." } else { path };
     Ok(rustix::fs::openat2(directory, path, flags | OFlags::CLOEXEC, mode, resolve)?.into())
 }

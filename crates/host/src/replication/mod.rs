@@ -1,17 +1,21 @@
 //! Sends a snapshot as a stream, and builds its files from one. [`csv_ondisk::stream`] has the format.
 
 mod digest;
+mod link;
 #[cfg(test)]
 mod random_streams;
 mod receive;
 mod send;
+mod source;
 #[cfg(test)]
 mod tests;
 
 pub use digest::{Digests, digests};
+pub use link::{Comparison, Link, LinkJob, Status};
 pub(crate) use receive::DIRECTORY as INBOX_DIR;
 pub use receive::{Inbox, Receiver, Staged};
 pub use send::Outgoing;
+pub use source::{Transfer, id_of, newest_base};
 
 use csv_ondisk::stream::Position;
 use std::fmt;
@@ -29,7 +33,8 @@ struct Description {
 }
 
 /// Where an interrupted transfer can continue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(into = "String", try_from = "String")]
 pub struct Token {
     pub snapshot: Uuid,
     pub base: Option<Uuid>,
@@ -40,6 +45,20 @@ impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Position { entry, offset } = self.position;
         write!(f, "{}.{}.{entry}.{offset}", self.snapshot.simple(), self.base.unwrap_or_default().simple())
+    }
+}
+
+impl From<Token> for String {
+    fn from(token: Token) -> String {
+        token.to_string()
+    }
+}
+
+impl TryFrom<String> for Token {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Token, String> {
+        text.parse()
     }
 }
 
@@ -67,7 +86,7 @@ impl FromStr for Token {
 }
 
 /// A volume of this cluster, or of one that SSH reaches.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Destination {
     /// As `ssh` takes it: a host, with an optional user.
     pub host: Option<String>,

@@ -7,7 +7,8 @@
 //!                                     progress   the resume token; everything before its position is durable
 //! ```
 //!
-//! The stream is not trusted. The decoder confines its names to `tree`, and no set-user-ID or set-group-ID program is created.
+//! The stream is not trusted. The decoder confines its names to `tree`, and what could grant privileges needs the
+//! administrator's consent.
 
 use super::{Description, Token};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -117,6 +118,8 @@ pub struct Receiver<R> {
     fingerprint: String,
     /// Where this stream starts.
     pub token: Token,
+    /// Set-user-ID programs and privileged attributes are accepted.
+    pub is_trusted: bool,
 }
 
 #[derive(Debug)]
@@ -161,7 +164,13 @@ impl<R: Read> Receiver<R> {
             serde_json::from_slice(origin).context("the stream's description is invalid")?;
         csv_types::snapshot::check_name(&origin.name).map_err(anyhow::Error::msg)?;
         let snapshot = origin.id.parse().context("the stream's snapshot ID is invalid")?;
-        Ok(Receiver { frames, origin, fingerprint, token: Token { snapshot, base, position: resume } })
+        Ok(Receiver {
+            frames,
+            origin,
+            fingerprint,
+            token: Token { snapshot, base, position: resume },
+            is_trusted: false,
+        })
     }
 
     /// Reads the rest. `base` is the directory of the snapshot that [`Token::base`] names.
@@ -179,7 +188,13 @@ impl<R: Read> Receiver<R> {
         let outcome = loop {
             let step = self.frames.next().and_then(|(frame, reached)| {
                 if let Frame::Entry(entry) = frame {
+                    let is_accepted = self.is_trusted || !entry.is_privileged();
                     stage.add(entry);
+                    ensure!(
+                        is_accepted,
+                        "{:?} is set-user-ID or set-group-ID, or has a privileged attribute; if you trust the stream, add --trust",
+                        stage.path_of(u32::try_from(stage.entries.len() - 1)?)
+                    );
                     return Ok(false);
                 }
                 if !is_built {
@@ -402,18 +417,15 @@ fn clone_from_base(base: &File, path: &Path, file: &File, size: u64) -> Result<(
 }
 
 fn set_attributes(path: &Path, entry: &Entry) -> Result<()> {
-    let kept_bits = match entry.content {
-        Content::Link(_) => return Ok(()),
-        Content::Symlink(_) => None,
-        Content::Directory => Some(0o7777),
-        Content::File { .. } => Some(0o777),
-    };
+    if matches!(entry.content, Content::Link(_)) {
+        return Ok(());
+    }
     std::os::unix::fs::lchown(path, Some(entry.owner.0), Some(entry.owner.1))?;
-    if let Some(kept_bits) = kept_bits {
+    if !matches!(entry.content, Content::Symlink(_)) {
         for (name, value) in &entry.xattrs {
             rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty())?;
         }
-        fs::set_permissions(path, PermissionsExt::from_mode(entry.mode & kept_bits))?;
+        fs::set_permissions(path, PermissionsExt::from_mode(entry.mode))?;
     }
     let time = Timespec { tv_sec: entry.modified.0, tv_nsec: entry.modified.1.into() };
     let times = Timestamps { last_access: time, last_modification: time };

@@ -3,7 +3,7 @@
 use super::Description;
 use anyhow::{Context as _, Result};
 use csv_admin::model::{ChangedRange, FileChange, FileDiff, SnapshotOrigin};
-use csv_ondisk::stream::{Content, DATA_BYTES_MAX, Encoder, Entry, Frame, PREAMBLE, Position, is_sent_xattr};
+use csv_ondisk::stream::{Content, DATA_BYTES_MAX, Encoder, Entry, Frame, PREAMBLE, Position};
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{File, Metadata};
 use std::io::Write;
@@ -11,8 +11,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
-
-const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// A snapshot that is ready to be sent.
 #[derive(Debug)]
@@ -44,6 +42,12 @@ impl Outgoing {
             .iter()
             .filter(|listed| matches!(listed.entry.content, Content::File { .. } | Content::Link(_)))
             .count() as u64
+    }
+
+    /// True if a receiver accepts it only with `--trust`.
+    #[must_use]
+    pub fn is_privileged(&self) -> bool {
+        self.entries.iter().any(|listed| listed.entry.is_privileged())
     }
 
     /// Only a stream with the same fingerprint can continue an interrupted one. The receiver punches ranges before their data
@@ -175,7 +179,11 @@ impl Listing<'_> {
         let entry = Entry {
             parent,
             name: path.file_name().unwrap_or_default().as_bytes().into(),
-            xattrs: if metadata.is_symlink() { Vec::new() } else { xattrs_of(&whole)? },
+            xattrs: if metadata.is_symlink() {
+                Vec::new()
+            } else {
+                csv_vm::attributes::xattrs_of(&File::open(&whole)?)?
+            },
             content,
             mode: metadata.mode() & 0o7777,
             owner: (metadata.uid(), metadata.gid()),
@@ -202,17 +210,4 @@ impl Listing<'_> {
             };
         Ok((Content::File { size, is_from_base }, ranges))
     }
-}
-
-fn xattrs_of(path: &Path) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let mut buffer = vec![0; XATTR_BYTES_MAX];
-    let len = rustix::fs::llistxattr(path, &mut buffer[..])?;
-    let mut names: Vec<Vec<u8>> =
-        buffer[..len].split(|byte| *byte == 0).filter(|name| is_sent_xattr(name)).map(Vec::from).collect();
-    names.sort();
-    let mut read = |name: Vec<u8>| {
-        let len = rustix::fs::lgetxattr(path, &name[..], &mut buffer[..])?;
-        Ok((name, buffer[..len].to_vec()))
-    };
-    names.into_iter().map(&mut read).collect()
 }

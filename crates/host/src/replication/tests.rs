@@ -41,18 +41,22 @@ fn source() -> (tempfile::TempDir, Vec<u8>, Vec<FileDiff>) {
 }
 
 #[test]
-fn a_full_stream_carries_links_and_attributes_but_no_privilege() {
+fn a_full_stream_carries_links_and_attributes_and_privileges_only_if_it_is_trusted() {
     let ((from, image, all), to) = (source(), tempfile::tempdir().unwrap());
     let (disk, odd) = (from.path().join("vm/disk"), std::ffi::OsStr::from_bytes(b"caf\xe9"));
     fs::set_permissions(&disk, PermissionsExt::from_mode(0o4750)).unwrap();
     fs::hard_link(&disk, from.path().join("vm/other")).unwrap();
     std::os::unix::fs::symlink("/etc", from.path().join("out")).unwrap();
     fs::write(from.path().join(odd), "x").unwrap();
-    let tree = receive(to.path(), &stream(from.path(), None, &all, Position::default()), None).unwrap();
+    let bytes = stream(from.path(), None, &all, Position::default());
+    assert!(receive(to.path(), &bytes, None).unwrap_err().to_string().contains("\"vm/disk\" is set-user-ID"));
+    let mut receiver = Receiver::open(&bytes[..]).unwrap();
+    receiver.is_trusted = true;
+    let tree = to.path().join(receiver.receive(&Inbox::open(to.path()).unwrap(), None).unwrap().directory());
     let (before, after) = (disk.metadata().unwrap(), tree.join("vm/disk").metadata().unwrap());
     assert_eq!(
         (after.mode() & 0o7777, after.nlink(), after.modified().unwrap()),
-        (0o750, 2, before.modified().unwrap())
+        (0o4750, 2, before.modified().unwrap())
     );
     assert!(fs::read(tree.join("vm/other")).unwrap() == image);
     assert_eq!(fs::read(tree.join(odd)).unwrap(), b"x");
@@ -209,8 +213,16 @@ fn digests_depend_on_every_bit_but_not_on_holes() {
     for file in &files {
         file.write_all_at(b"data", 2_000_001).and_then(|()| file.set_len(5 << 20)).unwrap();
     }
-    let of = |at: usize| digests(dirs[at].path(), &mut crate::pace::Pace::new(None)).unwrap();
+    let of = |at: usize| digests(dirs[at].path(), true, &mut crate::pace::Pace::new(None)).unwrap();
     assert_eq!(of(0), of(1));
-    files[1].write_all_at(&[1], 4 << 20).unwrap();
-    assert_ne!(of(0)["disk"], of(1)["disk"]);
+    let changes: [&dyn Fn(); 3] = [
+        &|| files[1].write_all_at(&[1], 4 << 20).unwrap(),
+        &|| files[1].set_permissions(PermissionsExt::from_mode(0o4644)).unwrap(),
+        &|| rustix::fs::fsetxattr(&files[1], "user.a", b"1", rustix::fs::XattrFlags::empty()).unwrap(),
+    ];
+    for change in changes {
+        let before = of(1);
+        change();
+        assert_ne!(before["disk"], of(1)["disk"]);
+    }
 }

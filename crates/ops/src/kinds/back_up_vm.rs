@@ -1,23 +1,27 @@
 //! Copies a snapshot of a VM to a directory. The snapshot stays until the next backup, which reads only what differs from it.
 
 use super::{Kind, Step};
+use crate::backup_retention::Pruner;
 use crate::backups::{self, SNAPSHOT_MARK, at_length, briefly};
 use crate::edits::named_vm;
 use crate::machine::Flow;
-use crate::snapshots::sets::{self, Inventory, Part};
-use crate::snapshots::store::Store;
+use crate::snapshots::schedule::{Backups, IN_USE_KEY, Plan, PlanRef};
+use crate::snapshots::sets::{self, Inventory, Part, Wanted};
+use crate::snapshots::store::{Filter, Store};
 use crate::snapshots::{stamp, vm};
 use crate::{Backend, Result, Running, paths, retention};
 use csv_admin::model::{NewBackup, Problem};
-use csv_cluster::db::{Claim, ClusterDb};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_host::backup::{BackupJob, Changes, Listed, Manifest, SavedFile, Shelf};
-use csv_types::snapshot::{DIRECTORY, Label};
+use csv_types::snapshot::{DIRECTORY, Label, Owner};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 const FULL_EVERY: u32 = 30;
 /// A restore opens every file of a chain.
 const CHAIN_MAX: u32 = 100;
+/// A directory that hangs must not hold up a cancellation.
+const CLEAN_UP_LIMIT_S: u32 = 5;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackUpVm {
@@ -29,6 +33,11 @@ pub struct BackUpVm {
     place: Option<Place>,
     /// Those that hold the snapshot.
     volumes: Vec<String>,
+    /// Absent from a record of the previous release, whose backup then prunes nothing.
+    #[serde(default)]
+    owner: Option<Owner>,
+    #[serde(default)]
+    plan: Option<PlanRef>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,13 +54,30 @@ pub fn check_full_every(count: Option<u32>) -> Result<()> {
     is_valid.then_some(()).ok_or_else(|| Problem::invalid(format!("a chain has 1 to {CHAIN_MAX} backups")))
 }
 
+/// Lets one backup of a VM to a directory run at a time.
+pub(crate) fn claim(vm: Uuid, directory: &str) -> Claim {
+    Claim::activity(&format!("the backup of VM {vm} to {directory}"))
+}
+
 impl BackUpVm {
-    pub fn new(
-        db: &ClusterDb,
-        vm: &str,
-        mut order: NewBackup,
-        verify_mibps: Option<u32>,
-    ) -> Result<BackUpVm> {
+    pub(crate) fn scheduled(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Result<BackUpVm> {
+        let (spec, own) = (&plan.definition.spec, plan.backups.clone().unwrap_or_default());
+        let order = NewBackup {
+            directory: own.directory,
+            full_every: spec.full_every,
+            retention: Some(spec.backup_retention()),
+            ..NewBackup::default()
+        };
+        let vm = db.vm_by_id(own.vm).ok_or_else(|| Problem::not_found("its VM was removed"))?;
+        let verify_mibps = plan.due_verification(own.state.verified_unix_ms, now_unix_ms);
+        Ok(BackUpVm {
+            verify_mibps,
+            plan: Some(plan.reference()),
+            ..BackUpVm::new(db, &vm.name, order, plan.owner.clone())?
+        })
+    }
+
+    pub fn new(db: &ClusterDb, vm: &str, mut order: NewBackup, owner: Owner) -> Result<BackUpVm> {
         let vm = named_vm(db, vm)?;
         order.directory = backups::directory(db, &order.directory)?;
         check_full_every(order.full_every)?;
@@ -63,9 +89,11 @@ impl BackUpVm {
             vm: vm.name.clone(),
             id: db.vm_id(vm),
             order,
-            verify_mibps,
+            verify_mibps: None,
             place: None,
             volumes: Vec::new(),
+            owner: Some(owner),
+            plan: None,
         })
     }
 
@@ -75,7 +103,9 @@ impl BackUpVm {
 
     /// The snapshots that were taken for backups of the VM to this directory.
     fn snapshots(&self, task: &Running, prefix: &str) -> Result<Inventory> {
-        let mut inventory = Inventory::read(task, &*task.node().fresh_db()?, None, prefix, false);
+        let filter = Filter { prefix, ..Filter::default() };
+        let mut inventory =
+            Inventory::query(task, &*task.node().fresh_db()?, |_| true, filter, &self.volumes);
         let mark = format!("{SNAPSHOT_MARK}{}", self.place()?.target);
         inventory.parts.retain(|part| {
             let label = part.label();
@@ -91,19 +121,53 @@ impl BackUpVm {
     }
 
     fn prune(&self, task: &Running) {
-        let Some(rules) = &self.order.retention else { return };
-        let pruned =
-            self.listed(task).and_then(|shelf| backups::prune(task, &self.order.directory, shelf, rules));
+        let Some((rules, owner)) = self.order.retention.clone().zip(self.owner.clone()) else { return };
+        let pruned = self
+            .listed(task)
+            .and_then(|shelf| backups::prune(task, &self.order.directory, shelf, &Pruner { owner, rules }));
         task.note(pruned.err().map(|problem| format!("the backups were not pruned: {}", problem.detail)));
     }
 
+    /// The commands that change the record of the VM's backups in the directory, and that of the schedule.
+    fn recording(&self, task: &Running, change: impl Fn(&mut backups::BackupState)) -> Result<Vec<Command>> {
+        let shared = backups::recording(task, self.id, &self.order.directory, &change)?;
+        let own = self.plan.as_ref().and_then(|plan| {
+            let plan = plan.find(&*task.db().ok()?)?;
+            let mut own: Backups =
+                plan.backups.clone().filter(|own| own.directory == self.order.directory)?;
+            own.state.edit(&change);
+            own.failures = if own.state.error.is_some() { own.failures + 1 } else { 0 };
+            plan.recording(task, &plan.keys[2], &own)
+        });
+        Ok(shared.into_iter().chain(own).collect())
+    }
+
     fn open(&mut self, task: &Running) -> Result<Flow> {
-        let directory = &self.order.directory;
-        let may_create = self.order.initialize == Some(true)
-            || !backups::targets(&*task.node().fresh_db()?).contains(directory);
-        let job = BackupJob::Open { directory: directory.into(), may_create, vm: (self.id, self.vm.clone()) };
+        let (directory, db, now_unix_ms) =
+            (&self.order.directory, task.node().fresh_db()?, task.view()?.now_unix_ms);
+        // Another node may have been faster.
+        if self
+            .plan
+            .as_ref()
+            .is_some_and(|plan| !plan.find(&db).is_some_and(|plan| plan.needs_backup(now_unix_ms)))
+        {
+            return Ok(Flow::Done);
+        }
+        let own = db.vm_by_id(self.id).map(|vm| vm::paths(task, &db, vm)).transpose()?.unwrap_or_default();
+        let sources = paths::by_volume(task, &db, &own)?
+            .keys()
+            .map(|volume| paths::absolute(task, volume, ""))
+            .collect();
+        let may_create = self.order.initialize == Some(true) || !backups::targets(&db).contains(directory);
+        let job = BackupJob::Open {
+            directory: directory.into(),
+            may_create,
+            vm: (self.id, self.vm.clone()),
+            sources,
+        };
         let (target, shelf) = briefly(task, job)?;
         backups::remember_target(task, directory)?;
+        task.node().store(IN_USE_KEY, &true)?;
         // A lower retention must relieve a full directory.
         self.prune(task);
         let name = format!("{}-{}", stamp(task.view()?.now_unix_ms), &task.id()[..4]);
@@ -118,10 +182,17 @@ impl BackUpVm {
         let label = Label {
             name: place.snapshot.clone(),
             schedule: Some(format!("{SNAPSHOT_MARK}{}", place.target)),
+            owner: self.owner.clone(),
             ..Label::default()
         };
-        let (parts, note) =
-            vm::take(task, &vm.name, label, self.order.freeze != Some(false), &task.report())?;
+        // The backup frees the previous base, and a full volume can give up the new one.
+        let (parts, note) = vm::take(
+            task,
+            &vm.name,
+            Wanted { label, is_successor: true },
+            self.order.freeze != Some(false),
+            &task.report(),
+        )?;
         task.note(note);
         self.volumes = parts.into_iter().map(|part| part.volume).collect();
         Ok(Flow::Next)
@@ -140,7 +211,11 @@ impl BackUpVm {
             return Ok(None);
         }
         let mut parts = self.snapshots(task, &manifest.snapshot.name)?.parts;
-        parts.retain(|part| part.key() == manifest.snapshot && part.check_whole(task).is_ok());
+        let read = parts.iter().map(|part| sets::reading(&part.volume, &part.label().name));
+        let is_claimed = task
+            .claim(read.chain(backups::claims(&last.shelf, &backups::chain(shelf, &last.name), Access::Read)))
+            .is_ok();
+        parts.retain(|part| is_claimed && part.key() == manifest.snapshot && part.check_whole(task).is_ok());
         let obstacle = last
             .damage
             .as_ref()
@@ -213,6 +288,7 @@ impl BackUpVm {
             snapshot: label.key(),
             vm: described,
             files,
+            owner: self.owner.clone(),
         };
         self.commit(task, manifest)
     }
@@ -230,11 +306,12 @@ impl BackUpVm {
             name: name.clone(),
             manifest: Some(manifest),
             damage: None,
+            is_held: false,
         }));
         let succeed = |state: &mut backups::BackupState| {
             (state.last_unix_ms, state.error, state.failed_unix_ms) = (Some(created_unix_ms), None, None)
         };
-        task.commit_with(backups::recording(task, self.id, &self.order.directory, succeed)?);
+        task.commit_with(self.recording(task, succeed)?);
         Ok(Flow::Next)
     }
 
@@ -267,6 +344,9 @@ impl BackUpVm {
         task.note(
             verified.as_ref().err().map(|problem| format!("the backup was not verified: {}", problem.detail)),
         );
+        if let (Ok(_), now_unix_ms) = (&verified, task.view()?.now_unix_ms) {
+            task.commit_with(self.recording(task, |state| state.verified_unix_ms = Some(now_unix_ms))?);
+        }
         let damage = verified
             .into_iter()
             .flatten()
@@ -314,6 +394,10 @@ impl Kind for BackUpVm {
         Step::required("verify", Self::verify),
     ];
 
+    fn is_routine(&self) -> bool {
+        self.plan.is_some()
+    }
+
     fn title(&self) -> String {
         format!("Back up {} to {}", self.vm, self.order.directory)
     }
@@ -323,8 +407,7 @@ impl Kind for BackUpVm {
             .place
             .iter()
             .flat_map(|place| self.volumes.iter().map(|volume| sets::reading(volume, &place.snapshot)));
-        read.chain([Claim::activity(&format!("the backup of VM {} to {}", self.id, self.order.directory))])
-            .collect()
+        read.chain([claim(self.id, &self.order.directory)]).collect()
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
@@ -333,15 +416,18 @@ impl Kind for BackUpVm {
             if !parts.iter().any(|part| part.snapshot.is_held) {
                 sets::delete(task, &parts)?;
             }
-            let deleted =
-                briefly::<()>(task, BackupJob::Delete { shelf: shelf.clone(), names: vec![name.clone()] });
+            let deleted = backups::within::<()>(
+                task,
+                BackupJob::Delete { shelf: shelf.clone(), names: vec![name.clone()] },
+                CLEAN_UP_LIMIT_S,
+            );
             task.note(deleted.err().map(|problem| {
                 format!("the next backup removes what this one has left: {}", problem.detail)
             }));
         }
         let (error, now_unix_ms) = (task.cause().map(|cause| cause.detail), task.view()?.now_unix_ms);
-        task.commit_with(backups::recording(task, self.id, &self.order.directory, |state| {
-            (state.error, state.failed_unix_ms) = (error, Some(now_unix_ms))
+        task.commit_with(self.recording(task, |state| {
+            (state.error, state.failed_unix_ms) = (error.clone(), Some(now_unix_ms))
         })?);
         Ok(Flow::Next)
     }

@@ -10,7 +10,7 @@ use crate::{Backend, Result, Running, names, paths};
 use csv_admin::model::Problem;
 use csv_cluster::db::{Claim, ClusterDb, Volume};
 use csv_host::files::{Operation, Staged, VmFilesJob};
-use csv_types::snapshot::{DIRECTORY, Label, RefusalKind, VmLabel};
+use csv_types::snapshot::{DIRECTORY, RefusalKind, VmLabel};
 use csv_vm::vm_copy::{self, Renames};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -66,8 +66,8 @@ impl CloneVm {
         if !self.is_temporary {
             return Ok(Flow::Next);
         }
-        let label = Label { name: self.temporary_name(task), ..Label::default() };
-        match check_level(&*task.db()?).map(|()| vm::take(task, &self.source, label, true, &task.report())) {
+        let wanted = sets::Wanted::manual(task, self.temporary_name(task));
+        match check_level(&*task.db()?).map(|()| vm::take(task, &self.source, wanted, true, &task.report())) {
             Ok(Ok((parts, note))) => {
                 task.note(note);
                 (self.snapshot, self.label) =
@@ -150,7 +150,11 @@ impl CloneVm {
         let (db, name) = (task.node().fresh_db()?, self.temporary_name(task));
         let mut inventory = Inventory::read(task, &db, None, &name, false);
         let readable = paths::readable(&db).into_iter().filter(|(_, is_readable)| *is_readable);
-        inventory.check_listed(&Vec::from_iter(readable.map(|(volume, _)| volume)))?;
+        // Until the snapshot is recorded, it may be on any volume.
+        let own = paths::by_volume(task, &db, self.label.captured()).unwrap_or_default();
+        inventory.check_listed(&Vec::from_iter(
+            readable.map(|(volume, _)| volume).filter(|volume| own.is_empty() || own.contains_key(volume)),
+        ))?;
         inventory.parts.retain(|part| part.label().name == name && !part.label().is_received);
         match sets::delete(task, &inventory.parts) {
             Err(problem) if inventory.parts.iter().any(|part| part.snapshot.is_held) => {

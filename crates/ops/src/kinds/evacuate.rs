@@ -159,7 +159,10 @@ impl Evacuate {
 
     fn report(&mut self, task: &Running) -> Result<Flow> {
         let remaining = self.remaining(task)?;
-        task.set_result(json!({ "moved": self.moved, "remaining": remaining }));
+        let stays = crate::volume_contents::Contents::read(task, &*task.db()?, &self.volume)
+            .map_or_else(|problem| vec![problem.detail], |found| found.summary);
+        task.note(stays.iter().map(|what| format!("{} still has {what}", self.directory)));
+        task.set_result(json!({ "moved": self.moved, "remaining": remaining, "left_behind": stays }));
         if remaining.is_empty() {
             return Ok(Flow::Done);
         }

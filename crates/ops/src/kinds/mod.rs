@@ -3,6 +3,7 @@
 mod staged;
 #[cfg(test)]
 mod tests;
+mod undo;
 
 use crate::machine::{Flow, Recovery, Rule};
 use crate::{Result, Running, runner};
@@ -21,6 +22,11 @@ pub trait Kind: Serialize + DeserializeOwned + 'static {
     /// True if a repeated request gets the running operation instead of a refusal. Never for one that copies a present
     /// state, which it may have captured before that request.
     fn joins(&self) -> bool {
+        false
+    }
+
+    /// True for the work of schedules, which would otherwise push what users have done out of the history.
+    fn is_routine(&self) -> bool {
         false
     }
 
@@ -97,13 +103,16 @@ pub mod grow;
 pub mod import_vm;
 pub mod move_disk;
 pub mod new_file;
+pub mod prune_snapshots;
 pub mod reboot;
 pub mod recover_vm;
 pub mod remove_vm;
 pub mod rename_vm;
+pub mod replicate;
 pub mod restore_files;
 pub mod restore_vm;
 pub mod rolling_update;
+pub mod take_snapshot;
 
 /// Every kind. The tests require a row for each.
 pub const ALL: &[Entry] = &[
@@ -116,11 +125,14 @@ pub const ALL: &[Entry] = &[
     entry::<import_vm::ImportVm>(),
     entry::<move_disk::MoveDisk>(),
     entry::<new_file::NewFile>(),
+    entry::<prune_snapshots::PruneSnapshots>(),
     entry::<reboot::Reboot>(),
     entry::<recover_vm::RecoverVm>(),
     entry::<remove_vm::RemoveVm>(),
     entry::<rename_vm::RenameVm>(),
+    entry::<replicate::Replicate>(),
     entry::<restore_files::RestoreFiles>(),
     entry::<restore_vm::RestoreVm>(),
     entry::<rolling_update::RollingUpdate>(),
+    entry::<take_snapshot::TakeSnapshot>(),
 ];

@@ -107,8 +107,9 @@ impl MoveDisk {
             return Ok(self.succeed(task));
         };
         usage::others_of(task, &self.vm, vec![plan.source.clone(), plan.target.clone()], Intent::Move, &[])?
+            .without(|user| matches!(user, csv_host::files::User::Schedule(_)))
             .check()?;
-        task.note(schedule::left_behind(task, &guest.db, &plan.source, &plan.target));
+        schedule::following(task, &guest.db, &plan.source, &plan.target)?;
         (self.files, self.plan, self.is_announced) =
             (claims_of(task, &guest.db, &plan), Some(plan), task.is_local());
         Ok(Flow::Next)
@@ -154,6 +155,15 @@ impl MoveDisk {
         let outcome = self.settle(task, plan)?;
         task.commit_with(legacy::withdrawal(task, legacy::move_key(plan)));
         if outcome == Outcome::Committed {
+            // A schedule may have been edited since the plan.
+            match schedule::following(task, &*task.node().fresh_db()?, &plan.source, &plan.target) {
+                Ok(edits) => {
+                    let (commands, notes): (Vec<_>, Vec<_>) = edits.into_iter().unzip();
+                    task.commit_with(commands);
+                    task.note(notes);
+                }
+                Err(problem) => task.note([format!("warning: {}", problem.detail)]),
+            }
             task.event("resource-note", format!("{disk} of {vm} was moved to {}", plan.target.display()));
             return Ok(self.succeed(task));
         }

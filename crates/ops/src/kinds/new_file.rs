@@ -1,5 +1,7 @@
 //! Creates one file: an empty image, an imported image, or the clone of a file or directory.
 
+use crate::snapshots::store::Store;
+
 use super::{Kind, Step, staged};
 use crate::machine::Flow;
 use crate::worker::{COPY_LIMIT_S, follow_helper};
@@ -7,6 +9,7 @@ use crate::{Backend, Result, Running, paths};
 use csv_admin::model::{DiskImport, ImageFormat};
 use csv_cluster::db::{Access, Claim, ClusterDb};
 use csv_host::files::{ImageJob, Operation, Staged};
+use csv_types::snapshot::DIRECTORY;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -27,6 +30,9 @@ pub struct NewFile {
     from: Option<(String, String)>,
     to: (String, String),
     file: Option<Staged>,
+    /// A clone beside the source, which fixes the instant of a copy to another volume.
+    #[serde(default)]
+    frozen: Option<Staged>,
     result: serde_json::Value,
 }
 
@@ -46,10 +52,21 @@ impl NewFile {
             )));
         }
         let to = paths::locate_new(node, db, &target)?;
-        Ok(NewFile { target, contents, from, to, file: None, result: serde_json::Value::Null })
+        Ok(NewFile { target, contents, from, to, file: None, frozen: None, result: serde_json::Value::Null })
     }
 
     fn check(&mut self, task: &Running) -> Result<Flow> {
+        let db = task.db()?;
+        let can_change = |(volume, path): &(String, String)| {
+            let is_xfs = db.volumes.get(volume).is_some_and(|volume| volume.fs == "xfs");
+            is_xfs
+                && *volume != self.to.0
+                && !path.is_empty()
+                && !std::path::Path::new(path).starts_with(DIRECTORY)
+        };
+        let source =
+            self.from.clone().filter(can_change).filter(|_| matches!(self.contents, Contents::Clone { .. }));
+        self.frozen = source.map(|source| Staged::new(source, task.id(), 1));
         staged::check(task, self.file.insert(Staged::new(self.to.clone(), task.id(), 0))).map(|()| Flow::Next)
     }
 
@@ -77,7 +94,21 @@ impl NewFile {
                 json!(run(job)?.map(|imported| DiskImport { target, ..imported }))
             }
             Contents::Clone { source: typed } => {
-                let is_shared = staged::fill_from(task, (&volume, &source), file)?;
+                // Without room for the clone, the copy fails if the source is written meanwhile.
+                let frozen = self.frozen.as_ref().filter(|frozen| {
+                    Store { node: task, volume: &volume }
+                        .share(&source, &frozen.temporary, &task.report())
+                        .is_ok()
+                });
+                let copied = staged::fill_from(
+                    task,
+                    (&volume, frozen.map_or(&source, |frozen| &frozen.temporary)),
+                    file,
+                );
+                let is_shared = copied.map_err(|problem| {
+                    self.frozen.iter().fold(problem, |problem, frozen| staged::explain(frozen, problem))
+                })?;
+                self.frozen.iter().try_for_each(|frozen| staged::discard(task, frozen))?;
                 let note =
                     "the file was copied, because only files of one volume with snapshots can share blocks";
                 task.note((!is_shared).then(|| note.to_owned()));
@@ -122,6 +153,10 @@ impl Kind for NewFile {
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
-        self.file.iter().try_for_each(|file| staged::discard(task, file)).map(|()| Flow::Next)
+        self.file
+            .iter()
+            .chain(&self.frozen)
+            .try_for_each(|file| staged::discard(task, file))
+            .map(|()| Flow::Next)
     }
 }

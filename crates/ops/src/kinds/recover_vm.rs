@@ -1,18 +1,19 @@
 //! Builds a VM from a copy that has come from outside the cluster: a backup or a replica. Neither is trusted, so the files go only
 //! where the VM's own are or where none is, and they are made to refer only to each other.
 
-use super::{Kind, Step, restore_vm, staged};
+use super::{Kind, Step, restore_vm, staged, undo};
 use crate::backups::{self, at_length};
 use crate::edits::{self, check_stopped, has_neighbour, named_group, named_vm};
 use crate::machine::Flow;
 use crate::pursuit::Pursuit;
 use crate::snapshots::sets::{self, Part};
 use crate::snapshots::store::Store;
+use crate::snapshots::undo::{UndoSnapshot, make_room};
 use crate::snapshots::{replicas, stamp};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, usage, volumes};
 use csv_admin::model::Problem;
-use csv_cluster::db::{Claim, ClusterDb, Command};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_host::backup::{BackupJob, Listed, SavedFile};
 use csv_host::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
 use csv_types::snapshot::{DIRECTORY, Key, Request, VmLabel};
@@ -22,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
+
+const TRUST: &str = "If you trust everyone who could have changed the copy, repeat the command with --trust.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -54,11 +57,17 @@ pub struct RecoverVm {
     files: BTreeMap<String, Staged>,
     /// The new paths, by the configured ones and those of the backing files.
     renames: Renames,
+    #[serde(default)]
+    undo: Option<UndoSnapshot>,
+    /// The most space that each file of a backup needs, by [`SavedFile::original`].
+    #[serde(default)]
+    bytes: BTreeMap<String, u64>,
 }
 
 impl RecoverVm {
     /// `volume` takes the place of those that the files were on.
     pub fn from_backup(
+        node: &dyn Backend,
         db: &ClusterDb,
         (name, mode): (String, Mode),
         directory: String,
@@ -69,19 +78,30 @@ impl RecoverVm {
             return Err(damaged(&listed));
         };
         let mut saved = manifest.files;
+        let readable = paths::readable(db);
+        let is_online = |volume: &String| readable.get(volume) == Some(&true);
+        // After an evacuation, the VM's files are on another volume.
+        let own = db.resources.get(&name).filter(|_| mode == Mode::Original).into_iter();
+        let own =
+            own.flat_map(|vm| csv_vm::files::named_paths(&vm.kind, &vm.properties, &node.config().mount_dir));
+        let mut present = own.filter_map(|path| Some(paths::locate(node, db, path.to_str()?).ok()?.0));
+        let fallback = present
+            .find(is_online)
+            .or_else(|| db.volumes.keys().next().filter(|_| db.volumes.len() == 1).cloned());
         for file in &mut saved {
-            let only = db.volumes.keys().next().filter(|_| db.volumes.len() == 1 && volume.is_none());
-            let ask = |_| {
+            let original =
+                volumes::named(db, &file.volume).ok().map(|volume| volume.name.clone()).filter(is_online);
+            let ask = || {
                 Problem::new(
                     409,
-                    format!("the cluster has no volume {}", volume.unwrap_or(&file.volume)),
-                    "Choose one with --volume.",
+                    format!("the backup is from the volume {}, which is not online here", file.volume),
+                    "Choose another with --volume.",
                 )
             };
-            file.volume = volumes::named(db, only.map(String::as_str).or(volume).unwrap_or(&file.volume))
-                .map_err(ask)?
-                .name
-                .clone();
+            file.volume = match volume {
+                Some(typed) => volumes::named(db, typed)?.name.clone(),
+                None => original.or(fallback.clone()).ok_or_else(ask)?,
+            };
         }
         Ok(RecoverVm::new(
             name,
@@ -137,12 +157,23 @@ impl RecoverVm {
     fn new(name: String, mode: Mode, source: Source, label: VmLabel, saved: Vec<SavedFile>) -> RecoverVm {
         let label =
             if mode == Mode::Original { label } else { VmLabel { id: None, policies: None, ..label } };
-        RecoverVm { name, mode, source, label, saved, files: BTreeMap::new(), renames: Renames::new() }
+        RecoverVm {
+            name,
+            mode,
+            source,
+            label,
+            saved,
+            files: BTreeMap::new(),
+            renames: Renames::new(),
+            undo: None,
+            bytes: BTreeMap::new(),
+        }
     }
 
     /// Checks what needs no file. Without `is_trusted`, a privileged property must be one that the VM has already.
     pub fn checked(self, node: &dyn Backend, db: &ClusterDb, is_trusted: bool) -> Result<RecoverVm> {
         let (VmLabel { kind, properties, files, .. }, existing) = (&self.label, db.resources.get(&self.name));
+        undo::check_level(db)?;
         if ![names::MACHINE, names::DOMAIN].contains(&kind.as_str()) {
             return Err(Problem::invalid(format!("the copy is of a resource of type {kind:?}, not of a VM")));
         }
@@ -158,6 +189,13 @@ impl RecoverVm {
         privileged.retain(|key| {
             kind == names::DOMAIN || existing.is_none_or(|vm| vm.properties.get(key) != properties.get(key))
         });
+        if let Some(file) = self.saved.iter().find(|file| !is_trusted && file.attributes.is_privileged()) {
+            let detail = format!(
+                "the copy of {} is set-user-ID or set-group-ID, or has a privileged attribute",
+                file.original
+            );
+            return Err(Problem::new(409, detail, TRUST));
+        }
         if is_trusted || privileged.is_empty() {
             return Ok(self);
         }
@@ -167,11 +205,7 @@ impl RecoverVm {
             self.label.name,
             Vec::from_iter(privileged.iter().map(shown)).join(", ")
         );
-        Err(Problem::new(
-            409,
-            detail,
-            "If you trust everyone who could have changed the copy, repeat the command with --trust.",
-        ))
+        Err(Problem::new(409, detail, TRUST))
     }
 
     fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
@@ -208,6 +242,12 @@ impl RecoverVm {
         match &self.source {
             Source::Backup { directory, listed, chain } => {
                 let verified = backups::verify(task, directory, listed, chain.clone(), None)?;
+                for file in
+                    verified.iter().flat_map(|other| &other.manifest).flat_map(|manifest| &manifest.files)
+                {
+                    let sum = self.bytes.entry(file.original.clone()).or_default();
+                    *sum = sum.saturating_add(file.file_bytes).min(file.size_bytes);
+                }
                 let own = verified.iter().find(|other| other.manifest == listed.manifest);
                 let own = own.ok_or_else(|| {
                     Problem::conflict(format!("backup {} was deleted or changed meanwhile", listed.name))
@@ -216,7 +256,14 @@ impl RecoverVm {
             }
             Source::Replica { volume, key } => {
                 let snapshot = Store { node: task, volume }.finish(key, &drop)?;
-                Part { volume: volume.clone(), snapshot }.check_whole(task).map(|()| Flow::Next)
+                Part { volume: volume.clone(), snapshot }.check_whole(task)?;
+                for file in &mut self.saved {
+                    file.directories = staged::directories(
+                        task,
+                        (volume, &format!("{DIRECTORY}/{}/{}", key.name, file.path)),
+                    )?;
+                }
+                Ok(Flow::Next)
             }
         }
     }
@@ -236,20 +283,11 @@ impl RecoverVm {
             while homes.values().any(|other| *other == home) {
                 home = vm_copy::clone_path(&home, "/", &homes.len().to_string());
             }
-            let (volume, path) = paths::locate_new(task, db, &home)?;
-            if volume != file.volume {
+            if paths::locate_new(task, db, &home)?.0 != file.volume {
                 return Err(Problem::invalid(format!(
                     "the copy has a file at the invalid path {:?}",
                     file.path
                 )));
-            }
-            for (end, _) in path.match_indices('/') {
-                in_helper::<bool>(
-                    task,
-                    &volume,
-                    Operation::CreateDirectory { path: path[..end].to_owned() },
-                    SHORT_LIMIT_S,
-                )?;
             }
             homes.insert(file.original.clone(), home);
         }
@@ -264,8 +302,10 @@ impl RecoverVm {
             format!("restored-{}-{}", stamp(task.view()?.now_unix_ms), &task.id()[..4]),
         );
         let backing = Renames::from_iter(self.label.backing_files().map(|file| (file.clone(), file.clone())));
+        let (survey, mut placed) = (undo::Survey::take(task, &db), Vec::new());
         // Other VMs may share a backing file, so none is replaced.
-        for (originals, id) in [(&self.label.files, self.label.id), (&backing, None)] {
+        let own = self.label.files.clone();
+        for (originals, id) in [(&own, self.label.id), (&backing, None)] {
             let files = originals
                 .iter()
                 .map(|(configured, original)| (configured.clone(), homes[original].clone()))
@@ -276,35 +316,59 @@ impl RecoverVm {
                 label,
                 copies: Renames::new(),
                 vm,
-                volumes: paths::readable(&db),
+                volumes: survey.readable.clone(),
+                without_snapshots: survey.without_snapshots(task),
                 suffix: suffix.clone(),
             };
             let placements: BTreeMap<String, Placement> =
                 helper(task, VmFilesJob::PlanRestore(Box::new(query)))?;
-            for (configured, Placement { configured: new, real, is_displaced, .. }) in placements {
-                let (original, file) = (
-                    &originals[&configured],
-                    Staged::new(paths::locate_file(task, &db, &real)?, task.id(), self.files.len()),
-                );
-                let file = Staged { replaces: id.is_some() && !is_displaced, ..file };
-                staged::check(task, &file)?;
-                task.note(
-                    is_displaced.then(|| format!("{} was left alone; the VM uses {real}", homes[original])),
-                );
-                self.files.entry(original.clone()).or_insert(file);
-                self.renames.insert(configured, new);
+            for (configured, placement) in placements {
+                self.place(task, &db, (&originals[&configured], &homes), &placement, id.is_some())?;
+                self.renames.insert(configured, placement.configured.clone());
+                placed.push(placement);
             }
         }
+        self.undo = survey.plan(
+            task,
+            (&db, &self.name),
+            placed.iter(),
+            self.files.values().map(|file| &file.volume),
+        )?;
         edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
     }
 
+    /// Plans the new file for `original`, and creates its directories.
+    fn place(
+        &mut self,
+        task: &Running,
+        db: &ClusterDb,
+        (original, homes): (&String, &Renames),
+        at: &Placement,
+        is_own: bool,
+    ) -> Result<()> {
+        let (Placement { real, is_displaced, .. }, home) = (at, &homes[original]);
+        let file = Staged::new(paths::locate_file(task, db, real)?, task.id(), self.files.len());
+        let file = Staged { replaces: is_own && !is_displaced, ..file };
+        let like = self
+            .saved
+            .iter()
+            .find(|saved| saved.original == *original)
+            .map(|saved| saved.directories.clone());
+        let (volume, path) = (file.volume.clone(), file.path.clone());
+        helper::<()>(task, VmFilesJob::CreateDirectories { volume, path, like: like.unwrap_or_default() })?;
+        staged::check(task, &file)?;
+        task.note((real != home).then(|| match is_displaced {
+            true => format!("the file that {home} would replace was left alone; the VM uses {real}"),
+            false => format!("{original} is restored to {real}, where the VM has it now"),
+        }));
+        self.files.entry(original.clone()).or_insert(file);
+        Ok(())
+    }
+
+    /// The reservation refuses open files.
     fn check_users(&self, task: &Running) -> Result<()> {
         let files = self.files.values().map(|file| paths::absolute(task, &file.volume, &file.path)).collect();
-        let scanned = std::collections::BTreeSet::from_iter(
-            self.files.values().filter(|file| file.replaces).map(|file| file.volume.as_str()),
-        );
-        let mut usage =
-            usage::others_of(task, &self.name, files, Intent::Overwrite, &Vec::from_iter(scanned))?;
+        let mut usage = usage::others_of(task, &self.name, files, Intent::Overwrite, &[])?;
         // Nothing can be damaged by putting a lost backing file back.
         usage.users.retain(|file, users| {
             !usage.missing.contains(file)
@@ -315,6 +379,12 @@ impl RecoverVm {
 
     fn copy(&mut self, task: &Running) -> Result<Flow> {
         self.check_users(task)?;
+        undo::reserve(task, BTreeMap::new(), self.files.values())?;
+        let mut needed = BTreeMap::<&str, u64>::new();
+        for (original, file) in &self.files {
+            *needed.entry(&file.volume).or_default() += self.bytes.get(original).copied().unwrap_or(0);
+        }
+        needed.into_iter().try_for_each(|(volume, bytes)| make_room(task, volume, bytes))?;
         for saved in &self.saved {
             let file = &self.files[&saved.original];
             match &self.source {
@@ -343,8 +413,16 @@ impl RecoverVm {
             }
         }
         self.connect(task)?;
+        for SavedFile { original, directories, .. } in &self.saved {
+            let is_backing = self.label.backing_files().any(|backing| backing == original);
+            staged::adopt(task, &self.files[original], directories.clone(), self.label.id, is_backing)?;
+        }
         self.files.values_mut().try_for_each(|file| staged::seal(task, file))?;
-        self.check_users(task)?;
+        self.check_users(task).map(|()| Flow::Next)
+    }
+
+    fn keep(&mut self, task: &Running) -> Result<Flow> {
+        self.undo.iter().try_for_each(|own| undo::keep(task, own, Some(&self.name), None))?;
         if let (Source::Replica { volume, key }, Mode::Original) = (&self.source, self.mode) {
             // The way back begins with it.
             Store { node: task, volume }.ask(Request::Hold { key: key.clone(), is_held: true })?;
@@ -411,7 +489,16 @@ impl RecoverVm {
                 .saturating_add(is_failover.into());
             task.commit_with((count > 0).then(|| replicas::set_site_failovers(id, count)));
         }
-        task.set_result(json!({ "name": self.name, "from": from }));
+        let vm = db.resources.get(&self.name).map(|vm| vm.name.as_str());
+        let command = self.undo.as_ref().map(|own| undo::announce(task, own, vm));
+        task.set_result(json!({ "name": self.name, "from": from, "undo": command }));
+        let backing = self.label.backing_files().map(|file| &self.files[file]);
+        let backing = Vec::from_iter(
+            backing.map(|file| paths::absolute(task, &file.volume, &file.path).display().to_string()),
+        );
+        crate::backing::record_files(task, &db, backing.iter())?;
+        // Ends the reservation, so that the VM can start.
+        self.files.clear();
         task.note(is_failover.then(|| format!("its disks are from the replica {from}")));
         Ok(if is_failover { Flow::Next } else { Flow::Done })
     }
@@ -460,6 +547,7 @@ impl Kind for RecoverVm {
         Step::undoable("verify", Self::verify),
         Step::undoable("plan", Self::plan),
         Step::undoable("copy", Self::copy),
+        Step::undoable("keep", Self::keep),
         Step::required("publish", Self::publish),
         Step::required("start", Self::start),
     ];
@@ -477,13 +565,18 @@ impl Kind for RecoverVm {
 
     fn claims(&self) -> Vec<Claim> {
         let mut claims = vec![Claim::Vm(self.name.clone())];
-        if let Source::Replica { volume, key } = &self.source {
-            claims.push(sets::reading(volume, &key.name));
+        match &self.source {
+            Source::Replica { volume, key } => claims.push(sets::reading(volume, &key.name)),
+            Source::Backup { listed, chain, .. } => {
+                claims.extend(backups::claims(&listed.shelf, chain, Access::Read))
+            }
         }
+        claims.extend(self.undo.iter().flat_map(UndoSnapshot::claims));
         claims.into_iter().chain(self.files.values().map(staged::claim)).collect()
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
-        self.files.values().try_for_each(|file| staged::discard(task, file)).map(|()| Flow::Next)
+        self.files.values().try_for_each(|file| staged::discard(task, file))?;
+        self.undo.iter().try_for_each(|undo| undo.delete(task)).map(|()| Flow::Next)
     }
 }

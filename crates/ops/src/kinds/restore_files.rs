@@ -1,24 +1,34 @@
 //! Replaces files with their versions in a snapshot, volume by volume.
 
-use super::{Kind, Step};
+use super::{Kind, Step, undo};
 use crate::edits::{is_active, is_wanted};
 use crate::machine::Flow;
 use crate::snapshots::sets::{self, Part};
 use crate::snapshots::store::{Failure, Store, retrying};
+use crate::snapshots::undo::UndoSnapshot;
+use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths, usage};
+use crate::{edits, names};
 use csv_admin::model::Problem;
-use csv_cluster::db::{Access, Claim};
-use csv_host::files::{Intent, Subject, User};
-use csv_types::snapshot::{Key, Label, RefusalKind, Request};
+use csv_cluster::db::{Access, Claim, ClusterDb};
+use csv_host::files::{Intent, Operation, Subject, User, VmFilesJob};
+use csv_types::snapshot::{Key, Label, RefusalKind, Request, Selection};
+use csv_vm::vm_copy;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 /// Files that their coordinators put back at the paths that they have in a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct InPlace {
+    /// The previous release would merge, so it must not be able to read the record.
+    #[serde(rename = "snapshot", alias = "key")]
     pub(super) key: Key,
     /// By volume.
     pub(super) paths: BTreeMap<String, Vec<String>>,
+    /// Directories become equal to their copies.
+    #[serde(default)]
+    pub(super) is_exact: bool,
 }
 
 impl InPlace {
@@ -30,26 +40,42 @@ impl InPlace {
         self.paths.iter().flat_map(of_volume).collect()
     }
 
-    pub(super) fn check(&self, task: &Running) -> Result<()> {
-        for (volume, paths) in &self.paths {
-            Store { node: task, volume }
-                .ask(Request::CheckRestore { key: self.key.clone(), paths: paths.clone() })?;
-        }
-        Ok(())
+    pub(super) fn selections(&self) -> BTreeMap<String, Selection> {
+        let selection = |paths: &Vec<String>| Selection {
+            key: self.key.clone(),
+            paths: paths.clone(),
+            merges: !self.is_exact,
+        };
+        self.paths.iter().map(|(volume, paths)| (volume.clone(), selection(paths))).collect()
     }
 
-    /// A repetition restores every volume again. Nothing was written meanwhile, because the files are claimed.
-    pub(super) fn replace(&self, task: &Running) -> Result<Flow> {
-        for (at, (volume, paths)) in self.paths.iter().enumerate() {
-            let request = Request::Restore { key: self.key.clone(), paths: paths.clone() };
-            match retrying(|| Store { node: task, volume }.follow(&request, &task.report())) {
-                Err(Failure::Refused(refusal))
-                    if at == 0 && !task.is_repetition() && refusal.kind != RefusalKind::Incomplete =>
-                {
-                    return Ok(Flow::Undo(Failure::Refused(refusal).into()));
-                }
-                restored => drop(restored?),
+    /// A repetition restores every volume again. Nothing was written meanwhile, because the files are reserved. `way_back` undoes
+    /// what has been replaced.
+    pub(super) fn replace(&self, task: &Running, way_back: Option<&UndoSnapshot>) -> Result<Flow> {
+        for (at, (volume, selection)) in self.selections().into_iter().enumerate() {
+            let request = Request::Replace(selection);
+            let refusal =
+                match retrying(|| Store { node: task, volume: &volume }.follow(&request, &task.report())) {
+                    Err(Failure::Refused(refusal)) if refusal.kind != RefusalKind::Incomplete => refusal,
+                    restored => {
+                        restored?;
+                        continue;
+                    }
+                };
+            if at == 0 && !task.is_repetition() {
+                return Ok(Flow::Undo(Failure::Refused(refusal).into()));
             }
+            // A file has changed, or is not reserved. Waiting would only let the restore replace more of someone's work.
+            if refusal.kind == RefusalKind::Conflict {
+                let kept = way_back
+                    .map(|undo| format!(" Snapshot {} has the earlier contents.", undo.name))
+                    .unwrap_or_default();
+                let next = format!(
+                    "Some files may have been restored already; repeat the restore before you use them.{kept}"
+                );
+                return Ok(Flow::Fail(Problem::new(409, refusal.message, &next)));
+            }
+            return Err(Failure::Refused(refusal).into());
         }
         Ok(Flow::Next)
     }
@@ -60,38 +86,98 @@ pub struct RestoreFiles {
     files: InPlace,
     /// The stopped VMs that use the files. None may start with only some of them restored.
     vms: BTreeSet<String>,
+    #[serde(default)]
+    undo: Option<UndoSnapshot>,
 }
 
 impl RestoreFiles {
     /// Restores what `paths` selects, or everything if it is empty.
-    pub fn new(parts: &[Part], mut paths: BTreeMap<String, Vec<String>>) -> Result<RestoreFiles> {
+    pub fn new(
+        db: &ClusterDb,
+        parts: &[Part],
+        mut paths: BTreeMap<String, Vec<String>>,
+        merges: bool,
+    ) -> Result<RestoreFiles> {
+        undo::check_level(db)?;
         if let Some(volume) = paths.keys().find(|volume| !parts.iter().any(|part| part.volume == **volume)) {
             return Err(Problem::invalid(format!("the snapshot has no part on {volume}")));
         }
         if paths.is_empty() {
-            // The label of a received snapshot is not trusted, so it could be anywhere on the volume.
-            let all = |part: &Part| {
-                if part.label().is_received { vec![String::new()] } else { without_backing(part.label()) }
-            };
-            paths = parts
-                .iter()
-                .map(|part| (part.volume.clone(), all(part)))
-                .filter(|(_, all)| !all.is_empty())
-                .collect();
+            let all = |part: &Part| (part.volume.clone(), without_backing(part.label()));
+            paths = parts.iter().map(all).filter(|(_, all)| !all.is_empty()).collect();
         }
-        Ok(RestoreFiles { files: InPlace { key: parts[0].key(), paths }, vms: BTreeSet::new() })
+        let is_exact = !merges && !parts[0].label().is_partial;
+        Ok(RestoreFiles {
+            files: InPlace { key: parts[0].key(), paths, is_exact },
+            vms: BTreeSet::new(),
+            undo: None,
+        })
+    }
+
+    /// The regular files that are put back, and the paths below which all others are removed.
+    fn scope(&self, task: &Running) -> Result<[Vec<PathBuf>; 2]> {
+        let (mut replaced, mut emptied) = (Vec::new(), Vec::new());
+        for (volume, selected) in &self.files.paths {
+            let (store, is_below) = (Store { node: task, volume }, |inner: &str, outer: &str| {
+                Path::new(inner).starts_with(outer)
+            });
+            let held = store
+                .files(&self.files.key)?
+                .into_keys()
+                .filter(|file| selected.iter().any(|path| is_below(file, path)));
+            replaced.extend(held.map(|file| paths::absolute(task, volume, &file)));
+            let Label { paths: complete, absent, is_received, .. } =
+                store.finish(&self.files.key, &drop)?.label;
+            let covered = complete.iter().chain(&absent).filter(|_| self.files.is_exact);
+            let both = covered.flat_map(|own| {
+                selected.iter().filter_map(move |path| {
+                    [(own, path), (path, own)].into_iter().find(|(inner, outer)| is_below(inner, outer))
+                })
+            });
+            for (path, _) in both {
+                let top = |file: &PathBuf| {
+                    Some(paths::absolute(
+                        task,
+                        volume,
+                        file.strip_prefix(paths::absolute(task, volume, "")).ok()?.iter().next()?.to_str()?,
+                    ))
+                };
+                match path.is_empty() && is_received {
+                    true => emptied.extend(BTreeSet::from_iter(replaced.iter().filter_map(top))),
+                    false => emptied.push(paths::absolute(task, volume, path)),
+                }
+            }
+        }
+        Ok([replaced, emptied])
     }
 
     fn plan(&mut self, task: &Running) -> Result<Flow> {
-        let mut replaced = Vec::new();
-        for (volume, selected) in &self.files.paths {
-            let held = Store { node: task, volume }.files(&self.files.key)?.into_keys();
-            let held =
-                held.filter(|file| selected.iter().any(|path| std::path::Path::new(file).starts_with(path)));
-            replaced.extend(held.map(|file| paths::absolute(task, volume, &file)));
+        let [replaced, emptied] = self.scope(task)?;
+        let outside = replaced.iter().filter(|file| !emptied.iter().any(|top| file.starts_with(top)));
+        let asked = Subject::Paths(outside.chain(&emptied).cloned().collect());
+        let (db, usage) = (task.node().db()?, usage::users_of(task, asked, Intent::Overwrite, &[])?);
+        let replaced = BTreeSet::from_iter(replaced);
+        let needs_it = |user: &&User| {
+            matches!(user, User::Vm(_) | User::Proxmox(_) | User::Backing(_) | User::Snapshot(_))
+        };
+        let mut removed = usage
+            .users
+            .iter()
+            .filter(|(file, _)| !replaced.contains(*file) && !usage.missing.contains(*file));
+        if let Some((file, user)) =
+            removed.find_map(|(file, users)| Some((file, users.iter().find(needs_it)?)))
+        {
+            let detail = format!(
+                "the restore would remove {}, which is newer than the snapshot and is used by {user}",
+                file.display()
+            );
+            return Err(Problem::new(
+                409,
+                detail,
+                "Move that file away, restore fewer paths, or use --merge; nothing was changed.",
+            ));
         }
-        let (db, usage) =
-            (task.node().db()?, usage::users_of(task, Subject::Paths(replaced), Intent::Overwrite, &[])?);
+        self.undo = Some(UndoSnapshot::new(task, None, self.files.paths.keys().cloned().collect())?);
         let vm_of = |user: &User| if let User::Vm(name) = user { db.resources.get(name) } else { None };
         let vms = usage.users.values().flatten().filter_map(vm_of);
         self.vms = vms
@@ -116,23 +202,61 @@ impl RestoreFiles {
     }
 
     fn check(&mut self, task: &Running) -> Result<Flow> {
-        self.files.check(task).map(|()| Flow::Next)
+        undo::reserve(task, self.files.selections(), [].iter()).map(|()| Flow::Next)
+    }
+
+    fn keep(&mut self, task: &Running) -> Result<Flow> {
+        let merged = (!self.files.is_exact).then_some(&self.files.paths);
+        self.undo.iter().try_for_each(|own| undo::keep(task, own, None, merged)).map(|()| Flow::Next)
     }
 
     fn replace(&mut self, task: &Running) -> Result<Flow> {
-        self.files.replace(task)
+        let flow = self.files.replace(task, self.undo.as_ref())?;
+        if flow == Flow::Next {
+            let command = self.undo.as_ref().map(|own| undo::announce(task, own, None));
+            task.set_result(serde_json::json!({ "name": self.files.key.name, "undo": command }));
+        }
+        if flow != Flow::Next || self.vms.is_empty() {
+            return Ok(if flow == Flow::Next { Flow::Done } else { flow });
+        }
+        // A libvirt definition may be among the files, and must be written next.
+        self.files.paths.clear();
+        Ok(Flow::Next)
+    }
+
+    /// Tells the VMs that their disks have gone back in time.
+    fn renew_generations(&mut self, task: &Running) -> Result<Flow> {
+        let db = task.node().fresh_db()?;
+        for vm in self.vms.iter().filter_map(|name| db.resources.get(name)) {
+            if let Some(definition) = vm.properties.get("definition").filter(|_| vm.kind == names::DOMAIN) {
+                let job = Operation::Vm(Box::new(VmFilesJob::NewGeneration(definition.into())));
+                let failure = in_helper::<()>(task, "", job, SHORT_LIMIT_S).err();
+                task.note(failure.map(|problem| {
+                    format!("warning: {} keeps its generation ID: {}", vm.name, problem.detail)
+                }));
+            } else {
+                task.commit_with(edits::definition(
+                    &db,
+                    &vm.name,
+                    &vm.kind,
+                    vm_copy::with_new_generation_id(vm.properties.clone()),
+                )?);
+            }
+        }
+        Ok(Flow::Next)
     }
 }
 
 /// Other VMs may share a backing file, so it is restored only by its path.
 fn without_backing(label: &Label) -> Vec<String> {
     let is_own = |path: &&String| {
-        label.vm.as_ref().is_none_or(|vm| {
+        // A replica volume has no other copy of it.
+        label.vm.as_ref().filter(|_| !label.is_received).is_none_or(|vm| {
             vm.backing_files().next().is_none()
                 || vm.files.values().any(|file| std::path::Path::new(file).ends_with(path))
         })
     };
-    label.paths.iter().filter(is_own).cloned().collect()
+    label.paths.iter().filter(is_own).chain(&label.absent).cloned().collect()
 }
 
 impl Kind for RestoreFiles {
@@ -140,7 +264,9 @@ impl Kind for RestoreFiles {
     const STEPS: &'static [Step<Self>] = &[
         Step::undoable("plan", Self::plan),
         Step::undoable("check", Self::check),
+        Step::undoable("keep", Self::keep),
         Step::required("replace", Self::replace),
+        Step::required("renew-generations", Self::renew_generations),
     ];
 
     fn title(&self) -> String {
@@ -148,6 +274,15 @@ impl Kind for RestoreFiles {
     }
 
     fn claims(&self) -> Vec<Claim> {
-        self.files.claims().into_iter().chain(self.vms.iter().cloned().map(Claim::Vm)).collect()
+        self.files
+            .claims()
+            .into_iter()
+            .chain(self.vms.iter().cloned().map(Claim::Vm))
+            .chain(self.undo.iter().flat_map(UndoSnapshot::claims))
+            .collect()
+    }
+
+    fn undo(&mut self, task: &Running) -> Result<Flow> {
+        self.undo.iter().try_for_each(|undo| undo.delete(task)).map(|()| Flow::Next)
     }
 }

@@ -1,10 +1,11 @@
 //! Returns a stopped or removed VM to a snapshot: its files, wherever they are now, and its properties.
 
 use super::restore_files::InPlace;
-use super::{Kind, Step, staged};
+use super::{Kind, Step, staged, undo};
 use crate::edits::{self, check_stopped, has_neighbour, is_active, named_group};
 use crate::machine::Flow;
 use crate::pursuit::Pursuit;
+use crate::snapshots::undo::UndoSnapshot;
 use crate::snapshots::vm::{self, Policies};
 use crate::snapshots::{check_level, sets, stamp};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
@@ -29,6 +30,8 @@ pub struct RestoreVm {
     /// The other files. They are built beside their destinations.
     copies: Vec<Relocated>,
     renames: Renames,
+    #[serde(default)]
+    undo: Option<UndoSnapshot>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,10 +45,10 @@ struct Relocated {
 
 impl RestoreVm {
     pub fn new(node: &dyn Backend, db: &ClusterDb, name: &str, snapshot: String) -> Result<RestoreVm> {
-        check_level(db)?;
+        check_level(db).and_then(|()| undo::check_level(db))?;
         let (parts, label) = vm::find(node, db, name, &snapshot)?;
         let (volumes, key) = (parts.iter().map(|part| part.volume.clone()).collect(), parts[0].key());
-        let (in_place, renames) = (InPlace { key, paths: BTreeMap::new() }, Renames::new());
+        let (in_place, renames) = (InPlace { key, paths: BTreeMap::new(), is_exact: true }, Renames::new());
         let restore = RestoreVm {
             name: name.to_owned(),
             snapshot,
@@ -54,6 +57,7 @@ impl RestoreVm {
             in_place,
             copies: Vec::new(),
             renames,
+            undo: None,
         };
         db.resources
             .get(name)
@@ -91,11 +95,13 @@ impl RestoreVm {
     fn plan(&mut self, task: &Running) -> Result<Flow> {
         let (node, db) = (task.node(), task.node().fresh_db()?);
         let label = vm::after_renames(node, &db, self.label.clone());
+        let survey = undo::Survey::take(task, &db);
         let query = RestoreQuery {
             copies: vm::copies(node, &db, &label, &self.in_place.key.name),
             label: label.clone(),
             vm: db.resources.get(&self.name).cloned(),
-            volumes: paths::readable(&db),
+            volumes: survey.readable.clone(),
+            without_snapshots: survey.without_snapshots(task),
             suffix: format!("restored-{}", stamp(node.view()?.now_unix_ms)),
         };
         let placements: BTreeMap<String, Placement> = in_helper(
@@ -119,7 +125,7 @@ impl RestoreVm {
                 self.in_place.paths.entry(volume).or_default().push(path);
                 continue;
             }
-            task.note(is_displaced.then(|| format!("{old} was left alone, because it is not known to be a file of this VM; the VM uses {real}")));
+            task.note(is_displaced.then(|| format!("the file that {old} would replace was left alone, because it is not this VM's or cannot be kept in a snapshot; the VM uses {real}")));
             let file = Staged::new(paths::locate_file(node, &db, real)?, task.id(), self.copies.len());
             let source = (volume, format!("{DIRECTORY}/{}/{path}", self.in_place.key.name));
             self.copies.push(Relocated {
@@ -130,11 +136,16 @@ impl RestoreVm {
             });
         }
         self.label = label;
+        let written = Vec::from_iter(
+            self.in_place.paths.keys().chain(self.copies.iter().map(|copy| &copy.file.volume)),
+        );
+
+        self.undo = survey.plan(task, (&db, &self.name), placements.values(), written.into_iter())?;
         self.copies.iter().try_for_each(|copy| staged::check(task, &copy.file))?;
         edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
     }
 
-    /// The coordinator itself refuses to restore an open file in place.
+    /// The reservation refuses open files.
     fn check_users(&self, task: &Running) -> Result<()> {
         let in_place = self
             .in_place
@@ -143,8 +154,8 @@ impl RestoreVm {
             .flat_map(|(volume, paths)| paths.iter().map(move |path| (volume, path)));
         let files = in_place.chain(self.copies.iter().map(|copy| (&copy.file.volume, &copy.file.path)));
         let files = files.map(|(volume, path)| paths::absolute(task, volume, path)).collect();
-        let scanned = Vec::from_iter(self.copies.iter().map(|copy| copy.file.volume.as_str()));
-        let usage = usage::others_of(task, &self.name, files, Intent::Overwrite, &scanned)?;
+
+        let usage = usage::others_of(task, &self.name, files, Intent::Overwrite, &[])?;
         let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()));
         // Nothing can be damaged by putting a lost backing file back.
         usage.users.retain(|file, users| {
@@ -157,12 +168,12 @@ impl RestoreVm {
             detail: format!("cannot restore {}: {}", self.name, problem.detail),
             next,
             ..problem
-        })?;
-        self.in_place.check(task)
+        })
     }
 
     fn copy(&mut self, task: &Running) -> Result<Flow> {
         self.check_users(task)?;
+        undo::reserve(task, self.in_place.selections(), self.copies.iter().map(|copy| &copy.file))?;
         for Relocated { source, file, backing, is_definition } in &mut self.copies {
             let job = if *is_definition {
                 let (name, renames) = (Some(self.name.clone()), self.renames.clone());
@@ -181,19 +192,32 @@ impl RestoreVm {
                 })
             };
             job.map_or(Ok(()), |job| in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S))?;
+            let directories = staged::directories(task, (&source.0, &source.1))?;
+            staged::adopt(task, file, directories, self.label.id, false)?;
             staged::seal(task, file)?;
         }
         // A copy to another volume takes long.
         if self.copies.is_empty() { Ok(Flow::Next) } else { self.check_users(task).map(|()| Flow::Next) }
     }
 
+    fn keep(&mut self, task: &Running) -> Result<Flow> {
+        self.undo
+            .iter()
+            .try_for_each(|own| undo::keep(task, own, Some(&self.name), None))
+            .map(|()| Flow::Next)
+    }
+
     fn replace(&mut self, task: &Running) -> Result<Flow> {
-        self.in_place.replace(task)
+        self.in_place.replace(task, self.undo.as_ref())
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {
         self.copies.iter().try_for_each(|copy| staged::publish(task, &copy.file))?;
-        task.commit_with(self.definition(&*task.node().fresh_db()?)?);
+        let db = task.node().fresh_db()?;
+        task.commit_with(self.definition(&db)?);
+        let vm = db.resources.get(&self.name).map(|vm| vm.name.as_str());
+        let command = self.undo.as_ref().map(|own| undo::announce(task, own, vm));
+        task.set_result(serde_json::json!({ "name": self.name, "undo": command }));
         Ok(Flow::Next)
     }
 }
@@ -243,6 +267,7 @@ impl Kind for RestoreVm {
         Step::undoable("stop", Self::stop),
         Step::undoable("plan", Self::plan),
         Step::undoable("copy", Self::copy),
+        Step::undoable("keep", Self::keep),
         Step::required("replace", Self::replace),
         Step::required("publish", Self::publish),
     ];
@@ -263,10 +288,12 @@ impl Kind for RestoreVm {
             .chain(read)
             .chain(copied)
             .chain(self.in_place.claims())
+            .chain(self.undo.iter().flat_map(UndoSnapshot::claims))
             .collect()
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
-        self.copies.iter().try_for_each(|copy| staged::discard(task, &copy.file)).map(|()| Flow::Next)
+        self.copies.iter().try_for_each(|copy| staged::discard(task, &copy.file))?;
+        self.undo.iter().try_for_each(|undo| undo.delete(task)).map(|()| Flow::Next)
     }
 }

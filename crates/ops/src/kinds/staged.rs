@@ -5,7 +5,8 @@ use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths};
 use csv_admin::model::Problem;
 use csv_cluster::db::{Access, Claim};
-use csv_host::files::{Operation, Staged, StagingStep};
+use csv_host::files::{Operation, Staged, StagingStep, VmFilesJob};
+use csv_vm::attributes::Attributes;
 use serde::de::DeserializeOwned;
 
 fn run<T: DeserializeOwned>(task: &Running, file: &Staged, step: StagingStep) -> Result<T> {
@@ -35,6 +36,26 @@ pub(super) fn fill_from(task: &Running, (volume, source): (&str, &str), file: &S
     let cloned =
         Store { node: task, volume }.clone_to(source, (&file.volume, &file.temporary), &task.report());
     cloned.map_err(|problem| explain(file, problem))
+}
+
+/// The attributes of the directories above a file of a snapshot, up to the snapshot's root.
+pub(super) fn directories(task: &Running, (volume, path): (&str, &str)) -> Result<Vec<Attributes>> {
+    let job = VmFilesJob::Directories(paths::absolute(task, volume, path));
+    let mut all: Vec<Attributes> = in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
+    all.truncate(path.matches('/').count().saturating_sub(1));
+    Ok(all)
+}
+
+/// Marks a restored file as its VM's, and keeps it as private as its original was in `directories`.
+pub(super) fn adopt(
+    task: &Running,
+    file: &Staged,
+    directories: Vec<Attributes>,
+    mark: Option<uuid::Uuid>,
+    is_backing: bool,
+) -> Result<()> {
+    let job = VmFilesJob::Adopt { file: temporary_path(task, file), directories, mark, is_backing };
+    in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S).map_err(|problem| explain(file, problem))
 }
 
 pub(super) fn seal(task: &Running, file: &mut Staged) -> Result<()> {

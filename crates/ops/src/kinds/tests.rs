@@ -9,23 +9,26 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// For each kind in the order of [`ALL`], which kinds cannot run beside it (`x`) when all concern the VM `web` and its disk.
-const EXCLUSIONS: [(&str, &str); 16] = [
-    ("back-up-vm", "x..............."),
-    ("clone-vm", ".x.............."),
-    ("evacuate", "..x............."),
-    ("export-vm", "...x..xx.xxxxxx."),
-    ("format", "....x..........."),
-    ("grow", ".....x.........."),
-    ("import-vm", "...x..xx.xxxxxx."),
-    ("move-disk", "...x..xxxxxxxxx."),
-    ("new-file", ".......xx.xx.xx."),
-    ("reboot", "...x..xx.xxxxxx."),
-    ("recover-vm", "...x..xxxxxxxxx."),
-    ("remove-vm", "...x..xxxxxxxxx."),
-    ("rename-vm", "...x..xx.xxxxxx."),
-    ("restore-files", "...x..xxxxxxxxx."),
-    ("restore-vm", "...x..xxxxxxxxx."),
-    ("rolling-update", "...............x"),
+const EXCLUSIONS: [(&str, &str); 19] = [
+    ("back-up-vm", "x.................."),
+    ("clone-vm", ".x................."),
+    ("evacuate", "..x................"),
+    ("export-vm", "...x..xx..xxxx.xx.."),
+    ("format", "....x.............."),
+    ("grow", ".....x............."),
+    ("import-vm", "...x..xx..xxxx.xx.."),
+    ("move-disk", "...x..xxx.xxxx.xx.."),
+    ("new-file", ".......xx..xx..xx.."),
+    ("prune-snapshots", ".........x........."),
+    ("reboot", "...x..xx..xxxx.xx.."),
+    ("recover-vm", "...x..xxx.xxxx.xx.."),
+    ("remove-vm", "...x..xxx.xxxx.xx.."),
+    ("rename-vm", "...x..xx..xxxx.xx.."),
+    ("replicate", "..............x...."),
+    ("restore-files", "...x..xxx.xxxx.xx.."),
+    ("restore-vm", "...x..xxx.xxxx.xx.."),
+    ("rolling-update", ".................x."),
+    ("take-snapshot", "..................x"),
 ];
 
 /// Each kind with all of its claims. The states are stored formats: later releases must read them.
@@ -38,6 +41,7 @@ fn samples(node: &Node) -> Vec<Operation> {
         json!({ "volume": "A", "path": "copy.img", "temporary": ".t", "inode": null, "replaces": false });
     let label = json!({ "name": "web", "kind": "VirtualMachine", "properties": {}, "files": {}, "is_quiesced": false });
     let in_place = json!({ "key": { "name": "s", "id": uuid::Uuid::nil() }, "paths": { "A": ["web.img"] } });
+    let plan = json!({ "schedule": "h", "vm": uuid::Uuid::nil(), "key": "vm-progress.1", "title": "web for schedule h" });
     let files = json!({ "/A/web.img": ["web.img", staged] });
     vec![
         of::<back_up_vm::BackUpVm>(
@@ -72,6 +76,7 @@ fn samples(node: &Node) -> Vec<Operation> {
             json!({ "target": "/A/new.img", "contents": { "clone": { "source": "/A/web.img" } },
             "from": ["A", "web.img"], "to": ["A", "new.img"], "file": null, "result": null }),
         ),
+        of::<prune_snapshots::PruneSnapshots>(node, json!({ "full": { "volume": "A", "bytes": 1 } })),
         of::<reboot::Reboot>(node, json!({ "vm": "web", "group": "web" })),
         of::<recover_vm::RecoverVm>(
             node,
@@ -84,6 +89,7 @@ fn samples(node: &Node) -> Vec<Operation> {
             "paths": disk("remove") }),
         ),
         of::<rename_vm::RenameVm>(node, json!({ "from": "web", "to": "www" })),
+        of::<replicate::Replicate>(node, json!({ "plan": plan, "sent": ["A", in_place["key"]] })),
         of::<restore_files::RestoreFiles>(node, json!({ "files": in_place, "vms": ["web"] })),
         of::<restore_vm::RestoreVm>(
             node,
@@ -91,6 +97,7 @@ fn samples(node: &Node) -> Vec<Operation> {
             "in_place": in_place, "copies": [], "renames": {} }),
         ),
         of::<rolling_update::RollingUpdate>(node, json!({ "client": "id" })),
+        of::<take_snapshot::TakeSnapshot>(node, json!({ "plan": plan })),
     ]
 }
 

@@ -9,6 +9,8 @@ use csv_cluster::db::ClusterDb;
 
 /// A replica lags when it is older than two intervals and this, and a backup is missed after one and a half.
 const MARGIN_MS: u64 = 5 * 60_000;
+/// How long a new VM may lack its files without an alert.
+const FILES_MARGIN_MS: u64 = 60 * 60_000;
 const RETRIES: &str = "Fix the cause; the schedule retries automatically.";
 
 fn alert(kind: AlertKind, subject: &str, text: String, next: &str) -> Alert {
@@ -18,8 +20,21 @@ fn alert(kind: AlertKind, subject: &str, text: String, next: &str) -> Alert {
 
 fn of_member(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Vec<Alert> {
     let (name, spec, mut alerts) = (&plan.name, &plan.definition.spec, Vec::new());
+    let wanted = [true, spec.replicate_to.is_some(), spec.backup_to.is_some()];
+    let is_awaited = plan.progress.lacks_files
+        && plan.progress.first_unix_ms.is_some_and(|at| at.abs_diff(now_unix_ms) < FILES_MARGIN_MS);
     let mut raise = |kind, text: String, next: &str| alerts.push(alert(kind, name, text, next));
-    if let Some(why) = &plan.progress.error {
+    if is_awaited {
+        return alerts;
+    }
+    if !db.has_room_for_property()
+        && plan.keys.iter().zip(wanted).any(|(key, is_wanted)| is_wanted && !db.properties.contains_key(key))
+    {
+        let text = format!(
+            "Schedule {name} cannot record its work, because the cluster database has too many properties"
+        );
+        raise(AlertKind::SnapshotFailed, text, "Run `csvctl cluster update-level`, or remove schedules.");
+    } else if let Some(why) = &plan.progress.error {
         raise(
             AlertKind::SnapshotFailed,
             format!("Schedule {name} cannot take or prune its snapshots: {}", plan.about(why)),
@@ -68,7 +83,7 @@ fn of_member(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Vec<Alert> {
             "Check the target and the link to it, or lengthen the interval.",
         );
     }
-    if let Some((directory, last)) = spec.backup_to.as_ref().zip(plan.backups(db))
+    if let Some((directory, last)) = spec.backup_to.as_ref().zip(plan.backup_state(db))
         && (last.error.is_some() || age_ms(last.last_unix_ms) > plan.every_ms() * 3 / 2 + MARGIN_MS)
     {
         let text = format!(
@@ -145,6 +160,7 @@ mod tests {
         let definition = &mut plan.definition;
         (definition.spec.replicate_to, definition.spec.backup_to, definition.vm_id) =
             (None, Some("/b".into()), Some(uuid::Uuid::nil()));
+        plan.backups = Some(Default::default());
         assert_eq!(
             [kinds(&plan, HOUR_MS), kinds(&plan, 2 * HOUR_MS)],
             [vec![], vec![AlertKind::BackupMissed]]

@@ -2,11 +2,11 @@
 #![expect(clippy::wildcard_enum_match_arm, reason = "each script expects only a few requests")]
 
 use super::diff::Diff;
-use super::scheduler::tests::Leader;
 use super::sets::{self, tests::part};
-use super::store::Store;
+use super::store::{Filter, Store};
+use super::testbed::Leader;
 use csv_admin::model::{FileChange, Problem};
-use csv_types::snapshot::{Change, Label, RefusalKind, Reply, Request, Snapshot};
+use csv_types::snapshot::{Change, RefusalKind, Reply, Request, Snapshot};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -54,7 +54,8 @@ fn a_snapshot_polls_its_volumes_in_turn_and_reports_the_slowest() {
     });
     let (paths, shown) =
         (["A", "B"].map(|volume| (volume.into(), vec!["f".into()])).into(), Mutex::new(Vec::new()));
-    let parts = sets::take(&node, &Label::default(), &paths, &mut (), &|percent| shown.lock().push(percent));
+    let parts =
+        sets::take(&node, &sets::Wanted::default(), &paths, &mut (), &|percent| shown.lock().push(percent));
     assert_eq!((parts.unwrap().len(), shown.into_inner()), (2, vec![10, 20, 100]));
 }
 
@@ -81,10 +82,14 @@ fn an_earlier_coordinator_measures_usage_in_its_list() {
                 damaged: Vec::new(),
                 has_more: false,
                 is_freeing: false,
+                room_bytes: 0,
             }
         }
         _ => Reply::Refused(RefusalKind::Unsupported.because("unknown request")),
     });
-    let (snapshots, _) = Store { node: &node, volume: "A" }.list("", true).unwrap().unwrap();
+    let (snapshots, _) = Store { node: &node, volume: "A" }
+        .list(Filter { with_usage: true, ..Filter::default() }, true)
+        .unwrap()
+        .unwrap();
     assert_eq!(snapshots[0].own_bytes, Some(7));
 }

@@ -2,14 +2,22 @@
 
 mod alerts;
 pub mod diff;
+mod due;
 #[cfg(test)]
 mod limit_tests;
-mod relief;
+pub(crate) mod relief;
 pub mod replicas;
+#[cfg(test)]
+mod retention_model;
 pub mod schedule;
+#[cfg(test)]
+mod schedule_tests;
 pub mod scheduler;
 pub mod sets;
 pub mod store;
+#[cfg(test)]
+pub(crate) mod testbed;
+pub mod undo;
 pub mod vm;
 
 pub use alerts::alerts;

@@ -1,11 +1,13 @@
-//! Deletes scheduled snapshots early on a full volume, but only those that hold space.
+//! Deletes snapshots early on a full volume: first what restores have kept, then the spare ones of schedules, and last the bases of
+//! backups. Of the latter two, only those that hold space.
 
 use super::schedule::Plan;
-use super::sets::{Inventory, Part};
-use super::store::Store;
-use crate::{Backend, Result};
+use super::sets::{self, Inventory, Part};
+use super::store::{Failure, Filter, Store};
+use crate::backups::SNAPSHOT_MARK;
+use crate::{Result, Running};
 use csv_admin::model::Retention;
-use csv_types::snapshot::{Change, DIRECTORY, FULL_PERCENT};
+use csv_types::snapshot::{Change, DIRECTORY, FULL_PERCENT, RefusalKind};
 use std::collections::BTreeSet;
 use std::path::Path;
 use uuid::Uuid;
@@ -16,22 +18,24 @@ const WORTH_ONE_IN: u64 = 1000;
 const CANDIDATES_MAX: usize = 512;
 const COMPARISONS_MAX: usize = 8;
 
-/// True if `spare` has at least `bytes` in blocks that `kept` lacks. Other spare snapshots may share them, and follow in later rounds.
-fn holds_more(store: Store<'_>, spare: &Part, kept: &Part, bytes: u64) -> Result<bool> {
-    let (theirs, mut found) = (store.files(&kept.key())?, 0);
+/// True if `spare` has at least `bytes` in blocks that `kept` lacks, or else the present files. Other spare snapshots may share them,
+/// and follow in later rounds.
+fn holds_more(store: Store<'_>, spare: &Part, kept: Option<&Part>, bytes: u64) -> Result<bool> {
+    let (theirs, mut found) = (kept.map(|kept| store.files(&kept.key())).transpose()?, 0);
     let inside = |part: &Part, path: &str| format!("{DIRECTORY}/{}/{path}", part.label().name);
     for path in
         store.files(&spare.key())?.into_keys().filter(|path| !path.contains(char::REPLACEMENT_CHARACTER))
     {
-        let add = |change: Change| {
+        let mut add = |change: Change| {
             found += if change.is_hole { 0 } else { change.len };
             found < bytes
         };
-        store.compare(
-            theirs.contains_key(&path).then(|| inside(kept, &path)).as_deref(),
-            &inside(spare, &path),
-            add,
-        )?;
+        let other = kept.map_or(path.clone(), |kept| inside(kept, &path));
+        let other = Some(other).filter(|_| theirs.as_ref().is_none_or(|files| files.contains_key(&path)));
+        let absent = |failure: Failure| failure.is(RefusalKind::NotFound).then_some(()).ok_or(failure);
+        if let Err(failure) = store.compare(other.as_deref(), &inside(spare, &path), &mut add) {
+            absent(failure).and_then(|()| store.compare(None, &inside(spare, &path), &mut add))?;
+        }
         if found >= bytes {
             return Ok(true);
         }
@@ -48,36 +52,50 @@ fn overlap(a: &Part, b: &Part) -> bool {
     })
 }
 
-/// Deletes the oldest snapshot that is worth it. Each schedule keeps its newest one.
-pub(super) fn make_room(node: &dyn Backend, volume: &str, volume_bytes: u64) -> Result<()> {
-    let store = Store { node, volume };
-    if store.is_freeing()? {
+/// Deletes the first snapshot that is worth it. Each schedule keeps its newest one.
+pub(crate) fn make_room(task: &Running, volume: &str, volume_bytes: u64) -> Result<()> {
+    let store = Store { node: task, volume };
+    if store.room()?.is_freeing {
         return Ok(());
     }
-    let db = node.fresh_db()?;
-    let parts = Inventory::read(node, &db, None, "", false).parts;
+    let (db, filter) = (task.node().fresh_db()?, Filter { with_check: true, ..Filter::default() });
+    let mut parts = Inventory::query(task, &db, |_| true, filter, &[volume.to_owned()]).parts;
+    parts.retain(|part| !part.label().is_received);
     let expired = Plan::all_members(&db)
         .iter()
         .map(|plan| plan.expired(&parts, &Retention::newest(1)))
         .collect::<Result<Vec<_>>>()?;
     let expired: BTreeSet<Uuid> = expired.into_iter().flatten().collect();
-    let here = parts.iter().filter(|part| part.volume == volume && !part.label().is_received);
-    let (spare, kept): (Vec<&Part>, Vec<&Part>) = here.partition(|part| expired.contains(&part.label().id));
-    'spare: for part in spare.into_iter().take(CANDIDATES_MAX) {
-        for other in kept.iter().rev().filter(|other| overlap(part, other)).take(COMPARISONS_MAX) {
+    let here = || parts.iter().filter(|part| part.volume == volume);
+    let is_base =
+        |part: &Part| part.label().schedule.as_ref().is_some_and(|name| name.starts_with(SNAPSHOT_MARK));
+    let (spare, kept): (Vec<&Part>, Vec<&Part>) =
+        here().filter(|part| !is_base(part)).partition(|part| expired.contains(&part.label().id));
+    let (undo, bases) = (here().filter(|part| part.label().is_undo()), here().filter(|part| is_base(part)));
+    let is_worth = |part: &Part| -> Result<bool> {
+        let others = kept
+            .iter()
+            .rev()
+            .filter(|other| overlap(part, other))
+            .take(COMPARISONS_MAX)
+            .map(|other| Some(*other));
+        for other in others.chain(is_base(part).then_some(None)).filter(|_| !part.label().is_undo()) {
             if !holds_more(store, part, other, volume_bytes / WORTH_ONE_IN)? {
-                continue 'spare;
+                return Ok(false);
             }
         }
-        super::scheduler::delete(node, &parts, part.label().id)?;
-        node.event(
-            "snapshot-pruned",
-            format!(
+        Ok(true)
+    };
+    let candidates = undo.chain(spare.iter().copied().take(CANDIDATES_MAX)).chain(bases.take(CANDIDATES_MAX));
+    for part in candidates.filter(|part| !part.snapshot.is_held) {
+        if is_worth(part)? && sets::prune(task, &parts, &[part.label().id])? > 0 {
+            let text = format!(
                 "snapshot {} was deleted early, because {volume} is {FULL_PERCENT} % full",
                 part.label().name
-            ),
-        );
-        break;
+            );
+            task.node().event("snapshot-pruned", text);
+            break;
+        }
     }
     Ok(())
 }

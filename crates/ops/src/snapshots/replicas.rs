@@ -2,9 +2,13 @@
 
 use super::schedule::load;
 use super::sets::{self, Inventory, Part};
-use crate::{Backend, Result, programs};
-use csv_admin::model::{Problem, Retention, SnapshotOrigin};
+use super::store::Filter;
+use crate::worker::{COPY_LIMIT_S, in_helper};
+use crate::{Backend, Result, Running};
+use csv_admin::model::{Problem, Retention, Role, SnapshotOrigin};
 use csv_cluster::db::{ClusterDb, Command};
+use csv_host::files::Operation;
+use csv_host::replication::{Comparison, Link, LinkJob};
 use csv_types::snapshot::{Label, VmLabel, check_name};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,7 +20,6 @@ const SITE_KEY: &str = "vm-site.";
 const RESTORED_KEY: &str = "restored-replicas";
 const RESTORED_MAX: usize = 1024;
 const DIFFERENCE_KEY: &str = "replica-difference.";
-const VERIFY_LIMIT_S: u32 = 30 * 24 * 3600;
 
 pub(crate) fn site_failovers(db: &ClusterDb, vm: Uuid) -> Option<u32> {
     load(db, &format!("{SITE_KEY}{vm}"))
@@ -28,7 +31,7 @@ pub(crate) fn set_site_failovers(vm: Uuid, count: u32) -> Command {
 
 /// The label for a stream. Refuses one from a site that has lost the VM to this cluster.
 pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
-    let SnapshotOrigin { id, name, created_unix_ms, paths, schedule, vm } = origin;
+    let SnapshotOrigin { id, name, created_unix_ms, paths, schedule, vm, owner, partial } = origin;
     check_name(&name).map_err(Problem::invalid)?;
     let id =
         id.parse().map_err(|error| Problem::invalid(format!("the snapshot's ID is not a UUID: {error}")))?;
@@ -57,26 +60,45 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
             "Stop the VM at the sending site, and fail back before you replicate from there again.",
         ));
     }
-    Ok(Label { id, name, created_unix_ms, paths, is_received: true, schedule, vm, ..Label::default() })
+    Ok(Label {
+        id,
+        name,
+        created_unix_ms,
+        paths,
+        is_received: true,
+        schedule,
+        vm,
+        owner,
+        is_partial: partial,
+        ..Label::default()
+    })
 }
 
 /// The received snapshots of a volume, in the order of their arrival.
 pub fn received(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<Vec<Part>> {
-    let mut inventory = Inventory::read(node, db, Some(volume), "", false);
+    let filter = Filter { with_check: true, ..Filter::default() };
+    let mut inventory = Inventory::query(node, db, |name| name == volume, filter, &[volume.to_owned()]);
     inventory.check_listed(&[volume.to_owned()])?;
     inventory.parts.retain(|part| part.label().is_received);
     inventory.parts.sort_by_key(|part| part.label().arrival);
     Ok(inventory.parts)
 }
 
-/// Schedules of different clusters may have one name.
+/// Schedules of different clusters may have one name. A replica from an earlier release has no owner, and only a VM's shows its cluster.
 fn is_same_series(a: &Label, b: &Label) -> bool {
     let is_same_source = match (&a.vm, &b.vm) {
         (Some(a), Some(b)) => a.id.zip(b.id).map_or(a.name == b.name, |(a, b)| a == b),
-        (None, None) => a.paths.iter().any(|path| b.paths.contains(path)),
+        (None, None) => a.owner.is_some() || a.paths.iter().any(|path| b.paths.contains(path)),
         (Some(_), None) | (None, Some(_)) => false,
     };
-    a.schedule.is_some() && a.schedule == b.schedule && is_same_source
+    let cluster = |of: &Label| of.vm.as_ref().and_then(|vm| vm.cluster);
+    let is_same_owner = match (&a.owner, &b.owner) {
+        (Some(a), Some(b)) => a.is(b),
+        (None, Some(_)) => cluster(a).is_some() && cluster(a) == cluster(b),
+        (None, None) => cluster(a) == cluster(b),
+        (Some(_), None) => false,
+    };
+    a.schedule.is_some() && a.schedule == b.schedule && is_same_source && is_same_owner
 }
 
 /// The one with the latest date that is not in the future.
@@ -138,24 +160,17 @@ pub fn forget_differences(db: &ClusterDb, subject: &str) -> Vec<Command> {
         .collect()
 }
 
-/// The JSON of `csvctl snapshot compare`.
-#[derive(Debug, Deserialize)]
-struct Comparison {
-    present: bool,
-    differing: Vec<String>,
+pub(crate) fn link(node: &dyn Backend, to: &str) -> Result<Link> {
+    Ok(Link { to: to.parse().map_err(Problem::invalid)?, config: node.config_path().to_owned() })
 }
 
-/// Reads a snapshot and its replica at `to`. The inner error is what was found; a difference also raises an alert.
-pub fn verify(node: &dyn Backend, part: &Part, to: &str, mibps: Option<u32>) -> Result<Result<()>> {
-    let &Label { id, ref name, created_unix_ms, ref schedule, ref vm, .. } = part.label();
-    let mut command = programs::csvctl(node, VERIFY_LIMIT_S);
-    command.args(["snapshot", "compare"]).args([
-        format!("--id={id}"),
-        format!("--volume={}", part.volume),
-        format!("--to={to}"),
-    ]);
-    let Comparison { present, differing } =
-        programs::report_while_wanted(node, command.args(mibps.map(|mibps| format!("--mibps={mibps}"))))?;
+/// Reads a snapshot, which the task has claimed, and its replica at `to`. The inner error is what was found; a difference also raises
+/// an alert.
+pub fn verify(task: &Running, part: &Part, to: &str, mibps: Option<u32>) -> Result<Result<()>> {
+    let (node, &Label { ref name, created_unix_ms, ref schedule, ref vm, .. }) = (task.node(), part.label());
+    let job = LinkJob::Compare { link: link(node, to)?, snapshot: part.view(node, Role::Read), mibps };
+    let Comparison { is_present: present, differing } =
+        in_helper(node, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S)?;
     let subject = schedule.as_ref().unwrap_or(name).clone();
     let key = format!(
         "{DIFFERENCE_KEY}{}",

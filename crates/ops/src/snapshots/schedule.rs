@@ -3,20 +3,23 @@
 use super::sets::{self, Part};
 use crate::backups::{self, BackupState};
 use crate::{Backend, Result, names, paths, retention};
-use csv_admin::model::{Retention, Schedule, ScheduleSpec};
-use csv_cluster::db::{ClusterDb, Resource};
+use csv_admin::model::{Problem, Retention, Schedule, ScheduleSpec};
+use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
+use csv_types::snapshot::Owner;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use uuid::Uuid;
 
-/// Exists from the first schedule on. Until then, polling needs no copy of the database.
+/// Exists from the first schedule, backup or restore on: from then on, snapshots may have to be pruned.
 pub const IN_USE_KEY: &str = "snapshot-schedules";
 const DEFINITION_KEY: &str = "snapshot-schedule.";
 const PROGRESS_KEY: &str = "snapshot-progress.";
 const REPLICA_KEY: &str = "snapshot-replica.";
-/// The progress and the replica of one VM in a schedule for several.
-const MEMBER_KEYS: [&str; 2] = ["vm-progress.", "vm-replica."];
+const BACKUPS_KEY: &str = "snapshot-backups.";
+/// The progress, the replica and the backups of one VM in a schedule for several.
+const MEMBER_KEYS: [&str; 3] = ["vm-progress.", "vm-replica.", "vm-backups."];
+const ERROR_CHARS_MAX: usize = 500;
 const VERIFY_MIBPS: u32 = 100;
 const BACKUP_RETRY_MS_MAX: u64 = 15 * 60_000;
 
@@ -32,9 +35,12 @@ pub struct Definition {
     /// The IDs of `spec.vms`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vm_ids: Vec<Uuid>,
+    /// Below feature level 11 a schedule gets none, and its ID is derived from its name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<Uuid>,
 }
 
-/// Written only by the leader's task that takes the snapshots.
+/// Written only by the task that takes the snapshots.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Progress {
     /// The start of the last interval that has its snapshot, and when that was taken.
@@ -52,10 +58,13 @@ pub struct Progress {
     /// What the names of all its snapshots start with.
     #[serde(default)]
     pub prefix: Option<String>,
+    /// Its VM has never had its files yet, as while they are being imported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_files: bool,
     pub error: Option<String>,
 }
 
-/// Written only by the leader's task that replicates.
+/// Written only by the task that replicates.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Replica {
     /// Where `base` is.
@@ -69,6 +78,17 @@ pub struct Replica {
     pub error: Option<String>,
 }
 
+/// Written only by the task that backs up. Backups of other owners in the directory do not count.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Backups {
+    pub directory: String,
+    pub vm: Uuid,
+    #[serde(flatten)]
+    pub state: BackupState,
+    /// Since the last success. Each makes another node try.
+    pub failures: usize,
+}
+
 /// A schedule, or its part for one of its VMs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
@@ -76,13 +96,16 @@ pub struct Plan {
     pub definition: Definition,
     pub progress: Progress,
     pub replica: Replica,
-    /// The properties that hold `progress` and `replica`.
-    pub keys: [String; 2],
+    /// Absent if it makes none.
+    pub backups: Option<Backups>,
+    pub owner: Owner,
+    /// The properties that hold `progress`, `replica` and `backups`.
+    pub keys: [String; 3],
 }
 
-/// The properties of a schedule: its definition, its progress and its replica.
-pub fn keys(name: &str) -> [String; 3] {
-    [DEFINITION_KEY, PROGRESS_KEY, REPLICA_KEY].map(|prefix| format!("{prefix}{name}"))
+/// The properties of a schedule: its definition, its progress, its replica and its backups.
+pub fn keys(name: &str) -> [String; 4] {
+    [DEFINITION_KEY, PROGRESS_KEY, REPLICA_KEY, BACKUPS_KEY].map(|prefix| format!("{prefix}{name}"))
 }
 
 pub(crate) fn load<T: serde::de::DeserializeOwned>(db: &ClusterDb, key: &str) -> Option<T> {
@@ -99,39 +122,77 @@ pub(super) fn stale_keys(db: &ClusterDb, plans: &[Plan]) -> Vec<String> {
         .collect()
 }
 
-/// A note for each schedule that covers a file at `from`, and would not at `to`.
-pub fn left_behind(node: &dyn Backend, db: &ClusterDb, from: &Path, to: &Path) -> Vec<String> {
+/// The commands that make each schedule that covers a file at `from` cover it at `to`, with a note for each. Otherwise its new
+/// snapshots would displace those that have the file. Fails if a schedule cannot follow.
+pub fn following(
+    node: &dyn Backend,
+    db: &ClusterDb,
+    from: &Path,
+    to: &Path,
+) -> Result<Vec<(Command, String)>> {
     let place = |path: &str| paths::locate(node, db, path).ok();
-    let covers = |plan: &Plan, file: &Path| {
-        let mut selected = plan.definition.spec.paths.iter().filter_map(|path| place(path));
-        place(&file.to_string_lossy()).is_some_and(|(volume, file)| {
-            selected.any(|(own, path)| own == volume && Path::new(&file).starts_with(path))
-        })
+    let (old, new) = (from.to_string_lossy(), to.to_string_lossy());
+    let covers = |paths: &[String], file: &str| {
+        let is_below = |(volume, file): (String, String)| {
+            paths
+                .iter()
+                .filter_map(|path| place(path))
+                .any(|(own, path)| own == volume && Path::new(&file).starts_with(path))
+        };
+        place(file).is_some_and(is_below)
     };
-    let note = |plan: Plan| {
-        format!(
-            "warning: schedule {} covers {}, but not {}; add that path to it",
-            plan.name,
-            from.display(),
-            to.display()
-        )
-    };
-    Plan::all(db).into_iter().filter(|plan| covers(plan, from) && !covers(plan, to)).map(note).collect()
+    let mut edits = Vec::new();
+    for Plan { name, mut definition, .. } in
+        Plan::all(db).into_iter().filter(|plan| covers(&plan.definition.spec.paths, &old))
+    {
+        let ScheduleSpec { paths, replicate_to, .. } = &mut definition.spec;
+        paths.retain(|path| place(path) != place(&old));
+        paths.extend((!covers(paths, &new)).then(|| new.to_string()));
+        let volumes = BTreeSet::from_iter(paths.iter().filter_map(|path| Some(place(path)?.0)));
+        let why = match replicate_to {
+            _ if volumes.iter().any(|volume| db.volumes[volume].fs != "xfs") => {
+                "its new volume cannot have snapshots"
+            }
+            Some(_) if volumes.len() > 1 => "it replicates the paths of only one volume",
+            Some(target) if volumes.contains(target) => "it replicates to that volume",
+            Some(_) | None => {
+                edits.extend(
+                    node.to_store(&keys(&name)[0], &definition)
+                        .map(|edit| (edit, format!("schedule {name} now covers {new}"))),
+                );
+                continue;
+            }
+        };
+        let detail = format!("schedule {name} covers {old}, and cannot follow it to {new}, because {why}");
+        return Err(Problem::new(
+            409,
+            detail,
+            "Remove the schedule, which keeps its snapshots, or give it the VM instead of paths; nothing was changed.",
+        ));
+    }
+    Ok(edits)
 }
 
 impl Plan {
-    fn load(db: &ClusterDb, name: &str, definition: Definition, keys: [String; 2]) -> Plan {
+    fn load(db: &ClusterDb, name: &str, definition: Definition, keys: [String; 3]) -> Plan {
+        let id = definition.id.unwrap_or_else(|| db.adopted_id(&format!("schedule/{name}")));
+        let owner = Owner::Schedule { cluster: db.id, id, name: name.to_owned() };
+        let backups = definition.spec.backup_to.clone().zip(definition.vm_id).map(|(directory, vm)| {
+            let own =
+                load::<Backups>(db, &keys[2]).filter(|own| (&own.directory, own.vm) == (&directory, vm));
+            own.unwrap_or(Backups { directory, vm, ..Backups::default() })
+        });
         let target = definition.spec.replicate_to.clone().unwrap_or_default();
         let replica = load::<Replica>(db, &keys[1]).filter(|replica| replica.target == target);
         let (progress, replica) = (
             load(db, &keys[0]).unwrap_or_default(),
             replica.unwrap_or(Replica { target, ..Replica::default() }),
         );
-        Plan { name: name.to_owned(), definition, progress, replica, keys }
+        Plan { name: name.to_owned(), definition, progress, replica, backups, owner, keys }
     }
 
     pub fn named(db: &ClusterDb, name: &str) -> Option<Plan> {
-        let [definition, progress, replica] = keys(name);
+        let [definition, own_keys @ ..] = keys(name);
         let mut definition: Definition = load(db, &definition)?;
         definition.vm_id = definition.vm_id.or(definition.spec.vm.as_ref().map(|vm| db.adopted_id(vm)));
         if let Some(vm) = definition.vm_id.and_then(|id| db.vm_by_id(id)) {
@@ -143,7 +204,7 @@ impl Plan {
                 current.remove(id).into_iter().for_each(|now| name.clone_from(now));
             }
         }
-        Some(Plan::load(db, name, definition, [progress, replica]))
+        Some(Plan::load(db, name, definition, own_keys))
     }
 
     pub fn all(db: &ClusterDb) -> Vec<Plan> {
@@ -152,7 +213,7 @@ impl Plan {
 
     /// What takes snapshots: the schedule itself, or its part for each VM. `only` selects one VM.
     pub fn members(&self, db: &ClusterDb, only: Option<Uuid>) -> Vec<Plan> {
-        let Definition { spec, vm_ids, since_unix_ms, .. } = &self.definition;
+        let Definition { spec, vm_ids, since_unix_ms, id: own_id, .. } = &self.definition;
         if !spec.has_members() {
             return vec![self.clone()];
         }
@@ -166,9 +227,15 @@ impl Plan {
             })?;
             let spec = ScheduleSpec { vm: Some(vm.name.clone()), ..spec.clone() };
             // The names of properties are too short for a schedule's name and an ID.
-            let digest = db.adopted_id(&format!("{}/{id}", self.name));
-            let definition =
-                Definition { spec, since_unix_ms: *since_unix_ms, vm_id: Some(id), vm_ids: Vec::new() };
+            let digest =
+                db.adopted_id(&format!("{}/{id}", own_id.map_or(self.name.clone(), |own| own.to_string())));
+            let definition = Definition {
+                spec,
+                since_unix_ms: *since_unix_ms,
+                vm_id: Some(id),
+                vm_ids: Vec::new(),
+                id: *own_id,
+            };
             Some(Plan::load(
                 db,
                 &self.name,
@@ -190,12 +257,42 @@ impl Plan {
         &self.keys[0]
     }
 
-    /// The same member as `db` has it.
-    pub fn again(&self, db: &ClusterDb) -> Option<Plan> {
-        Plan::named(db, &self.name)?
-            .members(db, self.definition.vm_id)
-            .into_iter()
-            .find(|plan| plan.keys == self.keys)
+    /// What identifies it in the record of a task.
+    pub fn reference(&self) -> PlanRef {
+        PlanRef {
+            schedule: self.name.clone(),
+            vm: self.definition.vm_id,
+            key: self.id().to_owned(),
+            title: self.title(),
+        }
+    }
+
+    fn title(&self) -> String {
+        let of = self.definition.spec.vm.as_ref().map(|vm| format!("{vm} for ")).unwrap_or_default();
+        format!("{of}schedule {}", self.name)
+    }
+
+    /// Logs a failure when it begins, and returns the text to record.
+    pub(crate) fn report(
+        &self,
+        node: &dyn Backend,
+        before: Option<&String>,
+        outcome: &Result<()>,
+    ) -> Option<String> {
+        let why: String = outcome.as_ref().err()?.detail.chars().take(ERROR_CHARS_MAX).collect();
+        if before.is_none() {
+            node.event(
+                "snapshot-failed",
+                format!("schedule {} has failed and will retry: {}", self.name, self.about(&why)),
+            );
+        }
+        Some(why)
+    }
+
+    /// The command that stores a part of its state, unless the schedule has been removed.
+    pub(crate) fn recording(&self, node: &dyn Backend, key: &str, value: &impl Serialize) -> Option<Command> {
+        let definition: Definition = node.load(&keys(&self.name)[0])?;
+        node.to_store(key, value).filter(|_| definition.id == self.definition.id)
     }
 
     /// Adds the VM to a text about one of several.
@@ -204,10 +301,11 @@ impl Plan {
         spec.vm.as_ref().filter(|_| spec.has_members()).map_or(text.to_owned(), |vm| format!("{vm}: {text}"))
     }
 
-    /// What is known of its backups, if it makes some.
-    pub fn backups(&self, db: &ClusterDb) -> Option<BackupState> {
-        let (directory, vm) = self.definition.spec.backup_to.as_ref().zip(self.definition.vm_id)?;
-        Some(backups::states(db, vm).remove(directory).unwrap_or_default())
+    /// What is known of its backups, if it makes some. An earlier release has recorded only those of all owners together.
+    pub fn backup_state(&self, db: &ClusterDb) -> Option<BackupState> {
+        let Backups { directory, vm, state, .. } = self.backups.clone()?;
+        let is_earlier = self.definition.id.is_none() && state == BackupState::default();
+        Some(if is_earlier { backups::states(db, vm).remove(&directory).unwrap_or_default() } else { state })
     }
 
     pub fn view(self, db: &ClusterDb) -> Schedule {
@@ -221,8 +319,8 @@ impl Plan {
             error: first(&|plan| plan.progress.error.clone()),
             replicated_unix_ms: oldest(&|plan| plan.replica.base.map(|(_, at)| at)),
             replication_error: first(&|plan| plan.replica.error.clone()),
-            backed_up_unix_ms: oldest(&|plan| plan.backups(db)?.last_unix_ms),
-            backup_error: first(&|plan| plan.backups(db)?.error),
+            backed_up_unix_ms: oldest(&|plan| plan.backup_state(db)?.last_unix_ms),
+            backup_error: first(&|plan| plan.backup_state(db)?.error),
             name: self.name,
             spec: self.definition.spec,
         }
@@ -260,9 +358,12 @@ impl Plan {
             + &self.name
     }
 
-    /// The name comes from the interval, so a second leader cannot take a second snapshot.
-    pub fn snapshot_name(&self, slot_unix_ms: u64) -> String {
-        format!("{}-{}", self.prefix(), super::stamp(slot_unix_ms))
+    /// The names for an interval's snapshot, so that a second attempt finds it. The second is for when an earlier VM or schedule with
+    /// the same name has taken the first.
+    pub fn snapshot_names(&self, slot_unix_ms: u64) -> [String; 2] {
+        let name = format!("{}-{}", self.prefix(), super::stamp(slot_unix_ms));
+        let own = [self.definition.id, self.definition.vm_id].map(|id| id.unwrap_or_default().as_u128());
+        [name.clone(), format!("{name}-{:04x}", (own[0] ^ own[1]) & 0xffff)]
     }
 
     pub fn needs_replication(&self) -> bool {
@@ -271,8 +372,8 @@ impl Plan {
             && self.progress.taken_unix_ms.is_some_and(|at| Some(at) != arrived)
     }
 
-    pub fn needs_backup(&self, db: &ClusterDb, now_unix_ms: u64) -> bool {
-        let Some(state) = self.backups(db) else { return false };
+    pub fn needs_backup(&self, now_unix_ms: u64) -> bool {
+        let Some(Backups { state, .. }) = &self.backups else { return false };
         // Each attempt takes a snapshot and enters the history of tasks, so a failure is retried after a part of the interval.
         let has_just_failed = state
             .failed_unix_ms
@@ -290,11 +391,11 @@ impl Plan {
     }
 
     pub fn owns(&self, part: &Part) -> bool {
-        let is_of_vm = self
-            .definition
-            .vm_id
-            .is_none_or(|id| part.label().vm.as_ref().is_some_and(|vm| vm.id == Some(id)));
-        !part.label().is_received && part.label().schedule.as_ref() == Some(&self.name) && is_of_vm
+        let label = part.label();
+        let is_owner =
+            label.owner.as_ref().map_or(self.definition.id.is_none(), |owner| owner.is(&self.owner));
+        let is_of_source = label.vm.as_ref().map(|vm| vm.id) == self.definition.vm_id.map(Some);
+        !label.is_received && label.schedule.as_ref() == Some(&self.name) && is_owner && is_of_source
     }
 
     /// The snapshot that was taken last, whatever the clock has done since.
@@ -318,8 +419,29 @@ impl Plan {
     }
 }
 
+/// A plan, as the record of a task names it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PlanRef {
+    schedule: String,
+    vm: Option<Uuid>,
+    key: String,
+    pub(crate) title: String,
+}
+
+impl PlanRef {
+    /// `None` if the schedule was removed, or no longer covers the VM.
+    pub fn find(&self, db: &ClusterDb) -> Option<Plan> {
+        Plan::named(db, &self.schedule)?.members(db, self.vm).into_iter().find(|plan| plan.id() == self.key)
+    }
+
+    /// Lets one task at a time do this work for the plan.
+    pub(crate) fn claim(&self, work: &str) -> Claim {
+        Claim::activity(&format!("the {work} of {}", self.key))
+    }
+}
+
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::super::sets::tests::part;
     use super::*;
 
@@ -339,6 +461,8 @@ pub(super) mod tests {
             definition,
             progress: Progress::default(),
             replica: Replica::default(),
+            backups: None,
+            owner: Owner::Schedule { cluster: Uuid::nil(), id: Uuid::nil(), name: "h".into() },
             keys,
         }
     }
@@ -347,7 +471,7 @@ pub(super) mod tests {
     fn each_interval_is_due_once_under_one_name() {
         let mut plan = hourly();
         assert_eq!(plan.due_slot(5 * HOUR_MS + 7), Some(5 * HOUR_MS));
-        assert_eq!(plan.snapshot_name(5 * HOUR_MS), "h-19700101T050000Z");
+        assert_eq!(plan.snapshot_names(5 * HOUR_MS)[0], "h-19700101T050000Z");
         plan.progress.slot_unix_ms = Some(5 * HOUR_MS);
         assert_eq!(plan.due_slot(6 * HOUR_MS - 1), None);
         assert_eq!(plan.due_slot(9 * HOUR_MS), Some(9 * HOUR_MS));
@@ -380,12 +504,12 @@ pub(super) mod tests {
         let mut members = Plan::all_members(&bed.db);
         members.sort_by_key(Plan::prefix);
         assert_eq!(
-            Vec::from_iter(members.iter().map(|plan| plan.snapshot_name(0))),
+            Vec::from_iter(members.iter().map(|plan| plan.snapshot_names(0)[0].clone())),
             ["a@h-19700101T000000Z", "b@h-19700101T000000Z"]
         );
         bed.db.properties.extend(members.iter().map(|plan| (plan.id().to_owned(), "{}".to_owned())));
         bed.db.resources.remove("a");
         assert_eq!(stale_keys(&bed.db, &Plan::all_members(&bed.db)), [members[0].id()]);
-        assert_eq!([members[0].again(&bed.db), members[1].again(&bed.db)], [None, Some(members[1].clone())]);
+        assert_eq!([0, 1].map(|at| members[at].reference().find(&bed.db)), [None, Some(members[1].clone())]);
     }
 }

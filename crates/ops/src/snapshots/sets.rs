@@ -1,10 +1,10 @@
 //! A snapshot as users see it: one part on each volume, all taken at one instant, with one name and one ID.
 
-use super::store::{Failure, Outcome, Report, Store, retrying, unexpected};
+use super::store::{Failure, Filter, Outcome, Report, Store, retrying, unexpected};
 use crate::retention::{self, Dated};
 use csv_admin::model::Retention;
 
-use crate::{Backend, Result};
+use crate::{Backend, Result, Running};
 use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::{Access, Claim, ClusterDb};
 use csv_types::mount_point;
@@ -68,9 +68,22 @@ impl Part {
     }
 
     pub fn view(&self, node: &dyn Backend, role: Role) -> model::Snapshot {
-        let Snapshot { label, files, bytes, pause_us, is_held, own_bytes } = self.snapshot.clone();
-        let Label { id, name, created_unix_ms, paths, volumes, is_received, schedule, vm, arrival: _ } =
-            label;
+        let Snapshot { label, files, bytes, pause_us, is_held, own_bytes, has_lost_files: _ } =
+            self.snapshot.clone();
+        let Label {
+            id,
+            name,
+            created_unix_ms,
+            paths,
+            volumes,
+            is_received,
+            schedule,
+            vm,
+            owner,
+            is_partial,
+            arrival: _,
+            absent: _,
+        } = label;
         let vm = vm.map(|vm| SnapshotVm {
             id: vm.id.map(|id| id.to_string()),
             name: vm.name,
@@ -88,7 +101,16 @@ impl Part {
                 .join(&name)
                 .display()
                 .to_string(),
-            origin: SnapshotOrigin { id: id.to_string(), name, created_unix_ms, paths, schedule, vm },
+            origin: SnapshotOrigin {
+                id: id.to_string(),
+                name,
+                created_unix_ms,
+                paths,
+                schedule,
+                vm,
+                owner,
+                partial: is_partial,
+            },
             volume: self.volume.clone(),
             volumes: if volumes.is_empty() { vec![self.volume.clone()] } else { volumes },
             files,
@@ -121,17 +143,42 @@ impl Inventory {
         prefix: &str,
         with_usage: bool,
     ) -> Inventory {
+        let needed = Vec::from_iter(only.map(str::to_owned));
+        Inventory::query(
+            node,
+            db,
+            |name| only.is_none_or(|only| only == name),
+            Filter { prefix, with_usage, with_check: false },
+            &needed,
+        )
+    }
+
+    /// Queries the selected volumes at the same time. A stall of one that is not `needed` makes it unavailable soon.
+    pub fn query(
+        node: &dyn Backend,
+        db: &ClusterDb,
+        is_selected: impl Fn(&str) -> bool,
+        filter: Filter<'_>,
+        needed: &[String],
+    ) -> Inventory {
         let (mut inventory, readable) = (Inventory::default(), crate::paths::readable(db));
         let may_have =
             db.volumes.values().filter(|volume| volume.fs == "xfs" && super::check_level(db).is_ok());
-        for volume in may_have.map(|volume| &volume.name).filter(|name| only.is_none_or(|only| only == *name))
-        {
-            let listed = match readable[volume] {
-                true => Store { node, volume }
-                    .list(prefix, with_usage)
-                    .map_err(|failure| Problem::from(failure).detail),
-                false => Err("it is not online".to_owned()),
+        let list = |volume: &String| match readable[volume] {
+            true => Store { node, volume }
+                .list(filter, needed.contains(volume))
+                .map_err(|failure| Problem::from(failure).detail),
+            false => Err("it is not online".to_owned()),
+        };
+        let lists = std::thread::scope(|scope| {
+            let volumes = may_have.map(|volume| &volume.name).filter(|name| is_selected(name));
+            let running = Vec::from_iter(volumes.map(|volume| (volume, scope.spawn(|| list(volume)))));
+            let joined = |list: std::thread::ScopedJoinHandle<'_, _>| {
+                list.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             };
+            Vec::from_iter(running.into_iter().map(|(volume, list)| (volume, joined(list))))
+        });
+        for (volume, listed) in lists {
             match listed {
                 Ok(None) => {}
                 Ok(Some((snapshots, damaged))) => {
@@ -244,7 +291,9 @@ pub fn expired(parts: &[Part], rules: &Retention) -> Result<Vec<Uuid>> {
         largest = bytes(set).max(largest);
         Dated {
             unix_ms: set[0].label().created_unix_ms,
-            is_good: check_complete(set).is_ok() && !has_emptied(set, largest),
+            is_good: check_complete(set).is_ok()
+                && !set.iter().any(|part| part.snapshot.has_lost_files)
+                && !has_emptied(set, largest),
         }
     };
     let kept = retention::kept(rules, &Vec::from_iter(sets.iter().map(dated)))?;
@@ -279,10 +328,27 @@ impl Quiesce for () {
     }
 }
 
-/// Takes a snapshot of `paths`, which are by volume. `label` gives its name, schedule and VM.
+/// A snapshot that is to be taken.
+#[derive(Debug, Clone, Default)]
+pub struct Wanted {
+    /// Its name, owner, schedule and VM.
+    pub label: Label,
+    /// An earlier copy is deleted in exchange, so a nearly full volume accepts it.
+    pub is_successor: bool,
+}
+
+impl Wanted {
+    /// One that the task's user has asked for.
+    #[must_use]
+    pub fn manual(task: &Running, name: String) -> Wanted {
+        Wanted { label: Label { name, owner: Some(task.person()), ..Label::default() }, is_successor: false }
+    }
+}
+
+/// Takes a snapshot of `paths`, which are by volume.
 pub fn take(
     node: &dyn Backend,
-    label: &Label,
+    Wanted { label, is_successor }: &Wanted,
     paths: &BTreeMap<String, Vec<String>>,
     quiesce: &mut dyn Quiesce,
     report: Report<'_>,
@@ -301,7 +367,7 @@ pub fn take(
             Label { id: Uuid::new_v4(), created_unix_ms, volumes: volumes.clone(), ..label.clone() };
         quiesce.begin(&mut label);
         let mut attempt = Attempt { node, key: label.key(), begun: Vec::new() };
-        let paused = attempt.pause(&label, paths);
+        let paused = attempt.pause(&label, paths, *is_successor);
         let released = attempt.release(paths.len() > 1);
         let ended = quiesce.end().and_then(|()| check_claims()).map_err(Failure::from);
         paused
@@ -321,11 +387,16 @@ struct Attempt<'a> {
 
 impl<'a> Attempt<'a> {
     /// Volumes are paused in the order of their names, so two snapshots cannot wait for each other.
-    fn pause(&mut self, label: &Label, paths: &'a BTreeMap<String, Vec<String>>) -> Outcome<()> {
+    fn pause(
+        &mut self,
+        label: &Label,
+        paths: &'a BTreeMap<String, Vec<String>>,
+        is_successor: bool,
+    ) -> Outcome<()> {
         for (volume, own) in paths {
             let (store, label) =
                 (Store { node: self.node, volume }, Box::new(Label { paths: own.clone(), ..label.clone() }));
-            let begun = store.ask(Request::Begin { label, from: None, hold: paths.len() > 1 });
+            let begun = store.ask(Request::Begin { label, from: None, hold: paths.len() > 1, is_successor });
             if !matches!(begun, Err(Failure::Refused(_))) {
                 self.begun.push(store);
             }
@@ -370,7 +441,10 @@ impl<'a> Attempt<'a> {
             let delete = || store.ask(Request::Delete(self.key.clone()));
             let deleted =
                 delete().and_then(|reply| store.finish(&self.key, &drop).map_or(Ok(reply), |_| delete()));
-            if let Err(failure) = deleted {
+            // The next driver of a task removes what this one has left.
+            if let (Err(failure), Ok(())) =
+                (deleted, self.node.running().map_or(Ok(()), Running::check_driver))
+            {
                 let (name, why) = (&self.key.name, Problem::from(failure).detail);
                 let text = format!(
                     "a part of the failed snapshot {name} may remain on {}; delete it: {why}",
@@ -382,24 +456,43 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// Deletes all parts, or none if one is held.
-pub fn delete(node: &dyn Backend, parts: &[Part]) -> Result<()> {
-    check_unread(node, parts)?;
+/// Deletes all parts, or none if one is held or being read.
+pub fn delete(task: &Running, parts: &[Part]) -> Result<()> {
+    task.claim(parts.iter().map(|part| claim(&part.volume, &part.label().name, Access::Remove)))?;
     let held_first = parts.iter().filter(|part| part.snapshot.is_held).chain(parts);
-    held_first.into_iter().try_for_each(|part| part.ask(node, Request::Delete(part.key())))
+    held_first.into_iter().try_for_each(|part| part.ask(task, Request::Delete(part.key())))
+}
+
+/// Deletes the snapshots with these IDs, and returns how many. One that another operation reads is left for the next time.
+pub fn prune(task: &Running, parts: &[Part], ids: &[Uuid]) -> Result<usize> {
+    let mut count = 0;
+    for id in ids {
+        let own = Vec::from_iter(parts.iter().filter(|part| part.label().id == *id).cloned());
+        let claims =
+            Vec::from_iter(own.iter().map(|part| claim(&part.volume, &part.label().name, Access::Remove)));
+        let is_free = || {
+            task.node().check_unclaimed(&*task.db()?, |held| claims.iter().any(|claim| claim.excludes(held)))
+        };
+        if is_free().is_ok() {
+            count += delete(task, &own)
+                .map(|()| 1)
+                .or_else(|problem| is_free().map_or(Ok(0), |()| Err(problem)))?;
+            task.amend(|stage| {
+                stage.claims.retain(|claim| !claims.contains(claim) || ids.last() == Some(id))
+            })?;
+        }
+    }
+    Ok(count)
+}
+
+fn claim(volume: &str, name: &str, access: Access) -> Claim {
+    Claim::path(volume, &format!("{DIRECTORY}/{name}"), access)
 }
 
 /// The claim of an operation that reads a snapshot.
 #[must_use]
 pub fn reading(volume: &str, name: &str) -> Claim {
-    Claim::path(volume, &format!("{DIRECTORY}/{name}"), Access::Read)
-}
-
-/// Fails if another operation reads one of the parts.
-pub fn check_unread(node: &dyn Backend, parts: &[Part]) -> Result<()> {
-    node.check_unclaimed(&*node.db()?, |claim| {
-        parts.iter().any(|part| *claim == reading(&part.volume, &part.label().name))
-    })
+    claim(volume, name, Access::Read)
 }
 
 #[cfg(test)]

@@ -7,10 +7,17 @@ use csv_host::files::Operation;
 use csv_types::admin::{self, Answer};
 use csv_types::snapshot::{Change, Key, Refusal, RefusalKind, Reply, Request, Snapshot, UsageCursor};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 /// How often work is started if failovers interrupt it.
 const TRIES_MAX: usize = 3;
+/// How long a request waits for a volume that it may not need. It covers a failover.
+const OPTIONAL_LIMIT: Duration = Duration::from_secs(10);
+/// The same after that volume has timed out.
+const STALLED_LIMIT: Duration = Duration::from_millis(300);
+/// No name has this prefix.
+pub(crate) const NO_NAME: &str = "/";
 
 /// Receives the percentage of long work that is done.
 pub type Report<'a> = &'a dyn Fn(u8);
@@ -73,6 +80,36 @@ pub(super) fn parse_cursor<T: serde::de::DeserializeOwned>(cursor: &str) -> Resu
 
 type Listing = (Vec<Snapshot>, BTreeSet<String>);
 
+/// Which snapshots to list, and how.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Filter<'a> {
+    /// What their names start with.
+    pub prefix: &'a str,
+    pub with_usage: bool,
+    /// Finds those that have lost files.
+    pub with_check: bool,
+}
+
+impl Filter<'_> {
+    fn request(self, after: Option<String>) -> Request {
+        Request::List {
+            after,
+            with_usage: self.with_usage,
+            prefix: self.prefix.to_owned(),
+            with_check: self.with_check,
+        }
+    }
+}
+
+/// The free space of a volume.
+#[derive(Debug, Clone, Copy)]
+pub struct Room {
+    /// Until it counts as full.
+    pub bytes: u64,
+    /// The space of deleted files and snapshots is still being freed.
+    pub is_freeing: bool,
+}
+
 #[derive(Clone, Copy)]
 pub struct Store<'a> {
     pub node: &'a dyn Backend,
@@ -92,7 +129,12 @@ impl Store<'_> {
 
     /// With `job`, the reply may be [`Reply::Working`].
     pub(super) fn call(self, what: Request, job: Option<Uuid>) -> Outcome<Reply> {
-        let request = admin::Request::Snapshot { volume: self.volume.to_owned(), what, job };
+        self.call_within(what, job, None)
+    }
+
+    fn call_within(self, what: Request, job: Option<Uuid>, limit: Option<Duration>) -> Outcome<Reply> {
+        let task = self.node.running().and_then(crate::Running::reference);
+        let request = admin::Request::Snapshot { volume: self.volume.to_owned(), what, job, task, limit };
         let Answer::Snapshot { reply } = self.node.volume(&request)? else { return unexpected() };
         if let Reply::Refused(Refusal { kind, message }) = reply {
             return Err(Failure::Refused(kind.because(format!("{}: {message}", self.volume))));
@@ -126,38 +168,57 @@ impl Store<'_> {
         Ok(UsagePage { own_bytes, next: next.map(|next| serde_json::json!(next).to_string()) })
     }
 
-    /// The intact snapshots and the names of the damaged ones, of those that start with `prefix`. `None` if the volume cannot have
-    /// snapshots.
-    pub fn list(self, prefix: &str, with_usage: bool) -> Outcome<Option<Listing>> {
+    /// The intact snapshots and the names of the damaged ones. `None` if the volume cannot have snapshots. Unless the volume
+    /// `is_needed`, a stall of it delays the caller only briefly.
+    pub fn list(self, filter: Filter<'_>, is_needed: bool) -> Outcome<Option<Listing>> {
+        let (stalled, began) = (&self.node.ledger().stalled, Instant::now());
+        if !is_needed && stalled.lock().contains(self.volume) {
+            self.call_within(
+                Filter { prefix: NO_NAME, ..Filter::default() }.request(None),
+                None,
+                Some(STALLED_LIMIT),
+            )?;
+        }
+        let listed = self.list_within(filter, Some(OPTIONAL_LIMIT).filter(|_| !is_needed));
+        match listed.is_err() && began.elapsed() >= OPTIONAL_LIMIT {
+            true => stalled.lock().insert(self.volume.to_owned()),
+            false => stalled.lock().remove(self.volume),
+        };
+        listed
+    }
+
+    fn list_within(self, filter: Filter<'_>, limit: Option<Duration>) -> Outcome<Option<Listing>> {
         // An earlier release measures only as part of the list. Any other cause fails the list too.
-        let Some(Ok(mut page)) = with_usage.then(|| self.usage_page(None)) else {
-            return self.list_pages(prefix, with_usage);
+        let Some(Ok(mut page)) = filter.with_usage.then(|| self.usage_page(None)) else {
+            return self.list_pages(filter, limit);
         };
         let mut sums = BTreeMap::new();
         while let Some(cursor) = page.add_to(&mut sums) {
             page = self.usage_page(Some(&cursor))?;
         }
-        let mut listing = self.list_pages(prefix, false)?;
+        let mut listing = self.list_pages(Filter { with_usage: false, ..filter }, limit)?;
         for snapshot in listing.iter_mut().flat_map(|(snapshots, _)| snapshots) {
             snapshot.own_bytes = sums.get(&snapshot.label.name).copied();
         }
         Ok(listing)
     }
 
-    /// True if the space of deleted files and snapshots is still being freed.
-    pub fn is_freeing(self) -> Outcome<bool> {
-        // No name has this prefix.
-        let reply = self.ask(Request::List { after: None, with_usage: false, prefix: "/".into() })?;
-        Ok(matches!(reply, Reply::Page { is_freeing: true, .. }))
+    pub fn room(self) -> Outcome<Room> {
+        let Reply::Page { is_freeing, room_bytes, .. } =
+            self.ask(Filter { prefix: NO_NAME, ..Filter::default() }.request(None))?
+        else {
+            return unexpected();
+        };
+        Ok(Room { bytes: room_bytes, is_freeing })
     }
 
-    fn list_pages(self, prefix: &str, with_usage: bool) -> Outcome<Option<Listing>> {
+    fn list_pages(self, filter: Filter<'_>, limit: Option<Duration>) -> Outcome<Option<Listing>> {
         let mut all: Vec<Snapshot> = Vec::new();
         let mut all_damaged = BTreeSet::new();
         loop {
             let after = all.last().map(|snapshot| snapshot.label.name.clone());
             let Reply::Page { is_supported, snapshots, damaged, has_more, .. } =
-                self.ask(Request::List { after, with_usage, prefix: prefix.to_owned() })?
+                self.call_within(filter.request(after), None, limit)?
             else {
                 return unexpected();
             };
@@ -169,13 +230,18 @@ impl Store<'_> {
         }
     }
 
+    /// Clones `source` within the volume.
+    pub(crate) fn share(self, source: &str, target: &str, report: Report<'_>) -> Outcome<()> {
+        let request = Request::Clone { source: source.to_owned(), target: target.to_owned() };
+        retrying(|| self.follow(&request, report)).map(drop)
+    }
+
     /// Clones `source`, or copies it if that is impossible. Returns true for a clone.
     pub fn clone_to(self, source: &str, (volume, target): (&str, &str), report: Report<'_>) -> Result<bool> {
         if volume == self.volume && super::check_level(&*self.node.db()?).is_ok() {
-            let request = Request::Clone { source: source.to_owned(), target: target.to_owned() };
-            match retrying(|| self.follow(&request, report)) {
+            match self.share(source, target, report) {
                 Err(failure) if failure.is(RefusalKind::Unsupported) => {}
-                other => return Ok(other.map(|_| true)?),
+                other => return Ok(other.map(|()| true)?),
             }
         }
         let (source_volume, source, path) = (self.volume.to_owned(), source.to_owned(), target.to_owned());

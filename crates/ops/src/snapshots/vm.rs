@@ -1,6 +1,6 @@
 //! Snapshots and clones of a VM: its writable disks with their backing files, its firmware variables and its definition.
 
-use super::sets::{self, Inventory, Part, Quiesce};
+use super::sets::{self, Inventory, Part, Quiesce, Wanted};
 use super::store::{Outcome, Report, Store};
 use crate::edits::named_vm;
 use crate::guest::STATUS;
@@ -43,10 +43,23 @@ pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Res
     let live_disks = status.live_disks().into_iter().flatten().map(|(_, path)| path.into()).collect();
     let (id, running) = (db.vm_id(vm), Resource { properties: properties.clone(), ..vm.clone() });
     let job = VmFilesJob::Describe { vm: running, live_disks, mark: Some(id), volumes: readable(db) };
-    let VmFiles { files, backing } = in_helper(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
+    let files: VmFiles = in_helper(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
+    Ok((label_of(node, db, vm, properties, files)?, status.is_running()))
+}
+
+/// Also records the backing files, because a snapshot with this label will depend on them.
+pub(crate) fn label_of(
+    node: &dyn Backend,
+    db: &ClusterDb,
+    vm: &Resource,
+    properties: std::collections::BTreeMap<String, String>,
+    VmFiles { files, backing, .. }: VmFiles,
+) -> Result<VmLabel> {
+    crate::backing::record_files(node, db, backing.values().flatten())?;
+    let id = db.vm_id(vm);
     let group = db.groups.get(&vm.group).map(|group| group.policy.clone()).unwrap_or_default();
     let policies = Policies { group, resource: vm.policy.clone(), possible: vm.possible.clone() };
-    let label = VmLabel {
+    Ok(VmLabel {
         name: vm.name.clone(),
         kind: vm.kind.clone(),
         properties,
@@ -57,8 +70,7 @@ pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Res
         cluster: Some(db.id),
         site_failovers: super::replicas::site_failovers(db, id),
         policies: Some(serde_json::json!(policies)),
-    };
-    Ok((label, status.is_running()))
+    })
 }
 
 /// The paths that a snapshot of the VM would have now.
@@ -99,25 +111,26 @@ impl Quiesce for Freeze<'_> {
     }
 }
 
-/// Takes a snapshot with the name and schedule in `label`. Also returns a note for the user.
+/// Also returns a note for the user.
 pub fn take(
-    node: &dyn Backend,
+    task: &Running,
     vm: &str,
-    label: Label,
+    mut wanted: Wanted,
     may_freeze: bool,
     report: Report<'_>,
 ) -> Outcome<(Vec<Part>, Option<String>)> {
-    let db = node.fresh_db()?;
+    let (node, db) = (task.node(), task.node().fresh_db()?);
     let (described, is_running) = describe(node, &db, named_vm(&db, vm)?)?;
     let paths = by_volume(node, &db, described.captured())?;
     let mut freeze = Freeze { node, vm, is_wanted: may_freeze && is_running, is_frozen: false, note: None };
-    let parts = sets::take(node, &Label { vm: Some(described), ..label }, &paths, &mut freeze, report)?;
+    wanted.label.vm = Some(described);
+    let parts = sets::take(node, &wanted, &paths, &mut freeze, report)?;
     let lacks_id = |part: &&Part| part.label().vm.as_ref().is_some_and(|recorded| recorded.id.is_none());
     // The snapshot would belong to the VM that had this name at the upgrade.
     if let Some(part) =
         parts.iter().find(lacks_id).filter(|_| db.vm_id(&db.resources[vm]) != db.adopted_id(vm))
     {
-        sets::delete(node, &parts)?;
+        sets::delete(task, &parts)?;
         let detail = format!(
             "the coordinator of {} runs an earlier release, which cannot record the ID of {vm}",
             part.volume

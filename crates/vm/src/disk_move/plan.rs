@@ -10,15 +10,15 @@
 //!
 //! A move is revoked by deleting its ticket. The volume executes either that or the rename, so a late commit cannot succeed.
 
+use crate::attributes::{self, Attributes};
 use crate::qemu::stable_hash;
 use csv_resource_base::if_exists;
+use csv_types::task::MOVE_PREFIX as PREFIX;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-
-const PREFIX: &str = ".csv-move-";
 
 /// One attempt to move one file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl Plan {
         Ok(anchor.is_some() && anchor == inode(&self.target)?)
     }
 
-    /// Creates the empty target, with the owner and mode of the source, and the ticket.
+    /// Creates the empty target, with the attributes of the source, and the ticket.
     ///
     /// # Errors
     /// `AlreadyExists` if another file has the target's name.
@@ -108,15 +108,16 @@ impl Plan {
         if !self.is_source(&source) {
             return Err(io::Error::other("the image was replaced"));
         }
-        self.target.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let directories = Attributes::above(&self.source)?;
+        attributes::create_above(&self.target, &directories)?;
         for path in [&self.source, &self.target] {
             fs::DirBuilder::new().mode(0o700).create(self.trash(path))?;
             sync_parent(path)?;
         }
         let target =
             File::options().read(true).write(true).create_new(true).mode(0o600).open(self.anchor())?;
-        std::os::unix::fs::fchown(&target, Some(source.uid()), Some(source.gid()))?;
-        target.set_permissions(PermissionsExt::from_mode(source.mode() & 0o777))?;
+        Attributes::of(&File::open(&self.source)?)?.apply(&target)?;
+        attributes::keep_private(&target, &self.target, &directories)?;
         fs::hard_link(self.anchor(), &self.target)?;
         self.target.ancestors().take_while(|path| path.parent().is_some()).try_for_each(sync_parent)?;
         unless_exists(fs::DirBuilder::new().mode(0o700).create(tickets(&self.source)))?;

@@ -277,10 +277,11 @@ fn place_of_base(image: &Path, name: &str) -> Result<PathBuf, Failure> {
     let dir = real(image.parent().unwrap_or(image))?;
     let base = real(&dir.join(name))?;
     // A guest that has broken out of QEMU can write any name into its own image's header.
-    let is_public = std::fs::metadata(&base).is_ok_and(|meta| meta.is_file() && meta.mode() & 0o004 != 0);
-    if !is_public {
+    let is_allowed = std::fs::metadata(&base)
+        .is_ok_and(|meta| meta.is_file() && meta.mode() & (0o004 | crate::attributes::BACKING_BIT) != 0);
+    if !is_allowed {
         return Err(Failure::Config(format!(
-            "the image {} is based on {}, which is not a world-readable file; to allow it as a backing file, run chmod o+r",
+            "the image {} is based on {}, which is not allowed as a backing file; allow it with chmod +t, which keeps it private",
             image.display(),
             base.display()
         )));

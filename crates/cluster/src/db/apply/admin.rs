@@ -241,6 +241,8 @@ impl ClusterDb {
         }
         // Nodes that were removed before that know them too.
         self.secrets_are_out |= self.feature_level < KEYS_LEVEL && to >= KEYS_LEVEL;
+        // Until then it was off by default, and a stored value does not show who has chosen it.
+        self.settings.smb_encrypt |= (self.feature_level + 1..=to).contains(&crate::db::OWNERS_LEVEL);
         self.feature_level = to;
         let name = self.name.clone();
         self.emit(at, EventKind::FeatureLevelRaised, None, &name, format!("feature level {to}"));

@@ -29,7 +29,11 @@ impl ClusterDb {
         if level == 0 {
             return Err(Refused::Invalid("feature levels start at 1".into()));
         }
-        let mut settings = Settings::default();
+        // The log of an earlier release must replay with its default.
+        let mut settings = Settings {
+            smb_encrypt: init.node.feature_level >= crate::db::OWNERS_LEVEL,
+            ..Settings::default()
+        };
         settings.set_all(&init.settings)?;
         self.format = FORMAT;
         self.name = init.name.clone();

@@ -7,6 +7,7 @@ use super::super::{
     CHECKPOINT_BYTES_MAX, ClusterDb, Group, GroupPolicy, PROPERTY_BYTES_MAX, RECORDS_BYTES_MAX, RECORDS_MAX,
     SNAPSHOT_BYTES_MAX, Secrets, TOKENS_MAX, Token,
 };
+use super::super::{OWNERS_LEVEL, PROPERTIES_MAX};
 use super::resources::resource_bytes;
 use super::{At, PROPERTY_NAME_BYTES_MAX, check_long_name, check_name, done, is_sha256, unchanged};
 use std::collections::BTreeMap;
@@ -15,13 +16,21 @@ use std::collections::BTreeMap;
 const OWN_PROPERTY_BYTES_MAX: usize = 1024;
 
 impl ClusterDb {
+    /// False if no further property can be added.
+    #[must_use]
+    pub fn has_room_for_property(&self) -> bool {
+        self.properties.len() < if self.feature_level < OWNERS_LEVEL { RECORDS_MAX } else { PROPERTIES_MAX }
+    }
+
     pub(super) fn property(&mut self, key: &str, value: Option<&str>) -> Answer {
         check_long_name("property", key, PROPERTY_NAME_BYTES_MAX)?;
         let Some(value) = value else {
             return if self.properties.remove(key).is_some() { done() } else { unchanged() };
         };
         check_bytes("a property", value.len(), PROPERTY_BYTES_MAX)?;
-        room(&self.properties, key, "properties")?;
+        if !self.has_room_for_property() && !self.properties.contains_key(key) {
+            return Err(Refused::TooMany { what: "properties".into(), max: self.properties.len() as u64 });
+        }
         self.room_for(self.properties.get(key).map_or(0, String::len), value.len(), key)?;
         self.properties.insert(key.into(), value.into());
         done()

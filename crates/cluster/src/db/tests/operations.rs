@@ -22,6 +22,7 @@ fn operation(id: &str, claims: Vec<Claim>) -> Operation {
         stage: Stage { claims, can_cancel: true, ..Stage::default() },
         is_cancelled: false,
         ending: None,
+        is_routine: false,
     }
 }
 
@@ -204,4 +205,44 @@ fn an_older_database_does_not_continue_its_operations() {
         assert_eq!(db.operations.apply(&abandon, &|_| Some(true)), Ok(true));
         assert!(db.operations.running.is_empty());
     }
+}
+
+#[test]
+fn routine_tasks_displace_only_each_other_from_the_history() {
+    let mut all = Operations::default();
+    for number in 0..2 * HISTORY_MAX {
+        let new = Operation { is_routine: number > 0, ..operation(&number.to_string(), Vec::new()) };
+        let ending = if number == 1 { Ending::Failed } else { Ending::Done };
+        let end = OperationChange::End { hold: new.hold(), stage: Stage::default(), ending };
+        [OperationChange::Begin(new), end]
+            .iter()
+            .for_each(|change| drop(all.apply(change, &|_| Some(true)).unwrap()));
+    }
+    assert_eq!(
+        (all.ended.len(), [&all.ended[0].id, &all.ended[1].id]),
+        (130, [&"0".to_owned(), &"1".to_owned()])
+    );
+}
+
+#[test]
+fn a_coordinator_learns_who_drives_a_task_and_whether_it_replaces_files() {
+    use csv_types::task::Query;
+    let mut db = ClusterDb { feature_level: crate::db::OPERATIONS_LEVEL, ..ClusterDb::default() };
+    let claims = vec![
+        Claim::path("A", "f", crate::db::Access::Replace),
+        Claim::path("B", "f", crate::db::Access::Read),
+    ];
+    db.operations.running.insert("a".into(), operation("a", claims));
+    let drives = |id, node, turn| db.answer_about_task("A", id, Query::IsDrivenBy { node: n(node), turn });
+    assert_eq!(
+        [
+            drives("a", 2, Some(0)),
+            drives("a", 2, None),
+            drives("a", 2, Some(1)),
+            drives("a", 1, None),
+            drives("b", 2, None)
+        ],
+        [true, true, false, false, false]
+    );
+    assert_eq!(["A", "B"].map(|volume| db.answer_about_task(volume, "a", Query::IsReplacing)), [true, false]);
 }

@@ -1,0 +1,26 @@
+//! Rejects the requests of a task that has ended or has another driver (decision 077).
+//!
+//! A node that returns from a partition resends its calls, and may not know yet that it was replaced. The check is repeated under
+//! the locks of the change, so that the next driver's work cannot come between the two.
+
+use super::Result;
+use crate::calls::Call;
+use crate::coordinator::Coordinator;
+use csv_types::snapshot::RefusalKind;
+use csv_types::task::Query;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// Covers an election, or a restart of csvd.
+const QUERY_LIMIT: Duration = Duration::from_secs(25);
+
+pub(super) fn check(coordinator: &Coordinator, call: &Call, task: Uuid, turn: Option<u64>) -> Result<()> {
+    let query = Query::IsDrivenBy { node: call.at.node, turn };
+    match (coordinator.options.tasks)(task, query, QUERY_LIMIT) {
+        Some(true) => Ok(()),
+        Some(false) => Err(RefusalKind::Conflict.because("the task has ended, or another node has taken it over").into()),
+        None => Err(RefusalKind::Interrupted
+            .because("the volume's coordinator cannot reach the cluster to confirm the task; check `csvctl quorum show`")
+            .into()),
+    }
+}

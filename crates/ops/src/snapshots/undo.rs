@@ -1,0 +1,101 @@
+//! The snapshots in which restores keep what they replace. The database has the time at which each expires, so that no volume must be
+//! searched for them.
+
+use super::schedule::{IN_USE_KEY, load};
+use super::sets::{self, Inventory};
+use super::store::{Filter, Store};
+use crate::{Backend, LOOK_EVERY, Result, Running};
+use csv_cluster::db::{Claim, ClusterDb, Command};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+pub(crate) const KEPT_DAYS: u64 = 7;
+const DAY_MS: u64 = 86_400_000;
+/// With the ID of the restore.
+const KEY: &str = "undo-snapshot.";
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct UndoSnapshot {
+    key: String,
+    pub(crate) name: String,
+    pub(crate) volumes: Vec<String>,
+    pub(crate) expires_unix_ms: u64,
+}
+
+pub(super) fn expired(db: &ClusterDb, now_unix_ms: u64) -> Vec<UndoSnapshot> {
+    let keys =
+        db.properties.range(KEY.to_owned()..).map(|(key, _)| key).take_while(|key| key.starts_with(KEY));
+    keys.filter_map(|key| load::<UndoSnapshot>(db, key))
+        .filter(|undo| undo.expires_unix_ms <= now_unix_ms)
+        .collect()
+}
+
+impl UndoSnapshot {
+    /// The one that this task is going to take.
+    pub(crate) fn new(task: &Running, vm: Option<&str>, volumes: Vec<String>) -> Result<UndoSnapshot> {
+        let (now_unix_ms, prefix) = (task.view()?.now_unix_ms, vm.map(super::vm::prefix).unwrap_or_default());
+        let name = format!("{prefix}undo-{}-{}", super::stamp(now_unix_ms), &task.id()[..4]);
+        Ok(UndoSnapshot {
+            key: format!("{KEY}{}", task.id()),
+            name,
+            volumes,
+            expires_unix_ms: now_unix_ms + KEPT_DAYS * DAY_MS,
+        })
+    }
+
+    pub(crate) fn claims(&self) -> impl Iterator<Item = Claim> {
+        self.volumes.iter().map(|volume| sets::reading(volume, &self.name))
+    }
+
+    /// Precedes the snapshot, so that it expires whatever happens to its task.
+    pub(crate) fn record(&self, node: &dyn Backend) -> Result<()> {
+        node.store(IN_USE_KEY, &true).and_then(|_| node.store(&self.key, self)).map(drop)
+    }
+
+    /// Deletes it. If it is held, being read or unavailable, that is tried again in a day.
+    pub(crate) fn delete(&self, task: &Running) -> Result<()> {
+        let (db, filter) = (task.node().fresh_db()?, Filter { prefix: &self.name, ..Filter::default() });
+        if !db.properties.contains_key(&self.key) {
+            return Ok(());
+        }
+        let Inventory { mut parts, unavailable, .. } =
+            Inventory::query(task, &db, |name| self.volumes.iter().any(|own| own == name), filter, &[]);
+        parts.retain(|part| part.label().is_undo() && part.label().name == self.name);
+        let mut ids = Vec::from_iter(parts.iter().map(|part| part.label().id));
+        ids.dedup();
+        let is_held = parts.iter().any(|part| part.snapshot.is_held);
+        let is_gone = !is_held && sets::prune(task, &parts, &ids)? == ids.len() && unavailable.is_empty();
+        let later = UndoSnapshot { expires_unix_ms: task.view()?.now_unix_ms + DAY_MS, ..self.clone() };
+        task.commit_with(match is_gone {
+            true => Some(Command::Property { key: self.key.clone(), value: None }),
+            false => task.node().to_store(&self.key, &later),
+        });
+        Ok(())
+    }
+}
+
+/// Deletes the undo snapshots of a volume, oldest first, until it has room for `bytes` or none is left.
+pub(crate) fn make_room(task: &Running, volume: &str, bytes: u64) -> Result<()> {
+    let store = Store { node: task, volume };
+    if store.room()?.bytes >= bytes {
+        return Ok(());
+    }
+    let mut parts = Inventory::read(task, &*task.node().fresh_db()?, Some(volume), "", false).parts;
+    // A part of a larger one would be useless alone, and the pruning of a full volume deletes all of them.
+    parts.retain(|part| part.label().is_undo() && !part.snapshot.is_held && part.label().volumes.len() == 1);
+    for (id, name) in Vec::<(Uuid, String)>::from_iter(
+        parts.iter().map(|part| (part.label().id, part.label().name.clone())),
+    ) {
+        while store.room()?.is_freeing {
+            task.check_wanted()?;
+            std::thread::sleep(LOOK_EVERY);
+        }
+        if store.room()?.bytes < bytes && sets::prune(task, &parts, &[id])? > 0 {
+            let text =
+                format!("snapshot {name} was deleted early, because a restore needs its space on {volume}");
+            task.note([text.clone()]);
+            task.event("snapshot-pruned", text);
+        }
+    }
+    Ok(())
+}
