@@ -6,7 +6,7 @@ import { order, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schemas } from "../api/types";
 import { bytes, dateTime, sentence } from "../format";
-import { wholeNumber } from "../forms/numbers";
+
 import { Dialog, DialogAction, type Opened } from "../parts/Dialog";
 import { binder, TextField } from "../parts/Fields";
 import { List } from "../parts/List";
@@ -14,10 +14,16 @@ import { Loaded } from "../parts/Loaded";
 import { Action, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { State } from "../parts/State";
+import { CountFields, countsOf, type CountTexts } from "./counts";
 import { DirectoryField, useLastDirectory } from "./directories";
 import { TrustField } from "./TrustField";
 
 type Backup = Schemas["VmBackup"];
+
+function ownerText(owner: Backup["owner"]): string {
+  const { name, user } = (owner ?? {}) as { name?: string; user?: string };
+  return name ? `Schedule ${name}` : (user ?? "Unknown");
+}
 
 export function Backups(): ReactNode {
   const last = useLastDirectory();
@@ -65,7 +71,7 @@ function BackupList({ directory }: { directory: string }): ReactNode {
             {verify("all backups")}
             <DialogAction
               verb="Prune"
-              on="all backups"
+              on="backups"
               needs="administer"
               isDanger
               dialog={(opened) => <Prune {...opened} directory={directory} />}
@@ -95,6 +101,7 @@ function BackupList({ directory }: { directory: string }): ReactNode {
                 ) : (
                   "Full"
                 ),
+              Owner: ({ owner, held }) => ownerText(owner) + (held ? " (held)" : ""),
               Stored: ({ stored_bytes }) => bytes(stored_bytes),
               Actions: (backup) => (
                 <div className="row">
@@ -107,6 +114,19 @@ function BackupList({ directory }: { directory: string }): ReactNode {
                     dialog={(opened) => <Restore {...opened} directory={directory} backup={backup} />}
                   />
                   {verify(backup.name, backup)}
+                  <Action
+                    verb={backup.held ? "Release" : "Hold"}
+                    on={backup.name}
+                    needs="administer"
+                    onClick={() =>
+                      order(
+                        `${backup.held ? "Release" : "Hold"} ${backup.name}`,
+                        "POST",
+                        "/v1/backup-holds",
+                        { directory, backup: backup.name, held: !backup.held },
+                      )
+                    }
+                  />
                 </div>
               ),
             }}
@@ -140,7 +160,7 @@ function Restore({
       <p>
         {body.name
           ? "A stopped copy is created, with its own UUID and MAC addresses."
-          : `If ${backup.vm} exists, it must be stopped, and loses everything that it has written since.`}
+          : `If ${backup.vm} exists, it must be stopped, and its present state is kept in a snapshot for a week.`}
       </p>
       <Form>
         <TextField label="New name" help="Leave it empty to restore the VM itself." {...bind("name", "")} />
@@ -151,26 +171,31 @@ function Restore({
   );
 }
 
-const COUNTS = { keep: "Newest", keep_hourly: "Hourly", keep_daily: "Daily", keep_weekly: "Weekly" };
-
 function Prune({ directory, ...opened }: Opened & { directory: string }): ReactNode {
-  const [edits, setEdits] = useState<Record<string, string>>({});
-  const bind = binder(edits, setEdits);
+  const [counts, setCounts] = useState<CountTexts>({});
+  const [schedule, setSchedule] = useState("");
   function prune(title: string): Promise<unknown> {
-    const counts = Object.entries(COUNTS).map(([key, label]) => [key, wholeNumber(label, edits[key] ?? "")]);
-    const retention = {
-      ...Object.fromEntries(counts),
-      time_zone: Intl.DateTimeFormat().resolvedOptions().timeZone,
-    };
-    return submit(title, "POST", "/v1/backup-prunings", { directory, retention });
+    const retention = { ...countsOf(counts), time_zone: Intl.DateTimeFormat().resolvedOptions().timeZone };
+    return submit(title, "POST", "/v1/backup-prunings", {
+      directory,
+      schedule: schedule.trim() || undefined,
+      retention,
+    });
   }
   return (
     <Dialog {...opened} isDanger onConfirm={prune}>
-      <p>Each VM keeps these numbers of backups, and those that they need. The others are deleted.</p>
+      <p>
+        Each VM keeps these numbers of manual backups, the held ones, and those that they need. Its other
+        manual backups are deleted.
+      </p>
       <Form>
-        {Object.entries(COUNTS).map(([key, label]) => (
-          <TextField key={key} label={label} {...bind(key, "")} />
-        ))}
+        <CountFields value={counts} onChange={setCounts} />
+        <TextField
+          label="Schedule"
+          help="Optional: prune the backups of this schedule instead."
+          value={schedule}
+          onChange={setSchedule}
+        />
       </Form>
     </Dialog>
   );

@@ -7,13 +7,15 @@ import type { Schemas } from "../api/types";
 import { PathsField } from "../files/PathsField";
 import { dateTime } from "../format";
 import { Dialog, type Opened } from "../parts/Dialog";
+import { CheckField } from "../parts/Fields";
 import { PartField } from "./PartField";
 import { selecting, type SnapshotSet } from "./sets";
 
 export function RestoreFiles({ set, ...opened }: Opened & { set: SnapshotSet }): ReactNode {
   const [only, setOnly] = useState("");
   const [paths, setPaths] = useState<string[]>([]);
-  const body: Schemas["SnapshotRestore"] = { paths };
+  const [merge, setMerge] = useState(false);
+  const body: Schemas["SnapshotRestore"] = { paths, merge: merge || undefined };
   return (
     <Dialog
       {...opened}
@@ -26,8 +28,8 @@ export function RestoreFiles({ set, ...opened }: Opened & { set: SnapshotSet }):
     >
       <p>
         Files on {only || set.volumes.join(", ")} are replaced with their versions of{" "}
-        {dateTime(set.created_unix_ms)}, and later changes to them are lost. Files that are not in the
-        snapshot are kept. Open files cannot be restored.
+        {dateTime(set.created_unix_ms)}. What is replaced or removed is kept in a snapshot for a week. Open
+        files cannot be restored.
       </p>
       <Form>
         <PartField set={set} value={only} onChange={setOnly} />
@@ -36,6 +38,12 @@ export function RestoreFiles({ set, ...opened }: Opened & { set: SnapshotSet }):
           help="Without a path, everything in the snapshot is restored."
           value={paths}
           onChange={setPaths}
+        />
+        <CheckField
+          label="Merge"
+          help="Keeps the files that were created since. Otherwise each directory becomes equal to its copy."
+          value={merge}
+          onChange={setMerge}
         />
       </Form>
     </Dialog>

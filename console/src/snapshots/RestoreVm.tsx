@@ -16,8 +16,9 @@ export function RestoreVm({ vm, set, ...opened }: Opened & { vm: string; set: Sn
       onConfirm={(title) => submit(title, "POST", path`/v1/vms/${vm}/restore`, body)}
     >
       <p>
-        The disks and the configuration of {vm} return to their state of {dateTime(set.created_unix_ms)}, and
-        later changes are lost. The VM must be stopped. If it was removed, it is created again.
+        The disks and the configuration of {vm} return to their state of {dateTime(set.created_unix_ms)}. Its
+        present state is kept in a snapshot for a week. The VM must be stopped. If it was removed, it is
+        created again.
       </p>
     </Dialog>
   );

@@ -5,6 +5,7 @@ import { path, query } from "../api/client";
 import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schedule, Schemas, Vm } from "../api/types";
+import { CountFields, countsOf, type CountTexts, textsOfCounts } from "../backups/counts";
 import { PathsField } from "../files/PathsField";
 import { Collapsed } from "../forms/Collapsed";
 import { wholeNumber } from "../forms/numbers";
@@ -27,9 +28,6 @@ const textsOf = (spec?: Spec) => ({
   proxmox_guests: spec?.proxmox_guests?.join(", ") ?? "",
   every: spec?.at ?? interval(spec?.every_s ?? "1h"),
   keep: String(spec?.keep ?? 24),
-  keep_hourly: String(spec?.keep_hourly ?? ""),
-  keep_daily: String(spec?.keep_daily ?? ""),
-  keep_weekly: String(spec?.keep_weekly ?? ""),
   time_zone: spec?.time_zone ?? "",
   replicate_to: spec?.replicate_to ?? "",
   backup_to: spec?.backup_to ?? "",
@@ -53,6 +51,9 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   );
   const [paths, setPaths] = useState(before?.paths?.length ? before.paths : [""]);
   const [texts, setTexts] = useState<Texts>(textsOf(before));
+  const [periods, setPeriods] = useState(textsOfCounts(before));
+  const [replicas, setReplicas] = useState(textsOfCounts(before?.keep_replicas));
+  const [backups, setBackups] = useState(textsOfCounts(before?.keep_backups));
   const bind = (key: keyof Texts) => binder(texts, setTexts)(key, "");
   const text = (key: keyof Texts): string | undefined => texts[key].trim() || undefined;
   const count = (key: keyof Texts): number | undefined =>
@@ -70,13 +71,21 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
           [ALL]: { all_vms: true },
           [SEVERAL]: { vms: texts.vms.split(/[\s,]+/).filter(Boolean) },
         }[contents] ?? { vm: contents });
+  function separate(
+    target: keyof Texts,
+    own: CountTexts,
+    earlier?: Spec["keep_backups"],
+  ): Spec["keep_backups"] {
+    const counts = text(target) ? countsOf(own) : undefined;
+    return counts && { ...counts, time_zone: earlier?.time_zone ?? null };
+  }
   const spec = (): Spec => ({
     ...selection(),
     ...(texts.every.includes(":") ? { at: text("every"), every_s: 0 } : { every_s: texts.every }),
+    ...countsOf(periods),
     keep: Number(texts.keep),
-    keep_hourly: count("keep_hourly"),
-    keep_daily: count("keep_daily"),
-    keep_weekly: count("keep_weekly"),
+    keep_replicas: separate("replicate_to", replicas, before?.keep_replicas),
+    keep_backups: separate("backup_to", backups, before?.keep_backups),
     time_zone: text("time_zone"),
     replicate_to: text("replicate_to"),
     backup_to: text("backup_to"),
@@ -150,9 +159,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
           />
         )}
         <Collapsed title="Retention and verification">
-          <TextField label="Hourly copies to keep" {...bind("keep_hourly")} />
-          <TextField label="Daily copies to keep" {...bind("keep_daily")} />
-          <TextField label="Weekly copies to keep" {...bind("keep_weekly")} />
+          <CountFields of="copies to keep" without="keep" value={periods} onChange={setPeriods} />
           <TextField
             label="Time zone"
             placeholder="UTC"
@@ -167,6 +174,16 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
           />
           <TextField label="Verification rate" placeholder="100" help="In MiB/s." {...bind("verify_mibps")} />
         </Collapsed>
+        {text("replicate_to") && (
+          <Collapsed title="Separate counts for replicas">
+            <CountFields of="replicas" value={replicas} onChange={setReplicas} />
+          </Collapsed>
+        )}
+        {text("backup_to") && (
+          <Collapsed title="Separate counts for backups">
+            <CountFields of="backups" value={backups} onChange={setBackups} />
+          </Collapsed>
+        )}
       </Form>
     </Dialog>
   );

@@ -4,6 +4,7 @@ import { path } from "../api/client";
 import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schedule } from "../api/types";
+import { describeCounts } from "../backups/counts";
 import { dateTime, NOTHING, sentence } from "../format";
 import { ConfirmAction, DialogAction } from "../parts/Dialog";
 import { Empty } from "../parts/Empty";
@@ -53,15 +54,14 @@ export function Schedules(): ReactNode {
                 ),
               Every: ({ spec }) =>
                 spec.at ? `Day at ${spec.at} ${spec.time_zone ?? "UTC"}` : interval(spec.every_s),
-              Keeps: ({ spec: { keep, keep_hourly, keep_daily, keep_weekly } }) =>
+              Keeps: ({ spec }) =>
                 [
-                  keep,
-                  keep_hourly && `${keep_hourly} hourly`,
-                  keep_daily && `${keep_daily} daily`,
-                  keep_weekly && `${keep_weekly} weekly`,
+                  describeCounts(spec),
+                  spec.keep_replicas && `replicas ${describeCounts(spec.keep_replicas)}`,
+                  spec.keep_backups && `backups ${describeCounts(spec.keep_backups)}`,
                 ]
                   .filter(Boolean)
-                  .join(", "),
+                  .join("; "),
               "Last snapshot": ({ last_unix_ms, error }) => (
                 <Outcome text={last_unix_ms ? dateTime(last_unix_ms) : "None yet"} error={error} />
               ),
