@@ -132,7 +132,7 @@ impl Coordinator {
         if !coordinator.options.read_only && coordinator.fs.reflinks().is_enabled() {
             coordinator.spawn(|co| async move { Workspace(&co).clear_leftovers().await });
         }
-        coordinator.spawn(|co| async move { crate::sharing::Reservations(&co).watch().await });
+        coordinator.repeat(TICK, |coordinator| Some(crate::sharing::Reservations(coordinator).sweep()));
         if coordinator.fs.kind() == FsKind::Xfs {
             coordinator.repeat(TICK, |coordinator| Some(coordinator.tend_zeroed()));
         }

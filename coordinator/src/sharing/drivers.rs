@@ -12,11 +12,18 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// Covers an election, or a restart of csvd.
-const QUERY_LIMIT: Duration = Duration::from_secs(25);
+pub(super) const PATIENT: Duration = Duration::from_secs(25);
+/// Under locks, for which applications may be waiting. The task then repeats its request.
+pub(super) const BRIEF: Duration = Duration::from_secs(2);
 
-pub(super) fn check(coordinator: &Coordinator, call: &Call, task: Uuid, turn: Option<u64>) -> Result<()> {
+pub(super) fn check(
+    coordinator: &Coordinator,
+    call: &Call,
+    (task, turn): (Uuid, Option<u64>),
+    limit: Duration,
+) -> Result<()> {
     let query = Query::IsDrivenBy { node: call.at.node, turn };
-    match (coordinator.options.tasks)(task, query, QUERY_LIMIT) {
+    match (coordinator.options.tasks)(task, query, limit) {
         Some(true) => Ok(()),
         Some(false) => Err(RefusalKind::Conflict.because("the task has ended, or another node has taken it over").into()),
         None => Err(RefusalKind::Interrupted

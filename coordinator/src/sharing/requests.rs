@@ -49,7 +49,7 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     }
     // A release only ends a pause, which the check would lengthen.
     if !request.is_read_only() && !matches!(request, Request::Release(_)) && call.applied.is_none() {
-        caller.check_driver()?;
+        caller.check_driver(super::drivers::PATIENT)?;
     }
     match request {
         Request::Subvolumes { request } => return Subvolumes(coordinator).serve(request).await,

@@ -25,7 +25,7 @@ pub(super) const POLL: Duration = Duration::from_millis(20);
 /// For the operations that were admitted before a reservation. One may be waiting for the lease of a failed node.
 const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 const QUERY_LIMIT: Duration = Duration::from_secs(5);
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// How often the files are listed again because some were created before they were reserved.
 const TRIES_MAX: usize = 16;
 
@@ -106,7 +106,8 @@ impl<'a> Reservations<'a> {
         let Some(mut touched) = Touched::by(op).filter(|_| call.applied.is_none()) else { return Ok(None) };
         let own = touched.names[0].and_then(|(_, name)| owner_of(name));
         let own = own.filter(|_| !matches!(op, Op::Unlink(_) | Op::Rmdir(_)));
-        own.map_or(Ok(()), |task| drivers::check(self.0, call, task, None)).map_err(|_| Errno::CANCELED)?;
+        own.map_or(Ok(()), |task| drivers::check(self.0, call, (task, None), drivers::PATIENT))
+            .map_err(|_| Errno::CANCELED)?;
         if let (Op::Create(_) | Op::Rename(_), Some((dir, name))) = (op, touched.names[0])
             && !self.table().by_task.is_empty()
         {
@@ -144,7 +145,11 @@ impl<'a> Reservations<'a> {
         else {
             return false;
         };
-        if self.has(task) && (self.0.options.tasks)(task, Query::IsReplacing, QUERY_LIMIT) == Some(false) {
+        self.drop_if_lapsed_within(task, QUERY_LIMIT)
+    }
+
+    fn drop_if_lapsed_within(self, task: Uuid, limit: Duration) -> bool {
+        if self.has(task) && (self.0.options.tasks)(task, Query::IsReplacing, limit) == Some(false) {
             self.remove(task);
         }
         !self.has(task)
@@ -160,15 +165,11 @@ impl<'a> Reservations<'a> {
         self.table().by_task.contains_key(&task)
     }
 
-    /// Removes lapsed reservations, so that none of them makes an application depend on csvd.
-    pub(crate) async fn watch(self) {
-        while !self.0.is_ending() {
-            self.0.pool.sleep_until(Instant::now() + WATCH_EVERY).await;
-            let tasks = Vec::from_iter(self.table().by_task.keys().copied());
-            for task in tasks {
-                self.drop_if_lapsed(task).await;
-            }
-        }
+    /// Removes lapsed reservations, so that none of them makes an application depend on csvd. Returns when to do that again.
+    pub(crate) fn sweep(self) -> Duration {
+        let tasks = Vec::from_iter(self.table().by_task.keys().copied());
+        tasks.into_iter().for_each(|task| _ = self.drop_if_lapsed_within(task, SWEEP_EVERY));
+        SWEEP_EVERY
     }
 
     pub(super) fn list(self, targets: &[Vec<u8>]) -> Result<Reserved> {

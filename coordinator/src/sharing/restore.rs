@@ -39,8 +39,10 @@ fn targets_of(coordinator: &Coordinator, selection: &Selection) -> Result<Vec<Ve
         (Planner { coordinator, scope: &scope, tree: &tree }.plan()?, Catalog(coordinator));
     // A file that the snapshot has lost would look like one that was created since.
     if !changes.directories.is_empty() && !catalog.is_whole(root, &catalog.need(&selection.key)?.1)? {
-        let text =
-            format!("snapshot {} has lost files; restore single files, or use --merge", selection.key.name);
+        let text = format!(
+            "snapshot {} has lost files; restore single files, or a directory by its path with --merge",
+            selection.key.name
+        );
         return Err(RefusalKind::Invalid.because(text).into());
     }
     Ok(changes.targets)

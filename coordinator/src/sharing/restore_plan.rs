@@ -70,7 +70,7 @@ pub(super) struct Scope {
     spares_root: bool,
 }
 
-fn is_below(path: &[u8], top: impl AsRef<[u8]>) -> bool {
+pub(super) fn is_below(path: &[u8], top: impl AsRef<[u8]>) -> bool {
     let relative = |path: &[u8]| Path::new("/").join(OsStr::from_bytes(path));
     relative(path).starts_with(relative(top.as_ref()))
 }

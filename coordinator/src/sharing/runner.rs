@@ -133,15 +133,15 @@ impl Caller<'_> {
     }
 
     /// Fails if the call is for a task that its node no longer drives.
-    pub(super) fn check_driver(self) -> Result<()> {
+    pub(super) fn check_driver(self, limit: Duration) -> Result<()> {
         self.task.map_or(Ok(()), |task| {
-            super::drivers::check(self.coordinator, self.call, task.id, Some(task.turn))
+            super::drivers::check(self.coordinator, self.call, (task.id, Some(task.turn)), limit)
         })
     }
 
     /// A caller that has timed out, or was replaced, must not see the change happen later.
     pub(super) fn check_wanted(self) -> Result<()> {
-        self.check_driver()?;
+        self.check_driver(super::drivers::BRIEF)?;
         check_serving(self.coordinator)?;
         if self.coordinator.core.lock().is_withdrawn(self.call.at) { Err(Errno::INTR.into()) } else { Ok(()) }
     }

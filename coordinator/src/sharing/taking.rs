@@ -46,6 +46,9 @@ pub(super) async fn begin(
             // The files of a merge may be too many for the record, so its label has the selected paths instead.
             if label.is_partial {
                 paths.clear();
+                label
+                    .paths
+                    .retain(|top| existing.iter().any(|path| super::restore_plan::is_below(path, top)));
             } else {
                 let text = |path: &Vec<u8>| String::from_utf8_lossy(path).into_owned();
                 label.absent = absent.iter().map(text).collect();

@@ -41,6 +41,7 @@ fn restore(rig: &Rig, node: &Node, selection: Selection) -> Key {
         name: id.to_string(),
         owner: Some(Owner::Undo { expires_unix_ms: 0 }),
         is_partial: selection.merges,
+        paths: if selection.merges { selection.paths.clone() } else { Vec::new() },
         ..Label::default()
     };
     begin_task(rig);
@@ -180,6 +181,18 @@ fn nothing_is_removed_that_the_snapshot_does_not_cover_or_by_a_merge() {
             restore(rig, &b, selection(&undo, &[], false));
             assert_eq!(state(rig), before);
         }
+    });
+}
+
+#[test]
+fn the_undo_of_a_merge_names_only_the_paths_that_it_has() {
+    on_xfs(|rig| {
+        let b = rig.node(N2);
+        build(rig, &b, &[("a", 1), ("b", 2)]);
+        let chosen = selection(&snapshot(&b, "s", &["a", "b"]), &["a", "b"], true);
+        b.ok(b.unlink("b"));
+        let undo = restore(rig, &b, chosen);
+        assert_eq!(finish(&b, &undo).unwrap().label.paths, ["a"]);
     });
 }
 

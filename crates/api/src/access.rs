@@ -42,9 +42,9 @@ struct Signed {
     /// Only those that gave a role.
     groups: Vec<String>,
     expires_unix_ms: u64,
-    /// The node that has checked the password, and the client's address. Absent for a provider's user.
+    /// The address from which the password was entered. Absent for a provider's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    checked: Option<(String, String)>,
+    from: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,8 +83,7 @@ impl Access {
                 .ok_or_else(|| Problem::not_signed_in("no user is signed in"))?;
             let has_ended = self.ended.lock().contains_key(&signed.id)
                 || values(&db, ENDED_KEY).any(|ids| ids.contains(&signed.id));
-            let role =
-                (!has_ended).then(|| role_of(&settings, &self.present_groups(node, &signed))).flatten();
+            let role = (!has_ended).then(|| role_of(&settings, &self.present_groups(&signed))).flatten();
             let role = role.ok_or_else(|| Problem::not_signed_in("the session has ended"))?;
             Session { user: signed.user, role, expires_unix_ms: Some(signed.expires_unix_ms) }
         };
@@ -94,9 +93,9 @@ impl Access {
         Ok(session)
     }
 
-    /// Those of the session's groups that its user is still in. An account that is locked, has expired or was deleted is in none.
-    fn present_groups(&self, node: &dyn Backend, signed: &Signed) -> Vec<String> {
-        let Some((checker, from)) = &signed.checked else { return signed.groups.clone() };
+    /// Those of the session's groups that its user is still in. An account that is locked, has expired or is unknown here is in none.
+    fn present_groups(&self, signed: &Signed) -> Vec<String> {
+        let Some(from) = &signed.from else { return signed.groups.clone() };
         self.accounts.lock().retain(|_, (at, _)| at.elapsed() < ACCOUNT_CHECK_EVERY);
         if let Some((_, groups)) = self.accounts.lock().get(&signed.id) {
             return groups.clone();
@@ -108,13 +107,11 @@ impl Access {
             groups: signed.groups.clone(),
         };
         let said = programs::run(&mut programs::within(ACCOUNT_LIMIT_S, programs::beside("csv-pam")), &check);
-        let groups =
-            match said.ok().and_then(|said| serde_json::from_slice::<Option<Vec<String>>>(&said).ok()) {
-                Some(Some(groups)) => groups,
-                Some(None) if *checker == node.config().node => Vec::new(),
-                // A local account may exist on one node only, and an outage of the directory must not lock administrators out.
-                Some(None) | None => signed.groups.clone(),
-            };
+        // An outage of the directory service must not lock administrators out.
+        let groups: Vec<String> = said
+            .ok()
+            .and_then(|said| serde_json::from_slice(&said).ok())
+            .unwrap_or_else(|| signed.groups.clone());
         self.accounts.lock().insert(signed.id.clone(), (Instant::now(), groups.clone()));
         groups
     }
@@ -188,10 +185,9 @@ pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn, from: &str) -> Result<
         ));
     }
     let expires_unix_ms = unix_ms() + u64::from(settings.session_s) * 1000;
-    let checked =
-        matches!(proof, SignIn::Password { .. }).then(|| (node.config().node.clone(), from.to_owned()));
+    let from = matches!(proof, SignIn::Password { .. }).then(|| from.to_owned());
     let signed =
-        Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms, checked };
+        Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms, from };
     let record = serde_json::to_vec(&signed).map_err(Problem::internal)?;
     let tag = hmac::sign(&key(&*node.db()?, &settings), &record);
     Ok(Credential { token: format!("{}.{}", BASE64.encode(record), BASE64.encode(tag)) })

@@ -8,13 +8,15 @@ use crate::{Backend, Result, names, usage};
 use csv_cluster::db::{ClusterDb, Command, OWNERS_LEVEL, Resource, Volume};
 use csv_host::files::Recorded;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// With a digest of the record.
 const KEY: &str = "file-use.";
 /// The IDs of the volumes whose earlier snapshots have been searched for backing files.
 const SEARCHED_KEY: &str = "searched-volumes";
 const WATCH_EVERY: Duration = Duration::from_secs(2);
+/// For images that could not be read.
+const RETRY: Duration = Duration::from_secs(60);
 
 /// By their keys. The paths are as the volumes are mounted now.
 pub(crate) fn recorded(node: &dyn Backend, db: &ClusterDb) -> BTreeMap<String, Recorded> {
@@ -81,7 +83,7 @@ pub fn with_images(db: &ClusterDb) -> impl Iterator<Item = &Resource> {
 
 /// On the leader, records the backing files of each VM that is new or was edited, by whatever route.
 pub fn watch(node: &dyn Backend) -> ! {
-    let mut reviewed = BTreeSet::new();
+    let (mut reviewed, mut failed_at) = (BTreeSet::new(), None::<Instant>);
     loop {
         std::thread::sleep(WATCH_EVERY);
         let leads = node
@@ -96,8 +98,9 @@ pub fn watch(node: &dyn Backend) -> ! {
             BTreeSet::from_iter(images().map(version)),
             Vec::from_iter(images().filter(|vm| !reviewed.contains(&version(vm))).cloned()),
         );
-        if new.is_empty() || usage::review(node, new).is_ok() {
-            reviewed = all;
+        if !new.is_empty() && usage::review(node, new) != Ok(true) {
+            failed_at.get_or_insert_with(Instant::now);
         }
+        reviewed = if failed_at.take_if(|at| at.elapsed() > RETRY).is_some() { BTreeSet::new() } else { all };
     }
 }

@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const NOTES_MAX: usize = 64;
+const MORE_NOTES: &str =
+    "further notes were left out; `csvctl --json task list` has those of each VM's own task";
 /// Of a note, and of each part of an error.
 const TEXT_BYTES_MAX: usize = 2 << 10;
 const DETAIL_BYTES_MAX: usize = 16 << 10;
@@ -116,7 +118,7 @@ impl Running {
         for note in notes.into_iter().map(|note| shortened(&note, TEXT_BYTES_MAX)) {
             let all = &mut self.live.lock().notes;
             if all.len() < NOTES_MAX && !all.contains(&note) {
-                all.push(note);
+                all.push(if all.len() + 1 < NOTES_MAX { note } else { MORE_NOTES.to_owned() });
             }
         }
     }
@@ -134,6 +136,10 @@ impl Running {
     /// Gives these commands together with the end of the step: both happen once, or neither does.
     pub fn commit_with(&self, commands: impl IntoIterator<Item = Command>) {
         self.position.lock().commands.extend(commands);
+    }
+
+    pub(crate) fn result<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
+        serde_json::from_str(self.live.lock().result.as_ref()?).ok()
     }
 
     /// False if no driver has run the current step before.
@@ -197,7 +203,7 @@ impl Running {
             OperationChange::Advance { hold: record.hold(), stage: stage.clone(), unless_cancelled: false };
         let sent = self.submit(change, Vec::new());
         // The outcome may be unknown.
-        match self.reload().filter(|now| now.turn == record.turn + 1 && now.stage == stage) {
+        match self.reload().filter(|now| now.turn == record.turn + 1 && now.stage.claims == stage.claims) {
             Some(now) => self.position.lock().turn = now.turn,
             None => return sent.and(Err(replaced())),
         }

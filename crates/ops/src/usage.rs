@@ -19,7 +19,7 @@ const HELPER_LIMIT_S: u32 = 120;
 /// How long to wait for the open files of a node.
 const SCAN_LIMIT: Duration = Duration::from_secs(15);
 /// The helper itself gives up on a volume that hangs. This is for when it cannot even do that.
-const START_LIMIT_S: u32 = 20;
+const START_LIMIT_S: u32 = 30;
 
 /// What may bar `intent`, except snapshots. `scanned` are the volumes whose open files count, and `is_read` selects the resources.
 fn gather_configured(
@@ -151,7 +151,7 @@ impl Question<'_> {
         let has_earlier = !known.earlier_snapshots.is_empty();
         let usage = self.resolve(Known { unlisted_snapshots: Vec::new(), ..known })?;
         backing::record(self.node, &db, &usage.seen)?;
-        if usage.is_complete || !has_earlier {
+        if usage.unread.is_none() || !has_earlier {
             backing::note_searched(self.node, &db, &listed)?;
         }
         Ok(usage)
@@ -171,7 +171,7 @@ impl Question<'_> {
         let is_over = |file: &Recorded| {
             file.resource.is_none() && usage.former_backing.contains(&file.path) && !usage.seen.contains(file)
         };
-        if usage.is_complete && usage.unknown.is_empty() {
+        if usage.unread.is_none() && usage.unknown.is_empty() {
             backing::forget(self.node, &db, is_over)?;
         }
         Ok(usage)
@@ -183,7 +183,7 @@ pub fn users_of(node: &dyn Backend, subject: Subject, intent: Intent, scanned: &
     let is_read = |of: &Resource| intent != Intent::Start || may_have_backing_files(&of.kind, &of.properties);
     let usage = Question { node, subject, intent, known: gather_configured(node, intent, scanned, is_read)? }
         .ask()?;
-    if usage.is_complete && intent != Intent::Start {
+    if usage.unread.is_none() && intent != Intent::Start {
         backing::forget(node, &*node.db()?, |file| file.resource.is_some() && !usage.seen.contains(file))?;
     }
     Ok(usage)
@@ -201,12 +201,13 @@ pub fn others_of(
         .without(|user| *user == User::Vm(vm.to_owned())))
 }
 
-/// Records the backing files of these VMs, and of snapshots that have not been searched yet.
-pub fn review(node: &dyn Backend, resources: Vec<Resource>) -> Result<()> {
+/// Records the backing files of these VMs, and of snapshots that have not been searched yet. Returns false if an image could not
+/// be read.
+pub fn review(node: &dyn Backend, resources: Vec<Resource>) -> Result<bool> {
     let known = Known { resources, volumes: readable(&*node.db()?), ..Known::default() };
     Question { node, subject: Subject::Paths(Vec::new()), intent: Intent::Overwrite, known }
         .ask_briefly()
-        .map(drop)
+        .map(|usage| usage.unread.is_none())
 }
 
 /// Records the backing files of a VM that gets the files `added`, and returns a warning if one of them has another user. Only the

@@ -96,6 +96,24 @@ impl Attributes {
         file.set_permissions(PermissionsExt::from_mode(self.mode & 0o7777))
     }
 
+    /// Those for a copy at `path`. If the directories of the original, `earlier`, kept out users whom the copy's let in, only the owner
+    /// has access.
+    ///
+    /// # Errors
+    /// The directories cannot be read.
+    pub fn for_copy_at(mut self, path: &Path, earlier: &[Attributes]) -> io::Result<Attributes> {
+        let own = Attributes::above(path)?;
+        if !earlier
+            .iter()
+            .filter_map(Attributes::barrier)
+            .all(|barrier| own.iter().any(|dir| dir.barrier() == Some(barrier)))
+        {
+            self.mode &= 0o7700;
+            self.xattrs.remove(ACL);
+        }
+        Ok(self)
+    }
+
     /// True if those of a regular file could grant privileges.
     #[must_use]
     pub fn is_privileged(&self) -> bool {
@@ -122,22 +140,6 @@ pub fn create_above(path: &Path, like: &[Attributes]) -> io::Result<()> {
     }
 }
 
-/// Restricts the copy at `path` to its owner if the directories of its original, `earlier`, kept out users whom its own let in.
-///
-/// # Errors
-/// Its directories cannot be read, or its mode cannot be set.
-pub fn keep_private(copy: &File, path: &Path, earlier: &[Attributes]) -> io::Result<()> {
-    let own = Attributes::above(path)?;
-    if earlier
-        .iter()
-        .filter_map(Attributes::barrier)
-        .all(|barrier| own.iter().any(|dir| dir.barrier() == Some(barrier)))
-    {
-        return Ok(());
-    }
-    copy.set_permissions(PermissionsExt::from_mode(copy.metadata()?.mode() & 0o7700))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,7 +158,7 @@ mod tests {
             let path = root.path().join(path);
             create_above(&path, &above).unwrap();
             let copy = File::create(&path).unwrap();
-            own.apply(&copy).and_then(|()| keep_private(&copy, &path, &above)).unwrap();
+            own.clone().for_copy_at(&path, &above).unwrap().apply(&copy).unwrap();
             [path.parent().unwrap(), &path].map(|path| path.metadata().unwrap().mode() & 0o777)
         };
         assert_eq!([modes("new/a"), modes("public/a")], [[0o700, 0o644], [0o755, 0o600]]);

@@ -55,6 +55,17 @@ pub fn is_qcow2(kind: &str, properties: &Properties, configured: &str) -> bool {
     machine_images(kind, properties).iter().any(|image| image.is_qcow2 && image.path == Path::new(configured))
 }
 
+/// True for a disk of a built-in VM that is not declared to be raw or qcow2.
+fn lacks_format(kind: &str, properties: &Properties, configured: &str) -> bool {
+    let is_it = |(key, value): (&String, &String)| {
+        !value.contains("format=")
+            && machine_images(kind, &[(key.clone(), value.clone())].into())
+                .iter()
+                .any(|image| image.path == Path::new(configured))
+    };
+    properties.iter().any(is_it)
+}
+
 fn declared_in(definition: &str) -> BTreeMap<String, Declared> {
     let Ok(document) = roxmltree::Document::parse(definition) else { return BTreeMap::new() };
     let disk = |disk: roxmltree::Node<'_, '_>| {
@@ -92,6 +103,13 @@ pub fn chains(
             kind == DOMAIN && known.format.is_empty() && live_disks.contains(&configured.into());
         if may_be_overlay || is_qcow2(kind, properties, configured) {
             known.format = "qcow2".to_owned();
+        } else if lacks_format(kind, properties, configured) {
+            // A cold start refuses such an image too, unless it is declared raw.
+            let found = std::fs::File::open(real).and_then(|mut file| qemu::foreign::recognize(&mut file));
+            known.format = found
+                .map_err(|error| format!("{configured} cannot be read: {error}"))?
+                .map_or("", |(_, driver)| driver)
+                .to_owned();
         }
         let chain = chain_of(locator, configured.as_ref(), real.as_ref(), &known)
             .map_err(|why| format!("{configured} {why}"))?;
@@ -111,12 +129,6 @@ fn chain_of(
     let mut next = match declared.format.as_str() {
         "qcow2" => backing_of(real)?,
         "vmdk" if is_whole_vmdk(&head(real)?) => None,
-        // Without a declared format, a start refuses it, but a later `format=raw` would not bring its backing file back.
-        "" if head(real)?.starts_with(b"QED\0")
-            && configured.extension().is_some_and(|suffix| suffix == "qed") =>
-        {
-            return Err(format!("is a qed image that may keep its data in other files; {CONVERT}"));
-        }
         format if format.is_empty() || SELF_CONTAINED.contains(&format) => None,
         format => {
             return Err(format!("is a {format} image that may keep its data in other files; {CONVERT}"));

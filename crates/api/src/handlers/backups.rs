@@ -6,6 +6,7 @@ use csv_admin::model::{
     BackupFilter, BackupHold, BackupPruning, BackupVerification, Change, NewBackup, Problem, Protection,
     VmBackup, VmRecovery,
 };
+use csv_cluster::db::{OWNERS_LEVEL, Refused};
 use csv_host::backup::Listed;
 use csv_ops::backup_retention::Pruner;
 use csv_ops::kinds::back_up_vm::BackUpVm;
@@ -107,13 +108,22 @@ pub(crate) fn prune(
     call.job(
         Job { title: format!("Prune backups in {directory}"), can_cancel: true, ..Job::default() },
         move |_, task| {
-            let mut deleted = 0;
+            let (mut deleted, own) = (0, task.node().db()?.id);
+            let clusters = shelves.iter().flatten().filter_map(|listed| match backups::view(listed).owner? {
+                Owner::Schedule { name, cluster, .. } => (Some(name) == schedule).then_some(cluster),
+                Owner::Person { .. } | Owner::Undo { .. } => None,
+            });
+            let clusters = std::collections::BTreeSet::from_iter(clusters);
+            // Another cluster's schedule is meant only if the name leaves no doubt, as after the loss of that cluster.
+            let meant = clusters.first().copied().filter(|_| clusters.len() == 1).unwrap_or(own);
             for mut shelf in shelves {
                 let mut owners = Vec::from_iter(schedule.is_none().then(|| task.person()));
                 for owner in shelf.iter().filter_map(|listed| backups::view(listed).owner) {
-                    let Owner::Schedule { name, .. } = &owner else { continue };
+                    let Owner::Schedule { name, cluster, .. } = &owner else { continue };
                     if schedule.as_ref() != Some(name) {
                         task.note([format!("the backups of schedule {name} were left alone; select them with --schedule {name}")]);
+                    } else if *cluster != meant {
+                        task.note([format!("the backups of another cluster's schedule {name} were left alone")]);
                     } else if !owners.iter().any(|other| other.is(&owner)) {
                         owners.push(owner);
                     }
@@ -131,6 +141,11 @@ pub(crate) fn prune(
 }
 
 pub(crate) fn hold(call: &Call, BackupHold { directory, vm, backup, held }: BackupHold) -> Result<Change> {
+    // An earlier release would prune it anyway.
+    let level = call.node().db()?.feature_level;
+    if level < OWNERS_LEVEL {
+        return Err(crate::refusal(Refused::FeatureLevel { needed: OWNERS_LEVEL, level }));
+    }
     let (directory, shelves) = select(call, &directory, vm.as_deref(), Some(&backup))?;
     let [listed] = Vec::from_iter(shelves.iter().flatten().filter(|listed| listed.name == backup))[..] else {
         return Err(Problem::new(

@@ -199,12 +199,12 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
             if let Some(from) = &recovery.from {
                 return backup::recover(api, &name, (from, snapshot), &recovery);
             }
-            api.order(
+            let change = api.order(
                 "POST",
                 &path("vms", &name, "/restore"),
                 &VmRestore { snapshot: snapshot.unwrap_or_default() },
             )?;
-            api.show(&json!({ "name": name }), || {
+            api.show(&json!({ "name": name, "undo": change.result()["undo"] }), || {
                 format!("Restored {name}. Start it with `csvctl vm start {name}`.")
             })
         }

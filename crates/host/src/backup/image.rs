@@ -176,6 +176,6 @@ pub(super) fn extract(shelf: &Shelf, file: &SavedFile, target: Location, report:
         );
     }
     let restored = open_regular(&path)?;
-    file.attributes.apply(&restored)?;
+    file.attributes.clone().for_copy_at(&path, &file.directories)?.apply(&restored)?;
     Ok(restored.sync_all()?)
 }

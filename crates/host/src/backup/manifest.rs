@@ -51,6 +51,16 @@ pub struct SavedFile {
     pub read_bytes: u64,
 }
 
+impl SavedFile {
+    /// True if its attributes, or those of its directories, could grant privileges.
+    #[must_use]
+    pub fn is_privileged(&self) -> bool {
+        // The set-group-ID bit of a directory grants nothing.
+        self.attributes.is_privileged()
+            || self.directories.iter().any(|own| Attributes { mode: 0, ..own.clone() }.is_privileged())
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     version: u32,

@@ -223,7 +223,7 @@ mod tests {
         let [before, after] = ["a", "b"].map(|name| std::fs::read(dir.path().join(name)).unwrap());
         let metadata = dir.path().join("b").metadata().unwrap();
         assert!(before == after && metadata.blocks() * 512 < 4 << 20);
-        assert_eq!(metadata.mode() & 0o7777, 0o640);
+        assert_eq!(metadata.mode() & 0o7777, 0o4640);
         assert_eq!(file((&volume, &a), &volume, &b, |_| Ok(())).unwrap_err().status, 409);
         assert_eq!(dir.path().read_dir().unwrap().count(), 2);
     }

@@ -127,8 +127,8 @@ pub struct Usage {
     pub former_backing: BTreeSet<PathBuf>,
     /// What is worth recording, of all files.
     pub seen: BTreeSet<Recorded>,
-    /// True if the files of every resource could be read.
-    pub is_complete: bool,
+    /// A file of another resource that could not be read, if there is one.
+    pub unread: Option<PathBuf>,
 }
 
 impl Usage {
@@ -181,7 +181,8 @@ pub(super) fn users_of(mount_dir: &Path, known: &Known, subject: &Subject, inten
     let (asked, undetermined) = reader.subject(subject);
     let findings = reader.read_all(&asked);
     let missing = asked.iter().filter(|file| file.is_missing).map(|file| file.path.clone()).collect();
-    let usage = Usage { missing, is_complete: findings.unread.is_empty(), ..Usage::default() };
+    let usage =
+        Usage { missing, unread: findings.unread.first().map(|(_, file)| file.clone()), ..Usage::default() };
     let mut search = Search { mount_dir, intent, asked, usage };
     search.usage.seen = findings.seen;
     search.usage.unknown = findings.late;
@@ -205,10 +206,10 @@ pub(super) fn users_of(mount_dir: &Path, known: &Known, subject: &Subject, inten
         let why = unread
             .chain(known.unlisted_snapshots.iter().cloned())
             .map(|why| format!("{} has been a backing file, and {why}", file.display()));
-        search
-            .usage
-            .unknown
-            .extend(why.chain(undetermined.map(|own| format!("{} cannot be read", own.display()))));
+        search.usage.unknown.extend(match undetermined {
+            Some(own) => vec![format!("{} cannot be read, and may lead to a backing file", own.display())],
+            None => why.collect(),
+        });
     }
     for (directory, why) in &known.unlisted {
         let directory = mount_point::follow(mount_dir, directory);
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unreadable_image_that_can_name_a_backing_file_makes_the_answer_unknown() {
+    fn only_an_image_that_can_name_a_backing_file_counts_as_unread() {
         let dir = tempfile::tempdir().unwrap();
         for (disk, is_known) in [("Off/a.img", true), ("Off/a.qcow2", false)] {
             let (resources, volumes) =
@@ -339,7 +340,7 @@ mod tests {
             let known = Known { resources, volumes, ..Known::default() };
             let usage =
                 users_of(dir.path(), &known, &Subject::Paths(vec![dir.path().join("On/b")]), Intent::Move);
-            assert_eq!(usage.check().is_ok(), is_known, "{disk}");
+            assert_eq!((usage.unread.is_none(), usage.check()), (is_known, Ok(())), "{disk}");
             let usage =
                 users_of(dir.path(), &known, &Subject::Paths(vec![dir.path().join("Off")]), Intent::Move);
             assert!(usage.describe().unwrap().ends_with("is used by VM a"));

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-/// How long to wait for another volume than those that are asked about, and for any volume before a start.
+/// How long to wait for another volume than those that are asked about, and for other VMs' images before a start.
 const STALL_LIMIT: Duration = Duration::from_secs(2);
 /// The same for the volumes that are asked about. It covers a failover.
 const OWN_STALL_LIMIT: Duration = Duration::from_secs(30);
@@ -96,12 +96,9 @@ impl Access {
             Subject::FilesOf(vm) => {
                 let (files, unavailable) =
                     reachable_files(&locator, &self.mount_dir, &vm.kind, &vm.properties);
-                let definition = vm
-                    .properties
-                    .get("definition")
-                    .map(PathBuf::from)
-                    .filter(|own| unavailable.contains(own));
-                (files.into_values().map(PathBuf::from).chain(unavailable).collect(), definition)
+                // It may be a link to any file, or a definition that names any.
+                let undetermined = unavailable.first().cloned();
+                (files.into_values().map(PathBuf::from).chain(unavailable).collect(), undetermined)
             }
         };
         (paths.iter().map(|path| self.resolve(&locator, path)).collect(), undetermined)
@@ -213,7 +210,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The files that are asked about, and the definition that would name more of them if it could be read.
+    /// The files that are asked about, and one that could not be followed.
     pub(super) fn subject(&self, subject: &Subject) -> (Vec<Resolved>, Option<PathBuf>) {
         if matches!(subject, Subject::Paths(_)) {
             return self.access.subject(subject);
@@ -221,7 +218,9 @@ impl<'a> Reader<'a> {
         let ((sender, receiver), access, own) = (channel(), self.access.clone(), subject.clone());
         let _read_blindly =
             std::thread::Builder::new().spawn(move || sender.send(access.subject(&own)).is_ok());
-        receiver.recv_timeout(STALL_LIMIT).unwrap_or_else(|_| self.access.blind().subject(subject))
+        // A start waits for a failover of the VM's own volume. Any other question about a VM only leads to a warning.
+        let limit = if self.access.intent == Intent::Start { OWN_STALL_LIMIT / 3 } else { STALL_LIMIT };
+        receiver.recv_timeout(limit).unwrap_or_else(|_| self.access.blind().subject(subject))
     }
 
     fn batches(&self, asked: &[Resolved]) -> Vec<Batch> {

@@ -13,7 +13,6 @@ use csv_vm::files::{Location, Locator};
 use csv_vm::vm_copy::{Renames, reachable_files};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -34,20 +33,24 @@ pub(super) fn mark(file: &Path, vm: Uuid) -> rustix::io::Result<()> {
     rustix::fs::setxattr(file, OWNER_ATTRIBUTE, vm.as_bytes(), rustix::fs::XattrFlags::empty())
 }
 
-/// Completes a restored file: it gets the VM's mark, and stays as private as it was in `directories`.
+/// Completes a copy: it gets the VM's mark, and stays as private as it was in `directories`.
 pub(super) fn adopt(
     path: &Path,
     directories: &[Attributes],
     vm: Option<Uuid>,
     is_backing: bool,
 ) -> std::io::Result<()> {
-    let file = std::fs::File::open(path)?;
-    attributes::keep_private(&file, path, directories)?;
-    if is_backing {
-        file.set_permissions(PermissionsExt::from_mode(file.metadata()?.mode() | attributes::BACKING_BIT))?;
-    } else {
-        vm.map_or(Ok(()), |vm| mark(path, vm))?;
+    if !path.symlink_metadata().map(|found| found.is_file() || found.is_dir())? {
+        return Ok(());
     }
+    let file = std::fs::File::open(path)?;
+    let before = Attributes::of(&file)?;
+    let mut own = before.clone().for_copy_at(path, directories)?;
+    own.mode |= if is_backing { attributes::BACKING_BIT } else { 0 };
+    if own != before {
+        own.apply(&file)?;
+    }
+    vm.filter(|_| !is_backing).map_or(Ok(()), |vm| mark(path, vm))?;
     file.sync_all()
 }
 

@@ -10,7 +10,7 @@ use crate::snapshots::sets::{self, Inventory, Part, Wanted};
 use crate::snapshots::store::{Filter, Store};
 use crate::snapshots::{stamp, vm};
 use crate::{Backend, Result, Running, paths, retention};
-use csv_admin::model::{NewBackup, Problem};
+use csv_admin::model::{NewBackup, Problem, VmBackup};
 use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_host::backup::{BackupJob, Changes, Listed, Manifest, SavedFile, Shelf};
 use csv_types::snapshot::{DIRECTORY, Label, Owner};
@@ -308,11 +308,14 @@ impl BackUpVm {
             damage: None,
             is_held: false,
         }));
+        self.record_success(task, created_unix_ms).map(|()| Flow::Next)
+    }
+
+    fn record_success(&self, task: &Running, created_unix_ms: u64) -> Result<()> {
         let succeed = |state: &mut backups::BackupState| {
             (state.last_unix_ms, state.error, state.failed_unix_ms) = (Some(created_unix_ms), None, None)
         };
-        task.commit_with(self.recording(task, succeed)?);
-        Ok(Flow::Next)
+        self.recording(task, succeed).map(|commands| task.commit_with(commands))
     }
 
     /// The backup is complete, so a failure here is only noted. The next backup repeats this work.
@@ -390,8 +393,9 @@ impl Kind for BackUpVm {
         Step::undoable("open", Self::open),
         Step::undoable("snapshot", Self::take_snapshot),
         Step::undoable("copy", Self::copy),
-        Step::required("release", Self::release),
-        Step::required("verify", Self::verify),
+        // These can be cancelled, since the directory may hang. The backup stays then.
+        Step::repeatable("release", Self::release).cancellable(),
+        Step::repeatable("verify", Self::verify).cancellable(),
     ];
 
     fn is_routine(&self) -> bool {
@@ -411,6 +415,12 @@ impl Kind for BackUpVm {
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
+        if let Some(VmBackup { created_unix_ms, .. }) = task.result() {
+            task.note(
+                ["the backup is complete, but its pruning or verification was not finished".to_owned()],
+            );
+            return self.record_success(task, created_unix_ms).map(|()| Flow::Done);
+        }
         if let Some(Place { shelf, name, snapshot, .. }) = &self.place {
             let parts = self.snapshots(task, snapshot)?.parts;
             if !parts.iter().any(|part| part.snapshot.is_held) {

@@ -108,6 +108,7 @@ impl NewFile {
                 let is_shared = copied.map_err(|problem| {
                     self.frozen.iter().fold(problem, |problem, frozen| staged::explain(frozen, problem))
                 })?;
+                staged::adopt(task, file, staged::directories(task, (&volume, &source))?, None, false)?;
                 self.frozen.iter().try_for_each(|frozen| staged::discard(task, frozen))?;
                 let note =
                     "the file was copied, because only files of one volume with snapshots can share blocks";

@@ -189,7 +189,7 @@ impl RecoverVm {
         privileged.retain(|key| {
             kind == names::DOMAIN || existing.is_none_or(|vm| vm.properties.get(key) != properties.get(key))
         });
-        if let Some(file) = self.saved.iter().find(|file| !is_trusted && file.attributes.is_privileged()) {
+        if let Some(file) = self.saved.iter().find(|file| !is_trusted && file.is_privileged()) {
             let detail = format!(
                 "the copy of {} is set-user-ID or set-group-ID, or has a privileged attribute",
                 file.original
@@ -411,12 +411,10 @@ impl RecoverVm {
                     )?;
                 }
             }
+            let is_backing = self.label.backing_files().any(|backing| *backing == saved.original);
+            staged::adopt(task, file, saved.directories.clone(), self.label.id, is_backing)?;
         }
         self.connect(task)?;
-        for SavedFile { original, directories, .. } in &self.saved {
-            let is_backing = self.label.backing_files().any(|backing| backing == original);
-            staged::adopt(task, &self.files[original], directories.clone(), self.label.id, is_backing)?;
-        }
         self.files.values_mut().try_for_each(|file| staged::seal(task, file))?;
         self.check_users(task).map(|()| Flow::Next)
     }

@@ -11,7 +11,7 @@ use crate::{Result, Running, paths, usage};
 use crate::{edits, names};
 use csv_admin::model::Problem;
 use csv_cluster::db::{Access, Claim, ClusterDb};
-use csv_host::files::{Intent, Operation, Subject, User, VmFilesJob};
+use csv_host::files::{Intent, Operation, Subject, User, VmFiles, VmFilesJob};
 use csv_types::snapshot::{Key, Label, RefusalKind, Request, Selection};
 use csv_vm::vm_copy;
 use serde::{Deserialize, Serialize};
@@ -52,6 +52,10 @@ impl InPlace {
     /// A repetition restores every volume again. Nothing was written meanwhile, because the files are reserved. `way_back` undoes
     /// what has been replaced.
     pub(super) fn replace(&self, task: &Running, way_back: Option<&UndoSnapshot>) -> Result<Flow> {
+        // The previous release has reserved and kept nothing.
+        if way_back.is_none() {
+            undo::reserve(task, self.selections(), [].iter())?;
+        }
         for (at, (volume, selection)) in self.selections().into_iter().enumerate() {
             let request = Request::Replace(selection);
             let refusal =
@@ -86,6 +90,9 @@ pub struct RestoreFiles {
     files: InPlace,
     /// The stopped VMs that use the files. None may start with only some of them restored.
     vms: BTreeSet<String>,
+    /// Those of which a disk is replaced.
+    #[serde(default)]
+    rewound: BTreeSet<String>,
     #[serde(default)]
     undo: Option<UndoSnapshot>,
 }
@@ -110,6 +117,7 @@ impl RestoreFiles {
         Ok(RestoreFiles {
             files: InPlace { key: parts[0].key(), paths, is_exact },
             vms: BTreeSet::new(),
+            rewound: BTreeSet::new(),
             undo: None,
         })
     }
@@ -177,7 +185,8 @@ impl RestoreFiles {
                 "Move that file away, restore fewer paths, or use --merge; nothing was changed.",
             ));
         }
-        self.undo = Some(UndoSnapshot::new(task, None, self.files.paths.keys().cloned().collect())?);
+        let volumes = Vec::from_iter(self.files.paths.keys().cloned());
+        self.undo = (!volumes.is_empty()).then(|| UndoSnapshot::new(task, None, volumes)).transpose()?;
         let vm_of = |user: &User| if let User::Vm(name) = user { db.resources.get(name) } else { None };
         let vms = usage.users.values().flatten().filter_map(vm_of);
         self.vms = vms
@@ -185,8 +194,19 @@ impl RestoreFiles {
             .filter(|vm| !is_active(&db, vm) && !is_wanted(&db, vm))
             .map(|vm| vm.name.clone())
             .collect();
-        // A backing file may be restored together with the images on it, and when it is lost.
-        let restored: BTreeSet<String> = vms.map(|vm| vm.name.clone()).collect();
+        // A backing file may be restored together with all the images on it, and when it is lost.
+        let (mut restored, is_replaced) =
+            (BTreeSet::new(), |file: &String| replaced.contains(Path::new(file)));
+        for vm in BTreeMap::from_iter(vms.map(|vm| (&vm.name, vm))).into_values() {
+            let VmFiles { files, backing, unavailable } = undo::files_of(task, vm, paths::readable(&db))?;
+            let mut on_replaced = backing.iter().filter(|(_, chain)| chain.iter().any(is_replaced));
+            if files.values().any(is_replaced) {
+                self.rewound.insert(vm.name.clone());
+                let is_whole = unavailable.is_empty()
+                    && on_replaced.all(|(image, _)| files.get(image).is_some_and(is_replaced));
+                restored.extend(is_whole.then(|| vm.name.clone()));
+            }
+        }
         let mut usage = usage.without(|user| match user {
             User::Backing(vm) => restored.contains(vm),
             User::Snapshot(_) => !restored.is_empty(),
@@ -216,7 +236,7 @@ impl RestoreFiles {
             let command = self.undo.as_ref().map(|own| undo::announce(task, own, None));
             task.set_result(serde_json::json!({ "name": self.files.key.name, "undo": command }));
         }
-        if flow != Flow::Next || self.vms.is_empty() {
+        if flow != Flow::Next || self.rewound.is_empty() {
             return Ok(if flow == Flow::Next { Flow::Done } else { flow });
         }
         // A libvirt definition may be among the files, and must be written next.
@@ -227,7 +247,7 @@ impl RestoreFiles {
     /// Tells the VMs that their disks have gone back in time.
     fn renew_generations(&mut self, task: &Running) -> Result<Flow> {
         let db = task.node().fresh_db()?;
-        for vm in self.vms.iter().filter_map(|name| db.resources.get(name)) {
+        for vm in self.rewound.intersection(&self.vms).filter_map(|name| db.resources.get(name)) {
             if let Some(definition) = vm.properties.get("definition").filter(|_| vm.kind == names::DOMAIN) {
                 let job = Operation::Vm(Box::new(VmFilesJob::NewGeneration(definition.into())));
                 let failure = in_helper::<()>(task, "", job, SHORT_LIMIT_S).err();

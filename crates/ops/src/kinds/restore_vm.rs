@@ -208,7 +208,11 @@ impl RestoreVm {
     }
 
     fn replace(&mut self, task: &Running) -> Result<Flow> {
-        self.in_place.replace(task, self.undo.as_ref())
+        let flow = self.in_place.replace(task, self.undo.as_ref())?;
+        if let Flow::Fail(_) = flow {
+            self.copies.iter().try_for_each(|copy| staged::discard(task, &copy.file))?;
+        }
+        Ok(flow)
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {

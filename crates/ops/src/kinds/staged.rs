@@ -38,15 +38,16 @@ pub(super) fn fill_from(task: &Running, (volume, source): (&str, &str), file: &S
     cloned.map_err(|problem| explain(file, problem))
 }
 
-/// The attributes of the directories above a file of a snapshot, up to the snapshot's root.
+/// The attributes of the directories above a file, up to the root of its volume or snapshot.
 pub(super) fn directories(task: &Running, (volume, path): (&str, &str)) -> Result<Vec<Attributes>> {
     let job = VmFilesJob::Directories(paths::absolute(task, volume, path));
     let mut all: Vec<Attributes> = in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
-    all.truncate(path.matches('/').count().saturating_sub(1));
+    let skipped = if std::path::Path::new(path).starts_with(csv_types::snapshot::DIRECTORY) { 2 } else { 0 };
+    all.truncate((path.matches('/').count() + 1).saturating_sub(skipped));
     Ok(all)
 }
 
-/// Marks a restored file as its VM's, and keeps it as private as its original was in `directories`.
+/// Marks a copy as its VM's, and keeps it as private as its original was in `directories`.
 pub(super) fn adopt(
     task: &Running,
     file: &Staged,

@@ -20,6 +20,16 @@ pub(super) fn check_level(db: &ClusterDb) -> Result<()> {
     (db.feature_level >= OPERATIONS_LEVEL).then_some(()).ok_or_else(refused)
 }
 
+/// Those files of a VM that are on readable volumes.
+pub(super) fn files_of(task: &Running, vm: &Resource, volumes: BTreeMap<String, bool>) -> Result<VmFiles> {
+    in_helper(
+        task,
+        "",
+        Operation::Vm(Box::new(VmFilesJob::Reachable { vm: vm.clone(), volumes })),
+        SHORT_LIMIT_S,
+    )
+}
+
 /// What the volumes can do now.
 pub(super) struct Survey {
     /// Whether each may be read. One that has stalled may not.
@@ -41,14 +51,9 @@ impl Survey {
         volumes.map(|volume| paths::absolute(task, volume, "")).collect()
     }
 
-    fn files_of(&self, task: &Running, vm: &Resource) -> Result<VmFiles> {
-        let job = VmFilesJob::Reachable { vm: vm.clone(), volumes: self.readable.clone() };
-        in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)
-    }
-
     /// The present files of a VM that a snapshot can hold.
     fn kept_files_of(&self, task: &Running, db: &ClusterDb, vm: &Resource) -> Result<VmFiles> {
-        let mut own = self.files_of(task, vm)?;
+        let mut own = files_of(task, vm, self.readable.clone())?;
         let can_keep = |file: &String| {
             paths::locate(task, db, file).is_ok_and(|(volume, _)| self.with_snapshots.contains(&volume))
         };
@@ -78,8 +83,10 @@ impl Survey {
                 .then(|| UndoSnapshot::new(task, None, volumes))
                 .transpose();
         };
-        let (VmFiles { files, unavailable, .. }, restored) =
-            (self.files_of(task, vm)?, BTreeSet::from_iter(placements.iter().map(|new| &new.real)));
+        let (VmFiles { files, unavailable, .. }, restored) = (
+            files_of(task, vm, self.readable.clone())?,
+            BTreeSet::from_iter(placements.iter().map(|new| &new.real)),
+        );
         let detached =
             files.values().filter(|file| !restored.contains(file)).map(PathBuf::from).chain(unavailable);
         task.note(detached.map(|file| {
@@ -89,9 +96,13 @@ impl Survey {
         let present =
             paths::by_volume(task, db, files.values().chain(backing.values().flatten()))?.into_keys();
         let volumes = BTreeSet::from_iter(present.chain(written));
-        (!volumes.is_empty())
+        let mut undo = (!volumes.is_empty())
             .then(|| UndoSnapshot::new(task, Some(&vm.name), volumes.into_iter().collect()))
-            .transpose()
+            .transpose()?;
+        let others =
+            placements.iter().filter(|new| new.replaces && !files.values().any(|file| *file == new.real));
+        undo.iter_mut().for_each(|undo| undo.detached = others.clone().map(|new| new.real.clone()).collect());
+        Ok(undo)
     }
 }
 
@@ -154,7 +165,12 @@ pub(super) fn keep(
 /// Notes how to undo the restore, and returns that command.
 pub(super) fn announce(task: &Running, undo: &UndoSnapshot, vm: Option<&str>) -> String {
     let command = match vm {
-        Some(vm) => format!("csvctl vm restore {vm} {}", undo.name),
+        Some(vm) if undo.detached.is_empty() => format!("csvctl vm restore {vm} {}", undo.name),
+        Some(vm) => format!(
+            "csvctl vm restore {vm} {0} && csvctl snapshot restore {0} {1}",
+            undo.name,
+            shell_words::join(&undo.detached)
+        ),
         None => format!("csvctl snapshot restore {}", undo.name),
     };
     task.note([format!(

@@ -82,7 +82,7 @@ impl World {
     fn new(seed: u64) -> World {
         let clusters = [1, 2].map(|id| {
             let mut bed = Bed::nodes(1);
-            bed.machine("vm", 1);
+            bed.group("vm", &[("vm", crate::names::MACHINE, "")]);
             (bed.db.id, bed.db.resources.get_mut("vm").unwrap().id) = (Uuid::from_u128(id), Some(VM));
             bed
         });

@@ -146,8 +146,12 @@ pub fn following(
         Plan::all(db).into_iter().filter(|plan| covers(&plan.definition.spec.paths, &old))
     {
         let ScheduleSpec { paths, replicate_to, .. } = &mut definition.spec;
+        let before = paths.clone();
         paths.retain(|path| place(path) != place(&old));
         paths.extend((!covers(paths, &new)).then(|| new.to_string()));
+        if *paths == before {
+            continue;
+        }
         let volumes = BTreeSet::from_iter(paths.iter().filter_map(|path| Some(place(path)?.0)));
         let why = match replicate_to {
             _ if volumes.iter().any(|volume| db.volumes[volume].fs != "xfs") => {

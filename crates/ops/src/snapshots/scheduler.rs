@@ -100,16 +100,22 @@ impl Scheduler<'_> {
         let due = situation.due(&in_turn, |work, plan, now| {
             last(plan, work).is_some_and(|(then, at)| *then == now && at.elapsed() < RETRY)
         });
+        let (mut is_hindered, has_begun) = (false, !due.start.is_empty() && self.tasks() < TASKS_MAX);
         for (work, plan) in due.start.into_iter().take(TASKS_MAX.saturating_sub(self.tasks())) {
             let occasion = work.occasion(plan, view.now_unix_ms).unwrap_or_default();
             self.attempts.insert((plan.id().to_owned(), work), (occasion, Instant::now()));
             if let Err(problem) = self.begin(&db, work, plan) {
                 tracing::debug!(%problem, schedule = plan.name, "scheduled work was not begun");
-                self.attempts.remove(&(plan.id().to_owned(), work));
-                return Ok(false);
+                // Another task may have been faster with a claim.
+                if [409, 503, 504].contains(&problem.status) {
+                    self.attempts
+                        .insert((plan.id().to_owned(), work), (occasion.wrapping_add(1), Instant::now()));
+                    is_hindered = true;
+                }
             }
         }
-        Ok(due.has_queue && self.tasks() < TASKS_MAX)
+        // Without a task of its own, this node would wait for nothing.
+        Ok(due.has_queue && !is_hindered && (has_begun || self.tasks() > 0))
     }
 
     fn begin(&self, db: &ClusterDb, work: Work, plan: &Plan) -> Result<()> {

@@ -20,6 +20,9 @@ pub struct UndoSnapshot {
     pub(crate) name: String,
     pub(crate) volumes: Vec<String>,
     pub(crate) expires_unix_ms: u64,
+    /// The replaced files that the VM had no longer used, and that its own restore therefore leaves out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) detached: Vec<String>,
 }
 
 pub(super) fn expired(db: &ClusterDb, now_unix_ms: u64) -> Vec<UndoSnapshot> {
@@ -40,6 +43,7 @@ impl UndoSnapshot {
             name,
             volumes,
             expires_unix_ms: now_unix_ms + KEPT_DAYS * DAY_MS,
+            detached: Vec::new(),
         })
     }
 

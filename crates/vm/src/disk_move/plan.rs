@@ -116,8 +116,9 @@ impl Plan {
         }
         let target =
             File::options().read(true).write(true).create_new(true).mode(0o600).open(self.anchor())?;
-        Attributes::of(&File::open(&self.source)?)?.apply(&target)?;
-        attributes::keep_private(&target, &self.target, &directories)?;
+        Attributes::of(&File::open(&self.source)?)?
+            .for_copy_at(&self.target, &directories)?
+            .apply(&target)?;
         fs::hard_link(self.anchor(), &self.target)?;
         self.target.ancestors().take_while(|path| path.parent().is_some()).try_for_each(sync_parent)?;
         unless_exists(fs::DirBuilder::new().mode(0o700).create(tickets(&self.source)))?;

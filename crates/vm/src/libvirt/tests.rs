@@ -295,7 +295,7 @@ fn a_guest_moves_and_runs_on_one_node_only() {
     // An old libvirt, which does not know what is shared.
     first.make("unsafe", "");
     send(&mut *source, &mut *target).unwrap();
-    assert!(first.calls().contains("--migrateuri tcp://10.0.0.2"), "{}", first.calls());
+    assert!(first.calls().contains("--p2p --tunnelled"), "{}", first.calls());
     assert_eq!(ask(&mut *source, "status", &json!({}))["phase"], "migrated");
     let there = ask(&mut *target, "status", &json!({}));
     assert_eq!((&there["phase"], &there["status"]), (&json!("incoming"), &json!("paused")));

@@ -402,7 +402,13 @@ mod tests {
         std::fs::write(&middle, qcow2::header("base", Some("raw"), 0)).unwrap();
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         std::fs::set_permissions(dir.path().join("base"), private).unwrap();
-        assert!(matches!(disk.open(false), Err(Failure::Config(text)) if text.contains("chmod o+r")));
+        assert!(matches!(disk.open(false), Err(Failure::Config(text)) if text.contains("chmod +t")));
+        std::fs::set_permissions(
+            dir.path().join("base"),
+            std::os::unix::fs::PermissionsExt::from_mode(0o1600),
+        )
+        .unwrap();
+        disk.open(false).unwrap();
         // A file of the node, in the hope that the guest may read it.
         let secret = elsewhere.path().join("secret");
         std::fs::write(&secret, b"secret").unwrap();

@@ -85,7 +85,7 @@ mod disk;
 mod drives;
 mod edit;
 mod firmware;
-mod foreign;
+pub(crate) mod foreign;
 mod hotplug;
 mod inodes;
 mod machine;

@@ -216,7 +216,7 @@ fn routine_tasks_displace_only_each_other_from_the_history() {
         let end = OperationChange::End { hold: new.hold(), stage: Stage::default(), ending };
         [OperationChange::Begin(new), end]
             .iter()
-            .for_each(|change| drop(all.apply(change, &|_| Some(true)).unwrap()));
+            .for_each(|change| assert!(all.apply(change, &|_| Some(true)).unwrap()));
     }
     assert_eq!(
         (all.ended.len(), [&all.ended[0].id, &all.ended[1].id]),
