@@ -6,6 +6,7 @@ Runs as root in a lab of its own, and needs 12 GiB in /var/tmp. Exits with 1 if 
 
 import argparse
 import json
+import statistics
 import sys
 import time
 from collections.abc import Iterator
@@ -28,8 +29,12 @@ def write(name: str, at_mib: int | str, mib: int) -> str:
     return f"dd if=/dev/urandom of={name} seek={at_mib} count={mib} {options}"
 
 
-def add_vm(name: str) -> str:
-    return f"csvctl vm add {name} --disk {VOLUME}/{name}.img --memory 32 --set accelerator=tcg >/dev/null 2>&1"
+def new_image(name: str) -> str:
+    return f"qemu-img create -q -f qcow2 {name}.qcow2 1G"
+
+
+def add_vm(name: str, suffix: str = "img") -> str:
+    return f"csvctl vm add {name} --disk {VOLUME}/{name}.{suffix} --memory 32 --set accelerator=tcg >/dev/null 2>&1"
 
 
 def rate(lab: Lab) -> Iterator[Result]:
@@ -67,8 +72,22 @@ def memory(lab: Lab) -> Iterator[Result]:
     lab.sh(f"csvctl vm remove thin --disks; rm -r {target}")
 
 
+def command_seconds(lab: Lab) -> dict[str, float]:
+    """The median times of adding and of starting a VM."""
+    times: dict[str, list[float]] = {"vm add": [], "vm start": []}
+    for _ in range(ROUNDS):
+        lab.sh(new_image("probe"))
+        times["vm add"].append(lab.seconds(add_vm("probe", "qcow2")))
+        times["vm start"].append(lab.seconds("csvctl vm start probe"))
+        lab.sh("csvctl vm stop probe --kill && csvctl vm remove probe --disks")
+    return {command: statistics.median(values) for command, values in times.items()}
+
+
 def schedule(lab: Lab) -> Iterator[Result]:
-    lab.sh(f"for n in $(seq {VMS}); do echo $n >vm$n.img; truncate -s 1G vm$n.img; {add_vm('vm$n')}; done")
+    create = f"{new_image('vm$n')}; {add_vm('vm$n', 'qcow2')}"
+    lab.sh(f"for n in 1 2 3; do {create}; done")
+    few = command_seconds(lab)
+    lab.sh(f"for n in $(seq 4 {VMS}); do {create}; done")
     begun = time.monotonic()
     lab.ctl("snapshot", "schedule", "set", "all", "--all-vms", "--every", "10s", "--keep", str(SNAPSHOTS))
     count = "ls .snapshots 2>/dev/null | sed -n 's/@all-.*//p' | sort | uniq -c"
@@ -80,6 +99,9 @@ def schedule(lab: Lab) -> Iterator[Result]:
     lab.ctl("snapshot", "schedule", "remove", "all")
     most = max(int(line.split()[0]) for line in lab.sh(f"sleep 5; {count}").splitlines())
     yield Result("most snapshots of one VM", [most], at_most=SNAPSHOTS + 1)
+    for command, seconds in command_seconds(lab).items():
+        yield Result(f"{command} with {VMS} VMs (s)", [seconds])
+        yield Result(f"{command}, times as long as with 3 VMs", [seconds / few[command]], at_most=1.5)
     yield Result("backup status (s)", [lab.seconds("csvctl backup status")])
     yield Result("restore of one VM (s)", [lab.seconds("csvctl vm restore vm7 $(ls .snapshots | grep -m1 ^vm7@)")])
 

@@ -13,7 +13,7 @@ use std::path::Path;
 
 const BACKUPS: usize = 30;
 
-fn up(setup: Setup) -> Result<Lab> {
+pub(crate) fn up(setup: Setup) -> Result<Lab> {
     let lab = Lab::start(setup.env("CSV_RHS_TEST_TYPES", "1", "the test holds an operation at a step"))?;
     std::fs::copy(
         concat!(env!("CARGO_MANIFEST_DIR"), "/backups/scenarios.sh"),
@@ -22,7 +22,7 @@ fn up(setup: Setup) -> Result<Lab> {
     Ok(lab)
 }
 
-fn sh(lab: &Lab, node: &str, commands: &str) -> Result<String> {
+pub(crate) fn sh(lab: &Lab, node: &str, commands: &str) -> Result<String> {
     let script = format!("LAB={0}; . {0}/scenarios.sh; set -x; {commands}", lab.dir().display());
     lab.sh(node, &format!("exec bash -ec '{}'", script.replace('\'', r"'\''")))
 }

@@ -8,6 +8,7 @@ mod coherence;
 mod compaction;
 mod compat;
 mod console;
+mod copies;
 mod direct;
 mod directories;
 mod domain;

@@ -16,7 +16,15 @@ files() { find $V/ $W/ \( -name .csvfs -o -name .snapshots \) -prune -o \( "$@" 
 keep() { echo "$1" >"$LAB/kept"; }
 kept() { cat "$LAB/kept"; }
 holds() { equal "$(marks "$(vm)") $(files -name 'web*.img' | xargs)" "$1 $(disks "$(vm)" | sort | xargs)"; }
-leftovers() { files -name '.csv-*' -o -name '*.partial'; csvctl --json snapshot list | grep @clone- || true; find $LAB -name '*.unfinished'; }
+leftovers() { files -name '.csv-*' ! -name .csv-receive -o -name '*.partial'; csvctl --json snapshot list | grep @clone- || true; find $LAB -name '*.unfinished'; }
+
+snapshots() { find $V/.snapshots $W/.snapshots -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -u; }
+undo_count() { snapshots | grep -c undo- || true; }
+kept_more() { equal "$(($(undo_count) - $(kept)))" "$1"; }
+write_new_data() { for file in $(files -name '*.img'); do head -c 3 /dev/urandom | dd of="$file" conv=notrunc,fsync status=none; done; }
+contents() { files -name '*.img' | xargs -r md5sum; snapshots; names; find $LAB/backups -type f 2>/dev/null | sort; }
+is_idle() { [ "$(csvctl db dump | jq -c '[.operations.running[]]')" = '[]' ]; }
+eventually() { until "$@"; do sleep 0.2; done; }
 
 # The snapshot has one disk that is still in its place, and one that has moved since.
 set_up() {
@@ -41,10 +49,10 @@ back_up_vm_run() { csvctl vm backup "$(vm)" --to $LAB/backups; }
 back_up_vm_done() { equal "$(backups) $(ls $V/.snapshots $W/.snapshots | grep @backup- | sort -u | wc -l)" "2 1"; csvctl backup verify $LAB/backups; }
 back_up_vm_undone() { equal "$(backups) $(ls $V/.snapshots $W/.snapshots | grep @backup- | sort -u | wc -l)" "1 1"; }
 
-recover_vm_prepare() { stopped; mark old; mkdir -p $LAB/backups; csvctl vm backup "$(vm)" --to $LAB/backups; mark new; }
+recover_vm_prepare() { stopped; mark old; mkdir -p $LAB/backups; csvctl vm backup "$(vm)" --to $LAB/backups; mark new; keep "$(undo_count)"; }
 recover_vm_run() { csvctl vm restore "$(vm)" --from $LAB/backups; }
-recover_vm_done() { holds oldold; }
-recover_vm_undone() { holds newnew; }
+recover_vm_done() { holds oldold && kept_more 1; }
+recover_vm_undone() { holds newnew && kept_more 0; }
 
 clone_vm_prepare() { stopped; }
 clone_vm_run() { csvctl vm clone "$(vm)" copy; }
@@ -113,16 +121,41 @@ rename_vm_run() { csvctl vm rename "$(vm)" "$([ "$(vm)" = web ] && echo www || e
 rename_vm_done() { [ "$(vm) $(show "$(vm)" .id)" != "$(kept)" ] && kept | grep -q "$(show "$(vm)" .id)"; }
 rename_vm_undone() { equal "$(vm) $(show "$(vm)" .id)" "$(kept)"; }
 
-restore_files_prepare() { stopped; csvctl snapshot delete f || true; mark old; csvctl snapshot create f $(disks "$(vm)"); mark new; }
+restore_files_prepare() { stopped; csvctl snapshot delete f || true; mark old; csvctl snapshot create f $(disks "$(vm)"); mark new; keep "$(undo_count)"; }
 restore_files_run() { csvctl snapshot restore f; }
-restore_files_done() { holds oldold; }
-restore_files_undone() { holds newnew; }
+restore_files_done() { holds oldold && kept_more 1; }
+restore_files_undone() { holds newnew && kept_more 0; }
 
-restore_vm_prepare() { stopped; }
+restore_vm_prepare() { stopped; keep "$(undo_count)"; }
 restore_vm_run() { csvctl vm restore "$(vm)" s; }
-restore_vm_done() { holds oldold && equal "$(show "$(vm)" .memory_mib)" 32; }
-restore_vm_undone() { holds newnew && equal "$(show "$(vm)" .memory_mib)" 48; }
+restore_vm_done() { holds oldold && kept_more 1 && equal "$(show "$(vm)" .memory_mib)" 32; }
+restore_vm_undone() { holds newnew && kept_more 0 && equal "$(show "$(vm)" .memory_mib)" 48; }
 
 rolling_update_prepare() { keep "/v1/rolling-updates/$(cat /proc/sys/kernel/random/uuid)"; }
 rolling_update_run() { id=$(csvctl api PUT "$(kept)" | jq -r .task.id); csvctl api DELETE "$(kept)"; csvctl task follow "$id"; }
 rolling_update_done() { equal "$(csvctl db dump | jq -c '[.operations.running[]]')" "[]"; }
+
+schedule() { csvctl --json snapshot schedule list | jq -e ".[] | select(.name == \"$(kept)\").$1" >/dev/null; }
+new_schedule() { echo data >$V/notes; keep "s$(date +%s%N)"; }
+end_schedule() { eventually schedule "$1"; eventually is_idle; csvctl snapshot schedule remove "$(kept)"; }
+take_snapshot_prepare() { new_schedule; }
+take_snapshot_run() { csvctl snapshot schedule set "$(kept)" $V/notes --every 1d --keep 1; eventually schedule last_unix_ms; }
+take_snapshot_done() { end_schedule last_unix_ms && equal "$(snapshots | grep -c "^$(kept)")" 1; }
+replicate_prepare() { new_schedule; }
+replicate_run() {
+    csvctl snapshot schedule set "$(kept)" $V/notes --every 1d --keep 1 --replicate-to Volume2 --verify-every 1d
+    eventually schedule replicated_unix_ms
+    eventually is_idle
+}
+replicate_done() { end_schedule replicated_unix_ms && equal "$(cat "$W/.snapshots/$(kept)"*/notes) $(ls $W/.csv-receive)" "data "; }
+
+has_no_undo() { ! ls $W/.snapshots | grep -q undo-; }
+prune_snapshots_prepare() {
+    for name in $(snapshots | grep undo-); do csvctl snapshot delete "$name"; done
+    echo data >$W/notes
+    csvctl snapshot delete notes || true
+    csvctl snapshot create notes $W/notes
+    csvctl snapshot restore notes
+}
+prune_snapshots_run() { fallocate -l $(($(df -BM --output=avail $W/ | tail -n 1 | tr -dc 0-9) - 12))M $W/filler; eventually has_no_undo; }
+prune_snapshots_done() { eventually has_no_undo; rm $W/filler; sleep 3; eventually is_idle; test -e $W/.snapshots/notes; }
