@@ -14,7 +14,7 @@ use csv_cluster::db::{ClusterDb, Command};
 use parking_lot::Mutex;
 use ring::{digest, hmac};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Properties of the cluster that begin so are tokens.
@@ -31,20 +31,20 @@ const ENDED_MAX: usize = 1000;
 const USER_BYTES_MAX: usize = 256;
 const PAM_LIMIT_S: u32 = 30;
 /// How long a node relies on what it has found out about the account of a session.
-const ACCOUNT_CHECK_EVERY: Duration = Duration::from_secs(15);
+pub(crate) const ACCOUNT_CHECK_EVERY: Duration = Duration::from_secs(15);
 const ACCOUNT_LIMIT_S: u32 = 5;
 const DAY_MS: u64 = 86_400_000;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct Signed {
     id: String,
     user: String,
     /// Only those that gave a role.
     groups: Vec<String>,
     expires_unix_ms: u64,
-    /// The address from which the password was entered. Absent for a provider's user.
+    /// The node that has checked the password, and the client's address. Absent for a provider's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    from: Option<String>,
+    checked: Option<(String, String)>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,8 +60,10 @@ type Ended = BTreeMap<String, u64>;
 pub(crate) struct Access {
     /// This node knows these even while the cluster cannot be told.
     ended: Mutex<Ended>,
-    /// The groups that the user of each session still has, and when they were read.
-    accounts: Mutex<BTreeMap<String, (Instant, Vec<String>)>>,
+    /// The groups that each user still has, and when they were read.
+    accounts: Mutex<BTreeMap<String, (Instant, Option<Vec<String>>)>>,
+    /// The sessions that have begun here with a password, oldest first.
+    begun: Mutex<VecDeque<Signed>>,
 }
 
 impl Access {
@@ -83,7 +85,8 @@ impl Access {
                 .ok_or_else(|| Problem::not_signed_in("no user is signed in"))?;
             let has_ended = self.ended.lock().contains_key(&signed.id)
                 || values(&db, ENDED_KEY).any(|ids| ids.contains(&signed.id));
-            let role = (!has_ended).then(|| role_of(&settings, &self.present_groups(&signed))).flatten();
+            let role =
+                (!has_ended).then(|| role_of(&settings, &self.present_groups(node, &signed))).flatten();
             let role = role.ok_or_else(|| Problem::not_signed_in("the session has ended"))?;
             Session { user: signed.user, role, expires_unix_ms: Some(signed.expires_unix_ms) }
         };
@@ -93,27 +96,44 @@ impl Access {
         Ok(session)
     }
 
-    /// Those of the session's groups that its user is still in. An account that is locked, has expired or is unknown here is in none.
-    fn present_groups(&self, signed: &Signed) -> Vec<String> {
-        let Some(from) = &signed.from else { return signed.groups.clone() };
+    /// Those of the session's groups that its user is still in. An account that is locked, has expired or was deleted is in none.
+    fn present_groups(&self, node: &dyn Backend, signed: &Signed) -> Vec<String> {
+        let Some((checker, from)) = &signed.checked else { return signed.groups.clone() };
+        let mut groups = signed.groups.clone();
+        match self.account(node, &signed.user, from) {
+            Some(now) => groups.retain(|group| now.contains(group)),
+            None if *checker == node.config().node => groups.clear(),
+            // A local account may exist on one node only, which then ends its sessions.
+            None => {}
+        }
+        groups
+    }
+
+    /// The user's groups that have a role, or `None` if this node has no such account.
+    fn account(&self, node: &dyn Backend, user: &str, from: &str) -> Option<Vec<String>> {
         self.accounts.lock().retain(|_, (at, _)| at.elapsed() < ACCOUNT_CHECK_EVERY);
-        if let Some((_, groups)) = self.accounts.lock().get(&signed.id) {
+        if let Some((_, groups)) = self.accounts.lock().get(user) {
             return groups.clone();
         }
-        let check = PasswordCheck {
-            user: signed.user.clone(),
-            password: None,
-            from: from.clone(),
-            groups: signed.groups.clone(),
-        };
+        let groups = Settings::of(node).roles.into_keys().collect();
+        let check = PasswordCheck { user: user.to_owned(), password: None, from: from.to_owned(), groups };
         let said = programs::run(&mut programs::within(ACCOUNT_LIMIT_S, programs::beside("csv-pam")), &check);
         // An outage of the directory service must not lock administrators out.
-        let groups: Vec<String> = said
-            .ok()
-            .and_then(|said| serde_json::from_slice(&said).ok())
-            .unwrap_or_else(|| signed.groups.clone());
-        self.accounts.lock().insert(signed.id.clone(), (Instant::now(), groups.clone()));
+        let groups =
+            said.ok().and_then(|said| serde_json::from_slice(&said).ok()).unwrap_or(Some(check.groups));
+        self.accounts.lock().insert(check.user, (Instant::now(), groups.clone()));
         groups
+    }
+
+    /// Ends, on all nodes, the sessions that have begun here and whose accounts have no role any more.
+    pub(crate) fn end_orphaned(&self, node: &dyn Backend) {
+        self.begun.lock().retain(|signed| signed.expires_unix_ms > unix_ms());
+        let begun = self.begun.lock().clone();
+        for signed in begun.iter().filter(|signed| self.present_groups(node, signed).is_empty()) {
+            if self.end(node, signed.clone()).is_ok() {
+                self.begun.lock().retain(|other| other.id != signed.id);
+            }
+        }
     }
 
     /// Ends a session on all nodes. A token stays as it is.
@@ -121,6 +141,10 @@ impl Access {
         let Some(signed) = verified(&key(&*node.db()?, &Settings::of(node)), bearer) else {
             return Ok(false);
         };
+        self.end(node, signed)
+    }
+
+    fn end(&self, node: &dyn Backend, signed: Signed) -> Result<bool> {
         let own = format!("{ENDED_KEY}{}", node.config().node);
         let mut ended = self.ended.lock();
         ended.extend(node.load::<Ended>(&own).unwrap_or_default());
@@ -156,7 +180,7 @@ fn check_password(check: &PasswordCheck) -> Result<Vec<String>> {
 }
 
 /// `from` is where the asker is.
-pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn, from: &str) -> Result<Credential> {
+pub(crate) fn sign_in(access: &Access, node: &dyn Backend, proof: &SignIn, from: &str) -> Result<Credential> {
     let settings = Settings::of(node);
     let (user, mut groups): (_, Vec<String>) = match proof {
         SignIn::Password { user, password } => {
@@ -185,9 +209,16 @@ pub(crate) fn sign_in(node: &dyn Backend, proof: &SignIn, from: &str) -> Result<
         ));
     }
     let expires_unix_ms = unix_ms() + u64::from(settings.session_s) * 1000;
-    let from = matches!(proof, SignIn::Password { .. }).then(|| from.to_owned());
+    let checked =
+        matches!(proof, SignIn::Password { .. }).then(|| (node.config().node.clone(), from.to_owned()));
     let signed =
-        Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms, from };
+        Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms, checked };
+    if signed.checked.is_some() {
+        access.accounts.lock().remove(&signed.user);
+        let mut begun = access.begun.lock();
+        begun.push_back(signed.clone());
+        (begun.len() > ENDED_MAX).then(|| begun.pop_front());
+    }
     let record = serde_json::to_vec(&signed).map_err(Problem::internal)?;
     let tag = hmac::sign(&key(&*node.db()?, &settings), &record);
     Ok(Credential { token: format!("{}.{}", BASE64.encode(record), BASE64.encode(tag)) })

@@ -63,6 +63,12 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-notify", &api, |api| notify::run(api))?;
     spawn("api-schedules", &api, |api| csv_ops::snapshots::scheduler::run(&api.node, || full_volumes(api)))?;
     spawn("api-adoption", &api, |api| csv_ops::adoption::run(&api.node))?;
+    spawn("api-accounts", &api, |api| {
+        loop {
+            std::thread::sleep(crate::access::ACCOUNT_CHECK_EVERY);
+            api.access.end_orphaned(&*api.node);
+        }
+    })?;
     spawn("api-backing", &api, |api| csv_ops::backing::watch(&*api.node))?;
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
     spawn("api-proxmox", &api, |api| csv_ops::proxmox::record(&*api.node))?;

@@ -94,6 +94,21 @@ def test_a_session_counts_on_all_nodes_until_its_sign_out(web, olga):
     until(lambda: refused(web.stranger("n3").get("/v1/session", headers=stolen), 401, "ended"))
 
 
+def test_locking_an_account_ends_its_sessions_on_all_nodes(web, olga):
+    cookie = {"Cookie": f"{COOKIE}={olga.cookies[COOKIE]}"}
+    shadow = on("n1", "cat", "/etc/shadow") + "\n"
+
+    def write(text):
+        on("n1", "sh", "-c", 'printf %s "$1" > /etc/shadow', "sh", text)
+
+    write(shadow.replace("olga:", "olga:!"))
+    try:
+        for node in ["n1", "n3"]:
+            until(lambda node=node: refused(web.stranger(node).get("/v1/session", headers=cookie), 401, "ended"))
+    finally:
+        write(shadow)
+
+
 def test_a_session_ends_by_itself(web, admin):
     admin.ask("PUT", "/v1/web", {"session_s": 1})
     cookie = sign_in(web.browser(), "olga").headers["set-cookie"].split(";")[0]

@@ -27,7 +27,7 @@ pub(crate) fn sign_in(call: &Call, proof: SignIn) -> Result<Credential> {
         SignIn::Provider { user, .. } => (user, "OpenID Connect"),
     };
     let who = format!("{:?} from {}", user.chars().take(USER_CHARS_MAX).collect::<String>(), call.from);
-    access::sign_in(call.node(), &proof, &call.from)
+    access::sign_in(&call.api.access, call.node(), &proof, &call.from)
         .inspect(|_| call.node().event("signed-in", format!("{who} has signed in using {by}")))
         .inspect_err(|problem| {
             call.node()

@@ -1,5 +1,5 @@
 //! Checks one password with PAM, for csvd: it reads a [`PasswordCheck`], and prints those of its groups that the user is in as JSON, or fails.
-//! Without a password, it prints no groups for an account that is locked, has expired or is unknown.
+//! Without a password, it prints no groups for an account that is locked or has expired, and null for one that this host lacks.
 
 use anyhow::{Context, bail};
 use csv_admin::web::PasswordCheck;
@@ -41,9 +41,9 @@ fn groups_of(user: &str, groups: &[String]) -> anyhow::Result<Vec<String>> {
 }
 
 /// Fails if that cannot be found out now, as while a directory service is unavailable.
-fn standing(user: &str, from: &str, groups: &[String]) -> anyhow::Result<Vec<String>> {
+fn standing(user: &str, from: &str, groups: &[String]) -> anyhow::Result<Option<Vec<String>>> {
     if User::from_name(user)?.is_none() {
-        return Ok(Vec::new());
+        return Ok(None);
     }
     let mut pam = TransactionBuilder::new_with_service(SERVICE)
         .username(user)
@@ -59,7 +59,7 @@ fn standing(user: &str, from: &str, groups: &[String]) -> anyhow::Result<Vec<Str
         .split(|byte| *byte == b':')
         .nth(1)
         .is_some_and(|hash| hash.starts_with(b"!") && hash.contains(&b'$'));
-    if is_valid && !is_locked { groups_of(user, groups) } else { Ok(Vec::new()) }
+    Ok(Some(if is_valid && !is_locked { groups_of(user, groups)? } else { Vec::new() }))
 }
 
 fn main() -> anyhow::Result<()> {
