@@ -95,7 +95,11 @@ fn writes_from_any_node_reach_neither_a_snapshot_nor_a_clone() -> anyhow::Result
     sh(&lab, "n3", "csvctl snapshot restore one; csvctl snapshot hold two")?;
     is_everywhere(&lab, "d/a", &first)?;
     refused(&lab, "n1", "csvctl snapshot delete two", "held")?;
-    sh(&lab, "n1", "csvctl snapshot release two; csvctl snapshot delete two; csvctl snapshot delete one")?;
+    sh(
+        &lab,
+        "n1",
+        "csvctl snapshot release two; csvctl snapshot delete two; csvctl snapshot delete one; csvctl snapshot delete $(ls .snapshots | grep undo-)",
+    )?;
     ensure!(json(&lab, "n2", "snapshot list")? == serde_json::json!([]));
     is_everywhere(&lab, "d/a", &first)?;
     lab.finish()
@@ -195,7 +199,7 @@ fn streams_are_incremental_checked_and_resumable() -> anyhow::Result<()> {
         std::fs::metadata(more.to_string())?.len() < 2 << 20,
         "the incremental stream has unchanged data"
     );
-    sh(&lab, "n2", "csvctl snapshot delete one; csvctl snapshot delete two")?;
+    sh(&lab, "n2", "for name in $(ls .snapshots); do csvctl snapshot delete $name; done")?;
 
     let receive = "csvctl snapshot receive --volume Volume1";
     refused(&lab, "n2", &format!("{receive} <{more}"), "lacks its base")?;
@@ -322,24 +326,18 @@ tee "$0.input" | sh -c "$*"
 }
 
 /// The schedule `often` keeps two snapshots, but only its newest when the volume is full and the other one holds space.
+/// It continues meanwhile, or its newest would hold more and more.
 fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
-    for _ in 0..2 {
+    sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
+    wait::until("the early pruning", DEADLINE, || {
         sh(
             lab,
             "n1",
             "put d/a 0 256; until cmp -s d/a $(ls .snapshots/often-*/d/a | tail -n 1); do sleep 0.2; done",
         )?;
-    }
-    sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
-    wait::until("the early pruning", DEADLINE, || {
-        let names = sh(lab, "n2", "ls .snapshots")?;
-        ensure!(names.lines().filter(|name| name.starts_with("often-")).count() == 1, "{names}");
         sh(lab, "n2", "csvctl events | grep 'deleted early, because Volume1'").map(Some)
     })?;
-    ensure!(
-        hash(lab, "n2", "\"$(ls .snapshots/often-*/d/a)\"")? == hash(lab, "n2", "d/a")?,
-        "the newest was pruned"
-    );
+    sh(lab, "n2", "cmp d/a $(ls .snapshots/often-*/d/a | tail -n 1)")?;
     sh(lab, "n1", "test -d .snapshots/both; test -d .snapshots/large; rm filler").map(drop)
 }
 

@@ -120,10 +120,11 @@ copies_keep_their_protection() {
     back_up a
     csvctl clone $V/private/a.img $V/outside.img
     csvctl vm restore a --from $B --as c --volume Volume2
-    csvctl vm move-disk a disk --to $W/open.img
+    mkdir $W/open
+    csvctl vm move-disk a disk --to $W/open
     csvctl vm move-disk a disk1 --to Volume2
     csvctl clone $W/b.img $V/cloned.img
-    for file in $(csvctl --json vm disks c | jq -r '.[].path') $W/open.img $W/b.img $V/cloned.img $V/outside.img; do
+    for file in $(csvctl --json vm disks c | jq -r '.[].path') $W/open/a.img $W/b.img $V/cloned.img $V/outside.img; do
         test -f $file
         fails is_readable $file
     done
@@ -205,6 +206,7 @@ a_full_volume_can_be_left() {
     refused web@manual volume remove Volume1
     csvctl vm restore web --from $B
     csvctl volume online Volume1
+    csvctl volume wait
     rm -f $V/filler $V/rest $V/last
 }
 
@@ -218,13 +220,14 @@ a_backing_file_is_remembered() {
     csvctl vm set linked --set disk1=$W/linked-data.img
     csvctl snapshot create without-overlay $W/template.img $W/linked-data.img
     refused 'VM linked as a backing file' snapshot restore without-overlay
-    csvctl vm remove linked --disks
-    refused 'snapshot linked@s' vm start template
     csvctl volume offline Volume1
     refused 'has been a backing file' vm start template
     csvctl vm start web
     csvctl vm stop web
     csvctl volume online Volume1
+    csvctl volume wait
+    csvctl vm remove linked --disks
+    refused 'snapshot linked@s' vm start template
     csvctl snapshot delete linked@s
     csvctl vm start template
     csvctl vm stop template

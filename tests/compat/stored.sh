@@ -61,7 +61,7 @@ check() {
         cmp -i 1M -n 8M d/image clone; test "$(stat -c %s d/image) $(getfattr --only-values -n user.note d/image)" = "1073741824 kept"
         csvctl snapshot delete one && exit 1
         data x 4 | dd of=clone bs=1M conv=notrunc,fsync status=none
-        csvctl snapshot restore one; data a 4 | cmp -n 4M - d/image
+        eventually "csvctl cluster update-level; csvctl snapshot restore one"; data a 4 | cmp -n 4M - d/image
         test -s .csv-receive/*/progress
         csvctl snapshot receive --volume Volume1 <$kept/full; csvctl snapshot receive --volume Volume1 <$kept/incremental
         data b 1 | cmp -n 1M - .snapshots/three/d/image; data a 4 | cmp -n 4M - .snapshots/three/clone

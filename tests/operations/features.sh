@@ -68,7 +68,9 @@ a_backing_file_is_protected() {
     csvctl volume rename Volume2 Second
     csvctl volume offline Second
     until csvctl volume list | grep -i 'Second.* offline'; do sleep 0.2; done
-    refused "cannot tell" api DELETE "/v1/volumes/Volume1/files?path=a.img"
+    refused "backing file" api DELETE "/v1/volumes/Volume1/files?path=base.img"
+    touch $V/unrelated
+    csvctl api DELETE "/v1/volumes/Volume1/files?path=unrelated"
     refused "VM linked" volume remove Second
     csvctl volume remove Second --force
     until csvctl volume add Volume2; do sleep 0.5; done

@@ -118,7 +118,7 @@ pub(crate) enum VmCommand {
     },
     /// Copy a virtual machine's disks and definition to a directory. After the first time, only changes are read.
     Backup(backup::BackUpArgs),
-    /// Return a stopped or removed virtual machine to a snapshot or backup. Everything it has written since is lost.
+    /// Return a stopped or removed virtual machine to a snapshot or backup, and print the command that undoes this.
     Restore {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]

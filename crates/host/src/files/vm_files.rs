@@ -23,8 +23,8 @@ use uuid::Uuid;
 pub enum VmFilesJob {
     /// [`VmFiles`]. With `mark`, the files get that ID as their owner's.
     Describe { vm: Resource, live_disks: Vec<PathBuf>, mark: Option<Uuid>, volumes: BTreeMap<String, bool> },
-    /// [`VmFiles`], with only those that can be read.
-    Reachable { vm: Resource, volumes: BTreeMap<String, bool> },
+    /// [`VmFiles`], with only those that can be read. `mark` is as for `Describe`.
+    Reachable { vm: Resource, mark: Option<Uuid>, volumes: BTreeMap<String, bool> },
     /// `Vec<Attributes>`: those of the directories above a file, nearest first.
     Directories(PathBuf),
     /// `()`. Creates the missing directories above `path` with these attributes.
@@ -81,17 +81,13 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
     let volume = |name: &str| Volume::mounted(&mount_point::of(mount_dir, name));
     Ok(match job {
         VmFilesJob::Describe { vm, live_disks, mark, volumes } => {
-            let described =
-                describe(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, live_disks)?;
-            for (id, file) in mark.iter().flat_map(|id| described.files.values().map(move |file| (id, file)))
-            {
-                // Without the mark, a restore at worst puts the file under another name.
-                let _unmarked = vm_restore::mark(file.as_ref(), *id);
-            }
-            json!(described)
+            json!(marked(
+                describe(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, live_disks)?,
+                mark
+            ))
         }
-        VmFilesJob::Reachable { vm, volumes } => {
-            json!(reachable(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm))
+        VmFilesJob::Reachable { vm, mark, volumes } => {
+            json!(marked(reachable(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm), mark))
         }
         VmFilesJob::Directories(file) => json!(Attributes::above(&file).at(file.display())?),
         VmFilesJob::CreateDirectories { volume: name, path, like } => {
@@ -143,6 +139,14 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
             json!(files.iter().try_for_each(|file| delete(&locator, file, mark))?)
         }
     })
+}
+
+fn marked(own: VmFiles, vm: Option<Uuid>) -> VmFiles {
+    for (id, file) in vm.iter().flat_map(|id| own.files.values().map(move |file| (id, file))) {
+        // Without the mark, a restore at worst puts the file under another name.
+        let _unmarked = vm_restore::mark(file.as_ref(), *id);
+    }
+    own
 }
 
 fn describe(

@@ -20,14 +20,10 @@ pub(super) fn check_level(db: &ClusterDb) -> Result<()> {
     (db.feature_level >= OPERATIONS_LEVEL).then_some(()).ok_or_else(refused)
 }
 
-/// Those files of a VM that are on readable volumes.
+/// Those files of a VM that are on readable volumes. They get its mark, so that the undo of a restore finds those that it detaches.
 pub(super) fn files_of(task: &Running, vm: &Resource, volumes: BTreeMap<String, bool>) -> Result<VmFiles> {
-    in_helper(
-        task,
-        "",
-        Operation::Vm(Box::new(VmFilesJob::Reachable { vm: vm.clone(), volumes })),
-        SHORT_LIMIT_S,
-    )
+    let job = VmFilesJob::Reachable { vm: vm.clone(), mark: Some(task.node().db()?.vm_id(vm)), volumes };
+    in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)
 }
 
 /// What the volumes can do now.
