@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 
 /// With the volume's ID.
 const KEY: &str = "volume-contents.";
+/// Exists from the first snapshot of a VM on.
+const VM_SNAPSHOTS_KEY: &str = "vm-snapshots";
 /// A volume is often taken offline because it hangs.
 const LIST_LIMIT_S: u32 = 5;
 
@@ -83,11 +85,19 @@ pub fn forgetting(db: &ClusterDb, volume: &Volume) -> Option<Command> {
     db.properties.contains_key(&key(volume)).then(|| Command::Property { key: key(volume), value: None })
 }
 
+/// Precedes each snapshot of a VM, taken or received.
+pub fn note_vm_snapshot(node: &dyn Backend) -> Result<()> {
+    node.store(VM_SNAPSHOTS_KEY, &true).map(drop)
+}
+
 /// Returns what stays on the LUN of an offline volume. Unless `is_forced`, it fails if that has snapshots of VMs, or may have.
 pub fn check_removal(node: &dyn Backend, volume: &Volume, is_forced: bool) -> Result<Vec<String>> {
     let (contents, name) = (node.load::<Contents>(&key(volume)), volume.directory());
+    // An earlier release has left no mark of its snapshots, but its VMs are there.
+    let may_have_some =
+        node.property(VM_SNAPSHOTS_KEY).is_some() || names::machines(&*node.db()?).next().is_some();
     let (why, remedy) = match &contents {
-        None if volume.fs == "xfs" && !is_forced => (
+        None if volume.fs == "xfs" && may_have_some && !is_forced => (
             "it could not be read when it went offline, and may have snapshots of VMs".to_owned(),
             "take it offline again",
         ),

@@ -60,6 +60,7 @@ pub(crate) fn adopt(
     };
     call.job(job, move |_, task| {
         let (node, key) = (task.node(), label.key());
+        label.vm.iter().try_for_each(|_| csv_ops::volume_contents::note_vm_snapshot(node))?;
         let mut parts = replicas::received(node, &db, &volume)?;
         label.arrival =
             Some(parts.last().and_then(|last| last.label().arrival).map_or(1, |last| last.saturating_add(1)));

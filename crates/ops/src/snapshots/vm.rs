@@ -123,6 +123,7 @@ pub fn take(
     let (described, is_running) = describe(node, &db, named_vm(&db, vm)?)?;
     let paths = by_volume(node, &db, described.captured())?;
     let mut freeze = Freeze { node, vm, is_wanted: may_freeze && is_running, is_frozen: false, note: None };
+    crate::volume_contents::note_vm_snapshot(node)?;
     wanted.label.vm = Some(described);
     let parts = sets::take(node, &wanted, &paths, &mut freeze, report)?;
     let lacks_id = |part: &&Part| part.label().vm.as_ref().is_some_and(|recorded| recorded.id.is_none());
