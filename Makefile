@@ -350,7 +350,7 @@ test-vm: lab-deps build
 	$(CARGO_TEST) $(RELEASE) --test guests -- --nocapture --test-threads=1
 
 # The previous release. de46177 is the last commit with feature level 4, and 7fcfdc8 the last one before level 3.
-UPGRADE_FROM ?= 69eb7c3d
+UPGRADE_FROM ?= 3e6d0e9f
 OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 
 test-upgrade: lab-deps test-build
