@@ -41,6 +41,7 @@ fn a_copy_has_an_owner_and_stays_private() -> Result<()> {
         &[
             "only_its_owner_prunes_a_backup",
             "copies_keep_their_protection",
+            "a_program_keeps_its_capabilities",
             "a_stream_needs_its_real_base",
             "a_copy_is_of_one_instant",
             "a_disk_with_data_elsewhere_is_refused",

@@ -32,7 +32,7 @@ a_directory_is_restored_exactly() {
     echo more >>$V/other
     proceed
     equal "$(tree $V/db; tree $W/log)" "$earlier"
-    $(grep -o 'csvctl snapshot restore undo-[^`]*' $LAB/held-output)
+    eval "$(grep -o 'csvctl snapshot restore undo-[^`]*' $LAB/held-output)"
     equal "$(tree $V/db; tree $W/log)" "$later"
     rm $V/db/sub
     csvctl snapshot restore monday $V/db --merge
@@ -137,6 +137,24 @@ copies_keep_their_protection() {
     csvctl snapshot replicate share --to Volume2
     equal "$(stat -c %a $W/.snapshots/share/share/program) $(xattr $W/.snapshots/share/share security.NTACL)" "4755 0102"
     csvctl snapshot verify share --to Volume2
+}
+
+a_program_keeps_its_capabilities() {
+    net_raw=0100000200200000000000000000000000000000
+    mkdir $V/bin
+    put $V/bin/ping 0 8
+    ln $V/bin/ping $V/bin/ping6
+    set_xattr $V/bin/ping security.capability $net_raw
+    csvctl snapshot create bin $V/bin
+    csvctl clone $V/bin $V/bin-clone
+    put $V/bin/ping 1
+    fails xattr $V/bin/ping security.capability
+    csvctl snapshot replicate bin --to Volume2
+    csvctl snapshot restore bin --volume Volume1
+    csvctl clone $W/.snapshots/bin/bin $W/bin
+    for file in $V/bin/ping $V/bin-clone/ping $W/bin/ping6; do
+        equal "$(xattr $file security.capability)" $net_raw
+    done
 }
 
 a_stream_needs_its_real_base() {
@@ -264,5 +282,5 @@ a_stalled_volume_blocks_no_other() {
     csvctl vm restore web --from $B
     csvctl vm clone web copy
     csvctl vm start web
-    ps -o stat= $stalled | grep T
+    grep '^State:.T' /proc/$stalled/status
 }

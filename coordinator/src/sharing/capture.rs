@@ -20,6 +20,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+/// A snapshot has a file's capabilities under this name, because XFS removes the real attribute whenever the file's blocks move.
+const KEPT_CAPABILITY: &[u8] = b"trusted.file_capability";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -43,6 +45,8 @@ pub(super) struct Capture<'a> {
     by_source: HashMap<FileId, Copied>,
     /// They are set last, so that no copy inherits one from its directory.
     default_acls: Vec<(FileId, Vec<u8>)>,
+    /// They are set after the blocks and the owner, each of which would remove them.
+    capabilities: Vec<(FileId, Vec<u8>)>,
     /// Each source counts as open, so that it outlives its name.
     pending: Vec<(FileId, Arc<PendingCopy>)>,
 }
@@ -71,6 +75,7 @@ impl<'a> Capture<'a> {
             copies,
             by_source,
             default_acls: Vec::new(),
+            capabilities: Vec::new(),
             pending: Vec::new(),
         }
     }
@@ -186,6 +191,9 @@ impl<'a> Capture<'a> {
             match fs.getxattr(source, &name) {
                 Err(Errno::NODATA) => {}
                 value if name == DEFAULT_ACL => self.default_acls.push((copy, value?)),
+                value if name == CAPABILITY.as_bytes() || name == KEPT_CAPABILITY => {
+                    self.capabilities.push((copy, value?))
+                }
                 value => fs.setxattr(copy, &name, &value?, 0, false)?,
             }
         }
@@ -208,7 +216,7 @@ impl<'a> Capture<'a> {
         Ok(())
     }
 
-    /// Gives the copies the default ACLs, owners, modes and times of their sources.
+    /// Gives the copies the default ACLs, owners, modes, times and capabilities of their sources.
     async fn set_attributes(&self) -> Result<()> {
         let coordinator = self.coordinator;
         for (dir, acl) in &self.default_acls {
@@ -225,7 +233,14 @@ impl<'a> Capture<'a> {
             let (uid, gid, atime, mtime) = (Some(attr.uid), Some(attr.gid), attr.atime, attr.mtime);
             coordinator.fs.setattr(*file, &SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() })?;
         }
-        Ok(())
+        let name = match self.purpose {
+            Purpose::Snapshot => KEPT_CAPABILITY,
+            Purpose::Clone(_) | Purpose::Restore => CAPABILITY.as_bytes(),
+        };
+        Ok(self
+            .capabilities
+            .iter()
+            .try_for_each(|(file, value)| coordinator.fs.setxattr(*file, name, value, 0, false))?)
     }
 
     fn release_sources(&mut self) {
@@ -238,11 +253,11 @@ impl<'a> Capture<'a> {
     }
 }
 
-/// The names of a file's extended attributes. File capabilities are left out: XFS removes them whenever a copy's blocks move.
+/// The names of a file's extended attributes.
 pub(super) fn copied_xattrs(fs: &HiddenFs, file: FileId) -> Result<Vec<Vec<u8>>, Errno> {
     let mut names = fs.listxattr(file, true)?;
     // XFS lists ACLs a second time under these names.
-    names.retain(|name| name != CAPABILITY.as_bytes() && !name.starts_with(b"trusted.SGI_ACL_"));
+    names.retain(|name| !name.starts_with(b"trusted.SGI_ACL_"));
     Ok(names)
 }
 
