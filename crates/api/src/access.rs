@@ -56,12 +56,15 @@ struct Kept {
 /// Sessions that were signed out, and when they would have ended.
 type Ended = BTreeMap<String, u64>;
 
+/// A user's groups that have a role, or `None` if this node has no such account.
+type Account = Option<Vec<String>>;
+
 #[derive(Debug, Default)]
 pub(crate) struct Access {
     /// This node knows these even while the cluster cannot be told.
     ended: Mutex<Ended>,
-    /// The groups that each user still has, and when they were read.
-    accounts: Mutex<BTreeMap<String, (Instant, Option<Vec<String>>)>>,
+    /// What is known of each user's account, and when it was read.
+    accounts: Mutex<BTreeMap<String, (Instant, Account)>>,
     /// The sessions that have begun here with a password, oldest first.
     begun: Mutex<VecDeque<Signed>>,
 }
@@ -109,8 +112,7 @@ impl Access {
         groups
     }
 
-    /// The user's groups that have a role, or `None` if this node has no such account.
-    fn account(&self, node: &dyn Backend, user: &str, from: &str) -> Option<Vec<String>> {
+    fn account(&self, node: &dyn Backend, user: &str, from: &str) -> Account {
         self.accounts.lock().retain(|_, (at, _)| at.elapsed() < ACCOUNT_CHECK_EVERY);
         if let Some((_, groups)) = self.accounts.lock().get(user) {
             return groups.clone();

@@ -18,41 +18,38 @@ fn alert(kind: AlertKind, subject: &str, text: String, next: &str) -> Alert {
     Alert { kind, subject: subject.to_owned(), severity, text, next: next.to_owned(), pending: false }
 }
 
-fn of_member(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Vec<Alert> {
-    let (name, spec, mut alerts) = (&plan.name, &plan.definition.spec, Vec::new());
+/// Why the schedule's snapshots or replicas fail, and what to do about it.
+fn failure(db: &ClusterDb, plan: &Plan) -> Option<(String, &'static str)> {
+    let (name, spec) = (&plan.name, &plan.definition.spec);
     let wanted = [true, spec.replicate_to.is_some(), spec.backup_to.is_some()];
-    let is_awaited = plan.progress.lacks_files
-        && plan.progress.first_unix_ms.is_some_and(|at| at.abs_diff(now_unix_ms) < FILES_MARGIN_MS);
-    let mut raise = |kind, text: String, next: &str| alerts.push(alert(kind, name, text, next));
-    if is_awaited {
-        return alerts;
-    }
     if !db.has_room_for_property()
         && plan.keys.iter().zip(wanted).any(|(key, is_wanted)| is_wanted && !db.properties.contains_key(key))
     {
         let text = format!(
             "Schedule {name} cannot record its work, because the cluster database has too many properties"
         );
-        raise(AlertKind::SnapshotFailed, text, "Run `csvctl cluster update-level`, or remove schedules.");
+        Some((text, "Run `csvctl cluster update-level`, or remove schedules."))
     } else if let Some(why) = &plan.progress.error {
-        raise(
-            AlertKind::SnapshotFailed,
-            format!("Schedule {name} cannot take or prune its snapshots: {}", plan.about(why)),
-            RETRIES,
-        );
+        Some((format!("Schedule {name} cannot take or prune its snapshots: {}", plan.about(why)), RETRIES))
     } else if plan.progress.has_emptied {
         let next = "If the files have moved, give the schedule their new paths. Otherwise delete its earlier snapshots, which are kept until then.";
-        raise(
-            AlertKind::SnapshotFailed,
-            format!("The newest snapshot of schedule {name} has next to none of its earlier data"),
-            next,
-        );
-    } else if let Some(why) = &plan.replica.error {
-        raise(
-            AlertKind::SnapshotFailed,
-            format!("Schedule {name} cannot replicate to {}: {}", plan.replica.target, plan.about(why)),
-            RETRIES,
-        );
+        Some((format!("The newest snapshot of schedule {name} has next to none of its earlier data"), next))
+    } else {
+        let why = plan.about(plan.replica.error.as_ref()?);
+        Some((format!("Schedule {name} cannot replicate to {}: {why}", plan.replica.target), RETRIES))
+    }
+}
+
+fn of_member(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Vec<Alert> {
+    let (name, spec, mut alerts) = (&plan.name, &plan.definition.spec, Vec::new());
+    let is_awaited = plan.progress.lacks_files
+        && plan.progress.first_unix_ms.is_some_and(|at| at.abs_diff(now_unix_ms) < FILES_MARGIN_MS);
+    let mut raise = |kind, text: String, next: &str| alerts.push(alert(kind, name, text, next));
+    if is_awaited {
+        return alerts;
+    }
+    if let Some((text, next)) = failure(db, plan) {
+        raise(AlertKind::SnapshotFailed, text, next);
     }
     // A new VM is due from its first snapshot on.
     let joined = plan.progress.first_unix_ms.or(spec.has_members().then_some(now_unix_ms));
