@@ -66,10 +66,15 @@ impl Domain {
         let disks = Sources::deserialize(&arguments["hardware"]["disks"]).unwrap_or_default();
         let superseded = Superseded::deserialize(&arguments["hardware"]["superseded"]).unwrap_or_default();
         self.enter(Here { disks, superseded, ..self.here()?.clone() })?;
-        let (node, memory) = (self.context.node().node.clone(), memory_uri(&addr));
+        Ok(json!({ "uri": self.way_here(&addr) }))
+    }
+
+    /// How another node reaches this one at `addr`.
+    fn way_here(&self, addr: &str) -> Way {
+        let (node, memory) = (self.context.node().node.clone(), memory_uri(addr));
         let host = memory.trim_start_matches("tcp://");
         let libvirt = self.settings.uri.replace("NODE", &node).replace("ADDRESS", host);
-        Ok(json!({ "uri": Way { libvirt, memory, node } }))
+        Way { libvirt, memory, node }
     }
 
     /// Source: sends the guest. It stands still at the other end, and is taken back from there if need be.
@@ -223,8 +228,11 @@ impl Domain {
             return Err(Failure::new("the guest has not been migrated from this node"));
         };
         self.context.event(EventLevel::Info, "returning the migrated guest to this node");
-        let node = self.context.node();
-        let own = Way { libvirt: HERE.to_owned(), memory: memory_uri(&node.addr), node: node.node.clone() };
+        let mut own = self.way_here(&self.context.node().addr);
+        // For a tunnel, the other node's libvirt opens this URI. Otherwise virsh does, on this node.
+        if self.settings.tls.is_some() {
+            HERE.clone_into(&mut own.libvirt);
+        }
         let there = self.virsh.at(&sent.to.libvirt);
         let back = self.send_back(&there, &here.uuid, sent.was_paused, &own).and_then(|()| {
             if !sent.was_paused {

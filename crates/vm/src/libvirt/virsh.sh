@@ -64,6 +64,8 @@ case $command in
         esac
         [ ! -e "$dir/broken" ] || fail "unable to connect to server"
         for to in "$@"; do :; done
+        # With --p2p the source's libvirt opens the URI.
+        case "$*" in *--p2p*qemu:///system) fail "Attempt to migrate guest to the same host" ;; esac
         cp "$dir/web1.xml" "$(at "$to")"
         start "$(at "$to")" "paused (user)"
         end "$dir" migrated
