@@ -4,7 +4,10 @@ use crate::backups::{sh, up};
 use anyhow::{Context as _, Result};
 use csv_tests::lab::Lab;
 use csv_tests::lab_setup::Setup;
+use csv_tests::membership::start_csvd;
 use csv_tests::vm_disks::{SECOND_LUN, add_second_volume};
+use csv_tests::wait;
+use std::time::Duration;
 
 fn run(lab: &Lab, parts: &[&str]) -> Result<()> {
     let script = lab.dir().join("copies.sh");
@@ -55,6 +58,18 @@ fn a_copy_has_an_owner_and_stays_private() -> Result<()> {
 fn a_full_or_lost_volume_is_no_trap() -> Result<()> {
     let lab = one_node("traps")?;
     run(&lab, &["a_full_volume_can_be_left", "a_backing_file_is_remembered", "a_lost_volume_is_replaced"])?;
+    lab.finish()
+}
+
+#[test]
+fn a_node_stops_during_a_backup_that_hangs() -> Result<()> {
+    let lab = up(Setup::new("stops", &["--size", "512M"]))?;
+    run(&lab, &["a_hanging_backup_does_not_keep_its_node"])?;
+    wait::until("another node to undo the backup", Duration::from_secs(90), || {
+        sh(&lab, "n2", "csvctl api GET /v1/tasks | jq -e 'all(.state != \"running\")' && test -z \"$(ls $V/.snapshots)\"").map(Some)
+    })?;
+    start_csvd(&lab, "n1")?;
+    sh(&lab, "n1", "csvctl volume wait; back_up web")?;
     lab.finish()
 }
 

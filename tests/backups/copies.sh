@@ -284,3 +284,24 @@ a_stalled_volume_blocks_no_other() {
     csvctl vm start web
     grep '^State:.T' /proc/$stalled/status
 }
+
+a_hanging_backup_does_not_keep_its_node() {
+    program=$(command -v qemu-img) bin=/run/csv/bin
+    mkdir -p $B $bin
+    put $V/web.img 0 32
+    add web $V/web.img
+    mount -t tmpfs bin $bin
+    cp $program $bin/real
+    cat >$bin/hanging <<END
+#!/bin/sh
+case "\$*" in *convert*) exec 3<$V/web.img; echo \$\$ >$bin/pid; exec sleep 600 ;; esac
+exec $bin/real "\$@"
+END
+    chmod +x $bin/hanging
+    mount --bind $bin/hanging $program
+    csvctl vm backup web --to $B >/dev/null 2>&1 &
+    within 60 test -s $bin/pid
+    csvctl node stop
+    fails test -e /proc/$(cat $bin/pid)/fd/3
+    umount $program
+}

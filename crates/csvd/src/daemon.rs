@@ -344,6 +344,7 @@ impl Daemon {
         let others = has_others(&engine);
         // What runs from a volume ends before it.
         let _in_a_cluster = self.stop_groups();
+        crate::api::LEDGER.helpers.end();
         let agents = engine.volumes.all();
         for agent in &agents {
             agent.volume.collect_events(&self.events);

@@ -82,9 +82,15 @@ pub(crate) fn stop(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
     let target = lab.node(name)?.clone();
     if running(lab, &target).is_some() {
         let socket = node::path_of(lab, &target, "/run/csv/csvd.sock")?;
-        client::ask_socket(&socket, &Request::Stop, STOP_LIMIT).with_context(|| {
-            format!("{name} could not be stopped cleanly; `csvctl lab crash {name}` kills it")
-        })?;
+        match client::call(&socket, &Request::Stop, STOP_LIMIT) {
+            // `csvctl node stop` has ended csvd already.
+            Ok(_) | Err(client::ClientError::Connect { .. }) => {}
+            Err(error) => {
+                return Err(client::advise(error).context(format!(
+                    "{name} could not be stopped cleanly; `csvctl lab crash {name}` kills it"
+                )));
+            }
+        }
         node::kill(lab, &target)?;
     }
     net::switch_off(lab, &target)?;

@@ -26,6 +26,7 @@ pub struct Ledger {
     live: Mutex<BTreeMap<String, Arc<Mutex<Live>>>>,
     /// The volumes whose last query has timed out.
     pub(crate) stalled: Mutex<std::collections::BTreeSet<String>>,
+    pub helpers: crate::worker::Helpers,
 }
 
 impl Ledger {

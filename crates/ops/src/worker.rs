@@ -6,11 +6,14 @@ use crate::{Backend, LOOK_EVERY, Result, programs};
 use csv_admin::model::Problem;
 use csv_host::files::{Job, Operation};
 use csv_host::replication::LinkJob;
+use csv_resource::types::holders::HOST_VARIABLE;
+use parking_lot::RwLock;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -20,6 +23,41 @@ pub const SHORT_LIMIT_S: u32 = 60;
 pub const COPY_LIMIT_S: u32 = 30 * 24 * 3600;
 /// A killed helper may be in one last system call, which an undo should not overtake.
 const EXIT_LIMIT: Duration = Duration::from_secs(10);
+
+/// The helpers of this csvd.
+#[derive(Debug, Default)]
+pub struct Helpers {
+    is_ending: AtomicBool,
+    /// Each running helper shares it.
+    running: RwLock<()>,
+}
+
+impl Helpers {
+    /// Kills them, because csvd is about to exit. Their tasks stay at their steps, and are adopted as after a crash.
+    pub fn end(&self) {
+        self.is_ending.store(true, Ordering::Relaxed);
+        let _one_may_be_unkillable = self.running.try_write_for(EXIT_LIMIT);
+    }
+
+    fn check(&self) -> Result<()> {
+        if self.is_ending.load(Ordering::Relaxed) {
+            Err(Problem::conflict("this node is stopping"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Never returns after [`Helpers::end`]: a task would take the kill for a failure of its step.
+    fn run<T>(&self, helper: impl FnOnce() -> Result<T>) -> Result<T> {
+        let running = self.running.read();
+        let result = self.check().and_then(|()| helper());
+        drop(running);
+        while self.check().is_err() {
+            std::thread::park();
+        }
+        result
+    }
+}
 
 /// Runs a job that reports no progress.
 pub fn in_helper<T: DeserializeOwned>(
@@ -40,18 +78,31 @@ pub fn follow_helper<T: DeserializeOwned>(
     show: &dyn Fn(&str, Option<u8>),
 ) -> Result<T> {
     node.check_wanted()?;
+    node.ledger().helpers.run(|| supervise_helper(node, volume, operation, limit_s, show))
+}
+
+fn supervise_helper<T: DeserializeOwned>(
+    node: &dyn Backend,
+    volume: &str,
+    operation: Operation,
+    limit_s: u32,
+    show: &dyn Fn(&str, Option<u8>),
+) -> Result<T> {
     // A comparison may wait for hours until the other side has read its copy.
     let is_watched = limit_s == COPY_LIMIT_S
         && !matches!(&operation, Operation::Replication(job) if matches!(**job, LinkJob::Compare { .. }));
     let job = Job { mount_dir: node.config().mount_dir.clone(), volume: volume.to_owned(), operation };
     let mut command = Command::new(programs::beside("csvctl"));
     command.arg("--config").arg(node.config_path()).arg("file-helper").process_group(0);
+    // `node stop` does not wait for the files of a process that has this variable.
+    command.env(HOST_VARIABLE, "task");
     let child = programs::start(&mut command, &job)?;
     let (group, lines) = (Pid::from_child(&child), read_lines(child)?);
     let mut watch = StallWatch::new(Instant::now());
     let record =
         |is_stalled| node.running().map_or(Ok(()), |task| task.amend(|stage| stage.is_stalled = is_stalled));
     let supervise = &mut || {
+        node.ledger().helpers.check()?;
         let change = is_watched.then(|| watch.observe(Instant::now(), || transferred_by(group))).flatten();
         change.map_or(Ok(()), record).and_then(|()| node.check_wanted())
     };

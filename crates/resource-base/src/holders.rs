@@ -8,7 +8,7 @@ use std::{fmt, fs};
 /// Names told.
 const NAMES_MAX: usize = 8;
 
-/// In the environment of all that a resource host has started.
+/// In the environment of all that a resource host or a task has started.
 pub const HOST_VARIABLE: &str = "CSV_RESOURCE_HOST";
 
 /// A process that uses a file system.
@@ -20,7 +20,7 @@ pub struct Holder {
     pub pid: u32,
     /// What it uses, and how.
     pub what: String,
-    /// A resource of the cluster runs it, or something that it has started.
+    /// A resource or task of the cluster runs it, or something that it has started.
     pub is_resource: bool,
 }
 
