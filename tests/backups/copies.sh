@@ -253,17 +253,24 @@ a_backing_file_is_remembered() {
 
 a_lost_volume_is_replaced() {
     qemu-img create -q -f qcow2 $V/db.qcow2 16M
-    add db $V/db.qcow2
+    put $W/db-log.img 0 4
+    add db $V/db.qcow2 --disk $W/db-log.img
     back_up db
+    put $W/db-log.img 1
+    cp $W/db-log.img $LAB/newer-log
     csvctl vm start db
     csvctl vm stop db --kill
     csvctl volume offline Volume1
-    refused --volume vm restore db --from $B
-    csvctl vm restore db --from $B --volume Volume2
+    refused --volume vm restore db --from $B --as other
+    undo=$(undo_of vm restore db --from $B --volume Volume2)
+    csvctl snapshot restore ${undo##* } $W/db-log.img
+    cmp $W/db-log.img $LAB/newer-log
     csvctl volume remove Volume1 --force
     csvctl vm start db
     csvctl vm start template
     equal "$(disk db)" $W/db.qcow2
+    csvctl vm stop db --kill
+    $undo 2>&1 | grep 'db.qcow2, whose volume was removed'
 }
 
 a_stalled_volume_blocks_no_other() {

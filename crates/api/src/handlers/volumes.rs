@@ -132,7 +132,6 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
     } else if volume.want_online {
         commands.extend(volume_contents::recording(call.node(), db, volume));
         // Its images cannot be read afterwards. One may have been rebased since it was last read.
-
         let _recorded_earlier =
             usage::review(call.node(), csv_ops::backing::with_images(db).cloned().collect());
     }

@@ -13,7 +13,6 @@ use csv_vm::files::{Location, Locator};
 use csv_vm::vm_copy::{Renames, reachable_files};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use uuid::Uuid;

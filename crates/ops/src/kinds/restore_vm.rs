@@ -135,11 +135,21 @@ impl RestoreVm {
                 is_definition,
             });
         }
+        task.note(label.properties.values().filter(|path| !self.renames.contains_key(*path)).filter_map(
+            |path| {
+                let is_lost = paths::locate(node, &db, path).is_err_and(|problem| problem.status == 404);
+                is_lost.then(|| {
+                    format!(
+                        "warning: {} cannot start while it needs {path}, whose volume was removed",
+                        self.name
+                    )
+                })
+            },
+        ));
         self.label = label;
         let written = Vec::from_iter(
             self.in_place.paths.keys().chain(self.copies.iter().map(|copy| &copy.file.volume)),
         );
-
         self.undo = survey.plan(task, (&db, &self.name), placements.values(), written.into_iter())?;
         self.copies.iter().try_for_each(|copy| staged::check(task, &copy.file))?;
         edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
@@ -154,7 +164,6 @@ impl RestoreVm {
             .flat_map(|(volume, paths)| paths.iter().map(move |path| (volume, path)));
         let files = in_place.chain(self.copies.iter().map(|copy| (&copy.file.volume, &copy.file.path)));
         let files = files.map(|(volume, path)| paths::absolute(task, volume, path)).collect();
-
         let usage = usage::others_of(task, &self.name, files, Intent::Overwrite, &[])?;
         let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()));
         // Nothing can be damaged by putting a lost backing file back.
