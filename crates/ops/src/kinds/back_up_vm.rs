@@ -154,10 +154,9 @@ impl BackUpVm {
             return Ok(Flow::Done);
         }
         let own = db.vm_by_id(self.id).map(|vm| vm::paths(task, &db, vm)).transpose()?.unwrap_or_default();
-        let sources = paths::by_volume(task, &db, &own)?
-            .keys()
-            .map(|volume| paths::absolute(task, volume, ""))
-            .collect();
+        // An undo must find the snapshot even if its step was never recorded.
+        self.volumes = paths::by_volume(task, &db, &own)?.into_keys().collect();
+        let sources = self.volumes.iter().map(|volume| paths::absolute(task, volume, "")).collect();
         let may_create = self.order.initialize == Some(true) || !backups::targets(&db).contains(directory);
         let job = BackupJob::Open {
             directory: directory.into(),
@@ -422,9 +421,11 @@ impl Kind for BackUpVm {
             return self.record_success(task, created_unix_ms).map(|()| Flow::Done);
         }
         if let Some(Place { shelf, name, snapshot, .. }) = &self.place {
-            let parts = self.snapshots(task, snapshot)?.parts;
-            if !parts.iter().any(|part| part.snapshot.is_held) {
-                sets::delete(task, &parts)?;
+            let inventory = self.snapshots(task, snapshot)?;
+            inventory
+                .check_online_listed(&*task.node().fresh_db()?, |volume| self.volumes.contains(volume))?;
+            if !inventory.parts.iter().any(|part| part.snapshot.is_held) {
+                sets::delete(task, &inventory.parts)?;
             }
             let deleted = backups::within::<()>(
                 task,

@@ -149,12 +149,9 @@ impl CloneVm {
         }
         let (db, name) = (task.node().fresh_db()?, self.temporary_name(task));
         let mut inventory = Inventory::read(task, &db, None, &name, false);
-        let readable = paths::readable(&db).into_iter().filter(|(_, is_readable)| *is_readable);
         // Until the snapshot is recorded, it may be on any volume.
         let own = paths::by_volume(task, &db, self.label.captured()).unwrap_or_default();
-        inventory.check_listed(&Vec::from_iter(
-            readable.map(|(volume, _)| volume).filter(|volume| own.is_empty() || own.contains_key(volume)),
-        ))?;
+        inventory.check_online_listed(&db, |volume| own.is_empty() || own.contains_key(volume))?;
         inventory.parts.retain(|part| part.label().name == name && !part.label().is_received);
         match sets::delete(task, &inventory.parts) {
             Err(problem) if inventory.parts.iter().any(|part| part.snapshot.is_held) => {

@@ -2,10 +2,8 @@
 
 use super::store::{Failure, Filter, Outcome, Report, Store, retrying, unexpected};
 use crate::retention::{self, Dated};
-use csv_admin::model::Retention;
-
 use crate::{Backend, Result, Running};
-use csv_admin::model::{self, Problem, Role, SnapshotOrigin, SnapshotVm};
+use csv_admin::model::{self, Problem, Retention, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::{Access, Claim, ClusterDb};
 use csv_types::mount_point;
 use csv_types::snapshot::{DIRECTORY, Key, Label, Reply, Request, Snapshot, damage_message};
@@ -245,6 +243,13 @@ impl Inventory {
         };
         let detail = format!("cannot list the snapshots of {volume}: {why}");
         Err(Problem::new(503, detail, "Check that volume with `csvctl volume list`."))
+    }
+
+    /// As [`Inventory::check_listed`], for a clean-up, which waits for a volume's failover but not for one that is down.
+    pub fn check_online_listed(&self, db: &ClusterDb, is_needed: impl Fn(&String) -> bool) -> Result<()> {
+        let online =
+            crate::paths::readable(db).into_iter().filter_map(|(volume, is_up)| is_up.then_some(volume));
+        self.check_listed(&Vec::from_iter(online.filter(is_needed)))
     }
 
     pub fn missing(&self, name: &str) -> Problem {

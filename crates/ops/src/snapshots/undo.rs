@@ -62,8 +62,11 @@ impl UndoSnapshot {
         if !db.properties.contains_key(&self.key) {
             return Ok(());
         }
-        let Inventory { mut parts, unavailable, .. } =
+        let inventory =
             Inventory::query(task, &db, |name| self.volumes.iter().any(|own| own == name), filter, &[]);
+        // The undo of a restore is repeated, so it leaves nothing behind because of a failover.
+        inventory.check_online_listed(&db, |_| task.cause().is_some())?;
+        let Inventory { mut parts, unavailable, .. } = inventory;
         parts.retain(|part| part.label().is_undo() && part.label().name == self.name);
         let mut ids = Vec::from_iter(parts.iter().map(|part| part.label().id));
         ids.dedup();
