@@ -116,6 +116,8 @@ impl Rig {
         self.0.sh(driver, RELEASE)?;
         stays_down.then(|| self.await_others(held, step.is_pinned)).transpose()?;
         start_csvd(&self.0, driver)?;
+        // The driver's own copy of the database says "Up" until it learns that it was declared down.
+        wait_state(&self.0, held.observer, driver, "Up")?;
         wait_state(&self.0, driver, driver, "Up")?;
         let ended = self.ended(driver, &task.id)?;
         println!("{} after {}: {:?} on {}", kind.name, step.name, ended.state, ended.node);
