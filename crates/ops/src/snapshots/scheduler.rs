@@ -1,4 +1,4 @@
-//! Begins the tasks of schedules when they are [due](super::due). Every node runs this for its share of the backups, and the leader
+//! Begins the tasks of schedules when they are due. Every node runs this for its share of the backups, and the leader
 //! for everything else. All progress is in the database, so another node continues from there.
 
 use super::due::{Situation, Work};
