@@ -246,10 +246,7 @@ fn role_of(settings: &Settings, groups: &[String]) -> Option<Role> {
 }
 
 fn values<'a>(db: &'a ClusterDb, prefix: &'a str) -> impl Iterator<Item = &'a String> {
-    db.properties
-        .range(prefix.to_owned()..)
-        .take_while(move |(key, _)| key.starts_with(prefix))
-        .map(|(_, value)| value)
+    db.properties_with(prefix).map(|(_, value)| value)
 }
 
 fn kept_tokens(db: &ClusterDb) -> impl Iterator<Item = Kept> {

@@ -20,8 +20,7 @@ const RETRY: Duration = Duration::from_secs(60);
 
 /// By their keys. The paths are as the volumes are mounted now.
 pub(crate) fn recorded(node: &dyn Backend, db: &ClusterDb) -> BTreeMap<String, Recorded> {
-    let keys =
-        db.properties.range(KEY.to_owned()..).map(|(key, _)| key).take_while(|key| key.starts_with(KEY));
+    let keys = db.properties_with(KEY).map(|(key, _)| key);
     let current = |key: &String| {
         let Recorded { path, resource } = load(db, key)?;
         let path = db.respell(

@@ -43,12 +43,8 @@ pub(crate) fn formatting() -> Claim {
     Claim::activity("formatting")
 }
 
-fn with_prefix<'a>(db: &'a ClusterDb, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a String)> {
-    db.properties.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix))
-}
-
 pub(crate) fn moves(db: &ClusterDb) -> impl Iterator<Item = Move> {
-    with_prefix(db, MOVE_PREFIX).filter_map(|(_, value)| serde_json::from_str(value).ok())
+    db.properties_with(MOVE_PREFIX).filter_map(|(_, value)| serde_json::from_str(value).ok())
 }
 
 /// An operation that has written or adopted a property claims its name.
@@ -87,7 +83,7 @@ pub(crate) fn operations(
         let (state, claims) = (serde_json::json!(kind).to_string(), crate::kinds::Kind::claims(&kind));
         record(key, title, Stage { state, claims, ..Stage::default() })
     });
-    let formats = with_prefix(db, FORMAT_PREFIX).filter_map(|(key, since)| {
+    let formats = db.properties_with(FORMAT_PREFIX).filter_map(|(key, since)| {
         let (name, since) = (&key[FORMAT_PREFIX.len()..], since.parse::<u64>().ok()?);
         let is_current = node.view().ok()?.now_unix_ms < since + u64::from(FORMAT_LIMIT_S) * 1000;
         let counts = is_current && name != node.config().node && db.node_by_name(name).is_some();

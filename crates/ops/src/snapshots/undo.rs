@@ -26,8 +26,7 @@ pub struct UndoSnapshot {
 }
 
 pub(super) fn expired(db: &ClusterDb, now_unix_ms: u64) -> Vec<UndoSnapshot> {
-    let keys =
-        db.properties.range(KEY.to_owned()..).map(|(key, _)| key).take_while(|key| key.starts_with(KEY));
+    let keys = db.properties_with(KEY).map(|(key, _)| key);
     keys.filter_map(|key| load::<UndoSnapshot>(db, key))
         .filter(|undo| undo.expires_unix_ms <= now_unix_ms)
         .collect()

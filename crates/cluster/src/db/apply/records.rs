@@ -16,6 +16,11 @@ use std::collections::BTreeMap;
 const OWN_PROPERTY_BYTES_MAX: usize = 1024;
 
 impl ClusterDb {
+    /// The properties whose keys begin with `prefix`.
+    pub fn properties_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a String)> {
+        self.properties.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
     /// False if no further property can be added.
     #[must_use]
     pub fn has_room_for_property(&self) -> bool {
