@@ -480,6 +480,8 @@ fn a_node_that_the_lun_keeps_rejecting_redirects_its_writes() -> anyhow::Result<
     let row = lab.state("n1")?;
     ensure!(row.mode.ends_with("redirected"), "n1 is {} ({})", row.mode, row.reason);
     lab.wait_mode("n1", "direct")?;
+    let events = lab.ctl("n1", &["events", "--local"])?;
+    ensure!(!events.contains("block-redirected to paused"), "the redirected I/O was paused:\n{events}");
     lab.sh("n1", &write)?;
     ensure!(lab.owner("n1")? == "n2", "the coordinator changed");
     lab.finish()

@@ -162,7 +162,7 @@ impl VolumeClient {
     /// A node that does no I/O finds out here that it has lost the LUN. An owner does so by its sign of life.
     pub(crate) fn look_at_path(&self) {
         // A storage may show nothing to a node that it keeps out.
-        let is_out = self.is_suspended() || self.is_refused_by_lun();
+        let is_out = self.is_suspended() || self.is_refused_by_lun() || self.modes.is_unregistered();
         if is_out || !self.modes.is_path_good() || self.is_coordinator() {
             return;
         }
