@@ -11,6 +11,7 @@
 //! | [`witness`] | who may run the voter on the disk witness |
 //! | [`failover`] | which node owns which volume |
 //! | [`groups`] | which node has which group of resources |
+//! | [`stop`] | when a node that is stopping may exit |
 //! | [`networks`] | by which network nodes talk |
 //!
 //! The drivers are csvd (wall clock, network, LUNs) and the simulation. All safety against late, doubled and reordered
@@ -26,5 +27,6 @@ pub mod hang;
 pub mod membership;
 pub mod networks;
 pub mod quorum;
+pub mod stop;
 pub mod timers;
 pub mod witness;

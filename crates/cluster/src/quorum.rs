@@ -24,7 +24,7 @@
 //! What dynamic quorum cannot do: with an even number of nodes and no witness the one without a vote cannot go on alone; two nodes
 //! without a witness survive the loss of only one of them.
 
-use crate::db::{ClusterDb, Node, NodeState, Witness};
+use crate::db::{ClusterDb, Node, NodeState, StopStage, Witness};
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -111,8 +111,12 @@ pub fn target_voters(
     current: &BTreeSet<VoterId>,
     witness_up: bool,
 ) -> Decision {
-    // A node that has said goodbye is still heard for a moment.
-    let is_down = |node: &NodeId| db.nodes.get(node).is_some_and(|node| node.state == NodeState::Down);
+    // A node that was dismissed, or has said goodbye, is still heard for a moment.
+    let is_down = |node: &NodeId| {
+        db.nodes
+            .get(node)
+            .is_some_and(|node| node.state == NodeState::Down || node.stop_stage == StopStage::Dismissed)
+    };
     let mut live: BTreeSet<VoterId> =
         up.iter().copied().filter(|node| !is_down(node)).map(VoterId::from).collect();
     if witness_up {

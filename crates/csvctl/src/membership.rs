@@ -12,8 +12,8 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A stop in good order: more than csvd allows itself, and less than `TimeoutStopSec` of its units.
-pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(840);
+/// For a graceful stop. csvd bounds its own waits by the guests' shutdown timeouts, each of which can be a day.
+pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(7 * 86_400);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct OpenFiles {

@@ -3,7 +3,7 @@
 use crate::engine::groups::end_hosts_of_a_former_life;
 use crate::engine::identity::{self, Identity};
 use crate::engine::witness::node::{self, WITNESS_NODE, WitnessNode};
-use crate::engine::{Engine, Reservation, backup, forced, lifecycle, unix_ms};
+use crate::engine::{Engine, Reservation, backup, forced, lifecycle, stop, unix_ms};
 use crate::events::EventLog;
 use crate::process::end_leftovers;
 use anyhow::{Context, Result, bail};
@@ -14,13 +14,11 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
-/// Time for groups and volumes to move away before csvd stops: virtual machines take their time.
-const GOODBYE_LIMIT: Duration = Duration::from_secs(100);
-/// Time for what is still here to go offline in good order. Each resource has a time-out of its own, which ends it sooner.
+/// For the groups of a cluster that this node abandons to go offline. Each resource has its own timeout, which ends it sooner.
 const OFFLINE_LIMIT: Duration = Duration::from_secs(600);
 
-/// For what is said to the others at the end.
-const SAY_LIMIT: Duration = Duration::from_secs(3);
+/// How long a shutdown waits for programs that the cluster does not manage to close their files, as csvd.service does.
+const OTHER_PROGRAMS_S: u64 = 30;
 
 /// See the module.
 #[derive(Debug)]
@@ -320,17 +318,13 @@ impl Daemon {
         others_have.map_or(Ok(()), |cluster| identity::wipe(&self.config.state_dir, cluster))
     }
 
-    /// The first half of a clean stop: groups and volumes move to other nodes, and groups that are left go offline. At a shutdown
+    /// The first half of a clean stop: groups move to other nodes, and those that are left go offline. At a shutdown
     /// it comes before libvirt ends, and the second half after that.
     ///
     /// # Errors
     /// This node is in no cluster.
     pub(crate) fn stop_groups(&self) -> Result<()> {
-        let engine = self.engine()?;
-        if has_others(&engine) {
-            self.runtime.block_on(engine.give_away(GOODBYE_LIMIT));
-        }
-        self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
+        self.runtime.block_on(stop::end_groups(&*self.engine()?));
         Ok(())
     }
 
@@ -339,12 +333,13 @@ impl Daemon {
         if let Some(witness) = self.witness.lock().unwrap_or_else(PoisonError::into_inner).take() {
             self.runtime.block_on(witness.shutdown());
         }
-        let Ok(engine) = self.engine() else { return };
+        // A second request waits for the first one.
+        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(engine) = self.engine().ok().filter(|engine| !engine.is_stopping()) else { return };
+        self.runtime.block_on(stop::end_groups(&engine));
         engine.incarnation.make_last();
-        let others = has_others(&engine);
-        // What runs from a volume ends before it.
-        let _in_a_cluster = self.stop_groups();
         crate::api::LEDGER.helpers.end();
+        self.runtime.block_on(stop::release_roles(&engine));
         let agents = engine.volumes.all();
         for agent in &agents {
             agent.volume.collect_events(&self.events);
@@ -355,14 +350,25 @@ impl Daemon {
         let mut to_fence: Vec<String> = in_doubt.map(|agent| agent.volume.name.clone()).collect();
         // Nobody has seen whether the last writes of their unmount have failed.
         to_fence.extend(engine.db.read().volumes_of(engine.me()).into_iter().map(str::to_owned));
-        if others {
-            self.runtime.block_on(engine.say_goodbye(&to_fence, SAY_LIMIT));
+        if engine.groups.is_quiet()
+            && let Err(error) = engine.incarnation.retire()
+        {
+            tracing::warn!("{error:#}");
         }
+        self.runtime.block_on(stop::say_goodbye(&engine, &to_fence));
         self.runtime.block_on(engine.shutdown());
     }
-}
 
-/// Is this node up, and another one too?
-fn has_others(engine: &Engine) -> bool {
-    engine.is_up() && crate::engine::local::up_nodes(&engine.db.read()) > 1
+    /// Stops this node if the database says so, and returns whether it has.
+    pub(crate) fn stop_if_ordered(&self) -> bool {
+        if !self.engine().is_ok_and(|engine| engine.cut_off().is_none() && stop::is_ordered(&engine)) {
+            return false;
+        }
+        let _in_a_cluster = self.stop_groups();
+        if let Err(error) = csv_host::open_files::wait(&self.config, OTHER_PROGRAMS_S, true) {
+            tracing::warn!("cannot tell whether other programs use the volumes: {error:#}");
+        }
+        self.stop();
+        true
+    }
 }

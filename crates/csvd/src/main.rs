@@ -86,6 +86,13 @@ fn run(args: &Args) -> anyhow::Result<()> {
     let collector = Arc::clone(&daemon);
     std::thread::spawn(move || collect(&collector));
     let (stopped, stop) = sync_channel(1);
+    let (ordered, obeyed) = (Arc::clone(&daemon), stopped.clone());
+    std::thread::spawn(move || {
+        while !ordered.stop_if_ordered() {
+            std::thread::sleep(COLLECT_EVERY);
+        }
+        obeyed.try_send(())
+    });
     let server = Arc::new(Server::new(Arc::clone(&daemon)));
     api::start(&daemon, &server, &args.config, api_sockets);
     std::thread::spawn(move || server.serve(&listener, &stopped));

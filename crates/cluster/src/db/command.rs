@@ -20,6 +20,8 @@ use uuid::Uuid;
 pub const FEATURE_LEVEL: u32 = 11;
 /// From this level on, schedules have random IDs and separate counts, and the database has room for the state of many VMs.
 pub const OWNERS_LEVEL: u32 = 11;
+/// From this level on, a stopping node waits for the peers that need it, and the whole cluster can be shut down.
+pub const STOPS_LEVEL: u32 = 11;
 /// From this level on, guests are paused during outages, and a quarantined node stays a member.
 pub const OUTAGES_LEVEL: u32 = 9;
 /// From this level on nodes join with a key of their own.
@@ -179,6 +181,12 @@ pub enum Command {
     NodeDown { node: NodeId, incarnation: u64, reason: String, planned: bool },
     /// The node is about to stop: its volumes and its vote move away; then it goes `NodeDown { planned: true }`.
     NodeLeave { node: NodeId, incarnation: u64 },
+    /// A node that is about to stop: nothing there uses a volume any more.
+    NodeIdle { node: NodeId, incarnation: u64 },
+    /// The manager: these idle nodes, each in that incarnation, may exit.
+    NodesDismiss { nodes: Vec<(NodeId, u64)> },
+    /// Every node that is up is to stop.
+    ClusterShutdown { reason: String },
     /// No more volumes; with `drain`, those that it has are moved away.
     NodePause { node: NodeId, drain: bool },
     /// The manager: a draining node owns nothing any more.
@@ -410,6 +418,9 @@ impl Command {
                 batch.commands.iter().map(Command::min_level).fold(OPERATIONS_LEVEL, u32::max)
             }
             Command::VmIdentify { .. } | Command::VmRename { .. } | Command::Operation(_) => OPERATIONS_LEVEL,
+            Command::NodeIdle { .. } | Command::NodesDismiss { .. } | Command::ClusterShutdown { .. } => {
+                STOPS_LEVEL
+            }
             Command::GroupResume { .. } => OUTAGES_LEVEL,
             Command::Setting { key, .. } if key == "vm_restart_delay_ms" || key == "fence_delay_ms" => {
                 OUTAGES_LEVEL

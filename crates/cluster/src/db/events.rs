@@ -118,6 +118,7 @@ kinds! {
     TokenRevoked = 2012, Info, "a join token was revoked";
     SecretsChanged = 2013, Info, "the cluster's secrets were replaced";
     Restored = 2014, Warning, "the database was restored from a backup";
+    ClusterShuttingDown = 2015, Warning, "a shutdown of the whole cluster was ordered";
     VolumeAdded = 3001, Info, "a volume was added";
     VolumeRemoved = 3002, Info, "a volume was removed";
     VolumeAssigned = 3003, Info, "a volume was assigned an owner";

@@ -42,7 +42,8 @@ pub use checkpoint::{FileHead, Followed};
 pub use claim::{Access, Claim};
 pub use command::{
     Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode,
-    NewResource, OUTAGES_LEVEL, OWNERS_LEVEL, Ownership, ResourceChange, decode_answer, encode_answer,
+    NewResource, OUTAGES_LEVEL, OWNERS_LEVEL, Ownership, ResourceChange, STOPS_LEVEL, decode_answer,
+    encode_answer,
 };
 pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
@@ -52,7 +53,7 @@ pub use group::{
 };
 pub use growth::Growth;
 pub use key::{KeyParts, parse_key, parse_own_key, reservation_key};
-pub use node::{AdminState, DisplayState, Node, NodeState};
+pub use node::{AdminState, DisplayState, Node, NodeState, StopStage};
 pub use operation::{OPERATIONS_LEVEL, Operation, OperationChange, Operations};
 pub use quorum_config::{QuorumConfig, Witness};
 pub use refused::Refused;

@@ -34,6 +34,12 @@ pub struct Node {
     /// resumed.
     #[serde(default)]
     pub leaving: bool,
+    /// How far its stop has come, while it is `leaving`.
+    #[serde(default, skip_serializing_if = "StopStage::is_first")]
+    pub stop_stage: StopStage,
+    /// This incarnation stops as part of a shutdown of the whole cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stops_with_all: bool,
     /// Its incarnation; see the module's text. 0 before it was up for the first time.
     pub incarnation: u64,
     /// When it failed lately (Unix ms), oldest first; inside the quarantine window.
@@ -64,6 +70,25 @@ pub enum NodeState {
     Isolated,
     /// Given up: its volumes move, its keys are fenced.
     Down,
+}
+
+/// The stages of a graceful stop; see [`crate::stop`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StopStage {
+    /// Its groups and other programs may still use the volumes.
+    #[default]
+    Working,
+    /// Nothing there uses a volume any more. It keeps its volumes and its vote for the other nodes.
+    Idle,
+    /// No node needs it any more, so it may exit.
+    Dismissed,
+}
+
+impl StopStage {
+    fn is_first(&self) -> bool {
+        *self == StopStage::Working
+    }
 }
 
 /// What the administrator wants of a node.
@@ -149,6 +174,28 @@ impl Node {
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.state == NodeState::Up
+    }
+
+    /// Whether it is up, or only isolated.
+    #[must_use]
+    pub fn stands(&self) -> bool {
+        self.stands_as(self.incarnation)
+    }
+
+    /// Whether a guest may migrate to it.
+    #[must_use]
+    pub fn receives_guests(&self) -> bool {
+        self.is_up() && !self.leaving
+    }
+
+    /// Whether something there may need the volumes and quorum.
+    #[must_use]
+    pub fn is_working(&self) -> bool {
+        self.stands() && self.stop_stage == StopStage::Working
+    }
+
+    pub(super) fn forget_stop(&mut self) {
+        (self.leaving, self.stop_stage, self.stops_with_all) = (false, StopStage::Working, false);
     }
 
     /// Does the cluster count on this incarnation of it: up, or only isolated?

@@ -199,12 +199,19 @@ impl Resource {
         self.number("cpus")
     }
 
+    /// How long its guest may take to shut down; 0 unless it is a VM.
+    #[must_use]
+    pub fn shutdown_timeout_ms(&self) -> u64 {
+        self.number("shutdown_timeout_s").saturating_mul(1000)
+    }
+
     fn number(&self, key: &str) -> u64 {
         if !self.is_machine() {
             return 0;
         }
         self.properties.get(key).and_then(|text| text.parse().ok()).unwrap_or(match key {
             "memory_mib" => 1024,
+            "shutdown_timeout_s" => 120,
             _ => 1,
         })
     }

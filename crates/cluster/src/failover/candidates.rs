@@ -80,6 +80,11 @@ impl<'a> Planner<'a> {
         if !node.takes_volumes() {
             return Err(Unfit::Because("is paused or leaving"));
         }
+        self.reaches(volume, node)
+    }
+
+    /// Whether the node could serve the volume, whatever its own state.
+    fn reaches(&self, volume: &Volume, node: &Node) -> Result<(), Unfit> {
         let Some(report) = self.report(node.id) else { return Err(Unfit::Silent) };
         let Some(report) = report.volumes.get(&volume.name) else {
             return Err(Unfit::Because("has not set up the volume yet"));
@@ -140,6 +145,20 @@ impl<'a> Planner<'a> {
             (volume.failures_on(node), problem, Self::rank(volume, node), others, load, node)
         });
         best.ok_or_else(|| self.blocked(volume, not))
+    }
+
+    /// The owner of last resort while nodes stop: the one that will be there longest.
+    pub(super) fn stand_in(&self, volume: &Volume, not: Option<NodeId>) -> Option<&'a Node> {
+        let others = self.db.nodes.values().filter(|node| Some(node.id) != not);
+        others
+            .filter(|node| self.db.may_stand_in(node) && self.reaches(volume, node).is_ok())
+            .min_by_key(|node| (volume.failures_on(node.id), node.leaving, node.stop_stage, node.id))
+    }
+
+    /// As [`Planner::best`], for a volume that would otherwise have no owner.
+    pub(super) fn any_owner(&self, volume: &Volume, not: Option<NodeId>) -> Result<NodeId, Blocked> {
+        self.best(volume, not)
+            .or_else(|blocked| self.stand_in(volume, not).map(|node| node.id).ok_or(blocked))
     }
 
     /// True if a node that is preferred to `best`, or owns fewer volumes, is still setting the volume up.

@@ -15,6 +15,7 @@
 //! * A `Failed` volume is retried, soon at first and then rarely (`retries.rs`).
 //! * An owner that is draining or leaving: planned moves, at most `max_parallel_moves` at a time. A merely paused owner keeps
 //!   what it has, as in Windows.
+//! * While nodes stop, a volume that no active node can take stays with its owner, or goes to a paused or stopping node.
 //! * A new volume waits a moment for a better owner whose csvfs is still starting; the node that added it is always ready first.
 //! * No node can take it: said once per reason, then wait.
 //! * After a join: one move at a time of volumes placed before the join, to a node that is preferred more, or, among
@@ -225,7 +226,7 @@ pub(crate) struct Trouble {
 
 fn replace_owner(planner: &mut Planner<'_>, volume: &Volume, trouble: &Trouble) {
     let not = volume.owner.filter(|_| !trouble.owner_again);
-    match planner.best(volume, not) {
+    match planner.any_owner(volume, not) {
         Ok(_) if !trouble.let_go && planner.stays(volume, &trouble.reason) => {}
         Ok(to) => planner.assign(volume, to, trouble.reason.clone()),
         Err(Blocked::Wait) => {}
@@ -281,7 +282,7 @@ fn retry_failed(planner: &mut Planner<'_>, volume: &Volume) {
 }
 
 fn place_unowned(planner: &mut Planner<'_>, volume: &Volume) {
-    let to = match planner.best(volume, None) {
+    let to = match planner.any_owner(volume, None) {
         Ok(to) => to,
         Err(Blocked::Wait) => return,
         Err(blocked @ Blocked::NoNode(_)) => {

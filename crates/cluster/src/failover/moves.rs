@@ -2,7 +2,7 @@
 
 use super::candidates::Planner;
 use crate::db::volume::health::move_refusal;
-use crate::db::{Node, Rebalance, Volume, VolumeState};
+use crate::db::{Node, Rebalance, StopStage, Volume, VolumeState};
 use csv_types::NodeId;
 
 fn moving(planner: &Planner<'_>) -> usize {
@@ -25,7 +25,15 @@ pub(super) fn drain(planner: &mut Planner<'_>) {
         if stays || move_refusal(db, volume).is_some() || planner.touched.contains(&volume.name) {
             continue;
         }
-        if let Ok(to) = planner.best(volume, Some(owner.id)) {
+        // A node that stays would keep its guests, but lose their volume with this owner.
+        let stand_in = || {
+            let is_idle = owner.stop_stage == StopStage::Idle;
+            planner
+                .stand_in(volume, Some(owner.id))
+                .filter(|node| is_idle && !node.leaving)
+                .map(|node| node.id)
+        };
+        if let Some(to) = planner.best(volume, Some(owner.id)).ok().or_else(stand_in) {
             let what = if owner.leaving { "is about to stop" } else { "is being drained" };
             planner.release(volume, Some(to), &format!("{} {what}", owner.name));
             room -= 1;

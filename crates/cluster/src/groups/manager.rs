@@ -11,7 +11,8 @@
 //!    (`starts`): by priority and start order, a few at a time on each node, after the former owner has stopped for certain.
 //!    VMs first wait for their owner to return (`resumes`).
 //! 3. What its owner has given up on goes to another node, at most so often as its policy allows (`moves::failures`).
-//! 4. What is on a node that is drained or about to stop moves away (`moves::drain`).
+//! 4. What is on a node that is drained or about to stop moves away (`moves::drain`), or goes offline in the reverse of the
+//!    start order ([`super::stop_order`]). While the whole cluster stops, only this rule and the first apply.
 //! 5. What is where a hard rule does not allow it any more moves away (`moves::hard_rules`).
 //! 6. What had to leave its preferred owner goes back when its policy says so (`moves::failback`).
 //! 7. Virtual machines leave nodes that are too busy, when all is quiet ([`super::balance`]).
@@ -81,6 +82,10 @@ pub fn plan(db: &ClusterDb, view: &GroupView) -> Vec<Command> {
     let mut planner = Planner::new(db, view);
     for group in db.groups.values().filter(|group| !group.want_online) {
         take_offline(&mut planner, group);
+    }
+    if crate::stop::is_shutting_down(db, &view.reports) {
+        moves::drain(&mut planner);
+        return planner.commands;
     }
     starts::start(&mut planner);
     moves::failures(&mut planner);

@@ -13,3 +13,4 @@ pub mod manager;
 pub mod outage;
 pub mod paused;
 pub mod start_order;
+pub mod stop_order;

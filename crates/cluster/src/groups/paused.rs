@@ -3,7 +3,7 @@
 //! A guest is held from the moment its node drops out until its group adopts it again. One that is released without being adopted is a
 //! [leftover](super::leftovers), and is terminated.
 
-use crate::db::{ClusterDb, Group, GroupState, Guard, OUTAGES_LEVEL, Resource};
+use crate::db::{ClusterDb, Group, GroupState, Guard, MoveKind, OUTAGES_LEVEL, Resource};
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,11 +18,13 @@ pub(super) fn protected<'a>(
     })
 }
 
-/// The guests that `me` pauses if it drops out now. The source of a migration cannot know whether its guest runs elsewhere.
+/// The guests that `me` pauses if it drops out now. That includes the source of a live migration: a handover raises the generation,
+/// so the guest resumes here only if it has not run on the target.
 fn pausable(db: &ClusterDb, me: NodeId) -> impl Iterator<Item = (&Resource, &Group)> {
     protected(db.resources.values()).filter_map(move |resource| {
         let group = db.groups.get(&resource.group)?;
-        let stays = group.want_online && !matches!(group.state, GroupState::Releasing { .. });
+        let is_ending = matches!(&group.state, GroupState::Releasing { to, how, .. } if to.is_none() || *how != MoveKind::Live);
+        let stays = group.want_online && !is_ending;
         (db.feature_level >= OUTAGES_LEVEL && group.owner == Some(me) && stays).then_some((resource, group))
     })
 }

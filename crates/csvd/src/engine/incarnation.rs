@@ -46,6 +46,17 @@ impl Incarnation {
         self.is_last.store(true, Ordering::Release);
     }
 
+    /// Everything of this incarnation has ended, so the next csvd starts a new one even without a reboot. It would otherwise find itself
+    /// stopping in a database that has missed the goodbye.
+    pub(crate) fn retire(&self) -> Result<()> {
+        self.store(super::unix_ms().max(self.get() + 1))
+    }
+
+    fn store(&self, number: u64) -> Result<()> {
+        csv_replace::atomically(&self.path, number.to_string(), csv_replace::PUBLIC)
+            .with_context(|| format!("cannot write {}", self.path.display()))
+    }
+
     /// A new life, later than `known`. Only when nothing of the former one is left. `None` after [`Incarnation::make_last`].
     pub(crate) fn renew(&self, known: u64) -> Result<Option<u64>> {
         if self.is_last.load(Ordering::Acquire) {
@@ -53,8 +64,7 @@ impl Incarnation {
         }
         // The clock may have been set back; the database refuses a number that does not grow.
         let next = super::unix_ms().max(known + 1).max(self.get() + 1);
-        csv_replace::atomically(&self.path, next.to_string(), csv_replace::PUBLIC)
-            .with_context(|| format!("cannot write {}", self.path.display()))?;
+        self.store(next)?;
         self.number.store(next, Ordering::Release);
         Ok(Some(next))
     }

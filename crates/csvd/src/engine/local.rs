@@ -246,11 +246,6 @@ fn is_given_up(node: &Node, incarnation: u64) -> bool {
     }
 }
 
-/// Nodes in the state Up or Isolated.
-pub(crate) fn up_nodes(db: &ClusterDb) -> usize {
-    db.nodes.values().filter(|node| matches!(node.state, NodeState::Up | NodeState::Isolated)).count()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -267,6 +262,8 @@ mod tests {
             state,
             admin: AdminState::Active,
             leaving: false,
+            stop_stage: Default::default(),
+            stops_with_all: false,
             stopped: false,
             incarnation,
             failures: Vec::new(),

@@ -96,6 +96,9 @@ impl Engine {
         if self.db.read().secrets_are_out {
             self.carry_out(vec![Command::SecretsSet { secrets: new_secrets() }]).await;
         }
+        if self.db.read().nodes.values().any(|node| node.leaving) {
+            self.dismiss_nodes().await;
+        }
         // An even number of votes on the way to an odd one tolerates nothing: the steps follow each other at once.
         for _ in 0..STEPS_MAX {
             match self.keep_members(&self.raft.metrics(), quorum_since_ms).await {
@@ -106,6 +109,16 @@ impl Engine {
                     break;
                 }
             }
+        }
+    }
+
+    /// Between two changes of the voters, so that neither overtakes the other.
+    async fn dismiss_nodes(&self) {
+        let [voters] = &self.raft.metrics().voters[..] else { return };
+        let (voters, reports) = (voters.iter().copied().map(Voter).collect(), self.all_reports());
+        let Some(command) = csv_cluster::stop::plan(&self.db.read(), &reports, &voters) else { return };
+        if let Err(error) = self.order(command, PROPOSE_LIMIT).await {
+            tracing::debug!(%error, "no node was dismissed");
         }
     }
 

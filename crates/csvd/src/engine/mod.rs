@@ -43,6 +43,7 @@ mod registrations;
 pub(crate) mod relocation;
 mod removal;
 pub(crate) mod reservation;
+pub(crate) mod stop;
 mod system_disk;
 pub(crate) mod transport;
 mod trim;
@@ -56,7 +57,7 @@ use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use csv_cluster::clock::ClusterClock;
-use csv_cluster::db::{Command, Node, NodeState, Settings};
+use csv_cluster::db::{Node, Settings};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::Heartbeats;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
@@ -518,71 +519,10 @@ impl Engine {
         Some(self.cluster_ms().saturating_sub(age_ms))
     }
 
-    /// The first half of a stop in good order: groups and volumes move to other nodes, and so do the vote and the lead, so that
-    /// those who stay have a majority without this node. Nothing can move without quorum, so a node that has fenced itself does
-    /// not wait.
-    pub(crate) async fn give_away(&self, limit: Duration) {
-        let quorum_lost = async {
-            while self.stale_since_unix_ms().is_none() {
-                tokio::time::sleep(local::TICK).await;
-            }
-        };
-        tokio::select! {
-            () = self.give_roles_away(limit) => {}
-            () = quorum_lost => tracing::warn!("stopping without a handover, because this node has no quorum"),
-        }
-    }
-
-    async fn give_roles_away(&self, limit: Duration) {
-        let (node, incarnation) = (self.me(), self.incarnation.get());
-        if self.insist(Command::NodeLeave { node, incarnation }, limit).await.is_err() {
-            return;
-        }
-        let deadline = tokio::time::Instant::now() + limit;
-        let mut changes = self.db.changes();
-        // When a whole site shuts down, nobody stays who could take anything.
-        let stays = |other: &Node| {
-            other.id != node && !other.leaving && matches!(other.state, NodeState::Up | NodeState::Isolated)
-        };
-        while self.has_something() && self.db.read().nodes.values().any(stays) {
-            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                break;
-            }
-        }
-        if !self.is_expendable(VOTE_LIMIT).await {
-            self.event(
-                "",
-                "vote-kept",
-                "this node is stopping while still a voter; the other nodes may be one vote short".to_owned(),
-            );
-        }
-        if self.raft.metrics().role == csv_raft::Role::Leader
-            && self.raft.step_down(VOTE_LIMIT).await.is_err()
-        {
-            tracing::warn!("no other node has become leader yet");
-        }
-    }
-
     /// Does this node own a volume or a group?
     pub(crate) fn has_something(&self) -> bool {
         let db = self.db.read();
         !db.volumes_of(self.me()).is_empty() || !db.groups_of(self.me()).is_empty()
-    }
-
-    /// The second half, when csvfs has ended: this node gives its keys back, so that nobody need fence it, and says that it
-    /// is down. What does not succeed here the others find out by its silence.
-    pub(crate) async fn say_goodbye(&self, to_fence: &[String], limit: Duration) {
-        let (node, incarnation) = (self.me(), self.incarnation.get());
-        for (name, generation) in self.give_keys_back(to_fence, Reservation::Stays) {
-            let withdraw = Command::VolumeWithdraw { name, node, incarnation, generation };
-            let _told = self.insist(withdraw, limit).await;
-        }
-        let reason = "csvd was stopped".to_owned();
-        if let Err(error) =
-            self.insist(Command::NodeDown { node, incarnation, reason, planned: true }, limit).await
-        {
-            tracing::info!(%error, "the other nodes will detect this stop only by missed heartbeats");
-        }
     }
 
     /// When csvfs has ended: takes this node's keys off the LUNs. Of which volumes, and which generations. A key stays where

@@ -152,9 +152,8 @@ impl Engine {
     pub(crate) async fn propose_by_any(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
         let envelope = command.by(self.me(), self.cluster_ms());
         let deadline = Instant::now() + limit;
-        let nodes: Vec<NodeId> =
-            self.db.read().nodes.keys().copied().filter(|node| *node != self.me()).collect();
-        let mut why = "there is no other node".to_owned();
+        let nodes: Vec<NodeId> = self.db.read().nodes.keys().copied().collect();
+        let mut why = "this node has no database yet".to_owned();
         for node in nodes {
             let mut hint = Some(u64::from(node.0));
             // Whoever is asked knows who leads.

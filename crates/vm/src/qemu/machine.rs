@@ -836,8 +836,10 @@ impl Resource for Machine {
             Some(running) if running.phase == Phase::Running => {
                 self.pause.begin(running, running.process.fd())
             }
+            // A guest that was sent stands still already.
+            Some(running) if running.phase == Phase::Migrated => Ok(()),
             None if self.off => Ok(()),
-            _ => Err(Failure::new("the guest is starting or being migrated")),
+            _ => Err(Failure::new("the guest is starting or arriving")),
         }
     }
 
@@ -852,7 +854,10 @@ impl Resource for Machine {
 
     fn resume(&mut self) -> Result<(), Failure> {
         self.heartbeat.excuse();
-        self.running.as_ref().map_or(Ok(()), |running| self.pause.end(running, running.process.fd()))
+        let Some(running) = &self.running else { return Ok(()) };
+        self.pause.end(running, running.process.fd())?;
+        // The group has kept its generation, so the target never ran the guest.
+        if running.phase == Phase::Migrated { self.take_back() } else { Ok(()) }
     }
 
     fn looks_alive(&mut self) -> Result<(), Failure> {

@@ -73,6 +73,13 @@ impl ClusterDb {
         if node.admin == AdminState::Active && !node.leaving {
             return unchanged();
         }
+        if node.leaving && (node.stops_with_all || !node.is_working()) {
+            return Err(Self::node_state(
+                node,
+                at,
+                "it is stopping; start its csvd again when it has stopped",
+            ));
+        }
         let message = format!("{} accepts volumes again", node.name);
         self.change_node(at, id, EventKind::NodeResumed, message, |node| {
             set_admin(node, at, AdminState::Active);

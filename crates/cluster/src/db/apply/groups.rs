@@ -1,7 +1,6 @@
 //! Commands about groups: what an administrator wants of them, and who has them.
 
 use super::super::ClusterDb;
-use super::super::OUTAGES_LEVEL;
 use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::group::{
@@ -10,6 +9,7 @@ use super::super::group::{
 };
 use super::super::refused::Refused;
 use super::super::resource::{ResourceState, ResourceStatus, WHY_BYTES_MAX};
+use super::super::{OUTAGES_LEVEL, STOPS_LEVEL};
 use super::{At, check_name, done, unchanged};
 use crate::groups::expr;
 use csv_types::NodeId;
@@ -483,7 +483,9 @@ impl ClusterDb {
         };
         let (to, cause) = (*to, *cause);
         let target = to.filter(|_| group.want_online);
-        let was_to_arrive = target.is_some();
+        // Even a group of priority 0 runs again after its node was stopped.
+        let was_to_arrive = target.is_some()
+            || (cause == MoveCause::Drain && group.want_online && self.feature_level >= STOPS_LEVEL);
         let target = target.and_then(|to| Some((to, self.check_group_target(at, group, to).ok()?)));
         self.set_resources(at, name, ResourceState::Offline, "");
         let shown = self.node_name(node);
@@ -524,10 +526,13 @@ impl ClusterDb {
         };
         let (to, cause) = (*to, *cause);
         let (from, shown) = (self.node_name(node), self.node_name(to));
-        let there = self.nodes.get(&to).filter(|node| node.is_up()).map(|node| node.incarnation);
+        let takes_it = |node: &&super::super::Node| {
+            if self.feature_level >= STOPS_LEVEL { node.receives_guests() } else { node.is_up() }
+        };
+        let there = self.nodes.get(&to).filter(takes_it).map(|node| node.incarnation);
         let Some(incarnation) = there else {
             // The owner has the guests still, and takes them back.
-            return Err(Self::group_state(group, &format!("the target node {shown} is down")));
+            return Err(Self::group_state(group, &format!("the target node {shown} is down or stopping")));
         };
         self.give_group(at, name, to, incarnation);
         if let Some(group) = self.groups.get_mut(name) {

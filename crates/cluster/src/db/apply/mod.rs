@@ -12,6 +12,7 @@ pub(super) mod placement;
 mod records;
 mod resources;
 pub(super) mod restore;
+mod stops;
 pub(super) mod volumes;
 
 use super::ClusterDb;
@@ -77,6 +78,9 @@ impl ClusterDb {
                 self.node_down((at, by), *node, *incarnation, reason, *planned)
             }
             Command::NodeLeave { node, incarnation } => self.node_leave(at, *node, *incarnation),
+            Command::NodeIdle { node, incarnation } => self.node_idle(at, *node, *incarnation),
+            Command::NodesDismiss { nodes } => self.nodes_dismiss(at, nodes),
+            Command::ClusterShutdown { reason } => self.cluster_shutdown(at, reason),
             Command::NodeEvict { node } => self.node_evict((at, by), *node),
             Command::ForceStart { node } => self.force_start((at, by), *node),
             Command::NodePause { node, drain } => self.node_pause(at, *node, *drain),

@@ -4,7 +4,7 @@ use super::super::OUTAGES_LEVEL;
 use super::super::command::{Answer, Applied, Init, KEYS_LEVEL, NewNode};
 use super::super::events::EventKind;
 use super::super::key::NODE_ID_MAX;
-use super::super::node::{AdminState, Node, NodeState};
+use super::super::node::{AdminState, Node, NodeState, StopStage};
 use super::super::refused::Refused;
 use super::super::settings::Settings;
 use super::super::{ClusterDb, FORMAT};
@@ -64,6 +64,8 @@ impl ClusterDb {
             state: NodeState::Joining,
             admin: AdminState::Active,
             leaving: false,
+            stop_stage: StopStage::Working,
+            stops_with_all: false,
             incarnation: 0,
             failures: Vec::new(),
             quarantined_until_unix_ms: None,
@@ -230,7 +232,7 @@ impl ClusterDb {
         let Some(node) = self.nodes.get_mut(&id) else { return unchanged() };
         node.state = NodeState::Up;
         node.incarnation = incarnation;
-        node.leaving = false;
+        node.forget_stop();
         node.quarantined_until_unix_ms.take_if(|until| quarantine_excludes || *until <= at);
         node.down_reason.clear();
         node.stopped = false;
@@ -241,7 +243,7 @@ impl ClusterDb {
     }
 
     /// The node, if that is its incarnation.
-    fn need_incarnation(&self, id: NodeId, incarnation: u64) -> Result<&Node, Refused> {
+    pub(super) fn need_incarnation(&self, id: NodeId, incarnation: u64) -> Result<&Node, Refused> {
         let node = self.need_node(id)?;
         if node.incarnation == incarnation {
             return Ok(node);
@@ -303,7 +305,7 @@ impl ClusterDb {
         node.since_unix_ms = at;
         node.down_reason = reason.into();
         node.stopped = false;
-        node.leaving = false;
+        (node.leaving, node.stop_stage) = (false, StopStage::Working);
         let name = node.name.clone();
         let mut quarantined = false;
         if !planned {
@@ -329,22 +331,6 @@ impl ClusterDb {
             self.emit(at, EventKind::NodeQuarantined, Some(id), &name, message);
         }
         self.order_fences(at, id, &format!("{name} is down: {reason}"));
-    }
-
-    pub(super) fn node_leave(&mut self, at: At, id: NodeId, incarnation: u64) -> Answer {
-        let node = self.need_incarnation(id, incarnation)?;
-        if !node.is_up() {
-            return Err(Self::node_state(node, at, "only a node that is up can leave gracefully"));
-        }
-        if node.leaving {
-            return unchanged();
-        }
-        let Some(node) = self.nodes.get_mut(&id) else { return unchanged() };
-        node.leaving = true;
-        let name = node.name.clone();
-        let message = format!("{name} is about to stop; its volumes and its vote are moved first");
-        self.emit(at, EventKind::NodeLeaving, Some(id), &name, message);
-        done()
     }
 
     pub(super) fn node_evict(&mut self, (at, by): (At, NodeId), id: NodeId) -> Answer {

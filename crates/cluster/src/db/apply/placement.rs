@@ -16,7 +16,7 @@ impl ClusterDb {
     /// May `to` own the volume? Its membership as the owner.
     fn check_target(&self, at: At, volume: &Volume, to: NodeId) -> Result<Member, Refused> {
         let node = self.need_node(to)?;
-        if !node.takes_volumes() {
+        if !node.takes_volumes() && !self.may_stand_in(node) {
             let why = "it cannot be assigned a volume; choose a node that is Up";
             return Err(Self::node_state(node, at, why));
         }
@@ -221,6 +221,13 @@ impl ClusterDb {
                 return Err(Self::volume_state(volume, &why));
             }
             None => {}
+            Some(to)
+                if self.nodes.get(&to).is_some_and(|node| node.leaving)
+                    && self.feature_level >= super::super::STOPS_LEVEL =>
+            {
+                let why = "it cannot be assigned a volume; choose a node that is Up";
+                return Err(Self::node_state(self.need_node(to)?, at, why));
+            }
             // Earlier software refuses it, and all nodes must come to one result.
             Some(to) if volume.owner == Some(to) && self.feature_level < TAKES_ANEW_LEVEL => {
                 return Err(Self::volume_state(volume, &format!("{} already owns it", self.node_name(to))));

@@ -101,7 +101,7 @@ impl ClusterDb {
                 node.stopped = false;
                 self.down_by.insert(node.id, by);
             }
-            node.leaving = false;
+            node.forget_stop();
             if node.id == me {
                 node.vote = true;
                 node.admin = AdminState::Active;
@@ -141,7 +141,7 @@ impl ClusterDb {
         node.vote = true;
         node.state = NodeState::Down;
         node.admin = AdminState::Active;
-        node.leaving = false;
+        node.forget_stop();
         node.failures.clear();
         node.quarantined_until_unix_ms = None;
         node.since_unix_ms = at;

@@ -2,7 +2,8 @@
 
 use super::super::candidates::{Blocked, Planner};
 use crate::db::group::GROUP_FAILURES_MAX;
-use crate::db::{Failback, Group, GroupState, MoveCause, MoveKind, Node};
+use crate::db::{Failback, Group, GroupState, MoveCause, MoveKind, Node, ResourceState};
+use crate::groups::stop_order::StopOrder;
 use csv_types::NodeId;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -98,11 +99,19 @@ pub(super) fn drain(planner: &mut Planner<'_>) {
         let starts = group.state == GroupState::Pending
             && !planner.waits_for_volume(group)
             && planner.age_ms(group.since_unix_ms) < db.settings.group_start_wait_ms;
-        if owner.leaving || !(starts || stays_in_quarantine(planner, group, owner)) {
+        // A guest that has just arrived or booted would lose its power if its start were cut short.
+        let waits = if owner.leaving {
+            is_starting_guest(planner, group)
+        } else {
+            starts || stays_in_quarantine(planner, group, owner)
+        };
+        if !waits {
             groups.push((group, owner));
         }
     }
     groups.sort_by_key(|(group, _)| (Reverse(group.policy.priority), &group.name));
+    let is_shutdown = crate::stop::is_shutting_down(db, &planner.view.reports);
+    let order = StopOrder::of(db);
     for (group, owner) in groups {
         let what = if owner.leaving {
             "is about to stop"
@@ -112,17 +121,41 @@ pub(super) fn drain(planner: &mut Planner<'_>) {
             "is being drained"
         };
         let reason = format!("{} {what}", owner.name);
-        match planner.best(group, Some(owner.id)) {
-            Ok(best) if planner.room_to_move() => {
-                planner.release(group, Some(best.node()), (how(group), MoveCause::Drain), reason);
+        let why_offline = match planner.best(group, Some(owner.id)) {
+            _ if is_shutdown && owner.leaving => "the cluster is shutting down".to_owned(),
+            Ok(best) if planner.room_to_move() && !is_shutdown => {
+                let mut how = how(group);
+                // The best target is one that has failed only after all have. A node that stops cannot go on trying.
+                if owner.leaving && how == MoveKind::Live && group.failed_targets.contains(&best.node()) {
+                    how = MoveKind::Quick;
+                }
+                planner.release(group, Some(best.node()), (how, MoveCause::Drain), reason);
+                continue;
             }
             Err(Blocked::NoNode(why)) if owner.leaving => {
-                let reason = format!("{reason}, and no other node can take it: {why}");
-                planner.release(group, None, (MoveKind::Shutdown, MoveCause::Drain), reason);
+                format!("{reason}, and no other node can take it: {why}")
             }
-            Ok(_) | Err(Blocked::Wait | Blocked::NoNode(_)) => {}
+            Ok(_) | Err(Blocked::Wait | Blocked::NoNode(_)) => continue,
+        };
+        if order.may_stop(group) {
+            planner.release(group, None, (MoveKind::Shutdown, MoveCause::Drain), why_offline);
         }
     }
+}
+
+fn has_guest(planner: &Planner<'_>, group: &Group) -> bool {
+    planner
+        .resources(&group.name)
+        .iter()
+        .any(|of| of.is_machine() && of.status.state == ResourceState::Online)
+}
+
+fn is_starting_guest(planner: &Planner<'_>, group: &Group) -> bool {
+    let has_vm = planner.resources(&group.name).iter().any(|of| of.is_machine() && of.want_online);
+    group.state == GroupState::Pending
+        && has_vm
+        && (has_guest(planner, group) || !planner.waits_for_volume(group))
+        && planner.age_ms(group.since_unix_ms) < planner.db.settings.group_start_wait_ms
 }
 
 /// How the group's virtual machines go when nothing is wrong with them.
@@ -248,10 +281,9 @@ fn in_window(planner: &Planner<'_>, failback: Failback) -> bool {
 /// Quarantine alone is no reason to restart a guest, so a running VM leaves only if it can migrate live.
 fn stays_in_quarantine(planner: &Planner<'_>, group: &Group, owner: &Node) -> bool {
     let resources = planner.resources(&group.name);
-    let has_guest =
-        resources.iter().any(|of| of.is_machine() && of.status.state == crate::db::ResourceState::Online);
+
     let moves_live = how(group) == MoveKind::Live
         && resources.iter().all(|of| of.is_machine() || of.kind == "ClusterSharedVolume");
     let has_failed = matches!(group.state, GroupState::Failed { .. });
-    owner.admin != crate::db::AdminState::Draining && has_guest && !moves_live && !has_failed
+    owner.admin != crate::db::AdminState::Draining && has_guest(planner, group) && !moves_live && !has_failed
 }

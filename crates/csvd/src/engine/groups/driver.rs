@@ -100,8 +100,10 @@ pub(super) struct Driver {
     /// csvd stops: nothing is started any more.
     finishing: bool,
     leased: Option<Instant>,
-    /// Moves of running groups that failed lately.
-    pub(super) moves_failed: BTreeMap<String, Instant>,
+    /// The live moves that failed lately, by group and target.
+    pub(super) moves_failed: BTreeMap<(String, csv_types::NodeId), Instant>,
+    /// The groups with a live move under way.
+    pub(super) migrating: BTreeSet<String>,
 }
 
 impl Driver {
@@ -128,6 +130,7 @@ impl Driver {
             finishing: false,
             leased: None,
             moves_failed: BTreeMap::new(),
+            migrating: BTreeSet::new(),
             engine,
         }
     }
@@ -262,7 +265,9 @@ impl Driver {
             News::Saved { group, generation, input } => {
                 self.pending.push_back((Local { group, generation, call: 0 }, *input));
             }
-            News::MoveEnded { group, generation, failed } => self.move_ended(&group, generation, failed),
+            News::MoveEnded { group, generation, failed_target } => {
+                self.move_ended(&group, generation, failed_target)
+            }
             News::Finish => {
                 self.finishing = true;
                 self.paused = PausedGuests::default();
@@ -293,7 +298,11 @@ impl Driver {
             Standing::Starting => {}
             Standing::Out(why) => {
                 self.caught_up = false;
-                self.incoming.clear();
+                if self.finishing {
+                    self.incoming.clear();
+                }
+                // A guest that has arrived may be this node's by now, and then has no other copy.
+                self.check_incoming();
                 self.stop_all(&why);
             }
             Standing::In if !self.caught_up => self.catch_up(),
@@ -343,7 +352,10 @@ impl Driver {
         self.check_incoming();
         self.find_incoming();
         if self.finishing {
-            let names: Vec<String> = self.driven.keys().cloned().collect();
+            // A guest that is being sent is taken back first, or it would be ended on both nodes.
+            self.engine.groups.given_up.send_modify(|groups| groups.extend(self.migrating.iter().cloned()));
+            let names: Vec<String> =
+                self.driven.keys().filter(|name| !self.migrating.contains(*name)).cloned().collect();
             names.iter().for_each(|name| self.feed(name, Input::Release));
             return;
         }
@@ -406,7 +418,8 @@ impl Driver {
         let waiting = self.driven.iter().filter(|(_, driven)| driven.local.waits_for_volume());
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name.clone()).collect();
         let before = std::mem::replace(&mut *self.engine.groups.waiting.lock(), waiting.clone());
-        let paused = self.paused.groups();
+        let mut paused = self.paused.groups();
+        paused.extend(self.arrived_groups());
         let paused_before = std::mem::replace(&mut *self.engine.groups.paused.lock(), paused.clone());
         if before != waiting || paused_before != paused {
             self.engine.report_changed();
@@ -600,9 +613,9 @@ impl Driver {
             groups.tell.notify_one();
         }
         let looked = self.standing != Standing::Starting && self.leftovers.all_found();
-        let halted = looked && self.driven.is_empty() && self.incoming.is_empty() && !self.anything_left();
+        let halted = looked && self.driven.is_empty() && !self.anything_left();
         groups.halted.store(halted, Ordering::Release);
-        let quiet = halted && self.hosts.open_resources().next().is_none();
+        let quiet = halted && self.incoming.is_empty() && self.hosts.open_resources().next().is_none();
         if quiet && self.finishing {
             self.hosts.end_all();
         }

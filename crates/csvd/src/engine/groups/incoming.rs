@@ -87,6 +87,28 @@ impl Driver {
         }
     }
 
+    /// Whether the resource waits here for its group. A guest does not run in that state, so it may outlast an outage.
+    pub(super) fn is_incoming(&self, resource: &str) -> bool {
+        self.incoming.values().any(|incoming| incoming.resources.contains(resource))
+    }
+
+    /// The groups that were handed over to an earlier incarnation of this node before it could resume their guests.
+    pub(super) fn arrived_groups(&self) -> Vec<(String, u64)> {
+        let (db, incarnation) = (self.engine.db.read(), self.engine.incarnation.get());
+        let waits = |(name, incoming): &(&String, &Incoming)| {
+            has_come(&db, name, incoming.generation, self.engine.me())
+                && db
+                    .groups
+                    .get(*name)
+                    .is_some_and(|group| group.incarnation != incarnation || !db.group_owner_stands(group))
+        };
+        self.incoming
+            .iter()
+            .filter(waits)
+            .map(|(name, incoming)| (name.clone(), incoming.generation + 1))
+            .collect()
+    }
+
     /// Forgets moves that were given up.
     pub(super) fn check_incoming(&mut self) {
         let me = self.engine.me();

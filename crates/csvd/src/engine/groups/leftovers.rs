@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 
 impl Driver {
     pub(super) fn anything_left(&self) -> bool {
-        self.hosts.open_resources().any(|resource| !self.paused.is_paused(resource))
+        self.hosts
+            .open_resources()
+            .any(|resource| !self.paused.is_paused(resource) && !self.is_incoming(resource))
             || !self.leftovers.is_empty()
     }
 

@@ -24,7 +24,7 @@ use super::spec::{is_shared, resources_of, spec_of};
 use super::{News, What};
 use crate::engine::Engine;
 use crate::engine::propose::Failed;
-use csv_cluster::db::{Command, GroupState, KEYS_LEVEL};
+use csv_cluster::db::{Command, GroupState, KEYS_LEVEL, Node};
 use csv_host::check::NodeRequest;
 use csv_host::groups::{LineStep, MoveProgress};
 use csv_resource::api::Spec;
@@ -127,9 +127,9 @@ pub(crate) enum GroupRequest {
 pub(super) async fn run(engine: Arc<Engine>, order: Order) {
     // That was meant for a move before this one.
     engine.groups.given_up.send_if_modified(|groups| groups.remove(&order.group));
-    let failed = engine.migrate(&order).await.is_err();
+    let failed_target = engine.migrate(&order).await.is_err().then_some(order.to);
     let (group, generation) = (order.group, order.generation);
-    let _full = engine.groups.news.try_send(News::MoveEnded { group, generation, failed });
+    let _full = engine.groups.news.try_send(News::MoveEnded { group, generation, failed_target });
 }
 
 /// Does the guest run with other devices or files than are configured?
@@ -181,9 +181,16 @@ impl Engine {
                 percent: None,
             };
             self.groups.moving.lock().insert(order.group.clone(), progress);
-            self.send_one(order, machine)
-                .await
-                .map_err(|why| format!("{machine} could not be moved: {why}"))?;
+            let sent_one = tokio::select! {
+                biased;
+                why = self.is_called_off(order) => {
+                    // Nobody waits for the transfer any more, which ends it; a connection to a machine without power lasts for long.
+                    Err(why)
+                }
+                sent_one = self.send_one(order, machine) => sent_one,
+            };
+            self.groups.wake();
+            sent_one.map_err(|why| format!("{machine} could not be moved: {why}"))?;
             sent.lock().push(machine.clone());
         }
         Ok(())
@@ -219,31 +226,24 @@ impl Engine {
         }
         let arguments =
             json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": self.node_name(order.to) });
-        let mut given_up = self.groups.given_up.subscribe();
-        let account = tokio::select! {
-            biased;
-            _ = given_up.wait_for(|groups| groups.contains(&order.group)) => {
-                self.groups.wake();
-                return Err("an administrator cancelled the move".to_owned());
-            }
-            account = self.groups.control(machine, "migrate", arguments, SEND_LIMIT) => account?,
-            () = self.is_gone(order.to) => {
-                // Nobody waits for it any more, which ends it; a connection to a machine without power lasts for long.
-                self.groups.wake();
-                return Err(format!("{} is no longer up", self.node_name(order.to)));
-            }
-        };
+        let account = self.groups.control(machine, "migrate", arguments, SEND_LIMIT).await?;
         tracing::info!(machine, %account, "sent");
         Ok(())
     }
 
-    /// Waits until the node is not up, by the database.
-    async fn is_gone(&self, node: NodeId) {
-        let mut changes = self.db.changes();
-        while self.db.read().nodes.get(&node).is_some_and(|node| node.is_up()) {
-            if changes.changed().await.is_err() {
-                return;
+    /// Waits until the move is cancelled, or its target is down or stopping, and says which.
+    async fn is_called_off(&self, order: &Order) -> String {
+        let (mut given_up, mut changes) = (self.groups.given_up.subscribe(), self.db.changes());
+        let is_lost = async {
+            while self.db.read().nodes.get(&order.to).is_some_and(Node::receives_guests) {
+                if changes.changed().await.is_err() {
+                    return;
+                }
             }
+        };
+        tokio::select! {
+            _ = given_up.wait_for(|groups| groups.contains(&order.group)) => "an administrator cancelled the move".to_owned(),
+            () = is_lost => format!("{} is no longer up, or is stopping", self.node_name(order.to)),
         }
     }
 

@@ -98,7 +98,7 @@ enum News {
     /// Files of a resource were saved, after which this may be handed in.
     Saved { group: String, generation: u64, input: Box<Input> },
     /// A move is over, for the engine's part.
-    MoveEnded { group: String, generation: u64, failed: bool },
+    MoveEnded { group: String, generation: u64, failed_target: Option<csv_types::NodeId> },
     /// Takes everything offline in good order, whatever the database says, and starts nothing more.
     Finish,
     /// The same, without good order.
@@ -172,7 +172,9 @@ pub(crate) struct Groups {
     quiet: watch::Sender<bool>,
     /// Nothing is left here but paused guests.
     halted: AtomicBool,
-    /// Their groups, for this node's report.
+    /// [`Groups::stop_all`] was called.
+    finishing: AtomicBool,
+    /// The groups of paused guests, for this node's report.
     pub(crate) paused: Mutex<BTreeMap<String, u64>>,
     /// Groups whose guest agents respond, with their generations, for this node's report.
     pub(crate) ready: Mutex<BTreeMap<String, u64>>,
@@ -200,6 +202,7 @@ impl Groups {
             tell: Notify::new(),
             quiet: watch::Sender::new(false),
             halted: AtomicBool::new(false),
+            finishing: AtomicBool::new(false),
             paused: Mutex::default(),
             ready: Mutex::default(),
             clients: clients::Clients::default(),
@@ -266,6 +269,16 @@ impl Groups {
         self.halted.load(Ordering::Acquire)
     }
 
+    /// Whether a resource may be on this node, even a paused one.
+    pub(crate) fn has_resources(&self) -> bool {
+        !*self.quiet.borrow()
+    }
+
+    /// Whether [`Groups::stop_all`] was called.
+    pub(crate) fn is_finishing(&self) -> bool {
+        self.finishing.load(Ordering::Acquire)
+    }
+
     /// How far the move of a group has come, if it moves while it runs.
     pub(crate) fn progress(&self, group: &str) -> Option<MoveProgress> {
         self.moving.lock().get(group).cloned()
@@ -274,6 +287,7 @@ impl Groups {
     /// Takes everything offline: in good order within the limit, at once after that. Nothing is started any more.
     pub(crate) async fn stop_all(&self, limit: Duration) {
         let (mut quiet, mut driving) = (self.quiet.subscribe(), self.driving.subscribe());
+        self.finishing.store(true, Ordering::Release);
         if self.send(News::Finish).is_err() {
             return;
         }

@@ -5,12 +5,15 @@ use super::{Asker, Reply};
 use csv_cluster::db::EventKind;
 use csv_resource::protocol::{Entry, Outcome, PAUSE_VERB};
 use serde_json::json;
+use std::collections::BTreeSet;
 
 impl Driver {
     /// Takes the guests out of their groups, which are about to be stopped.
     pub(super) fn pause_guests(&mut self) {
         let me = self.engine.me();
-        let guests = self.paused.hold(&self.engine.db.read(), me, |name| self.hosts.is_open(name));
+        let running: BTreeSet<String> =
+            self.hosts.open_resources().filter(|name| !self.is_incoming(name)).cloned().collect();
+        let guests = self.paused.hold(&self.engine.db.read(), me, |name| running.contains(name));
         let has_guest = self.paused.groups();
         let configs = self.driven.values().filter_map(|driven| driven.config.as_ref());
         self.interrupted.extend(

@@ -5,18 +5,18 @@
 //! * Live: what runs moves by a task of its own ([`super::migrate`]), while the group is looked after as always. Where that cannot
 //!   be (something that is neither a virtual machine nor on several nodes at once is in the group), Quick.
 //!
-//! A live move that failed is not begun again at once by the engine's own wish; a node that is about to stop does not wait for
-//! another try, its machines are saved.
+//! The engine waits before it repeats a failed live move to the same node.
 
 use super::driver::Driver;
 use super::{Asker, migrate};
-use csv_cluster::db::{EventKind, GroupState, MoveCause, MoveKind, ResourceState};
+use csv_cluster::db::{Command, EventKind, GroupState, MoveCause, MoveKind, ResourceState};
 use csv_cluster::groups::local::{Config, Input};
 use csv_host::groups::MoveProgress;
 use csv_resource::protocol::Entry;
 use csv_types::NodeId;
 use serde_json::json;
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 
 /// After a live move failed, before the engine begins another one by itself.
 const AGAIN: Duration = Duration::from_secs(30);
@@ -54,19 +54,15 @@ impl Driver {
             (Some(_) | None, MoveKind::Live | MoveKind::Quick | MoveKind::Shutdown) => None,
         };
         match live {
-            Some((to, Ok(machines))) if !self.gave_up_lately(name, cause) => {
-                self.go_live(&config, to, machines)
-            }
             // It is tried again when its time has come.
-            Some((_, Ok(_))) if !self.is_stopping_node() => return,
-            Some((to, Ok(_) | Err(_))) => {
-                if let Some((_, Err(why))) = &live {
-                    let text = format!(
-                        "group {name} cannot be live-migrated: {why}; its VMs are saved and resumed instead, and any \
-                         libvirt guest is restarted"
-                    );
-                    self.event(name, EventKind::ResourceNote, text);
-                }
+            Some((to, Ok(_))) if cause != MoveCause::Order && self.has_failed_lately(name, to) => return,
+            Some((to, Ok(machines))) => self.go_live(&config, to, machines),
+            Some((to, Err(why))) => {
+                let text = format!(
+                    "group {name} cannot be live-migrated: {why}; its VMs are saved and resumed instead, and any \
+                     libvirt guest is restarted"
+                );
+                self.event(name, EventKind::ResourceNote, text);
                 self.go_offline(&config, Some(to), MoveKind::Quick);
             }
             None => self.go_offline(&config, to, how),
@@ -76,12 +72,13 @@ impl Driver {
         }
     }
 
-    fn gave_up_lately(&self, name: &str, cause: MoveCause) -> bool {
-        cause != MoveCause::Order && self.moves_failed.get(name).is_some_and(|at| at.elapsed() < AGAIN)
-    }
-
-    fn is_stopping_node(&self) -> bool {
-        self.engine.db.read().nodes.get(&self.engine.me()).is_some_and(|node| node.leaving)
+    /// A move between nodes of which one is stopping is never delayed, since that node waits for it.
+    fn has_failed_lately(&self, name: &str, to: NodeId) -> bool {
+        let db = self.engine.db.read();
+        self.moves_failed.contains_key(&(name.to_owned(), to))
+            && [self.engine.me(), to]
+                .iter()
+                .all(|node| db.nodes.get(node).is_some_and(|node| node.receives_guests()))
     }
 
     /// Does a group wait for another try whose time has come?
@@ -98,10 +95,19 @@ impl Driver {
             to,
             machines,
         };
+        self.migrating.insert(order.group.clone());
         self.engine.runtime.spawn(migrate::run(self.engine.clone(), order));
     }
 
     fn go_offline(&mut self, config: &Config, to: Option<NodeId>, how: MoveKind) {
+        let is_drained = matches!(config.group.state, GroupState::Releasing { cause: MoveCause::Drain, .. });
+        for vm in
+            config.resources.values().filter(|of| is_drained && of.status.state == ResourceState::Online)
+        {
+            if csv_api::guest::may_stay_off(vm) {
+                self.keep_off(&vm.name);
+            }
+        }
         if to.is_some() && how == MoveKind::Quick {
             let machines = config
                 .resources
@@ -116,13 +122,25 @@ impl Driver {
         self.feed(&config.group.name, Input::Release);
     }
 
-    pub(super) fn move_ended(&mut self, group: &str, generation: u64, failed: bool) {
+    /// A guest that has shut itself down and stays off must not boot because its node was stopped or drained.
+    fn keep_off(&mut self, vm: &str) {
+        let ((reply, answer), engine, name) = (oneshot::channel(), self.engine.clone(), vm.to_owned());
+        let status = Entry::Control { verb: csv_api::guest::STATUS.to_owned(), arguments: json!({}) };
+        self.hosts.call(vm, status, Asker::Outside(reply));
+        self.engine.runtime.spawn(async move {
+            if answer.await.is_ok_and(|status| status.is_ok_and(|status| status["status"] == "off")) {
+                let _starts_again = engine.insist(Command::ResourceOffline { name }, AGAIN).await;
+            }
+        });
+    }
+
+    pub(super) fn move_ended(&mut self, group: &str, generation: u64, failed_target: Option<NodeId>) {
         self.engine.groups.moving.lock().remove(group);
-        let current = self.driven.get(group).is_some_and(|driven| driven.local.generation() == generation);
-        if failed && current {
-            self.moves_failed.insert(group.to_owned(), Instant::now());
-        } else {
-            self.moves_failed.remove(group);
+        self.stale |= self.migrating.remove(group);
+        let is_current = self.driven.get(group).is_some_and(|driven| driven.local.generation() == generation);
+        match failed_target.filter(|_| is_current) {
+            Some(to) => drop(self.moves_failed.insert((group.to_owned(), to), Instant::now())),
+            None => self.moves_failed.retain(|(name, _), _| name != group),
         }
     }
 
