@@ -10,6 +10,7 @@ const WORDS = {
     "block-redirected",
     "fs-redirected",
     "paused",
+    "frozen",
     "isolated",
     "partially online",
     "unknown",

@@ -196,6 +196,11 @@ pub(crate) fn vm(
 pub(crate) fn add_status(vm: &mut Vm, machine: &Resource, status: &GuestStatus, role: Role) {
     match Halt::of(machine, status) {
         Some(Halt::Paused(reason)) => (vm.state, vm.reason) = ("paused".to_owned(), reason),
+        Some(Halt::Frozen) => {
+            let reason =
+                "its file systems are frozen for a snapshot, until its guest agent confirms the thaw";
+            (vm.state, vm.reason) = ("frozen".to_owned(), reason.to_owned());
+        }
         Some(Halt::ShutDown) => {
             (vm.state, vm.reason) = ("stopped".to_owned(), "the guest has shut itself down".to_owned())
         }

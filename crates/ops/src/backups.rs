@@ -22,7 +22,7 @@ const DIRECTORIES_PER_VM_MAX: usize = 16;
 const TARGETS_KEY: &str = "backup-targets";
 const TARGETS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 512;
-const TEXT_CHARS_MAX: usize = 500;
+pub(crate) const TEXT_CHARS_MAX: usize = 500;
 /// Backups of one VM that are deleted at a time, so that their claims fit into the record of a task.
 const DELETED_MAX: usize = 1000;
 /// What the `schedule` of a snapshot begins with if it is the base of the next backup. No schedule has such a name.
@@ -38,12 +38,15 @@ pub struct BackupState {
     pub failed_unix_ms: Option<u64>,
     pub verified_unix_ms: Option<u64>,
     pub damage: Option<String>,
+    /// The note about the newest backup, if the guest could not be frozen for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfrozen: Option<String>,
 }
 
 impl BackupState {
     pub(crate) fn edit(&mut self, change: impl FnOnce(&mut BackupState)) {
         change(self);
-        [&mut self.error, &mut self.damage]
+        [&mut self.error, &mut self.damage, &mut self.unfrozen]
             .into_iter()
             .flatten()
             .for_each(|text| *text = text.chars().take(TEXT_CHARS_MAX).collect());

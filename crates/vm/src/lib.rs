@@ -5,18 +5,20 @@
 //! | [`qemu`] | the type `VirtualMachine`, which runs QEMU itself |
 //! | [`libvirt`] | the type `LibvirtDomain` |
 //! | [`reply`] | what both types reply to their verbs |
+//! | [`agent`] | the state of a guest's agent: freezes, the heartbeat and the clock |
 //! | [`devices`], [`files`], [`images`] | a VM's devices, the files that it needs, and their formats |
-//! | [`chain`], [`disk_move`], [`freeze`], [`vm_copy`] | their part in disk moves, snapshots and clones |
+//! | [`chain`], [`disk_move`], [`vm_copy`] | their part in disk moves, snapshots and clones |
 
 #![deny(unsafe_code)]
 
+pub mod agent;
 pub mod attributes;
 mod bridge;
 pub mod chain;
 pub mod devices;
 pub mod disk_move;
 pub mod files;
-pub mod freeze;
+
 mod guest_stats;
 pub mod images;
 pub mod libvirt;

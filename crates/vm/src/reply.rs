@@ -23,6 +23,9 @@ pub struct GuestStatus {
     pub last_failure: Option<String>,
     /// The next start resumes from saved memory.
     pub saved_state: bool,
+    /// Its file systems are frozen, or it has not confirmed their thaw.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_frozen: bool,
     /// The name of a libvirt guest in libvirt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
@@ -113,12 +116,17 @@ impl GuestStatus {
 pub struct Freezing {
     /// False if the guest has no agent.
     pub frozen: bool,
+    /// The guest is still freezing, or is frozen for another holder.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pending: bool,
 }
 
 /// The reply to the verb `thaw`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thawing {
     pub was_frozen: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pending: bool,
 }
 
 /// The reply to the verb `change-device`.

@@ -31,11 +31,11 @@ pub(crate) fn get(call: &Call) -> Result<Cluster> {
         alerts: facts.alerts(),
         nodes: tally(facts.db.nodes.values().map(csv_cluster::db::Node::is_up)),
         volumes: tally(facts.db.volumes.values().map(|volume| volume.state == VolumeState::Online)),
-        vms: tally(
-            super::vms::all(call, &facts.db, &Waiting::new(), Freshness::Cached)?
-                .iter()
-                .map(|vm| vm.state == "running" || vm.state == "moving" && vm.resource_state == "online"),
-        ),
+        vms: tally(super::vms::all(call, &facts.db, &Waiting::new(), Freshness::Cached)?.iter().map(|vm| {
+            vm.state == "running"
+                || vm.state == "frozen"
+                || vm.state == "moving" && vm.resource_state == "online"
+        })),
         name: facts.status.name,
         node: facts.status.node,
         stale_since_unix_ms: facts.status.stale_since_unix_ms,

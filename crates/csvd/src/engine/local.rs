@@ -6,7 +6,7 @@ use super::agent::Agent;
 use super::{Engine, boot_ms};
 use bytes::Bytes;
 use csv_admin::model::ClusterStatus;
-use csv_cluster::db::{ClusterDb, Node, NodeState};
+use csv_cluster::db::{Node, NodeState};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::{Input, Output};
 use csv_cluster::quorum::DISK_LIMIT_MS;

@@ -38,6 +38,9 @@ pub struct BackUpVm {
     owner: Option<Owner>,
     #[serde(default)]
     plan: Option<PlanRef>,
+    /// See [`backups::BackupState::unfrozen`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unfrozen: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -91,6 +94,7 @@ impl BackUpVm {
             order,
             verify_mibps: None,
             place: None,
+            unfrozen: None,
             volumes: Vec::new(),
             owner: Some(owner),
             plan: None,
@@ -192,6 +196,7 @@ impl BackUpVm {
             self.order.freeze != Some(false),
             &task.report(),
         )?;
+        self.unfrozen.clone_from(&note);
         task.note(note);
         self.volumes = parts.into_iter().map(|part| part.volume).collect();
         Ok(Flow::Next)
@@ -312,7 +317,8 @@ impl BackUpVm {
 
     fn record_success(&self, task: &Running, created_unix_ms: u64) -> Result<()> {
         let succeed = |state: &mut backups::BackupState| {
-            (state.last_unix_ms, state.error, state.failed_unix_ms) = (Some(created_unix_ms), None, None)
+            (state.last_unix_ms, state.error, state.failed_unix_ms) = (Some(created_unix_ms), None, None);
+            state.unfrozen.clone_from(&self.unfrozen);
         };
         self.recording(task, succeed).map(|commands| task.commit_with(commands))
     }

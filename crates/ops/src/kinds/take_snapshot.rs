@@ -34,7 +34,7 @@ impl TakeSnapshot {
         };
         let first_unix_ms = plan.progress.first_unix_ms.or(Some(now_unix_ms));
         let mut progress = Progress { first_unix_ms, ..plan.progress.clone() };
-        let outcome = take(task, &plan, slot).and_then(|taken| {
+        let outcome = take(task, &plan, slot, &mut progress.unfrozen).and_then(|taken| {
             (progress.slot_unix_ms, progress.taken_unix_ms) =
                 (Some(slot), Some(taken[0].label().created_unix_ms));
             progress.volumes = taken.iter().map(|part| part.volume.clone()).collect();
@@ -106,8 +106,8 @@ fn earlier_attempt(task: &Running, db: &ClusterDb, plan: &Plan, slot: u64) -> Re
     Ok((names[usize::from(is_taken)].clone(), parts))
 }
 
-/// Returns the parts of this interval's snapshot.
-fn take(task: &Running, plan: &Plan, slot: u64) -> Result<Vec<Part>> {
+/// Returns the parts of this interval's snapshot. Sets `unfrozen` to the note about a new one.
+fn take(task: &Running, plan: &Plan, slot: u64, unfrozen: &mut Option<String>) -> Result<Vec<Part>> {
     let (db, spec) = (task.db()?, &plan.definition.spec);
     let (name, parts) = earlier_attempt(task, &db, plan, slot)?;
     if !parts.is_empty() {
@@ -127,7 +127,11 @@ fn take(task: &Running, plan: &Plan, slot: u64) -> Result<Vec<Part>> {
                 "its virtual machine {name} was removed; remove the schedule, or set it again"
             )));
         }
-        Some(name) => vm::take(task, name, wanted, true, &report)?.0,
+        Some(name) => {
+            let (parts, note) = vm::take(task, name, wanted, true, &report)?;
+            *unfrozen = note.map(|note| note.chars().take(crate::backups::TEXT_CHARS_MAX).collect());
+            parts
+        }
         None if !spec.proxmox_guests.is_empty() => {
             take_proxmox_guests(task, &db, &wanted, &spec.proxmox_guests)?
         }

@@ -51,6 +51,16 @@ fn of_member(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Vec<Alert> {
     if let Some((text, next)) = failure(db, plan) {
         raise(AlertKind::SnapshotFailed, text, next);
     }
+    let unfrozen_backup = plan
+        .backups
+        .as_ref()
+        .filter(|_| spec.backup_to.is_some())
+        .and_then(|own| own.state.unfrozen.as_ref());
+    if let Some(note) = plan.progress.unfrozen.as_ref().or(unfrozen_backup) {
+        let text = format!("The newest copy of schedule {name} is not frozen: {}", plan.about(note));
+        let next = "Check the guest agent and its freeze hooks. For a guest without an agent, set guest_agent=false.";
+        raise(AlertKind::CopyNotFrozen, text, next);
+    }
     // A new VM is due from its first snapshot on.
     let joined = plan.progress.first_unix_ms.or(spec.has_members().then_some(now_unix_ms));
     let age_ms = |last: Option<u64>| {
@@ -164,5 +174,7 @@ mod tests {
         );
         plan.progress.has_emptied = true;
         assert_eq!(kinds(&plan, 0), [AlertKind::SnapshotFailed]);
+        plan.backups.as_mut().unwrap().state.unfrozen = Some("no answer".into());
+        assert_eq!(kinds(&plan, 0), [AlertKind::SnapshotFailed, AlertKind::CopyNotFrozen]);
     }
 }

@@ -3,6 +3,7 @@
 mod alerts;
 pub mod diff;
 mod due;
+mod freeze;
 #[cfg(test)]
 mod limit_tests;
 pub(crate) mod relief;

@@ -61,6 +61,9 @@ pub struct Progress {
     /// Its VM has never had its files yet, as while they are being imported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_files: bool,
+    /// The note about its newest snapshot, if the guest could not be frozen for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfrozen: Option<String>,
     pub error: Option<String>,
 }
 

@@ -367,12 +367,13 @@ pub fn take(
     };
     retrying(|| {
         check_claims()?;
-        let created_unix_ms = node.view()?.now_unix_ms;
-        let mut label =
-            Label { id: Uuid::new_v4(), created_unix_ms, volumes: volumes.clone(), ..label.clone() };
+        let mut label = Label { id: Uuid::new_v4(), volumes: volumes.clone(), ..label.clone() };
         quiesce.begin(&mut label);
         let mut attempt = Attempt { node, key: label.key(), begun: Vec::new() };
-        let paused = attempt.pause(&label, paths, *is_successor);
+        // A freeze can take minutes.
+        let paused = node.check_wanted().and_then(|()| node.view()).map_err(Failure::from).and_then(|view| {
+            attempt.pause(&Label { created_unix_ms: view.now_unix_ms, ..label }, paths, *is_successor)
+        });
         let released = attempt.release(paths.len() > 1);
         let ended = quiesce.end().and_then(|()| check_claims()).map_err(Failure::from);
         paused

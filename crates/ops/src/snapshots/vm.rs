@@ -1,6 +1,7 @@
 //! Snapshots and clones of a VM: its writable disks with their backing files, its firmware variables and its definition.
 
-use super::sets::{self, Inventory, Part, Quiesce, Wanted};
+use super::freeze::Freeze;
+use super::sets::{self, Inventory, Part, Wanted};
 use super::store::{Outcome, Report, Store};
 use crate::edits::named_vm;
 use crate::guest::STATUS;
@@ -11,10 +12,10 @@ use csv_admin::model::Problem;
 use csv_cluster::db::{ClusterDb, GroupPolicy, Resource, ResourcePolicy, ResourceState, Volume};
 use csv_host::files::{Operation, VmFiles, VmFilesJob};
 use csv_types::NodeId;
-use csv_types::snapshot::{DIRECTORY, Label, VmLabel};
-use csv_vm::reply::{Freezing, GuestStatus, Thawing};
+use csv_types::snapshot::{DIRECTORY, VmLabel};
+use csv_vm::reply::GuestStatus;
+use csv_vm::vm_copy;
 use csv_vm::vm_copy::Renames;
-use csv_vm::{freeze, vm_copy};
 use serde::{Deserialize, Serialize};
 
 /// What a restore that recreates a VM gives back besides its properties.
@@ -78,40 +79,7 @@ pub fn paths(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Result<Vec<St
     Ok(describe(node, db, vm)?.0.captured().into_iter().cloned().collect())
 }
 
-/// Freezes the guest's file systems, if it has an agent.
-struct Freeze<'a> {
-    node: &'a dyn Backend,
-    vm: &'a str,
-    is_wanted: bool,
-    is_frozen: bool,
-    note: Option<String>,
-}
-
-impl Quiesce for Freeze<'_> {
-    fn begin(&mut self, label: &mut Label) {
-        let reply = self.is_wanted.then(|| self.node.verb(self.vm, freeze::FREEZE.0));
-        self.is_frozen = matches!(&reply, Some(Ok(Freezing { frozen: true })));
-        self.note = reply.and_then(Result::err).map(|problem| {
-            format!(
-                "the snapshot is as after a power cut, because the guest could not be frozen: {}",
-                problem.detail
-            )
-        });
-        label.vm.iter_mut().for_each(|vm| vm.is_quiesced = self.is_frozen);
-    }
-
-    fn end(&mut self) -> Result<()> {
-        if !std::mem::take(&mut self.is_frozen)
-            || self.node.verb::<Thawing>(self.vm, freeze::THAW.0)?.was_frozen
-        {
-            return Ok(());
-        }
-        let detail = format!("{} was thawed before the snapshot was taken", self.vm);
-        Err(Problem::new(409, detail, "The snapshot was discarded. Try again, or use --no-freeze."))
-    }
-}
-
-/// Also returns a note for the user.
+/// Also returns a note for the user, if the guest has an agent and could not be frozen.
 pub fn take(
     task: &Running,
     vm: &str,
@@ -122,10 +90,13 @@ pub fn take(
     let (node, db) = (task.node(), task.node().fresh_db()?);
     let (described, is_running) = describe(node, &db, named_vm(&db, vm)?)?;
     let paths = by_volume(node, &db, described.captured())?;
-    let mut freeze = Freeze { node, vm, is_wanted: may_freeze && is_running, is_frozen: false, note: None };
+    let mut freeze = Freeze::new(task, vm, may_freeze && is_running);
     crate::volume_contents::note_vm_snapshot(node)?;
     wanted.label.vm = Some(described);
-    let parts = sets::take(node, &wanted, &paths, &mut freeze, report)?;
+    let parts = match sets::take(node, &wanted, &paths, &mut freeze, report) {
+        Err(_) if freeze.was_cut_short() => sets::take(node, &wanted, &paths, &mut freeze, report)?,
+        taken => taken?,
+    };
     let lacks_id = |part: &&Part| part.label().vm.as_ref().is_some_and(|recorded| recorded.id.is_none());
     // The snapshot would belong to the VM that had this name at the upgrade.
     if let Some(part) =
@@ -140,7 +111,7 @@ pub fn take(
             Problem::new(409, detail, "Run `csvctl volume renew` on every node, and try again.").into()
         );
     }
-    Ok((parts, freeze.note))
+    Ok((parts, freeze.note()))
 }
 
 /// True if the part is of the VM with this name, or of any VM that had the name if none has it now.

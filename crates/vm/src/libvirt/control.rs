@@ -1,9 +1,9 @@
 //! Verbs of a domain. Those of moves are called by the owner of its group.
 
+use super::agent::DomainAgent;
 use super::domain::{Domain, Phase};
-use crate::freeze::{self, Frozen, Step};
 use crate::reply::{Freezing, GuestHardware, GuestStatus};
-use crate::{devices, disk_move};
+use crate::{agent, devices, disk_move};
 use csv_resource_base::api::{Failure, Resource};
 use serde_json::{Value, json};
 
@@ -18,8 +18,8 @@ pub(super) const VERBS: [(&str, &str); 23] = [
     ("powerdown", "press the power button once: {}"),
     ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
     crate::PING_AGENT,
-    freeze::FREEZE,
-    freeze::THAW,
+    agent::FREEZE,
+    agent::THAW,
     devices::CHANGE,
     devices::GROW,
     disk_move::VERB,
@@ -51,6 +51,9 @@ impl Domain {
                 return Err(Failure::new("the guest does not run on this node now"));
             }
             self.virsh.ask(&[*button, &self.here()?.uuid])?;
+            if verb == "resume" {
+                self.agent.note_pause();
+            }
             return Ok(json!({}));
         }
         match verb {
@@ -73,15 +76,17 @@ impl Domain {
             "incoming" => return self.incoming(arguments),
             // Unlike `qemu-agent-command`, this query does not mark the domain as tainted.
             "ping-agent" => drop(self.virsh.ask(&["domtime", &self.here()?.uuid])?),
-            "freeze" if !self.has_agent()? => return Ok(json!(Freezing { frozen: false })),
-            "freeze" => return self.with_agent(|frozen, agent| frozen.freeze(agent)),
-            "thaw" => return self.with_agent(|frozen, agent| frozen.thaw(agent)),
+            "freeze" if !self.has_agent()? => {
+                return Ok(json!(Freezing { frozen: false, is_pending: false }));
+            }
+            "freeze" => return self.agent.freeze(&self.agent_channel()?, arguments),
+            "thaw" => return self.agent.thaw(&self.agent_channel()?, arguments),
             "migrate" => {
                 disk_move::refuse_during(self, "migrate the guest")?;
-                self.with_agent(|frozen, agent| frozen.end(agent));
+                self.agent.release(&self.agent_channel()?, || false);
                 return self.migrate(arguments);
             }
-            "arrived" => return self.arrived(arguments),
+            "arrived" => return self.arrived(arguments).inspect(|_| self.agent.note_arrival()),
             "hold" if self.phase() == Some(Phase::Migrated) => self.enter_phase(Phase::Migrated)?,
             "hold" => return Err(Failure::new("the guest has not been migrated from this node")),
             "take-back" => self.take_back()?,
@@ -102,15 +107,14 @@ impl Domain {
         Ok(self.virsh.ask(&["dumpxml", &self.here()?.uuid])?.contains("org.qemu.guest_agent.0"))
     }
 
-    pub(super) fn with_agent<T>(
-        &mut self,
-        work: impl FnOnce(&mut Frozen, &dyn Fn(Step) -> Result<(), Failure>) -> T,
-    ) -> T {
-        let uuid = self.here().map(|here| here.uuid.clone());
-        work(&mut self.frozen, &|step| {
-            let command = if step == Step::Freeze { "domfsfreeze" } else { "domfsthaw" };
-            self.virsh.order(&[command, &uuid.clone()?], freeze::AGENT_LIMIT).map(drop)
-        })
+    pub(super) fn agent_channel(&self) -> Result<DomainAgent, Failure> {
+        Ok(DomainAgent { virsh: self.virsh.steadfast(), uuid: self.here()?.uuid.clone() })
+    }
+
+    pub(super) fn tend_agent(&mut self) {
+        if let Some(channel) = self.agent_channel().ok().filter(|_| self.phase() == Some(Phase::Running)) {
+            self.agent.tend(&channel, std::time::Instant::now());
+        }
     }
 
     fn status(&self) -> Result<GuestStatus, Failure> {
@@ -127,6 +131,7 @@ impl Domain {
         Ok(GuestStatus {
             why: state.as_ref().filter(|state| state.is_paused()).map(|state| state.reason.clone()),
             phase: Some(here.phase),
+            is_frozen: self.agent.may_be_frozen(),
             pid: here.qemu.map(|qemu| qemu.pid),
             domain: Some(here.domain.clone()),
             uuid: Some(here.uuid.clone()),

@@ -18,8 +18,8 @@ use super::tpm::{self, TpmState};
 use super::virsh::DomainCpus;
 use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
+use crate::agent::GuestAgent;
 use crate::disk_move::{self, Job};
-use crate::freeze::Frozen;
 use crate::lost_writes;
 use crate::pause::Pause;
 pub(super) use crate::reply::Phase;
@@ -91,7 +91,7 @@ pub(super) struct Domain {
     phase_since: Instant,
     /// The next offline ends the guest at once.
     pub(super) kills_next: bool,
-    pub(super) frozen: Frozen,
+    pub(super) agent: GuestAgent,
     pub(super) tpm: TpmState,
     /// libvirt has it back, and the next offline leaves it alone.
     given_back: Option<Instant>,
@@ -125,7 +125,7 @@ impl Domain {
         Domain {
             tpm: TpmState::new(context.clone(), place.tpms.clone()),
             virsh: Virsh::new(&context, name, place),
-            frozen: Frozen::open(&context.node().run_dir, name),
+            agent: GuestAgent::open(&context.node().run_dir, name),
             context,
             settings,
             here,
@@ -165,7 +165,7 @@ impl Domain {
     pub(super) fn forget(&mut self) {
         self.here = None;
         (self.kills_next, self.given_back) = (false, None);
-        self.frozen.clear();
+        self.agent.forget();
         (self.pause, self.is_paused) = (Pause::default(), false);
         self.tpm.release();
         self.context.forget();
@@ -606,6 +606,9 @@ impl Domain {
 
     /// Judges a guest by libvirt's word for its state. One that somebody has paused is all right.
     fn judge(&mut self, uuid: &str, state: &State) -> Result<(), Failure> {
+        if state.is_paused() {
+            self.agent.note_pause();
+        }
         match (state.word.as_str(), state.reason.as_str()) {
             ("crashed", _) | ("paused", "crashed") => {
                 Err(Failure::new("the guest's kernel panicked; see its console for details"))
@@ -723,8 +726,13 @@ impl Resource for Domain {
         } else {
             self.follow_tpm();
             self.follow_disks_or_warn();
-            self.with_agent(|frozen, agent| frozen.end(agent));
             if !self.kills_next {
+                let (channel, until) =
+                    (self.agent_channel()?, Instant::now() + self.settings.shutdown_timeout);
+                self.agent.release(&channel, || {
+                    self.context.progress("waiting for the guest to thaw");
+                    Instant::now() < until && !self.context.cancelled()
+                });
                 self.shut_down()?;
             }
         }
@@ -752,6 +760,7 @@ impl Resource for Domain {
 
     fn resume(&mut self) -> Result<(), Failure> {
         self.is_paused = false;
+        self.agent.note_pause();
         self.follow_tpm();
         self.guest()?.map_or(Ok(()), |(uuid, qemu)| self.pause.end(&DomainCpus(&self.virsh, &uuid), &qemu))
     }
@@ -762,13 +771,16 @@ impl Resource for Domain {
         }
         if self.qemu_is_there() {
             self.follow_new_revision();
+            if self.agent.is_urgent() {
+                self.tend_agent();
+            }
             return Ok(());
         }
         self.look_closely()
     }
 
     fn is_alive(&mut self) -> Result<(), Failure> {
-        self.with_agent(|frozen, agent| frozen.expire(std::time::Instant::now(), agent));
+        self.tend_agent();
         self.look_closely()
     }
 

@@ -43,6 +43,7 @@
 //! on only when its node owns the group: libvirt leaves it paused there (`--suspend`). libvirt ends the source's QEMU
 //! by itself; a guest that has to be taken back is sent back.
 
+mod agent;
 mod control;
 mod definition;
 mod domain;

@@ -238,6 +238,7 @@ impl Domain {
             if !sent.was_paused {
                 self.virsh.ask(&["resume", &here.uuid])?;
             }
+            self.agent.note_arrival();
             self.runs()
         });
         // One that does not come back goes on nowhere: it is not to stand still until somebody looks.

@@ -17,7 +17,8 @@ pub(super) fn collect(domain: &Domain) -> Result<Value, Failure> {
     let definition = Document::parse(&xml)
         .map_err(|error| Failure::new(format!("virsh dumpxml returned invalid XML: {error}")))?;
     let mut interfaces = interfaces(&definition);
-    let reported = has_agent(&definition).then(|| query(&["domifaddr", uuid, "--full", "--source", "agent"]));
+    let reported = (has_agent(&definition) && !domain.agent.may_be_frozen())
+        .then(|| query(&["domifaddr", uuid, "--full", "--source", "agent"]));
     let reported = reported.and_then(Result::ok).unwrap_or_default();
     guest_stats::resolve(&domain.context, &mut interfaces, &bindings(&reported));
     let disks = disks(&query(&["domstats", "--block", uuid])?);

@@ -10,6 +10,7 @@
 use super::addresses::{Addresses, Kind, SATA_PORTS};
 use super::config::{Config, Serial};
 use super::disk::{Bus, Disk, Format, Layer};
+use super::heartbeat::CHARDEV;
 use super::nic::Link;
 use super::preflight::Opened;
 use super::stable;
@@ -393,9 +394,9 @@ impl Args<'_> {
             None => self.add(["-display", "none"]),
         }
         if self.config.guest_agent {
-            self.socket("agent0", &place.agent())?;
+            self.socket(CHARDEV, &place.agent())?;
             self.add(["-device", &format!("virtio-serial-pci{}", self.slot("agent"))]);
-            self.add(["-device", "virtserialport,chardev=agent0,name=org.qemu.guest_agent.0"]);
+            self.add(["-device", &format!("virtserialport,chardev={CHARDEV},name=org.qemu.guest_agent.0")]);
         }
         Ok(())
     }

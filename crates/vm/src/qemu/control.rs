@@ -1,11 +1,10 @@
 //! Verbs of a virtual machine.
 
-use super::agent::freezer;
 use super::config::OfflineAction;
 use super::machine::Machine;
 use super::running::{Phase, QUICK};
 use crate::reply::{self, Freezing, GuestHardware, GuestStatus};
-use crate::{devices, disk_move, freeze};
+use crate::{agent, devices, disk_move};
 use csv_resource_base::api::{EventLevel, Failure};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -29,8 +28,8 @@ pub(crate) const VERBS: [(&str, &str); 27] = [
     ("save", "make the next offline save the guest: {}"),
     ("kill", "make the next offline power off the guest immediately: {}"),
     crate::PING_AGENT,
-    freeze::FREEZE,
-    freeze::THAW,
+    agent::FREEZE,
+    agent::THAW,
     devices::CHANGE,
     devices::GROW,
     disk_move::VERB,
@@ -93,18 +92,25 @@ impl Machine {
             }
             "kill" => Ok(self.offline_by(OfflineAction::Kill)),
             "ping-agent" => self.ping_agent(),
-            "freeze" if !self.config.guest_agent => Ok(json!(Freezing { frozen: false })),
+            "freeze" if !self.config.guest_agent => Ok(json!(Freezing { frozen: false, is_pending: false })),
             "freeze" => {
-                self.online_running().map(drop).and_then(|()| self.frozen.freeze(freezer(self.place.agent())))
+                self.online_running()?;
+                self.follow_guest();
+                self.agent.freeze(&self.agent_socket(), arguments)
             }
-            "thaw" => self.frozen.thaw(freezer(self.place.agent())),
+            "thaw" if !self.config.guest_agent => Err(no_agent()),
+            "thaw" => {
+                self.online_running()?;
+                self.follow_guest();
+                self.agent.thaw(&self.agent_socket(), arguments)
+            }
             "discard-saved" => Ok(json!({ "discarded": self.discard_saved()? })),
             "screendump" => self.screendump(arguments),
             "qmp" => self.raw(arguments),
             "incoming" => self.incoming(arguments),
             "migrate" => {
                 disk_move::refuse_during(self, "migrate the guest")?;
-                self.frozen.end(freezer(self.place.agent()));
+                self.agent.release(&self.agent_socket(), || false);
                 self.migrate(arguments)
             }
             "arrived" => self.arrived(arguments),
@@ -124,11 +130,13 @@ impl Machine {
 
     fn ping_agent(&self) -> Result<Value, Failure> {
         if !self.config.guest_agent {
-            return Err(Failure::Config("the VM has no guest agent; set guest_agent=true".into()));
+            return Err(no_agent());
         }
         self.online_running()?;
-        super::agent::ping(&self.place.agent())
-            .map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
+        if self.agent.is_busy() {
+            return Err(Failure::new("the guest agent is freezing or thawing the guest's file systems"));
+        }
+        self.agent_socket().ping().map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
     }
 
     fn screendump(&mut self, arguments: &Value) -> Result<Value, Failure> {
@@ -204,6 +212,7 @@ impl Machine {
             properties: Some(super::pending::public(&self.config.properties)),
             why: running.watch.is_io_stopped().then(|| running.watch.io_stopped()),
             last_failure: self.last_failure.clone(),
+            is_frozen: self.agent.may_be_frozen(),
             saved_state: saved,
             ..status
         })
@@ -218,4 +227,8 @@ impl Machine {
             "saved_state": self.state_path(),
         })
     }
+}
+
+fn no_agent() -> Failure {
+    Failure::Config("the VM has no guest agent; set guest_agent=true".into())
 }

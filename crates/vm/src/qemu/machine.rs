@@ -1,6 +1,5 @@
 //! The resource: entry points of a virtual machine. See [`super`] for what they promise.
 
-use super::agent::{self, Heartbeat};
 use super::attach::{Choice, attach};
 use super::command::{self, Hardware, Place, Start};
 use super::config::{Config, OfflineAction};
@@ -16,8 +15,8 @@ use super::recover::{self, CommandLine};
 use super::running::{Halted, Phase, Running, tidy};
 use super::stable;
 use super::watch::Watch;
+use crate::agent::GuestAgent;
 use crate::disk_move::{self, Job};
-use crate::freeze::Frozen;
 use crate::lost_writes;
 use crate::pause::Pause;
 use csv_resource_base::api::{Context, EventLevel, Failure, Resource, Spec};
@@ -86,7 +85,7 @@ pub(crate) struct Machine {
     pub(crate) running: Option<Running>,
     /// How the next offline ends the guest, if it was told.
     pub(crate) next_offline: Option<OfflineAction>,
-    pub(crate) frozen: Frozen,
+    pub(super) agent: GuestAgent,
     /// The guest shut itself down and stays off.
     pub(crate) off: bool,
     /// Its state was saved, and cannot be removed: the guest stands still until that is mended.
@@ -97,7 +96,7 @@ pub(crate) struct Machine {
     pub(crate) last_failure: Option<String>,
     /// Since when nothing serves the volume of its images.
     dead_since: Option<Instant>,
-    pub(super) heartbeat: Heartbeat,
+
     pub(crate) hanging: Bounded,
     pause: Pause,
 }
@@ -106,7 +105,7 @@ impl Machine {
     pub(crate) fn open(spec: Spec, context: Context, config: Config) -> Result<Machine, Failure> {
         Ok(Machine {
             place: Place::of(context.node(), &spec.name)?,
-            frozen: Frozen::open(&context.node().run_dir, &spec.name),
+            agent: GuestAgent::open(&context.node().run_dir, &spec.name),
             context,
             name: spec.name,
             configured: config.clone(),
@@ -119,7 +118,7 @@ impl Machine {
             sent_paused: false,
             last_failure: None,
             dead_since: None,
-            heartbeat: Heartbeat::default(),
+
             hanging: Bounded::default(),
             pause: Pause::default(),
         })
@@ -425,7 +424,7 @@ impl Machine {
     /// Lets the guest of a started QEMU run; from here on the machine is online.
     pub(crate) fn go(&mut self) -> Result<(), Halted> {
         self.running().map_err(|failure| Halted { failure, surely: true })?.resume()?;
-        self.heartbeat.begin_anew();
+        self.agent.note_arrival();
         (self.next_offline, self.kept_stopped, self.sent_paused) = (None, false, false);
         self.enter(Phase::Running);
         Ok(())
@@ -444,7 +443,7 @@ impl Machine {
     pub(crate) fn forget(&mut self) {
         self.running = None;
         (self.off, self.next_offline, self.kept_stopped) = (false, None, false);
-        self.frozen.clear();
+        self.agent.forget();
         self.pause = Pause::default();
         self.sent_paused = false;
         self.tidy();
@@ -508,8 +507,8 @@ impl Machine {
             self.unsave()?;
             running.resume()?;
         }
-        if self.config.guest_agent && self.heartbeat.has_answered() {
-            let _ = agent::shut_down(&self.place.agent());
+        if self.config.guest_agent && self.agent.is_responsive() {
+            self.agent_socket().shut_down();
         }
         let began = Instant::now();
         let (mut pressed, mut told) = (None::<Instant>, Instant::now());
@@ -577,25 +576,10 @@ impl Machine {
                 self.retry_storage(&what)
             }
             _ => {
-                self.heartbeat.begin_anew();
+                self.agent.note_absence();
                 Ok(())
             }
         }
-    }
-
-    fn hear_agent(&mut self) -> Result<(), Failure> {
-        if !self.config.guest_agent {
-            return Ok(());
-        }
-        self.frozen.expire(std::time::Instant::now(), agent::freezer(self.place.agent()));
-        let resets = self.running()?.watch.resets();
-        let asked = Instant::now();
-        let heard = self.heartbeat.check(&self.place.agent(), self.config.agent_timeout, resets);
-        if self.heartbeat.is_silent_since(asked) && self.is_storage_blocked() {
-            self.heartbeat.excuse();
-            return Ok(());
-        }
-        heard
     }
 
     /// Lets a guest go on that was stopped at a failed request, once its images answer; the request is tried again, and stops it
@@ -680,7 +664,7 @@ impl Machine {
             status = self.running()?.status_within(READ_LIMIT);
         }
         if status.is_err() && self.is_storage_blocked() {
-            self.heartbeat.excuse();
+            self.agent.excuse_silence();
             return self.look();
         }
 
@@ -688,7 +672,7 @@ impl Machine {
     }
 
     /// A guest or a QEMU that waits for its images is silent, but has not failed.
-    fn is_storage_blocked(&mut self) -> bool {
+    pub(super) fn is_storage_blocked(&mut self) -> bool {
         let paths: Vec<_> = self.config.disks.iter().map(|disk| disk.path.clone()).collect();
         let probe = |path: &std::path::PathBuf| {
             read_first_block(path).and_then(|()| std::fs::File::open(path)?.sync_data())
@@ -782,6 +766,9 @@ impl Resource for Machine {
         if gone.is_err() {
             self.end()?;
         }
+        // The start of a guest that boots is no pause.
+        self.follow_guest();
+        self.agent.forget();
         Ok(gone?)
     }
 
@@ -810,11 +797,16 @@ impl Resource for Machine {
             return self.end();
         }
         self.last_failure = None;
-        self.frozen.end(agent::freezer(self.place.agent()));
         match self.next_offline.unwrap_or(self.config.offline_action) {
             OfflineAction::Kill => {}
-            OfflineAction::Shutdown => self.shut_down()?,
-            OfflineAction::Save => return self.save(),
+            OfflineAction::Shutdown => {
+                self.thaw_for_offline();
+                self.shut_down()?;
+            }
+            OfflineAction::Save => {
+                self.agent.release(&self.agent_socket(), || false);
+                return self.save();
+            }
         }
         self.end()
     }
@@ -853,7 +845,7 @@ impl Resource for Machine {
     }
 
     fn resume(&mut self) -> Result<(), Failure> {
-        self.heartbeat.excuse();
+        self.agent.note_pause();
         let Some(running) = &self.running else { return Ok(()) };
         self.pause.end(running, running.process.fd())?;
         // The group has kept its generation, so the target never ran the guest.

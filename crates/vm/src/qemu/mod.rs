@@ -6,7 +6,7 @@
 //! | `pending`, `recover`, `edit`, `addresses` | the running configuration, and what an edit must not change |
 //! | `foreign`, `stamp` | images that must not be used: of other hypervisors, or modified since a save |
 //! | `command`, `preflight`, `process`, `monitor` | QEMU's command line, what is looked at before, its process, its monitor |
-//! | `watch`, `agent` | what is heard of it: events, its end, the guest's agent |
+//! | `watch`, `agent`, `heartbeat` | what is heard of it: events, its end, the guest's agent |
 //! | `machine`, `control`, `stats` | entry points and verbs |
 //! | `change`, `hotplug`, `drives`, `mirror` | changes of devices, and disk moves |
 //! | `cpu` | the CPU model of a new VM |
@@ -86,6 +86,7 @@ mod drives;
 mod edit;
 mod firmware;
 pub(crate) mod foreign;
+mod heartbeat;
 mod hotplug;
 mod inodes;
 mod machine;

@@ -1,7 +1,7 @@
 //! The verb `stats` of a built-in VM.
 
 use super::addresses::{Addresses, Kind};
-use super::agent;
+
 use super::config::Config;
 use super::drives::Drives;
 use super::machine::Machine;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 pub(super) fn collect(machine: &Machine, running: &Running) -> Result<Value, Failure> {
     let mut interfaces = interfaces(machine);
     // An agent that is not known to respond would cost every call its timeout.
-    let reported = machine.heartbeat.has_answered().then(|| agent::interfaces(&machine.place.agent()));
+    let reported = machine.agent.is_responsive().then(|| machine.agent_socket().interfaces());
     let reported = reported.and_then(Result::ok).unwrap_or_default();
     guest_stats::resolve(&machine.context, &mut interfaces, &bindings(&reported));
     let query = |command: &str| running.ask_within(command, json!({}), QUERY_LIMIT);

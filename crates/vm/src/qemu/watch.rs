@@ -31,7 +31,14 @@ struct Seen {
     /// Status of the migration, as told last.
     migration: Option<String>,
     io: Option<IoTrouble>,
-    resets: u64,
+    news: News,
+}
+
+/// What has happened to the guest since [`Watch::take_news`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct News {
+    pub(crate) was_reset: bool,
+    pub(crate) has_resumed: bool,
 }
 
 /// A request of the guest failed.
@@ -83,7 +90,8 @@ impl Watch {
                 let guest = data["guest"].as_bool().unwrap_or(false);
                 seen.shut_itself_down = guest && data["reason"] == "guest-shutdown";
             }
-            "RESET" => seen.resets += 1,
+            "RESET" => seen.news.was_reset = true,
+            "RESUME" => seen.news.has_resumed = true,
             "GUEST_PANICKED" => {
                 return (!seen.quiet)
                     .then(|| "the guest's kernel panicked; see its console for details".to_owned());
@@ -161,8 +169,8 @@ impl Watch {
         self.seen.lock().shut_itself_down
     }
 
-    pub(crate) fn resets(&self) -> u64 {
-        self.seen.lock().resets
+    pub(crate) fn take_news(&self) -> News {
+        std::mem::take(&mut self.seen.lock().news)
     }
 
     /// The status of the migration that was told last.
