@@ -67,8 +67,9 @@ fn guests_are_protected_named_and_replicated() -> anyhow::Result<()> {
     let drop = refusal(&["volume", "drop-old-paths", "Data"]);
     ensure!(drop.contains("Proxmox VM 100 needs one"), "{drop}");
     lab.sh("n2", &format!("cd {images}; rm 100; mv moved 100"))?;
-    let offline = lab.sh("n2", "csvctl volume offline Data 2>&1")?;
-    ensure!(offline.contains("lose their disks: Proxmox VM 100"), "{offline}");
+    let offline = refusal(&["volume", "offline", "Data"]);
+    ensure!(offline.contains("lose their storage: Proxmox VM 100"), "{offline}");
+    lab.ctl("n2", &["volume", "offline", "Data", "--force"])?;
     let drop = refusal(&["volume", "drop-old-paths", "Data"]);
     ensure!(drop.contains("Data") && drop.contains("ffline"), "{drop}");
     lab.ctl("n2", &["volume", "online", "Data"])?;

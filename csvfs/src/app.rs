@@ -369,6 +369,7 @@ impl App {
             drop(served);
             app.take_apart();
             app.client.events.flush(LAST_EVENTS_WAIT);
+            app.device.abort();
             std::process::exit(0);
         });
     }

@@ -6,6 +6,7 @@
 
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
+use crate::client::layouts::Need;
 use crate::client::{VolumeClient, count};
 use anyhow::{Context as _, Result};
 use csv_layout::Access;
@@ -103,6 +104,36 @@ pub(crate) fn asked(
         keep(client, inode, disk)?;
     }
     Ok(Offer::new(client.modes.lun().as_deref(), client.is_fenced_first()))
+}
+
+/// Answers [`disk::Image::would_be_direct`].
+pub(crate) fn offer_for(client: &VolumeClient, inode: &Arc<Inode>) -> Offer {
+    let offer = Offer::new(client.modes.lun().as_deref(), client.is_fenced_first());
+    let is_direct = !client.claim.is_barred() && client.modes.is_direct() && fits_a_table(client, inode);
+    Offer { can_be_direct: offer.can_be_direct && is_direct, ..offer }
+}
+
+/// Whether the image shares no block, and has few enough extents.
+fn fits_a_table(client: &VolumeClient, inode: &Arc<Inode>) -> bool {
+    let (mut offset, mut runs, runs_max) = (0, 0, runs_max_here());
+    let size = inode.io.lock().size();
+    while offset < size {
+        let rest = ByteRange::new(offset, size);
+        if client.get_layout(Caller::default(), inode, Need::new(rest, Access::Read)).is_err() {
+            return false;
+        }
+        let extents = Vec::from_iter(inode.io.lock().cache.contents(rest));
+        runs += extents.len();
+        match extents.last() {
+            Some((last, _))
+                if runs <= runs_max && extents.iter().all(|(_, content)| *content != Content::Shared) =>
+            {
+                offset = last.end
+            }
+            Some(_) | None => return false,
+        }
+    }
+    true
 }
 
 fn keep(client: &Arc<VolumeClient>, inode: Arc<Inode>, disk: Disk) -> std::io::Result<()> {
@@ -268,7 +299,7 @@ impl Keeper {
     }
 
     fn serve(&mut self, lun: u64, runs: &[Run]) -> Result<std::convert::Infallible, Obstacle> {
-        let runs_max = runs_max(&std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default());
+        let runs_max = runs_max_here();
         if runs.len() > runs_max {
             return Err(Obstacle::Fragmented(runs_max));
         }
@@ -347,6 +378,10 @@ fn runs_of(segments: &[Segment]) -> Result<Vec<Run>, Obstacle> {
     let run =
         |segment: &Segment| Ok(Run { at: segment.lun_offset.ok_or(Obstacle::NotLent)?, len: segment.len });
     segments.iter().map(run).collect()
+}
+
+fn runs_max_here() -> usize {
+    runs_max(&std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default())
 }
 
 fn runs_max(kernel_release: &str) -> usize {

@@ -156,3 +156,35 @@ tests:
       - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{labels: '{subject="n1", alertname="CsvClockSkew"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="vm-storage-offline",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvVmStorageOffline, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="S", alertname="CsvVmStorageOffline"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="copy-not-frozen",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvCopyNotFrozen, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="S", alertname="CsvCopyNotFrozen"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="cd-missing",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvCdMissing, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="S", alertname="CsvCdMissing"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="vm-emulated",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvVmEmulated, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="S", alertname="CsvVmEmulated"}', value: 1}]

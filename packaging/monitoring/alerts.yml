@@ -157,6 +157,30 @@ groups:
         annotations:
           summary: "Schedule {{ $labels.subject }} has missed a backup"
           description: csvctl backup status shows the VMs, and csvctl task list the cause.
+      - alert: CsvVmStorageOffline
+        expr: max by (cluster, subject) (csv_alert{kind="vm-storage-offline"})
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} is running, but its volume is offline"
+          description: Bring the volume online, or stop the VM.
+      - alert: CsvCopyNotFrozen
+        expr: max by (cluster, subject) (csv_alert{kind="copy-not-frozen"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Schedule {{ $labels.subject }} could not freeze a guest"
+          description: Check the guest agent; csvctl alert list names the VM.
+      - alert: CsvCdMissing
+        expr: max by (cluster, subject) (csv_alert{kind="cd-missing"})
+        labels: {severity: warning}
+        annotations:
+          summary: "A CD image of {{ $labels.subject }} does not exist"
+          description: Eject it, or insert another.
+      - alert: CsvVmEmulated
+        expr: max by (cluster, subject) (csv_alert{kind="vm-emulated"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} runs VMs without KVM"
+          description: Enable virtualization in its firmware, and restart the VMs.
       - alert: CsvCopyDamaged
         expr: max by (cluster, subject) (csv_alert{kind="copy-damaged"})
         labels: {severity: critical}

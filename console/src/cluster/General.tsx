@@ -12,6 +12,7 @@ import { Facts, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { RoleButton } from "../parts/Role";
 import { download } from "./download";
+import { Shutdown } from "./Shutdown";
 
 export function General(): ReactNode {
   const polled = usePoll<Schemas["ClusterStatus"]>("/v1/status", EVERY_MS.list);
@@ -46,6 +47,7 @@ export function General(): ReactNode {
             />
           </Panel>
           <Backup name={status.name} />
+<Shutdown name={status.name} />
         </>
       )}
     </Loaded>

@@ -24,12 +24,12 @@ async function create(
   name: string,
   lun: Lun,
   fs: FileSystem | "",
-  options: { force: boolean; xfs_exchange: boolean },
+  options: { force: boolean; xfs_exchange: boolean; without_reservations: boolean },
 ) {
   const spec: VolumeSpec = { lun: lun.device, lun_node: lun.node, fs: fs || undefined };
   const page = location.hash;
   // Only this route takes options. The PUT then finds the label and adds the volume.
-  if (options.force || options.xfs_exchange) {
+  if (Object.values(options).includes(true)) {
     await complete(`Format ${lun.device}`, "POST", path`/v1/volumes/${name}/format`, { ...spec, ...options });
   }
   await submit(`Create ${name}`, "PUT", path`/v1/volumes/${name}`, spec);
@@ -51,6 +51,7 @@ export function NewVolume() {
 function Steps() {
   const { run, isBusy, failure } = useAttempt();
   const [force, setForce] = useState(false);
+const [isUnfenced, setUnfenced] = useState(false);
   const [hasPool, setHasPool] = useState(false);
   const [lun, setLun] = useState<Lun>();
   const [name, setName] = useState("");
@@ -61,7 +62,7 @@ function Steps() {
     .some((taken) => taken.toLowerCase() === name.toLowerCase());
   const isComplete = lun && name && !isTaken;
   const make = () =>
-    void run(() => lun && create(name, lun, fs, { force, xfs_exchange: hasPool && fs === "xfs" }));
+    void run(() => lun && create(name, lun, fs, { force, xfs_exchange: hasPool && fs === "xfs", without_reservations: isUnfenced }));
 
   return (
     <Wizard navAriaLabel="Steps" shouldFocusContent onClose={leave} onSave={make}>
@@ -116,7 +117,10 @@ function Steps() {
               component="p"
               title={`${lun.device} will be formatted, and all data on it will be lost.`}
             />
-            {failure && <Trouble problem={failure} />}
+            {(isUnfenced || failure?.detail.includes("--without-reservations")) && (
+              <CheckField label="Accept a LUN without reservations" help="Nothing can then stop a hung node from writing to it, which can destroy the volume." value={isUnfenced} onChange={setUnfenced} />
+            )}
+{failure && <Trouble problem={failure} />}
           </div>
         )}
       </WizardStep>

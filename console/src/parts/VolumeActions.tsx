@@ -7,7 +7,7 @@ import type { ModeSpec, Volume, VolumeMove } from "../api/types";
 import { volumeTitle } from "../volumes/names";
 import { RenameDialog } from "../volumes/RenameDialog";
 import { SettingsDialog } from "../volumes/SettingsDialog";
-import { Choice, ConfirmAction, Dialog, DialogAction, type Opened, useTargets } from "./Dialog";
+import { Choice,  Dialog, DialogAction, type Opened, useTargets } from "./Dialog";
 import { CheckField } from "./Fields";
 import { Action } from "./Page";
 
@@ -59,15 +59,8 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
         dialog={(opened) => <RenameDialog {...opened} volume={volume} />}
       />
       {(volume.online || state !== "offline") && (
-        <ConfirmAction
-          verb="Take offline"
-          {...administering}
-          isDanger
-          onConfirm={(title) => submit(title, "POST", path`/v1/volumes/${name}/stop`)}
-        >
-          No node can read or write {shown} while it is offline. Stop the virtual machines on it first.
-        </ConfirmAction>
-      )}
+        <DialogAction verb="Take offline" {...administering} isDanger dialog={(opened) => <OfflineDialog {...opened} volume={volume} />} />
+)}
       <DialogAction
         verb="Remove"
         {...administering}
@@ -76,6 +69,17 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
         dialog={(opened) => <RemoveDialog {...opened} volume={volume} />}
       />
     </div>
+  );
+}
+
+function OfflineDialog({ volume, ...opened }: DialogProps): ReactNode {
+  const [force, setForce] = useState(false);
+  const stop = (title: string) => submit(title, "POST", path`/v1/volumes/${volume.name}/stop` + query({ force: force || undefined }));
+  return (
+    <Dialog {...opened} isDanger onConfirm={stop}>
+      <p>No node can read or write {opened.on} while it is offline. Stop the virtual machines on it first.</p>
+      <CheckField label="Go ahead although guests are running from it" help="They lose their storage." value={force} onChange={setForce} />
+    </Dialog>
   );
 }
 

@@ -9,7 +9,7 @@ use crate::monitor::{Rows, space};
 use csv_admin::model::ClusterStatus;
 use csv_admin::model::{Alert, AlertKind, Severity};
 use csv_admin::text::rfc3339;
-use csv_cluster::db::{ClusterDb, EventKind, GroupState, NodeState, Volume, VolumeState};
+use csv_cluster::db::{ClusterDb, EventKind, GroupState, NodeState, StopStage, Volume, VolumeState};
 use csv_cluster::failover::{NodeReport, PathState, times_failed};
 use csv_cluster::groups::manager::GroupView;
 use csv_types::{ModeKind, Reason};
@@ -64,6 +64,15 @@ pub(crate) fn in_words(reason: &Reason) -> String {
 impl Facts {
     /// The worst comes first. A node without a majority knows nothing else for certain.
     pub(crate) fn alerts(&self) -> Vec<Alert> {
+        // In the last stage of a shutdown, everything goes down on purpose.
+        if self
+            .db
+            .nodes
+            .get(&self.view.me)
+            .is_some_and(|me| me.stop_stage == StopStage::Dismissed && me.stops_with_all)
+        {
+            return Vec::new();
+        }
         if let Some(why) = &self.status.cut_off {
             let (voters, advice) = match ClusterStatus::database_advice(why) {
                 Some(advice) => (String::new(), advice),
@@ -174,6 +183,9 @@ impl Facts {
     }
 
     fn of_groups(&self) -> Vec<Alert> {
+        if csv_cluster::stop::is_shutting_down(&self.db, &self.view.reports) {
+            return Vec::new();
+        }
         let wanted = self.db.groups.values().filter(|group| group.want_online && !group.maintenance);
         let trouble = wanted.filter_map(|group| match &group.state {
             GroupState::Failed { reason } | GroupState::Partial { reason } => Some((group, reason)),

@@ -96,6 +96,8 @@ fn alert(finding: &Finding) -> Alert {
     let (kind, severity) = match finding.flaw {
         Flaw::Missing => (AlertKind::ImageDeleted, Severity::Error),
         Flaw::NotShared => (AlertKind::DiskNotShared, Severity::Warning),
+        Flaw::MissingCd => (AlertKind::CdMissing, Severity::Warning),
+        Flaw::Offline => (AlertKind::VmStorageOffline, Severity::Error),
     };
     let (subject, next) = (finding.vm.clone(), finding.next().to_owned());
     Alert { kind, subject, severity, text: finding.text(), next, pending: false }

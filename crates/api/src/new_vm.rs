@@ -3,27 +3,23 @@
 //! Each node records its CPU models and machine types in the database, so that one that is down counts too.
 
 use crate::call::Api;
-use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL, Resource};
+use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL, Resource, STOPS_LEVEL};
+use csv_cluster::groups::fit::recorded;
+use csv_cluster::groups::fit::{cpu_models_key as key, machine_types_key as types_key};
 use csv_ops::vm_disks::DEVICES_LEVEL;
-use csv_vm::qemu::{GENERATION_ID, HOTPLUG, VHOST_NET, cpu, machine_type};
+use csv_vm::qemu::{GENERATION_ID, HOTPLUG, TABLET, VHOST_NET, cpu, machine_type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use std::time::Instant;
 
-/// The list changes when QEMU is installed or upgraded.
+/// The lists also change with the kernel's KVM module and the CPU's microcode.
 const PROBE_EVERY: Duration = Duration::from_secs(600);
 const RETRY: Duration = Duration::from_secs(5);
-
-fn key(node: &str) -> String {
-    format!("cpu-models.{node}")
-}
-
-fn types_key(node: &str) -> String {
-    format!("machine-types.{node}")
-}
 
 pub(crate) fn record_hardware(api: &Api) -> ! {
     let node = &api.node.config().node;
     loop {
+        let (qemu, probed) = (csv_vm::qemu::installed_version(), Instant::now());
         let (models, types) = (cpu::usable_models(), machine_type::available());
         // A node without KVM has no record of models.
         while !record(api, &key(node), Some(&models).filter(|models| !models.is_empty()))
@@ -31,7 +27,9 @@ pub(crate) fn record_hardware(api: &Api) -> ! {
         {
             std::thread::sleep(RETRY);
         }
-        std::thread::sleep(PROBE_EVERY);
+        while probed.elapsed() < PROBE_EVERY && qemu == csv_vm::qemu::installed_version() {
+            std::thread::sleep(RETRY);
+        }
     }
 }
 
@@ -39,10 +37,6 @@ pub(crate) fn record_hardware(api: &Api) -> ! {
 fn record(api: &Api, key: &str, names: Option<&BTreeSet<String>>) -> bool {
     let known: Option<BTreeSet<String>> = api.node.load(key);
     known.as_ref() == names || api.node.store(key, &names).is_ok()
-}
-
-fn recorded(db: &ClusterDb, key: &str) -> Option<BTreeSet<String>> {
-    serde_json::from_str(db.properties.get(key)?).ok()
 }
 
 /// Names the nodes whose QEMU lacks the machine type of a VM. That is no error, because they may be about to be upgraded.
@@ -110,6 +104,8 @@ pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Opt
             (VHOST_NET, Some(true.to_string())),
         ]);
     }
+    let has_screen = given("vnc").and_then(Option::as_deref).is_some_and(|vnc| vnc != "none");
+    defaults.push((TABLET, (has_screen && db.feature_level >= STOPS_LEVEL).then(|| true.to_string())));
     let missing =
         Vec::from_iter(defaults.into_iter().filter(|(name, value)| value.is_some() && given(name).is_none()));
     properties.extend(missing.into_iter().map(|(name, value)| (name.to_owned(), value)));

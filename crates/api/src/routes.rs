@@ -3,15 +3,15 @@
 use crate::handlers::{
     access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
     disk_moves, disks, files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum,
-    renames, replicas, resources, rolling_updates, schedules, snapshots, subvolumes, types, upkeep,
+    renames, replicas, resources, rolling_updates, schedules, shutdown, snapshots, subvolumes, types, upkeep,
     vm_devices, vms, volumes, watch,
 };
 use crate::route::Route;
 use crate::router::{BINARY, Router, as_json, query};
 use csv_admin::model::{
-    BackupFilter, DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery, Precondition,
-    ResourceFilter, Role, SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery, VmRemoval,
-    VolumeRemoval,
+    BackupFilter, DespiteGuests, DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery,
+    Precondition, ResourceFilter, Role, SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery,
+    VmRemoval, VolumeRemoval,
 };
 use serde_json::Value;
 
@@ -91,6 +91,14 @@ fn of_cluster(router: &mut Router) {
     router.one(administer("GET /v1/database", "Dump the database, without secrets."), cluster::database);
     router.one(administer("POST /v1/backup", "Back up the database, with its secrets."), cluster::backup);
     router.at_once(administer("POST /v1/feature-level", "Raise the feature level."), level::raise);
+    router.at_once(
+        Route {
+            query: query::<DespiteGuests>,
+            ..administer("POST /v1/shutdown", "Shut down the guests, services, volumes and nodes.")
+        },
+        shutdown::begin,
+    );
+    router.one(read("GET /v1/shutdown", "Get the progress of a shutdown of the cluster."), shutdown::get);
     router.exchange(administer("POST /v1/join-tokens", "Create a join token."), cluster::join_token);
     router.one(read("GET /v1/quorum", "Get the voters and how many can fail."), quorum::get);
     router
@@ -127,7 +135,13 @@ fn of_nodes(router: &mut Router) {
 fn of_storage(router: &mut Router) {
     router.list(read("GET /v1/volumes", "List the volumes with each node's I/O mode."), volumes::list);
     router.one(read("GET /v1/volumes/{name}", "Get a volume."), volumes::get);
-    router.change(administer("PUT /v1/volumes/{name}", "Create, add or change a volume."), volumes::put);
+    router.change(
+        Route {
+            query: query::<DespiteGuests>,
+            ..administer("PUT /v1/volumes/{name}", "Create, add or change a volume.")
+        },
+        volumes::put,
+    );
     router.order(
         Route {
             query: query::<VolumeRemoval>,
@@ -157,7 +171,13 @@ fn of_storage(router: &mut Router) {
     );
     router.change(administer("POST /v1/volumes/{name}/add", "Add a formatted LUN."), new_volume::add);
     router.order(administer("POST /v1/volumes/{name}/start", "Bring a volume online."), volumes::start);
-    router.order(administer("POST /v1/volumes/{name}/stop", "Take a volume offline."), volumes::stop);
+    router.order(
+        Route {
+            query: query::<DespiteGuests>,
+            ..administer("POST /v1/volumes/{name}/stop", "Take a volume offline.")
+        },
+        volumes::stop,
+    );
     router.list(read("GET /v1/disks", "List the disks of QEMU virtual machines."), disks::list);
     router.change(
         administer(

@@ -1,6 +1,7 @@
 //! `csvctl cluster` and `csvctl db`.
 
 mod rolling_update;
+mod shutdown;
 
 use crate::api::{Api, path};
 use crate::args::{key_value, secret};
@@ -104,6 +105,9 @@ pub(crate) enum ClusterCommand {
     /// Update one node at a time: check that the cluster can spare it, drain it, run a command on this host,
     /// wait until the node is up and can use its volumes, and resume it. Stops at the first failure.
     RollingUpdate(rolling_update::RollingUpdateArgs),
+    /// Shut down the whole cluster: guests in the reverse of their start order, then services, volumes and nodes. The hosts keep
+    /// running. What ran before starts again with csvd.
+    Shutdown(shutdown::Args),
     /// Raise the cluster feature level to the highest that all nodes support. Nodes with older software can
     /// no longer join.
     UpdateLevel,
@@ -169,6 +173,7 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
         ClusterCommand::Settings { key: Some(key), value: Some(value) } => {
             api.order("PUT", &path("settings", &key, ""), &SettingSpec { value }).map(drop)
         }
+        ClusterCommand::Shutdown(args) => shutdown::run(&args, &api),
         ClusterCommand::Settings { key, .. } => settings(&api, key.as_deref()),
         ClusterCommand::Backup { path } => backup(&api, &std::path::absolute(path)?),
         ClusterCommand::UpdateLevel => api.order("POST", "/v1/feature-level", &()).map(drop),

@@ -20,7 +20,7 @@ pub(crate) struct OpenFiles {
     /// Seconds to wait for processes to close their files on volumes.
     #[arg(long, default_value_t = 10, value_parser = Unit::Seconds.parser_within(0, 3600))]
     wait_s: u64,
-    /// Stop anyway after the wait, even if this node owns a damaged volume. Processes with open files get I/O
+    /// Stop anyway after the wait, even if this node owns a volume that no other can take. Processes with open files get I/O
     /// errors.
     #[arg(long)]
     force: bool,

@@ -170,4 +170,7 @@ pub struct ClusterFacts {
     pub asked: NodeFacts,
     /// The others, by name: what they answered, or why not.
     pub others: Vec<(String, Result<NodeFacts, String>)>,
+    /// For each node that has checked them, by name: the VMs that it may own but cannot run, by what it lacks.
+    #[serde(default)]
+    pub lacks: std::collections::BTreeMap<String, std::collections::BTreeMap<String, Vec<String>>>,
 }

@@ -5,17 +5,21 @@ use crate::terminal::Bar;
 use anyhow::bail;
 use csv_cluster::db::volume::health::move_refusal;
 use csv_resource::types::holders::{self, Holder};
+use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
+use csv_types::{ModeKind, Reason};
 use csv_vm::libvirt;
+use std::collections::BTreeSet;
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+const ASK_LIMIT: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Applications on all nodes would lose a volume that the next owner cannot mount.
-fn refuse_with_damaged_volume(config: &LocalConfig) -> anyhow::Result<()> {
+/// Applications on all nodes would lose a volume that no other node can mount.
+fn refuse_with_immovable_volume(config: &LocalConfig) -> anyhow::Result<()> {
     // A node without a database owns nothing, and must be able to stop.
     let Ok(db) = crate::node::database(config) else { return Ok(()) };
     let Some(me) = db.node_by_name(&config.node) else { return Ok(()) };
@@ -26,8 +30,40 @@ fn refuse_with_damaged_volume(config: &LocalConfig) -> anyhow::Result<()> {
                 volume.name
             );
         }
+        refuse_as_only_path(config, &volume.name)?;
     }
     Ok(())
+}
+
+/// Guests on other nodes cannot do without the only node that reaches their LUN.
+fn refuse_as_only_path(config: &LocalConfig, volume: &str) -> anyhow::Result<()> {
+    let state = csv_admin::client::ask_socket(
+        &crate::node::socket(config),
+        &Request::State { volume: Some(volume.to_owned()) },
+        ASK_LIMIT,
+    );
+    let Ok(Answer::State { rows }) = state else { return Ok(()) };
+    let lacks_path = |reason: &Reason| {
+        matches!(reason, Reason::NoDiskConnectivity | Reason::WrongDisk(_) | Reason::PathFailed(_))
+    };
+    let others =
+        || rows.iter().filter(|row| row.node != config.node && row.mode.kind != ModeKind::Unavailable);
+    if others().next().is_none() || !others().all(|row| lacks_path(&row.mode.reason)) {
+        return Ok(());
+    }
+    let open =
+        crate::node::ask(config, crate::request::OpenFiles { volume: volume.to_owned(), limit: ASK_LIMIT })?;
+    // This node's own guests move to those nodes, or lose the volume here.
+    let guests =
+        BTreeSet::from_iter(open.guests().map(|(guest, holder)| format!("{guest} on {}", holder.node)));
+    if guests.is_empty() {
+        return Ok(());
+    }
+    bail!(
+        "only this node reaches the LUN of {volume}, so these running guests would lose their storage: {}. Restore another \
+         node's path or shut them down; use --force to stop the node anyway",
+        holders::list(guests.into_iter().collect())
+    )
 }
 
 /// Whether a process belongs to the smbd that csvfs runs for other nodes. Their connections outlast a handover of the volume.
@@ -45,7 +81,7 @@ fn is_own_smbd(pid: u32, state_dir: &Path) -> bool {
 /// Waits until nobody would lose files.
 pub fn wait(config: &LocalConfig, wait_s: u64, force: bool) -> anyhow::Result<()> {
     if !force {
-        refuse_with_damaged_volume(config)?;
+        refuse_with_immovable_volume(config)?;
     }
     let deadline = Instant::now() + Duration::from_secs(wait_s);
     let bar = Bar::new();

@@ -27,6 +27,7 @@ pub mod pursuit;
 pub mod retention;
 pub mod runner;
 mod running;
+pub mod running_guests;
 pub mod snapshots;
 mod stall;
 pub mod tasks;

@@ -29,6 +29,9 @@ impl Pursuit {
         goal: Goal,
         command: Command,
     ) -> Result<Pursuit> {
+        if let Command::GroupRelease { to: Some(to), .. } | Command::GroupAssign { to, .. } = &command {
+            check_fit(node, db, group, *to)?;
+        }
         // libvirt ends a guest here when it has sent it, so a late cancel would put its only copy at risk.
         let keeps_guests =
             names::resources_of(db, &group.name).all(|of| !of.is_machine() || of.kind == names::MACHINE);
@@ -150,6 +153,18 @@ fn noted<'a>(db: &'a ClusterDb, watch: &'a Watch) -> impl Iterator<Item = &'a Ev
         // What goes offline need not work.
         let expected = ends && (is(event, EventKind::GroupFailed) || is(event, EventKind::GroupPartial));
         own && event.at_unix_ms >= since_unix_ms && (note || (event.level >= Level::Warning && !expected))
+    })
+}
+
+/// Refuses a target that lacks what a VM of the group needs.
+fn check_fit(node: &dyn Backend, db: &ClusterDb, group: &Group, to: csv_types::NodeId) -> Result<()> {
+    let view = node.view()?;
+    let mut wanted = names::resources_of(db, &group.name).filter(|of| of.want_online && group.want_online);
+    let lack = wanted
+        .find_map(|vm| Some((&vm.name, csv_cluster::groups::fit::obstacle(view.reports.get(&to)?, vm)?)));
+    lack.map_or(Ok(()), |(vm, why)| {
+        let detail = format!("{} {why}, which {vm} needs", db.node_name(to));
+        Err(Problem::new(409, detail, "Set that node up like the others, or choose another one."))
     })
 }
 

@@ -37,6 +37,8 @@ pub struct Bugs {
     pub closed_is_left: bool,
     /// A resource host resumes its paused guests as soon as it has a lease again.
     pub lease_resumes_guests: bool,
+    /// A node exits as soon as its own groups are offline.
+    pub stops_without_dismissal: bool,
     /// The leader reckons by its wall clock, which anybody may set.
     pub wall_clock_decides: bool,
     /// A node counts itself in contact for as long as it hears a leader, although that leader may not hear it and give it up.

@@ -112,6 +112,10 @@ pub enum Action {
     WitnessSync(u64, Vec<DiskOp>),
     /// Start csvfs of a volume.
     StartCsvfs(VolumeNo),
+    /// csvd stops: its csvfs processes end.
+    EndVolumes,
+    /// csvd has stopped.
+    PowerOff,
     /// Send to every node, this one too.
     Broadcast(Message),
     /// Something for the checks.
@@ -158,6 +162,10 @@ pub enum Observation {
     GuestStarted(u64),
     /// The guest that was paused under this generation runs again.
     GuestResumed(u64),
+    /// A guest has shut itself down.
+    GuestShutDown,
+    /// This guest was ended while it had its memory.
+    GuestKilled(String),
     /// A client got something done.
     Progress(VolumeNo),
     /// The witness's voter answers a request; verified then.

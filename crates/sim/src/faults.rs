@@ -45,7 +45,16 @@ pub enum Fault {
     Attach(NodeId),
     /// The client in csvfs of the first volume does nothing for that time; csvd and the kernel go on.
     HangClient(NodeId, u64),
+    /// `systemctl poweroff`. With a time, the node boots that long after it has stopped.
+    Stop(NodeId, Option<u64>),
+    /// `csvctl cluster shutdown`.
+    Shutdown,
+    /// The administrator migrates a guest live.
+    Migrate(&'static str, NodeId),
 }
+
+/// The groups with a VM in a plan with stops. The second starts after the first.
+pub const GUESTS: [&str; 3] = ["database", "web", "guest"];
 
 /// A cluster and its faults.
 #[derive(Debug, Clone)]
@@ -64,6 +73,8 @@ pub struct Plan {
     pub groups: bool,
     /// With groups: also one with a VM, at the feature level that pauses guests.
     pub guest: bool,
+    /// Nodes stop gracefully under [`GUESTS`], and no guest may come to harm.
+    pub stops: bool,
     /// When what happens (ms).
     pub faults: Vec<(u64, Fault)>,
     /// From then on nothing happens any more, and everything is mended.
@@ -90,6 +101,7 @@ impl Plan {
             // By numbers of its own: the faults of a seed stay what they are.
             groups: rng.clone().chance(300),
             guest: rng.clone().chance(200),
+            stops: false,
             faults: Vec::new(),
             quiet_ms,
         };
@@ -107,6 +119,34 @@ impl Plan {
             plan.faults.push((BEGIN_MS, Fault::Attach(plan.node(&mut own))));
         }
         plan.faults.sort_by_key(|(at_ms, _)| *at_ms);
+        plan
+    }
+
+    /// Stops of any nodes at any spacing, among migrations. Some plans also have a crash.
+    #[must_use]
+    pub fn with_stops(rng: &mut Rng) -> Plan {
+        let mut plan = Plan { groups: true, guest: false, stops: true, faults: Vec::new(), ..Plan::new(rng) };
+        plan.nodes = if plan.witness { 2 } else { *rng.pick(&[1, 2, 3, 3, 3, 4, 5]).unwrap_or(&3) };
+        let first_ms = BEGIN_MS + 6_000;
+        let last_ms = first_ms + rng.pick(&[0, 300, 2_000, 8_000, 25_000]).unwrap_or(&0);
+        let per_mille = *rng.pick(&[400, 700, 1000, 1000]).unwrap_or(&0);
+        for node in (1..=plan.nodes).map(NodeId) {
+            if rng.chance(per_mille) {
+                let reboot_ms = rng.chance(200).then(|| rng.range(1_000, 10_000));
+                plan.faults.push((rng.range(first_ms, last_ms), Fault::Stop(node, reboot_ms)));
+            }
+        }
+        let mut others = Vec::from_iter(rng.chance(200).then_some(Fault::Shutdown));
+        others.extend(rng.chance(150).then(|| Fault::Crash(plan.node(rng), rng.range(1_500, 20_000))));
+        others.extend(rng.chance(150).then(|| Fault::Drain(plan.node(rng), 30_000)));
+        others.extend(rng.chance(300).then(|| Fault::Move(0, plan.node(rng))));
+        for _ in 0..rng.range(0, 5) {
+            others.push(Fault::Migrate(GUESTS[rng.below(GUESTS.len())], plan.node(rng)));
+        }
+        plan.faults
+            .extend(others.into_iter().map(|fault| (rng.range(first_ms - 3_000, last_ms + 1_000), fault)));
+        plan.faults.sort_by_key(|(at_ms, _)| *at_ms);
+        plan.quiet_ms = last_ms + rng.range(2_000, 30_000);
         plan
     }
 

@@ -16,6 +16,7 @@ const TICK_MS: u64 = 100;
 const OPEN_MS_MAX: u64 = 50;
 const ONLINE_MS_MAX: u64 = 400;
 const END_MS_MAX: u64 = 300;
+const SHUT_DOWN_MS_MAX: u64 = 10_000;
 /// The call by which a host ends what it has, without being asked.
 const OWN_CALL: u64 = 0;
 /// The answer to a call for a resource that the host does not have.
@@ -31,7 +32,7 @@ pub enum Kind {
     Disk(VolumeNo),
 }
 
-/// An entry point of a resource. Going offline and being terminated are one here, for both end it.
+/// An entry point of a resource. Except for a guest, going offline and being terminated are one here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Entry {
     /// The host learns of the resource, under this ownership, or finds it.
@@ -40,6 +41,8 @@ pub enum Entry {
     Adopt(Kind, u64),
     Pause(u64),
     Online,
+    /// A guest shuts itself down, which takes long.
+    ShutDown,
     End,
     Close,
 }
@@ -101,6 +104,8 @@ struct Resource {
     online: bool,
     /// The generation under which it was paused.
     paused: Option<u64>,
+    /// It has migrated here, and has not run yet.
+    has_arrived: bool,
     /// The key under which its disk was taken.
     key: Option<u64>,
     /// The call under way, the number of its step, and the step.
@@ -109,6 +114,24 @@ struct Resource {
 }
 
 impl Resource {
+    fn new(kind: Kind, generation: u64) -> Resource {
+        let waiting = VecDeque::new();
+        Resource {
+            kind,
+            generation,
+            online: false,
+            paused: None,
+            has_arrived: false,
+            key: None,
+            doing: None,
+            waiting,
+        }
+    }
+
+    fn has_guest(&self) -> bool {
+        self.kind == Kind::Guest && (self.online || self.paused.is_some())
+    }
+
     fn pause(&mut self, generation: u64) -> Result<bool, String> {
         if std::mem::take(&mut self.online) {
             self.paused = Some(self.generation);
@@ -118,7 +141,7 @@ impl Resource {
 
     fn resume(&mut self, ctx: &mut Ctx<'_>) {
         if let Some(generation) = self.paused.take() {
-            self.online = true;
+            (self.online, self.has_arrived) = (true, false);
             ctx.observe(Observation::GuestResumed(generation));
         }
     }
@@ -180,6 +203,25 @@ impl Host {
         self.resources.iter().filter(move |(_, resource)| runs(resource)).map(|(name, _)| name)
     }
 
+    /// The guests whose memory is here.
+    pub fn guests(&self) -> impl Iterator<Item = &String> {
+        self.resources.iter().filter(|(_, resource)| resource.has_guest()).map(|(name, _)| name)
+    }
+
+    /// The guest's memory belongs to another node now.
+    pub fn send_away(&mut self, guest: &str) {
+        self.resources
+            .get_mut(guest)
+            .into_iter()
+            .for_each(|guest| (guest.online, guest.paused) = (false, None));
+    }
+
+    pub fn receive(&mut self, guest: &str, generation: u64) {
+        let guest =
+            self.resources.entry(guest.to_owned()).or_insert_with(|| Resource::new(Kind::Guest, generation));
+        (guest.generation, guest.paused, guest.has_arrived) = (generation, Some(generation), true);
+    }
+
     /// Is the resource online?
     #[must_use]
     pub fn is_online(&self, resource: &str) -> bool {
@@ -212,7 +254,12 @@ impl Host {
         if let Some(until_ms) = self.lease_ms.filter(|until_ms| ctx.mono_ms() >= *until_ms) {
             ctx.note(format!("{}: the lease of the resource host is over", ctx.me));
             (self.lease_ms, self.ended_ms) = (None, until_ms);
-            let names: BTreeSet<String> = self.resources.keys().cloned().collect();
+            let names: BTreeSet<String> = self
+                .resources
+                .iter()
+                .filter(|(_, of)| !of.has_arrived)
+                .map(|(name, _)| name.clone())
+                .collect();
             self.ending = Some(names.clone());
             for name in names {
                 let guest = self.resources.get(&name).filter(|_| self.pausable.contains(&name));
@@ -228,15 +275,8 @@ impl Host {
 
     fn call(&mut self, ctx: &mut Ctx<'_>, call: u64, name: String, entry: Entry) {
         if let Entry::Open(kind, generation) | Entry::Adopt(kind, generation) = entry {
-            let resource = self.resources.entry(name.clone()).or_insert_with(|| Resource {
-                kind,
-                generation,
-                online: false,
-                paused: None,
-                key: None,
-                doing: None,
-                waiting: VecDeque::new(),
-            });
+            let resource =
+                self.resources.entry(name.clone()).or_insert_with(|| Resource::new(kind, generation));
             resource.generation = generation;
         }
         let Some(resource) = self.resources.get_mut(&name) else {
@@ -244,7 +284,7 @@ impl Host {
         };
         resource.waiting.push_back((call, entry));
         // A program that is only starting is ended at once. What waits for a disk cannot be interrupted.
-        if let Some((_, Entry::Online, _, Step::Working)) = resource.doing
+        if let Some((_, Entry::Online | Entry::ShutDown, _, Step::Working)) = resource.doing
             && entry == Entry::End
         {
             self.finish(ctx, &name, Err("it was interrupted".into()));
@@ -282,13 +322,17 @@ impl Host {
                 OPEN_MS_MAX
             }
             Entry::Online => {
-                if resource.kind == Kind::Guest {
+                if resource.kind == Kind::Guest && !std::mem::take(&mut resource.has_arrived) {
+                    if resource.paused.is_some() {
+                        ctx.observe(Observation::GuestKilled(name.to_owned()));
+                    }
                     ctx.observe(Observation::GuestStarted(resource.generation));
                 }
                 (resource.online, resource.paused) = (true, None);
                 ONLINE_MS_MAX
             }
-            Entry::End => END_MS_MAX,
+            Entry::ShutDown if resource.online => SHUT_DOWN_MS_MAX,
+            Entry::ShutDown | Entry::End => END_MS_MAX,
             Entry::Adopt(..) | Entry::Open(..) | Entry::Close => OPEN_MS_MAX,
         };
         let took_ms = ctx.rng.range(1, most_ms);
@@ -303,7 +347,7 @@ impl Host {
         };
         let Some(resource) = self.resources.get_mut(&name) else { return };
         let (Some((call, entry, _, step)), kind) = (resource.doing.clone(), resource.kind) else { return };
-        let own = resource.key.unwrap_or(0);
+        let (own, has_guest) = (resource.key.unwrap_or(0), resource.has_guest());
         let number = ctx.number();
         let mut next = |ctx: &mut Ctx<'_>, (step, request)| {
             resource.doing = Some((call, entry, number, step));
@@ -318,8 +362,16 @@ impl Host {
                 if entry == Entry::Close {
                     return self.forget(ctx, call, &name);
                 }
-                if entry == Entry::End {
-                    (resource.online, resource.paused) = (false, None);
+                if matches!(entry, Entry::ShutDown | Entry::End) {
+                    if has_guest {
+                        let is_clean = entry == Entry::ShutDown && resource.online;
+                        ctx.observe(if is_clean {
+                            Observation::GuestShutDown
+                        } else {
+                            Observation::GuestKilled(name.clone())
+                        });
+                    }
+                    (resource.online, resource.paused, resource.has_arrived) = (false, None, false);
                     if resource.key.is_some() {
                         return next(ctx, unregister(None));
                     }

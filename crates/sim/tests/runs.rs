@@ -1,7 +1,8 @@
 //! Whole clusters under fixed and fresh seeds.
 //!
 //! `CSV_SIM_SEEDS=N`: so many fresh seeds (default below). `CSV_SIM_FROM=S`: they begin there, instead of with the clock.
-//! `CSV_SIM_SEED=S`: that seed alone, in the test `one_seed`; `CSV_SIM_PRINT=1` shows it as it goes.
+//! `CSV_SIM_SEED=S`: that seed alone, in the test `one_seed`; `CSV_SIM_PRINT=1` shows it as it goes, and
+//! `CSV_SIM_STOPS=1` takes it from the test of stops.
 
 use csv_sim::{Bugs, Failure, Sim, run};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -46,7 +47,12 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn all_well(seeds: impl Iterator<Item = u64>) {
-    let failures: Vec<Box<Failure>> = seeds.filter_map(|seed| run(seed, Bugs::default()).err()).collect();
+    all_well_in(Sim::new, seeds);
+}
+
+fn all_well_in(world: fn(u64, Bugs) -> Sim, seeds: impl Iterator<Item = u64>) {
+    let failures: Vec<Box<Failure>> =
+        seeds.filter_map(|seed| world(seed, Bugs::default()).run().err()).collect();
     if let Some(first) = failures.first() {
         let seeds: Vec<u64> = failures.iter().map(|failure| failure.seed).collect();
         panic!("{first}\nseeds that fail: {seeds:?}");
@@ -71,7 +77,8 @@ fn fresh_seeds() {
 #[test]
 fn one_seed() {
     let seed = number("CSV_SIM_SEED").unwrap_or(1);
-    let sim = Sim::new(seed, Bugs::default());
+    let world = if number("CSV_SIM_STOPS").is_some() { Sim::with_stops } else { Sim::new };
+    let sim = world(seed, Bugs::default());
     let sim = if number("CSV_SIM_PRINT").is_some() { sim.printing() } else { sim };
     match sim.run() {
         Ok(outcome) => println!("{outcome:?}"),
@@ -94,4 +101,20 @@ fn runs_do_something() {
     let sum = |what: fn(&csv_sim::Outcome) -> u64| runs.iter().map(what).sum::<u64>();
     assert!(sum(|run| run.progress) > 10_000, "clients get things done: {runs:#?}");
     assert!(sum(|run| run.takeovers) > 40, "volumes move: {runs:#?}");
+}
+
+#[test]
+fn no_stop_harms_a_guest() {
+    let from = number("CSV_SIM_FROM").unwrap_or(0);
+    all_well_in(Sim::with_stops, from..from + number("CSV_SIM_SEEDS").unwrap_or(FRESH));
+}
+
+#[test]
+fn stops_meet_migrations_and_a_node_that_does_not_wait_is_found_out() {
+    let runs = Vec::from_iter((0..15).map(|seed| Sim::with_stops(seed, Bugs::default()).run().unwrap()));
+    assert!(runs.iter().map(|run| run.guest_shutdowns).sum::<u64>() > 10, "{runs:#?}");
+    assert!(runs.iter().map(|run| run.migrations).sum::<u64>() > 3, "{runs:#?}");
+    let hasty = Bugs { stops_without_dismissal: true, ..Bugs::default() };
+    let failure = (0..30).find_map(|seed| Sim::with_stops(seed, hasty).run().err()).unwrap();
+    assert!(failure.what.contains("cuts the power") || failure.what.contains("without storage"), "{failure}");
 }

@@ -49,6 +49,8 @@ pub struct Image {
     pub path: PathBuf,
     /// Its header may name a backing file. The header of any other image is the guest's data.
     pub(crate) is_qcow2: bool,
+    /// The VM also starts without it.
+    pub is_cd: bool,
 }
 
 /// Follows paths without touching a volume that is unavailable.
@@ -218,7 +220,9 @@ impl<'a> Locator<'a> {
         }
     }
 
-    pub(super) fn definition(&self, kind: &str, properties: &Properties) -> Option<String> {
+    /// The definition of a libvirt guest, if it can be read now.
+    #[must_use]
+    pub fn definition(&self, kind: &str, properties: &Properties) -> Option<String> {
         let path = properties.get("definition").filter(|_| kind == DOMAIN)?;
         let mut text = String::new();
         self.open(Path::new(path))?.take(DEFINITION_BYTES_MAX).read_to_string(&mut text).ok()?;
@@ -357,7 +361,8 @@ pub(crate) fn machine_images(kind: &str, properties: &Properties) -> Vec<Image> 
         let path = PathBuf::from(parts.next().unwrap_or_default().replace('\0', ","));
         let format = parts.filter_map(|part| part.strip_prefix("format=")).next_back();
         let is_qcow2 = format.or(path.extension().and_then(OsStr::to_str)) == Some("qcow2");
-        Image { path, is_qcow2 }
+        let has = |option| value.split(',').skip(1).any(|part| part == option);
+        Image { path, is_qcow2, is_cd: has("media=cdrom") || has("bus=sata") && has("readonly=on") }
     };
     let images = properties.iter().filter(|(name, _)| is_disk(name)).map(|(_, value)| image(value));
     images.filter(|image| image.path != Path::new(qemu::EMPTY_DRIVE)).collect()
@@ -372,7 +377,11 @@ pub fn domain_images(definition: &str) -> Vec<Image> {
             disk.children().find(|child| child.has_tag_name(element))?.attribute(name).map(str::to_owned)
         };
         let is_qcow2 = attribute("driver", "type").is_some_and(|format| format == "qcow2");
-        Some(Image { path: attribute("source", "file")?.into(), is_qcow2 })
+        Some(Image {
+            path: attribute("source", "file")?.into(),
+            is_qcow2,
+            is_cd: disk.attribute("device") == Some("cdrom"),
+        })
     };
     document.descendants().filter(|node| node.has_tag_name("disk")).filter_map(image).collect()
 }

@@ -6,6 +6,7 @@
 //! | [`libvirt`] | the type `LibvirtDomain` |
 //! | [`reply`] | what both types reply to their verbs |
 //! | [`agent`] | the state of a guest's agent: freezes, the heartbeat and the clock |
+//! | [`fit`] | whether a VM can run on this node |
 //! | [`devices`], [`files`], [`images`] | a VM's devices, the files that it needs, and their formats |
 //! | [`chain`], [`disk_move`], [`vm_copy`] | their part in disk moves, snapshots and clones |
 
@@ -19,6 +20,7 @@ pub mod devices;
 pub mod disk_move;
 pub mod files;
 
+pub mod fit;
 mod guest_stats;
 pub mod images;
 pub mod libvirt;
@@ -26,6 +28,7 @@ mod lost_writes;
 mod pause;
 pub mod qemu;
 pub mod reply;
+mod stall;
 pub mod vm_copy;
 
 /// The verb of both VM types by which a group waits for a guest to boot, and its help.

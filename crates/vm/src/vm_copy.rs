@@ -267,10 +267,12 @@ pub fn clone_definition(text: &str, name: &str, renames: &Renames) -> Result<Str
                 ("source" | TPM_STATE, "file") => renames.get(attribute.value()).cloned(),
                 ("source", "path") | ("log", "file")
                     if tag == "log"
+                        || node.attribute("mode") == Some("bind")
                         || node.parent().is_some_and(|device| device.attribute("type") == Some("file")) =>
                 {
                     Some(clone_path(attribute.value(), original, name))
                 }
+                ("graphics" | "listen", "socket") => Some(clone_path(attribute.value(), original, name)),
                 ("mac", "address") => {
                     let [a, b, c, ..] = Uuid::new_v4().into_bytes();
                     Some(format!("52:54:00:{a:02x}:{b:02x}:{c:02x}"))

@@ -47,6 +47,8 @@ pub(crate) struct Device {
     mount_point: MountPoint,
     /// Once only: a second time it could take off the mount of this volume's next csvfs.
     unmounted: AtomicBool,
+    /// The file that aborts the connection, once it is unmounted.
+    abort: std::sync::OnceLock<std::os::fd::OwnedFd>,
     pub(crate) book: Arc<Book>,
     goes_on: bool,
     /// Requests that were read and not answered.
@@ -89,6 +91,7 @@ impl Device {
             file,
             mount_point: mount_point.clone(),
             unmounted: AtomicBool::new(false),
+            abort: std::sync::OnceLock::new(),
             book: Arc::new(book),
             goes_on: true,
             unanswered: AtomicI64::new(0),
@@ -142,6 +145,7 @@ impl Device {
             file,
             mount_point: place.clone(),
             unmounted: AtomicBool::new(false),
+            abort: std::sync::OnceLock::new(),
             book: Arc::new(book),
             goes_on: false,
             unanswered: AtomicI64::new(0),
@@ -281,9 +285,18 @@ impl Device {
             return;
         }
         self.book.end();
+        match super::abort::open(&self.mount_point.path()) {
+            Ok(abort) => drop(self.abort.set(abort)),
+            Err(error) => tracing::debug!(%error, "the connection cannot be aborted at the exit"),
+        }
         if let Err(error) = nix::mount::umount2(&self.mount_point.path(), MntFlags::MNT_DETACH) {
             tracing::debug!(%error, "unmount");
         }
+    }
+
+    /// Ends an unmounted connection. A helper that waits for it also keeps it open, and could otherwise never exit.
+    pub(crate) fn abort(&self) {
+        let _ended_already = self.abort.get().map(|abort| rustix::io::write(abort, b"1"));
     }
 }
 

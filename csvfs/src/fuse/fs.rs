@@ -536,7 +536,12 @@ impl Filesystem for CsvFs {
         if cmd == csv_lun::disk::OPCODE {
             let inode = if request.uid() == Some(0) { self.inode(ino) } else { Err(Errno::PERM) };
             let offer = inode.and_then(|inode| {
-                let offer = crate::disks::asked(&self.client, inode, in_data.iter().any(|byte| *byte != 0));
+                let is_set = |word: usize| in_data.chunks(4).nth(word).is_some_and(|bytes| bytes != [0; 4]);
+                let offer = if is_set(1) {
+                    Ok(crate::disks::offer_for(&self.client, &inode))
+                } else {
+                    crate::disks::asked(&self.client, inode, is_set(0))
+                };
                 offer.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
             });
             return answer!(reply, offer, offer => reply.ioctl(0, &offer.to_bytes()));

@@ -9,6 +9,7 @@
 //! ```
 
 pub(crate) mod abi;
+mod abort;
 pub(crate) mod aside;
 pub(crate) mod device;
 mod ends;

@@ -73,6 +73,35 @@ pub struct Node {
     pub memory_used_mib: Option<u64>,
     /// It may be given a vote.
     pub may_vote: bool,
+    /// Its host has a reboot or power-off scheduled.
+    #[serde(default)]
+    pub reboot_pending: bool,
+}
+
+/// How far a shutdown of the cluster has come.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Shutdown {
+    pub stage: ShutdownStage,
+    /// The groups that are going offline now.
+    pub stopping_groups: Vec<String>,
+    /// The groups that wait for their turn.
+    pub waiting_groups: Vec<String>,
+    /// The nodes that have not stopped yet.
+    pub nodes: Vec<String>,
+    /// What has not gone well, such as a guest that had to be powered off.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ShutdownStage {
+    /// No shutdown is in progress.
+    None,
+    Groups,
+    /// Programs that the cluster does not manage get time to close their files.
+    Programs,
+    Volumes,
+    Done,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -259,6 +288,7 @@ pub enum AlertKind {
     NodeDown,
     GroupFailed,
     ImageDeleted,
+    VmStorageOffline,
     VolumeStalled,
     VolumeFilling,
     QuorumAtRisk,

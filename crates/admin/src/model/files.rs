@@ -62,6 +62,9 @@ pub struct FileHolder {
     /// The name of the process or device.
     pub name: String,
     pub pid: Option<u32>,
+    /// The name of the guest, if the process is a QEMU.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest: Option<String>,
 }
 
 impl std::fmt::Display for FileHolder {

@@ -190,6 +190,9 @@ pub struct VolumeFormat {
     /// Do not test first that the array rejects the writes of a fenced node.
     #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "std::ops::Not::not")]
     pub skip_fence_test: bool,
+    /// Format the LUN although it has no persistent reservations, so that nothing can stop a hung node from writing to it.
+    #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "std::ops::Not::not")]
+    pub without_reservations: bool,
 }
 
 /// The mode and I/O counters of a volume on one node.
@@ -209,6 +212,13 @@ pub struct Locks {
     pub locks: Vec<admin::LockRow>,
     /// The nodes that did not reply.
     pub silent: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+pub struct DespiteGuests {
+    /// With true, go ahead although running guests lose their storage.
+    #[serde(default, deserialize_with = "super::typed::switch")]
+    pub force: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]

@@ -3,8 +3,9 @@
 use super::{Facts, alert};
 use csv_admin::model::{Alert, AlertKind};
 use csv_admin::text::rfc3339;
-use csv_cluster::db::{Node, Volume};
+use csv_cluster::db::{Node, Resource, ResourceState, Volume};
 use csv_cluster::groups::capacity::stranded_vms;
+use csv_cluster::groups::fit;
 
 const NAMES_MAX: usize = 20;
 
@@ -17,7 +18,7 @@ fn listed(names: &[String]) -> String {
 
 pub(super) fn alerts(facts: &Facts) -> Vec<Alert> {
     let up = facts.db.nodes.values().filter(|node| node.is_up());
-    up.flat_map(|node| [quarantine(node), capacity(facts, node)]).flatten().collect()
+    up.flat_map(|node| [quarantine(node), capacity(facts, node), emulation(facts, node)]).flatten().collect()
 }
 
 fn quarantine(node: &Node) -> Option<Alert> {
@@ -29,9 +30,36 @@ fn quarantine(node: &Node) -> Option<Alert> {
 
 fn capacity(facts: &Facts, node: &Node) -> Option<Alert> {
     let vms = stranded_vms(&facts.db, &facts.view, node.id);
-    let text = format!("If {} fails, no other node has room for {}", node.name, listed(&vms));
-    let next = "Add memory or a node, stop other VMs, or relax hard anti-affinity.";
+    let mut others = facts.view.reports.iter().filter(|(other, _)| **other != node.id);
+    let lack = others.find_map(|(other, report)| {
+        let why = vms.iter().find_map(|vm| fit::obstacle(report, facts.db.resources.get(vm)?))?;
+        Some(format!("{} {why}", facts.db.node_name(*other)))
+    });
+    let (text, next) = match lack {
+        Some(lack) => (
+            format!("If {} fails, no other node can run {}: {lack}", node.name, listed(&vms)),
+            "Set the nodes up alike; `csvctl cluster validate` shows what each one lacks.",
+        ),
+        None => (
+            format!("If {} fails, no other node has room for {}", node.name, listed(&vms)),
+            "Add memory or a node, stop other VMs, or relax hard anti-affinity.",
+        ),
+    };
     (!vms.is_empty()).then(|| alert(AlertKind::NoFailoverCapacity, &node.name, text, next))
+}
+
+fn emulation(facts: &Facts, node: &Node) -> Option<Alert> {
+    facts.view.reports.get(&node.id)?.fit.as_ref().filter(|fit| !fit.has_kvm)?;
+    let is_emulated = |vm: &&Resource| {
+        vm.kind == crate::names::MACHINE
+            && vm.status.state == ResourceState::Online
+            && facts.db.groups.get(&vm.group).is_some_and(|group| group.owner == Some(node.id))
+            && vm.properties.get("accelerator").is_none_or(|accelerator| accelerator == "auto")
+    };
+    let vms = Vec::from_iter(facts.db.resources.values().filter(is_emulated).map(|vm| vm.name.clone()));
+    let text = format!("{} has no KVM, so it emulates {}, which is very slow", node.name, listed(&vms));
+    let next = "Enable virtualization in its firmware, and restart the VMs. To emulate on purpose, set accelerator=tcg.";
+    (!vms.is_empty()).then(|| alert(AlertKind::VmEmulated, &node.name, text, next))
 }
 
 pub(super) fn hanging_path(facts: &Facts, volume: &Volume) -> Option<Alert> {

@@ -26,6 +26,7 @@ pub(crate) mod replicas;
 pub(crate) mod resources;
 pub(crate) mod rolling_updates;
 pub(crate) mod schedules;
+pub(crate) mod shutdown;
 pub(crate) mod snapshots;
 pub(crate) mod subvolumes;
 pub(crate) mod types;

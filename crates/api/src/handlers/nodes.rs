@@ -25,6 +25,7 @@ fn shown(db: &ClusterDb, view: &GroupView, node: &db::Node) -> Node {
         since_unix_ms: node.since_unix_ms,
         version: node.version.clone(),
         may_vote: node.vote,
+        reboot_pending: report.is_some_and(|report| report.is_reboot_pending),
         volumes: db.volumes_of(node.id).into_iter().map(str::to_owned).collect(),
         groups: db.groups_of(node.id).len(),
         cpu_percent: report.map(|report| report.cpu_permille / 10),

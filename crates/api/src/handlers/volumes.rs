@@ -4,6 +4,7 @@ use crate::alerts::in_words;
 use crate::call::Call;
 use crate::monitor::{Rows, space};
 use crate::{Result, names};
+use csv_admin::model::DespiteGuests;
 use csv_admin::model::{
     Change, ModeSpec, NodeMode, Problem, Sample, Volume, VolumeMember, VolumeMove, VolumeRemoval, VolumeSpec,
 };
@@ -13,6 +14,7 @@ use csv_host::files::{Intent, Subject};
 use csv_host::request;
 use csv_ops::kinds::grow::Grow;
 use csv_ops::runner::Job;
+use csv_ops::running_guests;
 use csv_ops::volume_contents;
 use csv_ops::volumes::{arrive, release, until};
 use csv_ops::{paths, usage};
@@ -130,6 +132,14 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
     if online {
         commands.extend(volume_contents::forgetting(db, volume));
     } else if volume.want_online {
+        if call.query::<DespiteGuests>()?.force != Some(true) {
+            running_guests::refuse_under(
+                call.node(),
+                &format!("take {} offline", volume.directory()),
+                [volume],
+                |_, _| true,
+            )?;
+        }
         commands.extend(volume_contents::recording(call.node(), db, volume));
         // Its images cannot be read afterwards. One may have been rebased since it was last read.
         let _recorded_earlier =
@@ -140,19 +150,11 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
         false => Command::VolumeOffline { name: name.clone(), reason: call.reason() },
     });
     let changed = call.node().order_all(db, commands)?;
-    let guests =
-        if changed && !online { csv_ops::proxmox::running_from(call.node(), db, &name) } else { Vec::new() };
-    let warning = (!guests.is_empty()).then(|| {
-        format!(
-            "warning: these guests lose their disks: {}; stop them, and start them again when the volume is online",
-            names::told(guests.iter().map(String::as_str))
-        )
-    });
     let title = if online { format!("Bring {name} online") } else { format!("Take {name} offline") };
     let task = call.watch(Job { title, ..Job::default() }, move |api, task| {
         until(&*api.node, &name, task, |volume| is_settled(volume, online)).map(drop)
     })?;
-    Ok(Change { changed, ..task }.with_notes(warning))
+    Ok(Change { changed, ..task })
 }
 
 /// Needs the exact name. An older cluster may have both `data` and `Data`, and a repeated removal must not hit the other.

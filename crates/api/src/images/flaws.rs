@@ -3,6 +3,7 @@
 use super::replaced::OpenImages;
 use crate::names;
 use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceState, VolumeState};
+use csv_types::mount_point;
 use csv_vm::files::{Location, Locator};
 use csv_vm::qemu::may_have_edited_disks;
 use csv_vm::reply::GuestStatus;
@@ -18,6 +19,10 @@ pub(crate) enum Flaw {
     Missing,
     /// It is on no cluster volume.
     NotShared,
+    /// It is a CD of a running VM, and does not exist.
+    MissingCd,
+    /// Its VM runs, and an administrator has taken its volume offline.
+    Offline,
 }
 
 /// The images of one VM that have the same flaw.
@@ -35,6 +40,10 @@ impl Finding {
         let (vm, paths) = (&self.vm, paths.join(", "));
         match self.flaw {
             Flaw::Missing => format!("A disk image of the running VM {vm} was deleted or renamed: {paths}"),
+            Flaw::MissingCd => format!(
+                "A CD image of VM {vm} does not exist, so its drive is empty after a start or move: {paths}"
+            ),
+            Flaw::Offline => format!("VM {vm} is running, but its storage is offline: {paths}"),
             Flaw::NotShared => {
                 format!("VM {vm} may be unable to fail over, because a disk is on no cluster volume: {paths}")
             }
@@ -48,6 +57,10 @@ impl Finding {
                 "Do not stop or move the VM, or the data of a deleted image will be lost. A new file of the same name is not \
                  the guest's disk. Rename the original back, or copy the data out from inside the guest."
             }
+            Flaw::MissingCd => {
+                "Eject it with `csvctl vm eject-cd`, or insert another with `csvctl vm insert-cd`."
+            }
+            Flaw::Offline => "Bring the volume online, or stop the VM with `csvctl vm stop --kill`.",
             Flaw::NotShared => {
                 "Stop the VM, copy the image to a cluster volume (`csvctl volume list`) and set the new path."
             }
@@ -62,7 +75,19 @@ pub(crate) fn check(db: &ClusterDb, mount_dir: &Path, vm: &Resource) -> Vec<Find
     let mut flawed: BTreeMap<Flaw, Vec<PathBuf>> = BTreeMap::new();
     for image in locator.images(&vm.kind, &vm.properties) {
         if let Some(flaw) = flaw(db, vm, &locator.locate(&image.path)) {
-            flawed.entry(flaw).or_default().push(image.path);
+            flawed
+                .entry(if flaw == Flaw::Missing && image.is_cd { Flaw::MissingCd } else { flaw })
+                .or_default()
+                .push(image.path);
+        }
+    }
+    let offline =
+        db.volumes.values().filter(|volume| !volume.want_online && vm.status.state == ResourceState::Online);
+    for root in offline.map(|volume| mount_point::of(mount_dir, &volume.name)) {
+        let files = locator.images(&vm.kind, &vm.properties).into_iter().map(|image| image.path);
+        let files = files.chain(vm.properties.get("definition").map(PathBuf::from));
+        for file in files.filter(|file| mount_point::follow(mount_dir, file).starts_with(&root)) {
+            flawed.entry(Flaw::Offline).or_default().push(file);
         }
     }
     flawed.into_iter().map(|(flaw, paths)| Finding { vm: vm.name.clone(), flaw, paths }).collect()
@@ -82,7 +107,7 @@ pub(crate) fn check_running(
     status: impl Fn(&str) -> Option<GuestStatus>,
 ) -> Vec<Finding> {
     let mut findings = check(db, mount_dir, vm);
-    let is_missing = |finding: &Finding| finding.flaw == Flaw::Missing;
+    let is_missing = |finding: &Finding| matches!(finding.flaw, Flaw::Missing | Flaw::MissingCd);
     // A VM that is being moved replies only afterwards.
     let replies = db.groups.get(&vm.group).is_some_and(|group| {
         db.group_owner_stands(group) && !matches!(group.state, GroupState::Releasing { .. })
@@ -110,7 +135,7 @@ pub(crate) fn check_running(
     let mut images = locator.images(&vm.kind, &vm.properties).into_iter();
     let is_readable = images.any(|image| inode(&image.path).is_some());
     let paths = open.replaced(Instant::now(), inode, || is_readable.then(|| status(&vm.name)).flatten());
-    if let Some(missing) = findings.iter_mut().find(|finding| is_missing(finding)) {
+    if let Some(missing) = findings.iter_mut().find(|finding| finding.flaw == Flaw::Missing) {
         missing.paths.extend(paths);
     } else if !paths.is_empty() {
         findings.push(Finding { vm: vm.name.clone(), flaw: Flaw::Missing, paths });

@@ -93,6 +93,12 @@ pub struct NodeReport {
     /// Its wall clock minus cluster time, while it has quorum. Only differences between nodes mean anything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_offset_ms: Option<i64>,
+    /// Its host has a reboot or power-off scheduled.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_reboot_pending: bool,
+    /// Which VMs it cannot run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fit: Option<crate::groups::fit::Fit>,
 }
 
 /// Size and free space of a file system.

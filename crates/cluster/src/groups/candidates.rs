@@ -9,6 +9,7 @@
 //! for their home. A group that moves is promised to the node that it goes to. For the limits, anti-affinity and memory, it is on
 //! both until its owner has released it, and one that is taken offline is still where it is.
 
+use super::fit;
 use super::manager::GroupView;
 use crate::db::{
     AdminState, ClusterDb, Command, Group, GroupState, MoveCause, MoveKind, Node, NodeState, Resource,
@@ -17,6 +18,9 @@ use crate::failover::NodeReport;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+/// How long a group that was just ordered online waits for the nodes to check its VMs again.
+const CHECK_MS: u64 = 3_000;
 
 /// Can each node have the group? Nodes in order of their numbers; a "no" is a sentence about the node. A group that is not in
 /// the database can go nowhere: the list is empty.
@@ -63,6 +67,8 @@ pub(super) enum Unfit<'a> {
     State(&'static str),
     /// A resource may not be there.
     NotPossible(&'a str),
+    /// It lacks something that a VM needs.
+    Host { vm: &'a str, why: &'a str },
     /// Another group is there.
     Together { group: &'a str, class: &'a str },
     /// Its virtual machines do not fit.
@@ -76,6 +82,7 @@ impl Unfit<'_> {
             Unfit::Silent => format!("{name} is not reporting"),
             Unfit::State(is) => format!("{name} {is}"),
             Unfit::NotPossible(resource) => format!("{name} is not a possible owner of resource {resource}"),
+            Unfit::Host { vm, why } => format!("{name} {why}, which {vm} needs"),
             Unfit::Together { group, class } => {
                 format!("{name} has group {group} of the same class '{class}' (hard anti-affinity)")
             }
@@ -322,6 +329,9 @@ impl<'a> Planner<'a> {
             return Err(Unfit::NotPossible(resource));
         }
         let Some(report) = self.report(node.id) else { return Err(Unfit::Silent) };
+        if let Some(unfit) = self.host_obstacle(group, report) {
+            return Err(unfit);
+        }
         if let Some((other, class)) = self.company(group, node.id, true).next() {
             return Err(Unfit::Together { group: other, class });
         }
@@ -331,6 +341,26 @@ impl<'a> Planner<'a> {
             return Err(Unfit::Memory { left_mib, group: &group.name, needs_mib });
         }
         Ok(())
+    }
+
+    fn wanted(&self, group: &Group) -> impl Iterator<Item = &'a Resource> {
+        self.resources(&group.name).iter().copied().filter(|resource| resource.want_online)
+    }
+
+    fn host_obstacle(&self, group: &Group, report: &'a NodeReport) -> Option<Unfit<'a>> {
+        self.wanted(group).find_map(|vm| Some(Unfit::Host { vm: &vm.name, why: fit::obstacle(report, vm)? }))
+    }
+
+    /// Whether the group was ordered online a moment ago, and `is_open` says that a node's report may be about to change.
+    fn awaits_check(&self, group: &Group, is_open: impl Fn(&'a NodeReport) -> bool) -> bool {
+        group.ordered_unix_ms.is_some_and(|at| self.age_ms(at) < CHECK_MS)
+            && self
+                .db
+                .nodes
+                .values()
+                .filter(|node| node.is_up())
+                .filter_map(|node| self.report(node.id))
+                .any(is_open)
     }
 
     /// What other groups have or will have on the node, in MiB.
@@ -385,6 +415,9 @@ impl<'a> Planner<'a> {
 
     /// The best owner, `not` left out.
     pub(super) fn best(&self, group: &'a Group, not: Option<NodeId>) -> Result<Key, Blocked> {
+        if self.awaits_check(group, |report| self.wanted(group).any(|vm| fit::is_unchecked(report, vm))) {
+            return Err(Blocked::Wait);
+        }
         let others = self.db.nodes.values().filter(|node| Some(node.id) != not);
         let fit = others.filter(|node| self.fit(group, node).is_ok());
         let best = fit.map(|node| self.key(group, node.id)).min();
@@ -392,6 +425,10 @@ impl<'a> Planner<'a> {
     }
 
     fn blocked(&self, group: &'a Group, not: Option<NodeId>) -> Blocked {
+        // The administrator may just have supplied what was missing.
+        if self.awaits_check(group, |report| self.host_obstacle(group, report).is_some()) {
+            return Blocked::Wait;
+        }
         let others = self.db.nodes.values().filter(|node| Some(node.id) != not);
         let mut why = String::new();
         for node in others {

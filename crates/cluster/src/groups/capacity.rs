@@ -6,7 +6,8 @@ use crate::db::{ClusterDb, Group, Node};
 use csv_types::NodeId;
 use std::cmp::Reverse;
 
-/// Places the groups of `lost` as a failover would, and returns the VMs that memory or anti-affinity keeps off all other nodes.
+/// Places the groups of `lost` as a failover would, and returns the VMs that memory, anti-affinity or what they need of a host keeps
+/// off all other nodes.
 #[must_use]
 pub fn stranded_vms(db: &ClusterDb, view: &GroupView, lost: NodeId) -> Vec<String> {
     let fails_over =
@@ -17,7 +18,10 @@ pub fn stranded_vms(db: &ClusterDb, view: &GroupView, lost: NodeId) -> Vec<Strin
     for group in groups {
         let is_full = |node: &Node| {
             node.id != lost
-                && matches!(planner.fit(group, node), Err(Unfit::Memory { .. } | Unfit::Together { .. }))
+                && matches!(
+                    planner.fit(group, node),
+                    Err(Unfit::Memory { .. } | Unfit::Together { .. } | Unfit::Host { .. })
+                )
         };
         match planner.best(group, Some(lost)) {
             Ok(best) => planner.assign(group, best.node(), String::new()),

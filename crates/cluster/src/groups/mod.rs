@@ -7,6 +7,7 @@ pub mod balance;
 pub mod candidates;
 pub mod capacity;
 pub mod expr;
+pub mod fit;
 pub mod leftovers;
 pub mod local;
 pub mod manager;

@@ -88,6 +88,12 @@ fn observe(api: &Api, node: Option<&str>) -> Result<Observation> {
         api_node,
         quorum,
         nodes: nodes.into_values().collect(),
+        rebooting: api
+            .get::<Vec<csv_admin::model::Node>>("/v1/nodes")?
+            .into_iter()
+            .filter(|node| node.reboot_pending)
+            .map(|node| node.name)
+            .collect(),
         volumes: api.get("/v1/volumes")?,
         moves,
     })

@@ -62,6 +62,9 @@ pub(crate) struct Args {
     /// Do not test, before formatting, that the array rejects the writes of a fenced node.
     #[arg(long, conflicts_with = "keep_data")]
     skip_fence_test: bool,
+    /// Accept a LUN without persistent reservations. Nothing can then stop a hung node from writing to it, which can destroy the volume.
+    #[arg(long, conflicts_with = "keep_data")]
+    without_reservations: bool,
 }
 
 pub(super) fn run(args: Args, target: &Target, json: bool) -> anyhow::Result<()> {
@@ -97,7 +100,8 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
     };
     let advise = |error: anyhow::Error| if error.is::<OldServer>() { error } else { error.context(UNKNOWN) };
     let ClusterStatus { node, .. } = api.get("/v1/status").map_err(advise)?;
-    let Args { xfs_exchange, keep_data, clear_keys, force, skip_fence_test, .. } = *args;
+    let Args { xfs_exchange, keep_data, clear_keys, force, skip_fence_test, without_reservations, .. } =
+        *args;
 
     let (lun, fs) = (
         api.device_to_write(&args.lun)?,
@@ -112,6 +116,7 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
         clear_keys,
         force,
         skip_fence_test,
+        without_reservations,
     };
     let (begun, is_busy) = (Instant::now(), |problem: &Problem| problem.status == 429);
     // csvctl waits, not the node, so that an interrupted command formats nothing later.
@@ -132,6 +137,19 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
 fn fits_xfs(lun: &std::path::Path) -> bool {
     let opened = csv_lun::Lun::open(lun, csv_lun::LunOptions { read_only: true, ..Default::default() });
     !opened.is_ok_and(|lun| lun.capacity_bytes() < csv_lun::format::XFS_LUN_BYTES_MIN)
+}
+
+fn check_reservations(lun: &std::path::Path) -> Result<(), String> {
+    match csv_lun::reservation::Reservations::open(lun).and_then(|reservations| reservations.read_keys()) {
+        Ok(_) => Ok(()),
+        Err(error) if error.is_unsupported() => Err(format!(
+            "it has no persistent reservations ({error}), so nothing could stop a hung node from writing to it. Enable them on \
+             the array, or accept the risk with --without-reservations"
+        )),
+        Err(error) => Err(format!(
+            "its persistent reservations cannot be read: {error}. Check its paths, and repeat the command"
+        )),
+    }
 }
 
 /// Returns what the test has shown. It is an error if fencing is shown not to work, or if the test has not ended cleanly.
@@ -169,8 +187,19 @@ fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, Stri
 
 fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> {
     target.enter_named()?;
-    let Args { lun, name, fs, reflink, xfs_exchange, keep_data, clear_keys, force, skip_fence_test, .. } =
-        args;
+    let Args {
+        lun,
+        name,
+        fs,
+        reflink,
+        xfs_exchange,
+        keep_data,
+        clear_keys,
+        force,
+        skip_fence_test,
+        without_reservations,
+        ..
+    } = args;
     let fs = fs.unwrap_or_else(|| if reflink && fits_xfs(&lun) { FsKind::Xfs } else { FsKind::Ext4 });
     // This host need not be in a cluster.
     let db = keep_data.then(|| csv_host::node::database(&load_config(&target.config)?)).and_then(Result::ok);
@@ -188,6 +217,9 @@ fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> 
         keep_volume(&request, &adoption, progress)
     } else {
         create_checked_volume(&request, progress, &mut || {
+            if !without_reservations {
+                check_reservations(&request.lun)?;
+            }
             fence_test = (!skip_fence_test).then(|| test_fencing(&request, target)).transpose()?;
             Ok(())
         })

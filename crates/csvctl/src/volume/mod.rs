@@ -133,10 +133,13 @@ pub(crate) enum VolumeCommand {
         #[arg(long, default_value_t = 120, value_parser = Unit::Seconds.parser::<u64>())]
         timeout_s: u64,
     },
-    /// Take a volume offline on all nodes.
+    /// Take a volume offline on all nodes. Refused while guests run from it.
     Offline {
         /// Name of the volume.
         name: String,
+        /// Go ahead although running guests lose their storage.
+        #[arg(long)]
+        force: bool,
         /// Do not wait until it is offline.
         #[arg(long)]
         no_wait: bool,
@@ -195,8 +198,8 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         let api = api()?;
         api.order("PUT", &path("volumes", &select::volume(&api, volume)?, "/mode"), &spec).map(drop)
     };
-    let switch = |name: &str, verb, no_wait| {
-        api()?.order("POST", &action("volumes", name, verb, no_wait), &()).map(drop)
+    let switch = |name: &str, verb, no_wait, query: &str| {
+        api()?.order("POST", &(action("volumes", name, verb, no_wait) + query), &()).map(drop)
     };
     let same = ModeSpec::default();
     match command {
@@ -245,8 +248,10 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
                 )
             })
         }
-        VolumeCommand::Online { name } => switch(&name, "start", true),
-        VolumeCommand::Offline { name, no_wait } => switch(&name, "stop", no_wait),
+        VolumeCommand::Online { name } => switch(&name, "start", true, ""),
+        VolumeCommand::Offline { name, force, no_wait } => {
+            switch(&name, "stop", no_wait, if force { "&force=true" } else { "" })
+        }
         VolumeCommand::Preferred { name, nodes } => {
             let spec = VolumeSpec { preferred: Some(nodes), ..VolumeSpec::default() };
             api()?.order("PUT", &path("volumes", &name, ""), &spec).map(drop)

@@ -20,6 +20,7 @@ use csv_types::admin::{Answer, LockRow, Request};
 use csv_types::config::PORTS_PER_VOLUME;
 use csv_types::{NodeId, VolumeId};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -114,7 +115,22 @@ impl Engine {
         let own = self.facts().await;
         let mut others = asked.join_all().await;
         others.sort_by(|a, b| a.0.cmp(&b.0));
-        ClusterFacts { asked: own, others }
+        ClusterFacts { asked: own, others, lacks: self.lacks() }
+    }
+
+    fn lacks(&self) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
+        let (view, mut all) = (self.group_view(), BTreeMap::new());
+        let db = self.db.read();
+        for (node, report) in view.reports.iter().filter(|(_, report)| report.fit.is_some()) {
+            let lacks: &mut BTreeMap<String, Vec<String>> = all.entry(db.node_name(*node)).or_default();
+            for vm in db.resources.values().filter(|vm| vm.possible.is_empty() || vm.possible.contains(node))
+            {
+                if let Some(why) = csv_cluster::groups::fit::obstacle(report, vm) {
+                    lacks.entry(why.to_owned()).or_default().push(vm.name.clone());
+                }
+            }
+        }
+        all
     }
 
     /// What another node answers. The check is work for it too: one that is busy enough falls silent for a moment and loses the

@@ -20,6 +20,9 @@ pub(super) const TICK: Duration = Duration::from_millis(200);
 /// An engine that has not looked at itself for so long hangs.
 const LOOK_LIMIT_MS: u64 = 10_000;
 
+/// systemd-logind creates it for `shutdown -r +1` and the like.
+const SCHEDULED_SHUTDOWN: &str = "/run/systemd/shutdown/scheduled";
+
 impl Engine {
     /// The loop.
     pub(crate) async fn watch_self(self: Arc<Self>) {
@@ -219,6 +222,8 @@ impl Engine {
             ready_groups: self.groups.ready.lock().clone(),
             system_disk: seen.system_disk,
             clock_offset_ms: seen.clock_offset_ms,
+            fit: self.groups.fit.report(),
+            is_reboot_pending: std::path::Path::new(SCHEDULED_SHUTDOWN).exists(),
         };
         let mut own = self.own_report.lock();
         let is_news = own.number == 0 || !own.report.differs_in_details_only(&report);

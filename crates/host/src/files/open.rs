@@ -27,6 +27,11 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
+    /// The holders that are guests. Each may appear several times.
+    pub fn guests(&self) -> impl Iterator<Item = (&str, &FileHolder)> {
+        self.holders.values().flatten().filter_map(|holder| Some((holder.guest.as_deref()?, holder)))
+    }
+
     /// Adds a node's reply, or the reason why there is none.
     pub fn add(&mut self, node: String, reply: std::result::Result<NodeOpenFiles, String>) {
         match reply {
@@ -43,26 +48,60 @@ pub(super) fn scan(mount_dir: &Path, volume: &str, node: &str) -> Result<NodeOpe
     let Some(device) = if_exists(mounted_device(CWD, &mount_point)).at(volume)?.flatten() else {
         return Ok(open);
     };
-    let holder = |name: &str, pid| FileHolder { node: node.to_owned(), name: one_line(name.trim_end()), pid };
+    let holder = |name: &str, pid, guest| FileHolder {
+        node: node.to_owned(),
+        name: one_line(name.trim_end()),
+        pid,
+        guest,
+    };
     for process in entries(Path::new("/proc")) {
         let Some(pid) = process.file_name().and_then(|name| name.to_str()?.parse().ok()) else { continue };
         let inodes = held_by(&process, device);
         if !inodes.is_empty() {
-            let name = text(&process.join("comm"));
-            open.extend(inodes.into_iter().map(|inode| (inode, holder(&name, Some(pid)))));
+            let by = holder(&text(&process.join("comm")), Some(pid), guest_of(pid));
+            open.extend(inodes.into_iter().map(|inode| (inode, by.clone())));
         }
     }
-    let mut devices: BTreeMap<u64, &str> =
-        loop_images(&mount_point, device).map(|inode| (inode, "a loop device")).collect();
+    let mut devices: BTreeMap<u64, FileHolder> =
+        loop_images(&mount_point, device).map(|inode| (inode, holder("a loop device", None, None))).collect();
     // This fails without device-mapper, and then no disk is attached.
-    devices.extend(
-        Disk::all(Some(volume)).unwrap_or_default().iter().map(|disk| (disk.inode, "an attached disk")),
-    );
-    open.extend(devices.into_iter().map(|(inode, name)| (inode, holder(name, None))));
+    let disks = Disk::all(Some(volume)).unwrap_or_default();
+    let guests = if disks.is_empty() { BTreeMap::new() } else { guests_by_open_path() };
+    for disk in disks {
+        devices.insert(disk.inode, holder("an attached disk", None, guests.get(&disk.node()).cloned()));
+    }
+    open.extend(devices);
     if open.len() > HOLDERS_MAX {
         return Err(Problem::conflict(format!("it has more than {HOLDERS_MAX} files open")));
     }
     Ok(open)
+}
+
+fn guest_of(pid: u32) -> Option<String> {
+    guest_name(&text(Path::new(&format!("/proc/{pid}/cmdline"))))
+}
+
+/// The name of the guest on the command line of a QEMU, as csvfs, libvirt and Proxmox VE write it.
+fn guest_name(command_line: &str) -> Option<String> {
+    let mut words = command_line.split('\0');
+    let program = words.next()?.rsplit('/').next()?;
+    (program.starts_with("qemu-system-") || ["kvm", "qemu-kvm"].contains(&program)).then(|| {
+        let value = words.skip_while(|word| *word != "-name").nth(1).unwrap_or("without a name");
+        let name = csv_vm::qemu::split_commas(value).swap_remove(0);
+        one_line(name.strip_prefix("guest=").unwrap_or(&name))
+    })
+}
+
+fn guests_by_open_path() -> BTreeMap<PathBuf, String> {
+    let mut guests = BTreeMap::new();
+    for process in entries(Path::new("/proc")) {
+        if let Some(guest) = guest_name(&text(&process.join("cmdline"))) {
+            guests.extend(
+                entries(&process.join("fd")).filter_map(|link| Some((link.read_link().ok()?, guest.clone()))),
+            );
+        }
+    }
+    guests
 }
 
 /// Regular files that are open or mapped, and the working directory. Open directories are omitted, since every listing has one.
@@ -114,4 +153,21 @@ fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 fn text(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guests_are_named_by_their_command_lines() {
+        for (line, name) in [
+            ("/usr/bin/qemu-system-x86_64 -name guest=a,,b,process=vm-ab -S", Some("a,b")),
+            ("/usr/bin/kvm -id 100 -name web,debug-threads=on", Some("web")),
+            ("/usr/libexec/qemu-kvm -m 1G", Some("without a name")),
+            ("qemu-img convert -name x", None),
+        ] {
+            assert_eq!(guest_name(&line.replace(' ', "\0")).as_deref(), name);
+        }
+    }
 }

@@ -126,11 +126,13 @@ impl RollingUpdate {
         match step {
             Step::Check => {
                 self.can_spare(&node, seen)?;
+                seen.check_no_reboot(|other| other != node)?;
                 let is_paused = seen.node(&node)?.admin != AdminState::Active;
                 self.change_current(|update| update.stays_paused = is_paused);
             }
             Step::Confirm => {
                 self.can_spare(&node, seen)?;
+                seen.check_no_reboot(|other| other != node)?;
                 seen.check_drained(&node)?;
                 self.baseline = seen.baseline(&node)?;
             }

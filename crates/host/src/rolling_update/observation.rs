@@ -12,6 +12,8 @@ pub struct Observation {
     pub api_node: String,
     pub quorum: QuorumStatus,
     pub nodes: Vec<Node>,
+    /// Those whose hosts have a reboot scheduled.
+    pub rebooting: Vec<String>,
     pub volumes: Vec<Volume>,
     /// The drain plan of the node in question.
     pub moves: Vec<PlannedMove>,
@@ -50,6 +52,8 @@ pub enum Obstacle {
     ProxmoxGuests { node: String, guests: String },
     #[error("{0} is no longer drained; see `csvctl events` for who resumed it")]
     NotDrained(String),
+    #[error("{0} has a reboot or power-off scheduled; wait for it, or cancel it there with `shutdown -c`")]
+    RebootPending(String),
     #[error("{0} has not restarted yet, which --wait-for-restart requires")]
     NotRestarted(String),
     #[error("{node} cannot use volume {volume} yet; see `csvctl volume state`")]
@@ -149,6 +153,13 @@ impl Observation {
         }
     }
 
+    pub(super) fn check_no_reboot(&self, counts: impl Fn(&str) -> bool) -> Result<(), Obstacle> {
+        self.rebooting
+            .iter()
+            .find(|name| counts(name))
+            .map_or(Ok(()), |name| Err(Obstacle::RebootPending(name.clone())))
+    }
+
     pub(super) fn check_drained(&self, name: &str) -> Result<(), Obstacle> {
         let is_drained = self.node(name)?.admin != AdminState::Active && self.own_moves().next().is_none();
         if is_drained { Ok(()) } else { Err(Obstacle::NotDrained(name.to_owned())) }
@@ -172,6 +183,7 @@ impl Observation {
     ) -> Result<(), Obstacle> {
         self.check_quorum()?;
         self.check_up(name)?;
+        self.check_no_reboot(|pending| pending == name)?;
         let node = self.node(name)?;
         if must_restart && node.incarnation <= before.incarnation {
             return Err(Obstacle::NotRestarted(name.to_owned()));

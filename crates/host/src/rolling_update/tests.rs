@@ -20,6 +20,7 @@ fn cluster(count: u32) -> Observation {
         nodes: bed.db.nodes.into_values().collect(),
         volumes: vec![serde_json::from_value(volume).unwrap()],
         moves: Vec::new(),
+        rebooting: Vec::new(),
     }
 }
 
@@ -199,4 +200,13 @@ fn guests_of_proxmox_stop_an_update_unless_they_are_accepted() {
         assert_eq!(outcome.is_ok(), with_proxmox_guests, "{outcome:?}");
         assert_eq!(matches!(outcome, Err(Obstacle::ProxmoxGuests { .. })), !with_proxmox_guests);
     }
+}
+
+#[test]
+fn a_node_with_a_pending_reboot_has_not_recovered() {
+    let mut seen = cluster(3);
+    let baseline = seen.baseline("n1").unwrap();
+    assert_eq!(seen.check_recovered("n1", &baseline, false), Ok(()));
+    seen.rebooting.push("n1".into());
+    assert_eq!(seen.check_recovered("n1", &baseline, false), Err(Obstacle::RebootPending("n1".into())));
 }

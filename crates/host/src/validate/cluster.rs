@@ -66,7 +66,25 @@ pub(super) fn run(run: &mut Run, db: &ClusterDb, facts: &ClusterFacts) {
     for volume in db.volumes.keys() {
         run.add(LUNS, volume.clone(), seen_by(volume, &answered));
     }
+    for (node, lacks) in
+        facts.lacks.iter().filter(|_| db.resources.values().any(csv_cluster::db::Resource::is_machine))
+    {
+        run.add(NODES, format!("{node} VMs"), fit(node, lacks));
+    }
     hosts(run, &answered);
+}
+
+fn fit(node: &str, lacks: &std::collections::BTreeMap<String, Vec<String>>) -> Verdict {
+    let texts = lacks.iter().map(|(why, vms)| {
+        format!("{node} {why}, so it cannot run {}", csv_resource::types::holders::list(vms.clone()))
+    });
+    match Vec::from_iter(texts).join("; ") {
+        text if text.is_empty() => passed("it has what every VM needs"),
+        text => failed(
+            text,
+            "set it up like the other nodes, or exclude it with `csvctl resource set VM --possible NODES`",
+        ),
+    }
 }
 
 /// How the hosts are set up. The first is this one, of which the report has told already; the nodes of a lab are all this one.
@@ -357,6 +375,7 @@ mod tests {
         let facts = ClusterFacts {
             asked: node(1, None),
             others: vec![("n2".into(), Err("cannot be reached".into()))],
+            lacks: [].into(),
         };
         let mut report = Run::new(9);
         run(&mut report, &ClusterDb::default(), &facts);

@@ -426,7 +426,7 @@ mod tests {
         let found = |keys: &[u64]| {
             let others =
                 vec![("n2".to_owned(), Ok(node("n2", &[KEY]))), ("n3".to_owned(), Ok(node("n3", keys)))];
-            who_finds_the_key(&ClusterFacts { asked: node("n1", &[KEY]), others }).unwrap()
+            who_finds_the_key(&ClusterFacts { asked: node("n1", &[KEY]), others, lacks: [].into() }).unwrap()
         };
         assert_eq!(found(&[KEY]).outcome, Outcome::Passed);
         let other = found(&[]);

@@ -138,6 +138,14 @@ impl Image {
         Ok(Image { file, meta, volume, offer })
     }
 
+    /// Whether its disk would get a direct table as things are. That depends on this node's role and mode, and on the image's blocks.
+    ///
+    /// # Errors
+    /// csvfs cannot be asked.
+    pub fn would_be_direct(&self) -> io::Result<bool> {
+        Ok(self.offer.can_be_direct && raw::disk_request(self.file.as_fd(), [0, 1])?[1] != 0)
+    }
+
     /// Its disk on this node, if it has one that stays.
     ///
     /// # Errors

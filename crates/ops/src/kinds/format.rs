@@ -80,6 +80,7 @@ impl Format {
             ("--clear-keys", spec.clear_keys),
             ("--force", spec.force),
             ("--skip-fence-test", spec.skip_fence_test && !spec.keep_data),
+            ("--without-reservations", spec.without_reservations && !spec.keep_data),
             ("--reflink", !spec.keep_data && crate::snapshots::check_level(&db).is_ok()),
         ];
         let mut command = programs::csvctl(task, legacy::FORMAT_LIMIT_S);

@@ -1,10 +1,12 @@
 //! Groups on a node: what csvd has its resource host do for those that the node owns, and with what is left of others. What is
-//! to be done is decided by [`csv_cluster::groups`]. As csvd's `groups/driver.rs` and `tell.rs`, without moves of what runs.
+//! to be done is decided by [`csv_cluster::groups`]. As csvd's `groups/driver.rs` and `tell.rs`; `migrations` has live moves.
+
+mod migrations;
 
 use super::{Csvd, Machine};
 use crate::event::{Ctx, Input as Happens, Process, VolumeNo};
 use crate::host::{Entry, FromHost, Host, Kind, ToHost};
-use csv_cluster::db::{ClusterDb, Command, Group, GroupState};
+use csv_cluster::db::{ClusterDb, Command, Group, GroupState, STOPS_LEVEL};
 use csv_cluster::groups::leftovers::{Leftovers, Next, Step};
 use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome};
 use csv_cluster::groups::paused::PausedGuests;
@@ -86,9 +88,27 @@ pub struct Groups {
     told: BTreeMap<String, (Vec<Command>, u64)>,
     /// Nothing of any group is left here.
     pub(super) quiet: bool,
+    /// csvd stops: everything goes offline, and nothing starts.
+    pub is_finishing: bool,
+    migrations: migrations::Migrations,
 }
 
 impl Groups {
+    /// The group's guest has migrated here.
+    pub fn receive(&mut self, group: &str, generation: u64) {
+        self.migrations.receive(group, generation);
+    }
+
+    /// Whether a resource may be here, even a paused one.
+    pub(super) fn has_resources(&self) -> bool {
+        !self.open.is_empty() || self.migrations.has_arrivals()
+    }
+
+    /// For the node's report.
+    pub(super) fn paused_groups(&self, db: &ClusterDb, incarnation: u64) -> BTreeMap<String, u64> {
+        self.paused.groups().into_iter().chain(self.migrations.stranded(db, incarnation)).collect()
+    }
+
     /// Finds what the host of an earlier csvd has.
     pub fn adopt(&mut self, host: &Host) {
         self.open = host.open().cloned().collect();
@@ -106,12 +126,18 @@ impl Groups {
                 Effect::Open { resource, call, adopt, .. } => {
                     self.leftovers.spare(&resource);
                     self.paused.release(&resource);
+                    self.migrations.adopt(name, generation);
                     let open = if adopt { Entry::Adopt } else { Entry::Open };
                     let entry = open(kind(seen, &resource), generation);
                     self.call(ctx, resource, entry, asker(call, adopt));
                 }
                 Effect::Online { resource, call } => {
                     self.call(ctx, resource, Entry::Online, asker(call, false));
+                }
+                Effect::Offline { resource, call }
+                    if seen.db.feature_level >= STOPS_LEVEL && kind(seen, &resource) == Kind::Guest =>
+                {
+                    self.call(ctx, resource, Entry::ShutDown, asker(call, false));
                 }
                 Effect::Offline { resource, call } | Effect::Terminate { resource, call } => {
                     self.call(ctx, resource, Entry::End, asker(call, false));
@@ -203,6 +229,12 @@ impl Groups {
     fn look(&mut self, ctx: &mut Ctx<'_>, seen: &Seen<'_>) -> Vec<Command> {
         let now_ms = ctx.mono_ms();
         self.hold_guests(ctx, seen);
+        for group in self.migrations.forget_stale(seen.db, seen.me, self.is_finishing) {
+            self.open.insert(format!("the-{group}"));
+        }
+        if self.is_finishing {
+            self.paused = PausedGuests::default();
+        }
         if seen.standing == Standing::In && now_ms >= self.leased_ms + LEASE_EVERY_MS {
             self.leased_ms = now_ms;
             let lease =
@@ -218,6 +250,11 @@ impl Groups {
                 names.iter().for_each(|name| self.stop(ctx, seen, name));
             }
             Standing::In if !self.caught_up => {}
+            Standing::In if self.is_finishing => {
+                let names: Vec<String> = self.driven.keys().cloned().collect();
+                names.iter().for_each(|name| self.feed(ctx, seen, name, Input::Release));
+                self.driven.retain(|_, driven| !driven.local.release_done());
+            }
             Standing::In => self.follow_database(ctx, seen),
         }
         let due = |driven: &Driven| driven.local.next_deadline().is_some_and(|at_ms| at_ms <= now_ms);
@@ -297,7 +334,9 @@ impl Groups {
             if driven.config.as_ref() != Some(&config) {
                 driven.config = Some(config.clone());
                 self.feed(ctx, seen, name, Input::Config(Box::new(config)));
-                if matches!(group.state, GroupState::Releasing { .. }) {
+                if matches!(group.state, GroupState::Releasing { .. })
+                    && !self.migrations.begin(ctx, seen.db, group)
+                {
                     self.feed(ctx, seen, name, Input::Release);
                 }
             }
@@ -314,6 +353,7 @@ impl Groups {
             self.driven.values().filter_map(|driven| driven.config.as_ref()).collect();
         let driven = |resource: &str| {
             self.paused.contains(resource)
+                || self.migrations.awaits(resource)
                 || configs.iter().any(|config| config.resources.contains_key(resource))
         };
         for (resource, step) in self.leftovers.begin(ctx.mono_ms(), &self.open, driven) {
@@ -347,6 +387,7 @@ impl Groups {
                     resources,
                 });
             }
+            commands.extend(self.migrations.step(seen.db, group, now_ms));
             if leaves && driven.local.release_done() {
                 commands.push(Command::GroupReleased { name: name.clone(), generation, node });
             }

@@ -57,9 +57,18 @@ impl Csvd {
             };
             commands = plan(&self.db, &View { now_unix_ms, me: self.me, reports });
             commands.extend(manager::plan(&self.db, &view));
+            let (voters, index) = self.raft.voters();
+            if commands.is_empty() && index <= self.applied {
+                let voters = voters.into_iter().map(VoterId).collect();
+                commands.extend(csv_cluster::stop::plan(&self.db, &view.reports, &voters));
+            }
         }
+        // csvd waits for a dismissal before it changes the voters.
+        let dismisses = matches!(commands[..], [Command::NodesDismiss { .. }]);
         self.lead(ctx, commands);
-        self.keep_voters(ctx, quorum_for_ms);
+        if !dismisses {
+            self.keep_voters(ctx, quorum_for_ms);
+        }
         self.managing.1 = now + WAIT_MS;
     }
 

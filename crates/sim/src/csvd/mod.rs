@@ -4,6 +4,7 @@
 pub mod agent;
 pub mod groups;
 pub mod manager;
+mod stop;
 pub mod witness;
 
 use crate::csvfs::Csvfs;
@@ -93,6 +94,8 @@ pub struct Csvd {
     beat_ms: u64,
     watch_ms: u64,
     manage_ms: u64,
+    stopping: Option<stop::Stopping>,
+
     /// The witness's arbiter, where there is a disk witness.
     pub witness: Option<Host>,
 }
@@ -138,6 +141,7 @@ impl Csvd {
             beat_ms: 0,
             watch_ms: 0,
             manage_ms: 0,
+            stopping: None,
             witness: witness.then(|| Host::new(me, members.clone())),
         }
     }
@@ -148,6 +152,7 @@ impl Csvd {
             Input::Tick => {
                 self.tick(ctx, machine, csvfs);
                 self.drive_groups(ctx, machine, None);
+                self.drive_stop(ctx, machine);
                 ctx.after(TICK_MS, Process::Csvd, Input::Tick);
             }
             Input::HostSaid(said) => self.drive_groups(ctx, machine, Some(said)),
@@ -178,7 +183,7 @@ impl Csvd {
             self.waited(ctx, volume);
         }
         // What was applied may need something done.
-        for volume in 0..self.agents.len() {
+        for volume in (0..self.agents.len()).take(if self.has_volumes() { usize::MAX } else { 0 }) {
             self.look(ctx, machine, csvfs, volume);
         }
         self.settle(ctx);
@@ -276,7 +281,7 @@ impl Csvd {
         NodeReport {
             incarnation,
             volumes: volumes.collect(),
-            paused_groups: self.groups.paused.groups(),
+            paused_groups: self.groups.paused_groups(&self.db, incarnation),
             ..NodeReport::default()
         }
     }
@@ -357,7 +362,11 @@ impl Csvd {
                 csvfs.role() == csv_cluster::agent::Role::Nobody && csvfs.client.suspended
             })
         };
-        if self.cut_off.is_some() || !csvfs.iter().all(quiet) || !self.groups.quiet {
+        if self.groups.is_finishing
+            || self.cut_off.is_some()
+            || !csvfs.iter().all(quiet)
+            || !self.groups.quiet
+        {
             return;
         }
         let next = ctx.clock.unix_ms(ctx.now_ms).max(known + 1).max(now + 1);

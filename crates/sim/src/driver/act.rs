@@ -46,10 +46,13 @@ impl Sim {
             }
             Action::StartCsvfs(volume) => self.start_csvfs(id, volume),
             Action::Observe(observation) => {
+                self.follow_guests(id, &observation);
                 let Some(node) = self.nodes.get(&id) else { return };
                 let seen = self.oracle.observe(self.now_ms, node, observation);
                 self.break_with(seen);
             }
+            Action::EndVolumes => self.end_volumes(id),
+            Action::PowerOff => self.power_off(id),
             Action::Note(text) => self.note(&text),
         }
     }

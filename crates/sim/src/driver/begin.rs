@@ -3,7 +3,7 @@
 use super::{Event, Mend, Sim};
 use crate::bugs::Bugs;
 use crate::csvd::volume_name;
-use crate::faults::Plan;
+use crate::faults::{GUESTS, Plan};
 use crate::invariants::Oracle;
 use crate::node::Node;
 use crate::raft_model::{Disk, Entry, Payload, Voter};
@@ -27,7 +27,9 @@ fn new_node(plan: &Plan, number: u32) -> NewNode {
     NewNode {
         name: format!("n{number}"),
         addr: std::net::Ipv4Addr::from(0x0a00_0000 + number).into(),
-        feature_level: if plan.guest {
+        feature_level: if plan.stops {
+            csv_cluster::db::STOPS_LEVEL
+        } else if plan.guest {
             csv_cluster::db::OUTAGES_LEVEL
         } else if plan.witness {
             WITNESS_TIMERS_LEVEL
@@ -99,6 +101,11 @@ fn log(plan: &Plan) -> Vec<Rc<Entry>> {
     if plan.guest {
         commands.extend(new_group("guest", "VirtualMachine"));
     }
+    if plan.stops {
+        commands.extend(GUESTS.iter().flat_map(|name| new_group(name, "VirtualMachine")));
+        let policy = GroupPolicy { start_after: vec![GUESTS[0].into()], ..GroupPolicy::default() };
+        commands.push(Command::GroupPolicy { name: GUESTS[1].into(), policy });
+    }
     let voters: BTreeSet<Voter> = (1..=plan.nodes).map(Voter::from).collect();
     let first = Payload::Voters(voters);
     let mut db = ClusterDb::default();
@@ -120,6 +127,13 @@ impl Sim {
         // Lower seeds are fixed in tests, and must keep the runs in which they found a bug.
         plan.guest &= seed >= 1 << 40;
         Sim::with_plan(seed, plan, rng, bugs)
+    }
+
+    /// The world of a seed in which nodes stop gracefully.
+    #[must_use]
+    pub fn with_stops(seed: u64, bugs: Bugs) -> Sim {
+        let mut rng = Rng::new(seed);
+        Sim::with_plan(seed, Plan::with_stops(&mut rng), rng, bugs)
     }
 
     /// A world with faults of one's choice.
@@ -163,6 +177,7 @@ impl Sim {
             events: 0,
             quiet: None,
             converged: false,
+            stops: super::stops::Stops::default(),
             plan,
         };
         for node in sim.nodes.keys().copied().collect::<Vec<_>>() {
@@ -174,6 +189,9 @@ impl Sim {
         }
         let quiet_ms = sim.plan.quiet_ms;
         sim.schedule(quiet_ms, Event::Quiet);
+        if sim.plan.stops {
+            sim.schedule(0, Event::WatchGuests);
+        }
         sim
     }
 }

@@ -3,6 +3,7 @@
 mod act;
 mod begin;
 mod heal;
+mod stops;
 mod trouble;
 
 use crate::bugs::Bugs;
@@ -42,6 +43,8 @@ enum Event {
     Quiet,
     /// Has it come back yet?
     Look,
+    /// Do the guests have their storage?
+    WatchGuests,
 }
 
 /// The end of a fault.
@@ -116,6 +119,9 @@ pub struct Outcome {
     pub reads_while_fenced: u64,
     /// How often the guest was booted.
     pub guest_starts: u64,
+    /// Clean shutdowns of guests, and completed live migrations.
+    pub guest_shutdowns: u64,
+    pub migrations: u64,
 }
 
 /// See the module.
@@ -147,6 +153,7 @@ pub struct Sim {
     /// When everything was mended, and what clients had done by then.
     quiet: Option<(u64, Progress)>,
     converged: bool,
+    stops: stops::Stops,
 }
 
 /// Runs a seed.
@@ -193,6 +200,8 @@ impl Sim {
             takeovers: self.oracle.db.volumes.values().map(|volume| volume.epoch.0).sum(),
             reads_while_fenced: self.oracle.reads_while_fenced,
             guest_starts: self.oracle.guest_starts,
+            guest_shutdowns: self.stops.shutdowns,
+            migrations: self.stops.migrations,
         })
     }
 
@@ -283,6 +292,7 @@ impl Sim {
             Event::Mend(mend) => self.mend(mend),
             Event::Quiet => self.go_quiet(),
             Event::Look => self.look(),
+            Event::WatchGuests => self.watch_guests(),
         }
     }
 

@@ -31,7 +31,9 @@ impl Sim {
             Fault::Partition(side, ms) => self.partition(&side, ms),
             Fault::OneWay(a, b, ms) => self.cut(vec![(a, b)], ms),
             Fault::Pair(a, b, ms) => self.cut(vec![(a, b), (b, a)], ms),
+            Fault::Stop(..) | Fault::Shutdown | Fault::Migrate(..) => self.order_stop_or_move(&fault),
             Fault::Crash(node, ms) => {
+                self.stops.note_crash(node);
                 self.with_node(node, |node, ctx| node.power_off(ctx));
                 self.mend_later(ms, Mend::Boot(node));
             }
@@ -112,7 +114,7 @@ impl Sim {
         }
     }
 
-    fn kill_csvfs(&mut self, id: NodeId, volume: usize) {
+    pub(super) fn kill_csvfs(&mut self, id: NodeId, volume: usize) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(csvfs) = &mut node.csvfs[volume] else { return };
         csvfs.dead = true;

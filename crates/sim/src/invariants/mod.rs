@@ -109,10 +109,13 @@ impl Oracle {
                 self.guest_starts += 1;
                 Ok(())
             }
-            Observation::GuestResumed(generation) if generation < self.guest_generation => {
+            // Plans with stops have several guests, whose generations are unrelated.
+            Observation::GuestResumed(generation)
+                if generation < self.guest_generation && self.db.feature_level < db::STOPS_LEVEL =>
+            {
                 Err(format!("{} resumes a guest that was started elsewhere since", node.id))
             }
-            Observation::GuestResumed(_) => Ok(()),
+            Observation::GuestResumed(_) | Observation::GuestShutDown | Observation::GuestKilled(_) => Ok(()),
             Observation::Fenced(volume, keys) => {
                 self.fenced.extend(keys.into_iter().map(|key| (volume, key)));
                 Ok(())

@@ -119,7 +119,11 @@ impl Domain {
 
     fn status(&self) -> Result<GuestStatus, Failure> {
         let Some(here) = &self.here else { return Ok(GuestStatus::of("off")) };
-        let state = self.virsh.state(&here.uuid)?;
+        let state = if self.stall.is_holding() {
+            Some(super::virsh::State { word: "paused".to_owned(), reason: crate::stall::REASON.to_owned() })
+        } else {
+            self.virsh.state(&here.uuid)?
+        };
         // The owner of a group takes a paused guest for one that is whole.
         let word = match &state {
             Some(state) if state.is_between() => "inmigrate",

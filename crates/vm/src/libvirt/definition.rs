@@ -3,6 +3,7 @@
 
 use super::tpm::xml::Tpm;
 use super::vlan::{self, Link};
+use crate::fit::Need;
 use roxmltree::{Document, Node};
 use std::fs;
 use std::io;
@@ -36,6 +37,8 @@ pub struct Definition {
     pub tpm: Tpm,
     /// What its network cards with a VLAN tag are connected to.
     pub(super) tagged_links: Vec<Link>,
+    /// The guest may fail a request that takes too long: it has a disk that is not virtio-blk, or is set up for Windows.
+    pub(super) has_disk_timeouts: bool,
 }
 
 impl Definition {
@@ -78,6 +81,12 @@ impl Definition {
             memory.and_then(|node| bytes(node.text()?, unit)).ok_or("its <memory> is not a valid size")?;
         let cpus = word("vcpu").and_then(|count| count.parse().ok()).unwrap_or(1);
         let tagged_links = vlan::tagged_links(text)?;
+        let is_timed = |disk: Node<'_, '_>| {
+            disk.has_tag_name("disk")
+                && child(disk, "source").is_some()
+                && super::xml::attribute(disk, "target", "bus") != Some("virtio")
+        };
+        let has_disk_timeouts = root.descendants().any(|node| is_timed(node) || node.has_tag_name("hyperv"));
         Ok(Definition {
             name: name.to_owned(),
             uuid,
@@ -86,8 +95,54 @@ impl Definition {
             disks,
             tpm,
             tagged_links,
+            has_disk_timeouts,
         })
     }
+}
+
+/// What a node must have to run the domain.
+pub(crate) fn needs(text: &str) -> Vec<Need> {
+    let Ok(document) = Document::parse(text) else { return Vec::new() };
+    let root = document.root_element();
+    let bridge = |card: Node<'_, '_>| {
+        let name = super::xml::attribute(card, "source", "bridge")
+            .filter(|_| card.attribute("type") == Some("bridge"))?;
+        Some(Need::Bridge {
+            name: name.to_owned(),
+            has_vlan: child(card, "vlan").is_some(),
+            may_be_any_device: true,
+        })
+    };
+    let machine = child(root, "os").and_then(|os| super::xml::attribute(os, "type", "machine"));
+    let bridges = root.descendants().filter(|node| node.has_tag_name("interface")).filter_map(bridge);
+    let kvm = (root.attribute("type") == Some("kvm")).then_some(Need::Kvm { as_root: true });
+    bridges.chain(kvm).chain(machine.map(|name| Need::Machine(name.to_owned()))).collect()
+}
+
+/// Why a running guest cannot be imported as it is. `live` is its live definition, and `next` that for its next start.
+pub(super) fn import_obstacle(live: &str, next: &str) -> Result<Option<String>, String> {
+    let (live, next) = (super::xml::parse(live)?, super::xml::parse(next)?);
+    let has_thread = |node: Node<'_, '_>| {
+        node.has_tag_name("driver") && (node.has_attribute("iothread") || child(node, "iothreads").is_some())
+    };
+    if live.descendants().chain(next.descendants()).any(has_thread) {
+        return Ok(Some(
+            "a disk or controller has an I/O thread, with which a pause can hang the disk; remove `iothread` from its <driver> \
+             with `virsh edit`, and shut the guest down and start it again".to_owned(),
+        ));
+    }
+    Ok(match (variables(&live), variables(&next)) {
+        (Some(used), stored) if Some(used) != stored => Some(format!(
+            "it runs with the UEFI variables in {used}, which its next start would not use; shut it down, copy that file to a \
+             cluster volume, name the copy in <nvram> with `virsh edit`, and start it again"
+        )),
+        _ => None,
+    })
+}
+
+fn variables<'a>(domain: &'a Document<'_>) -> Option<&'a str> {
+    let nvram = child(child(domain.root_element(), "os")?, "nvram")?;
+    child(nvram, "source").and_then(|source| source.attribute("file")).or(nvram.text()).map(str::trim)
 }
 
 pub(super) fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
@@ -124,7 +179,8 @@ fn ties(root: Node<'_, '_>, mount_dir: &Path) -> Vec<String> {
     }
     if os.attribute("firmware") == Some("efi") && child(os, "nvram").is_none() {
         wrong.push(
-            "its UEFI variables are not stored on a cluster volume; set <nvram> to a file on one".to_owned(),
+            "its UEFI variables are not stored on a cluster volume; while the guest is off, copy them there from \
+             /var/lib/libvirt/qemu/nvram, and name the copy in <nvram>".to_owned(),
         );
     }
     wrong
@@ -233,12 +289,27 @@ mod tests {
     }
 
     #[test]
+    fn a_guest_is_not_imported_with_an_io_thread_or_without_its_variables() {
+        let obstacle = |live: &str, next: &str| import_obstacle(live, next).unwrap().unwrap_or_default();
+        let (plain, threaded) = (domain("", ""), domain("", &disk("/a", "<driver iothread='1'/>")));
+        assert!(
+            obstacle(&threaded, &plain).contains("I/O thread")
+                && obstacle(&plain, &threaded).contains("I/O thread")
+        );
+        let [local, shared] =
+            ["/var/a.fd", "/ClusterStorage/V/a.fd"].map(|path| domain(&format!("<nvram>{path}</nvram>"), ""));
+        assert!(obstacle(&local, &shared).contains("/var/a.fd"));
+        assert_eq!(obstacle(&shared, &shared) + &obstacle(&plain, &plain), "");
+    }
+
+    #[test]
     fn what_every_node_can_run_is_understood() {
         let cd = "<disk type='file' device='cdrom'><target dev='sda'/><readonly/></disk>";
         let os = "<nvram>/ClusterStorage/V/web1.nvram</nvram>";
         let text = domain(os, &(disk("/ClusterStorage/V/web1.img", "") + cd));
         let expected = Definition {
             tagged_links: Vec::new(),
+            has_disk_timeouts: true,
             name: "web1".into(),
             uuid: "5f1cda2c-0000-4000-8000-00000000000a".into(),
             memory_mib: 2048,

@@ -23,6 +23,7 @@ use crate::disk_move::{self, Job};
 use crate::lost_writes;
 use crate::pause::Pause;
 pub(super) use crate::reply::Phase;
+use crate::stall::StallGuard;
 use csv_resource_base::api::{Context, EventLevel, Failure, Resource};
 use csv_resource_base::keep;
 use csv_resource_base::mounts::Volumes;
@@ -79,6 +80,9 @@ pub(super) struct Here {
     /// The state file of its TPM.
     #[serde(default)]
     pub(super) tpm: Option<std::path::PathBuf>,
+    /// See [`Definition::has_disk_timeouts`].
+    #[serde(default)]
+    pub(super) has_disk_timeouts: bool,
 }
 
 /// See the module's text.
@@ -103,6 +107,8 @@ pub(super) struct Domain {
     followed_disks: Option<Disks>,
     pub(super) hanging: Bounded,
     pause: Pause,
+    pub(super) stall: StallGuard,
+
     /// Another node may have started the guest, so this one must store nothing about it on the volume.
     is_paused: bool,
 }
@@ -125,6 +131,7 @@ impl Domain {
         Domain {
             tpm: TpmState::new(context.clone(), place.tpms.clone()),
             virsh: Virsh::new(&context, name, place),
+            stall: StallGuard::open(&context, name),
             agent: GuestAgent::open(&context.node().run_dir, name),
             context,
             settings,
@@ -166,6 +173,7 @@ impl Domain {
         self.here = None;
         (self.kills_next, self.given_back) = (false, None);
         self.agent.forget();
+        self.stall.forget();
         (self.pause, self.is_paused) = (Pause::default(), false);
         self.tpm.release();
         self.context.forget();
@@ -213,6 +221,7 @@ impl Domain {
             moving: None,
             definition: Some(self.settings.definition.clone()),
             tpm: of.tpm.file(&self.settings.definition),
+            has_disk_timeouts: of.has_disk_timeouts,
         })
     }
 
@@ -280,14 +289,23 @@ impl Domain {
         self.put_aside(&definition)?;
         self.tpm.install(&definition.uuid, tpm_state)?;
         self.expect(&definition, Phase::Starting)?;
-        let path = self.settings.definition.to_string_lossy().into_owned();
-        let created = self.virsh.order(&["create", &path], START_LIMIT);
+        let created = self.create();
         if let Err(failure) = created.and_then(|_| self.complete_start(&definition)) {
             self.end()?;
             return Err(explain(failure));
         }
         self.follow_disks_or_warn();
         Ok(())
+    }
+
+    fn create(&mut self) -> Result<String, Failure> {
+        let (path, mount_dir) = (self.settings.definition.clone(), self.context.node().mount_dir.clone());
+        let allow = move || definition::edit(&path, &mount_dir, true, super::xml::with_optional_cds);
+        // A full volume must not keep a guest down that has all its CDs.
+        if let Err(failure) = self.hanging.long(&self.context, "updating the domain's definition", allow) {
+            tracing::warn!(%failure, "the guest will not start without its CDs");
+        }
+        self.virsh.order(&["create", &self.settings.definition.to_string_lossy()], START_LIMIT)
     }
 
     /// One that runs already, and that the cluster has not started, becomes the cluster's as it is.
@@ -568,6 +586,22 @@ impl Domain {
         }
     }
 
+    fn guard_against_stall(&mut self) {
+        let Some(here) =
+            self.here.as_ref().filter(|here| here.phase == Phase::Running && here.has_disk_timeouts)
+        else {
+            return;
+        };
+        self.stall.check(
+            &DomainCpus(&self.virsh, &here.uuid),
+            here.disks.values().map(Into::into),
+            Instant::now(),
+        );
+        if self.stall.is_holding() {
+            self.agent.note_pause();
+        }
+    }
+
     fn qemu_is_there(&self) -> bool {
         self.here.as_ref().and_then(|here| here.qemu).is_some_and(Identity::is_there)
     }
@@ -720,6 +754,10 @@ impl Resource for Domain {
         if self.phase() != Some(Phase::Running) {
             return self.end();
         }
+        let until = Instant::now() + self.settings.shutdown_timeout;
+        while !self.kills_next && self.stall.waits_until(until) {
+            self.guard_against_stall();
+        }
         // It can neither write what it has nor be waited for.
         if let Err(lost) = self.look().and_then(|_| disk_move::settle(self)) {
             self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
@@ -766,6 +804,7 @@ impl Resource for Domain {
     }
 
     fn looks_alive(&mut self) -> Result<(), Failure> {
+        self.guard_against_stall();
         if self.look()? {
             return Ok(());
         }
@@ -780,6 +819,10 @@ impl Resource for Domain {
     }
 
     fn is_alive(&mut self) -> Result<(), Failure> {
+        self.guard_against_stall();
+        if self.stall.is_holding() && self.qemu_is_there() {
+            return self.look().map(drop);
+        }
         self.tend_agent();
         self.look_closely()
     }
@@ -790,6 +833,7 @@ impl Resource for Domain {
 
     fn control(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
         self.pause.check_verb(verb)?;
+        self.stall.check_verb(verb)?;
         self.verb(verb, arguments)
     }
 }

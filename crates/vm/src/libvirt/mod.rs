@@ -183,6 +183,8 @@ impl ResourceType for LibvirtDomain {
     }
 }
 
+pub(crate) use definition::needs;
+
 /// Numbers of the processes in which libvirt runs guests of the cluster on this node.
 #[must_use]
 pub fn processes(run_dir: &Path) -> Vec<u32> {
@@ -210,6 +212,11 @@ pub fn find_running(domain: &str, mount_dir: &Path) -> Result<(Definition, Strin
     }
     let text = virsh.definition(domain)?;
     let definition = Definition::read(&text, mount_dir).map_err(Failure::Config)?;
+    if let Some(why) = definition::import_obstacle(&virsh.live_definition(&definition.uuid)?, &text)
+        .map_err(Failure::Failed)?
+    {
+        return Err(Failure::Config(why));
+    }
     Ok((definition, text))
 }
 

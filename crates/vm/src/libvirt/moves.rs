@@ -9,9 +9,11 @@ use super::domain::{Domain, Here, Phase};
 use super::live::{Sources, Superseded};
 use super::virsh::{HERE, Virsh};
 use crate::qemu::in_uri;
+use crate::qemu::inodes::{self, Inodes};
 use csv_resource_base::api::{EventLevel, Failure, Resource};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -60,6 +62,12 @@ impl Domain {
         self.terminate()?;
         let definition = self.definition()?;
         self.check_links(&definition.tagged_links)?;
+        let source = Inodes::deserialize(&arguments["hardware"]["inodes"]).unwrap_or_default();
+        let compare = move || {
+            let inode = |path: &String| Some((path.clone(), std::fs::metadata(path).ok()?.ino()));
+            Ok(inodes::check_same(&source, &source.keys().filter_map(inode).collect()))
+        };
+        self.hanging.long(&self.context, "checking the domain's disks", compare)??;
         self.tpm.clear(&definition, &self.settings.definition)?;
         self.put_aside(&definition)?;
         self.expect(&definition, Phase::Incoming)?;

@@ -170,6 +170,20 @@ pub(super) fn pausing_on_errors(text: &str) -> Result<String, String> {
     Ok(edits.apply(text))
 }
 
+/// The definition with which a guest also starts when one of its CD images is missing.
+pub(super) fn with_optional_cds(text: &str) -> Result<String, String> {
+    let (document, mut edits) = (parse(text)?, Edits::default());
+    let drives = of_kind(&document, "disk").filter(|disk| disk.attribute("device") == Some("cdrom"));
+    for source in
+        drives.filter_map(|drive| child(drive, "source")).filter(|of| !of.has_attribute("startupPolicy"))
+    {
+        if let Some(end) = source.attribute_node("file").map(|file| file.range().end) {
+            edits.replace(end..end, " startupPolicy='optional'");
+        }
+    }
+    Ok(edits.apply(text))
+}
+
 /// The element of a new disk, or of a new CD drive.
 pub(super) fn new_disk(name: &str, path: Option<&Path>, bus: &str, is_cd: bool) -> String {
     let format = if path.is_some_and(is_named_qcow2) { "qcow2" } else { "raw" };

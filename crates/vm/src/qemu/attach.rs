@@ -12,7 +12,7 @@ use std::path::Path;
 /// Which disks are attached, by their place among the machine's.
 #[derive(Debug, Clone)]
 pub(crate) enum Choice {
-    /// Those that can be and gain by it.
+    /// Those whose I/O would go straight to the LUN. Through csvfs, a device is slower than the file and passes no discards.
     Fitting,
     /// Those that the source of a migration has attached.
     Same(BTreeSet<usize>),
@@ -69,7 +69,7 @@ pub(crate) fn attach(
 
 fn device_of(mount_dir: &Path, path: &Path, sharing: Sharing) -> Result<Option<std::fs::File>, AttachError> {
     let image = Image::open(mount_dir, path)?;
-    if sharing == Sharing::Alone && !image.offer.can_be_direct {
+    if sharing == Sharing::Alone && !image.would_be_direct()? {
         return Ok(None);
     }
     Ok(Some(image.attach(sharing)?.open_once()?))

@@ -306,9 +306,9 @@ impl Args<'_> {
         for (index, (name, bus)) in config.drives().enumerate() {
             let (node, disk) = (format!("disk{index}"), config.disks.get(index));
             let mut drive = String::new();
-            if let Some((disk, layers)) = disk.zip(opened.next()) {
+            if let Some((disk, layers)) = disk.zip(opened.next()).filter(|(_, layers)| !layers.is_empty()) {
                 let mut blockdev =
-                    image_node(disk, layers, false, |layer| self.file(layer.file, &layer.path));
+                    image_node(&config.qemu, disk, layers, false, |layer| self.file(layer.file, &layer.path));
                 blockdev["node-name"] = node.clone().into();
                 self.add(["-blockdev", &blockdev.to_string()]);
                 drive = format!("drive={node},");
@@ -398,6 +398,10 @@ impl Args<'_> {
             self.add(["-device", &format!("virtio-serial-pci{}", self.slot("agent"))]);
             self.add(["-device", &format!("virtserialport,chardev={CHARDEV},name=org.qemu.guest_agent.0")]);
         }
+        if self.config.has_tablet() {
+            self.add(["-device", &format!("qemu-xhci,id=usb{}", self.slot("usb"))]);
+            self.add(["-device", "usb-tablet,bus=usb.0"]);
+        }
         Ok(())
     }
 }
@@ -410,6 +414,7 @@ pub(crate) fn scsi_driver(disk: Option<&Disk>) -> &'static str {
 /// An image, past the node's page cache: another node must see at once what was written, and a power cut must lose nothing
 /// that the guest was told is written. `give` hands each file to QEMU, the last one first, and returns its name there.
 pub(crate) fn image_node(
+    qemu: &str,
     disk: &Disk,
     layers: Vec<Layer>,
     stays_thick: bool,
@@ -423,7 +428,11 @@ pub(crate) fn image_node(
         let driver = if layer.is_block_device { "host_device" } else { "file" };
         // The kernel ends an asynchronous read at the size that it knows. Images of QEMU's own format grow, and after a migration
         // they have done so on another node.
-        let aio = if format == Format::Raw { "native" } else { "threads" };
+        let aio = match format {
+            Format::Raw if layer.is_block_device => "native",
+            Format::Raw => super::aio::for_files(qemu),
+            Format::Qcow2 => "threads",
+        };
         // Zeros that may be unmapped would make holes in an attached image, which cannot be attached again then.
         let discard = if layer.is_block_device || stays_thick { "ignore" } else { "unmap" };
         let mut image = json!({
@@ -449,13 +458,17 @@ pub(super) fn may_use(device: &Path, as_root: bool) -> bool {
     meta.is_ok_and(|meta| as_root || meta.mode() & GROUP_READ_WRITE == GROUP_READ_WRITE)
 }
 
+pub(crate) fn has_kvm(as_root: bool) -> bool {
+    may_use(Path::new("/dev/kvm"), as_root)
+}
+
 /// What a cold start gives the machine: as its properties say and this node has it.
 pub(crate) fn hardware(config: &Config) -> Hardware {
     use super::config::Accelerator;
     let kvm = match config.accelerator {
         Accelerator::Kvm => true,
         Accelerator::Tcg => false,
-        Accelerator::Auto => may_use(Path::new("/dev/kvm"), config.is_root),
+        Accelerator::Auto => has_kvm(config.is_root),
     };
     let (accelerator, cpu) = if kvm { ("kvm", "Westmere") } else { ("tcg", "max") };
     Hardware {

@@ -18,6 +18,8 @@ pub const IDENTITY: &str = "identity";
 pub const GENERATION_ID: &str = "generation_id";
 /// The property that lets the host's kernel serve virtio network cards.
 pub const VHOST_NET: &str = "vhost_net";
+/// Name of the property that gives a guest with a screen an absolute pointer.
+pub const TABLET: &str = "tablet";
 /// The default of the property `qemu`.
 pub(crate) const QEMU: &str = "qemu-system-x86_64";
 /// Disks and cards of one machine.
@@ -95,6 +97,7 @@ pub(crate) struct Config {
     pub(crate) serial: Serial,
     pub(crate) vnc: Option<String>,
     pub(crate) vnc_password: Option<String>,
+    tablet: bool,
     /// QEMU has a filter for system calls.
     pub(crate) sandbox: bool,
     /// QEMU runs as root, not as a user of its own.
@@ -167,6 +170,7 @@ impl Config {
             serial: serial(properties)?,
             vnc: text(properties, "vnc").filter(|value| *value != "none").map(str::to_owned),
             vnc_password: text(properties, "vnc_password").map(str::to_owned),
+            tablet: flag(properties, TABLET, false),
             sandbox: flag(properties, "sandbox", true),
             is_root: text(properties, "user") == Some("root"),
             guest_agent: flag(properties, "guest_agent", false),
@@ -202,6 +206,10 @@ impl Config {
 
     pub(crate) fn has_scsi(&self) -> bool {
         self.hotplug || self.drives().any(|(_, bus)| bus == Bus::Scsi)
+    }
+
+    pub(crate) fn has_tablet(&self) -> bool {
+        self.tablet && self.vnc.is_some()
     }
 
     /// Does the guest's screen ask for a password? Whoever reaches a port, any user of the node too, would have the keyboard.

@@ -204,13 +204,15 @@ impl Machine {
             Phase::Migrated => reply::Phase::Migrated,
             Phase::Off => reply::Phase::Off,
         };
-        let status = GuestStatus::of(&running.status()?);
+        let is_held = self.stall.is_holding();
+        let status = GuestStatus::of(&if is_held { "paused".to_owned() } else { running.status()? });
+        let why = running.watch.is_io_stopped().then(|| running.watch.io_stopped());
         Ok(GuestStatus {
             phase: Some(phase),
             pid: Some(running.process.pid()),
             hardware: Some(GuestHardware::of(&running.hardware)?),
             properties: Some(super::pending::public(&self.config.properties)),
-            why: running.watch.is_io_stopped().then(|| running.watch.io_stopped()),
+            why: why.or(is_held.then(|| crate::stall::REASON.to_owned())),
             last_failure: self.last_failure.clone(),
             is_frozen: self.agent.may_be_frozen(),
             saved_state: saved,

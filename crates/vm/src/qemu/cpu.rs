@@ -1,6 +1,6 @@
 //! Which CPU models a node can run, and the best one that all nodes have.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -28,6 +28,8 @@ const LEVEL_3: [&str; 10] =
     ["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe", "xsave", "xsaveopt"];
 /// Stands in a node's list for the ability to run x86-64-v3, which nodes of different vendors can have in common.
 const ANY_LEVEL_3: &str = "x86-64-v3";
+/// Mitigations that the named models lack. A node's list has `+NAME` for each that it can give a guest.
+const MITIGATIONS: [&str; 4] = ["amd-ssbd", "md-clear", "ssbd", "stibp"];
 const PROBE_LIMIT_S: &str = "30";
 
 /// The models that this node's QEMU can run with KVM. Empty without either.
@@ -48,13 +50,20 @@ fn probe(accelerator: &str) -> Option<BTreeSet<String>> {
     let mut qemu = qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     // QEMU drops the commands that it has queued when its input is closed.
     let mut input = qemu.stdin.take()?;
-    for command in ["qmp_capabilities", "query-cpu-definitions", "quit"] {
-        let _exited = writeln!(input, "{}", serde_json::json!({ "execute": command }));
+    let best = json!({ "type": "full", "model": { "name": "max" } });
+    let commands = ["qmp_capabilities", "query-cpu-definitions", "query-cpu-model-expansion", "quit"];
+    for (command, arguments) in commands.into_iter().zip([json!({}), json!({}), best, json!({})]) {
+        let _exited = writeln!(input, "{}", json!({ "execute": command, "arguments": arguments }));
     }
     let output = qemu.wait_with_output().ok()?.stdout;
     let mut replies =
         serde_json::Deserializer::from_slice(&output).into_iter::<Value>().map_while(Result::ok);
-    replies.find_map(|reply| reply["return"].as_array().map(|models| usable(models)))
+    let mut found = replies.find_map(|reply| reply["return"].as_array().map(|models| usable(models)))?;
+    let features = replies
+        .find_map(|mut reply| reply.pointer_mut("/return/model/props").map(Value::take))
+        .unwrap_or_default();
+    found.extend(MITIGATIONS.iter().filter(|name| features[**name] == true).map(|name| format!("+{name}")));
+    Some(found)
 }
 
 fn usable(models: &[Value]) -> BTreeSet<String> {
@@ -82,6 +91,18 @@ fn rank(model: &str) -> Option<(usize, std::cmp::Reverse<u32>)> {
     Some((FAMILIES.iter().position(|known| *known == family)?, std::cmp::Reverse(version.parse().ok()?)))
 }
 
+/// What a node with these `usable` models lacks for the property `cpu`. Only what such a list can show is checked.
+pub(crate) fn missing<'a>(cpu: &'a str, usable: &BTreeSet<String>) -> Option<&'a str> {
+    let mut parts = cpu.split(',');
+    let is_listed = |part: &&str| {
+        rank(part).is_some() || part.strip_prefix('+').is_some_and(|name| MITIGATIONS.contains(&name))
+    };
+    // Without `enforce`, QEMU leaves out what the node lacks; `-feature` may remove just that.
+    let is_exact = parts.clone().any(|part| part == "enforce")
+        && !parts.clone().any(|part| part.starts_with('-') || part.ends_with("=off"));
+    parts.find(|part| is_exact && is_listed(part) && !usable.contains(*part))
+}
+
 /// The value of the property `cpu` for a new VM, from the usable models of each node. `enforce` makes QEMU refuse a node that joins
 /// later with an older CPU, instead of removing features from a running guest.
 #[must_use]
@@ -90,6 +111,7 @@ pub fn best_common(nodes: &[BTreeSet<String>]) -> Option<String> {
     let models = nodes.first()?.iter().filter(|model| is_common(model));
     let (_, best) = models.filter_map(|model| Some((rank(model)?, model))).min()?;
     let added = LEVEL_3.iter().filter(|_| best.starts_with("Westmere") && is_common(ANY_LEVEL_3));
+    let added = added.chain(MITIGATIONS.iter().filter(|name| is_common(&format!("+{name}"))));
     Some(format!("{best},{}enforce", added.map(|feature| format!("+{feature},")).collect::<String>()))
 }
 
@@ -110,6 +132,10 @@ mod tests {
         assert_eq!(best(&[new]).unwrap(), "Icelake-Server-v6,enforce");
         assert_eq!(best(&["Broadwell-v2 EPYC-Milan-v2"]).unwrap(), "EPYC-Milan-v2,enforce");
         assert_eq!(best(&[new, old]).unwrap(), "Haswell-v4,enforce");
+        assert_eq!(
+            best(&["Haswell-v4 +ssbd +stibp", "Haswell-v4 +ssbd"]).unwrap(),
+            "Haswell-v4,+ssbd,enforce"
+        );
         assert!(best(&[new, amd]).unwrap().starts_with("Westmere-v1,+abm,+avx,+avx2,"));
         assert_eq!(best(&[new, "Westmere-v2"]).unwrap(), "Westmere-v2,enforce");
         assert_eq!((best(&[new, ""]), best(&[])), (None, None));

@@ -160,6 +160,14 @@ impl Disk {
         self.is_scsi_cd || self.bus == Bus::Sata && self.readonly
     }
 
+    /// As [`Disk::open`], but a CD that does not exist has no layers, which leaves its drive empty.
+    pub(crate) fn open_if_present(&self, allow_block_devices: bool) -> Result<Vec<Layer>, Failure> {
+        if self.is_cd() && self.path.try_exists().is_ok_and(|exists| !exists) {
+            return Ok(Vec::new());
+        }
+        self.open(allow_block_devices)
+    }
+
     /// Opens the image, and those that it is based on, as QEMU is to have them. May hang with its storage. A block device that
     /// can be written is refused unless that is allowed: its lock is on the node's own file in /dev.
     ///

@@ -63,6 +63,7 @@ impl Running {
     /// Gives QEMU an image as the node `ADDED` + `id`, which it returns.
     pub(crate) fn add_node(
         &self,
+        qemu: &str,
         id: &str,
         disk: &Disk,
         layers: Vec<Layer>,
@@ -76,7 +77,7 @@ impl Running {
                 .map_err(Failure::new)?;
             files.push(format!("/dev/fdset/{set}"));
         }
-        let mut node = image_node(disk, layers, stays_thick, |_| files.pop().unwrap_or_default());
+        let mut node = image_node(qemu, disk, layers, stays_thick, |_| files.pop().unwrap_or_default());
         node["node-name"] = node_name(id).into();
         self.ask_within("blockdev-add", node, SLOW).map(|_| node_name(id))
     }
@@ -118,8 +119,11 @@ impl Running {
 
     pub(crate) fn limit_all(&self, config: &Config) -> Result<(), Failure> {
         let disks = config.disk_names.iter().zip(&config.disks);
+        // A drive whose CD is missing takes no limits.
         disks
-            .filter(|(_, disk)| disk.limits != Limits::default())
+            .filter(|(name, disk)| {
+                disk.limits != Limits::default() && !(disk.is_cd() && self.node_of(name).is_err())
+            })
             .try_for_each(|(name, disk)| self.limit(name, disk.limits))
     }
 }

@@ -92,7 +92,10 @@ impl Machine {
             {
                 attached = self.plug(disk, &config)?.then_some(disk.as_str());
             }
-            Change::Medium { disk, .. } if config.disk(disk) != self.config.disk(disk) => {
+            // The drive is empty if its CD was missing at the start.
+            Change::Medium { disk, .. }
+                if config.disk(disk) != self.config.disk(disk) || self.running()?.node_of(disk).is_err() =>
+            {
                 self.change_medium(disk, config.disk(disk))?;
             }
             Change::RemoveDisk { disk } => self.unplug(disk)?,
@@ -143,8 +146,9 @@ impl Machine {
         let (attached, found, [layers]) =
             self.hanging.long(&self.context, "opening the image", move || Ok(open()))??;
         attached.warnings.iter().for_each(|text| self.context.event(EventLevel::Warning, text));
+        let qemu = self.config.qemu.clone();
         let running = self.running_mut()?;
-        let node = running.add_node(id, disk, layers, stays_thick)?;
+        let node = running.add_node(&qemu, id, disk, layers, stays_thick)?;
         running.hardware.inodes.extend(found);
         Ok(Added { node, is_attached: !attached.disks.is_empty() })
     }

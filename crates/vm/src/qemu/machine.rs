@@ -19,6 +19,7 @@ use crate::agent::GuestAgent;
 use crate::disk_move::{self, Job};
 use crate::lost_writes;
 use crate::pause::Pause;
+use crate::stall::StallGuard;
 use csv_resource_base::api::{Context, EventLevel, Failure, Resource, Spec};
 use csv_resource_base::keep;
 use csv_resource_base::mounts::Volumes;
@@ -99,12 +100,14 @@ pub(crate) struct Machine {
 
     pub(crate) hanging: Bounded,
     pause: Pause,
+    pub(super) stall: StallGuard,
 }
 
 impl Machine {
     pub(crate) fn open(spec: Spec, context: Context, config: Config) -> Result<Machine, Failure> {
         Ok(Machine {
             place: Place::of(context.node(), &spec.name)?,
+            stall: StallGuard::open(&context, &spec.name),
             agent: GuestAgent::open(&context.node().run_dir, &spec.name),
             context,
             name: spec.name,
@@ -445,6 +448,7 @@ impl Machine {
         (self.off, self.next_offline, self.kept_stopped) = (false, None, false);
         self.agent.forget();
         self.pause = Pause::default();
+        self.stall.forget();
         self.sent_paused = false;
         self.tidy();
         self.config = self.configured.clone();
@@ -594,7 +598,11 @@ impl Machine {
         let failed = lost_writes::failed_in_qemu(&blocks, &images).unwrap_or_else(|| paths.clone());
         lost_writes::check_nothing_lost(&mut self.hanging, failed)?;
         let served = self.hanging.call(READ_LIMIT, "reading the VM's images", move || {
-            let read = paths.iter().try_for_each(|path| read_first_block(path));
+            // QEMU still has an image that was deleted, such as a CD, or never had it.
+            let mut reads = paths.iter().map(|path| read_first_block(path));
+            let read = reads
+                .find(|read| read.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound))
+                .unwrap_or(Ok(()));
             match read {
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTCONN) => Ok(false),
                 other => other.map(|()| true).map_err(|error| error.to_string()),
@@ -651,6 +659,10 @@ impl Machine {
         if self.off {
             return Ok(());
         }
+        self.guard_against_stall();
+        if self.stall.is_holding() {
+            return self.look();
+        }
         // The guest stays paused until the volumes show which file is its disk.
         if let Err(failure) = disk_move::settle_switch(self) {
             return if self.running.is_some() { Ok(()) } else { Err(failure) };
@@ -669,6 +681,19 @@ impl Machine {
         }
 
         self.judge(&status?)
+    }
+
+    fn guard_against_stall(&mut self) {
+        let Some(running) = self.running.as_ref().filter(|running| running.phase == Phase::Running) else {
+            return;
+        };
+        let config = &self.config;
+        if self.stall.is_holding()
+            || config.is_windows
+            || config.disks.iter().any(|disk| disk.bus != super::disk::Bus::Virtio)
+        {
+            self.stall.check(running, config.disks.iter().map(|disk| disk.path.clone()), Instant::now());
+        }
     }
 
     /// A guest or a QEMU that waits for its images is silent, but has not failed.
@@ -790,8 +815,12 @@ impl Resource for Machine {
             Phase::Starting | Phase::Incoming | Phase::Off => return self.end(),
             Phase::Running => {}
         }
+        let until = Instant::now() + self.config.shutdown_timeout;
+        while self.next_offline != Some(OfflineAction::Kill) && self.stall.waits_until(until) {
+            self.guard_against_stall();
+        }
         // It can neither write what it has nor be saved.
-        if let Err(lost) = running.volumes.check().and_then(|()| disk_move::settle(self)) {
+        if let Err(lost) = self.running()?.volumes.check().and_then(|()| disk_move::settle(self)) {
             self.context.event(EventLevel::Warning, &format!("powering off the guest immediately: {lost}"));
             self.last_failure = Some(lost.to_string());
             return self.end();
@@ -853,6 +882,7 @@ impl Resource for Machine {
     }
 
     fn looks_alive(&mut self) -> Result<(), Failure> {
+        self.guard_against_stall();
         let mut look = self.look();
         // A guest that waits for its storage is not to wait for the next thorough look.
         let is_io_stopped = self.running.as_ref().is_some_and(|running| running.watch.is_io_stopped());
@@ -890,6 +920,7 @@ impl Resource for Machine {
 
     fn control(&mut self, verb: &str, arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         self.pause.check_verb(verb)?;
+        self.stall.check_verb(verb)?;
         self.verb(verb, arguments)
     }
 }

@@ -160,6 +160,13 @@ pub(crate) fn attach(context: &Context, Tap { name: tap, bridge, vlan, .. }: &Ta
     };
     // Leaving the bridge clears the VLANs that the tap had.
     run("ip", &["link", "set", "dev", tap, "down", "nomaster"])?;
+    // A bridge takes the lowest MTU and the lowest address of its ports, unless they were set explicitly.
+    let [a, b, c, d] = rand::random::<[u8; 4]>();
+    let address = format!("fe:ff:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
+    run("ip", &["link", "set", "dev", tap, "mtu", &bridge::attribute(bridge, "mtu"), "address", &address])?;
+    if bridge::would_take_address(bridge) {
+        run("ip", &["link", "set", "dev", bridge, "address", &bridge::attribute(bridge, "address")])?;
+    }
     run("ip", &["link", "set", "dev", tap, "master", bridge])?;
     if let Some(vlan) = vlan {
         let default = bridge::setting(bridge, "default_pvid");

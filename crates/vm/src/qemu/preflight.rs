@@ -1,12 +1,12 @@
 //! What is looked at before QEMU is started, and QEMU's own complaints in words that say what to do.
 
 use super::command::{Hardware, Start};
-use super::config::{Config, Serial};
+use super::config::{Accelerator, Config, Serial};
 use super::disk::{Layer, holders};
 use super::firmware;
 use super::foreign;
 use super::process::User;
-use csv_resource_base::api::{Context, Failure};
+use csv_resource_base::api::{Context, EventLevel, Failure};
 use csv_resource_base::run::Bounded;
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
@@ -52,9 +52,18 @@ pub(crate) fn check(
     let cards = config.nics.iter().filter(|nic| hardware.has_vhost && nic.can_use_vhost());
     let open_vhost = |_| File::options().read(true).write(true).open(super::command::VHOST_DEVICE).ok();
     let vhosts = cards.filter_map(open_vhost).map(OwnedFd::from).collect();
-    let (config, state_dir) = (config.clone(), context.node().state_dir.clone());
-    let work = move || Ok(open(&config, start, &state_dir, user));
+    let (own, state_dir) = (config.clone(), context.node().state_dir.clone());
+    let work = move || Ok(open(&own, start, &state_dir, user));
     let opened = hanging.long(context, "opening the VM's files", work)??;
+    for (disk, _) in config.disks.iter().zip(&opened.disks).filter(|(_, layers)| layers.is_empty()) {
+        context.event(
+            EventLevel::Warning,
+            &format!("the CD image {} does not exist, so its drive is empty", disk.path.display()),
+        );
+    }
+    if start == Start::Cold && config.accelerator == Accelerator::Auto && hardware.accelerator != "kvm" {
+        context.event(EventLevel::Warning, "this node has no KVM, so the guest is emulated and very slow");
+    }
     if let Some((level, text)) = opened.firmware.as_ref().and_then(|firmware| firmware.created.as_ref()) {
         context.event(*level, text);
     }
@@ -73,11 +82,16 @@ fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> 
         });
         copied.transpose()
     };
-    let disks = config.disks.iter().map(|disk| disk.open(config.allow_block_devices));
-    let disks = disks.collect::<Result<_, _>>()?;
+    let disks = config.disks.iter().map(|disk| disk.open_if_present(config.allow_block_devices));
+    let disks: Vec<Vec<Layer>> = disks.collect::<Result<_, _>>()?;
     // A guest that already runs on such an image continues with it.
     if start == Start::Cold {
-        config.disks.iter().try_for_each(foreign::refuse)?;
+        config
+            .disks
+            .iter()
+            .zip(&disks)
+            .filter(|(_, layers)| !layers.is_empty())
+            .try_for_each(|(disk, _)| foreign::refuse(disk))?;
     }
     let console =
         match &config.serial {

@@ -72,7 +72,13 @@ impl Process {
         }
         // setsid(1) execs without a fork here, so the child's number is QEMU's.
         let mut command = Command::new("setsid");
+        let name = place.dir.file_name().unwrap_or_default().to_string_lossy();
+        let scope = super::scope::prefix(&name, user);
+        if let Some(user) = user.filter(|_| scope.is_none()) {
+            command.uid(user.uid).gid(user.gid);
+        }
         command
+            .args(scope.into_iter().flatten())
             .arg(program)
             .args(&line.words)
             .current_dir("/")
@@ -81,9 +87,6 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(Stdio::from(file))
             .stderr(Stdio::from(again));
-        if let Some(user) = user {
-            command.uid(user.uid).gid(user.gid);
-        }
         let given = std::mem::take(&mut line.given).into_iter().zip(GIVEN_FIRST..);
         let given = given.map(|(parent_fd, child_fd)| FdMapping { parent_fd, child_fd }).collect();
         command.fd_mappings(given).map_err(|error| failed("passing file descriptors", &error))?;
@@ -190,9 +193,20 @@ pub(crate) fn installed_name(program: &str) -> &str {
     }
 }
 
+/// Changes when QEMU is installed, upgraded or removed.
+#[must_use]
+pub fn installed_version() -> Option<(u64, i64)> {
+    let meta = find(installed_name(super::config::QEMU))?.metadata().ok()?;
+    Some((meta.ino(), meta.ctime()))
+}
+
 pub(super) fn is_installed(program: &str) -> bool {
+    find(program).is_some()
+}
+
+fn find(program: &str) -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
-    which::which_in(program, Some(path), "/").is_ok()
+    which::which_in(program, Some(path), "/").ok()
 }
 
 /// QEMU processes of the machine in that place, without that of number `except`.

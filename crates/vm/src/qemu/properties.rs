@@ -141,6 +141,12 @@ fn devices() -> Vec<Property> {
             "VNC password; only the first 8 characters are significant",
         ),
         optional(
+            super::TABLET,
+            Form::Bool,
+            Some("false"),
+            "with vnc, add a USB tablet, so that the guest's pointer follows the viewer's; set for new VMs",
+        ),
+        optional(
             "guest_agent",
             Form::Bool,
             Some("false"),

@@ -47,7 +47,7 @@ pub(crate) fn of_disk(disk: &Disk) -> Result<Vec<Stamp>, Failure> {
             Failure::new(format!("the image {} cannot be read: {error}", layer.path.display()))
         })
     };
-    disk.open(true)?.iter().map(stamp).collect()
+    disk.open_if_present(true)?.iter().map(stamp).collect()
 }
 
 fn of_layer(layer: &Layer) -> io::Result<Stamp> {

@@ -216,7 +216,7 @@ impl FileIo {
     }
 
     /// The latest size that this node knows.
-    pub(super) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.cache.own_size().unwrap_or(self.known_size)
     }
 

@@ -158,7 +158,7 @@ impl VolumeClient {
     pub(crate) fn has_guest_lost(&self, inode: &Inode) -> bool {
         // The guest has stopped at an error. Under a direct table that error came from the LUN itself, past csvfs,
         // and may have been that of a flush.
-        if self.attached.may_have_failed_flush(inode.file) {
+        if self.attached.may_have_failed_flush(inode.file) && !self.finds_itself_fenced() {
             let text = format!("the LUN has failed a request from the attached disk of file {}", inode.file);
             self.events.report("data-lost", format!("{text}; writes that were not flushed may be lost"));
             let mut io = inode.io.lock();
@@ -172,6 +172,16 @@ impl VolumeClient {
         let untold = inode.io.lock().losses.untold();
         untold.into_iter().any(|handle| self.chan.guests.contains(handle))
             || self.open_as(inode.file).into_iter().any(|handle| self.lost.bars(handle))
+    }
+
+    /// A fence rejects a request before the array's cache sees it, so nothing is lost, and the request can be repeated.
+    fn finds_itself_fenced(&self) -> bool {
+        if let Some(Err(error)) =
+            self.modes.lun().filter(|_| !self.is_refused_by_lun()).map(|lun| lun.check_registered())
+        {
+            self.lun_lost(&error);
+        }
+        self.is_refused_by_lun()
     }
 
     /// The open files of this node that stand for `file`.

@@ -25,6 +25,7 @@ mod availability;
 mod checkpoints;
 mod clients;
 mod driver;
+mod fit;
 mod hear;
 mod hosts;
 mod incoming;
@@ -174,6 +175,7 @@ pub(crate) struct Groups {
     halted: AtomicBool,
     /// [`Groups::stop_all`] was called.
     finishing: AtomicBool,
+    pub(crate) fit: fit::FitWatch,
     /// The groups of paused guests, for this node's report.
     pub(crate) paused: Mutex<BTreeMap<String, u64>>,
     /// Groups whose guest agents respond, with their generations, for this node's report.
@@ -203,6 +205,7 @@ impl Groups {
             quiet: watch::Sender::new(false),
             halted: AtomicBool::new(false),
             finishing: AtomicBool::new(false),
+            fit: fit::FitWatch::default(),
             paused: Mutex::default(),
             ready: Mutex::default(),
             clients: clients::Clients::default(),
@@ -227,6 +230,7 @@ impl Groups {
         tokio::spawn(engine.clone().follow_groups());
         tokio::spawn(engine.clone().keep_checkpoints());
         tokio::spawn(engine.clone().watch_load());
+        tokio::spawn(fit::watch(engine.clone()));
         tokio::spawn(agents::watch(engine.clone()));
         clients::watch(engine);
         Ok(())

@@ -1,0 +1,48 @@
+//! Which VMs a node cannot run, by its own report. Placement, drains, validation and alerts all read it through [`obstacle`].
+
+use crate::db::{ClusterDb, Resource};
+use crate::failover::NodeReport;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A node's check of all VMs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Fit {
+    /// The highest revision of the VMs that were checked.
+    pub revision: u64,
+    pub has_kvm: bool,
+    /// The names of VMs, by what the node lacks for them. That is the end of a sentence about the node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub lacks: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// Why the node cannot run the VM in its present revision, if it has said so.
+#[must_use]
+pub fn obstacle<'a>(report: &'a NodeReport, vm: &Resource) -> Option<&'a str> {
+    let fit = report.fit.as_ref().filter(|fit| fit.revision >= vm.revision)?;
+    fit.lacks.iter().find(|(_, vms)| vms.contains(&vm.name)).map(|(why, _)| why.as_str())
+}
+
+/// Whether the node has yet to check the VM's latest edit.
+pub(super) fn is_unchecked(report: &NodeReport, vm: &Resource) -> bool {
+    vm.is_machine() && report.fit.as_ref().is_some_and(|fit| fit.revision < vm.revision)
+}
+
+/// The property with the CPU models of a node. A node without KVM has none.
+#[must_use]
+pub fn cpu_models_key(node: &str) -> String {
+    format!("cpu-models.{node}")
+}
+
+/// The property with the machine types of a node.
+#[must_use]
+pub fn machine_types_key(node: &str) -> String {
+    format!("machine-types.{node}")
+}
+
+/// The list in one of those properties.
+#[must_use]
+pub fn recorded(db: &ClusterDb, key: &str) -> Option<BTreeSet<String>> {
+    serde_json::from_str(db.properties.get(key)?).ok()
+}

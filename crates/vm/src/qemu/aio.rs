@@ -1,0 +1,40 @@
+//! How QEMU submits the I/O of a raw image file.
+//!
+//! With `aio=native`, `io_submit` blocks QEMU's main loop while a flush is pending, because FUSE holds the inode's lock for an fsync.
+//! io_uring never blocks and is as fast. QEMU's threads are the slower choice where it is missing.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::process::{Command, Stdio};
+
+const PROBE_LIMIT_S: &str = "30";
+
+/// The value of `aio` for the QEMU executable `program`.
+pub(super) fn for_files(program: &str) -> &'static str {
+    static HAS_IO_URING: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
+    // 1 leaves it to privileged processes, which the probe is and a VM is not.
+    let is_allowed =
+        !std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|value| value.trim() != "0");
+    if is_allowed && *HAS_IO_URING.lock().entry(program.to_owned()).or_insert_with(|| probe(program)) {
+        "io_uring"
+    } else {
+        "threads"
+    }
+}
+
+fn probe(program: &str) -> bool {
+    let script = "echo quit | timeout --signal=KILL \"$0\" \"$1\" -no-user-config -nodefaults -display none -machine none -monitor stdio \
+        -blockdev driver=file,node-name=probe,filename=/proc/self/exe,read-only=on,locking=off,aio=io_uring";
+    let mut qemu = Command::new("sh");
+    qemu.args(["-c", script, PROBE_LIMIT_S, super::process::installed_name(program)]);
+    qemu.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_qemu_without_io_uring_uses_threads() {
+        assert_eq!([super::probe("true"), super::probe("false")], [true, false]);
+        assert_eq!(super::for_files("false"), "threads");
+    }
+}
