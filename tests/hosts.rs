@@ -24,6 +24,8 @@ mod manual;
 mod outage;
 #[path = "hosts/power.rs"]
 mod power;
+#[path = "hosts/poweroff.rs"]
+mod poweroff;
 #[path = "hosts/replace.rs"]
 mod replace;
 #[path = "hosts/runner.rs"]
@@ -46,7 +48,7 @@ mod writer;
 use images::Image;
 use runner::Part;
 
-const PARTS: [Part; 20] = [
+const PARTS: [Part; 21] = [
     Part::new("look", look::run),
     Part::new("vlan", vlan::run),
     Part::new("update", upgrade::reinstall),
@@ -59,6 +61,7 @@ const PARTS: [Part; 20] = [
     Part::new("reboot", faults::reboot),
     Part::new("validate", validate::name_faults),
     Part::new("power", power::cut),
+    Part::new("poweroff", poweroff::run),
     Part::new("disks", disks::attach),
     Part::new("snapshots", snapshots::run),
     Part::new("move", disk_move::run),

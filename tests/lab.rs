@@ -33,6 +33,7 @@ mod networks;
 mod operations;
 mod outages;
 mod path_failover;
+mod planned_stops;
 mod posix;
 mod programs;
 mod proxmox_guests;

@@ -93,7 +93,7 @@ fn resources_wait_for_their_volume_and_start_when_it_is_back() -> anyhow::Result
 
     // More outages than the application has restarts.
     for _ in 0..2 {
-        lab.ctl("n1", &["volume", "offline", VOLUME])?;
+        lab.ctl("n1", &["volume", "offline", VOLUME, "--force"])?;
         waits_for_volume(groups, "app")?;
         lab.ctl("n1", &["volume", "online", VOLUME])?;
         all_run(groups, &[0; 3])?;
@@ -101,7 +101,7 @@ fn resources_wait_for_their_volume_and_start_when_it_is_back() -> anyhow::Result
 
     // The volume comes late: only after every resource has found that it is missing.
     let before = generations(groups)?;
-    lab.ctl("n1", &["volume", "offline", VOLUME])?;
+    lab.ctl("n1", &["volume", "offline", VOLUME, "--force"])?;
     power_cut(&lab)?;
     for (name, before) in RESOURCES.iter().zip(&before) {
         groups.wait(name, "to have a new owner", DEADLINE, |group| group.generation > *before)?;

@@ -47,16 +47,7 @@ pub(crate) fn image(guest: &str) -> String {
 
 /// The first sector of a guest that needs no system.
 pub(crate) fn boot_sector(dir: &Path) -> anyhow::Result<Vec<u8>> {
-    let (source, object) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/counter.s"), dir.join("counter.o"));
-    let made = dir.join("counter");
-    wait::run(Command::new("as").args(["--32", "-o"]).args([&object, &source]), TOOL_LIMIT)?.ok("as")?;
-    let mut link = Command::new("ld");
-    link.args(["-m", "elf_i386", "-Ttext", "0x7c00", "--oformat", "binary", "-o"]).args([&made, &object]);
-    wait::run(&mut link, TOOL_LIMIT)?.ok("ld")?;
-    let sector = fs::read(&made)?;
-    ensure!(sector.len() == SECTOR_BYTES, "the boot sector has {} bytes", sector.len());
-    Ok(sector)
+    csv_tests::slow_guest::assemble(&Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/counter.s"), dir)
 }
 
 /// Has libvirt start a guest on a host, and limits its CPU once it has booted.

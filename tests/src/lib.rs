@@ -40,6 +40,7 @@ pub mod page;
 pub mod preload;
 pub mod recorder;
 pub mod rng;
+pub mod slow_guest;
 pub mod tools;
 pub mod trouble;
 pub mod vm_disks;

@@ -84,6 +84,11 @@ fn groups_on(db: &ClusterDb, node: NodeId) -> impl Iterator<Item = &Group> {
     })
 }
 
+/// Whether a group of the node's earlier incarnation can still be given back to it, with its paused guests.
+fn may_resume(db: &ClusterDb, node: NodeId) -> bool {
+    db.groups.values().any(|group| group.want_online && group.owner == Some(node))
+}
+
 /// How long a stop waits for groups while none of them gets anywhere.
 #[must_use]
 pub fn group_limit_ms(db: &ClusterDb) -> u64 {
@@ -137,7 +142,9 @@ impl Stop {
         };
         let next = if !node.leaving {
             leave(local)
-        } else if groups_on(db, local.me).next().is_some() {
+        } else if groups_on(db, local.me).next().is_some()
+            || (local.has_resources && may_resume(db, local.me))
+        {
             Next::Wait
         } else {
             return Next::Done;

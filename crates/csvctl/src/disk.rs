@@ -113,9 +113,13 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
         DiskCommand::Grow { file, size } => {
             ensure!(size.is_multiple_of(FS_BLOCK_BYTES), "the size must be a multiple of 4K");
             let is_qcow2 = is_named_qcow2(&file);
-            let checked = if is_qcow2 { Ok(()) } else { images::check_raw(&file) };
+            let checked = if is_qcow2 {
+                csv_host::open_files::refuse_if_open(&config, &file)
+            } else {
+                images::check_raw(&file).map_err(Into::into)
+            };
             checked
-                .and_then(|()| images::grow(&config.mount_dir, &file, is_qcow2, size, Opener::Nobody))
+                .and_then(|()| Ok(images::grow(&config.mount_dir, &file, is_qcow2, size, Opener::Nobody)?))
                 .with_context(|| format!("cannot grow {}", file.display()))
         }
         DiskCommand::List => list(json),

@@ -7,9 +7,11 @@ use csv_cluster::db::volume::health::move_refusal;
 use csv_resource::types::holders::{self, Holder};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
+use csv_types::mount_point;
 use csv_types::{ModeKind, Reason};
 use csv_vm::libvirt;
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -64,6 +66,28 @@ fn refuse_as_only_path(config: &LocalConfig, volume: &str) -> anyhow::Result<()>
          node's path or shut them down; use --force to stop the node anyway",
         holders::list(guests.into_iter().collect())
     )
+}
+
+/// Refuses a file on a volume that is open on any node. Unlike QEMU's locks, this also finds a guest of Proxmox VE.
+pub fn refuse_if_open(config: &LocalConfig, file: &Path) -> anyhow::Result<()> {
+    let (real, root) = (file.canonicalize()?, config.mount_dir.canonicalize().unwrap_or_default());
+    let entry = real.strip_prefix(root).ok().and_then(|rest| rest.iter().next());
+    let Some(volume) = entry.and_then(|entry| mount_point::volume_at(&config.mount_dir, entry)) else {
+        return Ok(());
+    };
+    let mut open = crate::node::ask(config, crate::request::OpenFiles { volume, limit: ASK_LIMIT })?;
+    if let Some(users) = open.holders.remove(&real.metadata()?.ino()) {
+        let users = holders::list(users.iter().map(ToString::to_string).collect());
+        bail!("it is in use by {users}; stop its guest, or use `csvctl vm resize-disk` or Proxmox VE");
+    }
+    match open.unknown_nodes.first() {
+        Some(silent) => bail!(
+            "it may be in use on {}, which did not report its open files: {}",
+            silent.node,
+            silent.reason
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Whether a process belongs to the smbd that csvfs runs for other nodes. Their connections outlast a handover of the volume.

@@ -48,7 +48,7 @@ pub enum Message {
         incarnation: u64,
         /// By the sender's clock.
         sent_ms: u64,
-        report: NodeReport,
+        report: Box<NodeReport>,
         /// The leader's term, and what time it is in the cluster.
         time: Option<(u64, u64)>,
         /// What the leader says of the addressee.

@@ -16,7 +16,7 @@ const TICK_MS: u64 = 100;
 const OPEN_MS_MAX: u64 = 50;
 const ONLINE_MS_MAX: u64 = 400;
 const END_MS_MAX: u64 = 300;
-const SHUT_DOWN_MS_MAX: u64 = 10_000;
+const SHUT_DOWN_MS_MAX: u64 = 15_000;
 /// The call by which a host ends what it has, without being asked.
 const OWN_CALL: u64 = 0;
 /// The answer to a call for a resource that the host does not have.

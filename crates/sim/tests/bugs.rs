@@ -73,6 +73,7 @@ fn plan(nodes: u32, faults: Vec<(u64, Fault)>) -> Plan {
         loses_cache: false,
         aptpl: true,
         groups: false,
+        stops: false,
         guest: false,
         faults,
         quiet_ms: 40_000,

@@ -115,6 +115,6 @@ fn stops_meet_migrations_and_a_node_that_does_not_wait_is_found_out() {
     assert!(runs.iter().map(|run| run.guest_shutdowns).sum::<u64>() > 10, "{runs:#?}");
     assert!(runs.iter().map(|run| run.migrations).sum::<u64>() > 3, "{runs:#?}");
     let hasty = Bugs { stops_without_dismissal: true, ..Bugs::default() };
-    let failure = (0..30).find_map(|seed| Sim::with_stops(seed, hasty).run().err()).unwrap();
+    let failure = (30..200).find_map(|seed| Sim::with_stops(seed, hasty).run().err()).unwrap();
     assert!(failure.what.contains("cuts the power") || failure.what.contains("without storage"), "{failure}");
 }

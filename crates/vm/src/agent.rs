@@ -44,6 +44,9 @@ const EAGER: Duration = Duration::from_secs(60);
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 const OUTCOMES_MAX: usize = 16;
 
+/// What qemu-ga says of a command that its configuration or a freeze rules out.
+pub(crate) const DISABLED: &str = "has been disabled";
+
 /// Why a request has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
@@ -108,6 +111,8 @@ impl Request {
                 Ok(()) => !frozen,
                 Err(Error::Unsent(_)) => frozen,
                 Err(Error::Unanswered(_)) => false,
+                // A frozen agent always takes a thaw, so this one cannot freeze.
+                Err(Error::Refused(why)) if why.contains(DISABLED) => true,
                 // Windows reports at the thaw that it has ended the freeze early.
                 Err(Error::Refused(_)) => {
                     !frozen && matches!(channel.is_frozen(), Ok(false) | Err(Error::Refused(_)))

@@ -300,6 +300,23 @@ fn the_agent_of_a_guest_is_its_heartbeat() {
 }
 
 #[test]
+fn a_guest_that_stops_its_agent_has_not_failed() {
+    let (lab, name) = (Lab::new(), "no-agent");
+    let node = lab.node("n1");
+    let more = [("guest_agent", "true"), ("agent_timeout_s", "5")];
+    let mut vm = open(&node, name, &lab.properties(name, "agent agent-stops", &more));
+    vm.online().unwrap();
+    let began = Instant::now();
+    while !lab.console(name).lines().contains(&"guest: agent stopped".to_owned()) {
+        assert!(began.elapsed() < PATIENCE);
+        vm.is_alive().unwrap();
+    }
+    // Each check waits 2 s for the agent.
+    (0..4).for_each(|_| vm.is_alive().unwrap());
+    vm.terminate().unwrap();
+}
+
+#[test]
 fn a_guest_whose_storage_is_lost_waits_and_goes_on() {
     csv_skip::unless_privileged();
     let (lab, name) = (Lab::new(), "full");

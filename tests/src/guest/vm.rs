@@ -356,6 +356,15 @@ impl Vm {
         channel.wait_ready(REBOOT_LIMIT).inspect_err(|_| self.print_logs())
     }
 
+    /// Waits until a host has switched itself off.
+    ///
+    /// # Errors
+    /// It is off already, or stays on.
+    pub fn wait_off(&self) -> anyhow::Result<()> {
+        let Some((mut child, _channel)) = self.running().take() else { bail!("{} is off", self.name) };
+        wait::exit_within(&mut child, REBOOT_LIMIT).map(drop).inspect_err(|_| self.print_logs())
+    }
+
     fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let running = self.running();
         let (child, _) = running.as_ref().with_context(|| format!("{} is off", self.name))?;

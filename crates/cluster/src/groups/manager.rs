@@ -84,6 +84,10 @@ pub fn plan(db: &ClusterDb, view: &GroupView) -> Vec<Command> {
         take_offline(&mut planner, group);
     }
     if crate::stop::is_shutting_down(db, &view.reports) {
+        // A paused guest has to run to shut down.
+        for group in db.groups.values().filter(|group| group.want_online && !db.group_owner_stands(group)) {
+            resumes::resume(&mut planner, group);
+        }
         moves::drain(&mut planner);
         return planner.commands;
     }

@@ -19,7 +19,7 @@ fn release(bed: &mut Bed, node: u32) -> Next {
     loop {
         match Stop::default().release(&bed.db, local(bed, node, 0)) {
             Next::Propose(command) => drop(bed.ok(*command)),
-            other => return other,
+            last @ (Next::Wait | Next::Done | Next::GiveUp) => return last,
         }
     }
 }
@@ -48,8 +48,8 @@ fn add_group(bed: &mut Bed, name: &str, kind: &str, policy: GroupPolicy, node: u
     bed.online_group(name, node);
 }
 
-fn group_plan(bed: &Bed) -> Vec<Command> {
-    let view = GroupView {
+fn view(bed: &Bed) -> GroupView {
+    GroupView {
         now_unix_ms: bed.now,
         wall_unix_ms: bed.now,
         utc_offset_min: 0,
@@ -58,8 +58,11 @@ fn group_plan(bed: &Bed) -> Vec<Command> {
         quorum_age_ms: None,
         alone_ms: None,
         led_ms: None,
-    };
-    manager::plan(&bed.db, &view)
+    }
+}
+
+fn group_plan(bed: &Bed) -> Vec<Command> {
+    manager::plan(&bed.db, &view(bed))
 }
 
 #[test]
@@ -168,4 +171,20 @@ fn no_guest_is_handed_over_to_a_stopping_node_which_waits_until_the_move_is_canc
     assert_eq!(Stop::default().groups(&bed.db, local(&bed, 2, 0)), Next::Wait);
     bed.ok(Command::GroupReleaseCancelled { name, generation, node: n(1), reason });
     assert_eq!(Stop::default().groups(&bed.db, local(&bed, 2, 0)), Next::Done);
+}
+
+#[test]
+fn a_node_that_rejoins_during_a_shutdown_gets_its_paused_guests_back_to_shut_them_down() {
+    let mut bed = Bed::nodes(2);
+    add_group(&mut bed, "vm", "VirtualMachine", GroupPolicy::default(), 2);
+    bed.ok(Command::ClusterShutdown { reason: "test".into() });
+    bed.up(2);
+    announce(&mut bed, 2);
+    assert_eq!(
+        Stop::default().groups(&bed.db, Local { has_resources: true, ..local(&bed, 2, 0) }),
+        Next::Wait
+    );
+    let mut view = view(&bed);
+    view.reports.get_mut(&n(2)).unwrap().paused_groups.insert("vm".into(), bed.db.groups["vm"].generation);
+    assert!(matches!(manager::plan(&bed.db, &view)[..], [Command::GroupResume { .. }]));
 }

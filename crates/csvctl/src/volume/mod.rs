@@ -198,9 +198,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         let api = api()?;
         api.order("PUT", &path("volumes", &select::volume(&api, volume)?, "/mode"), &spec).map(drop)
     };
-    let switch = |name: &str, verb, no_wait, query: &str| {
-        api()?.order("POST", &(action("volumes", name, verb, no_wait) + query), &()).map(drop)
-    };
+    let post = |path: String| api()?.order("POST", &path, &()).map(drop);
     let same = ModeSpec::default();
     match command {
         VolumeCommand::Create(args) => create::run(args, target, json),
@@ -248,9 +246,9 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
                 )
             })
         }
-        VolumeCommand::Online { name } => switch(&name, "start", true, ""),
+        VolumeCommand::Online { name } => post(action("volumes", &name, "start", true)),
         VolumeCommand::Offline { name, force, no_wait } => {
-            switch(&name, "stop", no_wait, if force { "&force=true" } else { "" })
+            post(action("volumes", &name, "stop", no_wait) + if force { "&force=true" } else { "" })
         }
         VolumeCommand::Preferred { name, nodes } => {
             let spec = VolumeSpec { preferred: Some(nodes), ..VolumeSpec::default() };

@@ -289,7 +289,7 @@ impl Csvd {
     fn beat(&mut self, ctx: &mut Ctx<'_>, machine: &Machine) {
         let report = self.own_report(machine);
         for node in self.db.nodes.keys().copied().filter(|node| *node != self.me).collect::<Vec<_>>() {
-            let (incarnation, report) = (report.incarnation, report.clone());
+            let (incarnation, report) = (report.incarnation, Box::new(report.clone()));
             let time = self.raft.leads().then(|| (self.raft.term, self.cluster_ms(ctx)));
             let log_index = index(self.raft.log.len());
             let standing = self
@@ -398,7 +398,7 @@ impl Csvd {
                     self.clock.follow(unix_ms, at_ms);
                 }
                 self.heartbeat(ctx, &membership::Input::Beat { from, incarnation, sent_ms, at_ms });
-                self.reports.insert(from, report);
+                self.reports.insert(from, *report);
             }
             Message::Propose { proposal, envelope } => {
                 let envelope = Rc::new(Envelope { at_unix_ms: self.cluster_ms(ctx), ..(*envelope).clone() });

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const WATCH_MS: u64 = 500;
 /// The longest that a running guest may wait for its volume: a planned move, and a failover after a crash.
-const STALL_MS: [u64; 2] = [12_000, 30_000];
+const STALL_MS: [u64; 2] = [6_000, 30_000];
 
 #[derive(Debug, Default)]
 pub(super) struct Stops {

@@ -1,7 +1,7 @@
 //! The agent of a libvirt guest. `qemu-agent-command` would mark the domain as tainted, so only libvirt's own commands are used.
 
 use super::virsh::Virsh;
-use crate::agent::{Channel, Error, FREEZE_LIMIT, THAW_LIMIT};
+use crate::agent::{Channel, DISABLED, Error, FREEZE_LIMIT, THAW_LIMIT};
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,11 +20,18 @@ impl DomainAgent {
     }
 }
 
+fn is_closed_port(node: roxmltree::Node<'_, '_>) -> bool {
+    node.attribute("name") == Some("org.qemu.guest_agent.0")
+        && node.attribute("state") == Some("disconnected")
+}
+
+/// libvirt may translate its messages, but not the name of the agent's command. What is not recognised causes a thaw.
 fn classify(why: String) -> Error {
     let has = |parts: &[&str]| parts.iter().any(|part| why.contains(part));
-    if has(&["unable to execute QEMU agent command", "agent is not configured"]) {
+    if has(&["'guest-", "agent is not configured"]) {
         Error::Refused(why)
-    } else if has(&["agent is not connected", "domain is not running"]) {
+    } else if has(&["agent is not connected", "not available", "state change lock", "domain is not running"])
+    {
         Error::Unsent(why)
     } else {
         Error::Unanswered(why)
@@ -34,14 +41,19 @@ fn classify(why: String) -> Error {
 impl Channel for DomainAgent {
     /// libvirt keeps the channel until the agent answers or closes it, whether or not virsh waits.
     fn set_frozen(&self, frozen: bool, _: &AtomicBool) -> Result<(), Error> {
+        let xml =
+            self.virsh.ask(&["dumpxml", &self.uuid]).map_err(|failure| Error::Unsent(failure.to_string()))?;
+        if super::xml::parse(&xml).is_ok_and(|live| live.descendants().any(is_closed_port)) {
+            return Err(Error::Unsent("it is not running in the guest".to_owned()));
+        }
         let (command, limit) = if frozen { ("domfsfreeze", FREEZE_LIMIT) } else { ("domfsthaw", THAW_LIMIT) };
         self.run(&[command], limit).map(drop)
     }
 
-    /// libvirt has no query for this, but a frozen agent gives it as the reason for refusing another one.
+    /// libvirt has no query for this, but a frozen agent refuses other ones.
     fn is_frozen(&self) -> Result<bool, Error> {
         match self.time() {
-            Err(Error::Refused(why)) => Ok(why.contains("frozen")),
+            Err(Error::Refused(why)) => Ok(why.contains(DISABLED)),
             other => other.map(|_| false),
         }
     }

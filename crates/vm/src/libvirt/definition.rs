@@ -83,7 +83,7 @@ impl Definition {
         let tagged_links = vlan::tagged_links(text)?;
         let is_timed = |disk: Node<'_, '_>| {
             disk.has_tag_name("disk")
-                && child(disk, "source").is_some()
+                && disk.attribute("device") != Some("cdrom")
                 && super::xml::attribute(disk, "target", "bus") != Some("virtio")
         };
         let has_disk_timeouts = root.descendants().any(|node| is_timed(node) || node.has_tag_name("hyperv"));

@@ -93,17 +93,8 @@ impl Machine {
             "kill" => Ok(self.offline_by(OfflineAction::Kill)),
             "ping-agent" => self.ping_agent(),
             "freeze" if !self.config.guest_agent => Ok(json!(Freezing { frozen: false, is_pending: false })),
-            "freeze" => {
-                self.online_running()?;
-                self.follow_guest();
-                self.agent.freeze(&self.agent_socket(), arguments)
-            }
-            "thaw" if !self.config.guest_agent => Err(no_agent()),
-            "thaw" => {
-                self.online_running()?;
-                self.follow_guest();
-                self.agent.thaw(&self.agent_socket(), arguments)
-            }
+            "freeze" => self.reach_agent().and_then(|socket| self.agent.freeze(&socket, arguments)),
+            "thaw" => self.reach_agent().and_then(|socket| self.agent.thaw(&socket, arguments)),
             "discard-saved" => Ok(json!({ "discarded": self.discard_saved()? })),
             "screendump" => self.screendump(arguments),
             "qmp" => self.raw(arguments),
@@ -128,15 +119,21 @@ impl Machine {
         }
     }
 
-    fn ping_agent(&self) -> Result<Value, Failure> {
+    fn reach_agent(&mut self) -> Result<super::agent::Socket, Failure> {
         if !self.config.guest_agent {
-            return Err(no_agent());
+            return Err(Failure::Config("the VM has no guest agent; set guest_agent=true".into()));
         }
         self.online_running()?;
+        self.follow_guest();
+        Ok(self.agent_socket())
+    }
+
+    fn ping_agent(&mut self) -> Result<Value, Failure> {
+        let socket = self.reach_agent()?;
         if self.agent.is_busy() {
             return Err(Failure::new("the guest agent is freezing or thawing the guest's file systems"));
         }
-        self.agent_socket().ping().map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
+        socket.ping().map_err(|why| Failure::new(format!("cannot reach the guest agent: {why}")))
     }
 
     fn screendump(&mut self, arguments: &Value) -> Result<Value, Failure> {
@@ -229,8 +226,4 @@ impl Machine {
             "saved_state": self.state_path(),
         })
     }
-}
-
-fn no_agent() -> Failure {
-    Failure::Config("the VM has no guest agent; set guest_agent=true".into())
 }

@@ -71,7 +71,8 @@ pub(crate) fn restored_properties(original: &Properties, renames: &Properties) -
 
 /// The properties that can run a program on a node, or reach files other than `files` and ISO images below `mount_dir`.
 pub(crate) fn privileged(properties: &Properties, files: &Properties, mount_dir: &Path) -> Vec<String> {
-    const HARMLESS: [&str; 20] = [
+    const HARMLESS: [&str; 21] = [
+        super::TABLET,
         super::GENERATION_ID,
         super::VHOST_NET,
         super::HOTPLUG,

@@ -687,12 +687,13 @@ impl Machine {
         let Some(running) = self.running.as_ref().filter(|running| running.phase == Phase::Running) else {
             return;
         };
-        let config = &self.config;
+        // A CD that nobody reads is no reason to pause a guest.
+        let disks = self.config.disks.iter().filter(|disk| !disk.is_cd());
         if self.stall.is_holding()
-            || config.is_windows
-            || config.disks.iter().any(|disk| disk.bus != super::disk::Bus::Virtio)
+            || self.config.is_windows
+            || disks.clone().any(|disk| disk.bus != super::disk::Bus::Virtio)
         {
-            self.stall.check(running, config.disks.iter().map(|disk| disk.path.clone()), Instant::now());
+            self.stall.check(running, disks.map(|disk| disk.path.clone()), Instant::now());
         }
     }
 

@@ -28,6 +28,7 @@ agent() {
             continue
         fi
         asked agent-dies && [ $answered -ge 2 ] && continue
+        asked agent-stops && [ $answered -ge 2 ] && exec 3>&- && echo "guest: agent stopped" && return
         case $line in
             *guest-sync-delimited*)
                 id=${line##*\"id\":}

@@ -526,8 +526,12 @@ impl ClusterDb {
         };
         let (to, cause) = (*to, *cause);
         let (from, shown) = (self.node_name(node), self.node_name(to));
+        // libvirt has ended the source of a guest that it has sent, so the way back would be another migration.
+        let has_no_copy = self.resources.values().any(|of| of.group == name && of.kind == "LibvirtDomain");
         let takes_it = |node: &&super::super::Node| {
-            if self.feature_level >= STOPS_LEVEL { node.receives_guests() } else { node.is_up() }
+            self.feature_level < STOPS_LEVEL && node.is_up()
+                || node.receives_guests()
+                || has_no_copy && node.is_up() && node.is_working()
         };
         let there = self.nodes.get(&to).filter(takes_it).map(|node| node.incarnation);
         let Some(incarnation) = there else {

@@ -360,7 +360,9 @@ impl Driver {
             return;
         }
         for (name, config) in mine {
-            if self.paused.is_pausing(&name) {
+            // A guest that was paused during its handover resumes only when that can no longer be committed.
+            let is_undecided = self.migrating.contains(&name) && !self.driven.contains_key(&name);
+            if self.paused.is_pausing(&name) || is_undecided {
                 continue;
             }
             let generation = config.group.generation;

@@ -66,13 +66,15 @@ impl Migrations {
 
     /// Returns the groups whose arrived guests have become leftovers.
     pub(super) fn forget_stale(&mut self, db: &ClusterDb, me: NodeId, is_finishing: bool) -> Vec<String> {
-        let is_stale = |name: &String, generation: &mut u64| {
+        let is_stale = |(name, generation): &(String, u64)| {
             let is_gone = |group: &Group| {
                 group.generation > *generation || group.generation == *generation && group.owner != Some(me)
             };
             is_finishing || db.groups.get(name).is_none_or(is_gone)
         };
-        self.arrived.extract_if(.., is_stale).map(|(name, _)| name).collect()
+        let stale: BTreeMap<String, u64>;
+        (stale, self.arrived) = std::mem::take(&mut self.arrived).into_iter().partition(is_stale);
+        stale.into_keys().collect()
     }
 
     /// The groups that were handed over to an earlier incarnation.
