@@ -47,7 +47,7 @@ export function General(): ReactNode {
             />
           </Panel>
           <Backup name={status.name} />
-<Shutdown name={status.name} />
+          <Shutdown name={status.name} />
         </>
       )}
     </Loaded>

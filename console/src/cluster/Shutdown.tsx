@@ -56,7 +56,8 @@ export function Shutdown({ name }: { name: string }): ReactNode {
 
 function ShutdownDialog(opened: Opened): ReactNode {
   const [force, setForce] = useState(false);
-  const begin = (title: string) => submit(title, "POST", "/v1/shutdown" + query({ force: force || undefined }));
+  const begin = (title: string) =>
+    submit(title, "POST", "/v1/shutdown" + query({ force: force || undefined }));
   return (
     <Dialog {...opened} isDanger onConfirm={begin}>
       <p>

@@ -51,7 +51,7 @@ export function NewVolume() {
 function Steps() {
   const { run, isBusy, failure } = useAttempt();
   const [force, setForce] = useState(false);
-const [isUnfenced, setUnfenced] = useState(false);
+  const [isUnfenced, setUnfenced] = useState(false);
   const [hasPool, setHasPool] = useState(false);
   const [lun, setLun] = useState<Lun>();
   const [name, setName] = useState("");
@@ -62,7 +62,15 @@ const [isUnfenced, setUnfenced] = useState(false);
     .some((taken) => taken.toLowerCase() === name.toLowerCase());
   const isComplete = lun && name && !isTaken;
   const make = () =>
-    void run(() => lun && create(name, lun, fs, { force, xfs_exchange: hasPool && fs === "xfs", without_reservations: isUnfenced }));
+    void run(
+      () =>
+        lun &&
+        create(name, lun, fs, {
+          force,
+          xfs_exchange: hasPool && fs === "xfs",
+          without_reservations: isUnfenced,
+        }),
+    );
 
   return (
     <Wizard navAriaLabel="Steps" shouldFocusContent onClose={leave} onSave={make}>
@@ -118,9 +126,14 @@ const [isUnfenced, setUnfenced] = useState(false);
               title={`${lun.device} will be formatted, and all data on it will be lost.`}
             />
             {(isUnfenced || failure?.detail.includes("--without-reservations")) && (
-              <CheckField label="Accept a LUN without reservations" help="Nothing can then stop a hung node from writing to it, which can destroy the volume." value={isUnfenced} onChange={setUnfenced} />
+              <CheckField
+                label="Accept a LUN without reservations"
+                help="Nothing can then stop a hung node from writing to it, which can destroy the volume."
+                value={isUnfenced}
+                onChange={setUnfenced}
+              />
             )}
-{failure && <Trouble problem={failure} />}
+            {failure && <Trouble problem={failure} />}
           </div>
         )}
       </WizardStep>

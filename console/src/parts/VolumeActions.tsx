@@ -7,7 +7,7 @@ import type { ModeSpec, Volume, VolumeMove } from "../api/types";
 import { volumeTitle } from "../volumes/names";
 import { RenameDialog } from "../volumes/RenameDialog";
 import { SettingsDialog } from "../volumes/SettingsDialog";
-import { Choice,  Dialog, DialogAction, type Opened, useTargets } from "./Dialog";
+import { Choice, Dialog, DialogAction, type Opened, useTargets } from "./Dialog";
 import { CheckField } from "./Fields";
 import { Action } from "./Page";
 
@@ -59,8 +59,13 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
         dialog={(opened) => <RenameDialog {...opened} volume={volume} />}
       />
       {(volume.online || state !== "offline") && (
-        <DialogAction verb="Take offline" {...administering} isDanger dialog={(opened) => <OfflineDialog {...opened} volume={volume} />} />
-)}
+        <DialogAction
+          verb="Take offline"
+          {...administering}
+          isDanger
+          dialog={(opened) => <OfflineDialog {...opened} volume={volume} />}
+        />
+      )}
       <DialogAction
         verb="Remove"
         {...administering}
@@ -74,11 +79,17 @@ export function VolumeActions({ volume }: { volume: Volume }): ReactNode {
 
 function OfflineDialog({ volume, ...opened }: DialogProps): ReactNode {
   const [force, setForce] = useState(false);
-  const stop = (title: string) => submit(title, "POST", path`/v1/volumes/${volume.name}/stop` + query({ force: force || undefined }));
+  const stop = (title: string) =>
+    submit(title, "POST", path`/v1/volumes/${volume.name}/stop` + query({ force: force || undefined }));
   return (
     <Dialog {...opened} isDanger onConfirm={stop}>
       <p>No node can read or write {opened.on} while it is offline. Stop the virtual machines on it first.</p>
-      <CheckField label="Go ahead although guests are running from it" help="They lose their storage." value={force} onChange={setForce} />
+      <CheckField
+        label="Go ahead although guests are running from it"
+        help="They lose their storage."
+        value={force}
+        onChange={setForce}
+      />
     </Dialog>
   );
 }

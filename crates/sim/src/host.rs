@@ -106,6 +106,8 @@ struct Resource {
     paused: Option<u64>,
     /// It has migrated here, and has not run yet.
     has_arrived: bool,
+    /// Its QEMU is being started, so the guest has not run yet.
+    is_booting: bool,
     /// The key under which its disk was taken.
     key: Option<u64>,
     /// The call under way, the number of its step, and the step.
@@ -122,6 +124,7 @@ impl Resource {
             online: false,
             paused: None,
             has_arrived: false,
+            is_booting: false,
             key: None,
             doing: None,
             waiting,
@@ -129,7 +132,7 @@ impl Resource {
     }
 
     fn has_guest(&self) -> bool {
-        self.kind == Kind::Guest && (self.online || self.paused.is_some())
+        self.kind == Kind::Guest && !self.is_booting && (self.online || self.paused.is_some())
     }
 
     fn pause(&mut self, generation: u64) -> Result<bool, String> {
@@ -322,6 +325,7 @@ impl Host {
                 OPEN_MS_MAX
             }
             Entry::Online => {
+                resource.is_booting = !resource.has_arrived && !resource.online;
                 if resource.kind == Kind::Guest && !std::mem::take(&mut resource.has_arrived) {
                     if resource.paused.is_some() {
                         ctx.observe(Observation::GuestKilled(name.to_owned()));
@@ -376,6 +380,7 @@ impl Host {
                         return next(ctx, unregister(None));
                     }
                 }
+                resource.is_booting = false;
                 let online = resource.online;
                 self.finish(ctx, &name, Ok(online));
             }

@@ -106,7 +106,10 @@ fn runs_do_something() {
 #[test]
 fn no_stop_harms_a_guest() {
     let from = number("CSV_SIM_FROM").unwrap_or(0);
-    all_well_in(Sim::with_stops, from..from + number("CSV_SIM_SEEDS").unwrap_or(FRESH));
+    all_well_in(
+        Sim::with_stops,
+        (from..from + number("CSV_SIM_SEEDS").unwrap_or(FRESH)).chain([5878, 12_201, 12_460, 17_600]),
+    );
 }
 
 #[test]

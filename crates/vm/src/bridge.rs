@@ -25,18 +25,21 @@ pub(super) fn attribute(device: &str, name: &str) -> String {
         .to_owned()
 }
 
+pub(super) fn ports(bridge: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(Path::new("/sys/class/net").join(bridge).join("brif"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    entries.map(|port| port.file_name().to_string_lossy().into_owned()).collect()
+}
+
 /// Whether the bridge would change its address to that of a tap: it has none that was set, and no port with a lower one.
 pub(super) fn would_take_address(bridge: &str) -> bool {
     const WAS_SET: &str = "3";
     let own = attribute(bridge, "address");
-    let mut ports = std::fs::read_dir(Path::new("/sys/class/net").join(bridge).join("brif"))
-        .into_iter()
-        .flatten()
-        .flatten();
     attribute(bridge, "addr_assign_type") != WAS_SET
         && own != "00:00:00:00:00:00"
-        && (own.as_str() >= "fe:ff"
-            || !ports.any(|port| attribute(&port.file_name().to_string_lossy(), "address") == own))
+        && (own.as_str() >= "fe:ff" || !ports(bridge).iter().any(|port| attribute(port, "address") == own))
 }
 
 pub(super) fn filters_vlans(bridge: &str) -> bool {

@@ -147,7 +147,7 @@ impl<'a> Planner<'a> {
         best.ok_or_else(|| self.blocked(volume, not))
     }
 
-    /// The owner of last resort while nodes stop: the one that will be there longest.
+    /// The owner of last resort: the one that will be there longest.
     pub(super) fn stand_in(&self, volume: &Volume, not: Option<NodeId>) -> Option<&'a Node> {
         let others = self.db.nodes.values().filter(|node| Some(node.id) != not);
         others

@@ -15,7 +15,7 @@
 //! * A `Failed` volume is retried, soon at first and then rarely (`retries.rs`).
 //! * An owner that is draining or leaving: planned moves, at most `max_parallel_moves` at a time. A merely paused owner keeps
 //!   what it has, as in Windows.
-//! * While nodes stop, a volume that no active node can take stays with its owner, or goes to a paused or stopping node.
+//! * While nodes stop or VMs run, a volume that no active node can take stays with its owner, or goes to a paused or stopping node.
 //! * A new volume waits a moment for a better owner whose csvfs is still starting; the node that added it is always ready first.
 //! * No node can take it: said once per reason, then wait.
 //! * After a join: one move at a time of volumes placed before the join, to a node that is preferred more, or, among

@@ -45,7 +45,9 @@ fn add_group(bed: &mut Bed, name: &str, kind: &str, policy: GroupPolicy, node: u
     bed.ok(Command::GroupAdd { name: name.into(), policy });
     let resource = crate::db::NewResource { kind: kind.into(), ..new_resource(name, name, "") };
     bed.ok(Command::ResourceAdd { resource });
-    bed.online_group(name, node);
+    bed.ok(Command::GroupOnline { name: name.into() });
+    bed.assign_group(name, node);
+    bed.ok(bed.group_status_command(name, GroupState::Online, crate::db::ResourceState::Online));
 }
 
 fn view(bed: &Bed) -> GroupView {

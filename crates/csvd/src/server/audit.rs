@@ -44,12 +44,13 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
         Is::RecordRepair(ask) => {
             format!("volume check or repair: {} is {}", ask.key, ask.value.as_deref().unwrap_or("cleared"))
         }
-        Is::Status(_) | Is::CatchUp(_) | Is::Db(_) | Is::Check(_) | Is::FenceTest(_) => return Ok(None),
+        Is::Status(_) | Is::CatchUp(_) | Is::Db(_) | Is::Check(_) | Is::FenceTest(_) | Is::OpenFiles(_) => {
+            return Ok(None);
+        }
         Is::Command(_)
         | Is::Networks(_)
         | Is::CatchUpBriefly(_)
         | Is::TaskProgress(_)
-        | Is::OpenFiles(_)
         | Is::ResourceTypes(_)
         | Is::BalanceDryRun(_)
         | Is::MoveProgress(_)

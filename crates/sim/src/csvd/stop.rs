@@ -30,7 +30,7 @@ impl Csvd {
     #[must_use]
     pub fn has_no_leader(&self, now_ms: u64) -> bool {
         let limit_ms = csv_cluster::timers::Timers::of(&self.db).self_fence_ms;
-        self.last_contact_ms.is_none_or(|at_ms| now_ms + 2 * super::WATCH_MS >= at_ms + limit_ms)
+        self.last_contact_ms.is_none_or(|at_ms| now_ms + 5 * super::WATCH_MS >= at_ms + limit_ms)
     }
 
     pub(super) fn has_volumes(&self) -> bool {

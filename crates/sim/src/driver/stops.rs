@@ -9,8 +9,9 @@ use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 const WATCH_MS: u64 = 500;
-/// The longest that a running guest may wait for its volume: a planned move, and a failover after a crash.
-const STALL_MS: [u64; 2] = [6_000, 30_000];
+/// The longest that a running guest may wait for its volume: a planned move whose fence waits for a lease, and a
+/// failover after a crash.
+const STALL_MS: [u64; 2] = [2 * crate::LEASE_MS, 30_000];
 
 #[derive(Debug, Default)]
 pub(super) struct Stops {

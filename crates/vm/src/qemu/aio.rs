@@ -3,23 +3,19 @@
 //! With `aio=native`, `io_submit` blocks QEMU's main loop while a flush is pending, because FUSE holds the inode's lock for an fsync.
 //! io_uring never blocks and is as fast. QEMU's threads are the slower choice where it is missing.
 
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use super::config::QEMU;
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
 const PROBE_LIMIT_S: &str = "30";
 
-/// The value of `aio` for the QEMU executable `program`.
+/// The value of `aio` for the QEMU executable `program`. Only the distribution's is probed, because the probe runs as root.
 pub(super) fn for_files(program: &str) -> &'static str {
-    static HAS_IO_URING: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
+    static HAS_IO_URING: LazyLock<bool> = LazyLock::new(|| probe(QEMU));
     // 1 leaves it to privileged processes, which the probe is and a VM is not.
     let is_allowed =
         !std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|value| value.trim() != "0");
-    if is_allowed && *HAS_IO_URING.lock().entry(program.to_owned()).or_insert_with(|| probe(program)) {
-        "io_uring"
-    } else {
-        "threads"
-    }
+    if is_allowed && program == QEMU && *HAS_IO_URING { "io_uring" } else { "threads" }
 }
 
 fn probe(program: &str) -> bool {
@@ -35,6 +31,6 @@ mod tests {
     #[test]
     fn a_qemu_without_io_uring_uses_threads() {
         assert_eq!([super::probe("true"), super::probe("false")], [true, false]);
-        assert_eq!(super::for_files("false"), "threads");
+        assert_eq!(super::for_files("true"), "threads");
     }
 }

@@ -532,7 +532,10 @@ mod tests {
         };
         let first = blockdev("\"disk0\"");
         assert_eq!((&first["cache"]["direct"], &first["file"]["locking"]), (&json!(true), &json!("on")));
-        assert_eq!(first["file"]["aio"], "native");
+        assert!(
+            first["file"]["aio"] == "io_uring" || first["file"]["aio"] == "threads",
+            "io_submit would block"
+        );
         let name = first["file"]["filename"].as_str().unwrap();
         assert_eq!(whole.in_names(format!("cannot open {name}")), "cannot open /a,b");
         let base = &blockdev("\"disk2\"")["backing"];

@@ -121,6 +121,8 @@ pub(crate) fn tap_name(cluster: &str, vm: &str, run_dir: &str, index: usize) -> 
     name
 }
 
+const DEFAULT_MTU: &str = "1500";
+
 /// Makes a tap, which is there for as long as somebody has it open.
 pub(crate) fn open_tap(name: &str) -> Result<OwnedFd, Failure> {
     let failed = |error: std::io::Error| {
@@ -163,7 +165,13 @@ pub(crate) fn attach(context: &Context, Tap { name: tap, bridge, vlan, .. }: &Ta
     // A bridge takes the lowest MTU and the lowest address of its ports, unless they were set explicitly.
     let [a, b, c, d] = rand::random::<[u8; 4]>();
     let address = format!("fe:ff:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
-    run("ip", &["link", "set", "dev", tap, "mtu", &bridge::attribute(bridge, "mtu"), "address", &address])?;
+    let mtu = bridge::attribute(bridge, "mtu");
+    run("ip", &["link", "set", "dev", tap, "mtu", &mtu, "address", &address])?;
+    // It would return to the default when its last port leaves. Only a change counts as explicit.
+    if mtu != DEFAULT_MTU && bridge::ports(bridge).is_empty() {
+        run("ip", &["link", "set", "dev", bridge, "mtu", DEFAULT_MTU])?;
+        run("ip", &["link", "set", "dev", bridge, "mtu", &mtu])?;
+    }
     if bridge::would_take_address(bridge) {
         run("ip", &["link", "set", "dev", bridge, "address", &bridge::attribute(bridge, "address")])?;
     }

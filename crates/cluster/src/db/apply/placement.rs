@@ -221,9 +221,11 @@ impl ClusterDb {
                 return Err(Self::volume_state(volume, &why));
             }
             None => {}
+            // A planned move goes to a stand-in only to free a node that is stopping.
             Some(to)
-                if self.nodes.get(&to).is_some_and(|node| node.leaving)
-                    && self.feature_level >= super::super::STOPS_LEVEL =>
+                if self.nodes.get(&to).is_some_and(|node| {
+                    node.leaving || !node.takes_volumes() && !self.is_any_node_leaving()
+                }) && self.feature_level >= super::super::STOPS_LEVEL =>
             {
                 let why = "it cannot be assigned a volume; choose a node that is Up";
                 return Err(Self::node_state(self.need_node(to)?, at, why));

@@ -2,7 +2,7 @@
 
 use super::super::command::Answer;
 use super::super::events::EventKind;
-use super::super::{ClusterDb, Node, STOPS_LEVEL, StopStage};
+use super::super::{ClusterDb, Node, ResourceState, STOPS_LEVEL, StopStage};
 use super::{At, done, unchanged};
 use csv_types::NodeId;
 
@@ -64,14 +64,21 @@ impl ClusterDb {
         done()
     }
 
-    /// Whether `node` may own a volume that no active node can take. While nodes stop, guests need their volumes more than a node needs
-    /// to be left alone.
+    /// Whether `node` may own a volume that no active node can take. Guests need their volumes more than a node needs to be left alone.
     #[must_use]
     pub fn may_stand_in(&self, node: &Node) -> bool {
         self.feature_level >= STOPS_LEVEL
             && node.is_up()
             && node.stop_stage != StopStage::Dismissed
-            && self.nodes.values().any(|node| node.leaving)
+            && (self.is_any_node_leaving()
+                || self
+                    .resources
+                    .values()
+                    .any(|of| of.is_machine() && of.status.state == ResourceState::Online))
             && self.nodes.values().any(Node::is_working)
+    }
+
+    pub(super) fn is_any_node_leaving(&self) -> bool {
+        self.nodes.values().any(|node| node.leaving)
     }
 }

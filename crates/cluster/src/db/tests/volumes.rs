@@ -111,11 +111,16 @@ fn volumes_go_only_to_nodes_that_take_them() {
     bed.volume("V", 1);
     bed.ok(Command::NodePause { node: n(2), drain: false });
     bed.down(3);
-    bed.ok(Command::NodeLeave { node: n(4), incarnation: 1 });
-    for (to, word) in [(2, "Paused"), (3, "Down"), (4, "Draining"), (9, "no node number 9")] {
+    for (to, word) in [(2, "Paused"), (3, "Down"), (9, "no node number 9")] {
         bed.refused(bed.assign_command("V", to), word);
         bed.refused(release(&bed, to), word);
     }
+    bed.ok(Command::NodeLeave { node: n(4), incarnation: 1 });
+    bed.refused(release(&bed, 4), "Draining");
+    assert!(
+        [2, 4].iter().all(|node| bed.db.may_stand_in(&bed.db.nodes[&n(*node)])),
+        "as a last resort during a stop"
+    );
     let epoch = bed.db.volumes["V"].epoch;
     bed.ok(release(&bed, 1));
     bed.ok(Command::VolumeReleased { name: "V".into(), epoch, node: n(1) });
