@@ -75,6 +75,9 @@ fn open_outcomes(fs: &HiddenFs, options: &Options) -> OutcomeLog {
     })
 }
 
+/// A stop waits up to twice this long for a node without a connection.
+const RECONNECT_WAIT: Duration = Duration::from_secs(1);
+
 impl Coordinator {
     /// Starts serving a mounted file system. When nodes had sessions at the former coordinator, the first
     /// `lease_ms` and a margin are a grace period for them, and more if they need it.
@@ -167,7 +170,17 @@ impl Coordinator {
             let _sent = done.send(());
         });
         let limit = Duration::from_millis(self.options.lease_ms + 2 * self.options.recall_ms) + LEASE_MARGIN;
-        if wait.recv_timeout(limit).is_err() {
+        // A node that has stopped at the same time returns nothing, and nobody is left to fence it.
+        let (began, mut was_lost) = (Instant::now(), false);
+        let is_returned = loop {
+            let is_returned = wait.recv_timeout(RECONNECT_WAIT).is_ok();
+            let is_lost = self.core.lock().sessions.values().any(|session| session.outbox.is_none());
+            if is_returned || (is_lost && was_lost) || began.elapsed() >= limit {
+                break is_returned;
+            }
+            was_lost = is_lost;
+        };
+        if !is_returned {
             self.event(
                 "stop",
                 "not all layouts were returned in time; the next coordinator will recover the files"

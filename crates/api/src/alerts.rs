@@ -219,7 +219,8 @@ impl Facts {
             if std::mem::replace(&mut expected, event.number + 1) != event.number {
                 started.retain(|_, is_recent| *is_recent);
             }
-            if is(EventKind::GroupWanted) {
+            // A group that its owner has released was stopped in good order, as by a shutdown.
+            if is(EventKind::GroupWanted) || is(EventKind::GroupReleased) {
                 started.insert(&event.subject, is_recent);
             } else if is(EventKind::GroupAssigned) && started.remove(&event.subject).is_none() && is_recent {
                 placed.insert(&event.subject, event);

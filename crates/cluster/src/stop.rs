@@ -14,7 +14,8 @@
 mod tests;
 
 use crate::db::{
-    ClusterDb, Command, Group, GroupState, Node, Resource, STOPS_LEVEL, StopStage, VolumeState, Witness,
+    ClusterDb, Command, Group, GroupState, Node, Resource, ResourceState, STOPS_LEVEL, StopStage,
+    VolumeState, Witness,
 };
 use crate::failover::NodeReport;
 use crate::quorum::{VoterId, has_quorum};
@@ -47,12 +48,22 @@ pub fn plan(
     db: &ClusterDb,
     reports: &BTreeMap<NodeId, NodeReport>,
     voters: &BTreeSet<VoterId>,
+    now_unix_ms: u64,
 ) -> Option<Command> {
     // After a power cut the marks of an unfinished shutdown are still there, but the incarnations that bear them are not heard.
-    let is_under_way =
-        db.nodes.values().any(|node| node.stops_with_all && node.is_working() && is_heard(node, reports));
+    let is_under_way = db.nodes.values().any(|node| {
+        node.stops_with_all
+            && node.stands()
+            && node.stop_stage != StopStage::Dismissed
+            && is_heard(node, reports)
+    });
     if is_under_way && db.nodes.values().any(|node| node.is_up() && !node.stops_with_all) {
         return Some(Command::ClusterShutdown { reason: "a node has joined during the shutdown".into() });
+    }
+    // Nobody restarts the guests of a lost node now, so it gets the usual time to return and shut them down.
+    let is_awaited = |node: &Node| now_unix_ms.abs_diff(node.since_unix_ms) < db.settings.vm_restart_delay_ms;
+    if is_shutting_down(db, reports) && lost_with_guests(db).any(is_awaited) {
+        return None;
     }
     let working: BTreeSet<VoterId> =
         db.nodes.values().filter(|node| node.is_working()).map(|node| node.id.into()).collect();
@@ -67,6 +78,22 @@ pub fn plan(
     let nodes: Vec<(NodeId, u64)> =
         idle.filter(|node| !is_needed(node)).map(|node| (node.id, node.incarnation)).collect();
     (!nodes.is_empty()).then_some(Command::NodesDismiss { nodes })
+}
+
+/// The nodes that have failed under running guests, which may only be paused.
+pub fn lost_with_guests(db: &ClusterDb) -> impl Iterator<Item = &Node> {
+    db.nodes
+        .values()
+        .filter(|node| !node.stands() && !node.stopped && guests_on(db, node.id).next().is_some())
+}
+
+/// The VMs that the database last knew to run on the node.
+pub fn guests_on(db: &ClusterDb, node: NodeId) -> impl Iterator<Item = &Resource> {
+    db.resources.values().filter(move |of| {
+        of.is_machine()
+            && matches!(of.status.state, ResourceState::Online | ResourceState::OfflinePending)
+            && db.groups.get(&of.group).is_some_and(|group| group.owner == Some(node))
+    })
 }
 
 fn has_volume(db: &ClusterDb, node: NodeId) -> bool {
@@ -177,6 +204,7 @@ impl Stop {
         };
         let limit_ms = match others().any(|other| other.leaving && other.is_working()) {
             true => group_limit_ms(db),
+            false if lost_with_guests(db).next().is_some() => VOLUME_MS + db.settings.vm_restart_delay_ms,
             false if owns => VOLUME_MS,
             false => VOTE_MS,
         };

@@ -29,6 +29,18 @@ impl Pursuit {
         goal: Goal,
         command: Command,
     ) -> Result<Pursuit> {
+        let starts = matches!(
+            command,
+            Command::GroupOnline { .. } | Command::ResourceOnline { .. } | Command::GroupRelease { .. }
+        );
+        // What a task starts, as after a restore, runs after the power-up.
+        if starts
+            && node.running().is_none()
+            && csv_cluster::stop::is_shutting_down(db, &node.view()?.reports)
+        {
+            let detail = format!("cannot start or move {}, because the cluster is shutting down", group.name);
+            return Err(Problem::new(409, detail, "Repeat the command after the power-up."));
+        }
         if let Command::GroupRelease { to: Some(to), .. } | Command::GroupAssign { to, .. } = &command {
             check_fit(node, db, group, *to)?;
         }

@@ -320,6 +320,16 @@ impl GuestAgent {
                 return Err(Failure::new("the guest is already frozen for another snapshot"));
             }
         }
+        // A freeze that the previous QEMU has begun may still be running.
+        let is_unknown = |agent: &GuestAgent| {
+            agent.interruption.is_some_and(|pause| pause.has_arrived && pause.ended.elapsed() < EAGER)
+        };
+        if !holder.is_empty() && is_unknown(self) {
+            self.tend(channel, Instant::now());
+            if is_unknown(self) {
+                return Ok(json!(Freezing { frozen: false, is_pending: true }));
+            }
+        }
         let hold = Hold { holder: holder.to_owned(), until: Instant::now() + HOLD_LIMIT };
         if !self.may_be_frozen() && self.outcomes.iter().all(|(of, _)| of != holder) {
             self.mark()?;

@@ -4,6 +4,7 @@ use crate::call::Call;
 use crate::{Result, names};
 use csv_admin::model::{Change, DespiteGuests, FileHolder, Problem, Shutdown, ShutdownStage};
 use csv_cluster::db::{ClusterDb, Command, EventKind, GroupState, Level, Node, STOPS_LEVEL, StopStage};
+use csv_cluster::stop;
 use csv_ops::running_guests;
 
 const WARNINGS_MAX: usize = 50;
@@ -73,8 +74,15 @@ fn progress(db: &ClusterDb) -> Shutdown {
         stopping_groups: stopping.iter().map(|group| group.name.clone()).collect(),
         waiting_groups: waiting.iter().map(|group| group.name.clone()).collect(),
         nodes: left.iter().map(|node| node.name.clone()).collect(),
-        warnings: warnings(db),
+        warnings: warnings(db).into_iter().chain(lost_guests(db)).collect(),
     }
+}
+
+fn lost_guests(db: &ClusterDb) -> impl Iterator<Item = String> {
+    stop::lost_with_guests(db).map(|node| {
+        let vms = names::told(stop::guests_on(db, node.id).map(|vm| vm.name.as_str()));
+        format!("{} is down ({}), so these guests were not shut down: {vms}", node.name, node.down_reason)
+    })
 }
 
 /// What resources have reported since the shutdown was ordered.

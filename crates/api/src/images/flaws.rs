@@ -43,7 +43,7 @@ impl Finding {
             Flaw::MissingCd => format!(
                 "A CD image of VM {vm} does not exist, so its drive is empty after a start or move: {paths}"
             ),
-            Flaw::Offline => format!("VM {vm} is running, but its storage is offline: {paths}"),
+            Flaw::Offline => format!("VM {vm} has not been stopped, but its storage is offline: {paths}"),
             Flaw::NotShared => {
                 format!("VM {vm} may be unable to fail over, because a disk is on no cluster volume: {paths}")
             }

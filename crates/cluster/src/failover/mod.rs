@@ -180,7 +180,10 @@ pub enum PathState {
 /// What to do now. See the module's text.
 #[must_use]
 pub fn plan(db: &ClusterDb, view: &View) -> Vec<Command> {
-    if !db.initialised() {
+    // At the end of a shutdown nobody needs an owner, and the lack of one is no error.
+    let is_over = db.nodes.values().any(|node| node.stops_with_all)
+        && !db.nodes.values().any(|node| node.stands() && node.stop_stage != crate::db::StopStage::Dismissed);
+    if !db.initialised() || is_over {
         return Vec::new();
     }
     let mut planner = Planner::new(db, view);

@@ -30,7 +30,7 @@ fn announce(bed: &mut Bed, node: u32) {
 
 fn dismissed(bed: &mut Bed, voters: &[u32]) -> Vec<u32> {
     let voters = voters.iter().map(|node| n(*node).into()).collect();
-    if let Some(command) = plan(&bed.db, &reports(&bed.db), &voters) {
+    if let Some(command) = plan(&bed.db, &reports(&bed.db), &voters, bed.now) {
         bed.ok(command);
     }
     bed.db
@@ -149,9 +149,16 @@ fn a_node_that_boots_joins_a_shutdown_only_while_that_is_under_way() {
     bed.ok(Command::ClusterShutdown { reason: "test".into() });
     bed.up(1);
     let mut heard = reports(&bed.db);
-    assert!(matches!(plan(&bed.db, &heard, &BTreeSet::new()), Some(Command::ClusterShutdown { .. })));
+    assert!(matches!(
+        plan(&bed.db, &heard, &BTreeSet::new(), bed.now),
+        Some(Command::ClusterShutdown { .. })
+    ));
     heard.values_mut().skip(1).for_each(|report| report.incarnation += 1);
-    assert_eq!(plan(&bed.db, &heard, &BTreeSet::new()), None, "the power failed, and all nodes have booted");
+    assert_eq!(
+        plan(&bed.db, &heard, &BTreeSet::new(), bed.now),
+        None,
+        "the power failed, and all nodes have booted"
+    );
 }
 
 #[test]
@@ -189,4 +196,16 @@ fn a_node_that_rejoins_during_a_shutdown_gets_its_paused_guests_back_to_shut_the
     let mut view = view(&bed);
     view.reports.get_mut(&n(2)).unwrap().paused_groups.insert("vm".into(), bed.db.groups["vm"].generation);
     assert!(matches!(manager::plan(&bed.db, &view)[..], [Command::GroupResume { .. }]));
+}
+
+#[test]
+fn a_shutdown_waits_for_a_lost_node_with_guests_as_a_failover_would() {
+    let mut bed = Bed::nodes(3);
+    add_group(&mut bed, "vm", "VirtualMachine", GroupPolicy::default(), 3);
+    bed.ok(Command::ClusterShutdown { reason: "test".into() });
+    bed.down(3);
+    assert_eq!([release(&mut bed, 1), release(&mut bed, 2)], [Next::Wait, Next::Wait]);
+    assert_eq!(dismissed(&mut bed, &[1, 2, 3]), [0; 0]);
+    bed.now += bed.db.settings.vm_restart_delay_ms;
+    assert_eq!(dismissed(&mut bed, &[1, 2, 3]), [1, 2]);
 }

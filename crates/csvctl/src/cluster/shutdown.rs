@@ -75,6 +75,9 @@ fn describe(progress: &Shutdown) -> String {
         ShutdownStage::Groups if progress.stopping_groups.is_empty() => {
             format!("waiting for {}", list(&progress.waiting_groups))
         }
+        ShutdownStage::Groups if progress.waiting_groups.is_empty() => {
+            format!("stopping {}", list(&progress.stopping_groups))
+        }
         ShutdownStage::Groups => {
             format!(
                 "stopping {}; {} more to follow",

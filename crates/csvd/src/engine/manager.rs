@@ -116,7 +116,10 @@ impl Engine {
     async fn dismiss_nodes(&self) {
         let [voters] = &self.raft.metrics().voters[..] else { return };
         let (voters, reports) = (voters.iter().copied().map(Voter).collect(), self.all_reports());
-        let Some(command) = csv_cluster::stop::plan(&self.db.read(), &reports, &voters) else { return };
+        let now_unix_ms = self.cluster_ms();
+        let Some(command) = csv_cluster::stop::plan(&self.db.read(), &reports, &voters, now_unix_ms) else {
+            return;
+        };
         if let Err(error) = self.order(command, PROPOSE_LIMIT).await {
             tracing::debug!(%error, "no node was dismissed");
         }

@@ -3,6 +3,7 @@
 use super::sets::Quiesce;
 use crate::{Result, Running};
 use csv_admin::model::Problem;
+use csv_cluster::db::GroupState;
 use csv_host::request;
 use csv_types::snapshot::Label;
 use csv_vm::agent::{FREEZE, THAW};
@@ -12,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// For the guest to freeze, including the freezes of other snapshots that come first; and again for it to thaw.
 const WAIT_LIMIT: Duration = Duration::from_secs(600);
+/// After this many, the snapshot is taken without a freeze.
+const LAPSES_MAX: u32 = 2;
 const POLL: Duration = Duration::from_millis(100);
 
 pub(super) struct Freeze<'a> {
@@ -22,17 +25,19 @@ pub(super) struct Freeze<'a> {
     holder: Option<String>,
     /// Why the guest is not frozen.
     obstacle: Option<String>,
+    /// How many freezes the guest has not confirmed at their thaw, and whether the latest attempt's is one.
+    lapses: u32,
     was_cut_short: bool,
 }
 
 impl<'a> Freeze<'a> {
     pub(super) fn new(task: &'a Running, vm: &'a str, is_wanted: bool) -> Freeze<'a> {
-        Freeze { task, vm, is_wanted, holder: None, obstacle: None, was_cut_short: false }
+        Freeze { task, vm, is_wanted, holder: None, obstacle: None, lapses: 0, was_cut_short: false }
     }
 
-    /// Whether the guest has not confirmed that it stayed frozen. Later attempts do without a freeze.
-    pub(super) fn was_cut_short(&self) -> bool {
-        self.was_cut_short
+    /// Whether the latest attempt is to be repeated, because the guest has not confirmed that it stayed frozen.
+    pub(super) fn was_cut_short(&mut self) -> bool {
+        std::mem::take(&mut self.was_cut_short)
     }
 
     pub(super) fn note(&self) -> Option<String> {
@@ -46,7 +51,14 @@ impl<'a> Freeze<'a> {
         crate::convert(&self.task.node().ask(request::Control { resource, verb, arguments })?)
     }
 
-    /// Repeats the verb while its reply is pending.
+    /// The generation of the VM's group, and whether that is between two nodes.
+    fn place(&self) -> Option<(u64, bool)> {
+        let db = self.task.node().db().ok()?;
+        let group = db.groups.get(&db.resources.get(self.vm)?.group)?;
+        Some((group.generation, matches!(group.state, GroupState::Releasing { to: Some(_), .. })))
+    }
+
+    /// Repeats the verb while its reply is pending, or the guest is being moved.
     fn complete<T: DeserializeOwned>(
         &self,
         verb: &str,
@@ -55,9 +67,13 @@ impl<'a> Freeze<'a> {
     ) -> Result<T> {
         let began = Instant::now();
         loop {
-            let reply = self.call(verb, holder)?;
-            if !is_pending(&reply) {
-                return Ok(reply);
+            let before = self.place();
+            match self.call(verb, holder) {
+                Ok(reply) if !is_pending(&reply) => return Ok(reply),
+                Err(problem) if before.is_none_or(|(_, is_moving)| !is_moving) && self.place() == before => {
+                    return Err(problem);
+                }
+                Ok(_) | Err(_) => {}
             }
             self.task.check_wanted()?;
             if began.elapsed() >= WAIT_LIMIT {
@@ -73,7 +89,7 @@ impl<'a> Freeze<'a> {
 
 impl Quiesce for Freeze<'_> {
     fn begin(&mut self, label: &mut Label) {
-        if self.is_wanted && !self.was_cut_short {
+        if self.is_wanted && self.lapses < LAPSES_MAX {
             let holder = label.id.to_string();
             let reply = self.complete(FREEZE.0, &holder, |reply: &Freezing| reply.is_pending);
             if reply.is_err() {
@@ -92,7 +108,8 @@ impl Quiesce for Freeze<'_> {
             Ok(_) => Problem::conflict("it was thawed before the snapshot was taken"),
             Err(problem) => problem,
         };
-        (self.was_cut_short, self.obstacle) = (true, Some(problem.detail.clone()));
+        (self.lapses, self.was_cut_short, self.obstacle) =
+            (self.lapses + 1, true, Some(problem.detail.clone()));
         Err(problem)
     }
 }

@@ -17,6 +17,9 @@ use csv_vm::reply::GuestStatus;
 use csv_vm::vm_copy;
 use csv_vm::vm_copy::Renames;
 use serde::{Deserialize, Serialize};
+use std::time::{Duration, Instant};
+
+const HANDOVER_LIMIT: Duration = Duration::from_secs(30);
 
 /// What a restore that recreates a VM gives back besides its properties.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -33,11 +36,11 @@ pub fn prefix(vm: &str) -> String {
     vm.chars().enumerate().map(|(at, c)| if is_kept(at, c) { c } else { '_' }).chain(['@']).collect()
 }
 
-/// Describes a VM as it runs now, or would start.
+/// Describes a VM as it runs now, or would start. Also returns whether it has a guest.
 pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Result<(VmLabel, bool)> {
     let is_placed = db.groups.get(&vm.group).is_some_and(|group| group.owner.is_some());
     let is_active = is_placed && !matches!(vm.status.state, ResourceState::Offline | ResourceState::Failed);
-    let status = if is_active { node.verb(&vm.name, STATUS)? } else { GuestStatus::default() };
+    let status = if is_active { settled_status(node, vm)? } else { GuestStatus::default() };
     let running = status.properties.clone();
     let properties = vm_copy::without_secrets(running.unwrap_or_else(|| vm.properties.clone()));
     // The definition of a libvirt guest may have edits for its next start.
@@ -45,7 +48,22 @@ pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Res
     let (id, running) = (db.vm_id(vm), Resource { properties: properties.clone(), ..vm.clone() });
     let job = VmFilesJob::Describe { vm: running, live_disks, mark: Some(id), volumes: readable(db) };
     let files: VmFiles = in_helper(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
-    Ok((label_of(node, db, vm, properties, files)?, status.is_running()))
+    Ok((label_of(node, db, vm, properties, files)?, is_active && status.status != "off"))
+}
+
+/// A query that has waited behind a live migration is answered by the node that the guest has left.
+fn settled_status(node: &dyn Backend, vm: &Resource) -> Result<GuestStatus> {
+    let owner = || Ok::<_, Problem>(node.db()?.groups.get(&vm.group).map(|group| group.generation));
+    let began = Instant::now();
+    loop {
+        let (before, status) = (owner()?, node.verb::<GuestStatus>(&vm.name, STATUS)?);
+        let is_between =
+            status.has_left() || status.has_arrived() || (!status.is_running() && owner()? != before);
+        if !is_between || began.elapsed() > HANDOVER_LIMIT {
+            return Ok(status);
+        }
+        std::thread::sleep(crate::LOOK_EVERY);
+    }
 }
 
 /// Also records the backing files, because a snapshot with this label will depend on them.
@@ -88,14 +106,16 @@ pub fn take(
     report: Report<'_>,
 ) -> Outcome<(Vec<Part>, Option<String>)> {
     let (node, db) = (task.node(), task.node().fresh_db()?);
-    let (described, is_running) = describe(node, &db, named_vm(&db, vm)?)?;
+    let (described, has_guest) = describe(node, &db, named_vm(&db, vm)?)?;
     let paths = by_volume(node, &db, described.captured())?;
-    let mut freeze = Freeze::new(task, vm, may_freeze && is_running);
+    let mut freeze = Freeze::new(task, vm, may_freeze && has_guest);
     crate::volume_contents::note_vm_snapshot(node)?;
     wanted.label.vm = Some(described);
-    let parts = match sets::take(node, &wanted, &paths, &mut freeze, report) {
-        Err(_) if freeze.was_cut_short() => sets::take(node, &wanted, &paths, &mut freeze, report)?,
-        taken => taken?,
+    let parts = loop {
+        match sets::take(node, &wanted, &paths, &mut freeze, report) {
+            Err(_) if freeze.was_cut_short() => {}
+            taken => break taken?,
+        }
     };
     let lacks_id = |part: &&Part| part.label().vm.as_ref().is_some_and(|recorded| recorded.id.is_none());
     // The snapshot would belong to the VM that had this name at the upgrade.

@@ -60,7 +60,7 @@ impl Csvd {
             let (voters, index) = self.raft.voters();
             if commands.is_empty() && index <= self.applied {
                 let voters = voters.into_iter().map(VoterId).collect();
-                commands.extend(csv_cluster::stop::plan(&self.db, &view.reports, &voters));
+                commands.extend(csv_cluster::stop::plan(&self.db, &view.reports, &voters, now_unix_ms));
             }
         }
         // csvd waits for a dismissal before it changes the voters.

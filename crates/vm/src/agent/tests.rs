@@ -182,6 +182,7 @@ fn the_clock_is_set_after_a_pause_and_an_arrived_guest_is_thawed() {
     assert_eq!(rig.guest.0.lock().clock_sets, 0, "it was right");
     *rig.guest.0.lock() = Guest { is_in_hook: true, behind: Duration::from_secs(55), ..Guest::default() };
     rig.agent.note_arrival();
+    assert_eq!(rig.freeze("a").unwrap()["is_pending"], true, "the earlier freeze is still running");
     rig.check();
     rig.guest.end_hook();
     (0..3).for_each(|_| rig.check());
