@@ -5,18 +5,14 @@ use super::manual::{WEB, type_page};
 use anyhow::{Context as _, ensure};
 use csv_tests::guest::{Rig, Vm};
 use csv_tests::page::{self, On, Step};
-use csv_tests::wait;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 const IMAGE_BYTES: u64 = 64 << 20;
-const SECTOR_BYTES: usize = 512;
 /// Prints how many consecutive sectors after the boot sector contain their own number.
 const COUNT: &str = "perl -e '$n = 0; read STDIN, $s, 512;
     $n++ while read(STDIN, $s, 512) && unpack(q(V), $s) == $n + 1; print $n'";
-const TOOL_LIMIT: Duration = Duration::from_secs(60);
 /// For a guest in an emulated machine to move.
 const MOVE_LIMIT: Duration = Duration::from_secs(600);
 /// Moves; `CSV_TEST_FULL=1` makes them 20.

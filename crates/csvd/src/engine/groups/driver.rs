@@ -353,7 +353,7 @@ impl Driver {
         self.find_incoming();
         if self.finishing {
             // A guest that is being sent is taken back first, or it would be ended on both nodes.
-            self.engine.groups.given_up.send_modify(|groups| groups.extend(self.migrating.iter().cloned()));
+            self.call_moves_off();
             let names: Vec<String> =
                 self.driven.keys().filter(|name| !self.migrating.contains(*name)).cloned().collect();
             names.iter().for_each(|name| self.feed(name, Input::Release));

@@ -242,7 +242,10 @@ impl Engine {
             }
         };
         tokio::select! {
-            _ = given_up.wait_for(|groups| groups.contains(&order.group)) => "an administrator cancelled the move".to_owned(),
+            _ = given_up.wait_for(|groups| groups.contains(&order.group)) => {
+                let is_own_doing = self.groups.is_finishing() || self.cut_off().is_some() || !self.is_up();
+                if is_own_doing { "its node is stopping, or has lost contact with the cluster" } else { "an administrator cancelled the move" }.to_owned()
+            }
             () = is_lost => format!("{} is no longer up, or is stopping", self.node_name(order.to)),
         }
     }

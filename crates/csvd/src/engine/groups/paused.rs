@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 impl Driver {
     /// Takes the guests out of their groups, which are about to be stopped.
     pub(super) fn pause_guests(&mut self) {
+        // A transfer would wait for the paused QEMU, and the guest's resumption for the transfer.
+        self.call_moves_off();
         let me = self.engine.me();
         let running: BTreeSet<String> =
             self.hosts.open_resources().filter(|name| !self.is_incoming(name)).cloned().collect();

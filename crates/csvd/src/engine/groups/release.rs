@@ -134,6 +134,10 @@ impl Driver {
         });
     }
 
+    pub(super) fn call_moves_off(&self) {
+        self.engine.groups.given_up.send_modify(|groups| groups.extend(self.migrating.iter().cloned()));
+    }
+
     pub(super) fn move_ended(&mut self, group: &str, generation: u64, failed_target: Option<NodeId>) {
         self.engine.groups.moving.lock().remove(group);
         self.stale |= self.migrating.remove(group);
