@@ -22,18 +22,20 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     let (coordinator, host, disk) = (&rig.nodes[0], &rig.nodes[1], image(WEB));
     set_coordinator(rig, "Volume1", coordinator)?;
     std::fs::write(host.own().join("boot"), slow_guest::image(&rig.common.dir, SHUTDOWN_S)?)?;
-    host.sh(&format!(
+    let add = format!(
         "set -e; csvctl disk create {disk} 64M; dd if=/csv/own/boot of={disk} conv=notrunc,fsync
-         csvctl disk create {disk}.other 4M; csvctl vm add stopped --disk {disk}.other --memory 32
+         csvctl disk create {disk}.other 64M; csvctl vm add stopped --disk {disk}.other --memory 32
          csvctl vm add {WEB} --disk {disk} --memory 32 --node {} --start; {AWAIT_DIRECT}",
         host.name
-    ))?;
+    );
+    host.start(&add, COMMAND_LIMIT)?.ok()?;
     let pid = qemu_pid(host)?;
     let scope = host.sh(&format!("cat /proc/{}/cgroup", pid.trim()))?;
     ensure!(scope.contains(&format!("/csv-vm-{WEB}")), "QEMU has no scope of its own: {scope}");
     ensure!(lives(host)? == (1, 0));
 
-    rig.network.cut(&Network::taps(&host.name)[0])?;
+    // Heartbeats also use the storage networks.
+    Network::taps(&host.name).iter().try_for_each(|tap| rig.network.cut(tap))?;
     std::thread::sleep(PARTITION);
     rig.network.plug(&host.name)?;
     await_all_direct(rig)?;
@@ -45,8 +47,13 @@ pub(crate) fn run(rig: &Rig) -> anyhow::Result<()> {
     rig.nodes.iter().try_for_each(|host| host.start("systemctl poweroff", COMMAND_LIMIT).map(drop))?;
     rig.nodes.iter().try_for_each(Vm::wait_off)?;
     println!("hosts: all hosts were off after {:.0?}", began.elapsed());
-    rig.nodes.iter().try_for_each(|host| host.power_on(&rig.common))?;
-    rig.nodes.iter().try_for_each(Vm::wait_up)?;
+    // In turn: when three emulated hosts boot together, udev gets too little CPU time to find the LUN.
+    for host in &rig.nodes {
+        host.power_on(&rig.common)?;
+        host.wait_up()?;
+        host.start("until multipath -ll | grep -q mpath; do sleep 5; done", COMMAND_LIMIT)?.ok()?;
+    }
+
     host.start("until csvctl volume wait; do sleep 1; done", COMMAND_LIMIT)?.ok()?;
     let found = lives(host)?;
     ensure!(found == (2, 1), "{WEB} has {found:?} boots and clean shutdowns");
