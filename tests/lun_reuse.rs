@@ -114,7 +114,7 @@ fn a_lun_formatted_under_the_same_name_is_not_mounted_as_its_former_volume() -> 
 fn a_node_that_learns_of_a_removal_late_leaves_the_new_witness_alone() -> Result<()> {
     let lab = Lab::up_with("late", &SHAPE)?;
     // From the second generation on, a volume's keys differ from those of a witness.
-    let remove = format!("csvctl volume offline {VOLUME} && csvctl volume remove {VOLUME}");
+    let remove = format!("csvctl volume offline {VOLUME} --force && csvctl volume remove {VOLUME}");
     lab.sh("n1", &format!("{remove} && csvctl volume add {VOLUME}"))?;
     wait_volume(&lab, "Online")?;
     lab.move_volume("n2")?;
