@@ -56,7 +56,11 @@ pub(crate) async fn end_groups(engine: &Engine) {
 /// Waits until no other node needs this one's volumes, vote or leadership.
 pub(crate) async fn release_roles(engine: &Engine) {
     let is_released = drive(engine, Stop::release).await;
-    let has_heir = engine.cut_off().is_none()
+    let has_quorum = engine.cut_off().is_none();
+    if !has_quorum {
+        tracing::warn!("stopping without a handover, because this node has no quorum");
+    }
+    let has_heir = has_quorum
         && engine.is_up()
         && engine.db.read().nodes.values().any(|node| node.stands() && !node.leaving);
     let waits_for_vote = has_heir && engine.db.read().feature_level < STOPS_LEVEL;
