@@ -163,7 +163,7 @@ lab: lab-build
 	@if $(SUDO) $(LAB_CSVCTL) lab list --json | grep -q '"name": *"lab"'; then \
 		echo "removing the lab of an earlier run"; $(SUDO) $(LAB_CSVCTL) lab down --name lab; \
 	fi
-	@$(SUDO) $(LAB_CSVCTL) lab up --fs xfs --set quarantine_failures=3
+	@$(SUDO) $(LAB_CSVCTL) lab up
 	@$(SUDO) scripts/vm-demo.sh --lab lab n1 n3
 	@mkdir -p out
 	@$(SUDO) target/lab/csv-bench --lab lab $(LAB_BENCH) --summary --html out/lab.html > out/lab-summary.txt
@@ -349,7 +349,7 @@ test-vm: lab-deps build
 	$(CARGO) build $(RELEASE) --example pr
 	$(CARGO_TEST) $(RELEASE) --test guests -- --nocapture --test-threads=1
 
-# The previous release. de46177 is the last commit with feature level 4, and 7fcfdc8 the last one before level 3.
+# The previous release.
 UPGRADE_FROM ?= 3e6d0e9f
 OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 

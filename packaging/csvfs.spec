@@ -42,6 +42,11 @@ rm -r %{buildroot}/etc/needrestart
 %doc /usr/share/doc/csvfs
 /usr/share/man/man1/csvctl*
 
+%pre
+if [ $1 -gt 1 ]; then
+%include %{source_dir}/packaging/check-upgrade.sh
+fi
+
 %post
 systemd-sysusers csvfs.conf || :
 # By hand the unit was put where it hides the package's.

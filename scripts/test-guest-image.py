@@ -280,7 +280,7 @@ def main() -> int:
     args.logs.mkdir(parents=True, exist_ok=True)
     output(SOURCES / "build-installer.sh", CACHE)
     # Labs turn quarantine off, unlike a new cluster.
-    options = ["--all-paths", "--size", args.size, "--set", "quarantine_failures=3"]
+    options = ["--all-paths", "--size", args.size]
     with start_lab(args.programs, "guest", *options) as lab:
         try:
             met = [result.report() for result in test(lab, args)]

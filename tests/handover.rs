@@ -24,7 +24,6 @@ exec 9>> "$dir/grows" || fail open
 flock -n 9 || fail flock
 i=0
 while [ ! -e /run/csv/stop ]; do
-    while [ -e /run/csv/pause ]; do : > /run/csv/paused; sleep 0.05; done
     i=$((i + 1))
     echo "$i" >&9 || fail append
     mkdir "$dir/made" || fail mkdir
@@ -42,14 +41,6 @@ pub(crate) fn work(lab: &Lab, node: &str) -> anyhow::Result<Child> {
     let mut command = lab.command(node);
     command.args(["sh", "-c", &format!("dir={MOUNT}/{node}; {WORKER}")]);
     command.stdin(Stdio::null()).spawn().context("starting a worker")
-}
-
-/// Runs `step` while the workers are between two rounds. They keep their open files and locks.
-pub(crate) fn paused(lab: &Lab, step: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    const ASK: &str = "cd /run/csv; touch pause; until [ -e paused -o -e failed ]; do sleep 0.05; done";
-    lab.nodes().iter().try_for_each(|node| lab.sh(node, ASK).map(drop))?;
-    step()?;
-    lab.nodes().iter().try_for_each(|node| lab.sh(node, "cd /run/csv; rm -f pause paused").map(drop))
 }
 
 /// The worker has seen no error, and its file has each number once.

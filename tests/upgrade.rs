@@ -4,7 +4,7 @@
 
 use crate::handover;
 use anyhow::{Context as _, ensure};
-use csv_cluster::db::{FEATURE_LEVEL, KEYS_LEVEL, TAKES_ANEW_LEVEL};
+use csv_cluster::db::FEATURE_LEVEL;
 use csv_tests::aged_image::AgedImage;
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT, VOLUME};
@@ -18,12 +18,7 @@ use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const BOOT: Duration = Duration::from_secs(90);
-/// Releases up to 69eb7c3d cannot reclaim a much larger map.
 const AGED_EXTENTS: u64 = 20_000;
-/// The feature level that introduced snapshots. Its coordinators also have an outcome log.
-const SNAPSHOTS_LEVEL: u32 = 6;
-/// The feature level that introduced disk moves.
-const DEVICES_LEVEL: u32 = 7;
 
 /// Writes on the volume for as long as it may, and says when it cannot.
 const WRITER: &str =
@@ -49,19 +44,11 @@ fn still_writes(lab: &Lab, node: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A node can join only from `KEYS_LEVEL` on.
-fn no_node_can_join(lab: &Lab) -> anyhow::Result<()> {
-    let asked = lab.exec("n1", &["csvctl", "cluster", "token"], DEADLINE)?;
-    let refused = asked.failed("a token before the level is raised")?;
-    ensure!(refused.contains("update-level"), "{refused}");
-    Ok(())
-}
-
-/// An aged image that the earlier release has written to, and its snapshot if that release can take one.
-fn aged_image(lab: &Lab, level: u32) -> anyhow::Result<(AgedImage, Option<AgedImage>)> {
+/// An aged image that the earlier release has written to, and its snapshot if the volume can take one.
+fn aged_image(lab: &Lab) -> anyhow::Result<(AgedImage, Option<AgedImage>)> {
     let mut image = AgedImage::with_extents(lab, "aged.raw", AGED_EXTENTS)?;
     image.exercise(lab, "n1")?;
-    if level < SNAPSHOTS_LEVEL || lab.fs() != "xfs" {
+    if lab.fs() != "xfs" {
         return Ok((image, None));
     }
     lab.ctl("n1", &["snapshot", "create", "old", &format!("{MOUNT}/aged.raw")])?;
@@ -94,7 +81,7 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
     groups.online("vm")?;
     machine.console.wait_boot(1, BOOT)?;
     let level = groups.db()?.feature_level;
-    let (mut aged, snapshot) = aged_image(&lab, level)?;
+    let (mut aged, snapshot) = aged_image(&lab)?;
     aged.verify(&lab, "n1")?;
     for node in ["n1", "n2", "n3"] {
         write_on(&lab, node)?;
@@ -132,20 +119,14 @@ fn nobody_notices_an_upgrade() -> anyhow::Result<()> {
     }
 
     check_aged(&lab, &aged, snapshot)?;
-    raise_the_level(&lab, &machine, level)?;
+    raise_the_level(&lab, &machine)?;
     lab.finish()
 }
 
 /// Uses what the new feature level allows, and stops the VM.
-fn raise_the_level(lab: &Lab, machine: &Machine, level: u32) -> anyhow::Result<()> {
+fn raise_the_level(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     let groups = Groups::of(lab, "n1");
-    if level < KEYS_LEVEL {
-        no_node_can_join(lab)?;
-    }
     let move_disk = format!("vm move-disk vm disk --to {MOUNT}/moved");
-    if level < DEVICES_LEVEL {
-        csv_tests::vm_disks::refused(lab, "n1", &move_disk, "update-level")?;
-    }
     lab.ctl("n1", &["cluster", "update-level"])?;
     ensure!(groups.db()?.feature_level == FEATURE_LEVEL, "the feature level was not raised");
     // The guest still has the hardware that the earlier release gave it.
@@ -176,16 +157,12 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
     let old = std::env::var_os("CSV_TEST_OLD_CSVCTL").context("CSV_TEST_OLD_CSVCTL names no csvctl")?;
     let mut lab =
         Lab::start(Setup::new("in-place", &["--size", "1G", "--all-paths"]).any_fs().release(old.as_ref()))?;
-    let level = Groups::of(&lab, "n1").db()?.feature_level;
-    if level < TAKES_ANEW_LEVEL {
-        csv_skip::because("the earlier release cannot be upgraded in place");
-    }
     let (machine, groups) = (Machine::make(&lab, &Guest::make()?, "n1", "vm")?, Groups::of(&lab, "n1"));
     groups.add("vm", &["--preferred", "n1"])?;
     groups.add_resource(&machine.resource())?;
     groups.online("vm")?;
     machine.console.wait_boot(1, BOOT)?;
-    let (aged, snapshot) = aged_image(&lab, level)?;
+    let (aged, snapshot) = aged_image(&lab)?;
     let load = aged.start_load(&lab, "n1")?;
     let nodes = ["n2", "n1", "n3"];
     let workers = nodes.map(|node| handover::work(&lab, node));
@@ -194,21 +171,12 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
         kill_csvd(&lab, node)?;
         start_csvd(&lab, node)?;
         wait_state(&lab, node, node, "Up")?;
-        let renew =
-            || replace_csvfs(&lab, node, &format!("{} volume renew {VOLUME}", lab.csvctl().display()));
-        // The volume is about to leave its last coordinator without an outcome log. That one can close a connection with a
-        // call unanswered, whose outcome nobody knows then (docs/upgrading.md).
-        if level < SNAPSHOTS_LEVEL && node != nodes[0] && lab.owner(node)? == node {
-            handover::paused(&lab, renew)?
-        } else {
-            renew()?
-        }
+        replace_csvfs(&lab, node, &format!("{} volume renew {VOLUME}", lab.csvctl().display()))?;
     }
     for (node, worker) in nodes.into_iter().zip(workers) {
         handover::check_work(&lab, node, worker?)?;
     }
     check_aged(&lab, &load.stop()?, snapshot)?;
-    // Only a resource host of this release can move the disk.
     lab.ctl("n1", &["cluster", "update-level"])?;
     lab.ctl("n1", &["vm", "move-disk", "vm", "disk", "--to", &format!("{MOUNT}/moved")])?;
     machine.console.wait_more(3, DEADLINE)?;

@@ -15,7 +15,7 @@ use csv_layout::table::Tick;
 use csv_types::NodeId;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::future::Future;
-use std::sync::atomic::{AtomicU32, Ordering};
+
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -48,7 +48,6 @@ pub struct Coordinator {
     pub(crate) started: Instant,
     /// Who is in the cluster now.
     pub(crate) nodes: RwLock<Vec<(NodeId, String)>>,
-    pub(crate) feature_level: AtomicU32,
 }
 
 impl std::fmt::Debug for Coordinator {
@@ -120,15 +119,6 @@ impl Coordinator {
     /// it has is ended by [`Coordinator::nodes_gone`].
     pub fn set_nodes(&self, nodes: Vec<(NodeId, String)>) {
         *self.nodes.write() = nodes;
-    }
-
-    /// Allows the formats of a higher feature level.
-    pub fn raise_feature_level(&self, level: u32) {
-        self.feature_level.fetch_max(level, Ordering::Relaxed);
-    }
-
-    pub(crate) fn has_feature_level(&self, level: u32) -> bool {
-        self.feature_level.load(Ordering::Relaxed) >= level
     }
 
     /// Is that a node of the cluster?

@@ -120,7 +120,7 @@ impl Coordinator {
             log_kept: replayed.kept,
             started: Instant::now(),
             nodes: RwLock::new(options.nodes.clone()),
-            feature_level: options.feature_level.into(),
+
             options,
         });
         coordinator.tell_replayed(replayed);

@@ -54,8 +54,7 @@ pub struct Options {
     pub limits: Limits,
     /// All nodes of the cluster with their names, at the start.
     pub nodes: Vec<(NodeId, String)>,
-    /// The cluster's feature level, at the start.
-    pub feature_level: u32,
+
     /// Nodes that are known to be unable to write the LUN: what they held is free, nobody waits for them.
     pub gone: Vec<NodeId>,
     /// Orders that stand: file-system redirection for everybody, for these nodes, and maintenance.

@@ -8,7 +8,7 @@ use crate::options::{Outbox, Refusal, SessionRef};
 use crate::replies::ReplyCache;
 use crate::state::{Core, Session};
 use csv_layout::table::Input;
-use csv_proto::{CallHistory, Hello, Revoked, ServerMessage, Welcome, server_message};
+use csv_proto::{Hello, Revoked, ServerMessage, Welcome, server_message};
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
@@ -36,7 +36,7 @@ impl Coordinator {
         let mut roster = self.roster.lock();
         self.enlist(&mut roster, node)
             .map_err(|errno| refuse(errno, "cannot write the session list to the volume"))?;
-        let history = hello.history.unwrap_or(CallHistory { epoch: hello.last_epoch, last_call: None });
+        let history = hello.history.unwrap_or_default();
         if self.outcomes.connect(node, session_key(&hello.session), history) {
             self.fs.commit().map_err(|errno| refuse(errno, "cannot write the outcome log to the volume"))?;
         }
@@ -49,7 +49,7 @@ impl Coordinator {
             Some((_, true)) => {
                 return Err(refuse(Errno::AGAIN, "the node is being fenced; wait until its lease expires"));
             }
-            Some((true, false)) => return Ok(self.resume(core, node, hello, outbox)),
+            Some((true, false)) => return Ok(self.resume(core, node, outbox)),
             Some((false, false)) => self.end_session(core, node, "the node's csvfs was restarted"),
             None => {}
         }
@@ -130,8 +130,7 @@ impl Coordinator {
             heard: Instant::now(),
             doomed: false,
             reclaimed: false,
-            replays_intents: hello.replays_intents,
-            claims_guest_disks: hello.claims_guest_disks,
+
             token: token(),
             smb_right: 0,
             running: HashMap::new(),
@@ -145,7 +144,7 @@ impl Coordinator {
         SessionRef { node, session: id, connection }
     }
 
-    fn resume(&self, core: &mut Core, node: NodeId, hello: &Hello, outbox: Arc<dyn Outbox>) -> SessionRef {
+    fn resume(&self, core: &mut Core, node: NodeId, outbox: Arc<dyn Outbox>) -> SessionRef {
         let connection = core.number();
         // The Welcome that said that the session is new may have been lost: who has not reclaimed yet has to begin with that.
         let resumed = core.sessions.get(&node).is_some_and(|session| session.reclaimed);
@@ -154,9 +153,7 @@ impl Coordinator {
         if let Some(session) = core.sessions.get_mut(&node) {
             session_ref.session = session.id;
             session.connection = connection;
-            // A csvfs of another release may go on with the session.
-            session.replays_intents = hello.replays_intents;
-            session.claims_guest_disks = hello.claims_guest_disks;
+
             session.heard = Instant::now();
             if let Some(old) = session.outbox.replace(outbox) {
                 old.close("the node has reconnected");

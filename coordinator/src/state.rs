@@ -48,9 +48,7 @@ pub(crate) struct Session {
     pub(crate) doomed: bool,
     /// Its node knows that the session is new, and has reclaimed what it held before.
     pub(crate) reclaimed: bool,
-    /// As the next coordinator its node would replay the intent log.
-    pub(crate) replays_intents: bool,
-    pub(crate) claims_guest_disks: bool,
+
     pub(crate) token: String,
     /// The only right that counts for I/O over SMB, see `lending::smb_right`.
     pub(crate) smb_right: u64,
@@ -98,10 +96,9 @@ pub(crate) struct Eof {
 }
 
 impl Eof {
-    /// Was a size that the node told when it had seen the grant `seen_seq` the size under this right? Nodes of a former
-    /// release tell 0.
+    /// Was a size that the node told when it had seen the grant `seen_seq` the size under this right?
     pub(crate) fn covers(&self, seen_seq: u64) -> bool {
-        seen_seq == 0 || seen_seq >= self.since_seq
+        seen_seq >= self.since_seq
     }
 }
 

@@ -226,11 +226,7 @@ fn trim(app: &Arc<App>, from: u64) -> Result<Answer> {
              with discard (UNMAP) on the storage system",
             app.volume.name
         ),
-        Err(Errno::NOSYS) => {
-            anyhow::bail!(
-                "the volume's owner runs an older release that does not support this; upgrade it first"
-            )
-        }
+
         Err(error) => {
             anyhow::bail!("cannot discard free space: {error}; check the volume with csvctl volume state")
         }

@@ -37,7 +37,7 @@ enum Obstacle {
     Mode(ModeKind),
     #[error("this node has no lease from the coordinator")]
     NoLease,
-    #[error("the LUN has no reservations, or the coordinator runs an earlier release")]
+    #[error("the LUN has no reservations")]
     NoFence,
     #[error("it was attached with a smaller block size than the LUN's; reattach it")]
     BlockSize,

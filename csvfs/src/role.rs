@@ -109,11 +109,10 @@ impl App {
                 self.coordinator(role, epoch)?.nodes_hang(nodes);
                 Ok(())
             }
-            RoleOrder::Nodes { nodes, feature_level } => {
+            RoleOrder::Nodes { nodes, .. } => {
                 if let Role::Owner(owner) = role {
                     let named = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
                     owner.coordinator.set_nodes(named);
-                    owner.coordinator.raise_feature_level(feature_level);
                 }
                 let followed = match role {
                     Role::Follower { epoch, owner, addr, .. } => {
@@ -434,15 +433,12 @@ impl App {
             broken: self.broken.load(Ordering::Acquire),
             life_sign: self.heartbeat.written(),
             grown: self.heartbeat.grown(),
-            can_grow: true,
             has_claim: self.client.claim.is_held(),
-            offline: Some(self.client.chan.is_offline()),
-            listens: Some(self.listens.lock().clone()),
+            offline: self.client.chan.is_offline(),
+            listens: self.listens.lock().clone(),
             mode,
-            control: Some(self.client.control.choice()),
-            tells_news: true,
+            control: self.client.control.choice(),
             outlives: self.device.outlives(),
-            records_outcomes: true,
             link_broken_ms: self.client.chan.broken_for_ms(),
             health: self.heartbeat.health.status(&self.client.events),
         }

@@ -140,7 +140,7 @@ impl Takeover<'_> {
             recall_ms: self.config.cluster.recall_ms,
             limits: csv_coordinator::Limits::default(),
             nodes: orders.nodes.iter().map(|node| (node.id, node.name.clone())).collect(),
-            feature_level: orders.feature_level,
+
             gone: orders.gone.clone(),
             redirect_all: orders.redirect_all,
             redirect_nodes: orders.redirect_nodes.clone(),

@@ -24,7 +24,7 @@ KEYWORDS |= {"name", "key", "unit", "online", "memory_mib", "cpus", "preferred",
 # Maps with keys that differ between runs.
 OPAQUE = {"db dump": {"properties", "tokens", "checkpoints", "members"}}
 # Facts that were changed on purpose. docs/upgrading.md announces each.
-RETIRED = {"csvctl volume create: --fs VALUE defaults to ext4"}
+RETIRED = {"csvctl volume create: --fs VALUE defaults to ext4", "csvctl lab up: --fs VALUE defaults to ext4"}
 # A subvolume has these only on a kernel without XFS quotas.
 OF_THE_HOST = {"[].used_bytes: NoneType", "[].warning: str"}
 

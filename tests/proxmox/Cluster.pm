@@ -79,7 +79,7 @@ sub up {
     my ($self) = @_;
 
     $self->{is_up} = 1;
-    $self->lab(qw(up --size 4G --fs xfs --all-paths --array --set quarantine_failures=3));
+    $self->lab(qw(up --size 4G --fs xfs --all-paths --array));
     my $nodes = join('', map { "  node {\n    name: n$_\n    nodeid: $_\n    quorum_votes: 1\n    ring0_addr: 192.0.2.$_\n  }\n" } 1 .. 3);
     open(my $file, '>', "$self->{directory}/corosync.conf") or die $!;
     print {$file} "logging {\n  to_stderr: yes\n  to_syslog: no\n}\nnodelist {\n$nodes}\nquorum {\n  provider: corosync_votequorum\n}\n",

@@ -26,6 +26,32 @@ class Case(unittest.TestCase):
         return ended.returncode, ended.stdout + ended.stderr
 
 
+class UpgradeCheckTests(Case):
+    def check(self, level, *programs):
+        proc = Path(tempfile.mkdtemp(dir=self.dir))
+        for pid, program in enumerate(programs, 100):
+            (proc / str(pid)).mkdir()
+            (proc / str(pid) / "exe").symlink_to(f"/usr/libexec/csvfs/{program}")
+        self.fake("csvctl", f"""echo '{{"feature_level": {level}}}'""" if level else "exit 1")
+        self.env["CSV_PROC"] = str(proc)
+        return self.run_script("sh", "-e", SCRIPTS.parent / "packaging/check-upgrade.sh")
+
+    def test_a_current_or_stopped_node_is_upgraded(self):
+        self.assertEqual(self.check(10, "csvd", "csvfs", "csv-rhs"), (0, ""))
+        self.assertEqual(self.check(None), (0, ""))
+
+    def test_a_serving_node_of_a_low_or_unknown_level_is_refused(self):
+        for level in (9, None):
+            status, text = self.check(level, "csvd", "csvfs")
+            self.assertEqual(status, 1)
+            self.assertIn("csvctl cluster update-level", text)
+
+    def test_a_process_of_an_older_package_is_named(self):
+        status, text = self.check(10, "csvd", "csvfs.dpkg-new (deleted)")
+        self.assertEqual(status, 1)
+        self.assertIn("older than the installed package: csvfs.", text)
+
+
 class ReportTests(Case):
     PASSED = "        PASS [   0.1s] (1/2) lib first\n"
     FAILED = "        FAIL [   0.1s] (2/2) lib second\n"

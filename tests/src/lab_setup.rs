@@ -3,7 +3,6 @@
 //! Every difference needs a reason, because it hides the behaviour that users get. The reasons are printed when the lab starts.
 
 use anyhow::{Result, ensure};
-use csv_cluster::db::Settings;
 use std::path::{Path, PathBuf};
 
 /// The options of `csvctl lab up` that describe hardware and names, and so need no reason.
@@ -49,8 +48,7 @@ impl Setup {
             env: Vec::new(),
             overrides: Vec::new(),
             shape: shape.iter().map(|word| (*word).to_owned()).collect(),
-            // `csvctl lab up` turns quarantine off, and users' scripts rely on that.
-            settings: vec![format!("quarantine_failures={}", Settings::default().quarantine_failures)],
+            settings: Vec::new(),
         }
     }
 

@@ -19,7 +19,7 @@ const LAST_BYTE: ByteRange = ByteRange { start: u64::MAX - 1, end: u64::MAX };
 
 impl Coordinator {
     /// A node told a file's size and time. The size counts only from the holder of the end-of-file right, when it was
-    /// looked at under that right (`seen_seq`; 0 when that is not known), and it only grows under one right: a late
+    /// looked at under that right (`seen_seq`), and it only grows under one right: a late
     /// message can neither take anything away nor bring back what was cut.
     pub(crate) fn note_commit(
         &self,

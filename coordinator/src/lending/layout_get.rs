@@ -38,16 +38,8 @@ struct Want {
     hint: Hint,
     shared: SharedBlocks,
     window: MapWindow,
-    client: Client,
-}
-
-/// How the requesting node uses a grant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Client {
-    Direct,
-    Redirected,
-    /// An earlier release. It may use the block service at any time, and needs the extents of its whole range.
-    Earlier,
+    /// The node uses the grant through the block service.
+    is_redirected: bool,
 }
 
 impl Want {
@@ -93,13 +85,8 @@ impl Want {
         asked: ByteRange,
         limit: ByteRange,
     ) -> Result<Vec<Extent>, MapError> {
-        let limit = if self.client == Client::Earlier { around(asked, limit) } else { limit };
         let unsharer = Unsharer::new(coordinator, self.file);
-        let extents = self.window.map(asked, limit, |range, count| unsharer.map_first(range, count))?;
-        if self.shared == SharedBlocks::Unknown && extents.iter().any(|extent| extent.is_shared) {
-            return Err(MapError::SHARED);
-        }
-        Ok(extents)
+        self.window.map(asked, limit, |range, count| unsharer.map_first(range, count))
     }
 
     /// The range to grant with these extents. A writer gets all that it can, so that it holds one range however the file is fragmented.
@@ -107,7 +94,6 @@ impl Want {
     fn range(self, extents: &[Extent], asked: ByteRange, limit: ByteRange) -> ByteRange {
         let described = Extent::hull(extents);
         match self.access {
-            _ if self.client == Client::Earlier => described,
             Access::Write => hull(described, limit),
             Access::Read | Access::Exclusive => hull(described, around(asked, limit)),
         }
@@ -153,9 +139,7 @@ impl Coordinator {
             hint: Hint::of(&get),
             shared: get.shared(),
             window: MapWindow::of(&get),
-            client: get.window.map_or(Client::Earlier, |window| {
-                if window.redirected { Client::Redirected } else { Client::Direct }
-            }),
+            is_redirected: get.window.is_some_and(|window| window.redirected),
         };
         let done = self.get_until_it_stays(call, want).await;
         if want.extend && !matches!(done, Ok(Done::Sent)) {
@@ -173,7 +157,7 @@ impl Coordinator {
             if order.fs_redirected {
                 return Ok(redirect("UserRequest", false));
             }
-            if want.client == Client::Redirected && self.is_index_full(call.at.node) {
+            if want.is_redirected && self.is_index_full(call.at.node) {
                 return Ok(redirect("this node uses too many extents for block-redirected I/O", false));
             }
             match self.try_get(call, want).await? {
@@ -241,11 +225,8 @@ impl Coordinator {
         }
         let lock = self.exclusive(want.file).await;
         let want = Want { window: want.window.including(filled.unwrap_or(asked)), ..want };
-        let limit = match filled.filter(|filled| want.adjoins(&self.core.lock().table, node, *filled)) {
-            Some(filled) if want.client == Client::Earlier => filled.intersect(&get.limit),
-            Some(_) => want.window.range.intersect(&get.limit),
-            None => get.limit,
-        };
+        let is_adjoining = filled.is_some_and(|filled| want.adjoins(&self.core.lock().table, node, filled));
+        let limit = if is_adjoining { want.window.range.intersect(&get.limit) } else { get.limit };
         match self.map_get(&lock, want, asked, limit, node)? {
             Mapped::Again => Ok(Tried::Again),
             Mapped::Redirect(reason) => Ok(Tried::Redirect(reason)),
@@ -316,7 +297,7 @@ impl Coordinator {
                 let plan = Plan {
                     set_id: mode & SET_ID_BITS != 0,
                     is_never_shared: self.fs.reflinks().history(want.file)?.is_none(),
-                    is_indexed: want.client != Client::Direct,
+                    is_indexed: want.is_redirected,
                     ..plan
                 };
                 Ok(Mapped::Plan(range, plan))

@@ -21,9 +21,7 @@ pub(super) struct MapWindow {
 
 impl MapWindow {
     pub(super) fn of(get: &LayoutGet) -> MapWindow {
-        let Some(wanted) = get.window else {
-            return MapWindow { range: ByteRange::ALL, extents_max: EXTENTS_MAX };
-        };
+        let wanted = get.window.unwrap_or_default();
         // The requested bytes must fit even if each block is an extent.
         let blocks = usize::try_from(get.len / csv_types::FS_BLOCK_BYTES + 2).unwrap_or(usize::MAX);
         MapWindow {

@@ -8,9 +8,6 @@ use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
 use std::time::Instant;
 
-/// From this feature level on, every possible coordinator refuses to open an orphan that is partly freed.
-const GRADUAL_FREEING_LEVEL: u32 = 8;
-
 impl Coordinator {
     /// Does anybody need the file besides its names? With its lock held, the answer cannot become yes.
     pub(crate) fn in_use(&self, file: FileId) -> bool {
@@ -75,8 +72,7 @@ impl Coordinator {
         if needed {
             return;
         }
-        let begun = self.has_feature_level(GRADUAL_FREEING_LEVEL).then(|| self.fs.freeing().begin(file));
-        let Some(Ok(Some(size))) = begun else { return self.delete_orphan(file) };
+        let Ok(Some(size)) = self.fs.freeing().begin(file) else { return self.delete_orphan(file) };
         drop((lock, guard));
         // After another error, the kernel frees the rest.
         if self.empty_orphan(file, size).await != Err(Errno::SHUTDOWN)

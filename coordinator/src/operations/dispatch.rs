@@ -83,12 +83,7 @@ impl Coordinator {
 
     fn map_file(&self, op: MapFile) -> Result<Done, Fail> {
         let (extents, next) = self.map_path(&op.path, op.offset.unwrap_or(0))?;
-        if next.is_some() && op.offset.is_none() {
-            return Err(Fail::new(
-                Errno::TOOBIG,
-                "the map does not fit into one reply; upgrade the requesting node",
-            ));
-        }
+
         let extents = extents.iter().map(crate::lending::layouts::wire_extent).collect();
         Ok(reply::Body::Map(MapReply { extents, next }).into())
     }

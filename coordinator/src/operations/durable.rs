@@ -72,12 +72,7 @@ impl Coordinator {
     /// Has `change` make all that a call changes by way of the intent log. False when it has not, or
     /// was not asked to.
     pub(crate) fn try_logged(&self, call: &Call, change: impl FnOnce(&HiddenFs) -> bool) -> bool {
-        // During an update the next coordinator may be of a release that does not know the log.
-        let is_known = || self.core.lock().sessions.values().all(|session| session.replays_intents);
-        let is_logged = call.at.node != self.options.own_node
-            && !self.options.read_only
-            && is_known()
-            && change(&self.fs);
+        let is_logged = call.at.node != self.options.own_node && !self.options.read_only && change(&self.fs);
         call.is_logged.store(is_logged, Ordering::Relaxed);
         is_logged
     }

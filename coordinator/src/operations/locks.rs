@@ -73,7 +73,7 @@ impl Coordinator {
             let errno = Errno::INTR.raw_os_error();
             return self.answer_lock(core, at, Answer { errno, ..Answer::default() });
         }
-        if reclaim && !core.locks.may_reclaim(&request) && !Writers(self).covers_lock(core, &request) {
+        if reclaim && !core.locks.may_reclaim(&request) && !Writers::covers_lock(&request) {
             let reason = "another node has had the lock since this node's session ended".to_owned();
             let errno = Errno::STALE.raw_os_error();
             return self.answer_lock(core, at, Answer { errno, reason, ..Answer::default() });

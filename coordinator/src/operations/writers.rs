@@ -13,8 +13,6 @@ use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
 use std::time::{Duration, Instant};
 
-/// From this feature level on, every coordinator maintains the records, so they can be trusted.
-const WRITERS_LEVEL: u32 = 9;
 /// How long an open waits for a writer that has returned to reclaim its locks.
 const RECLAIM_WAIT: Duration = Duration::from_secs(30);
 
@@ -64,11 +62,11 @@ impl Writers<'_> {
         if co.options.read_only {
             return Ok(false);
         }
-        let is_trusted = co.has_feature_level(WRITERS_LEVEL);
+
         let lock = co.exclusive(file).await;
         let mut tail = None;
         self.update(file, |record, core| {
-            let is_displaced = record.nodes.insert(node) && open.was_away && is_trusted;
+            let is_displaced = record.nodes.insert(node) && open.was_away;
             if is_displaced || core.session(node, call.at.session).is_none() {
                 return Err(Errno::STALE);
             }
@@ -78,7 +76,7 @@ impl Writers<'_> {
             tail = record.tail;
             Ok(())
         })?;
-        let Some(size) = open.uncommitted_size.filter(|_| is_trusted && tail == Some(node)) else {
+        let Some(size) = open.uncommitted_size.filter(|_| tail == Some(node)) else {
             return Ok(false);
         };
         // A failure costs the size, which the node reports as a lost write, but not the claim.
@@ -97,10 +95,8 @@ impl Writers<'_> {
 
     /// Whether a reclaimed lock only announces the use of an image. The record decides for those, so they also survive a
     /// coordinator that does not know what was locked in the node's absence.
-    pub(crate) fn covers_lock(self, core: &Core, request: &LockRequest) -> bool {
-        self.0.has_feature_level(WRITERS_LEVEL)
-            && core.sessions.get(&request.owner.node).is_some_and(|session| session.claims_guest_disks)
-            && (request.kind, request.lock_type) == (Kind::Posix, LockType::Read)
+    pub(crate) fn covers_lock(request: &LockRequest) -> bool {
+        (request.kind, request.lock_type) == (Kind::Posix, LockType::Read)
             && request.range.start == request.range.end
             && csv_lun::disk::is_image_lock(request.range.start)
     }

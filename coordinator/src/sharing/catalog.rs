@@ -293,13 +293,7 @@ impl Catalog<'_> {
         Ok(())
     }
 
-    pub(super) fn list(
-        self,
-        after: Option<&str>,
-        prefix: &str,
-        with_usage: bool,
-        with_check: bool,
-    ) -> Result<Reply> {
+    pub(super) fn list(self, after: Option<&str>, prefix: &str, with_check: bool) -> Result<Reply> {
         let (began, is_supported) = (Instant::now(), self.0.fs.reflinks().is_enabled());
         let (is_freeing, room_bytes) = (self.0.is_freeing(), self.room_bytes()?);
         let (mut snapshots, mut damaged, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -321,16 +315,10 @@ impl Catalog<'_> {
                 damaged.extend((bytes <= PAGE_BYTES + name.len()).then(|| name.clone()));
                 continue;
             };
-            let measure = || -> Result<_> {
-                Ok((
-                    with_usage.then(|| self.own_bytes(root)).transpose()?,
-                    with_check && !self.is_whole(root, &snapshot)?,
-                ))
-            };
-            match measure() {
+            match with_check.then(|| self.is_whole(root, &snapshot)).transpose() {
                 // It is being deleted.
                 Err(Error::Failed(fail)) if fail.errno == Errno::STALE => continue,
-                other => (snapshot.own_bytes, snapshot.has_lost_files) = other?,
+                is_whole => snapshot.has_lost_files = is_whole? == Some(false),
             }
             bytes += encode(&snapshot).map_or(RECORD_BYTES_MAX, |record| record.len());
             snapshots.push(snapshot);
@@ -376,18 +364,6 @@ impl Catalog<'_> {
         }
         known.extend(is_whole.then_some(root));
         Ok(is_whole)
-    }
-
-    fn own_bytes(self, root: FileId) -> Result<u64> {
-        let mut sum = 0;
-        for file in Tree::whole(&self.0.fs, root)?.all(FileType::RegularFile) {
-            let mut at = 0;
-            while at < u64::MAX {
-                let (bytes, end) = self.0.fs.freeing().own_bytes(file, at)?;
-                (sum, at) = (sum + bytes, end);
-            }
-        }
-        Ok(sum)
     }
 }
 

@@ -72,8 +72,8 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
         }
         Request::Clone { source, target } => return clone::clone(caller, &source, &target).await,
         Request::Finish(key) => return taking::finish(caller, &key).await,
-        Request::List { after, with_usage, prefix, with_check } => {
-            return catalog.list(after.as_deref(), &prefix, with_usage, with_check);
+        Request::List { after, prefix, with_check, .. } => {
+            return catalog.list(after.as_deref(), &prefix, with_check);
         }
         Request::Usage(from) => return usage::measure(coordinator, &from),
         Request::Files { key, skip } => return catalog.files(&key, skip),

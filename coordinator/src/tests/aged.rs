@@ -31,15 +31,12 @@ fn for_writing(node: &Node, file: FileId, offset: u64) -> LayoutGrant {
 #[test]
 fn a_writer_gets_the_whole_file_and_a_bounded_part_of_its_map() {
     on_each_fs(|rig| {
-        let (b, c) = (rig.node(N2), rig.node(N3));
+        let b = rig.node(N2);
         let file = image(rig, &b, 3000);
         let wide = for_writing(&b, file, 3000 * BLOCK);
         assert_eq!((wide.offset, wide.end, wide.never_shared), (0, SIZE, true));
         assert!((1024..=2048).contains(&wide.extents.len()), "{}", wide.extents.len());
         assert_eq!(rig.co().core.lock().sessions[&N2].pieces.count(), 0, "direct I/O needs no index");
-        let old = c.granted(file, 3000 * BLOCK, BLOCK, Access::Write);
-        let described: u64 = old.extents.iter().map(|extent| extent.len).sum();
-        assert_eq!(described, old.end - old.offset, "an earlier release is granted only what is described");
     });
 }
 
@@ -144,7 +141,6 @@ fn a_long_map_comes_in_pages() {
         let b = rig.node(N2);
         image(rig, &b, 9000);
         let ask = |offset| b.call(Op::MapFile(MapFile { path: "image".into(), offset }));
-        assert_eq!(ask(None).errno, libc::E2BIG, "an earlier release would take one page for all");
         let (mut next, mut written) = (Some(0), 0);
         while next.is_some() {
             let Some(reply::Body::Map(page)) = ask(next).body else { panic!("no map") };

@@ -59,7 +59,6 @@ fn a_size_from_an_earlier_right_does_not_count() {
         };
         assert_eq!(commit(4000, old.seq), Some(0), "told late");
         assert_eq!(commit(3000, new.seq), Some(3000));
-        assert_eq!(commit(3500, 0), Some(3500), "a node of a former release");
     });
 }
 

@@ -12,7 +12,6 @@ use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const USER: Cred = Cred { uid: 1000, gid: 100, pid: 1, umask: 0o027 };
@@ -322,20 +321,6 @@ fn no_file_contents_stay_in_the_log() {
             assert!(!has_secret(rig));
         });
     }
-}
-
-#[test]
-fn nothing_is_logged_while_a_node_could_not_replay_it() {
-    without_periods(|rig| {
-        let (earlier, node, root) = (rig.node(N3), burst(rig), rig.co().fs().root());
-        assert!(node.ok(create(&node, root, "before")).logged.is_some());
-        earlier.replays_intents.store(false, Ordering::SeqCst);
-        earlier.plug([3; 16], 0);
-        let told = make(&node, create(&node, root, "f"));
-        drop((node, earlier));
-        rig.coordinator.take().unwrap().crash();
-        assert_eq!(rig.mount().lookup(root, b"f").unwrap().file, told.file);
-    });
 }
 
 #[test]

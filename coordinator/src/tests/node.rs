@@ -41,8 +41,6 @@ pub(crate) struct Node {
     pub(crate) answers: AtomicBool,
     /// Does it answer recalls, if it answers at all?
     pub(crate) returns: AtomicBool,
-    /// What its next Hello says.
-    pub(crate) replays_intents: AtomicBool,
 }
 
 struct Line(Mutex<mpsc::Sender<Option<ServerMessage>>>);
@@ -75,7 +73,6 @@ impl Node {
             changed: Condvar::new(),
             answers: AtomicBool::new(true),
             returns: AtomicBool::new(true),
-            replays_intents: AtomicBool::new(true),
         });
         node.plug(session, last_epoch);
         node
@@ -90,7 +87,7 @@ impl Node {
             volume: "vol".to_owned(),
             session: session.to_vec().into(),
             last_epoch,
-            replays_intents: self.replays_intents.load(Ordering::SeqCst),
+            replays_intents: true,
             claims_guest_disks: true,
             history: Some(csv_proto::CallHistory {
                 epoch: last_epoch,
@@ -140,7 +137,8 @@ impl Node {
                         query_id: query.query_id,
                         file: query.file,
                         size,
-                        ..CommitAnswer::default()
+                        seen_seq: u64::MAX,
+                        mtime: None,
                     }));
                 }
             }
@@ -206,7 +204,17 @@ impl Node {
         self.start_as(Call { id, cred: Some(root()), op: Some(op), ..Call::default() })
     }
 
-    pub(crate) fn start_as(&self, call: Call) -> u64 {
+    pub(crate) fn start_as(&self, mut call: Call) -> u64 {
+        // Unless a test chooses, the node wants all extents for the block service, and has seen every grant.
+        if let Some(Op::LayoutGet(get)) = &mut call.op {
+            let whole =
+                csv_proto::MapWindow { start: 0, end: u64::MAX, extents_max: u32::MAX, redirected: true };
+            get.window.get_or_insert(whole);
+        } else if let Some(Op::LayoutCommit(csv_proto::LayoutCommit { seen_seq: unset @ 0, .. })) =
+            &mut call.op
+        {
+            *unset = u64::MAX;
+        }
         let id = call.id;
         LAST_ID.fetch_max(id, Ordering::SeqCst);
         self.send(client_message::Body::Call(call));

@@ -39,7 +39,6 @@ pub(crate) struct Rig {
     pub(crate) lease_ms: u64,
     pub(crate) recall_ms: u64,
     pub(crate) limits: Limits,
-    pub(crate) feature_level: u32,
     /// Nodes that the next coordinator knows to be fenced.
     pub(crate) gone: Vec<NodeId>,
     lun: File,
@@ -104,7 +103,6 @@ impl Rig {
             lease_ms: 5000,
             recall_ms: 1000,
             limits: Limits::default(),
-            feature_level: u32::MAX,
             gone: Vec::new(),
             lun,
             device: device.into(),
@@ -155,7 +153,6 @@ impl Rig {
             recall_ms: self.recall_ms,
             limits: self.limits,
             nodes: vec![(N1, "n1".to_owned()), (N2, "n2".to_owned()), (N3, "n3".to_owned())],
-            feature_level: self.feature_level,
             gone: self.gone.clone(),
             redirect_all: false,
             redirect_nodes: Vec::new(),

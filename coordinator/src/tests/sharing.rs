@@ -331,7 +331,6 @@ fn an_attached_disk_copies_nothing_and_an_earlier_release_gets_no_shared_block()
             b.ok(Op::LayoutGet(LayoutGet { file, len: MIB, access, shared, ..LayoutGet::default() }))
         };
         assert!(grant(get(Access::Write, SharedBlocks::Keep)).extents.iter().all(|extent| extent.shared));
-        assert!(matches!(get(Access::Read, SharedBlocks::Unknown).body, Some(reply::Body::Redirect(_))));
     });
 }
 

@@ -225,23 +225,6 @@ fn a_fragmented_file_is_freed_in_steps_across_a_move() {
 }
 
 #[test]
-fn no_file_is_left_partly_freed_until_the_feature_level_is_raised() {
-    on_xfs(|rig| {
-        rig.feature_level = 7;
-        hand_over(rig);
-        let b = rig.node(N2);
-        let [before, after] = ["before", "after"].map(|name| aged(rig, &b, name));
-        let _suspended = rig.co().sharing.suspend();
-        b.ok(b.unlink("before"));
-        wait_until(|| !rig.co().fs().is_orphan(before));
-        rig.co().raise_feature_level(8);
-        b.ok(b.unlink("after"));
-        wait_until(|| rig.co().fs().attr(after).is_err());
-        assert!(rig.co().fs().is_orphan(after));
-    });
-}
-
-#[test]
 fn a_fragmented_file_is_compared_measured_and_copied_in_pages() {
     on_xfs(|rig| {
         let b = rig.node(N2);

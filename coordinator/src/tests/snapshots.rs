@@ -7,11 +7,20 @@ use csv_proto::{Access, Call, Link, MkDir, Open, Rename, RmDir, SetAttr, SetXatt
 use csv_types::snapshot::{Change, RefusalKind, Reply, Request, Snapshot};
 
 fn list(node: &Node) -> Vec<Snapshot> {
-    let Ok(Reply::Page { snapshots, .. }) =
-        ask(node, &Request::List { after: None, with_usage: true, with_check: false, prefix: String::new() })
-    else {
+    let Ok(Reply::Page { mut snapshots, .. }) = ask(
+        node,
+        &Request::List { after: None, with_usage: false, with_check: false, prefix: String::new() },
+    ) else {
         panic!()
     };
+    let mut cursor = Some(Default::default());
+    while let Some(from) = cursor {
+        let Ok(Reply::Usage { own_bytes, next }) = ask(node, &Request::Usage(from)) else { panic!() };
+        for snapshot in &mut snapshots {
+            *snapshot.own_bytes.get_or_insert(0) += own_bytes.get(&snapshot.label.name).unwrap_or(&0);
+        }
+        cursor = next;
+    }
     snapshots
 }
 
@@ -238,7 +247,7 @@ fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
         }
         let page = ask(
             &b,
-            &Request::List { after: None, with_usage: true, with_check: false, prefix: String::new() },
+            &Request::List { after: None, with_usage: false, with_check: false, prefix: String::new() },
         );
         let Ok(Reply::Page { snapshots, damaged, .. }) = page else { panic!("{page:?}") };
         assert_eq!(snapshots.iter().map(|snapshot| &snapshot.label.name).collect::<Vec<_>>(), ["a", "e"]);

@@ -37,20 +37,15 @@ fn a_reader_does_not() {
 }
 
 #[test]
-fn a_guest_without_a_record_is_refused_once_all_coordinators_keep_records() {
-    for (level, errno) in [(8, 0), (9, libc::ESTALE)] {
-        on(crate::FsKind::Ext4, |rig| {
-            rig.coordinator.take().unwrap().crash();
-            rig.feature_level = level;
-            rig.start();
-            let node = rig.node(N2);
-            let late = Open {
-                guest_disk: true,
-                was_away: true,
-                is_open: true,
-                ..open(node.create("disk", 7), libc::O_RDWR)
-            };
-            assert_eq!(node.call(Op::Open(late)).errno, errno);
-        });
-    }
+fn a_guest_without_a_record_is_refused() {
+    on(crate::FsKind::Ext4, |rig| {
+        let node = rig.node(N2);
+        let late = Open {
+            guest_disk: true,
+            was_away: true,
+            is_open: true,
+            ..open(node.create("disk", 7), libc::O_RDWR)
+        };
+        assert_eq!(node.call(Op::Open(late)).errno, libc::ESTALE);
+    });
 }

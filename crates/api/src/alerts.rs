@@ -219,7 +219,7 @@ impl Facts {
             if std::mem::replace(&mut expected, event.number + 1) != event.number {
                 started.retain(|_, is_recent| *is_recent);
             }
-            // A group that its owner has released was stopped in good order, as by a shutdown.
+            // A group that its owner has released was stopped gracefully, as by a shutdown.
             if is(EventKind::GroupWanted) || is(EventKind::GroupReleased) {
                 started.insert(&event.subject, is_recent);
             } else if is(EventKind::GroupAssigned) && started.remove(&event.subject).is_none() && is_recent {

@@ -8,7 +8,7 @@ use crate::{Backend, Result};
 use csv_admin::model::{
     Change, Notifications, Precondition, Problem, Role, Session, Validation, WatchOption,
 };
-use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL};
+use csv_cluster::db::ClusterDb;
 use csv_ops::Running;
 use csv_ops::kinds::Kind;
 use csv_ops::pursuit::Pursuit;
@@ -113,12 +113,6 @@ impl Call {
     pub(crate) fn fresh_db(&self) -> Result<Arc<ClusterDb>> {
         let db = self.node().fresh_db()?;
         let Some(expected) = self.revision else { return Ok(db) };
-        if db.feature_level < OPERATIONS_LEVEL {
-            return Err(crate::refusal(csv_cluster::db::Refused::FeatureLevel {
-                needed: OPERATIONS_LEVEL,
-                level: db.feature_level,
-            }));
-        }
         match db.resources.get(self.name()) {
             Some(resource) if resource.revision == expected => Ok(db),
             _ => Err(crate::refusal(csv_cluster::db::Refused::Changed { name: self.name().to_owned() })),

@@ -3,10 +3,9 @@
 //! Each node records its CPU models and machine types in the database, so that one that is down counts too.
 
 use crate::call::Api;
-use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL, Resource, STOPS_LEVEL};
+use csv_cluster::db::{ClusterDb, Resource, STOPS_LEVEL};
 use csv_cluster::groups::fit::recorded;
 use csv_cluster::groups::fit::{cpu_models_key as key, machine_types_key as types_key};
-use csv_ops::vm_disks::DEVICES_LEVEL;
 use csv_vm::qemu::{GENERATION_ID, HOTPLUG, TABLET, VHOST_NET, cpu, machine_type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -73,9 +72,6 @@ fn common_type(db: &ClusterDb) -> Result<Option<String>, String> {
 
 /// Adds what the request leaves open. Returns notes if some nodes keep the VM from getting current hardware.
 pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Option<String>>) -> Vec<String> {
-    if db.feature_level < DEVICES_LEVEL {
-        return Vec::new();
-    }
     let given = |name: &str| {
         properties.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
     };
@@ -94,16 +90,15 @@ pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Opt
             crate::names::told(unknown.into_iter())
         )
     }));
-    let mut defaults = vec![(HOTPLUG, Some(true.to_string())), ("cpu", cpu)];
-    if db.feature_level >= OPERATIONS_LEVEL {
-        // Another executable has other types.
-        let machine = if given("machine").or(given("qemu")).is_none() { common_type(db) } else { Ok(None) };
-        defaults.extend([
-            ("machine", machine.map_err(|why| notes.push(why)).unwrap_or_default()),
-            (GENERATION_ID, Some(uuid::Uuid::new_v4().to_string())),
-            (VHOST_NET, Some(true.to_string())),
-        ]);
-    }
+    // Another executable has other types.
+    let machine = if given("machine").or(given("qemu")).is_none() { common_type(db) } else { Ok(None) };
+    let mut defaults = vec![
+        (HOTPLUG, Some(true.to_string())),
+        ("cpu", cpu),
+        ("machine", machine.map_err(|why| notes.push(why)).unwrap_or_default()),
+        (GENERATION_ID, Some(uuid::Uuid::new_v4().to_string())),
+        (VHOST_NET, Some(true.to_string())),
+    ];
     let has_screen = given("vnc").and_then(Option::as_deref).is_some_and(|vnc| vnc != "none");
     defaults.push((TABLET, (has_screen && db.feature_level >= STOPS_LEVEL).then(|| true.to_string())));
     let missing =
@@ -124,18 +119,15 @@ mod tests {
             let mut properties =
                 given.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned()))).collect();
             add_defaults(db, &mut properties);
-            assert_eq!(properties.contains_key(HOTPLUG), db.feature_level >= DEVICES_LEVEL);
+            assert!(properties.contains_key(HOTPLUG));
             properties.remove("cpu").flatten()
         };
-        db.feature_level = DEVICES_LEVEL;
         db.properties.insert(key("n1"), r#"["Haswell-v4","Broadwell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]), None, "n2 has no KVM");
         assert!(add_defaults(&db, &mut BTreeMap::new())[0].contains("not found on n2"));
         db.properties.insert(key("n2"), r#"["Haswell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]).unwrap(), "Haswell-v4,enforce");
         assert_eq!((cpu(&db, &[("Accelerator", "TCG")]), cpu(&db, &[("CPU", "host")])), (None, None));
-        db.feature_level = DEVICES_LEVEL - 1;
-        assert_eq!(cpu(&db, &[]), None);
     }
 
     #[test]
@@ -157,7 +149,6 @@ mod tests {
     #[test]
     fn a_new_vm_gets_the_machine_type_that_all_nodes_have_recorded() {
         let mut db = Bed::nodes(2).db;
-        db.feature_level = OPERATIONS_LEVEL;
         db.properties.insert(types_key("n1"), r#"["pc-q35-7.2","pc-q35-10.0"]"#.into());
         let mut properties = BTreeMap::new();
         assert!(add_defaults(&db, &mut properties)[0].contains("n2 has not reported"));
@@ -165,8 +156,5 @@ mod tests {
         db.properties.insert(types_key("n2"), r#"["pc-q35-7.2"]"#.into());
         assert_eq!(add_defaults(&db, &mut properties), Vec::<String>::new());
         assert_eq!(properties["machine"].as_deref(), Some("pc-q35-7.2"));
-        (db.feature_level, properties) = (OPERATIONS_LEVEL - 1, BTreeMap::new());
-        add_defaults(&db, &mut properties);
-        assert_eq!(Vec::from_iter(properties.keys()), [HOTPLUG], "an earlier release could not start it");
     }
 }

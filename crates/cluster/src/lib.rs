@@ -13,6 +13,7 @@
 //! | [`groups`] | which node has which group of resources |
 //! | [`stop`] | when a node that is stopping may exit |
 //! | [`networks`] | by which network nodes talk |
+//! | [`migrate`] | when the stored database of an old release is upgraded |
 //!
 //! The drivers are csvd (wall clock, network, LUNs) and the simulation. All safety against late, doubled and reordered
 //! commands lies in [`db::ClusterDb::apply`]; `membership` and `failover` only propose.
@@ -25,6 +26,7 @@ pub mod failover;
 pub mod groups;
 pub mod hang;
 pub mod membership;
+pub mod migrate;
 pub mod networks;
 pub mod quorum;
 pub mod stop;

@@ -321,9 +321,7 @@ fn heard_verdict(db: &ClusterDb, node: &Node, incarnation: u64, now_unix_ms: u64
         }
         NodeState::Up => newer,
         NodeState::Isolated => incarnation >= node.incarnation,
-        NodeState::Joining | NodeState::Down => {
-            newer && (db.feature_level >= crate::db::OUTAGES_LEVEL || !node.quarantined(now_unix_ms))
-        }
+        NodeState::Joining | NodeState::Down => newer && node.feature_level >= db.feature_level,
     };
     up.then_some(Command::NodeUp { node: node.id, incarnation })
 }

@@ -40,8 +40,6 @@ pub const DISK_LIMIT_MS: u64 = 60_000;
 
 /// Voters that a cluster keeps, if it has that many.
 const VOTERS_MIN: usize = 3;
-/// Software below this feature level does not stop or leave until its vote is gone.
-const STOPS_WITH_VOTE_LEVEL: u32 = 5;
 
 /// A Raft voter: a node's number, or the witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -284,10 +282,7 @@ fn filled_up(
     if goal.len() < majority(VOTERS_MIN) {
         return None;
     }
-    let may_vote = |node: &&Node| {
-        let waits_to_lose_vote = node.leaving && node.feature_level < STOPS_WITH_VOTE_LEVEL;
-        node.vote && node.state != NodeState::Joining && !waits_to_lose_vote
-    };
+    let may_vote = |node: &&Node| node.vote && node.state != NodeState::Joining;
     let absent = db.nodes.values().filter(may_vote).map(|node| (VoterId::from(node.id), node.since_unix_ms));
     // A witness that does not answer keeps a vote but gets none: it may never have joined.
     let witness = (has_witness && current.contains(&VoterId::WITNESS)).then_some((VoterId::WITNESS, 0));

@@ -8,9 +8,8 @@
 //! When the holder of a disk witness dies, the surviving node has no quorum until it has taken the witness over. It must
 //! not fence itself before that, and every later timer moves with self-fencing.
 //!
-//! **All nodes must compute the same values**, or one would presume another stopped while it still runs. Therefore:
-//! * Self-fencing waits for the witness only from [`WITNESS_TIMERS_LEVEL`] on, which no older node can be part of.
-//! * A change that shortens self-fencing is recorded ([`PreviousLimit`]): a partitioned node never learns of it.
+//! **All nodes must compute the same values**, or one would presume another stopped while it still runs. Therefore
+//! a change that shortens self-fencing is recorded ([`PreviousLimit`]): a partitioned node never learns of it.
 
 use crate::db::{ClusterDb, Node, NodeState, STOP_MS, Settings, Witness};
 use crate::quorum::DISK_LIMIT_MS;
@@ -20,8 +19,6 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 mod tests;
 
-/// Feature level from which self-fencing waits for the takeover of a disk witness.
-pub const WITNESS_TIMERS_LEVEL: u32 = 5;
 /// The longest Raft election, in milliseconds.
 pub const ELECTION_MS: u64 = 1_500;
 /// A node challenges the disk witness after it has missed the leader, or as leader the witness, for this long.
@@ -58,7 +55,7 @@ impl Timers {
     pub fn of(db: &ClusterDb) -> Timers {
         let settings = &db.settings;
         let waits_for_witness =
-            db.feature_level >= WITNESS_TIMERS_LEVEL && matches!(db.quorum.witness, Witness::Disk { .. });
+            db.rules().waits_for_witness && matches!(db.quorum.witness, Witness::Disk { .. });
         let takeover_ms = if waits_for_witness { witness_takeover_ms(settings) } else { 0 };
         Timers::derive(settings, settings.contact_limit_ms().max(takeover_ms))
     }
@@ -109,7 +106,7 @@ pub struct PreviousLimit {
 impl PreviousLimit {
     /// What to record in `db`, which was changed at that time and had the timers `before`.
     pub(crate) fn after_change(db: &ClusterDb, before: Timers, at_unix_ms: u64) -> Option<PreviousLimit> {
-        if db.feature_level < WITNESS_TIMERS_LEVEL || Timers::of(db).self_fence_ms >= before.self_fence_ms {
+        if !db.rules().waits_for_witness || Timers::of(db).self_fence_ms >= before.self_fence_ms {
             return db.previous_limit;
         }
         let still_matters = |previous: &PreviousLimit| {

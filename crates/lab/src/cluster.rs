@@ -44,8 +44,7 @@ fn wait_socket(lab: &Lab, member: &LabNode) -> anyhow::Result<()> {
 
 /// The lab's settings, where they differ from the product's own.
 fn settings(lab: &Lab) -> Vec<(String, String)> {
-    // Nodes of a lab are made to fail, and are wanted back.
-    let mut settings = vec![("quarantine_failures".to_owned(), "0".to_owned())];
+    let mut settings = Vec::new();
     if let Some(lease_ms) = lab.lease_ms {
         settings.push(("recall_ms".to_owned(), (lease_ms / 2).to_string()));
         settings.push(("lease_ms".to_owned(), lease_ms.to_string()));

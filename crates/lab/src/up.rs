@@ -37,7 +37,7 @@ pub struct UpArgs {
     #[arg(long, default_value = "8G", value_parser = lun::parse_size)]
     size: u64,
     /// File system of the volume.
-    #[arg(long, default_value = "ext4", value_parser = ["ext4", "xfs"])]
+    #[arg(long, default_value = "xfs", value_parser = ["ext4", "xfs"])]
     fs: String,
     /// Keep zeroed XFS blocks ready for first writes, as in `csvctl volume create`.
     #[arg(long)]

@@ -3,7 +3,7 @@
 use crate::kinds::Kind;
 use crate::kinds::format::Format;
 use crate::runner::{self, JOB, WATCH};
-use crate::{Backend, Result, Running, kinds, legacy, machine, watching};
+use crate::{Backend, Result, Running, kinds, machine, migrate, watching};
 use csv_admin::model::Problem;
 use csv_cluster::db::operation::STRANDED;
 use csv_cluster::db::{ClusterDb, Command, Operation, OperationChange};
@@ -36,7 +36,7 @@ fn is_orphan(db: &ClusterDb, record: &Operation, (me, leads): (NodeId, bool), no
 
 pub(crate) fn look(node: &Arc<dyn Backend>) -> Result<()> {
     let db = node.db()?;
-    if db.operations.running.is_empty() && legacy::moves(&db).next().is_none() {
+    if db.operations.running.is_empty() && !migrate::is_pending(&db) {
         return Ok(());
     }
     let (status, view) = (node.status()?, node.view()?);
@@ -54,7 +54,7 @@ pub(crate) fn look(node: &Arc<dyn Backend>) -> Result<()> {
             tracing::debug!(%problem, id = record.id, "a task was not adopted");
         }
     }
-    legacy::adopt_moves(node, &db, leads)
+    if leads { migrate::convert(&**node, &db) } else { Ok(()) }
 }
 
 fn adopt(node: &Arc<dyn Backend>, record: &Operation) -> Result<()> {

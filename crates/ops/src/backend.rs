@@ -5,10 +5,9 @@ use crate::{Ledger, Running};
 use csv_admin::model::ClusterStatus;
 use csv_admin::model::Problem;
 use csv_cluster::db::{Applied, ClusterDb, Command, Refused};
-use csv_cluster::db::{Batch, Claim, OPERATIONS_LEVEL, Operations};
+use csv_cluster::db::{Batch, Claim, Operations};
 use csv_cluster::groups::manager::GroupView;
 use csv_host::request::{self, Ask, ClusterRequest};
-use csv_types::NodeId;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_vm::reply::GuestStatus;
@@ -87,65 +86,38 @@ impl dyn Backend {
         self.running().map_or(Ok(()), Running::check_wanted)
     }
 
-    /// The running operations that the database does not record, and therefore cannot protect.
-    pub(crate) fn unrecorded(&self, db: &ClusterDb, wanted: &[Claim]) -> Operations {
-        let mut all = Operations { running: self.ledger().local().running.clone(), ..Operations::default() };
-        let earlier = crate::legacy::operations(self, db, &all, wanted);
-        all.running.extend(earlier.into_iter().map(|operation| (operation.id.clone(), operation)));
-        all
+    /// The running jobs that the database does not record, and therefore cannot protect.
+    pub(crate) fn unrecorded(&self) -> Operations {
+        Operations { running: self.ledger().local().running.clone(), ..Operations::default() }
     }
 
     /// All running operations that this node knows of.
     pub fn operations(&self, db: &ClusterDb) -> Operations {
-        let mut all = self.unrecorded(db, &[]);
+        let mut all = self.unrecorded();
         all.running.extend(db.operations.running.clone());
         all
     }
 
     /// Fails if another operation has a claim that `matches`.
     pub fn check_unclaimed(&self, db: &ClusterDb, matches: impl Fn(&Claim) -> bool) -> Result<()> {
-        let both = [&db.operations, &self.unrecorded(db, &[])];
+        let both = [&db.operations, &self.unrecorded()];
         both.iter().try_for_each(|of| of.check_free(self.task_id(), &matches)).map_err(refusal)
     }
 
     /// Gives a command, and tells whether it changed anything.
     pub fn order(&self, command: Command) -> Result<bool> {
         let db = self.db()?;
-        db.check_claims(&self.unrecorded(&db, &[]), self.task_id(), &command).map_err(refusal)?;
+        db.check_claims(&self.unrecorded(), self.task_id(), &command).map_err(refusal)?;
         db.yield_to_stop(&mut self.ledger().local(), self.task_id(), &command);
         Ok(self.ask(request::Command { command: Box::new(command) })? != Applied::Unchanged)
     }
 
     /// Gives commands that were computed from `db`: all or none. It fails with 412 if a resource that they edit has changed since.
     pub fn order_all(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
-        if commands.is_empty() || db.feature_level < OPERATIONS_LEVEL {
-            return self.order_in_turn(db, commands);
+        if commands.is_empty() {
+            return Ok(false);
         }
         self.order(Command::Batch(Batch { expect: revisions(db, &commands), commands, ..Batch::default() }))
-    }
-
-    /// For a cluster without batches. The commands are tried on a copy of `db` first, so that a refusal leaves nothing half done.
-    /// What only a resource's type refuses takes a new group away again.
-    pub(crate) fn order_in_turn(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
-        let (mut copy, now_unix_ms) = (db.clone(), self.view()?.now_unix_ms);
-        let unrecorded = self.unrecorded(db, &[]);
-        for command in &commands {
-            copy.check_claims(&unrecorded, self.task_id(), command).map_err(refusal)?;
-            copy.apply(&command.clone().by(NodeId(0), now_unix_ms)).map_err(refusal)?;
-        }
-        let (mut changed, mut undo) = (false, None);
-        for command in commands {
-            let made = if let Command::GroupAdd { name, .. } = &command { Some(name.clone()) } else { None };
-            let is_maintenance = matches!(command, Command::GroupMaintenance { .. });
-            changed |= self.order(command).inspect_err(|_| {
-                if let Some(Err(problem)) = undo.take().map(|name| self.order(Command::GroupRemove { name }))
-                {
-                    tracing::warn!(%problem, "an empty group was left behind");
-                }
-            })?;
-            undo = made.or(undo.filter(|_| is_maintenance));
-        }
-        Ok(changed)
     }
 
     /// Runs a verb without arguments on the node that owns the resource.

@@ -4,9 +4,9 @@
 use crate::backup_retention::{Pruner, expired};
 use crate::snapshots::schedule::load;
 use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, follow_helper, in_helper};
-use crate::{Backend, Result, Running, refusal};
+use crate::{Backend, Result, Running};
 use csv_admin::model::{Problem, VmBackup};
-use csv_cluster::db::{Access, Claim, ClusterDb, Command, OPERATIONS_LEVEL, Refused};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_host::backup::{BackupJob, Listed, SavedFile, Shelf};
 use csv_host::files::Operation;
 use serde::de::DeserializeOwned;
@@ -104,10 +104,7 @@ pub(crate) fn remember_target(node: &dyn Backend, directory: &str) -> Result<()>
 }
 
 /// The one spelling of a directory that a request names.
-pub fn directory(db: &ClusterDb, typed: &str) -> Result<String> {
-    if db.feature_level < OPERATIONS_LEVEL {
-        return Err(refusal(Refused::FeatureLevel { needed: OPERATIONS_LEVEL, level: db.feature_level }));
-    }
+pub fn directory(typed: &str) -> Result<String> {
     let path = Path::new(typed);
     if !path.is_absolute()
         || path.components().any(|part| part == Component::ParentDir)

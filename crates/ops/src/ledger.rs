@@ -20,7 +20,7 @@ pub(crate) struct Live {
 
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// The records that the database cannot take: below its feature level for operations, or without quorum.
+    /// The jobs that were begun without quorum.
     local: Mutex<Operations>,
     /// The operations that a thread of this csvd drives.
     live: Mutex<BTreeMap<String, Arc<Mutex<Live>>>>,

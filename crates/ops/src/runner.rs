@@ -7,9 +7,7 @@ use crate::running::{to_failure, to_problem};
 use crate::{Backend, Result, Running, refusal, tasks};
 use csv_admin::model::{Change, Problem, Role, Task};
 use csv_cluster::db::operation::{Ending, Stage};
-use csv_cluster::db::{
-    Batch, Claim, ClusterDb, Command, OPERATIONS_LEVEL, OWNERS_LEVEL, Operation, OperationChange,
-};
+use csv_cluster::db::{Batch, Claim, ClusterDb, Command, OWNERS_LEVEL, Operation, OperationChange};
 use csv_vm::disk_move::reached;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -123,8 +121,8 @@ pub(crate) fn begin_record<K: Kind>(
     by: &Requester,
     record: &Operation,
 ) -> Result<Change> {
-    let is_local = node.db()?.feature_level < OPERATIONS_LEVEL;
-    open(node, by, record, is_local)?.start(|task| drive::<K>(task, false))
+    crate::migrate::check_done(&*node.db()?)?;
+    open(node, by, record, false)?.start(|task| drive::<K>(task, false))
 }
 
 /// Runs `work` in a thread. A job that claims no VM or file also runs without quorum, and is then known only to this node.
@@ -135,8 +133,7 @@ pub fn spawn(
     work: impl FnOnce(&Running) -> Result<()> + Send + 'static,
 ) -> Result<Change> {
     let needs_quorum = job.claims.iter().any(|claim| !matches!(claim, Claim::Activity { .. }));
-    let mut is_local =
-        node.db()?.feature_level < OPERATIONS_LEVEL || !needs_quorum && node.status()?.cut_off.is_some();
+    let mut is_local = !needs_quorum && node.status()?.cut_off.is_some();
     let awaits = job.awaits.as_ref().map(|awaits| serde_json::json!(awaits).to_string());
     let stage = Stage { claims: job.claims, can_cancel: job.can_cancel, ..Stage::default() };
     let kind = if job.awaits.is_some() { WATCH } else { JOB };
@@ -207,7 +204,7 @@ fn insert(task: &Running, by: &Requester, record: &Operation) -> Result<()> {
         return task.submit(begin, Vec::new());
     }
     let excludes = |held: &Claim| record.stage.claims.iter().any(|claim| claim.excludes(held));
-    node.unrecorded(&*node.db()?, &record.stage.claims).check_free(None, excludes).map_err(refusal)?;
+    node.unrecorded().check_free(None, excludes).map_err(refusal)?;
     let commands = vec![Command::Operation(Box::new(begin))];
     let batch = Command::Batch(Batch { expect: by.expect.clone(), commands, ..Batch::default() });
     match node.order(batch.clone()) {

@@ -287,19 +287,15 @@ impl Running {
         // What it holds already must not stop it from undoing its work.
         self.with_record(|record| claims.retain(|claim| !record.stage.claims.contains(claim)));
         let db = self.node.db()?;
-        let both = [&db.operations, &self.node.unrecorded(&db, &claims)];
+        let both = [&db.operations, &self.node.unrecorded()];
         let excludes = |held: &Claim| claims.iter().any(|claim| claim.excludes(held));
         both.iter().try_for_each(|of| of.check_free(Some(&self.id), excludes)).map_err(refusal)?;
+        // Only a job is local, and a job has no steps that commit commands.
         if !self.is_local {
             commands.push(Command::Operation(Box::new(change)));
             return self.node().order(Command::Batch(Batch { commands, ..Batch::default() })).map(drop);
         }
-        let presence = |_| Some(true);
-        if !commands.is_empty() {
-            self.node.ledger().local().clone().apply(&change, &presence).map_err(refusal)?;
-            self.node().order_in_turn(&*self.node.fresh_db()?, commands)?;
-        }
-        self.node.ledger().local().apply(&change, &presence).map(drop).map_err(refusal)
+        self.node.ledger().local().apply(&change, &|_| Some(true)).map(drop).map_err(refusal)
     }
 }
 

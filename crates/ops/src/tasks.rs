@@ -1,7 +1,7 @@
 //! Operations as users see them: any node lists, shows and cancels the tasks of all nodes.
 
 use crate::running::to_problem;
-use crate::{Backend, Result, legacy, refusal};
+use crate::{Backend, Result, refusal};
 use csv_admin::model::{Problem, Role, Task, TaskState};
 use csv_cluster::db::operation::Ending;
 use csv_cluster::db::{ClusterDb, Command, Operation, OperationChange};
@@ -93,11 +93,8 @@ pub fn all(node: &dyn Backend) -> Result<Vec<Task>> {
 /// Also returns whether the record is only in this csvd's memory.
 pub(crate) fn find(node: &dyn Backend, db: &ClusterDb, id: &str) -> Result<(Operation, bool)> {
     let local = node.ledger().local().get(id).map(|record| (record.clone(), true));
-    let next = if db.feature_level < csv_cluster::db::OPERATIONS_LEVEL {
-        "Only the csvd that accepted a request knows its task. Check the state of the affected object."
-    } else {
-        "`csvctl task list` shows the recent ones. If it is older, check the state of the affected object."
-    };
+    let next =
+        "`csvctl task list` shows the recent ones. If it is older, check the state of the affected object.";
     let found = local.or_else(|| db.operations.get(id).map(|record| (record.clone(), false)));
     found.ok_or_else(|| Problem::new(404, format!("there is no task {id}"), next))
 }
@@ -131,8 +128,7 @@ pub fn cancel(node: &dyn Backend, id: &str, role: Role) -> Result<Task> {
 }
 
 pub fn abandon(node: &dyn Backend, id: &str, user: &str) -> Result<Task> {
-    let (record, is_local) = find(node, &*node.fresh_db()?, id)?;
+    let (_, is_local) = find(node, &*node.fresh_db()?, id)?;
     change(node, is_local, OperationChange::Abandon { id: id.to_owned(), user: user.to_owned() })?;
-    legacy::withdraw_all(node, &record.stage.claims)?;
     get(node, id)
 }

@@ -17,21 +17,10 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// From this feature level on, every node knows the verbs and options that are used here, and revokes a move before a start.
-pub const DEVICES_LEVEL: u32 = 7;
 /// Allocating a large image takes a while.
 const HELPER_LIMIT_S: u32 = 600;
 /// Clients poll for the list of devices, so their helpers must not pile up while a volume hangs.
 const LIST_LIMIT_S: u32 = 10;
-
-pub fn check_level(db: &ClusterDb) -> Result<()> {
-    if db.feature_level >= DEVICES_LEVEL {
-        return Ok(());
-    }
-    let detail =
-        format!("this needs feature level {DEVICES_LEVEL}, but the cluster is at {}", db.feature_level);
-    Err(Problem::new(409, detail, "Upgrade all nodes, then run `csvctl cluster update-level`."))
-}
 
 /// A VM as the database has it at one moment.
 pub struct Guest<'a> {

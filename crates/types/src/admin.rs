@@ -369,32 +369,20 @@ pub struct RoleStatus {
     /// What came of the order to grow: nothing, or why the volume has not. `None` while it grows, or was not to.
     #[serde(default)]
     pub grown: Option<Result<(), String>>,
-    /// It notices when the LUN has grown, and can let the volume grow.
-    #[serde(default)]
-    pub can_grow: bool,
     /// It holds the LUN's device exclusively, so nothing else in the kernel of this node does, as a mount would.
     #[serde(default)]
     pub has_claim: bool,
-    /// It tells programs that the volume is offline by order. `None`: csvfs is of a former release and lets them wait.
-    #[serde(default)]
-    pub offline: Option<bool>,
-    /// Where other nodes reach it; `None`: csvfs is of a former release and knows one address only.
-    #[serde(default)]
-    pub listens: Option<Vec<std::net::IpAddr>>,
+    /// It tells applications that the administrator has taken the volume offline.
+    pub offline: bool,
+    /// Where other nodes reach it.
+    pub listens: Vec<std::net::IpAddr>,
     /// How data goes.
     pub mode: Mode,
-    /// Which way the control protocol is to take; `None`: csvfs is of a former release and knows one way only.
-    #[serde(default)]
-    pub control: Option<ControlChoice>,
-    /// It says by itself when it has become something else; one of a former release has to be asked.
-    #[serde(default)]
-    pub tells_news: bool,
+    /// The transport of the control protocol.
+    pub control: ControlChoice,
     /// Another csvfs can go on with its open files after any end, so it may hand the volume over to that one.
     #[serde(default)]
     pub outlives: bool,
-    /// As coordinator it keeps an outcome log. False for earlier releases.
-    #[serde(default)]
-    pub records_outcomes: bool,
     /// For how many milliseconds it has been without the coordinator that it had; `None` when it has one.
     #[serde(default)]
     pub link_broken_ms: Option<u64>,

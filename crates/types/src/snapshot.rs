@@ -240,9 +240,9 @@ pub enum Request {
     List {
         /// The last name of the previous page.
         after: Option<String>,
-        /// Also computes [`Snapshot::own_bytes`] within this call. For earlier releases, which lack `Usage`.
+        /// Always false. A coordinator of release 3e6d0e9f requires the field.
         with_usage: bool,
-        /// Selects the names that start with this. Earlier releases ignore it.
+        /// Selects the names that start with this.
         #[serde(default)]
         prefix: String,
         /// Also finds [`Snapshot::has_lost_files`].

@@ -142,7 +142,7 @@ impl Drop for Request {
     }
 }
 
-/// A guest that has stood still.
+/// A guest that has stalled.
 #[derive(Debug, Clone, Copy)]
 struct Interruption {
     ended: Instant,
@@ -159,7 +159,7 @@ pub(crate) struct GuestAgent {
     outcomes: VecDeque<(String, Result<(), Error>)>,
     /// Exists unless the state is `Thawed`, so that the next resource host thaws the guest if this one dies.
     marker: PathBuf,
-    /// The last sign of life. A guest that boots, or has no agent, gives none, so only silence after one counts.
+    /// The last reply of the agent. A guest that boots, or has no agent, sends none, so only silence after one counts.
     heard: Option<Instant>,
     interruption: Option<Interruption>,
 }
@@ -230,7 +230,7 @@ impl GuestAgent {
         self.heard.filter(|_| !self.may_be_frozen()).map(|heard| heard.elapsed())
     }
 
-    /// The guest has stood still, so its clock may be behind.
+    /// The guest has stalled, so its clock may be behind.
     pub(crate) fn note_pause(&mut self) {
         let has_arrived = self.interruption.is_some_and(|pause| pause.has_arrived);
         self.interruption = Some(Interruption { ended: Instant::now(), has_arrived });

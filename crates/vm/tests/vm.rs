@@ -366,14 +366,8 @@ fn machine(
     (lab.properties(name, "count button", &more), raw, qcow2)
 }
 
+/// Returns the arguments for `migrate`.
 fn await_guest(source: &mut dyn Resource, target: &mut dyn Resource) -> Value {
-    let hardware = verb(source, "status", &none())["hardware"].clone();
-    let waiting = json!({ "listen": "127.0.0.1", "hardware": hardware });
-    verb(target, "incoming", &waiting)["uri"].clone()
-}
-
-/// With a key for this migration, as nodes do that need no authority. What `migrate` has to be told.
-fn await_guest_with_key(source: &mut dyn Resource, target: &mut dyn Resource) -> Value {
     let hardware = verb(source, "status", &none())["hardware"].clone();
     let waiting = json!({ "listen": "127.0.0.1", "hardware": hardware, "with_key": true });
     let there = verb(target, "incoming", &waiting);
@@ -397,12 +391,8 @@ fn a_guest_moves_while_it_counts() {
     console.counts_on(2);
     for round in 0..4 {
         let [first, second] = &mut vms;
-        let (source, target, to) = if round % 2 == 0 { (first, second, 1) } else { (second, first, 0) };
-        let there = if round < 2 {
-            await_guest_with_key(&mut **source, &mut **target)
-        } else {
-            json!({ "uri": await_guest(&mut **source, &mut **target), "tls_hostname": names[to] })
-        };
+        let (source, target) = if round % 2 == 0 { (first, second) } else { (second, first) };
+        let there = await_guest(&mut **source, &mut **target);
         assert!(target.looks_alive().is_ok() && target.is_alive().is_err(), "it waits only");
         let sent = verb(&mut **source, "migrate", &there);
         assert_eq!(status(&mut **source), "postmigrate");
@@ -442,19 +432,14 @@ fn a_migration_that_fails_leaves_the_guest_where_it_was() {
     source.online().unwrap();
     console.counts_on(2);
     // The other end is not who it should be.
-    let uri = await_guest(&mut *source, &mut *target);
-    let error = source.control("migrate", &json!({ "uri": uri, "tls_hostname": "n9" })).unwrap_err();
-    assert!(error.to_string().contains("n9"), "{error}");
-    stays(&mut *source, &console);
-
-    let mut there = await_guest_with_key(&mut *source, &mut *target);
+    let mut there = await_guest(&mut *source, &mut *target);
     there["key"] = "00".repeat(32).into();
     source.control("migrate", &there).unwrap_err();
     stays(&mut *source, &console);
 
     // Its QEMU dies in the middle.
     let uri = await_guest(&mut *source, &mut *target);
-    let slowly = |uri: &Value| json!({ "uri": uri, "tls_hostname": "n2", "bandwidth_mib": 1 });
+    let slowly = |uri: &Value| json!({ "uri": uri["uri"], "key": uri["key"], "bandwidth_mib": 1 });
     let waiting = pid(&mut *target);
     let error = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -487,7 +472,7 @@ fn a_migration_that_fails_leaves_the_guest_where_it_was() {
 fn a_paused_guest_is_taken_back_paused(source: &mut dyn Resource, target: &mut dyn Resource) {
     verb(source, "pause", &none());
     let uri = await_guest(source, target);
-    verb(source, "migrate", &json!({ "uri": uri, "tls_hostname": "n2" }));
+    verb(source, "migrate", &uri);
     verb(target, "cancel-incoming", &none());
     verb(source, "take-back", &none());
     assert_eq!(verb(source, "status", &none())["status"], "paused");
@@ -506,7 +491,7 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
 
     // It has everything, and dies before it is told to go on.
     let uri = await_guest(&mut *source, &mut *target);
-    verb(&mut *source, "migrate", &json!({ "uri": uri, "tls_hostname": "n2" }));
+    verb(&mut *source, "migrate", &uri);
     kill(pid(&mut *target));
     assert!(target.control("arrived", &none()).is_err());
     let refused = source.control("resume", &none()).unwrap_err();
@@ -544,7 +529,7 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
 
     // The source dies between sending and the word to go on: nothing is lost.
     let uri = await_guest(&mut *source, &mut *target);
-    verb(&mut *source, "migrate", &json!({ "uri": uri, "tls_hostname": "n2" }));
+    verb(&mut *source, "migrate", &uri);
     kill(pid(&mut *source));
     target.online().unwrap();
     console.counts_on(2);
@@ -560,7 +545,7 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
             n2.progress_with("migrating: ");
             kill(sending);
         });
-        let back = json!({ "uri": uri, "tls_hostname": "n1", "bandwidth_mib": 1 });
+        let back = json!({ "uri": uri["uri"], "key": uri["key"], "bandwidth_mib": 1 });
         assert!(target.control("migrate", &back).is_err());
     });
     source.online().unwrap();
@@ -647,7 +632,7 @@ fn every_device_starts_and_moves() {
         verb(&mut *source, "screendump", &json!({ "path": picture }));
         assert!(picture.exists());
         let uri = await_guest(&mut *source, &mut *target);
-        verb(&mut *source, "migrate", &json!({ "uri": uri, "tls_hostname": "n2" }));
+        verb(&mut *source, "migrate", &uri);
         verb(&mut *target, "arrived", &none());
         verb(&mut *source, "migrated", &none());
         assert_eq!(target.is_alive(), Ok(()));

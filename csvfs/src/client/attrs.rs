@@ -75,8 +75,7 @@ impl VolumeClient {
     /// Takes the reply to a write that was sent at `asked`.
     pub(crate) fn got_written(&self, inode: &Inode, asked: Asked, reply: &proto::Reply) {
         let attr = if let Some(Body::Count(count)) = &reply.body { count.attr } else { None };
-        // Earlier releases do not say which extended attributes there are, and each would have to be asked for.
-        let leased = attr.filter(|attr| reply.lease && attr.xattr_bits.is_some() && !knows_better(inode));
+        let leased = attr.filter(|_| reply.lease && !knows_better(inode));
         self.meta.written(asked, inode.file, leased);
     }
 

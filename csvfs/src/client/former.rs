@@ -147,6 +147,7 @@ impl VolumeClient {
     /// Takes up what a former csvfs has left undone. Before the first link, so that all of it goes out first.
     pub(super) fn go_on(&self, closing: Vec<(u64, FileId)>) {
         for (handle, open) in self.handles.lock().iter() {
+            self.chan.guests.opened(*handle, open.flags);
             let Some(inode) = self.inodes.by_file(open.file) else { continue };
             let mut io = inode.io.lock();
             match open.flags.cast_signed() & libc::O_ACCMODE {

@@ -85,24 +85,6 @@ impl GuestClaims<'_> {
         }
     }
 
-    /// Claims the guest disks among the files that a csvfs of an earlier release had open. Runs before the first connection.
-    pub(super) fn inherit(self) {
-        let (client, guests) = (self.0, &self.0.chan.guests);
-        let handles = client.handles.lock().clone();
-        for (handle, open) in handles {
-            guests.opened(handle, open.flags);
-            if guests.get(handle).is_some_and(|candidate| !candidate.is_guest)
-                && (client.locks.holds_byte(handle, WRITES) || programs::opens_guest_disks(open.pid))
-            {
-                guests.update(handle, |candidate| candidate.is_guest = true);
-                let caller = Caller { handle, ..Caller::default() };
-                let op = Op::Open(proto::Open { is_open: true, ..self.request(handle, open) });
-                // If too many calls are waiting, the next reclaim records it.
-                let _started = client.chan.start(caller, op, Box::new(drop));
-            }
-        }
-    }
-
     fn claim(self, caller: Caller) -> Result<(), Errno> {
         let client = self.0;
         let open = client.handles.lock().get(&caller.handle).copied().ok_or(Errno::BADF)?;

@@ -266,12 +266,7 @@ impl MetaCache {
         in_kernel: impl Fn(FileId) -> InKernel,
     ) {
         for entry in &page.entries {
-            // Earlier releases, which send no such bits, may lease a size here that is out of date.
-            let found = entry
-                .attr
-                .as_ref()
-                .filter(|attr| attr.xattr_bits.is_some())
-                .and_then(|attr| Some((proto::file_id(attr.file).ok()?, attr)));
+            let found = entry.attr.as_ref().and_then(|attr| Some((proto::file_id(attr.file).ok()?, attr)));
             let Some((file, attr)) = found else { continue };
             let in_kernel = in_kernel(file);
             let mut tables = self.tables.lock();

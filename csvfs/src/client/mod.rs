@@ -257,7 +257,7 @@ impl VolumeClient {
             lease_ms: AtomicU64::new(lease.lease_ms),
         };
         client.go_on(closing);
-        guest_claims::GuestClaims(&client).inherit();
+
         client
     }
 

@@ -13,7 +13,6 @@ use csv_types::FileId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 #[derive(Debug, Clone, Copy)]
 struct Sent {
@@ -30,8 +29,7 @@ struct Sent {
 #[derive(Debug)]
 pub(super) struct ReturnedSizes {
     sent: Mutex<HashMap<FileId, Sent>>,
-    /// False if the coordinator is of an earlier release.
-    coordinator_confirms: AtomicBool,
+
     book: Arc<Book>,
 }
 
@@ -44,7 +42,7 @@ impl ReturnedSizes {
                 Sent { size, up_to_seq, start, recall_id: 0, needs_confirmation: flag != 0, at_ms: 0 };
             sent.insert(file_of(ino, generation), record);
         }
-        ReturnedSizes { sent: Mutex::new(sent), coordinator_confirms: AtomicBool::new(false), book }
+        ReturnedSizes { sent: Mutex::new(sent), book }
     }
 
     /// The previous csvfs may have exited after it recorded a return, and before it cleared the record of the right.
@@ -59,7 +57,7 @@ impl ReturnedSizes {
     /// Call this before a return is sent.
     pub(super) fn record(&self, file: FileId, back: &Return, at_ms: u64) {
         let Some(size) = back.size else { return };
-        let needs_confirmation = back.size_dirty && self.coordinator_confirms.load(Ordering::Acquire);
+        let needs_confirmation = back.size_dirty;
         let mut sent = self.sent.lock();
         // The reply to a repeated recall does not replace the first one.
         if !needs_confirmation && sent.get(&file).is_some_and(|earlier| earlier.needs_confirmation) {
@@ -99,7 +97,6 @@ impl ReturnedSizes {
         welcome: &proto::Welcome,
         mut report_loss: impl FnMut(FileId),
     ) -> Vec<proto::LayoutReturn> {
-        self.coordinator_confirms.store(welcome.confirms_sizes, Ordering::Release);
         // A copy, because an inode is locked before this table.
         let sent = self.sent.lock().clone().into_iter();
         if !welcome.resumed {
@@ -142,27 +139,27 @@ mod tests {
     }
 
     /// Starts a new session, and returns the files that are reported as lost.
-    fn new_session(sizes: &ReturnedSizes, confirms_sizes: bool) -> Vec<FileId> {
-        let (welcome, mut lost) = (proto::Welcome { confirms_sizes, ..Default::default() }, Vec::new());
+    fn new_session(sizes: &ReturnedSizes) -> Vec<FileId> {
+        let (welcome, mut lost) = (proto::Welcome::default(), Vec::new());
         assert_eq!(sizes.welcomed(&welcome, |file| lost.push(file)), []);
         lost
     }
 
     fn resume(sizes: &ReturnedSizes) -> Vec<(Option<u64>, u64, bool)> {
-        let welcome = proto::Welcome { resumed: true, confirms_sizes: true, ..Default::default() };
+        let welcome = proto::Welcome { resumed: true, ..Default::default() };
         let resent = sizes.welcomed(&welcome, |file| panic!("{file} was reported as lost"));
         resent.iter().map(|message| (message.size, message.up_to_seq, message.confirm_size)).collect()
     }
 
-    fn connected(book: Book, confirms_sizes: bool) -> ReturnedSizes {
+    fn connected(book: Book) -> ReturnedSizes {
         let sizes = ReturnedSizes::of(Arc::new(book));
-        assert_eq!(new_session(&sizes, confirms_sizes), []);
+        assert_eq!(new_session(&sizes), []);
         sizes
     }
 
     #[test]
     fn an_uncommitted_size_is_resent_until_its_own_confirmation() {
-        let sizes = connected(Book::default(), true);
+        let sizes = connected(Book::default());
         sizes.record(FILE, &back(7, true), 10);
         sizes.record(FILE, &back(7, false), 11);
         sizes.arrived_before(20);
@@ -171,13 +168,13 @@ mod tests {
         assert_eq!(resume(&sizes), [(Some(5000), 7, true)]);
         sizes.confirm(FILE, 7);
         assert_eq!(resume(&sizes), []);
-        assert_eq!(new_session(&sizes, true), []);
+        assert_eq!(new_session(&sizes), []);
     }
 
     /// With another ID, the coordinator could free blocks that this node still reads.
     #[test]
     fn a_resent_return_names_its_recall() {
-        let sizes = connected(Book::default(), true);
+        let sizes = connected(Book::default());
         sizes.record(FILE, &Return { recall_id: 3, ..back(7, false) }, 10);
         let resent = sizes.welcomed(&proto::Welcome { resumed: true, ..Default::default() }, drop);
         assert_eq!(resent[0].recall_id, 3);
@@ -185,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_restart_keeps_only_a_right_that_was_granted_after_the_return() {
-        let sizes = connected(Book::default(), true);
+        let sizes = connected(Book::default());
         sizes.record(FILE, &back(7, true), 10);
         for (seq, own_size) in [(7, None), (8, Some(5000))] {
             let mut io = FileIo::default();
@@ -196,17 +193,15 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_suffices_for_a_committed_size_or_an_earlier_coordinator() {
-        for (size_dirty, confirms_sizes) in [(false, true), (true, false)] {
-            let sizes = connected(Book::default(), confirms_sizes);
-            sizes.record(FILE, &back(7, size_dirty), 10);
-            assert_eq!(new_session(&sizes, confirms_sizes), []);
-            sizes.record(FILE, &back(8, size_dirty), 10);
-            sizes.arrived_before(10);
-            assert_eq!(resume(&sizes), [(Some(5000), 8, false)]);
-            sizes.arrived_before(11);
-            assert_eq!(resume(&sizes), []);
-        }
+    fn a_ping_suffices_for_a_committed_size() {
+        let sizes = connected(Book::default());
+        sizes.record(FILE, &back(7, false), 10);
+        assert_eq!(new_session(&sizes), []);
+        sizes.record(FILE, &back(8, false), 10);
+        sizes.arrived_before(10);
+        assert_eq!(resume(&sizes), [(Some(5000), 8, false)]);
+        sizes.arrived_before(11);
+        assert_eq!(resume(&sizes), []);
     }
 
     #[test]
@@ -214,14 +209,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = Book::path(dir.path(), "Volume1");
         let restart = || ReturnedSizes::of(Arc::new(Book::go_on(&path).unwrap()));
-        connected(Book::begin(&path).unwrap(), true).record(FILE, &back(7, true), 10);
+        connected(Book::begin(&path).unwrap()).record(FILE, &back(7, true), 10);
         assert_eq!(resume(&restart()), [(Some(5000), 7, true)]);
-        assert_eq!(new_session(&restart(), true), [FILE]);
-        assert_eq!(new_session(&restart(), true), []);
+        assert_eq!(new_session(&restart()), [FILE]);
+        assert_eq!(new_session(&restart()), []);
 
         // The record of an earlier release has three words.
         Book::go_on(&path).unwrap().put(of_file(Kind::EndLeft, FILE), value([6000, 9, 4096]));
         assert_eq!(resume(&restart()), [(Some(6000), 9, false)]);
-        assert_eq!(new_session(&restart(), true), []);
+        assert_eq!(new_session(&restart()), []);
     }
 }

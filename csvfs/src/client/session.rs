@@ -95,8 +95,6 @@ impl VolumeClient {
         if !keep_layouts {
             self.chan.guests.session_lost();
             self.drop_layouts();
-        } else if !welcome.reclaims_rights {
-            self.inodes.all().iter().for_each(|inode| inode.io.lock().release_idle_rights());
         }
         self.renew_lease(hello_ms);
         if !first {

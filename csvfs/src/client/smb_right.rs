@@ -34,8 +34,7 @@ struct State {
     /// Secret of the session.
     token: String,
     number: u64,
-    /// The coordinator is of a former release: it knows one right, and names carry no number.
-    is_unnumbered: bool,
+
     /// The right was used in this session.
     used: bool,
     /// The coordinator has been asked for the right `number`.
@@ -69,11 +68,7 @@ impl SmbRight {
     fn path(&self, kind: &str, file: &str) -> SmbPath {
         let mut state = self.state.lock();
         state.used = true;
-        let number = if state.number == 0 || state.is_unnumbered {
-            String::new()
-        } else {
-            format!("-{}", state.number)
-        };
+        let number = if state.number == 0 { String::new() } else { format!("-{}", state.number) };
         let path = format!("/.csvfs/{kind}-{}{file}{number}", state.token);
         SmbPath { path: path.into(), right: state.number }
     }
@@ -97,8 +92,7 @@ impl SmbRight {
         }
         state.asked = false;
         let errno = outcome.map(|reply| reply.errno);
-        state.is_unnumbered = errno == Ok(Errno::NOSYS.raw_os_error());
-        if errno == Ok(0) || state.is_unnumbered {
+        if errno == Ok(0) {
             self.in_doubt.store(false, Ordering::Release);
         }
     }
@@ -123,7 +117,7 @@ impl VolumeClient {
                 return;
             }
             state.token = token;
-            state.is_unnumbered = false;
+
             // A right that was never renewed is the one with which a session begins.
             std::mem::take(&mut state.used) || state.number > 0
         };
@@ -219,14 +213,5 @@ mod tests {
             right.answered(number, answer);
             assert_eq!(right.renewal(), Some(outcome));
         }
-    }
-
-    #[test]
-    fn a_coordinator_of_a_former_release_knows_names_without_a_number() {
-        let right = SmbRight::default();
-        assert_eq!(right.next(|_| true), Some(1));
-        right.answered(1, reply(Errno::NOSYS));
-        assert!(!right.is_in_doubt());
-        assert_eq!(&*right.path("block", "").path, "/.csvfs/block-");
     }
 }

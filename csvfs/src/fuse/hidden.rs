@@ -27,7 +27,7 @@ use crate::wire::{self, Wires};
 use csv_coordinator::{BlockGuard, Coordinator, SmbGuard, SmbRight};
 use csv_lun::{Lun, LunError, Place};
 use csv_types::{ByteRange, FS_BLOCK_BYTES, FileId};
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -82,7 +82,6 @@ pub(crate) struct OwnerRef {
 pub(crate) struct BlockIo {
     // Fields are dropped in this order: the next write may come only when this one holds nothing any more.
     _guard: BlockGuard,
-    _turn: Option<Turn>,
 }
 
 #[derive(Debug)]
@@ -114,60 +113,8 @@ struct Owner {
     coordinator: Arc<Coordinator>,
     client: Arc<VolumeClient>,
     lun: Arc<Lun>,
-    writing: Arc<Writing>,
     /// Dropped with the last reference, see [`Hidden::close`].
     _used: Sender<Infallible>,
-}
-
-/// Block writes under way. A write waits for those that it overlaps: a node of a former release repeats a write whose
-/// outcome it does not know under the same right, and the first try must not come to the LUN after the second.
-#[derive(Debug, Default)]
-struct Writing {
-    ranges: Mutex<Vec<ByteRange>>,
-    changed: Condvar,
-}
-
-/// Ends with the write.
-#[derive(Debug)]
-struct Turn {
-    writing: Arc<Writing>,
-    range: ByteRange,
-}
-
-impl Writing {
-    /// Waits for as long as the LUN needs for the writes before.
-    fn turn(self: &Arc<Self>, range: ByteRange) -> Turn {
-        let mut ranges = self.ranges.lock();
-        loop {
-            if let Some(turn) = self.take(&mut ranges, range) {
-                return turn;
-            }
-            self.changed.wait(&mut ranges);
-        }
-    }
-
-    /// The turn, if there is nobody to wait for.
-    fn turn_now(self: &Arc<Self>, range: ByteRange) -> Option<Turn> {
-        self.take(&mut self.ranges.lock(), range)
-    }
-
-    fn take(self: &Arc<Self>, ranges: &mut Vec<ByteRange>, range: ByteRange) -> Option<Turn> {
-        if ranges.iter().any(|other| other.overlaps(&range)) {
-            return None;
-        }
-        ranges.push(range);
-        Some(Turn { writing: self.clone(), range })
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        let mut ranges = self.writing.ranges.lock();
-        if let Some(at) = ranges.iter().position(|range| *range == self.range) {
-            ranges.swap_remove(at);
-        }
-        self.writing.changed.notify_all();
-    }
 }
 
 impl std::fmt::Debug for Owner {
@@ -202,7 +149,7 @@ impl Hidden {
     pub(crate) fn open(&self, coordinator: Arc<Coordinator>, lun: Arc<Lun>) -> Open {
         let (used, unused) = channel();
         let client = self.client.clone();
-        let owner = Owner { coordinator, client, lun, writing: Arc::default(), _used: used };
+        let owner = Owner { coordinator, client, lun, _used: used };
         *self.owner.write() = Some(Arc::new(owner));
         Open { unused }
     }
@@ -348,7 +295,6 @@ impl Hidden {
         {
             return None;
         }
-        let turn = if write { Some(owner.writing.turn_now(range)?) } else { None };
         let guard = owner.coordinator.block_begin(right, range.start, range.len(), write).ok()?;
         let [lent] = guard.lent() else { return None };
         let spot = Spot::from(lent);
@@ -357,7 +303,7 @@ impl Hidden {
         if write && owner.coordinator.fs().ends_before(spot.file, spot.offset + range.len()).ok()? {
             return None;
         }
-        Some((BlockIo { _guard: guard, _turn: turn }, place))
+        Some((BlockIo { _guard: guard }, place))
     }
 
     /// Reads; may block.
@@ -428,7 +374,6 @@ impl Owner {
             return Err(Errno::INVAL);
         }
         // Before the check: a write that had to wait may have lost its right meanwhile.
-        let _turn = self.writing.turn(range);
         let guard = self.coordinator.block_begin(right, offset, data.len() as u64, true)?;
         for lent in guard.lent() {
             let from = usize::try_from(lent.at.0 - offset).map_err(|_| Errno::INVAL)?;
@@ -488,28 +433,6 @@ mod tests {
         {
             assert_eq!(parse(bad), None);
         }
-    }
-
-    #[test]
-    fn a_repeated_write_waits_for_its_first_try() {
-        let writing = Arc::new(Writing::default());
-        let first = writing.turn(ByteRange::new(0, 8192));
-        let _elsewhere = writing.turn(ByteRange::new(8192, 12288));
-        let order = Mutex::new(Vec::new());
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                let _second = writing.turn(ByteRange::new(4096, 8192));
-                order.lock().push("second");
-            });
-            // Time for the second to overtake, if it could.
-            for _ in 0..1000 {
-                std::thread::yield_now();
-            }
-            order.lock().push("first");
-            assert!(writing.turn_now(ByteRange::new(0, 4096)).is_none());
-            drop(first);
-        });
-        assert_eq!(*order.lock(), ["first", "second"]);
     }
 
     #[test]

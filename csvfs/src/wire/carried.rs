@@ -21,7 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// pipe is dropped.
 ///
 /// # Errors
-/// SMB cannot be used, or the coordinator is of a former release.
+/// SMB cannot be used.
 pub(crate) async fn open(pool: Arc<SmbPool>) -> Result<DuplexStream> {
     let path: Arc<str> = path(Uuid::new_v4()).into();
     let (asked, file) = (pool.clone(), path.clone());

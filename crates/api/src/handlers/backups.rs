@@ -34,7 +34,7 @@ pub(crate) fn targets(call: &Call) -> Result<Vec<String>> {
 
 pub(crate) fn list(call: &Call) -> Result<Vec<VmBackup>> {
     let (BackupFilter { directory, vm }, db) = (call.query()?, call.node().db()?);
-    let shelves = backups::list(call.node(), &db, &backups::directory(&db, &directory)?, vm.as_deref())?;
+    let shelves = backups::list(call.node(), &db, &backups::directory(&directory)?, vm.as_deref())?;
     Ok(shelves.iter().flatten().map(backups::view).collect())
 }
 
@@ -46,7 +46,7 @@ fn select(
     backup: Option<&String>,
 ) -> Result<(String, Vec<Vec<Listed>>)> {
     let db = call.node().fresh_db()?;
-    let directory = backups::directory(&db, typed)?;
+    let directory = backups::directory(typed)?;
     let mut shelves = backups::list(call.node(), &db, &directory, vm)?;
     shelves.retain(|shelf| backup.is_none_or(|name| shelf.iter().any(|listed| listed.name == *name)));
     if shelves.is_empty() {

@@ -5,7 +5,6 @@ use crate::call::Call;
 use csv_admin::model::{Change, DiskCompaction, NewDiskCompaction, Problem};
 use csv_ops::paths::{locate, readable};
 use csv_ops::runner::Job;
-use csv_ops::snapshots::check_level;
 use csv_ops::snapshots::store::{Failure, Store};
 use csv_ops::{LOOK_EVERY, Running};
 use csv_types::compaction::{Progress, Step};
@@ -19,7 +18,6 @@ const RESUME: &str = "The image is intact. Repeat the compaction to continue it.
 pub(crate) fn start(call: &Call, new: NewDiskCompaction) -> Result<Change> {
     let NewDiskCompaction { path, unshare, dry_run } = new;
     let db = call.node().fresh_db()?;
-    check_level(&db)?;
     let (volume, below) = locate(call.node(), &db, &path)?;
     let title = format!("{} {path}", if dry_run { "Examine" } else { "Compact" });
     call.job(Job { title, can_cancel: true, ..Job::default() }, move |api, task| {

@@ -6,14 +6,13 @@ use crate::call::Call;
 use csv_admin::model::{
     Change, Problem, ReceivedSnapshot, ReplicaVerification, Retention, Role, SiteFailover, SnapshotOffer,
 };
-use csv_cluster::db::{OPERATIONS_LEVEL, Refused};
 use csv_host::replication::Destination;
 use csv_ops::kinds::recover_vm::{Mode, RecoverVm};
 use csv_ops::runner::Job;
+use csv_ops::snapshots::replicas;
 use csv_ops::snapshots::schedule::Plan;
 use csv_ops::snapshots::sets::{self, Part};
 use csv_ops::snapshots::store::{Store, retrying};
-use csv_ops::snapshots::{check_level, replicas};
 use csv_ops::volumes;
 use csv_types::snapshot::Request;
 use std::collections::BTreeMap;
@@ -51,7 +50,6 @@ pub(crate) fn adopt(
     ReceivedSnapshot { origin, directory, keep, retention }: ReceivedSnapshot,
 ) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    check_level(&db)?;
     let (volume, mut label) = (volumes::named(&db, call.name())?.name.clone(), replicas::admit(&db, origin)?);
     let job = Job {
         title: format!("Publish snapshot {}", label.name),
@@ -140,12 +138,6 @@ pub(crate) fn fail_over(
     SiteFailover { volume, mut vms, snapshot, test, trust }: SiteFailover,
 ) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    if db.feature_level < OPERATIONS_LEVEL {
-        return Err(crate::refusal(Refused::FeatureLevel {
-            needed: OPERATIONS_LEVEL,
-            level: db.feature_level,
-        }));
-    }
     let (volume, mut by_id) =
         (volumes::named(&db, &volume)?.name.clone(), BTreeMap::<(Option<Uuid>, String), Vec<Part>>::new());
     for part in replicas::received(call.node(), &db, &volume)? {

@@ -3,13 +3,13 @@
 use crate::call::Call;
 use crate::{Result, names};
 use csv_admin::model::{Change, Problem, Retention, Schedule, ScheduleSpec};
-use csv_cluster::db::{ClusterDb, Command, OPERATIONS_LEVEL, OWNERS_LEVEL, Refused};
+use csv_cluster::db::{ClusterDb, Command, OWNERS_LEVEL, Refused};
 use csv_host::replication::Destination;
 use csv_ops::kinds::back_up_vm::check_full_every;
 use csv_ops::paths::by_volume;
 use csv_ops::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys};
 use csv_ops::snapshots::sets::Inventory;
-use csv_ops::snapshots::{check_level, replicas, vm};
+use csv_ops::snapshots::{replicas, vm};
 use csv_ops::{backups, retention, volumes};
 use csv_types::snapshot::{SNAPSHOTS_MAX, check_name};
 use std::collections::BTreeSet;
@@ -94,28 +94,14 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
         spec.every_s = DAY_S;
     }
     check_settings(call.name(), spec)?;
-    let earlier = ScheduleSpec {
-        paths: spec.paths.clone(),
-        vm: spec.vm.clone(),
-        every_s: spec.every_s,
-        keep: spec.keep,
-        replicate_to: spec.replicate_to.clone(),
-        ..ScheduleSpec::default()
-    };
     spec.all_vms.take_if(|all| !*all);
-    if *spec != earlier && db.feature_level < OPERATIONS_LEVEL {
-        return Err(crate::refusal(Refused::FeatureLevel {
-            needed: OPERATIONS_LEVEL,
-            level: db.feature_level,
-        }));
-    }
     let has_new_counts = spec.keep_monthly.or(spec.keep_yearly).is_some()
         || spec.keep_replicas.is_some()
         || spec.keep_backups.is_some();
     if has_new_counts && db.feature_level < OWNERS_LEVEL {
         return Err(crate::refusal(Refused::FeatureLevel { needed: OWNERS_LEVEL, level: db.feature_level }));
     }
-    spec.backup_to = spec.backup_to.as_ref().map(|typed| backups::directory(db, typed)).transpose()?;
+    spec.backup_to = spec.backup_to.as_ref().map(|typed| backups::directory(typed)).transpose()?;
     spec.vms = Vec::from_iter(
         spec.vms
             .iter()
@@ -168,7 +154,6 @@ fn check_room(schedules: usize) -> Result<()> {
 
 pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
     let (node, db, name) = (call.node(), call.node().fresh_db()?, call.name());
-    check_level(&db)?;
     check(call, &db, &mut spec)?;
     let before = Plan::named(&db, name).map(|plan| plan.definition);
     match (call.exists()?, &before) {

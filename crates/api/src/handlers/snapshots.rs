@@ -15,7 +15,7 @@ use csv_ops::paths::by_volume;
 use csv_ops::snapshots::diff::Diff;
 use csv_ops::snapshots::sets::{self, Inventory, Part, Wanted};
 use csv_ops::snapshots::store::{Outcome, Store};
-use csv_ops::snapshots::{check_level, replicas, stamp, vm};
+use csv_ops::snapshots::{replicas, stamp, vm};
 use csv_ops::volumes;
 use csv_types::snapshot::{Request, check_name};
 
@@ -69,7 +69,6 @@ fn check_meant(call: &Call, parts: &[Part]) -> Result<()> {
 
 pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    check_level(&db)?;
     check_name(&name).map_err(Problem::invalid)?;
     if paths.is_empty() {
         return Err(Problem::invalid("a snapshot needs at least one path"));
@@ -138,9 +137,7 @@ pub(crate) fn restore(call: &Call, SnapshotRestore { paths, merge }: SnapshotRes
     let is_replica = paths.is_empty() && parts[0].label().is_received && parts[0].label().schedule.is_some();
     is_replica.then(|| replicas::keep_restored(call.node(), parts[0].label().id)).transpose()?;
     let note = is_replica.then(|| "this replica is no longer pruned, because the way back begins with it; delete it when you are done".to_owned());
-    Ok(call
-        .begin(&RestoreFiles::new(&*call.node().db()?, &parts, paths, merge == Some(true))?)?
-        .with_notes(note))
+    Ok(call.begin(&RestoreFiles::new(&parts, paths, merge == Some(true))?)?.with_notes(note))
 }
 
 pub(crate) fn diff(call: &Call) -> Result<Vec<FileDiff>> {
@@ -179,7 +176,6 @@ pub(crate) fn clone(call: &Call, NewClone { source, target }: NewClone) -> Resul
 
 pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    check_level(&db)?;
     let machine = super::vms::named(&db, call)?.name.clone();
     let (prefix, now_unix_ms) = (vm::prefix(&machine), call.node().view()?.now_unix_ms);
     let short = name.unwrap_or_else(|| stamp(now_unix_ms));

@@ -1,4 +1,4 @@
-//! Resource types and their manifests. A manifest is a property of the database, which earlier releases replicate and ignore.
+//! Resource types and their manifests. A manifest is a property of the database.
 
 use crate::Result;
 use crate::call::Call;
@@ -9,8 +9,6 @@ use csv_resource::api::{self, TypeInfo};
 
 const KEY_PREFIX: &str = "manifest.";
 const MANIFEST_VERSION: u32 = 1;
-/// From this feature level on, every node serves manifests and removes them with their types.
-const MANIFEST_LEVEL: u32 = 5;
 
 fn key(kind: &str) -> String {
     format!("{KEY_PREFIX}{kind}")
@@ -97,12 +95,6 @@ pub(crate) fn put(call: &Call, TypeSpec { library, properties, manifest }: TypeS
     };
     if let Some(manifest) = manifest {
         check(&manifest, &declared)?;
-        if db.feature_level < MANIFEST_LEVEL {
-            return Err(crate::refusal(csv_cluster::db::Refused::FeatureLevel {
-                needed: MANIFEST_LEVEL,
-                level: db.feature_level,
-            }));
-        }
         let is_empty = manifest == Manifest { version: MANIFEST_VERSION, ..Manifest::default() };
         let value = serde_json::to_string(&manifest).ok().filter(|_| !is_empty);
         commands.extend(

@@ -11,7 +11,7 @@ use csv_cluster::db::Claim;
 use csv_host::files::{DiskStep, ImageJob, Intent, Operation};
 use csv_ops::kinds::move_disk::MoveDisk;
 use csv_ops::runner::Job;
-use csv_ops::vm_disks::{Guest, check_level};
+use csv_ops::vm_disks::Guest;
 use csv_ops::worker::in_helper;
 use csv_ops::{edits, paths, usage};
 use csv_vm::devices::{self, LIMIT_MAX, NIC_MODELS, VLAN_MAX};
@@ -78,7 +78,6 @@ fn task(
     work: impl FnOnce(&Guest<'_>) -> Result<(String, Option<String>)> + Send + 'static,
 ) -> Result<Change> {
     let guest = Guest::fresh(call.node(), call.name())?;
-    check_level(&guest.db)?;
     let name = guest.vm.name;
     let job = Job {
         title: format!("{title} of {name}"),
@@ -250,7 +249,6 @@ pub(crate) fn put_size(call: &Call, VmSizeSpec { memory_mib, cpus }: VmSizeSpec)
         return Err(Problem::invalid("a VM has 16 MiB to 16 TiB of memory, and 1 to 512 CPUs"));
     }
     let change = devices::Change::Size { memory_mib: memory_mib.map(u64::from), cpus: cpus.map(u64::from) };
-    check_level(&guest.db)?;
     call.node().check_unclaimed(&guest.db, |claim| claim.vm() == Some(&guest.vm.name))?;
     let note = guest.change(&change)?;
     Ok(Change::from(call.node().order_all(&guest.db, commands)?).with_notes(note))

@@ -1,7 +1,6 @@
 //! The invariants of the database, for tests, the simulation, and for a snapshot before it is taken.
 
-use super::apply::placement::TAKES_ANEW_LEVEL;
-use super::events::{DROP_BATCH, EVENTS_MAX, FAIR_LOG_LEVEL};
+use super::events::{DROP_BATCH, EVENTS_MAX};
 use super::key::{GENERATION_MAX, NODE_ID_MAX};
 use super::volume::{MemberState, Volume, VolumeState};
 use super::{ClusterDb, Group, GroupState, Resource, VOLUMES_MAX};
@@ -79,7 +78,8 @@ impl ClusterDb {
             ensure((1..=NODE_ID_MAX).contains(&id.0) && id.0 < self.next_node_id, || {
                 format!("node number {} was never assigned", id.0)
             })?;
-            ensure(node.feature_level >= self.feature_level, || {
+            // One that was down during a migration stays down until it is upgraded.
+            ensure(node.feature_level >= self.feature_level || !node.is_up(), || {
                 format!("{} does not support the cluster's feature level", node.name)
             })?;
             ensure(!node.is_up() || node.incarnation > 0, || {
@@ -119,7 +119,7 @@ impl ClusterDb {
             ensure(volume.epoch.0 > 0, || "it has an owner in epoch 0".into())?;
         }
         if let VolumeState::Releasing { to, .. } = &volume.state {
-            let may_be = self.feature_level >= TAKES_ANEW_LEVEL || to.is_none() || *to != volume.owner;
+            let may_be = self.rules().releases_to_owner || to.is_none() || *to != volume.owner;
             ensure(may_be, || "it is released to its owner".into())?;
         }
         let known = |id| self.nodes.contains_key(id);
@@ -130,9 +130,7 @@ impl ClusterDb {
         let ring = &self.events.ring;
         let first = self.events.next.saturating_sub(ring.len() as u64);
         let numbers = ring.iter().map(|event| event.number);
-        if self.feature_level >= FAIR_LOG_LEVEL
-            && (EVENTS_MAX + 1 - DROP_BATCH..=EVENTS_MAX).contains(&ring.len())
-        {
+        if self.rules().drops_floods && (EVENTS_MAX + 1 - DROP_BATCH..=EVENTS_MAX).contains(&ring.len()) {
             let is_ascending = numbers.chain([self.events.next]).is_sorted_by(|a, b| a < b);
             return ensure(is_ascending, || "the events are out of order".into());
         }

@@ -4,28 +4,23 @@
 use super::events::NewEvent;
 use super::group::{GroupPolicy, GroupState, MoveCause, MoveKind};
 use super::node::AdminState;
-use super::operation::{Hold, OPERATIONS_LEVEL, OperationChange};
+use super::operation::{Hold, OperationChange};
 use super::quorum_config::QuorumConfig;
 use super::refused::Refused;
 use super::resource::{LibraryType, ResourcePolicy, ResourceStatus};
-use super::{DIRECTORIES_LEVEL, DirectoryChange, Secrets};
+use super::{DirectoryChange, Secrets};
 use csv_types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use uuid::Uuid;
 
-/// Highest feature level that this software knows. 2: groups and resources. 3: every node knows the others by their
-/// keys, so no authority is needed.
+/// The highest feature level that this software knows.
 pub const FEATURE_LEVEL: u32 = 11;
 /// From this level on, schedules have random IDs and separate counts, and the database has room for the state of many VMs.
 pub const OWNERS_LEVEL: u32 = 11;
 /// From this level on, a stopping node waits for the peers that need it, and the whole cluster can be shut down.
 pub const STOPS_LEVEL: u32 = 11;
-/// From this level on, guests are paused during outages, and a quarantined node stays a member.
-pub const OUTAGES_LEVEL: u32 = 9;
-/// From this level on nodes join with a key of their own.
-pub const KEYS_LEVEL: u32 = 3;
 
 /// A command with its time and its sender; what goes through the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,7 +122,7 @@ pub struct NewNode {
     pub feature_level: u32,
     /// Version of its software.
     pub version: String,
-    /// SHA-256 of its key, hex; below [`KEYS_LEVEL`] that of its certificate. Nobody takes calls of a node without one.
+    /// SHA-256 of its key, hex; in a log of level 2 that of its certificate. Nobody takes calls of a node without one.
     pub cert_sha256: String,
 }
 
@@ -201,7 +196,7 @@ pub enum Command {
     NodeAddr { node: NodeId, addr: IpAddr },
     /// The node runs other software.
     NodeVersion { node: NodeId, feature_level: u32, version: String },
-    /// The node has a new key, or below [`KEYS_LEVEL`] a new certificate.
+    /// The node has a new key.
     NodeCertificate { node: NodeId, cert_sha256: String },
     /// May the node vote?
     NodeVote { node: NodeId, vote: bool },
@@ -279,6 +274,8 @@ pub enum Command {
     SecretsSet { secrets: Secrets },
     /// Lets commands of this level in; every node must know it.
     RaiseFeatureLevel { level: u32 },
+    /// Upgrades the database of an old release; see [`crate::migrate`].
+    Migrate,
 
     /// A new group without resources, not wanted online.
     GroupAdd { name: String, policy: GroupPolicy },
@@ -408,101 +405,16 @@ pub struct ResourceChange {
 pub const EVENTS_PER_COMMAND_MAX: usize = 64;
 
 impl Command {
-    /// Feature level from which on the cluster takes it. A new command returns the next one,
-    /// [`FEATURE_LEVEL`] and one: software that does not know it cannot go on with a log that has it.
-    #[must_use]
-    #[expect(clippy::too_many_lines, reason = "a line for each command")]
-    pub fn min_level(&self) -> u32 {
-        match self {
-            Command::Batch(batch) => {
-                batch.commands.iter().map(Command::min_level).fold(OPERATIONS_LEVEL, u32::max)
-            }
-            Command::VmIdentify { .. } | Command::VmRename { .. } | Command::Operation(_) => OPERATIONS_LEVEL,
-            Command::NodeIdle { .. } | Command::NodesDismiss { .. } | Command::ClusterShutdown { .. } => {
-                STOPS_LEVEL
-            }
-            Command::GroupResume { .. } => OUTAGES_LEVEL,
-            Command::Setting { key, .. } if key == "vm_restart_delay_ms" || key == "fence_delay_ms" => {
-                OUTAGES_LEVEL
-            }
-            Command::GroupAdd { policy, .. } | Command::GroupPolicy { policy, .. }
-                if policy.vm_restart_delay_ms.is_some()
-                    || policy.start_after_delay_ms > 0
-                    || policy.start_after_agent_ms > 0 =>
-            {
-                OUTAGES_LEVEL
-            }
-            Command::GroupAdd { .. }
-            | Command::GroupPolicy { .. }
-            | Command::GroupRemove { .. }
-            | Command::GroupOnline { .. }
-            | Command::GroupOffline { .. }
-            | Command::GroupMaintenance { .. }
-            | Command::GroupAssign { .. }
-            | Command::GroupStatus { .. }
-            | Command::GroupRelease { .. }
-            | Command::GroupReleased { .. }
-            | Command::GroupMigrated { .. }
-            | Command::GroupReleaseCancelled { .. }
-            | Command::GroupUnplaced { .. }
-            | Command::GroupGiveUp { .. }
-            | Command::ResourceAdd { .. }
-            | Command::ResourceSet { .. }
-            | Command::ResourceRemove { .. }
-            | Command::ResourceOnline { .. }
-            | Command::ResourceOffline { .. }
-            | Command::TypePut { .. }
-            | Command::TypeRemove { .. } => 2,
-            // Earlier software does not know it, and would refuse what others take.
-            Command::Setting { key, .. } if key == "trim_period_ms" => 4,
-            Command::Setting { key, .. } if key == "last_man_standing" => 5,
-            Command::VolumeDirectory { .. } => DIRECTORIES_LEVEL,
-            Command::Init(_)
-            | Command::ForceStart { .. }
-            | Command::NodeAdd { .. }
-            | Command::NodeReplace { .. }
-            | Command::NodeUp { .. }
-            | Command::NodeIsolated { .. }
-            | Command::NodeDown { .. }
-            | Command::NodeLeave { .. }
-            | Command::NodePause { .. }
-            | Command::NodeDrained { .. }
-            | Command::NodeResume { .. }
-            | Command::NodeClearQuarantine { .. }
-            | Command::NodeEvict { .. }
-            | Command::NodeAddr { .. }
-            | Command::NodeVersion { .. }
-            | Command::NodeCertificate { .. }
-            | Command::NodeVote { .. }
-            | Command::VolumeAdd { .. }
-            | Command::VolumeRemove { .. }
-            | Command::VolumeAssign { .. }
-            | Command::VolumeOnline { .. }
-            | Command::VolumeStartFailed { .. }
-            | Command::VolumeRelease { .. }
-            | Command::VolumeReleased { .. }
-            | Command::VolumeClosed { .. }
-            | Command::VolumeReleaseCancelled { .. }
-            | Command::VolumeUnowned { .. }
-            | Command::VolumeFail { .. }
-            | Command::VolumeFence { .. }
-            | Command::VolumeFenced { .. }
-            | Command::VolumeWithdraw { .. }
-            | Command::VolumeAdmit { .. }
-            | Command::VolumeOffline { .. }
-            | Command::VolumeBringOnline { .. }
-            | Command::VolumePreferred { .. }
-            | Command::QuorumSet { .. }
-            | Command::Setting { .. }
-            | Command::Property { .. }
-            | Command::CheckpointPut { .. }
-            | Command::CheckpointDelete { .. }
-            | Command::TokenAdd { .. }
-            | Command::TokenRevoke { .. }
-            | Command::EventAdd { .. }
-            | Command::SecretsSet { .. }
-            | Command::RaiseFeatureLevel { .. } => 1,
+    /// The level that the command needs if the previous release does not know it. Such a node would stop at it in the log.
+    pub(super) fn new_in_level(&self) -> Option<u32> {
+        if let Command::Batch(batch) = self {
+            return batch.commands.iter().filter_map(Command::new_in_level).max();
         }
+        matches!(
+            self,
+            Command::NodeIdle { .. } | Command::NodesDismiss { .. } | Command::ClusterShutdown { .. }
+        )
+        .then_some(STOPS_LEVEL)
     }
 
     /// The commands of a batch, or this one.

@@ -1,18 +1,13 @@
 //! Commands that are valid only for the state from which they were computed.
 
-use super::{Batch, ClusterDb, Command, OPERATIONS_LEVEL};
+use super::{Batch, ClusterDb, Command};
 
 impl ClusterDb {
     /// Makes `command` conditional: it is refused unless the properties `keys` still have the values that they have in this
     /// database, or are still absent. A node's database lags behind its own commands, and a command that timed out may still be
     /// applied, so an unconditional report could overwrite a newer one.
-    ///
-    /// Below [`OPERATIONS_LEVEL`], the command is returned as it is.
     #[must_use]
     pub fn unless_changed(&self, keys: &[&str], command: Command) -> Command {
-        if self.feature_level < OPERATIONS_LEVEL {
-            return command;
-        }
         let expect_properties =
             keys.iter().map(|&key| (key.to_owned(), self.properties.get(key).cloned())).collect();
         Command::Batch(Batch { expect_properties, commands: vec![command], ..Batch::default() })
@@ -64,12 +59,5 @@ mod tests {
             assert_eq!(bed.apply(late), Err(Refused::Changed { name: changed.into() }));
             assert!(!bed.db.properties.contains_key("answer"));
         }
-    }
-
-    #[test]
-    fn a_command_has_no_condition_below_the_level_of_batches() {
-        let mut bed = Bed::nodes(1);
-        bed.db.feature_level = OPERATIONS_LEVEL - 1;
-        assert_eq!(bed.db.replace_property("key", Some("1".into())), set("key", Some("1")));
     }
 }

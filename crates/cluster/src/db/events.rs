@@ -6,9 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Events kept.
 pub const EVENTS_MAX: usize = 4096;
-/// From this feature level on, a full log drops events of its most frequent kind. Earlier releases refuse a log with gaps.
-pub const FAIR_LOG_LEVEL: u32 = 5;
-/// From [`FAIR_LOG_LEVEL`] on, a full log drops this many events together, so that it is not counted again for each new one.
+/// A full log drops this many events together, so that it is not counted again for each new one.
 pub const DROP_BATCH: usize = 32;
 /// More similar events than this are a flood. Below it, age decides, so that recent history outlasts old history.
 const FLOOD_MIN: usize = 256;
@@ -207,14 +205,14 @@ impl Default for Events {
 
 impl Events {
     /// Appends an event. A full log drops others as the cluster's feature level requires.
-    pub fn push(&mut self, new: NewEvent, feature_level: u32) {
+    pub fn push(&mut self, new: NewEvent, drops_floods: bool) {
         let NewEvent { id, at_unix_ms, node, mut subject, level, mut message } = new;
         cut(&mut subject);
         cut(&mut message);
         self.ring.push_back(Event { number: self.next, id, at_unix_ms, node, subject, level, message });
         self.next += 1;
         while self.ring.len() > EVENTS_MAX {
-            if feature_level >= FAIR_LOG_LEVEL {
+            if drops_floods {
                 let dropped = self.expendable();
                 self.ring.retain(|event| !dropped.contains(&event.number));
             } else {
@@ -291,9 +289,9 @@ mod tests {
     fn the_ring_keeps_the_newest_and_cuts_long_messages() {
         let mut events = Events::default();
         for _ in 0..EVENTS_MAX {
-            events.push(event("a"), FAIR_LOG_LEVEL);
+            events.push(event("a"), true);
         }
-        events.push(event(&"ä".repeat(MESSAGE_BYTES_MAX)), FAIR_LOG_LEVEL);
+        events.push(event(&"ä".repeat(MESSAGE_BYTES_MAX)), true);
         assert_eq!(events.ring.len(), EVENTS_MAX + 1 - DROP_BATCH);
         assert_eq!((events.ring[0].number, events.next), (DROP_BATCH as u64 + 1, EVENTS_MAX as u64 + 2));
         let newest: Vec<_> = events.after(EVENTS_MAX as u64).collect();
@@ -305,13 +303,13 @@ mod tests {
     #[test]
     fn a_flood_displaces_only_its_own_kind_once_the_level_allows_gaps() {
         use crate::db::{ClusterDb, tests::Bed};
-        for level in [FAIR_LOG_LEVEL - 1, FAIR_LOG_LEVEL] {
+        for level in [4, 5] {
             let mut db = Bed::nodes(2).db;
             db.feature_level = level;
             let before = db.events.ring.clone();
-            (0..EVENTS_MAX + 10).for_each(|_| db.events.push(event("flood"), level));
+            (0..EVENTS_MAX + 10).for_each(|_| db.events.push(event("flood"), level == 5));
             let kept = before.iter().filter(|old| db.events.ring.contains(old)).count();
-            assert_eq!(kept, if level == FAIR_LOG_LEVEL { before.len() } else { 0 });
+            assert_eq!(kept, if level == 5 { before.len() } else { 0 });
             assert!((EVENTS_MAX - DROP_BATCH..=EVENTS_MAX).contains(&db.events.ring.len()));
             assert_eq!(ClusterDb::decode_snapshot(&db.encode_snapshot()).unwrap(), db);
             db.events.ring.swap(0, 1);
@@ -329,7 +327,7 @@ mod tests {
         for flood in floods {
             let mut events = Events::default();
             let messages = others.map(String::from).into_iter().chain((0..EVENTS_MAX + 100).map(flood));
-            messages.for_each(|message| events.push(event(&message), FAIR_LOG_LEVEL));
+            messages.for_each(|message| events.push(event(&message), true));
             assert_eq!([0, 1].map(|at| events.ring[at].message.as_str()), others);
             assert!(events.ring[2].number > 100);
         }
@@ -338,8 +336,8 @@ mod tests {
     #[test]
     fn without_a_flood_the_oldest_events_are_dropped() {
         let mut events = Events::default();
-        (0..EVENTS_MAX).for_each(|i| events.push(event(&i.to_string()), FAIR_LOG_LEVEL));
-        (0..FLOOD_MIN).for_each(|_| events.push(event("recent"), FAIR_LOG_LEVEL));
+        (0..EVENTS_MAX).for_each(|i| events.push(event(&i.to_string()), true));
+        (0..FLOOD_MIN).for_each(|_| events.push(event("recent"), true));
         assert_eq!(events.ring[0].number, FLOOD_MIN as u64 + 1);
     }
 }

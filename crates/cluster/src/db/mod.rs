@@ -34,16 +34,13 @@ pub mod volume;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use apply::placement::TAKES_ANEW_LEVEL;
 pub(crate) use apply::placement::same_for_all;
 pub use apply::restore::{RESTORE_EPOCHS, RESTORE_GENERATIONS, RESTORE_NODES};
-pub use apply::volumes::FREES_LUNS_LEVEL;
 pub use checkpoint::{FileHead, Followed};
 pub use claim::{Access, Claim};
 pub use command::{
-    Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode,
-    NewResource, OUTAGES_LEVEL, OWNERS_LEVEL, Ownership, ResourceChange, STOPS_LEVEL, decode_answer,
-    encode_answer,
+    Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, NewNode, NewResource,
+    OWNERS_LEVEL, Ownership, ResourceChange, STOPS_LEVEL, decode_answer, encode_answer,
 };
 pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
@@ -54,12 +51,12 @@ pub use group::{
 pub use growth::Growth;
 pub use key::{KeyParts, parse_key, parse_own_key, reservation_key};
 pub use node::{AdminState, DisplayState, Node, NodeState, StopStage};
-pub use operation::{OPERATIONS_LEVEL, Operation, OperationChange, Operations};
+pub use operation::{Operation, OperationChange, Operations};
 pub use quorum_config::{QuorumConfig, Witness};
 pub use refused::Refused;
 pub use resource::{Guard, LibraryType, Resource, ResourcePolicy, ResourceState, ResourceStatus};
 pub use settings::{BalanceLevel, BalanceMode, Rebalance, SettingEntry, SettingError, Settings};
-pub use volume::directories::{DIRECTORIES_LEVEL, Directories, DirectoryChange};
+pub use volume::directories::{Directories, DirectoryChange};
 pub use volume::keys::{check_key, grow_key, rescan_key, seen_key, stays_key, trimmed_key};
 pub(crate) use volume::keys::{times_failed_key, well_key};
 pub use volume::settings::{VolumeSetting, VolumeSettings};
@@ -177,7 +174,7 @@ pub struct Token {
 /// What must not be shown.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
-    /// Certificate of the authority that clusters below [`KEYS_LEVEL`] have; else empty.
+    /// Certificate of the authority that a cluster of level 2 had; else empty.
     #[serde(default)]
     pub ca_cert_pem: String,
     /// The key with which every member of such a cluster signs.

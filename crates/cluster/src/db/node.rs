@@ -46,7 +46,7 @@ pub struct Node {
     pub failures: Vec<u64>,
     /// Quarantined until then (Unix ms).
     pub quarantined_until_unix_ms: Option<u64>,
-    /// By which the others know it: SHA-256 of its key or, when it joined below [`super::KEYS_LEVEL`],
+    /// By which the others know it: SHA-256 of its key or, when it joined at level 2,
     /// of its certificate, lower-case hex.
     pub cert_sha256: String,
     /// In its state since (Unix ms).

@@ -9,8 +9,6 @@ use csv_types::task::Query;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// From this feature level on, the database has operations, revisions and the IDs of VMs.
-pub const OPERATIONS_LEVEL: u32 = 10;
 /// Operations that run at a time.
 pub const RUNNING_MAX: usize = 2048;
 /// The history drops its oldest record above this count, or this many bytes.
@@ -278,8 +276,6 @@ impl ClusterDb {
         let task = self.operations.running.get(id);
         let replaces = |claim: &Claim| matches!(claim, Claim::Path { volume: on, access: Access::Replace, .. } if on == volume);
         match query {
-            // Only its own node knows such a task, so it cannot pass to another.
-            Query::IsDrivenBy { .. } if self.feature_level < OPERATIONS_LEVEL => true,
             Query::IsDrivenBy { node, turn } => {
                 task.is_some_and(|task| task.driver == node && turn.is_none_or(|turn| turn == task.turn))
             }

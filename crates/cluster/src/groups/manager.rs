@@ -46,9 +46,6 @@ use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Feature level from which on there are groups.
-const LEVEL: u32 = 2;
-
 /// What the manager sees besides the database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupView {
@@ -76,7 +73,7 @@ pub struct GroupView {
 /// What to do now. See the module's text.
 #[must_use]
 pub fn plan(db: &ClusterDb, view: &GroupView) -> Vec<Command> {
-    if !db.initialised() || db.feature_level < LEVEL || db.groups.is_empty() {
+    if !db.initialised() || db.groups.is_empty() {
         return Vec::new();
     }
     let mut planner = Planner::new(db, view);

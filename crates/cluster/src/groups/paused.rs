@@ -3,7 +3,7 @@
 //! A guest is held from the moment its node drops out until its group adopts it again. One that is released without being adopted is a
 //! [leftover](super::leftovers), and is terminated.
 
-use crate::db::{ClusterDb, Group, GroupState, Guard, MoveKind, OUTAGES_LEVEL, Resource};
+use crate::db::{ClusterDb, Group, GroupState, Guard, MoveKind, Resource};
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ fn pausable(db: &ClusterDb, me: NodeId) -> impl Iterator<Item = (&Resource, &Gro
         let group = db.groups.get(&resource.group)?;
         let is_ending = matches!(&group.state, GroupState::Releasing { to, how, .. } if to.is_none() || *how != MoveKind::Live);
         let stays = group.want_online && !is_ending;
-        (db.feature_level >= OUTAGES_LEVEL && group.owner == Some(me) && stays).then_some((resource, group))
+        (group.owner == Some(me) && stays).then_some((resource, group))
     })
 }
 

@@ -46,7 +46,7 @@ fn a_node_that_missed_a_change_is_given_its_previous_time() {
 #[test]
 fn nothing_is_recorded_that_older_nodes_would_not_record() {
     let mut bed = Bed::nodes(2);
-    bed.db.feature_level = WITNESS_TIMERS_LEVEL - 1;
+    bed.db.feature_level = 4;
     bed.setting("heartbeat_ms", "100");
     assert!(!String::from_utf8(bed.db.encode_snapshot()).unwrap().contains("previous_limit"));
 }
@@ -101,16 +101,4 @@ proptest! {
         prop_assert!(timers.fence_wait_ms < timers.volume_start_ms);
     }
 
-    /// Below the feature level, older nodes presume a node stopped by this formula.
-    #[test]
-    fn a_mixed_cluster_keeps_the_timers_of_its_older_nodes(settings in permitted(), disk: bool) {
-        let mut bed = Bed::nodes(2);
-        set_witness(&mut bed, disk);
-        bed.db.feature_level = WITNESS_TIMERS_LEVEL - 1;
-        bed.db.settings = settings.clone();
-        bed.down(2);
-        let (timers, limit_ms) = (Timers::of(&bed.db), 4 * settings.silence_ms() + 1_500);
-        prop_assert_eq!((timers.self_fence_ms, may_run_ms(&bed, 2)), (limit_ms, limit_ms + 3_000));
-        prop_assert_eq!(timers.fence_wait_ms, settings.lease_ms + 2_000);
-    }
 }

@@ -103,14 +103,9 @@ fn drain_plan(api: &Api, node: &str) -> Result<Vec<PlannedMove>> {
     api.get(&path("nodes", node, "/drain-plan"))
 }
 
-/// Takes or renews the claim. A node of an earlier release has no such route.
+/// Takes or renews the claim.
 fn hold(api: &Api, claim: &str) -> Result<bool> {
-    match api.call::<serde_json::Value>("PUT", claim, &()) {
-        Err(error) if error.downcast_ref().is_none_or(|problem: &Problem| problem.status != 404) => {
-            Err(error)
-        }
-        Ok(_) | Err(_) => Ok(true),
-    }
+    api.call::<serde_json::Value>("PUT", claim, &()).map(|_| true)
 }
 
 fn set_use(api: &Api, node: &str, state: NodeUse) -> Result<()> {

@@ -23,9 +23,6 @@ pub(crate) struct ImportArgs {
     /// Format of the source: raw, qcow2, vmdk, vhdx, vhd, vdi or qed [default: detected].
     #[arg(long)]
     format: Option<ImageFormat>,
-    /// For the API of earlier releases: neither path may leave its volume.
-    #[arg(long, hide = true)]
-    on_volumes: bool,
 }
 
 pub(super) fn here(args: &ImportArgs, mount_dir: &Path, json: bool) -> anyhow::Result<()> {
@@ -42,8 +39,8 @@ pub(super) fn here(args: &ImportArgs, mount_dir: &Path, json: bool) -> anyhow::R
 }
 
 fn locate(args: &ImportArgs, mount_dir: &Path) -> anyhow::Result<Import> {
-    let locate = if args.on_volumes { Location::on_volume } else { Location::anywhere };
-    let (source, target) = (locate(mount_dir, &args.source)?, locate(mount_dir, &args.target)?);
+    let (source, target) =
+        (Location::anywhere(mount_dir, &args.source)?, Location::anywhere(mount_dir, &args.target)?);
     Ok(Import { source, target, format: args.format, sparse: args.sparse })
 }
 

@@ -11,8 +11,8 @@ use crate::output::{self, columns, either, since, size};
 use crate::target::Target;
 use anyhow::{Result, ensure};
 use csv_admin::model::{
-    Change, DiffPage, FileDiff, NewClone, NewSnapshot, Problem, Snapshot, SnapshotHold, SnapshotRestore,
-    Snapshots, UsagePage,
+    Change, DiffPage, FileDiff, NewClone, NewSnapshot, Snapshot, SnapshotHold, SnapshotRestore, Snapshots,
+    UsagePage,
 };
 use csv_admin::rest::segment;
 use csv_admin::text::word;
@@ -139,11 +139,8 @@ fn real_paths(api: &Api, paths: &[PathBuf]) -> Result<Vec<String>> {
     paths.iter().map(|path| real_path(api, path)).collect()
 }
 
-fn fetch(api: &Api, volume: Option<&str>, vm: Option<&str>, with_usage: bool) -> Result<Snapshots> {
-    api.get(&format!(
-        "/v1/snapshots{}",
-        query(&[("volume", volume), ("vm", vm), ("usage", with_usage.then_some("true"))])
-    ))
+fn fetch(api: &Api, volume: Option<&str>, vm: Option<&str>) -> Result<Snapshots> {
+    api.get(&format!("/v1/snapshots{}", query(&[("volume", volume), ("vm", vm)])))
 }
 
 pub(crate) fn run(command: SnapshotCommand, target: &Target, json: bool) -> Result<()> {
@@ -236,11 +233,7 @@ fn usage(api: &Api, volume: &str) -> Result<BTreeMap<String, u64>> {
         ))
     };
     with_bar(|bar| {
-        let Ok(mut page) = read(None) else {
-            // csvd or the coordinator may run an earlier release, which measures only as part of the list.
-            let parts = fetch(api, Some(volume), None, true)?.snapshots.into_iter();
-            return Ok(parts.filter_map(|part| Some((part.origin.name, part.own_bytes?))).collect());
-        };
+        let mut page = read(None)?;
         let mut sums = BTreeMap::new();
         while let Some(cursor) = page.add_to(&mut sums) {
             bar.show(format!("Measuring snapshot {} on {volume}; --no-usage skips this", sums.len()), None);
@@ -251,8 +244,7 @@ fn usage(api: &Api, volume: &str) -> Result<BTreeMap<String, u64>> {
 }
 
 fn list(api: &Api, volume: Option<&str>, vm: Option<&str>, with_usage: bool) -> Result<()> {
-    let Snapshots { mut snapshots, unavailable_volumes, damaged_snapshots, .. } =
-        fetch(api, volume, vm, false)?;
+    let Snapshots { mut snapshots, unavailable_volumes, damaged_snapshots, .. } = fetch(api, volume, vm)?;
     let measured: BTreeSet<String> =
         snapshots.iter().filter(|_| with_usage).map(|part| part.volume.clone()).collect();
     for volume in measured {
@@ -316,15 +308,8 @@ fn changes(api: &Api, old: Option<&str>, name: &str, volume: Option<&str>) -> Re
             &format!("/{route}{}", query(&[("volume", volume), ("from", old), ("cursor", cursor)])),
         )
     };
-    let is_missing = |problem: &Problem| problem.status == 404;
     with_bar(|bar| {
-        let mut page: DiffPage = match api.get(&route("changes", None)) {
-            // An earlier csvd has no pages.
-            Err(error) if error.downcast_ref().is_some_and(is_missing) => {
-                return api.get(&route("diff", None));
-            }
-            other => other?,
-        };
+        let mut page: DiffPage = api.get(&route("changes", None))?;
         let mut files = Vec::new();
         loop {
             bar.show(format!("Finding the changes in {name}"), Some(page.percent));

@@ -101,7 +101,7 @@ impl Source {
         is_it: impl Fn(&Snapshot) -> bool,
     ) -> Result<Source> {
         let api = Api::local(target.enter()?, false);
-        let mut all = fetch(&api, volume, None, false)?.snapshots;
+        let mut all = fetch(&api, volume, None)?.snapshots;
         let has_original = all.iter().any(|part| is_it(part) && !part.received);
         let found: Vec<&Snapshot> =
             all.iter().filter(|part| is_it(part) && part.received != has_original).collect();
@@ -142,7 +142,7 @@ impl Source {
 
     /// The snapshots were read by their names, so they must still be the same ones.
     fn confirm(&self, token: Token) -> Result<()> {
-        let now = fetch(&self.api, Some(&self.snapshot.volume), None, false)?.snapshots;
+        let now = fetch(&self.api, Some(&self.snapshot.volume), None)?.snapshots;
         let mut read = token.base.and_then(|id| self.with_id(id)).into_iter().chain([&self.snapshot]);
         ensure!(
             read.all(|part| now.iter().any(|other| other.origin == part.origin)),
@@ -194,7 +194,7 @@ fn admit(
     mut origin: SnapshotOrigin,
     token: Token,
 ) -> Result<(SnapshotOrigin, Option<File>)> {
-    let snapshots = fetch(api, Some(volume), None, false)?.snapshots;
+    let snapshots = fetch(api, Some(volume), None)?.snapshots;
     // Schedules of two clusters may have one name.
     if let Some(Owner::Schedule { id, .. }) = &origin.owner
         && snapshots
@@ -218,7 +218,7 @@ fn admit(
     let base = snapshots.iter().find(|other| id_of(other) == id).with_context(lacking)?;
     let directory = File::open(&base.directory).with_context(lacking)?;
     ensure!(
-        fetch(api, Some(volume), None, false)?.snapshots.iter().any(|other| other.origin == base.origin),
+        fetch(api, Some(volume), None)?.snapshots.iter().any(|other| other.origin == base.origin),
         lacking()
     );
     Ok((origin, Some(directory)))
@@ -228,7 +228,7 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
     let config = target.enter()?;
     let api = Api::local(config.clone(), json);
     let Snapshots { snapshots, capable_volumes, unavailable_volumes, .. } =
-        fetch(&api, Some(&args.volume), None, false)?;
+        fetch(&api, Some(&args.volume), None)?;
     if let Some((volume, why)) = unavailable_volumes.first_key_value() {
         bail!("{volume} is unavailable: {why}");
     }

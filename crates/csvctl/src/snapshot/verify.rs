@@ -67,7 +67,7 @@ fn read(
     &CompareArgs { id, ref volume, attributes, mibps }: &CompareArgs,
 ) -> Result<Option<Digests>> {
     let find = || {
-        let listed = fetch(api, Some(volume), None, false)?;
+        let listed = fetch(api, Some(volume), None)?;
         ensure!(listed.unavailable_volumes.is_empty(), "{volume} is unavailable");
         Ok(listed.snapshots.into_iter().find(|part| id_of(part) == id))
     };

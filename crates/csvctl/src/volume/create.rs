@@ -34,7 +34,7 @@ pub(crate) struct Args {
     /// Name of the volume: its directory under /ClusterStorage.
     #[arg(long)]
     name: String,
-    /// File system: xfs, which has snapshots, or ext4 [default: xfs; ext4 if the cluster does not support snapshots, for a LUN under
+    /// File system: xfs, which has snapshots, or ext4 [default: xfs; ext4 for a LUN under
     /// 301 MiB, and with --cluster-id unless --reflink is given].
     #[arg(long, value_name = "FS", value_parser = |text: &str| input::keyword(text).parse::<FsKind>())]
     fs: Option<FsKind>,

@@ -1,5 +1,6 @@
 use crate::{Cluster, csvctl, proxy};
-use csv_api::simulated::db::{Command, VolumeSettings};
+use csv_api::simulated::db::operation::Stage;
+use csv_api::simulated::db::{Claim, Command, Operation, OperationChange, VolumeSettings};
 use std::os::unix::fs::MetadataExt;
 
 #[test]
@@ -84,7 +85,23 @@ fn formatting_takes_the_lock_unless_the_cluster_is_named() {
     lun.as_file().set_len(64 << 20).unwrap();
     let create = format!("volume create --name W --lun {}", lun.path().display());
     cluster.node.change(|bed| {
-        bed.ok(Command::Property { key: "formatting.n2".into(), value: Some(bed.now.to_string()) })
+        let other = Operation {
+            id: "other".into(),
+            kind: "format".into(),
+            title: "Format a LUN, on n2".into(),
+            user: "root".into(),
+            needs_administrator: true,
+            begun_unix_ms: bed.now,
+            request: None,
+            awaits: None,
+            driver: csv_types::NodeId(2),
+            turn: 0,
+            stage: Stage { claims: vec![Claim::activity("formatting")], ..Stage::default() },
+            is_cancelled: false,
+            ending: None,
+            is_routine: false,
+        };
+        bed.ok(Command::Operation(Box::new(OperationChange::Begin(other))))
     });
     // The first attempt meets the lock. The second gets another error, which ends the wait.
     let mut attempts = 0;

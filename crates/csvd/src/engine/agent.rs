@@ -194,8 +194,7 @@ impl Agent {
     /// Has csvfs seen I/O fail, by its last word?
     fn path_failed(&self, status: Option<&RoleStatus>) -> bool {
         match status {
-            // Earlier releases say it only by the mode.
-            Some(status) => status.path_failed || matches!(status.mode.reason, Reason::PathFailed(_)),
+            Some(status) => status.path_failed,
             None => self.report().path == PathState::Failed,
         }
     }
@@ -332,7 +331,7 @@ impl Agent {
             }
             self.note(engine, &mut memory, status.as_ref());
             self.verify(engine, &mut memory, status.as_ref());
-            growth::look(engine, self, status.as_ref());
+            growth::look(engine, self);
             self.tell_offline(engine, status.as_ref());
             memory.registrations.tick(Instant::now());
             let step = self.decide(engine, &memory, status.as_ref());
@@ -343,7 +342,7 @@ impl Agent {
             memory.cannot_take.take_if(|_| !matches!(step, Step::Take { .. }));
             if step == Step::Wait {
                 self.tell_news(engine, &mut memory, status.as_ref());
-                wait = match status.filter(|status| status.tells_news).map(|status| status.role) {
+                wait = match status.map(|status| status.role) {
                     Some(RoleKind::Owner { .. }) => VERIFY_EVERY,
                     Some(RoleKind::Nobody | RoleKind::Follower { .. }) => LOOK_EVERY,
                     None => LOOK_SOON,
@@ -861,7 +860,7 @@ impl Agent {
 
     /// Which way the control protocol is to take is chosen by the administrator, for the volume.
     fn tell_control(&self, engine: &Engine, status: Option<&RoleStatus>) {
-        let Some(has) = status.and_then(|status| status.control) else { return };
+        let Some(has) = status.map(|status| status.control) else { return };
         let by = VolumeSettings::of(&engine.db.read(), &self.volume.name).control;
         if by != has
             && let Err(error) = self.order(RoleOrder::Control { by })
@@ -872,7 +871,7 @@ impl Agent {
 
     /// Programs wait for the next owner of a volume that has lost its own, but not for one that the administrator has taken offline.
     fn tell_offline(&self, engine: &Engine, status: Option<&RoleStatus>) {
-        let Some(has) = status.and_then(|status| status.offline) else { return };
+        let Some(has) = status.map(|status| status.offline) else { return };
         let on = {
             let db = engine.db.read();
             let volume = db.volumes.get(&self.volume.name);
@@ -1033,7 +1032,7 @@ impl Agent {
             memory.told_nodes = Some(now);
         }
         let listen = engine.own_addresses(&engine.db.read());
-        if let Some(listens) = status.and_then(|status| status.listens.as_ref())
+        if let Some(listens) = status.map(|status| &status.listens)
             && !listen.iter().all(|addr| listens.contains(addr))
             && let Err(error) = self.order(RoleOrder::Listen { at: listen })
         {

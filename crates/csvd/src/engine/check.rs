@@ -43,8 +43,7 @@ const MIGRATION_PORT: u16 = 49215;
 const SAMBA_LIMIT: Duration = Duration::from_secs(10);
 /// A node looks at what its processes have open.
 const LOCKS_LIMIT: Duration = Duration::from_secs(5);
-/// Every release refuses the request of a later one with these words, and nothing else tells that case.
-pub(super) const UNKNOWN_REQUEST: &str = "this csvd does not know the request";
+const UNKNOWN_REQUEST: &str = "this csvd does not know the request";
 
 impl Engine {
     /// Answers another node.

@@ -4,9 +4,6 @@
 //! have given up a node that it does not hear. So a leader knows of its majority by its own acknowledgements, and
 //! everybody else goes by what a leader with a majority says of him in its heartbeats ([`csv_cluster::contact`]).
 //!
-//! Leaders of early releases say only that they have a majority. While such a one leads, during an upgrade, a
-//! follower goes by that, and by its hearing it. The witness sends no beats: it leads for a moment only.
-//!
 //! A node that **stood still** (suspended, frozen) finds acknowledgements of before when it wakes up, and Raft's own
 //! clocks have stood still with the machine. So from then on nothing counts but what was asked after it woke: a
 //! command of its own that has come back with the log. Until then the last contact is the one of before, and it is
@@ -15,10 +12,8 @@
 use super::Engine;
 use csv_cluster::contact::Standing;
 use csv_cluster::db::Command;
-use csv_cluster::quorum::VoterId;
 use csv_net::Beat;
 use csv_raft::{Metrics, Role};
-use csv_types::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,21 +21,10 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(crate) struct Confirmed {
     standing: Option<Standing>,
-    /// That it has its quorum; of a leader that does not say more.
-    word: Option<Word>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Word {
-    term: u64,
-    leader: u64,
-    /// Milliseconds since this machine booted.
-    at_ms: u64,
 }
 
 impl Confirmed {
-    /// A beat came, at that time since this machine booted.
-    pub(crate) fn hear(&mut self, from: NodeId, beat: &Beat, at_ms: u64) {
+    pub(crate) fn hear(&mut self, beat: &Beat) {
         if let Some(said) = beat.standing {
             self.standing = Some(Standing {
                 up_as: said.up_as,
@@ -48,12 +32,6 @@ impl Confirmed {
                 heard_ms: said.heard_boot_ms,
                 log_index: said.log_index,
             });
-        }
-        let is_early = beat.sent_boot_ms == 0;
-        // A node speaks for itself, or for the witness.
-        let may_say = |leader: &u64| *leader == u64::from(from.0) || *leader == VoterId::WITNESS.0;
-        if let Some(leader) = beat.leader.filter(may_say).filter(|_| is_early && beat.has_quorum) {
-            self.word = Some(Word { term: beat.term, leader, at_ms });
         }
     }
 
@@ -63,14 +41,8 @@ impl Confirmed {
         let applied = metrics.applied.unwrap_or(0);
         let told_ms = self.standing.and_then(|standing| standing.contact_ms(incarnation, applied));
         let led_ms = metrics.quorum_age_ms.filter(|_| metrics.role == Role::Leader);
-        let word = self.word.filter(|word| word.term == metrics.term && Some(word.leader) == metrics.leader);
-        let early_ms = word.and_then(|word| {
-            // The majority had answered at most one lease before.
-            let said_ms = now_ms.saturating_sub(word.at_ms).saturating_add(metrics.lease_ms);
-            metrics.leader_age_ms.map(|heard_ms| heard_ms.max(said_ms))
-        });
         let ago = |age_ms: u64| now_ms.saturating_sub(age_ms);
-        told_ms.max(led_ms.map(ago)).max(early_ms.map(ago))
+        told_ms.max(led_ms.map(ago))
     }
 }
 
@@ -196,22 +168,14 @@ pub(crate) mod tests {
         let said = |up_as| csv_net::Standing { up_as, heard_as: 5, heard_boot_ms: 800, log_index: 12 };
         let mut confirmed = Confirmed::default();
         let follower = Metrics { applied: Some(11), ..metrics(Role::Follower, 2) };
-        confirmed.hear(NodeId(2), &Beat { sent_boot_ms: 1, ..beat(7, 2, true) }, 1_000);
+        confirmed.hear(&Beat { sent_boot_ms: 1, ..beat(7, 2, true) });
         assert_eq!(confirmed.contact_ms(&follower, 5, 1_000), None, "it may be heard by nobody");
-        confirmed.hear(
-            NodeId(2),
-            &Beat { standing: Some(said(5)), sent_boot_ms: 1, ..beat(7, 2, true) },
-            1_000,
-        );
+        confirmed.hear(&Beat { standing: Some(said(5)), sent_boot_ms: 1, ..beat(7, 2, true) });
         assert_eq!(confirmed.contact_ms(&follower, 5, 9_000), Some(800));
         // It led itself until its disk got slow, and does not know of the election.
         let held_up = Metrics { quorum_age_ms: Some(20_000), term: 6, ..metrics(Role::Leader, 1) };
         assert_eq!(confirmed.contact_ms(&held_up, 5, 21_000), Some(1_000));
-        confirmed.hear(
-            NodeId(2),
-            &Beat { standing: Some(said(0)), sent_boot_ms: 1, ..beat(7, 2, true) },
-            1_100,
-        );
+        confirmed.hear(&Beat { standing: Some(said(0)), sent_boot_ms: 1, ..beat(7, 2, true) });
         assert_eq!(
             confirmed.contact_ms(&follower, 5, 1_100),
             None,
@@ -224,7 +188,7 @@ pub(crate) mod tests {
     fn a_new_leader_has_the_contact_that_it_had_as_a_follower() {
         let standing = csv_net::Standing { up_as: 5, heard_as: 5, heard_boot_ms: 9_900, log_index: 12 };
         let mut confirmed = Confirmed::default();
-        confirmed.hear(NodeId(2), &Beat { standing: Some(standing), ..beat(7, 2, true) }, 10_000);
+        confirmed.hear(&Beat { standing: Some(standing), ..beat(7, 2, true) });
         // Acknowledgements of an earlier term of its own are old.
         let leader = Metrics { quorum_age_ms: Some(11_000), ..metrics(Role::Leader, 1) };
         assert_eq!(confirmed.contact_ms(&leader, 5, 11_100), Some(9_900));
@@ -232,29 +196,6 @@ pub(crate) mod tests {
             confirmed.contact_ms(&Metrics { quorum_age_ms: Some(50), ..leader }, 5, 11_200),
             Some(11_150)
         );
-    }
-
-    #[test]
-    fn a_leader_of_an_early_release_says_only_that_it_has_its_quorum() {
-        let follower = metrics(Role::Follower, 2);
-        let mut confirmed = Confirmed::default();
-        confirmed.hear(NodeId(2), &beat(6, 2, true), 1_000);
-        assert_eq!(confirmed.contact_ms(&follower, 5, 1_000), None, "that was an earlier term");
-        confirmed.hear(NodeId(2), &beat(7, 2, true), 1_000);
-        assert_eq!(confirmed.contact_ms(&follower, 5, 1_000), Some(300));
-        assert_eq!(confirmed.contact_ms(&metrics(Role::Follower, 3), 5, 1_000), None, "another leads by now");
-        // The leader loses its majority and goes on sending heartbeats.
-        confirmed.hear(NodeId(2), &beat(7, 2, false), 9_000);
-        assert_eq!(confirmed.contact_ms(&follower, 5, 9_000), Some(300));
-        // Beats come, and Raft's messages do not.
-        confirmed.hear(NodeId(2), &beat(7, 2, true), 9_000);
-        assert_eq!(
-            confirmed.contact_ms(&Metrics { leader_age_ms: Some(5_000), ..follower.clone() }, 5, 9_000),
-            Some(4_000)
-        );
-        // A node that follows the same leader knows no better.
-        confirmed.hear(NodeId(3), &beat(7, 2, true), 19_000);
-        assert_eq!(confirmed.contact_ms(&follower, 5, 19_000), Some(8_300));
     }
 
     #[test]

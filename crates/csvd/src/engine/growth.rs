@@ -58,16 +58,15 @@ impl Looks {
 }
 
 /// Looks how large the LUN is if that was asked since the last time, in a thread of its own: a path that has failed may take long.
-pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>, status: Option<&RoleStatus>) {
+pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>) {
     let question = engine.db.read().properties.get(&rescan_key(&agent.volume.name)).cloned();
     let Some(question) = question.filter(|question| agent.looks.begin(question, Instant::now())) else {
         return;
     };
-    let is_old = status.is_some_and(|status| !status.can_grow);
     let (engine, agent_there) = (engine.clone(), agent.clone());
     let answer = move || {
         let agent = agent_there;
-        let answered = match size(&agent, is_old) {
+        let answered = match size(&agent) {
             Ok(size) => tell(&engine, &agent.volume.name, &question, &size).then_some(question),
             Err(error) => {
                 let text = format!("cannot read the size of the LUN; will retry: {error:#}");
@@ -84,15 +83,8 @@ pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>, status: Option<&Rol
 }
 
 /// What [`seen_key`] says behind the question.
-fn size(agent: &Agent, is_old: bool) -> Result<String> {
+fn size(agent: &Agent) -> Result<String> {
     let (bytes, room) = agent.device.as_deref().map_or(Ok((0, 0)), rescan)?;
-    if is_old && bytes > 0 {
-        return Ok(
-            "- its csvfs is from an earlier release and would not detect the new space: run `csvctl node \
-             stop` and start csvd to replace it"
-                .to_owned(),
-        );
-    }
     Ok(format!("{bytes} {room}"))
 }
 

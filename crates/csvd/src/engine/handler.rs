@@ -147,7 +147,7 @@ impl Handler for NodeHandler {
         };
         engine.membership_news(&out);
         if !is_late {
-            engine.confirmed.lock().hear(from, &beat, boot_ms());
+            engine.confirmed.lock().hear(&beat);
             if beat.leader == Some(from.0.into()) && beat.term == engine.raft.metrics().term {
                 engine.clock.lock().follow(beat.sent_unix_ms, boot_ms());
             }

@@ -5,9 +5,7 @@ use super::propose::Failed;
 use super::{Engine, VOTE_LIMIT, unix_ms};
 use crate::events::EventLog;
 use anyhow::{Context, Result, bail};
-use csv_cluster::db::{
-    Applied, Command, FEATURE_LEVEL, Init, KEYS_LEVEL, NewNode, Node, NodeState, Refused, Secrets,
-};
+use csv_cluster::db::{Applied, Command, FEATURE_LEVEL, Init, NewNode, Node, NodeState, Refused, Secrets};
 use csv_net::{
     Door, JoinGrant, JoinOptions, JoinRequest, Joining, Member as Told, NodeKey, Refusal, RefusalKind, Token,
     write_secrets,
@@ -144,13 +142,6 @@ impl Engine {
     pub(crate) async fn make_token(&self, valid: Duration, uses: u32) -> Result<String> {
         let doors: Vec<Door> = {
             let db = self.db.read();
-            if db.feature_level < KEYS_LEVEL {
-                bail!(
-                    "no node can join while the cluster has feature level {}: upgrade csvd on every node, then \
-                     run `csvctl cluster update-level`",
-                    db.feature_level
-                );
-            }
             let door = |node: &Node| {
                 Door::new(SocketAddr::new(node.addr, self.config.cluster_port), &node.cert_sha256)
             };

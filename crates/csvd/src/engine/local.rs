@@ -105,7 +105,9 @@ impl Engine {
                 Some(format!("{} for {DISK_LIMIT_MS} ms", ClusterStatus::DISK_STALLED))
             }
             _ if !self.db.read().initialised() => Some("this node has no database yet".to_owned()),
-            _ if contact_ms.is_some_and(|at| now_ms.saturating_sub(at) <= limit_ms) => None,
+            _ if contact_ms.is_some_and(|at| now_ms.saturating_sub(at) <= limit_ms) => {
+                csv_cluster::migrate::obstacle(&self.db.read())
+            }
             _ if slept => Some("this node stalled and has not reached a quorum since".to_owned()),
             Role::Leader | Role::Learner | Role::Follower | Role::Candidate => Some(format!(
                 "no quorum: this node has not reached a majority of the voters for {limit_ms} ms{}",

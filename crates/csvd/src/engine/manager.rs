@@ -8,6 +8,7 @@ use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witnes
 use csv_cluster::failover::{NodeReport, View, plan};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::membership::{Input, Observer, verdicts};
+use csv_cluster::migrate;
 use csv_cluster::quorum::{VoterId as Voter, awaited_voters, patient_voters};
 use csv_raft::{Metrics, RaftNode, Role};
 use csv_types::NodeId;
@@ -82,6 +83,11 @@ impl Engine {
             verdicts(&db, &heartbeats, observer)
         };
         self.carry_out(commands).await;
+        if migrate::is_pending(&self.db.read()) {
+            let voters = self.raft.metrics().voter_ids().into_iter().map(Voter).collect();
+            let migration = migrate::plan(&self.db.read(), &voters);
+            return self.carry_out(Vec::from_iter(migration)).await;
+        }
         let commands = {
             let view = View { now_unix_ms: self.cluster_ms(), me: self.me(), reports: self.all_reports() };
             plan(&self.db.read(), &view)

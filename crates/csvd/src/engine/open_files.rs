@@ -1,7 +1,6 @@
 //! Gathers the open files of a volume from all nodes.
 
 use super::Engine;
-use super::check::UNKNOWN_REQUEST;
 use csv_cluster::db::NodeState;
 use csv_host::check::NodeRequest;
 use csv_host::files::{NodeOpenFiles, OpenFiles};
@@ -37,8 +36,5 @@ async fn of_node(
     if node == engine.me() {
         return local(engine, volume, limit).await;
     }
-    match engine.ask_node(node, NodeRequest::OpenFiles { volume, limit }, limit).await {
-        Err(reason) if reason.contains(UNKNOWN_REQUEST) => Err("it runs an earlier release".to_owned()),
-        reply => reply?,
-    }
+    engine.ask_node(node, NodeRequest::OpenFiles { volume, limit }, limit).await?
 }

@@ -5,7 +5,6 @@
 //! repeated, because the database refuses what is out of date.
 
 use super::Engine;
-use super::check::UNKNOWN_REQUEST;
 use csv_cluster::db::{Applied, Command, Envelope, Refused, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;
 use csv_host::check::NodeRequest;
@@ -139,12 +138,8 @@ impl Engine {
             return self.acknowledged().await.map(drop);
         }
         let leader = VoterId(leader).node().ok_or("the witness is temporarily the leader")?;
-        let is_here = match self.ask_node::<Option<u64>>(leader, NodeRequest::Applied, limit).await {
-            Ok(there) => self.raft().wait_for(limit, |metrics| metrics.applied >= there).await.is_ok(),
-            // During an update the leader may be of an earlier release, which only the log can tell about.
-            Err(why) if why.contains(UNKNOWN_REQUEST) => self.catch_up().await,
-            Err(why) => return Err(why),
-        };
+        let there: Option<u64> = self.ask_node(leader, NodeRequest::Applied, limit).await?;
+        let is_here = self.raft().wait_for(limit, |metrics| metrics.applied >= there).await.is_ok();
         if is_here { Ok(()) } else { Err("the database of this node lags behind".to_owned()) }
     }
 

@@ -7,7 +7,6 @@
 
 use super::Engine;
 use super::agent::Agent;
-use super::check::UNKNOWN_REQUEST;
 use super::reservation::Fencing;
 use crate::san::multipath;
 use anyhow::{Context, Result, bail};
@@ -97,8 +96,7 @@ impl Engine {
             return !self.volumes.uses(volume);
         }
         let request = NodeRequest::HasReleased { volume: volume.to_owned() };
-        // An earlier release cannot tell, so it is not waited for.
-        self.ask_node(node, request, RELEASE_LIMIT).await.unwrap_or_else(|why| why.contains(UNKNOWN_REQUEST))
+        self.ask_node(node, request, RELEASE_LIMIT).await.unwrap_or(false)
     }
 
     /// Nodes that are up and have a device for the volume, by their last word.

@@ -24,7 +24,7 @@ impl Engine {
     /// node has been in contact with the majority.
     pub(super) async fn tell_version(self: Arc<Self>) {
         while !self.is_stopping() {
-            let contact = self.cut_off().is_none();
+            let contact = self.in_contact();
             let news = news(&self.db.read(), self.me(), FEATURE_LEVEL, VERSION);
             match news.filter(|_| contact) {
                 Some(news) => match self.propose(news, LIMIT).await {

@@ -10,8 +10,8 @@
 use super::{STATE_LIMIT, Server};
 use crate::engine::agent::Agent;
 use anyhow::{Context, ensure};
-use csv_cluster::db::{Command, TAKES_ANEW_LEVEL, Volume, VolumeState};
-use csv_types::admin::{Answer, ControlWay, Request, RoleKind, RoleStatus, VolumeState as Row};
+use csv_cluster::db::{Command, Volume, VolumeState};
+use csv_types::admin::{Answer, Request, RoleKind, RoleStatus};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -67,17 +67,6 @@ impl Server {
             Ok(_) | Err(_) => None,
         };
         let owns = |status: &RoleStatus| matches!(status.role, RoleKind::Owner { .. });
-        // The successor could not tell which calls such a coordinator has applied, and would fail them all.
-        if status().is_some_and(|status| owns(&status) && !status.records_outcomes) && self.move_away(name)? {
-            // Once its session is open, the calls that waited have gone to the new coordinator.
-            let is_open =
-                |row: &Row| row.node == *node && !matches!(row.control, ControlWay::None | ControlWay::Local);
-            let state = Request::State { volume: Some(name.clone()) };
-            wait(
-                &format!("csvfs of {name} on {node} has not connected to the new coordinator"),
-                || matches!(agent.volume.ask(&state, STATE_LIMIT), Ok(Answer::State { rows }) if rows.iter().any(is_open)),
-            )?;
-        }
         // One that cannot hand it over says so itself.
         if status().is_some_and(|status| owns(&status) && status.outlives)
             && let Some(release) = self.release(name)?
@@ -91,27 +80,13 @@ impl Server {
         self.pass_on(name, request).map(drop)
     }
 
-    /// Moves the volume to the first other node that has a key on its LUN and can take it. False if there is none.
-    fn move_away(&self, name: &str) -> anyhow::Result<bool> {
-        let engine = self.daemon.engine()?;
-        let db = engine.db.read().clone();
-        let Some(volume) = db.volumes.get(name) else { return Ok(false) };
-        Ok(db.nodes.keys().filter(|node| **node != engine.me() && volume.admitted(**node).is_some()).any(
-            |node| {
-                let (name, reason) = (name.to_owned(), "its csvfs is upgraded".to_owned());
-                let release = Command::VolumeRelease { name, epoch: volume.epoch, to: Some(*node), reason };
-                self.daemon.block_on(engine.order(release, STATE_LIMIT)).is_ok()
-            },
-        ))
-    }
-
     /// The order by which the volume goes from this node to this node.
     fn release(&self, name: &str) -> anyhow::Result<Option<Command>> {
         let engine = self.daemon.engine()?;
         let db = engine.db.read();
         let is_here =
             |volume: &&Volume| volume.owner == Some(engine.me()) && volume.state == VolumeState::Online;
-        let volume = db.volumes.get(name).filter(is_here).filter(|_| db.feature_level >= TAKES_ANEW_LEVEL);
+        let volume = db.volumes.get(name).filter(is_here);
         Ok(volume.map(|volume| Command::VolumeRelease {
             name: name.to_owned(),
             epoch: volume.epoch,

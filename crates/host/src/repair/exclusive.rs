@@ -14,7 +14,7 @@
 use super::{OFFLINE_LIMIT, POLL, Target, is_offline};
 use anyhow::{Context, Result, bail, ensure};
 use csv_cluster::agent::NO_ABORT_WAIT_MS;
-use csv_cluster::db::volume::health::{REPAIR_LEVEL, repair_key, repairers};
+use csv_cluster::db::volume::health::{repair_key, repairers};
 use csv_cluster::db::{ClusterDb, NodeState, Volume, parse_own_key, reservation_key};
 use csv_cluster::timers::Timers;
 use csv_lun::fsck::Supervisor;
@@ -82,12 +82,6 @@ fn wait_offline(target: &Target<'_>, device: &Path) -> Result<ClusterDb> {
     let (name, deadline) = (target.volume, Instant::now() + OFFLINE_LIMIT);
     loop {
         let db = target.cluster.fresh_db()?;
-        ensure!(
-            db.feature_level >= REPAIR_LEVEL,
-            "a repair needs feature level {REPAIR_LEVEL}, and the cluster is at {}; upgrade all nodes, then run `csvctl \
-             cluster update-level`",
-            db.feature_level
-        );
         let volume = target.volume_in(&db)?;
         ensure!(
             !volume.want_online,

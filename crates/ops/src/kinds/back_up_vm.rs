@@ -82,7 +82,7 @@ impl BackUpVm {
 
     pub fn new(db: &ClusterDb, vm: &str, mut order: NewBackup, owner: Owner) -> Result<BackUpVm> {
         let vm = named_vm(db, vm)?;
-        order.directory = backups::directory(db, &order.directory)?;
+        order.directory = backups::directory(&order.directory)?;
         check_full_every(order.full_every)?;
         order
             .retention
@@ -235,13 +235,6 @@ impl BackUpVm {
         let parts = inventory.check_listed(&self.volumes).and_then(|()| inventory.find(snapshot))?;
         let (label, listed) = (parts[0].label(), self.listed(task)?);
         let (described, base) = (label.vm.clone().unwrap_or_default(), self.base(task, &listed)?);
-        if described.backing.is_none() {
-            return Err(Problem::new(
-                409,
-                "a volume's coordinator runs an earlier release",
-                "Run `csvctl volume renew` on every node.",
-            ));
-        }
         let earlier = || listed.iter().filter_map(|listed| listed.manifest.as_ref());
         if earlier().any(|other| other.vm.site_failovers > described.site_failovers) {
             let detail = format!(

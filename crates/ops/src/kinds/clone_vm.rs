@@ -4,7 +4,7 @@ use super::{Kind, Step, staged};
 use crate::edits::{self, named_vm};
 use crate::machine::Flow;
 use crate::snapshots::sets::{self, Inventory};
-use crate::snapshots::{check_level, vm};
+use crate::snapshots::vm;
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths};
 use csv_admin::model::Problem;
@@ -67,14 +67,14 @@ impl CloneVm {
             return Ok(Flow::Next);
         }
         let wanted = sets::Wanted::manual(task, self.temporary_name(task));
-        match check_level(&*task.db()?).map(|()| vm::take(task, &self.source, wanted, true, &task.report())) {
-            Ok(Ok((parts, note))) => {
+        match vm::take(task, &self.source, wanted, true, &task.report()) {
+            Ok((parts, note)) => {
                 task.note(note);
                 (self.snapshot, self.label) =
                     (Some(parts[0].label().name.clone()), parts[0].label().vm.clone().unwrap_or_default());
             }
-            Ok(Err(failure)) if !failure.is(RefusalKind::Unsupported) => return Err(failure.into()),
-            Ok(Err(_)) | Err(_) => self.is_temporary = false,
+            Err(failure) if !failure.is(RefusalKind::Unsupported) => return Err(failure.into()),
+            Err(_) => self.is_temporary = false,
         }
         Ok(Flow::Next)
     }

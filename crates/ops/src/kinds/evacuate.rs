@@ -4,7 +4,7 @@ use super::move_disk::{self, MoveDisk};
 use super::{Kind, Step};
 use crate::machine::Flow;
 use crate::runner::{self, Requester};
-use crate::vm_disks::{Guest, check_level};
+use crate::vm_disks::Guest;
 use crate::{Backend, LOOK_EVERY, Result, Running, names, paths, tasks, usage, volumes};
 use csv_admin::model::{DiskMove, Problem, Role, Task, TaskState};
 use csv_cluster::db::{Claim, ClusterDb, Operation};
@@ -39,7 +39,6 @@ impl Evacuate {
         volume: &str,
         DiskMove { to, mibps }: DiskMove,
     ) -> Result<Evacuate> {
-        check_level(db)?;
         let volume = volumes::named(db, volume)?;
         let any_file = node.config().mount_dir.join(volume.directory()).join("file");
         let target = move_disk::target(node, db, &any_file.to_string_lossy(), &to)?;

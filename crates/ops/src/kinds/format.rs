@@ -5,7 +5,7 @@
 
 use super::{Kind, Step};
 use crate::machine::{Flow, interruption};
-use crate::{Backend, LOOK_EVERY, Result, Running, legacy, programs, tasks, volumes};
+use crate::{Backend, LOOK_EVERY, Result, Running, programs, tasks, volumes};
 use csv_admin::model::{Problem, VolumeFormat};
 use csv_admin::text::word;
 use csv_cluster::db::{Claim, VolumeState};
@@ -17,6 +17,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 const MOUNT_LIMIT_S: u32 = 150;
+const FORMAT_LIMIT_S: u32 = 6 * 3600;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Format {
@@ -25,6 +26,10 @@ pub struct Format {
     /// The preferred owners, if the volume is to be added. A LUN with a label is then not formatted again.
     adds: Option<Vec<String>>,
     has_claim: bool,
+}
+
+pub(crate) fn formatting() -> Claim {
+    Claim::activity("formatting")
 }
 
 /// The name of the volume on a LUN.
@@ -51,13 +56,13 @@ impl Format {
         task.show("waiting for other volumes to be created".to_owned(), None);
         let mut db = task.node().fresh_db()?;
         while let Some((holder, claim)) =
-            task.node().operations(&db).holder(Some(task.id()), |claim| *claim == legacy::formatting())
+            task.node().operations(&db).holder(Some(task.id()), |claim| *claim == formatting())
         {
             // The client waits, so that an interrupted command formats nothing later.
             if self.adds.is_none() {
                 return Err(Problem::new(429, holder.refusal(claim), "Try again when it has finished."));
             }
-            if holder.kind == legacy::KIND || tasks::obstacle(&db, holder).is_some() {
+            if tasks::obstacle(&db, holder).is_some() {
                 return Err(crate::refusal(holder.refusal(claim)));
             }
             std::thread::sleep(LOOK_EVERY);
@@ -81,9 +86,9 @@ impl Format {
             ("--force", spec.force),
             ("--skip-fence-test", spec.skip_fence_test && !spec.keep_data),
             ("--without-reservations", spec.without_reservations && !spec.keep_data),
-            ("--reflink", !spec.keep_data && crate::snapshots::check_level(&db).is_ok()),
+            ("--reflink", !spec.keep_data),
         ];
-        let mut command = programs::csvctl(task, legacy::FORMAT_LIMIT_S);
+        let mut command = programs::csvctl(task, FORMAT_LIMIT_S);
         command.args([
             "volume",
             "create",
@@ -118,20 +123,11 @@ impl Format {
     }
 
     fn format(&mut self, task: &Running) -> Result<Flow> {
-        let (outputs, key) = (Format::outputs(task), legacy::format_key(&task.config().node));
+        let outputs = Format::outputs(task);
         task.show(format!("writing to {}", self.spec.lun), None);
         let is_labelled = || self.adds.is_some() && label_name(self.spec.lun.as_ref()).is_some();
         if !task.is_repetition() && !is_labelled() {
             self.refuse_used(task)?;
-            let busy = |problem| {
-                Problem::new(
-                    if self.adds.is_some() { 409 } else { 429 },
-                    problem,
-                    "Try again when it has finished.",
-                )
-            };
-            legacy::announce(task, &key, &task.view()?.now_unix_ms, &[legacy::formatting()])
-                .map_err(|problem| busy(problem.detail))?;
             self.run_mkfs(task, &outputs)?;
         }
         match read_reply(&outputs) {
@@ -140,7 +136,6 @@ impl Format {
             Err(problem) => return Err(problem),
         }
         self.has_claim = false;
-        task.commit_with(legacy::withdrawal(task, key));
         Ok(Flow::Next)
     }
 
@@ -208,14 +203,11 @@ impl Kind for Format {
     }
 
     fn claims(&self) -> Vec<Claim> {
-        Vec::from_iter(self.has_claim.then(legacy::formatting))
+        Vec::from_iter(self.has_claim.then(formatting))
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
         remove_outputs(task);
-        task.commit_with(
-            legacy::withdrawal(task, legacy::format_key(&task.config().node)).filter(|_| self.has_claim),
-        );
         Ok(Flow::Next)
     }
 }

@@ -7,8 +7,7 @@ use crate::{Backend, LOOK_EVERY, Result, Running, volumes};
 use anyhow::bail;
 use csv_admin::model::Problem;
 use csv_cluster::db::{
-    Claim, ClusterDb, Command, Growth, NodeState, TAKES_ANEW_LEVEL, VolumeState, grow_key, rescan_key,
-    seen_key,
+    Claim, ClusterDb, Command, Growth, NodeState, VolumeState, grow_key, rescan_key, seen_key,
 };
 use csv_types::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
@@ -41,17 +40,6 @@ pub struct Grow {
 
 impl Grow {
     pub fn new(db: &ClusterDb, volume: &str) -> Result<Grow> {
-        if db.feature_level < TAKES_ANEW_LEVEL {
-            let detail = format!(
-                "growing a volume requires feature level {TAKES_ANEW_LEVEL}, but this cluster is at {}",
-                db.feature_level
-            );
-            return Err(Problem::new(
-                409,
-                detail,
-                "Upgrade all nodes, then run `csvctl cluster update-level`.",
-            ));
-        }
         Ok(Grow { volume: volumes::named(db, volume)?.name.clone(), agreed: None })
     }
 

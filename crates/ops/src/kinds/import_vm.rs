@@ -5,7 +5,7 @@ use crate::edits::{self, named_group};
 use crate::machine::Flow;
 use crate::names::{self, DOMAIN};
 use crate::pursuit::Pursuit;
-use crate::{Backend, Result, Running, programs, usage, vm_disks};
+use crate::{Backend, Result, Running, programs, usage};
 use anyhow::bail;
 use csv_admin::model::{GroupSpec, Problem, ResourceSpec};
 use csv_cluster::db::{Claim, ClusterDb, Command, ResourceChange};
@@ -33,7 +33,6 @@ impl ImportVm {
         }
         let found = describe(node, typed, false)?;
         refuse_known(db, &found).map_err(Problem::conflict)?;
-        check_level(db, &found)?;
         group.iter().try_for_each(|group| refuse_elsewhere(db, group, me)).map_err(Problem::conflict)?;
         let import = ImportVm { name: found.name.clone(), group };
         edits::rehearse(db, &import.commands(node, db, &found)?)?;
@@ -128,17 +127,6 @@ fn refuse_elsewhere(db: &ClusterDb, group: &str, me: NodeId) -> anyhow::Result<(
     }
 }
 
-/// Nodes of an earlier release refuse to start a guest with a TPM.
-fn check_level(db: &ClusterDb, of: &Domain) -> Result<()> {
-    if !of.has_tpm {
-        return Ok(());
-    }
-    vm_disks::check_level(db).map_err(|problem| Problem {
-        detail: format!("cannot import {} with its TPM: {}", of.name, problem.detail),
-        ..problem
-    })
-}
-
 fn describe(node: &dyn Backend, domain: &str, save: bool) -> Result<Domain> {
     let mut command = programs::csvctl(node, DESCRIBE_LIMIT_S);
     programs::report(command.arg("describe-domain").args(save.then_some("--save")).args(["--", domain]))
@@ -175,15 +163,6 @@ mod tests {
             has_tpm: false,
             disks: vec![format!("/ClusterStorage/V/{name}.img").into()],
         }
-    }
-
-    #[test]
-    fn a_tpm_needs_all_nodes_upgraded() {
-        let (mut db, with_tpm) = (Bed::nodes(1).db, Domain { has_tpm: true, ..guest("web1") });
-        db.feature_level = vm_disks::DEVICES_LEVEL - 1;
-        assert!(check_level(&db, &guest("web1")).is_ok() && check_level(&db, &with_tpm).is_err());
-        db.feature_level += 1;
-        assert!(check_level(&db, &with_tpm).is_ok());
     }
 
     #[test]

@@ -7,9 +7,9 @@ use super::{Kind, Step};
 use crate::edits::is_active;
 use crate::machine::Flow;
 use crate::snapshots::schedule;
-use crate::vm_disks::{Guest, check_level};
+use crate::vm_disks::Guest;
 use crate::worker::{COPY_LIMIT_S, follow_helper};
-use crate::{Backend, LOOK_EVERY, Result, Running, legacy, names, paths, usage};
+use crate::{Backend, LOOK_EVERY, Result, Running, names, paths, usage};
 use csv_admin::model::{DiskKind, Problem, VmDisk};
 use csv_cluster::db::{Access, Claim, ClusterDb, Volume};
 use csv_host::files::{DiskStep, Intent};
@@ -31,7 +31,7 @@ pub struct MoveDisk {
     is_live: bool,
     plan: Option<Plan>,
     files: Vec<Claim>,
-    /// The move has a property, by which a node of an earlier release may resolve it too.
+    /// Always false. The previous release needs the field to adopt the move.
     is_announced: bool,
     /// The longer of the guest's two pauses.
     pause_ms: Option<f64>,
@@ -56,7 +56,6 @@ pub fn target(node: &dyn Backend, db: &ClusterDb, file: &str, to: &str) -> Resul
 impl MoveDisk {
     /// `None` if the file is there already.
     pub fn new(guest: &Guest<'_>, disk: &str, to: &str, mibps: u64) -> Result<Option<MoveDisk>> {
-        check_level(&guest.db)?;
         let disk = guest.disk(disk)?;
         let path =
             disk.path.ok_or_else(|| Problem::conflict(format!("{} is an empty CD drive", disk.name)))?;
@@ -71,22 +70,16 @@ impl MoveDisk {
         }))
     }
 
-    pub(crate) fn announced(
-        node: &dyn Backend,
-        db: &ClusterDb,
-        legacy::Move { vm, plan, .. }: legacy::Move,
-    ) -> MoveDisk {
+    pub(crate) fn interrupted(node: &dyn Backend, db: &ClusterDb, vm: String, plan: Plan) -> MoveDisk {
         let (disk, to, target) = (plan.disk.clone(), plan.target.display().to_string(), plan.target.clone());
         let files = claims_of(node, db, &plan);
-        MoveDisk { vm, disk, to, target, plan: Some(plan), files, is_announced: true, ..MoveDisk::default() }
+        MoveDisk { vm, disk, to, target, plan: Some(plan), files, ..MoveDisk::default() }
     }
 
     /// The destination of each disk of the VM that is being moved.
     pub fn targets(node: &dyn Backend, db: &ClusterDb, vm: &str) -> Vec<(String, PathBuf)> {
         let running = node.operations(db).running.into_values();
-        let states = running
-            .filter(|of| [Self::NAME, legacy::KIND].contains(&of.kind.as_str()))
-            .map(|of| of.stage.state);
+        let states = running.filter(|of| of.kind == Self::NAME).map(|of| of.stage.state);
         let moves = states.filter_map(|state| serde_json::from_str::<MoveDisk>(&state).ok());
         moves.filter(|found| found.vm == vm).map(|found| (found.disk, found.target)).collect()
     }
@@ -96,10 +89,6 @@ impl MoveDisk {
         let disk = guest.disk(&self.disk)?;
         self.is_live = guest.is_running()?;
         check_movable(&guest, &disk, self.is_live)?;
-        if self.is_live {
-            // This does nothing, but fails in a resource host of an earlier release, where the move could not be resolved.
-            guest.control(MOVE_DISK, disk_move::Step::Stop { id: Some(id.clone()) })?;
-        }
         let step = DiskStep::Plan { id, disk, target: self.target.clone(), is_live: self.is_live };
         let Some(plan) = guest.on_volumes::<Option<Plan>>(step)? else {
             guest
@@ -110,17 +99,13 @@ impl MoveDisk {
             .without(|user| matches!(user, csv_host::files::User::Schedule(_)))
             .check()?;
         schedule::following(task, &guest.db, &plan.source, &plan.target)?;
-        (self.files, self.plan, self.is_announced) =
-            (claims_of(task, &guest.db, &plan), Some(plan), task.is_local());
+        (self.files, self.plan) = (claims_of(task, &guest.db, &plan), Some(plan));
         Ok(Flow::Next)
     }
 
     /// Copies the file and commits the move.
     fn copy(&mut self, task: &Running) -> Result<Flow> {
         let (Some(plan), config) = (&self.plan, task.config()) else { return Ok(Flow::Goto("plan")) };
-        let announcement =
-            legacy::Move { vm: self.vm.clone(), node: config.node.clone(), plan: plan.clone() };
-        legacy::announce(task, &legacy::move_key(plan), &announcement, &self.claims())?;
         reached(&config.run_dir, "recorded");
         let guest = Guest::fresh(task, &self.vm)?;
         guest.on_volumes::<()>(DiskStep::Prepare { plan: plan.clone(), is_live: self.is_live })?;
@@ -153,7 +138,6 @@ impl MoveDisk {
         let (Some(plan), vm, disk) = (&self.plan, &self.vm, &self.disk) else { return Ok(Flow::Next) };
         task.show("cleaning up".to_owned(), None);
         let outcome = self.settle(task, plan)?;
-        task.commit_with(legacy::withdrawal(task, legacy::move_key(plan)));
         if outcome == Outcome::Committed {
             // A schedule may have been edited since the plan.
             match schedule::following(task, &*task.node().fresh_db()?, &plan.source, &plan.target) {
@@ -200,17 +184,11 @@ impl MoveDisk {
             guest.control(MOVE_DISK, disk_move::Step::Stop { id: Some(plan.id.clone()) })?;
         }
         let outcome = guest.on_volumes(DiskStep::Decide(plan.clone()))?;
-        // Once another node has resolved the move, the VM's files may have been changed again.
-        let unresolved = || -> Result<Option<Guest<'_>>> {
-            let guest = guest.again()?;
-            Ok((!self.is_announced || guest.db.properties.contains_key(&legacy::move_key(plan)))
-                .then_some(guest))
-        };
         if outcome == Outcome::Committed {
-            unresolved()?.map_or(Ok(()), |guest| configure(&guest, plan))?;
+            configure(&guest.again()?, plan)?;
             reached(run_dir, "configured");
         }
-        unresolved()?.map_or(Ok(()), |guest| guest.on_volumes(DiskStep::Finish(plan.clone(), outcome)))?;
+        guest.again()?.on_volumes::<()>(DiskStep::Finish(plan.clone(), outcome))?;
         reached(run_dir, "cleaned");
         Ok(outcome)
     }
@@ -229,12 +207,7 @@ impl Kind for MoveDisk {
     }
 
     fn claims(&self) -> Vec<Claim> {
-        let property = self
-            .plan
-            .iter()
-            .filter(|_| self.is_announced)
-            .map(|plan| Claim::activity(&legacy::move_key(plan)));
-        [Claim::Vm(self.vm.clone())].into_iter().chain(self.files.clone()).chain(property).collect()
+        [Claim::Vm(self.vm.clone())].into_iter().chain(self.files.clone()).collect()
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {

@@ -173,7 +173,6 @@ impl RecoverVm {
     /// Checks what needs no file. Without `is_trusted`, a privileged property must be one that the VM has already.
     pub fn checked(self, node: &dyn Backend, db: &ClusterDb, is_trusted: bool) -> Result<RecoverVm> {
         let (VmLabel { kind, properties, files, .. }, existing) = (&self.label, db.resources.get(&self.name));
-        undo::check_level(db)?;
         if ![names::MACHINE, names::DOMAIN].contains(&kind.as_str()) {
             return Err(Problem::invalid(format!("the copy is of a resource of type {kind:?}, not of a VM")));
         }

@@ -10,7 +10,7 @@ use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths, usage};
 use crate::{edits, names};
 use csv_admin::model::Problem;
-use csv_cluster::db::{Access, Claim, ClusterDb};
+use csv_cluster::db::{Access, Claim};
 use csv_host::files::{Intent, Operation, Subject, User, VmFiles, VmFilesJob};
 use csv_types::snapshot::{Key, Label, RefusalKind, Request, Selection};
 use csv_vm::vm_copy;
@@ -100,12 +100,10 @@ pub struct RestoreFiles {
 impl RestoreFiles {
     /// Restores what `paths` selects, or everything if it is empty.
     pub fn new(
-        db: &ClusterDb,
         parts: &[Part],
         mut paths: BTreeMap<String, Vec<String>>,
         merges: bool,
     ) -> Result<RestoreFiles> {
-        undo::check_level(db)?;
         if let Some(volume) = paths.keys().find(|volume| !parts.iter().any(|part| part.volume == **volume)) {
             return Err(Problem::invalid(format!("the snapshot has no part on {volume}")));
         }

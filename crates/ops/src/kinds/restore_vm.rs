@@ -7,11 +7,11 @@ use crate::machine::Flow;
 use crate::pursuit::Pursuit;
 use crate::snapshots::undo::UndoSnapshot;
 use crate::snapshots::vm::{self, Policies};
-use crate::snapshots::{check_level, sets, stamp};
+use crate::snapshots::{sets, stamp};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, usage};
 use csv_admin::model::Problem;
-use csv_cluster::db::{Claim, ClusterDb, Command, OPERATIONS_LEVEL, ResourceState};
+use csv_cluster::db::{Claim, ClusterDb, Command, ResourceState};
 use csv_host::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
 use csv_types::snapshot::{DIRECTORY, VmLabel};
 use csv_vm::qemu::IDENTITY;
@@ -45,7 +45,6 @@ struct Relocated {
 
 impl RestoreVm {
     pub fn new(node: &dyn Backend, db: &ClusterDb, name: &str, snapshot: String) -> Result<RestoreVm> {
-        check_level(db).and_then(|()| undo::check_level(db))?;
         let (parts, label) = vm::find(node, db, name, &snapshot)?;
         let (volumes, key) = (parts.iter().map(|part| part.volume.clone()).collect(), parts[0].key());
         let (in_place, renames) = (InPlace { key, paths: BTreeMap::new(), is_exact: true }, Renames::new());
@@ -270,7 +269,7 @@ pub(super) fn definition(
     {
         (*of_group, resource.policy, resource.possible) = (group, policy, possible);
     }
-    let id = label.id.filter(|_| existing.is_none() && db.feature_level >= OPERATIONS_LEVEL);
+    let id = label.id.filter(|_| existing.is_none());
     Ok(commands.into_iter().chain(id.map(|id| Command::VmIdentify { name: name.to_owned(), id })).collect())
 }
 

@@ -5,20 +5,14 @@ use crate::snapshots::store::{NO_NAME, Store, retrying};
 use crate::snapshots::undo::{KEPT_DAYS, UndoSnapshot};
 use crate::snapshots::vm;
 use crate::worker::{SHORT_LIMIT_S, in_helper};
-use crate::{Result, Running, paths, refusal};
+use crate::{Result, Running, paths};
 use csv_admin::model::Problem;
-use csv_cluster::db::{ClusterDb, OPERATIONS_LEVEL, Refused, Resource};
+use csv_cluster::db::{ClusterDb, Resource};
 use csv_host::files::{Operation, Placement, Staged, VmFiles, VmFilesJob};
 use csv_types::snapshot::{Label, Owner, Request, Selection};
 use csv_vm::vm_copy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-
-/// A reservation needs a task that every node knows.
-pub(super) fn check_level(db: &ClusterDb) -> Result<()> {
-    let refused = || refusal(Refused::FeatureLevel { needed: OPERATIONS_LEVEL, level: db.feature_level });
-    (db.feature_level >= OPERATIONS_LEVEL).then_some(()).ok_or_else(refused)
-}
 
 /// Those files of a VM that are on readable volumes. They get its mark, so that the undo of a restore finds those that it detaches.
 pub(super) fn files_of(task: &Running, vm: &Resource, volumes: BTreeMap<String, bool>) -> Result<VmFiles> {

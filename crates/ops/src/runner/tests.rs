@@ -1,10 +1,10 @@
 //! The runner, with a kind that adds a group for each step and fails or waits where properties tell it to.
 
 use super::*;
+use crate::adoption;
 use crate::kinds::Step;
 use crate::machine::Flow;
 use crate::testbed::{Node, root};
-use crate::{adoption, legacy};
 use csv_admin::model::TaskState;
 use csv_host::testbed::Bed;
 use parking_lot::Mutex;
@@ -42,7 +42,7 @@ impl Kind for Toy {
     }
 
     fn claims(&self) -> Vec<Claim> {
-        vec![Claim::Vm("vm".into()), legacy::formatting()]
+        vec![Claim::Vm("vm".into()), crate::kinds::format::formatting()]
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
@@ -50,10 +50,9 @@ impl Kind for Toy {
     }
 }
 
-fn nodes(level: u32) -> [Arc<Node>; 2] {
+fn nodes() -> [Arc<Node>; 2] {
     let mut bed = Bed::nodes(3);
     bed.group("g", &[("vm", "VirtualMachine", "")]);
-    bed.db.feature_level = level;
     let bed = Arc::new(Mutex::new(bed));
     [1, 2].map(|number| Node::new(&bed, number))
 }
@@ -82,7 +81,7 @@ fn start_and_hold(node: &Arc<Node>, step: &str) -> String {
 #[test]
 fn each_step_takes_effect_once_whichever_replies_are_lost() {
     for lost in [&[true][..], &[false], &[true, true, true, true], &[false, true, false, true, false, true]] {
-        let [node, _] = nodes(OPERATIONS_LEVEL);
+        let [node, _] = nodes();
         let id = start_and_hold(&node, "first");
         node.lost_replies.lock().extend(lost);
         set(&node, "wait", "");
@@ -95,18 +94,15 @@ fn each_step_takes_effect_once_whichever_replies_are_lost() {
 }
 
 #[test]
-fn a_claim_holds_and_a_cancellation_undoes_with_and_without_records_in_the_database() {
-    for level in [OPERATIONS_LEVEL - 1, OPERATIONS_LEVEL] {
-        let [node, other] = nodes(level);
-        let id = start_and_hold(&node, "first");
-        assert_eq!(start(&node), id, "a repetition joins");
-        let refused = node.backend().order(Command::GroupOnline { name: "g".into() }).unwrap_err();
-        assert!(refused.detail.contains("\"Toy\"") && refused.next.contains(&id), "{refused}");
-        tasks::cancel(if level < OPERATIONS_LEVEL { &*node } else { &*other }, &id, Role::Administer)
-            .unwrap();
-        assert_eq!((node.ended(&id).state, groups(&node)), (TaskState::Cancelled, vec!["undone".into()]));
-        node.backend().order(Command::GroupOnline { name: "g".into() }).unwrap();
-    }
+fn a_claim_holds_and_a_cancellation_undoes() {
+    let [node, other] = nodes();
+    let id = start_and_hold(&node, "first");
+    assert_eq!(start(&node), id, "a repetition joins");
+    let refused = node.backend().order(Command::GroupOnline { name: "g".into() }).unwrap_err();
+    assert!(refused.detail.contains("\"Toy\"") && refused.next.contains(&id), "{refused}");
+    tasks::cancel(&*other, &id, Role::Administer).unwrap();
+    assert_eq!((node.ended(&id).state, groups(&node)), (TaskState::Cancelled, vec!["undone".into()]));
+    node.backend().order(Command::GroupOnline { name: "g".into() }).unwrap();
 }
 
 #[test]
@@ -114,7 +110,7 @@ fn a_new_driver_undoes_before_the_commit_point_and_finishes_after_it() {
     for (step, state, expected) in
         [("first", TaskState::Failed, &["undone"][..]), ("second", TaskState::Done, &["first", "second"])]
     {
-        let [leader, lost] = nodes(OPERATIONS_LEVEL);
+        let [leader, lost] = nodes();
         let id = start_and_hold(&lost, step);
         leader.bed.lock().down(2);
         let record = leader.db().unwrap().operations.running[&id].clone();
@@ -131,7 +127,7 @@ fn a_new_driver_undoes_before_the_commit_point_and_finishes_after_it() {
 #[test]
 fn a_blocked_operation_keeps_its_vm_stopped_until_it_finishes_or_is_abandoned() {
     for is_abandoned in [false, true] {
-        let [node, other] = nodes(OPERATIONS_LEVEL);
+        let [node, other] = nodes();
         set(&node, "fail", "second");
         let id = start(&node);
         let task = other.ended(&id);
@@ -153,18 +149,17 @@ fn a_blocked_operation_keeps_its_vm_stopped_until_it_finishes_or_is_abandoned() 
 }
 
 #[test]
-fn the_format_of_an_earlier_release_is_honoured_until_it_expires() {
-    let [node, _] = nodes(OPERATIONS_LEVEL - 1);
-    let now = node.bed.lock().now;
-    set(&node, "formatting.n2", &now.to_string());
-    assert!(begin(&node.backend(), &root(), &Toy).unwrap_err().detail.contains("on n2"));
-    node.bed.lock().now += u64::from(legacy::FORMAT_LIMIT_S) * 1000;
-    assert_eq!(node.ended(&start(&node)).state, TaskState::Done);
+fn the_property_of_an_interrupted_format_is_removed() {
+    let [leader, _] = nodes();
+    set(&leader, "formatting.n2", "1");
+    assert!(begin(&leader.backend(), &root(), &Toy).unwrap_err().detail.contains("being converted"));
+    adoption::look(&leader.backend()).unwrap();
+    assert_eq!(leader.ended(&start(&leader)).state, TaskState::Done);
 }
 
 #[test]
 fn a_job_of_an_earlier_csvd_is_reported_as_interrupted() {
-    let [node, _] = nodes(OPERATIONS_LEVEL);
+    let [node, _] = nodes();
     let (release, held) = std::sync::mpsc::channel::<()>();
     let work = move |_: &Running| held.recv().map_err(Problem::internal);
     let id = spawn(&node.backend(), &root(), Job::default(), work).unwrap().task.unwrap().id;

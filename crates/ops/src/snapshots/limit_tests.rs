@@ -3,10 +3,10 @@
 
 use super::diff::Diff;
 use super::sets::{self, tests::part};
-use super::store::{Filter, Store};
+use super::store::Store;
 use super::testbed::Leader;
 use csv_admin::model::{FileChange, Problem};
-use csv_types::snapshot::{Change, RefusalKind, Reply, Request, Snapshot};
+use csv_types::snapshot::{Change, RefusalKind, Reply, Request};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -69,27 +69,4 @@ fn interrupted_work_is_started_three_times() {
     });
     let problem = Store { node: &node, volume: "A" }.clone_to("a", ("A", "b"), &drop).unwrap_err();
     assert_eq!((*calls.lock(), problem.detail.as_str()), (3, "A: try again"));
-}
-
-#[test]
-fn an_earlier_coordinator_measures_usage_in_its_list() {
-    let node = Leader::scripted(|_, request| match request {
-        Request::List { with_usage, .. } => {
-            let snapshots = vec![Snapshot { own_bytes: with_usage.then_some(7), ..Snapshot::default() }];
-            Reply::Page {
-                is_supported: true,
-                snapshots,
-                damaged: Vec::new(),
-                has_more: false,
-                is_freeing: false,
-                room_bytes: 0,
-            }
-        }
-        _ => Reply::Refused(RefusalKind::Unsupported.because("unknown request")),
-    });
-    let (snapshots, _) = Store { node: &node, volume: "A" }
-        .list(Filter { with_usage: true, ..Filter::default() }, true)
-        .unwrap()
-        .unwrap();
-    assert_eq!(snapshots[0].own_bytes, Some(7));
 }

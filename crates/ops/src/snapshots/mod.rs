@@ -23,22 +23,6 @@ pub mod vm;
 
 pub use alerts::alerts;
 
-use crate::Result;
-use csv_admin::model::Problem;
-use csv_cluster::db::ClusterDb;
-
-/// From this level on, every node that can become a coordinator handles shared blocks.
-pub const SNAPSHOTS_LEVEL: u32 = 6;
-
-pub fn check_level(db: &ClusterDb) -> Result<()> {
-    if db.feature_level >= SNAPSHOTS_LEVEL {
-        return Ok(());
-    }
-    let detail =
-        format!("snapshots need feature level {SNAPSHOTS_LEVEL}, but the cluster is at {}", db.feature_level);
-    Err(Problem::new(409, detail, "Upgrade all nodes, then run `csvctl cluster update-level`."))
-}
-
 /// A time as part of a name, such as `20261228T050000Z`.
 pub fn stamp(unix_ms: u64) -> String {
     let time = csv_admin::text::rfc3339(unix_ms);

@@ -160,8 +160,7 @@ impl Inventory {
         needed: &[String],
     ) -> Inventory {
         let (mut inventory, readable) = (Inventory::default(), crate::paths::readable(db));
-        let may_have =
-            db.volumes.values().filter(|volume| volume.fs == "xfs" && super::check_level(db).is_ok());
+        let may_have = db.volumes.values().filter(|volume| volume.fs == "xfs");
         let list = |volume: &String| match readable[volume] {
             true => Store { node, volume }
                 .list(filter, needed.contains(volume))

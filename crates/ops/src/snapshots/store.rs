@@ -94,7 +94,7 @@ impl Filter<'_> {
     fn request(self, after: Option<String>) -> Request {
         Request::List {
             after,
-            with_usage: self.with_usage,
+            with_usage: false,
             prefix: self.prefix.to_owned(),
             with_check: self.with_check,
         }
@@ -188,16 +188,13 @@ impl Store<'_> {
     }
 
     fn list_within(self, filter: Filter<'_>, limit: Option<Duration>) -> Outcome<Option<Listing>> {
-        // An earlier release measures only as part of the list. Any other cause fails the list too.
-        let Some(Ok(mut page)) = filter.with_usage.then(|| self.usage_page(None)) else {
-            return self.list_pages(filter, limit);
-        };
-        let mut sums = BTreeMap::new();
+        let mut listing = self.list_pages(filter, limit)?;
+        let Some((snapshots, _)) = listing.as_mut().filter(|_| filter.with_usage) else { return Ok(listing) };
+        let (mut sums, mut page) = (BTreeMap::new(), self.usage_page(None)?);
         while let Some(cursor) = page.add_to(&mut sums) {
             page = self.usage_page(Some(&cursor))?;
         }
-        let mut listing = self.list_pages(Filter { with_usage: false, ..filter }, limit)?;
-        for snapshot in listing.iter_mut().flat_map(|(snapshots, _)| snapshots) {
+        for snapshot in snapshots {
             snapshot.own_bytes = sums.get(&snapshot.label.name).copied();
         }
         Ok(listing)
@@ -238,7 +235,7 @@ impl Store<'_> {
 
     /// Clones `source`, or copies it if that is impossible. Returns true for a clone.
     pub fn clone_to(self, source: &str, (volume, target): (&str, &str), report: Report<'_>) -> Result<bool> {
-        if volume == self.volume && super::check_level(&*self.node.db()?).is_ok() {
+        if volume == self.volume {
             match self.share(source, target, report) {
                 Err(failure) if failure.is(RefusalKind::Unsupported) => {}
                 other => return Ok(other.map(|()| true)?),

@@ -117,20 +117,6 @@ pub fn take(
             taken => break taken?,
         }
     };
-    let lacks_id = |part: &&Part| part.label().vm.as_ref().is_some_and(|recorded| recorded.id.is_none());
-    // The snapshot would belong to the VM that had this name at the upgrade.
-    if let Some(part) =
-        parts.iter().find(lacks_id).filter(|_| db.vm_id(&db.resources[vm]) != db.adopted_id(vm))
-    {
-        sets::delete(task, &parts)?;
-        let detail = format!(
-            "the coordinator of {} runs an earlier release, which cannot record the ID of {vm}",
-            part.volume
-        );
-        return Err(
-            Problem::new(409, detail, "Run `csvctl volume renew` on every node, and try again.").into()
-        );
-    }
     Ok((parts, freeze.note()))
 }
 

@@ -82,20 +82,6 @@ pub fn find(kind: &str, library: Option<&Path>) -> Result<Box<dyn ResourceType>,
     ))
 }
 
-/// The feature level from which every node can run a built-in resource with these properties.
-#[must_use]
-pub fn min_level(kind: &str, properties: &std::collections::BTreeMap<String, String>) -> u32 {
-    if kind == csv_types::groups::MACHINE && properties.contains_key(qemu::IDENTITY) {
-        return 10;
-    }
-    if kind == csv_types::groups::MACHINE && qemu::needs_level_7(properties) {
-        return 7;
-    }
-    let is_new_name =
-        kind == "NetworkName" && name::LEVEL_6_PROPERTIES.iter().any(|name| properties.contains_key(*name));
-    if is_new_name || kind == csv_types::groups::BALANCER { 6 } else { 0 }
-}
-
 /// A property's value.
 fn property<'a>(spec: &'a Spec, name: &str) -> Option<&'a str> {
     spec.properties.get(name).map(String::as_str)

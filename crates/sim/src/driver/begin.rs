@@ -17,7 +17,6 @@ use csv_cluster::db::{
     Witness,
 };
 use csv_cluster::quorum::VoterId;
-use csv_cluster::timers::WITNESS_TIMERS_LEVEL;
 use csv_types::{Epoch, NodeId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -29,12 +28,8 @@ fn new_node(plan: &Plan, number: u32) -> NewNode {
         addr: std::net::Ipv4Addr::from(0x0a00_0000 + number).into(),
         feature_level: if plan.stops {
             csv_cluster::db::STOPS_LEVEL
-        } else if plan.guest {
-            csv_cluster::db::OUTAGES_LEVEL
-        } else if plan.witness {
-            WITNESS_TIMERS_LEVEL
         } else {
-            2
+            csv_cluster::migrate::BASE_LEVEL
         },
         version: "1".into(),
         cert_sha256: String::new(),

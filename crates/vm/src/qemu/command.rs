@@ -597,33 +597,6 @@ mod tests {
     }
 
     #[test]
-    fn the_running_configuration_is_recovered_from_the_command_line() {
-        use super::super::{pending::differences, recover};
-        let bed = Bed::new();
-        let started = [
-            ("disk", "/a,,b"),
-            ("disk1", "/cd,bus=sata,readonly=on"),
-            ("disk2", "/c.qcow2,bus=scsi"),
-            ("nic", "tap,bridge=br0"),
-            ("nic1", "user"),
-            ("memory_mib", "32"),
-        ];
-        let words = line(&bed, &started, "tcg", Start::Cold).words;
-        let recovered = |configured: &[(&str, &str)]| {
-            recover::properties(
-                &recover::CommandLine(words.clone()),
-                &Config::read(&properties(configured)).unwrap(),
-                |nic, index| nic.mac(&bed.node().cluster_id, "vm", index),
-                |_| Some("br0".to_owned()),
-            )
-        };
-        assert_eq!(differences(&recovered(&started), &properties(&started)), []);
-        let found = recovered(&[("disk", "/new"), ("cpus", "4"), ("guest_agent", "true"), ("vnc", ":1")]);
-        let pairs: Vec<_> = found.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        assert_eq!(line(&bed, &pairs, "tcg", Start::Cold).words, words);
-    }
-
-    #[test]
     fn memory_of_an_emulated_guest_is_never_a_multiple_of_64_pages() {
         let bed = Bed::new();
         for (accelerator, memory) in [("tcg", "262080K"), ("kvm", "262144K")] {

@@ -36,7 +36,7 @@ pub(crate) const VERBS: [(&str, &str); 27] = [
     ("discard-saved", "discard the saved state, so that the next start is a cold boot: {}"),
     ("screendump", "write a screenshot (PPM; needs vnc): {path}"),
     ("qmp", "run a QEMU monitor (QMP) command unchanged: {execute, arguments}"),
-    ("incoming", "live migration target: wait for the guest: {listen, hardware, tls, with_key, channels}"),
+    ("incoming", "live migration target: wait for the guest: {listen, hardware, tls, channels}"),
     (
         "migrate",
         "source: send the guest: {uri, tls, key, tls_hostname, bandwidth_mib, downtime_ms, channels, timeout_s}",

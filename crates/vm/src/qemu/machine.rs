@@ -11,7 +11,6 @@ use super::nic::{self, Link, Tap};
 use super::pending;
 use super::preflight;
 use super::process::{Process, User, leftovers, log_tail};
-use super::recover::{self, CommandLine};
 use super::running::{Halted, Phase, Running, tidy};
 use super::stable;
 use super::watch::Watch;
@@ -24,7 +23,6 @@ use csv_resource_base::api::{Context, EventLevel, Failure, Resource, Spec};
 use csv_resource_base::keep;
 use csv_resource_base::mounts::Volumes;
 use csv_resource_base::run::Bounded;
-use csv_resource_base::settings::Properties;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -204,27 +202,6 @@ impl Machine {
             hardware.boot_id = Some(super::migrate::new_key());
         }
         Ok(())
-    }
-
-    /// Reads the running configuration back from a QEMU that an earlier release has started.
-    fn recover(&self, process: &Process) -> Result<Properties, Failure> {
-        let line = CommandLine::of(process.pid()).map_err(|error| {
-            Failure::new(format!(
-                "the command line of QEMU (process {}) cannot be read: {error}",
-                process.pid()
-            ))
-        })?;
-        let node = self.context.node();
-        let bridge = |index| {
-            let tap = nic::tap_name(&node.cluster_id, &self.name, &node.run_dir.to_string_lossy(), index);
-            let master = std::fs::read_link(format!("/sys/class/net/{tap}/master")).ok()?;
-            Some(master.file_name()?.to_string_lossy().into_owned())
-        };
-        let mac =
-            |card: &nic::Nic, index| card.mac(&node.cluster_id, self.config.identity(&self.name), index);
-        let found = recover::properties(&line, &self.configured, mac, bridge);
-        // A failed adoption would kill the guest.
-        Ok(if Config::read(&found).is_ok() { found } else { self.configured.properties.clone() })
     }
 
     /// The hardware of a guest that is about to start. The target of a migration leaves disk moves to its source.
@@ -751,9 +728,6 @@ impl Resource for Machine {
             process
                 .ok_or_else(|| Failure::new("QEMU has exited while no resource host was monitoring it"))?,
         );
-        if saved.hardware.properties.is_none() {
-            saved.hardware.properties = Some(self.recover(&process)?);
-        }
         self.configure(&mut saved.hardware)?;
         let connected = self.connect(&process, ADOPT_LIMIT);
         let (monitor, watch) =

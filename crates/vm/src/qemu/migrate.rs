@@ -1,8 +1,6 @@
 //! Live migration: verbs of both ends. The sequence stands in [`super`].
 
 use super::command::{Hardware, Start, given};
-use super::config::{Config, Serial};
-use super::disk::{Disk, Format};
 use super::machine::Machine;
 use super::running::Phase;
 use super::transfer::{self, Transfer};
@@ -10,11 +8,10 @@ use crate::devices::arguments as read;
 use csv_resource_base::api::{EventLevel, Failure};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 /// Name of the credentials in QEMU.
@@ -29,14 +26,6 @@ const KEY_BYTES: usize = 32;
 /// Since [`NEGOTIATES_GROUP`] it negotiates a group instead, and the file is deprecated.
 const GROUP_FILE: (&str, &[u8]) = ("dh-params.pem", include_bytes!("ffdhe2048.pem"));
 const NEGOTIATES_GROUP: (u64, u64) = (10, 2);
-/// QEMU's names for the files of a certificate, and ours. Only nodes of early releases have an authority.
-const CERTIFICATE_FILES: [(&str, &str); 5] = [
-    ("ca-cert.pem", "ca.pem"),
-    ("server-cert.pem", "node.pem"),
-    ("server-key.pem", "node.key"),
-    ("client-cert.pem", "node.pem"),
-    ("client-key.pem", "node.key"),
-];
 
 /// Arguments of `incoming`.
 #[derive(Debug, Deserialize)]
@@ -45,64 +34,12 @@ struct Incoming {
     listen: IpAddr,
     #[serde(default = "yes")]
     tls: bool,
-    /// TLS with a key that is made for this migration, in place of certificates.
-    #[serde(default)]
-    with_key: bool,
-    hardware: Source,
+    /// Ignored: TLS always uses a key that is made for this migration. The previous release needs the argument.
+    #[serde(default, rename = "with_key")]
+    _with_key: bool,
+    hardware: Hardware,
     #[serde(default)]
     channels: u64,
-}
-
-/// What is known of the guest at the source.
-#[derive(Debug, Deserialize)]
-struct Source {
-    #[serde(flatten)]
-    hardware: Hardware,
-    /// The reply of its QEMU to `query-fdsets`, if the source runs a release that records no properties.
-    #[serde(default)]
-    fdsets: Vec<Value>,
-}
-
-impl Source {
-    /// Verifies that the source has exactly these `images` open as its disks; see [`image_files`].
-    fn check_disks(&self, config: &Config, images: &[PathBuf]) -> Result<(), Failure> {
-        let file =
-            |set: &Value| Some((set["fdset-id"].as_u64()?, PathBuf::from(set["fds"][0]["opaque"].as_str()?)));
-        let by_number: BTreeMap<u64, PathBuf> = self.fdsets.iter().filter_map(file).collect();
-        if by_number.is_empty() {
-            return Ok(());
-        }
-        let mut open: Vec<PathBuf> = by_number.into_values().collect();
-        // Its other files are the serial log, and the UEFI variables with the firmware's code before them.
-        open.retain(|path| !matches!(&config.serial, Serial::File(log) if log == path));
-        let variables = config.nvram_path();
-        if let Some(at) = open.iter().position(|path| Some(path) == variables.as_ref()) {
-            open.drain(at.saturating_sub(1)..=at);
-        }
-        if open == images {
-            return Ok(());
-        }
-        let list =
-            |paths: &[PathBuf]| Vec::from_iter(paths.iter().map(|path| path.to_string_lossy())).join(", ");
-        Err(Failure::Config(format!(
-            "the guest was not started with the disk files {} but with {}, and its node runs an earlier release, which cannot \
-             migrate a VM with pending changes; undo the change or restart the VM first",
-            list(images),
-            list(&open)
-        )))
-    }
-}
-
-/// The files of the disks in the order in which QEMU gets them: each image after its backing files. May hang with their storage.
-fn image_files(disks: &[Disk]) -> Result<Vec<PathBuf>, Failure> {
-    let mut files = Vec::new();
-    for disk in disks {
-        match disk.format {
-            Format::Raw => files.push(disk.path.clone()),
-            Format::Qcow2 => files.extend(disk.open(true)?.into_iter().rev().map(|layer| layer.path)),
-        }
-    }
-    Ok(files)
 }
 
 /// Arguments of `migrate`.
@@ -164,15 +101,8 @@ impl Machine {
             self.end()?;
         }
         self.forget();
-        if !wanted.hardware.fdsets.is_empty() {
-            let disks = self.configured.disks.clone();
-            let images = self
-                .hanging
-                .long(&self.context, "checking the VM's images", move || Ok(image_files(&disks)))??;
-            wanted.hardware.check_disks(&self.configured, &images)?;
-        }
-        self.launch(Some(wanted.hardware.hardware.clone()), Start::Incoming)?;
-        let key = if wanted.tls && wanted.with_key { Some(new_key()) } else { None };
+        self.launch(Some(wanted.hardware.clone()), Start::Incoming)?;
+        let key = wanted.tls.then(new_key);
         let listening = self.listen(&wanted, key.as_deref());
         match listening {
             Ok(port) => {
@@ -196,7 +126,7 @@ impl Machine {
             [("events", true), ("late-block-activate", true), ("return-path", true), ("multifd", channels)];
         transfer::capabilities(running, &on)?;
         let mut parameters = json!({ "tls-creds": "" });
-        if wanted.tls {
+        if let Some(key) = key {
             self.credentials("server", key)?;
             parameters["tls-creds"] = CREDENTIALS.into();
         }
@@ -236,7 +166,9 @@ impl Machine {
             return Err(Failure::new(format!("the guest cannot be migrated while it is \"{was}\"")));
         }
         let tls = if wanted.tls {
-            self.credentials("client", wanted.key.as_deref())?;
+            let lacking =
+                || Failure::Config("a migration with TLS needs the key that the target returned".into());
+            self.credentials("client", wanted.key.as_deref().ok_or_else(lacking)?)?;
             let named = wanted.tls_hostname.clone();
             Some((CREDENTIALS, named.unwrap_or_else(|| host_of(&wanted.uri))))
         } else {
@@ -347,27 +279,19 @@ impl Machine {
         Ok(json!({}))
     }
 
-    /// Gives QEMU the key of this migration, or else this node's certificate, under the names that it wants.
-    fn credentials(&self, endpoint: &str, key: Option<&str>) -> Result<(), Failure> {
+    /// Gives QEMU the key of this migration.
+    fn credentials(&self, endpoint: &str, key: &str) -> Result<(), Failure> {
         let dir = self.place.tls();
         let running = self.running()?;
         let user = running.process.user();
         // One that an earlier release has started runs as root, without the machine's directory.
         let name = if user.is_some() { given(&dir) } else { dir.to_string_lossy().into_owned() };
-        let mut object = json!({ "id": CREDENTIALS, "dir": name, "endpoint": endpoint });
-        if let Some(key) = key {
-            new_dir(&dir)?;
-            let (name, who) = KEY_FILE;
-            write_private(&dir.join(name), format!("{who}:{key}\n").as_bytes())
-                .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
-            object["qom-type"] = "tls-creds-psk".into();
-        } else {
-            copy_certificates(&self.context.node().secrets_dir, &dir)?;
-            object["qom-type"] = "tls-creds-x509".into();
-            object["verify-peer"] = true.into();
-            // Some versions, such as 10.0.2, refuse to load a certificate whose key only signs. The peer is still verified.
-            object["sanity-check"] = false.into();
-        }
+        let object =
+            json!({ "qom-type": "tls-creds-psk", "id": CREDENTIALS, "dir": name, "endpoint": endpoint });
+        new_dir(&dir)?;
+        let (file, who) = KEY_FILE;
+        write_private(&dir.join(file), format!("{who}:{key}\n").as_bytes())
+            .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
         write_group_file(&dir, &running.ask("query-version", json!({}))?)?;
         if let Some(user) = user {
             hand_over(&dir, user).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
@@ -377,11 +301,11 @@ impl Machine {
         let _ = running.ask("object-del", json!({ "id": CREDENTIALS }));
         let made = running.ask("object-add", object);
         // The file of keys is read at each handshake, so a target keeps it until the guest is there.
-        if made.is_err() || endpoint == "client" || key.is_none() {
+        if made.is_err() || endpoint == "client" {
             let _ = std::fs::remove_dir_all(&dir);
         }
         made.map(drop).map_err(|failure| {
-            Failure::NotHere(format!("QEMU rejected the key or certificate for the migration: {failure}"))
+            Failure::NotHere(format!("QEMU rejected the key for the migration: {failure}"))
         })
     }
 }
@@ -420,20 +344,6 @@ fn hand_over(dir: &Path, user: u32) -> std::io::Result<()> {
     std::fs::set_permissions(dir, Permissions::from_mode(0o711))
 }
 
-fn copy_certificates(secrets: &Path, dir: &Path) -> Result<(), Failure> {
-    new_dir(dir)?;
-    for (to, from) in CERTIFICATE_FILES {
-        let from = secrets.join(from);
-        std::fs::read(&from).and_then(|bytes| write_private(&dir.join(to), &bytes)).map_err(|error| {
-            Failure::NotHere(format!(
-                "{} is needed for the migration and cannot be used: {error}",
-                from.display()
-            ))
-        })?;
-    }
-    Ok(())
-}
-
 pub(crate) fn in_uri(addr: IpAddr) -> String {
     match addr {
         IpAddr::V4(addr) => addr.to_string(),
@@ -470,42 +380,10 @@ mod tests {
     }
 
     #[test]
-    fn a_source_of_an_earlier_release_must_have_the_configured_disks() {
-        let set = |id: u64, path: &str| json!({ "fdset-id": id, "fds": [{ "fd": 30, "opaque": path }] });
-        let sets = [set(7, "/b"), set(6, "/a"), set(8, "/log"), set(4, "/code"), set(5, "/vars")];
-        let hardware =
-            json!({ "machine": "q35", "accelerator": "tcg", "cpu": "max", "attached": [0], "fdsets": sets });
-        let source: Source = read("incoming", &hardware).unwrap();
-        let configured = [("disk", "/a"), ("firmware", "uefi"), ("nvram", "/vars"), ("serial", "file:/log")];
-        let config = Config::read(&csv_resource_base::testbed::properties(&configured)).unwrap();
-        let check =
-            |paths: &[&str]| source.check_disks(&config, &Vec::from_iter(paths.iter().map(PathBuf::from)));
-        assert_eq!(check(&["/a", "/b"]), Ok(()));
-        assert!(check(&["/b", "/a"]).is_err() && check(&["/a", "/new"]).is_err());
-        assert!(check(&["/a"]).is_err(), "a backing file is not the disk");
-    }
-
-    #[test]
     fn unknown_arguments_are_refused() {
         let error = read::<Migrate>("migrate", &json!({ "uri": "tcp:a:1", "speed": 1 })).unwrap_err();
         assert!(error.to_string().contains("speed"), "{error}");
         let plain: Migrate = read("migrate", &json!({ "uri": "tcp:a:1" })).unwrap();
         assert!(plain.tls && plain.timeout_s == 3600);
-    }
-
-    #[test]
-    fn certificates_are_copied_for_their_owner_alone() {
-        let dir = tempfile::tempdir().unwrap();
-        for name in ["ca.pem", "node.pem"] {
-            std::fs::write(dir.path().join(name), name).unwrap();
-        }
-        let to = dir.path().join("tls");
-        let error = copy_certificates(dir.path(), &to).unwrap_err();
-        assert!(error.to_string().contains("node.key"), "{error}");
-        std::fs::write(dir.path().join("node.key"), "key").unwrap();
-        copy_certificates(dir.path(), &to).unwrap();
-        assert_eq!(std::fs::read(to.join("client-key.pem")).unwrap(), b"key");
-        let mode = std::fs::metadata(to.join("server-key.pem")).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
     }
 }

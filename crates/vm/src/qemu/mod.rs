@@ -67,9 +67,8 @@
 //! it. A guest that was sent away and goes on nowhere counts as failed at the source a minute after it was sent,
 //! or after the last `hold`.
 //!
-//! Both ends use TLS with a key that the target makes for this migration. (While a cluster with nodes of an early
-//! release is updated, with the nodes' certificates, which are of its authority; the target's must have the name
-//! `tls_hostname`.) `hardware` carries chipset version, accelerator and processor model, so that the target makes the
+//! Both ends use TLS with a key that the target makes for this migration.
+//! `hardware` carries chipset version, accelerator and processor model, so that the target makes the
 //! same machine, whatever its own QEMU or its `auto` would choose.
 
 mod addresses;
@@ -102,7 +101,6 @@ mod preflight;
 mod process;
 mod properties;
 pub(crate) mod qcow2;
-mod recover;
 mod running;
 mod save;
 mod scope;
@@ -135,16 +133,6 @@ pub(crate) use save::{metadata_path, saved_properties};
 pub use screen::PRIVATE_SOCKET;
 pub(crate) use stable::hash as stable_hash;
 use std::collections::BTreeMap;
-
-/// Whether the properties use what only nodes of feature level 7 know.
-pub fn needs_level_7(properties: &BTreeMap<String, String>) -> bool {
-    Config::read(properties).is_ok_and(|config| {
-        config.hotplug
-            || !config.empty_drives.is_empty()
-            || config.disks.iter().any(|disk| disk.is_scsi_cd || disk.limits != disk::Limits::default())
-            || config.nics.iter().any(|nic| nic.vlan.is_some() || nic.model != super::devices::NIC_MODELS[0])
-    })
-}
 
 /// Checks the backing files of a qcow2 image as a start does, before their data is copied into an image that a guest can read.
 ///

@@ -168,43 +168,23 @@ impl Node {
 #[derive(Debug)]
 pub(crate) struct Lab {
     dir: TempDir,
-    authority: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
 }
 
 impl Lab {
     pub(crate) fn new() -> Lab {
         guest();
-        let mut params = rcgen::CertificateParams::default();
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
-        params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
-        params.distinguished_name.push(rcgen::DnType::CommonName, "csv cluster test");
-        let key = rcgen::KeyPair::generate().unwrap();
-        let authority = rcgen::CertifiedIssuer::self_signed(params, key).unwrap();
-        Lab { dir: tempfile::Builder::new().prefix("vm").tempdir().unwrap(), authority }
+        Lab { dir: tempfile::Builder::new().prefix("vm").tempdir().unwrap() }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// A node by name, with a certificate like those of csvd.
+    /// A node by name.
     pub(crate) fn node(&self, name: &str) -> Arc<Node> {
         let dir = self.path(name);
         for sub in ["run", "state", "secrets"] {
             std::fs::create_dir_all(dir.join(sub)).unwrap();
-        }
-        let mut params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
-        params.key_usages = vec![rcgen::KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages =
-            vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth, rcgen::ExtendedKeyUsagePurpose::ClientAuth];
-        let key = rcgen::KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &self.authority).unwrap();
-        for (file, text) in [
-            ("ca.pem", self.authority.pem()),
-            ("node.pem", certificate.pem()),
-            ("node.key", key.serialize_pem()),
-        ] {
-            std::fs::write(dir.join("secrets").join(file), text).unwrap();
         }
         let info = NodeInfo {
             cluster: "lab".into(),

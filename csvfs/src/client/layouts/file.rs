@@ -188,15 +188,6 @@ impl FileIo {
         self.small_reads = 0;
     }
 
-    /// Keeps only the ranges of I/O in flight and the end-of-file right. A coordinator of an earlier release maps every range that
-    /// is reclaimed, which for a whole image would delay all nodes or fail.
-    pub(crate) fn release_idle_rights(&mut self) {
-        let idle = self.cache.before_eof_right();
-        if !idle.is_empty() {
-            self.cache.give_back(idle, &mut Vec::new());
-        }
-    }
-
     /// The message that tells a new coordinator this node's rights, if it has any. A closed, idle file releases them instead,
     /// because the kernel may remember millions of those.
     pub(crate) fn begin_reclaim(&mut self, file: FileId, is_open: bool) -> Option<proto::LayoutReclaim> {
@@ -296,15 +287,6 @@ mod tests {
         let mut io = written_file();
         assert_eq!(io.begin_reclaim(FILE, true).unwrap().grants.len(), 1);
         assert!(io.begin_reclaim(FILE, false).is_none() && io.cache.is_empty());
-    }
-
-    #[test]
-    fn an_earlier_coordinator_is_told_only_of_io_in_flight() {
-        let (mut io, block) = (written_file(), ByteRange::at(8192, 4096));
-        assert!(matches!(io.cache.begin_write(block, 4096, &mut Vec::new()), Outcome::Hit(_)));
-        io.release_idle_rights();
-        let grants = io.begin_reclaim(FILE, true).unwrap().grants;
-        assert_eq!(grants.iter().map(proto::LayoutGrant::range).collect::<Vec<_>>(), [block]);
     }
 
     #[test]

@@ -266,7 +266,7 @@ fn without_reservations_a_lease_is_waited_for() {
 #[test]
 fn a_completed_check_does_not_remove_a_later_request() {
     let mut bed = Bed::online_on_first();
-    bed.db.feature_level = crate::db::OPERATIONS_LEVEL;
+    bed.db.feature_level = crate::migrate::BASE_LEVEL;
     let (key, epoch) = (check_key(V), bed.volume().epoch);
     let request = |epoch: u64| Command::Property { key: key.clone(), value: Some(epoch.to_string()) };
     bed.run(request(epoch.0 - 1));

@@ -1,7 +1,7 @@
 //! Commands of the administrator about nodes and the cluster as a whole.
 
 use super::super::ClusterDb;
-use super::super::command::{Answer, KEYS_LEVEL};
+use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::node::{AdminState, Node};
 use super::super::quorum_config::{QuorumConfig, Witness};
@@ -196,7 +196,7 @@ impl ClusterDb {
         // A witness node has the whole database.
         let leaves =
             matches!(self.quorum.witness, Witness::Node { .. }) && self.quorum.witness != config.witness;
-        self.secrets_are_out |= leaves && self.feature_level >= KEYS_LEVEL;
+        self.secrets_are_out |= leaves && self.rules().replaces_secrets;
         let before = Timers::of(self);
         self.quorum = config.clone();
         self.previous_limit = PreviousLimit::after_change(self, before, at);
@@ -246,8 +246,13 @@ impl ClusterDb {
                 node.name, node.feature_level
             ));
         }
+        self.set_feature_level(at, to)
+    }
+
+    pub(crate) fn set_feature_level(&mut self, at: At, to: u32) -> Answer {
         // Nodes that were removed before that know them too.
-        self.secrets_are_out |= self.feature_level < KEYS_LEVEL && to >= KEYS_LEVEL;
+        self.secrets_are_out |=
+            !self.rules().replaces_secrets && crate::migrate::Rules::of(to).replaces_secrets;
         // Until then it was off by default, and a stored value does not show who has chosen it.
         self.settings.smb_encrypt |= (self.feature_level + 1..=to).contains(&crate::db::OWNERS_LEVEL);
         self.feature_level = to;

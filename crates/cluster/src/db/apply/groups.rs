@@ -1,6 +1,7 @@
 //! Commands about groups: what an administrator wants of them, and who has them.
 
 use super::super::ClusterDb;
+use super::super::STOPS_LEVEL;
 use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::group::{
@@ -9,9 +10,9 @@ use super::super::group::{
 };
 use super::super::refused::Refused;
 use super::super::resource::{ResourceState, ResourceStatus, WHY_BYTES_MAX};
-use super::super::{OUTAGES_LEVEL, STOPS_LEVEL};
 use super::{At, check_name, done, unchanged};
 use crate::groups::expr;
+use crate::migrate::Rules;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -459,7 +460,7 @@ impl ClusterDb {
         );
         let Some(group) = self.groups.get_mut(name) else { return unchanged() };
         if cause == MoveCause::Failure {
-            if self.feature_level >= OUTAGES_LEVEL {
+            if Rules::of(self.feature_level).remembers_targets {
                 let is_series = group
                     .failovers
                     .last()
@@ -564,7 +565,7 @@ impl ClusterDb {
             if self.resources.values().all(online) { GroupState::Online } else { GroupState::Pending };
         let Some(group) = self.groups.get_mut(name) else { return unchanged() };
         if let GroupState::Releasing { to: Some(to), cause: MoveCause::Drain, .. } = group.state
-            && self.feature_level >= OUTAGES_LEVEL
+            && Rules::of(self.feature_level).remembers_targets
         {
             group.failed_targets.retain(|target| *target != to);
             group.failed_targets.push(to);

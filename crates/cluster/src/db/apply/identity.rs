@@ -3,7 +3,6 @@
 use super::{At, check_name, done, unchanged};
 use crate::db::checkpoint::FileHead;
 use crate::db::command::Answer;
-use crate::db::operation::OPERATIONS_LEVEL;
 use crate::db::{ClusterDb, EventKind, Refused, Resource};
 use uuid::{Builder, Uuid};
 
@@ -14,17 +13,6 @@ impl ClusterDb {
         vm.id.unwrap_or_else(|| self.adopted_id(&vm.name))
     }
 
-    /// The ID of the VM that had this name before [`OPERATIONS_LEVEL`]. Its snapshots and schedules record only the name, so
-    /// they belong to it without a migration. The hash is FNV-1a, and is part of the format.
-    #[must_use]
-    pub fn adopted_id(&self, name: &str) -> Uuid {
-        const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
-        const PRIME: u128 = (1 << 88) + 0x13b;
-        let bytes = name.bytes().chain(self.id.into_bytes());
-        let hash = bytes.fold(BASIS, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME));
-        Builder::from_custom_bytes(hash.to_be_bytes()).into_uuid()
-    }
-
     #[must_use]
     pub fn vm_by_id(&self, id: Uuid) -> Option<&Resource> {
         self.resources.values().find(|of| of.is_machine() && self.vm_id(of) == id)
@@ -32,7 +20,7 @@ impl ClusterDb {
 
     /// Gives the resources that `select` a revision that none has had before.
     pub(super) fn revise(&mut self, select: impl Fn(&Resource) -> bool) {
-        if self.feature_level >= OPERATIONS_LEVEL {
+        if self.rules().has_identities {
             self.last_revision += 1;
             self.resources
                 .values_mut()
@@ -46,8 +34,7 @@ impl ClusterDb {
         let mut rest = [0; 10];
         rest[..6].copy_from_slice(&self.id.as_bytes()[10..]);
         rest[6..].copy_from_slice(&self.last_revision.to_be_bytes()[4..]);
-        (self.feature_level >= OPERATIONS_LEVEL)
-            .then(|| Builder::from_unix_timestamp_millis(at, &rest).into_uuid())
+        self.rules().has_identities.then(|| Builder::from_unix_timestamp_millis(at, &rest).into_uuid())
     }
 
     fn need_vm(&self, name: &str) -> Result<&Resource, Refused> {

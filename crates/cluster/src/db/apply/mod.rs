@@ -52,11 +52,11 @@ impl ClusterDb {
     /// # Errors
     /// Not all nodes have software that knows it, or nobody has raised the level.
     pub fn check_level(&self, command: &Command) -> Result<(), Refused> {
-        let (needed, level) = (command.min_level(), self.feature_level);
-        if self.initialised() && needed > level {
-            return Err(Refused::FeatureLevel { needed, level });
-        }
-        Ok(())
+        let level = self.feature_level;
+        let lacking = command.new_in_level().filter(|needed| *needed > level).or(self.rules().lacks(command));
+        lacking
+            .filter(|_| self.initialised())
+            .map_or(Ok(()), |needed| Err(Refused::FeatureLevel { needed, level }))
     }
 
     /// Each command has its handler here, so that one without does not compile.
@@ -96,6 +96,7 @@ impl ClusterDb {
             Command::QuorumSet { config } => self.quorum_set(at, config),
             Command::Setting { key, value } => self.setting(at, key, value),
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(at, *level),
+            Command::Migrate => crate::migrate::apply(self, at),
             Command::VolumeAdd { name, id, fs, preferred, label_epoch } => {
                 self.volume_add(at, name, (*id, fs, *label_epoch), preferred)
             }
@@ -205,7 +206,7 @@ impl ClusterDb {
             level: kind.level(),
             message,
         };
-        self.events.push(event, self.feature_level);
+        self.events.push(event, self.rules().drops_floods);
     }
 
     fn need_node(&self, id: NodeId) -> Result<&Node, Refused> {

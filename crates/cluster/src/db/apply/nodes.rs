@@ -1,7 +1,6 @@
 //! Commands about nodes.
 
-use super::super::OUTAGES_LEVEL;
-use super::super::command::{Answer, Applied, Init, KEYS_LEVEL, NewNode};
+use super::super::command::{Answer, Applied, Init, NewNode};
 use super::super::events::EventKind;
 use super::super::key::NODE_ID_MAX;
 use super::super::node::{AdminState, Node, NodeState, StopStage};
@@ -205,7 +204,11 @@ impl ClusterDb {
             current: node.incarnation,
         };
         let newer = incarnation > node.incarnation;
-        let quarantine_excludes = self.feature_level < OUTAGES_LEVEL;
+        if node.feature_level < self.feature_level {
+            let (node, has, level) = (node.name.clone(), node.feature_level, self.feature_level);
+            return Err(Refused::WrongVersion { node, has, level });
+        }
+        let quarantine_excludes = !self.rules().admits_quarantined;
         match node.state {
             NodeState::Up if incarnation == node.incarnation => return unchanged(),
             NodeState::Isolated if incarnation == node.incarnation => {}
@@ -379,7 +382,7 @@ impl ClusterDb {
     /// Takes a node out of every record; `heir` gets its rank among preferred owners.
     pub(super) fn remove_node(&mut self, id: NodeId, heir: Option<NodeId>) {
         self.nodes.remove(&id);
-        self.secrets_are_out |= self.feature_level >= KEYS_LEVEL;
+        self.secrets_are_out |= self.rules().replaces_secrets;
         self.down_by.remove(&id);
         for mark in ["registered", "awake"] {
             self.properties.remove(&format!("{mark}.{}", id.0));

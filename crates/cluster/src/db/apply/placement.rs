@@ -4,7 +4,7 @@ use super::super::ClusterDb;
 use super::super::command::{Answer, Applied};
 use super::super::events::EventKind;
 use super::super::refused::Refused;
-use super::super::volume::health::{REPAIR_LEVEL, move_refusal};
+use super::super::volume::health::move_refusal;
 use super::super::volume::{
     FAILURES_MAX, LOSSES_MAX, Loss, Member, MemberState, PROVED_MS, StartFailure, Volume, VolumeState,
 };
@@ -230,12 +230,11 @@ impl ClusterDb {
                 let why = "it cannot be assigned a volume; choose a node that is Up";
                 return Err(Self::node_state(self.need_node(to)?, at, why));
             }
-            // Earlier software refuses it, and all nodes must come to one result.
-            Some(to) if volume.owner == Some(to) && self.feature_level < TAKES_ANEW_LEVEL => {
+            Some(to) if volume.owner == Some(to) && !self.rules().releases_to_owner => {
                 return Err(Self::volume_state(volume, &format!("{} already owns it", self.node_name(to))));
             }
             Some(to) => {
-                if let Some(why) = move_refusal(self, volume).filter(|_| self.feature_level >= REPAIR_LEVEL) {
+                if let Some(why) = move_refusal(self, volume).filter(|_| self.rules().guards_repairs) {
                     return Err(Self::volume_state(volume, &why));
                 }
                 self.check_target(at, volume, to)?;
@@ -392,9 +391,6 @@ pub(crate) fn same_for_all(why: &str, owner: &str) -> String {
     let words = why.split(' ').map(|word| if word == owner { "its owner" } else { word });
     words.collect::<Vec<_>>().join(" ")
 }
-
-/// From this feature level on an owner can release a volume to itself, and so mounts its file system anew.
-pub const TAKES_ANEW_LEVEL: u32 = 4;
 
 fn remember_failure(volume: &mut Volume, node: NodeId, at: At, why: &str) {
     if volume.failures.len() >= FAILURES_MAX {

@@ -61,7 +61,8 @@ impl ClusterDb {
             let (what, max) = ("events at a time".into(), EVENTS_PER_COMMAND_MAX as u64);
             return Err(Refused::TooMany { what, max });
         }
-        events.iter().for_each(|event| self.events.push(event.clone(), self.feature_level));
+        let drops_floods = self.rules().drops_floods;
+        events.iter().for_each(|event| self.events.push(event.clone(), drops_floods));
         done()
     }
 

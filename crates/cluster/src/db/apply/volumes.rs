@@ -3,15 +3,12 @@
 use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::refused::Refused;
-use super::super::volume::health::{REPAIR_LEVEL, repair_refusal};
+use super::super::volume::health::repair_refusal;
 use super::super::volume::{FILE_SYSTEMS, Volume, VolumeState};
 use super::super::{ClusterDb, VOLUMES_MAX};
 use super::{At, check_name, done, unchanged};
 use csv_types::{Epoch, NodeId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// From this feature level on a volume can be removed while nodes are still to be fenced from it.
-pub const FREES_LUNS_LEVEL: u32 = 4;
 
 impl ClusterDb {
     fn check_preferred(&self, preferred: &[NodeId]) -> Result<(), Refused> {
@@ -29,7 +26,7 @@ impl ClusterDb {
     }
 
     fn check_no_repair(&self, volume: &Volume) -> Result<(), Refused> {
-        let why = repair_refusal(self, &volume.name).filter(|_| self.feature_level >= REPAIR_LEVEL);
+        let why = repair_refusal(self, &volume.name).filter(|_| self.rules().guards_repairs);
         why.map_or(Ok(()), |why| Err(Self::volume_state(volume, &why)))
     }
 
@@ -107,8 +104,8 @@ impl ClusterDb {
             return Err(Self::volume_state(volume, &why));
         }
         self.check_no_repair(volume)?;
-        // From that level on the nodes take all keys off the LUN after the removal, as far as they reach it.
-        let needs_fence = self.feature_level < FREES_LUNS_LEVEL;
+        // The nodes take all keys off the LUN after the removal, as far as they reach it.
+        let needs_fence = !self.rules().removes_unfenced;
         if let Some((node, generation)) = volume.to_fence().first().filter(|_| needs_fence) {
             let (volume, node, generation) = (name.into(), self.node_name(*node), *generation);
             return Err(Refused::FencePending { volume, node, generation });
@@ -116,7 +113,7 @@ impl ClusterDb {
         let generation = volume.members.values().map(|member| member.generation).max().unwrap_or(0);
         self.epoch_floor = self.epoch_floor.max(volume.epoch.0);
         self.generation_floor = self.generation_floor.max(generation);
-        let removed = self.volumes.remove(name).filter(|_| self.feature_level >= crate::db::OPERATIONS_LEVEL);
+        let removed = self.volumes.remove(name).filter(|_| self.rules().has_identities);
         self.removed_volumes
             .extend(removed.map(|of| (of.id, of.directories)).filter(|(_, names)| !names.is_empty()));
         self.removed_volumes.drain(..self.removed_volumes.len().saturating_sub(VOLUMES_MAX));

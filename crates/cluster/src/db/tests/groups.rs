@@ -271,13 +271,6 @@ fn types_and_wants() {
 }
 
 #[test]
-fn groups_need_the_second_feature_level() {
-    let mut bed = Bed::nodes(1);
-    bed.db.feature_level = 1;
-    bed.refused(Command::GroupAdd { name: "g".into(), policy: GroupPolicy::default() }, "feature level 2");
-}
-
-#[test]
 fn an_order_to_start_holds_until_the_group_has_an_owner() {
     let mut bed = Bed::nodes(3);
     bed.online_group("g", 1);

@@ -105,12 +105,12 @@ fn secrets_that_left_with_a_node_are_replaced() {
     bed.ok(replace("one"));
     assert!(!bed.db.secrets_are_out);
     // Nodes below that level would not take the new ones.
-    bed.db.feature_level = KEYS_LEVEL - 1;
+    bed.db.feature_level = 2;
     bed.down(2);
     bed.now += MINUTE_MS;
     bed.ok(Command::NodeEvict { node: n(2) });
     assert!(!bed.db.secrets_are_out);
-    bed.ok(Command::RaiseFeatureLevel { level: KEYS_LEVEL });
+    bed.ok(Command::RaiseFeatureLevel { level: 3 });
     assert!(bed.db.secrets_are_out);
     bed.ok(replace("two"));
     let witness = Witness::Node { name: "w".into(), addr: std::net::Ipv4Addr::new(10, 0, 0, 99).into() };
@@ -168,7 +168,7 @@ fn a_restart_that_nobody_missed_fences_the_old_incarnation() {
 #[test]
 fn three_failures_in_an_hour_keep_a_node_out_below_the_outages_level() {
     let mut bed = Bed::nodes(3);
-    bed.db.feature_level = crate::db::OUTAGES_LEVEL - 1;
+    bed.db.feature_level = 8;
     for round in 0..3 {
         bed.down(2);
         bed.now += 10 * MINUTE_MS;

@@ -227,7 +227,7 @@ fn routine_tasks_displace_only_each_other_from_the_history() {
 #[test]
 fn a_coordinator_learns_who_drives_a_task_and_whether_it_replaces_files() {
     use csv_types::task::Query;
-    let mut db = ClusterDb { feature_level: crate::db::OPERATIONS_LEVEL, ..ClusterDb::default() };
+    let mut db = ClusterDb { feature_level: crate::migrate::BASE_LEVEL, ..ClusterDb::default() };
     let claims = vec![
         Claim::path("A", "f", crate::db::Access::Replace),
         Claim::path("B", "f", crate::db::Access::Read),

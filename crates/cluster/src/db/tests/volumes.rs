@@ -126,7 +126,7 @@ fn volumes_go_only_to_nodes_that_take_them() {
     bed.ok(Command::VolumeReleased { name: "V".into(), epoch, node: n(1) });
     let volume = &bed.db.volumes["V"];
     assert_eq!((volume.owner, volume.epoch), (Some(n(1)), Epoch(epoch.0 + 1)), "it is mounted anew");
-    bed.db.feature_level = TAKES_ANEW_LEVEL - 1;
+    bed.db.feature_level = 3;
     bed.ok(Command::VolumeOnline {
         name: "V".into(),
         epoch: Epoch(epoch.0 + 1),
@@ -346,7 +346,7 @@ fn epochs_and_keys_outlive_a_volume() {
     bed.ok(released(&bed, 1));
     bed.down(2);
     let mut early = bed.clone();
-    early.db.feature_level = FREES_LUNS_LEVEL - 1;
+    early.db.feature_level = 3;
     early.refused(Command::VolumeRemove { name: "V".into() }, "n2 (generation 1) is still to be fenced");
     let mut dead = bed.clone();
     dead.ok(Command::VolumeRemove { name: "V".into() });

@@ -7,9 +7,6 @@ use csv_types::input;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// From this feature level on, volumes can be renamed and have subvolumes.
-pub const DIRECTORIES_LEVEL: u32 = 6;
-
 /// Empty for a volume that has only the name in its label.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -9,9 +9,6 @@ pub use super::keys::{damage_key, repair_key, sign_key};
 use crate::db::ClusterDb;
 use csv_types::{LifeSign, NodeId};
 
-/// From this feature level on the database refuses to move a damaged volume and to start one that is being repaired.
-pub const REPAIR_LEVEL: u32 = 5;
-
 /// What to do about damage.
 #[must_use]
 pub fn repair_advice(volume: &str) -> String {
@@ -96,7 +93,7 @@ mod tests {
     #[test]
     fn earlier_feature_levels_apply_a_move_as_before() {
         let mut bed = damaged();
-        bed.db.feature_level = REPAIR_LEVEL - 1;
+        bed.db.feature_level = 4;
         bed.ok(release(&bed, 2));
     }
 

@@ -1,6 +1,6 @@
 //! The VMs of a lost node: how long they wait for it, and when they resume there (decision 069).
 
-use crate::db::{Command, Group, NodeState, OUTAGES_LEVEL, ResourceState};
+use crate::db::{Command, Group, NodeState, ResourceState};
 use crate::groups::candidates::Planner;
 use crate::groups::paused::protected;
 
@@ -33,12 +33,7 @@ pub(super) fn wait_reason(planner: &Planner<'_>, group: &Group) -> Option<String
     let delay_ms = group.policy.vm_restart_delay_ms.unwrap_or(db.settings.vm_restart_delay_ms);
     let has_guest = protected(planner.resources(&group.name).iter().copied())
         .any(|of| of.status.state == ResourceState::Online);
-    if db.feature_level < OUTAGES_LEVEL
-        || delay_ms == 0
-        || !has_guest
-        || owner.stopped
-        || group.ordered_unix_ms.is_some()
-    {
+    if delay_ms == 0 || !has_guest || owner.stopped || group.ordered_unix_ms.is_some() {
         return None;
     }
     let age_ms = planner.age_ms(owner.since_unix_ms);

@@ -80,14 +80,6 @@ fn a_graceful_stop_does_not_depend_on_the_witness() {
 }
 
 #[test]
-fn older_software_loses_its_vote_for_the_time_of_its_stop() {
-    let mut bed = cluster(3, false);
-    leave(&mut bed, 1);
-    bed.db.nodes.get_mut(&n(1)).unwrap().feature_level = STOPS_WITH_VOTE_LEVEL - 1;
-    assert_eq!(settled(&bed, &[1, 2, 3], &[1, 2, 3], false), voters(&[2]));
-}
-
-#[test]
 fn an_evicted_node_is_no_third_voter() {
     let mut bed = cluster(3, false);
     bed.down(3);

@@ -24,13 +24,12 @@ use super::spec::{is_shared, resources_of, spec_of};
 use super::{News, What};
 use crate::engine::Engine;
 use crate::engine::propose::Failed;
-use csv_cluster::db::{Command, GroupState, KEYS_LEVEL, Node};
+use csv_cluster::db::{Command, GroupState, Node};
 use csv_host::check::NodeRequest;
 use csv_host::groups::{LineStep, MoveProgress};
 use csv_resource::api::Spec;
 use csv_resource::protocol::Entry;
 use csv_types::NodeId;
-use csv_vm::qemu;
 use csv_vm::reply::GuestStatus;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -132,13 +131,6 @@ pub(super) async fn run(engine: Arc<Engine>, order: Order) {
     let _full = engine.groups.news.try_send(News::MoveEnded { group, generation, failed_target });
 }
 
-/// Does the guest run with other devices or files than are configured?
-fn has_pending_hardware(db: &csv_cluster::db::ClusterDb, machine: &str, status: &GuestStatus) -> bool {
-    status.properties.as_ref().zip(db.resources.get(machine)).is_some_and(|(running, of)| {
-        qemu::differences(running, &of.properties).iter().any(qemu::Difference::affects_guest)
-    })
-}
-
 impl Engine {
     async fn guest_status(&self, machine: &str) -> Result<GuestStatus, String> {
         let reply = self.groups.control(machine, "status", json!({}), QUICK).await?;
@@ -217,13 +209,6 @@ impl Engine {
             .ask_about_groups(order.to, prepare, PREPARE_LIMIT)
             .await
             .map_err(|why| format!("{} cannot accept it: {why}", self.node_name(order.to)))?;
-        if there["keeps_configuration"] != true && has_pending_hardware(&self.db.read(), machine, &status) {
-            return Err(format!(
-                "it has pending changes, which {} would apply to the running guest since it runs an earlier release; choose an \
-                 upgraded node, undo the changes or restart the VM",
-                self.node_name(order.to)
-            ));
-        }
         let arguments =
             json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": self.node_name(order.to) });
         let account = self.groups.control(machine, "migrate", arguments, SEND_LIMIT).await?;
@@ -415,7 +400,7 @@ impl Engine {
         name: &str,
         generation: u64,
         machine: &str,
-        mut hardware: Value,
+        hardware: Value,
     ) -> Result<Value, String> {
         for (spec, own_host) in self.to_prepare(name, generation, machine)? {
             let resource = spec.name.clone();
@@ -427,20 +412,9 @@ impl Engine {
             }
         }
         let from = self.db.read().groups.get(name).and_then(|group| group.owner);
-        // An earlier release records no running configuration, so the VM checks its disks against the source's open files.
-        if let Some(from) =
-            from.filter(|_| hardware["machine"].is_string() && hardware["properties"].is_null())
-        {
-            let arguments = json!({ "execute": "query-fdsets" });
-            let query =
-                GroupRequest::Control { resource: machine.to_owned(), verb: "qmp".to_owned(), arguments };
-            let request = serde_json::to_value(query).map_err(|error| error.to_string())?;
-            hardware["fdsets"] =
-                self.ask_node::<Result<Value, String>>(from, NodeRequest::Group { request }, QUICK).await??;
-        }
         let listen = self.addr_for_moves(from).ok_or("this node has no address")?.to_string();
-        let with_key = self.db.read().feature_level >= KEYS_LEVEL;
-        let arguments = json!({ "listen": listen, "hardware": hardware, "with_key": with_key });
+        // A resource host of the previous release uses certificates unless it is asked for a key.
+        let arguments = json!({ "listen": listen, "hardware": hardware, "with_key": true });
         self.groups.control(machine, "incoming", arguments, PREPARE_LIMIT).await
     }
 

@@ -16,9 +16,6 @@ use std::time::Duration;
 /// For another node to check.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
 
-/// From this feature level on, every node knows the properties that [`complete_edit`] adds.
-const VM_RECORDS_LEVEL: u32 = 5;
-
 /// Intervals of a library's type, where the resource does not say; see `include/csv_resource.h`.
 const LIBRARY_LOOKS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
@@ -107,8 +104,7 @@ fn to_check(db: &ClusterDb, command: &Command) -> Option<(String, BTreeMap<Strin
 
 /// Adds to an edit of a VM the properties that preserve its device addresses, UEFI variables and saved state.
 pub(crate) fn complete_edit(db: &ClusterDb, mut command: Command) -> Command {
-    if db.feature_level >= VM_RECORDS_LEVEL
-        && let Some((kind, after)) = to_check(db, &command)
+    if let Some((kind, after)) = to_check(db, &command)
         && kind == csv_api::names::MACHINE
         && let Command::ResourceSet { name, change } = &mut command
         && let Some(before) = db.resources.get(name)
@@ -153,10 +149,6 @@ impl Engine {
             let db = self.db.read();
             let Some((kind, properties)) = to_check(&db, command) else { return Ok(()) };
             let library = db.types.get(&kind).map(of_library);
-            let (needed, level) = (types::min_level(&kind, &properties), db.feature_level);
-            if library.is_none() && level < needed {
-                bail!(csv_cluster::db::Refused::FeatureLevel { needed, level });
-            }
             (kind, properties, library)
         };
         if let Some(info) = library {
@@ -222,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_of_a_vm_records_its_addresses_once_all_nodes_know_them() {
+    fn an_edit_of_a_vm_records_its_addresses() {
         let resource = csv_cluster::db::Resource {
             kind: "VirtualMachine".into(),
             properties: properties(&[("disk", "/a"), ("nic", "user")]),
@@ -232,14 +224,10 @@ mod tests {
         db.resources.insert("vm".into(), resource);
         let mut change = csv_cluster::db::ResourceChange::default();
         change.properties.insert("disk1".into(), Some("/b".into()));
-        for (level, recorded) in [(4, false), (5, true)] {
-            db.feature_level = level;
-            let command =
-                complete_edit(&db, Command::ResourceSet { name: "vm".into(), change: change.clone() });
-            let (kind, after) = to_check(&db, &command).unwrap();
-            assert_eq!(after.get("addresses").is_some_and(|all| all.contains("pci.nic=3")), recorded);
-            assert_eq!(check_here(&kind, &after), Checked::Good);
-        }
+        let command = complete_edit(&db, Command::ResourceSet { name: "vm".into(), change });
+        let (kind, after) = to_check(&db, &command).unwrap();
+        assert!(after["addresses"].contains("pci.nic=3"));
+        assert_eq!(check_here(&kind, &after), Checked::Good);
     }
 
     #[test]

@@ -15,8 +15,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Of DNS.
 const PORT: u16 = 53;
-/// Nodes below feature level 6 would ignore these properties.
-pub const LEVEL_6_PROPERTIES: [&str; 3] = ["aliases", "domain", "netbios"];
 const ALIASES_MAX: usize = 16;
 /// Leaves room for the label and the text of an alias's owner record.
 const HOST_CHARS_MAX: usize = 200;

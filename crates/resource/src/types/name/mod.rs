@@ -10,8 +10,6 @@ mod secure;
 #[cfg(test)]
 mod tests;
 
-pub use config::LEVEL_6_PROPERTIES;
-
 use super::daemon::Daemon;
 use super::member::{Member, NO_WORKGROUP, Request, Winbind};
 use super::warning::Warning;

@@ -2,7 +2,7 @@
 
 use super::super::{GroupView, plan};
 use crate::db::tests::{Bed, n, new_resource};
-use crate::db::{Command, GroupPolicy, GroupState, NewResource, Node, OUTAGES_LEVEL, ResourceState};
+use crate::db::{Command, GroupPolicy, GroupState, NewResource, Node, ResourceState};
 use crate::failover::NodeReport;
 use crate::groups::capacity::stranded_vms;
 use crate::groups::paused::PausedGuests;
@@ -83,12 +83,11 @@ fn the_takeover_of_the_witness_counts_towards_the_delay_only_for_two_nodes() {
 }
 
 #[test]
-fn a_proven_crash_an_order_a_zero_delay_or_an_old_cluster_restart_at_once() {
-    let causes: [fn(&mut Bed); 4] = [
+fn a_proven_crash_an_order_or_a_zero_delay_restart_at_once() {
+    let causes: [fn(&mut Bed); 3] = [
         |bed| bed.up(2),
         |bed| _ = bed.ok(Command::GroupOnline { name: "vm".into() }),
         |bed| bed.setting("vm_restart_delay_ms", "0"),
-        |bed| bed.db.feature_level = OUTAGES_LEVEL - 1,
     ];
     for (number, cause) in causes.iter().enumerate() {
         let mut bed = lost();
