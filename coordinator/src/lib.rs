@@ -1,30 +1,20 @@
 //! The coordinator of a volume: the one node that has the file system mounted.
 //!
-//! A `Coordinator` owns the hidden mount and everything that is known only here: sessions and their reply
-//! caches, opens, locks, what is lent ([`csv_layout::table::LayoutTable`]), who holds the end-of-file right, who
-//! may cache metadata, and which files are orphans. Every change of the volume goes through it.
+//! A [`Coordinator`] makes every metadata change, and tracks what the nodes hold. Each folder uses only those above it:
 //!
-//! ```text
-//! Coordinator::start(HiddenFs, Options) -> Result<Arc<Coordinator>, StartError>
-//! coordinator.connect(node, Hello, Arc<dyn Outbox>) -> Result<SessionRef, Refusal>   sends Welcome itself
-//! coordinator.message(&SessionRef, ClientMessage)                                    never blocks
-//! coordinator.disconnected(&SessionRef)
-//! coordinator.smb_valid(&SmbRight) -> bool
-//! coordinator.smb_begin(&SmbRight) -> Result<SmbGuard, Errno>
-//! coordinator.block_begin(&SmbRight, lun_offset: u64, len: u64, write: bool) -> Result<BlockGuard, Errno>
-//! coordinator.block_check(&SmbRight, lun_offset: u64, len: u64, write: bool) -> Result<(), Errno>
-//! coordinator.states() -> Vec<String>                    latest state_json of each node
-//! coordinator.order(Order)                               redirect, maintenance
-//! coordinator.map_path(&[u8], offset) -> Result<(Vec<csv_layout::Extent>, Option<u64>), Errno>   blocking
-//! coordinator.fs() -> &HiddenFs
-//! coordinator.crash()                                    as a power cut
-//! coordinator.stop()?                                    blocking: recalls, settles, syncs
-//! coordinator.hand_over(limit) -> HandedOver             blocking: ends the calls, syncs, recalls nothing
-//! coordinator.nodes_gone(&[NodeId])                      they are fenced
-//! coordinator.nodes_hang(Vec<NodeId>)                    their csvfs hangs: nobody waits for them
-//! grpc::serve(grpc::Place, grpc::Doors, secrets_dir: &Path, shutdown: watch::Receiver<bool>)
-//!     -> Result<(), ServeError>                          async; node names come from Options.nodes
-//! ```
+//! | Folder | Job |
+//! |---|---|
+//! | [`backing`] | The mounted XFS or ext4, and the logs on it |
+//! | `runtime` | Threads, timers and events |
+//! | `state` | The tables of sessions, callbacks, opens, leases, layouts, locks and redirected I/O |
+//! | `request` | A call, its result, and the rules for each operation |
+//! | `coherence` | Recalls, invalidations, sizes and orphans |
+//! | `journal` | Durability, and running each change exactly once |
+//! | `snapshots` | Snapshots, clones, restores and subvolumes |
+//! | `layout` | Allocating and granting layouts |
+//! | `operations` | Names, attributes, data and locks |
+//! | `server` | Start, stop, handover, and dispatch |
+//! | [`grpc`] | The control protocol on the network |
 //!
 //! What is not plain from the protocol file:
 //! * A `LayoutGet` that starts at or past the end of file, and does not ask to extend, is answered with ENXIO and the
@@ -41,38 +31,27 @@
 //!   Every `Invalidate` must be acknowledged, whether somebody waits for it or not.
 //! * An append that is sent again after a change of coordinator is done once when it is among the last ones of the file, or the file
 //!   still ends where its program saw its end. Else it is answered with EIO: nobody can know whether it was done.
-//! * A node whose session bytes are new is taken for one whose former csvfs process has ended: its supervisor must
+//! * A node whose session bytes are new is taken for one whose previous csvfs process has ended: its supervisor must
 //!   not start a second one before.
 
-mod admin;
-mod calls;
-mod coordinator;
-mod fencing;
-mod grace;
+pub mod backing;
+mod coherence;
 pub mod grpc;
-mod handover;
-pub mod hidden;
-mod lending;
-mod life;
+mod journal;
+mod layout;
 mod operations;
 mod options;
-pub mod panics;
-mod pool;
-mod replies;
-mod roster;
-mod session;
-mod sharing;
+mod request;
+mod runtime;
+mod server;
+mod snapshots;
 mod state;
 #[cfg(test)]
 mod tests;
 
-pub use coordinator::Coordinator;
-pub use handover::HandedOver;
-pub use lending::block_io::{BlockGuard, Lent};
-pub use lending::smb_right::{SmbGuard, SmbRight};
-pub use life::StartError;
-pub use operations::rules::changed;
-pub use options::{
-    Confirm, EventSink, Fence, FsKind, Limits, Options, Order, Outbox, Refusal, SessionRef, Tasks,
-};
-pub use sharing::snapshot_count;
+pub use backing::FsKind;
+pub use options::{Confirm, EventSink, Fence, Limits, Options, Order, Outbox, Refusal, SessionRef, Tasks};
+pub use request::rules::changed;
+pub use runtime::panics;
+pub use server::{Coordinator, HandedOver, StartError};
+pub use state::{BlockGuard, GrantedBytes, SmbGuard, SmbRight};

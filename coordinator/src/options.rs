@@ -7,15 +7,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// File system of a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FsKind {
-    /// ext4.
-    Ext4,
-    /// XFS.
-    Xfs,
-}
-
 /// Takes events: a stable kind and a message that says what happened, to what, and why. Must not block
 /// and must not call back into the coordinator.
 pub type EventSink = Arc<dyn Fn(&str, String) + Send + Sync>;
@@ -75,6 +66,13 @@ pub struct Options {
     pub confirm: Confirm,
     /// How the cluster is queried about tasks.
     pub tasks: Tasks,
+}
+
+impl Options {
+    /// How long after its last renewal a lease is certain to have expired.
+    pub(crate) fn lease_with_margin(&self) -> Duration {
+        Duration::from_millis(self.lease_ms + csv_types::LEASE_MARGIN_MS)
+    }
 }
 
 impl fmt::Debug for Options {
@@ -158,6 +156,12 @@ pub struct Refusal {
     pub errno: Errno,
     /// For people.
     pub reason: String,
+}
+
+impl Refusal {
+    pub(crate) fn new(errno: Errno, reason: &str) -> Refusal {
+        Refusal { errno, reason: reason.to_owned() }
+    }
 }
 
 /// What `Coordinator::order` changes; absent fields stay.

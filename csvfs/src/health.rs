@@ -2,7 +2,7 @@
 //! corruption can be what ends the ownership.
 
 use crate::events::Events;
-use csv_coordinator::hidden::Damage;
+use csv_coordinator::backing::Damage;
 use csv_types::Epoch;
 use csv_types::admin::FsHealth;
 use parking_lot::Mutex;

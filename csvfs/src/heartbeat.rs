@@ -3,7 +3,7 @@
 //! whatever order is being carried out.
 //!
 //! The sign is written through the mounted file system; the label is only read meanwhile
-//! ([`csv_coordinator::hidden`], `alive`). So a look tells four cases apart ([`Standing`]):
+//! ([`csv_coordinator::backing`], `alive`). So a look tells four cases apart ([`Standing`]):
 //! * Another epoch in the label: another node has taken the volume. The file system here is shut down at once, without
 //!   waiting for the order that is being carried out, and one that is only being mounted is given up when it is.
 //! * The LUN cannot be reached, or refuses this node: csvd learns of it by the mode, and another node gets the volume.
@@ -17,7 +17,7 @@ use crate::role::Role;
 use crate::takeover::note_mount;
 use anyhow::{Context, Result};
 use csv_coordinator::Coordinator;
-use csv_coordinator::hidden::HiddenFs;
+use csv_coordinator::backing::BackingFs;
 use csv_lun::label::HEARTBEAT_PERIOD;
 use csv_lun::{IoOp, LabelIoError, Lun, LunError};
 use csv_ondisk::LabelError;
@@ -85,8 +85,8 @@ impl Held {
     }
 }
 
-/// A way to give a sign of life; see [`HiddenFs::beat`].
-type Give = fn(&HiddenFs, &str) -> Result<bool, Errno>;
+/// A way to give a sign of life; see [`csv_coordinator::backing::DiskHeartbeat`].
+type Give = fn(&BackingFs, &str) -> Result<bool, Errno>;
 
 /// How this node stands with a volume that it owns.
 #[derive(Debug)]
@@ -282,7 +282,7 @@ impl Heartbeat {
     pub(crate) fn confirm(&self, client: &VolumeClient, lun: &Lun) -> bool {
         // What fails when an ownership has ended fails because of that.
         let Some((held, number)) = self.next() else { return false };
-        let why = match self.standing(lun, &held, number, HiddenFs::prove) {
+        let why = match self.standing(lun, &held, number, |fs, text| fs.heartbeat().prove(text)) {
             Standing::Good => return true,
             // Even if the path returns at once, the call has failed because of the outage and must be repeated.
             Standing::NoLun(error) => {
@@ -318,7 +318,7 @@ impl App {
     fn beat(self: &Arc<Self>) {
         let Some((held, number)) = self.heartbeat.next() else { return };
         let Some(lun) = self.client.modes.lun() else { return };
-        match self.heartbeat.standing(&lun, &held, number, HiddenFs::beat) {
+        match self.heartbeat.standing(&lun, &held, number, |fs, text| fs.heartbeat().beat(text)) {
             Standing::Good if self.heartbeat.is_mute(held.epoch) => {
                 self.end_ownership(held.epoch, "disk-lost", UNANSWERED.to_owned(), false);
             }

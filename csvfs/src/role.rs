@@ -447,16 +447,16 @@ impl App {
     /// Gives the last reference up. The heartbeat ends when the file system is unmounted, and this node's
     /// data goes to the device.
     fn unmount(&self, coordinator: Arc<Coordinator>) {
-        let weak = Arc::downgrade(&coordinator);
+        let weak = Arc::downgrade(coordinator.fs());
         drop(coordinator);
         self.wait_unmounted(&weak);
         self.heartbeat.end();
         self.client.way_by_device();
     }
 
-    fn wait_unmounted(&self, coordinator: &Weak<Coordinator>) {
+    fn wait_unmounted(&self, fs: &Weak<csv_coordinator::backing::BackingFs>) {
         let Some(device) = &self.volume.lun else { return };
-        if !wait_unmounted(device, || coordinator.strong_count() > 0) {
+        if !wait_unmounted(device, || fs.strong_count() > 0) {
             let text = "cannot unmount the file system in time; csvfs is exiting, which unmounts it".into();
             self.client.events.report("unmount-stuck", text);
             self.end_now();

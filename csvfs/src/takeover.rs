@@ -7,7 +7,7 @@ use crate::admin::ask_csvd;
 use crate::client::VolumeClient;
 use crate::heartbeat::Heartbeat;
 use anyhow::{Context, Result, bail};
-use csv_coordinator::hidden::HiddenFs;
+use csv_coordinator::backing::BackingFs;
 use csv_coordinator::{Coordinator, FsKind};
 use csv_lun::format::Corrected;
 use csv_lun::{Lun, LunOptions, bare_mount};
@@ -272,9 +272,9 @@ impl Takeover<'_> {
 
     /// Mounts the file system. The place of this node's sign of life has to be in the label before, so a file
     /// system that never had one is mounted twice.
-    fn mount(&self, device: &Path, label: &Label, epoch: Epoch) -> Result<HiddenFs> {
+    fn mount(&self, device: &Path, label: &Label, epoch: Epoch) -> Result<BackingFs> {
         let fs = self.mount_once(device, label)?;
-        let alive_at = fs.alive_at();
+        let alive_at = fs.heartbeat().alive_at();
         if alive_at == label.alive_at {
             return Ok(fs);
         }
@@ -288,14 +288,14 @@ impl Takeover<'_> {
     }
 
     /// This node's own data waits from now on until the mount is served or has failed.
-    fn mount_once(&self, device: &Path, label: &Label) -> Result<HiddenFs> {
+    fn mount_once(&self, device: &Path, label: &Label) -> Result<BackingFs> {
         self.client.close_way();
         self.lun.withhold_writes(RELEASE_LIMIT)?;
         let kind = match label.fs {
             csv_ondisk::FsKind::Ext4 => FsKind::Ext4,
             csv_ondisk::FsKind::Xfs => FsKind::Xfs,
         };
-        Ok(HiddenFs::mount(device, kind, false)?)
+        Ok(BackingFs::mount(device, kind, false)?)
     }
 
     fn label(&self) -> Result<Label> {
@@ -394,7 +394,7 @@ impl Growth {
         while at < end.0 {
             at = at.saturating_add(GROW_STEP_BYTES).min(end.0);
             let Some(coordinator) = self.coordinator.upgrade() else { return Ok(None) };
-            coordinator.fs().grow(LunOffset(at)).context("the file system rejected the request")?;
+            coordinator.fs().space().grow(LunOffset(at)).context("the file system rejected the request")?;
         }
         Ok(Some(()))
     }

@@ -22,8 +22,8 @@ pub use carrier::Carrier;
 pub use outgoing::Outgoing;
 pub use place::Place;
 
-use crate::coordinator::Coordinator;
 use crate::options::{Outbox, Refusal, SessionRef};
+use crate::server::Coordinator;
 use csv_proto::volume_server::{Volume, VolumeServer};
 use csv_proto::{ClientMessage, Hello, MESSAGE_BYTES_MAX, ServerMessage, client_message};
 use csv_types::NodeId;
@@ -156,7 +156,9 @@ async fn hello(place: &Place, node: NodeId, inbound: &mut Streaming<ClientMessag
         return Err(Status::invalid_argument("a stream must begin with Hello"));
     };
     if hello.node != node.0 {
-        let name = place.get().map_or_else(|| node.to_string(), |coordinator| coordinator.name(node));
+        let name = place
+            .get()
+            .map_or_else(|| node.to_string(), |coordinator| coordinator.state.events.node_name(node));
         let text =
             format!("the key is {name}'s, but Hello names node {}; the connection was refused", hello.node);
         place.refused(&name, &text);
@@ -166,8 +168,8 @@ async fn hello(place: &Place, node: NodeId, inbound: &mut Streaming<ClientMessag
 }
 
 fn refused(coordinator: &Coordinator, node: NodeId, refusal: &Refusal) -> Status {
-    let name = coordinator.name(node);
-    coordinator.event("session-refused", format!("a session of {name} was refused: {refusal}"));
+    let name = coordinator.state.events.node_name(node);
+    coordinator.state.events.report("session-refused", format!("a session of {name} was refused: {refusal}"));
     match refusal.errno {
         Errno::AGAIN => Status::unavailable(refusal.to_string()),
         Errno::ACCESS => Status::permission_denied(refusal.to_string()),
@@ -192,9 +194,11 @@ async fn receive(
             Ok(Some(message)) => coordinator.message(&session, message),
             Ok(None) => break,
             Err(status) => {
-                let name = coordinator.name(session.node());
+                let name = coordinator.state.events.node_name(session.node());
                 coordinator
-                    .event("stream-broken", format!("the stream from {name} failed: {}", status.message()));
+                    .state
+                    .events
+                    .report("stream-broken", format!("the stream from {name} failed: {}", status.message()));
                 break;
             }
         }

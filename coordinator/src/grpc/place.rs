@@ -1,6 +1,6 @@
 //! Where the control service finds the coordinator of the volume, if this node has it, and what it knows of callers.
 
-use crate::coordinator::Coordinator;
+use crate::server::Coordinator;
 use csv_proto::callers::Refusals;
 use parking_lot::RwLock;
 use std::collections::BTreeSet;
@@ -67,7 +67,7 @@ impl Place {
         let (kind, now) = ("peer-refused", Instant::now());
         if let Some(coordinator) = self.get() {
             if let Some(message) = self.0.refusals.tell(who, why, now) {
-                coordinator.event(kind, message);
+                coordinator.state.events.report(kind, message);
             }
         } else if let Some(message) = self.0.logged.tell(who, why, now) {
             tracing::info!(kind, "{message}");

@@ -196,7 +196,7 @@ fn who_has_no_nodes_key_is_refused() {
         assert!(rig.event("peer-refused").contains("belongs to no node"));
         let masked = served.connect(&served.nodes[&3], 2).unwrap_err();
         assert!(masked.contains("key is n3's"), "{masked}");
-        assert!(rig.co().core.lock().sessions.is_empty());
+        assert!(rig.co().state.lock().sessions.iter().next().is_none());
     });
 }
 
@@ -220,6 +220,6 @@ fn a_message_that_is_too_large_ends_the_stream() {
         assert!(served.next(&mut streams).is_none());
         assert!(rig.event("stream-broken").contains("n1"));
         rig.event("session-lost");
-        assert!(rig.co().core.lock().sessions.contains_key(&N1), "its lease runs");
+        assert!(rig.co().state.lock().sessions.contains(N1), "its lease runs");
     });
 }

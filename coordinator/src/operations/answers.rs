@@ -1,16 +1,39 @@
 //! Attributes as an answer: fresh, and with a lease where there can be one.
 
-use crate::calls::Answer;
-use crate::coordinator::Coordinator;
-use crate::lending::metadata_leases::{Note, Subject};
+use crate::backing::BackingFs;
+use crate::coherence::Coherence;
+use crate::coherence::Holders;
+use crate::coherence::Sizes;
+use crate::request::Answer;
+use crate::state::Note;
+use crate::state::State;
+use crate::state::Subject;
 use csv_proto::{Attr, reply};
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
+use std::sync::Arc;
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
 
-impl Coordinator {
+#[derive(Clone)]
+pub(crate) struct Answers {
+    state: Arc<State>,
+    fs: Arc<BackingFs>,
+    holders: Holders,
+    sizes: Sizes,
+}
+
+impl Answers {
+    pub(crate) fn new(parts: &Coherence) -> Answers {
+        Answers {
+            state: parts.state.clone(),
+            fs: parts.fs.clone(),
+            holders: parts.holders.clone(),
+            sizes: parts.sizes.clone(),
+        }
+    }
+
     /// A file's attributes for a node, with a lease if there can be one; `others` are leases that the reply
     /// carries besides, and it carries all or none.
     pub(crate) async fn attr_answer(
@@ -20,7 +43,7 @@ impl Coordinator {
         others: Vec<Option<Note>>,
     ) -> Result<Answer, Errno> {
         let mut notes = others;
-        notes.push(self.lease(node, file, Subject::Attr));
+        notes.push(self.holders.lease(node, file, Subject::Attr));
         let attr = self.with_xattrs(file, self.attr_for(node, file).await?);
         let leases = notes.into_iter().collect::<Option<Vec<Note>>>().unwrap_or_default();
         Ok(Answer { body: Some(reply::Body::Attr(attr)), leases, ..Answer::default() })
@@ -28,18 +51,18 @@ impl Coordinator {
 
     /// Adds which extended attributes the file has. Where they cannot be listed, the node asks for each.
     pub(crate) fn with_xattrs(&self, file: FileId, attr: Attr) -> Attr {
-        self.fs.listxattr(file, true).map_or(attr, |names| attr.with_xattrs(&names))
+        self.fs.xattrs().listxattr(file, true).map_or(attr, |names| attr.with_xattrs(&names))
     }
 
     /// Attributes as of now. Size and time of a regular file are known only after grace, when its writers have reclaimed.
     async fn attr_for(&self, node: NodeId, file: FileId) -> Result<Attr, Errno> {
-        if self.is_in_grace() && self.fs.attr(file)?.mode & S_IFMT == S_IFREG {
-            self.grace_over().await;
+        if self.state.phases.is_in_grace() && self.fs.attr(file)?.mode & S_IFMT == S_IFREG {
+            self.state.phases.grace_over().await;
             // The volume is handed over, and the next coordinator is asked.
-            if self.is_in_grace() {
+            if self.state.phases.is_in_grace() {
                 return Err(Errno::INTR);
             }
         }
-        self.fresh_attr(file, Some(node)).await
+        self.sizes.fresh_attr(file, Some(node)).await
     }
 }

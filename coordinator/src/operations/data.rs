@@ -1,20 +1,33 @@
 //! Data that goes through the coordinator, and what frees, moves or allocates blocks.
 //!
 //! Whatever changes a range first makes it its own with a guard, in whole blocks; whatever can move the end of the file
-//! takes everything from the block of the end on. Pages that buffered I/O leaves go before anything of the file is lent.
-//! While anything of a file is lent it is read around the page cache.
+//! takes everything from the block of the end on. Pages that buffered I/O leaves go before anything of the file is granted.
+//! While anything of a file is granted it is read around the page cache.
 
-use crate::calls::{Answer, Call, Done, Fail};
-use crate::coordinator::Coordinator;
-use crate::hidden::{self, Applied, SET_ID_BITS, State};
-use crate::lending::layouts::{Exclusive, Guard, Shared};
-use crate::lending::metadata_leases::{Change, Subject};
-use crate::operations::dispatch::count;
-use crate::operations::once::Once;
-use crate::sharing::RangeClone;
+use crate::backing::BackingFs;
+use crate::backing::{self, Applied, SET_ID_BITS, State};
+use crate::coherence::Coherence;
+use crate::coherence::Guard;
+use crate::coherence::Guards;
+use crate::coherence::Holders;
+use crate::coherence::Sizes;
+use crate::journal::Durability;
+use crate::operations::answers::Answers;
+use crate::request::Answer;
+use crate::request::Call;
+use crate::request::Done;
+use crate::request::Fail;
+use crate::request::count;
+use crate::snapshots::RangeClone;
+use crate::snapshots::Snapshots;
+use crate::state::Change;
+use crate::state::Exclusive;
+use crate::state::Shared;
+use crate::state::Subject;
 use csv_proto::{CopyRange, Data, Fallocate, Fsync, Read, Seek, SetAttr, Write, file_id, reply};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
+use std::sync::Arc;
 
 /// An operation looks at the size again this often when it changed before the guard was held.
 const TRIES_MAX: usize = 16;
@@ -43,18 +56,48 @@ struct Own {
 /// Bytes of another file that are read meanwhile.
 type Source = (FileId, ByteRange);
 
-fn logged_span(file: FileId, offset: u64, len: u64) -> hidden::Span {
-    hidden::Span { file: file.into(), offset, len, mode: 0 }
+fn logged_span(file: FileId, offset: u64, len: u64) -> backing::Span {
+    backing::Span { file: file.into(), offset, len, mode: 0 }
 }
 
-impl Coordinator {
+#[derive(Clone)]
+pub(crate) struct FileData {
+    state: Arc<crate::state::State>,
+    fs: Arc<BackingFs>,
+    guards: Guards,
+    holders: Holders,
+    sizes: Sizes,
+    durability: Arc<Durability>,
+    snapshots: Arc<Snapshots>,
+    answers: Answers,
+}
+
+impl FileData {
+    pub(crate) fn new(
+        parts: &Coherence,
+        durability: &Arc<Durability>,
+        snapshots: &Arc<Snapshots>,
+        answers: &Answers,
+    ) -> FileData {
+        FileData {
+            state: parts.state.clone(),
+            fs: parts.fs.clone(),
+            guards: parts.guards.clone(),
+            holders: parts.holders.clone(),
+            sizes: parts.sizes.clone(),
+            durability: durability.clone(),
+            snapshots: snapshots.clone(),
+            answers: answers.clone(),
+        }
+    }
+
     fn range_of(&self, span: Span, size: u64) -> ByteRange {
         match span {
-            Span::Bytes(range) if range.end <= size => range.align_out(self.align()),
+            Span::Bytes(range) if range.end <= size => range.align_out(self.fs.align()),
             Span::Bytes(ByteRange { start, .. }) | Span::From(start) => {
-                ByteRange::new(self.block_floor(start.min(size)), u64::MAX)
+                ByteRange::new(self.fs.block_floor(start.min(size)), u64::MAX)
             }
-            Span::Append => ByteRange::new(self.block_floor(size), u64::MAX),
+            Span::Append => ByteRange::new(self.fs.block_floor(size), u64::MAX),
         }
     }
 
@@ -69,17 +112,17 @@ impl Coordinator {
         let before = source.filter(|(other, _)| *other < file);
         let behind = source.filter(|(other, _)| *other > file);
         for _ in 0..TRIES_MAX {
-            let range = self.range_of(span, self.size(file).await?);
+            let range = self.range_of(span, self.sizes.size(file).await?);
             let guard_before = self.source_guard(before).await?;
-            let guard = self.guard(file, range, None, false).await?;
+            let guard = self.guards.guard(file, range, None, false).await?;
             let guards = (guard_before, guard, self.source_guard(behind).await?);
             let lock_before = self.source_lock(before).await;
-            let lock = self.exclusive(file).await;
+            let lock = self.state.locks.exclusive(file).await;
             let lock_behind = self.source_lock(behind).await;
             if range.end == u64::MAX {
-                self.settle_locked(&lock, file)?;
+                self.sizes.settle_locked(&lock, file)?;
             } else {
-                self.flush_locked(&lock, file)?;
+                self.sizes.flush_locked(&lock, file)?;
             }
             let size = self.fs.attr(file)?.size;
             // Whoever held the end may have moved it while it was recalled.
@@ -92,12 +135,12 @@ impl Coordinator {
 
     async fn source_guard(&self, source: Option<Source>) -> Result<Option<Guard>, Errno> {
         let Some((file, range)) = source else { return Ok(None) };
-        self.guard(file, range.align_out(self.align()), None, true).await.map(Some)
+        self.guards.guard(file, range.align_out(self.fs.align()), None, true).await.map(Some)
     }
 
     async fn source_lock(&self, source: Option<Source>) -> Option<Shared> {
         match source {
-            Some((file, _)) => Some(self.shared(file).await),
+            Some((file, _)) => Some(self.state.locks.shared(file).await),
             None => None,
         }
     }
@@ -114,20 +157,22 @@ impl Coordinator {
     /// Cuts or extends a file. The caller tells those who may cache its attributes.
     pub(crate) async fn truncate(&self, call: &Call, file: FileId, size: u64) -> Result<(), Fail> {
         // A create with O_TRUNC names only the directory, so its file is not registered yet.
-        call.will_overwrite(self, &[file]);
+        call.will_overwrite(&[file]);
         let _own = self.own(file, Span::From(size)).await?;
-        let once = Once::new(self, call, Some(State::Truncating(logged_span(file, size, 0)))).of_data(file);
-        once.run(|| self.fs.truncate(file, size).map(|()| Applied { file: Some(file.into()), count: 0 }))?;
+        let once =
+            self.durability.once(call, Some(State::Truncating(logged_span(file, size, 0)))).of_data(file);
+        once.run(|| {
+            self.fs.sizes().truncate(file, size).map(|()| Applied { file: Some(file.into()), count: 0 })
+        })?;
         Ok(())
     }
 
     pub(crate) async fn read(&self, read: Read) -> Result<Done, Fail> {
         let file = file_id(read.file)?;
-        let moved = self.core.lock().files.get(&file).is_some_and(|state| state.eof.is_some());
-        if moved {
-            self.query_writers(file, None).await;
+        if self.sizes.eof(file).is_some() {
+            self.holders.query_writers(file, |_| true).await;
         }
-        let size = self.size(file).await?;
+        let size = self.sizes.size(file).await?;
         // The size on disk may run ahead.
         let left = u32::try_from(size.saturating_sub(read.offset)).unwrap_or(u32::MAX);
         let len =
@@ -137,7 +182,7 @@ impl Coordinator {
     }
 
     async fn read_some(&self, file: FileId, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
-        let _lock = self.shared(file).await;
+        let _lock = self.state.locks.shared(file).await;
         if self.cacheable(file) {
             self.fs.read(file, offset, len)
         } else {
@@ -146,10 +191,10 @@ impl Coordinator {
     }
 
     /// With the file's lock held: may it be read through the page cache? Readahead takes more than what is asked for, so
-    /// not while anything of it is lent.
+    /// not while anything of it is granted.
     fn cacheable(&self, file: FileId) -> bool {
-        let core = &mut *self.core.lock();
-        !core.table.has_grants(file) && core.file(file).mapping == 0
+        let layouts = &self.state.lock().layouts;
+        !layouts.table.has_grants(file) && layouts.file(file).mapping.is_empty()
     }
 
     pub(crate) async fn write(&self, call: &Call, write: Write) -> Result<Done, Fail> {
@@ -161,10 +206,13 @@ impl Coordinator {
             let own = self.own(file, span).await?;
             self.kill_set_id(file, write.kill_suidgid)?;
             if write.append {
-                let once = Once::new(self, call, Some(State::Appending(logged_span(file, own.size, len))));
+                let once =
+                    self.durability.once(call, Some(State::Appending(logged_span(file, own.size, len))));
                 once.of_data(file).run_plain(|| self.fs.write(file, own.size, &write.data))?;
             } else if write.sync
-                || !self.try_logged(call, |fs| fs.write_logged(file, write.offset, &write.data))
+                || !self
+                    .durability
+                    .try_logged(call, |fs| fs.intents().write_logged(file, write.offset, &write.data))
             {
                 self.fs.write(file, write.offset, &write.data)?;
             }
@@ -172,14 +220,14 @@ impl Coordinator {
                 self.fs.fsync(file, true)?;
             }
         }
-        self.changed(call.at.node, &[Change::attr(file)]).await;
+        self.holders.changed(call.at.node, &[Change::attr(file)]).await;
         self.counted(call, file, len).await
     }
 
     /// A count, with the file's attributes as they are now.
     async fn counted(&self, call: &Call, file: FileId, value: u64) -> Result<Done, Fail> {
-        let note = self.lease(call.at.node, file, Subject::Attr);
-        let attr = self.with_xattrs(file, self.fresh_attr(file, Some(call.at.node)).await?);
+        let note = self.holders.lease(call.at.node, file, Subject::Attr);
+        let attr = self.answers.with_xattrs(file, self.sizes.fresh_attr(file, Some(call.at.node)).await?);
         let leases = note.into_iter().collect();
         Ok(Answer { body: Some(count(value, Some(attr))), leases, ..Answer::default() }.into())
     }
@@ -199,25 +247,26 @@ impl Coordinator {
             } else {
                 // Extents move one transaction at a time, so nothing tells how far an interrupted move has come.
                 let clearing =
-                    State::Clearing(hidden::Span { mode: op.mode, ..logged_span(file, op.offset, op.len) });
-                Once::new(self, call, Some(if moves { State::UNKNOWN } else { clearing }))
+                    State::Clearing(backing::Span { mode: op.mode, ..logged_span(file, op.offset, op.len) });
+                self.durability
+                    .once(call, Some(if moves { State::UNKNOWN } else { clearing }))
                     .of_data(file)
                     .run_plain(change)?;
             }
         }
-        self.changed(call.at.node, &[Change::attr(file)]).await;
-        Ok(self.attr_answer(call.at.node, file, Vec::new()).await?.into())
+        self.holders.changed(call.at.node, &[Change::attr(file)]).await;
+        Ok(self.answers.attr_answer(call.at.node, file, Vec::new()).await?.into())
     }
 
     pub(crate) async fn seek(&self, op: Seek) -> Result<Done, Fail> {
         let file = file_id(op.file)?;
-        self.freshen(file, None).await?;
-        let size = self.size(file).await?;
+        self.sizes.freshen(file, None).await?;
+        let size = self.sizes.size(file).await?;
         if op.offset >= size {
             return Err(Errno::NXIO.into());
         }
         let found = {
-            let _lock = self.shared(file).await;
+            let _lock = self.state.locks.shared(file).await;
             self.fs.seek(file, op.offset, op.whence)?
         };
         // Space behind the logical size is nobody's business.
@@ -236,13 +285,17 @@ impl Coordinator {
         if let Some(applied) = call.applied {
             return self.counted(call, dst, applied.count).await;
         }
-        self.freshen(src, None).await?;
-        let len = op.len.min(self.size(src).await?.saturating_sub(op.src_offset));
+        self.sizes.freshen(src, None).await?;
+        let len = op.len.min(self.sizes.size(src).await?.saturating_sub(op.src_offset));
         if len == 0 {
             return Ok(count(0, None).into());
         }
-        let clone =
-            RangeClone::prepare(self, (src, ByteRange::at(op.src_offset, len)), (dst, op.dst_offset)).await?;
+        let clone = RangeClone::prepare(
+            &self.snapshots,
+            (src, ByteRange::at(op.src_offset, len)),
+            (dst, op.dst_offset),
+        )
+        .await?;
         let len = clone.map_or(len.min(COPY_BYTES_MAX), RangeClone::len);
         let from = ByteRange::at(op.src_offset, len);
         let to = ByteRange::at(op.dst_offset, len);
@@ -257,7 +310,9 @@ impl Coordinator {
             let len = len.min(COPY_BYTES_MAX).min(self.fs.attr(src)?.size.saturating_sub(from.start));
             self.kill_set_id(dst, op.kill_suidgid)?;
             let copy = || {
-                let count = if let Some(cloned) = clone.map(|clone| clone.run(self)).transpose()?.flatten() {
+                let count = if let Some(cloned) =
+                    clone.map(|clone| clone.run(&self.snapshots)).transpose()?.flatten()
+                {
                     cloned
                 } else if self.cacheable(src) && !self.fs.reflinks().kernel_would_clone() {
                     self.fs.copy_range(src, from.start, dst, to.start, len)?
@@ -266,9 +321,9 @@ impl Coordinator {
                 };
                 Ok(Applied { file: None, count })
             };
-            Once::new(self, call, None).of_data(dst).run(copy)?.count
+            self.durability.once(call, None).of_data(dst).run(copy)?.count
         };
-        self.changed(call.at.node, &[Change::attr(dst)]).await;
+        self.holders.changed(call.at.node, &[Change::attr(dst)]).await;
         self.counted(call, dst, copied).await
     }
 
@@ -278,11 +333,11 @@ impl Coordinator {
             self.fs.fsync_dir(file)?;
         } else {
             // What other nodes write through this one, its own csvfs writes, and knows the time.
-            let own = self.options.own_node;
+            let own = self.state.options.own_node;
             if call.at.node != own && !op.datasync {
-                self.query_writers_that(file, |node| node == own).await;
+                self.holders.query_writers(file, |node| node == own).await;
             }
-            self.flush(file).await?;
+            self.sizes.flush(file).await?;
             self.fs.fsync(file, op.datasync)?;
         }
         Ok(Done::nothing())

@@ -1,23 +1,34 @@
-//! Locks that applications take: the coordinator's side of [`csv_locks`]. A waiting lock is a noted call and holds no
-//! thread; it is answered when it is granted, cancelled, or its session ends.
+//! The locks that applications take: decodes their requests for the lock table.
 
-use crate::calls::{Answer, Call, Done, Fail};
-use crate::coordinator::Coordinator;
-use crate::operations::writers::Writers;
-use crate::state::{CallRef, Core, Waits};
-use csv_locks::{Input, Kind, LockRange, LockRequest, LockType, Owner, RequestId};
+use crate::coherence::Coherence;
+use crate::coherence::Holders;
+use crate::request::Call;
+use crate::request::Done;
+use crate::request::Fail;
+use crate::state::State;
+use crate::state::{CallRef, Core};
+use csv_locks::{Kind, LockRange, LockRequest, LockType, Owner};
 use csv_proto::{GetLock, Lock, SetLock, reply};
-use csv_types::{FileId, NodeId};
+use csv_types::FileId;
 use rustix::io::Errno;
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
-impl Coordinator {
+pub(crate) struct Locking {
+    state: Arc<State>,
+    holders: Holders,
+}
+
+impl Locking {
+    pub(crate) fn new(parts: &Coherence) -> Locking {
+        Locking { state: parts.state.clone(), holders: parts.holders.clone() }
+    }
+
     pub(crate) async fn getlk(&self, call: &Call, get: GetLock) -> Result<Done, Fail> {
         let file = csv_proto::file_id(get.file)?;
         let lock = get.lock.ok_or(csv_proto::Malformed("lock"))?;
         let request = request(call.at, file, get.owner, &lock, Kind::Posix, false)?;
-        self.holders_told(&request).await;
-        let held = self.core.lock().locks.get(&request);
+        self.await_blockers(&request).await;
+        let held = self.state.lock().locks.table.get(&request);
         let answer = match held {
             None => Lock { r#type: libc::F_UNLCK.cast_unsigned(), ..lock },
             Some(held) => Lock {
@@ -33,15 +44,15 @@ impl Coordinator {
 
     /// A lock request, in the order in which its node has sent it: a lock that is given back is free for whoever asks next. True
     /// when it has to wait for something else first, and is to be run as any call.
-    pub(crate) fn lock_in_order(&self, core: &mut Core, at: CallRef, set: &SetLock) -> bool {
+    pub(crate) fn in_order(core: &mut Core, at: CallRef, set: &SetLock) -> bool {
         let unlock = set.lock.is_some_and(|lock| lock.r#type == libc::F_UNLCK.cast_unsigned());
         if core.grace.is_some() && !set.reclaim && !unlock {
             return true;
         }
         match set_request(at, set) {
-            Ok(request) if !set.wait && !set.reclaim && !holders(core, &request).is_empty() => true,
+            Ok(request) if !set.wait && !set.reclaim && !core.locks.blockers(&request).is_empty() => true,
             Ok(request) => {
-                self.set_lock(core, at, request, set.reclaim);
+                core.locks.set(&mut core.sessions, at, request, set.reclaim);
                 false
             }
             // The call fails as any other.
@@ -52,46 +63,21 @@ impl Coordinator {
     pub(crate) async fn setlk(&self, call: &Call, set: SetLock) -> Result<Done, Fail> {
         let request = set_request(call.at, &set)?;
         if !set.wait {
-            self.holders_told(&request).await;
+            self.await_blockers(&request).await;
         }
-        self.set_lock(&mut self.core.lock(), call.at, request, set.reclaim);
+        let core = &mut *self.state.lock();
+        core.locks.set(&mut core.sessions, call.at, request, set.reclaim);
         Ok(Done::Sent)
     }
 
     /// The kernel lets close(2) return before csvfs has heard of it. So a node whose lock is in the way is asked first whether it
     /// has heard of all that were closed.
-    async fn holders_told(&self, request: &LockRequest) {
-        let nodes = holders(&self.core.lock(), request);
+    async fn await_blockers(&self, request: &LockRequest) {
+        let nodes = self.state.lock().locks.blockers(request);
         if !nodes.is_empty() {
-            self.closes_told(nodes, request.file).await;
+            self.holders.await_closes(nodes, request.file).await;
         }
     }
-
-    fn set_lock(&self, core: &mut Core, at: CallRef, request: LockRequest, reclaim: bool) {
-        let number = core.number();
-        if !core.waits_for(at, Waits::Lock(number)) && request.wait {
-            let errno = Errno::INTR.raw_os_error();
-            return self.answer_lock(core, at, Answer { errno, ..Answer::default() });
-        }
-        if reclaim && !core.locks.may_reclaim(&request) && !Writers::covers_lock(&request) {
-            let reason = "another node has had the lock since this node's session ended".to_owned();
-            let errno = Errno::STALE.raw_os_error();
-            return self.answer_lock(core, at, Answer { errno, reason, ..Answer::default() });
-        }
-        core.lock_calls.insert(number, at);
-        let req = RequestId(number);
-        self.lock_step(
-            core,
-            if reclaim { Input::Reclaim { req, request } } else { Input::Set { req, request } },
-        );
-    }
-}
-
-/// Other nodes whose locks stand in the way.
-fn holders(core: &Core, request: &LockRequest) -> Vec<NodeId> {
-    let others = core.locks.conflicts(request).map(|held| held.owner.node);
-    let nodes: BTreeSet<NodeId> = others.filter(|node| *node != request.owner.node).collect();
-    nodes.into_iter().collect()
 }
 
 fn set_request(at: CallRef, set: &SetLock) -> Result<LockRequest, Fail> {

@@ -1,15 +1,14 @@
-//! What a node can ask for, an operation a function: names, attributes, data, locks. [`dispatch`] finds the function, [`rules`] has what else is to be
-//! known of each.
+//! The file operations, grouped by what they act on. [`crate::request::rules`] has what else must be known of each.
 
 mod answers;
 mod attributes;
 mod data;
-pub(crate) mod dispatch;
-pub(crate) mod durable;
 mod locks;
-mod names;
-pub(crate) mod once;
+pub(crate) mod names;
 mod remove;
-pub(crate) mod rules;
-pub(crate) mod uncommitted;
-pub(crate) mod writers;
+
+pub(crate) use answers::Answers;
+pub(crate) use attributes::Attributes;
+pub(crate) use data::FileData;
+pub(crate) use locks::Locking;
+pub(crate) use names::Namespace;

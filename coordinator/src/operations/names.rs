@@ -3,20 +3,32 @@
 //! A directory's lock is held while its names change, so that what was looked up is what is then removed or replaced.
 //! It is free again before the leases of other nodes are taken.
 
-use crate::calls::{Answer, Call, Done, Fail};
-use crate::coordinator::Coordinator;
-use crate::hidden::{Applied, CredScope, Kind, Slot, State, id_in};
-use crate::lending::metadata_leases::{Change, Note, Subject};
-use crate::operations::dispatch::count;
-use crate::operations::once::Once;
-use crate::operations::writers::Writers;
-use crate::sharing::Subvolumes;
-use crate::state::{CallRef, Core};
+use crate::backing::BackingFs;
+use crate::backing::{Applied, CredScope, Kind, Slot, State, id_in};
+use crate::coherence::Coherence;
+use crate::coherence::Holders;
+use crate::coherence::Orphans;
+use crate::coherence::Sizes;
+use crate::coherence::Writers;
+use crate::journal::Durability;
+use crate::operations::answers::Answers;
+use crate::operations::data::FileData;
+use crate::request::Answer;
+use crate::request::Call;
+use crate::request::Done;
+use crate::request::Fail;
+use crate::request::count;
+use crate::snapshots::Snapshots;
+use crate::snapshots::Subvolumes;
+use crate::state::Change;
+use crate::state::Note;
+use crate::state::Subject;
 use csv_proto::{
     Attr, Create, Link, Lookup, MkDir, MkNod, Open, ReadDir, Symlink, component, file_id, reply,
 };
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
+use std::sync::Arc;
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
@@ -35,7 +47,41 @@ pub(crate) enum Make {
     Link(Link),
 }
 
-impl Coordinator {
+pub(crate) struct Namespace {
+    pub(super) state: Arc<crate::state::State>,
+    pub(super) fs: Arc<BackingFs>,
+    pub(super) holders: Holders,
+    pub(super) sizes: Sizes,
+    pub(super) orphans: Orphans,
+    pub(super) writers: Writers,
+    pub(super) durability: Arc<Durability>,
+    pub(super) snapshots: Arc<Snapshots>,
+    pub(super) answers: Answers,
+    pub(super) data: FileData,
+}
+
+impl Namespace {
+    pub(crate) fn new(
+        parts: &Coherence,
+        durability: &Arc<Durability>,
+        snapshots: &Arc<Snapshots>,
+        answers: &Answers,
+        data: &FileData,
+    ) -> Namespace {
+        Namespace {
+            state: parts.state.clone(),
+            fs: parts.fs.clone(),
+            holders: parts.holders.clone(),
+            sizes: parts.sizes.clone(),
+            orphans: parts.orphans.clone(),
+            writers: parts.writers.clone(),
+            durability: durability.clone(),
+            snapshots: snapshots.clone(),
+            answers: answers.clone(),
+            data: data.clone(),
+        }
+    }
+
     pub(crate) async fn lookup(&self, call: &Call, lookup: Lookup) -> Result<Done, Fail> {
         let parent = file_id(lookup.parent)?;
         let name = match lookup.name.as_ref() {
@@ -43,13 +89,13 @@ impl Coordinator {
             name => component(name)?,
         };
         for _ in 0..LOOKUP_TRIES_MAX {
-            let names = self.lease(call.at.node, parent, Subject::Names);
-            let attr = match self.fs.lookup(parent, name) {
+            let names = self.holders.lease(call.at.node, parent, Subject::Names);
+            let attr = match self.fs.names().lookup(parent, name) {
                 Err(Errno::NOENT) => return Ok(absent(names)),
                 other => other?,
             };
             let file = file_id(attr.file)?;
-            match self.attr_answer(call.at.node, file, vec![names]).await {
+            match self.answers.attr_answer(call.at.node, file, vec![names]).await {
                 Err(Errno::STALE) => {}
                 other => return Ok(other?.into()),
             }
@@ -70,8 +116,8 @@ impl Coordinator {
             return self.made_before(call, id_in(applied.file)?).await;
         }
         let made = {
-            let _names = self.exclusive(parent).await;
-            if self.existing(parent, name)?.is_some() {
+            let _names = self.state.locks.exclusive(parent).await;
+            if self.fs.names().existing(parent, name)?.is_some() {
                 return Err(Errno::EXIST.into());
             }
             let make = || self.make_one(call, parent, name, &op);
@@ -84,7 +130,7 @@ impl Coordinator {
         };
         let mut changes = vec![Change::directory_told(parent)];
         changes.extend(link.map(Change::attr));
-        self.changed(call.at.node, &changes).await;
+        self.holders.changed(call.at.node, &changes).await;
         match self.named_answer(call.at.node, parent, id_in(made.file)?).await {
             // Another node has removed it already. At ESTALE the kernel would create it a second time.
             Err(fail) if fail.errno == Errno::STALE => Ok(reply::Body::Attr(made).into()),
@@ -94,38 +140,31 @@ impl Coordinator {
 
     fn make_one(&self, call: &Call, parent: FileId, name: &[u8], op: &Make) -> Result<Attr, Errno> {
         if let Make::Dir(op) = op
-            && let Some(attr) = self.make_logged(call, Kind::Directory, (parent, name), op.mode)
+            && let Some(attr) = self.durability.make_logged(call, Kind::Directory, (parent, name), op.mode)
         {
             return Ok(attr);
         }
         let _as_caller = CredScope::enter(&call.cred)?;
         match op {
-            Make::Node(op) => self.fs.mknod(parent, name, op.mode, op.rdev),
-            Make::Dir(op) => self.fs.mkdir(parent, name, op.mode),
-            Make::Symlink(op) => self.fs.symlink(parent, name, &op.target),
+            Make::Node(op) => self.fs.names().mknod(parent, name, op.mode, op.rdev),
+            Make::Dir(op) => self.fs.names().mkdir(parent, name, op.mode),
+            Make::Symlink(op) => self.fs.names().symlink(parent, name, &op.target),
             Make::Link(op) => {
                 let file = file_id(op.file).map_err(|_| Errno::INVAL)?;
-                Subvolumes(self).check_same(file, parent)?;
-                self.fs.link(file, parent, name)
+                Subvolumes(&self.snapshots).check_same(file, parent)?;
+                self.fs.names().link(file, parent, name)
             }
         }
     }
 
     /// A new regular file.
     fn create_one(&self, call: &Call, parent: FileId, create: &Create) -> Result<Attr, Errno> {
-        if let Some(attr) = self.make_logged(call, Kind::File, (parent, &create.name), create.mode) {
+        if let Some(attr) = self.durability.make_logged(call, Kind::File, (parent, &create.name), create.mode)
+        {
             return Ok(attr);
         }
         let _as_caller = CredScope::enter(&call.cred)?;
-        Ok(self.fs.create(parent, &create.name, create.mode, libc::O_EXCL.cast_unsigned())?.0)
-    }
-
-    /// What a name refers to, if it exists.
-    pub(crate) fn existing(&self, parent: FileId, name: &[u8]) -> Result<Option<Attr>, Errno> {
-        match self.fs.lookup(parent, name) {
-            Err(Errno::NOENT) => Ok(None),
-            other => other.map(Some),
-        }
+        Ok(self.fs.names().create(parent, &create.name, create.mode, libc::O_EXCL.cast_unsigned())?.0)
     }
 
     /// Has `make` create a name that does not exist, with the directory's lock held.
@@ -137,15 +176,15 @@ impl Coordinator {
         make: impl FnOnce() -> Result<Attr, Errno>,
     ) -> Result<Attr, Fail> {
         let mut made = Attr::default();
-        Once::new(self, call, Some(State::ChangingName(Slot::new(parent, name, 0)))).run(|| {
+        self.durability.once(call, Some(State::ChangingName(Slot::new(parent, name, 0)))).run(|| {
             // A resent call would create another inode, so no other node may open this one before it is durable.
             // The directory stands in for it until its ID is known.
-            self.uncommitted.begin(call.at.node, &[parent]);
+            call.uncommitted.begin(call.at.node, &[parent]);
             let result = make().and_then(|attr| {
-                call.will_overwrite(self, &[id_in(attr.file)?]);
+                call.will_overwrite(&[id_in(attr.file)?]);
                 Ok(attr)
             });
-            self.uncommitted.end(call.at.node, &[parent]);
+            call.uncommitted.end(call.at.node, &[parent]);
             made = result?;
             Ok(Applied { file: made.file, count: 0 })
         })?;
@@ -155,7 +194,7 @@ impl Coordinator {
     /// The reply to a call whose earlier attempt has created `file`. It carries no lease, since the name may have
     /// changed meanwhile.
     async fn made_before(&self, call: &Call, file: FileId) -> Result<Done, Fail> {
-        match self.attr_answer(call.at.node, file, vec![None]).await {
+        match self.answers.attr_answer(call.at.node, file, vec![None]).await {
             // At ESTALE the kernel would create it a second time.
             Err(Errno::STALE) => {
                 Err(Fail::new(Errno::IO, "the file was created and then removed during the failover"))
@@ -167,14 +206,15 @@ impl Coordinator {
     /// A new name's attributes and those of its directory, with leases on all.
     async fn named_answer(&self, node: NodeId, parent: FileId, file: FileId) -> Result<Done, Fail> {
         let (notes, dir) = self.dir_told(node, parent);
-        Ok(Answer { dir, ..self.attr_answer(node, file, notes).await? }.into())
+        Ok(Answer { dir, ..self.answers.attr_answer(node, file, notes).await? }.into())
     }
 
     /// A directory whose names the node has changed: what it may cache of it, and the new attributes. Without them (the
     /// directory may be gone by now) there is no lease.
     fn dir_told(&self, node: NodeId, dir: FileId) -> (Vec<Option<Note>>, Option<Attr>) {
-        let notes = vec![self.lease(node, dir, Subject::Names), self.lease(node, dir, Subject::Attr)];
-        match self.fs.dir_attr(dir) {
+        let notes =
+            vec![self.holders.lease(node, dir, Subject::Names), self.holders.lease(node, dir, Subject::Attr)];
+        match self.fs.xattrs().dir_attr(dir) {
             Ok(attr) => (notes, Some(attr)),
             Err(_) => (vec![None], None),
         }
@@ -195,8 +235,8 @@ impl Coordinator {
             return self.made_before(call, file).await;
         }
         let (file, existed) = {
-            let _names = self.exclusive(parent).await;
-            if let Some(attr) = self.existing(parent, name)? {
+            let _names = self.state.locks.exclusive(parent).await;
+            if let Some(attr) = self.fs.names().existing(parent, name)? {
                 match attr.mode & S_IFMT {
                     _ if create.flags & libc::O_EXCL.cast_unsigned() != 0 => return Err(Errno::EXIST.into()),
                     S_IFREG => {}
@@ -216,7 +256,7 @@ impl Coordinator {
             self.announce_writer(call, file, create.flags).await?;
             self.open_file(call, create.handle, file, create.flags, call.cred.uid != 0).await?;
         } else {
-            self.changed(call.at.node, &[Change::directory_told(parent)]).await;
+            self.holders.changed(call.at.node, &[Change::directory_told(parent)]).await;
         }
         self.named_answer(call.at.node, parent, file).await
     }
@@ -229,12 +269,12 @@ impl Coordinator {
         }
         self.open_file(call, open.handle, file, open.flags, open.kill_suidgid).await?;
         if open.guest_disk {
-            let claimed = Writers(self).claim(call, file, &open).await;
+            let claimed = self.writers.claim(call, file, &open).await;
             if claimed.is_err() && (is_new || open.was_away) {
-                self.deregister(&mut self.core.lock(), call.at, open.handle);
+                self.state.lock().close(call.at, open.handle);
             }
             if claimed? {
-                self.changed(call.at.node, &[Change::attr(file)]).await;
+                self.holders.changed(call.at.node, &[Change::attr(file)]).await;
                 return Ok(count(open.uncommitted_size(), None).into());
             }
         }
@@ -242,14 +282,14 @@ impl Coordinator {
             // Size and time of a file are known only after grace, which waits for this.
             return Ok(Done::nothing());
         }
-        Ok(self.attr_answer(call.at.node, file, Vec::new()).await?.into())
+        Ok(self.answers.attr_answer(call.at.node, file, Vec::new()).await?.into())
     }
 
     async fn announce_writer(&self, call: &Call, file: FileId, flags: u32) -> Result<(), Errno> {
         if flags.cast_signed() & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY {
             return Ok(());
         }
-        Writers(self).displace_absent(file, call.at.node).await
+        self.writers.displace_absent(file, call.at.node).await
     }
 
     async fn open_file(
@@ -262,64 +302,40 @@ impl Coordinator {
     ) -> Result<(), Fail> {
         {
             // Shared with buffered I/O, but no unlink decides between the look and the registration.
-            let _lock = self.shared(file).await;
+            let _lock = self.state.locks.shared(file).await;
             // A deleted inode can still be opened by its handle for as long as any thread here uses it.
-            if self.fs.attr(file)?.nlink == 0 && !self.fs.is_orphan(file) {
+            if self.fs.attr(file)?.nlink == 0 && !self.fs.orphans().contains(file) {
                 return Err(Errno::STALE.into());
             }
             self.register(call, handle, file)?;
         }
         if flags & libc::O_TRUNC.cast_unsigned() != 0 && call.applied.is_none() {
-            let cut = match self.kill_set_id(file, kill_set_id) {
-                Ok(()) => self.truncate(call, file, 0).await,
+            let cut = match self.data.kill_set_id(file, kill_set_id) {
+                Ok(()) => self.data.truncate(call, file, 0).await,
                 Err(errno) => Err(errno.into()),
             };
             if let Err(fail) = cut {
-                self.deregister(&mut self.core.lock(), call.at, handle);
+                self.state.lock().close(call.at, handle);
                 return Err(fail);
             }
-            self.changed(call.at.node, &[Change::attr(file)]).await;
+            self.holders.changed(call.at.node, &[Change::attr(file)]).await;
         }
         Ok(())
     }
 
     fn register(&self, call: &Call, handle: u64, file: FileId) -> Result<(), Fail> {
-        let core = &mut *self.core.lock();
-        let max = self.options.limits.opens_per_session_max;
-        let Some(session) = core.session(call.at.node, call.at.session) else {
-            return Err(Fail::new(Errno::STALE, "the session has ended"));
-        };
-        if session.opens.len() >= max {
-            return Err(Fail::new(Errno::NFILE, "too many open files for one node"));
-        }
-        match session.opens.insert(handle, file) {
-            // Sent twice.
-            Some(old) if old == file => {}
-            Some(old) => {
-                session.opens.insert(handle, old);
-                return Err(Fail::new(Errno::INVAL, "the handle refers to another file"));
-            }
-            None => core.file(file).opens += 1,
-        }
-        Ok(())
-    }
-
-    /// Ends an open file. A second time does nothing, since handles are not used again.
-    pub(crate) fn deregister(&self, core: &mut Core, at: CallRef, handle: u64) {
-        let Some(session) = core.session(at.node, at.session) else { return };
-        if let Some(file) = session.opens.remove(&handle) {
-            let state = core.file(file);
-            state.opens = state.opens.saturating_sub(1);
-            self.look_after(core, file);
-        }
+        let core = &mut *self.state.lock();
+        let max = self.state.options.limits.opens_per_session_max;
+        core.sessions.of_call(call.at).ok_or_else(|| Fail::new(Errno::STALE, "the session has ended"))?;
+        core.opens.open(call.at.node, handle, file, max).map_err(|(errno, why)| Fail::new(errno, why))
     }
 
     /// A page of a directory. With `plus`, regular files come with their attributes where those can be leased at once: a listing
     /// waits for no other node, and does not fail for one file.
     pub(crate) fn readdir(&self, call: &Call, read: ReadDir) -> Result<Done, Fail> {
         let (dir, node) = (file_id(read.dir)?, call.at.node);
-        let mut leases: Vec<Note> = self.lease(node, dir, Subject::Names).into_iter().collect();
-        let mut page = self.fs.readdir(dir, read.cookie, read.max_bytes)?;
+        let mut leases: Vec<Note> = self.holders.lease(node, dir, Subject::Names).into_iter().collect();
+        let mut page = self.fs.names().readdir(dir, read.cookie, read.max_bytes)?;
         if read.plus && !leases.is_empty() {
             for entry in
                 page.entries.iter_mut().filter(|entry| entry.kind == u32::from(libc::DT_REG)).take(PLUS_MAX)
@@ -334,12 +350,12 @@ impl Coordinator {
 
     /// The attributes are read after the lease is noted, and only if the file system has all that writers have told.
     fn leased_attr(&self, node: NodeId, dir: FileId, name: &[u8]) -> Option<(Note, Attr)> {
-        let file = file_id(self.fs.lookup(dir, name).ok()?.file).ok()?;
-        let note = self.lease(node, file, Subject::Attr)?;
-        if self.core.lock().files.get(&file).is_some_and(|state| !state.pending.is_empty()) {
+        let file = file_id(self.fs.names().lookup(dir, name).ok()?.file).ok()?;
+        let note = self.holders.lease(node, file, Subject::Attr)?;
+        if !self.sizes.pending(file).is_empty() {
             return None;
         }
-        Some((note, self.with_xattrs(file, self.fs.attr(file).ok()?)))
+        Some((note, self.answers.with_xattrs(file, self.fs.attr(file).ok()?)))
     }
 }
 

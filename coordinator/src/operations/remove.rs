@@ -1,56 +1,56 @@
 //! Removing and replacing names. A regular file that would die while somebody needs it becomes an orphan instead.
 
-use crate::calls::{Call, Done, Fail};
-use crate::coordinator::Coordinator;
-use crate::hidden::{Slot, State};
-use crate::lending::layouts::Exclusive;
-use crate::lending::metadata_leases::Change;
-use crate::operations::once::Once;
-use crate::sharing::{Catalog, Subvolumes};
+use crate::backing::{Slot, State};
+use crate::journal::Once;
+use crate::operations::names::Namespace;
+use crate::request::Call;
+use crate::request::Done;
+use crate::request::Fail;
+use crate::snapshots::Catalog;
+use crate::snapshots::Subvolumes;
+use crate::state::Change;
+use crate::state::Exclusive;
 use csv_proto::{Attr, Rename, RmDir, Unlink, component, file_id};
-use csv_types::{FileId, NodeId};
+use csv_types::FileId;
 use rustix::io::Errno;
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
 
-impl Coordinator {
+impl Namespace {
     pub(crate) async fn unlink(&self, call: &Call, unlink: Unlink) -> Result<Done, Fail> {
         let (parent, name) = (file_id(unlink.parent)?, component(&unlink.name)?);
         if call.applied.is_some() {
             return Ok(Done::nothing());
         }
         let file = {
-            let _names = self.exclusive(parent).await;
-            let attr = self.fs.lookup(parent, name)?;
+            let _names = self.state.locks.exclusive(parent).await;
+            let attr = self.fs.names().lookup(parent, name)?;
             let file = file_id(attr.file)?;
             let (_lock, last) = self.last_name(file, &attr).await?;
-            if last && self.is_known_to_others(file, call.at.node) {
-                self.linger(file, &attr);
+            // Another node may be about to open it.
+            if last && self.state.lock().leases.has_other_holder(file, call.at.node) {
+                self.orphans.linger(file, &attr);
             }
             let once = self.removing(call, parent, name, file);
-            if last && self.needs_orphan(file) {
-                once.run_plain(|| self.fs.orphan_in(parent, name, file))?;
-                self.orphaned(file);
+            if last && self.orphans.needs_orphan(file) {
+                once.run_plain(|| self.fs.orphans().unlink_into(parent, name, file))?;
+                self.orphans.orphaned(file);
             } else {
-                once.run_plain(|| self.fs.unlink(parent, name))?;
+                once.run_plain(|| self.fs.names().unlink(parent, name))?;
                 self.died(file, last);
             }
             file
         };
-        self.changed(call.at.node, &[Change::directory_told(parent), Change::attr_untold(file)]).await;
+        self.holders
+            .changed(call.at.node, &[Change::directory_told(parent), Change::attr_untold(file)])
+            .await;
         Ok(self.removed_answer(call.at.node, parent))
-    }
-
-    /// May a node other than `node` be about to open the file?
-    fn is_known_to_others(&self, file: FileId, node: NodeId) -> bool {
-        let core = self.core.lock();
-        core.files.get(&file).is_some_and(|state| state.attr_leases.iter().any(|(holder, _)| *holder != node))
     }
 
     /// The change after which `name` no longer refers to `file`.
     fn removing<'a>(&'a self, call: &'a Call, parent: FileId, name: &[u8], file: FileId) -> Once<'a> {
-        Once::new(self, call, Some(State::ChangingName(Slot::new(parent, name, file.ino))))
+        self.durability.once(call, Some(State::ChangingName(Slot::new(parent, name, file.ino))))
     }
 
     pub(crate) async fn rmdir(&self, call: &Call, rmdir: RmDir) -> Result<Done, Fail> {
@@ -59,14 +59,14 @@ impl Coordinator {
             return Ok(Done::nothing());
         }
         let dir = {
-            let _names = self.exclusive(parent).await;
-            let dir = file_id(self.fs.lookup(parent, name)?.file)?;
-            Catalog(self).check_movable(dir)?;
-            Subvolumes(self).check_movable(parent, name, dir)?;
-            self.removing(call, parent, name, dir).run_plain(|| self.fs.rmdir(parent, name))?;
+            let _names = self.state.locks.exclusive(parent).await;
+            let dir = file_id(self.fs.names().lookup(parent, name)?.file)?;
+            Catalog(&self.snapshots).check_movable(dir)?;
+            Subvolumes(&self.snapshots).check_movable(parent, name, dir)?;
+            self.removing(call, parent, name, dir).run_plain(|| self.fs.names().rmdir(parent, name))?;
             dir
         };
-        self.changed(call.at.node, &[Change::directory_told(parent), Change::directory(dir)]).await;
+        self.holders.changed(call.at.node, &[Change::directory_told(parent), Change::directory(dir)]).await;
         Ok(self.removed_answer(call.at.node, parent))
     }
 
@@ -80,17 +80,17 @@ impl Coordinator {
         {
             // In order of their ids, so that two renames cannot wait for each other.
             let (first, second) = (parent.min(new_parent), parent.max(new_parent));
-            let _first = self.exclusive(first).await;
-            let _second = if first == second { None } else { Some(self.exclusive(second).await) };
-            let target = self.existing(new_parent, new_name)?;
-            let source = self.fs.lookup(parent, name)?;
+            let _first = self.state.locks.exclusive(first).await;
+            let _second = if first == second { None } else { Some(self.state.locks.exclusive(second).await) };
+            let target = self.fs.names().existing(new_parent, new_name)?;
+            let source = self.fs.names().lookup(parent, name)?;
             for (dir, name, attr) in
                 target.iter().map(|attr| (new_parent, new_name, attr)).chain([(parent, name, &source)])
             {
-                Catalog(self).check_movable(file_id(attr.file)?)?;
-                Subvolumes(self).check_movable(dir, name, file_id(attr.file)?)?;
+                Catalog(&self.snapshots).check_movable(file_id(attr.file)?)?;
+                Subvolumes(&self.snapshots).check_movable(dir, name, file_id(attr.file)?)?;
             }
-            Subvolumes(self).check_same(parent, new_parent)?;
+            Subvolumes(&self.snapshots).check_same(parent, new_parent)?;
             let once = self.removing(call, parent, name, file_id(source.file)?);
             changes.push(moved(&source)?);
             match target {
@@ -102,7 +102,7 @@ impl Coordinator {
                     if let Some(target) = other {
                         changes.push(moved(&target)?);
                     }
-                    let change = || self.fs.rename(parent, name, new_parent, new_name, rename.flags);
+                    let change = || self.fs.names().rename(parent, name, new_parent, new_name, rename.flags);
                     once.run_plain(|| match change() {
                         Err(Errno::NOSPC)
                             if call.cred.uid == 0 && self.fs.is_of_disk_move(new_parent, new_name) =>
@@ -114,7 +114,7 @@ impl Coordinator {
                 }
             }
         }
-        self.changed(call.at.node, &changes).await;
+        self.holders.changed(call.at.node, &changes).await;
         Ok(Done::nothing())
     }
 
@@ -130,27 +130,28 @@ impl Coordinator {
         let file = file_id(target.file)?;
         let (_lock, last) = self.last_name(file, target).await?;
         if last {
-            self.linger(file, target);
+            self.orphans.linger(file, target);
         }
-        let rename =
-            || once.run_plain(|| self.fs.with_reserve(|| self.fs.rename(from.0, from.1, to.0, to.1, 0)));
-        if !last || !self.needs_orphan(file) {
+        let rename = || {
+            once.run_plain(|| self.fs.with_reserve(|| self.fs.names().rename(from.0, from.1, to.0, to.1, 0)))
+        };
+        if !last || !self.orphans.needs_orphan(file) {
             rename()?;
             self.died(file, last);
             return Ok(());
         }
-        let kept_before = self.fs.is_orphan(file);
-        self.fs.orphan_keep(file)?;
+        let kept_before = self.fs.orphans().contains(file);
+        self.fs.orphans().link(file)?;
         if let Err(fail) = rename() {
-            if !kept_before && let Err(undo) = self.fs.orphan_delete(file) {
-                self.event(
+            if !kept_before && let Err(undo) = self.fs.orphans().delete(file) {
+                self.state.events.report(
                     "orphan",
                     format!("file {file} still has an orphan link in addition to its own name: {undo}"),
                 );
             }
             return Err(fail);
         }
-        self.orphaned(file);
+        self.orphans.orphaned(file);
         Ok(())
     }
 
@@ -162,7 +163,7 @@ impl Coordinator {
         if !is_regular(found) {
             return Ok((None, false));
         }
-        let lock = self.exclusive(file).await;
+        let lock = self.state.locks.exclusive(file).await;
         let last = self.fs.attr(file)?.nlink <= 1;
         Ok((Some(lock), last))
     }

@@ -14,7 +14,7 @@ fn image(rig: &Rig, node: &Node, blocks: u64) -> FileId {
     let file = node.create("image", 1);
     node.ok(node.truncate(file, SIZE));
     let ranges: Vec<_> = (0..blocks).map(|number| ByteRange::at(2 * number * BLOCK, BLOCK)).collect();
-    rig.co().fs().make_all_written(file, &ranges).unwrap();
+    rig.co().fs().space().make_all_written(file, &ranges).unwrap();
     file
 }
 
@@ -36,7 +36,11 @@ fn a_writer_gets_the_whole_file_and_a_bounded_part_of_its_map() {
         let wide = for_writing(&b, file, 3000 * BLOCK);
         assert_eq!((wide.offset, wide.end, wide.never_shared), (0, SIZE, true));
         assert!((1024..=2048).contains(&wide.extents.len()), "{}", wide.extents.len());
-        assert_eq!(rig.co().core.lock().sessions[&N2].pieces.count(), 0, "direct I/O needs no index");
+        assert_eq!(
+            rig.co().state.lock().sessions.get(N2).unwrap().extents.count(),
+            0,
+            "direct I/O needs no index"
+        );
     });
 }
 
@@ -60,13 +64,13 @@ fn a_guest_disk_filled_in_random_order_has_one_extent_per_unit() {
         let file = image(rig, &b, 0);
         let all = ByteRange::new(0, 4 * MIB);
         let is_written =
-            |at| rig.co().fs().map(file, ByteRange::at(at, BLOCK)).unwrap()[0].lun_offset.is_some();
+            |at| rig.co().fs().space().map(file, ByteRange::at(at, BLOCK)).unwrap()[0].lun_offset.is_some();
         rig.write_lun(place(&for_writing(&b, file, 8 * BLOCK), 8 * BLOCK), &[7; 4096]);
         assert_eq!(rig.co().fs().attr(file).unwrap().blocks * 512, MIB);
         assert!(!is_written(0), "an isolated write zeroes only its own block");
         let misses = (0..1024).map(|number| number * 907 % 1024 * BLOCK).filter(|at| !is_written(*at));
         assert!(misses.inspect(|at| drop(for_writing(&b, file, *at))).count() < 4 * 4);
-        assert!(rig.co().fs().map(file, all).unwrap().len() <= 4);
+        assert!(rig.co().fs().space().map(file, all).unwrap().len() <= 4);
         assert!(b.read(file, 7 * BLOCK, 3 * 4096) == [[0; 4096], [7; 4096], [0; 4096]].concat());
     });
 }
@@ -108,7 +112,7 @@ fn a_redirected_node_with_a_full_index_uses_the_file_system() {
         let b = rig.node(N2);
         let file = image(rig, &b, 200);
         let first = grant(b.ok(get(&b, file, 0, Access::Read, true)));
-        rig.co().block_check(&b.smb_right(0), place(&first, 0), BLOCK, false).unwrap();
+        assert!(rig.co().block_begin(&b.smb_right(0), place(&first, 0), BLOCK, false).is_ok());
         let next = b.ok(get(&b, file, 0, Access::Write, true)).body;
         assert!(matches!(next, Some(reply::Body::Redirect(_))), "{next:?}");
         place(&for_writing(&b, file, 0), 0);
@@ -128,7 +132,7 @@ fn a_range_that_is_reclaimed_without_a_map_is_recalled() {
         let b = Node::connect(rig.co(), N2, [2; 16], rig.epoch - 1);
         b.ok(Op::LayoutReclaim(LayoutReclaim { file: Some(file.into()), grants, rights_only: true }));
         b.send(csv_proto::client_message::Body::ReclaimDone(csv_proto::ReclaimDone {}));
-        assert_eq!(rig.co().core.lock().sessions[&N2].pieces.count(), 0);
+        assert_eq!(rig.co().state.lock().sessions.get(N2).unwrap().extents.count(), 0);
         let a = rig.node(N1);
         a.ok(a.truncate(file, SIZE / 2));
         assert_eq!(b.wait_recall().offset, SIZE / 2);

@@ -1,7 +1,7 @@
 //! What a write takes away from a file, and which times it moves.
 
 use super::rig::*;
-use crate::hidden::CAPABILITY;
+use crate::backing::CAPABILITY;
 use csv_proto::{Access, Attr, GetAttr, GetXattr, LayoutGet, SetAttr, SetXattr, call::Op, reply};
 use csv_types::FileId;
 use rustix::io::Errno;

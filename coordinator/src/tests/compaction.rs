@@ -67,7 +67,7 @@ fn a_direct_write_during_the_recall_is_copied() {
         data[..4096].fill(0xee);
         b.give_back(&recall);
         decode(a.finish(call)).unwrap();
-        let map = rig.co().fs().map(file, ByteRange::new(0, MIB)).unwrap();
+        let map = rig.co().fs().space().map(file, ByteRange::new(0, MIB)).unwrap();
         assert!(map.len() == 1 && !map[0].is_shared, "{map:?}");
         assert!(contents(rig, "f") == data);
     });
@@ -106,8 +106,8 @@ fn a_sparse_image_is_examined_in_bounded_steps_and_keeps_its_holes() {
         let (b, fs) = (rig.node(N2), rig.co().fs());
         let file = b.create("f", 1);
         for (stride, limit) in [(1 << 30, 1024), (2 * BLOCK, 4096)] {
-            fs.truncate(file, 0).unwrap();
-            fs.truncate(file, 2 << 40).unwrap();
+            fs.sizes().truncate(file, 0).unwrap();
+            fs.sizes().truncate(file, 2 << 40).unwrap();
             (0..=limit).for_each(|number| fs.write(file, number * stride, &[1; 4096]).unwrap());
             let begun = step(&b, first());
             let ended = step(&b, Step { offset: begun.next.unwrap(), ..first() });

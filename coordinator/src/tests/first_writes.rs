@@ -63,7 +63,7 @@ fn the_image_moves_only_where_more_than_eight_snapshots_share_a_block() {
             write_directly(rig, &b, (file, &mut data), offset, u8::try_from(200 + count).unwrap());
             assert_eq!(places(rig, file, ByteRange::at(offset, UNIT)) != home, moves, "{count}");
         }
-        let fd = rig.co().fs().lent(file).unwrap();
+        let fd = rig.co().fs().direct_file(file).unwrap();
         let stored = rustix::fs::fgetxattr(fd, "trusted.csv.shared", &mut [0; 1024][..]).unwrap();
         assert!(stored < 9 * 16, "the history takes {stored} bytes");
         for (number, version) in versions.iter().enumerate() {
@@ -88,7 +88,7 @@ fn unwritten_extents_are_neither_shared_nor_copied() {
         }
         assert_eq!(fs.attr(at(rig, ".snapshots/s/f")).unwrap().blocks * 512, 2 * BLOCK);
         b.granted(file, 0, MIB, Access::Write);
-        assert_eq!(fs.map(file, FIRST_MIB).unwrap().len(), 1, "the unit ends as one extent");
+        assert_eq!(fs.space().map(file, FIRST_MIB).unwrap().len(), 1, "the unit ends as one extent");
         assert!(contents(rig, "f") == data && contents(rig, ".snapshots/s/f") == before);
     });
 }
@@ -132,7 +132,7 @@ fn rule_3_holds_for_blocks_that_are_shared_again_or_were_not_copied() {
             }
             let before = contents(rig, other);
             // Not committed, like a request of the coordinator's own node.
-            rig.co().fs().truncate(at(rig, other), 0).unwrap();
+            rig.co().fs().sizes().truncate(at(rig, other), 0).unwrap();
             write_directly(rig, &b, (file, &mut data), offset, 0xee);
             drop(b);
             power_cut(rig);

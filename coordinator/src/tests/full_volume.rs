@@ -3,7 +3,7 @@
 use super::rig::*;
 use super::sharing::{BLOCK, MIB, ask, image, power_cut, snapshot};
 use crate::FsKind;
-use crate::hidden::MountError;
+use crate::backing::MountError;
 use csv_proto::{Rename, call::Op};
 use csv_types::FileId;
 use csv_types::snapshot::Request;
@@ -50,13 +50,13 @@ fn snapshots_are_deleted_from_a_volume_that_was_mounted_full() {
         let (b, fs) = (rig.node(N2), rig.co().fs());
         for key in keys {
             fill(rig, filler);
-            assert_eq!(fs.rename(fs.root(), b"f", fs.root(), b"g", 0), Err(Errno::NOSPC));
+            assert_eq!(fs.names().rename(fs.root(), b"f", fs.root(), b"g", 0), Err(Errno::NOSPC));
             for is_held in [true, false] {
                 ask(&b, &Request::Hold { key: key.clone(), is_held }).unwrap();
             }
             ask(&b, &Request::Delete(key)).unwrap();
         }
-        assert_eq!(crate::snapshot_count(rig.co()), Some(0));
+        assert_eq!(rig.co().snapshot_count(), Some(0));
     });
 }
 
@@ -81,7 +81,7 @@ fn more_open_files_are_deleted_than_fit_into_a_directory_block() {
         for number in (0..FILES).rev() {
             a.ok(a.unlink(&number.to_string()));
         }
-        assert!(files.iter().all(|file| fs.is_orphan(*file)));
+        assert!(files.iter().all(|file| fs.orphans().contains(*file)));
         assert_eq!(a.read(files[0], 0, 10), [7; 10]);
         assert_eq!(fs.reserved_blocks(), reserved);
     };

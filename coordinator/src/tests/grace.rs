@@ -57,7 +57,7 @@ fn a_node_that_goes_on_reclaiming_is_waited_for() {
         let begun = Instant::now();
         let a = rig.node(N1);
         let cut = a.start(a.truncate(file, 0));
-        let time = rig.co().lease_over() + Duration::from_secs(1);
+        let time = rig.co().options().lease_with_margin() + Duration::from_secs(1);
         while begun.elapsed() < time {
             a.ping();
             b.ok(reclaim.clone());
@@ -124,7 +124,7 @@ fn blocks_of_a_silent_writer_are_freed_by_a_fence_and_not_by_its_lease() {
         let (writer, file, reclaim) = crashed(rig);
         writer.ok(reclaim);
         writer.send(client_message::Body::ReclaimDone(ReclaimDone {}));
-        held_until_fenced(rig, || rig.co().core.lock().table.has_grants(file));
+        held_until_fenced(rig, || rig.co().state.lock().layouts.table.has_grants(file));
     });
 }
 
@@ -171,7 +171,7 @@ fn a_stalled_reclaim_is_not_given_its_whole_lease() {
     on(crate::FsKind::Xfs, |rig| {
         rig.has_reservations = true;
         let (_b, ..) = crashed_with_lease(rig, 8000);
-        rig.co().core.lock().grace.as_mut().unwrap().until += Duration::from_secs(3600);
+        rig.co().state.lock().grace.as_mut().unwrap().until += Duration::from_secs(3600);
         assert!(rig.event("fence").contains("reclaiming"));
         rig.event("grace-end");
     });

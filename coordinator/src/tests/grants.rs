@@ -21,7 +21,7 @@ fn a_file_is_read_and_written_through_its_grant() {
         assert_eq!(rig.read_lun(place(&read, 5000), 3), [7; 3]);
 
         let write = b.granted(file, 0, BLOCK, Access::Write);
-        assert_eq!(rig.co().core.lock().table.grants(file).count(), 1, "nothing of n1");
+        assert_eq!(rig.co().state.lock().layouts.table.grants(file).count(), 1, "nothing of n1");
         rig.write_lun(place(&write, 4096), &[9; 4096]);
         assert_eq!(
             a.read(file, 4090, 10),
@@ -90,8 +90,13 @@ fn a_truncate_waits_for_what_is_lent() {
         b.give_back(&recall);
         b.answers.store(true, Ordering::SeqCst);
         assert_eq!(attr(&a.finish(cut)).size, 10_000);
-        let core = rig.co().core.lock();
-        assert!(core.table.holds(N2, file, csv_types::ByteRange::new(0, 8192), csv_layout::Access::Write));
+        let core = rig.co().state.lock();
+        assert!(core.layouts.table.holds(
+            N2,
+            file,
+            csv_types::ByteRange::new(0, 8192),
+            csv_layout::Access::Write
+        ));
     });
 }
 
@@ -118,7 +123,7 @@ fn the_end_of_file_moves_under_its_right_and_is_settled() {
             size: Some(4050),
             ..Default::default()
         }));
-        assert_eq!(rig.co().fs().logical_size(file).unwrap(), Some(4050));
+        assert_eq!(rig.co().fs().sizes().logical_size(file).unwrap(), Some(4050));
         // Another node's extension takes the right over.
         b.grew(file, 4060);
         let taken = a.extend(file, 5000, 10);
@@ -127,7 +132,7 @@ fn the_end_of_file_moves_under_its_right_and_is_settled() {
         a.grew(file, 5010);
         rig.co().stop().unwrap();
         let fs = rig.co().fs();
-        assert_eq!((fs.logical_size(file).unwrap(), fs.attr(file).unwrap().size), (None, 5010));
+        assert_eq!((fs.sizes().logical_size(file).unwrap(), fs.attr(file).unwrap().size), (None, 5010));
     });
 }
 
@@ -150,7 +155,7 @@ fn an_extended_unaligned_tail_leaves_no_page_behind() {
             ..Default::default()
         });
         b.ping();
-        assert_eq!(rig.co().core.lock().table.grants(file).count(), 0);
+        assert_eq!(rig.co().state.lock().layouts.table.grants(file).count(), 0);
         assert_eq!(a.read(file, 4096, 8192), [2; 8192], "not what was in the page cache before");
     });
 }
@@ -307,10 +312,10 @@ fn block_io_is_let_through_only_under_a_grant_and_waited_for() {
         assert!(rig.co().smb_valid(&right) && !rig.co().smb_valid(&b.smb_right(1)));
         let grant = b.granted(file, 0, 16 << 10, Access::Read);
         let lun = place(&grant, 4096);
-        rig.co().block_check(&right, lun, 4096, false).unwrap();
-        assert!(rig.co().block_check(&right, lun, 4096, true).is_err(), "the grant is for reading");
+        assert!(rig.co().block_begin(&right, lun, 4096, false).is_ok());
+        assert!(rig.co().block_begin(&right, lun, 4096, true).is_err(), "the grant is for reading");
         let unknown = crate::SmbRight { token: "00".into(), number: 0 };
-        assert!(rig.co().block_check(&unknown, lun, 4096, false).is_err());
+        assert!(rig.co().block_begin(&unknown, lun, 4096, false).is_err());
         let io = rig.co().block_begin(&right, lun, 4096, false).unwrap();
         let cut = a.start(a.truncate(file, 0));
         b.wait_recall();
@@ -319,7 +324,7 @@ fn block_io_is_let_through_only_under_a_grant_and_waited_for() {
         assert!(!a.answered(cut), "I/O of the block service is under way");
         drop(io);
         assert_eq!(a.finish(cut).errno, 0);
-        assert!(rig.co().block_check(&right, lun, 4096, false).is_err(), "given back");
+        assert!(rig.co().block_begin(&right, lun, 4096, false).is_err(), "given back");
     });
 }
 
@@ -414,11 +419,11 @@ fn a_get_that_is_cancelled_while_it_is_mapped_is_answered() {
         a.write(file, 0, vec![1; 8192]);
         let lock = rig.lock_of(file).try_write_owned().unwrap();
         let get = a.start(a.get(file, 0, 8192, Access::Read));
-        wait_until(|| rig.co().core.lock().file(file).mapping == 1);
+        wait_until(|| rig.co().state.lock().layouts.file(file).mapping.len() == 1);
         a.send(client_message::Body::Cancel(Cancel { call_id: get }));
         drop(lock);
         assert_eq!(a.finish(get).errno, libc::EINTR);
-        assert!(!rig.co().core.lock().table.is_busy(file));
+        assert!(!rig.co().state.lock().layouts.table.is_busy(file));
     });
 }
 
@@ -446,10 +451,10 @@ fn a_copy_caches_nothing_that_is_lent() {
         assert_eq!(a.read(dst, 0, 100_000), [vec![0; 7], vec![1; 60_000]].concat());
         // Inside of one file, too.
         copy(src, src, 65_536);
-        let core = rig.co().core.lock();
+        let core = rig.co().state.lock();
         let rest = csv_types::ByteRange::new(128 << 10, 1 << 20);
         assert!(
-            core.table.holds(N2, src, rest, csv_layout::Access::Write),
+            core.layouts.table.holds(N2, src, rest, csv_layout::Access::Write),
             "only the copied bytes came back"
         );
         drop(core);

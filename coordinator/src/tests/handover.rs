@@ -22,9 +22,9 @@ fn what_waits_is_sent_on_and_layouts_stay() {
         let grant = b.extend(file, 0, 1 << 20);
         a.ok(lock(file, 1, false));
         let waits = b.start(lock(file, 2, true));
-        wait_until(|| rig.co().core.lock().lock_calls.values().any(|at| at.id == waits));
+        wait_until(|| rig.co().state.lock().locks.calls.values().any(|at| at.id == waits));
         // As by an order, which would recall layouts besides.
-        rig.co().maintenance.send_replace(true);
+        rig.co().state.phases.maintenance.send_replace(true);
         let held = a.start(a.truncate(file, 1));
         let coordinator = rig.coordinator.take().unwrap();
         let went = coordinator.hand_over(WAIT);
@@ -66,7 +66,7 @@ fn a_call_under_way_is_finished_and_later_ones_are_not_begun() {
         let coordinator = rig.coordinator.take().unwrap();
         let giver = std::sync::Arc::clone(&coordinator);
         let moving = std::thread::spawn(move || giver.hand_over(WAIT));
-        wait_until(|| coordinator.core.lock().moving);
+        wait_until(|| coordinator.state.phases.is_moving());
         let late = a.start(a.lookup("f"));
         assert_eq!(a.finish(late).errno, csv_proto::MOVED);
         b.give_back(&recall);
@@ -104,14 +104,15 @@ fn a_recalled_size_is_awaited_or_reported_as_missing() {
             a.write(file, 0, vec![1; 100]);
             b.extend(file, 100, 1 << 20);
             b.returns.store(false, std::sync::atomic::Ordering::SeqCst);
-            rig.co().spawn(move |co| async move { co.reclaim_file(file).await });
+            let sizes = rig.co().parts.sizes.clone();
+            rig.co().state.pool.spawn(async move { sizes.reclaim_file(file).await });
             let recall = b.wait_recall();
             let coordinator = rig.coordinator.take().unwrap();
             let limit = if is_returned { WAIT } else { Duration::from_millis(50) };
             let went = std::thread::scope(|scope| {
                 let moving = scope.spawn(|| coordinator.hand_over(limit));
                 if is_returned {
-                    wait_until(|| coordinator.core.lock().moving);
+                    wait_until(|| coordinator.state.phases.is_moving());
                     b.grew(file, 5000);
                     b.give_back(&recall);
                 }
@@ -138,9 +139,10 @@ fn a_returned_size_is_confirmed_only_after_it_is_written() {
         let (file, other) = (node.create("f", 1), node.create("other", 2));
         node.extend(file, 0, 1 << 20);
         node.returns.store(false, std::sync::atomic::Ordering::SeqCst);
-        rig.co().spawn(move |co| async move { co.reclaim_file(file).await });
+        let sizes = rig.co().parts.sizes.clone();
+        rig.co().state.pool.spawn(async move { sizes.reclaim_file(file).await });
         let recall = node.wait_recall();
-        let lock = rig.co().core.lock().file(file).lock.clone();
+        let lock = rig.lock_of(file);
         let locked = lock.blocking_write();
         node.grew(file, 5000);
         node.give_back(&recall);

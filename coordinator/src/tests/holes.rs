@@ -55,7 +55,7 @@ fn a_size_from_an_earlier_right_does_not_count() {
                 seen_seq,
                 ..LayoutCommit::default()
             }));
-            rig.co().fs().logical_size(csv_proto::file_id(file).unwrap()).unwrap()
+            rig.co().fs().sizes().logical_size(csv_proto::file_id(file).unwrap()).unwrap()
         };
         assert_eq!(commit(4000, old.seq), Some(0), "told late");
         assert_eq!(commit(3000, new.seq), Some(3000));
@@ -95,7 +95,7 @@ fn concurrent_first_writes_survive_a_crash_of_the_coordinator() {
         let held = Arc::clone(&lock).try_write_owned().unwrap();
         let calls: Vec<u64> =
             offsets.iter().map(|at| b.start(b.get(file, *at, BLOCK, Access::Write))).collect();
-        wait_until(|| rig.co().fill_queue.waiting(file) == calls.len());
+        wait_until(|| rig.co().granter.fill_queue.waiting(file) == calls.len());
         drop((held, lock));
         for (at, call) in offsets.iter().zip(calls) {
             rig.write_lun(place(&grant(b.finish(call)), *at), &[7; 4096]);
@@ -145,7 +145,7 @@ fn a_node_with_too_many_separate_layouts_still_gets_one() {
                 ..Recall::default()
             });
         }
-        wait_until(|| rig.co().core.lock().table.is_full(N2, file));
+        wait_until(|| rig.co().state.lock().layouts.table.is_full(N2, file));
         let grant = b.granted(file, 2 * BLOCK, BLOCK, Access::Write);
         assert_eq!((grant.offset, grant.end), (0, 64 * MIB));
     });

@@ -2,7 +2,7 @@
 //! and a replay undoes nothing that came later. N1 is the coordinator's own node.
 
 use super::rig::*;
-use crate::hidden::{BURST_MIN, HiddenFs};
+use crate::backing::{BURST_MIN, BackingFs};
 use csv_proto::{
     Access, Attr, Call, Create, Cred, Fsync, MkDir, Rename, SetAttr, SetXattr, Time, Unlink, Write, call::Op,
 };
@@ -42,7 +42,7 @@ fn seen(attr: &Attr) -> Attr {
     Attr { blocks: 0, xattr_bits: None, ..*attr }
 }
 
-fn content(fs: &HiddenFs, file: FileId) -> Vec<u8> {
+fn content(fs: &BackingFs, file: FileId) -> Vec<u8> {
     fs.read(file, 0, 1 << 20).unwrap()
 }
 
@@ -66,8 +66,8 @@ fn burst(rig: &Rig) -> Arc<Node> {
 
 fn spares(rig: &Rig) -> usize {
     let fs = rig.co().fs();
-    let dir = id(&fs.lookup(fs.csvfs_dir(), b"spares").unwrap());
-    fs.readdir(dir, 0, u32::MAX).unwrap().entries.len() - [".", ".."].len()
+    let dir = id(&fs.names().lookup(fs.csvfs_dir(), b"spares").unwrap());
+    fs.names().readdir(dir, 0, u32::MAX).unwrap().entries.len() - [".", ".."].len()
 }
 
 fn power_cut(rig: &mut Rig) {
@@ -91,13 +91,17 @@ fn what_was_answered_without_a_commit_is_there_after_a_power_cut() {
         assert_eq!((dir.mode, told.uid, told.gid), (libc::S_IFDIR | 0o750, USER.uid, USER.gid));
         drop(node);
         rig.coordinator.take().unwrap().crash();
-        assert_eq!(rig.mount().lookup(root, b"d").unwrap_err().raw_os_error(), ENOENT, "it was committed");
+        assert_eq!(
+            rig.mount().names().lookup(root, b"d").unwrap_err().raw_os_error(),
+            ENOENT,
+            "it was committed"
+        );
         rig.start();
         rig.event("intents-replayed");
         let fs = rig.co().fs();
-        let found = fs.lookup(root, b"d").unwrap();
+        let found = fs.names().lookup(root, b"d").unwrap();
         assert_eq!((found.file, found.mode, found.uid), (dir.file, dir.mode, dir.uid));
-        assert_eq!(seen(&fs.lookup(id(&dir), b"f").unwrap()), seen(&told));
+        assert_eq!(seen(&fs.names().lookup(id(&dir), b"f").unwrap()), seen(&told));
         assert_eq!(content(fs, file), [vec![1; 4000], vec![2; 2000]].concat());
         rig.check_file_system();
     });
@@ -133,7 +137,7 @@ fn a_replay_moves_no_times() {
             assert!(node.write(file, 0, vec![1; 10]).logged.is_some());
             tick();
             later(rig, &node, dir);
-            let times = |fs: &HiddenFs| {
+            let times = |fs: &BackingFs| {
                 [root, dir, empty, file]
                     .map(|file| fs.attr(file).map(|attr| (attr.mtime, attr.ctime)).unwrap())
             };
@@ -194,7 +198,7 @@ fn a_replay_overwrites_nothing_that_was_done_to_a_young_file_in_another_way() {
             node.write(file, 0, vec![1; 4096]);
             change(rig, &node, file);
             let state =
-                |fs: &HiddenFs| (fs.attr(file).unwrap().mode, fs.read_direct(file, 0, 1 << 20).unwrap());
+                |fs: &BackingFs| (fs.attr(file).unwrap().mode, fs.read_direct(file, 0, 1 << 20).unwrap());
             let before = state(rig.co().fs());
             drop(node);
             power_cut(rig);
@@ -234,7 +238,7 @@ fn no_name_is_logged_that_rests_on_what_the_coordinator_has_not_committed() {
                 (dir, "old")
             },
             // A mkdir that is still waiting for its commit.
-            |rig, _, dir| (id(&rig.co().fs().mkdir(dir, b"inner", 0o755).unwrap()), "new"),
+            |rig, _, dir| (id(&rig.co().fs().names().mkdir(dir, b"inner", 0o755).unwrap()), "new"),
             |_, own, dir| {
                 own.ok(Op::Setattr(SetAttr {
                     file: Some(dir.into()),
@@ -254,7 +258,11 @@ fn no_name_is_logged_that_rests_on_what_the_coordinator_has_not_committed() {
             drop((node, own));
             power_cut(rig);
             let fs = rig.co().fs();
-            assert_eq!(fs.lookup(dir, name.as_bytes()).map(|found| found.file), Ok(told.file), "{number}");
+            assert_eq!(
+                fs.names().lookup(dir, name.as_bytes()).map(|found| found.file),
+                Ok(told.file),
+                "{number}"
+            );
             assert_eq!(fs.attr(dir).unwrap().mode, mode, "{number}");
         }
     });
@@ -265,9 +273,9 @@ fn a_burst_changes_nothing_of_what_is_inherited() {
     without_periods(|rig| {
         let fs = rig.co().fs();
         let [group, with_acl] =
-            [b"group", b"acl.d"].map(|name| id(&fs.mkdir(fs.root(), name, 0o777).unwrap()));
+            [b"group", b"acl.d"].map(|name| id(&fs.names().mkdir(fs.root(), name, 0o777).unwrap()));
         fs.setattr(group, &SetAttr { gid: Some(7), mode: Some(0o2777), ..SetAttr::default() }).unwrap();
-        fs.setxattr(with_acl, b"system.posix_acl_default", &acl(), 0, false).unwrap();
+        fs.xattrs().setxattr(with_acl, b"system.posix_acl_default", &acl(), 0, false).unwrap();
         let (own, node) = (rig.node(N1), burst(rig));
         assert!(node.ok(mkdir(fs.root(), "plain")).logged.is_some());
         for dir in [fs.root(), group, with_acl] {
@@ -306,11 +314,15 @@ fn no_file_contents_stay_in_the_log() {
     const SECRET: &[u8] = b"a secret key";
     let has_secret = |rig: &Rig| {
         let fs = rig.co().fs();
-        let log = fs.read_direct(id(&fs.lookup(fs.csvfs_dir(), b"intents").unwrap()), 0, 4 << 20).unwrap();
+        let log =
+            fs.read_direct(id(&fs.names().lookup(fs.csvfs_dir(), b"intents").unwrap()), 0, 4 << 20).unwrap();
         log.windows(SECRET.len()).any(|bytes| bytes == SECRET)
     };
-    let ends: [fn(&mut Rig); 3] =
-        [|rig| rig.co().fs().end_log_period().unwrap(), |rig| rig.co().fs().syncfs().unwrap(), power_cut];
+    let ends: [fn(&mut Rig); 3] = [
+        |rig| rig.co().fs().intents().end_log_period().unwrap(),
+        |rig| rig.co().fs().syncfs().unwrap(),
+        power_cut,
+    ];
     for end in ends {
         without_periods(|rig| {
             let node = burst(rig);
@@ -334,7 +346,10 @@ fn a_log_that_an_earlier_release_has_passed_over_is_not_replayed() {
         rig.coordinator.take().unwrap().crash();
         let earlier = rig.mount();
         rig.epoch += 1;
-        earlier.beat(&csv_lun::label::sign_text(N3, LifeSign { epoch: Epoch(rig.epoch), beat: 1 })).unwrap();
+        earlier
+            .heartbeat()
+            .beat(&csv_lun::label::sign_text(N3, LifeSign { epoch: Epoch(rig.epoch), beat: 1 }))
+            .unwrap();
         earlier.write(file, 0, &[2; 10]).unwrap();
         drop(earlier);
         rig.start();
@@ -348,7 +363,7 @@ fn spares_go_when_a_burst_is_over_and_after_a_power_cut() {
     without_periods(|rig| {
         for period_is_busy in [true, false] {
             drop(period_is_busy.then(|| burst(rig)));
-            rig.co().fs().end_log_period().unwrap();
+            rig.co().fs().intents().end_log_period().unwrap();
             assert_eq!(spares(rig) > 0, period_is_busy);
         }
         let node = burst(rig);
@@ -376,8 +391,8 @@ fn a_log_that_cannot_be_replayed_does_not_keep_the_volume_offline() {
     without_periods(|rig| {
         drop(burst(rig));
         let fs = rig.co().fs();
-        fs.unlink(fs.csvfs_dir(), b"intents").unwrap();
-        fs.mkdir(fs.csvfs_dir(), b"intents", 0o700).unwrap();
+        fs.names().unlink(fs.csvfs_dir(), b"intents").unwrap();
+        fs.names().mkdir(fs.csvfs_dir(), b"intents", 0o700).unwrap();
         fs.commit().unwrap();
         power_cut(rig);
         assert!(rig.event("intents-lost").contains("failed with"));
@@ -405,8 +420,9 @@ fn nodes_are_told_how_much_of_the_log_is_left() {
         let [first, second] = [1, 2].map(|byte| node.write(file, 0, vec![byte; 10]).logged.unwrap());
         assert_eq!(second.count, first.count + 1);
         // As a LUN that loses its cache: the last batch is not there. Each has one intent and one block.
-        let log = id(&fs.lookup(fs.csvfs_dir(), b"intents").unwrap());
-        let last = fs.map(log, ByteRange::at(first.count * 4096, 4096)).unwrap()[0].lun_offset.unwrap();
+        let log = id(&fs.names().lookup(fs.csvfs_dir(), b"intents").unwrap());
+        let last =
+            fs.space().map(log, ByteRange::at(first.count * 4096, 4096)).unwrap()[0].lun_offset.unwrap();
         rig.write_lun(last.0, &[0; 4096]);
         drop(node);
         for _ in 0..2 {
@@ -470,13 +486,17 @@ impl Model {
         }));
     }
 
-    fn check(&self, fs: &HiddenFs) {
+    fn check(&self, fs: &BackingFs) {
         for ((dir, name), (file, bytes)) in &self.files {
-            assert_eq!(fs.lookup(*dir, name.as_bytes()).map(|attr| id(&attr)), Ok(*file), "{name} in {dir}");
+            assert_eq!(
+                fs.names().lookup(*dir, name.as_bytes()).map(|attr| id(&attr)),
+                Ok(*file),
+                "{name} in {dir}"
+            );
             assert!(content(fs, *file) == *bytes, "{name} in {dir} has other data");
         }
         for (dir, name) in self.freed.iter().filter(|place| !self.files.contains_key(place)) {
-            assert!(fs.lookup(*dir, name.as_bytes()).is_err(), "{name} in {dir} is back");
+            assert!(fs.names().lookup(*dir, name.as_bytes()).is_err(), "{name} in {dir} is back");
         }
     }
 }

@@ -15,6 +15,7 @@ mod node;
 mod resent;
 mod restores;
 pub(crate) mod rig;
+mod services;
 mod sessions;
 mod sharing;
 mod snapshot_limits;

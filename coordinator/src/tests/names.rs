@@ -30,7 +30,7 @@ fn a_name_that_is_removed_before_the_reply_was_still_created() {
         slow.answers.store(false, Ordering::SeqCst);
         let call = a.start(Op::Mkdir(MkDir { parent: a.root(), name: "d".into(), mode: 0o755 }));
         let id = slow.wait_invalidated(root).id;
-        rig.co().fs().rmdir(root, b"d").unwrap();
+        rig.co().fs().names().rmdir(root, b"d").unwrap();
         slow.send(csv_proto::client_message::Body::InvalidateAck(csv_proto::InvalidateAck { id }));
         let reply = a.finish(call);
         assert_eq!((reply.errno, reply.lease), (0, false));
@@ -54,7 +54,7 @@ fn an_open_file_lives_without_its_name() {
         // The last close deletes it, and takes back what is lent.
         b.ok(Op::Close(Close { handle: 9, file: Some(file.into()) }));
         assert_eq!(b.wait_recall().up_to_seq, grant.seq);
-        wait_until(|| rig.co().fs().attr(file).is_err() && rig.co().fs().orphans().is_empty());
+        wait_until(|| rig.co().fs().attr(file).is_err() && rig.co().fs().orphans().all().is_empty());
     });
 }
 
@@ -70,7 +70,7 @@ fn a_replaced_open_file_lives_on() {
         assert_eq!(b.read(old, 0, 10), b"old");
         assert_eq!(attr(&b.ok(Op::Getattr(GetAttr { file: Some(old.into()) }))).nlink, 0);
         b.ok(Op::Close(Close { handle: 1, file: Some(old.into()) }));
-        wait_until(|| rig.co().fs().orphans().is_empty());
+        wait_until(|| rig.co().fs().orphans().all().is_empty());
     });
 }
 
@@ -92,10 +92,10 @@ fn two_names_go_at_once(rig: &Rig, take: impl Fn(&Node) -> Op) {
     wait_until(|| Arc::strong_count(&lock) == idle + 2);
     drop((held, lock));
     assert_eq!((a.finish(first).errno, b.finish(second).errno), (0, 0));
-    assert_eq!(rig.co().fs().orphans(), [file]);
+    assert_eq!(rig.co().fs().orphans().all(), [file]);
     assert_eq!(b.read(file, 0, 10), b"kept");
     b.ok(Op::Close(Close { handle: 1, file: Some(file.into()) }));
-    wait_until(|| rig.co().fs().orphans().is_empty());
+    wait_until(|| rig.co().fs().orphans().all().is_empty());
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn orphans_of_a_dead_session_go_and_those_of_a_crash_wait_for_grace() {
         rig.coordinator.take().unwrap().crash();
         drop(a);
         rig.start();
-        assert_eq!(rig.co().fs().orphans(), [file]);
+        assert_eq!(rig.co().fs().orphans().all(), [file]);
         let a = Node::connect(rig.co(), N1, [1; 16], 1);
         assert!(a.welcome().grace);
         a.ok(Op::Open(Open { file: Some(file.into()), handle: 1, reclaim: true, ..Open::default() }));
@@ -123,7 +123,7 @@ fn orphans_of_a_dead_session_go_and_those_of_a_crash_wait_for_grace() {
         assert_eq!(attr(&a.ok(Op::Getattr(GetAttr { file: Some(file.into()) }))).nlink, 0);
         // The csvfs of the node starts anew: what it had open is closed.
         Node::connect(rig.co(), N1, [9; 16], 0);
-        wait_until(|| rig.co().fs().orphans().is_empty());
+        wait_until(|| rig.co().fs().orphans().all().is_empty());
     });
 }
 
@@ -208,7 +208,7 @@ fn a_second_change_waits_for_the_lease_that_the_first_one_has_taken() {
         a.start(chmod(file, 0o600));
         b.wait_invalidated(file);
         a.ok(chmod(file, 0o400));
-        assert!(!rig.co().core.lock().sessions.contains_key(&N2), "it may show the mode from before both");
+        assert!(!rig.co().state.lock().sessions.contains(N2), "it may show the mode from before both");
     });
 }
 

@@ -1,7 +1,7 @@
 //! Calls that are sent again after a change of coordinator take effect exactly once. N1 is the coordinator's own node.
 
 use super::rig::*;
-use crate::hidden::{CallKey, HiddenFs, Slot, Span, State};
+use crate::backing::{BackingFs, CallKey, Slot, Span, State};
 use csv_proto::{
     Call, CopyRange, Create, Fallocate, Link, MkDir, MkNod, Open, RemoveXattr, Rename, RmDir, SetAttr,
     SetXattr, Symlink, Write, call::Op, client_message,
@@ -42,7 +42,7 @@ fn session(node: NodeId) -> [u8; 16] {
 }
 
 fn key(node: NodeId, call: &Call) -> CallKey {
-    CallKey { node: node.0, session: crate::session::session_key(&session(node)), id: call.id }
+    CallKey { node: node.0, session: crate::state::session_key(&session(node)), id: call.id }
 }
 
 fn crash(rig: &mut Rig, nodes: [Arc<Node>; 2]) -> [NodeId; 2] {
@@ -67,8 +67,8 @@ fn fail_over(rig: &mut Rig, nodes: [Arc<Node>; 2]) -> [Arc<Node>; 2] {
 }
 
 /// Leaves the journal as a crash in the middle of a call does: started, and changed as far as `change` goes.
-fn interrupt(rig: &Rig, key: CallKey, started: State, change: impl FnOnce(&HiddenFs)) {
-    assert!(rig.co().outcomes.start(key, started, false));
+fn interrupt(rig: &Rig, key: CallKey, started: State, change: impl FnOnce(&BackingFs)) {
+    assert!(rig.co().durability.outcomes.start(key, started, false));
     change(rig.co().fs());
     rig.co().fs().commit().unwrap();
 }
@@ -217,14 +217,16 @@ fn an_interrupted_name_change_is_read_off_its_directory() {
         let ops = [a.unlink("gone"), a.unlink("stays"), mkdir(&a, "made"), mkdir(&a, "not made")];
         let calls = ops.map(|op| unsent(&a, op));
         let name = |name: &str, before| State::ChangingName(Slot::new(dir, name.as_bytes(), before));
-        interrupt(rig, key(N2, &calls[0]), name("gone", gone.ino), |fs| fs.unlink(dir, b"gone").unwrap());
+        interrupt(rig, key(N2, &calls[0]), name("gone", gone.ino), |fs| {
+            fs.names().unlink(dir, b"gone").unwrap()
+        });
         interrupt(rig, key(N2, &calls[1]), name("stays", stays.ino), |_| {});
         interrupt(rig, key(N2, &calls[2]), name("made", 0), |fs| {
-            assert!(fs.mkdir(dir, b"made", 0o755).is_ok())
+            assert!(fs.names().mkdir(dir, b"made", 0o755).is_ok())
         });
         interrupt(rig, key(N2, &calls[3]), name("not made", 0), |_| {});
         let xattr = unsent(&a, create_xattr(stays, "user.a"));
-        let set = |fs: &HiddenFs| fs.setxattr(stays, b"user.a", b"1", 0, false).unwrap();
+        let set = |fs: &BackingFs| fs.xattrs().setxattr(stays, b"user.a", b"1", 0, false).unwrap();
         interrupt(rig, key(N2, &xattr), State::ChangingXattr(Slot::new(stays, b"user.a", 0)), set);
         let [a, b] = fail_over(rig, [a, b]);
         assert_eq!(again(&a, &xattr), 0);
@@ -250,7 +252,7 @@ fn an_interrupted_data_change_is_completed_or_undone_before_anything_else() {
             [append(log, "mine"), a.truncate(cut, 0), fallocate(punched, PUNCH)].map(|op| unsent(&a, op));
         // The size has reached the journal, and the data has not reached the LUN.
         interrupt(rig, key(N2, &calls[0]), State::Appending(span(log, 3, 4)), |fs| {
-            fs.truncate(log, 7).unwrap()
+            fs.sizes().truncate(log, 7).unwrap()
         });
         interrupt(rig, key(N2, &calls[1]), State::Truncating(span(cut, 0, 0)), |_| {});
         interrupt(rig, key(N2, &calls[2]), State::Clearing(span(punched, 0, 4096)), |_| {});
@@ -300,8 +302,8 @@ fn the_log_is_bounded_and_forgotten_calls_fail() {
         assert_eq!(again(&a, &first), libc::EIO);
         assert!(calls.iter().rev().take(1024).all(|call| again(&a, call) == 0));
         let fs = rig.co().fs();
-        let dir = id(&fs.lookup(fs.csvfs_dir(), b"outcomes-v1").unwrap());
-        assert!(fs.lookup(dir, b"node.1").unwrap().nlink < 1300);
+        let dir = id(&fs.names().lookup(fs.csvfs_dir(), b"outcomes-v1").unwrap());
+        assert!(fs.names().lookup(dir, b"node.1").unwrap().nlink < 1300);
     });
 }
 
@@ -339,7 +341,9 @@ fn a_full_volume_still_deletes_and_never_repeats() {
         let call = sent(&a, a.unlink("full"));
         rig.co().fs().commit().unwrap();
         let [a, b] = fail_over(rig, [a, b]);
-        wait_until(|| rig.co().fs().orphans().is_empty() && rig.co().fs().statfs().unwrap().bfree > 1000);
+        wait_until(|| {
+            rig.co().fs().orphans().all().is_empty() && rig.co().fs().statfs().unwrap().bfree > 1000
+        });
         let new = b.create("full", 2);
         assert!([0, libc::EIO].contains(&again(&a, &call)));
         assert_eq!(found(&b, "full"), new);
@@ -355,13 +359,13 @@ fn a_change_that_another_node_has_seen_is_not_undone() {
         b.write(file, 0, vec![1; 8]);
         // N2's calls have made their changes, and have yet to commit them.
         rig.co().uncommitted.begin(N2, &[file]);
-        rig.co().fs().truncate(file, 0).unwrap();
+        rig.co().fs().sizes().truncate(file, 0).unwrap();
         assert_eq!(a.size(file), 0);
         let [a, b] = fail_over(rig, [a, b]);
         assert_eq!(a.size(file), 0);
 
         rig.co().uncommitted.begin(N2, &[root]);
-        rig.co().fs().unlink(root, b"g").unwrap();
+        rig.co().fs().names().unlink(root, b"g").unwrap();
         assert_eq!(a.call(a.lookup("g")).errno, libc::ENOENT);
         let [a, _] = fail_over(rig, [a, b]);
         assert_eq!(a.call(a.lookup("g")).errno, libc::ENOENT);
@@ -430,8 +434,7 @@ fn a_new_file_that_cannot_be_committed_is_not_shown() {
         for creation in creations {
             on(crate::FsKind::Xfs, |rig| {
                 let (reader, creator) = (rig.node(reader), rig.node(creator));
-                // A call ends after its reply. A flush that fails in between hides its file from other nodes too.
-                reader.create("old", 100);
+                creator.create("old", 100);
                 creator.ping();
                 rig.co().fs().fail_flushes();
                 assert_eq!(creator.call(creation(&creator)).errno, libc::EIO);

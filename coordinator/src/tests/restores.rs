@@ -55,7 +55,7 @@ fn restore(rig: &Rig, node: &Node, selection: Selection) -> Key {
     for_task(node, Request::Replace(selection)).unwrap();
     end_task(rig);
     // The next task has the same ID, so this one's reservation must have lapsed.
-    wait_until(|| !crate::sharing::Reservations(rig.co()).has(TASK.id));
+    wait_until(|| !crate::snapshots::Reservations(&rig.co().snapshots).has(TASK.id));
     label.key()
 }
 
@@ -67,10 +67,10 @@ fn build(rig: &Rig, node: &Node, entries: &[(&str, u64)]) {
         let (dir, name) =
             whole.rsplit_once('/').map_or((fs.root(), whole), |(dir, name)| (at(rig, dir), name));
         if path.ends_with('/') {
-            fs.mkdir(dir, name.as_bytes(), 0o755).unwrap();
+            fs.names().mkdir(dir, name.as_bytes(), 0o755).unwrap();
         } else {
             image(node, "new", *bytes);
-            fs.rename(fs.root(), b"new", dir, name.as_bytes(), 0).unwrap();
+            fs.names().rename(fs.root(), b"new", dir, name.as_bytes(), 0).unwrap();
         }
     }
 }
@@ -78,16 +78,21 @@ fn build(rig: &Rig, node: &Node, entries: &[(&str, u64)]) {
 /// Every entry below `dir`, with its mode, its extended attributes and the size of a file.
 fn listing(rig: &Rig, dir: FileId, path: &str) -> Vec<String> {
     let (fs, mut all) = (rig.co().fs(), Vec::new());
-    for entry in
-        fs.readdir(dir, 0, 1 << 16).unwrap().entries.iter().filter(|entry| !entry.name.starts_with(b"."))
+    for entry in fs
+        .names()
+        .readdir(dir, 0, 1 << 16)
+        .unwrap()
+        .entries
+        .iter()
+        .filter(|entry| !entry.name.starts_with(b"."))
     {
         let (attr, path) = (
-            fs.lookup(dir, &entry.name).unwrap(),
+            fs.names().lookup(dir, &entry.name).unwrap(),
             format!("{path}/{}", String::from_utf8_lossy(&entry.name)),
         );
         let is_directory = attr.mode & libc::S_IFMT == libc::S_IFDIR;
         let (size, xattrs) =
-            (if is_directory { 0 } else { attr.size }, fs.listxattr(id(&attr), false).unwrap());
+            (if is_directory { 0 } else { attr.size }, fs.xattrs().listxattr(id(&attr), false).unwrap());
         all.push(format!("{path} {:o} {size} {xattrs:?}", attr.mode));
         all.extend(if is_directory { listing(rig, id(&attr), &path) } else { Vec::new() });
     }
@@ -135,8 +140,12 @@ fn a_restored_directory_equals_its_snapshot_and_the_undo_brings_everything_back(
             ],
         );
         let (key, earlier, db) = (snapshot(&b, "s", &["db", "gone"]), state(rig), at(rig, "db"));
-        fs.unlink(at(rig, "db/was-dir"), b"x").unwrap();
-        fs.rmdir(db, b"was-dir").and(fs.unlink(db, b"was-file")).and(fs.unlink(fs.root(), b"gone")).unwrap();
+        fs.names().unlink(at(rig, "db/was-dir"), b"x").unwrap();
+        fs.names()
+            .rmdir(db, b"was-dir")
+            .and(fs.names().unlink(db, b"was-file"))
+            .and(fs.names().unlink(fs.root(), b"gone"))
+            .unwrap();
         build(
             rig,
             &b,
@@ -150,7 +159,7 @@ fn a_restored_directory_equals_its_snapshot_and_the_undo_brings_everything_back(
             ],
         );
         fs.setattr(db, &SetAttr { mode: Some(0o700), ..SetAttr::default() }).unwrap();
-        fs.setxattr(db, b"user.later", b"1", 0, false).unwrap();
+        fs.xattrs().setxattr(db, b"user.later", b"1", 0, false).unwrap();
         let later = state(rig);
         let undo = restore(rig, &b, selection(&key, &[], false));
         assert_eq!((state(rig), at(rig, "db")), (earlier.clone(), db));
@@ -244,7 +253,7 @@ fn an_open_file_refuses_the_reservation_and_a_changed_one_the_restore() {
         );
         reserve(&b, &chosen).unwrap();
         // As a coordinator of an earlier release would allow.
-        rig.co().fs().truncate(at(rig, "db/a"), 77).unwrap();
+        rig.co().fs().sizes().truncate(at(rig, "db/a"), 77).unwrap();
         assert!(for_task(&b, Request::Replace(chosen)).unwrap_err().message.contains("have changed"));
         assert_eq!(contents(rig, "db/a").len(), 77);
     });
@@ -304,10 +313,7 @@ fn a_driver_that_was_replaced_changes_nothing() {
             b.call(create(rig.co().fs().root(), &format!(".csv-task-{}-0", TASK.id))).errno,
             libc::ECANCELED
         );
-        assert_eq!(
-            (state(rig).len(), contents(rig, "f").len(), crate::snapshot_count(rig.co())),
-            (1, 20, Some(1))
-        );
+        assert_eq!((state(rig).len(), contents(rig, "f").len(), rig.co().snapshot_count()), (1, 20, Some(1)));
     });
 }
 

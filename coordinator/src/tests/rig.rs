@@ -2,7 +2,7 @@
 
 pub(crate) use super::node::*;
 
-use crate::hidden::{HiddenFs, MountError};
+use crate::backing::{BackingFs, MountError};
 use crate::{Coordinator, FsKind, Limits, Options};
 use csv_types::task::Query;
 use csv_types::{Epoch, FileId, NodeId};
@@ -47,6 +47,30 @@ pub(crate) struct Rig {
     /// That of the last coordinator.
     pub(crate) epoch: u64,
     _dir: tempfile::TempDir,
+}
+
+pub(crate) fn options() -> Options {
+    Options {
+        volume_name: "vol".to_owned(),
+        volume_id: uuid::Uuid::from_u128(7),
+        epoch: Epoch(1),
+        read_only: false,
+        unsynced_lost: false,
+        lease_ms: 5000,
+        recall_ms: 1000,
+        limits: Limits::default(),
+        nodes: vec![(N1, "n1".to_owned()), (N2, "n2".to_owned()), (N3, "n3".to_owned())],
+        gone: Vec::new(),
+        redirect_all: false,
+        redirect_nodes: Vec::new(),
+        maintenance: false,
+        own_node: N1,
+        on_event: Arc::new(|_, _| ()),
+        has_reservations: true,
+        fence: Arc::new(|_| true),
+        confirm: Arc::new(|| true),
+        tasks: Arc::new(|_, _, _| None),
+    }
 }
 
 pub(crate) fn on_each_fs(test: impl Fn(&mut Rig)) {
@@ -117,7 +141,7 @@ impl Rig {
         let flags = u32::from_be_bytes(*self.read_lun(0, 4096)[216..].first_chunk().unwrap()) | added;
         let write = format!("write -d features_incompat {flags}");
         run("xfs_db", &["-x", "-c", "sb 0", "-c", &write, self.device.to_str().unwrap()]);
-        HiddenFs::mount(&self.device, self.kind, false).map(drop)
+        BackingFs::mount(&self.device, self.kind, false).map(drop)
     }
 
     /// Starts the next coordinator.
@@ -128,10 +152,10 @@ impl Rig {
 
     /// The file system without a coordinator. A former one of this process may take a moment to let
     /// go of the device.
-    pub(crate) fn mount(&self) -> HiddenFs {
+    pub(crate) fn mount(&self) -> BackingFs {
         let deadline = Instant::now() + WAIT;
         loop {
-            match HiddenFs::mount(&self.device, self.kind, false) {
+            match BackingFs::mount(&self.device, self.kind, false) {
                 Ok(fs) => return fs,
                 Err(MountError::InUseHere { .. }) if Instant::now() < deadline => {
                     std::thread::yield_now();
@@ -141,23 +165,16 @@ impl Rig {
         }
     }
 
-    fn options(&self) -> Options {
+    pub(crate) fn options(&self) -> Options {
         let (events, fences) = (Arc::clone(&self.events), Arc::clone(&self.fences));
         Options {
-            volume_name: "vol".to_owned(),
-            volume_id: uuid::Uuid::from_u128(7),
             epoch: Epoch(self.epoch),
-            read_only: false,
-            unsynced_lost: false,
+
             lease_ms: self.lease_ms,
             recall_ms: self.recall_ms,
             limits: self.limits,
-            nodes: vec![(N1, "n1".to_owned()), (N2, "n2".to_owned()), (N3, "n3".to_owned())],
             gone: self.gone.clone(),
-            redirect_all: false,
-            redirect_nodes: Vec::new(),
-            maintenance: false,
-            own_node: N1,
+
             on_event: Arc::new(move |kind, message| {
                 events.0.lock().push((kind.to_owned(), message));
                 events.1.notify_all();
@@ -186,6 +203,7 @@ impl Rig {
                 let confirms = Arc::clone(&self.confirms);
                 move || confirms.load(Ordering::SeqCst)
             }),
+            ..options()
         }
     }
 
@@ -195,7 +213,7 @@ impl Rig {
 
     /// A file's lock. Each task that holds it or waits for it has one more reference to it.
     pub(crate) fn lock_of(&self, file: FileId) -> Arc<RwLock<()>> {
-        Arc::clone(&self.co().core.lock().file(file).lock)
+        self.co().state.locks.lock_of(file)
     }
 
     pub(crate) fn node(&self, node: NodeId) -> Arc<Node> {

@@ -293,7 +293,7 @@ fn after_a_crash_the_logical_size_counts_and_is_settled() {
         assert_eq!(b.size(file), 77);
         b.write(file, 77, vec![1; 3]);
         assert_eq!(b.size(file), 80);
-        assert_eq!(rig.co().fs().logical_size(file).unwrap(), None);
+        assert_eq!(rig.co().fs().sizes().logical_size(file).unwrap(), None);
         assert_eq!(b.read(file, 0, 100), [vec![0; 77], vec![1; 3]].concat());
     });
 }
@@ -312,7 +312,7 @@ fn too_many_calls_and_opens_are_refused() {
         let locks: Vec<u64> = (0..5)
             .map(|owner| {
                 let call = b.start(lock(file, owner, libc::F_WRLCK, true));
-                wait_until(|| rig.co().core.lock().lock_calls.values().any(|at| at.id == call));
+                wait_until(|| rig.co().state.lock().locks.calls.values().any(|at| at.id == call));
                 call
             })
             .collect();

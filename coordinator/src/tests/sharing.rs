@@ -1,4 +1,4 @@
-//! Files that share blocks: direct writes never reach another file. The four rules are those of `crate::sharing`.
+//! Files that share blocks: direct writes never reach another file. The four rules are those of `crate::snapshots`.
 
 use super::rig::*;
 use crate::FsKind;
@@ -54,7 +54,7 @@ pub(super) fn clone(node: &Node, source: &str, target: &str) -> Result<Reply, Re
 
 pub(super) fn at(rig: &Rig, path: &str) -> FileId {
     let fs = rig.co().fs();
-    path.split('/').fold(fs.root(), |dir, name| id(&fs.lookup(dir, name.as_bytes()).unwrap()))
+    path.split('/').fold(fs.root(), |dir, name| id(&fs.names().lookup(dir, name.as_bytes()).unwrap()))
 }
 
 pub(super) fn contents(rig: &Rig, path: &str) -> Vec<u8> {
@@ -92,7 +92,7 @@ pub(super) fn write_directly(
 }
 
 pub(super) fn places(rig: &Rig, file: FileId, range: ByteRange) -> Vec<u64> {
-    let extents = rig.co().fs().map(file, range).unwrap();
+    let extents = rig.co().fs().space().map(file, range).unwrap();
     extents
         .iter()
         .flat_map(|e| (0..e.len / BLOCK).map(|block| e.lun_offset.unwrap().0 + block * BLOCK))
@@ -120,7 +120,7 @@ fn snapshots_move_together_and_the_image_stays_in_place() {
         for name in ["s1", "s2", "s3"] {
             snapshot(&b, name, &["f"]);
         }
-        assert_eq!(crate::snapshot_count(rig.co()), Some(3));
+        assert_eq!(rig.co().snapshot_count(), Some(3));
         assert!(is_shared(&b.granted(file, 0, BLOCK, Access::Read), 0), "shared blocks are read directly");
         write_directly(rig, &b, (file, &mut data), MIB + BLOCK, 0xee);
         assert_eq!(places(rig, file, all), home);
@@ -192,9 +192,9 @@ fn rule_1_a_deleted_snapshot_keeps_the_blocks_that_a_node_reads() {
         b.returns.store(false, Ordering::SeqCst);
         ask(&a, &Request::Delete(key)).unwrap();
         let recall = b.wait_recall();
-        assert_eq!(rig.co().fs().orphans(), [copy]);
+        assert_eq!(rig.co().fs().orphans().all(), [copy]);
         b.give_back(&recall);
-        wait_until(|| rig.co().fs().orphans().is_empty());
+        wait_until(|| rig.co().fs().orphans().all().is_empty());
         wait_private(rig, at(rig, "f"));
     });
 }
@@ -205,7 +205,7 @@ fn rule_2_a_private_block_does_not_move_when_the_coordinator_writes_it() {
         let b = rig.node(N2);
         let (file, _) = image(&b, "f", MIB);
         let fs = rig.co().fs();
-        csv_lun::sys::set_cow_extent_bytes(fs.lent(file).unwrap(), 128 << 10).unwrap();
+        csv_lun::sys::set_cow_extent_bytes(fs.direct_file(file).unwrap(), 128 << 10).unwrap();
         let key = snapshot(&b, "s", &["f"]);
         b.write(file, 0, vec![0xee; 4096]);
         ask(&b, &Request::Delete(key)).unwrap();
@@ -214,7 +214,7 @@ fn rule_2_a_private_block_does_not_move_when_the_coordinator_writes_it() {
         b.granted(file, neighbours.start, neighbours.len(), Access::Write);
         let granted = places(rig, file, neighbours);
         let data = csv_lun::AlignedBuf::new(31 * 4096);
-        rustix::io::pwrite(fs.lent(file).unwrap(), &data, BLOCK).unwrap();
+        rustix::io::pwrite(fs.direct_file(file).unwrap(), &data, BLOCK).unwrap();
         assert_eq!(places(rig, file, neighbours), granted);
     });
 }
@@ -245,10 +245,10 @@ fn rule_3_holds_for_a_read_grant_and_for_the_coordinators_own_writes() {
             clone(&b, "f", "g").unwrap();
             let fs = rig.co().fs();
             // Not committed, like a request of the coordinator's own node.
-            fs.truncate(at(rig, "g"), 0).unwrap();
+            fs.sizes().truncate(at(rig, "g"), 0).unwrap();
             match change {
                 "write" => fs.write(file, 0, &[0xee; 4096]).unwrap(),
-                "truncate" => fs.truncate(file, 100).unwrap(),
+                "truncate" => fs.sizes().truncate(file, 100).unwrap(),
                 "punch" => fs.fallocate(file, punch, 100, BLOCK).unwrap(),
                 _ => {
                     let grant = b.granted(file, 0, BLOCK, Access::Read);

@@ -50,7 +50,7 @@ fn a_restore_and_a_clone_report_progress_and_survive_a_move() {
         let restore = Request::Restore { key: snapshot(&b, "s", &["f"]), paths: Vec::new() };
         let clone = Request::Clone { source: ".snapshots/s/f".into(), target: "g".into() };
         b.write(file, 0, vec![0xee; 10]);
-        let _suspended = rig.co().sharing.suspend();
+        let _suspended = rig.co().parts.turns.suspend();
         for (request, job) in [(&restore, 1), (&clone, 2), (&restore, 1)] {
             assert_eq!(poll(&b, request, job), Ok(Reply::Working { percent: 0 }));
         }
@@ -71,7 +71,7 @@ fn a_restore_names_the_snapshot_that_is_in_its_way() {
         let b = rig.node(N2);
         image(&b, "f", MIB);
         let restore = Request::Restore { key: snapshot(&b, "old", &["f"]), paths: Vec::new() };
-        let (suspended, (key, request)) = (rig.co().sharing.suspend(), begin("new", &["f"], false));
+        let (suspended, (key, request)) = (rig.co().parts.turns.suspend(), begin("new", &["f"], false));
         ask(&b, &request).unwrap();
         let refusal = ask(&b, &restore).unwrap_err();
         assert!(refusal.to_string().contains("is in progress"), "{refusal}");
@@ -87,7 +87,7 @@ fn a_restore_notices_a_snapshot_that_is_still_paused() {
         let b = rig.node(N2);
         let file = image(&b, "f", MIB).0;
         let restore = Request::Restore { key: snapshot(&b, "old", &["f"]), paths: Vec::new() };
-        let (_suspended, (key, request)) = (rig.co().sharing.suspend(), begin("new", &["f"], true));
+        let (_suspended, (key, request)) = (rig.co().parts.turns.suspend(), begin("new", &["f"], true));
         ask(&b, &request).unwrap();
         let lock = rig.lock_of(file);
         let references = Arc::strong_count(&lock);
@@ -104,7 +104,7 @@ fn unfinished_snapshots_delay_no_writer_and_appear_only_on_request() {
     on_xfs(|rig| {
         let b = rig.node(N2);
         let (file, mut data) = image(&b, "f", 4 * MIB);
-        let suspended = rig.co().sharing.suspend();
+        let suspended = rig.co().parts.turns.suspend();
         let [deleted, _abandoned, first, second] = [0xe1, 0xe2, 0xe3, 0xe4].map(|byte| {
             let ((key, request), before) = (begin(&format!("s{byte}"), &["f"], false), data.clone());
             ask(&b, &request).unwrap();
@@ -120,7 +120,7 @@ fn unfinished_snapshots_delay_no_writer_and_appear_only_on_request() {
             assert!(matches!(follow(&b, &Request::Finish(key.clone()), 1), Reply::Taken(_)));
             assert!(contents(rig, &format!(".snapshots/{}/f", key.name)) == expected);
         }
-        assert_eq!(crate::snapshot_count(rig.co()), Some(2));
+        assert_eq!(rig.co().snapshot_count(), Some(2));
     });
 }
 
@@ -154,15 +154,15 @@ fn a_cancelled_call_publishes_nothing() {
     on_xfs(|rig| {
         let (b, fs) = (rig.node(N2), rig.co().fs());
         image(&b, "f", BLOCK);
-        let (suspended, (key, request)) = (rig.co().sharing.suspend(), begin("s", &["f"], false));
+        let (suspended, (key, request)) = (rig.co().parts.turns.suspend(), begin("s", &["f"], false));
         ask(&b, &request).unwrap();
         let call_id = b.start(op(&Request::Finish(key)));
         b.send(csv_proto::client_message::Body::Cancel(csv_proto::Cancel { call_id }));
         drop(suspended);
         assert_eq!(b.finish(call_id).errno, libc::EINTR);
-        let workspace = id(&fs.internal_lookup(fs.csvfs_dir(), b"copies").unwrap());
-        wait_until(|| fs.readdir(workspace, 0, 4096).unwrap().entries.len() == 2);
-        assert_eq!(crate::snapshot_count(rig.co()), Some(0));
+        let workspace = id(&fs.names().internal_lookup(fs.csvfs_dir(), b"copies").unwrap());
+        wait_until(|| fs.names().readdir(workspace, 0, 4096).unwrap().entries.len() == 2);
+        assert_eq!(rig.co().snapshot_count(), Some(0));
     });
 }
 
@@ -170,9 +170,9 @@ fn a_cancelled_call_publishes_nothing() {
 fn a_tree_that_keeps_growing_is_refused() {
     on_xfs(|rig| {
         let (b, fs) = (rig.node(N2), rig.co().fs());
-        let top = id(&fs.mkdir(fs.root(), b"d", 0o755).unwrap());
+        let top = id(&fs.names().mkdir(fs.root(), b"d", 0o755).unwrap());
         let locked_directory = |number: u8| {
-            let dir = id(&fs.mkdir(top, number.to_string().as_bytes(), 0o755).unwrap());
+            let dir = id(&fs.names().mkdir(top, number.to_string().as_bytes(), 0o755).unwrap());
             rig.lock_of(dir).try_write_owned().unwrap()
         };
         let mut held = locked_directory(0);
@@ -205,21 +205,21 @@ fn a_fragmented_file_is_freed_in_steps_across_a_move() {
         let key = snapshot(&b, "s", &["f"]);
         clone(&b, "f", "kept").unwrap();
         ask(&b, &Request::Restore { key: key.clone(), paths: Vec::new() }).unwrap();
-        wait_until(|| !rig.co().fs().is_orphan(replaced));
-        let (files, _suspended) = ([at(rig, "f"), at(rig, ".snapshots/s/f")], rig.co().sharing.suspend());
+        wait_until(|| !rig.co().fs().orphans().contains(replaced));
+        let (files, _suspended) = ([at(rig, "f"), at(rig, ".snapshots/s/f")], rig.co().parts.turns.suspend());
         b.ok(b.unlink("f"));
         ask(&b, &Request::Delete(key)).unwrap();
         for file in files {
             wait_until(|| rig.co().fs().attr(file).is_err());
-            assert!(rig.co().fs().is_orphan(file));
+            assert!(rig.co().fs().orphans().contains(file));
             let open = Op::Open(Open { file: Some(file.into()), handle: 99, ..Open::default() });
             assert_eq!(b.call(open).errno, libc::ESTALE);
         }
         // A crash during a rename can leave an orphan that still has its name.
-        rig.co().fs().orphan_keep(at(rig, "kept")).unwrap();
+        rig.co().fs().orphans().link(at(rig, "kept")).unwrap();
         drop(b);
         hand_over(rig);
-        wait_until(|| rig.co().fs().orphans().is_empty());
+        wait_until(|| rig.co().fs().orphans().all().is_empty());
         assert!(contents(rig, "kept") == data);
     });
 }
@@ -286,13 +286,13 @@ fn a_volume_holds_and_lists_its_maximum_of_snapshots() {
         for number in 0..SNAPSHOTS_MAX - 2 {
             let name =
                 if number < INTACT { format!("intact{number}") } else { format!("damaged{number:0100}") };
-            let dir = id(&fs.mkdir(all, name.as_bytes(), 0o755).unwrap());
+            let dir = id(&fs.names().mkdir(all, name.as_bytes(), 0o755).unwrap());
             if number < INTACT {
                 fs.reflinks().set_snapshot_record(dir, record.replace("first", &name).as_bytes()).unwrap();
             }
         }
         snapshot(&b, "last", &["f"]);
-        assert_eq!(crate::snapshot_count(rig.co()), Some(16_384));
+        assert_eq!(rig.co().snapshot_count(), Some(16_384));
         assert_eq!(ask(&b, &begin("more", &["f"], false).1).unwrap_err().kind, RefusalKind::Full);
         let pages = list_pages(&b, "");
         assert!(pages.len() > 2 && pages[0].1 > 4000, "{pages:?}");
@@ -308,7 +308,7 @@ fn many_files_are_listed_in_pages_and_too_many_are_refused() {
     on_xfs(|rig| {
         let (b, fs) = (rig.node(N2), rig.co().fs());
         let file = image(&b, "f", 1).0;
-        let link = |name: String| assert!(fs.link(file, fs.root(), name.as_bytes()).is_ok());
+        let link = |name: String| assert!(fs.names().link(file, fs.root(), name.as_bytes()).is_ok());
         (1..2200).for_each(|number| link(format!("{number:0250}")));
         let key = snapshot(&b, "s", &[""]);
         let page = |skip| ask(&b, &Request::Files { key: key.clone(), skip }).unwrap();

@@ -40,9 +40,9 @@ fn a_directory_keeps_its_owners_modes_times_links_and_attributes() {
         let (dir, (file, data)) = (mkdir(&b, "vm"), image(&b, "f", 5000));
         image(&b, "other", 10);
         b.ok(rename(&b, "f", Some(dir.into()), "disk"));
-        fs.link(file, dir, b"alias").unwrap();
-        fs.symlink(dir, b"link", b"disk").unwrap();
-        fs.setxattr(file, b"user.note", b"x", 0, false).unwrap();
+        fs.names().link(file, dir, b"alias").unwrap();
+        fs.names().symlink(dir, b"link", b"disk").unwrap();
+        fs.xattrs().setxattr(file, b"user.note", b"x", 0, false).unwrap();
         fs.setattr(file, &SetAttr { uid: Some(7), gid: Some(8), mode: Some(0o640), ..SetAttr::default() })
             .unwrap();
         snapshot(&b, "s", &["vm"]);
@@ -53,11 +53,11 @@ fn a_directory_keeps_its_owners_modes_times_links_and_attributes() {
             assert_eq!(seen(copy), seen(source), "{path}");
         }
         assert!(contents(rig, ".snapshots/s/vm/alias") == data);
-        assert_eq!(fs.getxattr(at(rig, ".snapshots/s/vm/disk"), b"user.note").unwrap(), b"x");
-        assert_eq!(fs.readlink(at(rig, ".snapshots/s/vm/link")).unwrap(), b"disk");
-        assert!(fs.lookup(at(rig, ".snapshots/s"), b"other").is_err());
+        assert_eq!(fs.xattrs().getxattr(at(rig, ".snapshots/s/vm/disk"), b"user.note").unwrap(), b"x");
+        assert_eq!(fs.names().readlink(at(rig, ".snapshots/s/vm/link")).unwrap(), b"disk");
+        assert!(fs.names().lookup(at(rig, ".snapshots/s"), b"other").is_err());
         snapshot(&b, "whole", &[""]);
-        assert!(fs.lookup(at(rig, ".snapshots/whole"), b".snapshots").is_err());
+        assert!(fs.names().lookup(at(rig, ".snapshots/whole"), b".snapshots").is_err());
     });
 }
 
@@ -116,7 +116,7 @@ fn wrong_requests_are_refused_and_leave_nothing() {
     on_xfs(|rig| {
         let b = rig.node(N2);
         image(&b, "f", BLOCK);
-        rig.co().fs().symlink(rig.co().fs().root(), b"up", b"..").unwrap();
+        rig.co().fs().names().symlink(rig.co().fs().root(), b"up", b"..").unwrap();
         let key = snapshot(&b, "s", &["f"]);
         for (name, path, kind) in [
             ("s", "f", RefusalKind::Conflict),
@@ -170,8 +170,8 @@ fn a_snapshot_that_a_crash_interrupts_is_reported_and_removed() {
         assert_eq!(finish(&b, &key).unwrap_err().kind, RefusalKind::Interrupted);
         assert_eq!(finish(&b, &done).unwrap().bytes, MIB);
         let fs = rig.co().fs();
-        let workspace = id(&fs.internal_lookup(fs.csvfs_dir(), b"copies").unwrap());
-        wait_until(|| fs.readdir(workspace, 0, 4096).unwrap().entries.len() == 2);
+        let workspace = id(&fs.names().internal_lookup(fs.csvfs_dir(), b"copies").unwrap());
+        wait_until(|| fs.names().readdir(workspace, 0, 4096).unwrap().entries.len() == 2);
     });
 }
 
@@ -263,6 +263,6 @@ fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
         for name in ["a", "b", "c", "d", "missing", ".."] {
             ask(&b, &Request::DeleteDamaged { name: name.into() }).unwrap();
         }
-        assert_eq!((list(&b).len(), crate::snapshot_count(rig.co())), (2, Some(2)));
+        assert_eq!((list(&b).len(), rig.co().snapshot_count()), (2, Some(2)));
     });
 }

@@ -80,23 +80,32 @@ fn nothing_hangs_and_nothing_is_left_behind() {
         });
         assert!(nodes.iter().all(|node| !node.was_revoked()), "seed {seed}");
         let deadline = std::time::Instant::now() + WAIT;
-        while !rig.co().fs().orphans().is_empty() {
-            assert!(std::time::Instant::now() < deadline, "seed {seed}: {:?}", rig.co().fs().orphans());
+        while !rig.co().fs().orphans().all().is_empty() {
+            assert!(std::time::Instant::now() < deadline, "seed {seed}: {:?}", rig.co().fs().orphans().all());
             std::thread::yield_now();
         }
         rig.co().stop().unwrap();
-        let core = rig.co().core.lock();
-        assert!(!core.table.files().any(|file| core.table.has_grants(file)), "seed {seed}: {:?}", core.table);
+        let core = rig.co().state.lock();
+        assert!(
+            !core.layouts.table.files().any(|file| core.layouts.table.has_grants(file)),
+            "seed {seed}: {:?}",
+            core.layouts.table
+        );
         drop(core);
         // Recalling an end-of-file right starts a task that settles the file. It may still hold its guard.
         let deadline = std::time::Instant::now() + WAIT;
-        while rig.co().core.lock().table.files().next().is_some() {
-            assert!(std::time::Instant::now() < deadline, "seed {seed}: {:?}", rig.co().core.lock().table);
+        while rig.co().state.lock().layouts.table.files().next().is_some() {
+            assert!(
+                std::time::Instant::now() < deadline,
+                "seed {seed}: {:?}",
+                rig.co().state.lock().layouts.table
+            );
             std::thread::yield_now();
         }
-        let core = rig.co().core.lock();
+        let core = rig.co().state.lock();
+        assert!(core.opens.files().all(|(_, open)| open.count == 0), "seed {seed}: {:?}", core.opens);
         let busy: Vec<_> =
-            core.files.values().filter(|s| s.opens > 0 || s.eof.is_some() || s.mapping > 0).collect();
+            core.layouts.files().filter(|(_, s)| s.eof.is_some() || !s.mapping.is_empty()).collect();
         assert!(busy.is_empty(), "seed {seed}: {busy:?}");
         drop(core);
         drop(nodes);

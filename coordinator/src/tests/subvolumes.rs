@@ -36,7 +36,7 @@ fn every_file_of_a_subvolume_has_its_project_and_no_other_file_has() {
         let (_, data) = image(&b, "f", MIB);
         put(&b, "A", None).and(put(&b, "B", None)).unwrap();
         clone(&b, "f", "A/f").and(clone(&b, "A", "B/tree")).and(clone(&b, "A/f", "g")).unwrap();
-        rig.co().fs().symlink(at(rig, "A"), b"link", b"f").unwrap();
+        rig.co().fs().names().symlink(at(rig, "A"), b"link", b"f").unwrap();
         let key = snapshot(&b, "s", &[""]);
         ask(&b, &snapshot::Request::Restore { key, paths: Vec::new() }).unwrap();
         drop(b);

@@ -85,10 +85,8 @@ impl Meter {
 impl VolumeClient {
     /// Notes the volume's space if it is mounted here. That may wait for the LUN, which a report must not.
     pub(crate) fn look_at_space(&self) {
-        let stat = self
-            .reach
-            .owner()
-            .and_then(|owner| Some((owner.fs().statfs().ok()?, csv_coordinator::snapshot_count(&owner))));
+        let stat =
+            self.reach.owner().and_then(|owner| Some((owner.fs().statfs().ok()?, owner.snapshot_count())));
         *self.meter.space.lock() = stat.map(|(stat, snapshots)| {
             let block_bytes = u64::from(stat.frsize);
             Space { size_bytes: stat.blocks * block_bytes, free_bytes: stat.bavail * block_bytes, snapshots }

@@ -1,4 +1,4 @@
-//! The way from this node to the blocks that it was lent.
+//! The way from this node to the blocks that it was part.
 //!
 //! ```text
 //!            close                 files                 close                 device
@@ -10,7 +10,7 @@
 //! being mounted or unmounted there is no way, and this node's data operations wait ([`Reach::is_closed`]);
 //! those of the other nodes go on. Only orders change the way (`role.rs`, `takeover.rs`), one at a time.
 
-use csv_coordinator::{Coordinator, Lent};
+use csv_coordinator::{Coordinator, GrantedBytes};
 use csv_layout::cache::Segment;
 use csv_lun::Place;
 use csv_types::{FileId, LunOffset};
@@ -55,16 +55,16 @@ impl Spot {
     }
 }
 
-impl From<&Lent> for Spot {
-    fn from(lent: &Lent) -> Spot {
-        Spot { file: lent.file, offset: lent.range.start, at: lent.at }
+impl From<&GrantedBytes> for Spot {
+    fn from(part: &GrantedBytes) -> Spot {
+        Spot { file: part.file, offset: part.range.start, at: part.at }
     }
 }
 
 /// The way through the owner's file system, without waiting for the disk; `None` when the file has to be
 /// opened first.
 pub(crate) fn through_file_now(coordinator: &Coordinator, spot: Spot) -> Option<Place> {
-    let file = coordinator.fs().lent_now(spot.file)?;
+    let file = coordinator.fs().direct_file_if_open(spot.file)?;
     Some(Place::in_file(spot.at, file, spot.offset))
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn through_file_now(coordinator: &Coordinator, spot: Spot) -> Option<
 /// # Errors
 /// ESTALE when the file is gone; else as open(2).
 pub(crate) fn through_file(coordinator: &Coordinator, spot: Spot) -> Result<Place, Errno> {
-    Ok(Place::in_file(spot.at, coordinator.fs().lent(spot.file)?, spot.offset))
+    Ok(Place::in_file(spot.at, coordinator.fs().direct_file(spot.file)?, spot.offset))
 }
 
 impl Reach {

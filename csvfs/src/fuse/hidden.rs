@@ -296,7 +296,7 @@ impl Hidden {
             return None;
         }
         let guard = owner.coordinator.block_begin(right, range.start, range.len(), write).ok()?;
-        let [lent] = guard.lent() else { return None };
+        let [lent] = guard.parts() else { return None };
         let spot = Spot::from(lent);
         let place = through_file_now(&owner.coordinator, spot.begin_at(range.start / block * block))?;
         // An exclusive right reaches to the end of a block, where the file may have ended before.
@@ -351,7 +351,7 @@ impl Owner {
         let asked = ByteRange::at(offset, len as u64);
         let guard = self.coordinator.block_begin(right, offset, asked.len(), false)?;
         let mut data = vec![0; len];
-        for lent in guard.lent() {
+        for lent in guard.parts() {
             // What is lent may end within a block, where the file ends.
             let wide = ByteRange::at(lent.at.0, lent.range.len()).align_out(FS_BLOCK_BYTES);
             let part = wide.intersect(&asked);
@@ -375,7 +375,7 @@ impl Owner {
         }
         // Before the check: a write that had to wait may have lost its right meanwhile.
         let guard = self.coordinator.block_begin(right, offset, data.len() as u64, true)?;
-        for lent in guard.lent() {
+        for lent in guard.parts() {
             let from = usize::try_from(lent.at.0 - offset).map_err(|_| Errno::INVAL)?;
             let len = usize::try_from(lent.range.len()).map_err(|_| Errno::INVAL)?;
             let mut buf = self.client.bufs.get(len);

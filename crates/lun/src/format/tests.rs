@@ -55,7 +55,7 @@ fn a_format_that_only_blkid_knows_needs_force() {
 }
 
 #[test]
-fn ext4_volume_on_a_block_device_mounts_and_has_no_unlendable_features() {
+fn ext4_volume_on_a_block_device_mounts_and_has_no_ungrantable_features() {
     let device = LoopDevice::new(EXT4_LUN_BYTES_MIN, 512);
     let mut steps = Vec::new();
     let label = create_volume(&request(device.path(), FsKind::Ext4), &mut |s| steps.push(s.to_string()));

@@ -1,0 +1,51 @@
+//! Makes the coordinator's view of a file current, and its changes safe, while nodes hold layouts and leases of it.
+//!
+//! Locks are taken in this order, and within each kind by ascending file ID: directory locks, guards, file locks, the core's lock.
+
+mod copies;
+mod guards;
+mod holders;
+mod orphans;
+mod sizes;
+mod turns;
+mod writers;
+
+pub(crate) use copies::{PendingCopies, PendingCopy};
+pub(crate) use guards::{Guard, Guards};
+pub(crate) use holders::Holders;
+pub(crate) use orphans::Orphans;
+pub(crate) use sizes::Sizes;
+pub(crate) use turns::Turns;
+pub(crate) use writers::Writers;
+
+use crate::backing::BackingFs;
+use crate::state::State;
+use std::sync::Arc;
+
+/// The services of this layer. Each is a handle, of which the upper layers clone the ones that they use.
+pub(crate) struct Coherence {
+    pub(crate) state: Arc<State>,
+    pub(crate) fs: Arc<BackingFs>,
+    pub(crate) copies: Arc<PendingCopies>,
+    pub(crate) turns: Turns,
+    pub(crate) guards: Guards,
+    pub(crate) holders: Holders,
+    pub(crate) sizes: Sizes,
+    pub(crate) orphans: Orphans,
+    pub(crate) writers: Writers,
+}
+
+impl Coherence {
+    pub(crate) fn new(state: Arc<State>, fs: Arc<BackingFs>) -> Coherence {
+        let (copies, turns, holders) =
+            (Arc::<PendingCopies>::default(), Turns::new(), Holders { state: state.clone() });
+        let guards = Guards { state: state.clone(), fs: fs.clone(), copies: copies.clone() };
+        let sizes =
+            Sizes { state: state.clone(), fs: fs.clone(), guards: guards.clone(), holders: holders.clone() };
+        let orphans =
+            Orphans { state: state.clone(), fs: fs.clone(), guards: guards.clone(), turns: turns.clone() };
+        let writers =
+            Writers { state: state.clone(), fs: fs.clone(), holders: holders.clone(), sizes: sizes.clone() };
+        Coherence { state, fs, copies, turns, guards, holders, sizes, orphans, writers }
+    }
+}

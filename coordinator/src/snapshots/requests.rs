@@ -1,0 +1,87 @@
+//! Decodes a request about snapshots or clones, runs it, and encodes the reply.
+
+use super::Snapshots;
+use super::runner::Caller;
+use super::{Catalog, Error, Result, Subvolumes, clone, compaction, compare, restore, taking, usage};
+use crate::request::Call;
+use crate::request::Done;
+use crate::request::Fail;
+use csv_proto::{Data, SnapshotCall, reply};
+use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request, Selection};
+use rustix::io::Errno;
+
+pub(crate) async fn serve(service: &Snapshots, call: &Call, op: SnapshotCall) -> Result<Done, Fail> {
+    let Envelope { request, job, task } =
+        serde_json::from_slice(&op.request_json).map_err(|_| Errno::NOSYS)?;
+    let reply = match run(Caller { service, call, job, task }, request).await {
+        Ok(reply) => reply,
+        Err(Error::Refused(refusal)) => Reply::Refused(refusal),
+        Err(Error::Failed(fail)) if fail.errno == Errno::NOSPC => Reply::Refused(
+            RefusalKind::Full
+                .because("the volume or subvolume is full; grow it, or delete files or snapshots"),
+        ),
+        Err(Error::Failed(fail)) if fail.errno == Errno::STALE => {
+            Reply::Refused(RefusalKind::Interrupted.because("a file was removed meanwhile; try again"))
+        }
+        Err(Error::Failed(fail)) => return Err(fail),
+    };
+    let data = serde_json::to_vec(&reply).map_err(|_| Errno::INVAL)?.into();
+    Ok(reply::Body::Data(Data { data }).into())
+}
+
+async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
+    let Caller { service, call, .. } = caller;
+    let catalog = Catalog(service);
+    if !service.fs.reflinks().is_enabled()
+        && !matches!(request, Request::List { .. } | Request::Reserve { .. })
+    {
+        let lacking = if matches!(request, Request::Subvolumes { .. }) {
+            "have subvolumes"
+        } else if matches!(request, Request::Compact(_)) {
+            "compact files"
+        } else {
+            "share blocks"
+        };
+        let text = format!(
+            "volume {} cannot {lacking}, because it is ext4 or an XFS of an earlier release. Create a new volume, \
+             which uses XFS with reflink, and move the files there",
+            service.state.options.volume_name
+        );
+        return Err(RefusalKind::Unsupported.because(text).into());
+    }
+    // A release only ends a pause, which the check would lengthen.
+    if !request.is_read_only() && !matches!(request, Request::Release(_)) && call.applied.is_none() {
+        caller.check_driver(super::drivers::PATIENT)?;
+    }
+    match request {
+        Request::Subvolumes { request } => return Subvolumes(service).serve(request).await,
+        Request::Compact(step) => return compaction::run(service, &step).await.map(Reply::Compacted),
+        _ if call.applied.is_some() => {}
+        Request::Begin { label, from, hold, is_successor } => {
+            taking::begin(caller, *label, from, hold, is_successor).await?
+        }
+        Request::Release(key) => taking::release(service, &key).await?,
+        Request::Hold { key, is_held } => catalog.hold(&key, is_held).await?,
+        Request::Delete(key) => taking::delete(service, &key).await?,
+        Request::DeleteDamaged { name } => catalog.delete_damaged(&name).await?,
+        Request::Reserve { selection, files } => restore::reserve(caller, selection.as_ref(), files).await?,
+        Request::Replace(selection) => return restore::restore(caller, selection).await,
+        Request::Restore { key, paths } => {
+            return restore::restore(caller, Selection { key, paths, merges: true }).await;
+        }
+        Request::CheckRestore { key, paths } => {
+            restore::check(caller, &Selection { key, paths, merges: true }).await?
+        }
+        Request::Clone { source, target } => return clone::clone(caller, &source, &target).await,
+        Request::Finish(key) => return taking::finish(caller, &key).await,
+        Request::List { after, prefix, with_check, .. } => {
+            return catalog.list(after.as_deref(), &prefix, with_check);
+        }
+        Request::Usage(from) => return usage::measure(service, &from),
+        Request::Files { key, skip } => return catalog.files(&key, skip),
+        Request::Compare { old, new, offset } => {
+            return compare::compare(service, old.as_deref(), &new, offset).await;
+        }
+    }
+    Ok(Reply::Done)
+}
