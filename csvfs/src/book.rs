@@ -8,6 +8,7 @@
 //! A book that cannot be written any more is taken away. Then the open files end with this process.
 
 use anyhow::{Context, Result, bail};
+use csv_types::FileId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs::File;
@@ -257,6 +258,14 @@ fn parse(record: &[u8]) -> Option<(Key, Value)> {
     let kind = KINDS.into_iter().find(|kind| *kind as u64 == words[0])?;
     let (of, value) = words[1..].split_at(KEY_WORDS);
     Some((Key(kind, of.try_into().ok()?), value.try_into().ok()?))
+}
+
+pub(crate) fn of_file(kind: Kind, file: FileId) -> Key {
+    Key(kind, [file.ino, file.generation.into(), 0, 0])
+}
+
+pub(crate) fn file_of(ino: u64, generation: u64) -> FileId {
+    FileId { ino, generation: u32::try_from(generation).unwrap_or_default() }
 }
 
 #[cfg(test)]

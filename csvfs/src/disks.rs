@@ -4,10 +4,11 @@
 //! a recall, a stop of this node's I/O, a reclaim without layouts. Each disk has a thread, which never waits for the coordinator or for
 //! this mount while it has a table in force.
 
+use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::inode::Inode;
-use crate::client::layouts::Need;
-use crate::client::{VolumeClient, count};
+use crate::client::inode::requests::Need;
+use crate::client::state::count;
 use anyhow::{Context as _, Result};
 use csv_layout::Access;
 use csv_layout::cache::{Content, IoToken, Outcome, Segment};
@@ -24,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Layouts are asked for in pieces of so many bytes: a guest waits while the holes of one are filled.
 const ASKED_BYTES: u64 = 16 << 20;
 /// Extents in one direct table.
-const RUNS_MAX: usize = crate::client::layouts::PINNED_EXTENTS_MAX;
+const RUNS_MAX: usize = crate::client::layouts::maps::PINNED_EXTENTS_MAX;
 /// Before Linux 6.11 each flush of a guest becomes one for each run.
 const RUNS_FLUSHED_APART_MAX: usize = 64;
 
@@ -76,9 +77,10 @@ enum Obstacle {
 pub(crate) fn inherit(client: &Arc<VolumeClient>) -> Result<()> {
     for disk in disk::fall_back_all(&client.volume).context("attached disks may still write to the LUN")? {
         // Without the open file its loop device leads into a mount that has ended.
-        let image = client.handles.lock().values().map(|open| open.file).find(|file| file.ino == disk.inode);
+        let image =
+            client.files.handles.lock().values().map(|open| open.file).find(|file| file.ino == disk.inode);
         if let Some(inode) = image.and_then(|file| client.inodes.by_file(file)) {
-            client.note_written(&inode, &mut inode.io.lock());
+            client.layouts.note_written(&inode, &mut inode.io.lock());
             keep(client, inode, disk)?;
         }
     }
@@ -94,7 +96,7 @@ pub(crate) fn asked(
     inode: Arc<Inode>,
     is_attached: bool,
 ) -> std::io::Result<Offer> {
-    if is_attached && client.lost.bars_write(Caller::default(), inode.file) {
+    if is_attached && client.files.lost.bars_write(Caller::default(), inode.file) {
         return Err(Errno::NOLCK.into());
     }
     if is_attached
@@ -103,13 +105,13 @@ pub(crate) fn asked(
     {
         keep(client, inode, disk)?;
     }
-    Ok(Offer::new(client.modes.lun().as_deref(), client.is_fenced_first()))
+    Ok(Offer::new(client.modes.lun().as_deref(), client.lease.is_fenced_first()))
 }
 
 /// Answers [`disk::Image::would_be_direct`].
 pub(crate) fn offer_for(client: &VolumeClient, inode: &Arc<Inode>) -> Offer {
-    let offer = Offer::new(client.modes.lun().as_deref(), client.is_fenced_first());
-    let is_direct = !client.claim.is_barred() && client.modes.is_direct() && fits_a_table(client, inode);
+    let offer = Offer::new(client.modes.lun().as_deref(), client.lease.is_fenced_first());
+    let is_direct = !client.path.claim.is_barred() && client.modes.is_direct() && fits_a_table(client, inode);
     Offer { can_be_direct: offer.can_be_direct && is_direct, ..offer }
 }
 
@@ -119,7 +121,7 @@ fn fits_a_table(client: &VolumeClient, inode: &Arc<Inode>) -> bool {
     let size = inode.io.lock().size();
     while offset < size {
         let rest = ByteRange::new(offset, size);
-        if client.get_layout(Caller::default(), inode, Need::new(rest, Access::Read)).is_err() {
+        if client.layouts.get_layout(Caller::default(), inode, Need::new(rest, Access::Read)).is_err() {
             return false;
         }
         let extents = Vec::from_iter(inode.io.lock().cache.contents(rest));
@@ -188,15 +190,15 @@ impl Keeper {
     /// What has to hold of this node for as long as a table is in force.
     fn may_go_on(&self) -> Result<(), Obstacle> {
         let client = &self.client;
-        if client.claim.is_barred() {
+        if client.path.claim.is_barred() {
             Err(Obstacle::Mounted)
         } else if !client.modes.is_direct() {
             Err(Obstacle::Mode(client.modes.kind()))
-        } else if !client.lease_alive() {
+        } else if !client.lease.is_alive() {
             Err(Obstacle::NoLease)
-        } else if !client.is_fenced_first() {
+        } else if !client.lease.is_fenced_first() {
             Err(if client.chan.is_open() { Obstacle::NoFence } else { Obstacle::NoLease })
-        } else if client.lost.bars_write(Caller::default(), self.inode.file) {
+        } else if client.files.lost.bars_write(Caller::default(), self.inode.file) {
             Err(Obstacle::LockLost)
         } else if self.inode.io.lock().losses.is_untold() {
             Err(Obstacle::DataLost)
@@ -210,7 +212,7 @@ impl Keeper {
     fn may_begin(&self) -> Result<(), Obstacle> {
         self.may_go_on()?;
         // A write that went through csvfs and was repeated must not land over one of the kernel's (decision 024).
-        if self.client.has_doubts() { Err(Obstacle::Doubts) } else { Ok(()) }
+        if self.client.smb.has_unknown_outcomes() { Err(Obstacle::Doubts) } else { Ok(()) }
     }
 
     /// Keeps a direct table in force for as long as it may be, and returns why not longer.
@@ -224,16 +226,16 @@ impl Keeper {
         self.get_layouts()?;
         self.give_exclusive_back();
         self.get_layouts()?;
-        self.client.claim_lun();
+        self.client.path.claim_lun();
         let held = self.disk.prepare_direct().map_err(Obstacle::from).and_then(|()| self.hold());
         let (token, runs) = held.inspect_err(|_| self.fall_back())?;
         let ended = self.serve(device, &runs);
         self.client.attached.set_direct(&self.disk, false);
         self.fall_back();
         self.count();
-        self.client.end_io(&self.inode, token, false);
-        self.client.claim.take_back();
-        self.client.claim_lun();
+        self.client.layouts.end_io(&self.inode, token, false);
+        self.client.path.claim.take_back();
+        self.client.path.claim_lun();
         ended
     }
 
@@ -253,7 +255,7 @@ impl Keeper {
             self.may_go_on()?;
             self.disk.mend_fallback()?;
             let range = ByteRange::new(held, self.disk.bytes.min(held + ASKED_BYTES));
-            self.client.get_layout_as_is(&self.inode, range).map_err(Obstacle::Refused)?;
+            self.client.layouts.get_layout_as_is(&self.inode, range).map_err(Obstacle::Refused)?;
         }
     }
 
@@ -275,7 +277,7 @@ impl Keeper {
         for held in io.cache.held().into_iter().filter(|held| held.access == Access::Exclusive) {
             io.cache.give_back(held.range, &mut returns);
         }
-        self.client.send_returns(self.inode.file, &mut io, &returns);
+        self.client.layouts.send_returns(self.inode.file, &mut io, &returns);
     }
 
     /// Begins the one long write, and takes the claim on the LUN for it.
@@ -287,12 +289,13 @@ impl Keeper {
             &mut segments,
         );
         let (Outcome::Hit(token) | Outcome::HitRmw(token)) = outcome else { return Err(Obstacle::Recalled) };
-        let runs = runs_of(&segments)
-            .and_then(|runs| if self.client.claim.lend() { Ok(runs) } else { Err(Obstacle::NotClaimed) });
+        let runs = runs_of(&segments).and_then(|runs| {
+            if self.client.path.claim.lend() { Ok(runs) } else { Err(Obstacle::NotClaimed) }
+        });
         match runs {
             Ok(runs) => Ok((token, runs)),
             Err(obstacle) => {
-                self.client.end_io(&self.inode, token, false);
+                self.client.layouts.end_io(&self.inode, token, false);
                 Err(obstacle)
             }
         }
@@ -349,7 +352,7 @@ impl Keeper {
     fn count(&mut self) {
         let now = self.disk.counts().ok().filter(|_| !self.disk.is_gone());
         if now.is_none_or(|now| now.write_bytes != self.counted.write_bytes) {
-            self.client.note_written(&self.inode, &mut self.inode.io.lock());
+            self.client.layouts.note_written(&self.inode, &mut self.inode.io.lock());
         }
         let (Some(now), counts) = (now, &self.client.counts) else { return };
         let before = std::mem::replace(&mut self.counted, now);

@@ -14,6 +14,9 @@ use std::time::Duration;
 const EVENTS_MAX: usize = 2048;
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
+/// For the last events to reach their file.
+pub(crate) const LAST_EVENTS_WAIT: Duration = Duration::from_secs(1);
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Events {
@@ -45,7 +48,7 @@ impl Events {
         inner.seq += 1;
         let event = Event {
             seq: inner.seq,
-            unix_ms: crate::client::channel::unix_ms(),
+            unix_ms: crate::clock::unix_ms(),
             node: self.node,
             volume: self.volume.clone(),
             kind: kind.to_owned(),

@@ -3,24 +3,19 @@
 //! Serves `/ClusterStorage/<volume>` and, on the coordinator, everything that the other nodes need: the hidden
 //! mount of the file system, the control service, the SMB export. See docs/internals/architecture.md.
 
-mod admin;
 mod app;
 mod book;
 mod client;
+mod clock;
 mod disks;
 mod events;
-mod export;
 mod fuse;
-mod gate;
-mod health;
-mod heartbeat;
 mod in_order;
 mod link;
 mod panics;
 mod programs;
-mod role;
-mod successor;
-mod takeover;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 use anyhow::{Context, Result};
@@ -59,7 +54,7 @@ fn main() -> Result<()> {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info,fuser=off,h2=warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
-    if args.successor && !successor::wait(read_config(&args.config), &args.volume)? {
+    if args.successor && !app::successor::wait(read_config(&args.config), &args.volume)? {
         return Ok(());
     }
     // A successor reads it again: csvd may have written another one meanwhile.

@@ -3,8 +3,7 @@
 //! This thread must never wait for the LUN or the coordinator. The lease depends on it, and csvd recognizes a killed csvfs
 //! that hangs in the kernel by its main thread having exited.
 
-use super::App;
-use crate::admin;
+use super::{App, admin};
 use csv_pool::{Pool, Service};
 use csv_types::admin::Request;
 use std::sync::Arc;
@@ -35,7 +34,7 @@ pub(super) fn run(app: &Arc<App>) {
             if !is_stopping {
                 app.client.report_status();
             }
-            report_at = now + app.client.report_every();
+            report_at = now + app.client.lease.report_every();
         }
         if now >= job_at {
             csv_pool::retry_failed_starts();
@@ -56,7 +55,7 @@ pub(super) fn run(app: &Arc<App>) {
 }
 
 fn check_lun(app: &Arc<App>) {
-    app.client.look_at_path();
+    app.client.path.check_path();
     app.client.look_at_space();
     app.follow_mount_point();
 }
@@ -67,8 +66,8 @@ fn commit_journal(app: &Arc<App>) {
 }
 
 fn commit_files(app: &Arc<App>) {
-    app.client.commit_all();
-    if app.client.bufs.release_if_idle(BUFFERS_IDLE_S) {
+    app.client.syncer.commit_all();
+    if app.client.blocks.bufs.release_if_idle(BUFFERS_IDLE_S) {
         csv_lun::sys::release_free_memory();
     }
 }

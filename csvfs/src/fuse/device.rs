@@ -7,14 +7,16 @@
 //! csvd gives csvfs the /dev/fuse that it is to use, and keeps it too. So a connection outlives csvfs, and the next one goes on with it
 //! and with the book that tells what programs have open (decision 035).
 
+pub(crate) use crate::client::data::IO_BYTES_MAX;
+
 use super::abi::{self, InHeader};
 use super::handshake;
 use super::hidden::Hidden;
 use crate::book::Book;
 use crate::client::VolumeClient;
-use crate::client::lost_locks::BARRED;
-use crate::client::meta::Kernel;
-use crate::client::meter::Timed;
+use crate::client::cache::meta::Kernel;
+use crate::client::open::lost_locks::BARRED;
+use crate::client::state::meter::Timed;
 use crate::events::Events;
 use anyhow::{Context, Result, anyhow, bail};
 use csv_types::config::LocalConfig;
@@ -30,9 +32,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
-
-/// Largest read or write that the kernel sends, in bytes.
-pub(crate) const IO_BYTES_MAX: usize = 1 << 20;
 
 /// Between looks whether requests are answered, or taken again.
 const PAUSE: Duration = Duration::from_millis(1);

@@ -4,7 +4,7 @@
 use super::hidden::Hidden;
 use super::hot::{Holds, Hot};
 use super::slow::{Slow, WriteWhat};
-use crate::client::count;
+use crate::client::state::count;
 use csv_lun::{AlignedBuf, LunError};
 use csv_pool::Pool;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl Ends {
         match hot.holds {
             // Writes for other nodes never extend the file, so they cannot be void.
             Holds::Layout { inode, token } if hot.write && hot.for_other.is_none() => {
-                if !client.end_io(&inode, token, true) {
+                if !client.layouts.end_io(&inode, token, true) {
                     self.slow.write(hot.caller, inode, hot.buf, WriteWhat::plain(hot.offset, hot.len));
                     return false;
                 }
@@ -42,7 +42,7 @@ impl Ends {
         } else {
             device.reply(hot.unique, &hot.buf[hot.skip..hot.skip + hot.len]);
         }
-        client.bufs.put(hot.buf);
+        client.blocks.bufs.put(hot.buf);
         // What is done for another node counts there.
         if hot.for_other.is_none() {
             let counts = &client.counts;
@@ -64,16 +64,16 @@ impl Ends {
             if hot.write {
                 return self.hidden_write(hot.unique, nodeid, hot.offset, hot.len, hot.buf);
             }
-            client.bufs.put(hot.buf);
+            client.blocks.bufs.put(hot.buf);
             return self.hidden_read(hot.unique, nodeid, hot.offset, hot.len);
         }
         let Holds::Layout { inode, token } = hot.holds else { return };
-        client.end_io(&inode, token, false);
+        client.layouts.end_io(&inode, token, false);
         if hot.write {
             self.slow.write(hot.caller, inode, hot.buf, WriteWhat::plain(hot.offset, hot.len));
         } else {
             self.slow.read(hot.caller, inode, hot.offset, hot.len);
-            client.bufs.put(hot.buf);
+            client.blocks.bufs.put(hot.buf);
         }
     }
 
@@ -90,7 +90,7 @@ impl Ends {
             (self.hidden.clone(), self.slow.device.clone(), self.slow.client.clone());
         self.hidden_pool.run(move || {
             let outcome = hidden.write(nodeid, offset, &buf[..len]);
-            client.bufs.put(buf);
+            client.blocks.bufs.put(buf);
             match outcome {
                 Ok(()) => device.wrote(unique, len),
                 Err(errno) => device.error(unique, errno),

@@ -7,13 +7,13 @@
 use super::hidden::{Hidden, HiddenAttr};
 use super::zero_range::zeros_for;
 use crate::client::VolumeClient;
-use crate::client::attrs::{attr_of, with_own_writes};
+use crate::client::cache::attrs::{attr_of, with_own_writes};
+use crate::client::cache::meta::InDir;
 use crate::client::channel::{Caller, check};
 use crate::client::data::WriteAt;
-use crate::client::guest_claims::GuestClaims;
+use crate::client::data::sparse::{DISCARD_MODE, Sparse};
+use crate::client::data::trim::trim;
 use crate::client::inode::{Inode, ROOT};
-use crate::client::meta::InDir;
-use crate::client::sparse::{DISCARD_MODE, Sparse};
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use fuser::{
@@ -151,18 +151,12 @@ impl CsvFs {
         let file = found.as_ref().and_then(|attr| Some((proto::file_id(attr.file).ok()?, attr)));
         self.client.meta.named(asked, at.dir, at.name, outcome.as_ref().ok(), file);
         let attr = attr_of(&outcome?)?;
-        let inode = self.client.enter(&attr)?;
-        Ok(file_attr(&self.client.note(&inode, &with_own_writes(&inode, asked, attr))))
+        let inode = self.client.attrs.enter(&attr)?;
+        Ok(file_attr(&self.client.attrs.note(&inode, &with_own_writes(&inode, asked, attr))))
     }
 }
 
 const S_IFMT: u32 = 0o170_000;
-
-impl InDir<'_> {
-    fn wire(&self) -> (Option<proto::FileId>, bytes::Bytes) {
-        (Some(self.dir.into()), bytes::Bytes::copy_from_slice(self.name))
-    }
-}
 
 fn name_bytes(name: &OsStr) -> Res<bytes::Bytes> {
     if name.len() > proto::NAME_BYTES_MAX {
@@ -477,13 +471,13 @@ impl Filesystem for CsvFs {
             if let Some(data) = zeros_for(mode, offset, length).filter(|_| self.client.modes.is_direct()) {
                 let kill_setid = loses_set_id(request);
                 let write = WriteAt { offset, data, append: false, kill_setid, for_other: false };
-                self.client.keep_ahead(&inode, offset + length);
-                return self.client.write(who, &inode, write);
+                self.client.layouts.keep_ahead(&inode, offset + length);
+                return self.client.writer.write(who, &inode, write);
             }
             let change = |range: ByteRange| {
                 // The time of an earlier write cannot undo this change's, so only a size must arrive first.
                 if inode.io.lock().has_new_size() {
-                    self.client.commit(who, &inode)?;
+                    self.client.syncer.commit(who, &inode)?;
                 }
                 let op = proto::Fallocate {
                     file: Some(inode.file.into()),
@@ -499,7 +493,7 @@ impl Filesystem for CsvFs {
                 return change(range);
             }
             self.kill_set_id(request, &inode)?;
-            Sparse { client: &self.client, inode: &inode, caller: who }.discard(range, change)
+            Sparse { reader: &self.client.reader, inode: &inode, caller: who }.discard(range, change)
         });
         answer!(reply, outcome, _ => reply.ok());
     }
@@ -516,7 +510,7 @@ impl Filesystem for CsvFs {
         let outcome = self.inode(ino).and_then(|inode| {
             let offset = u64::try_from(offset).map_err(|_| Errno::NXIO)?;
             let caller = Caller { handle: fh.0, ..caller(request, 0) };
-            Sparse { client: &self.client, inode: &inode, caller }.seek(offset, whence)
+            Sparse { reader: &self.client.reader, inode: &inode, caller }.seek(offset, whence)
         });
         answer!(reply, outcome, offset => reply.offset(offset.cast_signed()));
     }
@@ -547,7 +541,7 @@ impl Filesystem for CsvFs {
             return answer!(reply, offer, offer => reply.ioctl(0, &offer.to_bytes()));
         }
         if cmd == csv_lun::disk::LOSS_OPCODE {
-            let is_lost = self.inode(ino).map(|inode| self.client.has_guest_lost(&inode));
+            let is_lost = self.inode(ino).map(|inode| self.client.syncer.has_guest_lost(&inode));
             return answer!(reply, is_lost, is_lost => reply.ioctl(0, &u32::from(is_lost).to_ne_bytes()));
         }
         let number = |at: usize| Some(u64::from_ne_bytes(in_data.get(at..at + 8)?.try_into().ok()?));
@@ -559,7 +553,7 @@ impl Filesystem for CsvFs {
         };
         let outcome = match request.uid() {
             _ if Hidden::owns(ino.0) => Err(Errno::NOTTY),
-            Some(0) => self.client.trim(caller(request, 0), ByteRange::at(start, len), min_len, None),
+            Some(0) => trim(&self.client.chan, caller(request, 0), ByteRange::at(start, len), min_len, None),
             _ => Err(Errno::PERM),
         };
         answer!(reply, outcome, done => {
@@ -583,7 +577,7 @@ impl Filesystem for CsvFs {
         let outcome = self.inode(ino_in).and_then(|from| {
             let to = self.inode(ino_out)?;
             let who = self.writer(request, Some(fh_out), &to)?;
-            self.client.commit(who, &from)?;
+            self.client.syncer.commit(who, &from)?;
             let op = proto::CopyRange {
                 src: Some(from.file.into()),
                 src_offset: offset_in,
@@ -624,7 +618,7 @@ impl CsvFs {
     /// Comes before a change that takes set-id bits away from an unprivileged caller.
     fn kill_set_id(&self, request: &Request, inode: &Inode) -> Res<()> {
         if loses_set_id(request) && inode.setid.load(Ordering::Relaxed) {
-            self.client.kill_setid(caller(request, 0), inode)?;
+            self.client.writer.kill_setid(caller(request, 0), inode)?;
         }
         Ok(())
     }
@@ -664,7 +658,7 @@ impl CsvFs {
     /// A call that changes a file's data.
     fn change_data(&self, request: &Request, who: Caller, inode: &Arc<Inode>, op: Op) -> Res<Option<Body>> {
         self.kill_set_id(request, inode)?;
-        let outcome = self.client.change_data(who, inode, op);
+        let outcome = self.client.layouts.change_data(who, inode, op);
         self.client.meta.changed(inode.file);
         outcome.map(|reply| reply.body)
     }
@@ -672,8 +666,8 @@ impl CsvFs {
     /// Who changes a file's data. EIO for a program that goes on without a lock that it has lost.
     fn writer(&self, request: &Request, fh: Option<FileHandle>, inode: &Inode) -> Res<Caller> {
         let who = Caller { handle: fh.map_or(0, |fh| fh.0), ..caller(request, 0) };
-        GuestClaims(&self.client).examine_writer(who)?;
-        if self.client.lost.bars_write(who, inode.file) { Err(Errno::IO) } else { Ok(who) }
+        self.client.guests.examine_writer(who)?;
+        if self.client.files.lost.bars_write(who, inode.file) { Err(Errno::IO) } else { Ok(who) }
     }
 
     fn change_attr(
@@ -686,14 +680,14 @@ impl CsvFs {
         let inode = self.inode(ino)?;
         let who = if change.size.is_some() { self.writer(request, fh, &inode)? } else { caller(request, 0) };
         // Times set now must not be overtaken by the time of an earlier write.
-        self.client.commit(who, &inode)?;
+        self.client.syncer.commit(who, &inode)?;
         if change.kill_suidgid {
             self.kill_set_id(request, &inode)?;
         }
         let op = Op::Setattr(proto::SetAttr { file: Some(inode.file.into()), ..change });
         let attr = self.call_attr(who, op);
         self.client.meta.changed(inode.file);
-        Ok(file_attr(&self.client.note(&inode, &attr?)))
+        Ok(file_attr(&self.client.attrs.note(&inode, &attr?)))
     }
 
     fn generation(&self, attr: &FileAttr) -> Generation {

@@ -18,11 +18,12 @@
 //! [`Hidden::close`].
 
 use crate::client::VolumeClient;
-use crate::client::attrs::{attr_of, with_own_writes};
+use crate::client::cache::attrs::{Attributes, attr_of, with_own_writes};
 use crate::client::channel::Caller;
-use crate::client::data::{WriteAt, write_through_file};
+use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
-use crate::client::reach::{Spot, through_file, through_file_now};
+use crate::client::io::blocks::write_through_file;
+use crate::client::io::reach::{Spot, through_file, through_file_now};
 use crate::wire::{self, Wires};
 use csv_coordinator::{BlockGuard, Coordinator, SmbGuard, SmbRight};
 use csv_lun::{Lun, LunError, Place};
@@ -239,7 +240,7 @@ impl Hidden {
     /// An entry that the kernel referenced is gone.
     fn release(&self, known: &Known) {
         if let Some(unused) = known.inode.and_then(|nodeid| self.client.inodes.forget(nodeid, 1)) {
-            self.client.forgotten(&unused);
+            self.client.layouts.forgotten(&unused);
         }
     }
 
@@ -310,7 +311,7 @@ impl Hidden {
     pub(crate) fn read(&self, nodeid: u64, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
         match self.target(nodeid)? {
             Target::Blocks(right) => self.owner()?.read_block(&right, offset, len),
-            Target::File(inode, _owner) => self.client.read(FOR_OTHER, &inode, offset, len),
+            Target::File(inode, _owner) => self.client.reader.read(FOR_OTHER, &inode, offset, len),
             Target::Wire(_) => Err(Errno::INVAL),
         }
     }
@@ -321,7 +322,7 @@ impl Hidden {
             Target::Blocks(right) => self.owner()?.write_block(&right, offset, data),
             Target::File(inode, _owner) => {
                 let write = WriteAt { offset, data, append: false, kill_setid: false, for_other: true };
-                self.client.write(FOR_OTHER, &inode, write)
+                self.client.writer.write(FOR_OTHER, &inode, write)
             }
             Target::Wire(_) => Err(Errno::INVAL),
         }
@@ -331,7 +332,7 @@ impl Hidden {
     pub(crate) fn fsync(&self, nodeid: u64) -> Result<(), Errno> {
         match self.target(nodeid)? {
             Target::Blocks(_) => self.owner()?.coordinator.fs().flush_device(),
-            Target::File(inode, _owner) => self.client.fsync(FOR_OTHER, &inode, false),
+            Target::File(inode, _owner) => self.client.syncer.fsync(FOR_OTHER, &inode, false),
             Target::Wire(_) => Ok(()),
         }
     }
@@ -341,8 +342,8 @@ impl Owner {
     fn size(&self, file: FileId) -> Result<u64, Errno> {
         let inode = self.client.inodes.by_file(file).ok_or(Errno::STALE)?;
         let asked = self.client.meta.ask();
-        let reply = self.client.chan.call(FOR_OTHER, VolumeClient::getattr_op(&inode))?;
-        Ok(self.client.note(&inode, &with_own_writes(&inode, asked, attr_of(&reply)?)).size)
+        let reply = self.client.chan.call(FOR_OTHER, Attributes::getattr_op(&inode))?;
+        Ok(self.client.attrs.note(&inode, &with_own_writes(&inode, asked, attr_of(&reply)?)).size)
     }
 
     fn read_block(&self, right: &SmbRight, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
@@ -358,7 +359,7 @@ impl Owner {
             let wide = part.align_out(FS_BLOCK_BYTES);
             let wide_len = usize::try_from(wide.len()).map_err(|_| Errno::INVAL)?;
             let place = through_file(&self.coordinator, Spot::from(lent).begin_at(wide.start))?;
-            let mut buf = self.client.bufs.get(wide_len);
+            let mut buf = self.client.blocks.bufs.get(wide_len);
             self.lun.read_at(&mut buf, wide_len, place).map_err(|error| self.failed(&error))?;
             let at = |from: u64| usize::try_from(part.start - from).map_err(|_| Errno::INVAL);
             let (to, from) = (at(asked.start)?, at(wide.start)?);
@@ -378,7 +379,7 @@ impl Owner {
         for lent in guard.parts() {
             let from = usize::try_from(lent.at.0 - offset).map_err(|_| Errno::INVAL)?;
             let len = usize::try_from(lent.range.len()).map_err(|_| Errno::INVAL)?;
-            let mut buf = self.client.bufs.get(len);
+            let mut buf = self.client.blocks.bufs.get(len);
             buf[..len].copy_from_slice(&data[from..from + len]);
             write_through_file(&self.coordinator, &self.lun, lent.into(), &buf, len)
                 .map_err(|error| self.failed(&error))?;
@@ -389,7 +390,7 @@ impl Owner {
     /// Whoever asked repeats it; meanwhile it is found out here whether the path to the LUN failed.
     fn failed(&self, error: &LunError) -> Errno {
         self.client.events.report("block-service-error", error.to_string());
-        self.client.lun_lost(error);
+        self.client.path.lun_lost(error);
         Errno::IO
     }
 }

@@ -25,7 +25,7 @@ impl Holds {
     pub(super) fn end(self, client: &VolumeClient, wrote: bool) {
         match self {
             Holds::Layout { inode, token } => {
-                client.end_io(&inode, token, wrote);
+                client.layouts.end_io(&inode, token, wrote);
             }
             Holds::Blocks(io) => drop(io),
         }

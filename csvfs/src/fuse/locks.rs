@@ -3,7 +3,6 @@
 use super::abi::{self, LkIn};
 use crate::client::VolumeClient;
 use crate::client::channel::{Caller, check};
-use crate::client::guest_claims::GuestClaims;
 use crate::client::inode::Inode;
 use csv_pool::Pool;
 use csv_proto as proto;
@@ -34,7 +33,7 @@ pub(super) fn wait_for(
     wanted: LkIn,
     done: impl FnOnce(Result<Vec<u8>, Errno>) + Send + 'static,
 ) {
-    if client.lost.bars_lock(inode.file, wanted.owner, wanted.handle) {
+    if client.files.lost.bars_lock(inode.file, wanted.owner, wanted.handle) {
         return done(Err(Errno::IO));
     }
     inode.locked.store(true, Ordering::Relaxed);
@@ -42,8 +41,8 @@ pub(super) fn wait_for(
     let (own, file) = (client.clone(), inode.file);
     let granted = move |outcome: Result<proto::Reply, Errno>| {
         done(outcome.and_then(check).map(|_| {
-            own.locks.granted(file, what.flock, what.owner, wanted.lock());
-            own.locks.taken_through(wanted.handle, file, what.flock, what.owner);
+            own.files.locks.granted(file, what.flock, what.owner, wanted.lock());
+            own.files.locks.taken_through(wanted.handle, file, what.flock, what.owner);
             Vec::new()
         }));
     };
@@ -64,7 +63,7 @@ pub(crate) fn run(
     opcode: u32,
     wanted: LkIn,
 ) -> Result<Vec<u8>, Errno> {
-    if client.lost.bars_lock(inode.file, wanted.owner, wanted.handle) {
+    if client.files.lost.bars_lock(inode.file, wanted.owner, wanted.handle) {
         return Err(Errno::IO);
     }
     let lock = wanted.lock();
@@ -74,8 +73,8 @@ pub(crate) fn run(
     let flock = wanted.flags & abi::LK_FLOCK != 0;
     set(client, caller, inode, SetWhat { owner: wanted.owner, flock, wait: false }, lock)?;
     if wanted.kind != UNLOCK {
-        client.locks.taken_through(wanted.handle, inode.file, flock, wanted.owner);
-        GuestClaims(client).examine_locker(Caller { handle: wanted.handle, ..caller })?;
+        client.files.locks.taken_through(wanted.handle, inode.file, flock, wanted.owner);
+        client.guests.examine_locker(Caller { handle: wanted.handle, ..caller })?;
     }
     Ok(Vec::new())
 }
@@ -107,12 +106,12 @@ fn set(
     what: SetWhat,
     lock: proto::Lock,
 ) -> Result<(), Errno> {
-    if lock.r#type == UNLOCK && !client.locks.holds(inode.file, what.flock, what.owner) {
+    if lock.r#type == UNLOCK && !client.files.locks.holds(inode.file, what.flock, what.owner) {
         return Ok(());
     }
     inode.locked.store(true, Ordering::Relaxed);
     client.chan.call(caller, what.op(inode.file, lock))?;
-    client.locks.granted(inode.file, what.flock, what.owner, lock);
+    client.files.locks.granted(inode.file, what.flock, what.owner, lock);
     Ok(())
 }
 
@@ -134,7 +133,7 @@ fn get(
 
 /// A process closed a descriptor: its POSIX locks on the file go away (close(2), fcntl(2)).
 pub(crate) fn release(client: &VolumeClient, caller: Caller, inode: &Inode, owner: u64) {
-    if !inode.locked.load(Ordering::Relaxed) || !client.locks.holds(inode.file, false, owner) {
+    if !inode.locked.load(Ordering::Relaxed) || !client.files.locks.holds(inode.file, false, owner) {
         return;
     }
     let all = proto::Lock { start: 0, end: u64::MAX >> 1, r#type: UNLOCK, pid: caller.pid };
@@ -150,5 +149,5 @@ pub(crate) fn release(client: &VolumeClient, caller: Caller, inode: &Inode, owne
         }
     }
     // Nobody holds them on this node any more: a new coordinator must not be told of them.
-    client.locks.granted(inode.file, false, owner, all);
+    client.files.locks.granted(inode.file, false, owner, all);
 }

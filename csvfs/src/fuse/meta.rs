@@ -21,13 +21,14 @@ use super::hidden::{self, Hidden, HiddenAttr};
 use super::locks;
 use super::moved_dirs::MovedDirs;
 use super::waiting::Waiting;
-use crate::client::attrs::{attr_of, knows_better, with_own_writes};
-use crate::client::channel::{Caller, NotStarted, OnDone, check};
-use crate::client::guest_disks;
+use crate::client::VolumeClient;
+use crate::client::cache::attrs::{Attributes, attr_of, knows_better, with_own_writes};
+use crate::client::cache::kernel_names::{KEEP, KEPT_MAX};
+use crate::client::cache::meta::{InDir, InKernel, Known};
+use crate::client::channel::{Caller, NotStarted, OnDone, check, guest_disks};
+use crate::client::inode::told::Asked;
 use crate::client::inode::{Inode, ROOT};
-use crate::client::kernel_names::{KEEP, KEPT_MAX};
-use crate::client::meta::{Asked, InDir, InKernel, Known};
-use crate::client::{OpenHandle, VolumeClient};
+use crate::client::open::OpenHandle;
 use crate::programs;
 use csv_pool::Pool;
 use csv_proto as proto;
@@ -194,12 +195,13 @@ impl Meta {
     /// What the kernel is told of a file.
     fn shown(&self, inode: &Inode, attr: &proto::Attr) -> AttrOut {
         let FileId { ino, generation } = inode.file;
-        AttrOut { ino, generation, attr: self.client.note(inode, attr) }
+        AttrOut { ino, generation, attr: self.client.attrs.note(inode, attr) }
     }
 
     /// The answer to a lookup by `thread`.
     fn entry(&self, at: InDir<'_>, inode: &Inode, attr: &proto::Attr, thread: u32) -> Vec<u8> {
-        let is_lent = self.client.session_live() && self.client.meta.lend_name(at, inode.file, thread);
+        let is_lent =
+            self.client.lease.is_session_live() && self.client.meta.lend_name(at, inode.file, thread);
         abi::entry_out(&self.shown(inode, attr), if is_lent { KEEP } else { NOT_KEPT })
     }
 
@@ -223,7 +225,7 @@ impl Meta {
 
     /// The answer about a name of which the kernel may keep everything.
     fn whole_entry(&self, at: InDir<'_>, thread: u32) -> Option<Vec<u8>> {
-        let (inode, attr) = self.client.lend_entry(at, thread)?;
+        let (inode, attr) = self.client.attrs.entry_for_kernel(at, thread)?;
         Some(abi::whole_entry_out(&self.shown(&inode, &attr), KEEP))
     }
 
@@ -247,10 +249,10 @@ impl Meta {
             self.device.reply(header.unique, &entry);
             return Ok(());
         }
-        if self.client.session_live() {
+        if self.client.lease.is_session_live() {
             match known.name(dir, name) {
                 Some(Known::File(attr)) => {
-                    let inode = self.client.enter(&attr)?;
+                    let inode = self.client.attrs.enter(&attr)?;
                     // This answer tells the kernel, which keeps the file's ACL from then on.
                     let attr = known.take_news(inode.file).unwrap_or(attr);
                     self.found(header, InDir { dir, name }, &inode, &attr);
@@ -295,7 +297,7 @@ impl Meta {
             Err(Errno::STALE) => return Err(Errno::NOENT),
             other => other?,
         };
-        let inode = self.client.enter(&attr)?;
+        let inode = self.client.attrs.enter(&attr)?;
         if reply.lease && !knows_better(&inode) {
             known.learn_name(asked, dir, name, Some((inode.file, &attr)));
         } else {
@@ -329,7 +331,7 @@ impl Meta {
         }
         let (dir, client) = (self.inode(header.nodeid)?.file, &self.client);
         // A call that was given up may still change the directory.
-        let is_sure = client.session_live() && !client.chan.has_doubts();
+        let is_sure = client.lease.is_session_live() && !client.chan.has_doubts();
         if let Some(entries) = client.meta.entries(dir, cookie, ENTRIES_MAX).filter(|_| is_sure) {
             self.device.reply(header.unique, &self.dirents(header, dir, &entries, room));
             return Ok(());
@@ -383,11 +385,11 @@ impl Meta {
             return Ok(());
         }
         let inode = self.inode(nodeid)?;
-        if let Some(attr) = self.client.lend_attr(&inode) {
+        if let Some(attr) = self.client.attrs.attr_for_kernel(&inode) {
             self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr), KEEP));
             return Ok(());
         }
-        if let Some(attr) = self.client.take_news(&inode) {
+        if let Some(attr) = self.client.attrs.take_news(&inode) {
             self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr), NOT_KEPT));
             return Ok(());
         }
@@ -402,10 +404,10 @@ impl Meta {
             return Ok(());
         }
         let asked = self.client.meta.ask();
-        let op = VolumeClient::getattr_op(&inode);
+        let op = Attributes::getattr_op(&inode);
         let (meta, header) = (self.clone(), *header);
         let done = move |outcome: Result<proto::Reply, Errno>| {
-            let attr = outcome.and_then(|reply| meta.client.got_attr(&inode, asked, &reply));
+            let attr = outcome.and_then(|reply| meta.client.attrs.got_attr(&inode, asked, &reply));
             // News is not lent. If it were taken back on its way, the kernel would discard it and go on with what it had before.
             if attr.is_err() || !meta.hold_back(header, &inode) {
                 meta.reply(
@@ -439,12 +441,12 @@ impl Meta {
         let inode = self.inode(header.nodeid)?;
         let OpenIn { flags, kill_suidgid } = OpenIn::parse(body).ok_or(Errno::INVAL)?;
         let who = caller(header, 0);
-        if flags & O_TRUNC != 0 && self.client.lost.bars_write(who, inode.file) {
+        if flags & O_TRUNC != 0 && self.client.files.lost.bars_write(who, inode.file) {
             return Err(Errno::IO);
         }
         if kill_suidgid && inode.setid.load(Ordering::Relaxed) {
             let (meta, request) = (self.clone(), OpenIn { flags, kill_suidgid });
-            self.pool.run(move || match meta.client.kill_setid(who, &inode) {
+            self.pool.run(move || match meta.client.writer.kill_setid(who, &inode) {
                 Ok(()) => meta.start_open(who, inode, request),
                 Err(errno) => meta.device.error(who.request, errno),
             });
@@ -456,7 +458,7 @@ impl Meta {
 
     fn start_open(&self, who: Caller, inode: Arc<Inode>, OpenIn { flags, kill_suidgid }: OpenIn) {
         self.client.meta.opens(inode.nodeid);
-        let handle = self.client.new_handle(who.request);
+        let handle = self.client.files.new_handle(who.request);
         let guest_disk = guest_disks::is_candidate(flags) && programs::opens_guest_disks(who.pid);
         let file = Some(inode.file.into());
         let op = proto::Open { file, flags, handle, kill_suidgid, guest_disk, ..proto::Open::default() };
@@ -467,7 +469,7 @@ impl Meta {
                 meta.client.meta.changed(inode.file);
             }
             if let Some(Body::Attr(attr)) = outcome?.body {
-                meta.client.note(&inode, &attr);
+                meta.client.attrs.note(&inode, &attr);
             }
             meta.opened(&inode, handle, flags, who.pid);
             meta.client.chan.guests.update(handle, |candidate| candidate.is_guest = guest_disk);
@@ -479,7 +481,7 @@ impl Meta {
         if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR {
             inode.may_be_mapped.store(true, Ordering::Relaxed);
         }
-        self.client.opened(handle, OpenHandle { file: inode.file, flags, pid });
+        self.client.files.opened(handle, OpenHandle { file: inode.file, flags, pid });
         let mut io = inode.io.lock();
         io.losses.opened(handle);
         io.unflushed_opens.made(csv_types::Epoch::default());
@@ -488,7 +490,7 @@ impl Meta {
     fn create(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let (CreateIn { flags, mode, umask }, name) = CreateIn::parse(body).ok_or(Errno::INVAL)?;
         let (dir, name) = self.place(header, abi::name(name))?;
-        let handle = self.client.new_handle(header.unique);
+        let handle = self.client.files.new_handle(header.unique);
         let name = bytes::Bytes::copy_from_slice(name);
         let op = proto::Create { parent: Some(dir.into()), name: name.clone(), mode, flags, handle };
         let asked = self.client.meta.ask();
@@ -504,7 +506,7 @@ impl Meta {
             let kept = reply.filter(|_| !held);
             meta.client.meta.named(asked, dir, &name, kept, file.as_ref().map(|(file, attr)| (*file, attr)));
             let attr = attr_of(&outcome?)?;
-            let inode = meta.client.enter(&attr)?;
+            let inode = meta.client.attrs.enter(&attr)?;
             meta.opened(&inode, handle, flags, pid);
             let shown = meta.shown(&inode, &with_own_writes(&inode, asked, attr));
             Ok([&abi::entry_out(&shown, NOT_KEPT)[..], &abi::open_out(handle, flags)].concat())
@@ -551,7 +553,7 @@ impl Meta {
         // As NFS without labels says it. ls(1) then does not ask for each file.
         let missing = if get.name == SELINUX_LABEL { Errno::OPNOTSUPP } else { Errno::NODATA };
         // The kernel keeps ACLs, so they count as lent whatever the answer is.
-        if self.client.lend_attr(&inode).is_some_and(|attr| attr.lacks_xattr(get.name)) {
+        if self.client.attrs.attr_for_kernel(&inode).is_some_and(|attr| attr.lacks_xattr(get.name)) {
             return Err(missing);
         }
         let room = get.room;
@@ -565,8 +567,9 @@ impl Meta {
 
     fn listxattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let room = GetXattrIn::parse(body).ok_or(Errno::INVAL)?.room;
-        let has_none =
-            |inode: Arc<Inode>| self.client.known_attr(&inode).is_some_and(|attr| attr.xattr_bits == Some(0));
+        let has_none = |inode: Arc<Inode>| {
+            self.client.attrs.known_attr(&inode).is_some_and(|attr| attr.xattr_bits == Some(0))
+        };
         if Hidden::owns(header.nodeid) || has_none(self.inode(header.nodeid)?) {
             let nothing = GetXattrIn { room, name: b"" }.answer(&[]).unwrap_or_default();
             self.device.reply(header.unique, &nothing);
@@ -590,12 +593,12 @@ impl Meta {
         }
         let inode = self.inode(nodeid)?;
         let who = Caller { handle, ..caller(header, 0) };
-        if data_only && self.client.has_durable_data(who, &inode) {
+        if data_only && self.client.syncer.has_durable_data(who, &inode) {
             self.device.reply(header.unique, &[]);
             return Ok(());
         }
         self.in_pool(&self.sync_pool, header.unique, move |meta| {
-            let sync = || meta.client.fsync(who, &inode, data_only).map(|()| Vec::new());
+            let sync = || meta.client.syncer.fsync(who, &inode, data_only).map(|()| Vec::new());
             if data_only {
                 meta.waiting.during_data_sync(who, inode.file, sync)
             } else {
@@ -613,14 +616,14 @@ impl Meta {
             return Ok(());
         }
         let inode = self.inode(header.nodeid)?;
-        self.client.lost.closed(inode.file, owner);
+        self.client.files.lost.closed(inode.file, owner);
         let who = Caller { handle, ..caller(header, 0) };
-        if !inode.locked.load(Ordering::Relaxed) && !self.client.has_to_flush(who, &inode) {
+        if !inode.locked.load(Ordering::Relaxed) && !self.client.syncer.has_to_flush(who, &inode) {
             self.device.reply(header.unique, &[]);
             return Ok(());
         }
         self.in_pool(&self.pool, header.unique, move |meta| {
-            let committed = meta.client.flush(who, &inode);
+            let committed = meta.client.syncer.flush(who, &inode);
             locks::release(&meta.client, who, &inode, owner);
             committed.map(|()| Vec::new())
         });
@@ -631,8 +634,8 @@ impl Meta {
     fn release(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let CloseIn { handle, .. } = CloseIn::parse(body).ok_or(Errno::INVAL)?;
         self.client.chan.guests.closed(handle);
-        self.client.lost.released(handle);
-        for unlock in self.client.locks.end_through(handle, header.pid) {
+        self.client.files.lost.released(handle);
+        for unlock in self.client.files.locks.end_through(handle, header.pid) {
             self.unlock(unlock, locks::RELEASE_TRIES);
         }
         self.close(handle);
@@ -643,7 +646,7 @@ impl Meta {
     fn unlock(&self, unlock: proto::SetLock, tries: u32) {
         let meta = self.clone();
         let done = move |outcome: Result<proto::Reply, Errno>| match outcome.and_then(check) {
-            Ok(_) => meta.client.locks.unlocked(&unlock),
+            Ok(_) => meta.client.files.locks.unlocked(&unlock),
             Err(Errno::SHUTDOWN) => {}
             Err(error) => {
                 tracing::warn!(%error, file = ?unlock.file, "locks of a closed file are not released yet");
@@ -656,19 +659,25 @@ impl Meta {
     }
 
     fn close(&self, handle: u64) {
-        let Some(open) = self.client.closing(handle) else { return };
+        let Some(open) = self.client.files.closing(handle) else { return };
         // Before the close: an orphan's last close frees it.
         if let Some(inode) = self.client.inodes.by_file(open.file) {
             inode.io.lock().losses.closed(handle);
-            self.client.closed(&inode);
-            if !inode.mapped.lock().is_empty() && !self.client.is_open_here(&inode) {
-                self.client.pages_stale(&inode, ByteRange::ALL);
+            self.client.layouts.closed(&inode);
+            if !inode.mapped.lock().is_empty() && !self.client.files.is_open_here(&inode) {
+                let (files, closed, moment) =
+                    (self.client.files.clone(), inode.clone(), inode.mapped.lock().now());
+                self.client.kernel.invalidate_then(&inode, ByteRange::ALL, move |kernel| {
+                    if !files.is_open_here(&closed) {
+                        kernel.forget_pages(&closed, moment);
+                    }
+                });
             }
         }
         let op = Op::Close(proto::Close { handle, file: Some(open.file.into()) });
         let client = self.client.clone();
         let done = move |outcome: Result<proto::Reply, Errno>| match outcome.and_then(check) {
-            Ok(_) => client.close_told(handle),
+            Ok(_) => client.files.close_reported(handle),
             Err(error) => tracing::debug!(%error, "close"),
         };
         self.start(Caller::default(), op, Box::new(done));

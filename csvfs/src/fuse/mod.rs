@@ -39,7 +39,6 @@ mod zero_range;
 use crate::client::VolumeClient;
 use anyhow::Result;
 use aside::Aside;
-use csv_pool::Mailbox;
 use device::Device;
 use forward::Forwarder;
 use hidden::Hidden;
@@ -55,26 +54,12 @@ pub(crate) fn serve(device: Arc<Device>, client: Arc<VolumeClient>, hidden: Arc<
     let fuser =
         Forwarder::new(device.clone(), client.clone(), fs::CsvFs::new(client.clone(), hidden.clone()))?;
     let aside = Arc::new(Aside::start(&client.mount_point, &*device)?);
-    drop_stale_pages(&aside, &client);
+    let weak = Arc::downgrade(&aside);
+    client.kernel.connect(move |nodeid, range| {
+        weak.upgrade().into_iter().for_each(|aside| aside.drop_pages(nodeid, range))
+    });
     sizes::follow(&client, &aside);
     Pump::new(device, client, hidden, fuser.clone()).run();
     fuser.drain();
     Ok(())
-}
-
-/// Files waiting for their pages to be dropped, at most; more are left as they are.
-const STALE_PAGES_MAX: usize = 1024;
-
-/// A thread of its own, because the kernel may have to write dirty pages back first, through this very mount.
-fn drop_stale_pages(aside: &Arc<Aside>, client: &Arc<VolumeClient>) {
-    let (aside, weak) = (Arc::downgrade(aside), Arc::downgrade(client));
-    client.report_stale_pages(Mailbox::new("stale-pages", STALE_PAGES_MAX, move |files| {
-        for (nodeid, range) in files.try_iter() {
-            let (Some(aside), Some(client)) = (aside.upgrade(), weak.upgrade()) else { return };
-            let Some(inode) = client.inodes.get(nodeid) else { continue };
-            let moment = inode.mapped.lock().now();
-            aside.drop_pages(nodeid, range);
-            client.pages_dropped(&inode, range, moment);
-        }
-    }));
 }

@@ -17,16 +17,13 @@
 //! One outstanding invariant: a request has exactly one reply. It is owned by the pump (`Hot`), by a pool job, or
 //! by fuser, never by two of them.
 
-use super::abi;
 use super::device::{Device, IO_BYTES_MAX};
 use super::ends::Ends;
 use super::flight::{Flight, LARGE_BYTES};
 use super::forward::Forwarder;
-use super::handshake;
 use super::hidden::{Hidden, Target};
 use super::hot::{Holds, Hot, caller, span};
 use super::lanes::Lanes;
-use super::locks;
 use super::meta::Meta;
 use super::prefault::Prefault;
 use super::redirect::Redirect;
@@ -36,13 +33,14 @@ use super::sparse::cached_reply;
 use super::spin::Spin;
 use super::standby::Standby;
 use super::waiting::Waiting;
+use super::{abi, handshake, locks};
 use crate::client::VolumeClient;
+use crate::client::channel::unanswered::SENT_AGAIN;
 use crate::client::channel::{Caller, Signal};
+use crate::client::inode::preallocation::Ahead;
 use crate::client::inode::{FileIo, Inode};
-use crate::client::preallocation::Ahead;
-use crate::client::reach::Spot;
+use crate::client::io::reach::Spot;
 use crate::client::turns::Turn;
-use crate::client::unanswered::SENT_AGAIN;
 use abi::{InHeader, IoIn, LkIn};
 use csv_coordinator::SmbRight;
 use csv_layout::cache::Segment;
@@ -132,7 +130,7 @@ impl Pump {
     ) -> Pump {
         let (meta_pool, hidden_pool) = (Pool::new("csvfs-meta", 128), Pool::new("csvfs-hidden", 128));
         let waiting = Waiting::new(client.clone());
-        let prefault = Prefault::new(!client.handles.lock().is_empty());
+        let prefault = Prefault::new(!client.files.handles.lock().is_empty());
         let meta = Meta::new(
             device.clone(),
             client.clone(),
@@ -298,7 +296,7 @@ impl Pump {
         for (_, head, mut data, size) in again {
             self.start_deferred_async();
             self.request(&head, &mut data, size);
-            self.client.bufs.put(data);
+            self.client.blocks.bufs.put(data);
         }
         self.client.requests_are_back();
     }
@@ -317,7 +315,7 @@ impl Pump {
     }
 
     fn new_payload(&self) -> AlignedBuf {
-        self.client.bufs.take(IO_BYTES_MAX)
+        self.client.blocks.bufs.take(IO_BYTES_MAX)
     }
 
     /// What was received, to be kept: little data is copied, so that the place to receive stays in the cache.
@@ -325,7 +323,7 @@ impl Pump {
         if len > COPIED_BYTES_MAX {
             return std::mem::replace(payload, self.new_payload());
         }
-        let mut buf = self.client.bufs.take(len);
+        let mut buf = self.client.blocks.bufs.take(len);
         buf.copy_from_slice(&payload[..len]);
         buf
     }
@@ -421,7 +419,7 @@ impl Pump {
             return self.hidden.forget(nodeid, references);
         }
         if let Some(inode) = self.client.inodes.forget(nodeid, references) {
-            self.client.forgotten(&inode);
+            self.client.layouts.forgotten(&inode);
             if self.last.as_ref().is_some_and(|last| last.nodeid == nodeid) {
                 self.last = None;
             }
@@ -444,7 +442,7 @@ impl Pump {
 
     /// The LUN when data may go straight to it now.
     fn direct_lun(&self) -> Option<&Arc<Lun>> {
-        if !self.client.modes.is_direct() || !self.client.lease_alive() {
+        if !self.client.modes.is_direct() || !self.client.lease.is_alive() {
             return None;
         }
         // With a fault injected the blocking way has to show it.
@@ -473,10 +471,10 @@ impl Pump {
         if io.is_less_than_a_sector() {
             return self.device.error(header.unique, Errno::INVAL);
         }
-        if self.client.lost.bars(io.handle) {
+        if self.client.files.lost.bars(io.handle) {
             return self.device.error(header.unique, Errno::IO);
         }
-        if io.reads_pages() && self.client.pages_matter(&inode, io.handle) {
+        if io.reads_pages() && self.client.reader.pages_matter(&inode, io.handle) {
             let caller = Caller { handle: io.handle, ..caller(header) };
             return self.slow.read_pages(caller, inode, io.offset, io.size as usize);
         }
@@ -499,10 +497,10 @@ impl Pump {
         if self.direct_lun().is_none() || !inode.io.lock().cache.holds_hole(range) {
             return false;
         }
-        let mut zeros = self.client.bufs.get(io.size as usize);
+        let mut zeros = self.client.blocks.bufs.get(io.size as usize);
         zeros.fill(0);
         self.device.reply(header.unique, &zeros);
-        crate::client::count(&self.client.counts.direct_reads, 1);
+        crate::client::state::count(&self.client.counts.direct_reads, 1);
         true
     }
 
@@ -511,21 +509,21 @@ impl Pump {
         self.segments.clear();
         let range = ByteRange::at(io.offset, u64::from(io.size));
         let outcome = inode.io.lock().cache.begin_read(range, &mut self.segments);
-        let token = self.client.plain_hit(inode, outcome)?;
+        let token = self.client.layouts.plain_hit(inode, outcome)?;
         let placed = match self.segments.as_slice() {
             [segment] => Spot::of(inode.file, segment).and_then(|spot| {
                 let span = span(spot.at, segment.len, block)?;
-                Some((self.client.reach.place_now(spot.begin_at(span.from))?, span))
+                Some((self.client.path.reach.place_now(spot.begin_at(span.from))?, span))
             }),
             // Several pieces, or a hole.
             _ => None,
         };
         let Some((place, span)) = placed else {
-            self.client.end_io(inode, token, false);
+            self.client.layouts.end_io(inode, token, false);
             return None;
         };
         let holds = Holds::Layout { inode: inode.clone(), token };
-        Some(Hot::read(header, io, holds, place, span, self.client.bufs.take(span.block_len)))
+        Some(Hot::read(header, io, holds, place, span, self.client.blocks.bufs.take(span.block_len)))
     }
 
     fn write(&mut self, header: &InHeader, io: IoIn, payload: &mut AlignedBuf) {
@@ -557,7 +555,7 @@ impl Pump {
             return self.device.error(header.unique, Errno::STALE);
         };
         let caller = Caller { handle: io.handle, ..caller(header) };
-        if self.client.lost.bars_write(caller, inode.file) {
+        if self.client.files.lost.bars_write(caller, inode.file) {
             return self.device.error(header.unique, Errno::IO);
         }
         if io.io_flags & abi::WRITE_CACHE != 0 {
@@ -587,7 +585,7 @@ impl Pump {
 
     fn hot_write(&mut self, header: &InHeader, io: IoIn, inode: &Arc<Inode>) -> Option<Hot> {
         self.direct_lun()?;
-        if self.client.has_doubts() {
+        if self.client.smb.has_unknown_outcomes() {
             return None;
         }
         self.segments.clear();
@@ -605,15 +603,17 @@ impl Pump {
             )
         };
         if let Some(ahead) = ahead {
-            self.client.ask_ahead(inode, ahead);
+            self.client.layouts.ask_ahead(inode, ahead);
         }
-        let token = self.client.plain_hit(inode, outcome)?;
+        let token = self.client.layouts.plain_hit(inode, outcome)?;
         let placed = match self.segments.as_slice() {
-            [segment] => Spot::of(inode.file, segment).and_then(|spot| self.client.reach.place_now(spot)),
+            [segment] => {
+                Spot::of(inode.file, segment).and_then(|spot| self.client.path.reach.place_now(spot))
+            }
             _ => None,
         };
         let Some(place) = placed else {
-            self.client.end_io(inode, token, false);
+            self.client.layouts.end_io(inode, token, false);
             return None;
         };
         Some(Hot::write(header, io, Holds::Layout { inode: inode.clone(), token }, place))
@@ -699,7 +699,7 @@ impl Pump {
         let range = ByteRange::at(io.offset, u64::from(io.size));
         let (held, place) = self.hidden.block_io(right, range, block, false)?;
         let span = span(LunOffset(io.offset), range.len(), block)?;
-        let buf = self.client.bufs.take(span.block_len);
+        let buf = self.client.blocks.bufs.take(span.block_len);
         Some(Hot::read(header, io, Holds::Blocks(held), place, span, buf))
     }
 

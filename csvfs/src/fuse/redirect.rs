@@ -8,9 +8,9 @@
 
 use super::slow::{Slow, WriteWhat};
 use crate::client::channel::Caller;
-use crate::client::data::SMB_BYTES_MAX;
 use crate::client::inode::Inode;
-use crate::client::smb_right::SmbPath;
+use crate::client::io::SMB_BYTES_MAX;
+use crate::client::io::smb_right::SmbPath;
 use csv_layout::cache::{IoToken, Segment};
 use csv_lun::{AlignedBuf, PooledBuf};
 use csv_smb::jobs::{Job, NotDone, Receiver, Transfer};
@@ -51,7 +51,7 @@ struct Request {
 }
 
 struct State {
-    token: Option<IoToken>,
+    pub(crate) token: Option<IoToken>,
     /// Transfers that are not over.
     left: usize,
     failed: bool,
@@ -89,7 +89,7 @@ impl Redirect {
 
     /// The pool, with a receiver for its jobs.
     fn pool(&mut self) -> Option<Arc<SmbPool>> {
-        let pool = self.slow.client.smb_pool().ok()?;
+        let pool = self.slow.client.smb.pool().ok()?;
         if !self.receiver.as_ref().is_some_and(|receiver| Arc::ptr_eq(receiver.pool(), &pool)) {
             self.receiver = Receiver::new(pool.clone())
                 .inspect_err(|error| tracing::error!(%error, "redirected I/O performance is reduced"))
@@ -141,10 +141,14 @@ impl Redirect {
     ) -> Option<Way> {
         let client = self.slow.client.clone();
         let kind = client.modes.kind();
-        if client.is_coordinator() || range.is_empty() || client.smb_on_hold() || client.is_reclaiming() {
+        if client.path.is_coordinator()
+            || range.is_empty()
+            || client.smb.is_held_back()
+            || client.lease.is_reclaiming()
+        {
             return None;
         }
-        if write && client.has_doubts() {
+        if write && client.smb.has_unknown_outcomes() {
             return None;
         }
         let pool = match kind {
@@ -152,9 +156,9 @@ impl Redirect {
             ModeKind::Direct | ModeKind::Paused | ModeKind::Unavailable => return None,
         };
         if kind == ModeKind::FsRedirected {
-            return Some(Way { pool, path: client.smb_file(inode), offset: range.start, token: None });
+            return Some(Way { pool, path: client.smb.file_path(inode), offset: range.start, token: None });
         }
-        if !client.lease_alive() || write && !range.is_aligned(FS_BLOCK_BYTES) {
+        if !client.lease.is_alive() || write && !range.is_aligned(FS_BLOCK_BYTES) {
             return None;
         }
         segments.clear();
@@ -169,13 +173,13 @@ impl Redirect {
                 false => io.cache.begin_read(range, segments),
             }
         };
-        let token = client.plain_hit(inode, outcome)?;
+        let token = client.layouts.plain_hit(inode, outcome)?;
         match segments.as_slice() {
             [Segment { lun_offset: Some(place), len, .. }] if *len == range.len() => {
-                Some(Way { pool, path: client.smb_blocks(), offset: place.0, token: Some(token) })
+                Some(Way { pool, path: client.smb.block_path(), offset: place.0, token: Some(token) })
             }
             _ => {
-                client.end_io(inode, token, false);
+                client.layouts.end_io(inode, token, false);
                 None
             }
         }
@@ -211,7 +215,7 @@ impl Redirect {
         });
         for index in 0..count {
             let range = index * SMB_BYTES_MAX..len.min((index + 1) * SMB_BYTES_MAX);
-            let buf = (!write).then(|| self.slow.client.bufs.get(range.len()));
+            let buf = (!write).then(|| self.slow.client.blocks.bufs.get(range.len()));
             let at = way.offset + range.start as u64;
             let transfer = Box::new(Part { request: request.clone(), index, range, buf });
             let job = Job { path: way.path.path.clone(), offset: at, write, transfer };
@@ -259,7 +263,7 @@ impl Transfer for Part {
 impl Drop for Request {
     fn drop(&mut self) {
         if let Some(data) = self.data.take() {
-            self.slow.client.bufs.put(data);
+            self.slow.client.blocks.bufs.put(data);
         }
     }
 }
@@ -274,7 +278,7 @@ impl Request {
         let blocks = token.is_some();
         let client = &self.slow.client;
         if unknown && self.data.is_some() {
-            client.smb_doubt(&self.path);
+            client.smb.outcome_unknown(&self.path);
         }
         let parts: Vec<(PooledBuf, usize)> = parts.into_iter().flatten().collect();
         let moved: usize = parts.iter().map(|(_, moved)| moved).sum();
@@ -283,26 +287,26 @@ impl Request {
         let mut good = !failed && (self.data.is_some() || !short && (!blocks || moved == self.len));
         if let Some(token) = token {
             let is_write = self.data.is_some();
-            good &= client.end_io(&self.inode, token, good && is_write) || !is_write;
+            good &= client.layouts.end_io(&self.inode, token, good && is_write) || !is_write;
         }
         match (&self.data, good) {
             (None, false) => {
                 self.slow.read(self.caller, self.inode.clone(), self.offset, self.len);
             }
             (Some(data), false) => {
-                let mut buf = client.bufs.take(self.len);
+                let mut buf = client.blocks.bufs.take(self.len);
                 buf.copy_from_slice(&data[..self.len]);
                 let what = WriteWhat::plain(self.offset, self.len);
                 self.slow.write(self.caller, self.inode.clone(), buf, what);
             }
             (None, true) => {
                 let parts: Vec<&[u8]> = parts.iter().map(|(buf, moved)| &buf[..*moved]).collect();
-                client.redirected(&self.inode, blocks, None);
+                client.layouts.redirected(&self.inode, blocks, None);
                 self.slow.device.reply_parts(self.caller.request, &parts);
             }
             (Some(_), true) => {
                 let end = self.offset + self.len as u64;
-                client.redirected(&self.inode, blocks, Some(end));
+                client.layouts.redirected(&self.inode, blocks, Some(end));
                 self.slow.device.wrote(self.caller.request, self.len);
             }
         }

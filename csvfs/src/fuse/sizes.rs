@@ -27,7 +27,9 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Subscribes to the changes.
 pub(super) fn follow(client: &Arc<VolumeClient>, aside: &Arc<Aside>) {
     let (weak, aside) = (Arc::downgrade(client), Arc::downgrade(aside));
-    client.report_stale_sizes(Mailbox::new("sizes", FILES_MAX, move |changed| run(&weak, &aside, changed)));
+    client
+        .kernel
+        .report_stale_sizes(Mailbox::new("sizes", FILES_MAX, move |changed| run(&weak, &aside, changed)));
 }
 
 /// Returns when no file is due.
@@ -50,11 +52,12 @@ fn run(client: &Weak<VolumeClient>, aside: &Weak<Aside>, changed: &Receiver<u64>
         }
         let (Some(client), Some(aside)) = (client.upgrade(), aside.upgrade()) else { return };
         for nodeid in due.extract_if(|_, at| *at <= now).map(|(nodeid, _)| nodeid).collect::<Vec<_>>() {
-            let Some(inode) = client.inodes.get(nodeid).filter(|inode| client.is_open_here(inode)) else {
+            let Some(inode) = client.inodes.get(nodeid).filter(|inode| client.files.is_open_here(inode))
+            else {
                 continue;
             };
             aside.look(nodeid, inode.file);
-            if client.known_attr(&inode).is_none() && client.is_appended_here(&inode) {
+            if client.attrs.known_attr(&inode).is_none() && client.files.is_appended_here(&inode) {
                 due.insert(nodeid, now + AGAIN);
             }
         }

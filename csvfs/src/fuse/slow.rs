@@ -7,7 +7,6 @@ use super::waiting::Waiting;
 use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
-use crate::client::guest_claims::GuestClaims;
 use crate::client::inode::Inode;
 use csv_lun::AlignedBuf;
 use csv_pool::Pool;
@@ -72,7 +71,10 @@ impl Slow {
     pub(super) fn read(&self, caller: Caller, inode: Arc<Inode>, offset: u64, len: usize) {
         let slow = self.clone();
         self.pool.run(move || {
-            match slow.waiting.during(caller, inode.file, || slow.client.read(caller, &inode, offset, len)) {
+            match slow
+                .waiting
+                .during(caller, inode.file, || slow.client.reader.read(caller, &inode, offset, len))
+            {
                 Ok(data) => slow.device.reply(caller.request, &data),
                 Err(errno) => slow.device.error(caller.request, errno),
             }
@@ -81,7 +83,7 @@ impl Slow {
 
     pub(super) fn syncfs(&self, caller: Caller) {
         let (client, device) = (self.client.clone(), self.device.clone());
-        self.pool.run(move || match client.syncfs(caller) {
+        self.pool.run(move || match client.syncer.syncfs(caller) {
             Ok(()) => device.reply(caller.request, &[]),
             Err(errno) => device.error(caller.request, errno),
         });
@@ -90,11 +92,11 @@ impl Slow {
     /// Reads pages that the kernel keeps for mappings.
     pub(super) fn read_pages(&self, caller: Caller, inode: Arc<Inode>, offset: u64, len: usize) {
         let (client, device) = (self.client.clone(), self.device.clone());
-        self.pool.run(move || match client.read(caller, &inode, offset, len) {
+        self.pool.run(move || match client.reader.read(caller, &inode, offset, len) {
             Ok(data) => {
-                client.show_pages(&inode, offset, len, &data);
+                client.kernel.show_pages(&inode, offset, len, &data);
                 device.reply(caller.request, &data);
-                client.pages_read(&inode, caller.handle);
+                client.reader.pages_read(&inode, caller.handle);
             }
             Err(errno) => device.error(caller.request, errno),
         });
@@ -111,14 +113,14 @@ impl Slow {
     ) {
         let slow = self.clone();
         self.pool.run(move || {
-            if slow.client.write_pages_held(&inode, offset, &buf[..len]) {
-                slow.client.bufs.put(buf);
+            if slow.client.pages.write_pages_held(&inode, offset, &buf[..len]) {
+                slow.client.blocks.bufs.put(buf);
                 return slow.device.wrote(caller.request, len);
             }
             let (file, Slow { client, device, .. }) = (inode.clone(), slow.clone());
             slow.run_in_order(inode, move || {
-                let outcome = client.write_pages(caller, &file, offset, &buf[..len]);
-                client.bufs.put(buf);
+                let outcome = client.pages.write_pages(caller, &file, offset, &buf[..len]);
+                client.blocks.bufs.put(buf);
                 match outcome {
                     Ok(()) => device.wrote(caller.request, len),
                     Err(errno) => device.error(caller.request, errno),
@@ -153,14 +155,14 @@ impl Slow {
             for_other: false,
         };
         let mut outcome = self.waiting.during(caller, inode.file, || {
-            GuestClaims(client).examine_writer(caller)?;
-            client.write(caller, inode, write)
+            client.guests.examine_writer(caller)?;
+            client.writer.write(caller, inode, write)
         });
-        client.bufs.put(buf);
+        client.blocks.bufs.put(buf);
         if outcome.is_ok() && what.sync != Sync::No {
             outcome = self
                 .waiting
-                .during(caller, inode.file, || client.fsync(caller, inode, what.sync == Sync::Data));
+                .during(caller, inode.file, || client.syncer.fsync(caller, inode, what.sync == Sync::Data));
         }
         match outcome {
             Ok(()) => device.wrote(caller.request, what.len),

@@ -5,8 +5,8 @@ use super::abi::{self, FallocateIn, InHeader, LseekIn};
 use super::hot::caller;
 use crate::client::VolumeClient;
 use crate::client::channel::Caller;
+use crate::client::data::sparse::{DISCARD_MODE, Sparse};
 use crate::client::inode::Inode;
-use crate::client::sparse::{DISCARD_MODE, Sparse};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -17,13 +17,13 @@ pub(super) fn cached_reply(
     header: &InHeader,
     body: &[u8],
 ) -> Option<Vec<u8>> {
-    let sparse = Sparse { client, inode, caller: caller(header) };
+    let sparse = Sparse { reader: &client.reader, inode, caller: caller(header) };
     if header.opcode == abi::LSEEK {
         let LseekIn { offset, whence } = LseekIn::parse(body)?;
         return sparse.seek_cached(offset, whence).map(|found| found.to_ne_bytes().to_vec());
     }
     let FallocateIn { handle, range, mode } = FallocateIn::parse(body)?;
     let may_lose_set_id = header.uid != 0 && inode.setid.load(Ordering::Relaxed);
-    let is_barred = client.lost.bars_write(Caller { handle, ..sparse.caller }, inode.file);
+    let is_barred = client.files.lost.bars_write(Caller { handle, ..sparse.caller }, inode.file);
     (mode == DISCARD_MODE && !may_lose_set_id && !is_barred && sparse.is_discarded(range)).then(Vec::new)
 }

@@ -142,10 +142,10 @@ impl Program {
             Program::Opener(ino) => {
                 let openers =
                     || programs::open_files(&client.mount_point.path()).remove(&ino).unwrap_or_default();
-                client.is_suspended() && openers().iter().all(|opener| programs::is_ending(opener.pid))
+                client.lease.is_suspended() && openers().iter().all(|opener| programs::is_ending(opener.pid))
             }
             // Nobody sees whether it was killed. Its direct table would fail too.
-            Program::Guest => client.is_suspended(),
+            Program::Guest => client.lease.is_suspended(),
             Program::UnknownSince(since) => since.elapsed() >= client.op_timeout,
         }
     }

@@ -6,7 +6,7 @@
 
 use crate::client::VolumeClient;
 use crate::client::channel::Link;
-use crate::client::now_ms;
+use crate::clock::now_ms;
 use anyhow::{Context, Result, anyhow};
 use csv_coordinator::{Coordinator, Outbox, SessionRef};
 use csv_proto as proto;

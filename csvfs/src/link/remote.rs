@@ -7,8 +7,10 @@
 //! ([`super::way`]); one that is only busy keeps its link, for a new one would cost it more.
 
 use super::way::{Reached, Ways};
+use crate::client::VolumeClient;
 use crate::client::channel::Link;
-use crate::client::{VolumeClient, count, now_ms};
+use crate::client::state::count;
+use crate::clock::now_ms;
 use anyhow::{Context, Result, bail};
 use csv_coordinator::grpc::Outgoing;
 use csv_proto as proto;

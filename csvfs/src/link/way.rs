@@ -11,6 +11,7 @@
 //! connection is made anew, and the session resumes: calls under way are sent again under their numbers,
 //! nothing is lost. The port counts as reached when TLS has got through, and SMB is not left before that.
 
+use crate::client::state::control::Control;
 use crate::wire;
 use anyhow::{Context, Result, bail};
 use csv_coordinator::grpc::Carrier;
@@ -19,7 +20,6 @@ use csv_proto::callers;
 use csv_smb::pool::{PoolConfig, SmbPool};
 use csv_types::NodeId;
 use csv_types::admin::{ControlChoice, ControlWay};
-use parking_lot::Mutex;
 use rustix::net::sockopt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -44,49 +44,6 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// What is sent must be acknowledged by the coordinator's kernel within this time, or its machine has vanished.
 const UNACKED_MAX_MS: u32 = 5_000;
-
-/// What was chosen, and what is. It outlives connections and coordinators.
-#[derive(Debug)]
-pub(crate) struct Control {
-    choice: watch::Sender<ControlChoice>,
-    now: Mutex<(ControlWay, String)>,
-}
-
-impl Default for Control {
-    fn default() -> Control {
-        Control { choice: watch::Sender::new(ControlChoice::Auto), now: Mutex::default() }
-    }
-}
-
-impl Control {
-    /// An administrator has chosen.
-    pub(crate) fn choose(&self, choice: ControlChoice) {
-        self.choice.send_if_modified(|old| std::mem::replace(old, choice) != choice);
-    }
-
-    pub(crate) fn choice(&self) -> ControlChoice {
-        *self.choice.borrow()
-    }
-
-    /// The way of the last session with another node's coordinator, and why it is not the port.
-    pub(crate) fn now(&self) -> (ControlWay, String) {
-        self.now.lock().clone()
-    }
-
-    /// A session has begun this way. The text of an event when the last one took another.
-    pub(crate) fn goes(&self, way: ControlWay, why: &str) -> Option<String> {
-        let (before, _) = std::mem::replace(&mut *self.now.lock(), (way, why.to_owned()));
-        match way {
-            ControlWay::Smb if before != way => {
-                Some(format!("the control protocol now runs over SMB: {why}"))
-            }
-            ControlWay::Port if before == ControlWay::Smb => {
-                Some("the control protocol uses its own port again".to_owned())
-            }
-            ControlWay::Port | ControlWay::Smb | ControlWay::Local | ControlWay::None => None,
-        }
-    }
-}
 
 /// A connection by which no session has begun yet.
 #[derive(Debug)]

@@ -19,14 +19,17 @@
 //! ([`Channel::start`]): the second kind costs no switch to another thread, and its function must not block.
 
 mod doubts;
+pub(crate) mod guest_disks;
 mod offline;
 mod signals;
+pub(crate) mod unanswered;
 mod unsynced;
 
 pub(crate) use signals::Signal;
 
-use super::guest_disks::GuestDisks;
-use super::unanswered::Unanswered;
+use crate::client::channel::guest_disks::GuestDisks;
+use crate::client::channel::unanswered::Unanswered;
+use crate::clock::{now_ms, unix_ms};
 use csv_pool::{IDLE_LIMIT, Service};
 use csv_proto as proto;
 use csv_types::{Epoch, FileId};
@@ -37,7 +40,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 /// What came of an interrupt.
 enum Cancelled {
@@ -264,7 +267,7 @@ pub(crate) struct Channel {
     state: Mutex<State>,
     /// `State::open`, for those who only look.
     open: AtomicBool,
-    /// When the link to a coordinator broke, by [`super::now_ms`]; 0 while there is one, and before the first.
+    /// When the link to a coordinator broke, by [`now_ms`]; 0 while there is one, and before the first.
     broken_at_ms: AtomicU64,
     room: Condvar,
     /// The outcome of a call that was given up is known.
@@ -376,7 +379,7 @@ impl Channel {
     /// For how many milliseconds the link to the coordinator has been broken; `None` when it is not, or there was none yet.
     pub(crate) fn broken_for_ms(&self) -> Option<u64> {
         let at_ms = self.broken_at_ms.load(Ordering::Acquire);
-        (at_ms > 0).then(|| super::now_ms().saturating_sub(at_ms))
+        (at_ms > 0).then(|| now_ms().saturating_sub(at_ms))
     }
 
     /// Sends a message that is no call (returns, answers, reports). Lost when there is no link: what must not be
@@ -901,7 +904,7 @@ impl Channel {
     pub(crate) fn unlinked(&self) {
         let mut state = self.state.lock();
         if state.link.take().is_some() {
-            self.broken_at_ms.store(super::now_ms(), Ordering::Release);
+            self.broken_at_ms.store(now_ms(), Ordering::Release);
         }
         state.open = false;
         self.open.store(false, Ordering::Release);
@@ -936,13 +939,6 @@ pub(crate) fn check(reply: proto::Reply) -> Result<proto::Reply, Errno> {
         0 => Ok(reply),
         errno => Err(Errno::from_raw_os_error(errno)),
     }
-}
-
-/// Milliseconds since the Unix epoch.
-pub(crate) fn unix_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -1,24 +1,29 @@
 //! Pages of mappings that programs have changed and the kernel writes back. Of each page only the bytes that
-//! were changed go into the file ([`crate::client::mapped`] says why), and none of them makes it longer.
+//! were changed go into the file ([`crate::client::inode::mapped`] says why), and none of them makes it longer.
 
-use super::{Blocks, COLLISION_CHECK, Moved, ROUNDS_MAX, Step, Way, WriteAt};
-use crate::client::VolumeClient;
-use crate::client::channel::Caller;
+use super::read::Reader;
+use super::write::Writer;
+use super::{COLLISION_CHECK, ROUNDS_MAX, Services, WriteAt};
+use crate::client::cache::kernel::KernelCache;
+use crate::client::channel::{Caller, Channel};
 use crate::client::inode::Inode;
-use crate::client::layouts::Need;
-use crate::client::mapped::{changed, merge};
-use crate::client::reach::Spot;
+use crate::client::inode::mapped::{changed, merge};
+use crate::client::inode::requests::Need;
+use crate::client::io::blocks::BlockIo;
+use crate::client::io::redirector::Redirector;
+use crate::client::io::{Step, Way};
+use crate::client::layouts::LayoutClient;
+use crate::client::open::OpenFiles;
+use crate::client::state::Base;
+use crate::client::state::attached::Attached;
+use crate::client::state::lease::SessionLease;
+use crate::client::state::modes::Modes;
 use csv_layout::Access;
 use csv_layout::cache::Outcome;
 use csv_types::{ByteRange, FS_BLOCK_BYTES};
 use rustix::io::Errno;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
-
-/// Memory for pages that the kernel was shown, of all files, in pages; beyond it the kernel is asked to drop
-/// a file's pages.
-const MAPPED_PAGES_MAX: isize = (512 << 20) / 4096;
 
 /// What a program has changed.
 #[derive(Debug, Clone, Copy)]
@@ -34,50 +39,41 @@ impl Change<'_> {
     }
 }
 
-impl VolumeClient {
-    /// Notes what the kernel is shown of a file that programs may change through a mapping. Before it is
-    /// shown: the page may come back at once.
-    pub(crate) fn show_pages(&self, inode: &Inode, offset: u64, len: usize, data: &[u8]) {
-        let taken = inode.mapped.lock().show(offset, len, data);
-        if self.mapped_pages.fetch_add(taken, Ordering::Relaxed) + taken > MAPPED_PAGES_MAX {
-            self.pages_stale(inode, ByteRange::ALL);
-        }
-    }
+#[derive(Debug)]
+pub(crate) struct PageWriter {
+    chan: Arc<Channel>,
+    modes: Arc<Modes>,
+    attached: Arc<Attached>,
+    lease: Arc<SessionLease>,
+    kernel: Arc<KernelCache>,
+    files: Arc<OpenFiles>,
+    smb: Arc<Redirector>,
+    blocks: Arc<BlockIo>,
+    layouts: Arc<LayoutClient>,
+    reader: Arc<Reader>,
+    writer: Arc<Writer>,
+}
 
-    /// The kernel was asked to drop what it had of a file at a moment. It keeps a page that a program changes
-    /// just then, so what was shown is forgotten only where no program is left, or where it takes too much
-    /// memory.
-    pub(crate) fn pages_dropped(&self, inode: &Inode, range: ByteRange, before: u64) {
-        if range != ByteRange::ALL {
-            return;
-        }
-        if !self.is_open_here(inode) || self.mapped_pages.load(Ordering::Relaxed) > MAPPED_PAGES_MAX {
-            self.forget_pages(inode, before);
-        }
-    }
-
-    /// Forgets what the kernel was shown of a file before a moment.
-    pub(crate) fn forget_pages(&self, inode: &Inode, before: u64) {
-        let taken = inode.mapped.lock().forget(before);
-        self.mapped_pages.fetch_add(taken, Ordering::Relaxed);
-    }
-
-    /// The kernel reads pages to keep them. Has anything to be seen to then? A program that opened the file
-    /// with `O_DIRECT` and has taken that flag off again reads pages that nobody would drop for it.
-    pub(crate) fn pages_matter(&self, inode: &Inode, handle: u64) -> bool {
-        inode.may_be_mapped.load(Ordering::Relaxed) || self.reads_directly(handle)
-    }
-
-    /// The kernel has been answered such a read.
-    pub(crate) fn pages_read(&self, inode: &Inode, handle: u64) {
-        if self.reads_directly(handle) {
-            self.pages_stale(inode, ByteRange::ALL);
-        }
-    }
-
-    pub(super) fn reads_directly(&self, handle: u64) -> bool {
-        const O_DIRECT: u32 = libc::O_DIRECT.cast_unsigned();
-        self.handles.lock().get(&handle).is_some_and(|open| open.flags & O_DIRECT != 0)
+impl PageWriter {
+    pub(crate) fn new(
+        base: &Base,
+        lower: &Services,
+        reader: &Arc<Reader>,
+        writer: &Arc<Writer>,
+    ) -> Arc<PageWriter> {
+        Arc::new(PageWriter {
+            chan: base.chan.clone(),
+            modes: base.modes.clone(),
+            attached: base.attached.clone(),
+            lease: base.lease.clone(),
+            kernel: lower.kernel.clone(),
+            files: lower.files.clone(),
+            smb: lower.smb.clone(),
+            blocks: lower.blocks.clone(),
+            layouts: lower.layouts.clone(),
+            reader: reader.clone(),
+            writer: writer.clone(),
+        })
     }
 
     /// Writes what programs have changed in these pages, which the kernel writes back.
@@ -94,7 +90,7 @@ impl VolumeClient {
         self.write_changes(inode, offset, data, |change| self.merge(caller, inode, change))
     }
 
-    /// As [`VolumeClient::write_pages`], where nobody has to be asked for it. False when nothing is done.
+    /// As `PageWriter::write_pages`, where nobody has to be asked for it. False when nothing is done.
     pub(crate) fn write_pages_held(&self, inode: &Arc<Inode>, offset: u64, data: &[u8]) -> bool {
         let is_known = offset + data.len() as u64 <= inode.io.lock().known_size;
         let merge = |change: Change<'_>| match self.merge_held(inode, change.range(), change) {
@@ -102,7 +98,7 @@ impl VolumeClient {
             Ok(_) => Err(Errno::AGAIN),
             Err(errno) => Err(errno),
         };
-        let may_write = is_known && self.modes.is_direct() && !self.has_doubts();
+        let may_write = is_known && self.modes.is_direct() && !self.smb.has_unknown_outcomes();
         may_write && self.write_changes(inode, offset, data, merge).is_ok()
     }
 
@@ -118,36 +114,36 @@ impl VolumeClient {
             let offset = offset + part.start as u64;
             merge(Change { offset, shown: &shown[part.clone()], data: &data[part] })?;
         }
-        self.show_pages(inode, offset, data.len(), data);
+        self.kernel.show_pages(inode, offset, data.len(), data);
         Ok(())
     }
 
     fn merge(&self, caller: Caller, inode: &Arc<Inode>, change: Change<'_>) -> Result<(), Errno> {
         self.chan.settle(caller, inode.file)?;
-        let mut deadline = Instant::now() + self.op_timeout;
+        let mut deadline = Instant::now() + self.chan.timeout(Caller::default());
         let (mut failed, mut rounds) = (0, 0);
         while rounds < ROUNDS_MAX {
-            let way = self.next_way(caller, &mut deadline)?;
-            if self.lost.bars_write(caller, inode.file) {
+            let way = self.blocks.next_route(caller, &mut deadline)?;
+            if self.files.lost.bars_write(caller, inode.file) {
                 return Err(Errno::IO);
             }
             if way != Way::Blocks || inode.io.lock().is_redirected() {
                 break;
             }
             // Whoever cut the file meanwhile has cut off the rest of the page too.
-            let Some(range) = self.readable(caller, inode, change.offset, change.data.len())? else {
+            let Some(range) = self.reader.readable(caller, inode, change.offset, change.data.len())? else {
                 return Ok(());
             };
             match self.merge_held(inode, range, change)? {
                 Some(Step::Done(())) => return Ok(()),
                 Some(Step::Waited) if self.attached.has(inode.file) => break,
-                Some(Step::Waited) => deadline = Instant::now() + self.op_timeout,
+                Some(Step::Waited) => deadline = Instant::now() + self.chan.timeout(Caller::default()),
                 Some(Step::Again) => rounds += 1,
-                Some(Step::Failed) => self.failed_again(inode, &mut failed)?,
+                Some(Step::Failed) => self.blocks.failed_again(inode, &mut failed)?,
                 None => {
                     rounds += 1;
                     inode.io.lock().prealloc.missed(range);
-                    self.get_layout(caller, inode, Need::new(range, Access::Exclusive))?;
+                    self.layouts.get_layout(caller, inode, Need::new(range, Access::Exclusive))?;
                 }
             }
         }
@@ -162,8 +158,8 @@ impl VolumeClient {
         change: Change<'_>,
     ) -> Result<Option<Step<()>>, Errno> {
         let mut segments = Vec::new();
-        let mut io = self.lock_for_io(inode);
-        let outcome = match self.lease_alive() {
+        let mut io = self.layouts.lock_for_io(inode);
+        let outcome = match self.lease.is_alive() {
             true => io.cache.begin_change(range, FS_BLOCK_BYTES, &mut segments),
             false => Outcome::Miss,
         };
@@ -173,40 +169,33 @@ impl VolumeClient {
         drop(io);
         match outcome {
             Outcome::Hit(token) | Outcome::HitRmw(token) => {
-                let done =
-                    self.write_segments(inode, range, change.data, &segments, |blocks, spot, piece| {
+                let done = self.blocks.write_segments(
+                    inode,
+                    range,
+                    change.data,
+                    &segments,
+                    |blocks, spot, piece| {
                         let at = usize::try_from(spot.offset - change.offset).map_err(|_| Errno::INVAL)?;
-                        self.merge_blocks(blocks, spot, &change.shown[at..at + piece.len()], piece)
-                    });
-                self.written(inode, token, range, done, None).map(Some)
+                        self.blocks.merge_blocks(blocks, spot, &change.shown[at..at + piece.len()], piece)
+                    },
+                );
+                self.writer.written(inode, token, range, done, None).map(Some)
             }
             Outcome::Busy => Ok(Some(Step::Waited)),
             Outcome::Miss => Ok(None),
         }
     }
 
-    fn merge_blocks(&self, blocks: &Blocks, spot: Spot, shown: &[u8], data: &[u8]) -> Result<Moved, Errno> {
-        let wide = ByteRange::at(spot.at.0, data.len() as u64).align_out(FS_BLOCK_BYTES);
-        let head = usize::try_from(spot.at.0 - wide.start).map_err(|_| Errno::INVAL)?;
-        let mut buf = vec![0; usize::try_from(wide.len()).map_err(|_| Errno::INVAL)?];
-        let moved = self.read_blocks(blocks, spot.begin_at(wide.start), &mut buf)?;
-        if moved != Moved::Done {
-            return Ok(moved);
-        }
-        merge(&mut buf[head..], shown, data);
-        self.write_blocks(blocks, spot.begin_at(wide.start), &buf)
-    }
-
     /// Nobody holds the range for this: what another node changes in the same pages between the read and the
     /// write is lost.
     fn merge_through_fs(&self, caller: Caller, inode: &Arc<Inode>, change: Change<'_>) -> Result<(), Errno> {
-        let mut now = self.read_through_fs(caller, inode, change.offset, change.data.len())?;
+        let mut now = self.reader.read_through_fs(caller, inode, change.offset, change.data.len())?;
         merge(&mut now, change.shown, change.data);
         if now.is_empty() {
             return Ok(());
         }
         let write =
             WriteAt { offset: change.offset, data: &now, append: false, kill_setid: false, for_other: false };
-        self.write_through_fs(caller, inode, write)
+        self.writer.write_through_fs(caller, inode, write)
     }
 }

@@ -1,12 +1,22 @@
 //! Reading.
 
-use super::{Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way};
-use crate::client::attrs::{attr_of, with_own_writes};
-use crate::client::channel::Caller;
+use super::{ROUNDS_MAX, SMALL_WRITE_MAX, Services};
+use crate::client::cache::attrs::{Attributes, attr_of, with_own_writes};
+use crate::client::cache::kernel::KernelCache;
+use crate::client::cache::meta::MetaCache;
+use crate::client::channel::{Caller, Channel};
 use crate::client::inode::Inode;
-use crate::client::layouts::Need;
-use crate::client::reach::Spot;
-use crate::client::{VolumeClient, count};
+use crate::client::inode::requests::Need;
+use crate::client::io::blocks::BlockIo;
+use crate::client::io::path::LunPath;
+use crate::client::io::reach::Spot;
+use crate::client::io::redirector::Redirector;
+use crate::client::io::{Moved, SMB_BYTES_MAX, Step, Way};
+use crate::client::layouts::LayoutClient;
+use crate::client::open::OpenFiles;
+use crate::client::state::lease::SessionLease;
+use crate::client::state::modes::Modes;
+use crate::client::state::{Base, Counts, count};
 use csv_layout::Access;
 use csv_layout::cache::{IoToken, Outcome, Segment};
 use csv_proto as proto;
@@ -15,12 +25,46 @@ use proto::call::Op;
 use proto::reply::Body;
 use rustix::io::Errno;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Small reads of a file without a layout before one is asked for.
 const SMALL_READS_MAX: u32 = 8;
 
-impl VolumeClient {
+#[derive(Debug)]
+pub(crate) struct Reader {
+    pub(super) chan: Arc<Channel>,
+    pub(super) modes: Arc<Modes>,
+    pub(super) counts: Arc<Counts>,
+    pub(super) lease: Arc<SessionLease>,
+    pub(super) meta: Arc<MetaCache>,
+    pub(super) kernel: Arc<KernelCache>,
+    pub(super) attrs: Arc<Attributes>,
+    pub(super) files: Arc<OpenFiles>,
+    pub(super) path: Arc<LunPath>,
+    pub(super) smb: Arc<Redirector>,
+    pub(super) blocks: Arc<BlockIo>,
+    pub(super) layouts: Arc<LayoutClient>,
+}
+
+impl Reader {
+    pub(crate) fn new(base: &Base, lower: &Services) -> Arc<Reader> {
+        Arc::new(Reader {
+            chan: base.chan.clone(),
+            modes: base.modes.clone(),
+            counts: base.counts.clone(),
+            lease: base.lease.clone(),
+            meta: lower.meta.clone(),
+            kernel: lower.kernel.clone(),
+            attrs: lower.attrs.clone(),
+            files: lower.files.clone(),
+            path: lower.path.clone(),
+            smb: lower.smb.clone(),
+            blocks: lower.blocks.clone(),
+            layouts: lower.layouts.clone(),
+        })
+    }
+
     /// Reads up to `len` bytes; fewer only at the end of the file.
     ///
     /// # Errors
@@ -35,8 +79,8 @@ impl VolumeClient {
         let mut deadline = Instant::now() + self.chan.timeout(caller);
         let mut failed = 0;
         for _ in 0..ROUNDS_MAX {
-            let way = self.next_way(caller, &mut deadline)?;
-            if self.lost.bars(caller.handle) {
+            let way = self.blocks.next_route(caller, &mut deadline)?;
+            if self.files.lost.bars(caller.handle) {
                 return Err(Errno::IO);
             }
             match way {
@@ -47,13 +91,13 @@ impl VolumeClient {
             match self.read_round(caller, inode, offset, len)? {
                 Step::Done(data) => return Ok(data),
                 Step::Again | Step::Waited => {}
-                Step::Failed => self.failed_again(inode, &mut failed)?,
+                Step::Failed => self.blocks.failed_again(inode, &mut failed)?,
             }
         }
         self.read_by_call(caller, inode, offset, len)
     }
 
-    pub(super) fn read_round(
+    pub(crate) fn read_round(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
@@ -65,24 +109,24 @@ impl VolumeClient {
         };
         let mut segments = Vec::new();
         let outcome = {
-            let mut io = self.lock_for_io(inode);
+            let mut io = self.layouts.lock_for_io(inode);
             if io.is_redirected() {
                 drop(io);
                 return self.read_through_fs(caller, inode, offset, len).map(Step::Done);
             }
-            if self.lease_alive() { io.cache.begin_read(range, &mut segments) } else { Outcome::Miss }
+            if self.lease.is_alive() { io.cache.begin_read(range, &mut segments) } else { Outcome::Miss }
         };
         match outcome {
             Outcome::Hit(token) => self.read_held(inode, token, range, &segments),
             Outcome::HitRmw(token) => {
-                self.end_io(inode, token, false);
+                self.layouts.end_io(inode, token, false);
                 Ok(Step::Again)
             }
             Outcome::Busy | Outcome::Miss => self.read_missed(caller, inode, range),
         }
     }
 
-    pub(super) fn read_missed(
+    pub(crate) fn read_missed(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
@@ -100,13 +144,13 @@ impl VolumeClient {
             let len = usize::try_from(range.len()).unwrap_or(usize::MAX);
             return self.read_by_call(caller, inode, range.start, len).map(Step::Done);
         }
-        self.get_layout(caller, inode, Need::new(range, Access::Read))?;
+        self.layouts.get_layout(caller, inode, Need::new(range, Access::Read))?;
         Ok(Step::Again)
     }
 
     /// The part of a read that lies before the end of the file, or `None`. Asks the coordinator unless this node
     /// knows for certain, or has the size under a lease.
-    pub(super) fn readable(
+    pub(crate) fn readable(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
@@ -117,7 +161,7 @@ impl VolumeClient {
         let (known, certain) = {
             let io = inode.io.lock();
             match io.cache.eof() {
-                Some(eof) if self.lease_alive() => (eof.size, true),
+                Some(eof) if self.lease.is_alive() => (eof.size, true),
                 Some(_) | None => (io.known_size, false),
             }
         };
@@ -125,9 +169,9 @@ impl VolumeClient {
             known
         } else {
             let asked = self.meta.ask();
-            let attr = match self.known_attr(inode).filter(|_| !self.chan.has_doubts()) {
+            let attr = match self.attrs.known_attr(inode).filter(|_| !self.chan.has_doubts()) {
                 Some(leased) => leased,
-                None => attr_of(&self.chan.call(caller, VolumeClient::getattr_op(inode))?)?,
+                None => attr_of(&self.chan.call(caller, Attributes::getattr_op(inode))?)?,
             };
             // The end-of-file right may have been granted or returned meanwhile.
             let size = with_own_writes(inode, asked, attr).size;
@@ -138,7 +182,7 @@ impl VolumeClient {
         Ok((!range.is_empty()).then_some(range))
     }
 
-    pub(super) fn read_held(
+    pub(crate) fn read_held(
         &self,
         inode: &Arc<Inode>,
         token: IoToken,
@@ -146,8 +190,9 @@ impl VolumeClient {
         segments: &[Segment],
     ) -> Result<Step<Vec<u8>>, Errno> {
         let mut data = vec![0; usize::try_from(range.len()).map_err(|_| Errno::INVAL)?];
-        let is_read = self.scatter(inode, segments, &self.counts.direct_read_bytes, |io| io.read(&mut data));
-        let done = self.blocks().map_or(Ok(Moved::Again), |blocks| {
+        let is_read =
+            self.blocks.scatter(inode, segments, &self.counts.direct_read_bytes, |io| io.read(&mut data));
+        let done = self.blocks.blocks().map_or(Ok(Moved::Again), |blocks| {
             for segment in segments.iter().filter(|segment| !is_read || segment.lun_offset.is_none()) {
                 let at = usize::try_from(segment.file_offset - range.start).map_err(|_| Errno::INVAL)?;
                 let len = usize::try_from(segment.len).map_err(|_| Errno::INVAL)?;
@@ -156,14 +201,14 @@ impl VolumeClient {
                     std::hint::black_box(&mut data[at..at + len]).fill(0);
                     continue;
                 };
-                let moved = self.read_blocks(&blocks, spot, &mut data[at..at + len])?;
+                let moved = self.blocks.read_blocks(&blocks, spot, &mut data[at..at + len])?;
                 if moved != Moved::Done {
                     return Ok(moved);
                 }
             }
             Ok(Moved::Done)
         });
-        self.end_io(inode, token, false);
+        self.layouts.end_io(inode, token, false);
         let moved = done?;
         if moved == Moved::Done {
             let direct = self.modes.is_direct();
@@ -172,7 +217,7 @@ impl VolumeClient {
         Ok(moved.step(data))
     }
 
-    pub(super) fn read_by_call(
+    pub(crate) fn read_by_call(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
@@ -190,24 +235,24 @@ impl VolumeClient {
     }
 
     /// The coordinator's file system, by file offset: over SMB, or in-process on the coordinator itself.
-    pub(super) fn read_through_fs(
+    pub(crate) fn read_through_fs(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
         offset: u64,
         len: usize,
     ) -> Result<Vec<u8>, Errno> {
-        if self.is_coordinator() || self.smb_pool().is_err() {
+        if self.path.is_coordinator() || self.smb.pool().is_err() {
             return self.read_by_call(caller, inode, offset, len);
         }
-        let pool = self.smb_pool()?;
+        let pool = self.smb.pool()?;
         let deadline = Instant::now() + self.chan.timeout(caller);
         let mut data = vec![0; len];
         let mut done = 0;
         while done < len {
             let end = len.min(done + SMB_BYTES_MAX);
             // The path is made anew each time: after a change of coordinator the session has another token.
-            match pool.read_at(&self.smb_file(inode).path, offset + done as u64, &mut data[done..end]) {
+            match pool.read_at(&self.smb.file_path(inode).path, offset + done as u64, &mut data[done..end]) {
                 Ok(got) => {
                     done += got;
                     if got == 0 || done < end {
@@ -216,14 +261,27 @@ impl VolumeClient {
                 }
                 Err(error) if error.is_rejected() => return self.read_by_call(caller, inode, offset, len),
                 Err(error) if error.is_fatal() => {
-                    self.smb_useless(&error);
+                    self.smb.hold_back(&error);
                     return self.read_by_call(caller, inode, offset, len);
                 }
-                Err(error) => self.smb_retry(caller, &error, deadline)?,
+                Err(error) => self.smb.pause_before_retry(caller, &error, deadline)?,
             }
         }
-        self.redirected(inode, false, None);
+        self.layouts.redirected(inode, false, None);
         data.truncate(done);
         Ok(data)
+    }
+
+    /// The kernel reads pages to keep them. Has anything to be seen to then? A program that opened the file
+    /// with `O_DIRECT` and has taken that flag off again reads pages that nobody would drop for it.
+    pub(crate) fn pages_matter(&self, inode: &Inode, handle: u64) -> bool {
+        inode.may_be_mapped.load(Ordering::Relaxed) || self.files.reads_directly(handle)
+    }
+
+    /// The kernel has been answered such a read.
+    pub(crate) fn pages_read(&self, inode: &Inode, handle: u64) {
+        if self.files.reads_directly(handle) {
+            self.kernel.invalidate(inode, ByteRange::ALL);
+        }
     }
 }

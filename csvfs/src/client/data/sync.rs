@@ -1,13 +1,24 @@
 //! Sizes and times of what was written under a grant, and making it durable.
 
-use super::Moved;
-use crate::client::channel::{Answerer, Caller};
-use crate::client::guest_claims::GuestClaims;
-use crate::client::inode::{FileIo, Inode};
-use crate::client::losses::Tell;
-use crate::client::{OpenHandle, VolumeClient};
+use super::Services;
+use crate::book::Book;
+use crate::client::cache::meta::MetaCache;
+use crate::client::channel::{Answerer, Caller, Channel};
+use crate::client::inode::losses::Tell;
+use crate::client::inode::{FileIo, Inode, InodeTable};
+use crate::client::io::Moved;
+use crate::client::io::flushes::Flushes;
+use crate::client::io::path::LunPath;
+use crate::client::layouts::LayoutClient;
+use crate::client::open::guest_claims::GuestClaims;
+use crate::client::open::{OpenFiles, OpenHandle};
+use crate::client::state::Base;
+use crate::client::state::attached::Attached;
+use crate::client::state::lease::SessionLease;
+use crate::client::state::modes::Modes;
+use crate::events::Events;
 use csv_proto as proto;
-use csv_types::{Epoch, FileId};
+use csv_types::Epoch;
 use parking_lot::MutexGuard;
 use proto::call::Op;
 use rustix::io::Errno;
@@ -24,7 +35,42 @@ enum Repeat {
     ForGuest,
 }
 
-impl VolumeClient {
+#[derive(Debug)]
+pub(crate) struct Syncer {
+    flushes: Flushes,
+    chan: Arc<Channel>,
+    inodes: Arc<InodeTable>,
+    modes: Arc<Modes>,
+    attached: Arc<Attached>,
+    events: Arc<Events>,
+    book: Arc<Book>,
+    lease: Arc<SessionLease>,
+    meta: Arc<MetaCache>,
+    guests: Arc<GuestClaims>,
+    files: Arc<OpenFiles>,
+    path: Arc<LunPath>,
+    layouts: Arc<LayoutClient>,
+}
+
+impl Syncer {
+    pub(crate) fn new(base: &Base, lower: &Services) -> Arc<Syncer> {
+        Arc::new(Syncer {
+            flushes: Flushes::default(),
+            chan: base.chan.clone(),
+            inodes: base.inodes.clone(),
+            modes: base.modes.clone(),
+            attached: base.attached.clone(),
+            events: base.events.clone(),
+            book: base.book.clone(),
+            lease: base.lease.clone(),
+            meta: lower.meta.clone(),
+            guests: lower.guests.clone(),
+            files: lower.files.clone(),
+            path: lower.path.clone(),
+            layouts: lower.layouts.clone(),
+        })
+    }
+
     /// Tells the coordinator the size and the time of what was written under a grant.
     pub(crate) fn commit(&self, caller: Caller, inode: &Arc<Inode>) -> Result<(), Errno> {
         // What somebody else is telling must have arrived too: a time that is set next would be overtaken by it.
@@ -91,12 +137,7 @@ impl VolumeClient {
         }
     }
 
-    /// Is there something that the coordinator was not told of this file?
-    pub(crate) fn has_uncommitted(&self, inode: &Inode) -> bool {
-        inode.io.lock().has_uncommitted()
-    }
-
-    /// Has [`VolumeClient::flush`] anything to do?
+    /// Has `Syncer::flush` anything to do?
     pub(crate) fn has_to_flush(&self, caller: Caller, inode: &Inode) -> bool {
         let io = inode.io.lock();
         io.has_uncommitted() || io.stranded_size.is_some() || io.losses.concern(caller.handle)
@@ -115,7 +156,7 @@ impl VolumeClient {
         // With the usual timeout for a guest disk too: nothing interrupts the close of a process that is exiting.
         self.commit(Caller { handle: 0, ..caller }, inode)?;
         let reads = |open: &OpenHandle| open.flags & libc::O_ACCMODE.cast_unsigned() == 0;
-        if self.handles.lock().get(&caller.handle).is_some_and(reads) {
+        if self.files.handles.lock().get(&caller.handle).is_some_and(reads) {
             return Ok(());
         }
         if inode.io.lock().stranded_size.is_some() {
@@ -126,7 +167,7 @@ impl VolumeClient {
 
     /// Tells an open file that acknowledged data may be lost: once, but a guest's disk each time. QEMU repeats a flush that has
     /// failed when its guest is let go on, and the guest would take the success of that one for the answer.
-    fn tell_lost(&self, caller: Caller, inode: &Inode) -> Result<(), Errno> {
+    fn report_loss_once(&self, caller: Caller, inode: &Inode) -> Result<(), Errno> {
         if self.chan.guests.is_displaced(caller.handle) {
             return Err(Errno::IO);
         }
@@ -141,7 +182,7 @@ impl VolumeClient {
             inode.io.lock().losses.tell_again(caller.handle)
         } else {
             let tell = inode.io.lock().losses.tell(caller.handle);
-            self.loss_told(caller.handle);
+            self.files.loss_reported(caller.handle);
             tell
         };
         if tell == Tell::New {
@@ -158,11 +199,11 @@ impl VolumeClient {
     pub(crate) fn has_guest_lost(&self, inode: &Inode) -> bool {
         // The guest has stopped at an error. Under a direct table that error came from the LUN itself, past csvfs,
         // and may have been that of a flush.
-        if self.attached.may_have_failed_flush(inode.file) && !self.finds_itself_fenced() {
+        if self.attached.may_have_failed_flush(inode.file) && !self.path.finds_itself_fenced() {
             let text = format!("the LUN has failed a request from the attached disk of file {}", inode.file);
             self.events.report("data-lost", format!("{text}; writes that were not flushed may be lost"));
             let mut io = inode.io.lock();
-            self.has_lost(inode.file, &mut io);
+            self.files.has_lost(inode.file, &mut io);
             // This answer reports the loss. Otherwise the restarted guest would be told of it, and be restarted again.
             io.losses.tell(0);
             drop(io);
@@ -171,23 +212,7 @@ impl VolumeClient {
         }
         let untold = inode.io.lock().losses.untold();
         untold.into_iter().any(|handle| self.chan.guests.contains(handle))
-            || self.open_as(inode.file).into_iter().any(|handle| self.lost.bars(handle))
-    }
-
-    /// A fence rejects a request before the array's cache sees it, so nothing is lost, and the request can be repeated.
-    fn finds_itself_fenced(&self) -> bool {
-        if let Some(Err(error)) =
-            self.modes.lun().filter(|_| !self.is_refused_by_lun()).map(|lun| lun.check_registered())
-        {
-            self.lun_lost(&error);
-        }
-        self.is_refused_by_lun()
-    }
-
-    /// The open files of this node that stand for `file`.
-    pub(crate) fn open_as(&self, file: FileId) -> Vec<u64> {
-        let open = self.handles.lock();
-        open.iter().filter(|(_, open)| open.file == file).map(|(handle, _)| *handle).collect()
+            || self.files.open_as(inode.file).into_iter().any(|handle| self.files.lost.bars(handle))
     }
 
     /// Notes a loss for every file of which `lost` says so.
@@ -195,7 +220,7 @@ impl VolumeClient {
         for inode in self.inodes.all() {
             let mut io = inode.io.lock();
             if lost(&mut io) {
-                self.has_lost(inode.file, &mut io);
+                self.files.has_lost(inode.file, &mut io);
                 self.inodes.note_unsynced(inode.file, &io);
             }
         }
@@ -224,7 +249,7 @@ impl VolumeClient {
         for inode in self.inodes.all() {
             let mut io = inode.io.lock();
             // A sync must wait for the next Welcome, which reports an unconfirmed size as lost.
-            if !self.returned_sizes.is_unconfirmed(inode.file) {
+            if !self.layouts.returned_sizes.is_unconfirmed(inode.file) {
                 io.at_coordinator.forget();
                 self.inodes.note_unsynced(inode.file, &io);
             }
@@ -250,9 +275,9 @@ impl VolumeClient {
         if !datasync || inode.io.lock().has_new_size() {
             self.commit(caller, inode)?;
         }
-        self.tell_lost(caller, inode)?;
+        self.report_loss_once(caller, inode)?;
         // Asked once: who has the file system mounted may change meanwhile, and one of the two must be done.
-        let by_device = self.reach.is_device();
+        let by_device = self.path.reach.is_device();
         let opens = inode.io.lock().unflushed_opens;
         let (on_device, at_coordinator, ask_coordinator) = {
             let io = inode.io.lock();
@@ -267,7 +292,7 @@ impl VolumeClient {
             let was_stranded = inode.io.lock().stranded_size.is_some();
             self.sync_there(caller, inode, at_coordinator, datasync)?;
             if was_stranded {
-                GuestClaims(self).give_up_size(inode);
+                self.guests.give_up_size(inode);
             }
         }
         if let Some(begun) = on_device {
@@ -278,20 +303,20 @@ impl VolumeClient {
         inode.io.lock().unflushed_opens.done(opens.begin());
         if datasync && by_device && self.modes.is_direct() {
             let widening = inode.io.lock().widening_after_flush();
-            if let Some(Err(error)) = widening.map(|need| self.get_layout(caller, inode, need)) {
+            if let Some(Err(error)) = widening.map(|need| self.layouts.get_layout(caller, inode, need)) {
                 tracing::debug!(%error, file = %inode.file, "the next flush goes to the coordinator too");
             }
         }
         // The coordinator may have changed meanwhile, and the next one has nothing to write of what the
         // former lost.
-        self.tell_lost(caller, inode)
+        self.report_loss_once(caller, inode)
     }
 
     /// May there be data of the file that a flush of the LUN by this node does not make durable?
     fn has_data_elsewhere(&self, io: &FileIo) -> bool {
         // Nothing is held of a file that seems to be empty: others may have written it, and its name may be
         // in the intent log.
-        io.at_coordinator.any() || !io.holds_whole_file() || !self.lease_alive()
+        io.at_coordinator.any() || !io.holds_whole_file() || !self.lease.is_alive()
     }
 
     /// Has fdatasync(2) nothing to do?
@@ -301,9 +326,9 @@ impl VolumeClient {
             && !io.unflushed_opens.any()
             && !io.has_new_size()
             && !io.losses.concern(caller.handle)
-            && !self.lost.bars(caller.handle)
+            && !self.files.lost.bars(caller.handle)
             && !self.has_data_elsewhere(&io)
-            && self.reach.is_device()
+            && self.path.reach.is_device()
             && self.modes.is_direct()
     }
 
@@ -314,14 +339,14 @@ impl VolumeClient {
     /// EIO, also when data was lost of which no program has been told; EINTR.
     pub(crate) fn syncfs(&self, caller: Caller) -> Result<(), Errno> {
         let (inodes, mut outcome) = (self.inodes.all(), Ok(()));
-        for inode in inodes.iter().filter(|inode| self.has_uncommitted(inode)) {
+        for inode in inodes.iter().filter(|inode| inode.io.lock().has_uncommitted()) {
             match self.commit(caller, inode) {
                 // It was removed meanwhile.
                 Ok(()) | Err(Errno::STALE | Errno::NOENT) => {}
                 Err(errno) => outcome = Err(errno),
             }
         }
-        if self.reach.is_device() && inodes.iter().any(|inode| inode.io.lock().on_device.any()) {
+        if self.path.reach.is_device() && inodes.iter().any(|inode| inode.io.lock().on_device.any()) {
             self.flush_lun()?;
         }
         self.chan.call(caller, Op::Syncfs(proto::SyncFs {}))?;
@@ -357,7 +382,7 @@ impl VolumeClient {
         synced
     }
 
-    pub(super) fn flush_lun(&self) -> Result<(), Errno> {
+    pub(crate) fn flush_lun(&self) -> Result<(), Errno> {
         if !self.modes.is_direct() {
             return Ok(());
         }
@@ -370,7 +395,7 @@ impl VolumeClient {
                 self.device_lost();
                 Ok(())
             }
-            Err(error) => match self.direct_failed(&error, false)? {
+            Err(error) => match self.path.direct_failed(&error, false)? {
                 // The coordinator's flush (which follows in any other mode) reaches the same device.
                 Moved::Done | Moved::Again => Ok(()),
                 // The device itself failed it, and no other way mends that.
@@ -385,9 +410,9 @@ impl VolumeClient {
     /// Files written since their last commit, for the timer.
     pub(crate) fn commit_all(&self) {
         for inode in self.inodes.written() {
-            let committed = if self.has_uncommitted(&inode) {
+            let committed = if inode.io.lock().has_uncommitted() {
                 let committed = self.commit(Caller::default(), &inode);
-                self.closed(&inode);
+                self.layouts.closed(&inode);
                 committed
             } else {
                 Ok(())

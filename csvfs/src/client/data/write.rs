@@ -1,14 +1,22 @@
 //! Writing.
 
-use super::{Blocks, COLLISION_CHECK, Moved, ROUNDS_MAX, SMALL_WRITE_MAX, SMB_BYTES_MAX, Step, Way, WriteAt};
-use crate::client::attrs::attr_of;
-use crate::client::channel::Caller;
+use super::{COLLISION_CHECK, IO_BYTES_MAX, ROUNDS_MAX, SMALL_WRITE_MAX, Services, WriteAt};
+use crate::client::cache::attrs::{Attributes, attr_of};
+use crate::client::cache::kernel::KernelCache;
+use crate::client::cache::meta::MetaCache;
+use crate::client::channel::unanswered::SENT_AGAIN;
+use crate::client::channel::{Caller, Channel};
+use crate::client::inode::requests::Need;
 use crate::client::inode::{FileIo, Inode};
-use crate::client::layouts::Need;
-use crate::client::reach::Spot;
-use crate::client::unanswered::SENT_AGAIN;
-use crate::client::{VolumeClient, count};
-use crate::fuse::device::IO_BYTES_MAX;
+use crate::client::io::blocks::BlockIo;
+use crate::client::io::path::LunPath;
+use crate::client::io::redirector::Redirector;
+use crate::client::io::{Moved, SMB_BYTES_MAX, Step, Way};
+use crate::client::layouts::LayoutClient;
+use crate::client::open::OpenFiles;
+use crate::client::state::attached::Attached;
+use crate::client::state::lease::SessionLease;
+use crate::client::state::{Base, Counts, count};
 use crate::programs;
 use csv_layout::Access;
 use csv_layout::cache::{IoToken, Outcome, Segment};
@@ -28,7 +36,40 @@ const SMALL_WRITTEN_MAX: u64 = 256 << 10;
 /// LUN there (decisions 014 and 056), and a layout costs as much as some of them.
 const COMMIT_AS_BYTES: u64 = SMALL_WRITTEN_MAX / 4;
 
-impl VolumeClient {
+#[derive(Debug)]
+pub(crate) struct Writer {
+    chan: Arc<Channel>,
+    attached: Arc<Attached>,
+    counts: Arc<Counts>,
+    lease: Arc<SessionLease>,
+    meta: Arc<MetaCache>,
+    kernel: Arc<KernelCache>,
+    attrs: Arc<Attributes>,
+    files: Arc<OpenFiles>,
+    path: Arc<LunPath>,
+    smb: Arc<Redirector>,
+    blocks: Arc<BlockIo>,
+    layouts: Arc<LayoutClient>,
+}
+
+impl Writer {
+    pub(crate) fn new(base: &Base, lower: &Services) -> Arc<Writer> {
+        Arc::new(Writer {
+            chan: base.chan.clone(),
+            attached: base.attached.clone(),
+            counts: base.counts.clone(),
+            lease: base.lease.clone(),
+            meta: lower.meta.clone(),
+            kernel: lower.kernel.clone(),
+            attrs: lower.attrs.clone(),
+            files: lower.files.clone(),
+            path: lower.path.clone(),
+            smb: lower.smb.clone(),
+            blocks: lower.blocks.clone(),
+            layouts: lower.layouts.clone(),
+        })
+    }
+
     /// Writes all of the data.
     ///
     /// # Errors
@@ -50,9 +91,9 @@ impl VolumeClient {
             if write.kill_setid && inode.setid.load(Ordering::Relaxed) {
                 self.kill_setid(caller, inode)?;
             }
-            let way = self.next_way(caller, &mut deadline)?;
+            let way = self.blocks.next_route(caller, &mut deadline)?;
             // A lock may have been lost while this waited.
-            if self.lost.bars_write(caller, inode.file) {
+            if self.files.lost.bars_write(caller, inode.file) {
                 return Err(Errno::IO);
             }
             match way {
@@ -64,13 +105,13 @@ impl VolumeClient {
                 Step::Done(()) => return Ok(()),
                 Step::Again => rounds += 1,
                 Step::Waited => deadline = Instant::now() + self.chan.timeout(caller),
-                Step::Failed => self.failed_again(inode, &mut failed)?,
+                Step::Failed => self.blocks.failed_again(inode, &mut failed)?,
             }
         }
         self.write_by_call(caller, inode, write)
     }
 
-    pub(super) fn write_round(
+    pub(crate) fn write_round(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
@@ -80,12 +121,12 @@ impl VolumeClient {
         let len = write.data.len() as u64;
         let is_attached = self.attached.has(inode.file);
         let (range, outcome) = {
-            let mut io = self.lock_for_io(inode);
+            let mut io = self.layouts.lock_for_io(inode);
             if io.is_redirected() {
                 drop(io);
                 return self.write_through_fs(caller, inode, write).map(Step::Done);
             }
-            let alive = self.lease_alive();
+            let alive = self.lease.is_alive();
             let offset = match io.cache.eof() {
                 Some(eof) if write.append && alive => eof.size,
                 Some(_) | None if write.append => {
@@ -133,7 +174,7 @@ impl VolumeClient {
         if let Some(id) = queued {
             inode.io_ended.wait_while(io, |io| io.sectors.is_in_flight(id));
             if io.sectors.remove(id) {
-                self.count_write();
+                self.blocks.count_write();
                 return Step::Done(());
             }
         }
@@ -141,7 +182,7 @@ impl VolumeClient {
         Step::Waited
     }
 
-    pub(super) fn write_missed(
+    pub(crate) fn write_missed(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
@@ -158,7 +199,7 @@ impl VolumeClient {
                 && (extend || io.cache.is_empty() && !whole);
             if small {
                 io.small_written +=
-                    if self.is_coordinator() { write.data.len() as u64 } else { COMMIT_AS_BYTES };
+                    if self.path.is_coordinator() { write.data.len() as u64 } else { COMMIT_AS_BYTES };
             }
             io.prealloc.missed(range);
             (small, extend, io.prealloc.is_in_run(range))
@@ -169,20 +210,20 @@ impl VolumeClient {
         let is_guest_disk = self.writes_guest_disk(caller);
         inode.io.lock().requests.is_guest_disk = is_guest_disk;
         let access = if whole && !extend { Access::Write } else { Access::Exclusive };
-        let request = || self.get_layout(caller, inode, Need { extend, ..Need::new(range, access) });
-        if extend || is_in_run { self.get_space(caller, inode, request) } else { request() }?;
+        let request = || self.layouts.get_layout(caller, inode, Need { extend, ..Need::new(range, access) });
+        if extend || is_in_run { self.layouts.get_space(caller, inode, request) } else { request() }?;
         Ok(Step::Again)
     }
 
     /// Decides only how space is allocated, so a wrong answer costs some space or some fragmentation. Proxmox VE turns QEMU's locks
     /// off, and `cache=writeback` does not use `O_DIRECT`, so any one sign is enough.
     fn writes_guest_disk(&self, caller: Caller) -> bool {
-        self.reads_directly(caller.handle)
+        self.files.reads_directly(caller.handle)
             || self.chan.guests.contains(caller.handle)
             || programs::is_qemu(caller.pid)
     }
 
-    pub(super) fn write_held(
+    pub(crate) fn write_held(
         &self,
         inode: &Arc<Inode>,
         token: IoToken,
@@ -191,40 +232,17 @@ impl VolumeClient {
         segments: &[Segment],
         append: Option<u64>,
     ) -> Result<Step<()>, Errno> {
-        if self.scatter(inode, segments, &self.counts.direct_write_bytes, |io| io.write(data)) {
+        if self.blocks.scatter(inode, segments, &self.counts.direct_write_bytes, |io| io.write(data)) {
             return self.written(inode, token, range, Ok(Moved::Done), append);
         }
-        let done = self.write_segments(inode, range, data, segments, |blocks, spot, piece| {
-            self.write_blocks(blocks, spot, piece)
+        let done = self.blocks.write_segments(inode, range, data, segments, |blocks, spot, piece| {
+            self.blocks.write_blocks(blocks, spot, piece)
         });
         self.written(inode, token, range, done, append)
     }
 
-    /// Writes each segment's part of the data by `write`, until one is not done.
-    pub(super) fn write_segments(
-        &self,
-        inode: &Inode,
-        range: ByteRange,
-        data: &[u8],
-        segments: &[Segment],
-        mut write: impl FnMut(&Blocks, Spot, &[u8]) -> Result<Moved, Errno>,
-    ) -> Result<Moved, Errno> {
-        let Some(blocks) = self.blocks() else { return Ok(Moved::Again) };
-        for segment in segments {
-            let at = usize::try_from(segment.file_offset - range.start).map_err(|_| Errno::INVAL)?;
-            let len = usize::try_from(segment.len).map_err(|_| Errno::INVAL)?;
-            // The cache gives no hit for a write without real extents.
-            let spot = Spot::of(inode.file, segment).ok_or(Errno::IO)?;
-            let moved = write(&blocks, spot, &data[at..at + len])?;
-            if moved != Moved::Done {
-                return Ok(moved);
-            }
-        }
-        Ok(Moved::Done)
-    }
-
-    /// Ends a write under a layout; `done` tells what became of it, `append` is as for [`VolumeClient::end_io_of`].
-    pub(super) fn written(
+    /// Ends a write under a layout; `done` tells what became of it, `append` is as for `LayoutClient::end_io_of`.
+    pub(crate) fn written(
         &self,
         inode: &Arc<Inode>,
         token: IoToken,
@@ -233,8 +251,8 @@ impl VolumeClient {
         append: Option<u64>,
     ) -> Result<Step<()>, Errno> {
         let is_on_lun = done == Ok(Moved::Done);
-        if self.end_io_of(inode, token, is_on_lun, append) {
-            self.count_write();
+        if self.layouts.end_io_of(inode, token, is_on_lun, append) {
+            self.blocks.count_write();
             inode.io.lock().prealloc.wrote(range.end);
         } else if is_on_lun {
             return Ok(Step::Again);
@@ -242,14 +260,9 @@ impl VolumeClient {
         Ok(done?.step(()))
     }
 
-    pub(super) fn count_write(&self) {
-        let direct = self.modes.is_direct();
-        count(if direct { &self.counts.direct_writes } else { &self.counts.block_writes }, 1);
-    }
-
     /// Read-modify-write under an exclusive grant. The segments name the exact bytes; extents are whole file-system
     /// blocks, so the blocks around a segment belong to the same extent.
-    pub(super) fn write_unaligned(
+    pub(crate) fn write_unaligned(
         &self,
         inode: &Arc<Inode>,
         token: IoToken,
@@ -259,8 +272,8 @@ impl VolumeClient {
         append: Option<u64>,
     ) -> Result<Step<()>, Errno> {
         let mut combined = Vec::new();
-        let done = self.write_segments(inode, range, data, segments, |blocks, spot, piece| {
-            self.change_blocks(blocks, spot, piece, |offset, buf| {
+        let done = self.blocks.write_segments(inode, range, data, segments, |blocks, spot, piece| {
+            self.blocks.change_blocks(blocks, spot, piece, |offset, buf| {
                 let mut io = inode.io.lock();
                 let size = io.size();
                 combined.extend(io.sectors.apply(offset, buf, size));
@@ -270,48 +283,15 @@ impl VolumeClient {
             let (mut io, is_written) = (inode.io.lock(), done == Ok(Moved::Done));
             if is_written {
                 // A flush may follow their replies before this write has ended.
-                self.note_written(inode, &mut io);
+                self.layouts.note_written(inode, &mut io);
             }
             io.sectors.finish(&combined, is_written);
         }
         self.written(inode, token, range, done, append)
     }
 
-    /// `amend` gets the file offset and the contents of the blocks before they are written.
-    fn change_blocks(
-        &self,
-        blocks: &Blocks,
-        spot: Spot,
-        data: &[u8],
-        amend: impl FnOnce(u64, &mut [u8]),
-    ) -> Result<Moved, Errno> {
-        let exact = ByteRange::at(spot.at.0, data.len() as u64);
-        let wide = exact.align_out(FS_BLOCK_BYTES);
-        let edge_len = usize::try_from(FS_BLOCK_BYTES).map_err(|_| Errno::INVAL)?;
-        let mut buf = vec![0; usize::try_from(wide.len()).map_err(|_| Errno::INVAL)?];
-        let head = usize::try_from(exact.start - wide.start).map_err(|_| Errno::INVAL)?;
-        if head > 0 {
-            let moved = self.read_blocks(blocks, spot.begin_at(wide.start), &mut buf[..edge_len])?;
-            if moved != Moved::Done {
-                return Ok(moved);
-            }
-        }
-        let one_block_read = head > 0 && buf.len() == edge_len;
-        if exact.end < wide.end && !one_block_read {
-            let tail = buf.len() - edge_len;
-            let moved =
-                self.read_blocks(blocks, spot.begin_at(wide.end - FS_BLOCK_BYTES), &mut buf[tail..])?;
-            if moved != Moved::Done {
-                return Ok(moved);
-            }
-        }
-        buf[head..head + data.len()].copy_from_slice(data);
-        amend(spot.begin_at(wide.start).offset, &mut buf);
-        self.write_blocks(blocks, spot.begin_at(wide.start), &buf)
-    }
-
     /// Through the control protocol, in pieces that fit a message. A short append is one piece or none.
-    pub(super) fn write_by_call(
+    pub(crate) fn write_by_call(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
@@ -328,8 +308,8 @@ impl VolumeClient {
                 sync: false,
             });
             let asked = self.meta.ask();
-            let reply = self.change_data(caller, inode, op)?;
-            self.got_written(inode, asked, &reply);
+            let reply = self.layouts.change_data(caller, inode, op)?;
+            self.attrs.got_written(inode, asked, &reply);
             done += piece.len() as u64;
             count(&self.counts.control_writes, 1);
             let mut io = inode.io.lock();
@@ -338,7 +318,7 @@ impl VolumeClient {
                     io.known_size = attr.size;
                     // The kernel took this write to end elsewhere.
                     if write.append && attr.size != write.offset + done {
-                        self.size_stale(inode);
+                        self.kernel.size_stale(inode);
                     }
                 }
                 Some(_) | None => io.known_size = io.known_size.max(write.offset + done),
@@ -348,17 +328,17 @@ impl VolumeClient {
         Ok(())
     }
 
-    pub(super) fn write_through_fs(
+    pub(crate) fn write_through_fs(
         &self,
         caller: Caller,
         inode: &Arc<Inode>,
         write: WriteAt<'_>,
     ) -> Result<(), Errno> {
         // SMB has no append.
-        if self.is_coordinator() || write.append || self.smb_pool().is_err() {
+        if self.path.is_coordinator() || write.append || self.smb.pool().is_err() {
             return self.write_by_call(caller, inode, write);
         }
-        let pool = self.smb_pool()?;
+        let pool = self.smb.pool()?;
         let deadline = Instant::now() + self.chan.timeout(caller);
         let mut done = 0;
         for piece in write.data.chunks(SMB_BYTES_MAX) {
@@ -366,31 +346,31 @@ impl VolumeClient {
             done += piece.len() as u64;
             loop {
                 // Made anew each time: after a change of coordinator the session has another token.
-                self.settle_smb(caller)?;
-                let path = self.smb_file(inode);
+                self.smb.await_right(caller)?;
+                let path = self.smb.file_path(inode);
                 // The path may belong to a new session, whose reclaim decides whether the caller may still write.
-                self.wait_for_reclaim(caller)?;
-                if self.lost.bars_write(caller, inode.file) {
+                self.path.wait_for_reclaim(caller)?;
+                if self.files.lost.bars_write(caller, inode.file) {
                     return Err(Errno::IO);
                 }
                 let wrote = pool.write_at(&path.path, offset, piece);
-                self.smb_wrote(&path, &wrote);
+                self.smb.wrote(&path, &wrote);
                 match wrote {
                     Ok(()) => break,
                     // SMB knows "disk full" only as one error among many: the control call tells exactly.
                     Err(error) if error.is_rejected() || error.is_fatal() => {
                         if error.is_fatal() {
-                            self.smb_useless(&error);
+                            self.smb.hold_back(&error);
                         }
                         let rest = WriteAt { offset, data: piece, ..write };
                         self.write_by_call(caller, inode, rest)?;
                         break;
                     }
-                    Err(error) => self.smb_retry(caller, &error, deadline)?,
+                    Err(error) => self.smb.pause_before_retry(caller, &error, deadline)?,
                 }
             }
         }
-        self.redirected(inode, false, Some(write.offset + done));
+        self.layouts.redirected(inode, false, Some(write.offset + done));
         Ok(())
     }
 

@@ -1,198 +1,275 @@
-//! The layout maps of a volume's files on this node: what to request on a miss, and what to evict for it.
-//!
-//! Each file's map is under its inode's lock, so that I/O needs no lock of the volume. [`LayoutMaps`] owns what the files share:
-//! the memory budget and the position of the eviction sweep. Eviction keeps the rights, so it sends no message and waits for no I/O.
+//! The layouts of this node: their use by I/O, and their return.
 
-mod file;
-
-pub(crate) use file::{FileRequests, Need};
-
-use super::inode::Inode;
-use csv_layout::cache::Usage;
+use crate::book::Book;
+use crate::client::cache::kernel::KernelCache;
+use crate::client::cache::meta::MetaCache;
+use crate::client::channel::unanswered::SENT_AGAIN;
+use crate::client::channel::{Answerer, Caller, Channel};
+use crate::client::inode::{FileIo, Inode, InodeTable};
+use crate::client::layouts::maps::LayoutMaps;
+use crate::client::layouts::returned_sizes::ReturnedSizes;
+use crate::client::open::OpenFiles;
+use crate::client::state::attached::Attached;
+use crate::client::state::modes::Modes;
+use crate::client::state::{Base, Counts, count};
+use crate::clock::{now_ms, proto_now};
+use csv_layout::cache::{IoToken, Outcome, Return};
 use csv_proto as proto;
-use csv_types::FileId;
-use csv_types::config::LocalConfig;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use csv_proto::client_message::Body as Out;
+use csv_types::{ByteRange, FileId, ModeKind};
+use parking_lot::MutexGuard;
+use rustix::io::Errno;
+use std::sync::Arc;
 
-const BUDGET_MIB_DEFAULT: u64 = 256;
-/// Extents requested in each direction from a miss.
-const PREFETCH_EXTENTS: u32 = 1024;
-/// The same if each of them displaces a cached one, or takes room in the index of the coordinator's block service.
-const PREFETCH_EXTENTS_FEW: u32 = 32;
-/// An attached disk needs its whole map, unless that has more extents than this and so cannot become a direct table.
-pub(crate) const PINNED_EXTENTS_MAX: usize = 16_384;
-/// Steps of the sweep per miss. One step can evict more than a miss adds to a full cache.
-const SWEEP_STEPS_MAX: usize = 512;
+pub(crate) mod maps;
+mod requests;
+pub(crate) mod returned_sizes;
 
-/// See the module.
 #[derive(Debug)]
-pub(crate) struct LayoutMaps {
-    budget_bytes: usize,
-    usage: Arc<Usage>,
-    evictions: AtomicU64,
-    /// Locked before any inode.
-    sweep: Mutex<Sweep>,
+pub(crate) struct LayoutClient {
+    pub(crate) maps: LayoutMaps,
+    pub(crate) returned_sizes: ReturnedSizes,
+    chan: Arc<Channel>,
+    inodes: Arc<InodeTable>,
+    modes: Arc<Modes>,
+    attached: Arc<Attached>,
+    counts: Arc<Counts>,
+    book: Arc<Book>,
+    meta: Arc<MetaCache>,
+    kernel: Arc<KernelCache>,
+    files: Arc<OpenFiles>,
 }
 
-#[derive(Debug, Default)]
-struct Sweep {
-    /// The files that have requested a layout, by the kernel's number.
-    files: BTreeMap<u64, Weak<Inode>>,
-    nodeid: u64,
-    offset: u64,
-}
+impl LayoutClient {
+    pub(crate) fn new(
+        base: &Base,
+        meta: &Arc<MetaCache>,
+        kernel: &Arc<KernelCache>,
+        files: &Arc<OpenFiles>,
+        maps: LayoutMaps,
+    ) -> Arc<LayoutClient> {
+        Arc::new(LayoutClient {
+            maps,
+            returned_sizes: ReturnedSizes::of(base.book.clone()),
+            chan: base.chan.clone(),
+            inodes: base.inodes.clone(),
+            modes: base.modes.clone(),
+            attached: base.attached.clone(),
+            counts: base.counts.clone(),
+            book: base.book.clone(),
+            meta: meta.clone(),
+            kernel: kernel.clone(),
+            files: files.clone(),
+        })
+    }
 
-impl LayoutMaps {
-    pub(crate) fn new(budget_bytes: usize) -> LayoutMaps {
-        LayoutMaps {
-            budget_bytes,
-            usage: Arc::default(),
-            evictions: AtomicU64::new(0),
-            sweep: Mutex::default(),
+    pub(super) fn recalled(&self, recall: &proto::Recall) {
+        let Ok(file) = proto::file_id(recall.file) else { return };
+        let range = ByteRange::new(recall.offset, recall.end);
+        let Some(inode) = self.inodes.by_file(file) else {
+            self.chan.post(Out::LayoutReturn(proto::LayoutReturn {
+                file: Some(file.into()),
+                offset: range.start,
+                end: range.end,
+                up_to_seq: recall.up_to_seq,
+                recall_id: recall.recall_id,
+                ..proto::LayoutReturn::default()
+            }));
+            return;
+        };
+        let mut returns = Vec::new();
+        let mut io = inode.io.lock();
+        // The task of an abandoned link can still deliver a message. The return would go to the next coordinator, or nowhere.
+        if self.chan.broken_for_ms().is_some() {
+            return;
+        }
+        let range = io.yielding.recalled(range);
+        io.cache.recalled(recall.recall_id, range, recall.up_to_seq, recall.keep_read, &mut returns);
+        self.send_returns(file, &mut io, &returns);
+        drop(io);
+        self.attached.ring(Some(file));
+        self.kernel.invalidate(&inode, range);
+        self.kernel.size_stale(&inode);
+    }
+
+    pub(super) fn answer_query(&self, query: &proto::CommitQuery) {
+        let mut answer =
+            proto::CommitAnswer { query_id: query.query_id, file: query.file, ..Default::default() };
+        let Some(inode) = proto::file_id(query.file).ok().and_then(|file| self.inodes.by_file(file)) else {
+            return self.chan.post(Out::CommitAnswer(answer));
+        };
+        let mut io = inode.io.lock();
+        answer.size = io.cache.own_size();
+        answer.seen_seq = io.cache.seen_seq();
+        answer.mtime = io.last_write();
+        io.wrote_at = None;
+        io.note(&self.book, inode.file);
+        self.send_change(inode.file, Out::CommitAnswer(answer));
+        io.told.note(self.meta.ask(), None, answer.mtime);
+    }
+
+    /// Sends what a layout cache gives back; the caller holds the inode's lock, so that nothing overtakes it. A size
+    /// that goes back with it is known to the coordinator, but not durable there.
+    pub(crate) fn send_returns(&self, file: FileId, io: &mut FileIo, returns: &[csv_layout::cache::Return]) {
+        for back in returns {
+            if back.size_dirty {
+                self.dirty_at_coordinator(file, io);
+                io.size_left = true;
+            }
+            let mtime = io.wrote_at.take();
+            self.returned_sizes.record(file, back, now_ms());
+            io.note(&self.book, file);
+            self.send_return(file, back, mtime);
+            io.told.note(self.meta.ask(), back.size, mtime);
         }
     }
 
-    /// With the configured budget. A lab may set one that is smaller than a MiB.
-    pub(crate) fn configured(config: &LocalConfig) -> LayoutMaps {
-        let bytes = config.layout_cache_mib.unwrap_or(BUDGET_MIB_DEFAULT).max(1).saturating_mul(1 << 20);
-        let of_lab = std::env::var("CSV_LAB_LAYOUT_BYTES").ok().and_then(|bytes| bytes.parse().ok());
-        LayoutMaps::new(of_lab.unwrap_or(usize::try_from(bytes).unwrap_or(usize::MAX)))
+    fn send_return(&self, file: FileId, back: &csv_layout::cache::Return, mtime: Option<proto::Time>) {
+        count(&self.counts.layouts_recalled, 1);
+        self.send_change(
+            file,
+            Out::LayoutReturn(proto::LayoutReturn {
+                file: Some(file.into()),
+                offset: back.range.start,
+                end: back.range.end,
+                up_to_seq: back.up_to_seq,
+                recall_id: back.recall_id,
+                size: back.size,
+                confirm_size: back.size_dirty,
+                mtime,
+            }),
+        );
     }
 
-    pub(crate) fn usage(&self) -> &Usage {
-        &self.usage
+    /// Tells a file's size or time without a call, under the inode's lock. What is cached goes afterwards: a question for
+    /// attributes that is asked in between would overtake the message, and its answer be kept.
+    fn send_change(&self, file: FileId, message: Out) {
+        self.chan.post(message);
+        self.meta.changed(file);
     }
 
-    pub(crate) fn evictions(&self) -> u64 {
-        self.evictions.load(Ordering::Relaxed)
+    /// fsync of the file has to go to the coordinator from now on.
+    pub(crate) fn dirty_at_coordinator(&self, file: FileId, io: &mut FileIo) {
+        io.at_coordinator.made(self.chan.epoch());
+        self.inodes.note_unsynced(file, io);
     }
 
-    /// Builds the request for a miss. [`super::inode::FileIo::end_request`] must follow, whatever becomes of it.
+    /// Makes a call that changes a file's data. Nothing of it can be lost before it is answered, since the
+    /// next coordinator is asked again; and another node's coordinator has the whole file on the LUN before
+    /// it answers (`durable.rs` there).
     ///
-    /// Room is made now and not when the grant arrives, so that even the smallest budget lets the waiting I/O use its grant.
-    pub(crate) fn begin_request(
+    /// # Errors
+    /// As [`Channel::call`].
+    pub(crate) fn change_data(
         &self,
+        caller: Caller,
         inode: &Arc<Inode>,
-        need: Need,
-        is_pinned: impl Fn(FileId) -> bool,
-    ) -> proto::LayoutGet {
-        let is_full = self.usage.bytes() > self.budget_bytes - self.budget_bytes / 16;
-        self.make_room(is_pinned);
-        self.sweep.lock().files.insert(inode.nodeid, Arc::downgrade(inode));
-        let mut io = inode.io.lock();
-        io.cache.extents_mut().charge_to(&self.usage);
-        io.begin_request(
-            inode.file,
-            need,
-            if need.is_redirected || is_full && !need.is_scan {
-                PREFETCH_EXTENTS_FEW
+        op: proto::call::Op,
+    ) -> Result<proto::Reply, Errno> {
+        let (begun, file) = (inode.io.lock().at_coordinator.begin(), inode.clone());
+        // This runs before the next Welcome can say that unsynced data was lost.
+        let note = Box::new(move |reply: &proto::Reply, by: Answerer| {
+            let io = &mut *file.io.lock();
+            io.logged.note(reply.logged);
+            let unsynced = &mut io.at_coordinator;
+            if (by.is_remote || reply.is_durable) && reply.errno == 0 {
+                unsynced.done(begun)
             } else {
-                PREFETCH_EXTENTS
-            },
-        )
+                unsynced.made(by.epoch)
+            }
+        });
+        let reply = self.chan.call_with(caller, op, Some(note), self.chan.timeout(caller));
+        self.inodes.note_unsynced(inode.file, &inode.io.lock());
+        reply
     }
 
-    /// The kernel has forgotten the inode.
-    pub(crate) fn remove(&self, inode: &Inode) {
-        let files = &mut self.sweep.lock().files;
-        if files.get(&inode.nodeid).is_some_and(|known| std::ptr::eq(known.as_ptr(), inode)) {
-            files.remove(&inode.nodeid);
-        }
-    }
-
-    fn make_room(&self, is_pinned: impl Fn(FileId) -> bool) {
-        for _ in (0..SWEEP_STEPS_MAX).take_while(|_| self.usage.bytes() > self.budget_bytes) {
-            let evicted = self.sweep.lock().step(&is_pinned);
-            self.evictions.fetch_add(evicted as u64, Ordering::Relaxed);
-        }
-    }
-}
-
-impl Sweep {
-    /// Returns the number of evicted extents.
-    fn step(&mut self, is_pinned: impl Fn(FileId) -> bool) -> usize {
-        let next = self.files.range(self.nodeid..).chain(&self.files).next();
-        let Some((nodeid, inode)) = next.map(|(nodeid, inode)| (*nodeid, inode.upgrade())) else { return 0 };
-        let offset = if nodeid == self.nodeid { self.offset } else { 0 };
-        (self.nodeid, self.offset) = (nodeid.wrapping_add(1), 0);
-        let Some(inode) = inode else {
-            self.files.remove(&nodeid);
-            return 0;
+    /// A redirected I/O succeeded: by LUN blocks or through the file system; `wrote` is the end of a write.
+    pub(crate) fn redirected(&self, inode: &Inode, blocks: bool, wrote: Option<u64>) {
+        let counts = &self.counts;
+        let counter = match (blocks, wrote.is_some()) {
+            (true, true) => &counts.block_writes,
+            (true, false) => &counts.block_reads,
+            (false, true) => &counts.fs_writes,
+            (false, false) => &counts.fs_reads,
         };
-        let is_pinned = is_pinned(inode.file);
+        count(counter, 1);
+        let Some(end) = wrote else { return };
         let mut io = inode.io.lock();
-        let before = io.cache.extents().count();
-        if is_pinned && before <= PINNED_EXTENTS_MAX {
-            return 0;
+        if blocks {
+            io.prealloc.wrote(end);
+            return;
         }
-        if let Some(next) = io.cache.extents_mut().sweep(offset) {
-            (self.nodeid, self.offset) = (nodeid, next);
-        }
-        before - io.cache.extents().count()
+        self.dirty_at_coordinator(inode.file, &mut io);
+        io.known_size = io.known_size.max(end);
+        drop(io);
+        self.meta.changed(inode.file);
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::inode::InodeTable;
-    use csv_layout::Access;
-    use csv_types::ByteRange;
-
-    const BUDGET_BYTES: usize = 1 << 20;
-    const PINNED: u64 = 13;
-
-    /// Reads a block of a file in which each block is an extent. Returns true on a miss.
-    fn read(maps: &LayoutMaps, inode: &Arc<Inode>, block: u64) -> bool {
-        let range = ByteRange::at(block * 4096, 4096);
-        if inode.io.lock().cache.extents().first_gap(range).is_none() {
-            return false;
+    /// The token of an I/O that needs no read-modify-write.
+    pub(crate) fn plain_hit(&self, inode: &Inode, outcome: Outcome) -> Option<IoToken> {
+        match outcome {
+            Outcome::Hit(token) => Some(token),
+            Outcome::HitRmw(token) => {
+                self.end_io(inode, token, false);
+                None
+            }
+            Outcome::Busy | Outcome::Miss => None,
         }
-        let get = maps.begin_request(inode, Need::new(range, Access::Read), |file| file.ino == PINNED);
-        let window = get.window.unwrap();
-        let offsets = (range.start..window.end).step_by(4096).take(window.extents_max as usize);
-        let extent =
-            |at| proto::LayoutExtent { file_offset: at, len: 4096, lun_offset: 2 * at, ..Default::default() };
+    }
+
+    /// Ends an I/O under a layout and sends what became free to return. Returns true if a write has taken effect; any other write
+    /// must not be acknowledged.
+    pub(crate) fn end_io(&self, inode: &Inode, token: IoToken, wrote: bool) -> bool {
+        self.end_io_of(inode, token, wrote, None)
+    }
+
+    /// As `LayoutClient::end_io`; `append` is the request, if it is an append, which must not be done once more.
+    pub(crate) fn end_io_of(&self, inode: &Inode, token: IoToken, wrote: bool, append: Option<u64>) -> bool {
+        let mut returns: Vec<Return> = Vec::new();
         let mut io = inode.io.lock();
-        let (seq, size, extents) = (io.cache.seen_seq() + 1, 2 << 40, offsets.map(extent).collect());
-        io.take_grant(&proto::LayoutGrant { seq, end: size, size, extents, ..Default::default() });
-        io.end_request(&get);
-        true
-    }
-
-    fn files() -> [Arc<Inode>; 3] {
-        [11, 12, PINNED].map(|ino| InodeTable::new().reference(FileId { ino, generation: 1 }))
-    }
-
-    #[test]
-    fn a_scan_beyond_the_budget_spares_what_is_in_use_or_pinned() {
-        let (maps, [busy, scanned, pinned]) = (LayoutMaps::new(BUDGET_BYTES), files());
-        assert!(read(&maps, &pinned, 0));
-        let mut misses = 0;
-        for block in (0..300_000).step_by(16) {
-            read(&maps, &scanned, block);
-            misses += usize::from(read(&maps, &busy, 0));
-            assert!(maps.usage().bytes() < BUDGET_BYTES + BUDGET_BYTES / 16);
+        let wrote = io.cache.end(token, wrote, &mut returns);
+        if wrote {
+            io.appended = append.map_or(io.appended, |request| request & !SENT_AGAIN);
+            self.note_written(inode, &mut io);
         }
-        assert!(misses <= 2 && !read(&maps, &pinned, 0), "{misses} misses");
-        assert!(maps.evictions() > 200_000 && maps.usage().extents() > BUDGET_BYTES / 32);
-        drop((busy, scanned, pinned));
-        assert_eq!(maps.usage().bytes(), 0);
+        self.send_returns(inode.file, &mut io, &returns);
+        inode.io_ended.notify_all();
+        wrote
     }
 
-    #[test]
-    fn misses_grow_gradually_beyond_the_budget() {
-        let percent_missed = |blocks: u64| {
-            let (maps, [image, ..]) = (LayoutMaps::new(BUDGET_BYTES), files());
-            let random = std::iter::successors(Some(1u64), |last| Some(last * 48_271 % 2_147_483_647));
-            let missed: Vec<bool> =
-                random.take(40_000).map(|number| read(&maps, &image, number % blocks)).collect();
-            missed[30_000..].iter().filter(|missed| **missed).count() / 100
-        };
-        let [fits, tenth_over, twice] = [36_000, 46_000, 84_000].map(percent_missed);
-        assert!(fits == 0 && tenth_over < 15 && twice < 60, "{fits} {tenth_over} {twice}");
+    /// Locks a file's layout for an I/O in the current mode.
+    pub(super) fn lock_for_io<'a>(&self, inode: &'a Inode) -> MutexGuard<'a, FileIo> {
+        let mut io = inode.io.lock();
+        if self.modes.kind() == ModeKind::BlockRedirected {
+            io.forget_unindexed();
+        }
+        io
+    }
+
+    /// Blocks of a file were written on the LUN: it has another time, and something to be flushed.
+    pub(crate) fn note_written(&self, inode: &Inode, io: &mut FileIo) {
+        // The kernel does not know of every write: some are done for other nodes, and others end after it has asked again.
+        if io.wrote_at.replace(proto_now()).is_none() {
+            self.inodes.note_written(inode.file);
+            self.meta.changed(inode.file);
+        }
+        let was_flushed = !io.on_device.any();
+        io.on_device.made(csv_types::Epoch::default());
+        if was_flushed {
+            self.inodes.note_unsynced(inode.file, io);
+        }
+        io.note(&self.book, inode.file);
+    }
+
+    /// The kernel forgot an inode: what is held of its layout goes back.
+    pub(crate) fn forgotten(&self, inode: &Inode) {
+        self.kernel.forget_pages(inode, u64::MAX);
+        self.maps.remove(inode);
+        let mut returns = Vec::new();
+        let mut io = inode.io.lock();
+        io.cache.invalidate_all(&mut returns);
+        self.send_returns(inode.file, &mut io, &returns);
+        io.appended = 0;
+        io.note(&self.book, inode.file);
     }
 }

@@ -1,0 +1,134 @@
+//! The right under which this node's SMB workers do their I/O at the coordinator.
+//!
+//! ```text
+//!           a write's outcome is unknown, or a new session      the coordinator has answered
+//!   Certain ──────────────────────────────────────────► InDoubt ─────────────────────► Certain
+//! ```
+//!
+//! Such a write may still lie in a queue and arrive after its repetition. So its right is given up for the next one at
+//! once: the request for that goes ahead of any layout that is given back afterwards. Until it is answered this node
+//! writes nothing, by whatever way, and reads nothing that is not a hit of a layout. After the answer nothing can arrive
+//! any more (`coordinator/src/lending/smb_right.rs`).
+
+use csv_proto as proto;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A file on the share, and the number of the right that its name carries.
+#[derive(Debug, Clone)]
+pub(crate) struct SmbPath {
+    pub(crate) path: Arc<str>,
+    pub(super) right: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// Secret of the session.
+    pub(super) token: String,
+    pub(super) number: u64,
+
+    /// The right was used in this session.
+    pub(super) used: bool,
+    /// The coordinator has been asked for the right `number`.
+    pub(super) asked: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SmbRight {
+    pub(super) state: Mutex<State>,
+    in_doubt: AtomicBool,
+}
+
+impl SmbRight {
+    /// Goes on after processes whose rights have numbers up to this one.
+    pub(crate) fn after(number: u64) -> SmbRight {
+        SmbRight { state: Mutex::new(State { number, ..State::default() }), ..SmbRight::default() }
+    }
+
+    /// May a write still arrive whose outcome this node does not know?
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.in_doubt.load(Ordering::Acquire)
+    }
+
+    /// The outcome of the last renewal, or `None` while it is pending. It is read in one step, because another write may start
+    /// the next renewal at any time, and that is not a failure.
+    pub(super) fn renewal(&self) -> Option<Result<(), Errno>> {
+        let state = self.state.lock();
+        (!state.asked).then(|| if self.is_in_doubt() { Err(Errno::IO) } else { Ok(()) })
+    }
+
+    pub(super) fn path(&self, kind: &str, file: &str) -> SmbPath {
+        let mut state = self.state.lock();
+        state.used = true;
+        let number = if state.number == 0 { String::new() } else { format!("-{}", state.number) };
+        let path = format!("/.csvfs/{kind}-{}{file}{number}", state.token);
+        SmbPath { path: path.into(), right: state.number }
+    }
+
+    /// Goes on to the next right, unless that has been asked for already; its number is to be asked for.
+    pub(super) fn next(&self, only_if: impl FnOnce(&State) -> bool) -> Option<u64> {
+        let mut state = self.state.lock();
+        if !only_if(&state) {
+            return None;
+        }
+        state.number += 1;
+        state.asked = true;
+        self.in_doubt.store(true, Ordering::Release);
+        Some(state.number)
+    }
+
+    pub(super) fn answered(&self, number: u64, outcome: Result<proto::Reply, Errno>) {
+        let mut state = self.state.lock();
+        if state.number != number {
+            return;
+        }
+        state.asked = false;
+        let errno = outcome.map(|reply| reply.errno);
+        if errno == Ok(0) {
+            self.in_doubt.store(false, Ordering::Release);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reply(errno: Errno) -> Result<proto::Reply, Errno> {
+        Ok(proto::Reply { errno: errno.raw_os_error(), ..proto::Reply::default() })
+    }
+
+    #[test]
+    fn a_right_in_doubt_is_certain_again_when_the_last_one_asked_for_is_answered() {
+        let right = SmbRight::default();
+        right.state.lock().token = "abc".to_owned();
+        let first = right.path("block", "");
+        assert_eq!(&*first.path, "/.csvfs/block-abc");
+        assert_eq!(right.next(|state| state.number == first.right), Some(1));
+        assert_eq!(right.next(|state| state.number == first.right), None, "void already");
+        assert_eq!(right.next(|_| true), Some(2), "a new session");
+        right.answered(1, Ok(proto::Reply::default()));
+        assert!(right.is_in_doubt());
+        right.answered(2, Err(Errno::IO));
+        assert!(right.is_in_doubt() && !right.state.lock().asked);
+        assert_eq!(right.next(|state| !state.asked), Some(3));
+        right.answered(3, Ok(proto::Reply::default()));
+        assert!(!right.is_in_doubt());
+        assert_eq!(&*right.path("file", "-12-7").path, "/.csvfs/file-abc-12-7-3");
+    }
+
+    #[test]
+    fn only_a_failed_renewal_is_an_error() {
+        let right = SmbRight::default();
+        for (number, answer, outcome) in
+            [(1, Ok(proto::Reply::default()), Ok(())), (2, reply(Errno::STALE), Err(Errno::IO))]
+        {
+            assert_eq!(right.next(|_| true), Some(number));
+            assert_eq!(right.renewal(), None);
+            right.answered(number, answer);
+            assert_eq!(right.renewal(), Some(outcome));
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Two real clients and a coordinator in one process.
+
+mod clients;
+mod parts;
+mod rig;
