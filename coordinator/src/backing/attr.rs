@@ -1,8 +1,8 @@
 //! Attributes: reading them (with the logical size and the link count of orphans), and changing everything but the
 //! size.
 
+use super::size::logical_size_of;
 use super::{BackingFs, Result, or_by_path};
-use crate::backing::size::logical_size_of;
 use csv_proto::{Attr, SetAttr, StatFsReply, Time};
 use csv_types::FileId;
 use rustix::fs::{

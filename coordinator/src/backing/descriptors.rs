@@ -5,11 +5,9 @@ use super::{Result, errno};
 use csv_lun::sys;
 use csv_types::FileId;
 use parking_lot::Mutex;
-use rustix::fs::FileType;
-use rustix::fs::OFlags;
+use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
-use std::os::fd::AsFd;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 /// Open descriptors kept for data operations; never more than half of what the process may have.

@@ -1,8 +1,8 @@
 //! Reading directories. Stateless: a cookie is the file system's own position (`d_off`), which stays good while
 //! entries come and go and over remounts, so every page opens the directory anew and seeks.
 
+use super::names::Names;
 use super::{INTERNAL_NAME, Result};
-use crate::backing::names::Names;
 use csv_proto::{DirEntry, DirPage};
 use csv_types::FileId;
 use rustix::fs::{RawDir, SeekFrom};

@@ -4,8 +4,8 @@
 //! ext4's mmp one that another node uses (the mount waits 11 s and more after an unclean end). The mount is never
 //! attached, so nothing else can reach it; it ends with the last descriptor, hence with the process.
 
+use super::descriptors::Descriptors;
 use super::{BackingFs, INTERNAL_NAME, OrphanSet, errno, id_in};
-use crate::backing::descriptors::Descriptors;
 use csv_lun::features::KernelTooOld;
 use csv_lun::sys;
 use csv_types::{FS_BLOCK_BYTES, FileId};

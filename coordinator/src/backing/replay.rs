@@ -2,10 +2,10 @@
 
 use super::attr::set_attr_of;
 use super::data::DIRECT_ALIGN;
+use super::intent_log::Intents;
 use super::intents::{self, Head, Intent, LOG_BYTES, LOG_NAME, Nonce};
 use super::spares::{Spare, Spares};
 use super::{Applied, OutcomeLog, Result, State, id_in};
-use crate::backing::intent_log::Intents;
 use csv_lun::sys;
 use csv_proto::{LogPosition, SetAttr};
 use csv_types::{Epoch, FileId};

@@ -3,9 +3,8 @@
 //!
 //! The store lies in files without a name. They go with the mount, so a crash leaves nothing to clear up or to trust.
 
-use super::space::{grow, write_zeros};
+use super::space::{Space, grow, write_zeros};
 use super::{FsKind, Result};
-use crate::backing::space::Space;
 use csv_lun::sys;
 use csv_types::ByteRange;
 use rustix::fs::{FallocateFlags, Mode, OFlags};

@@ -1,13 +1,10 @@
 //! Recalls layouts, so that the coordinator has a range of a file to itself.
 
+use super::copies::PendingCopies;
 use crate::backing::BackingFs;
-use crate::coherence::copies::PendingCopies;
-use crate::state::NOBODY;
-use crate::state::State;
+use crate::state::{NOBODY, State};
 use csv_layout::table::RequestId;
-use csv_types::ByteRange;
-use csv_types::FileId;
-use csv_types::NodeId;
+use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
 use std::sync::Arc;
 

@@ -1,18 +1,12 @@
 //! Sends callbacks to the nodes that hold leases, layouts or locks, and waits for them. A node that does not respond within
 //! `recall_ms` is treated as one that does not return a layout.
 
-use crate::state::Change;
-use crate::state::Note;
-use crate::state::State;
-use crate::state::Subject;
-use crate::state::Wait;
+use crate::state::{Change, Note, State, Subject, Wait};
 use csv_proto::{CommitQuery, server_message};
-use csv_types::FileId;
-use csv_types::NodeId;
+use csv_types::{FileId, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How long a lock request that does not wait may be held up by a node that does not answer.
 const CLOSES_LIMIT: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 //! Files that lose their last name while they are needed: they move to `/.csvfs/orphans`, so that no crash frees
 //! blocks under a layout (safety rule 8), and are deleted when nobody has them open and nothing of them is granted.
 
+use super::guards::Guards;
+use super::turns::Turns;
 use crate::backing::BackingFs;
-use crate::coherence::guards::Guards;
-use crate::coherence::turns::Turns;
 use crate::state::State;
 use csv_proto::Attr;
 use csv_types::{ByteRange, FileId};

@@ -4,13 +4,10 @@
 //! A report is recorded at once, in the order of the node's messages, and is written under the file's lock before anyone reads it.
 //! After a crash the next coordinator shows the logical size, and settles the file on its next use unless the right is reclaimed.
 
+use super::guards::Guards;
+use super::holders::Holders;
 use crate::backing::BackingFs;
-use crate::coherence::guards::Guards;
-use crate::coherence::holders::Holders;
-use crate::state::Eof;
-use crate::state::Exclusive;
-use crate::state::Pending;
-use crate::state::State;
+use crate::state::{Eof, Exclusive, Pending, State};
 use csv_proto::Attr;
 use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;

@@ -3,14 +3,11 @@
 //! A node enters a file's [`WriterRecord`] when it opens the file for a guest. Whoever opens the file for writing first removes all
 //! nodes that are absent. A node that returns without its session may continue only if it is still in the record.
 
-use crate::backing::BackingFs;
-use crate::backing::WriterRecord;
-use crate::coherence::holders::Holders;
-use crate::coherence::sizes::Sizes;
-use crate::request::Call;
-use crate::request::Fail;
-use crate::state::Core;
-use crate::state::State;
+use super::holders::Holders;
+use super::sizes::Sizes;
+use crate::backing::{BackingFs, WriterRecord};
+use crate::request::{Call, Fail};
+use crate::state::{Core, State};
 use csv_proto::Open;
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;

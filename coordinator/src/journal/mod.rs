@@ -16,15 +16,11 @@ mod once;
 
 pub(crate) use once::Once;
 
-use crate::backing::OutcomeLog;
-use crate::backing::Ownership;
-use crate::backing::{BackingFs, Kind, SET_ID_BITS};
+use crate::backing::{BackingFs, Kind, OutcomeLog, Ownership, SET_ID_BITS};
 use crate::journal::group_commit::GroupCommit;
 use crate::options::Options;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
 use crate::request::rules::Changes;
+use crate::request::{Call, Done, Fail};
 use crate::state::State;
 use csv_proto::{Attr, SetAttr};
 use csv_types::FileId;

@@ -1,11 +1,10 @@
 //! Runs the change of a call exactly once, however often the call is sent (safety rule 9). The outcome log
 //! ([`crate::backing::OutcomeLog`]) has the reasoning; this is how operations use it.
 
+use super::Durability;
 use crate::backing::{Applied, Outcome, State};
-use crate::journal::Durability;
-use crate::request::Call;
-use crate::request::Fail;
 use crate::request::rules::is_idempotent;
+use crate::request::{Call, Fail};
 use csv_proto::call::Op;
 use csv_types::FileId;
 use rustix::io::Errno;

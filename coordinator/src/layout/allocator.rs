@@ -3,12 +3,10 @@
 //! Other nodes write to the LUN without the file system, so the space is zeroed and its allocation committed before it is
 //! granted (safety rule 3).
 
-use super::Granter;
-use super::units;
+use super::fill_queue::BATCHED_BYTES_MAX;
+use super::{Granter, units};
 use crate::backing::MapError;
-use crate::layout::fill_queue::BATCHED_BYTES_MAX;
-use crate::state::Eof;
-use crate::state::Exclusive;
+use crate::state::{Eof, Exclusive};
 use csv_layout::{Access, UNIT_BYTES};
 use csv_proto::LayoutGet;
 use csv_types::{ByteRange, FileId, NodeId};

@@ -6,20 +6,13 @@
 //! cache of the file is proven empty. A file that changes under a get is looked at again, a bounded number of times.
 
 use super::Granter;
+use super::allocator::{Allocator, Hint};
+use super::map_window::{MapWindow, hull};
+use super::mapping::Mapping;
 use crate::backing::{MapError, SET_ID_BITS};
-use crate::layout::allocator::Allocator;
-use crate::layout::allocator::Hint;
-use crate::layout::map_window::MapWindow;
-use crate::layout::map_window::hull;
-use crate::layout::mapping::Mapping;
-use crate::request::Answer;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
+use crate::request::{Answer, Call, Done, Fail};
 use crate::snapshots::Unsharer;
-use crate::state::Exclusive;
-use crate::state::access_of;
-use crate::state::{Eof, Plan};
+use crate::state::{Eof, Exclusive, Plan, access_of};
 use csv_layout::table::LayoutTable;
 use csv_layout::{Access, Extent, UNIT_BYTES};
 use csv_proto::{Attr, LayoutGet, Redirect, SharedBlocks, reply};

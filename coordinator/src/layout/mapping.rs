@@ -1,12 +1,9 @@
 //! A request for a layout, from when the table admits it until its grant.
 
-use crate::state::CallRef;
-use crate::state::{Plan, State};
+use crate::state::{CallRef, Plan, State};
 use csv_layout::Access;
 use csv_layout::table::RequestId;
-use csv_types::ByteRange;
-use csv_types::FileId;
-use csv_types::NodeId;
+use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
 
 /// Dropping this ends the request without a grant.

@@ -9,12 +9,7 @@ mod reclaim;
 mod units;
 
 use crate::backing::BackingFs;
-use crate::coherence::Coherence;
-use crate::coherence::Guard;
-use crate::coherence::Guards;
-use crate::coherence::Holders;
-use crate::coherence::Sizes;
-use crate::coherence::Writers;
+use crate::coherence::{Coherence, Guard, Guards, Holders, Sizes, Writers};
 use crate::layout::fill_queue::FillQueue;
 use crate::snapshots::Snapshots;
 use crate::state::State;

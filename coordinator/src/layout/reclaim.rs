@@ -1,17 +1,12 @@
 //! Restores the layouts that a node held at the previous coordinator.
 
-use crate::layout::Granter;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
-use crate::state::Core;
-use crate::state::Eof;
-use crate::state::access_of;
+use super::Granter;
+use crate::request::{Call, Done, Fail};
+use crate::state::{Core, Eof, access_of};
 use csv_layout::Extent;
 use csv_layout::table::Input;
 use csv_proto::{LayoutGrant, LayoutReclaim};
-use csv_types::ByteRange;
-use csv_types::FileId;
+use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
 
 impl Granter {

@@ -1,13 +1,9 @@
 //! Attributes as an answer: fresh, and with a lease where there can be one.
 
 use crate::backing::BackingFs;
-use crate::coherence::Coherence;
-use crate::coherence::Holders;
-use crate::coherence::Sizes;
+use crate::coherence::{Coherence, Holders, Sizes};
 use crate::request::Answer;
-use crate::state::Note;
-use crate::state::State;
-use crate::state::Subject;
+use crate::state::{Note, State, Subject};
 use csv_proto::{Attr, reply};
 use csv_types::{FileId, NodeId};
 use rustix::io::Errno;

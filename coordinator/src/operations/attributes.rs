@@ -1,18 +1,11 @@
 //! Attributes, extended attributes, and the sizes that holders of layouts commit.
 
-use crate::backing::BackingFs;
-use crate::backing::{CAPABILITY, SET_ID_BITS, Slot, State};
-use crate::coherence::Coherence;
-use crate::coherence::Guard;
-use crate::coherence::Guards;
-use crate::coherence::Holders;
-use crate::coherence::Sizes;
+use super::answers::Answers;
+use super::data::FileData;
+use crate::backing::{BackingFs, CAPABILITY, SET_ID_BITS, Slot, State};
+use crate::coherence::{Coherence, Guard, Guards, Holders, Sizes};
 use crate::journal::Durability;
-use crate::operations::answers::Answers;
-use crate::operations::data::FileData;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
+use crate::request::{Call, Done, Fail};
 use crate::state::Change;
 use csv_proto::{GetAttr, LayoutCommit, RemoveXattr, SetAttr, SetXattr};
 use csv_types::{ByteRange, FileId};

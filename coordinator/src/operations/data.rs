@@ -4,26 +4,14 @@
 //! takes everything from the block of the end on. Pages that buffered I/O leaves go before anything of the file is granted.
 //! While anything of a file is granted it is read around the page cache.
 
+use super::answers::Answers;
 use crate::backing::BackingFs;
 use crate::backing::{self, Applied, SET_ID_BITS, State};
-use crate::coherence::Coherence;
-use crate::coherence::Guard;
-use crate::coherence::Guards;
-use crate::coherence::Holders;
-use crate::coherence::Sizes;
+use crate::coherence::{Coherence, Guard, Guards, Holders, Sizes};
 use crate::journal::Durability;
-use crate::operations::answers::Answers;
-use crate::request::Answer;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
-use crate::request::count;
-use crate::snapshots::RangeClone;
-use crate::snapshots::Snapshots;
-use crate::state::Change;
-use crate::state::Exclusive;
-use crate::state::Shared;
-use crate::state::Subject;
+use crate::request::{Answer, Call, Done, Fail, count};
+use crate::snapshots::{RangeClone, Snapshots};
+use crate::state::{Change, Exclusive, Shared, Subject};
 use csv_proto::{CopyRange, Data, Fallocate, Fsync, Read, Seek, SetAttr, Write, file_id, reply};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;

@@ -1,12 +1,8 @@
 //! The locks that applications take: decodes their requests for the lock table.
 
-use crate::coherence::Coherence;
-use crate::coherence::Holders;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
-use crate::state::State;
-use crate::state::{CallRef, Core};
+use crate::coherence::{Coherence, Holders};
+use crate::request::{Call, Done, Fail};
+use crate::state::{CallRef, Core, State};
 use csv_locks::{Kind, LockRange, LockRequest, LockType, Owner};
 use csv_proto::{GetLock, Lock, SetLock, reply};
 use csv_types::FileId;

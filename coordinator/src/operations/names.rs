@@ -3,26 +3,14 @@
 //! A directory's lock is held while its names change, so that what was looked up is what is then removed or replaced.
 //! It is free again before the leases of other nodes are taken.
 
-use crate::backing::BackingFs;
-use crate::backing::{Applied, CredScope, Kind, Slot, State, id_in};
-use crate::coherence::Coherence;
-use crate::coherence::Holders;
-use crate::coherence::Orphans;
-use crate::coherence::Sizes;
-use crate::coherence::Writers;
+use super::answers::Answers;
+use super::data::FileData;
+use crate::backing::{Applied, BackingFs, CredScope, Kind, Slot, State, id_in};
+use crate::coherence::{Coherence, Holders, Orphans, Sizes, Writers};
 use crate::journal::Durability;
-use crate::operations::answers::Answers;
-use crate::operations::data::FileData;
-use crate::request::Answer;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
-use crate::request::count;
-use crate::snapshots::Snapshots;
-use crate::snapshots::Subvolumes;
-use crate::state::Change;
-use crate::state::Note;
-use crate::state::Subject;
+use crate::request::{Answer, Call, Done, Fail, count};
+use crate::snapshots::{Snapshots, Subvolumes};
+use crate::state::{Change, Note, Subject};
 use csv_proto::{
     Attr, Create, Link, Lookup, MkDir, MkNod, Open, ReadDir, Symlink, component, file_id, reply,
 };

@@ -1,15 +1,11 @@
 //! Removing and replacing names. A regular file that would die while somebody needs it becomes an orphan instead.
 
+use super::names::Namespace;
 use crate::backing::{Slot, State};
 use crate::journal::Once;
-use crate::operations::names::Namespace;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
-use crate::snapshots::Catalog;
-use crate::snapshots::Subvolumes;
-use crate::state::Change;
-use crate::state::Exclusive;
+use crate::request::{Call, Done, Fail};
+use crate::snapshots::{Catalog, Subvolumes};
+use crate::state::{Change, Exclusive};
 use csv_proto::{Attr, Rename, RmDir, Unlink, component, file_id};
 use csv_types::FileId;
 use rustix::io::Errno;

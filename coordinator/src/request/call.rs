@@ -1,10 +1,8 @@
 //! A running call. One whose task dies is answered with EIO; one whose session has ended is not answered at all.
 
-use crate::backing::Applied;
-use crate::backing::CallKey;
-use crate::request::uncommitted::Uncommitted;
-use crate::state::CallRef;
-use crate::state::State;
+use super::uncommitted::Uncommitted;
+use crate::backing::{Applied, CallKey};
+use crate::state::{CallRef, State};
 use csv_proto::{Cred, Reply};
 use csv_types::FileId;
 use parking_lot::Mutex;

@@ -3,9 +3,8 @@
 //! After a crash the next coordinator runs such a call again, in no particular order with other unanswered calls. A node that had
 //! seen a file truncated and then written to it would lose that write. So a reply that shows the change waits until it is durable.
 
-use super::rules::is_idempotent;
-use crate::request::answer::Answer;
-use crate::request::rules::Changes;
+use super::answer::Answer;
+use super::rules::{Changes, is_idempotent};
 use csv_proto::call::Op;
 use csv_proto::reply::Body;
 use csv_types::{FileId, NodeId};

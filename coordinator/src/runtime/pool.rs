@@ -6,8 +6,8 @@
 //! Tasks are bounded by their makers (calls per session). A call that panics is dropped, which answers it with EIO; any
 //! other task that panics ends the process ([`crate::runtime::panics`]).
 
+use super::panics::costs_one_call;
 use crate::backing;
-use crate::runtime::panics::costs_one_call;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BinaryHeap;
 use std::future::Future;

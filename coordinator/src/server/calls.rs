@@ -1,23 +1,12 @@
 //! Takes the messages of a session, runs its calls on the pool, and answers each exactly once.
 
+use super::Coordinator;
 use crate::backing::{CallKey, is_device_error};
 use crate::operations::Locking;
 use crate::options::SessionRef;
-use crate::request::Answer;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
-use crate::request::overwritten;
-use crate::request::rules::Changes;
-use crate::request::rules::Rules;
-use crate::request::rules::creates_file;
-use crate::request::rules::reclaims;
-use crate::request::rules::rules;
-use crate::server::Coordinator;
-use crate::state::Change;
-use crate::state::moved;
-use crate::state::session_key;
-use crate::state::{CallRef, Core, Waits};
+use crate::request::rules::{Changes, Rules, creates_file, reclaims, rules};
+use crate::request::{Answer, Call, Done, Fail, overwritten};
+use crate::state::{CallRef, Change, Core, Waits, moved, session_key};
 use csv_proto::{ClientMessage, Pong, Reply, call, client_message, server_message};
 use rustix::io::Errno;
 use std::sync::Arc;

@@ -1,23 +1,16 @@
 //! Which operation is done where. When it may run stands in [`crate::request::rules`].
 
+use super::Coordinator;
 use crate::backing::id_in;
 use crate::operations::names::Make;
 use crate::options::Order;
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
-use crate::request::count;
-use crate::request::data;
 use crate::request::rules::When;
-use crate::server::Coordinator;
-use crate::snapshots::Catalog;
-use crate::snapshots::Reservations;
-use crate::state::Right;
-use crate::state::wire_extent;
+use crate::request::{Call, Done, Fail, count, data};
+use crate::snapshots::{Catalog, Reservations};
+use crate::state::{Right, wire_extent};
 use csv_layout::Extent;
 use csv_proto::{ListXattr, MapFile, MapReply, StateList, call::Op, reply};
-use csv_types::ByteRange;
-use csv_types::NodeId;
+use csv_types::{ByteRange, NodeId};
 use rustix::io::Errno;
 
 /// Extents and holes in one page of a map. That many always fit into a message.

@@ -19,7 +19,7 @@
 //! A call that is not finished in time is not answered: its node asks the next coordinator what became of it, as after a
 //! crash.
 
-use crate::server::Coordinator;
+use super::Coordinator;
 use crate::state::Core;
 use csv_types::FileId;
 use rustix::io::Errno;

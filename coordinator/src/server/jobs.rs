@@ -1,10 +1,8 @@
 //! Runs the background work that the tables ask for.
 
+use super::Coordinator;
 use crate::coherence::Coherence;
-use crate::server::Coordinator;
-use crate::state::FenceFor;
-use crate::state::Job;
-use crate::state::NOBODY;
+use crate::state::{FenceFor, Job, NOBODY};
 use csv_types::NodeId;
 use rustix::io::Errno;
 use std::sync::Arc;

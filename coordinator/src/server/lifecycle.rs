@@ -1,29 +1,19 @@
 //! Starts a coordinator, runs its periodic work, and ends it by a stop or a crash.
 
+use super::Coordinator;
+use super::roster::Roster;
 use crate::backing::{BackingFs, FsKind, Replayed};
 use crate::coherence::Coherence;
-use crate::journal::Durability;
-use crate::journal::open_outcomes;
+use crate::journal::{Durability, open_outcomes};
 use crate::layout::Granter;
-use crate::operations::Answers;
-use crate::operations::Attributes;
-use crate::operations::FileData;
-use crate::operations::Locking;
-use crate::operations::Namespace;
+use crate::operations::{Answers, Attributes, FileData, Locking, Namespace};
 use crate::options::Options;
 use crate::runtime::Pool;
-use crate::server::Coordinator;
-use crate::server::roster::Roster;
-use crate::snapshots::Reservations;
-use crate::snapshots::Snapshots;
-use crate::snapshots::Workspace;
-use crate::state::Core;
-use crate::state::State;
+use crate::snapshots::{Reservations, Snapshots, Workspace};
+use crate::state::{Core, State};
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use std::sync::OnceLock;
-use std::sync::Weak;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
 /// How often deadlines are looked at while somebody may wait for one.

@@ -4,8 +4,7 @@
 //! welcomed. A crash between leaves a node too many in it, which costs the next coordinator the rest of a
 //! grace period.
 
-use crate::backing::BackingFs;
-use crate::backing::id_in;
+use crate::backing::{BackingFs, id_in};
 use csv_types::NodeId;
 use rustix::io::Errno;
 use std::collections::BTreeSet;

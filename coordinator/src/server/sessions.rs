@@ -1,10 +1,7 @@
 //! Admits nodes, and passes on what the cluster reports about them.
 
-use crate::options::Options;
-use crate::options::Outbox;
-use crate::options::Refusal;
-use crate::options::SessionRef;
-use crate::server::Coordinator;
+use super::Coordinator;
+use crate::options::{Options, Outbox, Refusal, SessionRef};
 use crate::state::session_key;
 use csv_proto::{Hello, Welcome};
 use csv_types::NodeId;

@@ -2,12 +2,11 @@
 //!
 //! Only an empty file is created while a file's writers wait ([`super::pause`]); see [`crate::coherence::PendingCopies`] for the rest.
 
-use super::Result;
-use super::Snapshots;
 use super::jobs::{Copied, Job};
 use super::pause::Pause;
 use super::tree::{Entry, Tree};
 use super::workspace::Place;
+use super::{Result, Snapshots};
 use crate::backing::{BackingFs, CAPABILITY, id_in};
 use crate::coherence::PendingCopy;
 use csv_proto::SetAttr;

@@ -3,15 +3,13 @@
 //! The directory and everything in it carry an extended attribute that makes them immutable. A directory of that name without the
 //! attribute belongs to a user, and is left alone.
 
-use super::Snapshots;
 use super::runner::Caller;
 use super::tree::{Tree, names_in};
 use super::workspace::{Place, Workspace};
-use super::{Error, Result};
+use super::{Error, Result, Snapshots};
 use crate::backing::{BackingFs, id_in};
 use crate::request::rules::changed;
-use crate::state::Change;
-use crate::state::NOBODY;
+use crate::state::{Change, NOBODY};
 use csv_proto::call::Op;
 use csv_types::FileId;
 use csv_types::snapshot::{

@@ -1,14 +1,12 @@
 //! Puts a writable copy of a file or directory under a new name.
 
-use super::Snapshots;
 use super::capture::Purpose;
 use super::jobs::Captured;
 use super::runner::{Caller, Plan};
 use super::tree::{components, resolve};
-use super::{Catalog, Result};
+use super::{Catalog, Result, Snapshots};
 use crate::backing::{Slot, State};
-use crate::state::Change;
-use crate::state::NOBODY;
+use crate::state::{Change, NOBODY};
 use csv_types::FileId;
 use csv_types::snapshot::{RefusalKind, Reply};
 use rustix::fs::FileType;

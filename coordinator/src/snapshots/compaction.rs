@@ -3,9 +3,8 @@
 //! A step guards its window, copies each fragmented run of data to contiguous blocks, and commits. It keeps no state, so a
 //! compaction can stop at any time and continue under another coordinator. Holes and unwritten extents stay as they are.
 
-use super::Snapshots;
 use super::tree::{components, resolve};
-use super::{Catalog, Result};
+use super::{Catalog, Result, Snapshots};
 use crate::backing::{CAPABILITY, Piece, Staging};
 use csv_types::compaction::{Progress, Step};
 use csv_types::snapshot::{FULL_PERCENT, RefusalKind};

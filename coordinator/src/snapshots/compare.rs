@@ -2,9 +2,8 @@
 //!
 //! Files are equal wherever they map the same blocks. Nothing is tracked, so the result survives any restart or crash.
 
-use super::Snapshots;
 use super::tree::{components, resolve};
-use super::{Catalog, Result};
+use super::{Catalog, Result, Snapshots};
 use csv_layout::Extent;
 use csv_types::snapshot::{Change, RefusalKind, Reply};
 use csv_types::{ByteRange, FileId};

@@ -3,8 +3,7 @@
 //! A node that returns from a partition resends its calls, and may not know yet that it was replaced. The check is repeated under
 //! the locks of the change, so that the next driver's work cannot come between the two.
 
-use super::Result;
-use super::Snapshots;
+use super::{Result, Snapshots};
 use crate::request::Call;
 use csv_types::snapshot::RefusalKind;
 use csv_types::task::Query;

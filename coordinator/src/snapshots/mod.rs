@@ -42,22 +42,15 @@ pub(crate) use unshare::Unsharer;
 pub(crate) use workspace::Workspace;
 
 use crate::backing::{BackingFs, MapError};
-use crate::coherence::Coherence;
-use crate::coherence::Guards;
-use crate::coherence::Holders;
-use crate::coherence::Orphans;
-use crate::coherence::PendingCopies;
-use crate::coherence::Sizes;
-use crate::coherence::Turns;
+use crate::coherence::{Coherence, Guards, Holders, Orphans, PendingCopies, Sizes, Turns};
 use crate::journal::Durability;
 use crate::request::Fail;
 use crate::state::State;
 use csv_types::FileId;
 use csv_types::snapshot::Refusal;
 use rustix::io::Errno;
-use std::sync::Arc;
-use std::sync::Weak;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 
 /// Takes, lists, restores and deletes snapshots and clones.
 pub(crate) struct Snapshots {

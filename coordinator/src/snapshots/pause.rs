@@ -3,12 +3,10 @@
 //! A waiting write is not acknowledged, so the files are consistent with each other as after a power cut. That remains true in
 //! whichever order they are released afterwards, provided that each stays locked until its own copy exists.
 
-use super::Snapshots;
 use super::tree::Tree;
-use super::{Catalog, Result};
+use super::{Catalog, Result, Snapshots};
 use crate::coherence::Guard;
-use crate::state::Exclusive;
-use crate::state::Shared;
+use crate::state::{Exclusive, Shared};
 use csv_types::snapshot::RefusalKind;
 use csv_types::{ByteRange, FileId};
 use rustix::fs::FileType;

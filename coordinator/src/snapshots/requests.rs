@@ -1,11 +1,10 @@
 //! Decodes a request about snapshots or clones, runs it, and encodes the reply.
 
-use super::Snapshots;
 use super::runner::Caller;
-use super::{Catalog, Error, Result, Subvolumes, clone, compaction, compare, restore, taking, usage};
-use crate::request::Call;
-use crate::request::Done;
-use crate::request::Fail;
+use super::{
+    Catalog, Error, Result, Snapshots, Subvolumes, clone, compaction, compare, restore, taking, usage,
+};
+use crate::request::{Call, Done, Fail};
 use csv_proto::{Data, SnapshotCall, reply};
 use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request, Selection};
 use rustix::io::Errno;

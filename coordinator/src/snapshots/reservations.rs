@@ -3,9 +3,8 @@
 //! A reservation is stored on the volume, so it holds across failovers. Nothing releases it: it lapses with its task's claim, which
 //! the coordinator queries before it refuses an operation. So no crash can leave one behind, or end it before the task.
 
-use super::Snapshots;
 use super::reserved::{Reserved, Store};
-use super::{Catalog, Error, Result, drivers};
+use super::{Catalog, Error, Result, Snapshots, drivers};
 use crate::backing::{BackingFs, id_in};
 use crate::request::Call;
 use csv_proto::call::Op;

@@ -3,7 +3,6 @@
 //! The copies are complete before the first rename. After a crash the task repeats the restore, and its reservation has kept everyone
 //! else from the files meanwhile.
 
-use super::Snapshots;
 use super::capture::Purpose;
 use super::clone::check_same;
 use super::jobs::{Captured, Copied};
@@ -13,10 +12,9 @@ use super::restore_plan::{Changes, Existing, Move, Planner, Scope};
 use super::runner::{Caller, Plan};
 use super::tree::Tree;
 use super::workspace::{Place, Workspace};
-use super::{Catalog, Reservations, Result};
+use super::{Catalog, Reservations, Result, Snapshots};
 use crate::backing::{State, id_in};
-use crate::state::Change;
-use crate::state::NOBODY;
+use crate::state::{Change, NOBODY};
 use csv_proto::SetAttr;
 use csv_types::snapshot::{Refusal, RefusalKind, Reply, Selection};
 use csv_types::{ByteRange, FileId};

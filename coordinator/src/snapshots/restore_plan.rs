@@ -3,9 +3,8 @@
 //! A directory becomes equal to its copy only if the snapshot has all of it. One that merely leads to a selected file keeps its
 //! attributes and its other entries.
 
-use super::Snapshots;
 use super::tree::{Tree, components, names_in, too_many};
-use super::{Catalog, Result, Subvolumes};
+use super::{Catalog, Result, Snapshots, Subvolumes};
 use crate::backing::id_in;
 use csv_types::FileId;
 use csv_types::snapshot::{DIRECTORY, ENTRIES_MAX, Label, RefusalKind, Selection};

@@ -1,11 +1,10 @@
 //! Runs a capture in a task of its own, and lets calls wait for it. [`super::jobs`] has the stages.
 
-use super::Result;
-use super::Snapshots;
 use super::capture::{Capture, Purpose, check_serving};
 use super::jobs::{Captured, Cause, Job, Stage};
 use super::pause::Pause;
 use super::workspace::{Place, Workspace};
+use super::{Result, Snapshots};
 use crate::request::Call;
 use csv_types::FileId;
 use csv_types::snapshot::{RefusalKind, Reply};

@@ -1,11 +1,9 @@
 //! Subvolumes: directories in the volume's root, each with an XFS project. The record is written before the directory appears and
 //! removed after it has gone, so a request that a crash has interrupted can be repeated.
 
-use super::Snapshots;
-use super::{Result, Workspace};
+use super::{Result, Snapshots, Workspace};
 use crate::backing::id_in;
-use crate::state::Change;
-use crate::state::NOBODY;
+use crate::state::{Change, NOBODY};
 use csv_types::FileId;
 use csv_types::snapshot::{RefusalKind, Reply};
 use csv_types::subvolume::{Quotas, Request, SUBVOLUMES_MAX};

@@ -2,12 +2,11 @@
 //!
 //! The next coordinator knows the snapshot only if it was published, and then by its ID.
 
-use super::Snapshots;
 use super::capture::{Purpose, coordinator_changed};
 use super::jobs::{Captured, Job, Stage};
 use super::runner::{Caller, Plan};
 use super::tree::{components, resolve};
-use super::{Catalog, Reservations, Result};
+use super::{Catalog, Reservations, Result, Snapshots};
 use crate::backing::BackingFs;
 use csv_types::FileId;
 use csv_types::snapshot::{Key, Label, RefusalKind, Reply, Snapshot};

@@ -1,8 +1,7 @@
 //! Measures the space that snapshots do not share. That reads every extent, so a page can end in the middle of a file.
 
-use super::Snapshots;
 use super::tree::Tree;
-use super::{Catalog, Error, Result};
+use super::{Catalog, Error, Result, Snapshots};
 use csv_types::snapshot::{Reply, UsageCursor};
 use rustix::fs::FileType;
 use rustix::io::Errno;

@@ -1,12 +1,10 @@
 //! `/.csvfs/copies`: trees that are being built or deleted. A rename publishes or withdraws a whole tree, so a crash leaves
 //! nothing half done where users can see it. Names start with the epoch, and a coordinator removes those of its predecessors.
 
-use super::Snapshots;
 use super::tree::{Tree, names_in};
-use super::{Error, Result};
+use super::{Error, Result, Snapshots};
 use crate::backing::id_in;
-use crate::state::Change;
-use crate::state::NOBODY;
+use crate::state::{Change, NOBODY};
 use csv_types::FileId;
 use rustix::fs::FileType;
 use rustix::io::Errno;

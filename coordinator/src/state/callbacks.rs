@@ -1,13 +1,11 @@
 //! The coordinator's requests that a node must acknowledge: queries of a size, and invalidations. Each is kept until then, and is
 //! resent when the session resumes.
 
-use crate::state::sessions::SessionTable;
+use super::sessions::SessionTable;
 use csv_proto::server_message::Body;
-use csv_types::FileId;
-use csv_types::NodeId;
+use csv_types::{FileId, NodeId};
 use std::collections::BTreeMap;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 struct Callback {

@@ -1,31 +1,21 @@
 //! The tables together, and the decisions about files that span them.
 
-use crate::options::Options;
-use crate::options::Order;
-use crate::options::Outbox;
+use super::callbacks::{Callbacks, Wait};
+use super::grace::Grace;
+use super::layouts::LayoutServer;
+use super::leases::{Change, LeaseTable, Note, Subject};
+use super::liveness::FenceFor;
+use super::locks::LockServer;
+use super::opens::OpenTable;
+use super::phases::Phases;
+use super::redirect::RedirectGate;
+use super::sessions::{CallRef, SessionTable, Waits};
+use crate::options::{Options, Order, Outbox};
 use crate::runtime::Events;
-use crate::state::callbacks::Callbacks;
-use crate::state::callbacks::Wait;
-use crate::state::grace::Grace;
-use crate::state::layouts::LayoutServer;
-use crate::state::leases::Change;
-use crate::state::leases::LeaseTable;
-use crate::state::leases::Note;
-use crate::state::leases::Subject;
-use crate::state::liveness::FenceFor;
-use crate::state::locks::LockServer;
-use crate::state::opens::OpenTable;
-use crate::state::phases::Phases;
-use crate::state::redirect::RedirectGate;
-use crate::state::sessions::CallRef;
-use crate::state::sessions::SessionTable;
-use crate::state::sessions::Waits;
 use csv_layout::table::Input;
 use csv_proto::{Invalidate, LayoutReturn, ModeOrder, server_message};
-use csv_types::FileId;
-use csv_types::NodeId;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use csv_types::{FileId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Work that needs the file system or the cluster.

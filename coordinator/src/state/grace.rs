@@ -8,12 +8,11 @@
 //!
 //! All nodes wait meanwhile. So a node that can be fenced is not given its whole lease if its reclaim stalls or keeps restarting.
 
-use crate::state::Core;
-use crate::state::core::Job;
-use crate::state::liveness::FenceFor;
+use super::Core;
+use super::core::Job;
+use super::liveness::FenceFor;
 use csv_types::{FileId, NodeId};
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Nodes that go on reclaiming put the end of grace off by no more than this many leases.

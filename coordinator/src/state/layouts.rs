@@ -1,22 +1,15 @@
 //! Drives the layout table, and tracks the end of each file: who may move it, and which size and time its holder has reported.
 //! See docs/internals/architecture.md, "Layout rules".
 
-use crate::state::sessions::CallRef;
-use crate::state::sessions::SessionTable;
-use crate::state::sessions::Waits;
+use super::sessions::{CallRef, SessionTable, Waits};
 use csv_layout::table::{Effect, Input, LayoutTable, RequestId, TableConfig, Tick};
 use csv_layout::{Access, Extent};
 use csv_proto::{
     LayoutExtent, LayoutGrant, LayoutReturn, Recall, Reply, SizeWritten, Time, reply, server_message,
 };
-use csv_types::ByteRange;
-use csv_types::Epoch;
-use csv_types::FileId;
-use csv_types::NodeId;
+use csv_types::{ByteRange, Epoch, FileId, NodeId};
 use rustix::io::Errno;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Instant;
 use tokio::sync::oneshot;
 

@@ -4,10 +4,8 @@
 //! unchanged. A change in between therefore causes a reply without a lease, never a stale cache. A change is first made, then the
 //! leases of other nodes are broken and acknowledged, and then it is answered.
 
-use csv_types::FileId;
-use csv_types::NodeId;
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use csv_types::{FileId, NodeId};
+use std::collections::{BTreeMap, HashMap};
 
 /// When there is no room for leases, this part of them is taken back at once.
 const ROOM_SHARE: usize = 16;

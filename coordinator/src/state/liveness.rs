@@ -5,11 +5,8 @@
 //! of a disk which the node's kernel serves while csvfs hangs (decision 052). So where the LUN can fence, the clock frees no block
 //! that a node may write.
 
-use crate::options::Outbox;
-use crate::options::Refusal;
-use crate::options::SessionRef;
-use crate::state::core::Core;
-use crate::state::core::Job;
+use super::core::{Core, Job};
+use crate::options::{Outbox, Refusal, SessionRef};
 use csv_layout::Access;
 use csv_layout::table::Input;
 use csv_proto::{Hello, Welcome, server_message};
@@ -17,8 +14,7 @@ use csv_types::NodeId;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Why a node is fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,16 +1,12 @@
 //! Drives the table of application locks. A waiting lock holds no thread: its call is answered when the lock is granted, refused
 //! or cancelled.
 
-use crate::state::sessions::CallRef;
-use crate::state::sessions::SessionTable;
-use crate::state::sessions::Waits;
+use super::sessions::{CallRef, SessionTable, Waits};
 use csv_locks::{Effect, Input, Kind, LockRequest, LockTable, LockType, RequestId};
 use csv_proto::Reply;
 use csv_types::NodeId;
 use rustix::io::Errno;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 #[derive(Debug)]
 pub(crate) struct LockServer {

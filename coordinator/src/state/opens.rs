@@ -1,8 +1,7 @@
 //! Which files are open, on which nodes, and which of them have lost their last name.
 
-use crate::state::lingering::Lingering;
-use csv_types::FileId;
-use csv_types::NodeId;
+use super::lingering::Lingering;
+use csv_types::{FileId, NodeId};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::time::Instant;

@@ -9,14 +9,11 @@
 //! Block I/O may touch only bytes that are granted to its node. A node can return a layout while an abandoned request is still in
 //! transit, so whoever then uses the range first waits for the I/O that is running there.
 
-use crate::state::State;
-use crate::state::extent_index::GrantedBytes;
-use crate::state::sessions::Session;
-use crate::state::sessions::SessionTable;
+use super::State;
+use super::extent_index::GrantedBytes;
+use super::sessions::{Session, SessionTable};
 use csv_layout::Access;
-use csv_types::ByteRange;
-use csv_types::FileId;
-use csv_types::NodeId;
+use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,18 +1,14 @@
 //! The sessions, one per node: their connections, their running calls, and the messages to them.
 
+use super::extent_index::ExtentIndex;
+use super::phases::Phases;
 use super::replies::{ReplyCache, moved};
-use crate::options::Outbox;
-use crate::options::SessionRef;
-use crate::state::extent_index::ExtentIndex;
-use crate::state::phases::Phases;
+use crate::options::{Outbox, SessionRef};
 use bytes::Bytes;
 use csv_proto::{Reply, Revoked, ServerMessage, server_message};
-use csv_types::Epoch;
-use csv_types::NodeId;
+use csv_types::{Epoch, NodeId};
 use rustix::io::Errno;
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 

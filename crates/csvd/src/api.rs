@@ -2,11 +2,11 @@
 
 use crate::daemon::Daemon;
 use crate::engine::Engine;
-use crate::engine::propose::Failed;
+use crate::engine::consensus::Failed;
+use crate::engine::groups::outside;
 use crate::requests::{self, BadProperties};
 use crate::server::Server;
-use csv_admin::model::ClusterStatus;
-use csv_admin::model::Problem;
+use csv_admin::model::{ClusterStatus, Problem};
 use csv_api::{Backend, Result};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
@@ -91,7 +91,7 @@ impl Backend for Node {
     }
 
     fn view(&self) -> Result<GroupView> {
-        Ok(self.engine()?.group_view())
+        Ok(outside::group_view(&*self.engine()?))
     }
 
     fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value> {

@@ -236,7 +236,7 @@ impl Daemon {
     pub(crate) fn rejoin(&self, token: &str, discard: bool) -> Result<()> {
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let former = self.engine().ok();
-        if let Some(engine) = former.as_ref().filter(|engine| !discard && engine.cut_off().is_none()) {
+        if let Some(engine) = former.as_ref().filter(|engine| !discard && engine.quorum.cut_off().is_none()) {
             bail!(
                 "{} is in cluster {} and its database is intact; run `csvctl cluster leave` to remove it. If \
                  that cluster was restored or force-started elsewhere and this node is running separately, use \
@@ -293,7 +293,7 @@ impl Daemon {
         if engine.identity.cluster_name != name {
             bail!("this node is in cluster {}, not in {name}", engine.identity.cluster_name);
         }
-        if engine.cut_off().is_none() || engine.in_contact() {
+        if engine.quorum.cut_off().is_none() || engine.in_contact() {
             bail!("cluster {name} has quorum according to this node: a forced start is not needed");
         }
         forced::note(&self.config.state_dir)?;
@@ -361,7 +361,7 @@ impl Daemon {
 
     /// Stops this node if the database says so, and returns whether it has.
     pub(crate) fn stop_if_ordered(&self) -> bool {
-        if !self.engine().is_ok_and(|engine| engine.cut_off().is_none() && stop::is_ordered(&engine)) {
+        if !self.engine().is_ok_and(|engine| engine.quorum.cut_off().is_none() && stop::is_ordered(&engine)) {
             return false;
         }
         let _in_a_cluster = self.stop_groups();

@@ -2,10 +2,11 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
-use crate::engine::groups::properties;
+use crate::engine::groups::{outside, properties};
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
-use crate::engine::{Engine, backup, open_files, relocation};
+use crate::engine::witness::{node, setup};
+use crate::engine::{Engine, backup, check, open_files, relocation, removal};
 use anyhow::{Context, Result, bail};
 use csv_admin::model::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_api::names;
@@ -15,9 +16,8 @@ use csv_cluster::quorum::{VoterId as Voter, tolerates};
 use csv_host::request::{Ask, ClusterRequest};
 use csv_lun::{Lun, LunOptions};
 use csv_raft::{Metrics, Role};
-use csv_types::VolumeId;
 use csv_types::config::LocalConfig;
-use csv_types::input;
+use csv_types::{VolumeId, input};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -57,9 +57,9 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Status(ask) => reply(ask, |_| engine().map(|engine| status(&engine, witness_at(&engine)))),
         Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
         Is::Command(ask) => reply(ask, |ask| order(daemon, *ask.command)),
-        Is::ResourceTypes(ask) => reply(ask, |ask| engine()?.resource_types(ask.kind.as_deref())),
+        Is::ResourceTypes(ask) => reply(ask, |ask| outside::resource_types(&*engine()?, ask.kind.as_deref())),
         Is::CatchUp(ask) => {
-            reply(ask, |_| daemon.block_on(engine()?.see_all(LIMIT)).map_err(anyhow::Error::msg))
+            reply(ask, |_| daemon.block_on(engine()?.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg))
         }
         Is::CatchUpBriefly(ask) => {
             reply(ask, |_| daemon.block_on(engine()?.see_all_briefly()).map_err(anyhow::Error::msg))
@@ -68,30 +68,38 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
             reply(ask, |ask| daemon.block_on(engine()?.task_progress(ask.node)).map_err(anyhow::Error::msg))
         }
         Is::Networks(ask) => reply(ask, |_| Ok(engine()?.network_status())),
-        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(engine()?.balance_dry_run())),
+        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(outside::balance_dry_run(&*engine()?))),
         Is::Control(ask) => reply(ask, |ask| {
-            daemon.block_on(engine()?.control_resource(&ask.resource, ask.verb, ask.arguments))
+            daemon.block_on(outside::control_resource(&engine()?, &ask.resource, ask.verb, ask.arguments))
         }),
-        Is::MoveProgress(ask) => reply(ask, |ask| daemon.block_on(engine()?.move_progress(&ask.group))),
-        Is::GiveUpMove(ask) => reply(ask, |ask| daemon.block_on(engine()?.give_up_move(ask.group))),
-        Is::Line(ask) => reply(ask, |ask| daemon.block_on(engine()?.use_line(ask.node, ask.step))),
-        Is::MakeDiskWitness(ask) => {
-            reply(ask, |ask| daemon.block_on(engine()?.make_disk_witness(ask.device, ask.name, ask.force)))
+        Is::MoveProgress(ask) => {
+            reply(ask, |ask| daemon.block_on(outside::move_progress(&engine()?, &ask.group)))
         }
+        Is::GiveUpMove(ask) => {
+            reply(ask, |ask| daemon.block_on(outside::give_up_move(&engine()?, ask.group)))
+        }
+        Is::Line(ask) => reply(ask, |ask| daemon.block_on(outside::use_line(&engine()?, ask.node, ask.step))),
+        Is::MakeDiskWitness(ask) => reply(ask, |ask| {
+            daemon.block_on(setup::make_disk_witness(&engine()?, ask.device, ask.name, ask.force))
+        }),
         Is::SetWitnessNode(ask) => {
             reply(ask, |ask| set_witness_node(daemon, ask.name, ask.addr, Duration::from_secs(ask.valid_s)))
         }
         Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
         Is::AddVolume(ask) => reply(ask, |ask| add_volume(daemon, &ask.name, &ask.preferred, ask.lun)),
-        Is::RemoveVolume(ask) => reply(ask, |ask| daemon.block_on(engine()?.remove_volume(&ask.name))),
+        Is::RemoveVolume(ask) => {
+            reply(ask, |ask| daemon.block_on(removal::remove_volume(&engine()?, &ask.name)))
+        }
         Is::Backup(ask) => reply(ask, |_| backup::text(&*engine()?)),
         Is::RecordRepair(ask) => reply(ask, |ask| record_repair(daemon, ask.key, ask.value)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
         Is::OpenFiles(ask) => {
             reply(ask, |ask| Ok(daemon.block_on(open_files::gather(engine()?, ask.volume, ask.limit))))
         }
-        Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(engine()?.check_cluster()))),
-        Is::FenceTest(ask) => reply(ask, |ask| daemon.block_on(engine()?.fence_test_on(ask.node, ask.step))),
+        Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(check::check_cluster(&engine()?)))),
+        Is::FenceTest(ask) => {
+            reply(ask, |ask| daemon.block_on(check::fence_test_on(&*engine()?, ask.node, ask.step)))
+        }
         Is::Reconnect(ask) => {
             reply(ask, |ask| Ok(daemon.block_on(relocation::reconnect(&*engine()?, ask.addrs))))
         }
@@ -118,9 +126,9 @@ fn order(daemon: &Daemon, mut command: Command) -> Result<Applied> {
         canonical::values(part, daemon.config.cluster_port, kind_of).map_err(BadProperties)?;
         properties::complete_new(&engine.db.read(), &daemon.config.state_dir, part);
         *part = properties::complete_edit(&engine.db.read(), part.clone());
-        daemon.block_on(engine.check_resource(part)).map_err(BadProperties)?;
+        daemon.block_on(properties::check_resource(&engine, part)).map_err(BadProperties)?;
     }
-    Ok(daemon.block_on(engine.order(command, LIMIT))?)
+    Ok(daemon.block_on(engine.consensus.order(command, LIMIT))?)
 }
 
 fn record_repair(daemon: &Daemon, key: String, value: Option<String>) -> Result<()> {
@@ -137,7 +145,7 @@ fn record_repair(daemon: &Daemon, key: String, value: Option<String>) -> Result<
 fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration) -> Result<String> {
     let engine = daemon.engine()?;
     csv_net::pki::check_node_name(&name)?;
-    daemon.block_on(engine.name_witness_node(name, addr, valid))
+    daemon.block_on(node::name_witness_node(&engine, name, addr, valid))
 }
 
 fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<PathBuf>) -> Result<Applied> {
@@ -169,7 +177,7 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
         preferred,
         label_epoch: label.epoch,
     };
-    Ok(daemon.block_on(engine.order(command, LIMIT))?)
+    Ok(daemon.block_on(engine.consensus.order(command, LIMIT))?)
 }
 
 /// The disk whose label has that name, of this cluster. Two volumes may carry one name, such as one that was made anew beside the old
@@ -233,10 +241,10 @@ fn to_look_at(scan_luns: bool, disks: impl Iterator<Item = String>) -> Vec<Strin
 
 /// Who holds the witness is found out before, and only for those who want it: its LUN may take its time.
 pub(crate) fn status(engine: &Engine, witness_at: Option<String>) -> ClusterStatus {
-    let metrics = engine.raft().metrics();
+    let metrics = engine.consensus.raft().metrics();
     let db = engine.db.read();
     let voters = metrics.voter_ids();
-    let now = engine.cluster_ms();
+    let now = engine.consensus.cluster_ms();
     let nodes = db
         .nodes
         .values()
@@ -256,7 +264,7 @@ pub(crate) fn status(engine: &Engine, witness_at: Option<String>) -> ClusterStat
         name: db.name.clone(),
         id: db.id,
         node: engine.identity.name.clone(),
-        cut_off: engine.cut_off(),
+        cut_off: engine.quorum.cut_off(),
         stale_since_unix_ms: engine.stale_since_unix_ms(),
         feature_level: db.feature_level,
         leader: metrics.leader.map(|leader| voter_name(&db, Voter(leader))),
@@ -283,7 +291,7 @@ fn voter_name(db: &ClusterDb, voter: Voter) -> String {
 
 fn quorum(engine: &Engine, db: &ClusterDb, metrics: &Metrics) -> QuorumStatus {
     let voters: BTreeSet<Voter> = metrics.voter_ids().into_iter().map(Voter).collect();
-    let cut_off = engine.cut_off();
+    let cut_off = engine.quorum.cut_off();
     let answers = |voter: &&Voter| {
         if voter.0 == metrics.id {
             return true;
@@ -292,9 +300,9 @@ fn quorum(engine: &Engine, db: &ClusterDb, metrics: &Metrics) -> QuorumStatus {
         match metrics.role {
             Role::Leader => acked.is_some_and(|age| age <= ACK_AGE_MS_MAX),
             // What the others answer only the leader knows; heartbeats tell of nodes.
-            Role::Learner | Role::Follower | Role::Candidate | Role::Stopped => {
-                voter.node().map_or(cut_off.is_none() && metrics.has_quorum(), |node| engine.hears(node))
-            }
+            Role::Learner | Role::Follower | Role::Candidate | Role::Stopped => voter
+                .node()
+                .map_or(cut_off.is_none() && metrics.has_quorum(), |node| engine.detector.hears(node)),
         }
     };
     let live: BTreeSet<Voter> = voters.iter().filter(answers).copied().collect();

@@ -7,8 +7,8 @@ mod audit;
 mod renewal;
 
 use crate::daemon::Daemon;
-use crate::engine::Engine;
 use crate::engine::agent::Agent;
+use crate::engine::{Engine, check};
 use crate::requests;
 use crate::volume::{Order, Volume};
 use anyhow::{Context, anyhow, bail};
@@ -21,7 +21,6 @@ use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, 
 use csv_types::{Epoch, Mode, ModeKind, Reason};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use serde_json::Value;
-use std::fs;
 use std::io::{BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -29,8 +28,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, PoisonError};
-use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, thread};
 
 /// Connections at one time.
 const CONNECTIONS_MAX: usize = 32;
@@ -179,7 +178,7 @@ impl Server {
             Request::Crash { volume } => self.crash(volume, request),
             Request::Locks { volume } => {
                 self.find(volume)?;
-                let (rows, silent) = self.daemon.block_on(self.daemon.engine()?.locks(volume));
+                let (rows, silent) = self.daemon.block_on(check::locks(&self.daemon.engine()?, volume));
                 Ok(Answer::Locks { rows, silent })
             }
             Request::Fault { volume, fault } if self.is_disk_witness(volume) => {

@@ -33,7 +33,7 @@ impl Engine {
     /// Asks the machines of all nodes whose beats stay away, each once at a time.
     pub(super) fn ask_machines(self: &Arc<Self>) {
         let wait_ms = self.db.read().settings.contact_limit_ms();
-        for node in self.heartbeats.lock().doubtful(wait_ms) {
+        for node in self.detector.heartbeats.lock().doubtful(wait_ms) {
             if self.doubted.0.lock().insert(node) {
                 tokio::spawn(self.clone().ask_machine(node));
             }
@@ -45,14 +45,12 @@ impl Engine {
             self.addresses().get(&node).map(|peer| peer.all().collect()).unwrap_or_default();
         for addr in addrs {
             let Some(said) = ask(addr).await else { continue };
-            let (from, at_ms) = (node, self.now_ms());
+            let (from, at_ms) = (node, self.quorum.now_ms());
             let input = match said {
                 Said::Refused => Input::Refused { from, at_ms },
                 Said::Accepted => Input::Accepted { from, at_ms },
             };
-            let mut out = Vec::new();
-            self.heartbeats.lock().step(&input, &mut out);
-            self.membership_news(&out);
+            self.membership_news(&self.detector.step(&input));
             break;
         }
         self.doubted.0.lock().remove(&node);

@@ -4,11 +4,10 @@
 //! What it knows by itself (the registered generation, who was fenced for the present take-over) is lost with csvd; the
 //! decision function is made for that.
 
-use super::Engine;
 use super::copies::{Notes, WrongDisk};
 use super::registrations::Registrations;
 use super::reservation::Fencing;
-use super::{growth, health, last_key, luns};
+use super::{Engine, growth, health, last_key, luns};
 use crate::san::multipath;
 use crate::volume::Volume;
 use anyhow::{Context, Result, bail};
@@ -224,6 +223,7 @@ impl Agent {
         let volume = engine.db.read().volumes.get(&self.volume.name).map(|volume| (volume.id, volume.owner));
         let (Some((id, Some(owner))), Some(device)) = (volume, &self.device) else { return false };
         let path = engine
+            .detector
             .reports
             .lock()
             .get(&owner)
@@ -314,7 +314,7 @@ impl Agent {
             if engine.is_stopping() {
                 return;
             }
-            if engine.is_starting() {
+            if engine.quorum.is_starting() {
                 wait = LOOK_SOON;
                 continue;
             }
@@ -406,7 +406,7 @@ impl Agent {
         // Nothing may delay the steps that stop I/O or fence.
         let may_wait = matches!(step, Step::Wait | Step::HandOver { .. } | Step::Close { .. });
         let Some(status) = status.filter(|_| may_wait) else { return false };
-        let (name, me, now_unix_ms) = (&self.volume.name, engine.me(), engine.cluster_ms());
+        let (name, me, now_unix_ms) = (&self.volume.name, engine.me(), engine.consensus.cluster_ms());
         let commands = {
             let db = engine.db.read();
             let record =
@@ -495,7 +495,7 @@ impl Agent {
         let local = Local {
             me: engine.me(),
             incarnation: engine.incarnation.get(),
-            cut_off: engine.cut_off(),
+            cut_off: engine.quorum.cut_off(),
             path: self.device.is_some()
                 && !memory.registrations.is_paused()
                 && self.state.lock().wrong_disk.is_none()
@@ -688,7 +688,7 @@ impl Agent {
             volume: db.volumes.get(&self.volume.name).context("the volume no longer exists")?,
             me: engine.me(),
             incarnation: engine.incarnation.get(),
-            now_ms: engine.now_ms(),
+            now_ms: engine.quorum.now_ms(),
             noted: memory.last,
             owns: status.and_then(|status| match status.role {
                 RoleKind::Owner { epoch } => Some(epoch),
@@ -806,7 +806,7 @@ impl Agent {
     }
 
     fn propose(&self, engine: &Engine, command: Command) -> Result<()> {
-        engine.runtime.block_on(engine.propose(command, PROPOSE_LIMIT))?;
+        engine.runtime.block_on(engine.consensus.propose(command, PROPOSE_LIMIT))?;
         Ok(())
     }
 
@@ -909,7 +909,7 @@ impl Agent {
     /// The coordinator here need not wait for a csvfs that hangs, by the word of its csvd.
     fn tell_hung(&self, engine: &Engine, memory: &mut Memory, status: Option<&RoleStatus>) {
         let Some(RoleKind::Owner { epoch }) = status.map(|status| status.role) else { return };
-        let now = (epoch, engine.hung_nodes(&self.volume.name));
+        let now = (epoch, engine.detector.hung_nodes(&self.volume.name));
         if memory.told_hung != now && self.order(RoleOrder::Hung { epoch, nodes: now.1.clone() }).is_ok() {
             memory.told_hung = now;
         }
@@ -958,7 +958,7 @@ impl Agent {
     /// What had been decided until now is known here when a command that is given now is applied here.
     fn confirm(&self, engine: &Engine) -> Result<()> {
         let property = mark_key(engine.me());
-        let mark = engine.next_mark();
+        let mark = engine.consensus.next_mark();
         let mut changes = engine.db.changes();
         let value = Some(format!("{} {mark}", engine.incarnation.get()));
         self.propose(engine, Command::Property { key: property.clone(), value })?;

@@ -61,8 +61,8 @@ impl Volumes {
         engine: &Engine,
         wanted: &BTreeMap<String, VolumeId>,
     ) -> BTreeSet<String> {
-        if engine.is_starting()
-            || engine.cut_off().is_some()
+        if engine.quorum.is_starting()
+            || engine.quorum.cut_off().is_some()
             || !self.arrivals.0.lock().is_due(Instant::now())
         {
             return BTreeSet::new();

@@ -138,7 +138,7 @@ pub(crate) async fn restore(
     csv_raft::storage::directory::create_with(&dir, voter, at, db.encode_snapshot())?;
     identity.save(&config.state_dir)?;
     let engine = Engine::start(config.clone(), identity, events).await?;
-    if engine.raft().wait_for(LEAD_LIMIT, |metrics| metrics.role == Role::Leader).await.is_err() {
+    if engine.consensus.raft().wait_for(LEAD_LIMIT, |metrics| metrics.role == Role::Leader).await.is_err() {
         tracing::warn!("the restored cluster has no leader yet");
     }
     Ok(engine)

@@ -3,9 +3,11 @@
 //! A check changes nothing: it reads labels, and sends pings over the connections that are there anyhow. A node that does
 //! not answer in time is a fact, not an error.
 
-use super::Engine;
+use super::groups::{migrate, outside};
 use super::lifecycle::VERSION;
-use super::trust;
+use super::witness::setup;
+use super::{Engine, trust};
+use crate::san::iscsi;
 use bytes::Bytes;
 use csv_cluster::db::FEATURE_LEVEL;
 use csv_host::check::{
@@ -20,8 +22,7 @@ use csv_types::admin::{Answer, LockRow, Request};
 use csv_types::config::PORTS_PER_VOLUME;
 use csv_types::{NodeId, VolumeId};
 use serde::Serialize;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -45,278 +46,268 @@ const SAMBA_LIMIT: Duration = Duration::from_secs(10);
 const LOCKS_LIMIT: Duration = Duration::from_secs(5);
 const UNKNOWN_REQUEST: &str = "this csvd does not know the request";
 
-impl Engine {
-    /// Answers another node.
-    pub(crate) async fn answer_node(self: &Arc<Self>, request_json: &[u8]) -> Result<Bytes, Refusal> {
-        let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
-        let request: NodeRequest = serde_json::from_slice(request_json)
-            .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
-        let json = |answer: Result<Vec<u8>, serde_json::Error>| {
-            answer.map(Bytes::from).map_err(|error| failed(error.to_string()))
-        };
-        match request {
-            NodeRequest::Members => {
-                let nodes = &self.db.read().nodes;
-                let keys: trust::Keys =
-                    nodes.iter().map(|(id, node)| (*id, node.cert_sha256.clone())).collect();
-                json(serde_json::to_vec(&keys))
-            }
-            NodeRequest::Applied => json(serde_json::to_vec(&self.acknowledged().await.map_err(failed)?)),
-            NodeRequest::Progress => json(serde_json::to_vec(&crate::api::LEDGER.progress())),
-            NodeRequest::Ping => json(serde_json::to_vec(&Pong { unix_ms: super::unix_ms() })),
-            NodeRequest::Group { request } => {
-                let request = serde_json::from_value(request)
-                    .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
-                json(serde_json::to_vec(&self.answer_about_groups(request).await))
-            }
-            NodeRequest::Check => json(serde_json::to_vec(&self.facts().await)),
-            NodeRequest::Locks { volume } => json(serde_json::to_vec(&self.own_locks(volume).await)),
-            NodeRequest::OpenFiles { volume, limit } => {
-                json(serde_json::to_vec(&super::open_files::local(self, volume, limit).await))
-            }
-            NodeRequest::ReadsLun { volume } => json(serde_json::to_vec(&self.reads_lun(&volume).await)),
-            NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!self.volumes.uses(&volume))),
-            NodeRequest::Addresses => json(serde_json::to_vec(&self.relocations.addresses(self))),
-            NodeRequest::Clients { resource, connections } => {
-                self.groups.clients.remember(resource, connections);
-                json(serde_json::to_vec(&()))
-            }
-            NodeRequest::FenceTest { step } => {
-                let config = self.config.clone();
-                let done = tokio::task::spawn_blocking(move || {
-                    step.perform(&config).map_err(|error| format!("{error:#}"))
-                });
-                json(serde_json::to_vec(&done.await.map_err(|error| failed(error.to_string()))?))
-            }
-            NodeRequest::SeesWitness { name, id, device } => {
-                let engine = self.clone();
-                let seen = tokio::task::spawn_blocking(move || engine.sees_witness(&name, id, &device));
-                json(serde_json::to_vec(&seen.await.map_err(|error| failed(error.to_string()))?))
-            }
+/// Answers another node.
+pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Result<Bytes, Refusal> {
+    let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
+    let request: NodeRequest = serde_json::from_slice(request_json)
+        .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
+    let json = |answer: Result<Vec<u8>, serde_json::Error>| {
+        answer.map(Bytes::from).map_err(|error| failed(error.to_string()))
+    };
+    match request {
+        NodeRequest::Members => {
+            let nodes = &engine.db.read().nodes;
+            let keys: trust::Keys = nodes.iter().map(|(id, node)| (*id, node.cert_sha256.clone())).collect();
+            json(serde_json::to_vec(&keys))
         }
-    }
-
-    /// Has another node perform a step of a fence test.
-    pub(crate) async fn fence_test_on(&self, node: NodeId, step: Step) -> anyhow::Result<Reply> {
-        let reply =
-            self.ask_node::<Result<Reply, String>>(node, NodeRequest::FenceTest { step }, STEP_LIMIT).await;
-        reply.and_then(std::convert::identity).map_err(anyhow::Error::msg)
-    }
-
-    /// This node, and what every other one answers.
-    pub(crate) async fn check_cluster(self: &Arc<Self>) -> ClusterFacts {
-        let others = self.others();
-        let mut asked = tokio::task::JoinSet::new();
-        for (node, name) in others {
-            let engine = self.clone();
-            asked.spawn(async move { (name, engine.facts_of(node).await) });
+        NodeRequest::Applied => {
+            json(serde_json::to_vec(&engine.consensus.acknowledged().await.map_err(failed)?))
         }
-        let own = self.facts().await;
-        let mut others = asked.join_all().await;
-        others.sort_by(|a, b| a.0.cmp(&b.0));
-        ClusterFacts { asked: own, others, lacks: self.lacks() }
-    }
-
-    fn lacks(&self) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
-        let (view, mut all) = (self.group_view(), BTreeMap::new());
-        let db = self.db.read();
-        for (node, report) in view.reports.iter().filter(|(_, report)| report.fit.is_some()) {
-            let lacks: &mut BTreeMap<String, Vec<String>> = all.entry(db.node_name(*node)).or_default();
-            for vm in db.resources.values().filter(|vm| vm.possible.is_empty() || vm.possible.contains(node))
-            {
-                if let Some(why) = csv_cluster::groups::fit::obstacle(report, vm) {
-                    lacks.entry(why.to_owned()).or_default().push(vm.name.clone());
-                }
-            }
+        NodeRequest::Progress => json(serde_json::to_vec(&crate::api::LEDGER.progress())),
+        NodeRequest::Ping => json(serde_json::to_vec(&Pong { unix_ms: super::unix_ms() })),
+        NodeRequest::Group { request } => {
+            let request = serde_json::from_value(request)
+                .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
+            json(serde_json::to_vec(&migrate::answer_about_groups(&engine, request).await))
         }
-        all
-    }
-
-    /// What another node answers. The check is work for it too: one that is busy enough falls silent for a moment and loses the
-    /// connection, and is asked again as long as it is heard.
-    async fn facts_of(&self, node: NodeId) -> Result<NodeFacts, String> {
-        let mut facts = self.ask_node(node, NodeRequest::Check, CHECK_LIMIT).await;
-        for _ in 1..CHECK_TRIES {
-            if facts.is_ok() || !self.hears(node) {
-                break;
-            }
-            facts = self.ask_node(node, NodeRequest::Check, CHECK_LIMIT).await;
+        NodeRequest::Check => json(serde_json::to_vec(&facts(&engine).await)),
+        NodeRequest::Locks { volume } => json(serde_json::to_vec(&own_locks(&engine, volume).await)),
+        NodeRequest::OpenFiles { volume, limit } => {
+            json(serde_json::to_vec(&super::open_files::local(engine, volume, limit).await))
         }
-        facts
-    }
-
-    /// Locks that programs of all nodes hold on files of a volume; and the nodes that did not say.
-    pub(crate) async fn locks(self: &Arc<Self>, volume: &str) -> (Vec<LockRow>, Vec<String>) {
-        let mut asked = tokio::task::JoinSet::new();
-        for (node, name) in self.others() {
-            let (engine, volume) = (self.clone(), volume.to_owned());
-            asked.spawn(async move {
-                let locks =
-                    engine.ask_node::<NodeLocks>(node, NodeRequest::Locks { volume }, LOCKS_LIMIT).await;
-                (name, locks.and_then(std::convert::identity))
+        NodeRequest::ReadsLun { volume } => {
+            json(serde_json::to_vec(&iscsi::reads_lun(&engine, &volume).await))
+        }
+        NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!engine.volumes.uses(&volume))),
+        NodeRequest::Addresses => json(serde_json::to_vec(&engine.relocations.addresses(engine))),
+        NodeRequest::Clients { resource, connections } => {
+            engine.groups.clients.remember(resource, connections);
+            json(serde_json::to_vec(&()))
+        }
+        NodeRequest::FenceTest { step } => {
+            let config = engine.config.clone();
+            let done = tokio::task::spawn_blocking(move || {
+                step.perform(&config).map_err(|error| format!("{error:#}"))
             });
+            json(serde_json::to_vec(&done.await.map_err(|error| failed(error.to_string()))?))
         }
-        let own = (self.identity.name.clone(), self.own_locks(volume.to_owned()).await);
-        let (mut rows, mut silent) = (Vec::new(), Vec::new());
-        for (name, locks) in asked.join_all().await.into_iter().chain([own]) {
-            match locks {
-                Ok(more) => rows.extend(more),
-                Err(why) => silent.push(format!("{name}: {why}")),
+        NodeRequest::SeesWitness { name, id, device } => {
+            let engine = engine.clone();
+            let seen = tokio::task::spawn_blocking(move || setup::sees_witness(&engine, &name, id, &device));
+            json(serde_json::to_vec(&seen.await.map_err(|error| failed(error.to_string()))?))
+        }
+    }
+}
+
+/// Has another node perform a step of a fence test.
+pub(crate) async fn fence_test_on(engine: &Engine, node: NodeId, step: Step) -> anyhow::Result<Reply> {
+    let reply = engine
+        .consensus
+        .ask_node::<Result<Reply, String>>(node, NodeRequest::FenceTest { step }, STEP_LIMIT)
+        .await;
+    reply.and_then(std::convert::identity).map_err(anyhow::Error::msg)
+}
+
+/// This node, and what every other one answers.
+pub(crate) async fn check_cluster(engine: &Arc<Engine>) -> ClusterFacts {
+    let others = others(&engine);
+    let mut asked = tokio::task::JoinSet::new();
+    for (node, name) in others {
+        let engine = engine.clone();
+        asked.spawn(async move { (name, facts_of(&engine, node).await) });
+    }
+    let own = facts(&engine).await;
+    let mut others = asked.join_all().await;
+    others.sort_by(|a, b| a.0.cmp(&b.0));
+    ClusterFacts { asked: own, others, lacks: lacks(&engine) }
+}
+
+fn lacks(engine: &Engine) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
+    let (view, mut all) = (outside::group_view(&engine), BTreeMap::new());
+    let db = engine.db.read();
+    for (node, report) in view.reports.iter().filter(|(_, report)| report.fit.is_some()) {
+        let lacks: &mut BTreeMap<String, Vec<String>> = all.entry(db.node_name(*node)).or_default();
+        for vm in db.resources.values().filter(|vm| vm.possible.is_empty() || vm.possible.contains(node)) {
+            if let Some(why) = csv_cluster::groups::fit::obstacle(report, vm) {
+                lacks.entry(why.to_owned()).or_default().push(vm.name.clone());
             }
         }
-        (rows, silent)
     }
+    all
+}
 
-    async fn own_locks(&self, volume: String) -> NodeLocks {
-        let agent = self.volumes.find(&volume).ok_or_else(|| format!("there is no volume \"{volume}\""))?;
-        let ask = move || agent.volume.ask(&Request::Locks { volume }, LOCKS_LIMIT);
-        match tokio::task::spawn_blocking(ask).await {
-            Ok(Ok(Answer::Locks { rows, .. })) => Ok(rows),
-            Ok(Ok(other)) => Err(format!("unexpected reply from csvfs: {other:?}")),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(error) => Err(error.to_string()),
+/// What another node answers. The check is work for it too: one that is busy enough falls silent for a moment and loses the
+/// connection, and is asked again as long as it is heard.
+async fn facts_of(engine: &Engine, node: NodeId) -> Result<NodeFacts, String> {
+    let mut facts = engine.consensus.ask_node(node, NodeRequest::Check, CHECK_LIMIT).await;
+    for _ in 1..CHECK_TRIES {
+        if facts.is_ok() || !engine.detector.hears(node) {
+            break;
+        }
+        facts = engine.consensus.ask_node(node, NodeRequest::Check, CHECK_LIMIT).await;
+    }
+    facts
+}
+
+/// Locks that programs of all nodes hold on files of a volume; and the nodes that did not say.
+pub(crate) async fn locks(engine: &Arc<Engine>, volume: &str) -> (Vec<LockRow>, Vec<String>) {
+    let mut asked = tokio::task::JoinSet::new();
+    for (node, name) in others(&engine) {
+        let (engine, volume) = (engine.clone(), volume.to_owned());
+        asked.spawn(async move {
+            let locks = engine
+                .consensus
+                .ask_node::<NodeLocks>(node, NodeRequest::Locks { volume }, LOCKS_LIMIT)
+                .await;
+            (name, locks.and_then(std::convert::identity))
+        });
+    }
+    let own = (engine.identity.name.clone(), own_locks(&engine, volume.to_owned()).await);
+    let (mut rows, mut silent) = (Vec::new(), Vec::new());
+    for (name, locks) in asked.join_all().await.into_iter().chain([own]) {
+        match locks {
+            Ok(more) => rows.extend(more),
+            Err(why) => silent.push(format!("{name}: {why}")),
         }
     }
+    (rows, silent)
+}
 
-    fn others(&self) -> Vec<(NodeId, String)> {
-        let db = self.db.read();
-        let others = db.nodes.values().filter(|node| node.id != self.me());
-        others.map(|node| (node.id, node.name.clone())).collect()
+async fn own_locks(engine: &Engine, volume: String) -> NodeLocks {
+    let agent = engine.volumes.find(&volume).ok_or_else(|| format!("there is no volume \"{volume}\""))?;
+    let ask = move || agent.volume.ask(&Request::Locks { volume }, LOCKS_LIMIT);
+    match tokio::task::spawn_blocking(ask).await {
+        Ok(Ok(Answer::Locks { rows, .. })) => Ok(rows),
+        Ok(Ok(other)) => Err(format!("unexpected reply from csvfs: {other:?}")),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(error) => Err(error.to_string()),
     }
+}
 
-    pub(crate) async fn ask_node<T: serde::de::DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: NodeRequest,
-        limit: Duration,
-    ) -> Result<T, String> {
-        let json = to_bytes(&request)?;
-        let answer = self.peers().admin(node, json, limit).await.map_err(|error| error.to_string())?;
-        serde_json::from_slice(&answer).map_err(|error| format!("cannot parse its reply: {error}"))
+fn others(engine: &Engine) -> Vec<(NodeId, String)> {
+    let db = engine.db.read();
+    let others = db.nodes.values().filter(|node| node.id != engine.me());
+    others.map(|node| (node.id, node.name.clone())).collect()
+}
+
+async fn facts(engine: &Arc<Engine>) -> NodeFacts {
+    let mut pinged = tokio::task::JoinSet::new();
+    for (node, name) in others(&engine) {
+        let engine = engine.clone();
+        pinged.spawn(async move {
+            let (link, closed_ports) = tokio::join!(ping(&engine, node), closed_ports(&engine, node));
+            // Of a node that does not answer nothing is known but that.
+            let closed_ports = if matches!(link, LinkFacts::Bad(_)) { vec![] } else { closed_ports };
+            PeerFacts { node, name, link, closed_ports }
+        });
     }
-
-    async fn facts(self: &Arc<Self>) -> NodeFacts {
-        let mut pinged = tokio::task::JoinSet::new();
-        for (node, name) in self.others() {
-            let engine = self.clone();
-            pinged.spawn(async move {
-                let (link, closed_ports) = tokio::join!(engine.ping(node), engine.closed_ports(node));
-                // Of a node that does not answer nothing is known but that.
-                let closed_ports = if matches!(link, LinkFacts::Bad(_)) { vec![] } else { closed_ports };
-                PeerFacts { node, name, link, closed_ports }
-            });
-        }
-        let host = tokio::task::spawn_blocking(host::facts);
-        let known: Vec<(String, VolumeId)> =
-            self.db.read().volumes.values().map(|volume| (volume.name.clone(), volume.id)).collect();
-        let device = |name: &str| self.volumes.find(name).and_then(|agent| agent.device.clone());
-        let volumes: Vec<(String, VolumeId, Option<PathBuf>)> = known
-            .into_iter()
-            .map(|(name, id)| {
-                let device = device(&name);
-                (name, id, device)
-            })
-            .collect();
-        let read = move || {
-            let asker = host::Asker::default();
-            let volumes: Vec<VolumeFacts> = volumes.into_iter().map(volume_facts).collect();
-            (volumes, samba(&asker), asker.silent())
-        };
-        // A LUN without a path may take long; the caller's limit ends the wait.
-        let (volumes, samba, silent) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-        let mut peers = pinged.join_all().await;
-        peers.sort_by_key(|peer| peer.node);
-        let mut host = host.await.ok();
-        if let Some(host) = &mut host {
-            host.silent.extend(silent);
-        }
-        NodeFacts {
-            node: self.me(),
-            name: self.identity.name.clone(),
-            version: VERSION.to_owned(),
-            feature_level: FEATURE_LEVEL,
-            kernel: std::fs::read_to_string("/proc/sys/kernel/osrelease")
-                .unwrap_or_default()
-                .trim()
-                .to_owned(),
-            samba,
-            cut_off: self.cut_off(),
-            applied: self.raft().metrics().applied.unwrap_or(0),
-            volumes,
-            peers,
-            host,
-        }
+    let host = tokio::task::spawn_blocking(host::facts);
+    let known: Vec<(String, VolumeId)> =
+        engine.db.read().volumes.values().map(|volume| (volume.name.clone(), volume.id)).collect();
+    let device = |name: &str| engine.volumes.find(name).and_then(|agent| agent.device.clone());
+    let volumes: Vec<(String, VolumeId, Option<PathBuf>)> = known
+        .into_iter()
+        .map(|(name, id)| {
+            let device = device(&name);
+            (name, id, device)
+        })
+        .collect();
+    let read = move || {
+        let asker = host::Asker::default();
+        let volumes: Vec<VolumeFacts> = volumes.into_iter().map(volume_facts).collect();
+        (volumes, samba(&asker), asker.silent())
+    };
+    // A LUN without a path may take long; the caller's limit ends the wait.
+    let (volumes, samba, silent) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+    let mut peers = pinged.join_all().await;
+    peers.sort_by_key(|peer| peer.node);
+    let mut host = host.await.ok();
+    if let Some(host) = &mut host {
+        host.silent.extend(silent);
     }
-
-    /// Ports of volumes at another node that something in between keeps closed. A volume that is made next would need them. Whether
-    /// anybody serves them does not matter: a machine that is reached refuses the connection at least.
-    async fn closed_ports(&self, node: NodeId) -> Vec<ClosedPort> {
-        let mut asked = tokio::task::JoinSet::new();
-        for (addr, used_for, is_needed) in self.volume_ports(node) {
-            asked.spawn(async move {
-                let connected = tokio::net::TcpStream::connect(addr);
-                let why = match tokio::time::timeout(CONNECT_LIMIT, connected).await {
-                    Ok(Ok(_)) => return None,
-                    Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return None,
-                    Ok(Err(error)) => error.to_string(),
-                    Err(_) => "no response".to_owned(),
-                };
-                Some(ClosedPort { port: addr.port(), used_for, is_needed, why })
-            });
-        }
-        let mut closed: Vec<ClosedPort> = asked.join_all().await.into_iter().flatten().collect();
-        closed.sort_by_key(|closed| closed.port);
-        closed
+    NodeFacts {
+        node: engine.me(),
+        name: engine.identity.name.clone(),
+        version: VERSION.to_owned(),
+        feature_level: FEATURE_LEVEL,
+        kernel: std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
+        samba,
+        cut_off: engine.quorum.cut_off(),
+        applied: engine.consensus.raft().metrics().applied.unwrap_or(0),
+        volumes,
+        peers,
+        host,
     }
+}
 
-    /// Where a node serves the first volume, and the next one that will be made; what for, and whether a volume needs it. Metadata can do
-    /// without the port of the control protocol, and volumes without that of migrations.
-    fn volume_ports(&self, node: NodeId) -> Vec<(SocketAddr, String, bool)> {
-        let db = self.db.read();
-        let is_free = |index: &u16| db.volumes.values().all(|volume| volume.index != *index);
-        let (Some(next), Some(node)) = ((0..u16::MAX).find(is_free), db.nodes.get(&node)) else {
-            return Vec::new();
-        };
-        let mut ports = Vec::new();
-        for index in BTreeSet::from([0, next]) {
-            let at = |first: u16| {
-                SocketAddr::new(node.addr, first.saturating_add(index.saturating_mul(PORTS_PER_VOLUME)))
+/// Ports of volumes at another node that something in between keeps closed. A volume that is made next would need them. Whether
+/// anybody serves them does not matter: a machine that is reached refuses the connection at least.
+async fn closed_ports(engine: &Engine, node: NodeId) -> Vec<ClosedPort> {
+    let mut asked = tokio::task::JoinSet::new();
+    for (addr, used_for, is_needed) in volume_ports(&engine, node) {
+        asked.spawn(async move {
+            let connected = tokio::net::TcpStream::connect(addr);
+            let why = match tokio::time::timeout(CONNECT_LIMIT, connected).await {
+                Ok(Ok(_)) => return None,
+                Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return None,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "no response".to_owned(),
             };
-            let volume = index + 1;
-            ports.push((at(db.settings.smb_port), format!("SMB of volume {volume}"), true));
-            ports.push((at(db.settings.control_port), format!("fast metadata of volume {volume}"), false));
-        }
-        ports.push((
-            SocketAddr::new(node.addr, MIGRATION_PORT),
-            "live migration of virtual machines".to_owned(),
-            false,
-        ));
-        ports
+            Some(ClosedPort { port: addr.port(), used_for, is_needed, why })
+        });
     }
+    let mut closed: Vec<ClosedPort> = asked.join_all().await.into_iter().flatten().collect();
+    closed.sort_by_key(|closed| closed.port);
+    closed
+}
 
-    async fn ping(&self, node: NodeId) -> LinkFacts {
-        let mut best: Option<(u64, i64)> = None;
-        let (mut worst, mut broke) = (0, false);
-        for _ in 0..PINGS {
-            let (at, sent_unix_ms) = (Instant::now(), super::unix_ms());
-            let pong: Pong = match self.ask_node(node, NodeRequest::Ping, PING_LIMIT).await {
-                Ok(pong) => pong,
-                // The first connection to a node that did not know this one yet ends a second later, whatever is under way.
-                Err(_) if !std::mem::replace(&mut broke, true) => continue,
-                Err(why) => return LinkFacts::Bad(why),
-            };
-            let rtt_us = u64::try_from(at.elapsed().as_micros()).unwrap_or(u64::MAX);
-            worst = rtt_us.max(worst);
-            let middle = sent_unix_ms.saturating_add(rtt_us / 2000);
-            let ahead = i64::try_from(pong.unix_ms).unwrap_or(0) - i64::try_from(middle).unwrap_or(0);
-            if best.is_none_or(|(rtt, _)| rtt_us < rtt) {
-                best = Some((rtt_us, ahead));
-            }
-        }
-        let (rtt_us, clock_ahead_ms) = best.unwrap_or_default();
-        let beats_by_tcp = self.peers().status().get(&node).is_some_and(|peer| peer.datagrams_lost);
-        LinkFacts::Good { rtt_us, rtt_us_max: worst, clock_ahead_ms, beats_by_tcp }
+/// Where a node serves the first volume, and the next one that will be made; what for, and whether a volume needs it. Metadata can do
+/// without the port of the control protocol, and volumes without that of migrations.
+fn volume_ports(engine: &Engine, node: NodeId) -> Vec<(SocketAddr, String, bool)> {
+    let db = engine.db.read();
+    let is_free = |index: &u16| db.volumes.values().all(|volume| volume.index != *index);
+    let (Some(next), Some(node)) = ((0..u16::MAX).find(is_free), db.nodes.get(&node)) else {
+        return Vec::new();
+    };
+    let mut ports = Vec::new();
+    for index in BTreeSet::from([0, next]) {
+        let at = |first: u16| {
+            SocketAddr::new(node.addr, first.saturating_add(index.saturating_mul(PORTS_PER_VOLUME)))
+        };
+        let volume = index + 1;
+        ports.push((at(db.settings.smb_port), format!("SMB of volume {volume}"), true));
+        ports.push((at(db.settings.control_port), format!("fast metadata of volume {volume}"), false));
     }
+    ports.push((
+        SocketAddr::new(node.addr, MIGRATION_PORT),
+        "live migration of virtual machines".to_owned(),
+        false,
+    ));
+    ports
+}
+
+async fn ping(engine: &Engine, node: NodeId) -> LinkFacts {
+    let mut best: Option<(u64, i64)> = None;
+    let (mut worst, mut broke) = (0, false);
+    for _ in 0..PINGS {
+        let (at, sent_unix_ms) = (Instant::now(), super::unix_ms());
+        let pong: Pong = match engine.consensus.ask_node(node, NodeRequest::Ping, PING_LIMIT).await {
+            Ok(pong) => pong,
+            // The first connection to a node that did not know this one yet ends a second later, whatever is under way.
+            Err(_) if !std::mem::replace(&mut broke, true) => continue,
+            Err(why) => return LinkFacts::Bad(why),
+        };
+        let rtt_us = u64::try_from(at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        worst = rtt_us.max(worst);
+        let middle = sent_unix_ms.saturating_add(rtt_us / 2000);
+        let ahead = i64::try_from(pong.unix_ms).unwrap_or(0) - i64::try_from(middle).unwrap_or(0);
+        if best.is_none_or(|(rtt, _)| rtt_us < rtt) {
+            best = Some((rtt_us, ahead));
+        }
+    }
+    let (rtt_us, clock_ahead_ms) = best.unwrap_or_default();
+    let beats_by_tcp = engine.consensus.peers().status().get(&node).is_some_and(|peer| peer.datagrams_lost);
+    LinkFacts::Good { rtt_us, rtt_us_max: worst, clock_ahead_ms, beats_by_tcp }
 }
 
 /// A request as it goes over the network.

@@ -9,13 +9,10 @@
 //! command of its own that has come back with the log. Until then the last contact is the one of before, and it is
 //! cut off when that is too old, which it is at once after a long sleep.
 
-use super::Engine;
+use std::sync::Arc;
 use csv_cluster::contact::Standing;
-use csv_cluster::db::Command;
 use csv_net::Beat;
 use csv_raft::{Metrics, Role};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// What leaders have said.
 #[derive(Debug, Default)]
@@ -45,9 +42,6 @@ impl Confirmed {
         told_ms.max(led_ms.map(ago))
     }
 }
-
-/// For one try at [`Engine::confirm_awake`].
-const PROPOSE_LIMIT: Duration = Duration::from_secs(3);
 
 /// Has this node stood still, and does it not know yet what has become of it?
 #[derive(Debug, Default)]
@@ -83,41 +77,6 @@ impl Slept {
             self.mark = None;
         }
         over
-    }
-}
-
-impl Engine {
-    /// Asks the majority once, after this node stood still: what had been decided until now is known here when a command that
-    /// is given now is applied here.
-    pub(crate) async fn confirm_awake(self: Arc<Self>, mark: u64) {
-        let asked_ms = self.now_ms();
-        let confirmed = self.comes_back(mark).await;
-        if self.slept.lock().asked(mark, confirmed) {
-            let mut last = self.last_contact_ms.lock();
-            *last = (*last).max(Some(asked_ms));
-        }
-    }
-
-    pub(crate) async fn comes_back(&self, mark: u64) -> bool {
-        self.comes_back_as(&format!("awake.{}", self.me().0), mark).await
-    }
-
-    /// Has the majority taken that mark in, under that property, and has it come back here, or a later one of this node?
-    pub(crate) async fn comes_back_as(&self, key: &str, mark: u64) -> bool {
-        let key = key.to_owned();
-        let mut changes = self.db.changes();
-        let command = Command::Property { key: key.clone(), value: Some(mark.to_string()) };
-        if self.propose(command, PROPOSE_LIMIT).await.is_err() {
-            return false;
-        }
-        let is_behind = |value: &String| value.parse::<u64>().is_ok_and(|value| value < mark);
-        let deadline = tokio::time::Instant::now() + PROPOSE_LIMIT;
-        while self.db.read().properties.get(&key).is_none_or(is_behind) {
-            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                return false;
-            }
-        }
-        true
     }
 }
 

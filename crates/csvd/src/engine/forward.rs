@@ -123,7 +123,7 @@ pub(super) fn local_kind(kind: EventKind) -> &'static str {
 impl Engine {
     /// Gives new events to the cluster. What cannot be given now is given the next time.
     pub(crate) async fn forward_events(&self) {
-        if self.cut_off().is_some() {
+        if self.quorum.cut_off().is_some() {
             return;
         }
         let mut forwarded = self.forwarded.lock().clone();
@@ -156,7 +156,7 @@ impl Engine {
             })
         };
         let events: Vec<NewEvent> = events.into_iter().flatten().filter(is_new).collect();
-        events.is_empty() || self.propose(Command::EventAdd { events }, PROPOSE_LIMIT).await.is_ok()
+        events.is_empty() || self.consensus.propose(Command::EventAdd { events }, PROPOSE_LIMIT).await.is_ok()
     }
 
     fn as_new_event(&self, event: &Event) -> Option<NewEvent> {
@@ -182,7 +182,7 @@ impl Engine {
     ) -> Result<()> {
         let deadline = tokio::time::Instant::now() + limit;
         // The log here may be behind, since the system disk is slow, and know nothing of the key that the node has by now.
-        if !self.comes_back(self.next_mark()).await {
+        if !self.consensus.comes_back(self.consensus.next_mark()).await {
             bail!(
                 "cannot determine the key of node {node}: a quorum is not responding, or the local log lags behind"
             );
@@ -200,7 +200,7 @@ impl Engine {
         };
         let (name, reason) = (name.to_owned(), reason.to_owned());
         let command = Command::VolumeFence { name: name.clone(), epoch, node, generation, reason };
-        self.propose(command, PROPOSE_LIMIT).await?;
+        self.consensus.propose(command, PROPOSE_LIMIT).await?;
         loop {
             {
                 let db = self.db.read();

@@ -4,9 +4,8 @@
 //!
 //! The question stays in the database, so that a node that was away looks when it comes back.
 
-use super::Engine;
 use super::agent::Agent;
-use super::luns;
+use super::{Engine, luns};
 use crate::san::multipath;
 use anyhow::{Context, Result};
 use csv_cluster::db::{Command, Growth, grow_key, rescan_key, seen_key};
@@ -103,7 +102,7 @@ fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
         };
         db.unless_changed(&[&grow_key(volume), &question_key], answer)
     };
-    let told = engine.runtime.block_on(engine.propose(command, PROPOSE_LIMIT));
+    let told = engine.runtime.block_on(engine.consensus.propose(command, PROPOSE_LIMIT));
     if let Err(error) = &told {
         tracing::warn!(%error, volume, "will report the LUN size to the cluster again");
     }

@@ -3,7 +3,7 @@
 use super::contact::vouches;
 use super::local::disk_is_lost;
 use super::witness::node::{WITNESS_NODE, is_witness_node};
-use super::{Engine, boot_ms, trust};
+use super::{Engine, boot_ms, check, trust};
 use bytes::Bytes;
 use csv_cluster::contact::Standing;
 use csv_cluster::db::Envelope;
@@ -68,8 +68,8 @@ impl Beats {
 
     /// This node's report, if there is news for that one.
     fn report(&self, peer: NodeId, leads: bool, first: bool) -> Option<Bytes> {
-        let is_wanted = self.engine.reports_wanted.lock().remove(&peer);
-        let (own, now_ms) = (self.engine.own_report.lock(), boot_ms());
+        let is_wanted = self.engine.detector.reports_wanted.lock().remove(&peer);
+        let (own, now_ms) = (self.engine.detector.own_report.lock(), boot_ms());
         if own.number == 0 {
             // Nothing is known yet.
             return None;
@@ -121,7 +121,7 @@ impl Handler for NodeHandler {
             let answer = voter.serve(rpc, &call.payload).await;
             return answer.map(Bytes::from).map_err(|why| Refusal::new(RefusalKind::Stopped, why));
         } else if call.instance == u64::from(self.0.me().0) {
-            self.0.raft.clone()
+            self.0.consensus.raft().clone()
         } else {
             return Err(not_here());
         };
@@ -136,29 +136,29 @@ impl Handler for NodeHandler {
     fn beat(&self, peer: &Peer, beat: Beat) {
         let engine = &self.0;
         let mut out = Vec::new();
-        let at_ms = engine.now_ms();
+        let at_ms = engine.quorum.now_ms();
         let (from, incarnation, sent_ms) = (peer.node_id, beat.incarnation, beat.sent_boot_ms);
         let input = Input::Beat { from, incarnation, sent_ms, at_ms };
         let is_late = {
-            let mut heartbeats = engine.heartbeats.lock();
+            let mut heartbeats = engine.detector.heartbeats.lock();
             let is_late = heartbeats.is_late(from, incarnation, sent_ms);
             heartbeats.step(&input, &mut out);
             is_late
         };
         engine.membership_news(&out);
         if !is_late {
-            engine.confirmed.lock().hear(&beat);
-            if beat.leader == Some(from.0.into()) && beat.term == engine.raft.metrics().term {
-                engine.clock.lock().follow(beat.sent_unix_ms, boot_ms());
+            engine.quorum.hear(&beat);
+            if beat.leader == Some(from.0.into()) && beat.term == engine.consensus.raft().metrics().term {
+                engine.consensus.clock.lock().follow(beat.sent_unix_ms, boot_ms());
             }
         }
         if beat.report_wanted {
-            engine.reports_wanted.lock().insert(from);
+            engine.detector.reports_wanted.lock().insert(from);
         }
         if let Some(json) = &beat.report_json {
             match serde_json::from_slice::<NodeReport>(json) {
                 Ok(report) => {
-                    let before = engine.reports.lock().insert(peer.node_id, report.clone());
+                    let before = engine.detector.reports.lock().insert(peer.node_id, report.clone());
                     // A coordinator here may wait for a csvfs that hangs there.
                     if !before.is_some_and(|before| before.differs_in_details_only(&report)) {
                         engine.volumes.wake_all();
@@ -175,7 +175,7 @@ impl Handler for NodeHandler {
         if decoded.by != peer.node_id {
             return Err(refuse(format!("{peer} is not allowed to send commands for {}", decoded.by)));
         }
-        match self.0.give(decoded, PROPOSE_LIMIT).await {
+        match self.0.consensus.give(decoded, PROPOSE_LIMIT).await {
             Ok(answer) => Ok(answer.into()),
             Err(ProposeError::NotLeader { leader }) => {
                 Err(ProposeRefusal::NotLeader { leader: leader.map(|(id, _)| id) })
@@ -190,7 +190,7 @@ impl Handler for NodeHandler {
     }
 
     async fn admin(&self, _peer: Peer, request_json: Bytes) -> Result<Bytes, Refusal> {
-        self.0.answer_node(&request_json).await
+        check::answer_node(&self.0, &request_json).await
     }
 
     async fn join(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
@@ -208,7 +208,7 @@ impl BeatSource for Beats {
         if engine.is_stopping() {
             return None;
         }
-        let metrics = engine.raft.metrics();
+        let metrics = engine.consensus.raft().metrics();
         // Without its database it takes part in nothing: the others have to give it up.
         if metrics.role == csv_raft::Role::Stopped || disk_is_lost(&metrics) {
             return None;
@@ -220,7 +220,7 @@ impl BeatSource for Beats {
         let standing = metrics.speaks_since_ms().map(|quorum_age_ms| {
             let db = engine.db.read();
             let log_index = metrics.last_log.unwrap_or(0);
-            let said = Standing::of(&db, &engine.heartbeats.lock(), peer, quorum_age_ms, log_index);
+            let said = Standing::of(&db, &engine.detector.heartbeats.lock(), peer, quorum_age_ms, log_index);
             csv_net::Standing {
                 up_as: said.up_as,
                 heard_as: said.heard_as,
@@ -230,14 +230,14 @@ impl BeatSource for Beats {
         });
         Some(Beat {
             incarnation: engine.incarnation.get(),
-            sent_unix_ms: engine.cluster_ms(),
+            sent_unix_ms: engine.consensus.cluster_ms(),
             term: metrics.term,
             leader: metrics.leader,
             has_quorum: vouches(&metrics, witness.as_ref()),
             report_json: self.report(peer, metrics.leader == Some(peer.0.into()), first),
             standing,
             sent_boot_ms: boot_ms(),
-            report_wanted: !engine.reports.lock().contains_key(&peer),
+            report_wanted: !engine.detector.reports.lock().contains_key(&peer),
         })
     }
 

@@ -5,6 +5,7 @@
 
 use super::Engine;
 use super::agent::Agent;
+use crate::san::iscsi;
 use csv_cluster::db::Command;
 use csv_cluster::hang::{ALONE_MS, Hang};
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ pub(super) fn watch(engine: &Arc<Engine>) {
         for agent in engine.volumes.all().iter().filter(|agent| agent.needs_fence_if_alone()) {
             let name = &agent.volume.name;
             let mut hang = hangs.remove(name).unwrap_or_default();
-            if hang.observe(engine.now_ms(), engine.others_reach(name)) {
+            if hang.observe(engine.quorum.now_ms(), iscsi::others_reach(&engine, name)) {
                 request_fence(&engine, agent);
             }
             stalled.insert(name.clone(), hang);
@@ -47,7 +48,7 @@ fn request_fence(engine: &Engine, agent: &Agent) {
         return agent.report_path_failed();
     }
     let fence = Command::VolumeFence { name, epoch, node, generation, reason };
-    if let Err(error) = engine.runtime.block_on(engine.propose(fence, PROPOSE_LIMIT)) {
+    if let Err(error) = engine.runtime.block_on(engine.consensus.propose(fence, PROPOSE_LIMIT)) {
         tracing::debug!(%error, "the fence of this node will be requested again");
     }
 }

@@ -1,7 +1,8 @@
 //! Creating a cluster, joining one, letting others join, leaving.
 
+use super::consensus::Failed;
 use super::identity::{self, Identity};
-use super::propose::Failed;
+use super::witness::node;
 use super::{Engine, VOTE_LIMIT, unix_ms};
 use crate::events::EventLog;
 use anyhow::{Context, Result, bail};
@@ -60,7 +61,7 @@ pub(crate) async fn create(
     let engine = Engine::start(config.clone(), identity.clone(), events).await?;
     let at = SocketAddr::new(addr, config.cluster_port).to_string();
     let members = BTreeMap::from([(1, RaftNode { name: config.node.clone(), addr: at })]);
-    engine.raft().initialize(members).await.context("cannot create the database")?;
+    engine.consensus.raft().initialize(members).await.context("cannot create the database")?;
     let first = NewNode {
         name: config.node.clone(),
         addr,
@@ -69,7 +70,7 @@ pub(crate) async fn create(
         cert_sha256: key.sha256,
     };
     let init = Init { name: name.to_owned(), id, node: first, secrets, settings };
-    if let Err(error) = engine.propose(Command::Init(Box::new(init)), LIMIT).await {
+    if let Err(error) = engine.consensus.propose(Command::Init(Box::new(init)), LIMIT).await {
         engine.shutdown().await;
         identity::set_aside(&config.state_dir, unix_ms())?;
         return Err(error.into());
@@ -86,7 +87,7 @@ pub(crate) fn aside_remains(config: &LocalConfig) -> Result<()> {
     Ok(())
 }
 
-fn make_storage(config: &LocalConfig, identity: &Identity) -> Result<()> {
+pub(super) fn make_storage(config: &LocalConfig, identity: &Identity) -> Result<()> {
     aside_remains(config)?;
     let dir = identity::raft_dir(&config.state_dir);
     std::fs::create_dir_all(identity::dir(&config.state_dir))
@@ -155,16 +156,19 @@ impl Engine {
             |now_ms: u64| now_ms.saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
         let token =
             Token::create(self.identity.cluster_id, &self.identity.cluster_name, doors, expires(unix_ms()))?;
-        let command =
-            Command::TokenAdd { sha256: token.sha256(), expires_unix_ms: expires(self.cluster_ms()), uses };
-        self.propose(command, LIMIT).await?;
+        let command = Command::TokenAdd {
+            sha256: token.sha256(),
+            expires_unix_ms: expires(self.consensus.cluster_ms()),
+            uses,
+        };
+        self.consensus.propose(command, LIMIT).await?;
         Ok(token.encode()?)
     }
 
     /// Somebody wants to become a node.
     pub(crate) async fn admit_node(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
-        if self.is_witness_token(&joining.token_sha256) {
-            return self.admit_witness(joining).await;
+        if node::is_witness_token(&self, &joining.token_sha256) {
+            return node::admit_witness(&self, joining).await;
         }
         let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
         // The log of this member may be behind, and another one know the token.
@@ -191,7 +195,7 @@ impl Engine {
             // Whichever number is free then: others may join at the same moment.
             None => Command::NodeAdd { node: new, token_sha256, expect_id: None },
         };
-        let node = match self.propose(command, LIMIT).await {
+        let node = match self.consensus.propose(command, LIMIT).await {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Err(failed(format!("unexpected reply {other:?}"))),
             Err(error @ Failed::Unknown(_)) => {
@@ -208,7 +212,7 @@ impl Engine {
         let deadline = tokio::time::Instant::now() + TOKEN_ARRIVES_MAX;
         let mut changes = self.db.changes();
         loop {
-            let checked = self.db.read().check_token(self.cluster_ms(), sha256);
+            let checked = self.db.read().check_token(self.consensus.cluster_ms(), sha256);
             let waits = checked.is_err() && !self.is_stopping();
             if !waits || tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
                 return checked;
@@ -265,7 +269,7 @@ impl Engine {
                  keeps the data on its LUNs"
             );
         }
-        self.insist(Command::NodePause { node, drain: true }, LIMIT).await?;
+        self.consensus.insist(Command::NodePause { node, drain: true }, LIMIT).await?;
         let deadline = tokio::time::Instant::now() + LIMIT * 6;
         let mut changes = self.db.changes();
         while self.has_something() {
@@ -281,8 +285,8 @@ impl Engine {
         self.volumes.stop_all();
         let incarnation = self.incarnation.get();
         let reason = "it leaves the cluster".to_owned();
-        self.insist(Command::NodeDown { node, incarnation, reason, planned: true }, LIMIT).await?;
-        match self.insist(Command::NodeEvict { node }, LIMIT).await {
+        self.consensus.insist(Command::NodeDown { node, incarnation, reason, planned: true }, LIMIT).await?;
+        match self.consensus.insist(Command::NodeEvict { node }, LIMIT).await {
             // Not found: an earlier attempt was applied.
             Ok(_) | Err(Failed::Refused(Refused::NotFound { .. })) => Ok(()),
             Err(error) => Err(error.into()),
@@ -292,10 +296,10 @@ impl Engine {
     /// The others must have a majority without this node before it is gone: of two nodes without a witness one has the only vote.
     async fn hand_vote_over(&self) -> Result<()> {
         let (node, incarnation) = (self.me(), self.incarnation.get());
-        self.insist(Command::NodeLeave { node, incarnation }, LIMIT).await?;
+        self.consensus.insist(Command::NodeLeave { node, incarnation }, LIMIT).await?;
         if !self.is_expendable(LIMIT).await {
             // It stays, so it votes again.
-            let resumed = self.insist(Command::NodeResume { node }, LIMIT).await;
+            let resumed = self.consensus.insist(Command::NodeResume { node }, LIMIT).await;
             let state = resumed.map_or_else(
                 |error| {
                     format!("; run `csvctl node resume` so that it can own volumes and vote again ({error})")
@@ -307,8 +311,8 @@ impl Engine {
                  `csvctl node list`, bring the others up, then try again{state}"
             );
         }
-        if self.raft().metrics().role == csv_raft::Role::Leader
-            && self.raft().step_down(VOTE_LIMIT).await.is_err()
+        if self.consensus.raft().metrics().role == csv_raft::Role::Leader
+            && self.consensus.raft().step_down(VOTE_LIMIT).await.is_err()
         {
             // Its last commands are committed by the others all the same; they elect one of them when it is silent.
             tracing::warn!("no other node has become leader yet");

@@ -3,20 +3,23 @@
 //! [`Engine::contact_limit`].
 
 use super::agent::Agent;
-use super::{Engine, boot_ms};
-use bytes::Bytes;
+use super::{Engine, };
 use csv_admin::model::ClusterStatus;
 use csv_cluster::db::{Node, NodeState};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::{Input, Output};
-use csv_cluster::quorum::DISK_LIMIT_MS;
+use csv_cluster::quorum::{DISK_LIMIT_MS, VoterId};
 use csv_cluster::timers::Timers;
+use csv_host::check::NodeRequest;
 use csv_raft::Role;
+use csv_types::NodeId;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub(super) const TICK: Duration = Duration::from_millis(200);
+/// A read goes on with this node's database after so long.
+const READ_MAX: Duration = Duration::from_millis(1500);
 /// An engine that has not looked at itself for so long hangs.
 const LOOK_LIMIT_MS: u64 = 10_000;
 
@@ -24,24 +27,51 @@ const LOOK_LIMIT_MS: u64 = 10_000;
 const SCHEDULED_SHUTDOWN: &str = "/run/systemd/shutdown/scheduled";
 
 impl Engine {
+    /// As [`super::consensus::Consensus::see_all`], for a read, which must not wait for an election.
+    pub(crate) async fn see_all_briefly(&self) -> Result<(), String> {
+        let metrics = self.consensus.raft().metrics();
+        let is_heard = metrics
+            .leader
+            .and_then(|leader| VoterId(leader).node())
+            .is_some_and(|leader| self.detector.hears(leader));
+        if !is_heard || !metrics.has_quorum() {
+            return Err("the leader is not heard".to_owned());
+        }
+        tokio::time::timeout(READ_MAX, self.consensus.see_all(READ_MAX))
+            .await
+            .map_err(|_| "the leader did not reply in time")?
+    }
+
+    /// The progress of the tasks that another node drives.
+    pub(crate) async fn task_progress(
+        &self,
+        node: NodeId,
+    ) -> Result<BTreeMap<String, (String, Option<u8>)>, String> {
+        if self.detector.hears(node) {
+            self.consensus.ask_node(node, NodeRequest::Progress, READ_MAX).await
+        } else {
+            Ok(BTreeMap::new())
+        }
+    }
+
     /// The loop.
     pub(crate) async fn watch_self(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while !self.is_stopping() {
             ticks.tick().await;
-            self.looked_at_ms.store(self.now_ms(), Ordering::Relaxed);
-            let mut out = Vec::new();
-            self.heartbeats.lock().step(&Input::Tick { at_ms: self.now_ms() }, &mut out);
-            self.membership_news(&out);
+            self.membership_news(&self.detector.step(&Input::Tick { at_ms: self.quorum.now_ms() }));
             self.ask_machines();
             self.look_for_contact();
-            if let Some(mark) = self.slept.lock().next_to_ask() {
-                tokio::spawn(self.clone().confirm_awake(mark));
+            if let Some(mark) = self.quorum.next_mark_to_send() {
+                let (engine, sent_ms) = (self.clone(), self.quorum.now_ms());
+                tokio::spawn(async move {
+                    engine.quorum.mark_sent(mark, sent_ms, engine.consensus.comes_back(mark).await)
+                });
             }
             self.renew_incarnation_aside();
             let engine = self.clone();
-            self.introduced.ask(&self.peers, move |text| engine.event("", "nobody-known", text));
+            self.introduced.ask(&self.consensus.peers(), move |text| engine.event("", "nobody-known", text));
         }
     }
 
@@ -49,13 +79,13 @@ impl Engine {
     pub(crate) fn membership_news(&self, news: &[Output]) {
         for output in news {
             match output {
-                Output::Heard { node, .. } => self.peers.retry_now(*node),
+                Output::Heard { node, .. } => self.consensus.peers().retry_now(*node),
                 Output::Missed { node, silent_ms } => {
                     tracing::info!(%node, silent_ms, "no heartbeat");
-                    self.reports.lock().remove(node);
+                    self.detector.reports.lock().remove(node);
                 }
                 Output::Slept { ms } => {
-                    self.slept.lock().begin(self.next_mark());
+                    self.quorum.stalled(self.consensus.next_mark());
                     let text =
                         format!("this node stalled for {ms} ms; the other nodes may have declared it down");
                     self.event("", "slept", text);
@@ -69,89 +99,14 @@ impl Engine {
         Duration::from_millis(Timers::of(&self.db.read()).self_fence_ms)
     }
 
-    /// Has this node been in contact with a majority within the limit, as far as it knows?
-    pub(crate) fn in_contact(&self) -> bool {
-        let limit_ms = u64::try_from(self.contact_limit().as_millis()).unwrap_or(u64::MAX);
-        let last = *self.last_contact_ms.lock();
-        last.is_some_and(|at_ms| self.now_ms().saturating_sub(at_ms) <= limit_ms)
-    }
-
-    /// How long this node has had quorum. It waits for no lock, so callers may hold the database's.
-    pub(crate) fn quorum_age_ms(&self) -> u64 {
-        let has_quorum = self.cut_off.try_lock().is_some_and(|why| why.is_none());
-        if has_quorum { self.now_ms().saturating_sub(self.cut_off_at_ms.load(Ordering::Relaxed)) } else { 0 }
-    }
-
-    fn look_for_contact(&self) {
-        let metrics = self.raft.metrics();
-        let limit_ms = u64::try_from(self.contact_limit().as_millis()).unwrap_or(u64::MAX);
-        let now_ms = self.now_ms();
-        let slept = self.slept.lock().is_unconfirmed();
-        let incarnation = self.incarnation.get();
-        let newest_ms =
-            if slept { None } else { self.confirmed.lock().contact_ms(&metrics, incarnation, boot_ms()) };
-        let contact_ms = {
-            let mut last = self.last_contact_ms.lock();
-            // What was before this csvd began says nothing of it.
-            *last = (*last).max(newest_ms.and_then(|at_ms| at_ms.checked_sub(self.started_ms)));
-            *last
-        };
-        let why = match metrics.role {
-            Role::Stopped => Some(match self.raft.failure() {
-                Some(why) => format!("{}: {why}", ClusterStatus::DATABASE_STOPPED),
-                None => ClusterStatus::DATABASE_STOPPED.to_owned(),
-            }),
-            _ if disk_is_lost(&metrics) => {
-                Some(format!("{} for {DISK_LIMIT_MS} ms", ClusterStatus::DISK_STALLED))
-            }
-            _ if !self.db.read().initialised() => Some("this node has no database yet".to_owned()),
-            _ if contact_ms.is_some_and(|at| now_ms.saturating_sub(at) <= limit_ms) => {
-                csv_cluster::migrate::obstacle(&self.db.read())
-            }
-            _ if slept => Some("this node stalled and has not reached a quorum since".to_owned()),
-            Role::Leader | Role::Learner | Role::Follower | Role::Candidate => Some(format!(
-                "no quorum: this node has not reached a majority of the voters for {limit_ms} ms{}",
-                self.address_advice.get()
-            )),
-        };
-        // csvfs may have been running all the time; that csvd was away for a moment is no reason to stop it.
-        if why.is_some() && now_ms <= limit_ms && self.is_starting() {
-            return;
-        }
-        let is_news = self.set_cut_off(why, now_ms);
-        // Not before: agents that look meanwhile would take the start itself for a reason to stop csvfs, and what it has not synced
-        // would be lost.
-        if self.starting.swap(false, Ordering::AcqRel) || is_news {
-            self.volumes.wake_all();
-        }
-    }
-
-    /// Why this node must do no I/O, if so. Is that news?
-    fn set_cut_off(&self, why: Option<String>, now_ms: u64) -> bool {
-        let mut cut_off = self.cut_off.lock();
-        if *cut_off == why {
-            return false;
-        }
-        match &why {
-            // Before the first contact there is no I/O to stop.
-            Some(why) if cut_off.is_some() => tracing::info!("{why}"),
-            Some(why) => self.event("", "cut-off", format!("{why}; I/O stops on this node")),
-            None => self.event("", "contact", "this node is in contact with a quorum".to_owned()),
-        }
-        self.cut_off_at_ms.store(now_ms, Ordering::Relaxed);
-        *cut_off = why;
-        true
-    }
-
     /// Does this node do what it has to: look at itself, and do no I/O when it must not? Says why not.
     pub(crate) fn in_control(&self) -> Result<(), String> {
-        let ago = |at_ms: &AtomicU64| self.now_ms().saturating_sub(at_ms.load(Ordering::Relaxed));
-        if ago(&self.looked_at_ms) > LOOK_LIMIT_MS {
-            return Err(format!("the engine has been stalled for {} ms", ago(&self.looked_at_ms)));
+        let stalled_ms = self.quorum.unchecked_for_ms();
+        if stalled_ms > LOOK_LIMIT_MS {
+            return Err(format!("the engine has been stalled for {stalled_ms} ms"));
         }
         let grace_ms = Timers::of(&self.db.read()).watchdog_grace_ms;
-        let must_stop =
-            !self.is_starting() && self.cut_off().is_some() && ago(&self.cut_off_at_ms) > grace_ms;
+        let must_stop = self.quorum.cut_off_for_ms() > grace_ms;
         if must_stop && !self.groups.is_quiet() {
             return Err("resources are online on this node although they must be stopped".to_owned());
         }
@@ -175,7 +130,7 @@ impl Engine {
 
     /// A node that the cluster has given up begins a new life, once nothing of the former one is left.
     pub(super) fn renew_incarnation(&self) {
-        if self.cut_off().is_some() {
+        if self.quorum.cut_off().is_some() {
             return;
         }
         let now = self.incarnation.get();
@@ -201,11 +156,6 @@ impl Engine {
         }
     }
 
-    /// Are heartbeats of this node heard here?
-    pub(crate) fn hears(&self, node: csv_types::NodeId) -> bool {
-        node == self.me() || self.heartbeats.lock().peer(node).is_some_and(|peer| peer.heard)
-    }
-
     /// Puts the report for the next beats together.
     pub(crate) fn report_changed(&self) {
         let agents = self.volumes.all();
@@ -227,15 +177,51 @@ impl Engine {
             fit: self.groups.fit.report(),
             is_reboot_pending: std::path::Path::new(SCHEDULED_SHUTDOWN).exists(),
         };
-        let mut own = self.own_report.lock();
-        let is_news = own.number == 0 || !own.report.differs_in_details_only(&report);
-        if own.report != report || is_news {
-            own.json = serde_json::to_vec(&report).map(Bytes::from).unwrap_or_default();
-            own.report = report;
-            own.number += u64::from(is_news);
-        }
-        drop(own);
+        self.detector.set_own_report(report);
         self.planning.notify_one();
+    }
+
+    /// True if this node has been in contact with a quorum within the limit.
+    pub(crate) fn in_contact(&self) -> bool {
+        self.quorum.has_contact_within(u64::try_from(self.contact_limit().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn look_for_contact(&self) {
+        let (metrics, limit_ms) =
+            (self.consensus.raft().metrics(), Timers::of(&self.db.read()).self_fence_ms);
+        let is_awake = self.quorum.check(&metrics, self.incarnation.get());
+        let why = match metrics.role {
+            Role::Stopped => Some(match self.consensus.raft().failure() {
+                Some(why) => format!("{}: {why}", ClusterStatus::DATABASE_STOPPED),
+                None => ClusterStatus::DATABASE_STOPPED.to_owned(),
+            }),
+            _ if disk_is_lost(&metrics) => {
+                Some(format!("{} for {DISK_LIMIT_MS} ms", ClusterStatus::DISK_STALLED))
+            }
+            _ if !self.db.read().initialised() => Some("this node has no database yet".to_owned()),
+            _ if self.quorum.has_contact_within(limit_ms) => csv_cluster::migrate::obstacle(&self.db.read()),
+            _ if !is_awake => Some("this node stalled and has not reached a quorum since".to_owned()),
+            Role::Leader | Role::Learner | Role::Follower | Role::Candidate => Some(format!(
+                "no quorum: this node has not reached a majority of the voters for {limit_ms} ms{}",
+                self.address_advice.get()
+            )),
+        };
+        let is_starting = self.quorum.is_starting();
+        // csvfs may have been running all the time; that csvd was away for a moment is no reason to stop it.
+        if why.is_some() && is_starting && self.quorum.now_ms() <= limit_ms {
+            return;
+        }
+        let before = self.quorum.set_cut_off(why.clone());
+        match &why {
+            _ if why == before => {}
+            // Before the first contact there is no I/O to stop.
+            Some(why) if before.is_some() => tracing::info!("{why}"),
+            Some(why) => self.event("", "cut-off", format!("{why}; I/O stops on this node")),
+            None => self.event("", "contact", "this node is in contact with a quorum".to_owned()),
+        }
+        if is_starting || why != before {
+            self.volumes.wake_all();
+        }
     }
 }
 

@@ -3,9 +3,11 @@
 //! so a leader that is not one any more does no harm.
 
 use super::Engine;
+use super::groups::outside;
 use super::lifecycle::new_secrets;
+use super::witness::node;
 use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witness};
-use csv_cluster::failover::{NodeReport, View, plan};
+use csv_cluster::failover::{View, plan};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::membership::{Input, Observer, verdicts};
 use csv_cluster::migrate;
@@ -27,238 +29,225 @@ const LAG_MAX: u64 = 500;
 /// A follower that answered within this time is there.
 const ACK_AGE_MS_MAX: u64 = 2_000;
 
-impl Engine {
-    /// The loop; runs everywhere and does something on the leader.
-    pub(crate) async fn manage(self: Arc<Self>) {
-        let (mut changes, mut idle) = (self.raft.changes(), IDLE_TICK);
-        // In which term this node has led with a majority, and since when without a break.
-        let mut quorum_since: Option<(u64, u64)> = None;
-        while !self.is_stopping() {
-            let metrics = self.raft.metrics();
-            let leads = metrics.role == Role::Leader && metrics.has_quorum();
-            quorum_since.take_if(|(term, _)| !leads || *term != metrics.term);
-            if metrics.role != Role::Leader {
-                idle = match tokio::time::timeout(idle, changes.changed()).await {
-                    // The metrics say so a moment later.
-                    Ok(true) => TICK,
-                    Ok(false) => {
-                        tokio::time::sleep(IDLE_TICK).await;
-                        IDLE_TICK
-                    }
-                    Err(_) => IDLE_TICK,
-                };
-                continue;
-            }
-            if leads && self.db.read().initialised() {
-                let (_, since_ms) = *quorum_since.get_or_insert((metrics.term, self.now_ms()));
-                self.note_acknowledgements(&metrics);
-                self.do_lead(since_ms).await;
-            }
-            // A change of a report is acted upon at once.
-            let _news = tokio::time::timeout(TICK, self.planning.notified()).await;
-        }
-    }
-
-    /// The witness does not count, since it answers by another way than nodes do.
-    fn note_acknowledgements(&self, metrics: &Metrics) {
-        let nodes = metrics.followers.iter().filter(|(id, _)| Voter(**id).node().is_some());
-        let Some(age_ms) = nodes.filter_map(|(_, follower)| follower.ack_age_ms).min() else { return };
-        let mut out = Vec::new();
-        self.heartbeats.lock().step(&Input::Acknowledged { age_ms, at_ms: self.now_ms() }, &mut out);
-        self.membership_news(&out);
-    }
-
-    /// `quorum_since_ms`: since when this node has led with a majority.
-    async fn do_lead(&self, quorum_since_ms: u64) {
-        let commands = {
-            let db = self.db.read();
-            // The clock is locked after the database here too: others ask for the time while they read.
-            self.clock.lock().lead(&db, super::unix_ms(), super::boot_ms());
-            let heartbeats = self.heartbeats.lock();
-            let observer = Observer {
-                me: self.me(),
-                incarnation: self.incarnation.get(),
-                now_unix_ms: self.cluster_ms(),
+/// The loop; runs everywhere and does something on the leader.
+pub(crate) async fn manage(engine: Arc<Engine>) {
+    let (mut changes, mut idle) = (engine.consensus.raft().changes(), IDLE_TICK);
+    // In which term this node has led with a majority, and since when without a break.
+    let mut quorum_since: Option<(u64, u64)> = None;
+    while !engine.is_stopping() {
+        let metrics = engine.consensus.raft().metrics();
+        let leads = metrics.role == Role::Leader && metrics.has_quorum();
+        quorum_since.take_if(|(term, _)| !leads || *term != metrics.term);
+        if metrics.role != Role::Leader {
+            idle = match tokio::time::timeout(idle, changes.changed()).await {
+                // The metrics say so a moment later.
+                Ok(true) => TICK,
+                Ok(false) => {
+                    tokio::time::sleep(IDLE_TICK).await;
+                    IDLE_TICK
+                }
+                Err(_) => IDLE_TICK,
             };
-            verdicts(&db, &heartbeats, observer)
-        };
-        self.carry_out(commands).await;
-        if migrate::is_pending(&self.db.read()) {
-            let voters = self.raft.metrics().voter_ids().into_iter().map(Voter).collect();
-            let migration = migrate::plan(&self.db.read(), &voters);
-            return self.carry_out(Vec::from_iter(migration)).await;
+            continue;
         }
-        let commands = {
-            let view = View { now_unix_ms: self.cluster_ms(), me: self.me(), reports: self.all_reports() };
-            plan(&self.db.read(), &view)
-        };
-        self.carry_out(commands).await;
-        let commands = {
-            let led_ms = Some(self.now_ms().saturating_sub(quorum_since_ms));
-            let view = GroupView { led_ms, ..self.group_view() };
-            csv_cluster::groups::manager::plan(&self.db.read(), &view)
-        };
-        self.carry_out(commands).await;
-        if self.db.read().secrets_are_out {
-            self.carry_out(vec![Command::SecretsSet { secrets: new_secrets() }]).await;
+        if leads && engine.db.read().initialised() {
+            let (_, since_ms) = *quorum_since.get_or_insert((metrics.term, engine.quorum.now_ms()));
+            note_acknowledgements(&engine, &metrics);
+            do_lead(&engine, since_ms).await;
         }
-        if self.db.read().nodes.values().any(|node| node.leaving) {
-            self.dismiss_nodes().await;
-        }
-        // An even number of votes on the way to an odd one tolerates nothing: the steps follow each other at once.
-        for _ in 0..STEPS_MAX {
-            match self.keep_members(&self.raft.metrics(), quorum_since_ms).await {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(error) => {
-                    tracing::debug!(error, "members");
-                    break;
-                }
+        // A change of a report is acted upon at once.
+        let _news = tokio::time::timeout(TICK, engine.planning.notified()).await;
+    }
+}
+
+/// The witness does not count, since it answers by another way than nodes do.
+fn note_acknowledgements(engine: &Engine, metrics: &Metrics) {
+    let nodes = metrics.followers.iter().filter(|(id, _)| Voter(**id).node().is_some());
+    let Some(age_ms) = nodes.filter_map(|(_, follower)| follower.ack_age_ms).min() else { return };
+    engine.membership_news(
+        &engine.detector.step(&Input::Acknowledged { age_ms, at_ms: engine.quorum.now_ms() }),
+    );
+}
+
+/// `quorum_since_ms`: since when this node has led with a majority.
+async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
+    let commands = {
+        let db = engine.db.read();
+        // The clock is locked after the database here too: others ask for the time while they read.
+        engine.consensus.clock.lock().lead(&db, super::unix_ms(), super::boot_ms());
+        let heartbeats = engine.detector.heartbeats.lock();
+        let observer = Observer {
+            me: engine.me(),
+            incarnation: engine.incarnation.get(),
+            now_unix_ms: engine.consensus.cluster_ms(),
+        };
+        verdicts(&db, &heartbeats, observer)
+    };
+    carry_out(&engine, commands).await;
+    if migrate::is_pending(&engine.db.read()) {
+        let voters = engine.consensus.raft().metrics().voter_ids().into_iter().map(Voter).collect();
+        let migration = migrate::plan(&engine.db.read(), &voters);
+        return carry_out(&engine, Vec::from_iter(migration)).await;
+    }
+    let commands = {
+        let view = View {
+            now_unix_ms: engine.consensus.cluster_ms(),
+            me: engine.me(),
+            reports: engine.detector.all_reports(engine.incarnation.get()),
+        };
+        plan(&engine.db.read(), &view)
+    };
+    carry_out(&engine, commands).await;
+    let commands = {
+        let led_ms = Some(engine.quorum.now_ms().saturating_sub(quorum_since_ms));
+        let view = GroupView { led_ms, ..outside::group_view(&engine) };
+        csv_cluster::groups::manager::plan(&engine.db.read(), &view)
+    };
+    carry_out(&engine, commands).await;
+    if engine.db.read().secrets_are_out {
+        carry_out(&engine, vec![Command::SecretsSet { secrets: new_secrets() }]).await;
+    }
+    if engine.db.read().nodes.values().any(|node| node.leaving) {
+        dismiss_nodes(&engine).await;
+    }
+    // An even number of votes on the way to an odd one tolerates nothing: the steps follow each other at once.
+    for _ in 0..STEPS_MAX {
+        match keep_members(&engine, &engine.consensus.raft().metrics(), quorum_since_ms).await {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(error) => {
+                tracing::debug!(error, "members");
+                break;
             }
         }
     }
+}
 
-    /// Between two changes of the voters, so that neither overtakes the other.
-    async fn dismiss_nodes(&self) {
-        let [voters] = &self.raft.metrics().voters[..] else { return };
-        let (voters, reports) = (voters.iter().copied().map(Voter).collect(), self.all_reports());
-        let now_unix_ms = self.cluster_ms();
-        let Some(command) = csv_cluster::stop::plan(&self.db.read(), &reports, &voters, now_unix_ms) else {
-            return;
-        };
-        if let Err(error) = self.order(command, PROPOSE_LIMIT).await {
-            tracing::debug!(%error, "no node was dismissed");
+/// Between two changes of the voters, so that neither overtakes the other.
+async fn dismiss_nodes(engine: &Engine) {
+    let [voters] = &engine.consensus.raft().metrics().voters[..] else { return };
+    let (voters, reports) =
+        (voters.iter().copied().map(Voter).collect(), engine.detector.all_reports(engine.incarnation.get()));
+    let now_unix_ms = engine.consensus.cluster_ms();
+    let Some(command) = csv_cluster::stop::plan(&engine.db.read(), &reports, &voters, now_unix_ms) else {
+        return;
+    };
+    if let Err(error) = engine.consensus.order(command, PROPOSE_LIMIT).await {
+        tracing::debug!(%error, "no node was dismissed");
+    }
+}
+
+async fn carry_out(engine: &Engine, commands: Vec<Command>) {
+    for command in commands {
+        if let Err(error) = engine.consensus.propose(command.clone(), PROPOSE_LIMIT).await {
+            tracing::debug!(?command, %error, "a command of the manager was not carried out");
         }
     }
+}
 
-    async fn carry_out(&self, commands: Vec<Command>) {
-        for command in commands {
-            if let Err(error) = self.propose(command.clone(), PROPOSE_LIMIT).await {
-                tracing::debug!(?command, %error, "a command of the manager was not carried out");
+/// Every node is a member; who votes is decided by the rules of quorum. One step; true when a vote has changed.
+async fn keep_members(engine: &Engine, metrics: &Metrics, quorum_since_ms: u64) -> Result<bool, String> {
+    let text = |error: csv_raft::ProposeError| error.to_string();
+    let wanted: BTreeMap<u64, RaftNode> = engine
+        .addresses()
+        .into_iter()
+        .filter(|(node, _)| engine.db.read().nodes.contains_key(node))
+        .map(|(node, at)| (node.0.into(), RaftNode { name: at.name, addr: at.addr.to_string() }))
+        .collect();
+    keep_witness(&engine, metrics).await?;
+    for (id, node) in &wanted {
+        if !metrics.nodes.contains_key(id) {
+            engine.consensus.raft().add_learner(*id, node.clone(), PROPOSE_LIMIT).await.map_err(text)?;
+            return Ok(false);
+        }
+    }
+    let current: BTreeSet<Voter> = metrics.voter_ids().into_iter().map(Voter).collect();
+    let (able, holds_witness) = (able(&engine, metrics), engine.witness.lock().is_some());
+    let decision = {
+        let db = engine.db.read();
+        let mute_ms = |voter: Voter| metrics.followers.get(&voter.0)?.ack_age_ms;
+        let awaited = awaited_voters(&db, &current, mute_ms, engine.quorum.now_ms() - quorum_since_ms);
+        let witness_up = witness_answers(metrics) && holder_may_stay(&db, engine.me(), holds_witness);
+        patient_voters(&db, &able, &current, witness_up, &awaited)
+    };
+    if decision.voters != current {
+        let voters = decision.voters.iter().map(|voter| voter.0).collect();
+        engine.consensus.raft().change_voters(voters, PROPOSE_LIMIT).await.map_err(text)?;
+        tell_voters(&engine, decision.reason).await;
+        return Ok(true);
+    }
+    let stays = |id: u64| wanted.contains_key(&id) || (id == Voter::WITNESS.0 && has_witness(&engine));
+    let gone: BTreeSet<u64> = metrics.learners.iter().copied().filter(|id| !stays(*id)).collect();
+    if !gone.is_empty() {
+        engine.consensus.raft().remove_nodes(gone, PROPOSE_LIMIT).await.map_err(text)?;
+    }
+    Ok(false)
+}
+
+fn has_witness(engine: &Engine) -> bool {
+    engine.db.read().quorum.witness != Witness::None
+}
+
+/// The witness is a member for as long as the database names one.
+async fn keep_witness(engine: &Engine, metrics: &Metrics) -> Result<(), String> {
+    if metrics.nodes.contains_key(&Voter::WITNESS.0) || !has_witness(&engine) {
+        return Ok(());
+    }
+    let _one = engine.consensus.changing_witness.lock().await;
+    let node = match engine.db.read().quorum.witness.clone() {
+        Witness::None => return Ok(()),
+        Witness::Disk { name, device, .. } => RaftNode { name, addr: device },
+        Witness::Node { name, addr } => {
+            if node::witness_certificate(&engine).is_none() {
+                // It has not joined yet.
+                return Ok(());
             }
+            RaftNode { name, addr: addr.to_string() }
         }
-    }
+    };
+    let added = engine.consensus.raft().add_learner(Voter::WITNESS.0, node, PROPOSE_LIMIT).await;
+    added.map_err(|error| error.to_string())
+}
 
-    pub(crate) fn all_reports(&self) -> BTreeMap<NodeId, NodeReport> {
-        let mut reports = self.reports.lock().clone();
-        let mut own = self.own_report.lock().report.clone();
-        own.incarnation = self.incarnation.get();
-        reports.insert(self.me(), own);
-        reports
-    }
+async fn tell_voters(engine: &Engine, reason: String) {
+    let event = NewEvent {
+        id: EventKind::VotersChanged.id(),
+        at_unix_ms: super::unix_ms(),
+        node: None,
+        subject: engine.identity.cluster_name.clone(),
+        level: EventKind::VotersChanged.level(),
+        message: reason,
+    };
+    carry_out(&engine, vec![Command::EventAdd { events: vec![event] }]).await;
+}
 
-    /// Other nodes whose csvfs of the volume runs and does not answer, by their last word.
-    pub(super) fn hung_nodes(&self, volume: &str) -> Vec<NodeId> {
-        let reports = self.reports.lock();
-        let hung = reports
-            .iter()
-            .filter(|(_, report)| report.volumes.get(volume).is_some_and(|report| report.hangs));
-        hung.map(|(node, _)| *node).collect()
-    }
-
-    /// Every node is a member; who votes is decided by the rules of quorum. One step; true when a vote has changed.
-    async fn keep_members(&self, metrics: &Metrics, quorum_since_ms: u64) -> Result<bool, String> {
-        let text = |error: csv_raft::ProposeError| error.to_string();
-        let wanted: BTreeMap<u64, RaftNode> = self
-            .addresses()
-            .into_iter()
-            .filter(|(node, _)| self.db.read().nodes.contains_key(node))
-            .map(|(node, at)| (node.0.into(), RaftNode { name: at.name, addr: at.addr.to_string() }))
-            .collect();
-        self.keep_witness(metrics).await?;
-        for (id, node) in &wanted {
-            if !metrics.nodes.contains_key(id) {
-                self.raft.add_learner(*id, node.clone(), PROPOSE_LIMIT).await.map_err(text)?;
-                return Ok(false);
-            }
-        }
-        let current: BTreeSet<Voter> = metrics.voter_ids().into_iter().map(Voter).collect();
-        let (able, holds_witness) = (self.able(metrics), self.witness.lock().is_some());
-        let decision = {
-            let db = self.db.read();
-            let mute_ms = |voter: Voter| metrics.followers.get(&voter.0)?.ack_age_ms;
-            let awaited = awaited_voters(&db, &current, mute_ms, self.now_ms() - quorum_since_ms);
-            let witness_up = self.witness_answers(metrics) && holder_may_stay(&db, self.me(), holds_witness);
-            patient_voters(&db, &able, &current, witness_up, &awaited)
-        };
-        if decision.voters != current {
-            let voters = decision.voters.iter().map(|voter| voter.0).collect();
-            self.raft.change_voters(voters, PROPOSE_LIMIT).await.map_err(text)?;
-            self.tell_voters(decision.reason).await;
-            return Ok(true);
-        }
-        let stays = |id: u64| wanted.contains_key(&id) || (id == Voter::WITNESS.0 && self.has_witness());
-        let gone: BTreeSet<u64> = metrics.learners.iter().copied().filter(|id| !stays(*id)).collect();
-        if !gone.is_empty() {
-            self.raft.remove_nodes(gone, PROPOSE_LIMIT).await.map_err(text)?;
-        }
-        Ok(false)
-    }
-
-    fn has_witness(&self) -> bool {
-        self.db.read().quorum.witness != Witness::None
-    }
-
-    /// The witness is a member for as long as the database names one.
-    async fn keep_witness(&self, metrics: &Metrics) -> Result<(), String> {
-        if metrics.nodes.contains_key(&Voter::WITNESS.0) || !self.has_witness() {
-            return Ok(());
-        }
-        let _one = self.changing_witness.lock().await;
-        let node = match self.db.read().quorum.witness.clone() {
-            Witness::None => return Ok(()),
-            Witness::Disk { name, device, .. } => RaftNode { name, addr: device },
-            Witness::Node { name, addr } => {
-                if self.witness_certificate().is_none() {
-                    // It has not joined yet.
-                    return Ok(());
-                }
-                RaftNode { name, addr: addr.to_string() }
-            }
-        };
-        let added = self.raft.add_learner(Voter::WITNESS.0, node, PROPOSE_LIMIT).await;
-        added.map_err(|error| error.to_string())
-    }
-
-    async fn tell_voters(&self, reason: String) {
-        let event = NewEvent {
-            id: EventKind::VotersChanged.id(),
-            at_unix_ms: super::unix_ms(),
-            node: None,
-            subject: self.identity.cluster_name.clone(),
-            level: EventKind::VotersChanged.level(),
-            message: reason,
-        };
-        self.carry_out(vec![Command::EventAdd { events: vec![event] }]).await;
-    }
-
-    /// Nodes that can vote: heard, answering, and with nearly the whole log. Who votes already may be slow for a while: without
-    /// its vote the next failure could be the end of quorum.
-    fn able(&self, metrics: &Metrics) -> BTreeSet<NodeId> {
-        let (voters, slow_ms) = (metrics.voter_ids(), self.db.read().settings.contact_limit_ms());
-        let mut able: BTreeSet<NodeId> = self
-            .heartbeats
-            .lock()
-            .heard()
-            .into_iter()
-            .filter(|node| {
-                let id = u64::from(node.0);
-                metrics.followers.get(&id).is_some_and(|follower| {
-                    let answered = |within_ms| follower.ack_age_ms.is_some_and(|age| age <= within_ms);
-                    let ready = follower.lag <= LAG_MAX && answered(ACK_AGE_MS_MAX);
-                    ready || (voters.contains(&id) && answered(slow_ms))
-                })
+/// Nodes that can vote: heard, answering, and with nearly the whole log. Who votes already may be slow for a while: without
+/// its vote the next failure could be the end of quorum.
+fn able(engine: &Engine, metrics: &Metrics) -> BTreeSet<NodeId> {
+    let (voters, slow_ms) = (metrics.voter_ids(), engine.db.read().settings.contact_limit_ms());
+    let mut able: BTreeSet<NodeId> = engine
+        .detector
+        .heartbeats
+        .lock()
+        .heard()
+        .into_iter()
+        .filter(|node| {
+            let id = u64::from(node.0);
+            metrics.followers.get(&id).is_some_and(|follower| {
+                let answered = |within_ms| follower.ack_age_ms.is_some_and(|age| age <= within_ms);
+                let ready = follower.lag <= LAG_MAX && answered(ACK_AGE_MS_MAX);
+                ready || (voters.contains(&id) && answered(slow_ms))
             })
-            .collect();
-        able.insert(self.me());
-        able
-    }
-
-    fn witness_answers(&self, metrics: &Metrics) -> bool {
-        metrics.followers.get(&Voter::WITNESS.0).is_some_and(|follower| {
-            follower.lag <= LAG_MAX && follower.ack_age_ms.is_some_and(|age| age <= ACK_AGE_MS_MAX)
         })
-    }
+        .collect();
+    able.insert(engine.me());
+    able
+}
+
+fn witness_answers(metrics: &Metrics) -> bool {
+    metrics.followers.get(&Voter::WITNESS.0).is_some_and(|follower| {
+        follower.lag <= LAG_MAX && follower.ack_age_ms.is_some_and(|age| age <= ACK_AGE_MS_MAX)
+    })
 }
 
 /// False if the disk witness runs on a node that has said goodbye: it still answers, and will stop in a moment.

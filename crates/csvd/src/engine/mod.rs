@@ -19,8 +19,10 @@ mod arrivals;
 pub(crate) mod backup;
 pub(crate) mod check;
 mod clones;
+pub(crate) mod consensus;
 mod contact;
 mod copies;
+mod detector;
 pub(crate) mod forced;
 pub(crate) mod forward;
 pub(crate) mod groups;
@@ -38,10 +40,10 @@ pub(crate) mod machine;
 pub(crate) mod manager;
 pub(crate) mod networks;
 pub(crate) mod open_files;
-pub(crate) mod propose;
+mod quorum_watch;
 mod registrations;
 pub(crate) mod relocation;
-mod removal;
+pub(crate) mod removal;
 pub(crate) mod reservation;
 pub(crate) mod stop;
 mod system_disk;
@@ -52,14 +54,13 @@ mod version;
 pub(crate) mod volumes;
 pub(crate) mod witness;
 
+use crate::engine::consensus::Consensus;
+use crate::engine::detector::FailureDetector;
+use crate::engine::quorum_watch::QuorumWatch;
 use crate::events::EventLog;
 use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
-use bytes::Bytes;
-use csv_cluster::clock::ClusterClock;
-use csv_cluster::db::{Node, Settings};
-use csv_cluster::failover::NodeReport;
-use csv_cluster::membership::Heartbeats;
+use csv_cluster::db::{Node, };
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Known, PeerAddr, Peers, PeersOptions, Secrets, ServerHandle, ServerOptions};
 use csv_raft::{Handle, Options, SnapshotRule, Timing};
@@ -72,7 +73,7 @@ use machine::{Db, Machine};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::runtime::Handle as Runtime;
@@ -111,16 +112,6 @@ fn newest_event(events: &std::sync::Mutex<EventLog>, node: NodeId) -> u64 {
     log.after(0).last().map_or(0, |event| event.seq)
 }
 
-/// What this node tells of itself.
-#[derive(Debug, Default)]
-struct OwnReport {
-    report: NodeReport,
-    /// The same as JSON, made once for all beats.
-    json: Bytes,
-    /// Grows with each change that the others have to know at once.
-    number: u64,
-}
-
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Engine {
@@ -132,8 +123,9 @@ pub(crate) struct Engine {
     pub(crate) volumes: Volumes,
     pub(crate) groups: Groups,
     pub(crate) runtime: Runtime,
-    raft: Handle,
-    peers: Peers,
+    pub(crate) consensus: Consensus,
+    pub(crate) detector: FailureDetector,
+    pub(crate) quorum: QuorumWatch,
     secrets: Arc<Secrets>,
     introduced: trust::Introduced,
     /// What csvfs was told last of the nodes and their password. Held while it is written, so that the newest comes last.
@@ -143,35 +135,11 @@ pub(crate) struct Engine {
     /// The witness's voter, where it runs here.
     pub(crate) witness: LocalWitness,
     pub(crate) disk_witness: DiskWitness,
-    /// Held while a witness comes in, so that the leader does not add one meanwhile.
-    changing_witness: tokio::sync::Mutex<()>,
-    heartbeats: Mutex<Heartbeats>,
-    /// What each node said of itself last.
-    reports: Mutex<BTreeMap<NodeId, NodeReport>>,
-    /// Nodes that have no report of this one.
-    reports_wanted: Mutex<BTreeSet<NodeId>>,
-    own_report: Mutex<OwnReport>,
+
     forwarded: Mutex<forward::Forwarded>,
     /// The manager looks again.
     planning: tokio::sync::Notify,
-    /// The last one of [`Engine::next_mark`].
-    mark: AtomicU64,
-    /// What time it is in the cluster, by `boot_ms`.
-    clock: Mutex<ClusterClock>,
-    /// Why this node must do no I/O, if so.
-    cut_off: Mutex<Option<String>>,
-    /// Since when, by `now_ms`.
-    cut_off_at_ms: AtomicU64,
-    /// When the engine last looked at itself, by `now_ms`.
-    looked_at_ms: AtomicU64,
-    /// The first contact with the majority is still waited for: nothing is done, and nothing stopped, yet.
-    starting: AtomicBool,
-    /// When this node was last known to be in contact with a majority, by `now_ms`.
-    last_contact_ms: Mutex<Option<u64>>,
-    /// What its leader says of its quorum.
-    confirmed: Mutex<contact::Confirmed>,
-    /// This node stood still, and nothing has gone to the majority and back since.
-    slept: Mutex<contact::Slept>,
+
     pub(crate) routes: networks::Routes,
     relocations: relocation::Relocations,
     address_advice: networks::AddressAdvice,
@@ -181,8 +149,7 @@ pub(crate) struct Engine {
     renewing: AtomicBool,
     /// The engine ends: loops return.
     stopping: AtomicBool,
-    /// By `boot_ms`.
-    started_ms: u64,
+
     server: tokio::sync::Mutex<Option<ServerHandle>>,
 }
 
@@ -234,43 +201,31 @@ impl Engine {
             incarnation: Incarnation::load(&config.run_dir)?,
             volumes: Volumes::new(&config),
             groups: Groups::new(),
-            heartbeats: Mutex::new(Heartbeats::new(&Settings::default(), 0)),
-            reports: Mutex::default(),
-            reports_wanted: Mutex::default(),
-            own_report: Mutex::default(),
+            consensus: Consensus::new(&identity, db.clone(), raft, peers),
+            detector: FailureDetector::new(identity.node),
+            quorum: QuorumWatch::new(),
             forwarded: Mutex::new(forward::Forwarded::up_to(newest_event(&events, identity.node))),
             planning: tokio::sync::Notify::new(),
-            cut_off: Mutex::new(Some("this node has just started".into())),
-            cut_off_at_ms: AtomicU64::new(0),
-            mark: AtomicU64::new(0),
-            clock: Mutex::new(ClusterClock::new(unix_ms(), boot_ms())),
-            looked_at_ms: AtomicU64::new(0),
-            starting: AtomicBool::new(true),
-            last_contact_ms: Mutex::new(None),
-            confirmed: Mutex::default(),
-            slept: Mutex::default(),
+
             routes: networks::Routes::default(),
             relocations: relocation::Relocations::default(),
             address_advice: networks::AddressAdvice::default(),
             doubted: absent::Doubted::default(),
             renewing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
-            started_ms: boot_ms(),
+
             server: tokio::sync::Mutex::new(None),
             runtime: Runtime::current(),
             config,
             identity,
             db,
             events,
-            raft,
-            peers,
             secrets,
             introduced: trust::Introduced::default(),
             shared: Mutex::default(),
             own,
             witness,
             disk_witness: DiskWitness::new(),
-            changing_witness: tokio::sync::Mutex::new(()),
         });
         engine.open().await?;
         Ok(engine)
@@ -279,7 +234,7 @@ impl Engine {
     async fn open(self: &Arc<Self>) -> Result<()> {
         let addr = self.listen_addr().await?;
         let handler = Arc::new(handler::NodeHandler(self.clone()));
-        let datagrams = Some(self.peers.datagrams());
+        let datagrams = Some(self.consensus.peers().datagrams());
         let options = ServerOptions { addr, secrets: self.secrets.clone(), handler, datagrams };
         *self.server.lock().await = Some(csv_net::serve(options).await?);
         self.set_peers();
@@ -291,7 +246,7 @@ impl Engine {
         hung_paths::watch(self);
         tokio::spawn(system_disk::announce_failure(self.clone()));
         self.repeat("trim", trim::look);
-        tokio::spawn(self.clone().manage());
+        tokio::spawn(manager::manage(self.clone()));
         tokio::spawn(self.clone().watch_self());
         tokio::spawn(self.clone().tell_version());
         self.groups.start(self)?;
@@ -304,7 +259,7 @@ impl Engine {
         Net {
             me: VoterId::WITNESS.0,
             node: self.identity.node,
-            peers: self.peers.clone(),
+            peers: self.consensus.peers().clone(),
             witness: LocalWitness::default(),
             own: self.own.clone(),
             witness_at: Mutex::default(),
@@ -331,24 +286,6 @@ impl Engine {
         self.identity.node
     }
 
-    pub(crate) fn raft(&self) -> &Handle {
-        &self.raft
-    }
-
-    pub(crate) fn peers(&self) -> &Peers {
-        &self.peers
-    }
-
-    /// Milliseconds since the engine was started, those included in which the machine was suspended.
-    pub(crate) fn now_ms(&self) -> u64 {
-        boot_ms().saturating_sub(self.started_ms)
-    }
-
-    /// What time it is in the cluster (Unix ms), see [`csv_cluster::clock`].
-    pub(crate) fn cluster_ms(&self) -> u64 {
-        self.clock.lock().now(boot_ms())
-    }
-
     /// Looks at something in a thread of its own. `look` says how long until the next time, and `None` when the engine is gone,
     /// which the thread does not keep.
     pub(crate) fn repeat(
@@ -367,22 +304,6 @@ impl Engine {
         }
     }
 
-    /// Why this node must do no I/O, if so.
-    pub(crate) fn cut_off(&self) -> Option<String> {
-        self.cut_off.lock().clone()
-    }
-
-    /// A number that is greater than all that were given before, in this csvd and in earlier ones.
-    pub(crate) fn next_mark(&self) -> u64 {
-        // A wall clock may have been set back since.
-        let known =
-            self.db.read().properties.get(&agent::mark_key(self.me())).map_or(0, |at| agent::mark_of(at));
-        let least = unix_ms().max(known + 1);
-        let next = |mark: u64| Some((mark + 1).max(least));
-        let before = self.mark.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or(least);
-        (before + 1).max(least)
-    }
-
     /// A local event, for this node's log.
     pub(crate) fn event(&self, subject: &str, kind: &str, message: String) {
         self.events.lock().unwrap_or_else(std::sync::PoisonError::into_inner).add(subject, kind, message);
@@ -398,11 +319,11 @@ impl Engine {
         let mut reachable = addresses.clone();
         reachable.extend(witness::node::address(&self.db.read(), self.config.cluster_port));
         self.relocations.extend(&mut reachable);
-        self.peers.set(&reachable);
+        self.consensus.peers().set(&reachable);
         let others: BTreeSet<NodeId> = addresses.into_keys().filter(|node| *node != self.me()).collect();
         // The heartbeats are locked after the database everywhere.
         let db = self.db.read();
-        let mut heartbeats = self.heartbeats.lock();
+        let mut heartbeats = self.detector.heartbeats.lock();
         heartbeats.set_peers(&others);
         heartbeats.follow(&db);
     }
@@ -446,7 +367,7 @@ impl Engine {
             };
             if rhythm.replace((heartbeat_ms, silence_ms)) != Some((heartbeat_ms, silence_ms)) {
                 let beats = Arc::new(handler::Beats::of(&self));
-                self.peers.start_beats(beats, Duration::from_millis(heartbeat_ms));
+                self.consensus.peers().start_beats(beats, Duration::from_millis(heartbeat_ms));
             }
             self.volumes.wake_all();
             self.disk_witness.look();
@@ -490,11 +411,6 @@ impl Engine {
         });
     }
 
-    /// See the field.
-    pub(crate) fn is_starting(&self) -> bool {
-        self.starting.load(Ordering::Acquire)
-    }
-
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
@@ -506,17 +422,12 @@ impl Engine {
         db.nodes.get(&self.me()).is_some_and(|node| node.stands_as(incarnation))
     }
 
-    /// When this node was last known to be in contact with a majority, by `now_ms`.
-    pub(crate) fn last_contact(&self) -> Option<u64> {
-        *self.last_contact_ms.lock()
-    }
-
     /// Since when this node's copy of the database may be behind (Unix ms), if it reaches no majority.
     pub(crate) fn stale_since_unix_ms(&self) -> Option<u64> {
-        self.cut_off().filter(|_| !self.is_starting())?;
+        self.quorum.cut_off().filter(|_| !self.quorum.is_starting())?;
         // What was before this csvd began is not known to it.
-        let age_ms = self.now_ms().saturating_sub(self.last_contact().unwrap_or(0));
-        Some(self.cluster_ms().saturating_sub(age_ms))
+        let age_ms = self.quorum.now_ms().saturating_sub(self.quorum.last_contact().unwrap_or(0));
+        Some(self.consensus.cluster_ms().saturating_sub(age_ms))
     }
 
     /// Does this node own a volume or a group?
@@ -572,16 +483,16 @@ impl Engine {
             is_expendable(self.me(), witness, &metrics.voters)
                 || may_stop_with_vote(&self.db.read(), self.me(), &metrics.voters)
         };
-        self.raft.wait_for(limit, expendable).await.is_ok()
+        self.consensus.raft().wait_for(limit, expendable).await.is_ok()
     }
 
     /// Ends everything; the engine is of no use afterwards.
     pub(crate) async fn shutdown(&self) {
         self.stopping.store(true, Ordering::Release);
         self.volumes.wake_all();
-        self.peers.stop_beats();
+        self.consensus.peers().stop_beats();
         self.disk_witness.stop().await;
-        self.raft.shutdown().await;
+        self.consensus.raft().shutdown().await;
         if let Some(server) = self.server.lock().await.take() {
             server.stop().await;
         }

@@ -3,7 +3,7 @@
 //! A thread looks again and again. It writes this node's addresses into the database, listens at them, and chooses for each other
 //! node the way that data goes, by the beats that come from there. Who has lost one of several networks goes on by another one.
 
-use super::propose::Failed;
+use super::consensus::Failed;
 use super::{Engine, clones, forced, relocation};
 use csv_admin::model::{NetworkMember, NetworkStatus};
 use csv_cluster::db::{ClusterDb, Command, Resource};
@@ -53,7 +53,7 @@ fn look(engine: &Weak<Engine>, own: &mut Own) -> Option<Duration> {
     if engine.is_stopping() {
         return None;
     }
-    if !engine.is_starting() && engine.cut_off().is_some() {
+    if !engine.quorum.is_starting() && engine.quorum.cut_off().is_some() {
         engine.runtime.block_on(relocation::ask_around(&engine));
     }
     let is_told = own.look(&engine);
@@ -103,7 +103,7 @@ impl Own {
                  reconnect` with all of them"
             );
             let outcome = engine.runtime.block_on(
-                engine.propose_by_any(Command::NodeAddr { node: engine.me(), addr }, PROPOSE_LIMIT),
+                engine.consensus.propose_by_any(Command::NodeAddr { node: engine.me(), addr }, PROPOSE_LIMIT),
             );
             if let Err(Failed::Refused(why)) = &outcome {
                 self.report(engine, format!("the cluster cannot record this node's new address: {why}"));
@@ -115,11 +115,11 @@ impl Own {
             if told.as_ref() == Some(&wanted) {
                 return true;
             }
-            if !engine.is_up() || engine.cut_off().is_some() {
+            if !engine.is_up() || engine.quorum.cut_off().is_some() {
                 return false;
             }
             let command = Command::Property { key, value: Some(wanted) };
-            engine.runtime.block_on(engine.propose(command, PROPOSE_LIMIT))
+            engine.runtime.block_on(engine.consensus.propose(command, PROPOSE_LIMIT))
         };
         if let Err(error) = &outcome {
             tracing::debug!(%error, "the cluster is told this node's addresses again");
@@ -192,7 +192,7 @@ impl Engine {
     }
 
     fn choose_ways(&self, networks: &Networks) {
-        let datagrams = self.peers.datagrams();
+        let datagrams = self.consensus.peers().datagrams();
         let mut news = Vec::new();
         let others: Vec<NodeId> =
             self.db.read().nodes.keys().copied().filter(|node| *node != self.me()).collect();
@@ -206,7 +206,7 @@ impl Engine {
                     .map(|addr| Way { addr, heard: datagrams.is_heard_at(node, addr) })
                     .collect();
                 let before = routes.to(node);
-                if let Some(addr) = routes.look(node, &ways, self.now_ms())
+                if let Some(addr) = routes.look(node, &ways, self.quorum.now_ms())
                     && let Some(before) = before.filter(|before| *before != addr)
                 {
                     news.push((node, before, addr));
@@ -243,7 +243,7 @@ impl Engine {
     /// Where this node takes what is moved to it from another one.
     pub(crate) fn addr_for_moves(&self, from: Option<NodeId>) -> Option<IpAddr> {
         let networks = Networks::of(&self.db.read());
-        let datagrams = self.peers.datagrams();
+        let datagrams = self.consensus.peers().datagrams();
         let there = from.and_then(|from| {
             let ways = networks.addresses_for(Traffic::Migration, from);
             ways.iter().find(|addr| datagrams.is_heard_at(from, **addr)).or(ways.first()).copied()
@@ -258,7 +258,7 @@ impl Engine {
     pub(crate) fn network_status(&self) -> Vec<NetworkStatus> {
         let db = self.db.read();
         let networks = Networks::of(&db);
-        let (datagrams, routes) = (self.peers.datagrams(), self.routes.0.lock());
+        let (datagrams, routes) = (self.consensus.peers().datagrams(), self.routes.0.lock());
         let member = |(node, addr): (&NodeId, &IpAddr)| NetworkMember {
             node: db.node_name(*node),
             addr: *addr,

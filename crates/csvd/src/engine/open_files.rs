@@ -36,5 +36,5 @@ async fn of_node(
     if node == engine.me() {
         return local(engine, volume, limit).await;
     }
-    engine.ask_node(node, NodeRequest::OpenFiles { volume, limit }, limit).await?
+    engine.consensus.ask_node(node, NodeRequest::OpenFiles { volume, limit }, limit).await?
 }

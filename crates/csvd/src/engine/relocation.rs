@@ -59,7 +59,7 @@ impl Relocations {
 
 /// Takes an address of a node, unless this node is connected to it anyway.
 pub(super) fn seen(engine: &Engine, node: NodeId, at: IpAddr) {
-    let is_connected = engine.peers.status().get(&node).is_none_or(|status| status.connected);
+    let is_connected = engine.consensus.peers().status().get(&node).is_none_or(|status| status.connected);
     let known = if node == WITNESS_NODE {
         witness_address(&engine.db.read(), engine.config.cluster_port).map(|(_, addr)| addr)
     } else {
@@ -70,7 +70,7 @@ pub(super) fn seen(engine: &Engine, node: NodeId, at: IpAddr) {
     {
         tracing::info!(node = known.name, addr = %at, "a node may have a new address");
         engine.set_peers();
-        engine.peers.retry_now(node);
+        engine.consensus.peers().retry_now(node);
     }
 }
 
@@ -92,13 +92,13 @@ pub(crate) async fn reconnect(engine: &Engine, addrs: Vec<IpAddr>) -> Vec<Result
 
 /// Asks the nodes that this one reaches for the addresses of those that it does not.
 pub(super) async fn ask_around(engine: &Engine) {
-    let status = engine.peers.status();
+    let status = engine.consensus.peers().status();
     if status.values().all(|peer| peer.connected) {
         return;
     }
     for node in status.iter().filter(|(_, peer)| peer.connected).map(|(node, _)| *node) {
         let told: Addresses =
-            engine.ask_node(node, NodeRequest::Addresses, ASK_LIMIT).await.unwrap_or_default();
+            engine.consensus.ask_node(node, NodeRequest::Addresses, ASK_LIMIT).await.unwrap_or_default();
         for (other, addrs) in told {
             // Of several unknown addresses the last one stays, which is the other node's hint.
             addrs.into_iter().for_each(|addr| seen(engine, other, addr));

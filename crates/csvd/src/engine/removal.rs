@@ -33,124 +33,121 @@ const RELEASE_POLL: Duration = Duration::from_millis(50);
 const ROUNDS_MAX: u32 = 10;
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
 
-impl Engine {
-    /// Removes a volume and waits until its LUN is free. Returns what is left undone, in words for the administrator.
-    pub(crate) async fn remove_volume(self: &Arc<Self>, name: &str) -> Result<Vec<String>> {
-        let (before, after) = {
-            let db = self.db.read();
-            (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
-        };
-        let reaching = self.nodes_with_path(name);
-        self.propose(Command::VolumeRemove { name: name.to_owned() }, PROPOSE_LIMIT).await?;
-        let Some(volume) = before else { return Ok(Vec::new()) };
-        if reaching.is_empty() {
-            let text = self.unreached(&volume);
-            self.tell_left(name, EventKind::LunNotFree, text.clone()).await;
-            return Ok(vec![text]);
-        }
-        let mut left = self.await_keys(name, after, &reaching).await;
-        // One node clears all keys, while another's csvfs may still have the device open exclusively.
-        let releases: JoinSet<Option<String>> =
-            reaching.into_iter().map(|node| self.clone().await_release(node, name.to_owned())).collect();
-        left.extend(releases.join_all().await.into_iter().flatten().collect::<BTreeSet<String>>());
-        Ok(left)
+/// Removes a volume and waits until its LUN is free. Returns what is left undone, in words for the administrator.
+pub(crate) async fn remove_volume(engine: &Arc<Engine>, name: &str) -> Result<Vec<String>> {
+    let (before, after) = {
+        let db = engine.db.read();
+        (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
+    };
+    let reaching = nodes_with_path(&engine, name);
+    engine.consensus.propose(Command::VolumeRemove { name: name.to_owned() }, PROPOSE_LIMIT).await?;
+    let Some(volume) = before else { return Ok(Vec::new()) };
+    if reaching.is_empty() {
+        let text = unreached(&engine, &volume);
+        tell_left(&engine, name, EventKind::LunNotFree, text.clone()).await;
+        return Ok(vec![text]);
     }
+    let mut left = await_keys(&engine, name, after, &reaching).await;
+    // One node clears all keys, while another's csvfs may still have the device open exclusively.
+    let releases: JoinSet<Option<String>> =
+        reaching.into_iter().map(|node| await_release(engine.clone(), node, name.to_owned())).collect();
+    left.extend(releases.join_all().await.into_iter().flatten().collect::<BTreeSet<String>>());
+    Ok(left)
+}
 
-    /// Waits until one node has cleared the keys or all have failed, by the events after number `after`. Returns the failures.
-    async fn await_keys(&self, name: &str, after: u64, reaching: &BTreeSet<NodeId>) -> Vec<String> {
-        let deadline = tokio::time::Instant::now() + FREE_LIMIT;
-        let mut changes = self.db.changes();
-        loop {
-            let said = self.said_of_lun(name, after);
-            let Some(left) = left_undone(&said) else { return Vec::new() };
-            if reaching.iter().all(|node| left.contains_key(node)) {
-                return left.into_values().collect();
-            }
-            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                let mut left: Vec<String> = left.into_values().collect();
-                left.push(format!(
-                    "it is not known yet whether the LUN of {name} is free; check `csvctl events` for the result"
-                ));
-                return left;
-            }
+/// Waits until one node has cleared the keys or all have failed, by the events after number `after`. Returns the failures.
+async fn await_keys(engine: &Engine, name: &str, after: u64, reaching: &BTreeSet<NodeId>) -> Vec<String> {
+    let deadline = tokio::time::Instant::now() + FREE_LIMIT;
+    let mut changes = engine.db.changes();
+    loop {
+        let said = said_of_lun(&engine, name, after);
+        let Some(left) = left_undone(&said) else { return Vec::new() };
+        if reaching.iter().all(|node| left.contains_key(node)) {
+            return left.into_values().collect();
+        }
+        if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+            let mut left: Vec<String> = left.into_values().collect();
+            left.push(format!(
+                "it is not known yet whether the LUN of {name} is free; check `csvctl events` for the result"
+            ));
+            return left;
         }
     }
+}
 
-    /// Waits until a node has released the LUN of a removed volume. Returns a warning if it does not confirm that in time.
-    async fn await_release(self: Arc<Self>, node: NodeId, volume: String) -> Option<String> {
-        let released = async {
-            while !self.confirms_release(node, &volume).await {
-                tokio::time::sleep(RELEASE_POLL).await;
-            }
-        };
-        tokio::time::timeout(RELEASE_LIMIT, released).await.err()?;
-        let (node, limit_s) = (self.db.read().node_name(node), RELEASE_LIMIT.as_secs());
-        Some(format!(
-            "{node} has not confirmed within {limit_s} s that it released the LUN of {volume}; check that node and its paths \
+/// Waits until a node has released the LUN of a removed volume. Returns a warning if it does not confirm that in time.
+async fn await_release(engine: Arc<Engine>, node: NodeId, volume: String) -> Option<String> {
+    let released = async {
+        while !confirms_release(&engine, node, &volume).await {
+            tokio::time::sleep(RELEASE_POLL).await;
+        }
+    };
+    tokio::time::timeout(RELEASE_LIMIT, released).await.err()?;
+    let (node, limit_s) = (engine.db.read().node_name(node), RELEASE_LIMIT.as_secs());
+    Some(format!(
+        "{node} has not confirmed within {limit_s} s that it released the LUN of {volume}; check that node and its paths \
              before you reuse the LUN"
-        ))
-    }
+    ))
+}
 
-    async fn confirms_release(&self, node: NodeId, volume: &str) -> bool {
-        if node == self.me() {
-            return !self.volumes.uses(volume);
-        }
-        let request = NodeRequest::HasReleased { volume: volume.to_owned() };
-        self.ask_node(node, request, RELEASE_LIMIT).await.unwrap_or(false)
+async fn confirms_release(engine: &Engine, node: NodeId, volume: &str) -> bool {
+    if node == engine.me() {
+        return !engine.volumes.uses(volume);
     }
+    let request = NodeRequest::HasReleased { volume: volume.to_owned() };
+    engine.consensus.ask_node(node, request, RELEASE_LIMIT).await.unwrap_or(false)
+}
 
-    /// Nodes that are up and have a device for the volume, by their last word.
-    fn nodes_with_path(&self, name: &str) -> BTreeSet<NodeId> {
-        let up: Vec<NodeId> = {
-            let db = self.db.read();
-            db.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect()
-        };
-        let own = self.volumes.find(name).map(|agent| agent.report());
-        let reports = self.reports.lock();
-        let has_path = |node: &NodeId| {
-            let report = reports.get(node).and_then(|report| report.volumes.get(name));
-            let report = if *node == self.me() { own.as_ref() } else { report };
-            report.is_some_and(|report| report.path != PathState::None)
-        };
-        up.into_iter().filter(has_path).collect()
-    }
+/// Nodes that are up and have a device for the volume, by their last word.
+fn nodes_with_path(engine: &Engine, name: &str) -> BTreeSet<NodeId> {
+    let up: Vec<NodeId> = {
+        let db = engine.db.read();
+        db.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect()
+    };
+    let own = engine.volumes.find(name).map(|agent| agent.report());
+    let reports = engine.detector.reports.lock();
+    let has_path = |node: &NodeId| {
+        let report = reports.get(node).and_then(|report| report.volumes.get(name));
+        let report = if *node == engine.me() { own.as_ref() } else { report };
+        report.is_some_and(|report| report.path != PathState::None)
+    };
+    up.into_iter().filter(has_path).collect()
+}
 
-    /// What nodes have said of the LUN since that event: the kind, who, and the text.
-    fn said_of_lun(&self, name: &str, after: u64) -> Vec<(u32, NodeId, String)> {
-        let db = self.db.read();
-        let of_lun = db.events.after(after).filter(|event| event.subject == name);
-        of_lun.filter_map(|event| Some((event.id, event.node?, event.message.clone()))).collect()
-    }
+/// What nodes have said of the LUN since that event: the kind, who, and the text.
+fn said_of_lun(engine: &Engine, name: &str, after: u64) -> Vec<(u32, NodeId, String)> {
+    let db = engine.db.read();
+    let of_lun = db.events.after(after).filter(|event| event.subject == name);
+    of_lun.filter_map(|event| Some((event.id, event.node?, event.message.clone()))).collect()
+}
 
-    /// Number of the event that says that the volume was removed last.
-    fn removal_of(&self, name: &str) -> u64 {
-        let is_removal = |event: &&Event| event.id == EventKind::VolumeRemoved.id() && event.subject == name;
-        self.db.read().events.ring.iter().rfind(is_removal).map_or(0, |event| event.number)
-    }
+/// Number of the event that says that the volume was removed last.
+fn removal_of(engine: &Engine, name: &str) -> u64 {
+    let is_removal = |event: &&Event| event.id == EventKind::VolumeRemoved.id() && event.subject == name;
+    engine.db.read().events.ring.iter().rfind(is_removal).map_or(0, |event| event.number)
+}
 
-    fn unreached(&self, volume: &Volume) -> String {
-        let db = self.db.read();
-        let members: Vec<String> = volume.members.keys().map(|node| db.node_name(*node)).collect();
-        let keys = if members.is_empty() {
-            String::new()
-        } else {
-            format!("the keys of {} and ", members.join(", "))
-        };
-        format!("no node can reach the LUN of {}: {keys}its label will remain on it", volume.name)
-    }
+fn unreached(engine: &Engine, volume: &Volume) -> String {
+    let db = engine.db.read();
+    let members: Vec<String> = volume.members.keys().map(|node| db.node_name(*node)).collect();
+    let keys =
+        if members.is_empty() { String::new() } else { format!("the keys of {} and ", members.join(", ")) };
+    format!("no node can reach the LUN of {}: {keys}its label will remain on it", volume.name)
+}
 
-    async fn tell_left(&self, name: &str, kind: EventKind, message: String) {
-        let event = NewEvent {
-            id: kind.id(),
-            at_unix_ms: self.cluster_ms(),
-            node: Some(self.me()),
-            subject: name.to_owned(),
-            level: kind.level(),
-            message,
-        };
-        if let Err(error) = self.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await {
-            tracing::warn!(%error, name, "cannot report to the cluster whether the LUN is free");
-        }
+async fn tell_left(engine: &Engine, name: &str, kind: EventKind, message: String) {
+    let event = NewEvent {
+        id: kind.id(),
+        at_unix_ms: engine.consensus.cluster_ms(),
+        node: Some(engine.me()),
+        subject: name.to_owned(),
+        level: kind.level(),
+        message,
+    };
+    if let Err(error) =
+        engine.consensus.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await
+    {
+        tracing::warn!(%error, name, "cannot report to the cluster whether the LUN is free");
     }
 }
 
@@ -188,9 +185,9 @@ pub(super) fn leave(engine: &Arc<Engine>, agent: Arc<Agent>, leaving: Arc<str>, 
         };
         drop(leaving);
         // Once is enough, whoever did it.
-        let removal = engine.removal_of(&name);
-        if left_undone(&engine.said_of_lun(&name, removal)).is_some() {
-            engine.runtime.block_on(engine.tell_left(&name, kind, text));
+        let removal = removal_of(&engine, &name);
+        if left_undone(&said_of_lun(&engine, &name, removal)).is_some() {
+            engine.runtime.block_on(tell_left(&engine, &name, kind, text));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("free-lun".into()).spawn(thread) {

@@ -1,6 +1,6 @@
 //! The graceful stop of this node; drives [`csv_cluster::stop`].
 
-use super::propose::Failed;
+use super::consensus::Failed;
 use super::{Engine, Reservation, VOTE_LIMIT};
 use csv_cluster::db::{ClusterDb, Command, Node, STOPS_LEVEL, StopStage};
 use csv_cluster::stop::{Local, Next, Stop, group_limit_ms};
@@ -28,15 +28,15 @@ async fn drive(engine: &Engine, half: fn(&mut Stop, &ClusterDb, Local) -> Next) 
         let local = Local {
             me: engine.me(),
             incarnation: engine.incarnation.get(),
-            has_quorum: engine.cut_off().is_none(),
+            has_quorum: engine.quorum.cut_off().is_none(),
             has_resources: engine.groups.has_resources(),
-            now_ms: engine.now_ms(),
+            now_ms: engine.quorum.now_ms(),
         };
         let next = half(&mut stop, &engine.db.read(), local);
         match next {
             Next::Done => return true,
             Next::GiveUp => return false,
-            Next::Propose(command) => drop(engine.propose(*command, PROPOSE_LIMIT).await),
+            Next::Propose(command) => drop(engine.consensus.propose(*command, PROPOSE_LIMIT).await),
             Next::Wait => {}
         }
         let _changed = timeout(CHECK_EVERY, changes.changed()).await;
@@ -56,7 +56,7 @@ pub(crate) async fn end_groups(engine: &Engine) {
 /// Waits until no other node needs this one's volumes, vote or leadership.
 pub(crate) async fn release_roles(engine: &Engine) {
     let is_released = drive(engine, Stop::release).await;
-    let has_quorum = engine.cut_off().is_none();
+    let has_quorum = engine.quorum.cut_off().is_none();
     if !has_quorum {
         tracing::warn!("stopping without a handover, because this node has no quorum");
     }
@@ -69,8 +69,8 @@ pub(crate) async fn release_roles(engine: &Engine) {
         engine.event("", "vote-kept", text.to_owned());
     }
     if has_heir
-        && engine.raft.metrics().role == csv_raft::Role::Leader
-        && engine.raft.step_down(VOTE_LIMIT).await.is_err()
+        && engine.consensus.raft().metrics().role == csv_raft::Role::Leader
+        && engine.consensus.raft().step_down(VOTE_LIMIT).await.is_err()
     {
         tracing::warn!("no other node has become leader yet");
     }
@@ -94,7 +94,7 @@ pub(crate) async fn say_goodbye(engine: &Engine, to_fence: &[String]) {
         }]);
     for command in commands {
         if let Err(error @ (Failed::Unknown(_) | Failed::NoLeader(_))) =
-            engine.insist(command, PROPOSE_LIMIT).await
+            engine.consensus.insist(command, PROPOSE_LIMIT).await
         {
             return tracing::info!(%error, "the other nodes will detect this stop only by missed heartbeats");
         }
@@ -104,7 +104,7 @@ pub(crate) async fn say_goodbye(engine: &Engine, to_fence: &[String]) {
         let are_stopping =
             || engine.db.read().nodes.values().any(|node| node.stops_with_all && node.stands());
         let all_down = async {
-            while are_stopping() && engine.raft.metrics().has_quorum() {
+            while are_stopping() && engine.consensus.raft().metrics().has_quorum() {
                 sleep(CHECK_EVERY).await;
             }
         };

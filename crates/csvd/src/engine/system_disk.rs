@@ -21,7 +21,7 @@ pub(super) fn space(state_dir: &Path) -> Option<DiskSpace> {
 
 /// Waits for the database to fail. The node then sends no more heartbeats, so the others would know only that it is silent.
 pub(super) async fn announce_failure(engine: Arc<Engine>) {
-    let Stop::Fatal(why) = engine.raft.fatal().await else { return };
+    let Stop::Fatal(why) = engine.consensus.raft().fatal().await else { return };
     let (node, name) = (engine.me(), engine.identity.name.clone());
     let reason = format!("its database has stopped: {why}");
     let event = NewEvent {
@@ -38,8 +38,8 @@ pub(super) async fn announce_failure(engine: Arc<Engine>) {
     let down = Command::NodeDown { node, incarnation: engine.incarnation.get(), reason, planned: false };
     for command in [down, Command::EventAdd { events: vec![event] }] {
         for _ in 0..ATTEMPTS_MAX {
-            match engine.propose_by_any(command.clone(), PROPOSE_LIMIT).await {
-                Err(super::propose::Failed::NoLeader(_)) if !engine.is_stopping() => {
+            match engine.consensus.propose_by_any(command.clone(), PROPOSE_LIMIT).await {
+                Err(super::consensus::Failed::NoLeader(_)) if !engine.is_stopping() => {
                     tokio::time::sleep(RETRY_PAUSE).await
                 }
                 Ok(_) | Err(_) => break,

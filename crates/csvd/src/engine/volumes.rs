@@ -4,12 +4,10 @@
 //! The list of what runs is asked from everywhere, also from network threads: its lock is never held over I/O, nor while an
 //! agent is waited for. [`Volumes::reconcile`], which does both, runs in one thread at a time.
 
-use super::Engine;
 use super::agent::{Agent, mark_key};
 use super::arrivals::Arrivals;
-use super::boot_ms;
 use super::luns::Looker;
-use super::removal;
+use super::{Engine, boot_ms, removal};
 use crate::directories::{Directories, Plan};
 use crate::silence::MustStop;
 use crate::volume::{Order, Volume, VolumePaths};
@@ -96,7 +94,8 @@ impl Volumes {
     /// Applies renames and subvolumes to the mount directory. It must precede a mount, and the start of a resource.
     pub(crate) fn update_directories(&self, engine: &Engine) {
         // Otherwise this node's database may be older than the directory.
-        let is_current = || !engine.is_starting() && engine.cut_off().is_none() && engine.is_up();
+        let is_current =
+            || !engine.quorum.is_starting() && engine.quorum.cut_off().is_none() && engine.is_up();
         let plan = || is_current().then(|| Plan::of(&engine.db.read()));
         if let Some(why) = self.directories.update(&engine.config.mount_dir, plan) {
             engine.event(
@@ -269,10 +268,10 @@ fn must_stop(engine: &Arc<Engine>, name: &str) -> MustStop {
     let (engine, name) = (Arc::downgrade(engine), name.to_owned());
     MustStop::new(move || {
         let engine = engine.upgrade()?;
-        if engine.is_starting() || engine.is_stopping() {
+        if engine.quorum.is_starting() || engine.is_stopping() {
             return None;
         }
-        if let Some(why) = engine.cut_off() {
+        if let Some(why) = engine.quorum.cut_off() {
             return Some(why);
         }
         let path = engine.volumes.find(&name).is_some_and(|agent| agent.device.is_some());

@@ -154,7 +154,7 @@ impl Watch {
         let Some(portal) = portal(path.session) else { return };
         let dead = dead_connections(portal, silent);
         let mut others_reach =
-            || *reached.entry(path.volume.clone()).or_insert_with(|| engine.others_reach(&path.volume));
+            || *reached.entry(path.volume.clone()).or_insert_with(|| others_reach(&engine, &path.volume));
         let has_other_way = !dead.is_empty() && (self.has_other_way(path, now) || others_reach());
         tracing::debug!(
             disk = path.disk,
@@ -270,34 +270,33 @@ fn is_dead(backoff: u8, silent_ms: u32, silent: Duration) -> bool {
     backoff >= 2 && u128::from(silent_ms) >= silent.as_millis()
 }
 
-impl Engine {
-    /// Does the LUN of a volume answer any other node now?
-    pub(crate) fn others_reach(self: &Arc<Self>, volume: &str) -> bool {
-        let mut asked = tokio::task::JoinSet::new();
-        for node in self.db.read().nodes.values().filter(|node| node.id != self.me() && node.is_up()) {
-            let (engine, node) = (self.clone(), node.id);
-            let request = NodeRequest::ReadsLun { volume: volume.to_owned() };
-            let ask = async move { engine.ask_node::<bool>(node, request, ANSWER_LIMIT).await == Ok(true) };
-            asked.spawn_on(ask, &self.runtime);
-        }
-        self.runtime.block_on(async {
-            while let Some(answer) = asked.join_next().await {
-                if matches!(answer, Ok(true)) {
-                    return true;
-                }
+/// Does the LUN of a volume answer any other node now?
+pub(crate) fn others_reach(engine: &Arc<Engine>, volume: &str) -> bool {
+    let mut asked = tokio::task::JoinSet::new();
+    for node in engine.db.read().nodes.values().filter(|node| node.id != engine.me() && node.is_up()) {
+        let (asker, node) = (engine.clone(), node.id);
+        let request = NodeRequest::ReadsLun { volume: volume.to_owned() };
+        let ask =
+            async move { asker.consensus.ask_node::<bool>(node, request, ANSWER_LIMIT).await == Ok(true) };
+        asked.spawn_on(ask, &engine.runtime);
+    }
+    engine.runtime.block_on(async {
+        while let Some(answer) = asked.join_next().await {
+            if matches!(answer, Ok(true)) {
+                return true;
             }
-            false
-        })
-    }
+        }
+        false
+    })
+}
 
-    /// Does the LUN of a volume answer here?
-    pub(crate) async fn reads_lun(self: &Arc<Self>, volume: &str) -> bool {
-        let id = self.db.read().volumes.get(volume).map(|volume| volume.id);
-        let device = self.volumes.find(volume).and_then(|agent| agent.device.clone());
-        let (Some(id), Some(device), engine) = (id, device, self.clone()) else { return false };
-        let read = tokio::task::spawn_blocking(move || engine.volumes.looker.carries(&device, id));
-        read.await.unwrap_or(false)
-    }
+/// Does the LUN of a volume answer here?
+pub(crate) async fn reads_lun(engine: &Arc<Engine>, volume: &str) -> bool {
+    let id = engine.db.read().volumes.get(volume).map(|volume| volume.id);
+    let device = engine.volumes.find(volume).and_then(|agent| agent.device.clone());
+    let (Some(id), Some(device), engine) = (id, device, engine.clone()) else { return false };
+    let read = tokio::task::spawn_blocking(move || engine.volumes.looker.carries(&device, id));
+    read.await.unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ impl Server {
         if status().is_some_and(|status| owns(&status) && status.outlives)
             && let Some(release) = self.release(name)?
         {
-            self.daemon.block_on(self.daemon.engine()?.order(release, STATE_LIMIT))?;
+            self.daemon.block_on(self.daemon.engine()?.consensus.order(release, STATE_LIMIT))?;
             // While there is a successor csvd gives the present one no volume.
             wait(&format!("csvfs of {name} on {node} has not handed the volume over"), || {
                 status().is_some_and(|status| !owns(&status))

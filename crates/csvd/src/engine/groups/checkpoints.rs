@@ -12,7 +12,7 @@
 use super::others_files::Place;
 use super::{Local, News};
 use crate::engine::Engine;
-use crate::engine::propose::Failed;
+use crate::engine::consensus::Failed;
 use csv_cluster::db::{Command, FileHead, Followed, Ownership, ResourceState};
 use csv_cluster::groups::local::Input;
 use csv_types::NodeId;
@@ -176,7 +176,7 @@ pub(super) fn save_before(
     engine.runtime.clone().spawn(async move {
         let owner = Ownership { group: group.clone(), generation, node: engine.me() };
         let (mut seen, until) = (BTreeMap::new(), tokio::time::Instant::now() + SAVE_LIMIT);
-        while let Err(why) = engine.save_files(&resource, &files, &owner, &mut seen).await {
+        while let Err(why) = save_files(&engine, &resource, &files, &owner, &mut seen).await {
             if engine.is_stopping() || tokio::time::Instant::now() >= until {
                 let text = format!(
                     "the files of resource {resource} could not be saved before it left this node; the next \
@@ -192,93 +192,90 @@ pub(super) fn save_before(
     });
 }
 
-impl Engine {
-    /// The loop that looks at files of resources that are online here.
-    pub(super) async fn keep_checkpoints(self: Arc<Self>) {
-        let mut seen: BTreeMap<String, Seen> = BTreeMap::new();
-        while !self.is_stopping() {
-            let online = self.with_files();
-            let known =
-                |key: &String| online.iter().any(|(name, ..)| key.starts_with(&format!("resource:{name}:")));
-            seen.retain(|key, _| known(key));
-            for (resource, files, owner) in online {
-                // What could not be told is told next time.
-                let _later = self.save_files(&resource, &files, &owner, &mut seen).await;
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
+/// The loop that looks at files of resources that are online here.
+pub(super) async fn keep_checkpoints(engine: Arc<Engine>) {
+    let mut seen: BTreeMap<String, Seen> = BTreeMap::new();
+    while !engine.is_stopping() {
+        let online = with_files(&engine);
+        let known =
+            |key: &String| online.iter().any(|(name, ..)| key.starts_with(&format!("resource:{name}:")));
+        seen.retain(|key, _| known(key));
+        for (resource, files, owner) in online {
+            // What could not be told is told next time.
+            let _later = save_files(&engine, &resource, &files, &owner, &mut seen).await;
         }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
+}
 
-    /// Resources that are online here and have files that follow them.
-    fn with_files(&self) -> Vec<(String, Vec<String>, Ownership)> {
-        if self.cut_off().is_some() {
-            return Vec::new();
+/// Resources that are online here and have files that follow them.
+fn with_files(engine: &Engine) -> Vec<(String, Vec<String>, Ownership)> {
+    if engine.quorum.cut_off().is_some() {
+        return Vec::new();
+    }
+    let db = engine.db.read();
+    let here = |resource: &csv_cluster::db::Resource| {
+        let group = db.groups.get(&resource.group).filter(|group| {
+            group.owner == Some(engine.me()) && group.incarnation == engine.incarnation.get()
+        })?;
+        if resource.status.state != ResourceState::Online || resource.checkpoints.is_empty() {
+            return None;
         }
-        let db = self.db.read();
-        let here = |resource: &csv_cluster::db::Resource| {
-            let group = db.groups.get(&resource.group).filter(|group| {
-                group.owner == Some(self.me()) && group.incarnation == self.incarnation.get()
-            })?;
-            if resource.status.state != ResourceState::Online || resource.checkpoints.is_empty() {
-                return None;
-            }
-            let owner =
-                Ownership { group: group.name.clone(), generation: group.generation, node: self.me() };
-            Some((resource.name.clone(), resource.checkpoints.clone(), owner))
-        };
-        db.resources.values().filter_map(here).collect()
-    }
+        let owner = Ownership { group: group.name.clone(), generation: group.generation, node: engine.me() };
+        Some((resource.name.clone(), resource.checkpoints.clone(), owner))
+    };
+    db.resources.values().filter_map(here).collect()
+}
 
-    /// Saves what has changed. The error is one that may pass; what is wrong with a file, or refused, is told and done with.
-    async fn save_files(
-        &self,
-        resource: &str,
-        files: &[String],
-        owner: &Ownership,
-        seen: &mut BTreeMap<String, Seen>,
-    ) -> Result<(), String> {
-        let mut left = Ok(());
-        for (index, path) in files.iter().enumerate() {
-            let name = FileHead::key(resource, index);
-            let (file, before, me) = (path.clone(), seen.get(&name).cloned(), self.me());
-            let looked = tokio::task::spawn_blocking(move || look(&file, before.as_ref(), me)).await;
-            match looked {
-                Ok(Ok(None)) | Err(_) => {}
-                Ok(Ok(Some((now, value)))) => match self.save_file(&name, value, owner).await {
-                    Ok(()) => drop(seen.insert(name, now)),
-                    Err(Failed::Refused(refused)) => {
-                        seen.insert(name, now);
-                        if self.owns_still(owner) {
-                            let text = format!("resource {resource}: {path} cannot move with it: {refused}");
-                            self.event(resource, "resource-warning", text);
-                        }
+/// Saves what has changed. The error is one that may pass; what is wrong with a file, or refused, is told and done with.
+async fn save_files(
+    engine: &Engine,
+    resource: &str,
+    files: &[String],
+    owner: &Ownership,
+    seen: &mut BTreeMap<String, Seen>,
+) -> Result<(), String> {
+    let mut left = Ok(());
+    for (index, path) in files.iter().enumerate() {
+        let name = FileHead::key(resource, index);
+        let (file, before, me) = (path.clone(), seen.get(&name).cloned(), engine.me());
+        let looked = tokio::task::spawn_blocking(move || look(&file, before.as_ref(), me)).await;
+        match looked {
+            Ok(Ok(None)) | Err(_) => {}
+            Ok(Ok(Some((now, value)))) => match save_file(&engine, &name, value, owner).await {
+                Ok(()) => drop(seen.insert(name, now)),
+                Err(Failed::Refused(refused)) => {
+                    seen.insert(name, now);
+                    if owns_still(&engine, owner) {
+                        let text = format!("resource {resource}: {path} cannot move with it: {refused}");
+                        engine.event(resource, "resource-warning", text);
                     }
-                    Err(Failed::Unknown(why) | Failed::NoLeader(why)) => left = Err(why),
-                },
-                Ok(Err(why)) => {
-                    if seen.insert(name, Seen::Told) != Some(Seen::Told) {
-                        self.event(resource, "resource-warning", format!("resource {resource}: {why}"));
-                    }
+                }
+                Err(Failed::Unknown(why) | Failed::NoLeader(why)) => left = Err(why),
+            },
+            Ok(Err(why)) => {
+                if seen.insert(name, Seen::Told) != Some(Seen::Told) {
+                    engine.event(resource, "resource-warning", format!("resource {resource}: {why}"));
                 }
             }
         }
-        left
     }
+    left
+}
 
-    async fn save_file(&self, name: &str, value: Vec<u8>, owner: &Ownership) -> Result<(), Failed> {
-        if self.db.read().checkpoints.get(name) == Some(&value) {
-            return Ok(());
-        }
-        let put = Command::CheckpointPut { name: name.to_owned(), value, owner: Some(owner.clone()) };
-        self.propose(put, PROPOSE_LIMIT).await.map(drop)
+async fn save_file(engine: &Engine, name: &str, value: Vec<u8>, owner: &Ownership) -> Result<(), Failed> {
+    if engine.db.read().checkpoints.get(name) == Some(&value) {
+        return Ok(());
     }
+    let put = Command::CheckpointPut { name: name.to_owned(), value, owner: Some(owner.clone()) };
+    engine.consensus.propose(put, PROPOSE_LIMIT).await.map(drop)
+}
 
-    fn owns_still(&self, owner: &Ownership) -> bool {
-        let db = self.db.read();
-        db.groups
-            .get(&owner.group)
-            .is_some_and(|group| group.owner == Some(owner.node) && group.generation == owner.generation)
-    }
+fn owns_still(engine: &Engine, owner: &Ownership) -> bool {
+    let db = engine.db.read();
+    db.groups
+        .get(&owner.group)
+        .is_some_and(|group| group.owner == Some(owner.node) && group.generation == owner.generation)
 }
 
 #[cfg(test)]

@@ -207,10 +207,10 @@ impl Driver {
     }
 
     fn see_standing(&self) -> Standing {
-        if self.engine.is_starting() {
+        if self.engine.quorum.is_starting() {
             return Standing::Starting;
         }
-        if let Some(why) = self.engine.cut_off() {
+        if let Some(why) = self.engine.quorum.cut_off() {
             return Standing::Out(why);
         }
         if self.engine.is_up() {
@@ -223,8 +223,8 @@ impl Driver {
     /// Until the moment at which this node stops if it hears nothing more.
     pub(super) fn lease_ms(&self) -> u64 {
         let limit_ms = u64::try_from(self.engine.contact_limit().as_millis()).unwrap_or(0);
-        let last = self.engine.last_contact();
-        last.map_or(0, |at_ms| (at_ms + limit_ms).saturating_sub(self.engine.now_ms()))
+        let last = self.engine.quorum.last_contact();
+        last.map_or(0, |at_ms| (at_ms + limit_ms).saturating_sub(self.engine.quorum.now_ms()))
     }
 
     fn extend_leases(&mut self, standing: &Standing) {
@@ -318,7 +318,7 @@ impl Driver {
         self.catching_up = Some(Instant::now());
         let engine = self.engine.clone();
         self.engine.runtime.spawn(async move {
-            let done = engine.catch_up().await;
+            let done = engine.consensus.catch_up().await;
             let _full = engine.groups.news.try_send(News::CaughtUp(done));
         });
     }

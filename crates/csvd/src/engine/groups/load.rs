@@ -45,30 +45,31 @@ impl Seen {
     }
 }
 
-impl Engine {
-    /// The loop.
-    pub(super) async fn watch_load(self: Arc<Self>) {
-        let mut before = None;
-        while !self.is_stopping() {
-            let now = cpu_times(&fs::read_to_string("/proc/stat").unwrap_or_default());
-            let (total_mib, used_mib) = memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
-            let cpus =
-                std::thread::available_parallelism().map_or(0, |cpus| u32::try_from(cpus.get()).unwrap_or(0));
-            let cpu_permille = match (before, now) {
-                (Some(before), Some(now)) => busy_permille(before, now),
-                _ => 0,
-            };
-            before = now;
-            let state_dir = self.config.state_dir.clone();
-            let system_disk =
-                tokio::task::spawn_blocking(move || system_disk::space(&state_dir)).await.ok().flatten();
-            let clock_offset_ms =
-                self.cut_off().is_none().then(|| unix_ms().wrapping_sub(self.cluster_ms()).cast_signed());
-            *self.groups.load.0.lock() =
-                Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
-            self.report_changed();
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
+/// The loop.
+pub(super) async fn watch_load(engine: Arc<Engine>) {
+    let mut before = None;
+    while !engine.is_stopping() {
+        let now = cpu_times(&fs::read_to_string("/proc/stat").unwrap_or_default());
+        let (total_mib, used_mib) = memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
+        let cpus =
+            std::thread::available_parallelism().map_or(0, |cpus| u32::try_from(cpus.get()).unwrap_or(0));
+        let cpu_permille = match (before, now) {
+            (Some(before), Some(now)) => busy_permille(before, now),
+            _ => 0,
+        };
+        before = now;
+        let state_dir = engine.config.state_dir.clone();
+        let system_disk =
+            tokio::task::spawn_blocking(move || system_disk::space(&state_dir)).await.ok().flatten();
+        let clock_offset_ms = engine
+            .quorum
+            .cut_off()
+            .is_none()
+            .then(|| unix_ms().wrapping_sub(engine.consensus.cluster_ms()).cast_signed());
+        *engine.groups.load.0.lock() =
+            Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
+        engine.report_changed();
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 

@@ -23,7 +23,7 @@ use super::incoming::comes;
 use super::spec::{is_shared, resources_of, spec_of};
 use super::{News, What};
 use crate::engine::Engine;
-use crate::engine::propose::Failed;
+use crate::engine::consensus::Failed;
 use csv_cluster::db::{Command, GroupState, Node};
 use csv_host::check::NodeRequest;
 use csv_host::groups::{LineStep, MoveProgress};
@@ -126,322 +126,328 @@ pub(crate) enum GroupRequest {
 pub(super) async fn run(engine: Arc<Engine>, order: Order) {
     // That was meant for a move before this one.
     engine.groups.given_up.send_if_modified(|groups| groups.remove(&order.group));
-    let failed_target = engine.migrate(&order).await.is_err().then_some(order.to);
+    let failed_target = migrate(&engine, &order).await.is_err().then_some(order.to);
     let (group, generation) = (order.group, order.generation);
     let _full = engine.groups.news.try_send(News::MoveEnded { group, generation, failed_target });
 }
 
-impl Engine {
-    async fn guest_status(&self, machine: &str) -> Result<GuestStatus, String> {
-        let reply = self.groups.control(machine, "status", json!({}), QUICK).await?;
-        serde_json::from_value(reply).map_err(|error| format!("cannot read the status of {machine}: {error}"))
-    }
+async fn guest_status(engine: &Engine, machine: &str) -> Result<GuestStatus, String> {
+    let reply = engine.groups.control(machine, "status", json!({}), QUICK).await?;
+    serde_json::from_value(reply).map_err(|error| format!("cannot read the status of {machine}: {error}"))
+}
 
-    async fn migrate(self: &Arc<Self>, order: &Order) -> Result<(), ()> {
-        let sent = Mutex::new(Vec::new());
-        let moved = async {
-            let moved = self.send_all(order, &sent).await;
-            match moved {
-                Ok(()) => self.hand_over(order).await,
-                Err(why) => self.stay(order, &why).await,
-            }
+async fn migrate(engine: &Arc<Engine>, order: &Order) -> Result<(), ()> {
+    let sent = Mutex::new(Vec::new());
+    let moved = async {
+        let moved = send_all(&engine, order, &sent).await;
+        match moved {
+            Ok(()) => hand_over(&engine, order).await,
+            Err(why) => stay(&engine, order, &why).await,
+        }
+    };
+    tokio::select! {
+        moved = moved => moved,
+        never = hold(&engine, &sent) => match never {},
+    }
+}
+
+/// Guests that were sent stand still for as long as others of the group are under way, and nobody takes them for lost.
+async fn hold(engine: &Engine, sent: &Mutex<Vec<String>>) -> Infallible {
+    loop {
+        tokio::time::sleep(HOLD_EVERY).await;
+        let machines = sent.lock().clone();
+        for machine in machines {
+            // Refused by one that has been taken back meanwhile.
+            let _held = engine.groups.control(&machine, "hold", json!({}), HOLD_EVERY).await;
+        }
+    }
+}
+
+/// After this every guest stands still here, and is whole at the other end.
+async fn send_all(engine: &Arc<Engine>, order: &Order, sent: &Mutex<Vec<String>>) -> Result<(), String> {
+    for machine in &order.machines {
+        let progress = MoveProgress {
+            resource: machine.clone(),
+            text: format!("{} is preparing to receive {machine}", node_name(&engine, order.to)),
+            percent: None,
         };
-        tokio::select! {
-            moved = moved => moved,
-            never = self.hold(&sent) => match never {},
-        }
+        engine.groups.moving.lock().insert(order.group.clone(), progress);
+        let sent_one = tokio::select! {
+            biased;
+            why = is_called_off(&engine, order) => {
+                // Nobody waits for the transfer any more, which ends it; a connection to a machine without power lasts for long.
+                Err(why)
+            }
+            sent_one = send_one(&engine, order, machine) => sent_one,
+        };
+        engine.groups.wake();
+        sent_one.map_err(|why| format!("{machine} could not be moved: {why}"))?;
+        sent.lock().push(machine.clone());
     }
+    Ok(())
+}
 
-    /// Guests that were sent stand still for as long as others of the group are under way, and nobody takes them for lost.
-    async fn hold(&self, sent: &Mutex<Vec<String>>) -> Infallible {
-        loop {
-            tokio::time::sleep(HOLD_EVERY).await;
-            let machines = sent.lock().clone();
-            for machine in machines {
-                // Refused by one that has been taken back meanwhile.
-                let _held = self.groups.control(&machine, "hold", json!({}), HOLD_EVERY).await;
+async fn send_one(engine: &Arc<Engine>, order: &Order, machine: &str) -> Result<(), String> {
+    let status = guest_status(&engine, machine).await?;
+    if status.has_left() {
+        // A csvd before this one has sent it.
+        let arrived = GroupRequest::HasArrived { machine: machine.to_owned() };
+        if ask_about_groups(&engine, order.to, arrived, QUICK).await == Ok(Value::Bool(true)) {
+            return Ok(());
+        }
+        engine.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await?;
+    }
+    let prepare = GroupRequest::Prepare {
+        name: order.group.clone(),
+        generation: order.generation,
+        machine: machine.to_owned(),
+        hardware: json!(status.hardware),
+        paused: status.is_paused(),
+    };
+    let there = ask_about_groups(&engine, order.to, prepare, PREPARE_LIMIT)
+        .await
+        .map_err(|why| format!("{} cannot accept it: {why}", node_name(&engine, order.to)))?;
+    let arguments =
+        json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": node_name(&engine, order.to) });
+    let account = engine.groups.control(machine, "migrate", arguments, SEND_LIMIT).await?;
+    tracing::info!(machine, %account, "sent");
+    Ok(())
+}
+
+/// Waits until the move is cancelled, or its target is down or stopping, and says which.
+async fn is_called_off(engine: &Engine, order: &Order) -> String {
+    let (mut given_up, mut changes) = (engine.groups.given_up.subscribe(), engine.db.changes());
+    let is_lost = async {
+        while engine.db.read().nodes.get(&order.to).is_some_and(Node::receives_guests) {
+            if changes.changed().await.is_err() {
+                return;
             }
         }
-    }
-
-    /// After this every guest stands still here, and is whole at the other end.
-    async fn send_all(self: &Arc<Self>, order: &Order, sent: &Mutex<Vec<String>>) -> Result<(), String> {
-        for machine in &order.machines {
-            let progress = MoveProgress {
-                resource: machine.clone(),
-                text: format!("{} is preparing to receive {machine}", self.node_name(order.to)),
-                percent: None,
-            };
-            self.groups.moving.lock().insert(order.group.clone(), progress);
-            let sent_one = tokio::select! {
-                biased;
-                why = self.is_called_off(order) => {
-                    // Nobody waits for the transfer any more, which ends it; a connection to a machine without power lasts for long.
-                    Err(why)
-                }
-                sent_one = self.send_one(order, machine) => sent_one,
-            };
-            self.groups.wake();
-            sent_one.map_err(|why| format!("{machine} could not be moved: {why}"))?;
-            sent.lock().push(machine.clone());
+    };
+    tokio::select! {
+        _ = given_up.wait_for(|groups| groups.contains(&order.group)) => {
+            let is_own_doing = engine.groups.is_finishing() || engine.quorum.cut_off().is_some() || !engine.is_up();
+            if is_own_doing { "its node is stopping, or has lost contact with the cluster" } else { "an administrator cancelled the move" }.to_owned()
         }
-        Ok(())
+        () = is_lost => format!("{} is no longer up, or is stopping", node_name(&engine, order.to)),
     }
+}
 
-    async fn send_one(self: &Arc<Self>, order: &Order, machine: &str) -> Result<(), String> {
-        let status = self.guest_status(machine).await?;
-        if status.has_left() {
-            // A csvd before this one has sent it.
-            let arrived = GroupRequest::HasArrived { machine: machine.to_owned() };
-            if self.ask_about_groups(order.to, arrived, QUICK).await == Ok(Value::Bool(true)) {
+fn releases(engine: &Engine, order: &Order) -> bool {
+    let db = engine.db.read();
+    db.groups.get(&order.group).is_some_and(|group| {
+        group.owner == Some(engine.me())
+            && group.generation == order.generation
+            && matches!(&group.state, GroupState::Releasing { to, .. } if *to == Some(order.to))
+    })
+}
+
+/// Is every guest still as it was sent: standing still here, and whole there?
+async fn all_sent(engine: &Arc<Engine>, order: &Order) -> Result<(), String> {
+    for machine in &order.machines {
+        let status = guest_status(&engine, machine).await?;
+        if !status.has_left() {
+            return Err(format!("{machine} was restarted on this node while other VMs in its group moved"));
+        }
+        let arrived = GroupRequest::HasArrived { machine: machine.clone() };
+        if ask_about_groups(&engine, order.to, arrived, QUICK).await? != Value::Bool(true) {
+            let shown = node_name(&engine, order.to);
+            return Err(format!("{machine} is no longer on {shown}"));
+        }
+    }
+    Ok(())
+}
+
+/// The database is told that the group has moved, until it is known whether it has.
+async fn hand_over(engine: &Arc<Engine>, order: &Order) -> Result<(), ()> {
+    if let Err(why) = all_sent(&engine, order).await {
+        return stay(&engine, order, &why).await;
+    }
+    let (name, generation, node) = (order.group.clone(), order.generation, engine.me());
+    let command = Command::GroupMigrated { name, generation, node };
+    loop {
+        match engine.consensus.propose(command.clone(), PROPOSE_LIMIT).await {
+            Ok(_) => return Ok(()),
+            // The leader may have refused since it had been done, which this node may have yet to hear.
+            Err(Failed::Refused(_)) if !engine.consensus.catch_up().await => {
+                if engine.is_stopping() {
+                    return Err(());
+                }
+                tokio::time::sleep(TELL_AGAIN).await;
+            }
+            Err(Failed::Refused(refused)) if !owns(&engine, order) => {
+                // It had been done, or somebody else has the group: there is nothing to take back here.
+                tracing::debug!(group = order.group, %refused, "the move was told already, or is void");
                 return Ok(());
             }
-            self.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await?;
-        }
-        let prepare = GroupRequest::Prepare {
-            name: order.group.clone(),
-            generation: order.generation,
-            machine: machine.to_owned(),
-            hardware: json!(status.hardware),
-            paused: status.is_paused(),
-        };
-        let there = self
-            .ask_about_groups(order.to, prepare, PREPARE_LIMIT)
-            .await
-            .map_err(|why| format!("{} cannot accept it: {why}", self.node_name(order.to)))?;
-        let arguments =
-            json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": self.node_name(order.to) });
-        let account = self.groups.control(machine, "migrate", arguments, SEND_LIMIT).await?;
-        tracing::info!(machine, %account, "sent");
-        Ok(())
-    }
-
-    /// Waits until the move is cancelled, or its target is down or stopping, and says which.
-    async fn is_called_off(&self, order: &Order) -> String {
-        let (mut given_up, mut changes) = (self.groups.given_up.subscribe(), self.db.changes());
-        let is_lost = async {
-            while self.db.read().nodes.get(&order.to).is_some_and(Node::receives_guests) {
-                if changes.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        tokio::select! {
-            _ = given_up.wait_for(|groups| groups.contains(&order.group)) => {
-                let is_own_doing = self.groups.is_finishing() || self.cut_off().is_some() || !self.is_up();
-                if is_own_doing { "its node is stopping, or has lost contact with the cluster" } else { "an administrator cancelled the move" }.to_owned()
-            }
-            () = is_lost => format!("{} is no longer up, or is stopping", self.node_name(order.to)),
+            Err(Failed::Refused(refused)) => return stay(&engine, order, &refused.to_string()).await,
+            Err(Failed::Unknown(_) | Failed::NoLeader(_)) if engine.is_stopping() => return Err(()),
+            Err(Failed::Unknown(_) | Failed::NoLeader(_)) => tokio::time::sleep(TELL_AGAIN).await,
         }
     }
+}
 
-    fn releases(&self, order: &Order) -> bool {
-        let db = self.db.read();
-        db.groups.get(&order.group).is_some_and(|group| {
-            group.owner == Some(self.me())
-                && group.generation == order.generation
-                && matches!(&group.state, GroupState::Releasing { to, .. } if *to == Some(order.to))
-        })
-    }
+fn owns(engine: &Engine, order: &Order) -> bool {
+    let db = engine.db.read();
+    let group = db.groups.get(&order.group);
+    group.is_some_and(|group| group.owner == Some(engine.me()) && group.generation == order.generation)
+}
 
-    /// Is every guest still as it was sent: standing still here, and whole there?
-    async fn all_sent(self: &Arc<Self>, order: &Order) -> Result<(), String> {
-        for machine in &order.machines {
-            let status = self.guest_status(machine).await?;
-            if !status.has_left() {
-                return Err(format!(
-                    "{machine} was restarted on this node while other VMs in its group moved"
-                ));
-            }
-            let arrived = GroupRequest::HasArrived { machine: machine.clone() };
-            if self.ask_about_groups(order.to, arrived, QUICK).await? != Value::Bool(true) {
-                let shown = self.node_name(order.to);
-                return Err(format!("{machine} is no longer on {shown}"));
-            }
-        }
-        Ok(())
-    }
-
-    /// The database is told that the group has moved, until it is known whether it has.
-    async fn hand_over(self: &Arc<Self>, order: &Order) -> Result<(), ()> {
-        if let Err(why) = self.all_sent(order).await {
-            return self.stay(order, &why).await;
-        }
-        let (name, generation, node) = (order.group.clone(), order.generation, self.me());
-        let command = Command::GroupMigrated { name, generation, node };
-        loop {
-            match self.propose(command.clone(), PROPOSE_LIMIT).await {
-                Ok(_) => return Ok(()),
-                // The leader may have refused since it had been done, which this node may have yet to hear.
-                Err(Failed::Refused(_)) if !self.catch_up().await => {
-                    if self.is_stopping() {
-                        return Err(());
-                    }
-                    tokio::time::sleep(TELL_AGAIN).await;
-                }
-                Err(Failed::Refused(refused)) if !self.owns(order) => {
-                    // It had been done, or somebody else has the group: there is nothing to take back here.
-                    tracing::debug!(group = order.group, %refused, "the move was told already, or is void");
-                    return Ok(());
-                }
-                Err(Failed::Refused(refused)) => return self.stay(order, &refused.to_string()).await,
-                Err(Failed::Unknown(_) | Failed::NoLeader(_)) if self.is_stopping() => return Err(()),
-                Err(Failed::Unknown(_) | Failed::NoLeader(_)) => tokio::time::sleep(TELL_AGAIN).await,
+/// The move failed: guests go on here, and everybody hears of it.
+async fn stay(engine: &Arc<Engine>, order: &Order, why: &str) -> Result<(), ()> {
+    for machine in &order.machines {
+        let status = guest_status(&engine, machine).await;
+        if status.is_ok_and(|status| status.has_left()) {
+            let back = engine.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await;
+            if let Err(why) = back {
+                engine.event(
+                    machine,
+                    "resource-warning",
+                    format!("{machine} cannot resume on this node: {why}"),
+                );
             }
         }
     }
-
-    fn owns(&self, order: &Order) -> bool {
-        let db = self.db.read();
-        let group = db.groups.get(&order.group);
-        group.is_some_and(|group| group.owner == Some(self.me()) && group.generation == order.generation)
-    }
-
-    /// The move failed: guests go on here, and everybody hears of it.
-    async fn stay(self: &Arc<Self>, order: &Order, why: &str) -> Result<(), ()> {
-        for machine in &order.machines {
-            let status = self.guest_status(machine).await;
-            if status.is_ok_and(|status| status.has_left()) {
-                let back = self.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await;
-                if let Err(why) = back {
-                    self.event(
-                        machine,
-                        "resource-warning",
-                        format!("{machine} cannot resume on this node: {why}"),
-                    );
-                }
-            }
+    let cancel = GroupRequest::Cancel { name: order.group.clone(), generation: order.generation };
+    // Where it is not heard the database tells the same.
+    let _heard = ask_about_groups(&engine, order.to, cancel, QUICK).await;
+    let (name, generation, node) = (order.group.clone(), order.generation, engine.me());
+    let command = Command::GroupReleaseCancelled { name, generation, node, reason: why.to_owned() };
+    while releases(&engine, order) && !engine.is_stopping() {
+        if let Ok(_) | Err(Failed::Refused(_)) =
+            engine.consensus.propose(command.clone(), PROPOSE_LIMIT).await
+        {
+            break;
         }
-        let cancel = GroupRequest::Cancel { name: order.group.clone(), generation: order.generation };
-        // Where it is not heard the database tells the same.
-        let _heard = self.ask_about_groups(order.to, cancel, QUICK).await;
-        let (name, generation, node) = (order.group.clone(), order.generation, self.me());
-        let command = Command::GroupReleaseCancelled { name, generation, node, reason: why.to_owned() };
-        while self.releases(order) && !self.is_stopping() {
-            if let Ok(_) | Err(Failed::Refused(_)) = self.propose(command.clone(), PROPOSE_LIMIT).await {
-                break;
-            }
-            tokio::time::sleep(TELL_AGAIN).await;
+        tokio::time::sleep(TELL_AGAIN).await;
+    }
+    Err(())
+}
+
+pub(super) fn node_name(engine: &Engine, node: NodeId) -> String {
+    engine.db.read().node_name(node)
+}
+
+/// Asks another node, or this one.
+pub(crate) async fn ask_about_groups(
+    engine: &Arc<Engine>,
+    node: NodeId,
+    request: GroupRequest,
+    limit: Duration,
+) -> Result<Value, String> {
+    if node == engine.me() {
+        return answer_about_groups(&engine, request).await;
+    }
+    let request = serde_json::to_value(request).map_err(|error| error.to_string())?;
+    engine.consensus.ask_node::<Result<Value, String>>(node, NodeRequest::Group { request }, limit).await?
+}
+
+/// What another node asks.
+pub(crate) async fn answer_about_groups(
+    engine: &Arc<Engine>,
+    request: GroupRequest,
+) -> Result<Value, String> {
+    match request {
+        GroupRequest::Prepare { name, generation, machine, hardware, paused } => {
+            expect_group(&engine, &name, generation, paused.then(|| machine.clone())).await?;
+            prepare(&engine, &name, generation, &machine, hardware).await
         }
-        Err(())
-    }
-
-    pub(super) fn node_name(&self, node: NodeId) -> String {
-        self.db.read().node_name(node)
-    }
-
-    /// Asks another node, or this one.
-    pub(crate) async fn ask_about_groups(
-        self: &Arc<Self>,
-        node: NodeId,
-        request: GroupRequest,
-        limit: Duration,
-    ) -> Result<Value, String> {
-        if node == self.me() {
-            return self.answer_about_groups(request).await;
+        GroupRequest::HasArrived { machine } => {
+            let status = guest_status(&engine, &machine).await?;
+            Ok(Value::Bool(status.has_arrived()))
         }
-        let request = serde_json::to_value(request).map_err(|error| error.to_string())?;
-        self.ask_node::<Result<Value, String>>(node, NodeRequest::Group { request }, limit).await?
-    }
-
-    /// What another node asks.
-    pub(crate) async fn answer_about_groups(
-        self: &Arc<Self>,
-        request: GroupRequest,
-    ) -> Result<Value, String> {
-        match request {
-            GroupRequest::Prepare { name, generation, machine, hardware, paused } => {
-                self.expect_group(&name, generation, paused.then(|| machine.clone())).await?;
-                self.prepare(&name, generation, &machine, hardware).await
-            }
-            GroupRequest::HasArrived { machine } => {
-                let status = self.guest_status(&machine).await?;
-                Ok(Value::Bool(status.has_arrived()))
-            }
-            GroupRequest::Cancel { name, generation } => {
-                self.groups.send(News::Unexpect { group: name, generation })?;
-                Ok(Value::Null)
-            }
-            GroupRequest::Control { resource, verb, arguments } => {
-                self.groups.control(&resource, &verb, arguments, SEND_LIMIT).await
-            }
-            GroupRequest::Progress { name } => {
-                serde_json::to_value(self.groups.progress(&name)).map_err(|error| error.to_string())
-            }
-            GroupRequest::GiveUp { name } => {
-                let moves = self.groups.progress(&name).is_some();
-                Ok(self.groups.given_up.send_if_modified(|groups| moves && groups.insert(name)).into())
-            }
-            GroupRequest::Line { step } => {
-                self.groups.use_line(step).await.map(Value::String).map_err(|error| format!("{error:#}"))
-            }
-            GroupRequest::CheckProperties { kind, properties } => {
-                let checked =
-                    tokio::task::spawn_blocking(move || super::properties::check_here(&kind, &properties));
-                let checked = checked.await.map_err(|error| error.to_string())?;
-                serde_json::to_value(checked).map_err(|error| error.to_string())
-            }
+        GroupRequest::Cancel { name, generation } => {
+            engine.groups.send(News::Unexpect { group: name, generation })?;
+            Ok(Value::Null)
+        }
+        GroupRequest::Control { resource, verb, arguments } => {
+            engine.groups.control(&resource, &verb, arguments, SEND_LIMIT).await
+        }
+        GroupRequest::Progress { name } => {
+            serde_json::to_value(engine.groups.progress(&name)).map_err(|error| error.to_string())
+        }
+        GroupRequest::GiveUp { name } => {
+            let moves = engine.groups.progress(&name).is_some();
+            Ok(engine.groups.given_up.send_if_modified(|groups| moves && groups.insert(name)).into())
+        }
+        GroupRequest::Line { step } => {
+            engine.groups.use_line(step).await.map(Value::String).map_err(|error| format!("{error:#}"))
+        }
+        GroupRequest::CheckProperties { kind, properties } => {
+            let checked =
+                tokio::task::spawn_blocking(move || super::properties::check_here(&kind, &properties));
+            let checked = checked.await.map_err(|error| error.to_string())?;
+            serde_json::to_value(checked).map_err(|error| error.to_string())
         }
     }
+}
 
-    /// The driver does not take what comes for a leftover.
-    async fn expect_group(&self, name: &str, generation: u64, paused: Option<String>) -> Result<(), String> {
-        self.see(|db| comes(db, name, generation, self.me()))
-            .await
-            .map_err(|()| format!("this node has no record of an incoming move of group {name}"))?;
-        let (reply, answer) = tokio::sync::oneshot::channel();
-        self.groups.send(News::Expect { group: name.to_owned(), generation, paused, reply })?;
-        super::answered(answer, QUICK).await.map(drop)
-    }
+/// The driver does not take what comes for a leftover.
+async fn expect_group(
+    engine: &Engine,
+    name: &str,
+    generation: u64,
+    paused: Option<String>,
+) -> Result<(), String> {
+    see(&engine, |db| comes(db, name, generation, engine.me()))
+        .await
+        .map_err(|()| format!("this node has no record of an incoming move of group {name}"))?;
+    let (reply, answer) = tokio::sync::oneshot::channel();
+    engine.groups.send(News::Expect { group: name.to_owned(), generation, paused, reply })?;
+    super::answered(answer, QUICK).await.map(drop)
+}
 
-    /// The target's part: everything is open here, and the guest is waited for.
-    async fn prepare(
-        self: &Arc<Self>,
-        name: &str,
-        generation: u64,
-        machine: &str,
-        hardware: Value,
-    ) -> Result<Value, String> {
-        for (spec, own_host) in self.to_prepare(name, generation, machine)? {
-            let resource = spec.name.clone();
-            let shared = is_shared(&spec.kind);
-            self.groups.ask(What::Open { spec: Box::new(spec), own_host }, QUICK).await?;
-            if shared {
-                let online = What::Call { resource: resource.clone(), entry: Entry::Online };
-                self.groups.ask(online, PREPARE_LIMIT).await.map_err(|why| format!("{resource}: {why}"))?;
-            }
+/// The target's part: everything is open here, and the guest is waited for.
+async fn prepare(
+    engine: &Arc<Engine>,
+    name: &str,
+    generation: u64,
+    machine: &str,
+    hardware: Value,
+) -> Result<Value, String> {
+    for (spec, own_host) in to_prepare(&engine, name, generation, machine)? {
+        let resource = spec.name.clone();
+        let shared = is_shared(&spec.kind);
+        engine.groups.ask(What::Open { spec: Box::new(spec), own_host }, QUICK).await?;
+        if shared {
+            let online = What::Call { resource: resource.clone(), entry: Entry::Online };
+            engine.groups.ask(online, PREPARE_LIMIT).await.map_err(|why| format!("{resource}: {why}"))?;
         }
-        let from = self.db.read().groups.get(name).and_then(|group| group.owner);
-        let listen = self.addr_for_moves(from).ok_or("this node has no address")?.to_string();
-        // A resource host of the previous release uses certificates unless it is asked for a key.
-        let arguments = json!({ "listen": listen, "hardware": hardware, "with_key": true });
-        self.groups.control(machine, "incoming", arguments, PREPARE_LIMIT).await
     }
+    let from = engine.db.read().groups.get(name).and_then(|group| group.owner);
+    let listen = engine.addr_for_moves(from).ok_or("this node has no address")?.to_string();
+    // A resource host of the previous release uses certificates unless it is asked for a key.
+    let arguments = json!({ "listen": listen, "hardware": hardware, "with_key": true });
+    engine.groups.control(machine, "incoming", arguments, PREPARE_LIMIT).await
+}
 
-    /// What several nodes may have, then the machine.
-    fn to_prepare(&self, name: &str, generation: u64, machine: &str) -> Result<Vec<(Spec, bool)>, String> {
-        let db = self.db.read();
-        let group = db.groups.get(name).ok_or_else(|| format!("there is no group {name}"))?;
-        let resources = resources_of(&db, name);
-        let spec = |of: &csv_cluster::db::Resource| {
-            (spec_of(group, generation, &resources, &db.types, of), of.policy.separate_monitor)
-        };
-        let machine =
-            resources.get(machine).ok_or_else(|| format!("group {name} has no resource {machine}"))?;
-        let shared = resources.values().filter(|of| of.want_online && is_shared(&of.kind));
-        Ok(shared.chain([machine]).map(spec).collect())
-    }
+/// What several nodes may have, then the machine.
+fn to_prepare(
+    engine: &Engine,
+    name: &str,
+    generation: u64,
+    machine: &str,
+) -> Result<Vec<(Spec, bool)>, String> {
+    let db = engine.db.read();
+    let group = db.groups.get(name).ok_or_else(|| format!("there is no group {name}"))?;
+    let resources = resources_of(&db, name);
+    let spec = |of: &csv_cluster::db::Resource| {
+        (spec_of(group, generation, &resources, &db.types, of), of.policy.separate_monitor)
+    };
+    let machine = resources.get(machine).ok_or_else(|| format!("group {name} has no resource {machine}"))?;
+    let shared = resources.values().filter(|of| of.want_online && is_shared(&of.kind));
+    Ok(shared.chain([machine]).map(spec).collect())
+}
 
-    /// Waits until the database here is so. Not long.
-    async fn see(&self, holds: impl Fn(&csv_cluster::db::ClusterDb) -> bool) -> Result<(), ()> {
-        let mut changes = self.db.changes();
-        let deadline = tokio::time::Instant::now() + SEE_LIMIT;
-        while !holds(&self.db.read()) {
-            match tokio::time::timeout_at(deadline, changes.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => return Err(()),
-            }
+/// Waits until the database here is so. Not long.
+async fn see(engine: &Engine, holds: impl Fn(&csv_cluster::db::ClusterDb) -> bool) -> Result<(), ()> {
+    let mut changes = engine.db.changes();
+    let deadline = tokio::time::Instant::now() + SEE_LIMIT;
+    while !holds(&engine.db.read()) {
+        match tokio::time::timeout_at(deadline, changes.changed()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) | Err(_) => return Err(()),
         }
-        Ok(())
     }
+    Ok(())
 }

@@ -32,15 +32,17 @@ mod incoming;
 mod leftovers;
 mod lines;
 pub(crate) mod load;
-mod migrate;
+pub(super) mod migrate;
 mod needs;
 mod others_files;
-mod outside;
+pub(crate) mod outside;
 mod paused;
 pub(crate) mod properties;
 mod release;
 mod spec;
 mod tell;
+
+pub(crate) use outside::end_hosts_of_a_former_life;
 
 use super::Engine;
 use anyhow::{Context, Result};
@@ -58,8 +60,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
-
-pub(crate) use outside::end_hosts_of_a_former_life;
 
 /// Messages to the driver that wait.
 const NEWS: usize = 8192;
@@ -226,10 +226,10 @@ impl Groups {
             .name("groups".to_owned())
             .spawn(move || driver::Driver::new(driven, heard).run())
             .context("cannot start a thread")?;
-        tokio::spawn(engine.clone().tell_groups());
-        tokio::spawn(engine.clone().follow_groups());
-        tokio::spawn(engine.clone().keep_checkpoints());
-        tokio::spawn(engine.clone().watch_load());
+        tokio::spawn(tell::tell_groups(engine.clone()));
+        tokio::spawn(follow_groups(engine.clone()));
+        tokio::spawn(checkpoints::keep_checkpoints(engine.clone()));
+        tokio::spawn(load::watch_load(engine.clone()));
         tokio::spawn(fit::watch(engine.clone()));
         tokio::spawn(agents::watch(engine.clone()));
         clients::watch(engine);
@@ -317,21 +317,14 @@ async fn answered(
     }
 }
 
-impl Engine {
-    /// Carries changes of the database to the driver.
-    async fn follow_groups(self: Arc<Self>) {
-        let mut changes = self.db.changes();
-        loop {
-            self.groups.wake();
-            self.groups.tell.notify_one();
-            if self.is_stopping() || changes.changed().await.is_err() {
-                return;
-            }
+/// Carries changes of the database to the driver.
+async fn follow_groups(engine: Arc<Engine>) {
+    let mut changes = engine.db.changes();
+    loop {
+        engine.groups.wake();
+        engine.groups.tell.notify_one();
+        if engine.is_stopping() || changes.changed().await.is_err() {
+            return;
         }
-    }
-
-    /// Asks the majority something, and waits until its answer is here: everything that was decided before is known then.
-    pub(in crate::engine) async fn catch_up(&self) -> bool {
-        self.comes_back_as(&format!("groups.{}", self.me().0), self.next_mark()).await
     }
 }

@@ -1,7 +1,7 @@
 //! What is asked of groups from outside the driver: by csvctl, and by a csvd that begins a new life.
 
 use super::migrate::GroupRequest;
-use super::properties;
+use super::{migrate, properties};
 use crate::engine::{Engine, unix_ms};
 use anyhow::{Context, Result, anyhow};
 use chrono::{Local, Offset};
@@ -24,84 +24,89 @@ const ASK_LIMIT: Duration = Duration::from_secs(5);
 /// For a host to end everything.
 const END_LIMIT: Duration = Duration::from_secs(15);
 
-impl Engine {
-    /// What the manager of groups sees.
-    pub(crate) fn group_view(&self) -> GroupView {
-        let offset_s = Local::now().offset().fix().local_minus_utc();
-        GroupView {
-            now_unix_ms: self.cluster_ms(),
-            wall_unix_ms: unix_ms(),
-            utc_offset_min: offset_s / 60,
-            me: self.me(),
-            reports: self.all_reports(),
-            quorum_age_ms: Some(self.quorum_age_ms()),
-            alone_ms: self.disk_witness.alone_ms(),
-            led_ms: None,
-        }
+/// What the manager of groups sees.
+pub(crate) fn group_view(engine: &Engine) -> GroupView {
+    let offset_s = Local::now().offset().fix().local_minus_utc();
+    GroupView {
+        now_unix_ms: engine.consensus.cluster_ms(),
+        wall_unix_ms: unix_ms(),
+        utc_offset_min: offset_s / 60,
+        me: engine.me(),
+        reports: engine.detector.all_reports(engine.incarnation.get()),
+        quorum_age_ms: Some(engine.quorum.quorum_age_ms()),
+        alone_ms: engine.disk_witness.alone_ms(),
+        led_ms: None,
     }
+}
 
-    /// See `request::ResourceTypes`.
-    pub(crate) fn resource_types(&self, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
-        let db = self.db.read().clone();
-        properties::describe(&db, kind)
-    }
+/// See `request::ResourceTypes`.
+pub(crate) fn resource_types(engine: &Engine, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
+    let db = engine.db.read().clone();
+    properties::describe(&db, kind)
+}
 
-    /// See `request::BalanceDryRun`.
-    pub(crate) fn balance_dry_run(&self) -> csv_cluster::groups::balance::Balance {
-        balance(&self.db.read(), &self.group_view(), Trigger::DryRun)
-    }
+/// See `request::BalanceDryRun`.
+pub(crate) fn balance_dry_run(engine: &Engine) -> csv_cluster::groups::balance::Balance {
+    balance(&engine.db.read(), &group_view(&engine), Trigger::DryRun)
+}
 
-    /// See `request::Control`.
-    pub(crate) async fn control_resource(
-        self: &Arc<Self>,
-        resource: &str,
-        verb: String,
-        arguments: Value,
-    ) -> Result<Value> {
-        let owner = {
-            let db = self.db.read();
-            let of = db.resources.get(resource);
-            let of = of.with_context(|| {
-                format!("there is no resource \"{resource}\"; see `csvctl resource list`")
-            })?;
-            let group = db.groups.get(&of.group).context("its group no longer exists")?;
-            group.owner.with_context(|| {
-                format!(
-                    "group {} is not on any node; start it with `csvctl group online {}`",
-                    of.group, of.group
-                )
-            })?
-        };
-        let request = GroupRequest::Control { resource: resource.to_owned(), verb, arguments };
-        self.ask_about_groups(owner, request, CONTROL_LIMIT).await.map_err(|why| anyhow!("{resource}: {why}"))
-    }
+/// See `request::Control`.
+pub(crate) async fn control_resource(
+    engine: &Arc<Engine>,
+    resource: &str,
+    verb: String,
+    arguments: Value,
+) -> Result<Value> {
+    let owner = {
+        let db = engine.db.read();
+        let of = db.resources.get(resource);
+        let of =
+            of.with_context(|| format!("there is no resource \"{resource}\"; see `csvctl resource list`"))?;
+        let group = db.groups.get(&of.group).context("its group no longer exists")?;
+        group.owner.with_context(|| {
+            format!("group {} is not on any node; start it with `csvctl group online {}`", of.group, of.group)
+        })?
+    };
+    let request = GroupRequest::Control { resource: resource.to_owned(), verb, arguments };
+    migrate::ask_about_groups(&engine, owner, request, CONTROL_LIMIT)
+        .await
+        .map_err(|why| anyhow!("{resource}: {why}"))
+}
 
-    /// See `request::GiveUpMove`.
-    pub(crate) async fn give_up_move(self: &Arc<Self>, name: String) -> Result<()> {
-        let owner = self.db.read().groups.get(&name).and_then(|group| group.owner);
-        let Some(owner) = owner else { return Ok(()) };
-        self.ask_about_groups(owner, GroupRequest::GiveUp { name }, ASK_LIMIT)
-            .await
-            .map(drop)
-            .map_err(|why| anyhow!(why))
-    }
+/// See `request::GiveUpMove`.
+pub(crate) async fn give_up_move(engine: &Arc<Engine>, name: String) -> Result<()> {
+    let owner = engine.db.read().groups.get(&name).and_then(|group| group.owner);
+    let Some(owner) = owner else { return Ok(()) };
+    migrate::ask_about_groups(&engine, owner, GroupRequest::GiveUp { name }, ASK_LIMIT)
+        .await
+        .map(drop)
+        .map_err(|why| anyhow!(why))
+}
 
-    /// See `request::Line`.
-    pub(crate) async fn use_line(self: &Arc<Self>, node: NodeId, step: LineStep) -> Result<String> {
-        let answer = self
-            .ask_about_groups(node, GroupRequest::Line { step }, 2 * super::lines::STEP_LIMIT + ASK_LIMIT)
-            .await;
-        Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
-    }
+/// See `request::Line`.
+pub(crate) async fn use_line(engine: &Arc<Engine>, node: NodeId, step: LineStep) -> Result<String> {
+    let answer = migrate::ask_about_groups(
+        &engine,
+        node,
+        GroupRequest::Line { step },
+        2 * super::lines::STEP_LIMIT + ASK_LIMIT,
+    )
+    .await;
+    Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
+}
 
-    /// See `request::MoveProgress`.
-    pub(crate) async fn move_progress(self: &Arc<Self>, group: &str) -> Result<Option<MoveProgress>> {
-        let owner = self.db.read().groups.get(group).and_then(|group| group.owner);
-        let Some(owner) = owner else { return Ok(None) };
-        let answer =
-            self.ask_about_groups(owner, GroupRequest::Progress { name: group.to_owned() }, ASK_LIMIT).await;
-        Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
-    }
+/// See `request::MoveProgress`.
+pub(crate) async fn move_progress(engine: &Arc<Engine>, group: &str) -> Result<Option<MoveProgress>> {
+    let owner = engine.db.read().groups.get(group).and_then(|group| group.owner);
+    let Some(owner) = owner else { return Ok(None) };
+    let answer = migrate::ask_about_groups(
+        &engine,
+        owner,
+        GroupRequest::Progress { name: group.to_owned() },
+        ASK_LIMIT,
+    )
+    .await;
+    Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
 }
 
 /// Ends every resource host of this machine's former life, with what it has online. Before a new life begins under another name

@@ -3,6 +3,7 @@
 //! Types of csvfs, systemd units and OCF agents are asked here; what this node does not have, another one may. A type from a
 //! shared library is checked by what the database says of it: a library is loaded into resource hosts only.
 
+use super::migrate;
 use super::migrate::GroupRequest;
 use crate::engine::Engine;
 use anyhow::{Context, Result, bail};
@@ -142,45 +143,36 @@ pub(crate) fn complete_new(db: &ClusterDb, state_dir: &std::path::Path, command:
     }
 }
 
-impl Engine {
-    /// Refuses what a resource's type does not take.
-    pub(crate) async fn check_resource(self: &Arc<Self>, command: &Command) -> Result<()> {
-        let (kind, properties, library) = {
-            let db = self.db.read();
-            let Some((kind, properties)) = to_check(&db, command) else { return Ok(()) };
-            let library = db.types.get(&kind).map(of_library);
-            (kind, properties, library)
-        };
-        if let Some(info) = library {
-            return told(
-                check_properties(&info, &properties).map_or_else(Checked::Wrong, |()| Checked::Good),
-            );
-        }
-        let (kind_here, here) = (kind.clone(), properties.clone());
-        let checked = tokio::task::spawn_blocking(move || check_here(&kind_here, &here)).await;
-        let why = match checked.context("internal error in csvd while validating the properties")? {
-            Checked::NotHere(why) => why,
-            checked @ (Checked::Good | Checked::Wrong(_)) => return told(checked),
-        };
-        let others: Vec<_> = {
-            let db = self.db.read();
-            db.nodes
-                .values()
-                .filter(|node| node.is_up() && node.id != self.me())
-                .map(|node| node.id)
-                .collect()
-        };
-        for node in others {
-            let request =
-                GroupRequest::CheckProperties { kind: kind.clone(), properties: properties.clone() };
-            let answer = self.ask_about_groups(node, request, ASK_LIMIT).await;
-            match answer.ok().and_then(|answer| serde_json::from_value(answer).ok()) {
-                None | Some(Checked::NotHere(_)) => {}
-                Some(checked) => return told(checked),
-            }
-        }
-        bail!("{why}")
+/// Refuses what a resource's type does not take.
+pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> Result<()> {
+    let (kind, properties, library) = {
+        let db = engine.db.read();
+        let Some((kind, properties)) = to_check(&db, command) else { return Ok(()) };
+        let library = db.types.get(&kind).map(of_library);
+        (kind, properties, library)
+    };
+    if let Some(info) = library {
+        return told(check_properties(&info, &properties).map_or_else(Checked::Wrong, |()| Checked::Good));
     }
+    let (kind_here, here) = (kind.clone(), properties.clone());
+    let checked = tokio::task::spawn_blocking(move || check_here(&kind_here, &here)).await;
+    let why = match checked.context("internal error in csvd while validating the properties")? {
+        Checked::NotHere(why) => why,
+        checked @ (Checked::Good | Checked::Wrong(_)) => return told(checked),
+    };
+    let others: Vec<_> = {
+        let db = engine.db.read();
+        db.nodes.values().filter(|node| node.is_up() && node.id != engine.me()).map(|node| node.id).collect()
+    };
+    for node in others {
+        let request = GroupRequest::CheckProperties { kind: kind.clone(), properties: properties.clone() };
+        let answer = migrate::ask_about_groups(&engine, node, request, ASK_LIMIT).await;
+        match answer.ok().and_then(|answer| serde_json::from_value(answer).ok()) {
+            None | Some(Checked::NotHere(_)) => {}
+            Some(checked) => return told(checked),
+        }
+    }
+    bail!("{why}")
 }
 
 fn told(checked: Checked) -> Result<()> {

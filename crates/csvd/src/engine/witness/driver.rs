@@ -14,9 +14,8 @@
 
 use super::effects::Running;
 use super::lun::{WitnessLun, is_witness};
-use crate::engine::Engine;
-use crate::engine::boot_ms;
 use crate::engine::volumes::NOT_SHARED;
+use crate::engine::{Engine, boot_ms};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::Witness as Config;
 use csv_cluster::quorum::VoterId as Voter;
@@ -264,7 +263,7 @@ impl Seat {
             *engine.disk_witness.problem.lock() = None;
             self.last_lost = None;
         }
-        if engine.raft().metrics().has_quorum() {
+        if engine.consensus.raft().metrics().has_quorum() {
             self.useless = None;
         } else if self.useless.get_or_insert_with(Instant::now).elapsed() >= USELESS {
             self.useless = None;
@@ -284,7 +283,7 @@ enum Wants {
 
 /// Should this node try to take the witness?
 fn wants(engine: &Engine) -> Wants {
-    let metrics = engine.raft().metrics();
+    let metrics = engine.consensus.raft().metrics();
     if !engine.db.read().nodes.contains_key(&engine.me()) {
         return Wants::Never;
     }
@@ -338,7 +337,7 @@ fn run(engine: &Arc<Engine>, inbox: &Receiver<Message>) {
 fn note_if_alone(engine: &Engine, seat: Option<&Seat>) {
     let others = Vec::from_iter(engine.db.read().nodes.keys().copied().filter(|node| *node != engine.me()));
     let is_alone = seat.is_some_and(|seat| seat.arbiter.role() != RoleKind::Idle)
-        && !others.into_iter().any(|node| engine.hears(node));
+        && !others.into_iter().any(|node| engine.detector.hears(node));
     let mut since = engine.disk_witness.alone_since.lock();
     *since = is_alone.then(|| since.unwrap_or_else(Instant::now));
 }
@@ -359,7 +358,7 @@ fn choose(engine: &Arc<Engine>, seat: &mut Option<Seat>, look_at: &mut Instant) 
     };
     let Config::Disk { name, lun_id, device } = config else {
         // It goes on until its vote is gone: the others may still need it for that.
-        let member = engine.raft().metrics().nodes.contains_key(&Voter::WITNESS.0);
+        let member = engine.consensus.raft().metrics().nodes.contains_key(&Voter::WITNESS.0);
         if seat.is_some() && !member {
             leave(engine, seat);
         }

@@ -2,11 +2,12 @@
 //! nothing else, holds no volume and is no node of the cluster. Among nodes it has the voter number of the witness.
 //!
 //! How it comes in: `csvctl quorum set --node` names it and makes a token that is good for it only; with that it joins
-//! ([`Engine::admit_witness`]), and the leader adds it as a learner, then as a voter when votes are to be odd. One that has lost
+//! (`admit_witness`), and the leader adds it as a learner, then as a voter when votes are to be odd. One that has lost
 //! its database comes in as a new one, after `csvctl quorum set --no-witness`.
 //!
 //! Failure: when its database fails it says nothing any more; the cluster takes its vote away.
 
+use super::setup;
 use super::voter::WitnessVoter;
 use crate::engine::identity::{self, Identity};
 use crate::engine::lifecycle::{LIMIT, ask_to_join};
@@ -53,69 +54,67 @@ pub(crate) fn address(db: &ClusterDb, port: u16) -> Option<(NodeId, PeerAddr)> {
     Some((WITNESS_NODE, PeerAddr { name: name.clone(), addr, more: Vec::new(), key_sha256 }))
 }
 
-impl Engine {
-    /// The certificate of the witness node that has joined.
-    pub(crate) fn witness_certificate(&self) -> Option<String> {
-        self.db.read().properties.get(CERTIFICATE).cloned()
-    }
+/// The certificate of the witness node that has joined.
+pub(crate) fn witness_certificate(engine: &Engine) -> Option<String> {
+    engine.db.read().properties.get(CERTIFICATE).cloned()
+}
 
-    /// Names a witness node and makes the token with which it joins.
-    pub(crate) async fn name_witness_node(
-        &self,
-        name: String,
-        addr: IpAddr,
-        valid: Duration,
-    ) -> Result<String> {
-        self.no_witness_yet()?;
-        let property = |key: &str, value| Command::Property { key: key.to_owned(), value };
-        self.propose(property(CERTIFICATE, None), LIMIT).await?;
-        self.set_witness(Witness::Node { name, addr }).await?;
-        let text = self.make_token(valid, 1).await?;
-        let sha256 = Token::parse(&text)?.sha256();
-        self.propose(property(TOKEN, Some(sha256)), LIMIT).await?;
-        Ok(text)
-    }
+/// Names a witness node and makes the token with which it joins.
+pub(crate) async fn name_witness_node(
+    engine: &Engine,
+    name: String,
+    addr: IpAddr,
+    valid: Duration,
+) -> Result<String> {
+    setup::no_witness_yet(&engine)?;
+    let property = |key: &str, value| Command::Property { key: key.to_owned(), value };
+    engine.consensus.propose(property(CERTIFICATE, None), LIMIT).await?;
+    setup::set_witness(&engine, Witness::Node { name, addr }).await?;
+    let text = engine.make_token(valid, 1).await?;
+    let sha256 = Token::parse(&text)?.sha256();
+    engine.consensus.propose(property(TOKEN, Some(sha256)), LIMIT).await?;
+    Ok(text)
+}
 
-    /// Is it the witness node that shows this token?
-    pub(crate) fn is_witness_token(&self, sha256: &str) -> bool {
-        self.db.read().properties.get(TOKEN).is_some_and(|token| token == sha256)
-    }
+/// Is it the witness node that shows this token?
+pub(crate) fn is_witness_token(engine: &Engine, sha256: &str) -> bool {
+    engine.db.read().properties.get(TOKEN).is_some_and(|token| token == sha256)
+}
 
-    /// The witness node wants to join.
-    pub(crate) async fn admit_witness(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
-        let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
-        let request = &joining.request;
+/// The witness node wants to join.
+pub(crate) async fn admit_witness(engine: &Engine, joining: Joining) -> Result<JoinGrant, Refusal> {
+    let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
+    let request = &joining.request;
+    {
+        let db = engine.db.read();
+        let good = db.tokens.get(&joining.token_sha256);
+        if good
+            .is_none_or(|token| token.uses_left == 0 || token.expires_unix_ms < engine.consensus.cluster_ms())
         {
-            let db = self.db.read();
-            let good = db.tokens.get(&joining.token_sha256);
-            if good.is_none_or(|token| token.uses_left == 0 || token.expires_unix_ms < self.cluster_ms()) {
-                return Err(failed(
-                    "the witness node's token has already been used or is out of date".into(),
-                ));
-            }
-            match &db.quorum.witness {
-                Witness::Node { name, addr } if *name == request.name && *addr == request.addr => {}
-                other @ (Witness::None | Witness::Disk { .. } | Witness::Node { .. }) => {
-                    return Err(failed(format!(
-                        "the token is for the {other}, not for {} ({})",
-                        request.name, request.addr
-                    )));
-                }
-            }
-            csv_net::join::check_clocks(request.now_unix_ms, unix_ms(), db.settings.clock_skew_max_ms)
-                .map_err(failed)?;
+            return Err(failed("the witness node's token has already been used or is out of date".into()));
         }
-        let sha256 = request.key_sha256.clone();
-        // The token first: whoever comes second finds it used up.
-        for command in [
-            Command::TokenRevoke { sha256: joining.token_sha256.clone() },
-            Command::Property { key: TOKEN.to_owned(), value: None },
-            Command::Property { key: CERTIFICATE.to_owned(), value: Some(sha256) },
-        ] {
-            self.propose(command, LIMIT).await.map_err(|error| failed(error.to_string()))?;
+        match &db.quorum.witness {
+            Witness::Node { name, addr } if *name == request.name && *addr == request.addr => {}
+            other @ (Witness::None | Witness::Disk { .. } | Witness::Node { .. }) => {
+                return Err(failed(format!(
+                    "the token is for the {other}, not for {} ({})",
+                    request.name, request.addr
+                )));
+            }
         }
-        Ok(self.grant(WITNESS_NODE))
+        csv_net::join::check_clocks(request.now_unix_ms, unix_ms(), db.settings.clock_skew_max_ms)
+            .map_err(failed)?;
     }
+    let sha256 = request.key_sha256.clone();
+    // The token first: whoever comes second finds it used up.
+    for command in [
+        Command::TokenRevoke { sha256: joining.token_sha256.clone() },
+        Command::Property { key: TOKEN.to_owned(), value: None },
+        Command::Property { key: CERTIFICATE.to_owned(), value: Some(sha256) },
+    ] {
+        engine.consensus.propose(command, LIMIT).await.map_err(|error| failed(error.to_string()))?;
+    }
+    Ok(engine.grant(WITNESS_NODE))
 }
 
 /// The running witness node.

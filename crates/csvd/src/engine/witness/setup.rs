@@ -1,16 +1,15 @@
 //! Making a disk witness, and changing which witness there is.
 //!
 //! A new witness has the voter number of the one before and an empty database, so it may come in only when the former one is no
-//! member any more: otherwise one voter could vote twice. The leader sees to that ([`Engine::give`]), and the database
+//! member any more: otherwise one voter could vote twice. The leader sees to that (`give`), and the database
 //! refuses to go from one witness to another directly.
 
 use super::driver::find;
 use super::lun::{Region, key_of, voter};
 use crate::engine::Engine;
-use crate::engine::propose::Failed;
+use crate::engine::consensus::Failed;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, NodeState, Witness};
-use csv_cluster::quorum::VoterId as Voter;
 use csv_host::check::NodeRequest;
 use csv_host::lun_use::LunUse;
 use csv_lun::reservation::Reservations;
@@ -27,107 +26,89 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// For another node to look for the LUN.
 const LOOK_LIMIT: Duration = Duration::from_secs(10);
 
-impl Engine {
-    /// Makes a disk witness on a device of this node and gives it to the cluster. Returns which nodes cannot see it, in words.
-    pub(crate) async fn make_disk_witness(
-        self: &Arc<Self>,
-        device: PathBuf,
-        name: String,
-        force: bool,
-    ) -> Result<Vec<String>> {
-        self.no_witness_yet()?;
-        let header = WitnessHeader {
-            witness_id: Uuid::new_v4(),
-            cluster_id: self.identity.cluster_id,
-            name: name.clone(),
-            created_unix_s: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs()),
-        };
-        let (made, key) = (header.clone(), key_of(self.identity.cluster_id, self.me()));
-        if !self.catch_up().await {
-            bail!(
-                "cannot tell whether the cluster uses {}, because no quorum has answered; nothing was changed. Check \
+/// Makes a disk witness on a device of this node and gives it to the cluster. Returns which nodes cannot see it, in words.
+pub(crate) async fn make_disk_witness(
+    engine: &Arc<Engine>,
+    device: PathBuf,
+    name: String,
+    force: bool,
+) -> Result<Vec<String>> {
+    no_witness_yet(&engine)?;
+    let header = WitnessHeader {
+        witness_id: Uuid::new_v4(),
+        cluster_id: engine.identity.cluster_id,
+        name: name.clone(),
+        created_unix_s: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs()),
+    };
+    let (made, key) = (header.clone(), key_of(engine.identity.cluster_id, engine.me()));
+    if !engine.consensus.catch_up().await {
+        bail!(
+            "cannot tell whether the cluster uses {}, because no quorum has answered; nothing was changed. Check \
                  `csvctl cluster status`, and repeat the command",
-                device.display()
-            );
+            device.display()
+        );
+    }
+    let (db, config, at) = (engine.db.clone(), engine.config.clone(), device.clone());
+    let create = move || {
+        let db = db.read().clone(); if let Some(used) = LunUse::of(&config, &db, &at) {
+            bail!(used.refusal(&at));
         }
-        let (engine, at) = (self.clone(), device.clone());
-        let create = move || {
-            let db = engine.db.read().clone();
-            if let Some(used) = LunUse::of(&engine.config, &db, &at) {
-                bail!(used.refusal(&at));
-            }
-            format(&at, &made, key, force)
-        };
-        tokio::task::spawn_blocking(create).await.context("creating the witness was interrupted")??;
-        let warnings = self.who_cannot_see(&name, header.witness_id, &device).await;
-        let witness = Witness::Disk { name, lun_id: header.witness_id, device: device.display().to_string() };
-        self.set_witness(witness).await?;
-        Ok(warnings)
-    }
+        format(&at, &made, key, force)
+    };
+    tokio::task::spawn_blocking(create).await.context("creating the witness was interrupted")??;
+    let warnings = who_cannot_see(&engine, &name, header.witness_id, &device).await;
+    let witness = Witness::Disk { name, lun_id: header.witness_id, device: device.display().to_string() };
+    set_witness(&engine, witness).await?;
+    Ok(warnings)
+}
 
-    pub(crate) fn no_witness_yet(&self) -> Result<()> {
-        let witness = self.db.read().quorum.witness.clone();
-        if witness != Witness::None {
-            bail!(
-                "the cluster already has the {witness}; remove it first with `csvctl quorum set --no-witness`"
-            );
+pub(crate) fn no_witness_yet(engine: &Engine) -> Result<()> {
+    let witness = engine.db.read().quorum.witness.clone();
+    if witness != Witness::None {
+        bail!("the cluster already has the {witness}; remove it first with `csvctl quorum set --no-witness`");
+    }
+    Ok(())
+}
+
+/// Puts another witness into the database.
+pub(crate) async fn set_witness(engine: &Engine, witness: Witness) -> Result<(), Failed> {
+    let mut config = engine.db.read().quorum.clone();
+    config.witness = witness;
+    engine.consensus.propose(Command::QuorumSet { config }, LIMIT).await.map(drop)
+}
+
+/// Can this node find a disk witness? Why not, if not.
+pub(crate) fn sees_witness(engine: &Engine, name: &str, id: Uuid, device: &Path) -> Option<String> {
+    find(&engine.config, name, id, device).err().map(|error| format!("{error:#}"))
+}
+
+async fn who_cannot_see(engine: &Engine, name: &str, id: Uuid, device: &Path) -> Vec<String> {
+    let others: Vec<(NodeId, String, NodeState)> = {
+        let db = engine.db.read();
+        let nodes = db.nodes.values().filter(|node| node.id != engine.me());
+        nodes.map(|node| (node.id, node.name.clone(), node.state)).collect()
+    };
+    let mut warnings: Vec<String> = sees_witness(&engine, name, id, device)
+        .map(|why| format!("{}: {why}", engine.identity.name))
+        .into_iter()
+        .collect();
+    let request = NodeRequest::SeesWitness { name: name.to_owned(), id, device: device.to_owned() };
+    let json = serde_json::to_vec(&request).unwrap_or_default();
+    for (node, called, state) in others {
+        if !matches!(state, NodeState::Up | NodeState::Isolated) {
+            warnings.push(format!("{called} is not up and was not queried"));
+            continue;
         }
-        Ok(())
-    }
-
-    /// Puts another witness into the database.
-    pub(crate) async fn set_witness(&self, witness: Witness) -> Result<(), Failed> {
-        let mut config = self.db.read().quorum.clone();
-        config.witness = witness;
-        self.propose(Command::QuorumSet { config }, LIMIT).await.map(drop)
-    }
-
-    /// Can this node find a disk witness? Why not, if not.
-    pub(crate) fn sees_witness(&self, name: &str, id: Uuid, device: &Path) -> Option<String> {
-        find(&self.config, name, id, device).err().map(|error| format!("{error:#}"))
-    }
-
-    async fn who_cannot_see(&self, name: &str, id: Uuid, device: &Path) -> Vec<String> {
-        let others: Vec<(NodeId, String, NodeState)> = {
-            let db = self.db.read();
-            let nodes = db.nodes.values().filter(|node| node.id != self.me());
-            nodes.map(|node| (node.id, node.name.clone(), node.state)).collect()
-        };
-        let mut warnings: Vec<String> = self
-            .sees_witness(name, id, device)
-            .map(|why| format!("{}: {why}", self.identity.name))
-            .into_iter()
-            .collect();
-        let request = NodeRequest::SeesWitness { name: name.to_owned(), id, device: device.to_owned() };
-        let json = serde_json::to_vec(&request).unwrap_or_default();
-        for (node, called, state) in others {
-            if !matches!(state, NodeState::Up | NodeState::Isolated) {
-                warnings.push(format!("{called} is not up and was not queried"));
-                continue;
-            }
-            match self.peers().admin(node, json.clone().into(), LOOK_LIMIT).await {
-                Ok(answer) => match serde_json::from_slice::<Option<String>>(&answer) {
-                    Ok(None) => {}
-                    Ok(Some(why)) => warnings.push(format!("{called}: {why}")),
-                    Err(error) => warnings.push(format!("cannot parse the reply from {called}: {error}")),
-                },
-                Err(error) => warnings.push(format!("cannot query {called}: {error}")),
-            }
+        match engine.consensus.peers().admin(node, json.clone().into(), LOOK_LIMIT).await {
+            Ok(answer) => match serde_json::from_slice::<Option<String>>(&answer) {
+                Ok(None) => {}
+                Ok(Some(why)) => warnings.push(format!("{called}: {why}")),
+                Err(error) => warnings.push(format!("cannot parse the reply from {called}: {error}")),
+            },
+            Err(error) => warnings.push(format!("cannot query {called}: {error}")),
         }
-        warnings
     }
-
-    /// May a new witness come in? Only when this leader's own log has no membership with one.
-    pub(crate) fn check_new_witness(&self, command: &Command) -> Result<(), String> {
-        let Command::QuorumSet { config } = command else { return Ok(()) };
-        if config.witness == Witness::None || config.witness == self.db.read().quorum.witness {
-            return Ok(());
-        }
-        if self.raft().metrics().nodes.contains_key(&Voter::WITNESS.0) {
-            return Err("the previous witness is still a member".to_owned());
-        }
-        Ok(())
-    }
+    warnings
 }
 
 /// Everything on the LUN; the header last.

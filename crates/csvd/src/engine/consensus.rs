@@ -4,14 +4,18 @@
 //! one, up to its time limit. An outcome that is not known is reported as such; every command of the engine may be
 //! repeated, because the database refuses what is out of date.
 
-use super::Engine;
-use csv_cluster::db::{Applied, Command, Envelope, Refused, decode_answer, encode_answer};
+use super::identity::Identity;
+use super::machine::Db;
+use super::{boot_ms, unix_ms};
+use csv_cluster::clock::ClusterClock;
+use csv_cluster::db::{Applied, Command, Envelope, Refused, Witness, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;
 use csv_host::check::NodeRequest;
-use csv_net::{CallError, ProposeRefusal, RefusalKind};
-use csv_raft::ProposeError;
+use csv_net::{CallError, Peers, ProposeRefusal, RefusalKind};
+use csv_raft::{Handle, ProposeError};
 use csv_types::NodeId;
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -24,8 +28,6 @@ const TRY_MAX: Duration = Duration::from_secs(3);
 const SEE_MAX: Duration = Duration::from_secs(3);
 /// For a new leader to apply its first entry.
 const SPEAK_MAX: Duration = Duration::from_millis(500);
-/// A read goes on with this node's database after so long.
-const READ_MAX: Duration = Duration::from_millis(1500);
 
 /// Why a command was not carried out, or may not have been.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,18 +51,77 @@ enum Try {
     Elsewhere(Option<u64>, String),
 }
 
-impl Engine {
+/// This node's voter, its connections to the others, and the cluster's clock.
+#[derive(Debug)]
+pub(crate) struct Consensus {
+    me: NodeId,
+    name: String,
+    db: Db,
+    raft: Handle,
+    peers: Peers,
+    /// Locked after the database.
+    pub(super) clock: Mutex<ClusterClock>,
+    /// The last result of [`Consensus::next_mark`].
+    mark: AtomicU64,
+    /// Held while a witness is being set, so that the leader does not add one meanwhile.
+    pub(super) changing_witness: tokio::sync::Mutex<()>,
+}
+
+impl Consensus {
+    pub(super) fn new(identity: &Identity, db: Db, raft: Handle, peers: Peers) -> Consensus {
+        let (me, name, clock) =
+            (identity.node, identity.name.clone(), Mutex::new(ClusterClock::new(unix_ms(), boot_ms())));
+        Consensus {
+            me,
+            name,
+            db,
+            raft,
+            peers,
+            clock,
+            mark: AtomicU64::new(0),
+            changing_witness: Default::default(),
+        }
+    }
+
+    pub(crate) fn raft(&self) -> &Handle {
+        &self.raft
+    }
+
+    pub(crate) fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    /// What time it is in the cluster (Unix ms), see [`csv_cluster::clock`].
+    pub(crate) fn cluster_ms(&self) -> u64 {
+        self.clock.lock().now(boot_ms())
+    }
+
+    /// A number that is greater than all that were given before, in this csvd and in earlier ones.
+    pub(crate) fn next_mark(&self) -> u64 {
+        // A wall clock may have been set back since.
+        let known = self
+            .db
+            .read()
+            .properties
+            .get(&super::agent::mark_key(self.me))
+            .map_or(0, |at| super::agent::mark_of(at));
+        let least = unix_ms().max(known + 1);
+        let next = |mark: u64| Some((mark + 1).max(least));
+        let before = self.mark.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or(least);
+        (before + 1).max(least)
+    }
+
     /// Carries a command out.
     pub(crate) async fn propose(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
         // The leader puts its own time in.
-        let envelope = command.by(self.me(), self.cluster_ms());
+        let envelope = command.by(self.me, self.cluster_ms());
         let deadline = Instant::now() + limit;
         let mut hint = None;
         loop {
             let why = match self.try_once(&envelope, hint.take(), deadline).await {
                 Try::Done(outcome) => return outcome,
                 Try::Elsewhere(leader, why) => {
-                    hint = leader.filter(|leader| *leader != u64::from(self.me().0));
+                    hint = leader.filter(|leader| *leader != u64::from(self.me.0));
                     why
                 }
             };
@@ -76,13 +137,13 @@ impl Engine {
         }
     }
 
-    /// As [`Engine::propose`], for a command that nobody would give again.
+    /// As [`Consensus::propose`], for a command that nobody would give again.
     /// The command is repeated while its outcome is unknown, because the lead may change meanwhile.
     pub(crate) async fn insist(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
         repeat_while_unknown(limit, |left| self.propose(command.clone(), left)).await
     }
 
-    /// As [`Engine::propose`], for an administrator: when this returns, what the command did can be seen here. A node that does not lead
+    /// As [`Consensus::propose`], for an administrator: when this returns, what the command did can be seen here. A node that does not lead
     /// hears of it a moment later than whoever carried it out.
     pub(crate) async fn order(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
         let applied = self.propose(command, limit).await?;
@@ -95,36 +156,10 @@ impl Engine {
     /// The index up to which commands may have been acknowledged. A leader knows it while its lease lasts, and once it has applied
     /// what earlier leaders committed.
     pub(super) async fn acknowledged(&self) -> Result<Option<u64>, String> {
-        let metrics = self.raft().wait_for(SPEAK_MAX, |metrics| metrics.speaks_since_ms().is_some()).await;
-        let applied = metrics
-            .map_err(|_| format!("{} cannot confirm that it is the leader", self.identity.name))?
-            .applied;
+        let metrics = self.raft.wait_for(SPEAK_MAX, |metrics| metrics.speaks_since_ms().is_some()).await;
+        let applied =
+            metrics.map_err(|_| format!("{} cannot confirm that it is the leader", self.name))?.applied;
         Ok(applied.max(Some(self.db.last_command())))
-    }
-
-    /// As [`Engine::see_all`], for a read, which must not wait for an election.
-    pub(crate) async fn see_all_briefly(&self) -> Result<(), String> {
-        let metrics = self.raft().metrics();
-        let is_heard =
-            metrics.leader.and_then(|leader| VoterId(leader).node()).is_some_and(|leader| self.hears(leader));
-        if !is_heard || !metrics.has_quorum() {
-            return Err("the leader is not heard".to_owned());
-        }
-        tokio::time::timeout(READ_MAX, self.see_all(READ_MAX))
-            .await
-            .map_err(|_| "the leader did not reply in time")?
-    }
-
-    /// The progress of the tasks that another node drives.
-    pub(crate) async fn task_progress(
-        &self,
-        node: NodeId,
-    ) -> Result<BTreeMap<String, (String, Option<u8>)>, String> {
-        if self.hears(node) {
-            self.ask_node(node, NodeRequest::Progress, READ_MAX).await
-        } else {
-            Ok(BTreeMap::new())
-        }
     }
 
     /// Waits until the database here has every acknowledged change. Unlike `catch_up` it needs no entry in the log, and relies on
@@ -133,19 +168,19 @@ impl Engine {
     /// # Errors
     /// The leader does not answer, or this node lags behind.
     pub(crate) async fn see_all(&self, limit: Duration) -> Result<(), String> {
-        let leader = self.raft().metrics().leader.ok_or("the cluster has no leader")?;
-        if leader == u64::from(self.me().0) {
+        let leader = self.raft.metrics().leader.ok_or("the cluster has no leader")?;
+        if leader == u64::from(self.me.0) {
             return self.acknowledged().await.map(drop);
         }
         let leader = VoterId(leader).node().ok_or("the witness is temporarily the leader")?;
         let there: Option<u64> = self.ask_node(leader, NodeRequest::Applied, limit).await?;
-        let is_here = self.raft().wait_for(limit, |metrics| metrics.applied >= there).await.is_ok();
+        let is_here = self.raft.wait_for(limit, |metrics| metrics.applied >= there).await.is_ok();
         if is_here { Ok(()) } else { Err("the database of this node lags behind".to_owned()) }
     }
 
     /// Carries a command out by whichever node answers, for one that nobody reaches and that therefore knows of no leader.
     pub(crate) async fn propose_by_any(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
-        let envelope = command.by(self.me(), self.cluster_ms());
+        let envelope = command.by(self.me, self.cluster_ms());
         let deadline = Instant::now() + limit;
         let nodes: Vec<NodeId> = self.db.read().nodes.keys().copied().collect();
         let mut why = "this node has no database yet".to_owned();
@@ -165,9 +200,9 @@ impl Engine {
 
     async fn try_once(&self, envelope: &Envelope, hint: Option<u64>, deadline: Instant) -> Try {
         let limit = deadline.saturating_duration_since(Instant::now()).min(TRY_MAX);
-        let leader = hint.or_else(|| self.raft().metrics().leader);
+        let leader = hint.or_else(|| self.raft.metrics().leader);
         match leader {
-            Some(leader) if leader != u64::from(self.me().0) => {
+            Some(leader) if leader != u64::from(self.me.0) => {
                 let Some(node) = VoterId(leader).node() else {
                     return Try::Elsewhere(None, "the witness is temporarily the leader".to_owned());
                 };
@@ -195,11 +230,11 @@ impl Engine {
         envelope.at_unix_ms = self.cluster_ms();
         let bytes = envelope.encode();
         let Command::QuorumSet { .. } = &envelope.command else {
-            return self.raft().propose(&bytes, limit).await;
+            return self.raft.propose(&bytes, limit).await;
         };
         let _one = self.changing_witness.lock().await;
         self.check_new_witness(&envelope.command).map_err(ProposeError::Rejected)?;
-        self.raft().propose(&bytes, limit).await
+        self.raft.propose(&bytes, limit).await
     }
 
     async fn lead(&self, envelope: Envelope, limit: Duration) -> Try {
@@ -216,7 +251,7 @@ impl Engine {
     }
 
     async fn ask_leader(&self, node: NodeId, envelope: Vec<u8>, limit: Duration) -> Try {
-        match self.peers().propose(node, envelope.into(), limit).await {
+        match self.peers.propose(node, envelope.into(), limit).await {
             Ok(Ok(answer)) => Try::Done(decoded(&answer)),
             Ok(Err(ProposeRefusal::NotLeader { leader })) => {
                 Try::Elsewhere(leader, format!("{node} is no longer the leader"))
@@ -233,6 +268,56 @@ impl Engine {
             Err(error) if error.may_have_happened() => Try::Done(Err(Failed::Unknown(error.to_string()))),
             Err(error) => Try::Elsewhere(None, error.to_string()),
         }
+    }
+
+    pub(crate) async fn comes_back(&self, mark: u64) -> bool {
+        self.comes_back_as(&format!("awake.{}", self.me.0), mark).await
+    }
+
+    /// Has the majority taken that mark in, under that property, and has it come back here, or a later one of this node?
+    pub(crate) async fn comes_back_as(&self, key: &str, mark: u64) -> bool {
+        let key = key.to_owned();
+        let mut changes = self.db.changes();
+        let command = Command::Property { key: key.clone(), value: Some(mark.to_string()) };
+        if self.propose(command, TRY_MAX).await.is_err() {
+            return false;
+        }
+        let is_behind = |value: &String| value.parse::<u64>().is_ok_and(|value| value < mark);
+        let deadline = tokio::time::Instant::now() + TRY_MAX;
+        while self.db.read().properties.get(&key).is_none_or(is_behind) {
+            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Asks the majority something, and waits until its answer is here: everything that was decided before is known then.
+    pub(crate) async fn catch_up(&self) -> bool {
+        self.comes_back_as(&format!("groups.{}", self.me.0), self.next_mark()).await
+    }
+
+    pub(crate) async fn ask_node<T: serde::de::DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: NodeRequest,
+        limit: Duration,
+    ) -> Result<T, String> {
+        let json = serde_json::to_vec(&request).map_err(|error| error.to_string())?.into();
+        let answer = self.peers.admin(node, json, limit).await.map_err(|error| error.to_string())?;
+        serde_json::from_slice(&answer).map_err(|error| format!("cannot parse its reply: {error}"))
+    }
+
+    /// May a new witness come in? Only when this leader's own log has no membership with one.
+    pub(crate) fn check_new_witness(&self, command: &Command) -> Result<(), String> {
+        let Command::QuorumSet { config } = command else { return Ok(()) };
+        if config.witness == Witness::None || config.witness == self.db.read().quorum.witness {
+            return Ok(());
+        }
+        if self.raft.metrics().nodes.contains_key(&VoterId::WITNESS.0) {
+            return Err("the previous witness is still a member".to_owned());
+        }
+        Ok(())
     }
 }
 
@@ -266,6 +351,33 @@ fn decoded(answer: &[u8]) -> Result<Applied, Failed> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_only_voter_gets_the_databases_answer_once_it_leads() {
+        let (dir, key) = (tempfile::tempdir().unwrap(), csv_net::NodeKey::create().unwrap());
+        let (cluster_id, node) = (uuid::Uuid::new_v4(), NodeId(1));
+        let identity =
+            Identity { cluster_id, cluster_name: "c".into(), node, name: "n1".into(), members: Vec::new() };
+        let secrets =
+            csv_net::Secrets::from_pem(&key.certificate(cluster_id, node, "n1").unwrap(), &key.pem).unwrap();
+        let (peers, db) = (Peers::new(secrets.into(), Default::default()), Db::new());
+        let config: csv_types::config::LocalConfig =
+            serde_json::from_value(serde_json::json!({ "state_dir": dir.path() })).unwrap();
+        crate::engine::lifecycle::make_storage(&config, &identity).unwrap();
+        let (witness, own, witness_at) = Default::default();
+        let net =
+            crate::engine::transport::Net { me: 1, node, peers: peers.clone(), witness, own, witness_at };
+        let raft = crate::engine::start_raft(&config, &identity, &db, net.into()).await.unwrap();
+        let (consensus, command) =
+            (Consensus::new(&identity, db, raft, peers), Command::Property { key: "k".into(), value: None });
+        assert!(matches!(consensus.propose(command.clone(), Duration::ZERO).await, Err(Failed::NoLeader(_))));
+        let voter = csv_raft::RaftNode { name: "n1".into(), addr: String::new() };
+        consensus.raft().initialize([(1, voter)].into()).await.unwrap();
+        // The cluster has not been created.
+        assert!(matches!(consensus.insist(command, Duration::from_secs(60)).await, Err(Failed::Refused(_))));
+        assert!(consensus.next_mark() < consensus.next_mark());
+        consensus.raft().shutdown().await;
+    }
     use csv_cluster::db::{CHECKPOINT_BYTES_MAX, PROPERTY_BYTES_MAX};
 
     async fn repeated(outcomes: &[Result<Applied, Failed>]) -> Result<Applied, Failed> {
