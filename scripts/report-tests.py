@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs cargo-nextest, and reports the tests that `csv_skip` has ended as skipped instead of failed.
+"""Runs cargo-nextest, and reports the tests that `csv_test_support` has ended as skipped instead of failed.
 
     report-tests.py REPORT COMMAND...
 

@@ -16,7 +16,7 @@ export CSV_TEST_RESULTS=$PWD/$dir
 # outcome STATUS LOG: the result of a target, and what it has left out.
 outcome() {
     local skips failures
-    # To `cargo test`, a test that csv_skip has ended is a failure.
+    # To `cargo test`, a test that csv_test_support has ended is a failure.
     skips=$(grep -a -A1 "^thread .* panicked at " "$2" | grep -ac '^SKIPPED: ')
     failures=$(awk '/^test result: / { count += $6 } END { print count + 0 }' "$2")
     if grep -qaE '^SKIPPED +host |lab-deps] Error 3$' "$2" && ! grep -qa '^FAILED' "$2"; then

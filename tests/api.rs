@@ -15,7 +15,7 @@ const DEADLINE: Duration = Duration::from_secs(900);
 fn clients() -> PathBuf {
     let dir = Path::new(HERE).join("../target/tools/python/bin");
     if !dir.is_dir() {
-        csv_skip::because("the API's clients are not installed; run scripts/deps.sh long");
+        csv_test_support::because("the API's clients are not installed; run scripts/deps.sh long");
     }
     dir
 }

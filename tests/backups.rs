@@ -168,7 +168,7 @@ fn connect(dir: &Path, labs: [&Lab; 2]) -> Result<()> {
 #[test]
 #[ignore = "needs sshd: make test-backups"]
 fn a_site_fails_over_and_back() -> Result<()> {
-    ["sshd", "socat"].into_iter().for_each(csv_skip::unless_installed);
+    ["sshd", "socat"].into_iter().for_each(csv_test_support::unless_installed);
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let path = format!("{}:{}", dir.path().display(), std::env::var("PATH")?);
     let site = |name| {

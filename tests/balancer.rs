@@ -1,7 +1,7 @@
 //! A load balancer with 32 back ends, of which three are the nodes, under a steady stream of requests from outside the cluster.
 
 use anyhow::{Context as _, ensure};
-use csv_admin::model::{BackendState, Balancer, BalancerBackend};
+use csv_api_client::model::{BackendState, Balancer, BalancerBackend};
 use csv_tests::client::Client;
 use csv_tests::groups::Groups;
 use csv_tests::lab::Lab;

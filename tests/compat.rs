@@ -39,7 +39,7 @@ fn the_surface_of_69eb7c3d_is_kept() -> anyhow::Result<()> {
 
 #[test]
 fn the_stored_data_of_69eb7c3d_opens() -> anyhow::Result<()> {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     run(Command::new("bash")
         .args(["compat/stored.sh", "check", "compat/69eb7c3d.tar.xz"])
         .arg(tools::csvctl()?))

@@ -29,7 +29,7 @@ fn the_console_shows_and_steers_a_lab() -> anyhow::Result<()> {
     let console = Path::new(env!("CARGO_MANIFEST_DIR")).join("../console");
     let playwright = console.join("node_modules/.bin/playwright");
     ensure!(playwright.exists(), "run `npm --prefix console ci && npm --prefix console run build` first");
-    csv_skip::unless_installed("chromium");
+    csv_test_support::unless_installed("chromium");
     let guest = Guest::make()?;
     let setup = Setup::new("console", &["--size", "512M", "--disk", "512M:Volume2"])
         .fs("ext4", "the scenes need a volume without snapshots; they create Volume2 with XFS")

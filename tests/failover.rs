@@ -397,7 +397,7 @@ fn kernel_passes_syncfs() -> anyhow::Result<bool> {
 #[test]
 fn what_syncfs_made_durable_survives_the_power_cut() -> anyhow::Result<()> {
     if !kernel_passes_syncfs()? {
-        csv_skip::because("FUSE passes syncfs on from Linux 6.18");
+        csv_test_support::because("FUSE passes syncfs on from Linux 6.18");
     }
     let reason = "a lab otherwise uses a plain FUSE mount, which ignores syncfs";
     let lab = Lab::start(Setup::new("syncfs", &["--size", "512M"]).env("CSV_LAB_SYNCFS", "1", reason))?;

@@ -61,7 +61,7 @@ impl Drop for Loop {
 
 #[test]
 fn create_refuses_what_would_destroy() -> anyhow::Result<()> {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let dir = tempfile::tempdir_in("/var/tmp")?;
     let image = |name: &str, mib: u64| -> anyhow::Result<std::path::PathBuf> {
         let path = dir.path().join(name);

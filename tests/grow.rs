@@ -97,14 +97,14 @@ fn refused_whole(lab: &Lab, sum: &str) -> anyhow::Result<()> {
 #[test]
 fn ext4_grows() -> anyhow::Result<()> {
     if !rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE) {
-        csv_skip::because("growing a mounted ext4 needs CAP_SYS_RESOURCE");
+        csv_test_support::because("growing a mounted ext4 needs CAP_SYS_RESOURCE");
     }
     grows("ext4", true)
 }
 
 #[test]
 fn a_refused_growth_leaves_ext4_unchanged() -> anyhow::Result<()> {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     // The nodes inherit this thread's limit.
     rustix::thread::remove_capability_from_bounding_set(CapabilitySet::SYS_RESOURCE)?;
     grows("ext4", false)

@@ -32,7 +32,7 @@ fn with_rig(
         Start::Up(rig) => rig,
         Start::Skipped(why) => {
             report("SKIPPED");
-            csv_skip::because(why);
+            csv_test_support::because(why);
         }
     };
     report("four guests up");

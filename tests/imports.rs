@@ -1,7 +1,7 @@
 //! Images of other hypervisors are imported and boot, and one of the guests keeps running through rolling updates.
 
 use anyhow::{Context as _, ensure};
-use csv_admin::model::{Change, DiskImport, ImageFormat, Node, TaskState};
+use csv_api_client::model::{Change, DiskImport, ImageFormat, Node, TaskState};
 use csv_tests::groups::Groups;
 use csv_tests::lab::{Lab, MOUNT};
 use csv_tests::wait;

@@ -136,11 +136,9 @@ fn a_node_that_learns_of_a_removal_late_leaves_the_new_witness_alone() -> Result
     })?;
     let now = lab.registrations()?;
     ensure!(now == held, "the keys of the witness have changed from {held:?} to {now:?}");
-    // Unlike a real LUN, the emulation hides a reserved LUN from other nodes that were once registered (decision 008).
-    let holder = witness_holder(&lab)?;
-    let device = lab.lun_device(holder)?.display().to_string();
+
     let format = format!("csvctl volume create --name New --fs {} --force --lun {device}", lab.fs());
-    let said = lab.sh(holder, &format!("csvctl quorum set --no-witness && {format}"))?;
+    let said = lab.sh("n2", &format!("csvctl quorum set --no-witness && {format}"))?;
     ensure!(!said.contains("not run"), "keys were left on the LUN: {said}");
     lab.finish()
 }

@@ -184,8 +184,8 @@ fn bad_tokens(lab: &Lab) -> anyhow::Result<()> {
     let mut wrong = Token::parse(&good)?;
     wrong.secret = [7; 32];
     join(&wrong.encode()?, &["not known in this cluster"])?;
-    let new = csv_admin::model::NewJoinToken { valid_s: Some(1), uses: None };
-    let csv_admin::model::JoinToken { join_token: stale } =
+    let new = csv_api_client::model::NewJoinToken { valid_s: Some(1), uses: None };
+    let csv_api_client::model::JoinToken { join_token: stale } =
         csv_tests::membership::api(lab, "n1")?.call("POST", "/v1/join-tokens", &new)?;
     let expires = Token::parse(&stale)?.expires_unix_ms;
     wait::until("the token to expire", DEADLINE, || Ok((now_unix_ms()? > expires).then_some(())))?;
@@ -272,7 +272,7 @@ fn evicted_while_away(lab: &Lab) -> anyhow::Result<()> {
 /// Cluster time follows a clock step only later, and is two hours behind here.
 #[test]
 fn a_node_joins_after_the_clocks_were_corrected() -> anyhow::Result<()> {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let library = preload::library()?.display().to_string();
     let lab = Lab::start(Setup::new("clocks", &["--size", "512M"]).env(
         "LD_PRELOAD",

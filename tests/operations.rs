@@ -2,9 +2,9 @@
 //! The scenarios are in `operations/`.
 
 use anyhow::{Context as _, Result, ensure};
-use csv_admin::model::{Task, TaskState};
-use csv_ops::kinds::{ALL, Entry};
-use csv_ops::machine::Rule;
+use csv_api_client::model::{Task, TaskState};
+use csv_tasks::kinds::{ALL, Entry};
+use csv_tasks::machine::Rule;
 use csv_tests::lab::Lab;
 use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{api, kill_csvd, start_csvd, wait_state};
@@ -287,7 +287,7 @@ fn vms_keep_their_identity_and_their_files() -> Result<()> {
     for cpus in 1..=40 {
         writer.apply("PUT", "/v1/vms/web", &serde_json::json!({ "properties": { "cpus": cpus } }))?;
         ensure!(
-            reader.get::<csv_admin::model::Vm>("/v1/vms/web")?.cpus == cpus,
+            reader.get::<csv_api_client::model::Vm>("/v1/vms/web")?.cpus == cpus,
             "n3 has missed an acknowledged edit"
         );
     }

@@ -123,7 +123,7 @@ fn judge(place: &str, text: &str, passed_min: usize) -> anyhow::Result<()> {
 /// The measure itself: all of it passes on a plain ext4, so what fails on a volume is the volume's fault.
 #[test]
 fn plain_ext4() -> anyhow::Result<()> {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let program = tools::installed("pjdfstest")?;
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("pjdfstest.toml");

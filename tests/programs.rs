@@ -205,7 +205,7 @@ fn programs_find_a_file_system() -> anyhow::Result<()> {
 fn postgresql_survives_a_power_cut() -> anyhow::Result<()> {
     let mut versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     if !versions.any(|version| version.path().join("bin/initdb").exists()) {
-        csv_skip::because("Debian's package postgresql is not installed");
+        csv_test_support::because("Debian's package postgresql is not installed");
     }
     let lab = Lab::up("postgres")?;
     database_survives(&lab)?;

@@ -149,7 +149,7 @@ const DISK_HOLDS: Duration = Duration::from_secs(12);
 /// is, and nothing on it ends.
 #[test]
 fn a_slow_system_disk_ends_nothing() -> anyhow::Result<()> {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let library = preload::library()?.display().to_string();
     let lab = Lab::start(setup("rdisk").env("LD_PRELOAD", &library, "the test stalls system disks"))?;
     let groups = Groups::of(&lab, "n1");
@@ -577,7 +577,7 @@ fn two_hundred_resources_cost_little() -> anyhow::Result<()> {
         let group = format!("g{group}");
         groups.add(&group, &["--preferred", node])?;
         for number in 0..COUNT / 10 {
-            let spec = csv_admin::model::ResourceSpec {
+            let spec = csv_api_client::model::ResourceSpec {
                 kind: Some("GenericApplication".to_owned()),
                 group: Some(group.clone()),
                 properties: [("command".to_owned(), Some("sleep 100000".to_owned()))].into(),
@@ -679,7 +679,7 @@ fn refused(lab: &Lab) -> anyhow::Result<()> {
     };
     let no = |command: (&str, String, serde_json::Value), words: &[&str]| -> anyhow::Result<()> {
         let error = send(&command).err().with_context(|| format!("taken: {command:?}"))?;
-        let error = error.downcast::<csv_admin::model::Problem>()?.detail;
+        let error = error.downcast::<csv_api_client::model::Problem>()?.detail;
         let text = format!("{error:#}").to_lowercase();
         for word in words {
             ensure!(text.contains(&word.to_lowercase()), "{command:?}: \"{text}\" does not say \"{word}\"");

@@ -157,6 +157,7 @@ fn a_size_lost_in_a_partition_is_reported_after_a_move() -> Result<()> {
     lab.ctl("n2", &["volume", "move", VOLUME, "--to", "n3"])?;
     lab.lab("heal", &[])?;
     writer.await_write()?;
-    writer.check_kept_or_reported()?;
+    let (synced, size) = writer.sync()?;
+    ensure!(synced == Some(Reply::Failed { errno: libc::EIO }), "fsync returned {synced:?} at {size} bytes");
     lab.finish()
 }

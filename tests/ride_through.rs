@@ -282,7 +282,7 @@ fn a_guest_is_paused_while_its_disk_move_waits_for_the_volume() -> Result<()> {
 
 #[test]
 fn a_guest_that_was_replaced_never_writes_again() -> Result<()> {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let lab = Lab::start(Setup::new("stale", THREE_NODES).with_early_failover())?;
     let (managed, replaced) =
         (Recorder::start(&lab, "n1", BuiltIn, Thin)?, Recorder::start(&lab, "n1", Unmanaged, Thin)?);

@@ -409,8 +409,14 @@ fn open_uncached(lab: &Lab, node: &str) -> anyhow::Result<NodeAgent> {
     Ok(program)
 }
 
-/// Starts `op` while the array fails. The array returns before the coordinator gives up its path.
-fn call_in_brief_outage(lab: &Lab, program: &mut NodeAgent, op: &Op, expected: &Reply) -> anyhow::Result<()> {
+/// Starts `op` while the array fails. The array returns before the coordinator gives up its path. Returns whether the call
+/// reached the coordinator's file system during the outage.
+fn call_in_brief_outage(
+    lab: &Lab,
+    program: &mut NodeAgent,
+    op: &Op,
+    expected: &Reply,
+) -> anyhow::Result<bool> {
     const OUTAGE: Duration = Duration::from_millis(200);
     let before = volume(lab)?;
     lab.lab("array", &["fail"])?;
@@ -419,10 +425,18 @@ fn call_in_brief_outage(lab: &Lab, program: &mut NodeAgent, op: &Op, expected: &
     lab.lab("array", &["heal"])?;
     let reply = program.answer(DEADLINE)?.with_context(|| format!("{op:?} hangs"))?;
     ensure!(reply == *expected, "{op:?}: {}", reply.brief());
-    if volume(lab)?.epoch == before.epoch {
-        println!("SKIPPED: {op:?} did not reach the coordinator's file system during the outage");
+    Ok(volume(lab)?.epoch != before.epoch)
+}
+
+/// Repeats an attempt that has missed the outage.
+fn until_hit(mut attempt: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    const ATTEMPTS_MAX: u32 = 20;
+    for _ in 0..ATTEMPTS_MAX {
+        if attempt()? {
+            return Ok(());
+        }
     }
-    Ok(())
+    anyhow::bail!("none of {ATTEMPTS_MAX} calls reached the coordinator's file system during an outage")
 }
 
 /// A flush that failed for lack of a path has left the data in the array's cache.
@@ -431,13 +445,15 @@ fn a_brief_outage_fails_no_flush_on_the_coordinator() -> anyhow::Result<()> {
     const LEN: u64 = 1 << 20;
     let lab = Lab::up_with("brief", &["--size", "512M", "--all-paths", "--array"])?;
     let owner = lab.owner("n1")?;
-    let mut program = open_uncached(&lab, &owner)?;
-    program.expect(&Op::Write { slot: 0, offset: 0, len: LEN, seed: 1 }, &Reply::Count { count: LEN })?;
-    let sum = || lab.sh(&owner, &format!("dd if={MOUNT}/file bs=1M iflag=direct status=none | b3sum"));
-    let written = sum()?;
-    call_in_brief_outage(&lab, &mut program, &Op::Sync { slot: 0 }, &Reply::Done)?;
-    ensure!(sum()? == written, "the file changed");
-    program.stop()?;
+    until_hit(|| {
+        let mut program = open_uncached(&lab, &owner)?;
+        program.expect(&Op::Write { slot: 0, offset: 0, len: LEN, seed: 1 }, &Reply::Count { count: LEN })?;
+        let sum = || lab.sh(&owner, &format!("dd if={MOUNT}/file bs=1M iflag=direct status=none | b3sum"));
+        let written = sum()?;
+        let is_hit = call_in_brief_outage(&lab, &mut program, &Op::Sync { slot: 0 }, &Reply::Done)?;
+        ensure!(sum()? == written, "the file changed");
+        program.stop().map(|()| is_hit)
+    })?;
     lab.finish()
 }
 
@@ -446,13 +462,16 @@ fn a_brief_outage_fails_no_flush_on_the_coordinator() -> anyhow::Result<()> {
 fn a_brief_outage_fails_no_call_of_a_data_server() -> anyhow::Result<()> {
     const LEN: u64 = 512;
     let lab = Lab::up_with("brief", &["--size", "512M", "--all-paths", "--array"])?;
-    let mut program = open_uncached(&lab, "n1")?;
-    let write = Op::Write { slot: 0, offset: 0, len: LEN, seed: 1 };
-    call_in_brief_outage(&lab, &mut program, &write, &Reply::Count { count: LEN })?;
-    program.expect(&Op::Sync { slot: 0 }, &Reply::Done)?;
-    program.stop()?;
-    let written = lab.sh("n3", &format!("head -c {LEN} {MOUNT}/file | tr -d '\\0' | wc -c"))?;
-    ensure!(written.trim() != "0", "the write was lost");
+    until_hit(|| {
+        let mut program = open_uncached(&lab, "n1")?;
+        let write = Op::Write { slot: 0, offset: 0, len: LEN, seed: 1 };
+        let is_hit = call_in_brief_outage(&lab, &mut program, &write, &Reply::Count { count: LEN })?;
+        program.expect(&Op::Sync { slot: 0 }, &Reply::Done)?;
+        program.stop()?;
+        let written = lab.sh("n3", &format!("head -c {LEN} {MOUNT}/file | tr -d '\\0' | wc -c"))?;
+        ensure!(written.trim() != "0", "the write was lost");
+        Ok(is_hit)
+    })?;
     lab.finish()
 }
 

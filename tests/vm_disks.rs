@@ -1,7 +1,7 @@
 //! Changes and moves of a built-in VM's disks, under a guest that keeps a journal.
 
 use anyhow::{Context as _, ensure};
-use csv_admin::model::VmStats;
+use csv_api_client::model::VmStats;
 use csv_tests::groups::Groups;
 use csv_tests::interrupted_move::{Disk, Fault, STEPS};
 use csv_tests::lab::{Lab, MOUNT};

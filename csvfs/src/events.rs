@@ -1,9 +1,9 @@
 //! Events of this volume on this node: what was decided or seen in the background, and why.
 //!
 //! Kept in a bounded ring for `csvctl events`, appended to `<state_dir>/<volume>.events.jsonl`, and traced. A full,
-//! broken or slow disk loses the file copy, never the operation that reported ([`csv_events`]).
+//! broken or slow disk loses the file copy, never the operation that reported ([`csv_sys::events`]).
 
-use csv_events::EventFile;
+use csv_sys::events::EventFile;
 use csv_types::NodeId;
 use csv_types::admin::Event;
 use parking_lot::{Condvar, Mutex};

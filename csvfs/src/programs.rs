@@ -1,12 +1,11 @@
 //! Programs of this node and the files that they have open, by /proc. Nothing here asks the mounted volume, which may be
 //! waiting for whoever asks: links and `fdinfo` are answered without it.
 
-use procfs::FromRead;
+use csv_sys::proc::Process;
 use procfs::process::Stat;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// A process is looked for among its starters no further up than this.
 const STARTERS_MAX: usize = 64;
@@ -22,18 +21,10 @@ pub(crate) struct OpenBy {
 /// Files below a directory that programs have open, by inode number.
 pub(crate) fn open_files(below: &Path) -> BTreeMap<u64, Vec<OpenBy>> {
     let mut files: BTreeMap<u64, Vec<OpenBy>> = BTreeMap::new();
-    for pid in entries(Path::new("/proc")).filter_map(|name| name.parse().ok()) {
-        let process = PathBuf::from(format!("/proc/{pid}"));
-        for number in entries(&process.join("fd")) {
-            let Ok(path) = fs::read_link(process.join("fd").join(&number)) else { continue };
-            if !path.starts_with(below) {
-                continue;
-            }
-            let info = fs::read_to_string(process.join("fdinfo").join(&number)).unwrap_or_default();
-            if let Some(ino) = field(&info, "ino:") {
-                let by = OpenBy { pid, path: path.to_string_lossy().into_owned() };
-                files.entry(ino).or_default().push(by);
-            }
+    for open in Process::all().flat_map(Process::descriptors).filter(|open| open.target.starts_with(below)) {
+        if let Some(ino) = open.inode() {
+            let by = OpenBy { pid: open.process.0, path: open.target.to_string_lossy().into_owned() };
+            files.entry(ino).or_default().push(by);
         }
     }
     files
@@ -41,18 +32,18 @@ pub(crate) fn open_files(below: &Path) -> BTreeMap<u64, Vec<OpenBy>> {
 
 /// What a process is called; empty when it has ended.
 pub(crate) fn name(pid: u32) -> String {
-    fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim_end().to_owned()
+    Process(pid).name()
 }
 
 /// True if a thread runs QEMU or one of its tools. Thread names do not tell, because QEMU changes them.
 pub(crate) fn is_qemu(thread: u32) -> bool {
-    let program = fs::read_link(format!("/proc/{thread}/exe")).unwrap_or_default();
+    let program = Process(thread).link("exe").unwrap_or_default();
     program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"qemu-"))
 }
 
 /// True if the files that this thread opens for reading and writing are images for a guest or a loop device.
 pub(crate) fn opens_guest_disks(thread: u32) -> bool {
-    let program = fs::read_link(format!("/proc/{thread}/exe")).unwrap_or_default();
+    let program = Process(thread).link("exe").unwrap_or_default();
     let name = program.file_name().unwrap_or_default().to_string_lossy();
     name.starts_with("qemu-")
         || ["csv-rhs", "losetup", "mount"].contains(&name.trim_end_matches(" (deleted)"))
@@ -67,37 +58,34 @@ pub(crate) fn is_loop_worker(thread: u32) -> bool {
 pub(crate) fn with_starters(thread: u32) -> impl Iterator<Item = u32> {
     let mut next = Some(thread);
     std::iter::from_fn(move || {
-        let status = fs::read_to_string(format!("/proc/{}/status", next?)).ok()?;
-        next = field(&status, "PPid:").filter(|parent| *parent > 1);
-        field(&status, "Tgid:")
+        let process = Process(next?);
+        next = process.status("PPid").filter(|parent| *parent > 1);
+        process.status("Tgid")
     })
     .take(STARTERS_MAX)
 }
 
 /// Is this one of the kernel's own threads? They say so since Linux 6.4.
 pub(crate) fn is_of_kernel(thread: u32) -> bool {
-    fs::read_to_string(format!("/proc/{thread}/status"))
-        .is_ok_and(|status| field(&status, "Kthread:") == Some(1))
+    Process(thread).status("Kthread") == Some(1)
 }
 
 /// Is `gid` among the supplementary groups of a thread? False for a thread that csvfs cannot see.
 pub(crate) fn is_in_group(thread: u32, gid: u32) -> bool {
-    let status = fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
-    let groups: String = field(&status, "Groups:").unwrap_or_default();
+    let groups: String = Process(thread).status("Groups").unwrap_or_default();
     groups.split_whitespace().any(|group| group.parse() == Ok(gid))
 }
 
 /// Are all threads of a process being killed?
 pub(crate) fn is_ending(pid: u32) -> bool {
-    let threads: Vec<u32> =
-        entries(Path::new(&format!("/proc/{pid}/task"))).filter_map(|name| name.parse().ok()).collect();
+    let threads: Vec<u32> = Process(pid).threads().map(|thread| thread.0).collect();
     !threads.is_empty() && threads.into_iter().all(is_dying)
 }
 
 /// Is this thread, named as csvfs sees it, being killed? All threads of a process that ends have SIGKILL pending, whatever the signal was
 /// that ended it, and take it before they close their files.
 pub(crate) fn is_dying(thread: u32) -> bool {
-    Stat::from_file(format!("/proc/{thread}/stat")).is_ok_and(|stat| ends(&stat))
+    Process(thread).stat().is_some_and(|stat| ends(&stat))
 }
 
 fn ends(stat: &Stat) -> bool {
@@ -107,17 +95,11 @@ fn ends(stat: &Stat) -> bool {
     stat.flags & EXITING != 0 || stat.signal & KILL != 0
 }
 
-fn entries(dir: &Path) -> impl Iterator<Item = String> {
-    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
-}
-
-fn field<T: std::str::FromStr>(text: &str, key: &str) -> Option<T> {
-    text.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use procfs::FromRead;
+    use std::fs;
 
     #[test]
     fn this_process_is_found_by_what_it_has_open_and_by_its_threads() {

@@ -3,7 +3,7 @@
 use crate::lab::Lab;
 use crate::{membership, wait};
 use anyhow::{Context as _, bail, ensure};
-use csv_admin::model::{Candidate, Control, Output};
+use csv_api_client::model::{Candidate, Control, Output};
 use csv_cluster::db::{
     ClusterDb, FileHead, Group, GroupState, MoveKind, NewResource, Resource, ResourcePolicy, ResourceState,
 };
@@ -53,7 +53,7 @@ impl<'a> Groups<'a> {
     }
 
     /// The node's API.
-    pub fn api(&self) -> anyhow::Result<csv_admin::rest::Client> {
+    pub fn api(&self) -> anyhow::Result<csv_api_client::rest::Client> {
         membership::api(self.lab, self.node)
     }
 

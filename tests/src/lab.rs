@@ -102,7 +102,7 @@ impl Lab {
     /// See [`Lab::up`].
     pub fn start(setup: Setup) -> anyhow::Result<Lab> {
         let (Setup { suite, fs, .. }, args) = (&setup, setup.args()?);
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let turn = take_turn()?;
         // `cargo test` runs its tests as threads of one process.
         let thread = rustix::thread::gettid().as_raw_nonzero().get();

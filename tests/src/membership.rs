@@ -243,7 +243,7 @@ impl Drop for Small {
 }
 
 /// The API on a node's socket.
-pub fn api(lab: &Lab, node: &str) -> anyhow::Result<csv_admin::rest::Client> {
+pub fn api(lab: &Lab, node: &str) -> anyhow::Result<csv_api_client::rest::Client> {
     let pid = std::fs::read_to_string(lab.dir().join(node).join("holder.pid"))?;
-    Ok(csv_admin::rest::Client::local(format!("/proc/{}/root/run/csv", pid.trim()).as_ref()))
+    Ok(csv_api_client::rest::Client::local(format!("/proc/{}/root/run/csv", pid.trim()).as_ref()))
 }

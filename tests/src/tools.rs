@@ -55,7 +55,7 @@ pub fn beside(name: &str) -> anyhow::Result<PathBuf> {
 pub fn installed(name: &str) -> anyhow::Result<PathBuf> {
     let program = target_dir()?.join("tools/bin").join(name);
     if !program.is_file() {
-        csv_skip::because(format!("{name} is not in target/tools; run the test through make"));
+        csv_test_support::because(format!("{name} is not in target/tools; run the test through make"));
     }
     Ok(program)
 }

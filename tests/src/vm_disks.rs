@@ -5,7 +5,7 @@ use crate::lab::{Lab, MOUNT};
 use crate::vmguest::Machine;
 use crate::wait;
 use anyhow::{Context as _, ensure};
-use csv_admin::model::{Lun, VmDisk};
+use csv_api_client::model::{Lun, VmDisk};
 use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(120);

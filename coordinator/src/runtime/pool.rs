@@ -33,7 +33,7 @@ pub(crate) struct Pool {
 
 #[derive(Debug)]
 struct Shared {
-    threads: csv_pool::Pool<Ready>,
+    threads: csv_sys::pool::Pool<Ready>,
     timers: Mutex<Timers>,
     timer_changed: Condvar,
     /// Tasks that wait, or did. What they wait for may belong to what they keep alive, and then nothing but
@@ -62,7 +62,7 @@ impl Waiting {
 /// A task that is to be polled.
 struct Ready(Arc<Task>);
 
-impl csv_pool::Job for Ready {
+impl csv_sys::pool::Job for Ready {
     fn prepare_thread() {
         if let Err(errno) = backing::prepare_thread() {
             // Creating calls prepare again and report the error to their caller.
@@ -242,7 +242,7 @@ impl Pool {
     /// When not even the timer's thread can be started.
     pub(crate) fn new(name: &str, threads_max: usize) -> std::io::Result<Pool> {
         let shared = Arc::new(Shared {
-            threads: csv_pool::Pool::new(name, threads_max.max(THREAD_LIMIT_MIN)),
+            threads: csv_sys::pool::Pool::new(name, threads_max.max(THREAD_LIMIT_MIN)),
             timers: Mutex::default(),
             timer_changed: Condvar::new(),
             waiting: Mutex::default(),

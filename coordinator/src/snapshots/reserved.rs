@@ -154,7 +154,7 @@ impl Store<'_> {
         // The record describes the files as they are on the LUN.
         self.0.commit()?;
         let path = self.directory().join(task.to_string());
-        csv_replace::durably(&path, bytes, csv_replace::PRIVATE).map_err(errno)?;
+        csv_sys::replace::durably(&path, bytes, csv_sys::replace::PRIVATE).map_err(errno)?;
         self.0.commit()
     }
 

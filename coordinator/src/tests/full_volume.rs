@@ -20,7 +20,7 @@ pub(super) fn fill(rig: &Rig, filler: FileId) {
 
 fn with_parent_pointers(test: impl Fn(&mut Rig)) {
     on_unmounted(FsKind::Xfs, |rig| match rig.set_xfs_features(EXCHANGE_AND_PARENT) {
-        Err(error @ MountError::KernelTooOld { .. }) => csv_skip::because(error),
+        Err(error @ MountError::KernelTooOld { .. }) => csv_test_support::because(error),
         mounted => {
             mounted.unwrap();
             rig.start();

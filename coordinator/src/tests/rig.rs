@@ -87,7 +87,7 @@ pub(crate) fn on(kind: FsKind, test: impl Fn(&mut Rig)) {
 }
 
 pub(crate) fn on_unmounted(kind: FsKind, test: impl Fn(&mut Rig)) {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     test(&mut Rig::new(kind));
 }
 

@@ -3,8 +3,8 @@
 use crate::api::Api;
 use crate::args::secret;
 use crate::output;
-use csv_admin::model::{Cluster, Mail, Notifications};
-use csv_admin::text::word;
+use csv_api_client::model::{Cluster, Mail, Notifications};
+use csv_api_client::text::word;
 use csv_types::input::Unit;
 use serde_json::json;
 

@@ -2,9 +2,9 @@
 
 use crate::output::{self, Bar, columns};
 use anyhow::{Context, Result, ensure};
-use csv_admin::model::{Change, Task, TaskState};
-use csv_admin::rest::{Client, segment};
-use csv_admin::text::word;
+use csv_api_client::model::{Change, Task, TaskState};
+use csv_api_client::rest::{Client, segment};
+use csv_api_client::text::word;
 use csv_types::config::LocalConfig;
 use serde::Serialize;
 use serde_json::json;

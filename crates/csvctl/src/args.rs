@@ -3,8 +3,8 @@
 use anyhow::Context as _;
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-pub(crate) use csv_admin::text::key_value;
-use csv_host::is_secret;
+pub(crate) use csv_api_client::text::key_value;
+use csv_node_tools::is_secret;
 use csv_types::input;
 pub(crate) use csv_types::input::{duration_ms, duration_text};
 use std::collections::BTreeMap;

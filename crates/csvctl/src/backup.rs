@@ -4,7 +4,7 @@ use crate::api::{Api, path};
 use crate::output::{dash, either, since, size};
 use crate::snapshot::query;
 use anyhow::Result;
-use csv_admin::model::{
+use csv_api_client::model::{
     BackupHold, BackupPruning, BackupVerification, BatchOutcome, NewBackup, Protection, Retention,
     SiteFailover, VmBackup, VmRecovery,
 };
@@ -239,7 +239,7 @@ pub(crate) fn owner_text(owner: Option<&Owner>) -> String {
         Some(Owner::Person { user }) => user.clone(),
         Some(Owner::Schedule { name, .. }) => format!("schedule {name}"),
         Some(Owner::Undo { expires_unix_ms }) => {
-            format!("a restore, until {}", csv_admin::text::rfc3339(expires_unix_ms / 1000 * 1000))
+            format!("a restore, until {}", csv_api_client::text::rfc3339(expires_unix_ms / 1000 * 1000))
         }
         None => String::new(),
     }

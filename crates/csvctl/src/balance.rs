@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::output::{columns, either};
-use csv_admin::model::Balance;
+use csv_api_client::model::Balance;
 
 /// Arguments of `csvctl cluster balance`.
 #[derive(Debug, Clone, Copy, clap::Args)]

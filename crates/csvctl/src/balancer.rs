@@ -2,8 +2,8 @@
 
 use crate::api::Api;
 use crate::output::{columns, or_dash};
-use csv_admin::model::Balancer;
-use csv_admin::text::word;
+use csv_api_client::model::Balancer;
+use csv_api_client::text::word;
 
 #[derive(Debug, Clone, Copy, clap::Subcommand)]
 pub(crate) enum BalancerCommand {

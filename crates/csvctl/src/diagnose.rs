@@ -4,11 +4,13 @@
 use crate::output::{self, Bar};
 use crate::target::Target;
 use anyhow::{Context, Result, ensure};
-use csv_host::{NOT_SHOWN, node, request};
+use csv_node_tools::{NOT_SHOWN, node, request};
+use csv_sys::child::Running;
 use csv_types::config::LocalConfig;
 use serde_json::json;
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -75,13 +77,14 @@ fn collect(dir: &Path, config: &LocalConfig, config_path: &Path, bar: &Bar) -> R
     fs::DirBuilder::new().mode(0o700).create(dir)?;
     let part = |name: &str, first: &[&OsStr], words: &str| {
         bar.show(format!("collecting {name}"), None);
-        let file = File::create(dir.join(name))?;
-        let mut command = Command::new("timeout");
-        command
-            .args(["--verbose", "--signal=KILL", &PART_LIMIT.as_secs().to_string()])
-            .args(first)
-            .args(words.split_whitespace());
-        command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).status().map(drop)
+        let mut file = File::create(dir.join(name))?;
+        let mut words = first.iter().copied().chain(words.split_whitespace().map(OsStr::new));
+        let mut command = Command::new(words.next().unwrap_or_default());
+        command.args(words).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
+        match Running::with_stdio(&mut command).and_then(|part| part.finish(Some(PART_LIMIT), || false)) {
+            Ok(_) => Ok(()),
+            Err(error) => writeln!(file, "{error}"),
+        }
     };
     let own = std::env::current_exe()?;
     OF_CSVCTL.iter().try_for_each(|(name, words)| {

@@ -6,9 +6,9 @@ mod import;
 use crate::output::{self, Bar, columns, either};
 use crate::target::Target;
 use anyhow::{Context as _, bail, ensure};
-use csv_host::import::{Location, create_empty};
+use csv_file_helper::import::{Location, create_empty};
 use csv_lun::disk::{Disk, Image, Sharing};
-use csv_resource::types::holders;
+use csv_resource_host::types::holders;
 use csv_types::FS_BLOCK_BYTES;
 use csv_vm::devices::is_named_qcow2;
 use csv_vm::images::{self, Opener};
@@ -114,7 +114,7 @@ pub(crate) fn run(command: DiskCommand, target: &Target, json: bool) -> anyhow::
             ensure!(size.is_multiple_of(FS_BLOCK_BYTES), "the size must be a multiple of 4K");
             let is_qcow2 = is_named_qcow2(&file);
             let checked = if is_qcow2 {
-                csv_host::open_files::refuse_if_open(&config, &file)
+                csv_node_tools::open_files::refuse_if_open(&config, &file)
             } else {
                 images::check_raw(&file).map_err(Into::into)
             };
@@ -157,9 +157,9 @@ fn create_remotely(api: &crate::api::Api, file: &Path, bytes: u64, sparse: bool)
     let path = crate::api::path(
         "volumes",
         &volume,
-        &format!("/disks/{}?exists=false", csv_admin::rest::segment(&below)),
+        &format!("/disks/{}?exists=false", csv_api_client::rest::segment(&below)),
     );
-    let spec = csv_admin::model::DiskSpec { size_mib: (bytes >> 20).try_into()?, sparse: Some(sparse) };
+    let spec = csv_api_client::model::DiskSpec { size_mib: (bytes >> 20).try_into()?, sparse: Some(sparse) };
     api.order("PUT", &path, &spec).map(drop)
 }
 

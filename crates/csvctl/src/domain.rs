@@ -3,7 +3,7 @@
 use crate::api::{Api, path};
 use crate::output::{either, facts, merged};
 use anyhow::{Context as _, Result, ensure};
-use csv_admin::model::{Control, Output};
+use csv_api_client::model::{Control, Output};
 use serde_json::{Value, json};
 use std::io::{IsTerminal, Read};
 

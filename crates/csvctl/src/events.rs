@@ -3,10 +3,10 @@
 use crate::api::Api;
 use crate::output::{self, dash, or_dash, rfc3339};
 use crate::target::Target;
-use csv_admin::client;
-use csv_admin::model::Event;
-use csv_admin::text::word;
-use csv_host::node;
+use csv_api_client::client;
+use csv_api_client::model::Event;
+use csv_api_client::text::word;
+use csv_node_tools::node;
 use csv_types::admin::{self, Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_types::input::one_line;

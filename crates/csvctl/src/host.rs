@@ -2,7 +2,7 @@
 
 use crate::target::Target;
 use clap::Subcommand;
-use csv_host::setup::{iscsi, libvirt, proxmox};
+use csv_node_tools::setup::{iscsi, libvirt, proxmox};
 use std::io;
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! The administrator's command: volumes, groups, virtual machines, the cluster, events, the lab.
 //!
 //! It parses, calls and prints. Cluster operations go to the REST API, on this node or at `--url`; what concerns only this host
-//! is done by `csv-host`. `tests/routes.txt` says which is which.
+//! is done by `csv-node-tools`. `tests/routes.txt` says which is which.
 
 #[macro_use]
 mod terminal;
@@ -211,9 +211,9 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Lab(command) => return csv_lab::run(command, target.lab()?, cli.json),
         Command::Bench(args) => match bench::run(args, target.lab()?, cli.json)? {},
         Command::DescribeDomain { domain, save } => {
-            output::json(&csv_host::libvirt::describe(&domain, &target.enter()?.mount_dir, save)?)?
+            output::json(&csv_node_tools::libvirt::describe(&domain, &target.enter()?.mount_dir, save)?)?
         }
-        Command::FileHelper => csv_host::files::serve()?,
+        Command::FileHelper => csv_file_helper::files::serve()?,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "csvctl", &mut script);

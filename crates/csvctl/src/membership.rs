@@ -3,8 +3,8 @@
 use crate::output::{self, during};
 use crate::target::Target;
 use anyhow::bail;
-use csv_host::node;
-use csv_host::request::{self, Ask};
+use csv_node_tools::node;
+use csv_node_tools::request::{self, Ask};
 use csv_types::config::LocalConfig;
 use csv_types::input::Unit;
 use serde_json::json;
@@ -28,7 +28,7 @@ pub(crate) struct OpenFiles {
 
 impl OpenFiles {
     pub(crate) fn wait(self, config: &LocalConfig) -> anyhow::Result<()> {
-        csv_host::open_files::wait(config, self.wait_s, self.force)
+        csv_node_tools::open_files::wait(config, self.wait_s, self.force)
     }
 }
 

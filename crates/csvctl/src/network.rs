@@ -1,7 +1,7 @@
 //! `csvctl network`: which networks the nodes have in common, and what goes by which.
 
 use crate::api::Api;
-use csv_admin::model::{NetworkMember, NetworkStatus, NetworksSpec};
+use csv_api_client::model::{NetworkMember, NetworkStatus, NetworksSpec};
 
 /// See the module's text.
 #[derive(Debug, clap::Subcommand)]

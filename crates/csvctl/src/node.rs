@@ -5,8 +5,8 @@ use crate::membership::{self, OpenFiles, STOP_LIMIT};
 use crate::output::{columns, dash, during, either, facts, merged, since};
 use crate::target::Target;
 use clap::Subcommand;
-use csv_admin::model::{Change, ClusterStatus, Group, Node, NodeSpec, NodeStatus, NodeUse, PlannedMove};
-use csv_host::request;
+use csv_api_client::model::{Change, ClusterStatus, Group, Node, NodeSpec, NodeStatus, NodeUse, PlannedMove};
+use csv_node_tools::request;
 use csv_types::admin::Request;
 use serde_json::json;
 
@@ -76,7 +76,11 @@ pub(crate) fn run(command: NodeCommand, target: &Target, json: bool) -> anyhow::
             let config = target.enter()?;
             open_files.wait(&config)?;
             let stop = || {
-                csv_admin::client::ask_socket(&csv_host::node::socket(&config), &Request::Stop, STOP_LIMIT)
+                csv_api_client::client::ask_socket(
+                    &csv_node_tools::node::socket(&config),
+                    &Request::Stop,
+                    STOP_LIMIT,
+                )
             };
             during("moving groups and volumes to other nodes", stop).map(drop)
         }

@@ -1,7 +1,7 @@
 //! What people and programs read: plain tables, times, progress.
 
-pub(crate) use csv_admin::text::{dash, rfc3339, table};
-pub(crate) use csv_host::terminal::{Bar, during, size};
+pub(crate) use csv_api_client::text::{dash, rfc3339, table};
+pub(crate) use csv_node_tools::terminal::{Bar, during, size};
 use serde_json::Value;
 
 /// Ends the program without a word when nobody reads its output any more, as in `csvctl events | head`; `println!` panics then.

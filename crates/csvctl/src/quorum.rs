@@ -4,7 +4,7 @@ use crate::api::Api;
 use crate::args::key_value;
 use crate::output::either;
 use clap::Subcommand;
-use csv_admin::model::{ClusterStatus, JoinToken, NewDiskWitness, NewWitnessNode, QuorumSpec};
+use csv_api_client::model::{ClusterStatus, JoinToken, NewDiskWitness, NewWitnessNode, QuorumSpec};
 use csv_types::input;
 use serde_json::json;
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 
 use crate::api::{Api, path};
 use crate::output::{or_dash, size};
-use csv_admin::model::{Subvolume, SubvolumeSpec};
+use csv_api_client::model::{Subvolume, SubvolumeSpec};
 use csv_types::input::Unit;
 
 #[derive(Debug, clap::Subcommand)]

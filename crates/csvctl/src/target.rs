@@ -3,8 +3,8 @@
 use crate::api::Api;
 use crate::args::read_file;
 use anyhow::{Context, anyhow, bail, ensure};
-use csv_admin::https::Https;
-use csv_admin::rest::Client;
+use csv_api_client::https::Https;
+use csv_api_client::rest::Client;
 use csv_types::config::{LocalConfig, NodeFile};
 use std::ffi::OsString;
 use std::fs;

@@ -3,8 +3,8 @@
 use crate::output;
 use crate::target::Target;
 use anyhow::Context;
-use csv_admin::model::ClusterStatus;
-use csv_host::validate::{self, Report};
+use csv_api_client::model::ClusterStatus;
+use csv_node_tools::validate::{self, Report};
 use std::path::PathBuf;
 use std::process::ExitCode;
 

@@ -6,12 +6,13 @@ use crate::engine::consensus::Failed;
 use crate::engine::groups::outside;
 use crate::requests::{self, BadProperties};
 use crate::server::Server;
-use csv_admin::model::{ClusterStatus, Problem};
-use csv_api::{Backend, Result};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{ClusterStatus, Problem};
+use csv_api_server::{Backend, Result};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
-use csv_host::request::ClusterRequest;
-use csv_ops::Ledger;
+use csv_node_tools::request::ClusterRequest;
+use csv_tasks::Ledger;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use parking_lot::Mutex;
@@ -26,7 +27,7 @@ pub(crate) fn start(
     daemon: &Arc<Daemon>,
     server: &Arc<Server>,
     config_path: &Path,
-    sockets: anyhow::Result<csv_api::Sockets>,
+    sockets: anyhow::Result<csv_api_server::Sockets>,
 ) {
     let node = Node {
         daemon: daemon.clone(),
@@ -34,7 +35,7 @@ pub(crate) fn start(
         config_path: config_path.to_owned(),
         snapshot: Mutex::default(),
     };
-    if let Err(error) = sockets.and_then(|sockets| csv_api::start(Arc::new(node), sockets)) {
+    if let Err(error) = sockets.and_then(|sockets| csv_api_server::start(Arc::new(node), sockets)) {
         daemon.event("web-failed", format!("the API is unavailable until csvd is restarted: {error:#}"));
     }
 }
@@ -113,10 +114,10 @@ impl Backend for Node {
 
 fn problem(error: anyhow::Error) -> Problem {
     match error.downcast::<Failed>() {
-        Ok(Failed::Refused(refused)) => csv_api::refusal(refused),
+        Ok(Failed::Refused(refused)) => csv_api_server::refusal(refused),
         Ok(Failed::NoLeader(why)) => Problem::no_majority(why),
         Ok(Failed::Unknown(why)) => Problem::new(
-            504,
+            ProblemKind::OutcomeUnknown,
             format!("it is not known whether the request was applied: {why}"),
             "Check the current state and retry if necessary.",
         ),

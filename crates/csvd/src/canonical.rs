@@ -4,8 +4,8 @@
 
 use anyhow::{Error, Result, ensure};
 use csv_cluster::db::{ClusterDb, Command, Settings};
-use csv_resource::api::TypeInfo;
-use csv_resource::{canonical, types};
+use csv_resource_host::api::TypeInfo;
+use csv_resource_host::{canonical, types};
 use csv_types::input;
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ fn type_names(db: &ClusterDb) -> Vec<String> {
 
 fn volume_property(db: &ClusterDb, kind: &str, volume: Option<&mut String>) {
     if let Some(volume) = volume.filter(|_| kind == "ClusterSharedVolume") {
-        *volume = csv_api::names::volume_name(db, volume);
+        *volume = csv_api_server::names::volume_name(db, volume);
     }
 }
 

@@ -123,7 +123,7 @@ impl Daemon {
             return Ok(engine.clone());
         }
         if let Some(not_started) = self.broken() {
-            bail!(csv_host::node::NotStarted { not_started });
+            bail!(csv_node_tools::node::NotStarted { not_started });
         }
         if let Some(witness) = &*self.witness.lock().unwrap_or_else(PoisonError::into_inner) {
             return Err(node::only_a_witness(witness));
@@ -365,7 +365,7 @@ impl Daemon {
             return false;
         }
         let _in_a_cluster = self.stop_groups();
-        if let Err(error) = csv_host::open_files::wait(&self.config, OTHER_PROGRAMS_S, true) {
+        if let Err(error) = csv_node_tools::open_files::wait(&self.config, OTHER_PROGRAMS_S, true) {
             tracing::warn!("cannot tell whether other programs use the volumes: {error:#}");
         }
         self.stop();

@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_node_catches_up_from_any_earlier_state() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let states: [(&str, &[&str], &str); 5] = [
             ("V", &[], "Sub V"),
             ("V", &["A"], "A Sub V"),
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn deleted_links_are_restored_or_reported() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         for point in ["V", "B"] {
             let (temporary, directories) = (tempfile::tempdir().unwrap(), Directories::default());
             let dir = temporary.path();

@@ -3,9 +3,9 @@
 //! A bounded ring in memory and JSON lines in `<state_dir>/events.jsonl`; the file moves to `events.jsonl.1` when
 //! it reaches its limit, so at most twice the limit is on disk. Numbers go on growing over restarts because the
 //! ring is filled from the files at start. If the file cannot be written, the event stays in memory and the
-//! failure is logged: events never stop the daemon, nor does a slow disk ([`csv_events`]).
+//! failure is logged: events never stop the daemon, nor does a slow disk ([`csv_sys::events`]).
 
-use csv_events::{EventFile, moved_away};
+use csv_sys::events::{EventFile, moved_away};
 use csv_types::NodeId;
 use csv_types::admin::Event;
 use std::collections::{BTreeMap, VecDeque};
@@ -147,10 +147,6 @@ mod tests {
         let mut log = EventLog::open(dir.path(), NodeId(1));
         for i in 0..EVENTS_MAX + 10 {
             log.add("", "tick", format!("{i}"));
-            // The file's queue is no longer than the ring, and drops what exceeds it.
-            if i == EVENTS_MAX / 2 {
-                log.flush();
-            }
         }
         assert_eq!(log.after(0).len(), EVENTS_MAX);
         log.add("", "tick", "last".into());

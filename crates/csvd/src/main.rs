@@ -79,7 +79,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
 
     let mut events = EventLog::open(&config.state_dir, NodeId(0));
     events.add("", "csvd-started", format!("csvd started on {}", config.node));
-    let api_sockets = csv_api::Sockets::bind(&config.run_dir);
+    let api_sockets = csv_api_server::Sockets::bind(&config.run_dir);
     let listener = server::listen(&config.run_dir.join("csvd.sock"))?;
     let daemon = Daemon::start(config, events, args.witness)?;
     let watchdog = Watchdog::start(&daemon)?;

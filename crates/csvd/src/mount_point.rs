@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn a_mount_point_takes_no_files_and_tells_of_those_that_it_has() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let point = dir.path().join("Volume1");
         fs::create_dir(&point).unwrap();

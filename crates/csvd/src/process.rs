@@ -2,8 +2,7 @@
 
 use crate::launcher::Launcher;
 use anyhow::Context;
-use procfs::FromRead;
-use procfs::process::Stat;
+use csv_sys::{child::ended_how, proc};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::process::{
@@ -11,7 +10,6 @@ use rustix::process::{
 };
 use std::fs;
 use std::io;
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -110,12 +108,9 @@ impl Process {
 
     /// A copy of its descriptor of a device, if it has one.
     pub(crate) fn copy_device(&self, device: &str) -> Option<OwnedFd> {
-        let entries = fs::read_dir(format!("/proc/{}/fd", self.pid())).ok()?;
-        let is_device = |path: &Path| fs::read_link(path).is_ok_and(|target| target == Path::new(device));
-        let number = entries
-            .filter_map(|entry| Some(entry.ok()?.path()))
-            .find(|path| is_device(path))
-            .and_then(|path| path.file_name()?.to_str()?.parse().ok())?;
+        let open =
+            proc::Process::from(self.pid).descriptors().find(|open| open.target == Path::new(device))?;
+        let number = open.number.cast_signed();
         pidfd_getfd(&self.pidfd, number, PidfdGetfdFlags::empty())
             .inspect_err(|error| tracing::warn!(%error, "open files will not survive a csvfs restart"))
             .ok()
@@ -123,7 +118,7 @@ impl Process {
 
     /// Has it been killed, and is held by one of its threads in the kernel?
     pub(crate) fn is_held_dead(&self) -> bool {
-        Stat::from_file(format!("/proc/{}/stat", self.pid())).is_ok_and(|stat| stat.state == 'Z')
+        proc::Process::from(self.pid).stat().is_some_and(|stat| stat.state == 'Z')
             && matches!(self.wait(None, Some(Duration::ZERO)), Ok(Woken::Timeout))
     }
 
@@ -133,11 +128,7 @@ impl Process {
             None => "ended".to_owned(),
             Some(Err(e)) => format!("exited (status unknown: {e})"),
             Some(Ok(None)) => "does not exit; it hangs in the kernel".to_owned(),
-            Some(Ok(Some(status))) => match (status.code(), status.signal()) {
-                (Some(code), _) => format!("exited with status {code}"),
-                (None, Some(signal)) => format!("was killed by signal {signal}"),
-                (None, None) => "ended".to_owned(),
-            },
+            Some(Ok(Some(status))) => ended_how(status),
         }
     }
 }
@@ -174,10 +165,9 @@ pub(crate) fn end_leftovers(run_dir: &Path) {
 
 /// Is this process the csvfs of that volume? Guards against a number that was given out again.
 pub(crate) fn is_csvfs(pid: Pid, volume: &str) -> bool {
-    let Ok(cmdline) = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())) else { return false };
-    let args: Vec<&[u8]> = cmdline.split(|&b| b == 0).collect();
-    args.iter().any(|arg| arg.ends_with(b"csvfs"))
-        && args.windows(2).any(|pair| pair[0] == b"--volume" && pair[1] == volume.as_bytes())
+    let args = proc::Process::from(pid).arguments();
+    args.iter().any(|arg| arg.as_encoded_bytes().ends_with(b"csvfs"))
+        && args.windows(2).any(|pair| pair == ["--volume", volume])
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ fn segment(server: SocketAddr, client: SocketAddr) -> Vec<u8> {
     // The pseudo headers of IPv4 and IPv6 differ only in the order of their words and in zeros, which the sum ignores.
     let summed =
         [&octets(server)[..], &octets(client), &[0, PROTOCOL_TCP, 0, HEADER_BYTES], &segment].concat();
-    segment[CHECKSUM_AT..][..2].copy_from_slice(&csv_resource::types::internet_checksum(&summed));
+    segment[CHECKSUM_AT..][..2].copy_from_slice(&csv_resource_host::types::internet_checksum(&summed));
     segment
 }
 
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn a_waiting_client_is_reset_only_if_its_server_has_lost_the_connection() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         for host in ["127.0.0.1:0", "[::1]:0"] {
             let listener = TcpListener::bind(host).unwrap();
             let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -19,7 +19,7 @@ use crate::pending_writes::PendingWrites;
 use crate::process::{Process, Woken, is_csvfs};
 use crate::silence::{HUNG_LIMIT, LOOK_EVERY, MustStop, SILENT_LIMIT, Silence};
 use crate::successor::Successor;
-use csv_admin::client::{self, Client, ClientError};
+use csv_api_client::client::{self, Client, ClientError};
 use csv_types::admin::{Answer, Request};
 use csv_types::mount_point::MountPoint;
 use rustix::event::{EventfdFlags, eventfd};
@@ -502,7 +502,7 @@ impl Volume {
     }
 
     fn write_pid_file(&self, pid: i32) -> std::io::Result<()> {
-        csv_replace::atomically(&self.pid_file(), format!("{pid}\n"), csv_replace::PUBLIC)
+        csv_sys::replace::atomically(&self.pid_file(), format!("{pid}\n"), csv_sys::replace::PUBLIC)
     }
 
     /// Starts the csvfs that is installed now beside the one that runs, whose place it takes as soon as that one ends. Returns when it is

@@ -4,10 +4,10 @@ use super::node;
 use super::spec::{Lab, LabNode, WITNESS};
 use super::sys::wait_until;
 use anyhow::{Context, bail};
-use csv_admin::model::{JoinToken, NewDiskWitness, NewJoinToken, VolumeAdd, VolumeMove};
-use csv_admin::rest::{Client, segment};
+use csv_api_client::model::{JoinToken, NewDiskWitness, NewJoinToken, VolumeAdd, VolumeMove};
+use csv_api_client::rest::{Client, segment};
 use csv_cluster::db::{ClusterDb, NodeState, VolumeState};
-use csv_host::request;
+use csv_node_tools::request;
 use std::time::Duration;
 
 const SOCKET_LIMIT: Duration = Duration::from_secs(20);
@@ -18,7 +18,7 @@ const TOKEN_VALID_S: u64 = 600;
 /// Asks a node's csvd about the cluster.
 pub(crate) fn ask<R: request::Ask>(lab: &Lab, name: &str, what: R) -> anyhow::Result<R::Answer> {
     let socket = node::path_of(lab, lab.node(name)?, "/run/csv/csvd.sock")?;
-    csv_host::node::ask_socket(&socket, what, ASK_LIMIT)
+    csv_node_tools::node::ask_socket(&socket, what, ASK_LIMIT)
 }
 
 /// The database as a node has it.

@@ -4,8 +4,8 @@
 use super::spec::Lab;
 use super::sys::{ip, wait_until};
 use anyhow::{Context, Result, ensure};
-use csv_admin::model::{Credential, NewToken, Role, Web, WebSpec};
-use csv_admin::rest;
+use csv_api_client::model::{Credential, NewToken, Role, Web, WebSpec};
+use csv_api_client::rest;
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};

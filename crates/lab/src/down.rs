@@ -8,6 +8,7 @@ use super::spec::{self, Lab, RegistryLock};
 use super::sys::wait_until;
 use super::{array, fuse, lun, net};
 use anyhow::{Context, bail};
+use csv_sys::proc::Process;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs;
 use std::io;
@@ -57,25 +58,20 @@ pub(crate) fn run(name: &str) -> anyhow::Result<()> {
 
 /// Processes in any of the namespaces, this one left out.
 fn members(inodes: &[u64]) -> Vec<Pid> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let own = rustix::process::getpid();
-    entries
-        .filter_map(Result::ok)
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
-        .filter_map(Pid::from_raw)
+    Process::all()
+        .filter_map(|process| Pid::from_raw(process.0.cast_signed()))
         .filter(|pid| *pid != own && is_member(*pid, inodes))
         .collect()
 }
 
 fn is_member(pid: Pid, inodes: &[u64]) -> bool {
-    fs::metadata(format!("/proc/{}/ns/net", pid.as_raw_nonzero()))
-        .is_ok_and(|meta| inodes.contains(&meta.ino()))
+    fs::metadata(Process::from(pid).path("ns/net")).is_ok_and(|meta| inodes.contains(&meta.ino()))
 }
 
 /// Is it the first process of a node?
 fn is_first(pid: Pid) -> bool {
-    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
-    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+    let numbers: Option<String> = Process::from(pid).status("NSpid");
     numbers.is_some_and(|numbers| numbers.split_whitespace().skip(1).last() == Some("1"))
 }
 

@@ -5,8 +5,8 @@ use super::spec::{Lab, LabNode, WITNESS};
 use super::sys::wait_until;
 use super::{lun, net, ready};
 use anyhow::{Context, bail};
-use csv_admin::client;
-use csv_admin::client::ClientError;
+use csv_api_client::client;
+use csv_api_client::client::ClientError;
 use csv_cluster::db::Settings;
 use csv_types::admin::{PathFault, Request};
 use std::fs;
@@ -26,10 +26,11 @@ pub(crate) fn crash(lab: &mut Lab, name: &str) -> anyhow::Result<()> {
     // Nobody hears of what happens to the node now.
     net::switch_off(lab, &target)?;
     let request = Request::Crash { volume: lab.volume.clone() };
-    let mut asked = csv_admin::client::call(&run.join("csvd.sock"), &request, CRASH_LIMIT);
+    let mut asked = csv_api_client::client::call(&run.join("csvd.sock"), &request, CRASH_LIMIT);
     if let Err(ClientError::Connect { .. }) = asked {
         // No csvd, but csvfs lives on without it.
-        asked = csv_admin::client::call(&run.join(format!("{}.sock", lab.volume)), &request, CRASH_LIMIT);
+        asked =
+            csv_api_client::client::call(&run.join(format!("{}.sock", lab.volume)), &request, CRASH_LIMIT);
     }
     let refused = match asked {
         // Dying is an answer too. With nobody there to ask, no file system is mounted either.

@@ -328,7 +328,7 @@ fn list(json: bool) -> anyhow::Result<()> {
     } else if table.len() == 1 {
         println!("no labs; create one with `csvctl lab up`");
     } else {
-        print!("{}", csv_admin::text::table(&table));
+        print!("{}", csv_api_client::text::table(&table));
     }
     Ok(())
 }

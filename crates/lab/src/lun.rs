@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_device_that_another_lab_has_taken_is_not_detached() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let other = tempfile::tempdir_in("/var/tmp").unwrap();
         let dir = other.path().canonicalize().unwrap();
         create_image(&dir.join("lun"), 1 << 20).unwrap();

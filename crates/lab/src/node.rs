@@ -47,10 +47,10 @@ pub(crate) fn init(args: &InitArgs) -> anyhow::Result<()> {
     let mut signals = SigSet::empty();
     signals.add(Signal::SIGCHLD);
     signals.thread_block()?;
-    csv_replace::atomically(
+    csv_sys::replace::atomically(
         &args.dir.join("holder.pid"),
         host_pid.to_string_lossy().as_bytes(),
-        csv_replace::PUBLIC,
+        csv_sys::replace::PUBLIC,
     )?;
     loop {
         signals.wait()?;

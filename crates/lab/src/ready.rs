@@ -4,7 +4,7 @@ use super::node::{self, tail};
 use super::spec::{Lab, LabNode};
 use super::sys::wait_until;
 use anyhow::{anyhow, bail};
-use csv_admin::client;
+use csv_api_client::client;
 use csv_lun::mount_table;
 use csv_types::ModeKind;
 use csv_types::admin::{Answer, Request, VolumeState};

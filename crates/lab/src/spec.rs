@@ -240,7 +240,7 @@ impl Lab {
 
     pub(crate) fn save(&self) -> anyhow::Result<()> {
         let path = self.dir.join("lab.json");
-        csv_replace::atomically(&path, serde_json::to_vec_pretty(self)?, csv_replace::PUBLIC)
+        csv_sys::replace::atomically(&path, serde_json::to_vec_pretty(self)?, csv_sys::replace::PUBLIC)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 

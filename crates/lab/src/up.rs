@@ -67,7 +67,7 @@ pub struct UpArgs {
     #[arg(long)]
     smb_encrypt: bool,
     /// Set a cluster setting; may be repeated.
-    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = csv_admin::text::key_value)]
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = csv_api_client::text::key_value)]
     settings: Vec<(String, String)>,
     /// Add a disk witness: a second, small LUN to which every node has a path.
     #[arg(long)]

@@ -47,7 +47,7 @@ impl LoopDevice {
 
     /// With further arguments to losetup.
     pub(crate) fn with_args(len: u64, args: &[&str]) -> LoopDevice {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         LoopDevice::attach(Arc::new(lun_file(len)), args)
     }
 

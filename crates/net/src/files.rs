@@ -83,7 +83,7 @@ pub fn node_of(dir: &Path, peer: &Peer) -> Result<NodeId, String> {
 
 fn write(dir: &Path, files: &[(&str, &str)]) -> io::Result<()> {
     for (name, text) in files {
-        csv_replace::durably(&dir.join(name), text, csv_replace::PRIVATE)
+        csv_sys::replace::durably(&dir.join(name), text, csv_sys::replace::PRIVATE)
             .map_err(|error| named(&dir.join(name), &error))?;
     }
     Ok(())

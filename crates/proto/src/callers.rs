@@ -212,7 +212,7 @@ mod tests {
     async fn nodes_call_from_ports_of_root() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let mut open = Vec::new();
         for _ in 0..3 {
             open.push(connect(addr).await.unwrap());

@@ -1,7 +1,7 @@
 //! The resource host of a node (csv-rhs): what groups have there. It outlives csvd, and ends everything when its lease is over.
-//! As csv-resource's `host`, with one entry point of a resource at a time.
+//! As csv-resource-host's `host`, with one entry point of a resource at a time.
 //!
-//! A resource of the type [`Kind::Disk`] takes a LUN of its own as csv-resource's `PhysicalDisk` does; to mount it is to begin an
+//! A resource of the type [`Kind::Disk`] takes a LUN of its own as csv-resource-host's `PhysicalDisk` does; to mount it is to begin an
 //! epoch there, whose number is that of the ownership. Nothing guards a [`Kind::Application`].
 
 use crate::event::{Action, Ctx, Input, Observation, Process, Reply, VolumeNo};

@@ -133,7 +133,5 @@ fn end_leftovers(layout: &Layout) {
 }
 
 fn has_open_below(pid: Pid, dir: &Path) -> bool {
-    let Ok(dir) = dir.canonicalize() else { return false };
-    let Ok(entries) = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero())) else { return false };
-    entries.flatten().any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target.starts_with(&dir)))
+    dir.canonicalize().is_ok_and(|dir| csv_sys::proc::Process::from(pid).has_open_below(&dir))
 }

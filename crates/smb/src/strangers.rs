@@ -3,9 +3,9 @@
 //! smbd starts a process for each connection before it knows who calls, and has no limit for the time until then. Once somebody
 //! has logged in and opened the share, the process works in the share's directory: that tells the two apart.
 
+use csv_sys::proc::Process;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::collections::HashMap;
-use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -65,12 +65,12 @@ impl Strangers {
     }
 
     fn is_stranger(&self, pid: Pid) -> bool {
-        fs::read_link(proc_dir(pid).join("cwd")).is_ok_and(|dir| !dir.starts_with(&self.share))
+        Process::from(pid).link("cwd").is_some_and(|dir| !dir.starts_with(&self.share))
     }
 }
 
 fn children(smbd: u32) -> String {
-    fs::read_to_string(format!("/proc/{smbd}/task/{smbd}/children")).unwrap_or_default()
+    Process(smbd).text(&format!("task/{smbd}/children"))
 }
 
 /// Those that serve a connection. Samba's own helpers have names of their own,
@@ -81,11 +81,7 @@ fn serving(children: &str) -> impl Iterator<Item = (OwnedFd, Pid)> {
     // The descriptor first: then what is looked at and what is ended are the same process.
     let open = |pid| Some((pidfd_open(pid, PidfdFlags::empty()).ok()?, pid));
     pids.into_iter().filter_map(open).filter(|(_, pid)| {
-        let name = fs::read_to_string(proc_dir(*pid).join("comm")).unwrap_or_default();
-        name.trim_end() == "smbd" || name.starts_with("smbd[")
+        let name = Process::from(*pid).name();
+        name == "smbd" || name.starts_with("smbd[")
     })
-}
-
-fn proc_dir(pid: Pid) -> PathBuf {
-    PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()))
 }

@@ -1,6 +1,6 @@
 //! The admin protocol between csvctl, csvd and csvfs on one node: one JSON object per line over a Unix stream
 //! socket, one answer line per request. `csvd` listens on `<run_dir>/csvd.sock` and passes volume requests on
-//! to the volume's csvfs, which listens on `<run_dir>/<volume>.sock`. Requests about the cluster are in `csv-admin`.
+//! to the volume's csvfs, which listens on `<run_dir>/<volume>.sock`. Requests about the cluster are in `csv-api-client`.
 
 use crate::config::NodeConfig;
 use crate::ids::{Epoch, LifeSign, NodeId, VolumeId};

@@ -14,7 +14,7 @@
 mod tests;
 
 use crate::reply::{Freezing, Thawing};
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! The Linux bridges of this node, as both types of VM need them.
 
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use std::path::{Path, PathBuf};
 
 fn settings(bridge: &str) -> PathBuf {

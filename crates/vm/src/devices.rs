@@ -3,8 +3,8 @@
 //! A change is made to the running guest first, where that is possible, and then to its configuration. So the configuration never
 //! names an image that QEMU has refused, and a change that was interrupted can be repeated.
 
-use csv_admin::model::{DiskBus, VmDisk, VmNic};
-use csv_resource_base::api::Failure;
+use csv_api_client::model::{DiskBus, VmDisk, VmNic};
+use csv_resource_api::api::Failure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

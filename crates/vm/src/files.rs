@@ -6,7 +6,7 @@
 //! A [`Locator`] reads file systems, which blocks while a volume has no coordinator: use it in a thread that may block.
 
 use super::qemu;
-use csv_resource_base::mounts::{self, VOLUME_FS};
+use csv_resource_api::mounts::{self, VOLUME_FS};
 use csv_types::groups::{DOMAIN, MACHINE};
 use csv_types::mount_point;
 use rustix::fs::{Mode, OFlags};
@@ -389,7 +389,7 @@ pub fn domain_images(definition: &str) -> Vec<Image> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
     use std::cell::RefCell;
     use std::os::unix::fs::symlink;
 

@@ -1,7 +1,7 @@
 //! Whether a VM can run on this node. Each node reports the answers, and the cluster goes by them alone.
 
 use crate::{bridge, libvirt, qemu};
-use csv_resource_base::settings::Properties;
+use csv_resource_api::settings::Properties;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -100,7 +100,7 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
 
     #[test]
     fn each_kind_of_need_is_named_when_the_node_lacks_it() {

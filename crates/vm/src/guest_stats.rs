@@ -1,7 +1,7 @@
 //! The reply to the verb `stats`, shared by both VM types. The API publishes it as `VmStats`.
 
-use csv_resource_base::api::{Context, Failure};
-use csv_resource_base::run::Program;
+use csv_resource_api::api::{Context, Failure};
+use csv_resource_api::run::Program;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::net::IpAddr;
@@ -84,7 +84,7 @@ fn neighbours(table: &str) -> Bindings {
 
 /// The reply for the QEMU process `pid`. Call it right after reading `disks`, so that the timestamp fits them.
 pub(crate) fn reply(pid: i32, disks: &[DiskStats], interfaces: &[Interface]) -> Result<Value, Failure> {
-    let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    let read = |file: &str| csv_sys::proc::Process(pid.cast_unsigned()).text(file);
     let (cpu, resident) = cpu_time_ms(&read("stat"))
         .zip(resident_bytes(&read("status")))
         .ok_or_else(|| Failure::new(format!("QEMU (process {pid}) has exited")))?;

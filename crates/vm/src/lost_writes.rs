@@ -1,7 +1,7 @@
 //! Whether the storage has lost what a guest wrote, as the csvfs of its images says (decision 043).
 
-use csv_resource_base::api::Failure;
-use csv_resource_base::run::Bounded;
+use csv_resource_api::api::Failure;
+use csv_resource_api::run::Bounded;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -3,7 +3,7 @@
 //! QEMU's own pause stops the guest's clock, so that no timer in the guest expires. But it waits for the disks, and QEMU may not even
 //! read the command. So the process is also stopped by a signal, which always works.
 
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use rustix::process::{Signal, pidfd_send_signal};
 use std::os::fd::OwnedFd;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! What both types of VM reply to their verbs. Replies travel as JSON between releases, so each field that an earlier release may
 //! lack is optional, and unknown fields are ignored.
 
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 //! Each health check looks at a read of the guest's images. A guest whose disks have no timers keeps running.
 
 use crate::pause::Cpus;
-use csv_resource_base::api::{Context, EventLevel, Failure};
+use csv_resource_api::api::{Context, EventLevel, Failure};
 use rustix::fs::{Mode, OFlags};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
@@ -122,7 +122,7 @@ fn read_block(image: &std::path::Path) -> rustix::io::Result<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::Bed;
+    use csv_resource_api::testbed::Bed;
     use std::cell::Cell;
     use std::sync::mpsc;
 

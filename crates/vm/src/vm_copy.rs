@@ -302,7 +302,7 @@ pub(crate) fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
     use csv_types::groups::MACHINE;
 
     #[test]

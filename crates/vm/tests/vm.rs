@@ -7,7 +7,7 @@
 #[path = "vm/rig.rs"]
 mod rig;
 
-use csv_resource_base::api::{Failure, Resource};
+use csv_resource_api::api::{Failure, Resource};
 use rig::{Console, Lab, PATIENCE, counts_on_disk, kill, open, pid, run, spec, status, verb};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
@@ -88,7 +88,7 @@ fn what_a_dead_host_left_is_ended_before_a_start() {
     let old = pid(&mut *vm);
     drop(vm);
     // It died before it could save what it had started.
-    csv_resource_base::api::Services::save(&*node, None).unwrap();
+    csv_resource_api::api::Services::save(&*node, None).unwrap();
     let mut vm = open(&node, name, &properties);
     assert!(vm.adopt().is_err());
     vm.online().unwrap();
@@ -318,7 +318,7 @@ fn a_guest_that_stops_its_agent_has_not_failed() {
 
 #[test]
 fn a_guest_whose_storage_is_lost_waits_and_goes_on() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let (lab, name) = (Lab::new(), "full");
     let node = lab.node("n1");
     let (small, whole) = (lab.path("small"), lab.path("whole"));
@@ -560,7 +560,7 @@ fn whoever_dies_in_a_migration_the_guest_goes_on() {
 
 #[test]
 fn qemu_gets_nothing_but_its_machine() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let lab = Lab::new();
     let node = lab.node("n1");
     let secret = lab.path("secret");
@@ -595,7 +595,7 @@ fn qemu_gets_nothing_but_its_machine() {
 
 #[test]
 fn every_device_starts_and_moves() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let lab = Lab::new();
     let bridge = Bridge::make();
     for machine in ["q35", "pc"] {

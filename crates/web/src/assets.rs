@@ -6,7 +6,8 @@ use axum::body::Bytes;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
-use csv_admin::model::Problem;
+use csv_api_client::model::Problem;
+use csv_api_client::model::ProblemKind;
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -47,13 +48,15 @@ impl Assets {
         let path = Some(asked.head.uri.path()).filter(|path| *path != "/").unwrap_or("/index.html");
         let (content, tag) = self.0.get(path).ok_or_else(|| match self.0.is_empty() {
             true => Problem::new(
-                404,
+                ProblemKind::NotFound,
                 "the console is not installed on this node",
                 "Install the package, or run `make build`.",
             ),
-            false => {
-                Problem::new(404, "there is no such page", "The console is at /, and the API is under /v1.")
-            }
+            false => Problem::new(
+                ProblemKind::NotFound,
+                "there is no such page",
+                "The console is at /, and the API is under /v1.",
+            ),
         })?;
         let headers = [
             (header::CONTENT_TYPE, media_type(path)),

@@ -4,8 +4,9 @@ use crate::site::{Asked, Result};
 use axum::body::Body;
 use axum::http::{Method, Request, header, request::Builder};
 use axum::response::Response;
-use csv_admin::model::{BODY_BYTES_MAX, Problem};
-use csv_admin::web::CLIENT_HEADER;
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{BODY_BYTES_MAX, Problem};
+use csv_api_client::web::CLIENT_HEADER;
 use hyper_util::rt::TokioIo;
 use serde::{Serialize, de::DeserializeOwned};
 use std::net::IpAddr;
@@ -77,14 +78,14 @@ impl Csvd {
         let request = request.body(body).map_err(Problem::internal)?;
         let stream = tokio::net::UnixStream::connect(&self.0).await.map_err(|error| {
             Problem::new(
-                503,
+                ProblemKind::Unavailable,
                 format!("csvd of this node cannot be reached: {error}"),
                 "Nothing was changed. Try again, or use another node.",
             )
         })?;
         let unknown = |error| {
             Problem::new(
-                504,
+                ProblemKind::OutcomeUnknown,
                 format!("csvd of this node did not respond: {error}"),
                 "The request may have been applied. Check, and repeat it if necessary.",
             )

@@ -1,6 +1,7 @@
 //! What one client may take, so that something is left for the others.
 
-use csv_admin::model::Problem;
+use csv_api_client::model::Problem;
+use csv_api_client::model::ProblemKind;
 use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Weak};
@@ -49,7 +50,11 @@ impl Guesses {
         if guesses.len() >= GUESSES_MAX
             || guesses.iter().filter(|(of, _)| is_same_client(*of, from)).count() >= GUESSES_EACH_MAX
         {
-            return Err(Problem::new(429, "too many sign-ins have failed", "Wait for a minute."));
+            return Err(Problem::new(
+                ProblemKind::Busy,
+                "too many sign-ins have failed",
+                "Wait for a minute.",
+            ));
         }
         guesses.push((from, now));
         Ok(())
@@ -93,7 +98,7 @@ mod tests {
         (0..10).for_each(|second| guesses.begin(client(1), at(second)).unwrap());
         guesses.was_right(client(1), at(9));
         guesses.begin(client(1), at(10)).unwrap();
-        assert_eq!(guesses.begin(client(1), at(11)).unwrap_err().status, 429);
+        assert_eq!(guesses.begin(client(1), at(11)).unwrap_err().status(), 429);
         guesses.begin(client(2), at(11)).unwrap();
         guesses.begin(client(1), at(60)).unwrap();
     }

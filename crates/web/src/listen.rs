@@ -4,7 +4,7 @@ use crate::limits::Connections;
 use crate::site::Site;
 use anyhow::{Context, Result};
 use axum::serve::Listener;
-use csv_admin::model::Certificate;
+use csv_api_client::model::Certificate;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

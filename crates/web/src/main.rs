@@ -12,7 +12,7 @@ mod site;
 mod upload;
 
 use anyhow::Context;
-use csv_admin::web::{Job, Serve};
+use csv_api_client::web::{Job, Serve};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -52,7 +52,7 @@ fn serve(job: Serve) -> anyhow::Result<()> {
 
 /// The process has one thread when this is called.
 fn give_up_root() -> anyhow::Result<()> {
-    let account = csv_admin::web::account()?;
+    let account = csv_api_client::web::account()?;
     // csvd is among the last that the kernel ends when memory is short. What talks with strangers is not to inherit that.
     let _as_it_was = std::fs::write("/proc/self/oom_score_adj", "0");
     std::env::set_current_dir("/")?;

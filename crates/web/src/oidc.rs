@@ -4,7 +4,7 @@
 use crate::outbound::agent;
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
-use csv_admin::model::{Oidc, SignIn};
+use csv_api_client::model::{Oidc, SignIn};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::Value;

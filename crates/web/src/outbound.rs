@@ -1,7 +1,7 @@
 //! Connections that csv-web makes. Errors leave the URLs out, since those hold passwords.
 
 use anyhow::{Context, Result, bail, ensure};
-use csv_admin::model::{Mail, Notice};
+use csv_api_client::model::{Mail, Notice};
 use lettre::message::header::ContentType;
 use lettre::{Message, SmtpTransport, Transport};
 use std::time::Duration;
@@ -12,7 +12,7 @@ const SUBJECT_CHARS_MAX: usize = 150;
 /// A client that trusts that authority, or else those of the node.
 pub(crate) fn agent(ca_pem: Option<&str>) -> Result<ureq::Agent> {
     Ok(ureq::Agent::config_builder()
-        .tls_config(csv_admin::https::trusting(ca_pem)?)
+        .tls_config(csv_api_client::https::trusting(ca_pem)?)
         .timeout_global(Some(LIMIT))
         .max_redirects(0)
         .build()

@@ -4,7 +4,8 @@ use crate::oidc::{self, Attempt};
 use crate::site::{Asked, Result, Site, as_json};
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
-use csv_admin::model::{Credential, Oidc, Problem, Session, SignIn};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{Credential, Oidc, Problem, Session, SignIn};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -42,7 +43,7 @@ impl Site {
     pub(crate) async fn program_by_password(&self, asked: &Asked) -> Result<Response> {
         let proof @ SignIn::Password { .. } = asked.json()? else {
             return Err(Problem::new(
-                403,
+                ProblemKind::Forbidden,
                 "only the provider can confirm an OpenID Connect sign-in",
                 "Open /auth/oidc in a browser.",
             ));
@@ -79,13 +80,14 @@ impl Site {
         // Anybody may ask this, and a thread waits for the provider even when he has hung up.
         let begun = Instant::now();
         self.guesses.begin(asked.from, begun)?;
-        let url = self.ask_provider(503, move |provider| attempt.begin(provider)).await;
+        let url = self.ask_provider(ProblemKind::Unavailable, move |provider| attempt.begin(provider)).await;
         self.guesses.was_right(asked.from, begun);
         Ok((StatusCode::SEE_OTHER, [(header::SET_COOKIE, cookie), (header::LOCATION, url?)]).into_response())
     }
 
     pub(crate) async fn back_from_provider(&self, asked: &Asked) -> Result<Response> {
-        let refused = |why: &str| Problem::new(401, why, "Open the console, and sign in again.");
+        let refused =
+            |why: &str| Problem::new(ProblemKind::NotSignedIn, why, "Open the console, and sign in again.");
         let query = asked.head.uri.query().unwrap_or_default();
         let mut query: BTreeMap<String, String> =
             url::form_urlencoded::parse(query.as_bytes()).into_owned().collect();
@@ -101,33 +103,33 @@ impl Site {
                     "the ID token lists no groups, and the provider denied the scope `groups`: {error}"
                 );
                 let next = "Ask an administrator to add you to a group, and to include groups in the provider's ID token.";
-                return Err(Problem::new(401, why, next));
+                return Err(Problem::new(ProblemKind::NotSignedIn, why, next));
             }
             return Err(refused(&format!("the provider denied the sign-in: {error}")));
         };
         let begun = Instant::now();
         self.guesses.begin(asked.from, begun)?;
-        let who = self.ask_provider(401, move |provider| attempt.finish(provider, &code)).await?;
+        let who = self
+            .ask_provider(ProblemKind::NotSignedIn, move |provider| attempt.finish(provider, &code))
+            .await?;
         self.guesses.was_right(asked.from, begun);
         let Some(who) = who else { return self.begin_attempt(asked, oidc::RETRY_SUFFIX).await };
         let credential = self.sign_in(asked, std::future::ready(Ok(who))).await?;
         Ok(with_session(Some(&credential.token), Redirect::to("/")))
     }
 
-    /// A failure has that status.
+    /// A failure has that kind.
     async fn ask_provider<T: Send + 'static>(
         &self,
-        status: u16,
+        kind: ProblemKind,
         work: impl FnOnce(&Oidc) -> anyhow::Result<T> + Send + 'static,
     ) -> Result<T> {
         let next = "Sign in with a password, or ask an administrator to check the provider's settings (`csvctl web enable --oidc`).";
-        let provider = self
-            .oidc
-            .clone()
-            .ok_or_else(|| Problem::new(404, "the cluster has no OpenID Connect provider", next))?;
+        let provider = self.oidc.clone().ok_or_else(|| {
+            Problem::new(ProblemKind::NotFound, "the cluster has no OpenID Connect provider", next)
+        })?;
         let outcome =
             tokio::task::spawn_blocking(move || work(&provider)).await.map_err(Problem::internal)?;
-        outcome
-            .map_err(|error| Problem::new(status, error.context("the sign-in at the provider failed"), next))
+        outcome.map_err(|error| Problem::new(kind, error.context("the sign-in at the provider failed"), next))
     }
 }

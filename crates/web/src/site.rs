@@ -10,7 +10,8 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
-use csv_admin::model::{BODY_BYTES_MAX, Oidc, Problem};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{BODY_BYTES_MAX, Oidc, Problem};
 use csv_types::input;
 use serde::{Serialize, de::DeserializeOwned};
 use std::net::IpAddr;
@@ -86,7 +87,7 @@ impl Asked {
     fn check_same_site(&self) -> Result<()> {
         if self.is_cross_site() {
             return Err(Problem::new(
-                403,
+                ProblemKind::Forbidden,
                 "this request comes from a page on another site",
                 "Use the console, or a token; nothing was changed.",
             ));
@@ -116,7 +117,7 @@ pub(crate) fn as_json(value: &impl Serialize) -> Response {
 }
 
 fn status_of(problem: &Problem) -> StatusCode {
-    StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    StatusCode::from_u16(problem.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 /// On the way from and to the provider a person reads the answer.
@@ -165,7 +166,7 @@ impl Site {
             Ok(Some(body)) => self.route(&Asked { from, head, body }).await,
             Ok(None) => Err(Problem::too_large()),
             Err(_) => Err(Problem::new(
-                408,
+                ProblemKind::SlowRequest,
                 "the request body did not arrive in time",
                 "Send it again; nothing was changed.",
             )),

@@ -7,7 +7,8 @@ use crate::site::{Asked, Result};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{Method, request::Parts};
 use axum::response::Response;
-use csv_admin::model::{Problem, Session};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{Problem, Session};
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
@@ -39,7 +40,7 @@ async fn forward(csvd: &Csvd, asked: &Asked, body: &mut Body) -> Result<Response
     static UPLOADS: Semaphore = Semaphore::const_new(UPLOADS_MAX);
     let _slot = UPLOADS.try_acquire().map_err(|_| {
         let detail = format!("this node already receives {UPLOADS_MAX} uploads");
-        Problem::new(429, detail, "Try again later, or use another node.")
+        Problem::new(ProblemKind::Busy, detail, "Try again later, or use another node.")
     })?;
     let (sender, receiver) = mpsc::channel(1);
     let pieces = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<Bytes, Infallible>));

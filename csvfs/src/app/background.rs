@@ -4,7 +4,7 @@
 //! that hangs in the kernel by its main thread having exited.
 
 use super::{App, admin};
-use csv_pool::{Pool, Service};
+use csv_sys::pool::{Pool, Service};
 use csv_types::admin::Request;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +37,7 @@ pub(super) fn run(app: &Arc<App>) {
             report_at = now + app.client.lease.report_every();
         }
         if now >= job_at {
-            csv_pool::retry_failed_starts();
+            csv_sys::pool::retry_failed_starts();
             if !is_stopping {
                 let app = app.clone();
                 jobs.start_next(move |index| JOBS[index](&app));

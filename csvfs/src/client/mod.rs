@@ -103,7 +103,7 @@ pub(crate) struct ClientOptions {
     pub(crate) events: Arc<Events>,
     pub(crate) modes: Modes,
     pub(crate) maps: LayoutMaps,
-    /// What a former csvfs has left, if there is anything.
+    /// What a previous csvfs has left, if there is anything.
     pub(crate) book: Arc<Book>,
 }
 

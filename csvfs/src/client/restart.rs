@@ -42,14 +42,14 @@ impl Session {
         session
     }
 
-    /// From here on this process gives out numbers, so that none was a former one's.
+    /// From here on this process gives out numbers, so that none was a previous one's.
     pub(crate) fn first_number(self) -> u64 {
         (self.life << NUMBERS_BITS) + 1
     }
 }
 
 impl VolumeClient {
-    /// Takes up what a former csvfs has left undone. Before the first link, so that all of it goes out first.
+    /// Takes up what a previous csvfs has left undone. Before the first link, so that all of it goes out first.
     pub(crate) fn go_on(&self, closing: Vec<(u64, FileId)>) {
         for (handle, open) in self.files.handles.lock().iter() {
             self.chan.guests.opened(*handle, open.flags);
@@ -103,7 +103,7 @@ impl VolumeClient {
         let _started = self.chan.start(Caller::default(), op, done);
     }
 
-    /// The kernel has sent every request again that a former csvfs had not answered. What others had taken,
+    /// The kernel has sent every request again that a previous csvfs had not answered. What others had taken,
     /// whose programs were killed, is given back. And the kernel drops the pages of mappings: what of them
     /// programs change cannot be told any more.
     pub(crate) fn requests_are_back(&self) {

@@ -6,7 +6,7 @@ use super::hot::{Holds, Hot};
 use super::slow::{Slow, WriteWhat};
 use crate::client::state::count;
 use csv_lun::{AlignedBuf, LunError};
-use csv_pool::Pool;
+use csv_sys::pool::Pool;
 use std::sync::Arc;
 
 /// See the module.

@@ -10,7 +10,7 @@ use super::session::Session;
 use crate::client::VolumeClient;
 use crate::events::LAST_EVENTS_WAIT;
 use anyhow::{Context, Result};
-use csv_pool::Pool;
+use csv_sys::pool::Pool;
 use rustix::io::Errno;
 use std::cell::Cell;
 use std::io;

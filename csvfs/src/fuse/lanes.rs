@@ -7,7 +7,7 @@ use super::ends::Ends;
 use super::flight::Flight;
 use super::hot::Hot;
 use csv_lun::Lun;
-use csv_pool::IDLE_LIMIT;
+use csv_sys::pool::IDLE_LIMIT;
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use std::os::fd::OwnedFd;

@@ -8,7 +8,7 @@
 use super::aside::Aside;
 use super::device::Device;
 use crate::client::inode::Name;
-use csv_pool::Pool;
+use csv_sys::pool::Pool;
 use csv_types::mount_point::MountPoint;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;

@@ -45,7 +45,7 @@ use abi::{InHeader, IoIn, LkIn};
 use csv_coordinator::SmbRight;
 use csv_layout::cache::Segment;
 use csv_lun::{AlignedBuf, Lun, LunError};
-use csv_pool::{IDLE_LIMIT, Pool};
+use csv_sys::pool::{IDLE_LIMIT, Pool};
 use csv_types::{ByteRange, FS_BLOCK_BYTES, LunOffset};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;

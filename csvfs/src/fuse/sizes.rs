@@ -11,7 +11,7 @@
 
 use super::aside::Aside;
 use crate::client::VolumeClient;
-use csv_pool::Mailbox;
+use csv_sys::pool::Mailbox;
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};

@@ -9,7 +9,7 @@ use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
 use csv_lun::AlignedBuf;
-use csv_pool::Pool;
+use csv_sys::pool::Pool;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

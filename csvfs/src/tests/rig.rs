@@ -51,7 +51,7 @@ fn run(command: &mut Command) -> String {
 
 impl Rig {
     pub(super) fn start() -> Rig {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let image = dir.path().join("lun");
         std::fs::File::create(&image).unwrap().set_len(512 << 20).unwrap();

@@ -82,7 +82,7 @@ impl Guest {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let made = wait::run(Command::new(here.join("../scripts/guest-kernel.sh")).arg(&dir), MAKE_DEADLINE)?;
         if made.status.code() == Some(UNAVAILABLE) {
-            csv_skip::because(made.stderr);
+            csv_test_support::because(made.stderr);
         }
         made.ok("scripts/guest-kernel.sh")?;
         let (mut archive, initrd) =

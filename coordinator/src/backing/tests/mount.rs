@@ -8,7 +8,7 @@ use std::path::Path;
 
 #[test]
 fn what_is_no_file_system_is_told_apart() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let rig = Rig::unformatted(FsKind::Ext4);
     for kind in [FsKind::Ext4, FsKind::Xfs] {
         let error = BackingFs::mount(&rig.device, kind, false).unwrap_err();
@@ -57,7 +57,7 @@ fn a_read_only_mount_changes_nothing() {
 
 #[test]
 fn a_volume_without_our_directory_can_be_read() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     for kind in [FsKind::Ext4, FsKind::Xfs] {
         let rig = Rig::formatted(kind, &[]);
         let fs = rig.try_mount(true).unwrap();
@@ -87,7 +87,7 @@ fn a_dirty_journal_is_not_replayed_by_a_read_only_mount() {
 /// Two loop devices over one file are what two nodes with one LUN are to ext4. Takes as long as mmp waits.
 #[test]
 fn mmp_keeps_a_second_node_out() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let mut rig = Rig::formatted(FsKind::Ext4, &["-O", "mmp", "-E", "mmp_update_interval=1"]);
     rig.mount();
     let second = attach(&rig.image);

@@ -22,7 +22,7 @@ pub(super) struct Rig {
 }
 
 pub(super) fn on_each_fs(test: impl Fn(&mut Rig)) {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     for kind in [FsKind::Ext4, FsKind::Xfs] {
         let mut rig = Rig::formatted(kind, &[]);
         rig.mount();

@@ -216,7 +216,7 @@ fn a_dropped_cache_hides_nothing() {
 
 #[test]
 fn data_inside_the_inode_is_not_lent() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let mut rig = Rig::formatted(FsKind::Ext4, &["-O", "inline_data"]);
     rig.mount();
     let fs = rig.fs();
@@ -249,7 +249,7 @@ fn mapping_far_behind_the_end_is_a_hole_and_making_too_much_is_refused() {
 /// An XFS whose files can exchange blocks, with a full store over what was rubbish.
 fn with_store() -> Rig {
     const EXCHANGE_RANGE: u32 = 1 << 6;
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let mut rig = Rig::formatted(FsKind::Xfs, &[]);
     // mkfs.xfs knows the feature only since 6.10, and it is nothing but this bit.
     let xfs_db =
@@ -258,7 +258,7 @@ fn with_store() -> Rig {
     let features = u32::from_str_radix(features.rsplit("0x").next().unwrap(), 16).unwrap();
     xfs_db(&format!("write -d features_incompat {}", features | EXCHANGE_RANGE));
     if let Err(error) = rig.try_mount(false) {
-        csv_skip::because(format!("needs Linux 6.10: {error}"));
+        csv_test_support::because(format!("needs Linux 6.10: {error}"));
     }
     rig.mount();
     rig.fs().sizes().truncate(fill_up(&rig, b"rubbish"), 0).unwrap();

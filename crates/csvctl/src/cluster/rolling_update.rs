@@ -4,8 +4,9 @@ use crate::api::{Api, path};
 use crate::args::{Names, duration_text, names};
 use crate::output::{self, Bar, columns, dash, either};
 use anyhow::{Context, Result, anyhow, ensure};
-use csv_admin::model::{ClusterStatus, NodeSpec, NodeUse, Output, PlannedMove, Problem};
-use csv_host::rolling_update::{Observation, Options, RollingUpdate, Step};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{ClusterStatus, NodeSpec, NodeUse, Output, PlannedMove, Problem};
+use csv_node_tools::rolling_update::{Observation, Options, RollingUpdate, Step};
 use csv_types::input::Unit;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -89,7 +90,7 @@ fn observe(api: &Api, node: Option<&str>) -> Result<Observation> {
         quorum,
         nodes: nodes.into_values().collect(),
         rebooting: api
-            .get::<Vec<csv_admin::model::Node>>("/v1/nodes")?
+            .get::<Vec<csv_api_client::model::Node>>("/v1/nodes")?
             .into_iter()
             .filter(|node| node.reboot_pending)
             .map(|node| node.name)
@@ -115,7 +116,8 @@ fn set_use(api: &Api, node: &str, state: NodeUse) -> Result<()> {
 /// Repeats `attempt` until it returns true. Errors are retried until `limit`, because csvd may be restarting.
 fn retry(limit: Duration, mut attempt: impl FnMut() -> Result<bool>) -> Result<()> {
     let (start, bar) = (Instant::now(), Bar::new());
-    let is_denied = |problem: &Problem| matches!(problem.status, 401 | 403);
+    let is_denied =
+        |problem: &Problem| matches!(problem.kind, ProblemKind::NotSignedIn | ProblemKind::Forbidden);
     let outcome = loop {
         match attempt() {
             Ok(true) => break Ok(()),

@@ -3,7 +3,7 @@
 use crate::api::Api;
 use crate::output::Bar;
 use anyhow::bail;
-use csv_admin::model::{Shutdown, ShutdownStage};
+use csv_api_client::model::{Shutdown, ShutdownStage};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};

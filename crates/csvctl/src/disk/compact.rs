@@ -3,7 +3,7 @@
 use crate::api::Api;
 use crate::output::size;
 use anyhow::{Result, ensure};
-use csv_admin::model::{DiskCompaction, NewDiskCompaction};
+use csv_api_client::model::{DiskCompaction, NewDiskCompaction};
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 

@@ -3,9 +3,9 @@
 use crate::api::Api;
 use crate::output::{self, Bar};
 use anyhow::Context as _;
-use csv_admin::model::{DiskImport, ImageFormat, NewDiskImport};
-use csv_admin::text::word;
-use csv_host::import::{Import, Location, Progress};
+use csv_api_client::model::{DiskImport, ImageFormat, NewDiskImport};
+use csv_api_client::text::word;
+use csv_file_helper::import::{Import, Location, Progress};
 use serde_json::json;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

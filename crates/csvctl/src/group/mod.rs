@@ -9,7 +9,7 @@ use crate::api::{Api, action, path};
 use crate::args::Switch;
 use crate::output::place;
 use clap::Subcommand;
-use csv_admin::model::{Candidate, Group, GroupSpec};
+use csv_api_client::model::{Candidate, Group, GroupSpec};
 use moves::MoveOptions;
 use policy::PolicyArgs;
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! `csvctl group move` and `csvctl vm move`.
 
 use crate::api::{Api, action, path};
-use csv_admin::model::{Move, MoveHow};
+use csv_api_client::model::{Move, MoveHow};
 
 /// Options of every command that moves a group.
 #[derive(Debug, Clone, Default, clap::Args)]

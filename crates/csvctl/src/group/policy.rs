@@ -3,10 +3,10 @@
 use crate::args::{Names, Switch, duration_ms, duration_text, names as name_list};
 use crate::output::{dash, either, facts};
 use clap::ValueEnum;
-use csv_admin::model::policy::{
+use csv_api_client::model::policy::{
     AntiAffinity, Failback, OrDefault, count_or_default, failback, or_default, priority, priority_word,
 };
-use csv_admin::model::{Group, GroupSpec, MoveHow};
+use csv_api_client::model::{Group, GroupSpec, MoveHow};
 use csv_types::input::keyword;
 
 /// How virtual machines go to another node.
@@ -128,6 +128,6 @@ pub(super) fn text(Group { policy, failovers_allowed, .. }: &Group) -> String {
         ("vm-restart-delay", policy.vm_restart_delay_ms.map_or_else(|| "default".to_owned(), duration_text)),
         ("failback", policy.failback.into()),
         ("anti-affinity", classes_word(&policy.anti_affinity)),
-        ("move-kind", csv_admin::text::word(policy.move_kind)),
+        ("move-kind", csv_api_client::text::word(policy.move_kind)),
     ])
 }

@@ -5,8 +5,8 @@ use crate::api::{Api, path};
 use crate::args::duration_text;
 use crate::output::{columns, dash, either, facts, merged, or_dash, rfc3339, section, since, table};
 use crate::resource::show as resources;
-use csv_admin::model::policy::priority_word;
-use csv_admin::model::{Candidate, Group, Resource};
+use csv_api_client::model::policy::priority_word;
+use csv_api_client::model::{Candidate, Group, Resource};
 use serde_json::{Value, json};
 
 pub(super) fn list(api: &Api) -> anyhow::Result<()> {

@@ -1,6 +1,6 @@
 //! The dependencies in a group as a tree: below each resource stands what must be online before it.
 
-use csv_admin::model::{Dependency, Resource};
+use csv_api_client::model::{Dependency, Resource};
 use std::collections::BTreeSet;
 
 /// The roots are the resources that nothing depends on. A resource is expanded only where it first appears.

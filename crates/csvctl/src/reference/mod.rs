@@ -1,12 +1,12 @@
 //! Generates `docs/reference/` from the code, and fails when a committed page is out of date. `CSV_TEST_UPDATE=1`
-//! rewrites the pages. The metrics page is generated in `csv-api`.
+//! rewrites the pages. The metrics page is generated in `csv-api-server`.
 
 mod commands;
 mod configuration;
 mod examples;
 
-use csv_api::simulated::db::EventKind;
-use csv_api::simulated::db::settings::Settings;
+use csv_api_server::simulated::db::EventKind;
+use csv_api_server::simulated::db::settings::Settings;
 use std::path::{Path, PathBuf};
 
 fn repository() -> PathBuf {

@@ -4,7 +4,7 @@ use super::policy::PolicyArgs;
 use crate::api::{Api, path};
 use crate::args::{Names, key_value, names as name_list, unique};
 use anyhow::{Context, ensure};
-use csv_admin::model::{Group, Resource, ResourceSpec};
+use csv_api_client::model::{Group, Resource, ResourceSpec};
 use serde_json::json;
 
 /// Arguments of `csvctl resource add`.

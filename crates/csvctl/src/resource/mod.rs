@@ -9,7 +9,7 @@ pub(crate) mod types;
 use crate::api::{Api, action, path};
 use crate::output::{self, during, place};
 use clap::Subcommand;
-use csv_admin::model::{Control, Output, Resource};
+use csv_api_client::model::{Control, Output, Resource};
 use serde_json::Value;
 
 /// See the module's text.

@@ -2,8 +2,8 @@
 
 use crate::args::{Switch, duration_ms, duration_text};
 use crate::output::{either, facts};
-use csv_admin::model::policy::{OrDefault, or_default, or_never};
-use csv_admin::model::{ResourcePolicy, ResourcePolicySpec, ResourceType};
+use csv_api_client::model::policy::{OrDefault, or_default, or_never};
+use csv_api_client::model::{ResourcePolicy, ResourcePolicySpec, ResourceType};
 
 /// RPOLICY of `csvctl resource add` and `set`. What is not given stays as it is.
 #[derive(Debug, Clone, Default, clap::Args)]

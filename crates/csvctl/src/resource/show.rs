@@ -3,13 +3,13 @@
 use super::policy;
 use crate::api::{Api, path};
 use crate::output::{columns, dash, either, facts, merged, or_dash, place, rfc3339, section, since};
-use csv_admin::model::{Checkpoint, Group, Resource, ResourceType, Role, Session};
+use csv_api_client::model::{Checkpoint, Group, Resource, ResourceType, Role, Session};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The resources of one group, or of all.
 pub(crate) fn fetch(api: &Api, group: Option<&str>) -> anyhow::Result<Vec<Resource>> {
-    let query = group.map(|group| format!("?group={}", csv_admin::rest::segment(group)));
+    let query = group.map(|group| format!("?group={}", csv_api_client::rest::segment(group)));
     api.get(&format!("/v1/resources{}", query.unwrap_or_default()))
 }
 

@@ -4,7 +4,7 @@ use crate::api::{Api, path};
 use crate::args::{duration_text, read_file};
 use crate::output::{columns, either, merged, or_dash};
 use anyhow::{Context, ensure};
-use csv_admin::model::{Form, Property, ResourceType, TypeSpec};
+use csv_api_client::model::{Form, Property, ResourceType, TypeSpec};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -10,12 +10,12 @@ use crate::backup::owner_text;
 use crate::output::{self, columns, either, since, size};
 use crate::target::Target;
 use anyhow::{Result, ensure};
-use csv_admin::model::{
+use csv_api_client::model::{
     Change, DiffPage, FileDiff, NewClone, NewSnapshot, Snapshot, SnapshotHold, SnapshotRestore, Snapshots,
     UsagePage,
 };
-use csv_admin::rest::segment;
-use csv_admin::text::word;
+use csv_api_client::rest::segment;
+use csv_api_client::text::word;
 use csv_types::snapshot::{Owner, damage_message};
 use progress::with_bar;
 use serde_json::json;

@@ -5,7 +5,7 @@ use crate::args::duration_text;
 use crate::backup::KeepArgs;
 use crate::output::{dash, since};
 use anyhow::{Result, ensure};
-use csv_admin::model::{Retention, Schedule, ScheduleSpec};
+use csv_api_client::model::{Retention, Schedule, ScheduleSpec};
 use csv_types::input::Unit;
 use std::path::PathBuf;
 

@@ -7,8 +7,8 @@ use crate::backup::KeepArgs;
 use crate::output;
 use crate::target::Target;
 use anyhow::{Context as _, Result, bail, ensure};
-use csv_admin::model::{ReceivedSnapshot, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots};
-use csv_host::replication::{Destination, Inbox, Link, Receiver, Status, Token, Transfer, id_of};
+use csv_api_client::model::{ReceivedSnapshot, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots};
+use csv_file_helper::replication::{Destination, Inbox, Link, Receiver, Status, Token, Transfer, id_of};
 use csv_types::mount_point;
 use csv_types::snapshot::Owner;
 

@@ -5,9 +5,9 @@ use crate::api::Api;
 use crate::target::Target;
 use crate::{backup, output};
 use anyhow::{Result, ensure};
-use csv_admin::model::{BackupVerification, ReplicaVerification};
-use csv_host::pace::Pace;
-use csv_host::replication::{Digests, digests, id_of};
+use csv_api_client::model::{BackupVerification, ReplicaVerification};
+use csv_file_helper::pace::Pace;
+use csv_file_helper::replication::{Digests, digests, id_of};
 use serde_json::json;
 
 use std::path::{Path, PathBuf};

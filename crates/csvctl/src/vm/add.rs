@@ -4,7 +4,7 @@ use crate::api::{Api, path};
 use crate::args::{key_value, unique};
 use crate::group::policy::PolicyArgs;
 use anyhow::{Context, ensure};
-use csv_admin::model::VmSpec;
+use csv_api_client::model::VmSpec;
 use csv_types::input::Unit;
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use anyhow::{Result, ensure};
-use csv_admin::model::{BatchOutcome, Node, Vm, VmBatch};
+use csv_api_client::model::{BatchOutcome, Node, Vm, VmBatch};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("selection").required(true))]

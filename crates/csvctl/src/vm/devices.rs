@@ -4,12 +4,12 @@ use crate::api::{Api, path};
 use crate::args::{key_value, unique};
 use crate::output::{dash, either, or_dash};
 use anyhow::{Context, Result, ensure};
-use csv_admin::model::{
+use csv_api_client::model::{
     Change, DiskBus, DiskMove, NewVmDisk, VmCdSpec, VmDisk, VmDiskSpec, VmNicSpec, VmSizeSpec, VmSpec,
     VmStats,
 };
-use csv_admin::rest::segment;
-use csv_admin::text::word;
+use csv_api_client::rest::segment;
+use csv_api_client::text::word;
 use csv_types::input::{self, Unit};
 use std::path::PathBuf;
 

@@ -13,7 +13,7 @@ use crate::group::moves::{self, MoveOptions};
 use crate::resource::{self, VerbArgs};
 use anyhow::Context;
 use clap::Subcommand;
-use csv_admin::model::{NewVmSnapshot, VmClone, VmImport, VmRename, VmRestore};
+use csv_api_client::model::{NewVmSnapshot, VmClone, VmImport, VmRename, VmRestore};
 use serde_json::json;
 
 /// See the module's text.

@@ -4,7 +4,7 @@ use crate::api::{Api, action, path};
 use crate::output::either;
 use crate::resource;
 use anyhow::{Context, Result, ensure};
-use csv_admin::model::{self, Awaited, Resource, Vm, VmStop};
+use csv_api_client::model::{self, Awaited, Resource, Vm, VmStop};
 use csv_types::groups::{DOMAIN, MACHINE};
 use serde_json::json;
 
@@ -66,7 +66,7 @@ pub(super) fn report(api: &Api, name: &str, without_group: bool) -> Result<()> {
 pub(super) fn stop(api: &Api, name: &str, StopHow { save, kill }: StopHow, no_wait: bool) -> Result<()> {
     let how = save.then_some(model::StopHow::Save).or(kill.then_some(model::StopHow::Kill));
     // For the API, saving a stopped VM is a success. For csvctl it is an error.
-    if let Some(verb) = how.map(csv_admin::text::word) {
+    if let Some(verb) = how.map(csv_api_client::text::word) {
         let Resource { node, state, .. } = resource_of(api, name)?;
         ensure!(
             node.is_some() && !["offline", "failed", "unknown"].contains(&state.as_str()),

@@ -4,7 +4,7 @@ use crate::api::{Api, path};
 use crate::group::show::{self as groups, Details};
 use crate::output::{columns, dash, either, facts, merged, or_dash, place, rfc3339, since};
 use crate::resource::show as resources;
-use csv_admin::model::{Group, Movement, PendingChange, Resource, Vm};
+use csv_api_client::model::{Group, Movement, PendingChange, Resource, Vm};
 use csv_vm::reply::GuestStatus;
 use serde_json::{Value, json};
 

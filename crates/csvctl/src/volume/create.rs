@@ -9,12 +9,13 @@ use crate::api::{Api, path};
 use crate::output::{self, Bar, during};
 use crate::target::{Target, load_config};
 use anyhow::Context;
-use csv_admin::model::{ClusterStatus, FileSystem, Problem, VolumeFormat};
-use csv_admin::rest::OldServer;
-use csv_host::fence_test::{self, Form, Outcome};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{ClusterStatus, FileSystem, Problem, VolumeFormat};
+use csv_api_client::rest::OldServer;
 use csv_lun::array::Array;
 use csv_lun::format::{Adoption, create_checked_volume};
 use csv_lun::{CreateRequest, keep_volume};
+use csv_node_tools::fence_test::{self, Form, Outcome};
 use csv_ondisk::FsKind;
 use csv_types::input;
 use serde_json::{Value, json};
@@ -118,7 +119,7 @@ fn by_api(args: &Args, target: &Target) -> anyhow::Result<Value> {
         skip_fence_test,
         without_reservations,
     };
-    let (begun, is_busy) = (Instant::now(), |problem: &Problem| problem.status == 429);
+    let (begun, is_busy) = (Instant::now(), |problem: &Problem| problem.kind == ProblemKind::Busy);
     // csvctl waits, not the node, so that an interrupted command formats nothing later.
     loop {
         match api.order("POST", &path("volumes", &args.name, "/format"), &spec) {
@@ -155,8 +156,8 @@ fn check_reservations(lun: &std::path::Path) -> Result<(), String> {
 /// Returns what the test has shown. It is an error if fencing is shown not to work, or if the test has not ended cleanly.
 fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, String> {
     let run = || {
-        let member =
-            load_config(&target.config).and_then(|config| Ok((csv_host::node::database(&config)?, config)));
+        let member = load_config(&target.config)
+            .and_then(|config| Ok((csv_node_tools::node::database(&config)?, config)));
         let (db, config) = member
             .ok()
             .filter(|(db, _)| db.id == request.cluster_id)
@@ -202,7 +203,8 @@ fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> 
     } = args;
     let fs = fs.unwrap_or_else(|| if reflink && fits_xfs(&lun) { FsKind::Xfs } else { FsKind::Ext4 });
     // This host need not be in a cluster.
-    let db = keep_data.then(|| csv_host::node::database(&load_config(&target.config)?)).and_then(Result::ok);
+    let db =
+        keep_data.then(|| csv_node_tools::node::database(&load_config(&target.config)?)).and_then(Result::ok);
     let volumes = db.map(|db| db.volumes).unwrap_or_default();
     input::check_not_taken("volume", volumes.keys(), &name).map_err(anyhow::Error::msg)?;
     let adoption = Adoption {

@@ -12,9 +12,9 @@ use crate::output;
 use crate::target::Target;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use csv_admin::client;
-use csv_admin::model::{ModeSpec, VolumeAdd, VolumeMove, VolumeRename, VolumeSpec};
-use csv_host::node;
+use csv_api_client::client;
+use csv_api_client::model::{ModeSpec, VolumeAdd, VolumeMove, VolumeRename, VolumeSpec};
+use csv_node_tools::node;
 use csv_types::admin::{ControlChoice, Request};
 use csv_types::input::{self, Unit};
 use std::path::PathBuf;
@@ -255,7 +255,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             api()?.order("PUT", &path("volumes", &name, ""), &spec).map(drop)
         }
         VolumeCommand::Wait { volumes, timeout_s } => {
-            csv_host::volume_wait::run(&target.enter()?, &volumes, Duration::from_secs(timeout_s))
+            csv_node_tools::volume_wait::run(&target.enter()?, &volumes, Duration::from_secs(timeout_s))
         }
         VolumeCommand::Renew { volume } => {
             let config = target.enter()?;

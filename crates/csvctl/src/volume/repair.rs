@@ -1,9 +1,9 @@
-//! `csvctl volume check` and `csvctl volume repair`: arguments and output of [`csv_host::repair`].
+//! `csvctl volume check` and `csvctl volume repair`: arguments and output of [`csv_node_tools::repair`].
 
 use super::select;
 use crate::output::Bar;
 use anyhow::{Result, ensure};
-use csv_host::repair::{self, Condition, RepairOptions, Report, Target};
+use csv_node_tools::repair::{self, Condition, RepairOptions, Report, Target};
 use csv_types::config::LocalConfig;
 use std::path::PathBuf;
 use uuid::Uuid;

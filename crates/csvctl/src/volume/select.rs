@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use anyhow::{Context, bail};
-use csv_admin::model::Volume;
+use csv_api_client::model::Volume;
 use csv_types::config::LocalConfig;
 use csv_types::input;
 use std::path::Path;
@@ -25,7 +25,7 @@ fn among(all: &[Volume], name: Option<String>) -> anyhow::Result<String> {
 
 /// The same for node-local commands.
 pub(super) fn local_volume(config: &LocalConfig, name: Option<String>) -> anyhow::Result<String> {
-    let db = csv_host::node::database(config)?;
+    let db = csv_node_tools::node::database(config)?;
     let name = name.map(|typed| db.find_volume(&typed).map_or(typed, |volume| volume.name.clone()));
     choose(&Vec::from_iter(db.volumes.keys().map(String::as_str)), name)
 }

@@ -2,7 +2,7 @@
 
 use crate::api::{Api, path};
 use crate::output::{columns, dash, either, facts, or_dash, rfc3339, section, since, size, table};
-use csv_admin::model::{NodeMode, Volume, VolumeMember};
+use csv_api_client::model::{NodeMode, Volume, VolumeMember};
 use csv_types::admin::VolumeState;
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 use crate::{Cluster, csvctl, proxy};
-use csv_api::simulated::db::operation::Stage;
-use csv_api::simulated::db::{Claim, Command, Operation, OperationChange, VolumeSettings};
+use csv_api_server::simulated::db::operation::Stage;
+use csv_api_server::simulated::db::{Claim, Command, Operation, OperationChange, VolumeSettings};
 use std::os::unix::fs::MetadataExt;
 
 #[test]

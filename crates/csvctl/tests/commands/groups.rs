@@ -1,5 +1,5 @@
 use crate::{Cluster, csvctl, proxy};
-use csv_api::simulated::db::{Command, GroupState, ResourceState};
+use csv_api_server::simulated::db::{Command, GroupState, ResourceState};
 use serde_json::json;
 
 #[test]

@@ -1,4 +1,4 @@
-//! `disk import`. The formats and the sandbox are tested in csv-host, and the API's task in a lab.
+//! `disk import`. The formats and the sandbox are tested in csv-node-tools, and the API's task in a lab.
 
 use crate::{Cluster, csvctl};
 use serde_json::{Value, json};
@@ -6,8 +6,8 @@ use std::process::Command;
 
 /// A cluster whose directory holds an empty `a.vmdk` of 1 MiB and one sector.
 fn with_image() -> Cluster {
-    csv_skip::unless_privileged();
-    csv_skip::unless_installed("qemu-img");
+    csv_test_support::unless_privileged();
+    csv_test_support::unless_installed("qemu-img");
     let cluster = Cluster::new();
     let mut create = Command::new("qemu-img");
     create.args(["create", "-q", "-f", "vmdk", "a.vmdk", "1049088"]).current_dir(cluster.dir.path());

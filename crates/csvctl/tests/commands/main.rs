@@ -12,8 +12,8 @@ mod rolling_update;
 mod routes;
 mod vms;
 
-use csv_api::simulated::{Bed, Simulated};
-use csv_host::request::ClusterRequest;
+use csv_api_server::simulated::{Bed, Simulated};
+use csv_node_tools::request::ClusterRequest;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
@@ -37,7 +37,7 @@ fn engine(request: &ClusterRequest) -> Option<Value> {
         ("control", Some("ended")) => json!({ "status": "off" }),
         ("move-progress", _) => json!({ "resource": "vm", "text": "60 % sent", "percent": 60 }),
         ("networks", _) => json!(["10.0.0.0/24", "10.0.1.0/24"].map(network)),
-        ("add-volume", _) if request["name"] == "W" => json!(csv_api::simulated::db::Applied::Done),
+        ("add-volume", _) if request["name"] == "W" => json!(csv_api_server::simulated::db::Applied::Done),
         ("backup", _) => "the backup".into(),
         ("balance-dry-run", _) => json!({
             "moves": [{ "group": "vm", "from": 1, "to": 2, "why": "busy" }, { "group": "gone", "from": 1, "to": 3, "why": "busy" }],

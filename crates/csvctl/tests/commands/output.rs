@@ -5,7 +5,7 @@ use std::process::Command;
 
 #[test]
 fn it_ends_quietly_when_nobody_reads() {
-    csv_skip::unless_privileged();
+    csv_test_support::unless_privileged();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut csvctl = Command::new(env!("CARGO_BIN_EXE_csvctl"));

@@ -1,5 +1,5 @@
 use crate::Cluster;
-use csv_api::simulated::db::{Command, FileHead};
+use csv_api_server::simulated::db::{Command, FileHead};
 use serde_json::json;
 
 #[test]

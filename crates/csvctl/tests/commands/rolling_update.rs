@@ -1,7 +1,7 @@
 //! `cluster rolling-update`. The simulated cluster moves nothing, so only n2 and n3, which own nothing, can be updated.
 
 use crate::{Cluster, csvctl, proxy};
-use csv_api::simulated::db::{AdminState, Command};
+use csv_api_server::simulated::db::{AdminState, Command};
 use csv_types::NodeId;
 use serde_json::{Value, json};
 

@@ -30,7 +30,7 @@ fn every_command_is_listed() {
 #[test]
 fn every_command_takes_its_route_or_refuses_a_url() {
     let (cluster, description, (sender, requests)) =
-        (Cluster::new(), csv_api::description(), std::sync::mpsc::channel());
+        (Cluster::new(), csv_api_server::description(), std::sync::mpsc::channel());
     let dir = proxy::start(&cluster, move |request| {
         sender.send(request.split_once(" HTTP").unwrap().0.split('?').next().unwrap().to_owned()).unwrap();
         let is_harmless = request.starts_with("GET") || request.starts_with("PUT /v1/quorum ");

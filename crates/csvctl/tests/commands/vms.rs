@@ -71,7 +71,7 @@ fn a_vm_with_a_neighbour_is_switched_without_its_group() {
 fn a_repeated_put_keeps_the_failover_count_and_a_late_kill_is_audited() {
     let cluster = Cluster::new();
     cluster.node.change(|bed| {
-        bed.tell("vm", &[("vm", csv_api::simulated::db::ResourceState::OnlinePending, "")], None);
+        bed.tell("vm", &[("vm", csv_api_server::simulated::db::ResourceState::OnlinePending, "")], None);
         bed.db.groups.get_mut("vm").unwrap().failovers.push(bed.now);
     });
     assert_eq!(cluster.json(r#"api PUT /v1/vms/vm?watch=false {"running":true}"#)["changed"], false);

@@ -11,7 +11,7 @@ use super::{Engine, growth, health, last_key, luns};
 use crate::san::multipath;
 use crate::volume::Volume;
 use anyhow::{Context, Result, bail};
-use csv_admin::client::ClientError;
+use csv_api_client::client::ClientError;
 use csv_cluster::agent::{
     Effect, Executor, Local, NO_ABORT_WAIT_MS, Next, Order, Outcome, Role, Seen, Step, is_settled, may_start,
     next_step,

@@ -95,7 +95,7 @@ pub(crate) async fn restore(
     mut db: ClusterDb,
     others_are_down: bool,
 ) -> Result<Arc<Engine>> {
-    let addr = csv_host::address::of_node(config)?;
+    let addr = csv_node_tools::address::of_node(config)?;
     let others = db.nodes.values().filter(|node| node.name != config.node);
     let others: BTreeMap<String, SocketAddr> =
         others.map(|node| (node.name.clone(), SocketAddr::new(node.addr, config.cluster_port))).collect();

@@ -10,14 +10,14 @@ use super::{Engine, trust};
 use crate::san::iscsi;
 use bytes::Bytes;
 use csv_cluster::db::FEATURE_LEVEL;
-use csv_host::check::{
+use csv_lun::{Lun, LunOptions};
+use csv_net::{Refusal, RefusalKind};
+use csv_node_tools::check::{
     ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts, NodeLocks, NodeRequest, PeerFacts, Pong,
     VolumeFacts,
 };
-use csv_host::facts as host;
-use csv_host::fence_test::{Reply, STEP_LIMIT, Step};
-use csv_lun::{Lun, LunOptions};
-use csv_net::{Refusal, RefusalKind};
+use csv_node_tools::facts as host;
+use csv_node_tools::fence_test::{Reply, STEP_LIMIT, Step};
 use csv_types::admin::{Answer, LockRow, Request};
 use csv_types::config::PORTS_PER_VOLUME;
 use csv_types::{NodeId, VolumeId};
@@ -68,15 +68,15 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
         NodeRequest::Group { request } => {
             let request = serde_json::from_value(request)
                 .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
-            json(serde_json::to_vec(&migrate::answer_about_groups(&engine, request).await))
+            json(serde_json::to_vec(&migrate::answer_about_groups(engine, request).await))
         }
-        NodeRequest::Check => json(serde_json::to_vec(&facts(&engine).await)),
-        NodeRequest::Locks { volume } => json(serde_json::to_vec(&own_locks(&engine, volume).await)),
+        NodeRequest::Check => json(serde_json::to_vec(&facts(engine).await)),
+        NodeRequest::Locks { volume } => json(serde_json::to_vec(&own_locks(engine, volume).await)),
         NodeRequest::OpenFiles { volume, limit } => {
             json(serde_json::to_vec(&super::open_files::local(engine, volume, limit).await))
         }
         NodeRequest::ReadsLun { volume } => {
-            json(serde_json::to_vec(&iscsi::reads_lun(&engine, &volume).await))
+            json(serde_json::to_vec(&iscsi::reads_lun(engine, &volume).await))
         }
         NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!engine.volumes.uses(&volume))),
         NodeRequest::Addresses => json(serde_json::to_vec(&engine.relocations.addresses(engine))),
@@ -110,20 +110,20 @@ pub(crate) async fn fence_test_on(engine: &Engine, node: NodeId, step: Step) -> 
 
 /// This node, and what every other one answers.
 pub(crate) async fn check_cluster(engine: &Arc<Engine>) -> ClusterFacts {
-    let others = others(&engine);
+    let others = others(engine);
     let mut asked = tokio::task::JoinSet::new();
     for (node, name) in others {
         let engine = engine.clone();
         asked.spawn(async move { (name, facts_of(&engine, node).await) });
     }
-    let own = facts(&engine).await;
+    let own = facts(engine).await;
     let mut others = asked.join_all().await;
     others.sort_by(|a, b| a.0.cmp(&b.0));
-    ClusterFacts { asked: own, others, lacks: lacks(&engine) }
+    ClusterFacts { asked: own, others, lacks: lacks(engine) }
 }
 
 fn lacks(engine: &Engine) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
-    let (view, mut all) = (outside::group_view(&engine), BTreeMap::new());
+    let (view, mut all) = (outside::group_view(engine), BTreeMap::new());
     let db = engine.db.read();
     for (node, report) in view.reports.iter().filter(|(_, report)| report.fit.is_some()) {
         let lacks: &mut BTreeMap<String, Vec<String>> = all.entry(db.node_name(*node)).or_default();
@@ -152,7 +152,7 @@ async fn facts_of(engine: &Engine, node: NodeId) -> Result<NodeFacts, String> {
 /// Locks that programs of all nodes hold on files of a volume; and the nodes that did not say.
 pub(crate) async fn locks(engine: &Arc<Engine>, volume: &str) -> (Vec<LockRow>, Vec<String>) {
     let mut asked = tokio::task::JoinSet::new();
-    for (node, name) in others(&engine) {
+    for (node, name) in others(engine) {
         let (engine, volume) = (engine.clone(), volume.to_owned());
         asked.spawn(async move {
             let locks = engine
@@ -162,7 +162,7 @@ pub(crate) async fn locks(engine: &Arc<Engine>, volume: &str) -> (Vec<LockRow>, 
             (name, locks.and_then(std::convert::identity))
         });
     }
-    let own = (engine.identity.name.clone(), own_locks(&engine, volume.to_owned()).await);
+    let own = (engine.identity.name.clone(), own_locks(engine, volume.to_owned()).await);
     let (mut rows, mut silent) = (Vec::new(), Vec::new());
     for (name, locks) in asked.join_all().await.into_iter().chain([own]) {
         match locks {
@@ -192,7 +192,7 @@ fn others(engine: &Engine) -> Vec<(NodeId, String)> {
 
 async fn facts(engine: &Arc<Engine>) -> NodeFacts {
     let mut pinged = tokio::task::JoinSet::new();
-    for (node, name) in others(&engine) {
+    for (node, name) in others(engine) {
         let engine = engine.clone();
         pinged.spawn(async move {
             let (link, closed_ports) = tokio::join!(ping(&engine, node), closed_ports(&engine, node));
@@ -244,7 +244,7 @@ async fn facts(engine: &Arc<Engine>) -> NodeFacts {
 /// anybody serves them does not matter: a machine that is reached refuses the connection at least.
 async fn closed_ports(engine: &Engine, node: NodeId) -> Vec<ClosedPort> {
     let mut asked = tokio::task::JoinSet::new();
-    for (addr, used_for, is_needed) in volume_ports(&engine, node) {
+    for (addr, used_for, is_needed) in volume_ports(engine, node) {
         asked.spawn(async move {
             let connected = tokio::net::TcpStream::connect(addr);
             let why = match tokio::time::timeout(CONNECT_LIMIT, connected).await {
@@ -316,7 +316,7 @@ pub(crate) fn to_bytes(request: &impl Serialize) -> Result<Bytes, String> {
 }
 
 fn samba(asker: &host::Asker) -> Option<String> {
-    let said = asker.ask_within("smbd", &["--version"], SAMBA_LIMIT).and_then(host::Said::ok);
+    let said = asker.ask_within("smbd", &["--version"], SAMBA_LIMIT).and_then(csv_sys::child::Output::ok);
     said.ok().map(|version| version.trim().to_owned())
 }
 

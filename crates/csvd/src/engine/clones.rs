@@ -5,9 +5,9 @@
 use super::identity::Identity;
 use super::relocation::Addresses;
 use anyhow::{Result, bail};
-use csv_host::address::is_local;
-use csv_host::check::NodeRequest;
 use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};
+use csv_node_tools::address::is_local;
+use csv_node_tools::check::NodeRequest;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

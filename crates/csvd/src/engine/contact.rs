@@ -9,7 +9,6 @@
 //! command of its own that has come back with the log. Until then the last contact is the one of before, and it is
 //! cut off when that is too old, which it is at once after a long sleep.
 
-use std::sync::Arc;
 use csv_cluster::contact::Standing;
 use csv_net::Beat;
 use csv_raft::{Metrics, Role};

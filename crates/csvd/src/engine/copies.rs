@@ -133,7 +133,7 @@ impl Engine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_host::testbed::{Bed, n};
+    use csv_node_tools::testbed::{Bed, n};
     use csv_types::Epoch;
 
     #[test]

@@ -48,7 +48,7 @@ pub(super) fn cancel_move(db: &ClusterDb, name: &str, status: &RoleStatus, me: N
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_host::testbed::{Bed, n};
+    use csv_node_tools::testbed::{Bed, n};
 
     #[test]
     fn a_late_report_neither_replaces_nor_clears_other_damage() {

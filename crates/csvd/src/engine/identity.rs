@@ -93,7 +93,7 @@ impl Identity {
             .create(&dir)
             .with_context(|| format!("cannot create {}", dir.display()))?;
         let path = path(state_dir);
-        csv_replace::durably(&path, serde_json::to_vec_pretty(self)?, csv_replace::PUBLIC)
+        csv_sys::replace::durably(&path, serde_json::to_vec_pretty(self)?, csv_sys::replace::PUBLIC)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 }

@@ -53,7 +53,7 @@ impl Incarnation {
     }
 
     fn store(&self, number: u64) -> Result<()> {
-        csv_replace::atomically(&self.path, number.to_string(), csv_replace::PUBLIC)
+        csv_sys::replace::atomically(&self.path, number.to_string(), csv_sys::replace::PUBLIC)
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
 

@@ -26,8 +26,12 @@ pub(super) fn write(
     (incarnation, generation): (u64, u32),
 ) -> Result<()> {
     let key = reservation_key(cluster, me, generation);
-    csv_replace::atomically(path, format!("{incarnation} {generation} {key:x}"), csv_replace::PUBLIC)
-        .with_context(|| format!("cannot write {}", path.display()))
+    csv_sys::replace::atomically(
+        path,
+        format!("{incarnation} {generation} {key:x}"),
+        csv_sys::replace::PUBLIC,
+    )
+    .with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub(crate) async fn create(
     id: Option<Uuid>,
     settings: Vec<(String, String)>,
 ) -> Result<Arc<Engine>> {
-    let (addr, id) = (csv_host::address::of_node(config)?, id.unwrap_or_else(Uuid::new_v4));
+    let (addr, id) = (csv_node_tools::address::of_node(config)?, id.unwrap_or_else(Uuid::new_v4));
     let node = NodeId(1);
     let (key, secrets) = (NodeKey::create()?, new_secrets());
     let cert = key.certificate(id, node, &config.node)?;
@@ -118,7 +118,7 @@ impl Admitted {
 
 /// Asks the token's cluster. Nothing is changed on this machine.
 pub(crate) async fn ask_to_join(config: &LocalConfig, token: &str, rejoin: bool) -> Result<Admitted> {
-    let (addr, token) = (csv_host::address::of_node(config)?, Token::parse(token)?);
+    let (addr, token) = (csv_node_tools::address::of_node(config)?, Token::parse(token)?);
     let key = NodeKey::create()?;
     let request = JoinRequest {
         name: config.node.clone(),
@@ -167,8 +167,8 @@ impl Engine {
 
     /// Somebody wants to become a node.
     pub(crate) async fn admit_node(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
-        if node::is_witness_token(&self, &joining.token_sha256) {
-            return node::admit_witness(&self, joining).await;
+        if node::is_witness_token(self, &joining.token_sha256) {
+            return node::admit_witness(self, joining).await;
         }
         let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
         // The log of this member may be behind, and another one know the token.

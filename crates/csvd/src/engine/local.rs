@@ -2,15 +2,15 @@
 //! report. When it is cut off it stops its own I/O (agents do that), in bounded time: nobody waits for it longer than
 //! [`Engine::contact_limit`].
 
+use super::Engine;
 use super::agent::Agent;
-use super::{Engine, };
-use csv_admin::model::ClusterStatus;
+use csv_api_client::model::ClusterStatus;
 use csv_cluster::db::{Node, NodeState};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::membership::{Input, Output};
 use csv_cluster::quorum::{DISK_LIMIT_MS, VoterId};
 use csv_cluster::timers::Timers;
-use csv_host::check::NodeRequest;
+use csv_node_tools::check::NodeRequest;
 use csv_raft::Role;
 use csv_types::NodeId;
 use std::collections::BTreeMap;
@@ -71,7 +71,7 @@ impl Engine {
             }
             self.renew_incarnation_aside();
             let engine = self.clone();
-            self.introduced.ask(&self.consensus.peers(), move |text| engine.event("", "nobody-known", text));
+            self.introduced.ask(self.consensus.peers(), move |text| engine.event("", "nobody-known", text));
         }
     }
 

@@ -83,11 +83,11 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
         };
         verdicts(&db, &heartbeats, observer)
     };
-    carry_out(&engine, commands).await;
+    carry_out(engine, commands).await;
     if migrate::is_pending(&engine.db.read()) {
         let voters = engine.consensus.raft().metrics().voter_ids().into_iter().map(Voter).collect();
         let migration = migrate::plan(&engine.db.read(), &voters);
-        return carry_out(&engine, Vec::from_iter(migration)).await;
+        return carry_out(engine, Vec::from_iter(migration)).await;
     }
     let commands = {
         let view = View {
@@ -97,22 +97,22 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
         };
         plan(&engine.db.read(), &view)
     };
-    carry_out(&engine, commands).await;
+    carry_out(engine, commands).await;
     let commands = {
         let led_ms = Some(engine.quorum.now_ms().saturating_sub(quorum_since_ms));
-        let view = GroupView { led_ms, ..outside::group_view(&engine) };
+        let view = GroupView { led_ms, ..outside::group_view(engine) };
         csv_cluster::groups::manager::plan(&engine.db.read(), &view)
     };
-    carry_out(&engine, commands).await;
+    carry_out(engine, commands).await;
     if engine.db.read().secrets_are_out {
-        carry_out(&engine, vec![Command::SecretsSet { secrets: new_secrets() }]).await;
+        carry_out(engine, vec![Command::SecretsSet { secrets: new_secrets() }]).await;
     }
     if engine.db.read().nodes.values().any(|node| node.leaving) {
-        dismiss_nodes(&engine).await;
+        dismiss_nodes(engine).await;
     }
     // An even number of votes on the way to an odd one tolerates nothing: the steps follow each other at once.
     for _ in 0..STEPS_MAX {
-        match keep_members(&engine, &engine.consensus.raft().metrics(), quorum_since_ms).await {
+        match keep_members(engine, &engine.consensus.raft().metrics(), quorum_since_ms).await {
             Ok(true) => {}
             Ok(false) => break,
             Err(error) => {
@@ -154,7 +154,7 @@ async fn keep_members(engine: &Engine, metrics: &Metrics, quorum_since_ms: u64) 
         .filter(|(node, _)| engine.db.read().nodes.contains_key(node))
         .map(|(node, at)| (node.0.into(), RaftNode { name: at.name, addr: at.addr.to_string() }))
         .collect();
-    keep_witness(&engine, metrics).await?;
+    keep_witness(engine, metrics).await?;
     for (id, node) in &wanted {
         if !metrics.nodes.contains_key(id) {
             engine.consensus.raft().add_learner(*id, node.clone(), PROPOSE_LIMIT).await.map_err(text)?;
@@ -162,7 +162,7 @@ async fn keep_members(engine: &Engine, metrics: &Metrics, quorum_since_ms: u64) 
         }
     }
     let current: BTreeSet<Voter> = metrics.voter_ids().into_iter().map(Voter).collect();
-    let (able, holds_witness) = (able(&engine, metrics), engine.witness.lock().is_some());
+    let (able, holds_witness) = (able(engine, metrics), engine.witness.lock().is_some());
     let decision = {
         let db = engine.db.read();
         let mute_ms = |voter: Voter| metrics.followers.get(&voter.0)?.ack_age_ms;
@@ -173,10 +173,10 @@ async fn keep_members(engine: &Engine, metrics: &Metrics, quorum_since_ms: u64) 
     if decision.voters != current {
         let voters = decision.voters.iter().map(|voter| voter.0).collect();
         engine.consensus.raft().change_voters(voters, PROPOSE_LIMIT).await.map_err(text)?;
-        tell_voters(&engine, decision.reason).await;
+        tell_voters(engine, decision.reason).await;
         return Ok(true);
     }
-    let stays = |id: u64| wanted.contains_key(&id) || (id == Voter::WITNESS.0 && has_witness(&engine));
+    let stays = |id: u64| wanted.contains_key(&id) || (id == Voter::WITNESS.0 && has_witness(engine));
     let gone: BTreeSet<u64> = metrics.learners.iter().copied().filter(|id| !stays(*id)).collect();
     if !gone.is_empty() {
         engine.consensus.raft().remove_nodes(gone, PROPOSE_LIMIT).await.map_err(text)?;
@@ -190,7 +190,7 @@ fn has_witness(engine: &Engine) -> bool {
 
 /// The witness is a member for as long as the database names one.
 async fn keep_witness(engine: &Engine, metrics: &Metrics) -> Result<(), String> {
-    if metrics.nodes.contains_key(&Voter::WITNESS.0) || !has_witness(&engine) {
+    if metrics.nodes.contains_key(&Voter::WITNESS.0) || !has_witness(engine) {
         return Ok(());
     }
     let _one = engine.consensus.changing_witness.lock().await;
@@ -198,7 +198,7 @@ async fn keep_witness(engine: &Engine, metrics: &Metrics) -> Result<(), String> 
         Witness::None => return Ok(()),
         Witness::Disk { name, device, .. } => RaftNode { name, addr: device },
         Witness::Node { name, addr } => {
-            if node::witness_certificate(&engine).is_none() {
+            if node::witness_certificate(engine).is_none() {
                 // It has not joined yet.
                 return Ok(());
             }
@@ -218,7 +218,7 @@ async fn tell_voters(engine: &Engine, reason: String) {
         level: EventKind::VotersChanged.level(),
         message: reason,
     };
-    carry_out(&engine, vec![Command::EventAdd { events: vec![event] }]).await;
+    carry_out(engine, vec![Command::EventAdd { events: vec![event] }]).await;
 }
 
 /// Nodes that can vote: heard, answering, and with nearly the whole log. Who votes already may be slow for a while: without

@@ -60,7 +60,7 @@ use crate::engine::quorum_watch::QuorumWatch;
 use crate::events::EventLog;
 use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
-use csv_cluster::db::{Node, };
+use csv_cluster::db::Node;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Known, PeerAddr, Peers, PeersOptions, Secrets, ServerHandle, ServerOptions};
 use csv_raft::{Handle, Options, SnapshotRule, Timing};
@@ -268,12 +268,12 @@ impl Engine {
 
     async fn listen_addr(&self) -> Result<SocketAddr> {
         let known = self.own_addresses(&self.db.read());
-        let here = csv_host::address::networks()?;
+        let here = csv_node_tools::address::networks()?;
         let is_here = |addr: &IpAddr| addr.is_loopback() || here.iter().any(|net| net.addr() == *addr);
         let addr = match known.first().copied().filter(is_here) {
             Some(addr) => addr,
             // The machine may have got another one since, or have lost one of its networks.
-            None => match csv_host::address::of_node(&self.config) {
+            None => match csv_node_tools::address::of_node(&self.config) {
                 Ok(new) if is_here(&new) => new,
                 new => known.into_iter().find(is_here).map_or(new, Ok)?,
             },

@@ -5,10 +5,10 @@
 
 use super::consensus::Failed;
 use super::{Engine, clones, forced, relocation};
-use csv_admin::model::{NetworkMember, NetworkStatus};
+use csv_api_client::model::{NetworkMember, NetworkStatus};
 use csv_cluster::db::{ClusterDb, Command, Resource};
 use csv_cluster::networks::{Networks, Traffic, Way, Ways, addresses_key, to_property};
-use csv_host::address;
+use csv_node_tools::address;
 use csv_types::NodeId;
 use csv_types::config::NodeConfig;
 use ipnet::IpNet;

@@ -2,8 +2,8 @@
 
 use super::Engine;
 use csv_cluster::db::NodeState;
-use csv_host::check::NodeRequest;
-use csv_host::files::{NodeOpenFiles, OpenFiles};
+use csv_file_helper::files::{NodeOpenFiles, OpenFiles};
+use csv_node_tools::check::NodeRequest;
 use csv_types::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) async fn gather(engine: Arc<Engine>, volume: String, limit: Duration)
 }
 
 pub(super) async fn local(engine: &Engine, volume: String, limit: Duration) -> Result<NodeOpenFiles, String> {
-    csv_api::open_files(&engine.config, volume, limit).await.map_err(|problem| problem.detail)
+    csv_api_server::open_files(&engine.config, volume, limit).await.map_err(|problem| problem.detail)
 }
 
 async fn of_node(

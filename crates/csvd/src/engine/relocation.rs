@@ -6,8 +6,8 @@
 
 use super::Engine;
 use super::witness::node::{WITNESS_NODE, address as witness_address};
-use csv_host::check::NodeRequest;
 use csv_net::{PeerAddr, who_is_at};
+use csv_node_tools::check::NodeRequest;
 use csv_types::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

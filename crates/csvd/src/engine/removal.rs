@@ -13,8 +13,8 @@ use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
 use csv_cluster::db::{Command, Event, EventKind, NewEvent, Volume, parse_own_key, reservation_key};
 use csv_cluster::failover::PathState;
-use csv_host::check::NodeRequest;
 use csv_lun::witness;
+use csv_node_tools::check::NodeRequest;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -39,15 +39,15 @@ pub(crate) async fn remove_volume(engine: &Arc<Engine>, name: &str) -> Result<Ve
         let db = engine.db.read();
         (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
     };
-    let reaching = nodes_with_path(&engine, name);
+    let reaching = nodes_with_path(engine, name);
     engine.consensus.propose(Command::VolumeRemove { name: name.to_owned() }, PROPOSE_LIMIT).await?;
     let Some(volume) = before else { return Ok(Vec::new()) };
     if reaching.is_empty() {
-        let text = unreached(&engine, &volume);
-        tell_left(&engine, name, EventKind::LunNotFree, text.clone()).await;
+        let text = unreached(engine, &volume);
+        tell_left(engine, name, EventKind::LunNotFree, text.clone()).await;
         return Ok(vec![text]);
     }
-    let mut left = await_keys(&engine, name, after, &reaching).await;
+    let mut left = await_keys(engine, name, after, &reaching).await;
     // One node clears all keys, while another's csvfs may still have the device open exclusively.
     let releases: JoinSet<Option<String>> =
         reaching.into_iter().map(|node| await_release(engine.clone(), node, name.to_owned())).collect();
@@ -60,7 +60,7 @@ async fn await_keys(engine: &Engine, name: &str, after: u64, reaching: &BTreeSet
     let deadline = tokio::time::Instant::now() + FREE_LIMIT;
     let mut changes = engine.db.changes();
     loop {
-        let said = said_of_lun(&engine, name, after);
+        let said = said_of_lun(engine, name, after);
         let Some(left) = left_undone(&said) else { return Vec::new() };
         if reaching.iter().all(|node| left.contains_key(node)) {
             return left.into_values().collect();

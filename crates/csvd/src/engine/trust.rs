@@ -8,8 +8,8 @@
 use super::identity::Member;
 use csv_cluster::db::ClusterDb;
 use csv_cluster::networks::Networks;
-use csv_host::check::NodeRequest;
 use csv_net::{Peer, PeerAddr, Peers};
+use csv_node_tools::check::NodeRequest;
 use csv_proto::callers::Refusals;
 use csv_types::NodeId;
 use parking_lot::Mutex;

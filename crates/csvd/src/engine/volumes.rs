@@ -322,7 +322,7 @@ fn write_config(path: &Path, config: &Config) -> Result<()> {
     if fs::read_to_string(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    csv_replace::atomically(path, text, csv_replace::PUBLIC)
+    csv_sys::replace::atomically(path, text, csv_sys::replace::PUBLIC)
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

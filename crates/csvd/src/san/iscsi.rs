@@ -13,7 +13,7 @@ mod recovery;
 use super::sock_diag::{self, Connection};
 use crate::engine::Engine;
 use crate::engine::agent::Agent;
-use csv_host::check::NodeRequest;
+use csv_node_tools::check::NodeRequest;
 use recovery::Recovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -99,7 +99,7 @@ impl Watch {
             }
             self.paths = paths;
             self.seen.retain(|disk, _| self.paths.iter().any(|path| path.disk == *disk));
-            self.recovery.restore(csv_host::facts::iscsi_recovery_s());
+            self.recovery.restore(csv_node_tools::facts::iscsi_recovery_s());
         }
         if self.paths.is_empty() {
             return Some(FIND_EVERY);
@@ -154,7 +154,7 @@ impl Watch {
         let Some(portal) = portal(path.session) else { return };
         let dead = dead_connections(portal, silent);
         let mut others_reach =
-            || *reached.entry(path.volume.clone()).or_insert_with(|| others_reach(&engine, &path.volume));
+            || *reached.entry(path.volume.clone()).or_insert_with(|| others_reach(engine, &path.volume));
         let has_other_way = !dead.is_empty() && (self.has_other_way(path, now) || others_reach());
         tracing::debug!(
             disk = path.disk,
@@ -371,7 +371,7 @@ mod tests {
     /// With a real connection, whose other end falls silent without a word.
     #[test]
     fn a_dead_connection_is_found_and_ended() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         // For this thread only, and for the programs that it starts.
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let own = std::fs::read_link("/proc/thread-self/ns/net").unwrap();

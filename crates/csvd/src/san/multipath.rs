@@ -18,8 +18,8 @@ mod paths;
 mod write_cache;
 
 use crate::engine::Engine;
-use csv_host::facts::{ISCSI_PROTOCOL, iscsi_recovery_s, try_run};
 use csv_lun::reservation::Reservations;
+use csv_node_tools::facts::{ISCSI_PROTOCOL, iscsi_recovery_s, try_run};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn writes_are_held_failed_and_stalled() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
         let backing = mount(file.path()).unwrap();

@@ -6,7 +6,7 @@
 //! One node is one nexus, which can hold one registration at a time. So from one node it can show that commands are taken, that
 //! what was done can be read back, and that a wrong key meets a conflict. It cannot show that a write of another node is
 //! refused, that the commands of another node are aborted, or that the storage applies registrations to the LUN as
-//! another node sees it. `csv_host::fence_test` does that.
+//! another node sees it. `csv_node_tools::fence_test` does that.
 
 use super::cluster::UNPROVABLE;
 use super::{Holder, ReservationError, ReservationType, Reservations};

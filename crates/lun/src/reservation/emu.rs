@@ -2,8 +2,8 @@
 //! where the path is a loop device (decision 008).
 //!
 //! Stricter than a real LUN in one point: a nexus that may not write cannot read either, because its loop device shows
-//! nothing any more. More lenient in one: a loop device that has never registered is not known, and not kept
-//! from writing. A plain file has no path to take away; there [`crate::Lun`] looks at the registry before each write,
+//! nothing any more. More lenient in one: a loop device that has not registered since the LUN was last free is not
+//! known, and not kept from writing. A plain file has no path to take away; there [`crate::Lun`] looks at the registry before each write,
 //! which is for tests only.
 
 pub(crate) mod codec;
@@ -158,7 +158,10 @@ impl Backend for Emulated {
     }
 
     fn reserve(&self, key: u64, kind: ReservationType) -> Result<(), ReservationError> {
-        self.change(PrOp::Reserve, key, |registry, nexus| registry.reserve(nexus, key, kind))
+        self.change(PrOp::Reserve, key, |registry, nexus| {
+            registry.forget_past_users(loopdev::is_claimed);
+            registry.reserve(nexus, key, kind)
+        })
     }
 
     fn release(&self, key: u64, kind: ReservationType) -> Result<(), ReservationError> {

@@ -165,7 +165,9 @@ fn no_queued_write_lands_after_a_fence() {
 #[test]
 #[ignore = "run by the tests that need a process of its own"]
 fn writer_process() {
-    let Ok(device) = std::env::var("CSV_TEST_WRITER") else { csv_skip::because("not started by a test") };
+    let Ok(device) = std::env::var("CSV_TEST_WRITER") else {
+        csv_test_support::because("not started by a test")
+    };
     let lun = Lun::open(Path::new(&device), LunOptions::default()).unwrap();
     let mut buf = AlignedBuf::new(65536);
     for count in 0_u64.. {

@@ -200,7 +200,7 @@ mod tests {
         let extents = match fiemap(&file, 0, u64::MAX, true) {
             Ok(extents) => extents,
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                csv_skip::because("this file system has no FIEMAP")
+                csv_test_support::because("this file system has no FIEMAP")
             }
             Err(error) => panic!("fiemap: {error}"),
         };

@@ -320,7 +320,7 @@ mod tests {
         let (Ok(generation), Ok((kind, bytes))) =
             (inode_generation(&file), super::super::name_to_handle(&file, c""))
         else {
-            csv_skip::because("the file system of the source tree has no inode generations");
+            csv_test_support::because("the file system of the source tree has no inode generations");
         };
         // FILEID_INO32_GEN: ino, generation (ext4).
         if kind == 1 {

@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn handle_survives_rename_and_goes_stale_after_unlink() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let dir_fd = std::fs::File::open(dir.path()).unwrap();
         std::fs::write(dir.path().join("a"), b"hello").unwrap();

@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn the_database_writes_to_a_full_disk_until_its_reserve_is_used_up() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         assert!(
             Command::new("mount")

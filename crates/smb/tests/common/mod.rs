@@ -32,8 +32,8 @@ pub(crate) fn write_password(path: &Path, password: &str) {
 }
 
 pub(crate) fn config(dir: &TempDir, port: u16) -> SmbdConfig {
-    csv_skip::unless_privileged();
-    csv_skip::unless_installed("smbd");
+    csv_test_support::unless_privileged();
+    csv_test_support::unless_installed("smbd");
     let share = dir.path().join("share");
     std::fs::create_dir_all(&share).unwrap();
     write_password(&dir.path().join("password"), PASSWORD);

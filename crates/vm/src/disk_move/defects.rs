@@ -12,7 +12,7 @@
 
 use super::live::{Mirror, Progress};
 use super::plan::Plan;
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,7 @@ impl Precautions {
         let pretended =
             || serde_json::from_slice(&std::fs::read(vm.run_dir().join("qemu-version")).ok()?).ok();
         Ok(Precautions::for_version(
-            &csv_resource_base::has_test_hooks().then(pretended).flatten().unwrap_or(version),
+            &csv_resource_api::has_test_hooks().then(pretended).flatten().unwrap_or(version),
         ))
     }
 

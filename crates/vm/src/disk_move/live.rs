@@ -8,7 +8,7 @@ use super::defects::{self, CopyMode, Precautions};
 use super::plan::Plan;
 use super::reached;
 use crate::lost_writes;
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::path::Path;

@@ -26,7 +26,7 @@ pub(crate) use plan::{moved_to, settle_before_start};
 /// In a lab, waits at a step of a move while the file `hold-STEP` is in the node's run directory, so that a test can inject a crash
 /// there. `held-STEP` shows that the step was reached.
 pub fn reached(run_dir: &std::path::Path, step: &str) {
-    while csv_resource_base::has_test_hooks() && run_dir.join(format!("hold-{step}")).exists() {
+    while csv_resource_api::has_test_hooks() && run_dir.join(format!("hold-{step}")).exists() {
         let _ = std::fs::write(run_dir.join(format!("held-{step}")), "");
         std::thread::sleep(std::time::Duration::from_millis(20));
     }

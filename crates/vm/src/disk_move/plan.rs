@@ -12,7 +12,7 @@
 
 use crate::attributes::{self, Attributes};
 use crate::qemu::stable_hash;
-use csv_resource_base::if_exists;
+use csv_resource_api::if_exists;
 use csv_types::task::MOVE_PREFIX as PREFIX;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, Metadata};

@@ -4,7 +4,7 @@ use super::agent::DomainAgent;
 use super::domain::{Domain, Phase};
 use crate::reply::{Freezing, GuestHardware, GuestStatus};
 use crate::{agent, devices, disk_move};
-use csv_resource_base::api::{Failure, Resource};
+use csv_resource_api::api::{Failure, Resource};
 use serde_json::{Value, json};
 
 /// Verbs, with what they do.

@@ -246,7 +246,7 @@ pub(super) fn bytes(number: &str, unit: &str) -> Option<u64> {
 /// # Errors
 /// It cannot be written; the former one is there.
 pub fn write(path: &Path, text: &str) -> io::Result<()> {
-    csv_replace::durably(path, text, csv_replace::PRIVATE)
+    csv_sys::replace::durably(path, text, csv_sys::replace::PRIVATE)
 }
 
 /// Edits the definition at `path`, and stores the result if `is_stored`. An edit is refused if it ties the domain to a node.

@@ -24,11 +24,12 @@ use crate::lost_writes;
 use crate::pause::Pause;
 pub(super) use crate::reply::Phase;
 use crate::stall::StallGuard;
-use csv_resource_base::api::{Context, EventLevel, Failure, Resource};
-use csv_resource_base::keep;
-use csv_resource_base::mounts::Volumes;
-use csv_resource_base::processes::{self, Identity};
-use csv_resource_base::run::Bounded;
+use csv_resource_api::api::{Context, EventLevel, Failure, Resource};
+use csv_resource_api::keep;
+use csv_resource_api::mounts::Volumes;
+use csv_resource_api::run::Bounded;
+use csv_sys::proc;
+use csv_sys::proc::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -556,7 +557,7 @@ impl Domain {
             std::thread::sleep(limit);
             return Ok(!self.virsh.state(&here.uuid)?.is_some_and(|state| state.is_active()));
         };
-        Ok(qemu.hold().is_none_or(|pidfd| processes::wait_for_end(&pidfd, Some(limit), || false)))
+        Ok(qemu.hold().is_none_or(|pidfd| proc::wait_for_end(&pidfd, Some(limit), || false)))
     }
 
     /// Looks at what costs nothing; true when that is all there is to see.

@@ -5,9 +5,9 @@ use super::{definition, xml};
 use crate::devices::{self, Change, Growth};
 use crate::disk_move::refuse_during;
 use crate::images::{self, Opener};
-use csv_admin::model::{DiskBus, VmDisk};
-use csv_admin::text::word;
-use csv_resource_base::api::Failure;
+use csv_api_client::model::{DiskBus, VmDisk};
+use csv_api_client::text::word;
+use csv_resource_api::api::Failure;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -129,7 +129,7 @@ impl Domain {
                     "the guest has not released {disk}; unmount it there and try again"
                 )));
             }
-            csv_resource_base::run::pause(&self.context, UNPLUG_POLL)?;
+            csv_resource_api::run::pause(&self.context, UNPLUG_POLL)?;
         }
         Ok(())
     }

@@ -2,20 +2,13 @@
 //!
 //! libvirt changes disks without the cluster, so nothing is recorded. Only `/proc` is read, which does not wait for a volume.
 
+use csv_sys::proc::{Descriptor, Process};
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
 
 /// The inode number of each of `paths` that the process has open under that name.
 pub(super) fn open_in<'a>(pid: i32, paths: impl IntoIterator<Item = &'a String>) -> BTreeMap<String, u64> {
-    let process = Path::new("/proc").join(pid.to_string());
-    let named = |fd: fs::DirEntry| {
-        let name = fs::read_link(fd.path()).ok()?.into_os_string().into_string().ok()?;
-        let info = fs::read_to_string(process.join("fdinfo").join(fd.file_name())).ok()?;
-        Some((name, info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok())?))
-    };
-    let fds = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
-    let open: BTreeMap<String, u64> = fds.filter_map(named).collect();
+    let named = |open: Descriptor| Some((open.target.to_str()?.to_owned(), open.inode()?));
+    let open: BTreeMap<String, u64> = Process(pid.cast_unsigned()).descriptors().filter_map(named).collect();
     let inode = |path: &String| {
         Some((path.clone(), *open.get(path).or_else(|| open.get(&format!("{path} (deleted)")))?))
     };
@@ -25,6 +18,7 @@ pub(super) fn open_in<'a>(pid: i32, paths: impl IntoIterator<Item = &'a String>)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
     use std::os::unix::fs::MetadataExt;
 
     #[test]

@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn an_unrecorded_snapshot_refuses_the_start() {
-        csv_skip::unless_installed("qemu-img");
+        csv_test_support::unless_installed("qemu-img");
         let dir = tempfile::tempdir().unwrap();
         let [stored, base, top] = ["a.xml", "a", "a.night"].map(|name| dir.path().join(name));
         for path in [&stored, &base] {
@@ -292,7 +292,7 @@ mod tests {
         let disks = [base];
         assert_eq!(check_current(&stored, &disks), Ok(()));
         let create = ["create", "-q", "-f", "qcow2", "-b", "a", "-F", "raw", top.to_str().unwrap(), "1M"];
-        csv_resource_base::testbed::sh("qemu-img", &create);
+        csv_resource_api::testbed::sh("qemu-img", &create);
         assert!(check_current(&stored, &disks).unwrap_err().contains("a.night"));
         fs::write(&stored, "touched").unwrap();
         assert_eq!(check_current(&stored, &disks), Ok(()));

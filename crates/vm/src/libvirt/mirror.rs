@@ -8,8 +8,8 @@ use super::{definition, xml};
 use crate::disk_move::{
     CopyMode, DEFINITION, Job, Mirror, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
 };
-use csv_admin::model::{DiskKind, VmDisk};
-use csv_resource_base::api::{Failure, Resource};
+use csv_api_client::model::{DiskKind, VmDisk};
+use csv_resource_api::api::{Failure, Resource};
 use serde_json::Value;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

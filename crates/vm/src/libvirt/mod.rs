@@ -60,8 +60,8 @@ mod virsh;
 mod vlan;
 mod xml;
 
-use csv_resource_base::api::{Context, Failure, Form, Resource, ResourceType, Spec, TypeInfo};
-use csv_resource_base::settings::{Properties, flag, number, optional, path, required, text, words};
+use csv_resource_api::api::{Context, Failure, Form, Resource, ResourceType, Spec, TypeInfo};
+use csv_resource_api::settings::{Properties, flag, number, optional, path, required, text, words};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -188,7 +188,7 @@ pub(crate) use definition::needs;
 /// Numbers of the processes in which libvirt runs guests of the cluster on this node.
 #[must_use]
 pub fn processes(run_dir: &Path) -> Vec<u32> {
-    let notes = csv_resource_base::state_file(run_dir, "any");
+    let notes = csv_resource_api::state_file(run_dir, "any");
     let notes = notes.parent().and_then(|dir| std::fs::read_dir(dir).ok()).into_iter().flatten().flatten();
     let here = notes.filter_map(|note| {
         let note = std::fs::read(note.path()).ok()?;

@@ -10,7 +10,7 @@ use super::live::{Sources, Superseded};
 use super::virsh::{HERE, Virsh};
 use crate::qemu::in_uri;
 use crate::qemu::inodes::{self, Inodes};
-use csv_resource_base::api::{EventLevel, Failure, Resource};
+use csv_resource_api::api::{EventLevel, Failure, Resource};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;

@@ -2,7 +2,7 @@
 
 use super::domain::{Domain, Phase};
 use crate::guest_stats::{self, Bindings, DiskStats, Interface, QUERY_LIMIT};
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use roxmltree::{Document, Node};
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -4,8 +4,8 @@ mod tpm;
 
 use super::LibvirtDomain;
 use super::virsh::{self, Place};
-use csv_resource_base::api::{Failure, Resource};
-use csv_resource_base::testbed::{Bed, spec};
+use csv_resource_api::api::{Failure, Resource};
+use csv_resource_api::testbed::{Bed, spec};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

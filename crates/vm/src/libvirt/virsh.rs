@@ -3,8 +3,11 @@
 
 use super::definition::is_uuid;
 use crate::pause::Cpus;
-use csv_resource_base::api::{Context, Failure, Services};
-use csv_resource_base::processes::{self, Identity, Ran};
+use csv_resource_api::api::{Context, Failure, Services};
+use csv_resource_api::processes;
+use csv_sys::child::Output;
+use csv_sys::proc;
+use csv_sys::proc::Identity;
 use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -155,7 +158,7 @@ impl Virsh {
         Virsh { uri: uri.to_owned(), ..self.clone() }
     }
 
-    fn run(&self, args: &[&str], limit: Duration) -> Result<Ran, Failure> {
+    fn run(&self, args: &[&str], limit: Duration) -> Result<Output, Failure> {
         let mut command = Command::new(&self.place.virsh);
         command.args(["--connect", &self.uri]).args(args).current_dir("/");
         command.env("LC_ALL", "C").env(MARK, &self.mark);
@@ -181,7 +184,7 @@ impl Virsh {
             return Ok(ran.stdout);
         }
         let verb = args.first().copied().unwrap_or_default();
-        Err(Failure::new(format!("virsh {verb}: {}", ran.last_words().replace("error: ", ""))))
+        Err(Failure::new(format!("virsh {verb}: {}", ran.message().replace("error: ", ""))))
     }
 
     /// What libvirt answers at once.
@@ -279,11 +282,9 @@ fn last_reason(log: &str) -> Option<String> {
 
 /// The domain's QEMU, by its command line.
 pub(super) fn qemu_of(uuid: &str) -> Option<Identity> {
-    let has_uuid = |words: Vec<String>| words.windows(2).any(|pair| pair == ["-uuid", uuid]);
-    let processes = procfs::process::all_processes().ok()?.flatten();
-    processes
-        .filter(|process| process.cmdline().is_ok_and(has_uuid))
-        .find_map(|process| Identity::of(process.pid))
+    proc::Process::all()
+        .filter(|process| process.arguments().windows(2).any(|pair| pair == ["-uuid", uuid]))
+        .find_map(proc::Process::identity)
 }
 
 /// Ends QEMU without libvirt.
@@ -294,7 +295,7 @@ pub(super) fn kill(qemu: Identity) -> Result<(), Failure> {
     let Some(pidfd) = qemu.hold() else { return Ok(()) };
     // It may end at this moment, which is as good.
     let _ = pidfd_send_signal(&pidfd, Signal::KILL);
-    if processes::wait_for_end(&pidfd, Some(KILL_LIMIT), || false) {
+    if proc::wait_for_end(&pidfd, Some(KILL_LIMIT), || false) {
         return Ok(());
     }
     Err(Failure::new(format!(

@@ -5,7 +5,7 @@ use super::domain::Domain;
 use super::xml::{self, attribute};
 use crate::bridge;
 use crate::devices::Change;
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use roxmltree::Node;
 
 /// What a network card is connected to.

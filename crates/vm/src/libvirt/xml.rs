@@ -4,8 +4,8 @@ use super::definition::child;
 use crate::devices::{Change, Devices, NIC_MODELS, changed as limit_after, is_named_qcow2};
 use crate::disk_move::{NVRAM, TPM};
 use crate::vm_copy::{escaped, nvram_of, tpm_state_of};
-use csv_admin::model::{DiskKind, VmDisk, VmNic};
-use csv_admin::text::word;
+use csv_api_client::model::{DiskKind, VmDisk, VmNic};
+use csv_api_client::text::word;
 use roxmltree::{Document, Node};
 use std::ops::Range;
 use std::path::Path;
@@ -312,7 +312,7 @@ pub fn moved(text: &str, from: &Path, to: &Path) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_admin::model::DiskBus;
+    use csv_api_client::model::DiskBus;
 
     const DOMAIN: &str = "<domain><memory>9</memory><currentMemory>9</currentMemory><os><nvram>/V/vars</nvram></os><devices>\
         <disk device='disk'><source file='/V/a'/><backingStore><source file='/V/base'/></backingStore><target dev='vda'/>\

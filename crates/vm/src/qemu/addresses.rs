@@ -135,7 +135,7 @@ impl fmt::Display for Addresses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
 
     fn assign(pairs: &[(&str, &str)], kept: &str) -> String {
         let config = Config::read(&properties(pairs)).unwrap();

@@ -4,10 +4,10 @@
 //! io_uring never blocks and is as fast. QEMU's threads are the slower choice where it is missing.
 
 use super::config::QEMU;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::LazyLock;
 
-const PROBE_LIMIT_S: &str = "30";
+const PROBE_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The value of `aio` for the QEMU executable `program`. Only the distribution's is probed, because the probe runs as root.
 pub(super) fn for_files(program: &str) -> &'static str {
@@ -19,11 +19,12 @@ pub(super) fn for_files(program: &str) -> &'static str {
 }
 
 fn probe(program: &str) -> bool {
-    let script = "echo quit | timeout --signal=KILL \"$0\" \"$1\" -no-user-config -nodefaults -display none -machine none -monitor stdio \
+    let arguments = "-no-user-config -nodefaults -display none -machine none -monitor stdio \
         -blockdev driver=file,node-name=probe,filename=/proc/self/exe,read-only=on,locking=off,aio=io_uring";
-    let mut qemu = Command::new("sh");
-    qemu.args(["-c", script, PROBE_LIMIT_S, super::process::installed_name(program)]);
-    qemu.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+    let mut qemu = Command::new(super::process::installed_name(program));
+    csv_sys::child::Running::start(qemu.args(arguments.split(' ')), b"quit\n")
+        .and_then(|qemu| qemu.finish(Some(PROBE_LIMIT), || false))
+        .is_ok_and(|output| output.success())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use super::disk::{Disk, Format, Layer};
 use csv_lun::disk::{AttachError, Image, Sharing};
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use std::collections::BTreeSet;
 use std::path::Path;
 

@@ -7,9 +7,9 @@ use super::disk::{Bus, Disk, EMPTY, Format, split_commas};
 use super::nic::Link;
 use crate::devices::{Change, Devices, NIC_MODELS};
 use crate::disk_move::NVRAM;
-use csv_admin::model::{DiskBus, DiskKind, VmDisk, VmNic};
-use csv_admin::text::word;
-use csv_resource_base::settings::Properties;
+use csv_api_client::model::{DiskBus, DiskKind, VmDisk, VmNic};
+use csv_api_client::text::word;
+use csv_resource_api::settings::Properties;
 use std::path::Path;
 
 impl From<Bus> for DiskBus {
@@ -197,7 +197,7 @@ fn keeping_variables(before: &Properties, mut after: Properties) -> Result<Prope
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
 
     #[test]
     fn a_change_keeps_the_other_options() {

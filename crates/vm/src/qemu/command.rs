@@ -14,8 +14,8 @@ use super::heartbeat::CHARDEV;
 use super::nic::Link;
 use super::preflight::Opened;
 use super::stable;
-use csv_resource_base::api::{Failure, NodeInfo};
-use csv_resource_base::settings::Properties;
+use csv_resource_api::api::{Failure, NodeInfo};
+use csv_resource_api::settings::Properties;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -488,7 +488,7 @@ fn comma(text: impl AsRef<Path>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::{Bed, properties};
+    use csv_resource_api::testbed::{Bed, properties};
 
     fn line(bed: &Bed, pairs: &[(&str, &str)], accelerator: &str, start: Start) -> Line {
         let config = Config::read(&properties(pairs)).unwrap();
@@ -575,10 +575,10 @@ mod tests {
 
     #[test]
     fn qemu_knows_every_enlightenment() {
-        csv_skip::unless_installed("qemu-system-x86_64");
+        csv_test_support::unless_installed("qemu-system-x86_64");
         let script = "echo quit | qemu-system-x86_64 -nodefaults -display none -S -accel tcg -monitor stdio -cpu \"$0\" && echo started";
         assert!(
-            csv_resource_base::testbed::sh("sh", &["-c", script, &format!("max,{ENLIGHTENMENTS}")])
+            csv_resource_api::testbed::sh("sh", &["-c", script, &format!("max,{ENLIGHTENMENTS}")])
                 .contains("started")
         );
     }

@@ -5,7 +5,7 @@ use super::disk::{Bus, Disk, empty_drive};
 use super::edit::{self, PREVIOUS_NVRAM, PREVIOUS_SAVED_STATE};
 use super::nic::Nic;
 use super::{screen, stable};
-use csv_resource_base::settings::{Properties, flag, number, path, text};
+use csv_resource_api::settings::{Properties, flag, number, path, text};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use uuid::Uuid;
@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     fn read(pairs: &[(&str, &str)]) -> Result<Config, String> {
-        Config::read(&csv_resource_base::testbed::properties(pairs))
+        Config::read(&csv_resource_api::testbed::properties(pairs))
     }
 
     #[test]

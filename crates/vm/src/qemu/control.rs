@@ -5,7 +5,7 @@ use super::machine::Machine;
 use super::running::{Phase, QUICK};
 use crate::reply::{self, Freezing, GuestHardware, GuestStatus};
 use crate::{agent, devices, disk_move};
-use csv_resource_base::api::{EventLevel, Failure};
+use csv_resource_api::api::{EventLevel, Failure};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -73,12 +73,12 @@ impl Machine {
             "powerdown" => self.button("system_powerdown", "power button pressed by an administrator"),
             "start" => {
                 // It may have shut itself down since the last look.
-                let _ = csv_resource_base::api::Resource::looks_alive(self);
+                let _ = csv_resource_api::api::Resource::looks_alive(self);
                 // Any other machine that does not run is offline, and perhaps online elsewhere.
                 if !self.off {
                     return Err(Failure::new("the guest has not shut itself down; use csvctl vm start"));
                 }
-                csv_resource_base::api::Resource::online(self)?;
+                csv_resource_api::api::Resource::online(self)?;
                 Ok(json!({}))
             }
             "shutdown" => Ok(self.offline_by(OfflineAction::Shutdown)),

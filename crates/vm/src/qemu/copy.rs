@@ -4,7 +4,7 @@ use super::config::{Config, Firmware, Serial};
 use super::disk::{Disk, Format, split_commas};
 use super::edit::EARLIER_PATHS;
 use super::screen::PRIVATE_SOCKET;
-use csv_resource_base::settings::Properties;
+use csv_resource_api::settings::Properties;
 use std::path::{Path, PathBuf};
 
 /// The writable disks, and the places of the UEFI variables in the order in which a start tries them.

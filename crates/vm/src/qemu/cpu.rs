@@ -1,5 +1,6 @@
 //! Which CPU models a node can run, and the best one that all nodes have.
 
+use csv_sys::child::Running;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -30,7 +31,7 @@ const LEVEL_3: [&str; 10] =
 const ANY_LEVEL_3: &str = "x86-64-v3";
 /// Mitigations that the named models lack. A node's list has `+NAME` for each that it can give a guest.
 const MITIGATIONS: [&str; 4] = ["amd-ssbd", "md-clear", "ssbd", "stibp"];
-const PROBE_LIMIT_S: &str = "30";
+const PROBE_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The models that this node's QEMU can run with KVM. Empty without either.
 #[must_use]
@@ -43,21 +44,20 @@ pub fn usable_models() -> BTreeSet<String> {
 }
 
 fn probe(accelerator: &str) -> Option<BTreeSet<String>> {
-    let mut qemu = Command::new("timeout");
-    qemu.args(["--signal=KILL", PROBE_LIMIT_S, super::process::installed_name(super::config::QEMU)]);
+    let mut qemu = Command::new(super::process::installed_name(super::config::QEMU));
     qemu.args(["-no-user-config", "-nodefaults", "-display", "none", "-S", "-machine", "none"]);
     qemu.args(["-accel", accelerator, "-qmp", "stdio"]);
-    let mut qemu = qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+
     // QEMU drops the commands that it has queued when its input is closed.
-    let mut input = qemu.stdin.take()?;
+    let (reader, mut input) = std::io::pipe().ok()?;
     let best = json!({ "type": "full", "model": { "name": "max" } });
     let commands = ["qmp_capabilities", "query-cpu-definitions", "query-cpu-model-expansion", "quit"];
     for (command, arguments) in commands.into_iter().zip([json!({}), json!({}), best, json!({})]) {
         let _exited = writeln!(input, "{}", json!({ "execute": command, "arguments": arguments }));
     }
-    let output = qemu.wait_with_output().ok()?.stdout;
-    let mut replies =
-        serde_json::Deserializer::from_slice(&output).into_iter::<Value>().map_while(Result::ok);
+    let qemu = Running::with_stdio(qemu.stdin(reader).stdout(Stdio::piped()).stderr(Stdio::null())).ok()?;
+    let output = qemu.finish(Some(PROBE_LIMIT), || false).ok()?.stdout;
+    let mut replies = serde_json::Deserializer::from_str(&output).into_iter::<Value>().map_while(Result::ok);
     let mut found = replies.find_map(|reply| reply["return"].as_array().map(|models| usable(models)))?;
     let features = replies
         .find_map(|mut reply| reply.pointer_mut("/return/model/props").map(Value::take))
@@ -143,12 +143,12 @@ mod tests {
 
     #[test]
     fn qemu_starts_with_the_model_that_was_chosen_from_its_list() {
-        csv_skip::unless_installed("qemu-system-x86_64");
+        csv_test_support::unless_installed("qemu-system-x86_64");
         let models = probe("tcg").unwrap();
         assert!(models.contains(ANY_LEVEL_3), "QEMU emulates AVX2 since 7.2: {models:?}");
         let script = "printf 'qom-get /machine/unattached/device[0] level\\nquit\\n' |
             qemu-system-x86_64 -nodefaults -display none -S -accel tcg -monitor stdio -cpu \"$0\"";
-        let output = csv_resource_base::testbed::sh("sh", &["-c", script, &best_common(&[models]).unwrap()]);
+        let output = csv_resource_api::testbed::sh("sh", &["-c", script, &best_common(&[models]).unwrap()]);
         let level = output.lines().find_map(|line| line.trim().parse::<u32>().ok());
         assert!(level >= Some(13), "a guest cannot use AVX at the CPUID level {level:?}");
     }

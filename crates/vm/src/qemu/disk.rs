@@ -5,8 +5,9 @@
 
 use super::qcow2;
 use crate::devices::{LIMIT_MAX, is_named_qcow2};
-use csv_resource_base::api::Failure;
-use csv_resource_base::mounts::Volumes;
+use csv_resource_api::api::Failure;
+use csv_resource_api::mounts::Volumes;
+use csv_sys::proc::{Descriptor, Process};
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -307,25 +308,18 @@ fn place_of_base(image: &Path, name: &str) -> Result<PathBuf, Failure> {
 /// Processes of this node that have the file open, as `name (number)`.
 pub(crate) fn holders(path: &Path) -> Vec<String> {
     let Ok(wanted) = std::fs::metadata(path) else { return Vec::new() };
-    let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
-    let mut found = Vec::new();
-    for process in processes.flatten() {
-        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
-            continue;
-        };
-        let Ok(fds) = std::fs::read_dir(process.path().join("fd")) else { continue };
-        let open = fds.flatten().any(|fd| {
-            // The link first: to ask for the file itself could hang with its storage.
-            std::fs::read_link(fd.path()).is_ok_and(|link| link == path)
-                && std::fs::metadata(fd.path())
-                    .is_ok_and(|meta| meta.dev() == wanted.dev() && meta.ino() == wanted.ino())
-        });
-        if open && pid != std::process::id() {
-            let name = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            found.push(format!("{} (process {pid})", name.trim()));
-        }
-    }
-    found
+    // The link first: to ask for the file itself could hang with its storage.
+    let is_wanted = |open: Descriptor| {
+        open.target == path
+            && open
+                .path()
+                .metadata()
+                .is_ok_and(|meta| meta.dev() == wanted.dev() && meta.ino() == wanted.ino())
+    };
+    Process::all()
+        .filter(|process| process.0 != std::process::id() && process.descriptors().any(is_wanted))
+        .map(|process| format!("{} (process {})", process.name(), process.0))
+        .collect()
 }
 
 #[cfg(test)]
@@ -426,11 +420,11 @@ mod tests {
 
     #[test]
     fn a_block_device_that_can_be_written_must_be_allowed() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x");
         File::create(&file).unwrap().set_len(1 << 20).unwrap();
-        let device = csv_resource_base::testbed::sh("losetup", &["--find", "--show", file.to_str().unwrap()]);
+        let device = csv_resource_api::testbed::sh("losetup", &["--find", "--show", file.to_str().unwrap()]);
         let device = device.trim();
         let probe = |readonly, allowed| {
             let disk = Disk {
@@ -446,7 +440,7 @@ mod tests {
             disk.open(allowed).map(|layers| layers[0].is_block_device)
         };
         let results = [probe(false, false), probe(true, false), probe(false, true)];
-        csv_resource_base::testbed::sh("losetup", &["--detach", device]);
+        csv_resource_api::testbed::sh("losetup", &["--detach", device]);
         let refused = |text: &str| text.contains("readonly=on") && text.contains("allow_block_devices=true");
         assert!(matches!(&results[0], Err(Failure::Config(text)) if refused(text)), "{results:?}");
         assert_eq!(results[1..], [Ok(true), Ok(true)]);

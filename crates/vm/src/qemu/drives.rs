@@ -5,7 +5,7 @@ use super::config::Config;
 use super::disk::{Bus, Disk, Layer, Limits};
 use super::running::{QUICK, Running, SLOW};
 use crate::disk_move::NVRAM;
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

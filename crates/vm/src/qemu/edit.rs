@@ -5,7 +5,7 @@
 
 use super::addresses::{ADDRESSES, Addresses};
 use super::config::{Config, Firmware};
-use csv_resource_base::settings::{Properties, text};
+use csv_resource_api::settings::{Properties, text};
 use std::path::PathBuf;
 
 /// Earlier paths of the UEFI variables, newest first.
@@ -74,7 +74,7 @@ pub fn preserved_by_edit(name: &str, before: &Properties, after: &Properties) ->
 mod tests {
     use super::super::addresses::Kind;
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
 
     /// An empty value removes the property.
     fn edit(before: &Properties, changes: &[(&str, &str)]) -> Properties {

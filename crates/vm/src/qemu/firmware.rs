@@ -1,7 +1,7 @@
 //! UEFI firmware: its code, which all machines share, and its variables, which belong to one machine.
 
 use super::config::{Config, Firmware};
-use csv_resource_base::api::{EventLevel, Failure};
+use csv_resource_api::api::{EventLevel, Failure};
 use rustix::fs::{Mode, OFlags};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -123,7 +123,7 @@ fn exists(path: &Path) -> Result<bool, Failure> {
 /// Whole or not at all.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     let mode = std::os::unix::fs::MetadataExt::mode(&from.metadata()?);
-    csv_replace::durably(to, std::fs::read(from)?, mode & 0o777)
+    csv_sys::replace::durably(to, std::fs::read(from)?, mode & 0o777)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! A signature only ever leads to a refusal, never to opening the image in that format: a guest can write one into its raw disk.
 
 use super::disk::{Disk, Format};
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -55,11 +55,11 @@ pub(crate) fn recognize(file: &mut File) -> io::Result<Option<(&'static str, &'s
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::sh;
+    use csv_resource_api::testbed::sh;
 
     #[test]
     fn images_of_other_hypervisors_are_refused_unless_raw_is_given() {
-        csv_skip::unless_installed("qemu-img");
+        csv_test_support::unless_installed("qemu-img");
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.img").display().to_string();
         let check = |options: &str| refuse(&Disk::parse("disk", &format!("{path}{options}")).unwrap());

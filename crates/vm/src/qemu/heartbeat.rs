@@ -2,7 +2,7 @@
 
 use super::agent::Socket;
 use super::machine::Machine;
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use serde_json::json;
 use std::time::Instant;
 

@@ -11,9 +11,9 @@ use super::{change, command, foreign, inodes, nic, pending, preserved_by_edit};
 use crate::devices::{self, Change, Growth};
 use crate::disk_move::refuse_during;
 use crate::images::{self, Opener};
-use csv_resource_base::api::{EventLevel, Failure};
-use csv_resource_base::mounts::Volumes;
-use csv_resource_base::settings::Properties;
+use csv_resource_api::api::{EventLevel, Failure};
+use csv_resource_api::mounts::Volumes;
+use csv_resource_api::settings::Properties;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -59,8 +59,8 @@ impl Machine {
     fn obstacle(&self, change: &Change) -> Option<&'static str> {
         let bus_of = |name: &str| self.config.drives().find(|(drive, _)| *drive == name).map(|(_, bus)| bus);
         let plug = |bus| match bus {
-            csv_admin::model::DiskBus::Scsi => (!self.config.has_scsi()).then_some(NO_CONTROLLER),
-            csv_admin::model::DiskBus::Virtio | csv_admin::model::DiskBus::Sata => Some(NOT_SCSI),
+            csv_api_client::model::DiskBus::Scsi => (!self.config.has_scsi()).then_some(NO_CONTROLLER),
+            csv_api_client::model::DiskBus::Virtio | csv_api_client::model::DiskBus::Sata => Some(NOT_SCSI),
         };
         let absent = "the guest was started without that device";
         match change {

@@ -3,7 +3,7 @@
 //! A file on a volume has the same inode number on every node, and keeps it for as long as it is open, even when it is deleted.
 
 use super::disk::Layer;
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

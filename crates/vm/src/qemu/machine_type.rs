@@ -4,11 +4,11 @@
 //! starts the guest, which then cannot move to a node that has not been upgraded yet.
 
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 const Q35: &str = "pc-q35-";
 const I440FX: &str = "pc-i440fx-";
-const PROBE_LIMIT_S: &str = "30";
+const PROBE_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// Reads the property `machine`.
 pub(super) fn parse(text: &str) -> Result<String, String> {
@@ -44,10 +44,8 @@ pub fn available() -> Option<BTreeSet<String>> {
     if !super::process::is_installed(program) {
         return Some(BTreeSet::new());
     }
-    let mut qemu = Command::new("timeout");
-    qemu.args(["--signal=KILL", PROBE_LIMIT_S, program, "-machine", "help"]).stdin(Stdio::null());
-    let output = qemu.output().ok().filter(|output| output.status.success())?;
-    let list = String::from_utf8_lossy(&output.stdout);
+    let list =
+        csv_sys::child::run(Command::new(program).args(["-machine", "help"]), PROBE_LIMIT).ok()?.ok().ok()?;
     let names = list.lines().filter_map(|line| line.split_whitespace().next());
     Some(names.filter(|name| is_versioned(name)).map(str::to_owned).collect())
 }
@@ -99,7 +97,7 @@ mod tests {
 
     #[test]
     fn the_installed_qemu_lists_its_types() {
-        csv_skip::unless_installed("qemu-system-x86_64");
+        csv_test_support::unless_installed("qemu-system-x86_64");
         assert!(parse(&newest_common(&[available().unwrap()]).unwrap()).is_ok());
     }
 }

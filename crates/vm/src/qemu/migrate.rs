@@ -5,7 +5,7 @@ use super::machine::Machine;
 use super::running::Phase;
 use super::transfer::{self, Transfer};
 use crate::devices::arguments as read;
-use csv_resource_base::api::{EventLevel, Failure};
+use csv_resource_api::api::{EventLevel, Failure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::fs::Permissions;

@@ -10,8 +10,8 @@ use crate::disk_move::{
     CopyMode, Job, Mirror, NVRAM, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
 };
 use crate::images::Shape;
-use csv_resource_base::api::Failure;
-use csv_resource_base::settings::Properties;
+use csv_resource_api::api::Failure;
+use csv_resource_api::settings::Properties;
 use csv_types::mount_point::may_be_same;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};

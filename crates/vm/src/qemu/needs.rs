@@ -3,7 +3,7 @@
 use super::config::{Accelerator, Config, QEMU};
 use super::nic::{Link, Nic};
 use crate::fit::Need;
-use csv_resource_base::settings::Properties;
+use csv_resource_api::settings::Properties;
 
 pub(crate) fn needs(properties: &Properties) -> Vec<Need> {
     let Ok(config) = Config::read(properties) else { return Vec::new() };

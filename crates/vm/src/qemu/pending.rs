@@ -5,7 +5,7 @@
 
 use super::addresses::ADDRESSES;
 use super::edit::{PREVIOUS_NVRAM, PREVIOUS_SAVED_STATE};
-use csv_resource_base::settings::{Properties, text};
+use csv_resource_api::settings::{Properties, text};
 use std::collections::BTreeSet;
 
 /// The only secret. It is neither recorded nor reported.
@@ -86,7 +86,7 @@ pub fn differences(running: &Properties, configured: &Properties) -> Vec<Differe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
 
     #[test]
     fn devices_come_from_the_start_and_host_settings_from_the_configuration() {

@@ -6,8 +6,8 @@
 
 use super::command::{GIVEN_FIRST, Line, Place};
 use command_fds::{CommandFdExt, FdMapping};
-use csv_resource_base::api::Failure;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use csv_resource_api::api::Failure;
+use csv_sys::proc;
 use rustix::fd::OwnedFd;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
@@ -18,7 +18,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// For a killed QEMU to be gone; it takes longer only when it hangs in the kernel.
 const KILL_LIMIT: Duration = Duration::from_secs(20);
@@ -105,9 +105,7 @@ impl Process {
     fn of(pid: i32) -> std::io::Result<Process> {
         let pid = Pid::from_raw(pid).ok_or(ErrorKind::InvalidInput)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
-        let stat =
-            procfs::process::Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.stat());
-        let start_ticks = stat.map_err(|_| ErrorKind::NotFound)?.starttime;
+        let start_ticks = proc::Process::from(pid).stat().ok_or(ErrorKind::NotFound)?.starttime;
         Ok(Process { pid, pidfd, start_ticks })
     }
 
@@ -127,7 +125,7 @@ impl Process {
 
     /// The number of its user, if that is not root.
     pub(crate) fn user(&self) -> Option<u32> {
-        let meta = fs::metadata(format!("/proc/{}", self.pid())).ok()?;
+        let meta = proc::Process::from(self.pid).path("").metadata().ok()?;
         (meta.uid() != 0).then(|| meta.uid())
     }
 
@@ -141,16 +139,7 @@ impl Process {
 
     /// Waits for its end; has it ended?
     pub(crate) fn wait(&self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let left = Timespec::try_from(left).unwrap_or(Timespec { tv_sec: 0, tv_nsec: 0 });
-            match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&left)) {
-                Ok(count) => return count > 0,
-                Err(rustix::io::Errno::INTR) => {}
-                Err(_) => return false,
-            }
-        }
+        proc::wait_for_end(&self.pidfd, Some(limit), || false)
     }
 
     /// Ends it and waits until it is gone.
@@ -211,27 +200,26 @@ fn find(program: &str) -> Option<std::path::PathBuf> {
 
 /// QEMU processes of the machine in that place, without that of number `except`.
 pub(crate) fn leftovers(place: &Place, except: Option<i32>) -> Vec<Process> {
-    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-    processes
-        .filter(|process| {
-            Some(process.pid) != except && marker(process).is_some_and(|dir| dir == place.dir.as_os_str())
-        })
-        .filter_map(|process| Process::of(process.pid).ok())
+    let mut mark = std::ffi::OsString::from(format!("{MARKER}="));
+    mark.push(&place.dir);
+    proc::Process::all()
+        .filter(|process| Some(process.0.cast_signed()) != except && environment(*process).contains(&mark))
+        .filter_map(|process| Process::of(process.0.cast_signed()).ok())
         .collect()
 }
 
-/// The value of [`MARKER`]. A process that is just becoming another program has no environment for a moment.
-fn marker(process: &procfs::process::Process) -> Option<std::ffi::OsString> {
-    let mut found = process.environ().unwrap_or_default();
+/// A process that is just becoming another program has no environment for a moment.
+fn environment(process: proc::Process) -> Vec<std::ffi::OsString> {
+    let mut found = process.environment();
     for _ in 1..ENVIRONMENT_LOOKS {
         // A thread of the kernel has no program either.
-        if !found.is_empty() || process.exe().is_err() {
+        if !found.is_empty() || process.link("exe").is_none() {
             break;
         }
         std::thread::sleep(ENVIRONMENT_PAUSE);
-        found = process.environ().unwrap_or_default();
+        found = process.environment();
     }
-    found.remove(std::ffi::OsStr::new(MARKER))
+    found
 }
 
 /// The last lines that QEMU wrote.

@@ -1,7 +1,7 @@
 //! Properties of a virtual machine, described.
 
-use csv_resource_base::api::{Form, Property, TypeInfo};
-use csv_resource_base::settings::{optional, words};
+use csv_resource_api::api::{Form, Property, TypeInfo};
+use csv_resource_api::settings::{optional, words};
 use std::time::Duration;
 
 /// What the type says of itself.

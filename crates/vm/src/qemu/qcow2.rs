@@ -110,7 +110,7 @@ pub(crate) fn header(name: &str, format: Option<&str>, features: u64) -> Vec<u8>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::sh;
+    use csv_resource_api::testbed::sh;
 
     #[test]
     fn a_base_is_named_with_its_format() {
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn headers_of_qemu_are_read() {
-        csv_skip::unless_installed("qemu-img");
+        csv_test_support::unless_installed("qemu-img");
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         sh("qemu-img", &["create", "-q", "-f", "raw", &path("base"), "1M"]);

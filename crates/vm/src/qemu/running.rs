@@ -7,8 +7,8 @@ use super::process::Process;
 use super::watch::Watch;
 use crate::disk_move::Job;
 use crate::pause::Cpus;
-use csv_resource_base::api::Failure;
-use csv_resource_base::mounts::Volumes;
+use csv_resource_api::api::Failure;
+use csv_resource_api::mounts::Volumes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::{Arc, OnceLock};
@@ -194,7 +194,7 @@ pub(crate) fn tidy(place: &Place) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::Bed;
+    use csv_resource_api::testbed::Bed;
     use std::io::{BufRead, BufReader, Write};
     use std::os::unix::net::UnixListener;
 

@@ -21,8 +21,8 @@ use super::pending;
 use super::running::{Phase, QUICK, Running};
 use super::stamp::{self, Stamp};
 use super::transfer::{self, Transfer};
-use csv_resource_base::api::{EventLevel, Failure};
-use csv_resource_base::settings::Properties;
+use csv_resource_api::api::{EventLevel, Failure};
+use csv_resource_api::settings::Properties;
 use csv_types::mount_point::may_be_same;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -63,7 +63,7 @@ impl Beside {
     }
 
     fn write(&self, state: &Path) -> io::Result<()> {
-        csv_replace::durably(&with(state, ".json"), serde_json::to_vec(self)?, csv_replace::PRIVATE)
+        csv_sys::replace::durably(&with(state, ".json"), serde_json::to_vec(self)?, csv_sys::replace::PRIVATE)
     }
 
     /// An image that was modified after the state was written at `saved_s` (Unix seconds).
@@ -106,7 +106,7 @@ fn note_skipped(mount_dir: &Path, state: &Path, earlier: &[PathBuf]) -> io::Resu
     if paths.iter().all(is_known) {
         return Ok(());
     }
-    csv_replace::durably(&with(state, ".skipped"), serde_json::to_vec(&paths)?, csv_replace::PUBLIC)
+    csv_sys::replace::durably(&with(state, ".skipped"), serde_json::to_vec(&paths)?, csv_sys::replace::PUBLIC)
 }
 
 /// The thread that copies between the pipe and the file.

@@ -37,8 +37,8 @@ fn is_display(vnc: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::{VirtualMachine, config::Config};
-    use csv_resource_base::api::ResourceType;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::api::ResourceType;
+    use csv_resource_api::testbed::properties;
 
     #[test]
     fn values_that_cannot_work_are_refused_when_set() {

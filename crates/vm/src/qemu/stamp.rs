@@ -6,7 +6,7 @@
 
 use super::disk::{Disk, Layer};
 use super::stable;
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use rustix::fs::{Advice, AtFlags, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::File;

@@ -7,7 +7,7 @@ use super::drives::Drives;
 use super::machine::Machine;
 use super::running::Running;
 use crate::guest_stats::{self, Bindings, DiskStats, Interface, QUERY_LIMIT};
-use csv_resource_base::api::Failure;
+use csv_resource_api::api::Failure;
 use serde_json::{Value, json};
 
 pub(super) fn collect(machine: &Machine, running: &Running) -> Result<Value, Failure> {
@@ -82,7 +82,7 @@ fn disks(config: &Config, drives: &Drives, devices: &Value, counters: &Value) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
 
     #[test]
     fn disks_are_named_after_their_properties() {

@@ -1,7 +1,7 @@
 //! Sending a guest out of its QEMU, to a file or to another node, and waiting for one that is coming in.
 
 use super::running::{QUICK, Running};
-use csv_resource_base::api::{Context, Failure};
+use csv_resource_api::api::{Context, Failure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

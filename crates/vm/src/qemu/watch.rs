@@ -2,7 +2,7 @@
 
 use super::monitor::Happening;
 use super::process::log_tail;
-use csv_resource_base::api::{Context, EventLevel};
+use csv_resource_api::api::{Context, EventLevel};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -217,7 +217,7 @@ impl Watch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_resource_base::testbed::Bed;
+    use csv_resource_api::testbed::Bed;
     use serde_json::json;
 
     fn watch(bed: &Bed, stays: bool) -> Watch {

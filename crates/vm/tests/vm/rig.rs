@@ -1,6 +1,6 @@
 //! What the tests of virtual machines need: a guest in a few lines, nodes, and a double of the resource host.
 
-use csv_resource_base::api::{
+use csv_resource_api::api::{
     Context, EventLevel, Failure, NodeInfo, Resource, ResourceType, Services, Spec, check_properties,
 };
 use csv_vm::qemu::VirtualMachine;
@@ -33,14 +33,14 @@ fn guest() -> &'static Guest {
 
 fn make_guest() -> Guest {
     for program in ["qemu-system-x86_64", "qemu-img", "cpio", "gcc", "setsid"] {
-        csv_skip::unless_installed(program);
+        csv_test_support::unless_installed(program);
     }
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("vm-guest");
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let made =
         Command::new(here.join("../../scripts/guest-kernel.sh")).arg(&dir).output().expect("guest-kernel.sh");
     if made.status.code() == Some(UNAVAILABLE) {
-        csv_skip::because(String::from_utf8_lossy(&made.stderr));
+        csv_test_support::because(String::from_utf8_lossy(&made.stderr));
     }
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     // A second archive behind the first replaces its /init.

@@ -2,7 +2,7 @@
 //! Without a password, it prints no groups for an account that is locked or has expired, and null for one that this host lacks.
 
 use anyhow::{Context, bail};
-use csv_admin::web::PasswordCheck;
+use csv_api_client::web::PasswordCheck;
 use nix::unistd::{Group, User, getgrouplist};
 use nonstick::items::ItemsMut;
 use nonstick::{AuthnFlags, ConversationAdapter, ErrorCode, PamShared, Transaction, TransactionBuilder};

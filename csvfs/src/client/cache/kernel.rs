@@ -4,7 +4,7 @@
 //! in a thread of their own. None is ever discarded, and a caller can have its own acknowledged.
 
 use crate::client::inode::{Inode, InodeTable};
-use csv_pool::{Mailbox, Service};
+use csv_sys::pool::{Mailbox, Service};
 use csv_types::ByteRange;
 use parking_lot::Mutex;
 use std::collections::VecDeque;

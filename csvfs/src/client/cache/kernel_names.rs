@@ -1,12 +1,12 @@
 //! Which directories have names that the kernel keeps, and until when (decision 051).
 //!
 //! The kernel cannot be told to drop a name without its directory's lock, which a program may hold while it waits for another
-//! node. So names are lent for a short time only, and are never taken back. Instead nobody gets through their directory until they
+//! node. So names are granted for a short time only, and are never taken back. Instead nobody gets through their directory until they
 //! have run out: the kernel checks the permissions of a directory before it uses a name in it, and that question is held back.
 //!
 //! ```text
 //!           another node changes it             its names have run out              CALM without a change
-//! lending ──────────────────────────> stale ──────────────────────────> restless ──────────────────────────> lending
+//! granting ──────────────────────────> stale ──────────────────────────> restless ──────────────────────────> granting
 //!                                     (programs wait)                   (every name is asked for)
 //! ```
 //!
@@ -27,7 +27,7 @@ const UNHEARD_MAX: Duration = Duration::from_secs(1);
 pub(super) const FORGOTTEN: Duration = UNHEARD_MAX.saturating_add(KEPT_MAX);
 /// A directory that another node has changed is likely to be changed again, and each time would have programs wait.
 const CALM: Duration = Duration::from_secs(10);
-/// With so many directories, or threads, no more names are lent.
+/// With so many directories, or threads, no more names are granted.
 const RECORDS_MAX: usize = 16_384;
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ struct Directory {
 #[derive(Debug, Default)]
 pub(super) struct KernelNames {
     dirs: HashMap<FileId, Directory>,
-    /// In which directory each thread was lent a name, and when.
+    /// In which directory each thread was granted a name, and when.
     unheard: HashMap<u32, (FileId, Instant)>,
     /// Directories into which a rename has taken a name, and until when the kernel may have that.
     moved_into: HashMap<FileId, Instant>,
@@ -53,7 +53,7 @@ pub(super) struct KernelNames {
 }
 
 impl KernelNames {
-    /// A former csvfs has lent names, and nobody knows which.
+    /// A previous csvfs has granted names, and nobody knows which.
     pub(super) fn inherit(&mut self, now: Instant) {
         self.unknown_until = Some(now + KEPT_MAX);
     }

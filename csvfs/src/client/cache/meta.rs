@@ -5,7 +5,7 @@
 //! caller notes it before it asks, and what it learned of a file is stored only when no change of that file has a greater one.
 //! The node's own changes drop what they touch in the same way, when their reply has arrived (whatever it says).
 //!
-//! What is here is lent on to the kernel (decision 051). Attributes are taken back from it as they are dropped here, under the same
+//! What is here is granted on to the kernel (decision 051). Attributes are taken back from it as they are dropped here, under the same
 //! lock; names run out ([`crate::client::cache::kernel_names`]).
 //!
 //! Nothing is served from here when the session is not open or the lease is over: a node that may have been
@@ -69,13 +69,13 @@ impl Names {
 #[derive(Debug)]
 struct Leased {
     attr: proto::Attr,
-    /// Under which number the kernel was lent them last, and when.
+    /// Under which number the kernel was granted them last, and when.
     lent: Option<(u64, Instant)>,
-    /// The directory of the name along with which they were lent.
+    /// The directory of the name along with which they were granted.
     lent_in: Option<FileId>,
     /// This node has just made it. Such a directory is about to be filled, and its listing is short.
     is_new: bool,
-    /// The kernel has not been told these values, and must have been before they are lent.
+    /// The kernel has not been told these values, and must have been before they are granted.
     is_news: bool,
 }
 
@@ -142,7 +142,7 @@ pub(crate) enum Known {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InKernel {
     Unknown,
-    /// Its attributes there may be older, so it has to be told the new ones before they are lent.
+    /// Its attributes there may be older, so it has to be told the new ones before they are granted.
     Known,
     /// This node knows a size or a time that the listing does not.
     Written,
@@ -162,7 +162,7 @@ impl InDir<'_> {
 }
 
 impl MetaCache {
-    /// Begins to lend to the kernel. `inherited` are the inodes of which a former csvfs may have lent it something.
+    /// Begins to grant to the kernel. `inherited` are the inodes of which a previous csvfs may have granted it something.
     pub(crate) fn lend_to(&self, kernel: Box<dyn Kernel>, inherited: &[std::sync::Arc<Inode>]) {
         let mut tables = self.tables.lock();
         if !inherited.is_empty() {

@@ -52,7 +52,7 @@ impl State {
         true
     }
 
-    /// The calls that were given up are nobody's any more: neither this coordinator nor a former one begins
+    /// The calls that were given up are nobody's any more: neither this coordinator nor a previous one begins
     /// them.
     pub(super) fn forget_withdrawn(&mut self) {
         let gone: Vec<u64> =
@@ -79,7 +79,7 @@ impl State {
 }
 
 impl Channel {
-    /// A former csvfs has sent this call, and nobody waits for it any more: it is withdrawn, and `undo` gives back what it takes.
+    /// A previous csvfs has sent this call, and nobody waits for it any more: it is withdrawn, and `undo` gives back what it takes.
     pub(crate) fn withdraw_former(&self, id: u64, undo: Op) {
         let state = &mut *self.state.lock();
         // No other coordinator was sent it.

@@ -13,7 +13,7 @@
 //!
 //! One that is given up after it was sent is withdrawn ([`doubts`]).
 //!
-//! What a former csvfs had sent for a request that the kernel sends again goes out under its number ([`Unanswered`]).
+//! What a previous csvfs had sent for a request that the kernel sends again goes out under its number ([`Unanswered`]).
 //!
 //! A call ends in a thread that waits ([`Channel::call`]) or in a function that is run where the reply arrived
 //! ([`Channel::start`]): the second kind costs no switch to another thread, and its function must not block.
@@ -30,8 +30,8 @@ pub(crate) use signals::Signal;
 use crate::client::channel::guest_disks::GuestDisks;
 use crate::client::channel::unanswered::Unanswered;
 use crate::clock::{now_ms, unix_ms};
-use csv_pool::{IDLE_LIMIT, Service};
 use csv_proto as proto;
+use csv_sys::pool::{IDLE_LIMIT, Service};
 use csv_types::{Epoch, FileId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use proto::{call::Op, client_message::Body as Out};
@@ -171,7 +171,7 @@ struct State {
     doubts: Arc<AtomicUsize>,
     /// The thread of `watch` is going to look at the deadlines by itself.
     watched: bool,
-    /// The coordinator does not have the replies of a former csvfs any more.
+    /// The coordinator does not have the replies of a previous csvfs any more.
     is_another: bool,
     closed: bool,
 }

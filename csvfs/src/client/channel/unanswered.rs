@@ -26,7 +26,7 @@ const UNLOCK: u32 = 2;
 enum Sent {
     /// By this process.
     Here,
-    /// By a former one, and the request is not back yet.
+    /// By a previous one, and the request is not back yet.
     Before,
     /// The same, and the request has come again.
     Again,
@@ -70,7 +70,7 @@ pub(crate) struct Unanswered {
 }
 
 impl Unanswered {
-    /// With the calls of the former process, if the book has any.
+    /// With the calls of the previous process, if the book has any.
     pub(crate) fn of(book: Arc<Book>) -> Unanswered {
         let mut by_request: HashMap<u64, Vec<Noted>> = HashMap::new();
         for (of, value) in book.all(Kind::Call) {
@@ -80,7 +80,7 @@ impl Unanswered {
         Unanswered { book, any: AtomicUsize::new(by_request.len()), by_request: Mutex::new(by_request) }
     }
 
-    /// A call of a request is about to be sent. True when a former process has sent it: it has the number of
+    /// A call of a request is about to be sent. True when a previous process has sent it: it has the number of
     /// that time now.
     pub(crate) fn enter(&self, request: u64, call: &mut proto::Call) -> bool {
         if request == 0 || !self.book.is_kept() {

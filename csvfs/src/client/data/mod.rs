@@ -39,7 +39,7 @@ pub(crate) const IO_BYTES_MAX: usize = 1 << 20;
 const ROUNDS_MAX: u32 = 64;
 /// How often a write that waits for another one checks its mode and whether its process was killed.
 const COLLISION_CHECK: Duration = Duration::from_millis(100);
-/// A write up to this size into space that is not lent goes along with the request, in bytes.
+/// A write up to this size into space that is not granted goes along with the request, in bytes.
 const SMALL_WRITE_MAX: usize = 64 << 10;
 
 /// A write as FUSE asks for it.

@@ -227,7 +227,7 @@ impl Syncer {
     }
 
     /// A coordinator ended without writing back: what depended on it is lost. A size that only this node knows is
-    /// not: what was written is on the LUN, the space for it was durable when it was lent, and the next
+    /// not: what was written is on the LUN, the space for it was durable when it was granted, and the next
     /// coordinator is told the size.
     pub(crate) fn unsynced_lost(&self, epoch: Epoch) {
         self.note_lost(|io| {
@@ -308,7 +308,7 @@ impl Syncer {
             }
         }
         // The coordinator may have changed meanwhile, and the next one has nothing to write of what the
-        // former lost.
+        // previous lost.
         self.report_loss_once(caller, inode)
     }
 

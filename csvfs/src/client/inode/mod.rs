@@ -97,7 +97,7 @@ pub(crate) struct FileIo {
     /// Reads answered by the coordinator since the last grant.
     pub(crate) small_reads: u32,
     pub(crate) prealloc: Preallocation,
-    /// The file cannot be lent; ask again after this.
+    /// The file cannot be granted; ask again after this.
     pub(crate) redirected_until: Option<Instant>,
     /// What may be dirty at the coordinator only: fsync has to go there.
     pub(crate) at_coordinator: Unsynced,
@@ -174,7 +174,7 @@ impl FileIo {
         self.appended == request & !SENT_AGAIN
     }
 
-    /// Goes on with what a former csvfs has noted.
+    /// Goes on with what a previous csvfs has noted.
     pub(crate) fn go_on(&mut self, noted: Value) {
         let [flags, seq, size, alloc_end, appended, ..] = noted;
         if flags & HOLDS_END != 0 {
@@ -262,7 +262,7 @@ impl InodeTable {
         InodeTable::default()
     }
 
-    /// With the inodes that a former csvfs has noted, if there are any.
+    /// With the inodes that a previous csvfs has noted, if there are any.
     pub(crate) fn of(book: Arc<Book>) -> InodeTable {
         let noted = book.all(Kind::Inode);
         // The writes of an attached disk are not recorded while its table is loaded.

@@ -94,7 +94,7 @@ impl FileIo {
         self.cache.own_size().unwrap_or(self.known_size)
     }
 
-    /// Has the coordinator refused to lend this file a moment ago?
+    /// Has the coordinator refused to grant this file a moment ago?
     pub(crate) fn is_redirected(&self) -> bool {
         self.redirected_until.is_some_and(|until| Instant::now() < until)
     }

@@ -123,7 +123,7 @@ impl BlockIo {
         transfer(io).inspect(|bytes| count(counter, *bytes)).is_some()
     }
 
-    /// Reads any bytes that are lent.
+    /// Reads any bytes that are granted.
     pub(crate) fn read_blocks(&self, blocks: &Blocks, spot: Spot, out: &mut [u8]) -> Result<Moved, Errno> {
         match blocks {
             Blocks::Direct(lun) => {
@@ -134,7 +134,7 @@ impl BlockIo {
                 let place = match self.path.reach.place(spot.begin_at(wide.start)) {
                     Ok(Some(place)) => place,
                     Ok(None) => return Ok(Moved::Again),
-                    // A file that is lent is there: its file system has failed.
+                    // A file that is granted is there: its file system has failed.
                     Err(errno) => {
                         return self.path.direct_failed(&lun.io_error(IoOp::Read, spot.at, errno), true);
                     }
@@ -147,8 +147,8 @@ impl BlockIo {
                 count(&self.counts.direct_read_bytes, out.len() as u64);
                 Ok(Moved::Done)
             }
-            // The block service reads around what is asked, but gives out only bytes that are lent: the last
-            // block of a file is lent up to the end of the file.
+            // The block service reads around what is asked, but gives out only bytes that are granted: the last
+            // block of a file is granted up to the end of the file.
             Blocks::Redirected(pool, path) => self.smb.read(pool, &path.path, spot.at.0, out),
         }
     }

@@ -164,7 +164,7 @@ impl LunPath {
         true
     }
 
-    /// A node that does no I/O finds out here that it has lost the LUN. An owner does so by its sign of life.
+    /// A node that does no I/O finds out here that it has lost the LUN. An owner does so by its disk heartbeat.
     pub(crate) fn check_path(&self) {
         // A storage may show nothing to a node that it keeps out.
         let is_out =

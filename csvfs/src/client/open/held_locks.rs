@@ -44,7 +44,7 @@ fn low(word: u64) -> u32 {
 }
 
 impl HeldLocks {
-    /// With the locks that a former csvfs has noted, if there are any.
+    /// With the locks that a previous csvfs has noted, if there are any.
     pub(crate) fn of(book: Arc<Book>) -> HeldLocks {
         let mut noted = book.all(Kind::Lock);
         noted.sort_unstable();

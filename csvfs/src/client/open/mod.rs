@@ -65,7 +65,7 @@ impl OpenFiles {
         })
     }
 
-    /// A number for a new open file: that which the request had, if a former csvfs has begun to carry it out.
+    /// A number for a new open file: that which the request had, if a previous csvfs has begun to carry it out.
     pub(crate) fn new_handle(&self, request: u64) -> u64 {
         let had = self.chan.unanswered.handle(request);
         had.unwrap_or_else(|| self.next_handle.fetch_add(1, Ordering::Relaxed))

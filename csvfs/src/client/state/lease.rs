@@ -78,7 +78,7 @@ impl SessionLease {
         self.lasts() && !self.chan.is_offline()
     }
 
-    /// Is what was lent to this node still its own, also while the administrator has the volume offline?
+    /// Is what was granted to this node still its own, also while the administrator has the volume offline?
     pub(crate) fn lasts(&self) -> bool {
         now_ms() < self.until_ms.load(Ordering::Acquire)
     }

@@ -242,11 +242,11 @@ async fn save_files(
         let looked = tokio::task::spawn_blocking(move || look(&file, before.as_ref(), me)).await;
         match looked {
             Ok(Ok(None)) | Err(_) => {}
-            Ok(Ok(Some((now, value)))) => match save_file(&engine, &name, value, owner).await {
+            Ok(Ok(Some((now, value)))) => match save_file(engine, &name, value, owner).await {
                 Ok(()) => drop(seen.insert(name, now)),
                 Err(Failed::Refused(refused)) => {
                     seen.insert(name, now);
-                    if owns_still(&engine, owner) {
+                    if owns_still(engine, owner) {
                         let text = format!("resource {resource}: {path} cannot move with it: {refused}");
                         engine.event(resource, "resource-warning", text);
                     }

@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::san::sock_diag;
 use crate::tickle;
 use csv_cluster::db::{Resource, ResourceState};
-use csv_host::check::NodeRequest;
+use csv_node_tools::check::NodeRequest;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

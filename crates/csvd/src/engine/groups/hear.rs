@@ -5,8 +5,8 @@ use super::hosts::{self, Call, HostId, Lost};
 use super::{Asker, Doing, Local, checkpoints};
 use csv_cluster::db::EventKind;
 use csv_cluster::groups::local::{Input, Outcome};
-use csv_resource::api::EventLevel;
-use csv_resource::protocol::{self, Found, FromHost, Stuck};
+use csv_resource_host::api::EventLevel;
+use csv_resource_host::protocol::{self, Found, FromHost, Stuck};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Driver {

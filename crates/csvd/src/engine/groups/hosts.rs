@@ -7,9 +7,9 @@
 //! is started only when the former's process is gone, so that two never look after the same thing.
 
 use super::{Asker, News};
-use csv_resource::api::{NodeInfo, Spec};
-use csv_resource::client::{ClientError, Host, HostEvent};
-use csv_resource::protocol::{Entry, HostState, Outcome, ToHost};
+use csv_resource_host::api::{NodeInfo, Spec};
+use csv_resource_host::client::{ClientError, Host, HostEvent};
+use csv_resource_host::protocol::{Entry, HostState, Outcome, ToHost};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -180,7 +180,7 @@ impl Hosts {
         self.last_id
     }
 
-    fn hears(&self, id: HostId) -> csv_resource::client::OnEvent {
+    fn hears(&self, id: HostId) -> csv_resource_host::client::OnEvent {
         let news = self.news.clone();
         // Waits while the driver has much to do: the host then waits too.
         Box::new(move |event: HostEvent| drop(news.send(News::Host { id, event })))

@@ -8,7 +8,7 @@ use super::driver::Driver;
 use super::{Asker, Local, Reply};
 use csv_cluster::db::{ClusterDb, GroupState, MoveKind, Resource, ResourceState};
 use csv_cluster::groups::local::{Input, Outcome};
-use csv_resource::protocol::{self, Entry};
+use csv_resource_host::protocol::{self, Entry};
 use csv_types::NodeId;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

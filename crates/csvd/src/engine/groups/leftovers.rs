@@ -5,7 +5,7 @@ use super::driver::Driver;
 use super::spec::{resources_of, spec_of};
 use csv_cluster::db::EventKind;
 use csv_cluster::groups::leftovers::{Next, Step};
-use csv_resource::protocol::{Entry, Outcome, not_open};
+use csv_resource_host::protocol::{Entry, Outcome, not_open};
 use std::collections::BTreeSet;
 
 impl Driver {
@@ -48,7 +48,7 @@ impl Driver {
     fn find_notes(&self) -> BTreeSet<String> {
         let db = self.engine.db.read();
         let run_dir = &self.engine.config.run_dir;
-        let noted = |name: &&String| csv_resource::host::state_file(run_dir, name).exists();
+        let noted = |name: &&String| csv_resource_host::host::state_file(run_dir, name).exists();
         db.resources.keys().filter(|name| !self.paused.contains(name)).filter(noted).cloned().collect()
     }
 

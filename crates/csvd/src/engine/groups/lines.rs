@@ -3,8 +3,8 @@
 use super::Groups;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
-use csv_admin::model::LineKind;
-use csv_host::groups::LineStep;
+use csv_api_client::model::LineKind;
+use csv_node_tools::groups::LineStep;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;

@@ -25,10 +25,10 @@ use super::{News, What};
 use crate::engine::Engine;
 use crate::engine::consensus::Failed;
 use csv_cluster::db::{Command, GroupState, Node};
-use csv_host::check::NodeRequest;
-use csv_host::groups::{LineStep, MoveProgress};
-use csv_resource::api::Spec;
-use csv_resource::protocol::Entry;
+use csv_node_tools::check::NodeRequest;
+use csv_node_tools::groups::{LineStep, MoveProgress};
+use csv_resource_host::api::Spec;
+use csv_resource_host::protocol::Entry;
 use csv_types::NodeId;
 use csv_vm::reply::GuestStatus;
 use parking_lot::Mutex;
@@ -139,15 +139,15 @@ async fn guest_status(engine: &Engine, machine: &str) -> Result<GuestStatus, Str
 async fn migrate(engine: &Arc<Engine>, order: &Order) -> Result<(), ()> {
     let sent = Mutex::new(Vec::new());
     let moved = async {
-        let moved = send_all(&engine, order, &sent).await;
+        let moved = send_all(engine, order, &sent).await;
         match moved {
-            Ok(()) => hand_over(&engine, order).await,
-            Err(why) => stay(&engine, order, &why).await,
+            Ok(()) => hand_over(engine, order).await,
+            Err(why) => stay(engine, order, &why).await,
         }
     };
     tokio::select! {
         moved = moved => moved,
-        never = hold(&engine, &sent) => match never {},
+        never = hold(engine, &sent) => match never {},
     }
 }
 
@@ -168,17 +168,17 @@ async fn send_all(engine: &Arc<Engine>, order: &Order, sent: &Mutex<Vec<String>>
     for machine in &order.machines {
         let progress = MoveProgress {
             resource: machine.clone(),
-            text: format!("{} is preparing to receive {machine}", node_name(&engine, order.to)),
+            text: format!("{} is preparing to receive {machine}", node_name(engine, order.to)),
             percent: None,
         };
         engine.groups.moving.lock().insert(order.group.clone(), progress);
         let sent_one = tokio::select! {
             biased;
-            why = is_called_off(&engine, order) => {
+            why = is_called_off(engine, order) => {
                 // Nobody waits for the transfer any more, which ends it; a connection to a machine without power lasts for long.
                 Err(why)
             }
-            sent_one = send_one(&engine, order, machine) => sent_one,
+            sent_one = send_one(engine, order, machine) => sent_one,
         };
         engine.groups.wake();
         sent_one.map_err(|why| format!("{machine} could not be moved: {why}"))?;
@@ -188,11 +188,11 @@ async fn send_all(engine: &Arc<Engine>, order: &Order, sent: &Mutex<Vec<String>>
 }
 
 async fn send_one(engine: &Arc<Engine>, order: &Order, machine: &str) -> Result<(), String> {
-    let status = guest_status(&engine, machine).await?;
+    let status = guest_status(engine, machine).await?;
     if status.has_left() {
         // A csvd before this one has sent it.
         let arrived = GroupRequest::HasArrived { machine: machine.to_owned() };
-        if ask_about_groups(&engine, order.to, arrived, QUICK).await == Ok(Value::Bool(true)) {
+        if ask_about_groups(engine, order.to, arrived, QUICK).await == Ok(Value::Bool(true)) {
             return Ok(());
         }
         engine.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await?;
@@ -204,11 +204,11 @@ async fn send_one(engine: &Arc<Engine>, order: &Order, machine: &str) -> Result<
         hardware: json!(status.hardware),
         paused: status.is_paused(),
     };
-    let there = ask_about_groups(&engine, order.to, prepare, PREPARE_LIMIT)
+    let there = ask_about_groups(engine, order.to, prepare, PREPARE_LIMIT)
         .await
-        .map_err(|why| format!("{} cannot accept it: {why}", node_name(&engine, order.to)))?;
+        .map_err(|why| format!("{} cannot accept it: {why}", node_name(engine, order.to)))?;
     let arguments =
-        json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": node_name(&engine, order.to) });
+        json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": node_name(engine, order.to) });
     let account = engine.groups.control(machine, "migrate", arguments, SEND_LIMIT).await?;
     tracing::info!(machine, %account, "sent");
     Ok(())
@@ -229,7 +229,7 @@ async fn is_called_off(engine: &Engine, order: &Order) -> String {
             let is_own_doing = engine.groups.is_finishing() || engine.quorum.cut_off().is_some() || !engine.is_up();
             if is_own_doing { "its node is stopping, or has lost contact with the cluster" } else { "an administrator cancelled the move" }.to_owned()
         }
-        () = is_lost => format!("{} is no longer up, or is stopping", node_name(&engine, order.to)),
+        () = is_lost => format!("{} is no longer up, or is stopping", node_name(engine, order.to)),
     }
 }
 
@@ -245,13 +245,13 @@ fn releases(engine: &Engine, order: &Order) -> bool {
 /// Is every guest still as it was sent: standing still here, and whole there?
 async fn all_sent(engine: &Arc<Engine>, order: &Order) -> Result<(), String> {
     for machine in &order.machines {
-        let status = guest_status(&engine, machine).await?;
+        let status = guest_status(engine, machine).await?;
         if !status.has_left() {
             return Err(format!("{machine} was restarted on this node while other VMs in its group moved"));
         }
         let arrived = GroupRequest::HasArrived { machine: machine.clone() };
-        if ask_about_groups(&engine, order.to, arrived, QUICK).await? != Value::Bool(true) {
-            let shown = node_name(&engine, order.to);
+        if ask_about_groups(engine, order.to, arrived, QUICK).await? != Value::Bool(true) {
+            let shown = node_name(engine, order.to);
             return Err(format!("{machine} is no longer on {shown}"));
         }
     }
@@ -260,8 +260,8 @@ async fn all_sent(engine: &Arc<Engine>, order: &Order) -> Result<(), String> {
 
 /// The database is told that the group has moved, until it is known whether it has.
 async fn hand_over(engine: &Arc<Engine>, order: &Order) -> Result<(), ()> {
-    if let Err(why) = all_sent(&engine, order).await {
-        return stay(&engine, order, &why).await;
+    if let Err(why) = all_sent(engine, order).await {
+        return stay(engine, order, &why).await;
     }
     let (name, generation, node) = (order.group.clone(), order.generation, engine.me());
     let command = Command::GroupMigrated { name, generation, node };
@@ -275,12 +275,12 @@ async fn hand_over(engine: &Arc<Engine>, order: &Order) -> Result<(), ()> {
                 }
                 tokio::time::sleep(TELL_AGAIN).await;
             }
-            Err(Failed::Refused(refused)) if !owns(&engine, order) => {
+            Err(Failed::Refused(refused)) if !owns(engine, order) => {
                 // It had been done, or somebody else has the group: there is nothing to take back here.
                 tracing::debug!(group = order.group, %refused, "the move was told already, or is void");
                 return Ok(());
             }
-            Err(Failed::Refused(refused)) => return stay(&engine, order, &refused.to_string()).await,
+            Err(Failed::Refused(refused)) => return stay(engine, order, &refused.to_string()).await,
             Err(Failed::Unknown(_) | Failed::NoLeader(_)) if engine.is_stopping() => return Err(()),
             Err(Failed::Unknown(_) | Failed::NoLeader(_)) => tokio::time::sleep(TELL_AGAIN).await,
         }
@@ -296,7 +296,7 @@ fn owns(engine: &Engine, order: &Order) -> bool {
 /// The move failed: guests go on here, and everybody hears of it.
 async fn stay(engine: &Arc<Engine>, order: &Order, why: &str) -> Result<(), ()> {
     for machine in &order.machines {
-        let status = guest_status(&engine, machine).await;
+        let status = guest_status(engine, machine).await;
         if status.is_ok_and(|status| status.has_left()) {
             let back = engine.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await;
             if let Err(why) = back {
@@ -310,10 +310,10 @@ async fn stay(engine: &Arc<Engine>, order: &Order, why: &str) -> Result<(), ()> 
     }
     let cancel = GroupRequest::Cancel { name: order.group.clone(), generation: order.generation };
     // Where it is not heard the database tells the same.
-    let _heard = ask_about_groups(&engine, order.to, cancel, QUICK).await;
+    let _heard = ask_about_groups(engine, order.to, cancel, QUICK).await;
     let (name, generation, node) = (order.group.clone(), order.generation, engine.me());
     let command = Command::GroupReleaseCancelled { name, generation, node, reason: why.to_owned() };
-    while releases(&engine, order) && !engine.is_stopping() {
+    while releases(engine, order) && !engine.is_stopping() {
         if let Ok(_) | Err(Failed::Refused(_)) =
             engine.consensus.propose(command.clone(), PROPOSE_LIMIT).await
         {
@@ -336,7 +336,7 @@ pub(crate) async fn ask_about_groups(
     limit: Duration,
 ) -> Result<Value, String> {
     if node == engine.me() {
-        return answer_about_groups(&engine, request).await;
+        return answer_about_groups(engine, request).await;
     }
     let request = serde_json::to_value(request).map_err(|error| error.to_string())?;
     engine.consensus.ask_node::<Result<Value, String>>(node, NodeRequest::Group { request }, limit).await?
@@ -349,11 +349,11 @@ pub(crate) async fn answer_about_groups(
 ) -> Result<Value, String> {
     match request {
         GroupRequest::Prepare { name, generation, machine, hardware, paused } => {
-            expect_group(&engine, &name, generation, paused.then(|| machine.clone())).await?;
-            prepare(&engine, &name, generation, &machine, hardware).await
+            expect_group(engine, &name, generation, paused.then(|| machine.clone())).await?;
+            prepare(engine, &name, generation, &machine, hardware).await
         }
         GroupRequest::HasArrived { machine } => {
-            let status = guest_status(&engine, &machine).await?;
+            let status = guest_status(engine, &machine).await?;
             Ok(Value::Bool(status.has_arrived()))
         }
         GroupRequest::Cancel { name, generation } => {
@@ -389,7 +389,7 @@ async fn expect_group(
     generation: u64,
     paused: Option<String>,
 ) -> Result<(), String> {
-    see(&engine, |db| comes(db, name, generation, engine.me()))
+    see(engine, |db| comes(db, name, generation, engine.me()))
         .await
         .map_err(|()| format!("this node has no record of an incoming move of group {name}"))?;
     let (reply, answer) = tokio::sync::oneshot::channel();
@@ -405,7 +405,7 @@ async fn prepare(
     machine: &str,
     hardware: Value,
 ) -> Result<Value, String> {
-    for (spec, own_host) in to_prepare(&engine, name, generation, machine)? {
+    for (spec, own_host) in to_prepare(engine, name, generation, machine)? {
         let resource = spec.name.clone();
         let shared = is_shared(&spec.kind);
         engine.groups.ask(What::Open { spec: Box::new(spec), own_host }, QUICK).await?;

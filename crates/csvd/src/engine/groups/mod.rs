@@ -47,10 +47,10 @@ pub(crate) use outside::end_hosts_of_a_former_life;
 use super::Engine;
 use anyhow::{Context, Result};
 use csv_cluster::groups::local::Input;
-use csv_host::groups::MoveProgress;
-use csv_resource::api::Spec;
-use csv_resource::client::{Host, HostEvent};
-use csv_resource::protocol::Entry;
+use csv_node_tools::groups::MoveProgress;
+use csv_resource_host::api::Spec;
+use csv_resource_host::client::{Host, HostEvent};
+use csv_resource_host::protocol::Entry;
 use hosts::HostId;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -261,7 +261,7 @@ impl Groups {
         arguments: Value,
         limit: Duration,
     ) -> Result<Value, String> {
-        if verb == csv_resource::protocol::PAUSE_VERB {
+        if verb == csv_resource_host::protocol::PAUSE_VERB {
             return Err(format!("the verb \"{verb}\" is reserved for the cluster; use \"pause\""));
         }
         let entry = Entry::Control { verb: verb.to_owned(), arguments };

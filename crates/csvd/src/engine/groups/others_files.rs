@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn links_of_root_are_followed_and_those_of_users_are_not() {
-        csv_skip::unless_privileged();
+        csv_test_support::unless_privileged();
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::create_dir(at("real")).unwrap();

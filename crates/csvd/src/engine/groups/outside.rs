@@ -4,13 +4,12 @@ use super::migrate::GroupRequest;
 use super::{migrate, properties};
 use crate::engine::{Engine, unix_ms};
 use anyhow::{Context, Result, anyhow};
-use chrono::{Local, Offset};
 use csv_cluster::groups::balance::{Trigger, balance};
 use csv_cluster::groups::manager::GroupView;
-use csv_host::groups::{LineStep, MoveProgress};
-use csv_resource::api::{NodeInfo, TypeInfo};
-use csv_resource::client::{Host, HostEvent};
-use csv_resource::protocol::{FromHost, ToHost};
+use csv_node_tools::groups::{LineStep, MoveProgress};
+use csv_resource_host::api::{NodeInfo, TypeInfo};
+use csv_resource_host::client::{Host, HostEvent};
+use csv_resource_host::protocol::{FromHost, ToHost};
 use csv_types::NodeId;
 use serde_json::Value;
 use std::path::Path;
@@ -26,7 +25,7 @@ const END_LIMIT: Duration = Duration::from_secs(15);
 
 /// What the manager of groups sees.
 pub(crate) fn group_view(engine: &Engine) -> GroupView {
-    let offset_s = Local::now().offset().fix().local_minus_utc();
+    let offset_s = jiff::Zoned::now().offset().seconds();
     GroupView {
         now_unix_ms: engine.consensus.cluster_ms(),
         wall_unix_ms: unix_ms(),
@@ -47,7 +46,7 @@ pub(crate) fn resource_types(engine: &Engine, kind: Option<&str>) -> Result<Vec<
 
 /// See `request::BalanceDryRun`.
 pub(crate) fn balance_dry_run(engine: &Engine) -> csv_cluster::groups::balance::Balance {
-    balance(&engine.db.read(), &group_view(&engine), Trigger::DryRun)
+    balance(&engine.db.read(), &group_view(engine), Trigger::DryRun)
 }
 
 /// See `request::Control`.
@@ -68,7 +67,7 @@ pub(crate) async fn control_resource(
         })?
     };
     let request = GroupRequest::Control { resource: resource.to_owned(), verb, arguments };
-    migrate::ask_about_groups(&engine, owner, request, CONTROL_LIMIT)
+    migrate::ask_about_groups(engine, owner, request, CONTROL_LIMIT)
         .await
         .map_err(|why| anyhow!("{resource}: {why}"))
 }
@@ -77,7 +76,7 @@ pub(crate) async fn control_resource(
 pub(crate) async fn give_up_move(engine: &Arc<Engine>, name: String) -> Result<()> {
     let owner = engine.db.read().groups.get(&name).and_then(|group| group.owner);
     let Some(owner) = owner else { return Ok(()) };
-    migrate::ask_about_groups(&engine, owner, GroupRequest::GiveUp { name }, ASK_LIMIT)
+    migrate::ask_about_groups(engine, owner, GroupRequest::GiveUp { name }, ASK_LIMIT)
         .await
         .map(drop)
         .map_err(|why| anyhow!(why))
@@ -86,7 +85,7 @@ pub(crate) async fn give_up_move(engine: &Arc<Engine>, name: String) -> Result<(
 /// See `request::Line`.
 pub(crate) async fn use_line(engine: &Arc<Engine>, node: NodeId, step: LineStep) -> Result<String> {
     let answer = migrate::ask_about_groups(
-        &engine,
+        engine,
         node,
         GroupRequest::Line { step },
         2 * super::lines::STEP_LIMIT + ASK_LIMIT,
@@ -100,7 +99,7 @@ pub(crate) async fn move_progress(engine: &Arc<Engine>, group: &str) -> Result<O
     let owner = engine.db.read().groups.get(group).and_then(|group| group.owner);
     let Some(owner) = owner else { return Ok(None) };
     let answer = migrate::ask_about_groups(
-        &engine,
+        engine,
         owner,
         GroupRequest::Progress { name: group.to_owned() },
         ASK_LIMIT,

@@ -3,7 +3,7 @@
 use super::driver::Driver;
 use super::{Asker, Reply};
 use csv_cluster::db::EventKind;
-use csv_resource::protocol::{Entry, Outcome, PAUSE_VERB};
+use csv_resource_host::protocol::{Entry, Outcome, PAUSE_VERB};
 use serde_json::json;
 use std::collections::BTreeSet;
 

@@ -8,8 +8,8 @@ use super::migrate::GroupRequest;
 use crate::engine::Engine;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{ClusterDb, Command, LibraryType};
-use csv_resource::api::{Form, Property, TypeInfo, check_properties};
-use csv_resource::types;
+use csv_resource_host::api::{Form, Property, TypeInfo, check_properties};
+use csv_resource_host::types;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,7 +106,7 @@ fn to_check(db: &ClusterDb, command: &Command) -> Option<(String, BTreeMap<Strin
 /// Adds to an edit of a VM the properties that preserve its device addresses, UEFI variables and saved state.
 pub(crate) fn complete_edit(db: &ClusterDb, mut command: Command) -> Command {
     if let Some((kind, after)) = to_check(db, &command)
-        && kind == csv_api::names::MACHINE
+        && kind == csv_api_server::names::MACHINE
         && let Command::ResourceSet { name, change } = &mut command
         && let Some(before) = db.resources.get(name)
     {
@@ -124,7 +124,7 @@ pub(crate) fn complete_new(db: &ClusterDb, state_dir: &std::path::Path, command:
     let has_it = |of: &csv_cluster::db::Resource| {
         of.kind == new.kind && of.properties.get(csv_vm::qemu::IDENTITY).unwrap_or(&of.name) == identity
     };
-    if new.kind == csv_api::names::MACHINE
+    if new.kind == csv_api_server::names::MACHINE
         && !db.resources.contains_key(&new.name)
         && db.resources.values().any(has_it)
     {
@@ -166,7 +166,7 @@ pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> R
     };
     for node in others {
         let request = GroupRequest::CheckProperties { kind: kind.clone(), properties: properties.clone() };
-        let answer = migrate::ask_about_groups(&engine, node, request, ASK_LIMIT).await;
+        let answer = migrate::ask_about_groups(engine, node, request, ASK_LIMIT).await;
         match answer.ok().and_then(|answer| serde_json::from_value(answer).ok()) {
             None | Some(Checked::NotHere(_)) => {}
             Some(checked) => return told(checked),

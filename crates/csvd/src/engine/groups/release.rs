@@ -11,8 +11,8 @@ use super::driver::Driver;
 use super::{Asker, migrate};
 use csv_cluster::db::{Command, EventKind, GroupState, MoveCause, MoveKind, ResourceState};
 use csv_cluster::groups::local::{Config, Input};
-use csv_host::groups::MoveProgress;
-use csv_resource::protocol::Entry;
+use csv_node_tools::groups::MoveProgress;
+use csv_resource_host::protocol::Entry;
 use csv_types::NodeId;
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ const AGAIN: Duration = Duration::from_secs(30);
 
 /// Virtual machines of a group that can move while they run, or why the group cannot.
 fn machines(config: &Config) -> Result<Vec<String>, String> {
-    if let Some(why) = csv_api::guest::live_obstacle(config.resources.values()) {
+    if let Some(why) = csv_api_server::guest::live_obstacle(config.resources.values()) {
         return Err(why);
     }
     let running =
@@ -104,7 +104,7 @@ impl Driver {
         for vm in
             config.resources.values().filter(|of| is_drained && of.status.state == ResourceState::Online)
         {
-            if csv_api::guest::may_stay_off(vm) {
+            if csv_api_server::guest::may_stay_off(vm) {
                 self.keep_off(&vm.name);
             }
         }
@@ -125,7 +125,7 @@ impl Driver {
     /// A guest that has shut itself down and stays off must not boot because its node was stopped or drained.
     fn keep_off(&mut self, vm: &str) {
         let ((reply, answer), engine, name) = (oneshot::channel(), self.engine.clone(), vm.to_owned());
-        let status = Entry::Control { verb: csv_api::guest::STATUS.to_owned(), arguments: json!({}) };
+        let status = Entry::Control { verb: csv_api_server::guest::STATUS.to_owned(), arguments: json!({}) };
         self.hosts.call(vm, status, Asker::Outside(reply));
         self.engine.runtime.spawn(async move {
             if answer.await.is_ok_and(|status| status.is_ok_and(|status| status["status"] == "off")) {

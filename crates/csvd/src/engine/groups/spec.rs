@@ -3,7 +3,7 @@
 use crate::engine::Engine;
 use csv_cluster::db::{ClusterDb, Group, LibraryType, Resource};
 use csv_cluster::groups::expr::Expr;
-use csv_resource::api::{Dependency, NodeInfo, Spec};
+use csv_resource_host::api::{Dependency, NodeInfo, Spec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -82,7 +82,7 @@ pub(super) fn node_info(engine: &Engine) -> NodeInfo {
 
 /// May several nodes have resources of that type online at once?
 pub(super) fn is_shared(kind: &str) -> bool {
-    csv_resource::types::builtin()
+    csv_resource_host::types::builtin()
         .iter()
         .map(|known| known.info())
         .any(|info| info.name == kind && info.shared)

@@ -50,7 +50,7 @@ async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
             .filter(|(name, status)| db.resources.get(*name).is_some_and(|known| known.status != **status))
             .map(|(name, status)| (name.clone(), status.clone()))
             .collect();
-        status_commands(&engine, group, &told, news)
+        status_commands(engine, group, &told, news)
     };
     if commands.is_empty() {
         return;

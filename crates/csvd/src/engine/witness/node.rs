@@ -66,10 +66,10 @@ pub(crate) async fn name_witness_node(
     addr: IpAddr,
     valid: Duration,
 ) -> Result<String> {
-    setup::no_witness_yet(&engine)?;
+    setup::no_witness_yet(engine)?;
     let property = |key: &str, value| Command::Property { key: key.to_owned(), value };
     engine.consensus.propose(property(CERTIFICATE, None), LIMIT).await?;
-    setup::set_witness(&engine, Witness::Node { name, addr }).await?;
+    setup::set_witness(engine, Witness::Node { name, addr }).await?;
     let text = engine.make_token(valid, 1).await?;
     let sha256 = Token::parse(&text)?.sha256();
     engine.consensus.propose(property(TOKEN, Some(sha256)), LIMIT).await?;
@@ -177,7 +177,7 @@ pub(crate) async fn start(config: &LocalConfig, identity: Identity) -> Result<Ar
         server: tokio::sync::Mutex::new(None),
     });
     node.set_peers();
-    let addr = SocketAddr::new(csv_host::address::of_node(config)?, config.cluster_port);
+    let addr = SocketAddr::new(csv_node_tools::address::of_node(config)?, config.cluster_port);
     let handler = Arc::new(WitnessHandler(node.clone()));
     *node.server.lock().await =
         Some(csv_net::serve(ServerOptions { addr, secrets, handler, datagrams: None }).await?);

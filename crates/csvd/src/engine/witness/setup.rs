@@ -10,10 +10,10 @@ use crate::engine::Engine;
 use crate::engine::consensus::Failed;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, NodeState, Witness};
-use csv_host::check::NodeRequest;
-use csv_host::lun_use::LunUse;
 use csv_lun::reservation::Reservations;
 use csv_lun::witness as records;
+use csv_node_tools::check::NodeRequest;
+use csv_node_tools::lun_use::LunUse;
 use csv_ondisk::WitnessHeader;
 use csv_raft::storage::blocks;
 use csv_types::NodeId;
@@ -33,7 +33,7 @@ pub(crate) async fn make_disk_witness(
     name: String,
     force: bool,
 ) -> Result<Vec<String>> {
-    no_witness_yet(&engine)?;
+    no_witness_yet(engine)?;
     let header = WitnessHeader {
         witness_id: Uuid::new_v4(),
         cluster_id: engine.identity.cluster_id,
@@ -50,15 +50,16 @@ pub(crate) async fn make_disk_witness(
     }
     let (db, config, at) = (engine.db.clone(), engine.config.clone(), device.clone());
     let create = move || {
-        let db = db.read().clone(); if let Some(used) = LunUse::of(&config, &db, &at) {
+        let db = db.read().clone();
+        if let Some(used) = LunUse::of(&config, &db, &at) {
             bail!(used.refusal(&at));
         }
         format(&at, &made, key, force)
     };
     tokio::task::spawn_blocking(create).await.context("creating the witness was interrupted")??;
-    let warnings = who_cannot_see(&engine, &name, header.witness_id, &device).await;
+    let warnings = who_cannot_see(engine, &name, header.witness_id, &device).await;
     let witness = Witness::Disk { name, lun_id: header.witness_id, device: device.display().to_string() };
-    set_witness(&engine, witness).await?;
+    set_witness(engine, witness).await?;
     Ok(warnings)
 }
 
@@ -88,7 +89,7 @@ async fn who_cannot_see(engine: &Engine, name: &str, id: Uuid, device: &Path) ->
         let nodes = db.nodes.values().filter(|node| node.id != engine.me());
         nodes.map(|node| (node.id, node.name.clone(), node.state)).collect()
     };
-    let mut warnings: Vec<String> = sees_witness(&engine, name, id, device)
+    let mut warnings: Vec<String> = sees_witness(engine, name, id, device)
         .map(|why| format!("{}: {why}", engine.identity.name))
         .into_iter()
         .collect();

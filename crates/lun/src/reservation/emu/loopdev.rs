@@ -77,6 +77,17 @@ pub(crate) fn is_gone(one: Nexus) -> bool {
     }
 }
 
+/// Whether a mount or an exclusive open holds its device.
+pub(crate) fn is_claimed(one: Nexus) -> bool {
+    let Nexus::Loop { index, .. } = one else { return false };
+    rustix::fs::open(
+        format!("/dev/loop{index}"),
+        OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+    .is_err()
+}
+
 /// Cuts the file back to `bytes` when a request of a device without access has made it larger.
 pub(crate) fn mend(backing: &Path, bytes: u64) -> io::Result<()> {
     if bytes == 0 || fs::metadata(backing)?.len() < NOWHERE {

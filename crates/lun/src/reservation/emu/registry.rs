@@ -1,8 +1,8 @@
 //! The rules of persistent reservations over one file LUN, as a value. Pure. Source: SPC-4 5.13.
 //!
 //! Invariants: a holder is registered; no two registrations come from one nexus; the generation counts what SPC-4 counts
-//! (register, preempt, clear). A nexus is *known* from its first registration until its loop device is gone, so that
-//! it can be kept from writing once it is not registered any more.
+//! (register, preempt, clear). A nexus is *known* from its first registration until its loop device is gone or the
+//! LUN is put to a new use, so that it can be kept from writing once it is not registered any more.
 
 use crate::reservation::types::{FullStatus, Holder, Keys, ReservationType};
 use std::fmt;
@@ -171,6 +171,15 @@ impl Registry {
             Some(_) => return Err(Refusal::Conflict),
         }
         Ok(())
+    }
+
+    /// Before a free LUN is reserved: forgets the nexuses of its earlier use, so that they can still read it. One that
+    /// `is_claimed`, as by a mount, may still write and stays known.
+    pub(crate) fn forget_past_users(&mut self, is_claimed: impl Fn(Nexus) -> bool) {
+        if self.reservation.is_none() {
+            let is_registered = |nexus| self.registrations.iter().any(|one| one.nexus == nexus);
+            self.known.retain(|known| is_registered(known.nexus) || is_claimed(known.nexus));
+        }
     }
 
     pub(crate) fn release(&mut self, nexus: Nexus, key: u64, kind: ReservationType) -> Result<(), Refusal> {

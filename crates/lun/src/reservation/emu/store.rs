@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn a_file_that_a_stray_request_made_huge_is_cut_back() {
         let Ok(file) = tempfile::NamedTempFile::new_in("/dev/shm") else {
-            csv_skip::because("needs /dev/shm")
+            csv_test_support::because("needs /dev/shm")
         };
         let _registry = RegistryFile::of(file.path());
         file.as_file().set_len(1 << 20).unwrap();
@@ -236,7 +236,7 @@ mod tests {
         };
         store.change(PrOp::Clear, count_up).unwrap();
         if file.as_file().set_len(loopdev::NOWHERE + 4096).is_err() {
-            csv_skip::because("/dev/shm limits the size of files");
+            csv_test_support::because("/dev/shm limits the size of files");
         }
         store.settled(PrOp::Fence).unwrap();
         assert_eq!(file.as_file().metadata().unwrap().len(), 1 << 20);

@@ -2,7 +2,7 @@
 //! during a long operation such as a migration.
 
 use super::files::{StateFile, WorkingCopy};
-use csv_resource_base::api::{Context, EventLevel};
+use csv_resource_api::api::{Context, EventLevel};
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};

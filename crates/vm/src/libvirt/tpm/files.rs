@@ -1,6 +1,6 @@
 //! The two copies of a TPM's state: swtpm's working copy on this node, and the state file on a volume.
 
-use csv_resource_base::if_exists;
+use csv_resource_api::if_exists;
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Write};

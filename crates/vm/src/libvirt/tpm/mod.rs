@@ -10,8 +10,8 @@ pub(super) mod xml;
 use super::definition::{self, Definition};
 use super::virsh;
 use copier::Copier;
-use csv_resource_base::api::{Context, EventLevel, Failure};
-use csv_resource_base::run::Bounded;
+use csv_resource_api::api::{Context, EventLevel, Failure};
+use csv_resource_api::run::Bounded;
 use files::{StateFile, WorkingCopy};
 use std::path::{Path, PathBuf};
 

@@ -97,7 +97,7 @@ pub(crate) fn keep_state(text: &str, stored: &str) -> Result<String, String> {
 mod tests {
     use super::*;
     use crate::{libvirt, vm_copy};
-    use csv_resource_base::testbed::properties;
+    use csv_resource_api::testbed::properties;
 
     const DOMAIN: &str =
         "<domain><devices><tpm><backend type='emulator' version='2.0'/></tpm></devices></domain>";

@@ -1,0 +1,227 @@
+//! What comes of a request: a change, a task, or a problem.
+
+use crate::model::ProblemKind;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Why a request failed (RFC 9457).
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Problem {
+    /// The meaning of the status, in a few words.
+    pub title: String,
+    #[serde(rename = "status")]
+    #[schema(value_type = u16)]
+    pub kind: ProblemKind,
+    /// What failed, and on which object.
+    pub detail: String,
+    /// What to do next.
+    pub next: String,
+}
+
+impl Problem {
+    /// Its media type.
+    pub const JSON: &str = "application/problem+json";
+
+    pub fn new(kind: ProblemKind, detail: impl std::fmt::Display, next: &str) -> Problem {
+        let title = ProblemKind::TITLES.iter().find(|(of, _)| *of == kind).map_or("", |(_, title)| title);
+        Problem { title: title.to_owned(), kind, detail: format!("{detail:#}"), next: next.to_owned() }
+    }
+
+    /// The HTTP status of its response.
+    #[must_use]
+    pub fn status(&self) -> u16 {
+        self.kind.into()
+    }
+
+    /// csv-web and csvd both read bodies, and refuse them in the same words.
+    pub fn no_json(error: impl std::fmt::Display) -> Problem {
+        Problem::new(
+            ProblemKind::Malformed,
+            format!("the body is not a JSON object: {error}"),
+            "Correct the request; nothing was changed.",
+        )
+    }
+
+    /// The request is well formed, and asks for something that cannot be.
+    pub fn invalid(detail: impl std::fmt::Display) -> Problem {
+        Problem::new(ProblemKind::Invalid, detail, "Correct the request; nothing was changed.")
+    }
+
+    pub fn not_found(detail: impl std::fmt::Display) -> Problem {
+        Problem::new(ProblemKind::NotFound, detail, "Check the name; the object may have been removed.")
+    }
+
+    /// The cluster's state does not allow it now.
+    pub fn conflict(detail: impl std::fmt::Display) -> Problem {
+        Problem::new(
+            ProblemKind::Conflict,
+            detail,
+            "Fix the cause and try again. The event log may have details.",
+        )
+    }
+
+    pub fn no_majority(detail: impl std::fmt::Display) -> Problem {
+        Problem::new(
+            ProblemKind::Unavailable,
+            detail,
+            "Nothing was changed. Try another node, or bring nodes back up until the cluster has quorum.",
+        )
+    }
+
+    pub fn internal(detail: impl std::fmt::Display) -> Problem {
+        Problem::new(
+            ProblemKind::Internal,
+            detail,
+            "Check the node's log; `csvctl diagnose` collects it for a report.",
+        )
+    }
+
+    pub fn too_large() -> Problem {
+        Problem::new(
+            ProblemKind::TooLarge,
+            format!("a request is limited to {BODY_BYTES_MAX} bytes"),
+            "Send a smaller request.",
+        )
+    }
+
+    pub fn not_signed_in(detail: &str) -> Problem {
+        Problem::new(
+            ProblemKind::NotSignedIn,
+            detail,
+            "Sign in, or send a token as `Authorization: Bearer TOKEN`.",
+        )
+    }
+}
+
+/// The body of a request has no more bytes.
+pub const BODY_BYTES_MAX: usize = 128 << 10;
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(format!("{}\n{}", self.detail, self.next).trim_end())
+    }
+}
+
+impl std::error::Error for Problem {}
+
+/// The response to a change request.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Change {
+    /// False if the requested state already applied.
+    pub changed: bool,
+    /// The task that continues after the response, if any.
+    pub task: Option<Task>,
+    /// Warnings and advice for the user.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl Change {
+    /// Fails if its task has failed or was cancelled.
+    pub fn check(mut self) -> anyhow::Result<Change> {
+        let Some(task) = &mut self.task else { return Ok(self) };
+        anyhow::ensure!(
+            task.state != TaskState::Cancelled,
+            "the task was cancelled; `csvctl events` shows by whom"
+        );
+        task.problem.take().map_or(Ok(self), |problem| Err(problem.into()))
+    }
+
+    /// The result of its task, or null.
+    pub fn result(&self) -> serde_json::Value {
+        self.task.as_ref().and_then(|task| task.result.clone()).unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn with_notes(mut self, notes: impl IntoIterator<Item = String>) -> Change {
+        self.notes.extend(notes);
+        self
+    }
+
+    /// This change followed by another, whose task it takes.
+    #[must_use]
+    pub fn then(self, next: Change) -> Change {
+        Change { changed: self.changed || next.changed, task: next.task, ..self }.with_notes(next.notes)
+    }
+}
+
+impl From<bool> for Change {
+    fn from(changed: bool) -> Change {
+        Change { changed, task: None, notes: Vec::new() }
+    }
+}
+
+/// A long-running request. Every node knows it, and it continues or is undone if its node fails.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Task {
+    pub id: String,
+    pub title: String,
+    pub user: String,
+    pub begun_unix_ms: u64,
+    pub state: TaskState,
+    /// Description of the current step.
+    pub progress: String,
+    /// Progress from 0 to 100, if known.
+    pub percent: Option<u8>,
+    pub can_cancel: bool,
+    /// Why the task failed.
+    pub problem: Option<Problem>,
+    /// Warnings and advice for the user.
+    #[serde(default)]
+    pub notes: Vec<String>,
+    /// What it has produced; the route's summary names the type.
+    pub result: Option<serde_json::Value>,
+    /// Set if the task only watches the cluster. If its node is lost, send this to `POST /v1/tasks` on any node.
+    pub awaits: Option<Awaited>,
+    /// The node that runs it.
+    #[serde(default)]
+    pub node: String,
+    /// It needs an administrator, and its state is `failed` meanwhile. It keeps its VM and files reserved, and continues when the
+    /// cause is fixed.
+    #[serde(default)]
+    pub blocked: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum TaskState {
+    Running,
+    Done,
+    Failed,
+    Cancelled,
+}
+
+/// A state that has been requested, and that the cluster reaches automatically.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Awaited {
+    GroupOnline(String),
+    GroupOffline(String),
+    GroupMoved {
+        group: String,
+        to: String,
+    },
+    ResourceOnline(String),
+    ResourceOffline(String),
+    NodeDrained {
+        node: String,
+        /// The VMs that are to keep running.
+        vms: Vec<String>,
+    },
+}
+
+/// The query of every route that can start a task.
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+pub struct WatchOption {
+    /// With false, no task is started that would only watch the cluster carry out the request.
+    #[serde(default, deserialize_with = "super::typed::switch")]
+    pub watch: Option<bool>,
+}
+
+/// The query of a route that creates or changes an object.
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+pub struct Precondition {
+    /// With false, only create the object. With true, only change it.
+    #[serde(default, deserialize_with = "super::typed::switch")]
+    pub exists: Option<bool>,
+}

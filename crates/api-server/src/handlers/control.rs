@@ -1,0 +1,76 @@
+//! The verbs of resource types, and who may run them.
+
+use super::{resources, types, vms};
+use crate::call::Call;
+use crate::guest::STATUS;
+use crate::{Result, audit, router, views};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{Control, Output, Problem, Role, VmStats};
+use csv_cluster::db::{ClusterDb, Resource};
+use csv_node_tools::request;
+use csv_tasks::placement;
+use serde_json::json;
+
+const OPERATOR_VM_VERBS: [&str; 4] = ["pause", "resume", "reset", "powerdown"];
+/// Verbs of our own types that only read.
+const QUERIES: [&str; 7] = ["paths", "holders", "lookup", "pid", "show", "stats", "users"];
+
+pub(crate) fn run(call: &Call, mut control: Control) -> Result<Output> {
+    let db = call.node().db()?;
+    let resource = resources::named(&db, call.name())?;
+    control.verb = canonical(&db, resource, &control.verb);
+    let permitted = router::permit(&call.session, role_for(&db, resource, &control));
+    let Control { verb, arguments } = control;
+    let is_query =
+        verb == STATUS || QUERIES.contains(&verb.as_str()) && !db.types.contains_key(&resource.kind);
+    if !is_query || permitted.is_err() {
+        // Recorded first, since a verb that fails may have had an effect. Its arguments may be secret.
+        audit::record(call, "POST", Some(json!({ "verb": verb })), &permitted);
+    }
+    permitted?;
+    Ok(Output {
+        output: call.node().ask(request::Control {
+            resource: resource.name.clone(),
+            verb,
+            arguments: json!(arguments),
+        })?,
+    })
+}
+
+/// Verbs ignore case, except those of a library, which declares none.
+fn canonical(db: &ClusterDb, resource: &Resource, verb: &str) -> String {
+    if db.types.contains_key(&resource.kind) { verb.to_owned() } else { csv_types::input::keyword(verb) }
+}
+
+fn role_for(db: &ClusterDb, resource: &Resource, Control { verb, arguments }: &Control) -> Role {
+    if resource.is_machine() && arguments.is_empty() && OPERATOR_VM_VERBS.contains(&verb.as_str()) {
+        return Role::Operate;
+    }
+    let actions = types::manifest(db, &resource.kind).unwrap_or_default().actions.into_iter();
+    let same = actions
+        .filter(|action| canonical(db, resource, &action.verb) == *verb && action.arguments == *arguments);
+    same.filter_map(|action| action.role).min().unwrap_or(Role::Administer)
+}
+
+/// The whole reply may hold secrets, so only the fields that the manifest publishes are returned.
+pub(crate) fn status(call: &Call) -> Result<Output> {
+    let db = call.node().db()?;
+    let fields = types::manifest(&db, &resources::named(&db, call.name())?.kind).unwrap_or_default().status;
+    let reply = if fields.is_empty() { json!({}) } else { call.node().control(call.name(), STATUS)? };
+    Ok(Output {
+        output: fields.iter().map(|field| (field.name.clone(), reply[&field.name].clone())).collect(),
+    })
+}
+
+pub(crate) fn vm_stats(call: &Call) -> Result<VmStats> {
+    let db = call.node().db()?;
+    // A VM that is being moved would reply only afterwards.
+    match views::vm(None, &db, vms::named(&db, call)?, &placement::Waiting::new())?.state.as_str() {
+        "running" => csv_tasks::convert(&call.node().control(call.name(), "stats")?),
+        state => Err(Problem::new(
+            ProblemKind::Conflict,
+            format!("{} is {state}", call.name()),
+            "Ask again when it is running.",
+        )),
+    }
+}

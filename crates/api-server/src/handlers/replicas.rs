@@ -1,0 +1,190 @@
+//! Received snapshots, their verification, and the failover to this site.
+
+use super::{batches, snapshots};
+use crate::Result;
+use crate::call::Call;
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{
+    Change, Problem, ReceivedSnapshot, ReplicaVerification, Retention, Role, SiteFailover, SnapshotOffer,
+};
+use csv_file_helper::replication::Destination;
+use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
+use csv_tasks::runner::Job;
+use csv_tasks::snapshots::replicas;
+use csv_tasks::snapshots::schedule::Plan;
+use csv_tasks::snapshots::sets::{self, Part};
+use csv_tasks::snapshots::store::{Store, retrying};
+use csv_tasks::volumes;
+use csv_types::snapshot::Request;
+use std::collections::BTreeMap;
+use uuid::Uuid;
+
+/// The VMs whose disks are cloned at a time. The cluster limits its starts by itself.
+const FAILOVER_WIDTH: usize = 16;
+
+/// Prunes before the transfer, so that lowering the retention relieves a full volume.
+pub(crate) fn offer(call: &Call, SnapshotOffer { origin, base, retention }: SnapshotOffer) -> Result<Change> {
+    let (node, db) = (call.node(), call.node().fresh_db()?);
+    let (volume, label) = (&volumes::named(&db, call.name())?.name, replicas::admit(&db, origin)?);
+    let Some(rules) = retention else { return Ok(false.into()) };
+    let mut expired = replicas::expired(
+        &db,
+        replicas::received(node, &db, volume)?,
+        &label,
+        &rules,
+        node.view()?.now_unix_ms,
+    )?;
+    expired.retain(|part| Some(part.label().id.to_string()) != base);
+    if expired.is_empty() {
+        return Ok(false.into());
+    }
+    let job = Job { title: format!("Prune replicas on {volume}"), is_routine: true, ..Job::default() };
+    call.job(job, move |_, task| prune(task, &expired))
+}
+
+fn prune(task: &csv_tasks::Running, expired: &[Part]) -> Result<()> {
+    sets::prune(task, expired, &Vec::from_iter(expired.iter().map(|part| part.label().id))).map(drop)
+}
+
+pub(crate) fn adopt(
+    call: &Call,
+    ReceivedSnapshot { origin, directory, keep, retention }: ReceivedSnapshot,
+) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let (volume, mut label) = (volumes::named(&db, call.name())?.name.clone(), replicas::admit(&db, origin)?);
+    let job = Job {
+        title: format!("Publish snapshot {}", label.name),
+        is_routine: label.schedule.is_some(),
+        ..Job::default()
+    };
+    call.job(job, move |_, task| {
+        let (node, key) = (task.node(), label.key());
+        label.vm.iter().try_for_each(|_| csv_tasks::volume_contents::note_vm_snapshot(node))?;
+        let mut parts = replicas::received(node, &db, &volume)?;
+        label.arrival =
+            Some(parts.last().and_then(|last| last.label().arrival).map_or(1, |last| last.saturating_add(1)));
+        let store = Store { node, volume: &volume };
+        let begin = Request::Begin {
+            label: Box::new(label.clone()),
+            from: Some(directory),
+            hold: false,
+            is_successor: false,
+        };
+        let snapshot =
+            retrying(|| store.ask(begin.clone()).and_then(|_| store.finish(&key, &task.report())))?;
+        let part = Part { volume: volume.clone(), snapshot };
+        task.set_result(part.view(node, Role::Read));
+        let Some(rules) = retention.or(keep.map(Retention::newest)) else { return Ok(()) };
+        parts.retain(|other| other.key() != key);
+        parts.push(part);
+        prune(task, &replicas::expired(&*node.fresh_db()?, parts, &label, &rules, node.view()?.now_unix_ms)?)
+    })
+}
+
+pub(crate) fn verify(call: &Call, ReplicaVerification { to, mibps }: ReplicaVerification) -> Result<Change> {
+    let (db, part) = (call.node().fresh_db()?, snapshots::one_part(call)?);
+    let plan = part
+        .label()
+        .schedule
+        .as_ref()
+        .filter(|_| !part.label().is_received)
+        .and_then(|name| Plan::named(&db, name));
+    let to = to.or(plan.and_then(|plan| plan.definition.spec.replicate_to));
+    let to = to.ok_or_else(|| {
+        Problem::new(
+            ProblemKind::Invalid,
+            format!("no schedule replicates snapshot {}", call.name()),
+            "Say where its other copy is, with --to.",
+        )
+    })?;
+    let to = match to.parse().map_err(Problem::invalid)? {
+        Destination { host: None, volume } => volumes::named(&db, &volume)?.name.clone(),
+        Destination { host: Some(_), .. } => to,
+    };
+    if to == part.volume {
+        return Err(Problem::invalid(format!(
+            "{to} holds the snapshot itself; name the place of its other copy"
+        )));
+    }
+    let (title, claims) =
+        (format!("Verify snapshot {} on {to}", call.name()), vec![sets::reading(&part.volume, call.name())]);
+    call.job(Job { title, can_cancel: true, claims, ..Job::default() }, move |_, task| {
+        replicas::verify(task, &part, &to, mibps)?
+    })
+}
+
+/// The replica of one VM to start from. `parts` are in the order of their arrival.
+fn newest<'a>(parts: &'a [Part], named: Option<&str>, now_unix_ms: u64) -> Result<&'a Part> {
+    if let Some(name) = named {
+        return parts.iter().find(|part| part.label().name == name).ok_or_else(|| {
+            Problem::not_found(format!("it has no replica {name:?}; see `csvctl snapshot list`"))
+        });
+    }
+    let last = &parts[parts.len() - 1];
+    match replicas::latest_by_date(parts, now_unix_ms) {
+        Some(other) if other.label().created_unix_ms > last.label().created_unix_ms => {
+            let detail = format!(
+                "its replica {} has arrived last, but {} has a later date",
+                last.label().name,
+                other.label().name
+            );
+            Err(Problem::new(ProblemKind::Conflict, detail, "Choose one with --snapshot."))
+        }
+        Some(_) | None => Ok(last),
+    }
+}
+
+pub(crate) fn fail_over(
+    call: &Call,
+    SiteFailover { volume, mut vms, snapshot, test, trust }: SiteFailover,
+) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let (volume, mut by_id) =
+        (volumes::named(&db, &volume)?.name.clone(), BTreeMap::<(Option<Uuid>, String), Vec<Part>>::new());
+    for part in replicas::received(call.node(), &db, &volume)? {
+        let Some(vm) = &part.label().vm else { continue };
+        by_id
+            .entry((vm.id, if vm.id.is_some() { String::new() } else { vm.name.clone() }))
+            .or_default()
+            .push(part);
+    }
+    // A VM has the name of its newest replica. Of namesakes, the one that has arrived last has replaced the others.
+    let mut series = Vec::from_iter(by_id.into_values());
+    series.sort_by_key(|parts| parts.last().and_then(|part| part.label().arrival));
+    let series = BTreeMap::from_iter(
+        series.into_iter().filter_map(|parts| Some((parts.last()?.label().vm.as_ref()?.name.clone(), parts))),
+    );
+    if let Some(of) = vms
+        .iter()
+        .find(|name| !series.contains_key(*name))
+        .map(String::as_str)
+        .or(series.is_empty().then_some("any VM"))
+    {
+        return Err(Problem::not_found(format!(
+            "{volume} has no replica of {of}; see `csvctl snapshot list --volume {volume}`"
+        )));
+    }
+    vms = series.keys().filter(|name| vms.is_empty() || vms.contains(name)).cloned().collect();
+    if snapshot.is_some() && vms.len() > 1 {
+        return Err(Problem::invalid("a snapshot can be chosen for only one VM"));
+    }
+    let title = format!(
+        "{} {} VMs on {volume}",
+        if test == Some(true) { "Test the failover of" } else { "Fail over" },
+        vms.len()
+    );
+    batches::for_each(call, title, (vms, FAILOVER_WIDTH), move |call| {
+        let (db, name) = (call.node().fresh_db()?, call.name());
+        let part = newest(&series[name], snapshot.as_deref(), call.node().view()?.now_unix_ms)?;
+        let target = if test == Some(true) {
+            (format!("{name}-test"), Mode::Isolated)
+        } else {
+            (name.to_owned(), Mode::Original)
+        };
+        call.begin(&RecoverVm::from_replica(&db, target, part)?.checked(
+            call.node(),
+            &db,
+            trust == Some(true),
+        )?)
+    })
+}

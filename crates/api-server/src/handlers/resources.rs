@@ -1,0 +1,131 @@
+//! Resources of any type. csvd checks their properties against the type, and the database everything else.
+
+use super::groups;
+use crate::call::Call;
+use crate::{Backend, Result, images, names, views};
+use csv_api_client::model::{Change, Problem, Resource, ResourceFilter, ResourceSpec};
+use csv_cluster::db::{self, ClusterDb, Command, ResourceChange};
+
+use csv_node_tools::request;
+use csv_resource_host::types::share;
+use csv_tasks::edits::{self, is_active, is_wanted};
+use csv_tasks::pursuit::Pursuit;
+use csv_tasks::{paths, usage};
+use csv_vm::qemu;
+
+pub(super) use csv_tasks::edits::named_resource as named;
+
+pub(crate) fn list(call: &Call) -> Result<Vec<Resource>> {
+    let db = call.node().db()?;
+    let ResourceFilter { group } = call.query()?;
+    let wanted = db.resources.values().filter(|of| group.as_ref().is_none_or(|group| of.group == *group));
+    wanted.map(|resource| views::resource(&db, resource, call.session.role)).collect()
+}
+
+pub(crate) fn get(call: &Call) -> Result<Resource> {
+    let db = call.node().db()?;
+    views::resource(&db, named(&db, call.name())?, call.session.role)
+}
+
+/// Gives the commands of an edit of the resource in the path, and notes what the user should know about them.
+pub(super) fn edit(call: &Call, db: &ClusterDb, commands: Vec<Command>) -> Result<Change> {
+    let (node, warnings) = (call.node(), check_vm(call, db, &commands)?);
+    let change = Change::from(node.order_all(db, commands.clone())?).with_notes(warnings);
+    Ok(change.with_notes(
+        commands
+            .iter()
+            .flat_map(|command| [images::warning(node, command), deferred(node, db, command)])
+            .flatten(),
+    ))
+}
+
+/// Checks the machine type and the disks that an edit gives a VM, or makes it start with. Returns warnings.
+fn check_vm(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<String>> {
+    let mut after = ClusterDb { operations: Default::default(), ..db.clone() };
+    // The database reports what it refuses.
+    commands.iter().for_each(|command| drop(after.apply(&command.clone().by(csv_types::NodeId(0), 0))));
+    let Some(new) = after.resources.get(call.name()).filter(|of| of.is_machine()) else {
+        return Ok(Vec::new());
+    };
+    let files = |of: &db::Resource| {
+        let disks =
+            qemu::devices(&of.properties).unwrap_or_default().disks.into_iter().filter_map(|disk| disk.path);
+        Vec::from_iter(disks.chain(of.properties.get("definition").cloned()))
+    };
+    let old = db.resources.get(call.name());
+    let kept = old.map(files).unwrap_or_default();
+    let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
+    added.iter().try_for_each(|file| paths::check_image(call.node(), file))?;
+    let mut warnings = Vec::new();
+    if is_wanted(&after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
+        warnings = usage::check_writes(call.node(), new)?;
+    }
+    if old.is_none_or(|old| old.properties.get("machine") != new.properties.get("machine")) {
+        warnings.extend(crate::new_vm::type_warning(db, new));
+    }
+    warnings.extend((!added.is_empty()).then(|| usage::warn_of_sharing(call.node(), new, &added)).flatten());
+    Ok(warnings)
+}
+
+/// Names the edited properties that a running resource does not pick up.
+fn deferred(node: &dyn Backend, db: &ClusterDb, command: &Command) -> Option<String> {
+    let Command::ResourceSet { name, change } = command else { return None };
+    let resource = db.resources.get(name).filter(|of| is_active(db, of) && !change.properties.is_empty())?;
+    let info = node.ask(request::ResourceTypes { kind: Some(resource.kind.clone()) }).ok()?.pop()?;
+    let is_live = |key: &str| info.properties.iter().any(|property| property.names(key) && property.live);
+    let later: Vec<&str> = change.properties.keys().map(String::as_str).filter(|key| !is_live(key)).collect();
+    (!later.is_empty()).then(|| {
+        format!(
+            "the change to {} takes effect the next time {name} comes online: stop it, then start it",
+            later.join(", ")
+        )
+    })
+}
+
+pub(crate) fn put(call: &Call, spec: ResourceSpec) -> Result<Change> {
+    let db = call.fresh_db()?;
+    spec.group.as_ref().map(|group| names::group(&db, group)).transpose().map_err(Problem::invalid)?;
+    edit(call, &db, edits::resource_difference(&db, call.name(), spec, call.exists()?)?)
+}
+
+pub(crate) fn remove(call: &Call) -> Result<Change> {
+    let db = call.fresh_db()?;
+    let Some(removed) = db.resources.get(call.name()) else { return Ok(false.into()) };
+    // One share keeps the passwords for all shares of its group.
+    let passwords = share::password_files(&call.node().config().state_dir, &removed.group);
+    let heir = names::resources_of(&db, &removed.group)
+        .find(|of| of.kind == removed.kind && of.name != removed.name);
+    let handover =
+        heir.filter(|heir| removed.checkpoints == passwords && heir.checkpoints.is_empty()).map(|heir| {
+            Command::ResourceSet {
+                name: heir.name.clone(),
+                change: ResourceChange { checkpoints: Some(passwords), ..Default::default() },
+            }
+        });
+    let commands = [Command::ResourceRemove { name: removed.name.clone() }].into_iter().chain(handover);
+    Ok(call.node().order_all(&db, commands.collect())?.into())
+}
+
+pub(crate) fn start(call: &Call) -> Result<Change> {
+    switch(call, &*call.node().fresh_db()?, true)
+}
+
+pub(crate) fn stop(call: &Call) -> Result<Change> {
+    switch(call, &*call.node().fresh_db()?, false)
+}
+
+pub(super) fn switch(call: &Call, db: &ClusterDb, online: bool) -> Result<Change> {
+    let (name, group) = (call.name(), groups::named(db, &named(db, call.name())?.group)?);
+    let starts = online && group.want_online;
+    let warnings =
+        if starts { usage::check_start(call.node(), db, &group.name, Some(name))? } else { Vec::new() };
+    let pursuit = Pursuit::switch(call.node(), db, group, Some(name), online, call.reason())?;
+    if online && !group.want_online {
+        let note = format!(
+            "{name} is now set to be online with its group, but group {} is set to be offline",
+            group.name
+        );
+        return Ok(Change::from(pursuit.changed).with_notes([note]));
+    }
+    Ok(call.follow(db, pursuit)?.with_notes(warnings))
+}

@@ -1,0 +1,210 @@
+//! Schedules for snapshots and their replication.
+
+use crate::call::Call;
+use crate::{Result, names};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{Change, Problem, Retention, Schedule, ScheduleSpec};
+use csv_cluster::db::{ClusterDb, Command, OWNERS_LEVEL, Refused};
+use csv_file_helper::replication::Destination;
+use csv_tasks::kinds::back_up_vm::check_full_every;
+use csv_tasks::paths::by_volume;
+use csv_tasks::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys};
+use csv_tasks::snapshots::sets::Inventory;
+use csv_tasks::snapshots::{replicas, vm};
+use csv_tasks::{backups, retention, volumes};
+use csv_types::snapshot::{SNAPSHOTS_MAX, check_name};
+use std::collections::BTreeSet;
+
+const SCHEDULES_MAX: usize = 256;
+const EVERY_S_MIN: u32 = 10;
+const DAY_S: u32 = 86_400;
+const LISTED_VMS_MAX: usize = 500;
+/// Leaves room for the time in the names of its snapshots.
+const NAME_BYTES_MAX: usize = 100;
+
+pub(crate) fn list(call: &Call) -> Result<Vec<Schedule>> {
+    let db = call.node().db()?;
+    Ok(Plan::all(&db).into_iter().map(|plan| plan.view(&db)).collect())
+}
+
+fn check_settings(name: &str, spec: &ScheduleSpec) -> Result<()> {
+    check_name(name).map_err(Problem::invalid)?;
+    let is_bounded = |rules: &Retention| rules.total() < SNAPSHOTS_MAX as u64;
+    let is_kept = spec.keep > 0 && is_bounded(&spec.retention());
+    let own = || [&spec.keep_replicas, &spec.keep_backups].into_iter().flatten();
+    own().try_for_each(|rules| retention::time_zone(rules.time_zone.as_deref()).map(drop))?;
+    let sources = [
+        !spec.paths.is_empty(),
+        spec.vm.is_some(),
+        !spec.vms.is_empty(),
+        spec.all_vms == Some(true),
+        !spec.proxmox_guests.is_empty(),
+    ];
+    let has_copies = spec.replicate_to.is_some() || spec.backup_to.is_some();
+    spec.at.as_deref().map(retention::time_of_day).transpose()?;
+    retention::time_zone(spec.time_zone.as_deref())?;
+    check_full_every(spec.full_every)?;
+    for (is_wrong, why) in [
+        (name.len() > NAME_BYTES_MAX, format!("the name of a schedule is limited to {NAME_BYTES_MAX} bytes")),
+        (
+            sources.iter().filter(|is_given| **is_given).count() != 1,
+            "a schedule needs either paths, or a VM, or a list of VMs, or all, or guests of Proxmox VE"
+                .to_owned(),
+        ),
+        (
+            spec.vms.len().max(spec.proxmox_guests.len()) > LISTED_VMS_MAX,
+            format!("a schedule lists at most {LISTED_VMS_MAX} VMs; select all, or use several schedules"),
+        ),
+        (
+            spec.at.is_some() && spec.every_s != DAY_S,
+            "a schedule runs either at an interval or at a time of day".to_owned(),
+        ),
+        (spec.backup_to.is_some() && sources[0], "only VMs can be backed up, not paths".to_owned()),
+        (
+            spec.backup_to.is_some() && sources[4],
+            "guests of Proxmox VE can only be replicated; back them up with vzdump".to_owned(),
+        ),
+        (
+            spec.verify_every_s.is_some() && !has_copies,
+            "only replicas and backups can be verified".to_owned(),
+        ),
+        (
+            spec.keep_replicas.is_some() && spec.replicate_to.is_none(),
+            "counts for replicas need a destination".to_owned(),
+        ),
+        (
+            spec.keep_backups.is_some() && spec.backup_to.is_none(),
+            "counts for backups need a directory".to_owned(),
+        ),
+        (
+            !own().all(|rules| rules.total() > 0 && is_bounded(rules)),
+            format!("a schedule keeps 1 to {} replicas or backups", SNAPSHOTS_MAX - 1),
+        ),
+        (spec.every_s < EVERY_S_MIN, format!("the interval must be at least {EVERY_S_MIN} s")),
+        (!is_kept, format!("a schedule keeps 1 to {} snapshots", SNAPSHOTS_MAX - 1)),
+    ] {
+        if is_wrong {
+            return Err(Problem::invalid(why));
+        }
+    }
+    Ok(())
+}
+
+fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
+    if spec.at.is_some() && spec.every_s == 0 {
+        spec.every_s = DAY_S;
+    }
+    check_settings(call.name(), spec)?;
+    spec.all_vms.take_if(|all| !*all);
+    let has_new_counts = spec.keep_monthly.or(spec.keep_yearly).is_some()
+        || spec.keep_replicas.is_some()
+        || spec.keep_backups.is_some();
+    if has_new_counts && db.feature_level < OWNERS_LEVEL {
+        return Err(crate::refusal(Refused::FeatureLevel { needed: OWNERS_LEVEL, level: db.feature_level }));
+    }
+    spec.backup_to = spec.backup_to.as_ref().map(|typed| backups::directory(typed)).transpose()?;
+    spec.vms = Vec::from_iter(
+        spec.vms
+            .iter()
+            .map(|name| Ok(names::machine(db, name).map_err(Problem::invalid)?.name.clone()))
+            .collect::<Result<BTreeSet<_>>>()?,
+    );
+    spec.proxmox_guests.sort_unstable();
+    spec.proxmox_guests.dedup();
+    let paths = match &spec.vm {
+        Some(name) => vm::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?,
+        None if !spec.proxmox_guests.is_empty() => {
+            csv_tasks::proxmox::replica_paths(call.node(), &spec.proxmox_guests, false)?
+        }
+        None => spec.paths.clone(),
+    };
+    let mut needed: Vec<String> = by_volume(call.node(), db, &paths)?.into_keys().collect();
+    if let Some(typed) = &mut spec.replicate_to {
+        if needed.len() > 1 {
+            return Err(Problem::invalid(
+                "only the paths of one volume can be replicated; use a schedule for each",
+            ));
+        }
+        if let Destination { host: None, volume } = typed.parse().map_err(Problem::invalid)? {
+            typed.clone_from(&volumes::named(db, &volume)?.name);
+            if needed.contains(typed) {
+                return Err(Problem::invalid(format!(
+                    "{typed} holds the originals; replicate to another volume"
+                )));
+            }
+            needed.push(typed.clone());
+        }
+    }
+    let Inventory { capable, unavailable, .. } = Inventory::read(call.node(), db, None, call.name(), false);
+    match needed.iter().find(|volume| !capable.contains(volume) && !unavailable.contains_key(*volume)) {
+        Some(volume) => Err(Problem::new(
+            ProblemKind::Conflict,
+            format!("{volume} cannot have snapshots"),
+            "Move the files to a new volume.",
+        )),
+        None => Ok(()),
+    }
+}
+
+fn check_room(schedules: usize) -> Result<()> {
+    if schedules < SCHEDULES_MAX {
+        return Ok(());
+    }
+    Err(Problem::conflict(format!("the cluster already has {SCHEDULES_MAX} schedules")))
+}
+
+pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
+    let (node, db, name) = (call.node(), call.node().fresh_db()?, call.name());
+    check(call, &db, &mut spec)?;
+    let before = Plan::named(&db, name).map(|plan| plan.definition);
+    match (call.exists()?, &before) {
+        (Some(false), Some(_)) => return Err(Problem::conflict(format!("schedule {name} already exists"))),
+        (Some(true), None) => return Err(Problem::not_found(format!("there is no schedule {name:?}"))),
+        (_, None) => check_room(Plan::all(&db).len())?,
+        _ => {}
+    }
+    // An earlier release would drop the ID when it edits the schedule.
+    let id = before
+        .as_ref()
+        .map_or_else(|| (db.feature_level >= OWNERS_LEVEL).then(uuid::Uuid::new_v4), |before| before.id);
+    let since = before
+        .filter(|before| {
+            (&before.spec.replicate_to, &before.spec.backup_to) == (&spec.replicate_to, &spec.backup_to)
+        })
+        .map(|before| before.since_unix_ms);
+    let vm_id = spec.vm.as_ref().and_then(|name| db.resources.get(name)).and_then(|vm| vm.id);
+    let vm_ids = spec.vms.iter().map(|name| db.vm_id(&db.resources[name])).collect();
+    let definition =
+        Definition { id, vm_id, vm_ids, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
+    node.store(IN_USE_KEY, &true)?;
+    Ok(node.store(&keys(name)[0], &definition)?.into())
+}
+
+/// Its snapshots are kept.
+pub(crate) fn remove(call: &Call) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let stored = keys(call.name()).into_iter().filter(|key| db.properties.contains_key(key));
+    let commands = stored
+        .map(|key| Command::Property { key, value: None })
+        .chain(replicas::forget_differences(&db, call.name()));
+    Ok(call.node().order_all(&db, commands.collect())?.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_beyond_their_limits_are_refused() {
+        let check = |name_bytes, every_s, keep| {
+            let spec = ScheduleSpec { vm: Some("vm".into()), every_s, keep, ..ScheduleSpec::default() };
+            check_settings(&"x".repeat(name_bytes), &spec).map_err(|problem| problem.detail)
+        };
+        check(100, 10, 16_383).unwrap();
+        check_room(255).unwrap();
+        assert!(check_room(256).unwrap_err().detail.contains("256 schedules"));
+        assert!(check(101, 10, 1).unwrap_err().contains("100 bytes"));
+        assert!(check(1, 9, 1).unwrap_err().contains("10 s"));
+        assert!(check(1, 10, 16_384).unwrap_err().contains("16383"));
+    }
+}

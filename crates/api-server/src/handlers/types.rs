@@ -1,0 +1,136 @@
+//! Resource types and their manifests. A manifest is a property of the database.
+
+use crate::Result;
+use crate::call::Call;
+use csv_api_client::model::{Change, Manifest, Problem, Property, ResourceType, Role, TypeSpec, Verb};
+use csv_cluster::db::{ClusterDb, Command, LibraryType, is_secret};
+use csv_node_tools::request;
+use csv_resource_host::api::{self, TypeInfo};
+
+const KEY_PREFIX: &str = "manifest.";
+const MANIFEST_VERSION: u32 = 1;
+
+fn key(kind: &str) -> String {
+    format!("{KEY_PREFIX}{kind}")
+}
+
+pub(super) fn manifest(db: &ClusterDb, kind: &str) -> Option<Manifest> {
+    serde_json::from_str(db.properties.get(&key(kind))?).ok()
+}
+
+fn shown(db: &ClusterDb, info: TypeInfo) -> Result<ResourceType> {
+    let property = |api::Property { name, numbered, required, default, form, help, live }| {
+        Ok(Property {
+            secret: is_secret(&name),
+            form: csv_tasks::convert(&form)?,
+            name,
+            numbered,
+            required,
+            default,
+            help,
+            live,
+        })
+    };
+    Ok(ResourceType {
+        library: db.types.get(&info.name).map(|known| known.library.clone()),
+        manifest: manifest(db, &info.name),
+        name: info.name,
+        help: info.help,
+        properties: info.properties.into_iter().map(property).collect::<Result<_>>()?,
+        verbs: info.verbs.into_iter().map(|(name, help)| Verb { name, help }).collect(),
+        looks_alive_ms: info.looks_alive.as_millis().try_into().unwrap_or(u64::MAX),
+        is_alive_ms: info.is_alive.as_millis().try_into().unwrap_or(u64::MAX),
+        shared: info.shared,
+    })
+}
+
+fn describe(call: &Call, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
+    // Readers must not be able to start many agents at once.
+    static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _turn = (call.session.role < Role::Administer).then(|| TURN.lock());
+    call.node().ask(request::ResourceTypes { kind: kind.map(str::to_owned) })
+}
+
+pub(crate) fn list(call: &Call) -> Result<Vec<ResourceType>> {
+    let db = call.node().db()?;
+
+    let mut all = describe(call, None)?;
+    // Agents and units are listed only if they have a manifest.
+    for kind in db.properties.keys().filter_map(|name| name.strip_prefix(KEY_PREFIX)) {
+        if all.iter().all(|known| known.name != kind) {
+            all.extend(describe(call, Some(kind)).unwrap_or_default());
+        }
+    }
+    all.into_iter().map(|info| shown(&db, info)).collect()
+}
+
+pub(crate) fn get(call: &Call) -> Result<ResourceType> {
+    let (db, name) = (call.node().db()?, call.name());
+    // Describing an OCF agent runs it as root, so only an administrator chooses which.
+    if name.contains(':')
+        && manifest(&db, name).is_none()
+        && !db.resources.values().any(|resource| resource.kind == name)
+    {
+        crate::router::permit(&call.session, Role::Administer)?;
+    }
+    let found = describe(call, Some(name));
+    let info = found.map_err(|problem| Problem::not_found(problem.detail))?.pop();
+    shown(&db, info.ok_or_else(|| Problem::not_found(format!("there is no resource type {name}")))?)
+}
+
+pub(crate) fn put(call: &Call, TypeSpec { library, properties, manifest }: TypeSpec) -> Result<Change> {
+    let (db, mut commands) = (call.node().fresh_db()?, Vec::new());
+    let (name, declared): (String, Vec<String>) = match library {
+        Some(library) => {
+            let (name, declared) = (call.name().to_owned(), properties.keys().cloned().collect());
+            commands.push(Command::TypePut {
+                resource_type: LibraryType { name: name.clone(), library, properties },
+            });
+            (name, declared)
+        }
+        None if properties.is_empty() => {
+            get(call).map(|of| (of.name, of.properties.into_iter().map(|of| of.name).collect()))?
+        }
+        None => return Err(Problem::invalid("`properties` can be given only with `library`")),
+    };
+    if let Some(manifest) = manifest {
+        check(&manifest, &declared)?;
+        let is_empty = manifest == Manifest { version: MANIFEST_VERSION, ..Manifest::default() };
+        let value = serde_json::to_string(&manifest).ok().filter(|_| !is_empty);
+        commands.extend(
+            (db.properties.get(&key(&name)) != value.as_ref())
+                .then(|| Command::Property { key: key(&name), value }),
+        );
+    }
+    Ok(call.node().order_all(&db, commands)?.into())
+}
+
+fn check(manifest: &Manifest, properties: &[String]) -> Result<()> {
+    let mut fields = manifest.sections.iter().flat_map(|section| &section.fields);
+    let why = if manifest.version != MANIFEST_VERSION {
+        format!("it has version {}, but this release reads version {MANIFEST_VERSION}", manifest.version)
+    } else if let Some(field) = fields.find(|field| !properties.contains(&field.name)) {
+        format!("the type has no property {:?}; properties: {}", field.name, properties.join(", "))
+    } else if let Some(action) = manifest
+        .actions
+        .iter()
+        .find(|of| of.role == Some(Role::Read) || of.verb.is_empty() || of.label.is_empty())
+    {
+        format!("the action {:?} needs a label, a verb, and the role operate or administer", action.label)
+    } else {
+        return manifest.links.iter().try_for_each(|link| {
+            crate::recipients::check_url("a link", &link.url, &["https", "http"]).map(drop)
+        });
+    };
+    Err(Problem::invalid(format!("the manifest cannot be used: {why}")))
+}
+
+pub(crate) fn remove(call: &Call) -> Result<Change> {
+    let (db, name) = (call.node().fresh_db()?, call.name());
+    let mut commands =
+        Vec::from_iter(db.types.contains_key(name).then(|| Command::TypeRemove { name: name.to_owned() }));
+    commands.extend(
+        db.properties.contains_key(&key(name)).then(|| Command::Property { key: key(name), value: None }),
+    );
+    Ok(call.node().order_all(&db, commands)?.into())
+}

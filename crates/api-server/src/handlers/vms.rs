@@ -1,0 +1,173 @@
+//! Virtual machines. One that is the only machine of its group is started and stopped with the group.
+
+use super::{groups, resources};
+use crate::call::Call;
+use crate::guest::{self, Halt};
+use crate::guests::Freshness;
+use crate::{Result, names, views};
+use csv_api_client::model::{
+    Change, GroupSpec, Problem, ResourceSpec, Role, Vm, VmRemoval, VmRename, VmSpec, VmStop,
+};
+use csv_api_client::text::word;
+use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
+use csv_tasks::edits::{self, has_neighbour};
+use csv_tasks::kinds::reboot::Reboot;
+use csv_tasks::kinds::remove_vm::RemoveVm;
+use csv_tasks::kinds::rename_vm::RenameVm;
+use csv_tasks::placement;
+
+pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> {
+    names::machine(db, call.name()).map_err(Problem::not_found)
+}
+
+pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
+    let db = call.node().db()?;
+    all(call, &db, &placement::waiting(call.node(), &db, db.groups.values())?, Freshness::Current)
+}
+
+pub(super) fn all(
+    call: &Call,
+    db: &ClusterDb,
+    waiting: &placement::Waiting,
+    freshness: Freshness,
+) -> Result<Vec<Vm>> {
+    let mut vms = names::machines(db)
+        .map(|machine| views::vm(None, db, machine, waiting))
+        .collect::<Result<Vec<Vm>>>()?;
+    let running: Vec<&Resource> =
+        vms.iter().filter(|vm| vm.state == "running").map(|vm| &db.resources[&vm.name]).collect();
+    let node = call.api.node.clone();
+    let replies = call.api.guests.of(&running, freshness, move |name| node.guest_status(name));
+    for vm in vms.iter_mut().filter(|vm| vm.state == "running") {
+        if let Some(status) = replies.get(&vm.name) {
+            views::add_status(vm, &db.resources[&vm.name], status, call.session.role);
+        }
+    }
+    Ok(vms)
+}
+
+pub(crate) fn get(call: &Call) -> Result<Vm> {
+    let db = call.node().db()?;
+    let machine = named(&db, call)?;
+    let waiting = placement::waiting(call.node(), &db, db.groups.get(&machine.group))?;
+    let mut vm = views::vm(Some(call.node()), &db, machine, &waiting)?;
+    match (vm.state == "running").then(|| call.node().verb(&vm.name, guest::STATUS)) {
+        Some(Ok(status)) => {
+            views::add_status(&mut vm, machine, &status, call.session.role);
+            vm.guest = (call.session.role == Role::Administer).then(|| serde_json::json!(status));
+        }
+        Some(Err(problem)) => vm.guest_error = Some(problem.detail),
+        None => {}
+    }
+    Ok(vm)
+}
+
+pub(crate) fn put(
+    call: &Call,
+    VmSpec { mut properties, preferred, running, placement }: VmSpec,
+) -> Result<Change> {
+    let (db, exists, placement) = (call.fresh_db()?, call.exists()?, placement.unwrap_or_default());
+    if placement.online.is_some() {
+        return Err(Problem::invalid("`placement` takes no `online`; use `running`"));
+    }
+    let before = if exists == Some(true) { Some(named(&db, call)?) } else { named(&db, call).ok() };
+    let (kind, group) =
+        before.map_or((names::MACHINE, call.name()), |machine| (&machine.kind, &machine.group));
+    let note = if before.is_none() { crate::new_vm::add_defaults(&db, &mut properties) } else { Vec::new() };
+    let placement = GroupSpec { preferred: preferred.or(placement.preferred), ..placement };
+    let spec = ResourceSpec {
+        kind: Some(kind.to_owned()),
+        group: Some(group.to_owned()),
+        properties,
+        ..Default::default()
+    };
+    let mut commands = [
+        edits::group_difference(&db, group, placement, exists)?,
+        edits::resource_difference(&db, call.name(), spec, exists)?,
+    ];
+    // What its type may refuse comes first, where it can.
+    if db.groups.contains_key(group) {
+        commands.reverse();
+    }
+    let edit = resources::edit(call, &db, commands.concat())?.with_notes(note);
+    Ok(match running {
+        Some(true) => edit.then(run(call, true)?),
+        Some(false) => edit.then(stop(call, VmStop::default())?),
+        None => edit,
+    })
+}
+
+pub(crate) fn remove(call: &Call) -> Result<Change> {
+    let (db, removal) = (call.fresh_db()?, call.query::<VmRemoval>()?);
+    let Ok(machine) = named(&db, call) else { return Ok(false.into()) };
+    if removal.disks == Some(true) {
+        return call.begin(&RemoveVm::new(&db, &machine.name)?);
+    }
+    Ok(call.node().order_all(&db, edits::removal(&db, machine)?)?.into())
+}
+
+pub(crate) fn reboot(call: &Call) -> Result<Change> {
+    let db = call.fresh_db()?;
+    let warnings = csv_tasks::usage::check_writes(call.node(), named(&db, call)?)?;
+    Ok(call.begin(&Reboot::new(&db, call.name())?)?.with_notes(warnings))
+}
+
+pub(crate) fn rename(call: &Call, VmRename { to }: VmRename) -> Result<Change> {
+    let db = call.fresh_db()?;
+    if named(&db, call)?.name == to {
+        Ok(false.into())
+    } else {
+        call.begin(&RenameVm::new(&db, call.name(), to)?)
+    }
+}
+
+pub(crate) fn start(call: &Call) -> Result<Change> {
+    run(call, false)
+}
+
+/// A client that repeats its PUT must not reset the count of failovers, as starting the group does.
+fn run(call: &Call, keeps_history: bool) -> Result<Change> {
+    let (node, db) = (call.node(), call.node().fresh_db()?);
+    let machine = named(&db, call)?;
+    let (group, state) = (groups::named(&db, &machine.group)?, machine.status.state);
+    if group.want_online
+        && machine.want_online
+        && state == ResourceState::Online
+        && db.group_owner_stands(group)
+    {
+        let status = guest::may_stay_off(machine).then(|| node.guest_status(&machine.name)).flatten();
+        let is_off = status.is_some_and(|status| Halt::of(machine, &status) == Some(Halt::ShutDown));
+        if is_off {
+            node.control(&machine.name, "start")?;
+        }
+        return Ok(is_off.into());
+    }
+
+    let is_placed = group.owner.is_some() && (keeps_history || state == ResourceState::Failed);
+    if group.want_online && (is_placed || !machine.want_online || has_neighbour(&db, machine)) {
+        return resources::switch(call, &db, true);
+    }
+    let enabled =
+        !machine.want_online && node.order(Command::ResourceOnline { name: machine.name.clone() })?;
+    Ok(Change::from(enabled).then(groups::switch(call, &group.name, true)?))
+}
+
+pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let machine = named(&db, call)?;
+    let is_active = edits::is_active(&db, machine);
+    if let Some(verb) = how.filter(|_| is_active).map(word) {
+        let kept = |problem: Problem| Problem {
+            detail: format!("cannot {verb} {}; it keeps running: {}", machine.name, problem.detail),
+            ..problem
+        };
+        call.node().control(&machine.name, &verb).map_err(kept)?;
+    }
+    // The stop must reach the database to cancel a reboot.
+    let is_claimed = call.node().check_unclaimed(&db, |claim| claim.vm() == Some(&machine.name)).is_err();
+    Ok(Change::from(how.is_some() && is_active).then(match has_neighbour(&db, machine) {
+        false => groups::switch(call, &machine.group, false)?,
+        true if is_active || machine.want_online || is_claimed => resources::switch(call, &db, false)?,
+        true => false.into(),
+    }))
+}

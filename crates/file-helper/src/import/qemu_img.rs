@@ -1,0 +1,215 @@
+//! The qemu-img commands of an import. They run in the sandbox.
+
+use super::sandbox::{PROGRAM, TARGET};
+use super::{Report, Step, announce};
+use anyhow::{Context, bail, ensure};
+use csv_api_client::model::ImageFormat;
+use rustix::process::{Resource, Rlimit, Signal};
+use serde::Deserialize;
+use serde_json::json;
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+
+const REPORT_EVERY: Duration = Duration::from_millis(500);
+/// An image controls how much qemu-img allocates and prints.
+const MEMORY_BYTES_MAX: u64 = 4 << 30;
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
+const ERROR_BYTES_MAX: u64 = 2048;
+/// `qemu-img check` found only unused clusters, which do not affect the data.
+const CHECK_LEAKS: i32 = 3;
+const COMPARE_DIFFERS: i32 = 1;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Image {
+    /// Absolute, so that QEMU cannot take it for an option or a protocol.
+    pub(super) path: PathBuf,
+    pub(super) format: ImageFormat,
+}
+
+/// What `qemu-img info` reports of one image, without opening its backing file.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) struct Info {
+    pub(super) format: String,
+    pub(super) virtual_size: u64,
+    #[serde(default)]
+    pub(super) encrypted: bool,
+    pub(super) backing_filename: Option<String>,
+    pub(super) backing_filename_format: Option<String>,
+    #[serde(default)]
+    pub(super) format_specific: FormatSpecific,
+}
+
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct FormatSpecific {
+    pub(super) data: Details,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub(super) struct Details {
+    pub(super) data_file: Option<String>,
+    pub(super) extents: Vec<Extent>,
+    /// The content ID of a VMDK, which changes when it is written.
+    pub(super) cid: Option<u32>,
+    pub(super) parent_cid: Option<u32>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) struct Extent {
+    pub(super) filename: String,
+    /// Absent for a flat extent.
+    pub(super) cluster_size: Option<u64>,
+}
+
+pub(super) struct QemuImg<'a> {
+    pub(super) report: Report<'a>,
+}
+
+struct Output {
+    status: ExitStatus,
+    stdout: Vec<u8>,
+    stderr: String,
+}
+
+impl Output {
+    fn check(self) -> anyhow::Result<Vec<u8>> {
+        match (self.status.success(), self.stderr.trim()) {
+            (true, _) => Ok(self.stdout),
+            (false, "") => bail!("qemu-img failed with {}", self.status),
+            (false, message) => bail!("{message}"),
+        }
+    }
+}
+
+/// The driver and the file name for QEMU.
+fn arguments(path: &Path, format: ImageFormat) -> [String; 2] {
+    let filename = path.to_string_lossy().into_owned();
+    if format != ImageFormat::Vhd {
+        return [format.to_string(), filename];
+    }
+    // For some creators QEMU takes the size from the CHS geometry, which cuts off the end of the disk.
+    let file = json!({ "driver": "file", "filename": filename });
+    let options = json!({ "driver": "vpc", "force_size_calc": "current_size", "file": file });
+    ["vpc".to_owned(), format!("json:{options}")]
+}
+
+impl QemuImg<'_> {
+    /// Without a format, QEMU detects it.
+    pub(super) fn info(&self, step: Step, path: &Path, format: Option<ImageFormat>) -> anyhow::Result<Info> {
+        let image = match format.map(|format| arguments(path, format)) {
+            Some([driver, name]) => vec!["-f".to_owned(), driver, name],
+            None => vec![path.to_string_lossy().into_owned()],
+        };
+        let output = self.run(step, command(&["info", "--output=json"]).args(image))?;
+        let json = output.check().with_context(|| {
+            format!(
+                "cannot read {} (it must be intact and not in use; merge Hyper-V and VirtualBox snapshots first)",
+                path.display()
+            )
+        })?;
+        serde_json::from_slice(&json).context("the output of `qemu-img info` is not understood")
+    }
+
+    pub(super) fn check(&self, image: &Image) -> anyhow::Result<()> {
+        let source = arguments(&image.path, image.format);
+        let output = self.run(Step::Inspecting, command(&["check", "-q", "-f"]).args(source))?;
+        if output.status.code() == Some(CHECK_LEAKS) {
+            return Ok(());
+        }
+        output.check().map(drop).with_context(|| {
+            format!("{} is damaged or truncated (copy it again, or repair it)", image.path.display())
+        })
+    }
+
+    pub(super) fn create_qcow2(&self, size_bytes: u64, sparse: bool) -> anyhow::Result<()> {
+        let allocation = if sparse { "preallocation=off" } else { "preallocation=falloc" };
+        let mut create = command(&["create", "-q", "-f", "qcow2", "-o", allocation, TARGET]);
+        self.run(Step::Allocating, create.arg(size_bytes.to_string()))?.check().map(drop)
+    }
+
+    /// The target exists and reads as zeros.
+    pub(super) fn convert(&self, image: &Image, to: ImageFormat, write_zeros: bool) -> anyhow::Result<()> {
+        let mut convert = command(&["convert", "-p", "-n", "-t", "writeback", "-O", &to.to_string()]);
+        convert.args(if write_zeros { &["-S", "0"][..] } else { &["--target-is-zero"] });
+        convert.arg("-f").args(arguments(&image.path, image.format)).arg(TARGET);
+        self.run(Step::Converting, &mut convert)?.check().map(drop).context("the conversion failed")
+    }
+
+    /// The target may be longer than the source, if the rest is zeros.
+    pub(super) fn compare(&self, image: &Image, to: ImageFormat) -> anyhow::Result<()> {
+        let mut compare = command(&["compare", "-p", "-F", &to.to_string(), "-f"]);
+        compare.args(arguments(&image.path, image.format)).arg(TARGET);
+        let output = self.run(Step::Verifying, &mut compare)?;
+        ensure!(
+            output.status.code() != Some(COMPARE_DIFFERS),
+            "the new image differs from the source; stop whatever writes to the source, check the storage, and \
+             try again"
+        );
+        output.check().map(drop).context("the verification failed")
+    }
+
+    /// Fails if the import is aborted, but not if qemu-img fails.
+    fn run(&self, step: Step, command: &mut Command) -> anyhow::Result<Output> {
+        announce(self.report, step, None)?;
+        let mut child = command.spawn().context("cannot run qemu-img in its sandbox")?;
+        let (stdout, mut stderr) =
+            child.stdout.take().zip(child.stderr.take()).context("qemu-img has no pipes")?;
+        std::thread::scope(|scope| {
+            let (sender, pieces) = channel();
+            // A progress line ends with a carriage return.
+            let lines = BufReader::new(stdout.take(OUTPUT_BYTES_MAX)).split(b'\r');
+            scope.spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
+            let errors = scope.spawn(move || {
+                let mut start = Vec::new();
+                stderr.by_ref().take(ERROR_BYTES_MAX).read_to_end(&mut start)?;
+                io::copy(&mut stderr, &mut io::sink()).map(|_| start)
+            });
+            let stdout = self.follow(step, &pieces).inspect_err(|_| drop(child.kill()));
+            let status = child.wait()?;
+            let stderr = errors.join().ok().and_then(Result::ok).unwrap_or_default();
+            Ok(Output { status, stdout: stdout?, stderr: String::from_utf8_lossy(&stderr).into_owned() })
+        })
+    }
+
+    /// Reports the progress until the output ends, and returns the rest of the output.
+    fn follow(&self, step: Step, pieces: &Receiver<Vec<u8>>) -> anyhow::Result<Vec<u8>> {
+        let (mut output, mut percent) = (Vec::new(), None);
+        loop {
+            match pieces.recv_timeout(REPORT_EVERY) {
+                Ok(piece) => match parse_percent(&piece) {
+                    None => output.extend(piece),
+                    new => percent = new,
+                },
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return Ok(output),
+            }
+            announce(self.report, step, percent)?;
+        }
+    }
+}
+
+fn command(arguments: &[&str]) -> Command {
+    let mut command = Command::new(PROGRAM);
+    command.arg0("qemu-img").args(arguments).env_clear();
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let limit = Rlimit { current: Some(MEMORY_BYTES_MAX), maximum: Some(MEMORY_BYTES_MAX) };
+    let restrict = move || {
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+        Ok(rustix::process::setrlimit(Resource::Data, limit)?)
+    };
+    // SAFETY: the closure makes only system calls; it takes no lock and allocates nothing.
+    unsafe { command.pre_exec(restrict) };
+    command
+}
+
+/// Parses `    (12.49/100%)`.
+pub(crate) fn parse_percent(line: &[u8]) -> Option<u8> {
+    let number = str::from_utf8(line).ok()?.trim().strip_prefix('(')?.strip_suffix("/100%)")?;
+    number.split('.').next()?.parse().ok()
+}

@@ -1,0 +1,9 @@
+//! What all programs need from the operating system.
+
+#![deny(unsafe_code)]
+
+pub mod child;
+pub mod events;
+pub mod pool;
+pub mod proc;
+pub mod replace;

@@ -1,0 +1,592 @@
+//! Builds a VM from a copy that has come from outside the cluster: a backup or a replica. Neither is trusted, so the files go only
+//! where the VM's own are or where none is, and they are made to refer only to each other.
+
+use super::{Kind, Step, restore_vm, staged, undo};
+use crate::backups::{self, at_length};
+use crate::edits::{self, check_stopped, has_neighbour, named_group, named_vm};
+use crate::machine::Flow;
+use crate::pursuit::Pursuit;
+use crate::snapshots::sets::{self, Part};
+use crate::snapshots::store::Store;
+use crate::snapshots::undo::{UndoSnapshot, make_room};
+use crate::snapshots::{replicas, stamp};
+use crate::worker::{SHORT_LIMIT_S, in_helper};
+use crate::{Backend, Result, Running, names, paths, usage, volumes};
+use csv_api_client::model::Problem;
+use csv_api_client::model::ProblemKind;
+use csv_cluster::db::{Access, Claim, ClusterDb, Command};
+use csv_file_helper::backup::{BackupJob, Listed, SavedFile};
+use csv_file_helper::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
+use csv_types::snapshot::{DIRECTORY, Key, Request, VmLabel};
+use csv_vm::qemu::IDENTITY;
+use csv_vm::vm_copy::{self, Renames};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+const TRUST: &str = "If you trust everyone who could have changed the copy, repeat the command with --trust.";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// The VM itself, with its ID, UUID and MAC addresses.
+    Original,
+    Copy,
+    /// A copy without network interfaces.
+    Isolated,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Source {
+    /// `chain` has the backups that it needs.
+    Backup { directory: String, listed: Box<Listed>, chain: Vec<String> },
+    /// The VM is started, and an original is taken over from the other site.
+    Replica { volume: String, key: Key },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RecoverVm {
+    name: String,
+    mode: Mode,
+    source: Source,
+    label: VmLabel,
+    /// With the volumes that they are to be on.
+    saved: Vec<SavedFile>,
+    /// By [`SavedFile::original`].
+    files: BTreeMap<String, Staged>,
+    /// The new paths, by the configured ones and those of the backing files.
+    renames: Renames,
+    #[serde(default)]
+    undo: Option<UndoSnapshot>,
+    /// The most space that each file of a backup needs, by [`SavedFile::original`].
+    #[serde(default)]
+    bytes: BTreeMap<String, u64>,
+}
+
+impl RecoverVm {
+    /// `volume` takes the place of those that the files were on.
+    pub fn from_backup(
+        node: &dyn Backend,
+        db: &ClusterDb,
+        (name, mode): (String, Mode),
+        directory: String,
+        (listed, chain): (Listed, Vec<String>),
+        volume: Option<&str>,
+    ) -> Result<RecoverVm> {
+        let (Some(manifest), None) = (listed.manifest.clone(), &listed.damage) else {
+            return Err(damaged(&listed));
+        };
+        let mut saved = manifest.files;
+        let readable = paths::readable(db);
+        let is_online = |volume: &String| readable.get(volume) == Some(&true);
+        // After an evacuation, the VM's files are on another volume.
+        let own = db.resources.get(&name).filter(|_| mode == Mode::Original).into_iter();
+        let own =
+            own.flat_map(|vm| csv_vm::files::named_paths(&vm.kind, &vm.properties, &node.config().mount_dir));
+        let mut present = own.filter_map(|path| Some(paths::locate(node, db, path.to_str()?).ok()?.0));
+        let fallback = present
+            .find(is_online)
+            .or_else(|| db.volumes.keys().next().filter(|_| db.volumes.len() == 1).cloned());
+        for file in &mut saved {
+            let original =
+                volumes::named(db, &file.volume).ok().map(|volume| volume.name.clone()).filter(is_online);
+            let ask = || {
+                Problem::new(
+                    ProblemKind::Conflict,
+                    format!("the backup is from the volume {}, which is not online here", file.volume),
+                    "Choose another with --volume.",
+                )
+            };
+            file.volume = match volume {
+                Some(typed) => volumes::named(db, typed)?.name.clone(),
+                None => original.or(fallback.clone()).ok_or_else(ask)?,
+            };
+        }
+        Ok(RecoverVm::new(
+            name,
+            mode,
+            Source::Backup { directory, listed: Box::new(listed), chain },
+            manifest.vm,
+            saved,
+        ))
+    }
+
+    pub fn from_replica(db: &ClusterDb, (name, mode): (String, Mode), part: &Part) -> Result<RecoverVm> {
+        let (label, snapshot) = (part.label().vm.clone().unwrap_or_default(), &part.label().name);
+        let saved = |original: &String| {
+            let path = part
+                .label()
+                .paths
+                .iter()
+                .filter(|path| Path::new(original).ends_with(path))
+                .max_by_key(|path| path.len())?;
+            Some(SavedFile {
+                original: original.clone(),
+                volume: part.volume.clone(),
+                path: path.clone(),
+                ..SavedFile::default()
+            })
+        };
+        let saved = label
+            .captured()
+            .into_iter()
+            .map(saved)
+            .collect::<Option<Vec<_>>>()
+            .filter(|_| label.backing.is_some() && label.id.is_some());
+        let detail = format!("the replica {snapshot} is from an earlier release, or lacks files of its VM");
+        let saved = saved.ok_or_else(|| {
+            Problem::new(
+                ProblemKind::Conflict,
+                detail,
+                "Restore its files with `csvctl snapshot restore`, and add the VM.",
+            )
+        })?;
+        let existing = label.id.filter(|id| mode == Mode::Original && db.vm_by_id(*id).is_some());
+        if existing.is_some_and(|id| label.site_failovers <= replicas::site_failovers(db, id)) {
+            let detail = format!(
+                "{name} belongs to this cluster, and may have newer data than its replica {snapshot}"
+            );
+            return Err(Problem::new(
+                ProblemKind::Conflict,
+                detail,
+                "Start it, or remove it first to go back to the replica.",
+            ));
+        }
+        Ok(RecoverVm::new(
+            name,
+            mode,
+            Source::Replica { volume: part.volume.clone(), key: part.key() },
+            label,
+            saved,
+        ))
+    }
+
+    fn new(name: String, mode: Mode, source: Source, label: VmLabel, saved: Vec<SavedFile>) -> RecoverVm {
+        let label =
+            if mode == Mode::Original { label } else { VmLabel { id: None, policies: None, ..label } };
+        RecoverVm {
+            name,
+            mode,
+            source,
+            label,
+            saved,
+            files: BTreeMap::new(),
+            renames: Renames::new(),
+            undo: None,
+            bytes: BTreeMap::new(),
+        }
+    }
+
+    /// Checks what needs no file. Without `is_trusted`, a privileged property must be one that the VM has already.
+    pub fn checked(self, node: &dyn Backend, db: &ClusterDb, is_trusted: bool) -> Result<RecoverVm> {
+        let (VmLabel { kind, properties, files, .. }, existing) = (&self.label, db.resources.get(&self.name));
+        if ![names::MACHINE, names::DOMAIN].contains(&kind.as_str()) {
+            return Err(Problem::invalid(format!("the copy is of a resource of type {kind:?}, not of a VM")));
+        }
+        if self.mode != Mode::Original && existing.is_some() {
+            return Err(Problem::conflict(format!(
+                "{} already exists; remove it, or choose another name",
+                self.name
+            )));
+        }
+        edits::rehearse(db, &self.definition(db)?)?;
+        existing.map_or(Ok(()), |vm| check_stopped(db, vm))?;
+        let mut privileged = vm_copy::privileged(kind, properties, files, &node.config().mount_dir);
+        privileged.retain(|key| {
+            kind == names::DOMAIN || existing.is_none_or(|vm| vm.properties.get(key) != properties.get(key))
+        });
+        if let Some(file) = self.saved.iter().find(|file| !is_trusted && file.is_privileged()) {
+            let detail = format!(
+                "the copy of {} is set-user-ID or set-group-ID, or has a privileged attribute",
+                file.original
+            );
+            return Err(Problem::new(ProblemKind::Conflict, detail, TRUST));
+        }
+        if is_trusted || privileged.is_empty() {
+            return Ok(self);
+        }
+        let shown = |key: &String| format!("{key:?}={:?}", properties.get(key).map_or("", String::as_str));
+        let detail = format!(
+            "the copy of {} has properties that can run programs on a node or reach other files: {}",
+            self.label.name,
+            Vec::from_iter(privileged.iter().map(shown)).join(", ")
+        );
+        Err(Problem::new(ProblemKind::Conflict, detail, TRUST))
+    }
+
+    fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
+        let label = &self.label;
+        let convert = if self.mode == Mode::Original {
+            vm_copy::restored_properties
+        } else {
+            vm_copy::clone_properties
+        };
+        let mut properties = convert(&label.kind, &label.properties, &self.renames);
+        vm_copy::without_history(&mut properties);
+        if self.mode == Mode::Isolated {
+            vm_copy::without_network(&mut properties);
+        }
+        if self.mode == Mode::Original && label.kind == names::MACHINE {
+            let mut identity = label.properties.get(IDENTITY).unwrap_or(&label.name).clone();
+            if let Some(cluster) =
+                label.cluster.filter(|cluster| *cluster != db.id && !identity.contains('/'))
+            {
+                identity = format!("{cluster}/{identity}");
+            }
+            properties.extend((identity != self.name).then(|| (IDENTITY.to_owned(), identity)));
+        }
+        restore_vm::definition(
+            db,
+            &self.name,
+            label,
+            properties,
+            "Name the VM that it belongs to, or restore a backup under a new name with --as; nothing was changed.",
+        )
+    }
+
+    fn verify(&mut self, task: &Running) -> Result<Flow> {
+        match &self.source {
+            Source::Backup { directory, listed, chain } => {
+                let verified = backups::verify(task, directory, listed, chain.clone(), None)?;
+                for file in
+                    verified.iter().flat_map(|other| &other.manifest).flat_map(|manifest| &manifest.files)
+                {
+                    let sum = self.bytes.entry(file.original.clone()).or_default();
+                    *sum = sum.saturating_add(file.file_bytes).min(file.size_bytes);
+                }
+                let own = verified.iter().find(|other| other.manifest == listed.manifest);
+                let own = own.ok_or_else(|| {
+                    Problem::conflict(format!("backup {} was deleted or changed meanwhile", listed.name))
+                })?;
+                own.damage.as_ref().map_or(Ok(Flow::Next), |_| Err(damaged(own)))
+            }
+            Source::Replica { volume, key } => {
+                let snapshot = Store { node: task, volume }.finish(key, &drop)?;
+                Part { volume: volume.clone(), snapshot }.check_whole(task)?;
+                for file in &mut self.saved {
+                    file.directories = staged::directories(
+                        task,
+                        (volume, &format!("{DIRECTORY}/{}/{}", key.name, file.path)),
+                    )?;
+                }
+                Ok(Flow::Next)
+            }
+        }
+    }
+
+    /// The path that each file gets if it is free, by [`SavedFile::original`].
+    fn homes(&self, task: &Running, db: &ClusterDb) -> Result<Renames> {
+        let mut homes = Renames::new();
+        for file in &self.saved {
+            let mut home = paths::absolute(task, &file.volume, &file.path).display().to_string();
+            // Linked clones may be restored at the same time, so each names its backing files after itself.
+            if self.mode != Mode::Original
+                || self.label.backing_files().any(|backing| *backing == file.original)
+            {
+                home = vm_copy::clone_path(&home, &self.label.name, &self.name);
+            }
+            // Files of several volumes may have one path.
+            while homes.values().any(|other| *other == home) {
+                home = vm_copy::clone_path(&home, "/", &homes.len().to_string());
+            }
+            if paths::locate_new(task, db, &home)?.0 != file.volume {
+                return Err(Problem::invalid(format!(
+                    "the copy has a file at the invalid path {:?}",
+                    file.path
+                )));
+            }
+            homes.insert(file.original.clone(), home);
+        }
+        Ok(homes)
+    }
+
+    fn plan(&mut self, task: &Running) -> Result<Flow> {
+        let db = task.node().fresh_db()?;
+        db.resources.get(&self.name).map_or(Ok(()), |vm| check_stopped(&db, vm))?;
+        let (homes, suffix) = (
+            self.homes(task, &db)?,
+            format!("restored-{}-{}", stamp(task.view()?.now_unix_ms), &task.id()[..4]),
+        );
+        let backing = Renames::from_iter(self.label.backing_files().map(|file| (file.clone(), file.clone())));
+        let (survey, mut placed) = (undo::Survey::take(task, &db), Vec::new());
+        // Other VMs may share a backing file, so none is replaced.
+        let own = self.label.files.clone();
+        for (originals, id) in [(&own, self.label.id), (&backing, None)] {
+            let files = originals
+                .iter()
+                .map(|(configured, original)| (configured.clone(), homes[original].clone()))
+                .collect();
+            let (label, vm) =
+                (VmLabel { files, id, ..VmLabel::default() }, id.and_then(|id| db.vm_by_id(id)).cloned());
+            let query = RestoreQuery {
+                label,
+                copies: Renames::new(),
+                vm,
+                volumes: survey.readable.clone(),
+                without_snapshots: survey.without_snapshots(task),
+                suffix: suffix.clone(),
+            };
+            let placements: BTreeMap<String, Placement> =
+                helper(task, VmFilesJob::PlanRestore(Box::new(query)))?;
+            for (configured, placement) in placements {
+                self.place(task, &db, (&originals[&configured], &homes), &placement, id.is_some())?;
+                self.renames.insert(configured, placement.configured.clone());
+                placed.push(placement);
+            }
+        }
+        self.undo = survey.plan(
+            task,
+            (&db, &self.name),
+            placed.iter(),
+            self.files.values().map(|file| &file.volume),
+        )?;
+        edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
+    }
+
+    /// Plans the new file for `original`, and creates its directories.
+    fn place(
+        &mut self,
+        task: &Running,
+        db: &ClusterDb,
+        (original, homes): (&String, &Renames),
+        at: &Placement,
+        is_own: bool,
+    ) -> Result<()> {
+        let (Placement { real, is_displaced, .. }, home) = (at, &homes[original]);
+        let file = Staged::new(paths::locate_file(task, db, real)?, task.id(), self.files.len());
+        let file = Staged { replaces: is_own && !is_displaced, ..file };
+        let like = self
+            .saved
+            .iter()
+            .find(|saved| saved.original == *original)
+            .map(|saved| saved.directories.clone());
+        let (volume, path) = (file.volume.clone(), file.path.clone());
+        helper::<()>(task, VmFilesJob::CreateDirectories { volume, path, like: like.unwrap_or_default() })?;
+        staged::check(task, &file)?;
+        task.note((real != home).then(|| match is_displaced {
+            true => format!("the file that {home} would replace was left alone; the VM uses {real}"),
+            false => format!("{original} is restored to {real}, where the VM has it now"),
+        }));
+        self.files.entry(original.clone()).or_insert(file);
+        Ok(())
+    }
+
+    /// The reservation refuses open files.
+    fn check_users(&self, task: &Running) -> Result<()> {
+        let files = self.files.values().map(|file| paths::absolute(task, &file.volume, &file.path)).collect();
+        let mut usage = usage::others_of(task, &self.name, files, Intent::Overwrite, &[])?;
+        // Nothing can be damaged by putting a lost backing file back.
+        usage.users.retain(|file, users| {
+            !usage.missing.contains(file)
+                || users.iter().any(|user| matches!(user, User::Vm(_) | User::Resource(_) | User::Proxmox(_)))
+        });
+        usage.without(|user| *user == User::Backing(self.name.clone())).check()
+    }
+
+    fn copy(&mut self, task: &Running) -> Result<Flow> {
+        self.check_users(task)?;
+        undo::reserve(task, BTreeMap::new(), self.files.values())?;
+        let mut needed = BTreeMap::<&str, u64>::new();
+        for (original, file) in &self.files {
+            *needed.entry(&file.volume).or_default() += self.bytes.get(original).copied().unwrap_or(0);
+        }
+        needed.into_iter().try_for_each(|(volume, bytes)| make_room(task, volume, bytes))?;
+        for saved in &self.saved {
+            let file = &self.files[&saved.original];
+            match &self.source {
+                Source::Backup { listed, .. } => {
+                    let job = BackupJob::Extract {
+                        shelf: listed.shelf.clone(),
+                        file: saved.clone(),
+                        target: staged::temporary_path(task, file),
+                    };
+                    at_length::<()>(task, &format!("restoring {}", file.path), job)
+                        .map_err(|problem| staged::explain(file, problem))?;
+                }
+                Source::Replica { volume, key } => {
+                    if !(Store { node: task, volume }).files(key)?.contains_key(&saved.path) {
+                        return Err(Problem::conflict(format!(
+                            "the replica {} has no regular file {:?}",
+                            key.name, saved.path
+                        )));
+                    }
+                    staged::fill_from(
+                        task,
+                        (volume, &format!("{DIRECTORY}/{}/{}", key.name, saved.path)),
+                        file,
+                    )?;
+                }
+            }
+            let is_backing = self.label.backing_files().any(|backing| *backing == saved.original);
+            staged::adopt(task, file, saved.directories.clone(), self.label.id, is_backing)?;
+        }
+        self.connect(task)?;
+        self.files.values_mut().try_for_each(|file| staged::seal(task, file))?;
+        self.check_users(task).map(|()| Flow::Next)
+    }
+
+    fn keep(&mut self, task: &Running) -> Result<Flow> {
+        self.undo.iter().try_for_each(|own| undo::keep(task, own, Some(&self.name), None))?;
+        if let (Source::Replica { volume, key }, Mode::Original) = (&self.source, self.mode) {
+            // The way back begins with it.
+            Store { node: task, volume }.ask(Request::Hold { key: key.clone(), is_held: true })?;
+        }
+        Ok(Flow::Next)
+    }
+
+    /// Makes the headers of the images and the definition name the new files.
+    fn connect(&self, task: &Running) -> Result<()> {
+        let VmLabel { kind, properties, files, backing, .. } = &self.label;
+        let restored = vm_copy::restored_properties(kind, properties, &self.renames);
+        for (configured, original) in files {
+            let chain =
+                backing.as_ref().and_then(|chains| chains.get(configured)).map_or(&[][..], Vec::as_slice);
+            // The new name decides the format, unless the properties state it.
+            let mut is_qcow2 =
+                !chain.is_empty() || csv_vm::chain::is_qcow2(kind, &restored, &self.renames[configured]);
+            for (at, file) in
+                [original].into_iter().chain(chain).map(|original| &self.files[original]).enumerate()
+            {
+                let backing = chain
+                    .get(at)
+                    .map(|next| paths::absolute(task, &self.files[next].volume, &self.files[next].path));
+                let relink = || {
+                    helper(task, VmFilesJob::Relink { image: staged::temporary_path(task, file), backing })
+                };
+                is_qcow2 = is_qcow2 && relink().map_err(|problem| staged::explain(file, problem))?;
+            }
+            if kind == names::DOMAIN && properties.get("definition") == Some(configured) {
+                let (file, name, renames) = (
+                    staged::temporary_path(task, &self.files[original]),
+                    self.name.clone(),
+                    self.renames.clone(),
+                );
+                helper::<()>(
+                    task,
+                    VmFilesJob::Redefine {
+                        file,
+                        name,
+                        renames,
+                        is_clone: self.mode != Mode::Original,
+                        is_isolated: self.mode == Mode::Isolated,
+                    },
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, task: &Running) -> Result<Flow> {
+        self.files.values().try_for_each(|file| staged::publish(task, file))?;
+        let db = task.node().fresh_db()?;
+        task.commit_with(self.definition(&db)?);
+        let (from, is_failover) = match &self.source {
+            Source::Backup { listed, .. } => (&listed.name, false),
+            Source::Replica { key, .. } => (&key.name, true),
+        };
+        if let Some(id) = self.label.id {
+            let count = self
+                .label
+                .site_failovers
+                .max(replicas::site_failovers(&db, id))
+                .unwrap_or(0)
+                .saturating_add(is_failover.into());
+            task.commit_with((count > 0).then(|| replicas::set_site_failovers(id, count)));
+        }
+        let vm = db.resources.get(&self.name).map(|vm| vm.name.as_str());
+        let command = self.undo.as_ref().map(|own| undo::announce(task, own, vm));
+        task.set_result(json!({ "name": self.name, "from": from, "undo": command }));
+        let backing = self.label.backing_files().map(|file| &self.files[file]);
+        let backing = Vec::from_iter(
+            backing.map(|file| paths::absolute(task, &file.volume, &file.path).display().to_string()),
+        );
+        crate::backing::record_files(task, &db, backing.iter())?;
+        // Ends the reservation, so that the VM can start.
+        self.files.clear();
+        task.note(is_failover.then(|| format!("its disks are from the replica {from}")));
+        Ok(if is_failover { Flow::Next } else { Flow::Done })
+    }
+
+    fn start(&mut self, task: &Running) -> Result<Flow> {
+        let db = task.node().fresh_db()?;
+        let start = || {
+            let vm = named_vm(&db, &self.name)?;
+            let only = has_neighbour(&db, vm).then_some(vm.name.as_str());
+            Pursuit::switch(
+                task,
+                &db,
+                named_group(&db, &vm.group)?,
+                only,
+                true,
+                "its site has failed over".to_owned(),
+            )?
+            .follow(task, task)
+        };
+        Ok(match start() {
+            Ok(()) => Flow::Done,
+            Err(problem) => Flow::Fail(Problem {
+                detail: format!("{} was created, but has not started: {}", self.name, problem.detail),
+                ..problem
+            }),
+        })
+    }
+}
+
+fn helper<T: serde::de::DeserializeOwned>(task: &Running, job: VmFilesJob) -> Result<T> {
+    in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)
+}
+
+fn damaged(listed: &Listed) -> Problem {
+    let detail = format!(
+        "backup {} cannot be restored: {}",
+        listed.name,
+        listed.damage.as_deref().unwrap_or_default()
+    );
+    Problem::new(
+        ProblemKind::Conflict,
+        detail,
+        "Choose another one from `csvctl backup list`; nothing was changed.",
+    )
+}
+
+impl Kind for RecoverVm {
+    const NAME: &'static str = "recover-vm";
+    const STEPS: &'static [Step<Self>] = &[
+        Step::undoable("verify", Self::verify),
+        Step::undoable("plan", Self::plan),
+        Step::undoable("copy", Self::copy),
+        Step::undoable("keep", Self::keep),
+        Step::required("publish", Self::publish),
+        Step::required("start", Self::start),
+    ];
+
+    fn joins(&self) -> bool {
+        true
+    }
+
+    fn title(&self) -> String {
+        match &self.source {
+            Source::Backup { listed, .. } => format!("Restore {} from backup {}", self.name, listed.name),
+            Source::Replica { key, .. } => format!("Start {} from replica {}", self.name, key.name),
+        }
+    }
+
+    fn claims(&self) -> Vec<Claim> {
+        let mut claims = vec![Claim::Vm(self.name.clone())];
+        match &self.source {
+            Source::Replica { volume, key } => claims.push(sets::reading(volume, &key.name)),
+            Source::Backup { listed, chain, .. } => {
+                claims.extend(backups::claims(&listed.shelf, chain, Access::Read))
+            }
+        }
+        claims.extend(self.undo.iter().flat_map(UndoSnapshot::claims));
+        claims.into_iter().chain(self.files.values().map(staged::claim)).collect()
+    }
+
+    fn undo(&mut self, task: &Running) -> Result<Flow> {
+        self.files.values().try_for_each(|file| staged::discard(task, file))?;
+        self.undo.iter().try_for_each(|undo| undo.delete(task)).map(|()| Flow::Next)
+    }
+}

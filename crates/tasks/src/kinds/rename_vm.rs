@@ -1,0 +1,78 @@
+//! Renames a stopped VM. Its ID, its files and the hardware that its guest sees stay the same.
+
+use super::{Kind, Step};
+use crate::edits::{self, check_stopped};
+use crate::machine::Flow;
+use crate::vm_disks::Guest;
+use crate::{Result, Running};
+use csv_api_client::model::Problem;
+use csv_api_client::model::ProblemKind;
+use csv_cluster::db::{Claim, ClusterDb, Command, ResourceChange};
+use csv_file_helper::files::DiskStep;
+use csv_vm::qemu::IDENTITY;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RenameVm {
+    from: String,
+    to: String,
+}
+
+impl RenameVm {
+    pub fn new(db: &ClusterDb, from: &str, to: String) -> Result<RenameVm> {
+        let rename = RenameVm { from: from.to_owned(), to };
+        edits::rehearse(db, &rename.commands(db)?).map(|()| rename)
+    }
+
+    fn commands(&self, db: &ClusterDb) -> Result<Vec<Command>> {
+        let (vm, RenameVm { from, to }) = (edits::named_vm(db, &self.from)?, self);
+        check_stopped(db, vm)?;
+        let needs_identity = vm.kind == crate::names::MACHINE && !vm.properties.contains_key(IDENTITY);
+        let change = ResourceChange {
+            properties: [(IDENTITY.to_owned(), Some(from.clone()))].into(),
+            ..Default::default()
+        };
+        let identity = needs_identity.then(|| Command::ResourceSet { name: from.clone(), change });
+        Ok(identity.into_iter().chain([Command::VmRename { from: from.clone(), to: to.clone() }]).collect())
+    }
+
+    fn rename(&mut self, task: &Running) -> Result<Flow> {
+        let guest = Guest::fresh(task, &self.from)?;
+        // This reads the definition of a libvirt guest, which the next step must edit.
+        guest.devices()?;
+        if guest.is_built_in() && guest.on_volumes(DiskStep::IsSaved)? {
+            let next =
+                format!("Start it and shut it down, or run `csvctl vm control {} discard-saved`.", self.from);
+            return Err(Problem::new(
+                ProblemKind::Conflict,
+                format!("{} has a saved state, which records its name", self.from),
+                &next,
+            ));
+        }
+        task.commit_with(self.commands(&guest.db)?);
+        Ok(Flow::Next)
+    }
+
+    fn edit_definition(&mut self, task: &Running) -> Result<Flow> {
+        let guest = Guest::fresh(task, &self.to)?;
+        if guest.is_built_in() {
+            Ok(Flow::Next)
+        } else {
+            guest.on_volumes(DiskStep::Rename).map(|()| Flow::Next)
+        }
+    }
+}
+
+impl Kind for RenameVm {
+    const NAME: &'static str = "rename-vm";
+    const STEPS: &'static [Step<Self>] =
+        &[Step::undoable("rename", Self::rename), Step::required("edit-definition", Self::edit_definition)];
+
+    fn title(&self) -> String {
+        format!("Rename {} to {}", self.from, self.to)
+    }
+
+    fn claims(&self) -> Vec<Claim> {
+        vec![Claim::Vm(self.from.clone()), Claim::Vm(self.to.clone())]
+    }
+}

@@ -1,0 +1,60 @@
+//! Long administrative operations (decision 072). They run in csvd, in threads of their own, and know the engine as a [`Backend`].
+//!
+//! ```text
+//! API handler ── runner::begin ── record in the database ── runner ── machine (pure) ── a kind's step ── worker
+//!                                        └── adoption, when its driver is lost ──┘
+//! ```
+
+pub mod adoption;
+mod backend;
+pub mod backing;
+pub mod backup_retention;
+pub mod backups;
+pub mod drained;
+pub mod edits;
+pub mod guest;
+pub mod kinds;
+mod ledger;
+pub mod machine;
+mod migrate;
+pub mod names;
+pub mod paths;
+pub mod placement;
+pub mod programs;
+pub mod protection;
+pub mod proxmox;
+pub mod pursuit;
+pub mod retention;
+pub mod runner;
+mod running;
+pub mod running_guests;
+pub mod snapshots;
+mod stall;
+pub mod tasks;
+#[cfg(test)]
+mod testbed;
+pub mod usage;
+pub mod vm_disks;
+pub mod volume_contents;
+pub mod volumes;
+pub mod wait;
+pub mod watching;
+pub mod worker;
+
+pub use backend::{Backend, refusal};
+pub use ledger::Ledger;
+pub use running::Running;
+
+use csv_api_client::model::Problem;
+use std::time::Duration;
+
+/// Every failure is something to tell the user.
+pub type Result<T> = std::result::Result<T, Problem>;
+
+/// How often a task that waits for the cluster looks at it.
+pub const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// Converts between two types with the same JSON.
+pub fn convert<T: serde::de::DeserializeOwned>(value: &impl serde::Serialize) -> Result<T> {
+    serde_json::to_value(value).and_then(serde_json::from_value).map_err(Problem::internal)
+}

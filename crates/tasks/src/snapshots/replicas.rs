@@ -1,0 +1,241 @@
+//! Received snapshots: which are admitted and kept, and what a comparison with their sources has found (decision 074).
+
+use super::schedule::load;
+use super::sets::{self, Inventory, Part};
+use super::store::Filter;
+use crate::worker::{COPY_LIMIT_S, in_helper};
+use crate::{Backend, Result, Running};
+use csv_api_client::model::ProblemKind;
+use csv_api_client::model::{Problem, Retention, Role, SnapshotOrigin};
+use csv_cluster::db::{ClusterDb, Command};
+use csv_file_helper::files::Operation;
+use csv_file_helper::replication::{Comparison, Link, LinkJob};
+use csv_types::snapshot::{Label, VmLabel, check_name};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use uuid::Uuid;
+
+/// With a VM's ID: how often it had failed over when this cluster took it over.
+const SITE_KEY: &str = "vm-site.";
+/// The IDs of the replicas that were last restored, oldest first.
+const RESTORED_KEY: &str = "restored-replicas";
+const RESTORED_MAX: usize = 1024;
+const DIFFERENCE_KEY: &str = "replica-difference.";
+
+pub(crate) fn site_failovers(db: &ClusterDb, vm: Uuid) -> Option<u32> {
+    load(db, &format!("{SITE_KEY}{vm}"))
+}
+
+pub(crate) fn set_site_failovers(vm: Uuid, count: u32) -> Command {
+    Command::Property { key: format!("{SITE_KEY}{vm}"), value: Some(count.to_string()) }
+}
+
+/// The label for a stream. Refuses one from a site that has lost the VM to this cluster.
+pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
+    let SnapshotOrigin { id, name, created_unix_ms, paths, schedule, vm, owner, partial } = origin;
+    check_name(&name).map_err(Problem::invalid)?;
+    let id =
+        id.parse().map_err(|error| Problem::invalid(format!("the snapshot's ID is not a UUID: {error}")))?;
+    let uuid = |text: Option<String>| text?.parse().ok();
+    let vm = vm.map(|vm| VmLabel {
+        name: vm.name,
+        kind: vm.kind,
+        properties: vm.properties,
+        files: vm.files,
+        is_quiesced: vm.quiesced,
+        id: uuid(vm.id),
+        backing: vm.backing,
+        cluster: uuid(vm.cluster),
+        site_failovers: vm.site_failovers,
+        policies: None,
+    });
+    if let Some(vm) = vm.as_ref().filter(|vm| vm.id.and_then(|id| site_failovers(db, id)) > vm.site_failovers)
+    {
+        let detail = format!(
+            "{} has failed over to the cluster {}, so this snapshot of it is stale",
+            vm.name, db.name
+        );
+        return Err(Problem::new(
+            ProblemKind::Conflict,
+            detail,
+            "Stop the VM at the sending site, and fail back before you replicate from there again.",
+        ));
+    }
+    Ok(Label {
+        id,
+        name,
+        created_unix_ms,
+        paths,
+        is_received: true,
+        schedule,
+        vm,
+        owner,
+        is_partial: partial,
+        ..Label::default()
+    })
+}
+
+/// The received snapshots of a volume, in the order of their arrival.
+pub fn received(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<Vec<Part>> {
+    let filter = Filter { with_check: true, ..Filter::default() };
+    let mut inventory = Inventory::query(node, db, |name| name == volume, filter, &[volume.to_owned()]);
+    inventory.check_listed(&[volume.to_owned()])?;
+    inventory.parts.retain(|part| part.label().is_received);
+    inventory.parts.sort_by_key(|part| part.label().arrival);
+    Ok(inventory.parts)
+}
+
+/// Schedules of different clusters may have one name. A replica from an earlier release has no owner, and only a VM's shows its cluster.
+fn is_same_series(a: &Label, b: &Label) -> bool {
+    let is_same_source = match (&a.vm, &b.vm) {
+        (Some(a), Some(b)) => a.id.zip(b.id).map_or(a.name == b.name, |(a, b)| a == b),
+        (None, None) => a.owner.is_some() || a.paths.iter().any(|path| b.paths.contains(path)),
+        (Some(_), None) | (None, Some(_)) => false,
+    };
+    let cluster = |of: &Label| of.vm.as_ref().and_then(|vm| vm.cluster);
+    let is_same_owner = match (&a.owner, &b.owner) {
+        (Some(a), Some(b)) => a.is(b),
+        (None, Some(_)) => cluster(a).is_some() && cluster(a) == cluster(b),
+        (None, None) => cluster(a) == cluster(b),
+        (Some(_), None) => false,
+    };
+    a.schedule.is_some() && a.schedule == b.schedule && is_same_source && is_same_owner
+}
+
+/// The one with the latest date that is not in the future.
+pub fn latest_by_date(parts: &[Part], now_unix_ms: u64) -> Option<&Part> {
+    parts
+        .iter()
+        .filter(|part| part.label().created_unix_ms <= now_unix_ms)
+        .max_by_key(|part| part.label().created_unix_ms)
+}
+
+/// Those of [`received`] in the series of `label` that `rules` do not keep. The order of arrival decides, since the source's clock may
+/// be wrong. The latest by date stays as well, in case an older one was sent after it.
+pub fn expired(
+    db: &ClusterDb,
+    mut parts: Vec<Part>,
+    label: &Label,
+    rules: &Retention,
+    now_unix_ms: u64,
+) -> Result<Vec<Part>> {
+    let restored: Vec<Uuid> = load(db, RESTORED_KEY).unwrap_or_default();
+    parts.retain(|part| is_same_series(part.label(), label) && !restored.contains(&part.label().id));
+    let (expired, latest) =
+        (sets::expired(&parts, rules)?, latest_by_date(&parts, now_unix_ms).map(|part| part.label().id));
+    parts.retain(|part| {
+        expired.contains(&part.label().id) && ![Some(label.id), latest].contains(&Some(part.label().id))
+    });
+    Ok(parts)
+}
+
+/// Exempts a replica from retention, because the way back to its source begins with it.
+pub fn keep_restored(node: &dyn Backend, id: Uuid) -> Result<()> {
+    let mut restored: Vec<Uuid> = node.load(RESTORED_KEY).unwrap_or_default();
+    restored.retain(|other| *other != id);
+    restored.push(id);
+    node.store(RESTORED_KEY, &&restored[restored.len().saturating_sub(RESTORED_MAX)..]).map(drop)
+}
+
+/// What the last comparison of a series with its replica has found.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Difference {
+    /// The schedule, or the snapshot if it has none.
+    pub(super) subject: String,
+    pub(super) text: String,
+    /// Of the snapshot. An older one proves nothing about it.
+    created_unix_ms: u64,
+}
+
+pub(super) fn differences(db: &ClusterDb) -> BTreeMap<String, Difference> {
+    let keys = db.properties.keys().filter(|key| key.starts_with(DIFFERENCE_KEY));
+    keys.filter_map(|key| Some((key.clone(), load(db, key)?))).collect()
+}
+
+/// The commands that forget the differences of a schedule or snapshot that is removed.
+pub fn forget_differences(db: &ClusterDb, subject: &str) -> Vec<Command> {
+    differences(db)
+        .into_iter()
+        .filter(|(_, of)| of.subject == subject)
+        .map(|(key, _)| Command::Property { key, value: None })
+        .collect()
+}
+
+pub(crate) fn link(node: &dyn Backend, to: &str) -> Result<Link> {
+    Ok(Link { to: to.parse().map_err(Problem::invalid)?, config: node.config_path().to_owned() })
+}
+
+/// Reads a snapshot, which the task has claimed, and its replica at `to`. The inner error is what was found; a difference also raises
+/// an alert.
+pub fn verify(task: &Running, part: &Part, to: &str, mibps: Option<u32>) -> Result<Result<()>> {
+    let (node, &Label { ref name, created_unix_ms, ref schedule, ref vm, .. }) = (task.node(), part.label());
+    let job = LinkJob::Compare { link: link(node, to)?, snapshot: part.view(node, Role::Read), mibps };
+    let Comparison { is_present: present, differing } =
+        in_helper(node, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S)?;
+    let subject = schedule.as_ref().unwrap_or(name).clone();
+    let key = format!(
+        "{DIFFERENCE_KEY}{}",
+        node.db()?.adopted_id(&format!("{subject}/{:?}/{to}", vm.as_ref().and_then(|vm| vm.id)))
+    );
+    if differing.is_empty() {
+        let is_settled = |known: &Difference| {
+            known.created_unix_ms == created_unix_ms || present && known.created_unix_ms < created_unix_ms
+        };
+        node.load(&key)
+            .filter(is_settled)
+            .map(|_| node.order(Command::Property { key, value: None }))
+            .transpose()?;
+        return Ok(present
+            .then_some(())
+            .ok_or_else(|| Problem::not_found(format!("{to} has no replica of snapshot {name}"))));
+    }
+    let files = crate::names::told(differing.iter().map(String::as_str));
+    let text = format!("The replica of snapshot {name} on {to} differs from its source in {files}");
+    node.store(&key, &Difference { subject, text: text.clone(), created_unix_ms })?;
+    Ok(Err(Problem::new(
+        ProblemKind::Conflict,
+        text,
+        "Check both volumes. Then delete the replicas of that series, so that the next transfer is a full one.",
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sets::tests::part;
+    use super::*;
+    use csv_api_client::model::SnapshotVm;
+    use csv_node_tools::testbed::Bed;
+
+    #[test]
+    fn a_wrong_date_displaces_no_replica() {
+        let expired = |dates: &[u64]| {
+            let parts = Vec::from_iter((1..).zip(dates).map(|(id, date)| {
+                let mut part = part("B", "s", id);
+                let label = &mut part.snapshot.label;
+                (label.created_unix_ms, label.schedule, label.paths) =
+                    (*date, Some("h".into()), vec!["d".into()]);
+                part
+            }));
+            let last = parts.last().unwrap().label().clone();
+            let found = super::expired(&Bed::nodes(1).db, parts, &last, &Retention::newest(2), 100).unwrap();
+            Vec::from_iter(found.iter().map(|part| part.label().created_unix_ms))
+        };
+        assert_eq!(expired(&[9000, 9001, 50, 60]), [9000, 9001]);
+        assert_eq!(expired(&[50, 60, 1, 2, 3]), [50, 1]);
+    }
+
+    #[test]
+    fn a_site_that_has_lost_a_vm_is_refused_until_it_has_it_back() {
+        let (mut bed, id) = (Bed::nodes(1), Uuid::from_u128(1));
+        let origin = |site_failovers| {
+            let vm = Some(SnapshotVm { id: Some(id.to_string()), site_failovers, ..SnapshotVm::default() });
+            SnapshotOrigin { id: id.to_string(), name: "s".into(), vm, ..SnapshotOrigin::default() }
+        };
+        assert!(admit(&bed.db, origin(None)).is_ok());
+        bed.ok(set_site_failovers(id, 2));
+        assert_eq!(
+            [None, Some(1), Some(2), Some(3)].map(|count| admit(&bed.db, origin(count)).is_ok()),
+            [false, false, true, true]
+        );
+    }
+}
