@@ -183,22 +183,22 @@ lab-down:
 vm-demo: lab-build
 	@$(SUDO) scripts/vm-demo.sh
 
-# The benchmark clones this repository, where it is one.
-CLONED := $(if $(wildcard .git),--repository .)
-
-BENCH_WORKLOADS = scripts/deps.sh peers && \
-	$(SUDO) scripts/with-xfs.sh scripts/with-glusterfs.sh scripts/bench-workloads.py target/release $(ARGS)
+# `scripts/bench.py --help` lists the suites.
+BENCH = $(SUDO) scripts/bench.py
 
 bench: lab-deps build
-	@mkdir -p out
-	@$(SUDO) scripts/with-xfs.sh $(CSV_BENCH) $(CLONED) --html out/bench.html --out out/bench.json
-	@$(BENCH_WORKLOADS)
+	@scripts/deps.sh peers
+	@$(BENCH) io target/release
+	@$(BENCH) workloads target/release $(ARGS)
 
-bench-workloads: lab-deps build
-	@$(BENCH_WORKLOADS)
+DEPS_workloads := peers
+DEPS_balancer := unit services
 
-bench-size: lab-deps build
-	@$(SUDO) scripts/bench-size.py target/release $(ARGS)
+bench-workloads bench-size bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers: bench-%: lab-deps build
+	@$(if $(DEPS_$*),scripts/deps.sh $(DEPS_$*))
+	@$(BENCH) $* target/release $(ARGS) $(if $(CASES),--cases $(CASES))
+
+bench-peers: bench-guests
 
 # These lab tests record latencies. Here they run one at a time, with release binaries.
 LATENCY_TESTS := failover::coordinator_crashes failover::planned_moves faults::coordinator_killed around::around_a_volume \
@@ -211,27 +211,6 @@ bench-latency: lab-deps build
 	CSV_BENCH_LATENCIES=$(CURDIR)/out/bench-latency.txt \
 		$(DOMAIN_TEST) $(RELEASE) --test lab -- --include-ignored --test-threads=1 $(LATENCY_TESTS)
 	@$(CSV_BENCH) latency out/bench-latency.txt
-
-bench-upload: lab-deps build
-	@$(SUDO) scripts/bench-upload.py target/release
-
-bench-snapshots: lab-deps build
-	@$(SUDO) scripts/with-xfs.sh scripts/bench-snapshots.py target/release
-
-bench-backups: lab-deps build
-	@$(SUDO) scripts/bench-backups.py target/release
-
-bench-scale: lab-deps build
-	@$(SUDO) scripts/bench-scale.py target/release $(if $(CASES),--cases $(CASES))
-
-bench-balancer: lab-deps build
-	@scripts/deps.sh unit services
-	@$(SUDO) scripts/bench-balancer.sh target/release
-
-bench-peers: bench-guests
-	@$(SUDO) scripts/with-xfs.sh scripts/with-glusterfs.sh $(CSV_BENCH) $(CLONED) \
-		--modes coordinator,direct,glusterfs,local,local-xfs \
-		--html out/bench-peers.html --out out/bench-peers.json --guests out/bench-guests.json
 
 bench-guests: lab-deps build
 	@scripts/deps.sh unit guests peers

@@ -149,11 +149,11 @@ class Worker:
 
 
 @contextmanager
-def start_lab(programs: Path, prefix: str, *options: str) -> Iterator[Lab]:
-    """A lab with three nodes and XFS, which is also removed after SIGTERM."""
+def start_lab(programs: Path, prefix: str, *options: str, fs: str = "xfs") -> Iterator[Lab]:
+    """A lab, by default of three nodes, which is also removed after SIGTERM."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     lab = Lab(programs.resolve() / "csvctl", f"{prefix}{os.getpid()}")
-    lab.run("up", "--fs", "xfs", *options)
+    lab.run("up", "--fs", fs, *options)
     try:
         yield lab
     finally:

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Measure snapshots and clones from a data server, and compare them with their targets.
 
-Runs as root in a lab of its own, and needs 12 GiB in /var/tmp. Exits with 1 if a target is missed.
+Needs 12 GiB in /var/tmp.
 """
 
 import argparse
@@ -191,21 +190,14 @@ def scaling(bench: Bench) -> Iterator[Result]:
 JOBS = {job.__name__: job for job in [pause, large, steady, first_writes, send, scaling]}
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", type=Path, help="directory of the programs, such as target/release")
-    parser.add_argument("--local-xfs", type=Path, required=True, help="an empty XFS, from with-xfs.sh")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=5, choices=range(1, 10))
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
-    args = parser.parse_args()
-    met = []
+
+
+def run(args: argparse.Namespace) -> Iterator[Result]:
     with start_lab(args.programs, "snap", "--size", "8G", "--prealloc") as lab:
         bench = Bench(lab, args.local_xfs, args.rounds)
         for name in args.jobs:
-            met += [result.report() for result in JOBS[name](bench)]
+            yield from JOBS[name](bench)
             bench.clear()
-    return 0 if all(met) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,17 +1,14 @@
-#!/usr/bin/env python3
 """Time VM workloads on a data server and on GlusterFS, as multiples of a local XFS.
 
-Runs as root in a lab of its own, under with-xfs.sh and optionally with-glusterfs.sh. Together they need
-15 GiB in /var/tmp. Exits with 1 if a job fails on csvfs or exceeds its limit; a missed aim is only marked.
+Needs 15 GiB in /var/tmp. A missed aim is only marked.
 """
 
 import argparse
 import json
 import statistics
-import sys
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from pathlib import Path
 
 from bench_images import BLOCK
 from bench_jobs import AGED_IMAGE, AGED_STRIDE, GROUPS, MIB
@@ -102,34 +99,25 @@ class Bench:
         return [report(SNAPSHOT_JOB, many, one, [])]
 
 
-def main() -> int:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     groups = [*GROUPS, "snapshots"]
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", type=Path, help="directory of the programs, such as target/release")
-    parser.add_argument("--local-xfs", type=Path, required=True, help="an empty XFS, from with-xfs.sh")
-    parser.add_argument("--glusterfs", type=Path, help="an empty GlusterFS, from with-glusterfs.sh")
-    parser.add_argument("--local", help="ignored; with-glusterfs.sh passes it")
     parser.add_argument("--groups", nargs="+", choices=groups, default=groups)
     parser.add_argument("--rounds", type=int, default=3, choices=range(1, 10))
     parser.add_argument("--extents", type=int, default=100_000, help="extents of the aged image")
     parser.add_argument("--snapshots", type=int, default=240, help="snapshots that share the written blocks")
     parser.add_argument("--scale", type=float, default=1, help="fraction of each job's requests, for trials")
     parser.add_argument("--size", default="8G", help="size of the LUN")
-    args = parser.parse_args()
+
+
+def run(args: argparse.Namespace) -> Iterator[bool]:
     if min(args.extents, args.snapshots) < 1 or not 0 < args.scale <= 1:
-        parser.error("--extents and --snapshots must be positive, and --scale above 0 and at most 1")
-    met = []
+        raise Failure("--extents and --snapshots must be positive, and --scale above 0 and at most 1")
     with start_lab(args.programs, "jobs", "--size", args.size, "--prealloc") as lab:
         bench = Bench(lab, args)
         print(ROW.format("Job", "csvfs (s)", "XFS (s)", "Multiple", "GlusterFS", "Must", "Aim", "").rstrip())
         for group in dict.fromkeys(args.groups):
             try:
-                met += bench.snapshots() if group == "snapshots" else bench.compare(group)
+                yield from bench.snapshots() if group == "snapshots" else bench.compare(group)
             except Failure as failure:
                 print(f"{group} FAILED: {failure}", flush=True)
-                met.append(False)
-    return 0 if all(met) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+                yield False

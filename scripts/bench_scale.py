@@ -1,21 +1,16 @@
-#!/usr/bin/env python3
-"""Measure the cost of idle nodes and volumes, and the failover time, and compare them with their limits.
-
-Runs as root in labs of its own, one at a time. Exits with 1 if a limit is exceeded.
-"""
+"""Measure the cost of idle nodes and volumes, and the failover time, and compare them with their limits."""
 
 import argparse
 import json
 import os
 import statistics
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+from benchlib import Failure, Lab, Result, start_lab
 
 VOLUME_THREADS_MAX = 16
 VOLUME_MIB_MAX = 8
@@ -60,13 +55,12 @@ class Usage:
     pss_mib: float
     cpu_percent: float
 
-    def report(self, label: str, threads_max: float | None = None, mib_max: float | None = None) -> bool:
-        met = [
-            report(f"{label}: threads", self.threads, threads_max),
-            report(f"{label}: PSS (MiB)", self.pss_mib, mib_max),
-            report(f"{label}: CPU (% of one)", self.cpu_percent),
-        ]
-        return all(met)
+    def results(
+        self, label: str, threads_max: float | None = None, mib_max: float | None = None
+    ) -> Iterator[Result]:
+        yield Result(f"{label}: threads", [self.threads], threads_max)
+        yield Result(f"{label}: PSS (MiB)", [self.pss_mib], mib_max)
+        yield Result(f"{label}: CPU (% of one)", [self.cpu_percent])
 
 
 @dataclass(frozen=True)
@@ -96,17 +90,12 @@ class Samples:
 
 
 @dataclass(frozen=True)
-class Lab:
-    csvctl: Path
-    name: str
+class Cluster:
+    lab: Lab
     nodes: list[str]
 
-    def run(self, command: str, *words: str) -> str:
-        line = [str(self.csvctl), "lab", command, "--name", self.name, *words]
-        return subprocess.check_output(line, text=True, timeout=3 * TIMEOUT_S)
-
     def sh(self, node: str, script: str) -> str:
-        return self.run("exec", node, "--", "bash", "-ec", script)
+        return self.lab.run("exec", node, "--", "bash", "-ec", script)
 
     def wait_for_volumes(self) -> None:
         for node in self.nodes:
@@ -118,7 +107,7 @@ class Lab:
         self.sh(owner, f"csvctl volume add {name} --preferred {owner}")
 
     def processes(self) -> list[Process]:
-        state = json.loads(Path(f"/run/csv-lab/{self.name}/lab.json").read_text())
+        state = json.loads(Path(f"/run/csv-lab/{self.lab.name}/lab.json").read_text())
         namespaces = {os.readlink(f"/proc/{node['holder_pid']}/ns/net") for node in state["nodes"]}
         found = []
         for path in Path("/proc").glob("[0-9]*"):
@@ -145,83 +134,64 @@ class Lab:
         survivor = next(node for node in self.nodes if node != owner)
         paths = [f"{volume['path']}/failover{number}" for volume in volumes if volume["coordinator"] == owner]
         begun = time.monotonic()
-        self.run("crash", owner)
+        self.lab.run("crash", owner)
         self.sh(survivor, f"mkdir {' '.join(paths)}")
         seconds = time.monotonic() - begun
-        self.run("restart", owner, "--wait-s", str(TIMEOUT_S))
+        self.lab.run("restart", owner, "--wait-s", str(TIMEOUT_S))
         self.wait_for_volumes()
         return seconds
 
 
-@contextmanager
-def start_lab(csvctl: Path, nodes: int, disks: list[str], fs: str) -> Iterator[Lab]:
-    lab = Lab(csvctl, f"scale{os.getpid()}", [f"n{number + 1}" for number in range(nodes)])
-    shape = ["--nodes", str(nodes), "--all-paths", "--fs", fs, "--size", "512M"]
-    lab.run("up", *shape, "--timeout-s", str(TIMEOUT_S), *(f"--disk=512M:{disk}" for disk in disks))
-    try:
-        yield lab
-    finally:
-        lab.run("down")
-
-
-def report(label: str, value: float, at_most: float | None = None) -> bool:
-    is_met = at_most is None or value <= at_most
-    limit = "" if at_most is None else f"at most {at_most:g}"
-    print(f"  {label:58} {value:9.4g}  {limit:11} {'' if is_met else 'MISSED'}".rstrip(), flush=True)
-    return is_met
-
-
-def report_idle(samples: Samples, nodes: int, volumes: int) -> None:
-    samples.usage(nodes).report("per node")
+def idle_cost(samples: Samples, nodes: int, volumes: int) -> Iterator[Result]:
+    yield from samples.usage(nodes).results("per node")
     of_volumes = samples.of_volumes()
-    of_volumes.usage(nodes * volumes).report("per volume and node, without csvd")
+    yield from of_volumes.usage(nodes * volumes).results("per volume and node, without csvd")
     names = Counter(thread for process in of_volumes.processes[-1] for thread in process.threads)
     shares = (f"{name} {count / (nodes * volumes):.2g}" for name, count in names.most_common())
     print(f"    by name: {', '.join(shares)}", flush=True)
 
 
-def report_added(before: Usage, after: Usage, volumes: int) -> bool:
+def added_cost(before: Usage, after: Usage, volumes: int) -> Iterator[Result]:
     """The difference includes csvd's part, and leaves out the program text that all volumes share."""
     added = Usage(
         (after.threads - before.threads) / volumes,
         (after.pss_mib - before.pss_mib) / volumes,
         (after.cpu_percent - before.cpu_percent) / volumes,
     )
-    return added.report("per added volume and node", VOLUME_THREADS_MAX, VOLUME_MIB_MAX)
+    return added.results("per added volume and node", VOLUME_THREADS_MAX, VOLUME_MIB_MAX)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", type=Path, help="directory of the programs, such as target/release")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--fs", choices=["ext4", "xfs"], default="ext4")
+    parser.add_argument("--fs", choices=["ext4", "xfs"], default="xfs")
     parser.add_argument("--rounds", type=int, default=3, choices=range(1, 10), help="failovers per case")
     parser.add_argument("--idle-s", type=int, default=20, help="duration of each idle measurement")
-    args = parser.parse_args()
+
+
+def run(args: argparse.Namespace) -> Iterator[Result]:
     if args.idle_s < 1:
-        parser.error("--idle-s must be at least 1")
-    met, failover_s = [], {}
+        raise Failure("--idle-s must be at least 1")
+    failover_s = {}
     for case in args.cases:
         nodes, volumes = CASES[case]
         print(f"{case}: {nodes} nodes, {volumes} x {args.fs}, {os.cpu_count()} CPUs", flush=True)
         added = [f"Volume{number}" for number in range(2, volumes + 1)]
-        with start_lab(args.programs.resolve() / "csvctl", nodes, added, args.fs) as lab:
+        shape = ["--nodes", str(nodes), "--all-paths", "--size", "512M", f"--timeout-s={TIMEOUT_S}"]
+        # One node may crash in every round.
+        shape += ["--set=quarantine_failures=0", *(f"--disk=512M:{disk}" for disk in added)]
+        with start_lab(args.programs, "scale", *shape, fs=args.fs) as started:
+            lab = Cluster(started, [f"n{number + 1}" for number in range(nodes)])
             first = samples = lab.sample_idle(args.idle_s)
             if added:
                 for number, name in enumerate(added):
                     lab.add_volume(name, args.fs, lab.nodes[number % nodes])
                 samples = lab.sample_idle(args.idle_s)
-                met.append(report_added(first.usage(nodes), samples.usage(nodes), len(added)))
-            report_idle(samples, nodes, volumes)
+                yield from added_cost(first.usage(nodes), samples.usage(nodes), len(added))
+            yield from idle_cost(samples, nodes, volumes)
             times = [lab.failover_s(number) for number in range(args.rounds)]
         failover_s[case] = statistics.median(times)
-        report("failover, median (s)", failover_s[case])
-        report("failover, slowest (s)", max(times))
+        yield Result("failover, median (s)", times)
+        yield Result("failover, slowest (s)", [max(times)])
     if {"nodes3", "nodes32"} <= failover_s.keys():
         growth = failover_s["nodes32"] / failover_s["nodes3"]
-        met.append(report("failover with 32 nodes, against three", growth, FAILOVER_GROWTH_MAX))
-    return 0 if all(met) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        yield Result("failover with 32 nodes, against three", [growth], FAILOVER_GROWTH_MAX)

@@ -1,18 +1,15 @@
-#!/usr/bin/env python3
 """Measure backups and a schedule for many VMs from a data server, and compare them with their targets.
 
-Runs as root in a lab of its own, and needs 12 GiB in /var/tmp. Exits with 1 if a target is missed.
+Needs 12 GiB in /var/tmp.
 """
 
 import argparse
 import json
 import statistics
-import sys
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
-from benchlib import VOLUME, Lab, Result, start_lab
+from benchlib import VOLUME, Failure, Lab, Result, start_lab
 
 IMAGE_MIB = 1024
 ROUNDS = 9
@@ -55,7 +52,9 @@ def rate(lab: Lab) -> Iterator[Result]:
     for run in range(5):
         lab.sh(write("web.img", 200 * run + 3, IMAGE_MIB // 500))
     read_bytes = json.loads(lab.sh(backup))["read_bytes"]
-    yield Result("read after a change of 1 % (% of the disk)", [100 * read_bytes / (IMAGE_MIB << 20)], at_most=3)
+    yield Result(
+        "read after a change of 1 % (% of the disk)", [100 * read_bytes / (IMAGE_MIB << 20)], at_most=3
+    )
     lab.sh(f"csvctl vm remove web --disks; rm -r {target}")
 
 
@@ -92,8 +91,10 @@ def schedule(lab: Lab) -> Iterator[Result]:
     lab.ctl("snapshot", "schedule", "set", "all", "--all-vms", "--every", "10s", "--keep", str(SNAPSHOTS))
     count = "ls .snapshots 2>/dev/null | sed -n 's/@all-.*//p' | sort | uniq -c"
     while sum(int(line.split()[0]) >= SNAPSHOTS for line in lab.sh(count).splitlines()) < VMS:
-        if (error := lab.query("snapshot", "schedule", "list")[0]["error"]) or time.monotonic() - begun > 3600:
-            sys.exit(f"the schedule has failed or is too slow: {error}")
+        if (
+            error := lab.query("snapshot", "schedule", "list")[0]["error"]
+        ) or time.monotonic() - begun > 3600:
+            raise Failure(f"the schedule has failed or is too slow: {error}")
         time.sleep(10)
     yield Result(f"one round of snapshots of {VMS} VMs (s)", [(time.monotonic() - begun) / SNAPSHOTS])
     lab.ctl("snapshot", "schedule", "remove", "all")
@@ -103,21 +104,19 @@ def schedule(lab: Lab) -> Iterator[Result]:
         yield Result(f"{command} with {VMS} VMs (s)", [seconds])
         yield Result(f"{command}, times as long as with 3 VMs", [seconds / few[command]], at_most=1.5)
     yield Result("backup status (s)", [lab.seconds("csvctl backup status")])
-    yield Result("restore of one VM (s)", [lab.seconds("csvctl vm restore vm7 $(ls .snapshots | grep -m1 ^vm7@)")])
+    yield Result(
+        "restore of one VM (s)", [lab.seconds("csvctl vm restore vm7 $(ls .snapshots | grep -m1 ^vm7@)")]
+    )
 
 
 JOBS = {job.__name__: job for job in [rate, memory, schedule]}
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", type=Path, help="directory of the programs, such as target/release")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
-    args = parser.parse_args()
+
+
+def run(args: argparse.Namespace) -> Iterator[Result]:
     with start_lab(args.programs, "bak", "--size", "4G", "--prealloc") as lab:
-        met = [result.report() for name in args.jobs for result in JOBS[name](lab)]
-    return 0 if all(met) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        for name in args.jobs:
+            yield from JOBS[name](lab)

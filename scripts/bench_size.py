@@ -1,17 +1,13 @@
-#!/usr/bin/env python3
 """Measure how I/O, pauses, memory and snapshots scale with the extents of 2 TiB images.
 
-Runs as root, with one lab for each case. A million extents need 14 GiB in /var/tmp.
-Exits with 1 if a case fails or a target is missed.
+Each case has its own lab. A million extents need 14 GiB in /var/tmp.
 """
 
 import argparse
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from bench_images import BLOCK
 from benchlib import (
@@ -183,9 +179,7 @@ def measure(args: argparse.Namespace, images: int, each: int, references: Refere
             yield from case.snapshots()
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", type=Path, help="directory of the programs, such as target/release")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument(
         "--extents",
@@ -197,23 +191,20 @@ def main() -> int:
     parser.add_argument("--images", type=int, default=300, help="open images in the last case; 0 skips it")
     parser.add_argument("--image-extents", type=int, default=1000, help="extents in each of those")
     parser.add_argument("--rounds", type=int, default=3, choices=range(1, 10))
-    args = parser.parse_args()
+
+
+def run(args: argparse.Namespace) -> Iterator[Result | bool]:
     if min([*args.extents, args.image_extents]) < 1 or args.images < 0:
-        parser.error("an image needs at least one extent, and --images cannot be negative")
+        raise Failure("an image needs at least one extent, and --images cannot be negative")
     cases = [(0, 0)] if "pauses" in args.parts else []
     cases += [(1, extents) for extents in sorted(args.extents)]
     if args.images and args.parts != ["snapshots"]:
         cases.append((args.images, args.image_extents))
-    met, references = [], References()
+    references = References()
     for images, each in cases:
         print(f"\n{images} x 2 TiB with {each:,} extents" if images else "Empty volume", flush=True)
         try:
-            met += [result.report() for result in measure(args, images, each, references)]
+            yield from measure(args, images, each, references)
         except Failure as failure:
             print(f"FAILED: {failure}", flush=True)
-            met.append(False)
-    return 0 if all(met) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+            yield False
