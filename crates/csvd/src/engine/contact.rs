@@ -107,7 +107,7 @@ pub(crate) mod tests {
             purged: None,
             voters: vec![BTreeSet::from([1, 2, 3, 4, 1000])],
             learners: BTreeSet::new(),
-            nodes: Arc::default(),
+            nodes: Default::default(),
             membership_index: None,
             followers: BTreeMap::new(),
             quorum_age_ms: None,
