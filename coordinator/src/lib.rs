@@ -29,8 +29,7 @@
 //! * A node that changes something keeps its lease on attributes that the reply tells. What the reply does not tell
 //!   (times of a directory, a removed or renamed file) is invalidated at the changing node too, ahead of the reply.
 //!   Every `Invalidate` must be acknowledged, whether somebody waits for it or not.
-//! * An append that is sent again after a change of coordinator is done once when it is among the last ones of the file, or the file
-//!   still ends where its program saw its end. Else it is answered with EIO: nobody can know whether it was done.
+//! * A call that is sent again after a change of coordinator takes effect once: the outcome log says whether it was applied.
 //! * A node whose session bytes are new is taken for one whose previous csvfs process has ended: its supervisor must
 //!   not start a second one before.
 

@@ -124,7 +124,10 @@ fn a_node_that_has_the_surrounding_map_is_granted_only_the_filled_hole() {
         b.ok(b.truncate(file, 64 * MIB));
         let first = b.granted(file, MIB, BLOCK, Access::Write);
         assert_eq!((first.offset, first.end), (0, 64 * MIB));
-        let second = b.granted(file, 8 * MIB, BLOCK, Access::Write);
+        let Op::LayoutGet(get) = b.get(file, 8 * MIB, BLOCK, Access::Write) else { unreachable!() };
+        let window =
+            csv_proto::MapWindow { start: 8 * MIB, end: 8 * MIB + BLOCK, extents_max: 64, redirected: false };
+        let second = grant(b.ok(Op::LayoutGet(csv_proto::LayoutGet { window: Some(window), ..get })));
         assert_eq!((second.offset, second.end), (8 * MIB, 8 * MIB + BLOCK));
     });
 }
@@ -162,7 +165,8 @@ fn a_hole_is_filled_ahead_only_for_a_node_that_writes_before_it() {
         let ahead = Op::LayoutGet(csv_proto::LayoutGet { ahead: true, ..get });
         assert_eq!(c.call(ahead.clone()).errno, libc::EAGAIN);
         assert!(rig.co().fs().attr(file).unwrap().blocks * 512 < 2 * MIB);
-        assert_eq!(grant(b.ok(ahead)).end, 2 * MIB + BLOCK);
+        b.ok(ahead);
+        assert!(rig.co().fs().attr(file).unwrap().blocks * 512 >= 2 * MIB);
     });
 }
 

@@ -1,4 +1,4 @@
-//! The way from this node to the blocks that it was part.
+//! The way from this node to the blocks that it was granted.
 //!
 //! ```text
 //!            close                 files                 close                 device
