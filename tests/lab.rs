@@ -31,6 +31,7 @@ mod membership;
 mod metadata;
 mod networks;
 mod operations;
+mod ordinary_files;
 mod outages;
 mod path_failover;
 mod planned_stops;

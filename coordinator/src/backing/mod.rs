@@ -120,6 +120,8 @@ pub struct BackingFs {
     /// Noted sizes removed so far, see `size.rs`.
     settled: AtomicU64,
     change_times: times::ChangeTimes,
+    /// The time of a write has been set since [`BackingFs::commit_times`].
+    has_new_times: AtomicBool,
     latch: latch::Latch,
     damage: Arc<Damage>,
 }

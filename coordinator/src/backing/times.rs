@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, StatxFlags};
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 
 /// Files whose change time is kept, at most; more begin anew, which shows some times as the file system has them.
 const KEPT_MAX: usize = 65_536;
@@ -86,7 +87,17 @@ impl BackingFs {
         let fd = self.fds.open_path(file)?;
         self.change_times.backdated(file, &fd, Some(at), || {
             self.setattr(file, &SetAttr { mtime: Some(at), ..SetAttr::default() }).map(drop)
-        })
+        })?;
+        self.has_new_times.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Commits the journal if it has new times of writes. Their data is on the LUN already.
+    ///
+    /// # Errors
+    /// As fsync.
+    pub fn commit_times(&self) -> Result<()> {
+        if self.has_new_times.swap(false, Ordering::AcqRel) { self.commit() } else { Ok(()) }
     }
 }
 

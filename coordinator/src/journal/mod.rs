@@ -3,7 +3,7 @@
 //! undone, and its next call would fail. So it is with sizes that are committed: what lies in front of them is on
 //! the LUN already, and the node that wrote it may have given up its right to tell them again.
 //!
-//! Calls from this node's own applications are made durable only if they create a file or directory, truncate a file, or change a
+//! Calls from this node's own applications are made durable only if they create a name, truncate a file, or change a
 //! guest disk. For the other calls, fsync(2) commits the change or reports its loss.
 //!
 //! Changes of names are committed in groups. The first call commits the journal; those that end meanwhile leave their answers

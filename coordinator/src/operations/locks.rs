@@ -24,7 +24,9 @@ impl Locking {
         let lock = get.lock.ok_or(csv_proto::Malformed("lock"))?;
         let request = request(call.at, file, get.owner, &lock, Kind::Posix, false)?;
         self.await_blockers(&request).await;
-        let held = self.state.lock().locks.table.get(&request);
+        let core = self.state.lock();
+        core.locks.recall_page_right(&core.sessions, &request);
+        let held = core.locks.table.get(&request);
         let answer = match held {
             None => Lock { r#type: libc::F_UNLCK.cast_unsigned(), ..lock },
             Some(held) => Lock {

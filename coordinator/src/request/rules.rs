@@ -95,9 +95,9 @@ pub(crate) fn rules(op: &Op) -> Rules {
     }
 }
 
-/// Whether an operation creates a file or directory that an application can hold open.
-pub(crate) fn creates_file(op: &Op) -> bool {
-    matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Mknod(_))
+/// Whether an operation gives a file a name, under which an application expects to find it after a sync.
+pub(crate) fn creates_name(op: &Op) -> bool {
+    matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Mknod(_) | Op::Rename(_) | Op::Link(_) | Op::Symlink(_))
 }
 
 /// May an operation run again when the outcome of an earlier attempt is unknown? These store the same value in

@@ -207,6 +207,17 @@ impl Core {
         self.end_session(node, "it was fenced");
     }
 
+    /// A node that is gone may have written without reporting the time, so the files that it was writing get a new one.
+    fn stamp_open_writes(&mut self, node: NodeId) {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now = csv_proto::Time { s: now.as_secs().cast_signed(), ns: now.subsec_nanos() };
+        for file in self.opens.files_on(node) {
+            if self.layouts.writers(file).any(|writer| writer == node) {
+                self.layouts.note_commit(node, file, None, 0, Some(now));
+            }
+        }
+    }
+
     /// Call this only when the node can no longer write to the LUN.
     fn end_session(&mut self, node: NodeId, why: &str) {
         self.sessions.send_revoked(node, why);
@@ -220,6 +231,7 @@ impl Core {
             let is_guest_disk = self.opens.file(file).is_guest_disk;
             self.layouts.update(file, |layout| (layout.eof, layout.needs_settling) = (None, !is_guest_disk));
         }
+        self.stamp_open_writes(node);
         self.layouts.step(&mut self.sessions, Input::NodeGone { node });
         self.locks.end_session(node, session.id);
         self.leases.forget_node(node);

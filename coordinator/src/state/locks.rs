@@ -3,7 +3,7 @@
 
 use super::sessions::{CallRef, SessionTable, Waits};
 use csv_locks::{Effect, Input, Kind, LockRequest, LockTable, LockType, RequestId};
-use csv_proto::Reply;
+use csv_proto::{Invalidate, PAGE_RIGHT_BYTE, Reply, server_message};
 use csv_types::NodeId;
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -48,6 +48,21 @@ impl LockServer {
             sessions,
             if is_reclaim { Input::Reclaim { req, request } } else { Input::Set { req, request } },
         );
+        self.recall_page_right(sessions, &request);
+    }
+
+    /// After a request for a file's page right, tells its holder if another node waits. No reply is awaited.
+    pub(crate) fn recall_page_right(&self, sessions: &SessionTable, request: &LockRequest) {
+        let is_page_right = |request: &LockRequest| request.range.start == PAGE_RIGHT_BYTE;
+        if is_page_right(request)
+            && let Some((_, waiter)) =
+                self.table.waiters(request.file).find(|(_, waiter)| is_page_right(waiter))
+        {
+            let recall = Invalidate { file: Some(request.file.into()), data: true, ..Invalidate::default() };
+            self.blockers(&waiter)
+                .into_iter()
+                .for_each(|node| sessions.send(node, server_message::Body::Invalidate(recall)));
+        }
     }
 
     /// The other nodes whose locks conflict with a request.

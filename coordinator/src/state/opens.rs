@@ -70,6 +70,10 @@ impl OpenTable {
         self.handles.get(&node).is_some_and(|handles| handles.values().any(|open| *open == file))
     }
 
+    pub(super) fn files_on(&self, node: NodeId) -> impl Iterator<Item = FileId> {
+        self.handles.get(&node).into_iter().flat_map(|handles| handles.values().copied())
+    }
+
     /// Counts the file as open until [`OpenTable::release`].
     pub(crate) fn hold(&mut self, file: FileId) {
         self.file_mut(file).count += 1;

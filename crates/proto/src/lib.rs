@@ -96,6 +96,9 @@ impl generated::LayoutGrant {
     }
 }
 
+/// A write lock on this byte, which no application can address, is the right to a file's writable mappings.
+pub const PAGE_RIGHT_BYTE: u64 = (1 << 63) + 1;
+
 #[cfg(test)]
 mod tests {
     use super::*;

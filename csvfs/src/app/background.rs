@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Each runs once per second. One that blocks does not delay the others.
-const JOBS: [fn(&Arc<App>); 3] = [check_lun, commit_journal, commit_files];
+const JOBS: [fn(&Arc<App>); 4] = [check_lun, commit_journal, commit_files, check_pages];
 /// The jobs start at different times, so that one thread usually serves them all.
 const JOB_STEP: Duration = Duration::from_millis(1000 / JOBS.len() as u64);
 /// Seconds without I/O after which the free I/O buffers are released.
@@ -63,6 +63,16 @@ fn check_lun(app: &Arc<App>) {
 fn commit_journal(app: &Arc<App>) {
     let commit = |epoch| app.heartbeat.coordinator(epoch).is_some_and(|local| local.fs().commit().is_ok());
     app.client.chan.commit_changes(commit);
+    if let Some(Err(error)) =
+        app.heartbeat.coordinator(app.client.chan.epoch()).map(|local| local.fs().commit_times())
+    {
+        tracing::debug!(%error, "modification times were not committed");
+    }
+}
+
+fn check_pages(app: &Arc<App>) {
+    app.client.page_rights.check();
+    app.client.cached_pages.check();
 }
 
 fn commit_files(app: &Arc<App>) {

@@ -30,6 +30,7 @@ use crate::book::Book;
 use crate::client::cache::attrs::Attributes;
 use crate::client::cache::kernel::KernelCache;
 use crate::client::cache::meta::MetaCache;
+use crate::client::cache::pages::CachedPages;
 use crate::client::channel::{Channel, Signal};
 use crate::client::data::{PageWriter, Reader, Services, Syncer, Writer};
 use crate::client::inode::InodeTable;
@@ -40,6 +41,7 @@ use crate::client::layouts::LayoutClient;
 use crate::client::layouts::maps::LayoutMaps;
 use crate::client::open::OpenFiles;
 use crate::client::open::guest_claims::GuestClaims;
+use crate::client::open::page_rights::PageRights;
 use crate::client::restart::Session;
 use crate::client::state::attached::Attached;
 use crate::client::state::control::Control;
@@ -89,6 +91,8 @@ pub(crate) struct VolumeClient {
     pub(crate) reader: Arc<Reader>,
     pub(crate) writer: Arc<Writer>,
     pub(crate) pages: Arc<PageWriter>,
+    pub(crate) page_rights: Arc<PageRights>,
+    pub(crate) cached_pages: CachedPages,
     pub(crate) syncer: Arc<Syncer>,
 }
 
@@ -118,6 +122,8 @@ impl VolumeClient {
         let writer = Writer::new(&base, &lower);
         let pages = PageWriter::new(&base, &lower, &reader, &writer);
         let syncer = Syncer::new(&base, &lower);
+        let page_rights = PageRights::new(&base, &lower.files);
+        let cached_pages = CachedPages::new(&base, &lower.attrs, &lower.kernel, &lower.files);
         let Base { chan, inodes, modes, attached, counts, events, book, lease } = base;
         let Services { meta, kernel, attrs, files, guests, path, smb, blocks, layouts } = lower;
         let client = VolumeClient {
@@ -151,6 +157,8 @@ impl VolumeClient {
             reader,
             writer,
             pages,
+            page_rights,
+            cached_pages,
             syncer,
         };
         client.go_on(open::open_files(&client.book).1);

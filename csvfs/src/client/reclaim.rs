@@ -4,6 +4,7 @@ use super::VolumeClient;
 use super::channel::Caller;
 use super::open::lock_rows::{Holder, holder};
 use super::open::lost_locks::Lost;
+use super::open::page_rights;
 use crate::programs;
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
@@ -112,9 +113,19 @@ impl VolumeClient {
 
     /// Another node has had a lock that a program here believes to hold.
     fn lose_lock(&self, file: FileId, flock: bool, owner: u64) {
-        let (locks, handles) = self.files.locks.lose(file, flock, owner);
-        let processes: Vec<u32> =
-            locks.iter().map(|lock| lock.pid).chain(self.files.openers(&handles)).collect();
+        let (locks, mut handles) = self.files.locks.lose(file, flock, owner);
+        if owner == page_rights::owner(file) {
+            handles = self.files.read_write_handles(file);
+            if handles.is_empty() {
+                return;
+            }
+        }
+        let processes: Vec<u32> = locks
+            .iter()
+            .map(|lock| lock.pid)
+            .filter(|pid| *pid != 0)
+            .chain(self.files.openers(&handles))
+            .collect();
         let Holder { pid, program, path } =
             holder(&programs::open_files(&self.mount_point.path()), file, &processes);
         let processes = processes.into_iter().collect();

@@ -58,6 +58,7 @@ impl VolumeClient {
             match open.flags.cast_signed() & libc::O_ACCMODE {
                 libc::O_RDONLY => {}
                 access => {
+                    io.direct_writes.made(self.chan.epoch());
                     if inode.is_unsynced() {
                         io.at_coordinator.made(self.chan.epoch());
                         self.sync_soon(&inode, &mut io);
@@ -125,10 +126,8 @@ impl VolumeClient {
             };
             self.chan.withdraw_former(id, undo);
         }
-        for inode in self.inodes.all() {
-            if inode.may_be_mapped.load(Ordering::Relaxed) {
-                self.kernel.invalidate(&inode, ByteRange::ALL);
-            }
+        for inode in self.files.open_files().into_iter().filter_map(|file| self.inodes.by_file(file)) {
+            self.kernel.invalidate(&inode, ByteRange::ALL);
         }
     }
 }

@@ -90,6 +90,7 @@ impl VolumeClient {
         // A session that is resumed in the middle of its reclaim has to begin that again: what the coordinator was
         // not told yet it would give to others.
         self.meta.clear();
+        self.cached_pages.leases_lost();
         let keep_layouts = (welcome.grace || welcome.resumed) && lease_was_alive;
         if !keep_layouts {
             self.chan.guests.session_lost();
@@ -173,11 +174,15 @@ impl VolumeClient {
                 self.lease.renew(pong.ping);
                 self.layouts.returned_sizes.arrived_before(pong.ping);
             }
+            In::Invalidate(recall) if recall.data => {
+                proto::file_id(recall.file).into_iter().for_each(|file| self.page_rights.recalled(file));
+            }
             In::Invalidate(invalidate) => {
                 if let Ok(file) = proto::file_id(invalidate.file) {
                     self.meta.invalidate(file, invalidate.names);
                     if let Some(inode) = self.inodes.by_file(file).filter(|_| invalidate.attr) {
                         self.kernel.size_stale(&inode);
+                        self.cached_pages.lease_broken(&inode);
                     }
                 }
                 self.chan.post(Out::InvalidateAck(proto::InvalidateAck { id: invalidate.id }));

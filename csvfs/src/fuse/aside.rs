@@ -14,7 +14,7 @@ use csv_lun::sys;
 use csv_types::mount_point::MountPoint;
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
-use rustix::fs::{OFlags, fstat};
+use rustix::fs::{OFlags, fdatasync, fstat};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -27,6 +27,8 @@ pub(crate) const ARGUMENT: &str = "--aside";
 /// (fs/fuse/inode.c in Linux).
 const HANDLE_TYPE: i32 = 0x81;
 const LOOK_BYTES: usize = 16;
+/// A look, and one more byte.
+const DRAIN_BYTES: usize = 17;
 const MESSAGE_BYTES_MAX: usize = 512;
 
 /// See the module.
@@ -67,18 +69,29 @@ impl Aside {
 
     /// Asks for a file's attributes through the mount; the kernel takes its size from the answer.
     pub(super) fn look(&self, nodeid: u64, file: FileId) {
-        let words = [nodeid, file.generation.into()];
-        self.ask(&words.map(u64::to_ne_bytes).concat());
+        self.ask(&name(nodeid, file));
     }
 
-    fn ask(&self, message: &[u8]) {
-        let socket = self.socket.lock();
-        let asked = send(&*socket, message, SendFlags::NOSIGNAL);
-        let done = asked.and_then(|_| recv(&*socket, &mut [0_u8; 1][..], RecvFlags::empty()));
-        if let Err(error) = done {
-            tracing::debug!(%error, "nothing is done beside csvfs any more");
-        }
+    /// Makes the kernel write back and drop all pages of a file. Unlike [`Aside::drop_pages`], it also waits for writeback that
+    /// was already in flight, which Linux 6.12 does only in a sync.
+    pub(super) fn drain(&self, nodeid: u64, file: FileId) -> Option<bool> {
+        self.ask(&[&name(nodeid, file)[..], &[0]].concat())
     }
+
+    /// Whether the request succeeded, or `None` if the process is gone.
+    fn ask(&self, message: &[u8]) -> Option<bool> {
+        let (socket, mut reply) = (self.socket.lock(), [0_u8; 1]);
+        let asked = send(&*socket, message, SendFlags::NOSIGNAL);
+        let done = asked.and_then(|_| recv(&*socket, &mut reply[..], RecvFlags::empty()));
+        let (len, _) = done
+            .inspect_err(|error| tracing::debug!(%error, "the helper process of csvfs has exited"))
+            .ok()?;
+        (len == 1).then_some(reply == [1])
+    }
+}
+
+fn name(nodeid: u64, file: FileId) -> Vec<u8> {
+    [nodeid, file.generation.into()].map(u64::to_ne_bytes).concat()
 }
 
 impl Drop for Aside {
@@ -99,24 +112,25 @@ pub(crate) fn run(original: &Path) -> Result<()> {
     let mut message = [0; MESSAGE_BYTES_MAX];
     loop {
         let (len, _) = recv(&socket, &mut message[..], RecvFlags::empty())?;
-        match len {
+        let is_done = match len {
             0 => return Ok(()),
-            // What cannot be done was not needed any more.
-            LOOK_BYTES => drop(look(&mount_point.path(), &message[..len])),
-            _ => drop(rustix::io::write(&device, &message[..len])),
-        }
-        send(&socket, &[0], SendFlags::NOSIGNAL)?;
+            LOOK_BYTES => {
+                open(&mount_point.path(), &message, OFlags::PATH).is_ok_and(|file| fstat(file).is_ok())
+            }
+            // The open drops the pages. A failed sync has waited all the same, and the application's own sync reports the error.
+            DRAIN_BYTES => open(&mount_point.path(), &message, OFlags::RDONLY).map(fdatasync).is_ok(),
+            _ => rustix::io::write(&device, &message[..len]).is_ok(),
+        };
+        send(&socket, &[is_done.into()], SendFlags::NOSIGNAL)?;
     }
 }
 
-fn look(mount_point: &Path, message: &[u8]) -> Result<()> {
+fn open(mount_point: &Path, message: &[u8], flags: OFlags) -> Result<OwnedFd> {
     let number = u64::from_ne_bytes(message[..8].try_into()?);
-    let generation = u64::from_ne_bytes(message[8..].try_into()?);
+    let generation = u64::from_ne_bytes(message[8..16].try_into()?);
     let words = [number >> 32, number & u64::from(u32::MAX), generation];
     let handle: Vec<u8> =
         words.iter().flat_map(|word| u32::try_from(*word).unwrap_or(u32::MAX).to_ne_bytes()).collect();
     let mount = File::open(mount_point)?;
-    let file = sys::open_by_handle(&mount, HANDLE_TYPE, &handle, OFlags::PATH)?;
-    fstat(&file)?;
-    Ok(())
+    Ok(sys::open_by_handle(&mount, HANDLE_TYPE, &handle, flags)?)
 }

@@ -684,6 +684,9 @@ impl CsvFs {
         if change.kill_suidgid {
             self.kill_set_id(request, &inode)?;
         }
+        if change.mtime.is_some() || change.mtime_now {
+            inode.io.lock().direct_write_time = None;
+        }
         let op = Op::Setattr(proto::SetAttr { file: Some(inode.file.into()), ..change });
         let attr = self.call_attr(who, op);
         self.client.meta.changed(inode.file);

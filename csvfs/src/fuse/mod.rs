@@ -42,6 +42,7 @@ use aside::Aside;
 use device::Device;
 use forward::Forwarder;
 use hidden::Hidden;
+use parking_lot::Mutex;
 use pump::Pump;
 use std::sync::Arc;
 
@@ -58,8 +59,31 @@ pub(crate) fn serve(device: Arc<Device>, client: Arc<VolumeClient>, hidden: Arc<
     client.kernel.connect(move |nodeid, range| {
         weak.upgrade().into_iter().for_each(|aside| aside.drop_pages(nodeid, range))
     });
+    connect_page_rights(&client, &device);
     sizes::follow(&client, &aside);
     Pump::new(device, client, hidden, fuser.clone()).run();
     fuser.drain();
     Ok(())
+}
+
+/// Handovers get their own helper process. The other one may wait for a page whose read waits for another node's handover.
+fn connect_page_rights(client: &VolumeClient, device: &Arc<Device>) {
+    let (mount_point, device, helper) =
+        (client.mount_point.clone(), Arc::downgrade(device), Mutex::new(None));
+    client.page_rights.connect(move |inode| {
+        let mut helper = helper.lock();
+        let start = || {
+            Aside::start(&mount_point, &*device.upgrade()?)
+                .inspect_err(|error| tracing::warn!("{error:#}"))
+                .ok()
+        };
+        let Some(aside) = helper.take().or_else(start) else { return false };
+        let Some(is_drained) = aside.drain(inode.nodeid, inode.file) else { return false };
+        // A file that has been removed may no longer open.
+        if !is_drained {
+            aside.drop_pages(inode.nodeid, csv_types::ByteRange::ALL);
+        }
+        *helper = Some(aside);
+        true
+    });
 }

@@ -474,9 +474,12 @@ impl Pump {
         if self.client.files.lost.bars(io.handle) {
             return self.device.error(header.unique, Errno::IO);
         }
-        if io.reads_pages() && self.client.reader.pages_matter(&inode, io.handle) {
-            let caller = Caller { handle: io.handle, ..caller(header) };
-            return self.slow.read_pages(caller, inode, io.offset, io.size as usize);
+        if io.reads_pages() {
+            self.client.cached_pages.watch(&inode);
+            if self.client.reader.pages_matter(&inode, io.handle) {
+                let caller = Caller { handle: io.handle, ..caller(header) };
+                return self.slow.read_pages(caller, inode, io.offset, io.size as usize);
+            }
         }
         match self.hot_read(header, io, &inode) {
             Some(hot) => self.deferred = Some(hot),

@@ -8,8 +8,10 @@ use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
+use crate::client::open::page_rights::Permit;
 use csv_lun::AlignedBuf;
 use csv_sys::pool::Pool;
+use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -91,15 +93,21 @@ impl Slow {
 
     /// Reads pages that the kernel keeps for mappings.
     pub(super) fn read_pages(&self, caller: Caller, inode: Arc<Inode>, offset: u64, len: usize) {
-        let (client, device) = (self.client.clone(), self.device.clone());
-        self.pool.run(move || match client.reader.read(caller, &inode, offset, len) {
-            Ok(data) => {
-                client.kernel.show_pages(&inode, offset, len, &data);
-                device.reply(caller.request, &data);
-                client.reader.pages_read(&inode, caller.handle);
-            }
-            Err(errno) => device.error(caller.request, errno),
-        });
+        let (Slow { client, device, pool, .. }, file) = (self.clone(), inode.clone());
+        let read = move |permit: Result<Permit, Errno>| {
+            pool.run(move || {
+                match permit
+                    .and_then(|permit| Ok((client.pages.read_pages(caller, &file, offset, len)?, permit)))
+                {
+                    Ok((data, _permit)) => {
+                        device.reply(caller.request, &data);
+                        client.reader.pages_read(&file, caller.handle);
+                    }
+                    Err(errno) => device.error(caller.request, errno),
+                }
+            });
+        };
+        self.client.page_rights.admit(&inode, Box::new(read));
     }
 
     /// Writes pages that programs have changed through a mapping.

@@ -5,3 +5,4 @@ pub(crate) mod kernel;
 pub(crate) mod kernel_names;
 mod listings;
 pub(crate) mod meta;
+pub(crate) mod pages;

@@ -7,7 +7,7 @@ use super::{COLLISION_CHECK, ROUNDS_MAX, Services, WriteAt};
 use crate::client::cache::kernel::KernelCache;
 use crate::client::channel::{Caller, Channel};
 use crate::client::inode::Inode;
-use crate::client::inode::mapped::{changed, merge};
+use crate::client::inode::mapped::{PAGE_BYTES, changed, merge};
 use crate::client::inode::requests::Need;
 use crate::client::io::blocks::BlockIo;
 use crate::client::io::redirector::Redirector;
@@ -18,12 +18,17 @@ use crate::client::state::Base;
 use crate::client::state::attached::Attached;
 use crate::client::state::lease::SessionLease;
 use crate::client::state::modes::Modes;
+use crate::events::Events;
 use csv_layout::Access;
 use csv_layout::cache::Outcome;
+use csv_proto::{self as proto, call::Op, reply::Body};
 use csv_types::{ByteRange, FS_BLOCK_BYTES};
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Instant;
+
+/// Space for the holes of a mapping is reserved in these units.
+const RESERVE_BYTES: u64 = 64 << 10;
 
 /// What a program has changed.
 #[derive(Debug, Clone, Copy)]
@@ -42,6 +47,7 @@ impl Change<'_> {
 #[derive(Debug)]
 pub(crate) struct PageWriter {
     chan: Arc<Channel>,
+    events: Arc<Events>,
     modes: Arc<Modes>,
     attached: Arc<Attached>,
     lease: Arc<SessionLease>,
@@ -63,6 +69,7 @@ impl PageWriter {
     ) -> Arc<PageWriter> {
         Arc::new(PageWriter {
             chan: base.chan.clone(),
+            events: base.events.clone(),
             modes: base.modes.clone(),
             attached: base.attached.clone(),
             lease: base.lease.clone(),
@@ -76,6 +83,55 @@ impl PageWriter {
         })
     }
 
+    /// Reads pages for the kernel to keep.
+    ///
+    /// # Errors
+    /// ENOSPC for a hole that could be stored into but not written back. The application gets SIGBUS, as on a local file system.
+    pub(crate) fn read_pages(
+        &self,
+        caller: Caller,
+        inode: &Arc<Inode>,
+        offset: u64,
+        len: usize,
+    ) -> Result<Vec<u8>, Errno> {
+        let data = self.reader.read(caller, inode, offset, len)?;
+        if self.files.handles.lock().get(&caller.handle).is_some_and(|open| open.is_read_write()) {
+            self.reserve_holes(caller, inode, offset, &data)?;
+        }
+        self.kernel.show_pages(inode, offset, len, &data);
+        Ok(data)
+    }
+
+    /// Allocates pages of zeros if the whole file would not fit into the free space. Otherwise a read leaves a file sparse.
+    fn reserve_holes(
+        &self,
+        caller: Caller,
+        inode: &Arc<Inode>,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), Errno> {
+        let pages = (offset..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES));
+        let zeros = pages.filter(|(_, page)| page.iter().all(|byte| *byte == 0));
+        let mut units = Vec::from_iter(zeros.map(|(at, _)| at - at % RESERVE_BYTES));
+        units.dedup();
+        units.retain(|unit| !inode.mapped.lock().reserved.contains(unit));
+        if units.is_empty() {
+            return Ok(());
+        }
+        let (file, size) = (Some(inode.file.into()), inode.io.lock().size().max(offset + data.len() as u64));
+        let Some(Body::Statfs(space)) = self.chan.call(caller, Op::Statfs(proto::StatFs { file }))?.body
+        else {
+            return Err(Errno::PROTO);
+        };
+        for offset in units.into_iter().filter(|_| space.bavail.saturating_mul(space.frsize.into()) < size) {
+            let (len, mode) = (RESERVE_BYTES.min(size - offset), libc::FALLOC_FL_KEEP_SIZE.cast_unsigned());
+            let op = Op::Fallocate(proto::Fallocate { file, offset, len, mode, kill_suidgid: false });
+            self.layouts.change_data(caller, inode, op)?;
+            inode.mapped.lock().reserved.insert(offset);
+        }
+        Ok(())
+    }
+
     /// Writes what programs have changed in these pages, which the kernel writes back.
     ///
     /// # Errors
@@ -87,7 +143,17 @@ impl PageWriter {
         offset: u64,
         data: &[u8],
     ) -> Result<(), Errno> {
-        self.write_changes(inode, offset, data, |change| self.merge(caller, inode, change))
+        self.write_changes(inode, offset, data, |change| self.merge(caller, inode, change)).inspect_err(
+            |error| {
+                // The application may have closed the file, and then has no call that could report this.
+                if !std::mem::replace(&mut inode.mapped.lock().has_failed, true) {
+                    self.events.report(
+                        "data-lost",
+                        format!("changes to a mapping of file {} were not written: {error}", inode.file),
+                    );
+                }
+            },
+        )
     }
 
     /// As `PageWriter::write_pages`, where nobody has to be asked for it. False when nothing is done.

@@ -75,11 +75,11 @@ impl Syncer {
     pub(crate) fn commit(&self, caller: Caller, inode: &Arc<Inode>) -> Result<(), Errno> {
         // What somebody else is telling must have arrived too: a time that is set next would be overtaken by it.
         let _turn = self.turn_to_commit(caller, inode)?;
-        let (size, mtime, seen_seq) = {
+        let (size, mtime, seen_seq, direct_writes) = {
             let mut io = inode.io.lock();
             let size = io.cache.uncommitted_size();
             io.telling = io.wrote_at.take();
-            (size, io.telling, io.cache.seen_seq())
+            (size, io.telling, io.cache.seen_seq(), io.direct_writes.begin())
         };
         if size.is_none() && mtime.is_none() {
             return Ok(());
@@ -94,9 +94,14 @@ impl Syncer {
         let file = inode.clone();
         // This runs before the next Welcome can say that unsynced data was lost.
         let note = Box::new(move |reply: &proto::Reply, by: Answerer| {
-            // Another node's coordinator has made the size durable before it answered.
-            if size.is_some() && reply.errno == 0 && !by.is_remote && !reply.is_durable {
-                file.io.lock().at_coordinator.made(by.epoch);
+            // Another node's coordinator has synced the file before it confirms a size.
+            if size.is_some() && reply.errno == 0 {
+                let mut io = file.io.lock();
+                if by.is_remote || reply.is_durable {
+                    io.direct_writes.done(direct_writes);
+                } else {
+                    io.at_coordinator.made(by.epoch);
+                }
             }
         });
         let outcome = self.chan.call_with(caller, op, Some(note), self.chan.timeout(caller));
@@ -140,10 +145,15 @@ impl Syncer {
     /// Has `Syncer::flush` anything to do?
     pub(crate) fn has_to_flush(&self, caller: Caller, inode: &Inode) -> bool {
         let io = inode.io.lock();
-        io.has_uncommitted() || io.stranded_size.is_some() || io.losses.concern(caller.handle)
+        io.has_uncommitted()
+            || io.is_volatile()
+            || io.stranded_size.is_some()
+            || io.losses.concern(caller.handle)
     }
 
-    /// close(2): commits, and tells the open file when acknowledged data may be lost (safety rule 7):
+    /// close(2): makes what was written durable, because most kernels do not pass sync(2) on. Guests flush their own disks.
+    ///
+    /// It tells the open file when acknowledged data may be lost (safety rule 7):
     /// the lease ended over a size that was not committed, a coordinator went down without writing back what
     /// went through it, or a flush of the LUN failed. Who has the file open for reading hears of it from
     /// fsync only.
@@ -161,6 +171,10 @@ impl Syncer {
         }
         if inode.io.lock().stranded_size.is_some() {
             return Err(Errno::IO);
+        }
+        let begun = Some(inode.io.lock()).filter(|io| io.is_volatile()).map(|io| io.at_coordinator.begin());
+        if let Some(begun) = begun.filter(|_| !self.chan.guests.contains(caller.handle)) {
+            self.sync_there(Caller { handle: 0, ..caller }, inode, begun, false)?;
         }
         self.report_loss(caller, inode, Repeat::Always)
     }
@@ -230,6 +244,7 @@ impl Syncer {
     /// not: what was written is on the LUN, the space for it was durable when it was granted, and the next
     /// coordinator is told the size.
     pub(crate) fn unsynced_lost(&self, epoch: Epoch) {
+        self.repeat_times();
         self.note_lost(|io| {
             let lost = io.at_coordinator.older_than(epoch);
             if lost {
@@ -237,6 +252,17 @@ impl Syncer {
             }
             lost
         });
+    }
+
+    /// Reports the times of open files again, since the previous coordinator may not have committed them.
+    fn repeat_times(&self) {
+        for inode in self.files.open_files().into_iter().filter_map(|file| self.inodes.by_file(file)) {
+            let mut io = inode.io.lock();
+            if io.direct_writes.any() && io.wrote_at.is_none() {
+                io.wrote_at = io.direct_write_time;
+                self.inodes.note_written(inode.file);
+            }
+        }
     }
 
     /// The coordinator of `epoch` has written back all that went through it, so no later power
@@ -359,11 +385,15 @@ impl Syncer {
     /// Makes what had been done at the coordinator when `begun` was noted durable there.
     fn sync_there(&self, caller: Caller, inode: &Inode, begun: u64, datasync: bool) -> Result<(), Errno> {
         let op = Op::Fsync(proto::Fsync { file: Some(inode.file.into()), datasync, dir: false });
-        let logged = inode.io.lock().logged;
+        let (logged, direct_writes) = {
+            let io = inode.io.lock();
+            (io.logged, (!datasync && !io.has_uncommitted()).then(|| io.direct_writes.begin()))
+        };
         self.chan.call(caller, op)?;
         let mut io = inode.io.lock();
         io.at_coordinator.done(begun);
         io.logged.synced(logged);
+        io.direct_writes.done(direct_writes.unwrap_or(0));
         self.inodes.note_unsynced(inode.file, &io);
         Ok(())
     }

@@ -9,10 +9,10 @@
 //! bounded by the owner: [`Mapped::forget`] is safe for pages that the kernel has dropped. A page that comes
 //! back unknown counts as changed as a whole.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// Bytes of a page.
-const PAGE_BYTES: usize = 4096;
+pub(crate) const PAGE_BYTES: usize = 4096;
 
 /// What a page is like that was never written, which costs no memory.
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
@@ -30,6 +30,10 @@ struct Page {
 pub(crate) struct Mapped {
     pages: HashMap<u64, Page>,
     now: u64,
+    /// The offsets of the units for which space has been reserved.
+    pub(crate) reserved: HashSet<u64>,
+    /// A failed writeback has been reported.
+    pub(crate) has_failed: bool,
 }
 
 fn page_number(offset: u64) -> u64 {
@@ -81,6 +85,7 @@ impl Mapped {
     /// Forgets what was shown before a moment: the kernel has dropped it since.
     pub(crate) fn forget(&mut self, before: u64) -> Taken {
         let mut taken = 0;
+        self.reserved.clear();
         self.pages.retain(|_, page| {
             let stays = page.shown >= before;
             taken -= isize::from(!stays && page.bytes.is_some());

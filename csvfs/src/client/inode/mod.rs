@@ -113,6 +113,10 @@ pub(crate) struct FileIo {
     pub(crate) on_device: Unsynced,
     /// The first sync after an open always flushes the LUN. A guest that has migrated here may have left writes in its cache.
     pub(crate) unflushed_opens: Unsynced,
+    /// Writes under a layout that the coordinator has not committed with their time.
+    pub(crate) direct_writes: Unsynced,
+    /// The time of the last of them, unless an application has set another since.
+    pub(crate) direct_write_time: Option<proto::Time>,
     /// The request of the last append that has moved the end of the file.
     pub(crate) appended: u64,
     /// What the book says of this.
@@ -152,6 +156,11 @@ impl FileIo {
     /// Is there something that the coordinator was not told?
     pub(crate) fn has_uncommitted(&self) -> bool {
         self.last_write().is_some() || self.has_new_size()
+    }
+
+    /// Whether a power cut could lose data that was written here, or its time.
+    pub(crate) fn is_volatile(&self) -> bool {
+        self.direct_writes.any() || self.at_coordinator.any()
     }
 
     /// Is there anything for the next commits?

@@ -253,6 +253,8 @@ impl LayoutClient {
             self.inodes.note_written(inode.file);
             self.meta.changed(inode.file);
         }
+        io.direct_write_time = io.wrote_at;
+        io.direct_writes.made(csv_types::Epoch::default());
         let was_flushed = !io.on_device.any();
         io.on_device.made(csv_types::Epoch::default());
         if was_flushed {

@@ -30,7 +30,10 @@ impl OpenFiles {
         let held = self.locks.replay().into_iter().map(|lock| (lock, false));
         let waiting = self.chan.lock_waits().into_iter().map(|lock| (lock, true));
         let row = |(set, waits): (proto::SetLock, bool)| {
-            let (file, lock) = (proto::file_id(set.file).ok()?, set.lock?);
+            let (file, lock) = (
+                proto::file_id(set.file).ok()?,
+                set.lock.filter(|lock| lock.start != proto::PAGE_RIGHT_BYTE)?,
+            );
             let opened = self.openers(&self.locks.handles(file, set.flock, set.owner));
             let Holder { pid, program, path } = holder(&open, file, &[&[lock.pid][..], &opened].concat());
             Some(LockRow {

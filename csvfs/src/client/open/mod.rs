@@ -4,6 +4,8 @@ pub(crate) mod guest_claims;
 pub(crate) mod held_locks;
 pub(crate) mod lock_rows;
 pub(crate) mod lost_locks;
+pub(crate) mod page_right;
+pub(crate) mod page_rights;
 
 use crate::book::{Book, Key, Kind, file_of, value};
 use crate::client::channel::Channel;
@@ -14,7 +16,7 @@ use crate::client::state::Base;
 use csv_types::FileId;
 use csv_types::mount_point::MountPoint;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,6 +27,13 @@ pub(crate) struct OpenHandle {
     pub(crate) flags: u32,
     /// Thread that opened it.
     pub(crate) pid: u32,
+}
+
+impl OpenHandle {
+    /// Only such a handle can be mapped for writing.
+    pub(crate) fn is_read_write(&self) -> bool {
+        self.flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR
+    }
 }
 
 /// Files that programs have open, and those whose end the coordinator may not know of.
@@ -132,6 +141,19 @@ impl OpenFiles {
     pub(crate) fn open_as(&self, file: FileId) -> Vec<u64> {
         let open = self.handles.lock();
         open.iter().filter(|(_, open)| open.file == file).map(|(handle, _)| *handle).collect()
+    }
+
+    pub(crate) fn open_files(&self) -> HashSet<FileId> {
+        self.handles.lock().values().map(|open| open.file).collect()
+    }
+
+    /// The handles through which `file` can be mapped for writing.
+    pub(crate) fn read_write_handles(&self, file: FileId) -> BTreeSet<u64> {
+        let open = self.handles.lock();
+        open.iter()
+            .filter(|(_, open)| open.file == file && open.is_read_write())
+            .map(|(handle, _)| *handle)
+            .collect()
     }
 
     pub(crate) fn reads_directly(&self, handle: u64) -> bool {

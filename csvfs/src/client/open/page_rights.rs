@@ -1,0 +1,230 @@
+//! Keeps writable mappings coherent between nodes, by driving a [`PageRight`] for each such file.
+//!
+//! The right is an ordinary cluster lock. It is therefore reclaimed, survives a restart of csvfs, and can be lost in a partition
+//! as any other, and a slow holder is waited for instead of being fenced.
+
+use super::OpenFiles;
+use super::page_right::{Action, PageRight};
+use crate::client::channel::{Caller, Channel, check};
+use crate::client::inode::{Inode, InodeTable};
+use crate::client::state::Base;
+use csv_proto::{self as proto, call::Op};
+use csv_sys::pool::Pool;
+use csv_types::FileId;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Applications may use the pages that they have waited for this long, so that each handover makes progress.
+const HOLD_MIN: Duration = Duration::from_millis(5);
+/// Page reads wait this long for a drain, times the number of its round.
+const DRAIN_PATIENCE: Duration = Duration::from_millis(10);
+const DRAIN_PATIENCE_MAX: Duration = Duration::from_millis(500);
+/// Further handovers wait for a thread.
+const HANDOVERS_MAX: usize = 16;
+
+/// Drop it when the page read has been answered.
+#[derive(Debug, Default)]
+pub(crate) struct Permit(#[expect(dead_code, reason = "a handover waits for its drop")] Option<Sender<()>>);
+
+/// Starts a page read, or fails it. It must not block.
+pub(crate) type PageRead = Box<dyn FnOnce(Result<Permit, Errno>) + Send>;
+type Drain = Box<dyn Fn(&Inode) -> bool + Send + Sync>;
+
+struct Entry {
+    right: PageRight<PageRead>,
+    /// Disconnects when the reads that waited for the last grant have been answered.
+    first_reads: Option<Receiver<()>>,
+}
+
+pub(crate) struct PageRights {
+    entries: Mutex<HashMap<FileId, Entry>>,
+    drain: OnceLock<Drain>,
+    pool: Pool,
+    chan: Arc<Channel>,
+    inodes: Arc<InodeTable>,
+    files: Arc<OpenFiles>,
+}
+
+impl std::fmt::Debug for PageRights {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PageRights").finish_non_exhaustive()
+    }
+}
+
+/// Each file's right has its own lock owner, so that two handovers never look like a deadlock.
+pub(crate) fn owner(file: FileId) -> u64 {
+    !file.ino
+}
+
+fn lock(kind: libc::c_int) -> proto::Lock {
+    let (start, end) = (proto::PAGE_RIGHT_BYTE, proto::PAGE_RIGHT_BYTE);
+    proto::Lock { start, end, r#type: kind.cast_unsigned(), pid: 0 }
+}
+
+impl PageRights {
+    pub(crate) fn new(base: &Base, files: &Arc<OpenFiles>) -> Arc<PageRights> {
+        let inherited = files.locks.replay().into_iter().filter(|set| set.lock == Some(lock(libc::F_WRLCK)));
+        let held = |file| (file, Entry { right: PageRight::new(true), first_reads: None });
+        Arc::new(PageRights {
+            entries: Mutex::new(
+                inherited.filter_map(|set| proto::file_id(set.file).ok()).map(held).collect(),
+            ),
+            drain: OnceLock::new(),
+            pool: Pool::new("page-rights", HANDOVERS_MAX),
+            chan: base.chan.clone(),
+            inodes: base.inodes.clone(),
+            files: files.clone(),
+        })
+    }
+
+    /// `drain` returns true when the kernel has written back and dropped all pages of a file.
+    pub(crate) fn connect(&self, drain: impl Fn(&Inode) -> bool + Send + Sync + 'static) {
+        self.drain.get_or_init(|| Box::new(drain));
+    }
+
+    /// Runs `read` when the kernel may have pages of the file. All handles share them, so this holds for read-only ones too.
+    pub(crate) fn admit(self: &Arc<Self>, inode: &Inode, read: PageRead) {
+        if !inode.may_be_mapped.load(Ordering::Relaxed)
+            || self.files.read_write_handles(inode.file).is_empty()
+        {
+            return read(Ok(Permit::default()));
+        }
+        self.step(inode.file, |right, is_locked| right.read(read, is_locked));
+    }
+
+    pub(crate) fn recalled(self: &Arc<Self>, file: FileId) {
+        self.step(file, |right, _| right.recalled());
+    }
+
+    /// Releases the rights to files that can no longer be mapped, and repeats recalls, which may have been lost.
+    pub(crate) fn check(self: &Arc<Self>) {
+        let files =
+            Vec::from_iter(self.entries.lock().iter().map(|(file, entry)| (*file, entry.right.is_locking())));
+        for (file, is_locking) in files {
+            if is_locking {
+                let lock = Some(lock(libc::F_WRLCK));
+                let op = Op::Getlk(proto::GetLock { file: Some(file.into()), owner: owner(file), lock });
+                let _next_time =
+                    self.chan.is_open().then(|| self.chan.start(Caller::default(), op, Box::new(drop)));
+            } else if self.files.read_write_handles(file).is_empty() {
+                self.recalled(file);
+            }
+        }
+    }
+
+    fn step(
+        self: &Arc<Self>,
+        file: FileId,
+        event: impl FnOnce(&mut PageRight<PageRead>, bool) -> Action<PageRead>,
+    ) {
+        if self.apply(file, event) {
+            let rights = self.clone();
+            self.pool.run(move || rights.hand_over(file));
+        }
+    }
+
+    /// Returns true if the caller must drain the file.
+    fn apply(
+        self: &Arc<Self>,
+        file: FileId,
+        event: impl FnOnce(&mut PageRight<PageRead>, bool) -> Action<PageRead>,
+    ) -> bool {
+        let mut entries = self.entries.lock();
+        let entry = entries.entry(file).or_insert(Entry { right: PageRight::new(false), first_reads: None });
+        let was_locking = entry.right.is_locking();
+        let action = event(&mut entry.right, self.files.locks.holds(file, false, owner(file)));
+        let permit = (was_locking && !entry.right.is_locking()).then(|| {
+            let (permit, first_reads) = channel();
+            entry.first_reads = Some(first_reads);
+            permit
+        });
+        if entry.right.is_free() {
+            entries.remove(&file);
+        }
+        drop(entries);
+        match action {
+            Action::Nothing => {}
+            Action::Serve(reads) => reads.into_iter().for_each(|read| read(Ok(Permit(permit.clone())))),
+            Action::Fail(reads) => reads.into_iter().for_each(|read| read(Err(Errno::IO))),
+            Action::Lock => self.set(file, libc::F_WRLCK, |right, is_granted| right.answered(is_granted)),
+            Action::Drain => return true,
+            Action::Unlock => {
+                // First, so that it is not reclaimed. If the call fails, the next recall repeats it.
+                self.files.locks.granted(file, false, owner(file), lock(libc::F_UNLCK));
+                self.set(file, libc::F_UNLCK, |right, _| right.unlocked());
+            }
+        }
+        false
+    }
+
+    fn set(
+        self: &Arc<Self>,
+        file: FileId,
+        kind: libc::c_int,
+        then: fn(&mut PageRight<PageRead>, bool) -> Action<PageRead>,
+    ) {
+        let (rights, wait) = (self.clone(), kind != libc::F_UNLCK);
+        let set = proto::SetLock {
+            file: Some(file.into()),
+            owner: owner(file),
+            lock: Some(lock(kind)),
+            wait,
+            ..Default::default()
+        };
+        let done = move |outcome: Result<proto::Reply, Errno>| {
+            let is_done = outcome
+                .and_then(check)
+                .inspect_err(|error| tracing::warn!(%error, %file, "the lock for a mapping failed"));
+            if is_done.is_ok() && wait {
+                rights.files.locks.granted(file, false, owner(file), lock(kind));
+            }
+            rights.step(file, |right, _| then(right, is_done.is_ok()));
+        };
+        if let Err(later) = self.chan.start(Caller::default(), Op::Setlk(set), Box::new(done)) {
+            let chan = self.chan.clone();
+            self.pool.run(move || chan.start_waiting(Caller::default(), later.op, later.done));
+        }
+    }
+
+    fn hand_over(self: &Arc<Self>, file: FileId) {
+        let first_reads = self.entries.lock().get_mut(&file).and_then(|entry| entry.first_reads.take());
+        if let Some(first_reads) = first_reads {
+            let _answered = first_reads.recv();
+            std::thread::sleep(HOLD_MIN);
+        }
+        let mut patience = DRAIN_PATIENCE;
+        loop {
+            let is_drained = self.drain_once(file, patience);
+            if !self.apply(
+                file,
+                |right, is_locked| if is_drained { right.drained() } else { right.drain_failed(is_locked) },
+            ) {
+                return;
+            }
+            patience = DRAIN_PATIENCE_MAX.min(patience + DRAIN_PATIENCE);
+        }
+    }
+
+    fn drain_once(self: &Arc<Self>, file: FileId, patience: Duration) -> bool {
+        // A mapping keeps its handle open until its pages are written back, and the next open drops them.
+        let mapped = self.inodes.by_file(file).filter(|_| !self.files.read_write_handles(file).is_empty());
+        let Some(inode) = mapped else { return true };
+        let (finish, finished) = channel();
+        std::thread::scope(|scope| {
+            let drain = move || finish.send(self.drain.get().is_some_and(|drain| drain(&inode)));
+            let _counts_as_failed =
+                std::thread::Builder::new().name("page-drain".into()).spawn_scoped(scope, drain);
+            loop {
+                match finished.recv_timeout(patience) {
+                    Err(RecvTimeoutError::Timeout) => self.step(file, PageRight::drain_is_slow),
+                    result => return result.unwrap_or(false),
+                }
+            }
+        })
+    }
+}
